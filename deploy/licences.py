@@ -32,7 +32,8 @@ def libraries() -> list[dict]:
         for dependency in nodes[package]["deps"]:
             if any(kind["kind"] is None for kind in dependency["dep_kinds"]):
                 todo.append(dependency["pkg"])
-    packages = [package for package in data["packages"] if package["id"] in found - {root}]
+    # Our own crates have no source: they are part of this repository.
+    packages = [package for package in data["packages"] if package["id"] in found and package["source"]]
     return sorted(packages, key=lambda package: package["name"])
 
 

@@ -17,7 +17,7 @@ use crate::key::{NodeId, PartitionId};
 use std::{borrow::Cow, fmt};
 
 /// Name of the entry in [`Error::metadata`] that has the exact kind, for kinds that are not a [`Reason`].
-pub(crate) const KIND_FACT: &str = "kind";
+pub const KIND_FACT: &str = "kind";
 
 /// What is known of a failed write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -104,7 +104,7 @@ macro_rules! catalogue {
             }
 
             /// The number of the canonical gRPC code. It can be one that [`Code`] does not have.
-            pub(crate) const fn status(self) -> i32 {
+            pub const fn status(self) -> i32 {
                 match self { $(Self::$name => Code::$code as i32,)* $(Self::$new => $status),* }
             }
 

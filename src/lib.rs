@@ -162,14 +162,6 @@
 //! 7. A read never reports less staleness than it may have.
 //! 8. The id of a replica is never used twice.
 
-/// Prints a line to standard error. It hides the macro of the standard library in the whole crate. Unlike that one, it
-/// neither panics nor blocks if the line cannot be written.
-#[cfg(feature = "server")]
-#[allow(unused_macros, reason = "builds without planted bugs print nothing")]
-macro_rules! eprintln {
-    ($($text:tt)+) => { $crate::telemetry::print_line(format_args!($($text)+)) };
-}
-
 // Layer 0: basic types and what the outside world provides.
 #[cfg(feature = "server")]
 pub mod control;
@@ -182,6 +174,7 @@ pub mod proto;
 #[cfg(feature = "server")]
 pub mod telemetry;
 pub mod tls;
+pub mod version;
 // Layer 1: pure logic.
 #[cfg(feature = "server")]
 pub mod kv;
@@ -202,12 +195,15 @@ pub mod node;
 pub mod cli;
 #[cfg(feature = "server")]
 pub mod drill;
-#[cfg(all(feature = "server", any(test, fuzzing)))]
+#[cfg(all(feature = "server", debug_assertions, any(test, fuzzing)))]
 pub mod fuzz;
 #[cfg(feature = "server")]
 pub mod proof;
 #[cfg(feature = "server")]
 pub mod server;
 
+#[cfg(all(test, feature = "server"))]
+#[path = "../tests/released/recorded.rs"]
+mod recorded;
 #[cfg(all(test, feature = "server"))]
 mod released_tests;

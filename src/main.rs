@@ -9,5 +9,6 @@ fn main() -> std::process::ExitCode {
     // the memory, and writes are faster. A kernel without huge pages refuses the call, which does no harm.
     #[cfg(target_os = "linux")]
     let _refused = rustix::thread::disable_transparent_huge_pages(true);
+    meridian::version::set_build(env!("MERIDIAN_VERSION"));
     meridian::cli::main()
 }

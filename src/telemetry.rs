@@ -115,7 +115,7 @@ pub fn install_metrics() -> &'static PrometheusHandle {
             tracing::warn!("another metrics recorder is installed in this process; /metrics stays empty");
         }
         describe();
-        gauge!(BUILD_INFO, "version" => env!("MERIDIAN_VERSION")).set(1.0);
+        gauge!(BUILD_INFO, "version" => crate::version::of_build()).set(1.0);
         handle
     })
 }
@@ -201,7 +201,7 @@ const OPENRAFT_FILTER: &str = "openraft=error,openraft::core::heartbeat=off,open
 /// Starts to write logs to standard error. Further calls do nothing. `filter` has the syntax of `RUST_LOG`, and a wrong
 /// filter counts as `info`.
 pub fn install_logs(filter: &str, format: LogFormat) {
-    let filter = tracing_subscriber::EnvFilter::try_new(format!("{OPENRAFT_FILTER},{filter}"))
+    let filter = tracing_subscriber::EnvFilter::try_new(format!("{OPENRAFT_FILTER},{}", with_crate_names(filter)))
         .unwrap_or_else(|_| format!("{OPENRAFT_FILTER},info").into());
     let lines = LINES.get_or_init(|| Lines::start(io::stderr()));
     let builder = tracing_subscriber::fmt()
@@ -215,6 +215,12 @@ pub fn install_logs(filter: &str, format: LogFormat) {
         LogFormat::Text => builder.try_init(),
         LogFormat::Json => builder.json().try_init(),
     };
+}
+
+/// Repeats each part of a filter that names a layer as `meridian::raft`, with the name of the layer's crate:
+/// `meridian_raft`. Log lines have that name as their target.
+fn with_crate_names(filter: &str) -> String {
+    format!("{filter},{}", filter.replace("meridian::", "meridian_"))
 }
 
 /// Writes panics to the log from now on. The standard library prints them to standard error, which blocks the process
@@ -279,6 +285,16 @@ mod tests {
         );
         assert!(text.contains("meridian_read_served_total"), "{text}");
         assert!(text.contains("meridian_build_info"), "{text}");
+    }
+
+    #[test]
+    fn filters_name_layers_as_modules_of_meridian() {
+        let filter = with_crate_names("warn,meridian::raft=info,meridian::audit=info");
+        tracing::subscriber::with_default(tracing_subscriber::fmt().with_env_filter(filter).finish(), || {
+            assert!(tracing::enabled!(target: "meridian_raft::group", tracing::Level::INFO));
+            assert!(tracing::enabled!(target: "meridian::audit", tracing::Level::INFO));
+            assert!(!tracing::enabled!(target: "meridian_node::split", tracing::Level::INFO));
+        });
     }
 
     #[test]

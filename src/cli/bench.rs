@@ -469,7 +469,7 @@ fn report(workload: &Workload, measured: &Measured, options: &Options, output: &
             "errors_by_reason": measured.errors,
             "latency_us": latency,
             "machine": machine(),
-            "version": env!("MERIDIAN_VERSION"),
+            "version": crate::version::of_build(),
         }));
     }
     let rows = measured

@@ -47,8 +47,8 @@ impl Admin {
     }
 
     /// Limits each command to this time, even if that is less than other programs get.
-    #[cfg(feature = "server")]
-    pub(crate) fn within(self, deadline: Duration) -> Self {
+    #[doc(hidden)]
+    pub fn within(self, deadline: Duration) -> Self {
         Self { deadline, ..self }
     }
 
@@ -63,7 +63,8 @@ impl Admin {
     }
 
     /// Forms the cluster as the request says. If there is one already, returns that.
-    pub(crate) async fn form(&self, request: v1::InitRequest) -> Result<v1::InitReply, Error> {
+    #[doc(hidden)]
+    pub async fn form(&self, request: v1::InitRequest) -> Result<v1::InitReply, Error> {
         self.call(|channel| async move { admin(channel).init(request).await }).await
     }
 

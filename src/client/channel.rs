@@ -3,7 +3,7 @@
 //! A frozen process accepts connections like any other, because the kernel does that for it. So a connection counts
 //! only once the node has answered a request on it.
 
-pub(crate) use super::connection_attempts::ConnectLimit;
+pub use super::connection_attempts::ConnectLimit;
 
 use super::{
     connection_attempts::ConnectionAttempts,
@@ -41,7 +41,7 @@ const REFUSAL_BYTES_MAX: u64 = 1 << 10;
 
 /// A connection for gRPC calls. All clients of the API in this crate use this type.
 #[derive(Clone, Debug)]
-pub(crate) struct Channel {
+pub struct Channel {
     inner: transport::Channel,
     /// What is added to each call: the token, and the node of [`Target::passing_to`].
     headers: Arc<[(HeaderName, HeaderValue)]>,
@@ -84,7 +84,7 @@ const NO_GRPC: &str =
 
 /// Connects to nodes: plainly, or with TLS if there are certificates or the token names a CA.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Connector {
+pub struct Connector {
     certificates: Option<Arc<Certificates>>,
     token: Option<TokenSource>,
     /// The name in the certificates of the nodes, for tokens that name a CA.
@@ -99,7 +99,7 @@ pub(crate) struct Credentials {
 
 /// A node, and how to connect to it.
 #[derive(Clone, Debug)]
-pub(crate) struct Target {
+pub struct Target {
     endpoint: Endpoint,
     address: String,
     connector: Connector,
@@ -108,11 +108,7 @@ pub(crate) struct Target {
 
 impl Connector {
     /// A connector that adds the token to all calls.
-    pub(crate) const fn new(
-        certificates: Option<Arc<Certificates>>,
-        token: Option<TokenSource>,
-        tls_name: String,
-    ) -> Self {
+    pub const fn new(certificates: Option<Arc<Certificates>>, token: Option<TokenSource>, tls_name: String) -> Self {
         Self { certificates, token, tls_name }
     }
 
@@ -140,8 +136,7 @@ impl Connector {
     ///
     /// # Errors
     /// `INVALID_FIELD` if the token of this connector cannot be read.
-    #[cfg(feature = "server")]
-    pub(crate) fn pin(&self) -> Result<Option<tls::Pin>, Error> {
+    pub fn pin(&self) -> Result<Option<tls::Pin>, Error> {
         match (&self.certificates, &self.token) {
             (Some(certificates), _) => Ok(certificates.pin()),
             (None, Some(token)) => Ok(token.read()?.pin),
@@ -153,7 +148,7 @@ impl Connector {
     ///
     /// # Errors
     /// `INVALID_FIELD` if the address is malformed, or if a token would be sent there on a plain connection.
-    pub(crate) fn target(&self, address: &str) -> Result<Target, Error> {
+    pub fn target(&self, address: &str) -> Result<Target, Error> {
         let endpoint = endpoint(address)?;
         if self.token.is_some() && self.is_plain() {
             user_token::check_plain(address)?;
@@ -166,8 +161,7 @@ impl Connector {
     /// # Errors
     /// `UNREACHABLE` if the node refuses, `DEADLINE_EXCEEDED` if it does not answer. Both name the address and the
     /// cause.
-    #[cfg(feature = "server")]
-    pub(crate) async fn connect(&self, address: &str) -> Result<Channel, Error> {
+    pub async fn connect(&self, address: &str) -> Result<Channel, Error> {
         self.connect_within(address, ConnectLimit::FIRST).await
     }
 
@@ -206,7 +200,7 @@ impl Target {
     ///
     /// A name can have several addresses, for example those of all nodes. Then this waits for an answer, and takes the
     /// first address that gives one.
-    pub(crate) async fn open(&self, limit: ConnectLimit) -> Result<Channel, Error> {
+    pub async fn open(&self, limit: ConnectLimit) -> Result<Channel, Error> {
         let credentials = self.connector.credentials()?;
         if credentials.token.is_some() && credentials.certificates.is_none() {
             user_token::check_plain(&self.address)?;
@@ -317,13 +311,13 @@ pub(crate) async fn check(channel: &Channel, limit: ConnectLimit) -> Result<(), 
 }
 
 /// Whether a node refused the connection of a call because it is not encrypted.
-pub(crate) fn needs_tls(status: &tonic::Status) -> bool {
+pub fn needs_tls(status: &tonic::Status) -> bool {
     innermost(status).to_string().contains(tls::NEEDS_TLS)
 }
 
 /// Whether the node at `address` refuses plain connections. It says so as soon as a client begins to speak. If that is
 /// before the client has sent its first request, the error of the request does not say why it failed.
-pub(crate) async fn refuses_plain(address: &str) -> bool {
+pub async fn refuses_plain(address: &str) -> bool {
     const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     const GOAWAY: u8 = 7;
     let told = async {
@@ -359,7 +353,7 @@ fn innermost<'a>(error: &'a (dyn std::error::Error + 'static)) -> &'a (dyn std::
 }
 
 /// Why there is no connection. The innermost cause names what happened, such as "connection refused".
-pub(crate) fn refused(error: &(dyn std::error::Error + 'static)) -> Error {
+pub fn refused(error: &(dyn std::error::Error + 'static)) -> Error {
     let text = innermost(error).to_string();
     // "Connection refused (os error 111)": the number says nothing new.
     let text = text.split(" (os error").next().unwrap_or_default();

@@ -167,13 +167,14 @@ impl Builder {
     }
 
     /// The same settings for other nodes.
-    #[cfg(feature = "server")]
-    pub(crate) fn with_addresses(self, addresses: Vec<String>) -> Self {
+    #[doc(hidden)]
+    pub fn with_addresses(self, addresses: Vec<String>) -> Self {
         Self { addresses, ..self }
     }
 
     /// How to connect to nodes with these settings.
-    pub(crate) fn connector(&self) -> Result<Connector, Error> {
+    #[doc(hidden)]
+    pub fn connector(&self) -> Result<Connector, Error> {
         let tls::Paths { folder, ca_file } = &self.tls;
         let certificates = (folder.is_some() || ca_file.is_some())
             .then(|| Certificates::of_client(self.tls.clone(), &self.tls_name))
@@ -290,7 +291,8 @@ impl Client {
         Ok(self.shared.router.execute_op(op, Instant::now() + deadline).await?)
     }
 
-    pub(crate) fn router(&self) -> &Router<Arc<RemoteCaller>> {
+    #[doc(hidden)]
+    pub fn router(&self) -> &Router<Arc<RemoteCaller>> {
         &self.shared.router
     }
 

@@ -30,11 +30,11 @@ const NAMED_MAX: usize = 8;
 /// to other nodes. After each timeout the next attempt gets twice as long, so that a client reaches a busy node in the
 /// end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct ConnectLimit(Duration);
+pub struct ConnectLimit(Duration);
 
 impl ConnectLimit {
     /// For the first attempt.
-    pub(crate) const FIRST: Self = Self(Duration::from_secs(1));
+    pub const FIRST: Self = Self(Duration::from_secs(1));
     /// No attempt gets more than this.
     pub(super) const LONGEST: Self = Self(Duration::from_secs(4));
 

@@ -54,7 +54,7 @@ impl Consistency {
 
 /// The level of one read, from checked options.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum ReadLevel {
+pub enum ReadLevel {
     Linearizable,
     Lease,
     /// With the largest accepted staleness.
@@ -83,7 +83,7 @@ impl ReadLevel {
     ///
     /// # Errors
     /// `INVALID_FIELD`.
-    pub(crate) fn of(options: Option<&v1::ReadOptions>) -> Result<Self, Error> {
+    pub fn of(options: Option<&v1::ReadOptions>) -> Result<Self, Error> {
         let Some(options) = options else { return Ok(Self::Linearizable) };
         if v1::OnUnavailable::try_from(options.on_unavailable).is_err() {
             let message = format!("{} is not a value of OnUnavailable; use FAIL or DEGRADE", options.on_unavailable);

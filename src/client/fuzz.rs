@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 /// Makes a page token of these bytes, with a correct header and checksum. If it can be decoded, encoding the position
 /// again must give a token for the same position.
-pub(crate) fn page(data: &[u8]) {
+pub fn page(data: &[u8]) {
     let whole = Span::new(Bytes::new(), None);
     let query = Query { keyspace: KeyspaceId(1), whole: &whole, reverse: false, limit: Some(9), keys_only: false };
     let start = Position { rest: whole.clone(), limit: None };

@@ -169,11 +169,8 @@ impl Client {
     }
 
     /// Grants, renews or revokes a lease through any node.
-    pub(crate) async fn lease_call(
-        &self,
-        request: v1::LeaseRequest,
-        deadline: Instant,
-    ) -> Result<v1::LeaseReply, Error> {
+    #[doc(hidden)]
+    pub async fn lease_call(&self, request: v1::LeaseRequest, deadline: Instant) -> Result<v1::LeaseReply, Error> {
         let call = |channel: Channel| async move { KvClient::new(channel).lease(limited(request, deadline)).await };
         // A lease that was granted twice ends by itself.
         Ok(self.remote().call_any(Repeat::Always, deadline, call).await?)

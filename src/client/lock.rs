@@ -81,7 +81,7 @@ impl Obstacle {
 }
 
 /// The holder that a lock's value names. The number after it is only for the program that has made it.
-pub(crate) fn holder_of(value: &[u8]) -> &[u8] {
+pub fn holder_of(value: &[u8]) -> &[u8] {
     match value.split_last_chunk::<{ NUMBER_DIGITS + 1 }>() {
         Some((holder, [b' ', number @ ..])) if number.iter().all(u8::is_ascii_hexdigit) => holder,
         _ => value,

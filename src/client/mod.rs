@@ -60,13 +60,16 @@
 //! * nothing here panics, and every wait has a limit.
 
 mod admin;
-pub(crate) mod channel;
+#[doc(hidden)]
+pub mod channel;
 mod connection;
 mod connection_attempts;
-pub(crate) mod consistency;
+#[doc(hidden)]
+pub mod consistency;
 mod error;
-#[cfg(any(test, fuzzing))]
-pub(crate) mod fuzz;
+#[cfg(debug_assertions)]
+#[doc(hidden)]
+pub mod fuzz;
 pub mod keys;
 mod keyspace;
 mod lease;
@@ -83,8 +86,10 @@ pub mod routing;
 mod session;
 pub mod token;
 mod transaction;
-pub(crate) mod transaction_reads;
-pub(crate) mod user_token;
+#[doc(hidden)]
+pub mod transaction_reads;
+#[doc(hidden)]
+pub mod user_token;
 mod watch;
 mod watch_progress;
 mod writes;
@@ -96,8 +101,8 @@ pub use error::Error;
 pub use keys::{IntegerKeys, IntoBytes, IntoKey, IntoRange, KeyType, RawKeys, Row};
 pub use keyspace::Keyspace;
 pub use lease::{Expiry, Lease};
-#[cfg(feature = "server")]
-pub(crate) use lock::holder_of;
+#[doc(hidden)]
+pub use lock::holder_of;
 pub use lock::{Guard, Lock};
 pub use reads::{Count, Get, GetMany, Page, Running, Scan};
 pub use router::{Caller, Question, Router};

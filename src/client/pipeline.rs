@@ -161,7 +161,8 @@ impl Pipeline {
     }
 
     /// The same, with a connector that may encrypt the connection.
-    pub(crate) fn with(connector: &Connector, address: &str) -> Result<Self, Error> {
+    #[doc(hidden)]
+    pub fn with(connector: &Connector, address: &str) -> Result<Self, Error> {
         connector.target(address).map(Self::to)
     }
 

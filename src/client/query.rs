@@ -46,12 +46,14 @@ pub const ANSWER_BYTES_ASKED_MAX: u64 = (8 << 20) - 1024;
 pub const KEYSPACE_DEFAULT: &str = "default";
 
 /// Whether this request waits for changes of rows.
-pub(crate) const fn waits_for_changes(op: &v1::request::Op) -> bool {
+#[doc(hidden)]
+pub const fn waits_for_changes(op: &v1::request::Op) -> bool {
     matches!(op, v1::request::Op::Scan(scan) if scan.changes.is_some())
 }
 
 /// The name of the keyspace that a request is for.
-pub(crate) fn keyspace_name(name: &str) -> &str {
+#[doc(hidden)]
+pub fn keyspace_name(name: &str) -> &str {
     if name.is_empty() { KEYSPACE_DEFAULT } else { name }
 }
 
@@ -210,7 +212,8 @@ pub fn check_items(field: &'static str, items: usize) -> Result<(), Error> {
 ///
 /// # Errors
 /// `BATCH_TOO_LARGE`, or `INVALID_FIELD` for none.
-pub(crate) fn check_count(field: &'static str, items: usize, limit: usize) -> Result<(), Error> {
+#[doc(hidden)]
+pub fn check_count(field: &'static str, items: usize, limit: usize) -> Result<(), Error> {
     if items == 0 {
         return Err(Error::field(field, "the batch is empty"));
     }
@@ -222,7 +225,8 @@ pub(crate) fn check_count(field: &'static str, items: usize, limit: usize) -> Re
 }
 
 /// The error for a read whose rows do not fit into its answer.
-pub(crate) fn answer_too_large(bytes: u64, limit: u64) -> Error {
+#[doc(hidden)]
+pub fn answer_too_large(bytes: u64, limit: u64) -> Error {
     let message = format!(
         "the rows asked for have {bytes} bytes, and {limit} is the limit of one answer: ask for fewer keys at once, or set \
          `partial` and ask again for the keys that are left out"
@@ -231,8 +235,8 @@ pub(crate) fn answer_too_large(bytes: u64, limit: u64) -> Error {
 }
 
 /// Most bytes of an answer, for a request with this `answer_bytes_max`.
-#[cfg(feature = "server")]
-pub(crate) const fn answer_bytes_max(asked: u64) -> u64 {
+#[doc(hidden)]
+pub const fn answer_bytes_max(asked: u64) -> u64 {
     match asked {
         0 => ANSWER_BYTES_MAX,
         asked if asked > ANSWER_BYTES_ASKED_MAX => ANSWER_BYTES_ASKED_MAX,
@@ -277,7 +281,8 @@ fn has_large_row(item: &v1::BatchItem) -> bool {
 ///
 /// # Errors
 /// `BATCH_TOO_LARGE`, or `INVALID_FIELD` for an empty one.
-pub(crate) fn check_batch(items: &[v1::BatchItem], items_max: usize, bytes_max: usize) -> Result<(), Error> {
+#[doc(hidden)]
+pub fn check_batch(items: &[v1::BatchItem], items_max: usize, bytes_max: usize) -> Result<(), Error> {
     check_count("items", items.len(), items_max)?;
     let fits = check_batch_bytes(batch_bytes(items), bytes_max);
     fits.map_err(|error| if items.iter().any(has_large_row) { value_too_large() } else { error })
@@ -287,11 +292,8 @@ pub(crate) fn check_batch(items: &[v1::BatchItem], items_max: usize, bytes_max: 
 ///
 /// # Errors
 /// `BATCH_TOO_LARGE`; `INVALID_FIELD` if it neither checks nor writes anything.
-pub(crate) fn check_transaction(
-    transaction: &v1::TransactRequest,
-    items_max: usize,
-    bytes_max: usize,
-) -> Result<(), Error> {
+#[doc(hidden)]
+pub fn check_transaction(transaction: &v1::TransactRequest, items_max: usize, bytes_max: usize) -> Result<(), Error> {
     let v1::TransactRequest { checks, ranges, writes, session: _ } = transaction;
     if checks.is_empty() && ranges.is_empty() {
         check_count("writes", writes.len(), items_max)?;
@@ -317,7 +319,8 @@ pub(crate) fn check_transaction(
 }
 
 /// Bytes of the keys and values in a batch of writes.
-pub(crate) fn batch_bytes(items: &[v1::BatchItem]) -> usize {
+#[doc(hidden)]
+pub fn batch_bytes(items: &[v1::BatchItem]) -> usize {
     items.iter().map(item_bytes).sum()
 }
 
@@ -336,7 +339,8 @@ fn item_bytes(item: &v1::BatchItem) -> usize {
 ///
 /// # Errors
 /// `BATCH_TOO_LARGE`.
-pub(crate) fn check_batch_bytes(bytes: usize, bytes_max: usize) -> Result<(), Error> {
+#[doc(hidden)]
+pub fn check_batch_bytes(bytes: usize, bytes_max: usize) -> Result<(), Error> {
     if bytes <= bytes_max {
         return Ok(());
     }
@@ -388,7 +392,8 @@ pub fn check_write(op: &v1::request::Op) -> Result<(), Error> {
 ///
 /// # Errors
 /// `INVALID_FIELD` for an item without a write.
-pub(crate) fn key_of_item(item: &v1::BatchItem) -> Result<&Bytes, Error> {
+#[doc(hidden)]
+pub fn key_of_item(item: &v1::BatchItem) -> Result<&Bytes, Error> {
     use v1::batch_item::Op;
     match &item.op {
         Some(Op::Put(put)) => Ok(&put.key),

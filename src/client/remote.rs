@@ -51,7 +51,7 @@ pub(crate) enum Repeat {
 
 /// The connections and the map of one client.
 #[derive(Debug)]
-pub(crate) struct RemoteCaller {
+pub struct RemoteCaller {
     /// The addresses that the user gave.
     seeds: Vec<String>,
     connector: Connector,

@@ -88,7 +88,8 @@ impl Routing {
     }
 
     /// The map, for a short look: cheaper than [`Self::map`], but must not be kept across an `.await`.
-    pub(crate) fn look(&self) -> arc_swap::Guard<Arc<Map>> {
+    #[doc(hidden)]
+    pub fn look(&self) -> arc_swap::Guard<Arc<Map>> {
         self.map.load()
     }
 

@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 
 /// The rows and ranges that a transaction has read.
 #[derive(Debug)]
-pub(crate) struct Reads {
+pub struct Reads {
     rows: Vec<v1::RowCheck>,
     ranges: Vec<v1::RangeCheck>,
     /// All rows were valid from this partition time on.
@@ -41,7 +41,7 @@ impl Default for Reads {
 
 impl Reads {
     /// Adds the answer to a read of one row.
-    pub(crate) fn add_row(&mut self, keyspace: &str, key: &Bytes, reply: &v1::GetReply) -> Result<(), Error> {
+    pub fn add_row(&mut self, keyspace: &str, key: &Bytes, reply: &v1::GetReply) -> Result<(), Error> {
         let time = self.add_read(reply.read.as_ref().ok_or_else(mismatched)?)?;
         let (must, read_at) = match &reply.row {
             Some(row) => (Must::Version(row.version), 0),
@@ -54,7 +54,7 @@ impl Reads {
     }
 
     /// Adds a page of a range. It can have read several partitions.
-    pub(crate) fn add_page(&mut self, checks: Vec<v1::RangeCheck>, reads: &[v1::ReadInfo]) -> Result<(), Error> {
+    pub fn add_page(&mut self, checks: Vec<v1::RangeCheck>, reads: &[v1::ReadInfo]) -> Result<(), Error> {
         reads.iter().try_for_each(|read| self.add_read(read).map(|_| ()))?;
         let latest = checks.iter().map(|check| check.read_at).max();
         self.latest_change = self.latest_change.max(latest.unwrap_or(0));
@@ -71,25 +71,25 @@ impl Reads {
     }
 
     /// Whether a row may have changed before another one was read.
-    pub(crate) fn may_be_torn(&self) -> bool {
+    pub fn may_be_torn(&self) -> bool {
         self.latest_change > self.earliest_read
     }
 
     /// Whether all rows are known to have been valid at one moment of the transaction, so that nothing has to be checked
     /// at its end if it writes nothing. Only the clock of a single partition proves that.
-    pub(crate) fn are_of_one_moment(&self) -> bool {
+    pub fn are_of_one_moment(&self) -> bool {
         self.partitions.len() <= 1 && !self.may_be_torn()
     }
 
     /// Notes that everything was found unchanged by these reads.
-    pub(crate) fn confirm(&mut self, reads: &[v1::ReadInfo]) -> Result<(), Error> {
+    pub fn confirm(&mut self, reads: &[v1::ReadInfo]) -> Result<(), Error> {
         let times = reads.iter().map(time_of).collect::<Result<Vec<Version>, Error>>()?;
         self.earliest_read = times.into_iter().min().unwrap_or(self.earliest_read);
         Ok(())
     }
 
     /// The request that checks everything.
-    pub(crate) fn to_request(&self) -> v1::TransactRequest {
+    pub fn to_request(&self) -> v1::TransactRequest {
         v1::TransactRequest { checks: self.rows.clone(), ranges: self.ranges.clone(), ..Default::default() }
     }
 }

@@ -17,10 +17,7 @@ use crate::{
     error::Error,
     tls::{Pin, text},
 };
-use http::HeaderValue;
-#[cfg(feature = "server")]
-use http::{HeaderMap, header::AUTHORIZATION};
-#[cfg(feature = "server")]
+use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
 use sha2::{Digest as _, Sha256};
 use std::{fmt, net::IpAddr, path::PathBuf};
 
@@ -30,7 +27,7 @@ const MARK: &str = "mrd1";
 const BEARER: &str = "Bearer ";
 
 /// The id and the secret of a token. `None`: this is no token.
-pub(crate) fn parts_of(token: &str) -> Option<(&str, &str)> {
+pub fn parts_of(token: &str) -> Option<(&str, &str)> {
     let mut parts = token.split('.');
     let (mark, id, secret) = (parts.next()?, parts.next()?, parts.next()?);
     let is_word = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_alphanumeric());
@@ -39,14 +36,12 @@ pub(crate) fn parts_of(token: &str) -> Option<(&str, &str)> {
 
 /// A request has a token that is none, for example because its end was not copied. It must not count as a request without
 /// a token: in an open cluster it would be answered, and fail only when the cluster is closed.
-#[cfg(feature = "server")]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Damaged;
+pub struct Damaged;
 
 /// The id and the secret of the token in the headers of a request. `None`: there is none. Headers `authorization` of other
 /// schemes, such as `Basic`, are for proxies. `Bearer` alone is what a program sends whose variable for the token is empty.
-#[cfg(feature = "server")]
-pub(crate) fn of_headers(headers: &HeaderMap) -> Result<Option<(&str, &str)>, Damaged> {
+pub fn of_headers(headers: &HeaderMap) -> Result<Option<(&str, &str)>, Damaged> {
     for header in headers.get_all(AUTHORIZATION) {
         let header = header.as_bytes().trim_ascii();
         let (scheme, token) = header.split_at_checked(BEARER.len()).unwrap_or((header, b""));
@@ -63,14 +58,13 @@ pub(crate) fn of_headers(headers: &HeaderMap) -> Result<Option<(&str, &str)>, Da
 }
 
 /// What the cluster knows of a secret.
-#[cfg(feature = "server")]
-pub(crate) fn hash_of(secret: &str) -> [u8; 32] {
+pub fn hash_of(secret: &str) -> [u8; 32] {
     Sha256::digest(secret).into()
 }
 
 /// Where a client has its token from.
 #[derive(Clone)]
-pub(crate) enum TokenSource {
+pub enum TokenSource {
     /// From the program.
     Text(String),
     /// From a file. It is read again for each new connection, so that a token can be replaced while the program runs.
@@ -87,11 +81,11 @@ impl fmt::Debug for TokenSource {
 }
 
 /// A token, ready for use.
-pub(crate) struct Token {
+pub struct Token {
     /// The header `authorization` of requests.
-    pub(crate) header: HeaderValue,
+    pub header: HeaderValue,
     /// The CA of the nodes, if the token names it.
-    pub(crate) pin: Option<Pin>,
+    pub pin: Option<Pin>,
 }
 
 impl TokenSource {
@@ -99,7 +93,7 @@ impl TokenSource {
     ///
     /// # Errors
     /// `INVALID_FIELD` if the file cannot be read, or if there is no token in it.
-    pub(crate) fn read(&self) -> Result<Token, Error> {
+    pub fn read(&self) -> Result<Token, Error> {
         let (text, origin) = match self {
             Self::Text(text) => (text.clone(), "the text".to_owned()),
             Self::File(path) => {
@@ -131,7 +125,7 @@ impl TokenSource {
 ///
 /// # Errors
 /// `INVALID_FIELD` unless the address is on this machine.
-pub(crate) fn check_plain(address: &str) -> Result<(), Error> {
+pub fn check_plain(address: &str) -> Result<(), Error> {
     let host = address.rsplit_once(':').map_or(address, |(host, _port)| host).trim_matches(['[', ']']);
     if host.eq_ignore_ascii_case("localhost") || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()) {
         return Ok(());
@@ -144,20 +138,18 @@ pub(crate) fn check_plain(address: &str) -> Result<(), Error> {
 }
 
 /// A new token.
-#[cfg(feature = "server")]
-pub(crate) struct NewToken {
+pub struct NewToken {
     /// The whole token, for its user.
-    pub(crate) text: String,
+    pub text: String,
     /// Its id.
-    pub(crate) id: String,
+    pub id: String,
     /// What the cluster learns of its secret.
-    pub(crate) sha256: [u8; 32],
+    pub sha256: [u8; 32],
 }
 
-#[cfg(feature = "server")]
 impl NewToken {
     /// Makes a token with 256 random bits, for a cluster whose nodes have certificates of this CA.
-    pub(crate) fn random(pin: Option<Pin>) -> Self {
+    pub fn random(pin: Option<Pin>) -> Self {
         let id = format!("{:08x}", crate::env::random_u64() as u32);
         let secret: String = (0..4).map(|_| format!("{:016x}", crate::env::random_u64())).collect();
         let pin = pin.map(|pin| format!(".{pin}")).unwrap_or_default();
@@ -165,7 +157,7 @@ impl NewToken {
     }
 }
 
-#[cfg(all(test, feature = "server"))]
+#[cfg(test)]
 mod tests {
     use super::*;
     use std::fs;

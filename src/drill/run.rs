@@ -421,7 +421,7 @@ impl Run<'_> {
         RunInfo {
             schema: history::SCHEMA.to_owned(),
             tool: "drill".to_owned(),
-            version: env!("MERIDIAN_VERSION").to_owned(),
+            version: crate::version::of_build().to_owned(),
             seed: settings.seed,
             plan_hash: settings.plan_hash(),
             started_wall_ms: self.started_wall_ms,

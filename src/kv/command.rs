@@ -270,8 +270,8 @@ impl Command {
 
 impl Entry {
     /// The stamp of the command, which tells the parsers' tests from what time an entry is.
-    #[cfg(any(test, fuzzing))]
-    pub(crate) const fn stamp(&self) -> Version {
+    #[must_use]
+    pub const fn stamp(&self) -> Version {
         self.command.stamp
     }
 

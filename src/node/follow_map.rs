@@ -62,7 +62,7 @@ impl Service for MapService {
 }
 
 /// Uses a change of the map for routing, and wakes the task that follows it.
-pub(crate) fn apply(node: &Node, delta: MapDelta) -> DeltaResult {
+pub fn apply(node: &Node, delta: MapDelta) -> DeltaResult {
     let standing = || node.routing.map().node(node.id()).map(|node| node.standing);
     let before = standing();
     let result = node.routing.apply(delta);

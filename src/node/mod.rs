@@ -85,7 +85,7 @@ mod watchers;
 pub use admission::{Admission, Budgets, ROW_BYTES, WritePermit};
 pub use disk::Disk;
 pub use expiry::write_empty_entry;
-pub(crate) use follow_map::apply as apply_map;
+pub use follow_map::apply as apply_map;
 pub use hand_over::hand_over_all;
 pub use health::{Lag, check_serving, diagnose, facts, lag, voters_here};
 pub use history::hold as hold_history;

@@ -102,7 +102,7 @@ impl SingleNode {
     ///
     /// # Errors
     /// When the address is malformed.
-    pub(crate) fn new(name: impl Into<String>, connector: &Connector, address: &str) -> Result<Self, Error> {
+    pub fn new(name: impl Into<String>, connector: &Connector, address: &str) -> Result<Self, Error> {
         Ok(Self { name: name.into(), pipeline: Pipeline::with(connector, address)? })
     }
 }

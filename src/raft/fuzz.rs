@@ -9,7 +9,7 @@ use bytes::Bytes;
 /// Decodes a message and encodes it again. If it can be decoded, the result must come out of a second round unchanged.
 ///
 /// The first byte selects the kind of message.
-pub(crate) fn message(data: &[u8]) {
+pub fn message(data: &[u8]) {
     let Some((kind, body)) = data.split_first() else { return };
     let again: fn(Bytes) -> Result<Bytes, DecodeError> = match kind % 13 {
         0 => |body| {

@@ -27,8 +27,9 @@
 //! * No call into openraft is cancelled. openraft panics if a call is dropped while the replica stops.
 
 mod config;
-#[cfg(any(test, fuzzing))]
-pub(crate) mod fuzz;
+#[cfg(debug_assertions)]
+#[doc(hidden)]
+pub mod fuzz;
 mod group;
 mod idle;
 mod network;

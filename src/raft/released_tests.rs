@@ -15,7 +15,7 @@ use crate::{
             codec::{self, Reader},
         },
     },
-    released_tests::{RELEASES, is_unchanged, recorded},
+    recorded::{RELEASES, is_unchanged, recorded},
     transport::Kind,
 };
 use bytes::Bytes;

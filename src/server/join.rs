@@ -69,7 +69,7 @@ impl Process {
         let identity = self.identity.lock().await;
         let node = identity.node.map_or_else(|| "new".to_owned(), |id| id.to_string());
         let data = if self.data.is_some() { self.config.data.display().to_string() } else { "in memory".to_owned() };
-        tracing::info!(release = env!("MERIDIAN_VERSION"), node, address = self.advertised, data, "starting");
+        tracing::info!(release = crate::version::of_build(), node, address = self.advertised, data, "starting");
         let (Some(cluster_id), Some(id)) = (identity.cluster_id.clone(), identity.node) else { return Ok(()) };
         let map = match self.data.as_ref().map(|data| data.map()).transpose()?.flatten() {
             Some(bytes) => Map::decode(&bytes).map_err(|error| DataDirError::Damaged {

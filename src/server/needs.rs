@@ -58,7 +58,7 @@ pub(super) fn unknown_method(head: &http::request::Parts) -> Option<Status> {
     if need_of(path).is_some() || !head.headers.get(CONTENT_TYPE).is_some_and(is_grpc) {
         return None;
     }
-    let message = format!("this node has no method {path}; it runs release {}", env!("MERIDIAN_VERSION"));
+    let message = format!("this node has no method {path}; it runs release {}", crate::version::of_build());
     let status = status_of(&Error::new(Reason::VersionMismatch, message));
     // Other libraries know the cause only by this code.
     Some(Status::with_details(Code::Unimplemented, status.message(), Bytes::copy_from_slice(status.details())))

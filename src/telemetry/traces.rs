@@ -91,7 +91,7 @@ pub fn install(endpoint: &str, share: f64, instance: String) -> Result<(), Strin
         .with_scheduled_delay(SEND_EVERY)
         .build();
     let process =
-        [KeyValue::new("service.version", env!("MERIDIAN_VERSION")), KeyValue::new("service.instance.id", instance)];
+        [KeyValue::new("service.version", crate::version::of_build()), KeyValue::new("service.instance.id", instance)];
     let service = SdkProvidedResourceDetector.detect().get(&Key::new("service.name"));
     let service = service.filter(|name| !name.as_str().starts_with(UNNAMED)).unwrap_or_else(|| SERVICE.into());
     let provider = SdkTracerProvider::builder()

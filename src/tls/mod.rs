@@ -28,7 +28,7 @@ mod files;
 mod pin;
 mod read_ahead;
 mod stream;
-pub(crate) mod text;
+pub mod text;
 
 pub use pin::Pin;
 pub use stream::Stream;

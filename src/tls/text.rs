@@ -9,7 +9,7 @@ use std::{fs, io, path::Path};
 ///
 /// # Errors
 /// When the file cannot be read, or is damaged UTF-16.
-pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
+pub fn read(path: &Path) -> io::Result<Vec<u8>> {
     plain(fs::read(path)?)
 }
 

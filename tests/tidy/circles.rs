@@ -45,7 +45,13 @@ fn segments(path: &str) -> Module {
 }
 
 fn module_of(file: &File<'_>) -> Module {
-    file.path.trim_end_matches(".rs").trim_end_matches("/mod").split('/').map(str::to_owned).collect()
+    file.path
+        .trim_end_matches(".rs")
+        .trim_end_matches("/mod")
+        .trim_end_matches("/lib")
+        .split('/')
+        .map(str::to_owned)
+        .collect()
 }
 
 impl Crate {

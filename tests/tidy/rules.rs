@@ -58,7 +58,8 @@ const LAYERS: &[(&str, &str)] = &[
 ];
 
 /// The places that may name `proto::`: where messages are encoded, decoded and sent.
-const WIRE: &[&str] = &["proto.rs", "server/", "client/", "cli/", "proof/", "drill/", "transport/tcp/", "fuzz.rs"];
+const WIRE: &[&str] =
+    &["proto.rs", "proto/", "server/", "client/", "cli/", "proof/", "drill/", "transport/tcp/", "fuzz.rs"];
 
 /// The labels of metrics. Everybody may read `/metrics`, so no label has a key, a keyspace or a user as its value.
 const LABELS: &[&str] = &["budget", "by", "code", "consistency", "kind", "method", "role", "state", "version"];
@@ -74,7 +75,7 @@ const OTHER_WORDS: &[(&str, &str)] = &[
 
 /// The module of the crate to which a file belongs: the first part of its path.
 fn module<'a>(file: &File<'a>) -> &'a str {
-    file.path.split('/').next().unwrap_or_default().trim_end_matches(".rs")
+    file.path.trim_start_matches("base/").split('/').next().unwrap_or_default().trim_end_matches(".rs")
 }
 
 pub(crate) fn is_test_file(file: &File<'_>) -> bool {
@@ -87,7 +88,7 @@ fn product_paths(file: &File<'_>) -> Vec<(usize, String)> {
     if is_test_file(file) {
         return Vec::new();
     }
-    let inner = file.path.trim_end_matches(".rs").trim_end_matches("/mod");
+    let inner = file.path.trim_end_matches(".rs").trim_end_matches("/mod").trim_end_matches("/lib");
     let up = "super::".repeat(inner.split('/').count());
     let in_crate = |path: String| match path.strip_prefix(&up) {
         Some(rest) => format!("crate::{rest}"),
@@ -161,7 +162,7 @@ fn wire_types(file: &File<'_>) -> Vec<String> {
 
 fn spawning(file: &File<'_>) -> Vec<String> {
     const SPAWNS: &[&str] = &["tokio::spawn", "tokio::task::spawn", "tokio::task::spawn_local", "task::spawn"];
-    if file.path == "env.rs" {
+    if module(file) == "env" {
         return Vec::new();
     }
     faults_at(file, |path| {
@@ -171,7 +172,7 @@ fn spawning(file: &File<'_>) -> Vec<String> {
 
 fn clocks(file: &File<'_>) -> Vec<String> {
     const CLOCKS: &[&str] = &["std::time::Instant", "std::time::SystemTime", "rustix::time"];
-    if file.path == "env.rs" {
+    if module(file) == "env" {
         return Vec::new();
     }
     faults_at(file, |path| {

@@ -4,6 +4,25 @@
 //! This is not a parser of Rust. It knows comments, literals, braces and `use` declarations, which is all that the
 //! rules need.
 
+/// The text of a file below `src/`, with paths as the crate `meridian` would write them. In `kv/state.rs`, `crate::Store`
+/// becomes `crate::kv::Store`, and `meridian_base::key` becomes `crate::key`. So one form of path serves all rules.
+#[must_use]
+pub(crate) fn with_full_paths(path: &str, text: &str) -> String {
+    match path.split_once('/') {
+        None | Some(("base", _)) => text.to_owned(),
+        Some((layer, _)) => {
+            let text = text.replace("crate::", &format!("crate::{layer}::"));
+            text.replace("meridian_base::", "crate::").replace("meridian_", "crate::")
+        }
+    }
+}
+
+#[test]
+fn paths_of_all_layers_get_one_form() {
+    let text = "use crate::Store; use meridian_base::key; use meridian_raft::Group;";
+    assert_eq!(with_full_paths("kv/state.rs", text), "use crate::kv::Store; use crate::key; use crate::raft::Group;");
+}
+
 /// The code of a file. Comments and the content of literals are replaced by blanks, so that lines and columns stay.
 #[must_use]
 pub(crate) fn code_of(source: &str) -> String {

@@ -46,9 +46,8 @@ mod watch;
 mod write_sessions;
 
 pub use caller::{Caller, Question};
-#[cfg(feature = "server")]
-pub(crate) use watch::RowWatch;
-pub(crate) use watch::{OLDEST_TOKEN_FACT, WatchBatch};
+#[doc(hidden)]
+pub use watch::{OLDEST_TOKEN_FACT, RowWatch, WatchBatch};
 
 use self::{dispatcher::REFRESH_MAX, fields::written_key, partition_client::PartitionClient};
 use super::{query, routing::Routing};
@@ -137,7 +136,8 @@ impl<C: Caller> Router<C> {
     /// The futures of a plain read or write are kept small, because one exists for each request under way. So `op` is
     /// passed by reference, and the futures of all other operations are boxed, here and in the functions that this one
     /// calls.
-    pub(crate) async fn execute_op(&self, op: &mut request::Op, deadline: Instant) -> Result<reply::Result, Error> {
+    #[doc(hidden)]
+    pub async fn execute_op(&self, op: &mut request::Op, deadline: Instant) -> Result<reply::Result, Error> {
         use request::Op;
         use std::mem::take;
         match op {
@@ -173,7 +173,8 @@ impl<C: Caller> Router<C> {
     }
 
     /// Executes a write to one row, as [`Self::execute_op`] does.
-    pub(crate) async fn write_row(&self, op: &mut request::Op, deadline: Instant) -> Result<v1::WriteReply, Error> {
+    #[doc(hidden)]
+    pub async fn write_row(&self, op: &mut request::Op, deadline: Instant) -> Result<v1::WriteReply, Error> {
         let written = async {
             let (keyspace, _) = written_key(op).ok_or_else(|| Error::field("op", "not a write"))?;
             let keyspace = self.keyspace(keyspace, deadline).await?;

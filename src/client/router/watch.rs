@@ -45,12 +45,12 @@ const BYTES_ENOUGH: usize = 1 << 20;
 const BEGIN_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Name of the fact with the oldest token that still works, in hexadecimal.
-pub(crate) const OLDEST_TOKEN_FACT: &str = "oldest_token";
+pub const OLDEST_TOKEN_FACT: &str = "oldest_token";
 
 type Answer = (u64, Result<(Coverage, v1::Changes), Error>);
 
 /// A watch that goes on until it is dropped.
-pub(crate) struct RowWatch<C: Caller> {
+pub struct RowWatch<C: Caller> {
     router: Router<C>,
     keyspace: KeyspaceInfo,
     request: v1::WatchRowsRequest,
@@ -69,8 +69,9 @@ pub(crate) struct RowWatch<C: Caller> {
 
 /// Changes of one partition, and what was seen with them.
 #[derive(Clone, Debug)]
-pub(crate) struct WatchBatch {
-    pub(crate) changes: Vec<v1::RowChange>,
+pub struct WatchBatch {
+    /// The changes, in the order of their versions.
+    pub changes: Vec<v1::RowChange>,
     /// The position before them.
     pub(crate) before: Option<ChangesPosition>,
     progress: WatchProgress,
@@ -81,7 +82,7 @@ pub(crate) struct WatchBatch {
 impl WatchBatch {
     /// The token to continue after this position in the changes, or after all of them. `None` if the watch has not begun
     /// for all keys.
-    pub(crate) fn token(&self, position: Option<&ChangesPosition>) -> Option<Bytes> {
+    pub fn token(&self, position: Option<&ChangesPosition>) -> Option<Bytes> {
         self.progress.token(self.cell, position)
     }
 }
@@ -91,7 +92,8 @@ impl<C: Caller> Router<C> {
     ///
     /// # Errors
     /// `KEYSPACE_UNKNOWN`, `PAGE_TOKEN_INVALID`, and as for the range of a scan.
-    pub(crate) async fn watch(&self, mut request: v1::WatchRowsRequest) -> Result<RowWatch<C>, Error> {
+    #[doc(hidden)]
+    pub async fn watch(&self, mut request: v1::WatchRowsRequest) -> Result<RowWatch<C>, Error> {
         let keyspace = self.keyspace(&request.keyspace, Instant::now() + BEGIN_DEADLINE).await?;
         let whole = query::span_of_query(keyspace.kind, request.range.as_ref(), &request.prefix)?;
         let mut progress = WatchProgress::new(keyspace.id, keyspace.layout, whole);
@@ -174,7 +176,7 @@ impl<C: Caller> RowWatch<C> {
     /// # Errors
     /// `HISTORY_COMPACTED`, with the oldest token that still works in its facts. Errors that may pass, only if they have
     /// lasted for half a minute.
-    pub(crate) async fn next(&mut self) -> Result<WatchBatch, Error> {
+    pub async fn next(&mut self) -> Result<WatchBatch, Error> {
         loop {
             if self.returned_at.is_none() && self.progress.has_begun() {
                 return Ok(self.batch(Vec::new(), 0, None));

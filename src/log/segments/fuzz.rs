@@ -9,7 +9,7 @@ use std::{fs, path::Path};
 /// Opens a log in `dir` that has one segment, made of `data`. The first byte says how. If it is odd, the other bytes
 /// are the content of the segment. If it is even, they are payloads of frames, each after a length of one byte. The
 /// frames then get correct checksums, so that the decoder sees the payloads.
-pub(crate) fn segment(dir: &Path, data: &[u8]) {
+pub fn segment(dir: &Path, data: &[u8]) {
     let Some((form, mut rest)) = data.split_first() else { return };
     const ID: u64 = 7;
     let mut bytes = SegmentHead { id: ID, segment: 1, first: 1 }.encode();

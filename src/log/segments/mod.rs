@@ -44,8 +44,9 @@
 mod closed;
 mod files;
 mod frame;
-#[cfg(any(test, fuzzing))]
-pub(crate) mod fuzz;
+#[cfg(debug_assertions)]
+#[doc(hidden)]
+pub mod fuzz;
 mod index;
 mod queue;
 mod read;

@@ -154,7 +154,7 @@ fn figures(process: &Process, elapsed: Duration) -> Option<NodeFigures> {
         ReadFigures { level, by_leaders, by_followers, by_learners, times, staleness_us }
     });
     Some(NodeFigures {
-        version: env!("MERIDIAN_VERSION").to_owned(),
+        version: crate::version::of_build().to_owned(),
         elapsed_ms: elapsed.as_millis() as u64,
         syncs: running.syncs.as_ref().map(|syncs| sync(syncs.take())),
         budgets: running.responder.node().budgets().into_iter().map(budget).collect(),

@@ -4,7 +4,7 @@ use super::wire::{self, Incoming};
 use bytes::BytesMut;
 
 /// Decodes frames until there are no more. Each frame must be the same after it was encoded and decoded again.
-pub(crate) fn frames(data: &[u8]) {
+pub fn frames(data: &[u8]) {
     let mut buffer = BytesMut::from(data);
     while let Ok(Some(next)) = wire::decode_next(&mut buffer) {
         let Incoming::Frame(frame) = next else { continue };

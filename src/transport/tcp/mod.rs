@@ -15,8 +15,9 @@
 //! * each lane limits the number and the bytes of waiting frames. Clients' requests and their answers can use only half
 //!   of that. So they cannot fill a lane, and a vote waits behind at most half a queue of them.
 
-#[cfg(any(test, fuzzing))]
-pub(crate) mod fuzz;
+#[cfg(debug_assertions)]
+#[doc(hidden)]
+pub mod fuzz;
 mod levels;
 mod serve;
 #[cfg(test)]

@@ -381,7 +381,7 @@ fn connected_nodes_know_each_others_feature_level() {
 
 #[tokio::test]
 async fn a_node_of_the_first_release_is_refused_when_the_level_has_been_raised() {
-    let recorded = std::fs::read(crate::released_tests::recorded("0.1", "hello.bin")).unwrap();
+    let recorded = include_bytes!("../../../tests/released/0.1/hello.bin").to_vec();
     let hello = internal::Hello::decode(recorded.as_slice()).unwrap();
     let (caller, me) = (NodeId(hello.from), NodeId(hello.to));
     let endpoint = Endpoint::new(me, super::super::memory::MemoryNetwork::new(1).port(me));
