@@ -166,15 +166,15 @@
 #[cfg(feature = "server")]
 pub mod control;
 pub mod env;
-pub mod error;
-pub mod feature;
-pub mod key;
-pub mod plant;
+pub use meridian_base::error;
+pub use meridian_base::feature;
+pub use meridian_base::key;
+pub use meridian_base::plant;
 pub mod proto;
 #[cfg(feature = "server")]
 pub mod telemetry;
 pub mod tls;
-pub mod version;
+pub use meridian_base::version;
 // Layer 1: pure logic.
 #[cfg(feature = "server")]
 pub mod kv;

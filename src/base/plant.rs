@@ -287,7 +287,7 @@ mod tests {
 
     #[test]
     fn every_bug_has_a_place() {
-        let mut sources = vec![std::path::PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/src"))];
+        let mut sources = vec![std::path::PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))];
         let mut text = String::new();
         while let Some(path) = sources.pop() {
             if path.is_dir() {

@@ -1,0 +1,7 @@
+//! The types that all layers of Meridian share. Nothing here sees a clock, a task, a socket or a file.
+
+pub mod error;
+pub mod feature;
+pub mod key;
+pub mod plant;
+pub mod version;
