@@ -170,7 +170,7 @@ pub use meridian_base::error;
 pub use meridian_base::feature;
 pub use meridian_base::key;
 pub use meridian_base::plant;
-pub mod proto;
+pub use meridian_proto as proto;
 #[cfg(feature = "server")]
 pub mod telemetry;
 pub mod tls;

@@ -1723,10 +1723,10 @@ pub mod kv_client {
         pub async fn pipeline(
             &mut self,
             request: impl tonic::IntoStreamingRequest<
-                Message = crate::proto::batch::Requests,
+                Message = crate::batch::Requests,
             >,
         ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<crate::proto::batch::Replies>>,
+            tonic::Response<tonic::codec::Streaming<crate::batch::Replies>>,
             tonic::Status,
         > {
             self.inner
@@ -1856,7 +1856,7 @@ pub mod kv_server {
         ) -> std::result::Result<tonic::Response<super::LeaseReply>, tonic::Status>;
         /// Server streaming response type for the Pipeline method.
         type PipelineStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<crate::proto::batch::Replies, tonic::Status>,
+                Item = std::result::Result<crate::batch::Replies, tonic::Status>,
             >
             + std::marker::Send
             + 'static;
@@ -1864,7 +1864,7 @@ pub mod kv_server {
         /// can differ from that of the requests. `Reply.id` tells which request an answer belongs to.
         async fn pipeline(
             &self,
-            request: tonic::Request<tonic::Streaming<crate::proto::batch::Requests>>,
+            request: tonic::Request<tonic::Streaming<crate::batch::Requests>>,
         ) -> std::result::Result<tonic::Response<Self::PipelineStream>, tonic::Status>;
     }
     /// Reads and writes rows.
@@ -2606,9 +2606,9 @@ pub mod kv_server {
                     struct PipelineSvc<T: Kv>(pub Arc<T>);
                     impl<
                         T: Kv,
-                    > tonic::server::StreamingService<crate::proto::batch::Requests>
+                    > tonic::server::StreamingService<crate::batch::Requests>
                     for PipelineSvc<T> {
-                        type Response = crate::proto::batch::Replies;
+                        type Response = crate::batch::Replies;
                         type ResponseStream = T::PipelineStream;
                         type Future = BoxFuture<
                             tonic::Response<Self::ResponseStream>,
@@ -2617,7 +2617,7 @@ pub mod kv_server {
                         fn call(
                             &mut self,
                             request: tonic::Request<
-                                tonic::Streaming<crate::proto::batch::Requests>,
+                                tonic::Streaming<crate::batch::Requests>,
                             >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);

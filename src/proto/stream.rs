@@ -205,7 +205,7 @@ impl Received {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::batch::Items;
+    use crate::batch::Items;
     use proptest::prelude::*;
     use prost::Message as _;
     use v1::reply;

@@ -33,8 +33,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         .out_dir(&out)
         .bytes(".")
         .btree_map(".")
-        .extern_path(".meridian.v1.PipelineRequest", "crate::proto::batch::Requests")
-        .extern_path(".meridian.v1.PipelineReply", "crate::proto::batch::Replies")
+        .extern_path(".meridian.v1.PipelineRequest", "crate::batch::Requests")
+        .extern_path(".meridian.v1.PipelineReply", "crate::batch::Replies")
         .compile_fds(descriptors)?;
 
     let generated = GENERATED.map(|name| format!("generated/{name}"));

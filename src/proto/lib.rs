@@ -3,13 +3,13 @@
 /// The public API, `meridian.v1`.
 #[allow(missing_docs, clippy::all, unreachable_pub, unused_qualifications, reason = "generated; documented in proto/")]
 pub mod v1 {
-    include!("../proto/generated/meridian.v1.rs");
+    include!("../../proto/generated/meridian.v1.rs");
 }
 
 /// The API between nodes, `meridian.internal.v1`.
 #[allow(missing_docs, clippy::all, unreachable_pub, unused_qualifications, reason = "generated; documented in proto/")]
 pub mod internal {
-    include!("../proto/generated/meridian.internal.v1.rs");
+    include!("../../proto/generated/meridian.internal.v1.rs");
 }
 
 pub mod batch;
@@ -19,13 +19,13 @@ pub mod rows;
 pub mod stream;
 
 /// Descriptors of the public services, for reflection.
-pub const DESCRIPTORS: &[u8] = include_bytes!("../proto/generated/meridian_v1.bin");
+pub const DESCRIPTORS: &[u8] = include_bytes!("../../proto/generated/meridian_v1.bin");
 
 /// Largest HTTP/2 frame that nodes accept. With the usual 16 KiB, a message of 300 KB would take 18 frames, and each
 /// frame costs the sender a system call and the receiver two copies.
 pub const HTTP2_FRAME_BYTES: u32 = 256 << 10;
 
-use crate::{
+use meridian_base::{
     error::{Error, Hint, Outcome, Reason},
     key::{NodeId, PartitionId},
 };
@@ -195,7 +195,7 @@ pub fn error_of(status: &tonic::Status) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::ErrorKind;
+    use meridian_base::error::ErrorKind;
 
     #[test]
     fn a_status_fits_into_the_headers_that_clients_take() {
