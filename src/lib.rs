@@ -177,7 +177,7 @@ pub mod tls;
 pub use meridian_base::version;
 // Layer 1: pure logic.
 #[cfg(feature = "server")]
-pub mod kv;
+pub use meridian_kv as kv;
 pub mod placement;
 // Layer 2: consensus, disk and network.
 #[cfg(feature = "server")]

@@ -1,8 +1,8 @@
 //! Which keys a partition owns, and which part of a request lies in it.
 
-use crate::error::{Error, Reason};
-use crate::key::{Layout, Span, Tokens, printable, token};
 use bytes::Bytes;
+use meridian_base::error::{Error, Reason};
+use meridian_base::key::{Layout, Span, Tokens, printable, token};
 
 /// The epoch of a partition that has never been split or merged.
 const EPOCH_FIRST: u64 = 1;

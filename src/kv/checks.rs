@@ -12,8 +12,8 @@ use super::bounds::{Bounds, NotOwned};
 use super::codec::{DecodeError, Reader, put_bytes, put_span, put_tokens, put_u64, put_varint};
 use super::condition::Condition;
 use super::table::{PackedRow, Table};
-use crate::key::{Span, Tokens, Version, successor, token};
 use bytes::Bytes;
+use meridian_base::key::{Span, Tokens, Version, successor, token};
 
 /// The rows and ranges that a transaction depends on.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

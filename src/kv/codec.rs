@@ -4,9 +4,9 @@
 //! bytes. It does not trust a length that it reads: it allocates memory only after it has checked that the buffer has
 //! as many bytes.
 
-use crate::key::{Span, Tokens};
 use bytes::Bytes;
 use crc32fast::Hasher;
+use meridian_base::key::{Span, Tokens};
 use std::{fmt, sync::LazyLock};
 
 /// Bytes that cannot be decoded.

@@ -12,8 +12,8 @@ use super::codec::{DecodeError, Reader, VARINT_BYTES_MAX};
 use super::codec::{crc, put_bytes, put_span, put_tokens, put_u64, put_varint};
 use super::condition::Condition;
 use super::extra::Hold;
-use crate::key::{Span, Tokens, Version};
 use bytes::Bytes;
+use meridian_base::key::{Span, Tokens, Version};
 
 /// The format that [`Command::encode`] writes.
 const COMMAND_FORMAT: u8 = 1;

@@ -2,8 +2,8 @@
 
 use super::codec::{DecodeError, Reader, put_bytes, put_u64};
 use super::table::{Expiry, RowRef};
-use crate::key::Version;
 use bytes::Bytes;
+use meridian_base::key::Version;
 
 /// What must hold for a row before it is written.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -5,7 +5,7 @@
 
 use super::codec::{DecodeError, Reader, mix, put_bytes, put_u64, put_varint};
 use super::table::{Expiry, Exported, PackedRow, Recorded};
-use crate::key::{Version, version_at};
+use meridian_base::key::{Version, version_at};
 use std::collections::BTreeMap;
 
 /// Tells the partition to keep the rows that are overwritten or removed, for a while.

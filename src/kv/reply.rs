@@ -4,9 +4,9 @@ use super::bounds::NotOwned;
 use super::checks::Failed;
 use super::codec::{DecodeError, Reader, put_bytes, put_span, put_tokens, put_u64, put_varint};
 use super::table::{Expiry, Row};
-use crate::error::{Error, Outcome, Reason};
-use crate::key::{Span, Tokens, VERSION_COUNTER_BITS, Version, printable};
 use bytes::Bytes;
+use meridian_base::error::{Error, Outcome, Reason};
+use meridian_base::key::{Span, Tokens, VERSION_COUNTER_BITS, Version, printable};
 
 /// The reply to one write of a command.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -15,8 +15,8 @@
 //! [`Store::reshape`]: super::Store::reshape
 
 use super::codec::{DecodeError, Reader, put_bytes, put_u64, put_varint};
-use crate::key::{NodeId, PartitionId, Replica, ReplicaId};
 use bytes::Bytes;
+use meridian_base::key::{NodeId, PartitionId, Replica, ReplicaId};
 
 /// First byte of an encoded [`Reshape`]. An encoded [`Command`](super::Command) begins with another byte.
 const RESHAPE_FORMAT: u8 = 0x81;

@@ -27,8 +27,8 @@
 use super::codec::{DecodeError, Reader, mix, put_u64, put_varint};
 use super::command::Session;
 use super::reply::{self, Answer, Effect, Refusal};
-use crate::key::{Version, version_at};
-use crate::plant::{Bug, planted};
+use meridian_base::key::{Version, version_at};
+use meridian_base::plant::{Bug, planted};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 

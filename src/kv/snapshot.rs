@@ -33,9 +33,9 @@ use super::extra::{Extra, put_change, read_change};
 use super::session::{Clients, SessionLimits, Sessions};
 use super::state::State;
 use super::table::{History, Horizons, PackedRow, Position, Recorded, Table, decode_row};
-use crate::key::{Layout, Span, Version};
-use crate::plant::{Bug, planted};
 use bytes::Bytes;
+use meridian_base::key::{Layout, Span, Version};
+use meridian_base::plant::{Bug, planted};
 use std::fmt;
 use std::ops::Bound::{Excluded, Unbounded};
 

@@ -5,7 +5,7 @@ use super::codec::mix;
 use super::extra::Extra;
 use super::session::Sessions;
 use super::table::Table;
-use crate::key::Version;
+use meridian_base::key::Version;
 
 /// Replicas that have applied the same entries have equal states.
 #[derive(Debug)]

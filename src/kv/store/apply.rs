@@ -13,16 +13,16 @@
 //! the same order, so they come to the same state and the same replies.
 
 use super::Store;
-use crate::key::{Span, Tokens, VERSION_COUNTER_BITS, Version};
-use crate::kv::bounds::NotOwned;
-use crate::kv::checks::Failed;
-use crate::kv::command::{Action, Entry, Item, Lifetime, Op, Transaction, Write};
-use crate::kv::condition::Condition;
-use crate::kv::reply::{Answer, Committed, Effect, ItemResult, RangeDeletion, Refusal, Reply};
-use crate::kv::state::State;
-use crate::kv::table::{Expiry, PREFETCH_ROWS_MAX, PackedRow, RowRef};
-use crate::plant::{Bug, planted};
+use crate::bounds::NotOwned;
+use crate::checks::Failed;
+use crate::command::{Action, Entry, Item, Lifetime, Op, Transaction, Write};
+use crate::condition::Condition;
+use crate::reply::{Answer, Committed, Effect, ItemResult, RangeDeletion, Refusal, Reply};
+use crate::state::State;
+use crate::table::{Expiry, PREFETCH_ROWS_MAX, PackedRow, RowRef};
 use bytes::Bytes;
+use meridian_base::key::{Span, Tokens, VERSION_COUNTER_BITS, Version};
+use meridian_base::plant::{Bug, planted};
 
 /// What an item will do to its row. Decided before anything changes.
 enum Step<'a> {

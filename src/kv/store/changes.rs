@@ -1,11 +1,11 @@
 //! Reads what has changed in a range of keys: [`Store::changes`], for clients that watch keys.
 
 use super::Store;
-use crate::key::{Layout, Span, Tokens, Version};
-use crate::kv::bounds::NotOwned;
-use crate::kv::table::{Change, PackedRow, Position};
-use crate::plant::{Bug, planted};
+use crate::bounds::NotOwned;
+use crate::table::{Change, PackedRow, Position};
 use bytes::Bytes;
+use meridian_base::key::{Layout, Span, Tokens, Version};
+use meridian_base::plant::{Bug, planted};
 
 /// Most changes that are looked at for one page, whatever its limits are. Writers wait while a page is read.
 const CHANGES_EXAMINED_MAX: usize = 16_384;
@@ -144,6 +144,6 @@ impl Store {
 
 /// Bytes of the key and the values of a change.
 fn size(change: &Change<'_>) -> u64 {
-    let value = |row: Option<crate::kv::RowRef<'_>>| row.map_or(0, |row| row.value.len());
+    let value = |row: Option<crate::RowRef<'_>>| row.map_or(0, |row| row.value.len());
     (change.key.len() + value(change.row) + value(change.before)) as u64
 }

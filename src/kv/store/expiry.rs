@@ -10,12 +10,12 @@
 //! Invariant: a sealed partition removes nothing, because its rows must not change until it is unsealed.
 
 use super::Store;
-use crate::kv::table::Expiry;
+use crate::table::Expiry;
 use bytes::Bytes;
 
 /// Most rows that one entry removes because their time has come. The next entry removes more. This number is part of the
 /// format: replicas with different numbers would have different rows.
-pub(in crate::kv) const ENDED_ROWS_MAX: usize = 4_096;
+pub(crate) const ENDED_ROWS_MAX: usize = 4_096;
 
 impl Store {
     /// Removes the rows that have ended at the time of the entry that is being applied. They get a version of their own,

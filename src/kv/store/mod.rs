@@ -17,7 +17,7 @@ mod scan;
 
 pub use changes::{Changes, ChangesSpec, NoChanges};
 #[cfg(test)]
-pub(in crate::kv) use expiry::ENDED_ROWS_MAX;
+pub(crate) use expiry::ENDED_ROWS_MAX;
 pub use reshape::Child;
 pub use scan::{Page, SCAN_EXAMINED_MAX, ScanSpec, ScannedRow};
 
@@ -27,9 +27,9 @@ use super::session::{SessionLimits, Sessions};
 use super::snapshot::{Restore, RunningSnapshot, SnapshotError};
 use super::state::State;
 use super::table::{Row, RowRef, Table};
-use crate::key::{Layout, Span, Version};
-use crate::plant::{Bug, planted};
 use bytes::Bytes;
+use meridian_base::key::{Layout, Span, Version};
+use meridian_base::plant::{Bug, planted};
 
 /// Most bytes of the history that goes with a partition into the one that it is merged into, below feature level 3.
 const EXPORTED_HISTORY_BYTES_MAX: u64 = 1 << 20;
@@ -252,7 +252,7 @@ impl Store {
 
     /// A checksum of the rows.
     #[cfg(test)]
-    pub(in crate::kv) fn table_digest(&self) -> u64 {
+    pub(crate) fn table_digest(&self) -> u64 {
         self.state.table.digest()
     }
 

@@ -9,15 +9,15 @@
 //!   neither side can have applied it.
 
 use super::Store;
-use crate::key::{Layout, SEED_INDEX, Span, position_of_token, token};
-use crate::kv::bounds::Bounds;
-use crate::kv::reshape::{Change, Reshape, Split};
-use crate::kv::session::Sessions;
-use crate::kv::snapshot::Restore;
-use crate::kv::state::State;
-use crate::kv::table::History;
-use crate::plant::{Bug, planted};
+use crate::bounds::Bounds;
+use crate::reshape::{Change, Reshape, Split};
+use crate::session::Sessions;
+use crate::snapshot::Restore;
+use crate::state::State;
+use crate::table::History;
 use bytes::Bytes;
+use meridian_base::key::{Layout, SEED_INDEX, Span, position_of_token, token};
+use meridian_base::plant::{Bug, planted};
 
 /// A store with more rows looks at a sample of them to find its middle.
 const SPLIT_ROWS_READ_MAX: u64 = if cfg!(test) { 500 } else { 65_536 };

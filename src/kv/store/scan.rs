@@ -1,11 +1,11 @@
 //! Reads a range page by page: [`Store::scan`] reads one page of the part that lies in this partition.
 
 use super::Store;
-use crate::key::{Layout, Span, Tokens, Version, successor};
-use crate::kv::bounds::{NotOwned, Part};
-use crate::kv::table::{PREFETCH_LINES, PackedRow, prefetch_ahead};
-use crate::plant::{Bug, planted};
+use crate::bounds::{NotOwned, Part};
+use crate::table::{PREFETCH_LINES, PackedRow, prefetch_ahead};
 use bytes::Bytes;
+use meridian_base::key::{Layout, Span, Tokens, Version, successor};
+use meridian_base::plant::{Bug, planted};
 
 /// Most rows that are looked at for one page, whatever its limits are. Writers wait while a page is read, so this
 /// bounds how long they wait.
@@ -41,9 +41,9 @@ pub struct ScannedRow<'a> {
 impl<'a> ScannedRow<'a> {
     /// Key and row; the value is empty if only keys were asked for.
     #[cfg(test)]
-    pub(in crate::kv) fn parts(&self) -> (&'a [u8], crate::kv::RowRef<'a>) {
+    pub(crate) fn parts(&self) -> (&'a [u8], crate::RowRef<'a>) {
         let (key, row) = self.row.parts();
-        (key, if self.keys_only { crate::kv::RowRef { value: &[], ..row } } else { row })
+        (key, if self.keys_only { crate::RowRef { value: &[], ..row } } else { row })
     }
 
     /// The version, and the other fields as the API's `Row` message encodes them.

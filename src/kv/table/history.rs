@@ -18,9 +18,9 @@
 //! * entries are forgotten in the order of their versions.
 
 use super::row::{PackedRow, RowRef};
-use crate::key::{Layout, Version, position, successor};
-use crate::plant::{Bug, planted};
 use bytes::Bytes;
+use meridian_base::key::{Layout, Version, position, successor};
+use meridian_base::plant::{Bug, planted};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
@@ -36,10 +36,10 @@ type Key = Arc<[u8]>;
 
 /// Horizons by the first position of their interval. An interval ends where the next one begins, and the first one begins
 /// with the empty position.
-pub(in crate::kv) type Horizons = BTreeMap<Bytes, Version>;
+pub(crate) type Horizons = BTreeMap<Bytes, Version>;
 
 /// A change in a snapshot: its version and key, and the row before it.
-pub(in crate::kv) type Recorded = (Version, Box<[u8]>, Option<PackedRow>);
+pub(crate) type Recorded = (Version, Box<[u8]>, Option<PackedRow>);
 
 /// Up to where changes have been read.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -73,16 +73,16 @@ pub struct Change<'a> {
 
 /// The newest changes of a partition, for the neighbour that it is merged into, as releases before feature level 3 know it.
 #[derive(Clone, Debug, Default)]
-pub(in crate::kv) struct Exported {
+pub(crate) struct Exported {
     /// Changes up to this version are missing.
-    pub(in crate::kv) horizon: Version,
+    pub(crate) horizon: Version,
     /// In ascending order of version and key, with the row before the change.
-    pub(in crate::kv) changes: Vec<Recorded>,
+    pub(crate) changes: Vec<Recorded>,
 }
 
 /// The changes of a partition's rows that are remembered.
 #[derive(Debug)]
-pub(in crate::kv) struct History {
+pub(crate) struct History {
     changes: BTreeMap<(Version, Key), Option<PackedRow>>,
     by_key: BTreeSet<(Key, Version)>,
     /// Changes up to this version may have been forgotten. The partitions that this one was merged from can differ.
@@ -94,7 +94,7 @@ pub(in crate::kv) struct History {
 
 impl History {
     /// A history that begins now. It knows nothing of the changes up to version `since`.
-    pub(in crate::kv) fn new(since: Version) -> Self {
+    pub(crate) fn new(since: Version) -> Self {
         Self {
             changes: BTreeMap::new(),
             by_key: BTreeSet::new(),
@@ -105,26 +105,26 @@ impl History {
     }
 
     /// A history that continues one from a snapshot.
-    pub(in crate::kv) fn restored(last_change: Version, horizons: Horizons, changes: Vec<Recorded>) -> Self {
+    pub(crate) fn restored(last_change: Version, horizons: Horizons, changes: Vec<Recorded>) -> Self {
         let mut history = Self { horizons, ..Self::new(last_change) };
         changes.into_iter().for_each(|(version, key, before)| history.record(&key, version, before));
         history
     }
 
-    pub(in crate::kv) fn horizons(&self) -> &Horizons {
+    pub(crate) fn horizons(&self) -> &Horizons {
         &self.horizons
     }
 
-    pub(in crate::kv) fn last_change(&self) -> Version {
+    pub(crate) fn last_change(&self) -> Version {
         self.last_change
     }
 
-    pub(in crate::kv) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
     /// Adds a change, with the row before it.
-    pub(in crate::kv) fn record(&mut self, key: &[u8], version: Version, before: Option<PackedRow>) {
+    pub(crate) fn record(&mut self, key: &[u8], version: Version, before: Option<PackedRow>) {
         self.last_change = self.last_change.max(version);
         self.add(key, version, before);
     }
@@ -137,7 +137,7 @@ impl History {
     }
 
     /// Forgets the changes up to this version.
-    pub(in crate::kv) fn forget_until(&mut self, mut version: Version) {
+    pub(crate) fn forget_until(&mut self, mut version: Version) {
         if planted(Bug::HistoryDroppedEarly) {
             version = self.last_change.saturating_sub(1);
         }
@@ -147,7 +147,7 @@ impl History {
     }
 
     /// Forgets the oldest changes until the others have at most this many bytes.
-    pub(in crate::kv) fn shrink_to(&mut self, bytes_max: u64) {
+    pub(crate) fn shrink_to(&mut self, bytes_max: u64) {
         while self.bytes > bytes_max && !self.changes.is_empty() {
             self.forget_first();
         }
@@ -167,7 +167,7 @@ impl History {
     }
 
     /// Changes up to this version may have been forgotten, in a partition that has the positions from `start` to `end`.
-    pub(in crate::kv) fn horizon(&self, start: &[u8], end: Option<&[u8]>) -> Version {
+    pub(crate) fn horizon(&self, start: &[u8], end: Option<&[u8]>) -> Version {
         let first = self.horizons.range::<[u8], _>((Unbounded, Included(start))).next_back();
         let others = self.horizons.range::<[u8], _>((Excluded(start), Unbounded));
         let others = others.take_while(|(at, _)| end.is_none_or(|end| at.as_ref() < end));
@@ -175,7 +175,7 @@ impl History {
     }
 
     /// The changes after a position, in the order of version and key, each with the row before it.
-    pub(in crate::kv) fn after<'a>(
+    pub(crate) fn after<'a>(
         &'a self,
         at: &Position,
     ) -> impl Iterator<Item = (Version, &'a [u8], Option<&'a PackedRow>)> + use<'a> {
@@ -189,7 +189,7 @@ impl History {
 
     /// The row of a key after its change with this version, if the key has changed again since: the row before that
     /// change.
-    pub(in crate::kv) fn row_after(&self, key: &[u8], version: Version) -> Option<Option<RowRef<'_>>> {
+    pub(crate) fn row_after(&self, key: &[u8], version: Version) -> Option<Option<RowRef<'_>>> {
         let from = (Key::from(key), version);
         let (next_key, next) = self.by_key.range((Excluded(from), Unbounded)).next()?;
         if **next_key != *key {
@@ -200,7 +200,7 @@ impl History {
     }
 
     /// Removes the changes at positions from `at` on, and returns them as a history of their own.
-    pub(in crate::kv) fn split_off(&mut self, at: &[u8], layout: Layout) -> Self {
+    pub(crate) fn split_off(&mut self, at: &[u8], layout: Layout) -> Self {
         let mut right = Self::new(self.last_change);
         // The child's horizons differ where those of this partition did.
         let first = self.horizon(at, Some(at));
@@ -219,7 +219,7 @@ impl History {
     }
 
     /// Adds the changes of a neighbouring partition whose positions begin at `start`.
-    pub(in crate::kv) fn absorb(&mut self, start: &Bytes, other: Self) {
+    pub(crate) fn absorb(&mut self, start: &Bytes, other: Self) {
         self.last_change = self.last_change.max(other.last_change);
         for (from, horizon) in other.horizons {
             self.horizons.insert(from.max(start.clone()), horizon);
@@ -235,7 +235,7 @@ impl History {
     }
 
     /// A copy of the newest changes, with this many bytes at most.
-    pub(in crate::kv) fn newest(&self, bytes_max: u64) -> Self {
+    pub(crate) fn newest(&self, bytes_max: u64) -> Self {
         let mut newest = Self { horizons: self.horizons.clone(), ..Self::new(self.last_change) };
         for ((version, key), before) in self.changes.iter().rev() {
             if newest.bytes + entry_bytes(key, before.as_ref()) > bytes_max {
@@ -248,7 +248,7 @@ impl History {
     }
 
     /// The same, as releases before feature level 3 know it.
-    pub(in crate::kv) fn export(&self, bytes_max: u64) -> Exported {
+    pub(crate) fn export(&self, bytes_max: u64) -> Exported {
         let newest = self.newest(bytes_max);
         let horizon = newest.horizon(&[], None);
         let changes = newest.changes.into_iter().map(|((version, key), before)| (version, Box::from(&*key), before));

@@ -42,11 +42,11 @@ pub(super) use row::{PREFETCH_LINES, PackedRow, prefetch_ahead};
 pub use tree::PREFETCH_ROWS_MAX;
 
 use super::codec::{DecodeError, Reader, put_bytes, put_u64};
-use crate::{
+use ends::Ends;
+use meridian_base::{
     key::{Layout, Span, Version, token},
     plant::{Bug, planted},
 };
-use ends::Ends;
 use removals::Removals;
 use std::collections::BTreeMap;
 use std::iter::Peekable;

@@ -3,7 +3,7 @@
 //! Each leaf of the tree knows when it lost a row last, which takes no memory. But a leaf covers a hundred rows, and in a
 //! busy partition it loses one all the time. So this list decides about the latest removals.
 
-use crate::key::Version;
+use meridian_base::key::Version;
 use std::collections::VecDeque;
 
 /// Most removals that are listed. A transaction asks some milliseconds after it has read.

@@ -10,9 +10,9 @@
 //! row is read, it is copied again, into the answer. Reference counting would avoid no copy there, and would cost 32
 //! bytes per row and one more cache miss per read.
 
-use crate::key::Version;
-use crate::kv::codec::{crc, mix, varint};
+use crate::codec::{crc, mix, varint};
 use bytes::Bytes;
+use meridian_base::key::Version;
 
 /// When a row ends by itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -110,10 +110,10 @@ impl Tail {
 
 /// A row with its key, in one allocation.
 #[derive(Clone, Debug)]
-pub(in crate::kv) struct PackedRow(Box<[u8]>);
+pub(crate) struct PackedRow(Box<[u8]>);
 
 impl PackedRow {
-    pub(in crate::kv) fn new(key: &[u8], value: &[u8], version: Version, expiry: Expiry) -> Self {
+    pub(crate) fn new(key: &[u8], value: &[u8], version: Version, expiry: Expiry) -> Self {
         let (key_length, value_length) = (varint(key.len() as u64), varint(value.len() as u64));
         let (version, tail) = (version.to_le_bytes(), Tail::of(expiry));
         let (key_head, value_head) = ([KEY_TAG], [VALUE_TAG]);
@@ -127,15 +127,15 @@ impl PackedRow {
         (Version::from_le_bytes(*version), fields)
     }
 
-    pub(in crate::kv) fn key(&self) -> &[u8] {
+    pub(crate) fn key(&self) -> &[u8] {
         split_field(self.version_and_fields().1).0
     }
 
-    pub(in crate::kv) fn row(&self) -> RowRef<'_> {
+    pub(crate) fn row(&self) -> RowRef<'_> {
         self.parts().1
     }
 
-    pub(in crate::kv) fn parts(&self) -> (&[u8], RowRef<'_>) {
+    pub(crate) fn parts(&self) -> (&[u8], RowRef<'_>) {
         let (version, fields) = self.version_and_fields();
         let (key, rest) = split_field(fields);
         let (value, tail) = split_field(rest);
@@ -145,7 +145,7 @@ impl PackedRow {
 
     /// The version, and the other fields as the API's `Row` message encodes them. With `keys_only` those behind the key
     /// are left out, which a reader takes for an empty value.
-    pub(in crate::kv) fn encoded_fields(&self, keys_only: bool) -> (Version, &[u8]) {
+    pub(crate) fn encoded_fields(&self, keys_only: bool) -> (Version, &[u8]) {
         let (version, fields) = self.version_and_fields();
         let left_out = if keys_only { split_field(fields).1.len() } else { 0 };
         (version, &fields[..fields.len() - left_out])
@@ -168,7 +168,7 @@ impl PackedRow {
     }
 
     /// Bytes of key and value.
-    pub(in crate::kv) fn size(&self) -> u64 {
+    pub(crate) fn size(&self) -> u64 {
         let (key, row) = self.parts();
         (key.len() + row.value.len()) as u64
     }
@@ -206,7 +206,7 @@ const CACHE_LINE_BYTES: usize = 64;
 /// How many rows ahead of its position a scan prefetches.
 const ROWS_AHEAD: usize = 8;
 /// Most cache lines of one row to prefetch. The processor fetches the lines after them by itself.
-pub(in crate::kv) const PREFETCH_LINES: usize = 8;
+pub(crate) const PREFETCH_LINES: usize = 8;
 
 /// Starts to load the first `lines` cache lines of `bytes`, without waiting for them.
 pub(super) fn prefetch(bytes: &[u8], lines: usize) {
@@ -229,7 +229,7 @@ pub(super) fn prefetch_line<T>(wanted: &T) {
 
 /// Returns the same rows, and starts to load each of them [`ROWS_AHEAD`] rows before it is returned. Neighbouring rows
 /// may lie anywhere in memory, so without this a scan would wait for each row in turn.
-pub(in crate::kv) fn prefetch_ahead<'a>(
+pub(crate) fn prefetch_ahead<'a>(
     rows: impl Iterator<Item = &'a PackedRow> + Clone,
     lines: usize,
 ) -> impl Iterator<Item = &'a PackedRow> {

@@ -23,7 +23,8 @@
 use super::directory::{Directory, Slot};
 use super::ends::earlier;
 use super::row::{Expiry, PREFETCH_LINES, PackedRow, prefetch, prefetch_line};
-use crate::{key::Version, kv::codec::crc};
+use crate::codec::crc;
+use meridian_base::key::Version;
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
 
 /// Most rows of a leaf.

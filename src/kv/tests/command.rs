@@ -24,7 +24,7 @@ fn one_of_each() -> Command {
             write(Op::DeleteRange { span: Span::all(), tokens: None, versioned: false }),
             write(Op::DeleteRange {
                 span: span("a", Some("b")),
-                tokens: Some(crate::key::Tokens { first: 1, last: 2 }),
+                tokens: Some(meridian_base::key::Tokens { first: 1, last: 2 }),
                 versioned: false,
             }),
         ],
@@ -71,7 +71,7 @@ const GOLDEN_2: &str = "\
 /// Operations that need feature level 2.
 fn one_of_each_at_level_2() -> Command {
     let write = |op| Write { session: None, op };
-    let tokens = Some(crate::key::Tokens { first: 1, last: 2 });
+    let tokens = Some(meridian_base::key::Tokens { first: 1, last: 2 });
     Command {
         stamp: 0x0102_0304_0506_0708,
         writes: vec![

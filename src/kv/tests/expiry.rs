@@ -1,7 +1,7 @@
 //! Rows that end by themselves.
 
 use super::*;
-use crate::kv::store::ENDED_ROWS_MAX;
+use crate::store::ENDED_ROWS_MAX;
 
 fn put_for(key: impl Into<Bytes>, ms: u64, lease: u64) -> Item {
     item(key, Action::PutFor { value: "v".into(), lifetime: Lifetime { ms, lease } })
@@ -126,9 +126,9 @@ fn rows_keep_their_end_in_snapshots_splits_and_merges() {
 
     let split = Split {
         at: "m".into(),
-        child: crate::key::PartitionId(2),
+        child: meridian_base::key::PartitionId(2),
         members: Vec::new(),
-        leader: crate::key::ReplicaId(1),
+        leader: meridian_base::key::ReplicaId(1),
         map_version: 1,
     };
     log.index += 1;

@@ -1,7 +1,7 @@
 //! What changed lately, compared with the rows before and after each write.
 
 use super::*;
-use crate::key::{NodeId, PartitionId, Replica, ReplicaId, Tokens, Version, position, token};
+use meridian_base::key::{NodeId, PartitionId, Replica, ReplicaId, Tokens, Version, position, token};
 
 const HOLD: u64 = 7;
 const TERM: u64 = 3;

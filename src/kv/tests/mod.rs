@@ -12,8 +12,8 @@ mod store;
 mod transaction;
 
 use super::*;
-use crate::key::{Layout, Span, position_of_token, version_at};
 use bytes::Bytes;
+use meridian_base::key::{Layout, Span, position_of_token, version_at};
 use proptest::prelude::*;
 
 /// Time at which the logs of the tests begin.
@@ -205,9 +205,9 @@ fn any_span() -> impl Strategy<Value = Span> {
     (any_key(), prop::option::of(any_key())).prop_map(|(start, end)| Span::new(start, end))
 }
 
-fn any_tokens() -> impl Strategy<Value = Option<crate::key::Tokens>> {
+fn any_tokens() -> impl Strategy<Value = Option<meridian_base::key::Tokens>> {
     prop::option::of((any::<u64>(), any::<u64>()))
-        .prop_map(|ends| ends.map(|(a, b)| crate::key::Tokens { first: a.min(b), last: a.max(b) }))
+        .prop_map(|ends| ends.map(|(a, b)| meridian_base::key::Tokens { first: a.min(b), last: a.max(b) }))
 }
 
 fn any_op() -> impl Strategy<Value = Op> {

@@ -1,7 +1,7 @@
 //! Random commands, repeated and reordered, against a simple model that never forgets an answer.
 
 use super::*;
-use crate::key::{Tokens, VERSION_COUNTER_BITS, Version, position, token};
+use meridian_base::key::{Tokens, VERSION_COUNTER_BITS, Version, position, token};
 use std::collections::BTreeMap;
 
 /// The rules of a store, written as simply as possible.

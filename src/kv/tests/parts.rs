@@ -1,7 +1,7 @@
 //! Deletions of a range in parts, one partition after the other, while partitions are split and merged.
 
 use super::*;
-use crate::key::{NodeId, PartitionId, Replica, ReplicaId, Tokens, position_of_token};
+use meridian_base::key::{NodeId, PartitionId, Replica, ReplicaId, Tokens, position_of_token};
 
 const TERM: u64 = 3;
 

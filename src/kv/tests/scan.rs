@@ -1,7 +1,7 @@
 //! Pages of a scan. Together, the pages of a range cover exactly that range.
 
 use super::*;
-use crate::key::{Tokens, token};
+use meridian_base::key::{Tokens, token};
 
 fn four_rows() -> Log {
     let mut log = Log::new(Layout::Ordered, span("a", Some("m")));

@@ -1,7 +1,7 @@
 //! Sessions: which answers are remembered, and which are forgotten. A write whose answer is forgotten is refused.
 
 use super::*;
-use crate::error::{Error, Outcome, Reason};
+use meridian_base::error::{Error, Outcome, Reason};
 use std::collections::BTreeMap;
 
 fn small(sessions_max: u64, replies_per_session_max: u64) -> Log {

@@ -1,7 +1,7 @@
 //! One rule of apply at a time.
 
 use super::*;
-use crate::error::{Error, Outcome, Reason};
+use meridian_base::error::{Error, Outcome, Reason};
 
 #[test]
 fn put_get_delete() {

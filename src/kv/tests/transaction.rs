@@ -133,9 +133,9 @@ fn rows_that_come_and_go_beside_a_range_spoil_no_check() {
     // Nor does a row of other tokens.
     let mut log = Log::new(Layout::Hashed, Span::all());
     log.single(put("b", "1"));
-    let (below, above) = (crate::key::token(b"b") - 1, crate::key::token(b"b"));
+    let (below, above) = (meridian_base::key::token(b"b") - 1, meridian_base::key::token(b"b"));
     let check = |first, last| {
-        let (tokens, read_at) = (Some(crate::key::Tokens { first, last }), log.store.last_version());
+        let (tokens, read_at) = (Some(meridian_base::key::Tokens { first, last }), log.store.last_version());
         Checks { ranges: vec![RangeCheck { span: Span::all(), tokens, rows: 0, read_at }], rows: vec![] }
     };
     let (other, own) = (check(0, below), check(above, u64::MAX));

@@ -1,10 +1,10 @@
 //! Splits and merges: rows, sessions, snapshots that are being taken, repeated entries.
 
 use super::*;
-use crate::key::{NodeId, PartitionId, Replica, ReplicaId, Version, position, successor, version_at};
-use crate::kv::{
+use crate::{
     Action, Command, Condition, Effect, Entry, Item, Op, Refusal, Reply, Session, SessionLimits, StoreConfig, Write,
 };
+use meridian_base::key::{NodeId, PartitionId, Replica, ReplicaId, Version, position, successor, version_at};
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,10 +1,8 @@
 //! The tree and its rows, against a `BTreeMap`.
 
 use super::*;
-use crate::{
-    kv::{Expiry, RowRef, codec::mix},
-    proto::v1,
-};
+use crate::{Expiry, RowRef, codec::mix};
+use meridian_proto::v1;
 use proptest::prelude::*;
 use prost::Message as _;
 use std::collections::BTreeMap;
