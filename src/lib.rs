@@ -178,7 +178,7 @@ pub use meridian_base::version;
 // Layer 1: pure logic.
 #[cfg(feature = "server")]
 pub use meridian_kv as kv;
-pub mod placement;
+pub use meridian_placement as placement;
 // Layer 2: consensus, disk and network.
 #[cfg(feature = "server")]
 pub mod log;

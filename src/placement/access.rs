@@ -16,8 +16,8 @@
 //! * a right that this release does not know counts as none.
 
 use super::codec::{self, DecodeError};
-use crate::key::{Span, printable};
 use bytes::Bytes;
+use meridian_base::key::{Span, printable};
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
 /// The user who sends the requests without a token.

@@ -7,8 +7,8 @@
 //!
 //! The first release reads only format 3. So a value is written in format 4 only if format 3 cannot hold it.
 
-use crate::error::{Error, Reason};
 use bytes::Bytes;
+use meridian_base::error::{Error, Reason};
 use serde::{Serialize, de::DeserializeOwned};
 
 /// First byte of a value as postcard writes it.

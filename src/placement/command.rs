@@ -13,7 +13,7 @@
 //!
 //! All types here are stored in the log or sent between nodes. Fields and variants can be renamed, but not reordered
 //! (see `placement::codec`). A new command or a new field is marked with `serde(skip)`, and stored in format 4 (see
-//! `placement::messages`). It needs a higher [feature level](crate::feature) than the first.
+//! `placement::messages`). It needs a higher [feature level](meridian_base::feature) than the first.
 
 use super::{
     access::SetUser,
@@ -21,11 +21,11 @@ use super::{
     map::{Keyspace, Standing},
     messages::{self, CommandMessage, NewCommand},
 };
-use crate::{
+use bytes::Bytes;
+use meridian_base::{
     feature::Level,
     key::{Epoch, KeyKind, Layout, NodeId, PartitionId, Replica, ReplicaId},
 };
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 

@@ -1,8 +1,8 @@
 use super::*;
-use crate::error::{Error, Outcome, Reason};
-use crate::key::{KeyspaceId, PartitionId};
-use crate::placement::access::{Grant, Right, Token, User};
-use crate::placement::codec::hex;
+use crate::access::{Grant, Right, Token, User};
+use crate::codec::hex;
+use meridian_base::error::{Error, Outcome, Reason};
+use meridian_base::key::{KeyspaceId, PartitionId};
 
 fn process() -> RegisterNode {
     RegisterNode {

@@ -8,8 +8,8 @@ use super::{
     command::Step,
     load::PartitionLoad,
 };
-use crate::key::PartitionId;
 use bytes::Bytes;
+use meridian_base::key::PartitionId;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
@@ -171,7 +171,7 @@ impl ExplainReply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::key::{Epoch, NodeId};
+    use meridian_base::key::{Epoch, NodeId};
 
     fn decision(partition: u64, node: u64) -> Decision {
         let nodes = vec![NodeId(node), NodeId(9)];

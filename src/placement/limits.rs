@@ -6,8 +6,8 @@
 use super::access::{ALL, ANONYMOUS, Right, User};
 use super::command::{Field, Refusal, RegisterNode, SplitPoints};
 use super::map::{Node, Standing, WEIGHT_MILLI_DEFAULT};
-use crate::key::{KeyKind, Layout, NodeId, Span, integer_key, position_of_token, printable};
 use bytes::Bytes;
+use meridian_base::key::{KeyKind, Layout, NodeId, Span, integer_key, position_of_token, printable};
 use std::ops::RangeInclusive;
 
 /// Most bytes of a keyspace's name.

@@ -6,7 +6,7 @@
 //! | silent for 3 s | dead | another node initializes the new groups that it was to initialize |
 //! | silent for `down_after_ms` | down | its replicas are replaced on other nodes |
 
-use crate::key::NodeId;
+use meridian_base::key::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A node may get replicas after it has been alive for this long.

@@ -7,8 +7,8 @@
 //! integers.
 
 use super::codec::{self, DecodeError};
-use crate::key::PartitionId;
 use bytes::Bytes;
+use meridian_base::key::PartitionId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

@@ -16,11 +16,11 @@ use super::{
     messages::DeltaMessage,
     partition::{MergeTask, Partition, Phase},
 };
-use crate::{
+use bytes::Bytes;
+use meridian_base::{
     feature::Level,
     key::{DRIVER, KeyKind, KeyspaceId, Layout, NodeId, PartitionId, Span},
 };
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,6 +1,6 @@
 use super::*;
-use crate::key::{Epoch, Replica, ReplicaId};
-use crate::placement::codec::hex;
+use crate::codec::hex;
+use meridian_base::key::{Epoch, Replica, ReplicaId};
 use proptest::prelude::*;
 
 const K: KeyspaceId = KeyspaceId(3);

@@ -4,7 +4,7 @@
 //! format 3, and everything newer has a field of its own. A later release can add fields.
 //!
 //! Encoders use format 4 only if the value does not fit into format 3. So all releases can read everything until the
-//! cluster uses something new, which needs a higher [feature level](crate::feature).
+//! cluster uses something new, which needs a higher [feature level](meridian_base::feature).
 //!
 //! Never change the number or the type of a field.
 

@@ -10,8 +10,8 @@
 //! | the planner sets a target | r1, r2, r3 | r1, r2, r9 (a new replica on node 4) |
 //! | the leader has changed the group, and reports it | r1, r2, r9 | r1, r2, r9 |
 
-use crate::key::{Epoch, KeyspaceId, NodeId, PartitionId, Replica, ReplicaId, SEED_INDEX, Span};
 use bytes::Bytes;
+use meridian_base::key::{Epoch, KeyspaceId, NodeId, PartitionId, Replica, ReplicaId, SEED_INDEX, Span};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 

@@ -22,8 +22,8 @@ use super::{
     decisions::DecisionRecord,
     partition::Partition,
 };
-use crate::key::{DRIVER, NodeId, Replica, ReplicaId};
 use bytes::Bytes;
+use meridian_base::key::{DRIVER, NodeId, Replica, ReplicaId};
 use serde::{Deserialize, Serialize};
 use std::{cmp::Reverse, collections::BTreeMap};
 

@@ -1,10 +1,10 @@
 use super::*;
-use crate::key::Epoch;
-use crate::placement::{
+use crate::{
     Command, DeltaResult, Map, Phase, Reply, State, diagnosis,
     planner::members::tests::{arrive, cluster, create, liveness, settle},
     state::tests::changes_nothing,
 };
+use meridian_base::key::Epoch;
 use std::collections::BTreeSet;
 
 /// Five nodes and a keyspace with one partition of three replicas. Returns the partition, too.

@@ -1,7 +1,7 @@
 //! What users are told when the placement driver refuses a command.
 
 use super::command::Refusal;
-use crate::error::{Error, Outcome, Reason};
+use meridian_base::error::{Error, Outcome, Reason};
 
 impl From<Refusal> for Error {
     fn from(refusal: Refusal) -> Self {

@@ -20,7 +20,7 @@
 //!   `f64` with only `+ - * /` and `ceil`, whose results IEEE 754 defines exactly.
 
 use super::map::{Node, WEIGHT_MILLI_DEFAULT};
-use crate::key::{KeyspaceId, NodeId, PartitionId, first_u64};
+use meridian_base::key::{KeyspaceId, NodeId, PartitionId, first_u64};
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -10,7 +10,7 @@ use super::{
     map::{Map, Node, Standing},
     partition::Partition,
 };
-use crate::key::{DRIVER, NodeId, PartitionId};
+use meridian_base::key::{DRIVER, NodeId, PartitionId};
 
 /// A partition that prevents something, and why.
 #[derive(Clone, PartialEq, Eq, Debug)]

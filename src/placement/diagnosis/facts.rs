@@ -1,6 +1,6 @@
 //! What a node knows about the state of the cluster besides the map.
 
-use crate::key::{NodeId, PartitionId};
+use meridian_base::key::{NodeId, PartitionId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// For this long after its start, a node may lack news. Then missing leaders and replicas are normal.

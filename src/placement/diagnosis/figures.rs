@@ -1,10 +1,8 @@
 //! What holds for the partitions of the cluster, in numbers and lists.
 
 use super::view::{Availability, View};
-use crate::{
-    key::{DRIVER, NodeId, PartitionId},
-    placement::planner::driver_replicas,
-};
+use crate::planner::driver_replicas;
+use meridian_base::key::{DRIVER, NodeId, PartitionId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The placement driver's group.

@@ -7,12 +7,10 @@ use super::{
     words::{self, verb},
 };
 use crate::{
-    key::{DRIVER, NodeId, PartitionId},
-    placement::{
-        map::Standing,
-        partition::{Partition, Phase},
-    },
+    map::Standing,
+    partition::{Partition, Phase},
 };
+use meridian_base::key::{DRIVER, NodeId, PartitionId};
 use std::collections::BTreeSet;
 
 /// A node that has been silent for less than this may be restarting.

@@ -30,7 +30,7 @@ pub use partition::{explain, state_of};
 pub use view::{Availability, View};
 
 use super::map::Map;
-use crate::key::NodeId;
+use meridian_base::key::NodeId;
 use std::collections::BTreeSet;
 
 /// What is wrong with the cluster, what should be done, and what is changing.

@@ -6,12 +6,10 @@ use super::{
     words::{self, verb},
 };
 use crate::{
-    key::{DRIVER, NodeId, printable},
-    placement::{
-        map::Standing,
-        partition::{MergeTask, Partition, Phase},
-    },
+    map::Standing,
+    partition::{MergeTask, Partition, Phase},
 };
+use meridian_base::key::{DRIVER, NodeId, printable};
 
 /// The state of a partition in one or two words.
 #[must_use]

@@ -1,12 +1,10 @@
 use super::*;
 use crate::{
-    key::{DRIVER, PartitionId},
-    placement::{
-        Command, Decision, Partition, Standing, State, Step,
-        command::RegisterNode,
-        planner::members::tests::{arrive, cluster, create, liveness, perform, process, settle},
-    },
+    Command, Decision, Partition, Standing, State, Step,
+    command::RegisterNode,
+    planner::members::tests::{arrive, cluster, create, liveness, perform, process, settle},
 };
+use meridian_base::key::{DRIVER, PartitionId};
 use std::collections::BTreeMap;
 
 const HOUR_MS: u64 = 3_600_000;

@@ -4,10 +4,8 @@
 //! that looks hears it, or hears of it from others. So all nodes judge alike, also those that do not reach each other.
 
 use super::facts::{Contact, Facts};
-use crate::{
-    key::{NodeId, PartitionId},
-    placement::{map::Map, partition::Partition},
-};
+use crate::{map::Map, partition::Partition};
+use meridian_base::key::{NodeId, PartitionId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A node that is silent here for this long, but that others hear, counts as alive. Earlier, the others may not have

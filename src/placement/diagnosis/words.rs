@@ -1,6 +1,6 @@
 //! Numbers, nodes and partitions as text for users.
 
-use crate::key::{DRIVER, NodeId, PartitionId};
+use meridian_base::key::{DRIVER, NodeId, PartitionId};
 
 /// Most partitions or nodes that are named in one line.
 const NAMED_MAX: usize = 10;

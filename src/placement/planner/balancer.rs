@@ -2,7 +2,7 @@
 //!
 //! It compares nodes by three measures: the bytes of their replicas, the work of their replicas, and the work of the
 //! partitions that they should lead. The *share* of a node is what it would have if all nodes were loaded fairly, by
-//! zones and weights ([`crate::placement::ring`]). A node that has more than 1.2 times its share of bytes for
+//! zones and weights ([`crate::ring`]). A node that has more than 1.2 times its share of bytes for
 //! [`HOLD_MS`] gives replicas away until it has at most 1.1 times its share.
 //!
 //! When a node gives something away, the balancer prefers followers to leaders, large partitions to small ones, and
@@ -23,8 +23,7 @@
 //! * it moves a replica of a partition at most once in [`COOLDOWN_MS`], and likewise its leader.
 
 use super::members::set_target;
-use crate::key::{DRIVER, NodeId, PartitionId};
-use crate::placement::{
+use crate::{
     command::Step,
     decisions::Decision,
     limits,
@@ -34,6 +33,7 @@ use crate::placement::{
     ring::{Ring, place_of},
     state::State,
 };
+use meridian_base::key::{DRIVER, NodeId, PartitionId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Most moves of replicas that are under way at one time, in all partitions together.
@@ -74,7 +74,7 @@ impl Measure {
 
     /// A node above the first limit gives load away until it is below the second. Both are multiples of its share. The
     /// first is not below the imbalance that the ring itself allows
-    /// ([`LOAD_SLACK`](crate::placement::ring::LOAD_SLACK)).
+    /// ([`LOAD_SLACK`](crate::ring::LOAD_SLACK)).
     const fn too_much(self) -> (f64, f64) {
         match self {
             Self::Bytes | Self::Leaders => (1.2, 1.1),

@@ -1,14 +1,12 @@
 use super::*;
 use crate::{
-    key::NodeId,
-    placement::{
-        Command, PartitionLoad, Phase, Reply, Step,
-        planner::members::{
-            plan_members,
-            tests::{arrive, cluster, create, liveness, perform, process, settle, spare},
-        },
+    Command, PartitionLoad, Phase, Reply, Step,
+    planner::members::{
+        plan_members,
+        tests::{arrive, cluster, create, liveness, perform, process, settle, spare},
     },
 };
+use meridian_base::key::NodeId;
 use proptest::prelude::*;
 
 /// A simple generator of numbers that gives the same ones every time.
@@ -171,7 +169,7 @@ fn new_zones_get_a_replica_of_every_partition() {
     let loads = even_loads(&state, MIB);
     run_until_idle(&mut state, &mut Balancer::default(), &all, &loads, &mut 0);
     for partition in state.map().partitions().values().filter(|partition| partition.id != DRIVER) {
-        let zone = |replica: &crate::key::Replica| state.map().node(replica.node).expect("known").zone.clone();
+        let zone = |replica: &meridian_base::key::Replica| state.map().node(replica.node).expect("known").zone.clone();
         let zones: BTreeSet<String> = partition.members.iter().map(zone).collect();
         assert_eq!(zones.len(), 3, "{partition:?}");
     }
@@ -283,8 +281,8 @@ proptest! {
                 }
                 let after = state.map().partition(id).expect("known");
                 prop_assert!(spare(&after.target, &alive) >= spare(&before.members, &alive), "{:?}", decision);
-                let zones = |replicas: &[crate::key::Replica]| {
-                    let zone = |replica: &crate::key::Replica| replica.node.0 % zones;
+                let zones = |replicas: &[meridian_base::key::Replica]| {
+                    let zone = |replica: &meridian_base::key::Replica| replica.node.0 % zones;
                     replicas.iter().map(zone).collect::<BTreeSet<_>>().len()
                 };
                 prop_assert!(zones(&after.target) >= zones(&before.target), "{:?}", decision);

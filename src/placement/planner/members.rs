@@ -16,10 +16,9 @@
 //! * a partition has at most one member change at a time. All partitions together have at most [`CHANGES_MAX`], and at
 //!   most [`RECEIVING_MAX`] of these add a replica to the same node;
 //! * a node gets replicas only after it has been alive for
-//!   [`ALIVE_AFTER_MS`](crate::placement::liveness::ALIVE_AFTER_MS).
+//!   [`ALIVE_AFTER_MS`](crate::liveness::ALIVE_AFTER_MS).
 
-use crate::key::{DRIVER, NodeId, Replica};
-use crate::placement::{
+use crate::{
     command::Step,
     decisions::Decision,
     liveness::Liveness,
@@ -28,6 +27,7 @@ use crate::placement::{
     ring::{Placer, Ring},
     state::{DRIVER_REPLICAS_MAX, State},
 };
+use meridian_base::key::{DRIVER, NodeId, Replica};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Most member changes under way at one time, in all partitions together.
@@ -294,7 +294,7 @@ pub(super) fn set_target(
 
 #[cfg(test)]
 #[path = "members_tests.rs"]
-pub(in crate::placement) mod tests;
+pub(crate) mod tests;
 
 #[cfg(test)]
 #[path = "repair_tests.rs"]

@@ -1,14 +1,14 @@
 use super::*;
-use crate::feature::Level;
-use crate::key::{KeyKind, KeyspaceId, Layout, PartitionId, Replica};
-use crate::placement::{
+use crate::{
     Command, CreateKeyspace, Health, RegisterNode, Reply, SplitPoints,
     liveness::{ALIVE_AFTER_MS, DEAD_AFTER_MS},
     state::DRIVER_FIRST,
 };
+use meridian_base::feature::Level;
+use meridian_base::key::{KeyKind, KeyspaceId, Layout, PartitionId, Replica};
 use proptest::prelude::*;
 
-pub(in crate::placement) fn process(id: u64, zone: &str) -> RegisterNode {
+pub(crate) fn process(id: u64, zone: &str) -> RegisterNode {
     RegisterNode {
         cluster_id: String::new(),
         uuid: format!("00000000-0000-4000-8000-{id:012x}"),
@@ -21,7 +21,7 @@ pub(in crate::placement) fn process(id: u64, zone: &str) -> RegisterNode {
 }
 
 /// A cluster whose nodes, n1 first, are in these zones, and whose groups have all reported.
-pub(in crate::placement) fn cluster(zones: &[&str]) -> State {
+pub(crate) fn cluster(zones: &[&str]) -> State {
     let mut state = State::new();
     let node = process(1, zones[0]);
     let (cluster_id, feature_level) = ("c".to_owned(), Level::FIRST);
@@ -42,7 +42,7 @@ pub(in crate::placement) fn cluster(zones: &[&str]) -> State {
     state
 }
 
-pub(in crate::placement) fn create(state: &mut State, replicas: u32, partitions: u32) -> KeyspaceId {
+pub(crate) fn create(state: &mut State, replicas: u32, partitions: u32) -> KeyspaceId {
     let request = CreateKeyspace {
         name: format!("k{replicas}.{partitions}"),
         kind: KeyKind::Integer { max: 1 << 20 },
@@ -58,7 +58,7 @@ pub(in crate::placement) fn create(state: &mut State, replicas: u32, partitions:
 }
 
 /// Every group changes to its target and reports that.
-pub(in crate::placement) fn arrive(state: &mut State) {
+pub(crate) fn arrive(state: &mut State) {
     let moving: Vec<Partition> = state.map().partitions().values().filter(|p| !p.is_stable()).cloned().collect();
     for partition in moving {
         let members_epoch = partition.epoch.members + 1;
@@ -67,20 +67,20 @@ pub(in crate::placement) fn arrive(state: &mut State) {
     }
 }
 
-pub(in crate::placement) fn liveness(alive: impl IntoIterator<Item = u64>, dead: &[u64]) -> Liveness {
+pub(crate) fn liveness(alive: impl IntoIterator<Item = u64>, dead: &[u64]) -> Liveness {
     let alive = alive.into_iter().map(|id| (NodeId(id), Health::Alive { for_ms: ALIVE_AFTER_MS }));
     let dead = dead.iter().map(|id| (NodeId(*id), Health::Silent { for_ms: DEAD_AFTER_MS }));
     Liveness(alive.chain(dead).collect())
 }
 
-pub(in crate::placement) fn perform(state: &mut State, decisions: &[Decision]) {
+pub(crate) fn perform(state: &mut State, decisions: &[Decision]) {
     for decision in decisions {
         assert_eq!(state.apply(Command::Step(decision.step.clone())), Ok(Reply::Stepped), "{decision:?}");
     }
 }
 
 /// Plans and performs until nothing is left to do.
-pub(in crate::placement) fn settle(state: &mut State, liveness: &Liveness) {
+pub(crate) fn settle(state: &mut State, liveness: &Liveness) {
     for _ in 0..1_000 {
         let decisions = plan_members(state, liveness);
         if decisions.is_empty() {
@@ -243,7 +243,7 @@ fn nothing_is_planned_before_there_is_a_cluster() {
     assert_eq!(plan_members(&State::new(), &liveness([1], &[])), []);
 }
 
-pub(in crate::placement) fn spare(members: &[Replica], liveness: &Liveness) -> i64 {
+pub(crate) fn spare(members: &[Replica], liveness: &Liveness) -> i64 {
     let live = members.iter().filter(|replica| liveness.is_alive(replica.node)).count() as i64;
     live - (members.len() as i64 / 2 + 1)
 }

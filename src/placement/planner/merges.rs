@@ -12,13 +12,13 @@
 //!   of this size is split for its size, so the planner of splits does not undo the merge;
 //! * a partition whose leader has not reported its load is not merged.
 
-use crate::key::{DRIVER, PartitionId};
-use crate::placement::{
+use crate::{
     limits::MERGE_BYTES_MAX,
     load::{Loads, PartitionLoad},
     map::Map,
     partition::Partition,
 };
+use meridian_base::key::{DRIVER, PartitionId};
 use std::collections::BTreeMap;
 
 /// Default time for which two neighbours must be small and idle.

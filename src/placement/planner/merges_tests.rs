@@ -1,12 +1,10 @@
 use super::*;
 use crate::{
-    key::integer_key,
-    placement::{
-        Command, Reply,
-        planner::members::tests::{arrive, cluster, create},
-        state::State,
-    },
+    Command, Reply,
+    planner::members::tests::{arrive, cluster, create},
+    state::State,
 };
+use meridian_base::key::integer_key;
 
 const MIB: u64 = 1 << 20;
 const HOUR_MS: u64 = MERGE_AFTER_MS_DEFAULT;

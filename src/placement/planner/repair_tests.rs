@@ -2,12 +2,12 @@
 
 use super::tests::{arrive, cluster, create, perform, process, settle};
 use super::*;
-use crate::key::PartitionId;
-use crate::placement::{
+use crate::{
     Command, Health, RegisterNode, Reply,
     command::Refusal,
     liveness::{ALIVE_AFTER_MS, DEAD_AFTER_MS},
 };
+use meridian_base::key::PartitionId;
 use proptest::prelude::*;
 
 /// The health of nodes 1 to `count`. Those in `down` are down, the others are alive.

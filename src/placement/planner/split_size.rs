@@ -23,8 +23,8 @@
 //! Invariant: a partition whose size is not known counts as large. So a new leader of the placement driver, which knows
 //! no sizes yet, splits nothing that its predecessor would not have split.
 
-use crate::key::{DRIVER, Layout};
-use crate::placement::{load::Loads, map::Map, partition::Partition};
+use crate::{load::Loads, map::Map, partition::Partition};
+use meridian_base::key::{DRIVER, Layout};
 
 /// No partition below this size is split for its size. A replica of this size is copied in a second or two.
 pub const AUTO_BYTES_MIN: u64 = 64 << 20;

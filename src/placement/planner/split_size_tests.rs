@@ -1,16 +1,14 @@
 use super::*;
 use crate::{
-    key::{KeyKind, KeyspaceId, PartitionId, integer_key, integer_of_key},
-    placement::{
-        Command, CreateKeyspace, Reply, SplitPoints,
-        load::PartitionLoad,
-        planner::{
-            MergePlanner, SplitPlanner,
-            members::tests::{arrive, cluster, create, liveness, process},
-        },
-        state::State,
+    Command, CreateKeyspace, Reply, SplitPoints,
+    load::PartitionLoad,
+    planner::{
+        MergePlanner, SplitPlanner,
+        members::tests::{arrive, cluster, create, liveness, process},
     },
+    state::State,
 };
+use meridian_base::key::{KeyKind, KeyspaceId, PartitionId, integer_key, integer_of_key};
 use std::collections::BTreeSet;
 
 const MIB: u64 = 1 << 20;

@@ -24,14 +24,14 @@
 
 use super::balancer::WORK_MIN;
 use super::split_size::{ClusterSize, HASHED_BYTES_MAX, SizeLimit};
-use crate::key::{DRIVER, PartitionId, Span};
-use crate::placement::{
+use crate::{
     liveness::Liveness,
     load::{Loads, PartitionLoad},
     map::Map,
     partition::Partition,
 };
 use bytes::Bytes;
+use meridian_base::key::{DRIVER, PartitionId, Span};
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BinaryHeap},

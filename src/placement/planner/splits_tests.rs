@@ -1,5 +1,5 @@
 use super::*;
-use crate::placement::{
+use crate::{
     Phase,
     planner::members::tests::{arrive, cluster, create, liveness},
     state::State,
@@ -121,9 +121,12 @@ fn changing_and_missing_partitions_and_the_drivers_own_are_not_split() {
         loads(&[(DRIVER, bytes(100 * MIB)), (PartitionId(999), bytes(100 * MIB)), (ids[0], bytes(100 * MIB))]);
     let known = state.map().partition(ids[0]).expect("just made").clone();
     let (at, bounds) = (Bytes::from_static(b"m"), known.epoch.bounds);
-    let at =
-        if known.span.contains(&at) && at > known.span.start { at } else { crate::key::successor(&known.span.start) };
-    state.apply(crate::placement::Command::StartSplit { partition: ids[0], bounds, at }).expect("it is stable");
+    let at = if known.span.contains(&at) && at > known.span.start {
+        at
+    } else {
+        meridian_base::key::successor(&known.span.start)
+    };
+    state.apply(crate::Command::StartSplit { partition: ids[0], bounds, at }).expect("it is stable");
     assert_eq!(SplitPlanner::new(Some(64 * MIB)).plan(state.map(), &three, &reported, 0), []);
 }
 

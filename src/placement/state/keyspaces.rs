@@ -2,15 +2,15 @@
 
 use super::{ChangedIds, State, check_room};
 use crate::{
+    command::{Answer, CreateKeyspace, Refusal, Reply},
+    limits,
+    map::{Keyspace, LEASES_KEYSPACE},
+    partition::{Partition, Phase},
+    ring::{Placer, Ring},
+};
+use meridian_base::{
     feature::Level,
     key::{DRIVER, Epoch, KeyKind, KeyspaceId, Layout, NodeId, Replica, Span},
-    placement::{
-        command::{Answer, CreateKeyspace, Refusal, Reply},
-        limits,
-        map::{Keyspace, LEASES_KEYSPACE},
-        partition::{Partition, Phase},
-        ring::{Placer, Ring},
-    },
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -113,7 +113,7 @@ impl State {
     ///
     /// `more` announces partitions that will be placed next: their replication factor and their number. Nodes in
     /// `avoid` get no replicas, unless there are no other nodes.
-    pub(in crate::placement) fn placer(&self, avoid: &BTreeSet<NodeId>, more: Option<(u32, u64)>) -> Placer {
+    pub(crate) fn placer(&self, avoid: &BTreeSet<NodeId>, more: Option<(u32, u64)>) -> Placer {
         let mut eligible = self.map.nodes().values().filter(|node| node.standing.takes_replicas());
         let all_avoided = eligible.all(|node| avoid.contains(&node.id));
         let none = BTreeSet::new();

@@ -17,13 +17,11 @@
 
 use super::{ChangedIds, State};
 use crate::{
-    key::{Epoch, NodeId, PartitionId, Replica, ReplicaId},
-    placement::{
-        command::{Answer, Refusal, Reply},
-        limits,
-        partition::{Partition, Phase},
-    },
+    command::{Answer, Refusal, Reply},
+    limits,
+    partition::{Partition, Phase},
 };
+use meridian_base::key::{Epoch, NodeId, PartitionId, Replica, ReplicaId};
 use std::collections::BTreeSet;
 
 impl State {

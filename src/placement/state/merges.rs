@@ -23,12 +23,10 @@
 
 use super::{ChangedIds, State};
 use crate::{
-    key::{DRIVER, PartitionId, Span},
-    placement::{
-        command::{Answer, Refusal, Reply},
-        partition::{MergeTask, Partition, PendingMerge},
-    },
+    command::{Answer, Refusal, Reply},
+    partition::{MergeTask, Partition, PendingMerge},
 };
+use meridian_base::key::{DRIVER, PartitionId, Span};
 
 impl State {
     /// Starts a merge. `bounds` are the `epoch.bounds` of both partitions when this was decided.

@@ -1,12 +1,10 @@
 use crate::{
-    key::{DRIVER, KeyKind, Layout, PartitionId, Span},
-    placement::{
-        Command, CreateKeyspace, MergeTask, Refusal, Reply, SplitPoints, State, Step,
-        planner::members::tests::arrive,
-        state::tests::{changes_nothing, cluster},
-    },
+    Command, CreateKeyspace, MergeTask, Refusal, Reply, SplitPoints, State, Step,
+    planner::members::tests::arrive,
+    state::tests::{changes_nothing, cluster},
 };
 use bytes::Bytes;
+use meridian_base::key::{DRIVER, KeyKind, Layout, PartitionId, Span};
 use std::collections::BTreeSet;
 
 /// A state with a keyspace of three partitions on three nodes.

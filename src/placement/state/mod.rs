@@ -32,11 +32,11 @@ use super::{
     partition::{Partition, Phase},
     recovery::Recovery,
 };
-use crate::{
+use bytes::Bytes;
+use meridian_base::{
     feature::Level,
     key::{DRIVER, Epoch, KeyKind, KeyspaceId, Layout, NodeId, PartitionId, Replica, ReplicaId, Span},
 };
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -396,7 +396,7 @@ fn check_room(what: &str, room: bool, limit: usize) -> Result<(), Refusal> {
 }
 
 #[cfg(test)]
-pub(in crate::placement) mod tests;
+pub(crate) mod tests;
 
 #[cfg(test)]
 mod cancel_tests;

@@ -13,15 +13,13 @@
 
 use super::{ChangedIds, State, check_room};
 use crate::{
-    key::NodeId,
-    placement::{
-        command::{Answer, Refusal, RegisterNode, Reply},
-        limits,
-        map::{Node, Standing},
-        partition::Partition,
-        standing::held_by,
-    },
+    command::{Answer, Refusal, RegisterNode, Reply},
+    limits,
+    map::{Node, Standing},
+    partition::Partition,
+    standing::held_by,
 };
+use meridian_base::key::NodeId;
 use std::collections::BTreeSet;
 
 impl State {

@@ -2,14 +2,12 @@
 
 use super::{ChangedIds, State};
 use crate::{
-    key::{Epoch, PartitionId},
-    placement::{
-        command::{Answer, RecoverPartition, Refusal, Reply},
-        decisions::DecisionRecord,
-        partition::{Partition, Phase},
-        recovery::{INDEX_GAP, RECOVERIES_MAX, Recovery, TERM_GAP, obstacle},
-    },
+    command::{Answer, RecoverPartition, Refusal, Reply},
+    decisions::DecisionRecord,
+    partition::{Partition, Phase},
+    recovery::{INDEX_GAP, RECOVERIES_MAX, Recovery, TERM_GAP, obstacle},
 };
+use meridian_base::key::{Epoch, PartitionId};
 
 impl State {
     pub(super) fn recover(&mut self, asked: RecoverPartition, change: &mut ChangedIds) -> Answer {

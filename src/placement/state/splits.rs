@@ -12,14 +12,12 @@
 
 use super::{ChangedIds, State};
 use crate::{
-    key::{DRIVER, PartitionId, Span, printable},
-    placement::{
-        command::{Answer, Refusal, Reply},
-        limits,
-        partition::{Partition, PendingSplit},
-    },
+    command::{Answer, Refusal, Reply},
+    limits,
+    partition::{Partition, PendingSplit},
 };
 use bytes::Bytes;
+use meridian_base::key::{DRIVER, PartitionId, Span, printable};
 
 impl State {
     pub(super) fn start_split(&mut self, id: PartitionId, bounds: u64, at: Bytes, change: &mut ChangedIds) -> Answer {

@@ -1,12 +1,10 @@
 use crate::{
-    key::{DRIVER, KeyKind, Layout, PartitionId, SEED_INDEX},
-    placement::{
-        Command, CreateKeyspace, Refusal, Reply, SplitPoints, State, Step,
-        planner::members::tests::arrive,
-        state::tests::{changes_nothing, cluster},
-    },
+    Command, CreateKeyspace, Refusal, Reply, SplitPoints, State, Step,
+    planner::members::tests::arrive,
+    state::tests::{changes_nothing, cluster},
 };
 use bytes::Bytes;
+use meridian_base::key::{DRIVER, KeyKind, Layout, PartitionId, SEED_INDEX};
 use std::collections::BTreeSet;
 
 /// A state with a keyspace of one partition on three nodes.
@@ -58,7 +56,7 @@ fn a_split_is_started_and_then_reported() {
     assert_eq!((left.span.end.as_deref(), &*right.span.start, &right.span.end), (Some(&b"m"[..]), &b"m"[..], &None));
     assert_eq!((left.epoch.bounds, right.epoch.bounds, right.epoch.members), (2, 2, SEED_INDEX));
     assert_eq!((&left.members, &left.initial_span), (&before.members, &before.initial_span));
-    let nodes = |p: &crate::placement::Partition| p.members.iter().map(|replica| replica.node).collect::<Vec<_>>();
+    let nodes = |p: &crate::Partition| p.members.iter().map(|replica| replica.node).collect::<Vec<_>>();
     assert_eq!(nodes(left), nodes(right));
     assert!(left.is_stable() && right.is_stable());
     assert_eq!(state.map().check(), Ok(()));

@@ -1,10 +1,10 @@
 use super::*;
-use crate::placement::codec::hex;
-use crate::placement::{CreateKeyspace, SplitPoints, Standing, command::Field};
+use crate::codec::hex;
+use crate::{CreateKeyspace, SplitPoints, Standing, command::Field};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
-pub(in crate::placement) fn process(id: u64, zone: &str) -> RegisterNode {
+pub(crate) fn process(id: u64, zone: &str) -> RegisterNode {
     RegisterNode {
         cluster_id: String::new(),
         uuid: format!("00000000-0000-4000-8000-{id:012x}"),
@@ -28,7 +28,7 @@ fn bootstrap() -> Command {
     }
 }
 
-pub(in crate::placement) fn create(name: &str, replicas: u32, partitions: u32) -> Command {
+pub(crate) fn create(name: &str, replicas: u32, partitions: u32) -> Command {
     Command::CreateKeyspace(CreateKeyspace {
         name: name.to_owned(),
         kind: KeyKind::Integer { max: 1_000_000 },
@@ -40,7 +40,7 @@ pub(in crate::placement) fn create(name: &str, replicas: u32, partitions: u32) -
 }
 
 /// A cluster of `n` nodes.
-pub(in crate::placement) fn cluster(n: u64) -> State {
+pub(crate) fn cluster(n: u64) -> State {
     let mut state = State::new();
     state.apply(bootstrap()).expect("first command");
     for id in 2..=n {
@@ -49,7 +49,7 @@ pub(in crate::placement) fn cluster(n: u64) -> State {
     state
 }
 
-pub(in crate::placement) fn changes_nothing(state: &mut State, command: Command) -> Answer {
+pub(crate) fn changes_nothing(state: &mut State, command: Command) -> Answer {
     let before = state.encode();
     let answer = state.apply(command);
     assert_eq!(state.encode(), before);
@@ -140,7 +140,7 @@ fn a_uuid_always_belongs_to_the_same_node() {
     assert!(matches!(answer, Err(Refusal::ClusterMismatch { .. })), "{answer:?}");
 }
 
-pub(in crate::placement) fn created(answer: Answer) -> (Keyspace, u64, bool, Vec<String>) {
+pub(crate) fn created(answer: Answer) -> (Keyspace, u64, bool, Vec<String>) {
     match answer {
         Ok(Reply::KeyspaceCreated { keyspace, partitions, created, warnings }) => {
             (keyspace, partitions, created, warnings)
@@ -222,7 +222,7 @@ fn a_dropped_keyspace_has_no_partitions_left() {
 }
 
 /// What the group of `id` would report if it had become its target at `epoch`.
-pub(in crate::placement) fn arrival(state: &State, id: PartitionId, members_epoch: u64) -> Command {
+pub(crate) fn arrival(state: &State, id: PartitionId, members_epoch: u64) -> Command {
     let mut members = state.map().partition(id).expect("known").target.clone();
     members.sort();
     Command::ReportMembers { partition: id, members_epoch, members }

@@ -1,7 +1,7 @@
 //! The command that changes users.
 
 use super::{ChangedIds, State, check_room};
-use crate::placement::{
+use crate::{
     access::{ANONYMOUS, SetUser, User},
     command::{Answer, Field, Refusal, Reply},
     limits,

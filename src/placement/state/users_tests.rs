@@ -1,6 +1,6 @@
 use super::{tests::changes_nothing, *};
-use crate::placement::access::{ALL, ANONYMOUS, Grant, Right, SetUser, Token, User};
-use crate::placement::command::Field;
+use crate::access::{ALL, ANONYMOUS, Grant, Right, SetUser, Token, User};
+use crate::command::Field;
 
 /// A cluster of one node that can store users.
 fn cluster() -> State {
