@@ -165,11 +165,11 @@
 // Layer 0: basic types and what the outside world provides.
 #[cfg(feature = "server")]
 pub mod control;
-pub mod env;
 pub use meridian_base::error;
 pub use meridian_base::feature;
 pub use meridian_base::key;
 pub use meridian_base::plant;
+pub use meridian_env as env;
 pub use meridian_proto as proto;
 #[cfg(feature = "server")]
 pub mod telemetry;

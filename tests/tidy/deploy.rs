@@ -183,7 +183,7 @@ const LINUX_ONLY: &[&str] = &["Boottime", "disable_transparent_huge_pages", "std
 #[test]
 fn linux_only_calls_are_compiled_on_linux_only() {
     let mut found = 0;
-    for path in ["src/env.rs", "src/main.rs"] {
+    for path in ["src/env/lib.rs", "src/main.rs"] {
         let text = read(path);
         let lines: Vec<&str> = text.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
         for (number, line) in lines.iter().enumerate() {
