@@ -173,8 +173,8 @@ pub use meridian_env as env;
 pub use meridian_proto as proto;
 #[cfg(feature = "server")]
 pub mod telemetry;
-pub mod tls;
 pub use meridian_base::version;
+pub use meridian_tls as tls;
 // Layer 1: pure logic.
 #[cfg(feature = "server")]
 pub use meridian_kv as kv;

@@ -6,7 +6,7 @@ use super::{
     pin::{Pin, PinCheck},
     text,
 };
-use crate::env::Clock;
+use meridian_env::Clock;
 use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, sync::Arc, time::Duration};
 use tokio_rustls::{
     TlsAcceptor, TlsConnector,

@@ -33,9 +33,9 @@ pub mod text;
 pub use pin::Pin;
 pub use stream::Stream;
 
-use crate::env::{Clock, SystemClock};
 use arc_swap::ArcSwap;
 use files::{Files, Loaded};
+use meridian_env::{Clock, SystemClock};
 use parking_lot::Mutex;
 use read_ahead::ReadAhead;
 use std::{io, path::PathBuf, sync::Arc, time::Duration};
