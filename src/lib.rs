@@ -187,7 +187,8 @@ pub mod raft;
 #[cfg(feature = "server")]
 pub mod transport;
 // Layer 3: the client library and the node.
-pub mod client;
+#[doc(inline)]
+pub use meridian_client as client;
 #[cfg(feature = "server")]
 pub mod node;
 // Layer 4: the API, the command line, and tools for tests.

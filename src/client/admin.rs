@@ -4,10 +4,8 @@
 //! twice without harm. The others are not sent again once a node may have executed them; see [`Repeat`].
 
 use super::{Client, Error, channel::Channel, pipeline::ANSWER_BYTES_MAX, remote::Repeat, router::Caller as _};
-use crate::{
-    error::{self, Outcome, Reason},
-    proto::v1::{self, admin_client::AdminClient, topology_client::TopologyClient},
-};
+use meridian_base::error::{self, Outcome, Reason};
+use meridian_proto::v1::{self, admin_client::AdminClient, topology_client::TopologyClient};
 use std::{future::Future, time::Duration};
 use tokio::time::{Instant, timeout_at};
 

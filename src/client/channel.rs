@@ -9,14 +9,14 @@ use super::{
     connection_attempts::ConnectionAttempts,
     user_token::{self, Token, TokenSource},
 };
-use crate::{
-    error::{Error, Reason},
-    key::NodeId,
-    proto::stream::PASS_TO_HEADER,
-    tls::{self, Certificates, Protocol, Stream},
-};
 use http::{HeaderName, HeaderValue, header::AUTHORIZATION};
 use hyper_util::rt::TokioIo;
+use meridian_base::{
+    error::{Error, Reason},
+    key::NodeId,
+};
+use meridian_proto::stream::PASS_TO_HEADER;
+use meridian_tls::{self as tls, Certificates, Protocol, Stream};
 use std::{
     io,
     sync::Arc,
@@ -364,7 +364,7 @@ pub fn refused(error: &(dyn std::error::Error + 'static)) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env;
+    use meridian_env as env;
     use tokio::net::TcpListener;
 
     /// A server without any service. That is an answer, too.

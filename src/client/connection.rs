@@ -8,14 +8,14 @@ use super::{
     router::Router,
     user_token::TokenSource,
 };
-use crate::{
-    env,
+use meridian_base::{
     error::{self, Outcome, Reason},
     feature::Level,
     key::KeyKind,
-    proto::v1::{self, batch_item, reply, request},
-    tls::{self, Certificates},
 };
+use meridian_env as env;
+use meridian_proto::v1::{self, batch_item, reply, request};
+use meridian_tls::{self as tls, Certificates};
 use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
 use tokio::{sync::OnceCell, task::JoinHandle, time::Instant};
 

@@ -8,8 +8,8 @@
 //! * each address is tried once;
 //! * at most [`AT_ONCE_MAX`] attempts run at the same time, and each has a limit.
 
-use crate::error::{Error, Reason};
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use meridian_base::error::{Error, Reason};
 use std::{
     collections::{BTreeMap, VecDeque},
     future::Future,

@@ -14,8 +14,9 @@
 //!
 //! `CONSISTENCY.md` says what each level promises under which failures.
 
-use crate::{error::Error, proto::v1};
 use bytes::Bytes;
+use meridian_base::error::Error;
+use meridian_proto::v1;
 use std::time::Duration;
 
 /// Longest staleness that a bounded read may ask for: an hour.
@@ -138,7 +139,7 @@ pub(crate) fn confirms_absent(options: Option<&v1::ReadOptions>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::Reason;
+    use meridian_base::error::Reason;
 
     #[test]
     fn no_read_is_weaker_than_its_options_ask_for() {

@@ -1,8 +1,8 @@
 //! The error of all operations of the client library.
 
 use super::router::OLDEST_TOKEN_FACT;
-use crate::error::{ErrorKind, Outcome, Reason};
 use bytes::Bytes;
+use meridian_base::error::{ErrorKind, Outcome, Reason};
 use std::{fmt, time::Duration};
 
 /// Why an operation failed, and for a write, whether it was applied.
@@ -21,7 +21,7 @@ use std::{fmt, time::Duration};
 /// # }
 /// ```
 #[derive(Clone, PartialEq, Eq)]
-pub struct Error(Box<crate::error::Error>);
+pub struct Error(Box<meridian_base::error::Error>);
 
 impl Error {
     /// The exact cause. Later releases may add causes, so a `match` needs a `_` arm.
@@ -93,18 +93,18 @@ impl Error {
 
     /// The error in the form that nodes and clients exchange.
     #[must_use]
-    pub fn as_inner(&self) -> &crate::error::Error {
+    pub fn as_inner(&self) -> &meridian_base::error::Error {
         &self.0
     }
 }
 
-impl From<crate::error::Error> for Error {
-    fn from(error: crate::error::Error) -> Self {
+impl From<meridian_base::error::Error> for Error {
+    fn from(error: meridian_base::error::Error) -> Self {
         Self(Box::new(error))
     }
 }
 
-impl From<Error> for crate::error::Error {
+impl From<Error> for meridian_base::error::Error {
     fn from(error: Error) -> Self {
         *error.0
     }

@@ -1,8 +1,8 @@
 //! Decodes page tokens from arbitrary bytes, for the fuzzer and for quick tests.
 
 use super::page_token::{self, Position, Query};
-use crate::key::{KeyspaceId, Span};
 use bytes::Bytes;
+use meridian_base::key::{KeyspaceId, Span};
 
 /// Makes a page token of these bytes, with a correct header and checksum. If it can be decoded, encoding the position
 /// again must give a token for the same position.

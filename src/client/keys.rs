@@ -4,8 +4,12 @@
 //! which, so that the compiler refuses a text as the key of an integer keyspace.
 
 use super::Error;
-use crate::{error::Reason, key::integer_key, key::integer_of_key, proto::v1};
 use bytes::Bytes;
+use meridian_base::{
+    error::Reason,
+    key::{integer_key, integer_of_key},
+};
+use meridian_proto::v1;
 use std::{
     fmt,
     ops::{Bound, Range, RangeFrom, RangeFull, RangeInclusive, RangeTo, RangeToInclusive},
@@ -52,7 +56,7 @@ impl KeyType for IntegerKeys {
     fn decode(key: Bytes) -> Result<u64, Error> {
         integer_of_key(&key).ok_or_else(|| {
             let what = "this keyspace does not hold integers; open it with Client::keyspace";
-            crate::error::Error::new(Reason::KeyOutOfDomain, what).into()
+            meridian_base::error::Error::new(Reason::KeyOutOfDomain, what).into()
         })
     }
 }

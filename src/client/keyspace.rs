@@ -6,8 +6,8 @@ use super::{
     reads::{Count, Get, GetMany, ReadChoice, Scan},
     writes::{Batch, CompareAndSet, Delete, DeleteRange, Expected, Increment, Put, SingleWrite, Write},
 };
-use crate::proto::v1::{self, reply, request};
 use bytes::Bytes;
+use meridian_proto::v1::{self, reply, request};
 use std::{marker::PhantomData, sync::Arc, time::Duration};
 
 /// A keyspace: a named collection of rows, each with a key and a value.

@@ -8,12 +8,10 @@ use super::{
     reads::Get,
     remote::Repeat,
 };
-use crate::{
-    env::{self, Clock as _, SystemClock},
-    error::{self, Reason},
-    proto::v1::{self, kv_client::KvClient},
-};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use meridian_base::error::{self, Reason};
+use meridian_env::{self as env, Clock as _, SystemClock};
+use meridian_proto::v1::{self, kv_client::KvClient};
 use std::{sync::Arc, time::Duration};
 use tokio::{
     sync::watch,

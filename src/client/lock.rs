@@ -4,12 +4,10 @@ use super::{
     Client, Error, Events, Expected, Keyspace, Lease, Running, Transaction, Written,
     keys::{IntoBytes, IntoKey, KeyType, RawKeys},
 };
-use crate::{
-    env,
-    error::{self, ErrorKind, Outcome, Reason},
-};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
+use meridian_base::error::{self, ErrorKind, Outcome, Reason};
+use meridian_env as env;
 use std::{
     future::{IntoFuture, pending},
     time::Duration,
@@ -101,7 +99,7 @@ impl Client {
     /// # }
     /// ```
     pub fn lock(&self, name: impl IntoBytes, lease: &Lease) -> Lock {
-        self.keyspace(crate::placement::limits::DEFAULT_KEYSPACE).lock(name.into_bytes(), lease)
+        self.keyspace(meridian_placement::limits::DEFAULT_KEYSPACE).lock(name.into_bytes(), lease)
     }
 }
 

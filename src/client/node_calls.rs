@@ -24,13 +24,13 @@ use super::{
     router::Question,
     routing::Routing,
 };
-use crate::{
+use meridian_base::{
     error::{Error, Outcome, Reason},
     key::NodeId,
-    proto::{
-        batch::REQUEST_HEAD_BYTES_MAX,
-        v1::{self, reply, request::Op},
-    },
+};
+use meridian_proto::{
+    batch::REQUEST_HEAD_BYTES_MAX,
+    v1::{self, reply, request::Op},
 };
 use parking_lot::{Mutex, RwLock};
 use std::{

@@ -16,11 +16,11 @@
 //! | 4 + n | the same for the end of the range, if it has one |
 //! | 4 | CRC-32 of all that |
 
-use crate::{
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use meridian_base::{
     error::{Error, Reason},
     key::{KeyspaceId, Span, first_u64},
 };
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use sha2::{Digest as _, Sha256};
 
 const VERSION: u8 = 1;

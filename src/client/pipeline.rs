@@ -17,14 +17,12 @@ use super::{
     channel::{ConnectLimit, Connector, Target},
     query,
 };
-use crate::{
-    env,
-    error::{Error, ErrorKind, Outcome, Reason},
-    proto::{
-        self,
-        batch::{self, Part, Replies, Requests},
-        plain, stream, v1,
-    },
+use meridian_base::error::{Error, ErrorKind, Outcome, Reason};
+use meridian_env as env;
+use meridian_proto::{
+    self as proto,
+    batch::{self, Part, Replies, Requests},
+    plain, stream, v1,
 };
 use parking_lot::Mutex;
 use prost::DecodeError;

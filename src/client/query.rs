@@ -7,13 +7,13 @@ use super::{
     consistency::ReadLevel,
     range_progress::{Coverage, Edge},
 };
-use crate::{
+use bytes::Bytes;
+use meridian_base::{
     error::{Error, Reason},
     key::{KeyKind, KeyspaceId, PartitionId, Span, Tokens, integer_key, integer_of_key, printable, successor},
-    placement::Map,
-    proto::v1,
 };
-use bytes::Bytes;
+use meridian_placement::Map;
+use meridian_proto::v1;
 
 /// Most keys in a batch read, and by default most items in a batch of writes.
 pub const BATCH_ITEMS_MAX: usize = 1_000;

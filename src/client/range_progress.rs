@@ -20,13 +20,13 @@
 //! * the cells and the rows returned so far cover the range without gap or overlap;
 //! * a row is returned only when no cell can still bring one that comes before it.
 
-use crate::{
+use bytes::Bytes;
+use meridian_base::{
     error::{Error, Reason},
     key::{Layout, Span, Tokens, successor},
     plant::{Bug, planted},
-    proto::v1::Row,
 };
-use bytes::Bytes;
+use meridian_proto::v1::Row;
 use std::{
     cmp::{Ordering, Reverse},
     collections::{BinaryHeap, VecDeque},
@@ -242,7 +242,7 @@ impl RangeProgress {
 
     fn edge(&self, cell: &Cell) -> Edge {
         match (self.layout, self.reverse) {
-            (Layout::Hashed, _) => Edge::At(crate::key::position_of_token(cell.tokens.first)),
+            (Layout::Hashed, _) => Edge::At(meridian_base::key::position_of_token(cell.tokens.first)),
             (Layout::Ordered, false) => Edge::At(cell.span.start.clone()),
             (Layout::Ordered, true) => Edge::Below(cell.span.end.clone()),
         }

@@ -18,9 +18,9 @@ use super::{
     query::BATCH_ITEMS_MAX,
     router::mismatched,
 };
-use crate::proto::v1::{self, reply, request};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use meridian_proto::v1::{self, reply, request};
 use std::{
     future::{Future, IntoFuture},
     pin::Pin,

@@ -13,15 +13,15 @@ use super::{
     router::{Caller, Question},
     routing::Routing,
 };
-use crate::{
-    env,
+use meridian_base::{
     error::{Error, Outcome, Reason},
     key::NodeId,
-    placement::DeltaResult,
-    proto::{
-        self, stream,
-        v1::{self, topology_client::TopologyClient},
-    },
+};
+use meridian_env as env;
+use meridian_placement::DeltaResult;
+use meridian_proto::{
+    self as proto, stream,
+    v1::{self, topology_client::TopologyClient},
 };
 use parking_lot::Mutex;
 use std::{future::Future, sync::Arc, time::Duration};

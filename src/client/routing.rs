@@ -9,14 +9,14 @@
 //! * of two leaders of a partition, the table keeps the later one: the one with the higher term. One term can have
 //!   several leaders, one after the other. Then the later one has the higher replica id.
 
-use crate::{
+use arc_swap::ArcSwap;
+use meridian_base::{
     error::Hint,
     feature::Level,
     key::{Epoch, KeyKind, KeyspaceId, Layout, NodeId, PartitionId, Replica, ReplicaId, Span},
-    placement::{DeltaResult, Keyspace, Map, MapDelta, Node, Partition, Phase, Standing},
-    proto::v1,
 };
-use arc_swap::ArcSwap;
+use meridian_placement::{DeltaResult, Keyspace, Map, MapDelta, Node, Partition, Phase, Standing};
+use meridian_proto::v1;
 use parking_lot::{Mutex, RwLock};
 use std::{
     collections::BTreeMap,
@@ -364,7 +364,7 @@ mod tests {
     #[tokio::test]
     async fn waiting_for_a_newer_map_ends_when_it_comes() {
         let routing = Arc::new(Routing::new());
-        let waiting = crate::env::spawn({
+        let waiting = meridian_env::spawn({
             let routing = Arc::clone(&routing);
             async move { routing.newer_than(1).await }
         });

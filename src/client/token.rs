@@ -15,11 +15,11 @@
 //!
 //! Numbers are big-endian.
 
-use crate::{
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use meridian_base::{
     error::Error,
     key::{DRIVER, PartitionId, Version},
 };
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use std::collections::BTreeMap;
 
 /// Size of a record.

@@ -13,14 +13,14 @@ use super::{
     router::{mismatched, outcome_unknown},
     transaction_reads::Reads,
 };
-use crate::{
-    env,
-    error::{ErrorKind, Outcome, Reason},
-    key::printable,
-    proto::v1::{self, batch_item, reply, request},
-};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
+use meridian_base::{
+    error::{ErrorKind, Outcome, Reason},
+    key::printable,
+};
+use meridian_env as env;
+use meridian_proto::v1::{self, batch_item, reply, request};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -159,9 +159,12 @@ fn late(conflict: Option<&str>) -> Error {
         Some(changed) => {
             let message =
                 format!("the deadline passed, and {changed} had changed each time that the transaction ended");
-            crate::error::Error::of_kind(ErrorKind::TransactionConflict, message)
+            meridian_base::error::Error::of_kind(ErrorKind::TransactionConflict, message)
         }
-        None => crate::error::Error::new(Reason::DeadlineExceeded, "the deadline passed before the transaction ended"),
+        None => meridian_base::error::Error::new(
+            Reason::DeadlineExceeded,
+            "the deadline passed before the transaction ended",
+        ),
     };
     error.outcome(Outcome::NotApplied).into()
 }
@@ -235,7 +238,7 @@ impl Transaction {
         limit: Option<usize>,
     ) -> Result<Vec<Row<K>>, Error> {
         let name = keyspace.name();
-        let span = crate::client::query::span_of_range(&range);
+        let span = crate::query::span_of_range(&range);
         let written: Vec<(Bytes, Option<Bytes>)> = {
             let state = self.shared.state.lock();
             let of_keyspace =
@@ -330,7 +333,7 @@ impl Transaction {
         state.conflict = Some(changed.clone());
         let message =
             format!("{changed} has changed since the transaction has read it: return this error, to run again");
-        Err(crate::error::Error::of_kind(ErrorKind::TransactionConflict, message).into())
+        Err(meridian_base::error::Error::of_kind(ErrorKind::TransactionConflict, message).into())
     }
 
     /// Ends the transaction. If something has changed, returns what.
@@ -352,7 +355,7 @@ impl Transaction {
             let changed = name_of_change(&request, &reply);
             if reply.changed_rows.first().is_some_and(|at| (*at as usize) < required) {
                 let message = format!("{changed} is not as the transaction requires it");
-                let error = crate::error::Error::of_kind(ErrorKind::RequirementFailed, message);
+                let error = meridian_base::error::Error::of_kind(ErrorKind::RequirementFailed, message);
                 return Err(error.outcome(Outcome::NotApplied).into());
             }
             return Ok(Err(changed));

@@ -11,12 +11,12 @@
 //! only whether its code goes on.
 
 use super::{router::mismatched, token::SessionToken};
-use crate::{
+use bytes::Bytes;
+use meridian_base::{
     error::Error,
     key::{PartitionId, Version},
-    proto::v1::{self, condition::Must},
 };
-use bytes::Bytes;
+use meridian_proto::v1::{self, condition::Must};
 use std::collections::BTreeSet;
 
 /// The rows and ranges that a transaction has read.

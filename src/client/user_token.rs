@@ -13,11 +13,9 @@
 //!
 //! Invariant: no secret is printed with `{:?}`, and none is sent over a plain connection to another machine.
 
-use crate::{
-    error::Error,
-    tls::{Pin, text},
-};
 use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
+use meridian_base::error::Error;
+use meridian_tls::{Pin, text};
 use sha2::{Digest as _, Sha256};
 use std::{fmt, net::IpAddr, path::PathBuf};
 
@@ -150,8 +148,8 @@ pub struct NewToken {
 impl NewToken {
     /// Makes a token with 256 random bits, for a cluster whose nodes have certificates of this CA.
     pub fn random(pin: Option<Pin>) -> Self {
-        let id = format!("{:08x}", crate::env::random_u64() as u32);
-        let secret: String = (0..4).map(|_| format!("{:016x}", crate::env::random_u64())).collect();
+        let id = format!("{:08x}", meridian_env::random_u64() as u32);
+        let secret: String = (0..4).map(|_| format!("{:016x}", meridian_env::random_u64())).collect();
         let pin = pin.map(|pin| format!(".{pin}")).unwrap_or_default();
         Self { text: format!("{MARK}.{id}.{secret}{pin}"), sha256: hash_of(&secret), id }
     }

@@ -5,12 +5,12 @@ use super::{
     keys::{IntoBytes, IntoRange, KeyType, RawKeys},
     router::WatchBatch,
 };
-use crate::proto::v1;
 use bytes::Bytes;
 use futures_util::{
     Stream,
     stream::{self, BoxStream},
 };
+use meridian_proto::v1;
 use std::{
     collections::VecDeque,
     fmt,

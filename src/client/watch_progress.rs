@@ -20,12 +20,12 @@
 //! * a position only moves on.
 
 use super::range_progress::{Coverage, Edge, Part};
-use crate::{
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use meridian_base::{
     error::{Error, Reason},
     key::{KeyspaceId, Layout, Span, Tokens, first_u64, position_of_token},
-    proto::v1::{ChangesPosition, RowChange},
 };
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use meridian_proto::v1::{ChangesPosition, RowChange};
 use sha2::{Digest as _, Sha256};
 
 const VERSION: u8 = 1;

@@ -7,11 +7,9 @@ use super::{
     reads::{Running, into_future},
     router::{mismatched, outcome_unknown},
 };
-use crate::{
-    error::Outcome,
-    proto::v1::{self, batch_item, batch_item_reply, condition::Must, reply, request},
-};
 use bytes::Bytes;
+use meridian_base::error::Outcome;
+use meridian_proto::v1::{self, batch_item, batch_item_reply, condition::Must, reply, request};
 use std::{future::IntoFuture, time::Duration};
 use tokio::time::Instant;
 
@@ -86,7 +84,7 @@ impl<K: KeyType> Written<K> {
 /// Adds the outcome of a write to an error that was found in its answer.
 fn with_outcome(error: Error, applied: bool) -> Error {
     let outcome = if applied { Outcome::Applied } else { Outcome::NotApplied };
-    crate::error::Error::from(error).outcome(outcome).into()
+    meridian_base::error::Error::from(error).outcome(outcome).into()
 }
 
 /// A write to one row. `W` says which kind: see [`Put`], [`Delete`], [`CompareAndSet`] and [`Increment`].
@@ -351,7 +349,7 @@ impl<K: KeyType> Batch<K> {
 fn item_of<K: KeyType>(item: v1::BatchItemReply) -> Result<Written<K>, Error> {
     match item.result {
         Some(batch_item_reply::Result::Write(reply)) => Written::of_pb(reply),
-        Some(batch_item_reply::Result::Error(error)) => Err(crate::error::Error::from(error).into()),
+        Some(batch_item_reply::Result::Error(error)) => Err(meridian_base::error::Error::from(error).into()),
         None => Err(outcome_unknown(mismatched()).into()),
     }
 }

@@ -1,12 +1,10 @@
 //! The pipeline and the client library with a small server on the loopback.
 
 use super::*;
-use crate::{
-    client::{Client, Consistency},
-    proto::stream::{BYTES_MAX_HEADER, PASS_TO_HEADER},
-};
+use crate::{Client, Consistency};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream::BoxStream};
+use meridian_proto::stream::{BYTES_MAX_HEADER, PASS_TO_HEADER};
 use std::{
     net::SocketAddr,
     sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
@@ -415,12 +413,12 @@ async fn requests_that_no_node_accepts_are_refused_before_they_are_sent() {
     let default = client.keyspace("default");
     assert!(default.put("a", "b").await.unwrap().applied);
     let (sent, large) = (server.requests.load(Ordering::Relaxed), || vec![7; 9 << 20]);
-    let refused = |error: crate::client::Error| {
+    let refused = |error: crate::Error| {
         assert!(matches!(error.outcome(), None | Some(Outcome::NotApplied)), "{error}");
         error.reason()
     };
     assert_eq!(refused(default.put("a", large()).await.unwrap_err()), Reason::ValueTooLarge);
-    let expected = crate::client::Expected::Absent;
+    let expected = crate::Expected::Absent;
     assert_eq!(refused(default.compare_and_set("a", expected, large()).await.unwrap_err()), Reason::ValueTooLarge);
     assert_eq!(refused(default.get(large()).await.unwrap_err()), Reason::KeyTooLarge);
     assert_eq!(refused(default.delete(large()).await.unwrap_err()), Reason::KeyTooLarge);

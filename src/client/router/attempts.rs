@@ -12,13 +12,13 @@ use super::{
     partition_request::{Effect, PartitionRequest, Patience},
     replicas::is_contact_lost,
 };
-use crate::{
-    client::consistency::Serve,
-    env,
+use crate::consistency::Serve;
+use meridian_base::{
     error::{Code, Error, ErrorKind, Outcome, Reason},
     key::NodeId,
     plant::{Bug, planted},
 };
+use meridian_env as env;
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,

@@ -10,17 +10,17 @@
 
 use super::{KeyspaceInfo, Router, batch_write::one_partition, caller::Caller, mismatched};
 use crate::{
-    client::{
-        consistency::{self, ReadLevel},
-        query::{self, ANSWER_BYTES_MAX},
-    },
-    error::{Error, Reason},
-    key::{PartitionId, position},
-    placement::Map,
-    proto::v1::{self, reply, request},
+    consistency::{self, ReadLevel},
+    query::{self, ANSWER_BYTES_MAX},
 };
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream, stream::FuturesUnordered};
+use meridian_base::{
+    error::{Error, Reason},
+    key::{PartitionId, position},
+};
+use meridian_placement::Map;
+use meridian_proto::v1::{self, reply, request};
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 

@@ -6,15 +6,15 @@
 //! row would be lost: overwritten, and not returned.
 
 use super::{KeyspaceInfo, Router, caller::Caller, mismatched, outcome_unknown};
-use crate::{
-    client::query,
-    error::{Error, Outcome, Reason},
-    key::{PartitionId, position, printable},
-    placement::Map,
-    proto::v1::{self, batch_item, batch_item_reply, reply, request},
-};
+use crate::query;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use meridian_base::{
+    error::{Error, Outcome, Reason},
+    key::{PartitionId, position, printable},
+};
+use meridian_placement::Map;
+use meridian_proto::v1::{self, batch_item, batch_item_reply, reply, request};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 

@@ -3,16 +3,13 @@
 //! The client library implements [`Caller`] over gRPC, a server over the frames that nodes exchange, and the tests with
 //! a cluster in memory.
 
-use crate::{
-    client::routing::Routing,
-    error::Error,
-    key::NodeId,
-    proto::{
-        batch,
-        v1::{self, request},
-    },
-};
+use crate::routing::Routing;
 use bytes::Bytes;
+use meridian_base::{error::Error, key::NodeId};
+use meridian_proto::{
+    batch,
+    v1::{self, request},
+};
 use std::future::Future;
 use tokio::time::Instant;
 
@@ -27,7 +24,7 @@ pub struct Question<'a> {
 }
 
 impl Question<'_> {
-    /// Encodes the request for [`Pipeline::call`](crate::client::pipeline::Pipeline::call), which adds an id and a
+    /// Encodes the request for [`Pipeline::call`](crate::pipeline::Pipeline::call), which adds an id and a
     /// deadline.
     #[must_use]
     pub fn to_body(self) -> Vec<u8> {

@@ -21,13 +21,13 @@ use super::{
     partition_request::{PartitionReply, PartitionRequest},
     replicas::{Replicas, question},
 };
-use crate::{
+use meridian_base::{
     error::{Error, Reason},
     key::{NodeId, PartitionId},
-    placement::Map,
     plant::{Bug, planted},
-    proto::v1::reply,
 };
+use meridian_placement::Map;
+use meridian_proto::v1::reply;
 use std::{
     collections::BTreeSet,
     sync::atomic::{AtomicU64, Ordering},

@@ -6,20 +6,20 @@
 
 use super::caller::{Caller, Question};
 use crate::{
-    client::{
-        consistency, query,
-        routing::Routing,
-        token::{Seen, SessionToken},
-    },
+    consistency, query,
+    routing::Routing,
+    token::{Seen, SessionToken},
+};
+use bytes::Bytes;
+use meridian_base::{
     error::{Error, Hint, Outcome, Reason},
     key::{
         Epoch, KeyKind, KeyspaceId, Layout, NodeId, PartitionId, Replica, ReplicaId, Span, Tokens, position, successor,
         token,
     },
-    placement::{Keyspace, MapDelta, Node, Partition, Phase, Standing},
-    proto::v1::{self, reply, request},
 };
-use bytes::Bytes;
+use meridian_placement::{Keyspace, MapDelta, Node, Partition, Phase, Standing};
+use meridian_proto::v1::{self, reply, request};
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},

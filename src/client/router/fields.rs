@@ -1,7 +1,7 @@
 //! Fields that several operations of the API, or several answers, have in common.
 
-use crate::proto::v1::{self, batch_item_reply, reply, request};
 use bytes::Bytes;
+use meridian_proto::v1::{self, batch_item_reply, reply, request};
 
 /// The keyspace and the key of a write to one row; `None` for other operations.
 pub(super) fn written_key(op: &request::Op) -> Option<(&str, &Bytes)> {

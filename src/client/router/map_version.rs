@@ -12,12 +12,10 @@
 //! Pure.
 
 use super::fields::{self, for_each_read, for_each_write};
-use crate::{
-    client::token::SessionToken,
-    error::Error,
-    proto::v1::{self, reply, request},
-};
+use crate::token::SessionToken;
 use bytes::Bytes;
+use meridian_base::error::Error;
+use meridian_proto::v1::{self, reply, request};
 
 /// The epoch of bounds of a partition that was never split or merged.
 const AS_CREATED: u64 = 1;
@@ -48,7 +46,8 @@ pub(super) fn needed_by(op: &request::Op) -> Result<u64, Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{client::token::Seen, key::PartitionId};
+    use crate::token::Seen;
+    use meridian_base::key::PartitionId;
 
     const ID: PartitionId = PartitionId(7);
     const SEEN: Seen = Seen { index: 3, version: 4 };

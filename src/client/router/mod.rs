@@ -51,13 +51,13 @@ pub use watch::{OLDEST_TOKEN_FACT, RowWatch, WatchBatch};
 
 use self::{dispatcher::REFRESH_MAX, fields::written_key, partition_client::PartitionClient};
 use super::{query, routing::Routing};
-use crate::{
+use bytes::Bytes;
+use meridian_base::{
     error::{Error, Outcome, Reason},
     key::{KeyKind, KeyspaceId, Layout, PartitionId, position},
-    placement::{Map, map::DRIVER_KEYSPACE},
-    proto::v1::{self, reply, request},
 };
-use bytes::Bytes;
+use meridian_placement::{Map, map::DRIVER_KEYSPACE};
+use meridian_proto::v1::{self, reply, request};
 use std::{fmt, sync::Arc};
 use tokio::time::Instant;
 

@@ -14,14 +14,14 @@ use super::{
     write_sessions::WriteSessions,
 };
 use crate::{
-    client::{
-        consistency::{self, ReadLevel, Serve},
-        routing::Routing,
-    },
+    consistency::{self, ReadLevel, Serve},
+    routing::Routing,
+};
+use meridian_base::{
     error::{Error, Outcome, Reason},
     key::{NodeId, PartitionId},
-    proto::v1::{self, reply, request},
 };
+use meridian_proto::v1::{self, reply, request};
 use tokio::time::Instant;
 
 /// A write is tried in this many sessions at most, if partitions refuse one after the other.

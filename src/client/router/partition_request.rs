@@ -1,12 +1,12 @@
 //! What is asked of one partition, and what it answers.
 
-use crate::{
-    client::consistency::Serve,
+use crate::consistency::Serve;
+use meridian_base::{
     error::Error,
     key::{NodeId, PartitionId},
-    placement::Map,
-    proto::v1::{self, reply, request},
 };
+use meridian_placement::Map;
+use meridian_proto::v1::{self, reply, request};
 use tokio::time::Instant;
 
 /// How long a request goes on while no replica can serve it.

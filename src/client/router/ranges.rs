@@ -8,25 +8,25 @@ use super::{
     replicas::is_unavailable,
 };
 use crate::{
-    client::{
-        consistency::ReadLevel,
-        page_token::{self, Position, Query},
-        query,
-        range_progress::{Coverage, PageRows, Part, RangeProgress},
-        token::SessionToken,
-    },
-    error::{Error, Outcome, Reason},
-    feature::Level,
-    key::{Layout, PartitionId, Span},
-    placement::Map,
-    plant::{Bug, planted},
-    proto::{
-        rows,
-        v1::{self, reply, request},
-    },
+    consistency::ReadLevel,
+    page_token::{self, Position, Query},
+    query,
+    range_progress::{Coverage, PageRows, Part, RangeProgress},
+    token::SessionToken,
 };
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream, stream::FuturesUnordered};
+use meridian_base::{
+    error::{Error, Outcome, Reason},
+    feature::Level,
+    key::{Layout, PartitionId, Span},
+    plant::{Bug, planted},
+};
+use meridian_placement::Map;
+use meridian_proto::{
+    rows,
+    v1::{self, reply, request},
+};
 use prost::Message;
 use std::{future::Future, time::Duration};
 use tokio::time::Instant;

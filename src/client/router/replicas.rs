@@ -5,13 +5,13 @@ use super::{
     mismatched,
     suspects::Suspects,
 };
-use crate::{
-    client::{consistency::Serve, routing::Routing},
+use crate::{consistency::Serve, routing::Routing};
+use meridian_base::{
     error::{Error, Reason},
     key::{NodeId, PartitionId},
-    placement::Partition,
-    proto::v1::{self, reply, request},
 };
+use meridian_placement::Partition;
+use meridian_proto::v1::{self, reply, request};
 use std::{
     collections::BTreeSet,
     sync::atomic::{AtomicUsize, Ordering},

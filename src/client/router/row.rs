@@ -3,14 +3,14 @@
 use super::{
     KeyspaceInfo, Router, caller::Caller, fields::written_key, mismatched, outcome_unknown, partition_request::Locate,
 };
-use crate::{
-    client::{consistency, query},
+use crate::{consistency, query};
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use meridian_base::{
     error::Error,
     key::{NodeId, PartitionId},
-    placement::Map,
-    proto::v1::{self, reply, request},
 };
-use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use meridian_placement::Map;
+use meridian_proto::v1::{self, reply, request};
 use tokio::time::Instant;
 
 impl<C: Caller> Router<C> {

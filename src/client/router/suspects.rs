@@ -3,7 +3,7 @@
 //! When its time is over, a suspected node is asked like any other. If it is still silent, one request has waited for
 //! it in vain. So each further silence doubles the time, from [`FIRST`] to [`LONGEST`].
 
-use crate::key::NodeId;
+use meridian_base::key::NodeId;
 use parking_lot::RwLock;
 use std::{
     collections::BTreeMap,

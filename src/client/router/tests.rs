@@ -4,13 +4,13 @@ use super::{
     Router,
     fake_cluster::{FakeCluster, Fault},
 };
-use crate::{
-    client::token::SessionToken,
+use crate::token::SessionToken;
+use bytes::Bytes;
+use meridian_base::{
     error::{Error, Outcome, Reason},
     key::{KeyKind, Layout, NodeId, integer_key, position_of_token},
-    proto::v1::{self, batch_item, batch_item_reply, reply, request},
 };
-use bytes::Bytes;
+use meridian_proto::v1::{self, batch_item, batch_item_reply, reply, request};
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 

@@ -5,15 +5,15 @@
 //! requests was sent.
 
 use super::{KeyspaceInfo, Router, caller::Caller, mismatched, or_not_applied, outcome_unknown};
-use crate::{
-    client::{query, range_progress::Coverage},
-    error::{Error, Reason},
-    key::{KeyspaceId, Layout, PartitionId, Span, position, position_of_token, successor},
-    placement::Map,
-    proto::v1::{self, reply, request},
-};
+use crate::{query, range_progress::Coverage};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use meridian_base::{
+    error::{Error, Reason},
+    key::{KeyspaceId, Layout, PartitionId, Span, position, position_of_token, successor},
+};
+use meridian_placement::Map;
+use meridian_proto::v1::{self, reply, request};
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 

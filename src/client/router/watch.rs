@@ -7,19 +7,19 @@
 
 use super::{KeyspaceInfo, Router, caller::Caller, mismatched};
 use crate::{
-    client::{
-        query,
-        range_progress::{Coverage, Part},
-        watch_progress::WatchProgress,
-    },
-    env,
-    error::{Error, ErrorKind, Reason},
-    key::{Layout, hex},
-    placement::Map,
-    proto::v1::{self, ChangesPosition, reply, request},
+    query,
+    range_progress::{Coverage, Part},
+    watch_progress::WatchProgress,
 };
 use bytes::Bytes;
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use meridian_base::{
+    error::{Error, ErrorKind, Reason},
+    key::{Layout, hex},
+};
+use meridian_env as env;
+use meridian_placement::Map;
+use meridian_proto::v1::{self, ChangesPosition, reply, request};
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,

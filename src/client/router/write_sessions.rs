@@ -11,8 +11,9 @@
 //!   session. If more writes followed a slow one, the partition would forget the slow one's answer and refuse its
 //!   retry.
 
-use crate::{error::Error, key::NodeId, proto::v1};
 use bytes::Bytes;
+use meridian_base::{error::Error, key::NodeId};
+use meridian_proto::v1;
 use parking_lot::Mutex;
 use std::{collections::VecDeque, future::Future, sync::Arc};
 

@@ -2,22 +2,22 @@
 
 use super::{TestRouter, ordered, run};
 use crate::{
-    client::{
-        query,
-        router::{
-            Router,
-            fake_cluster::{FakeCluster, Fault},
-        },
-    },
-    error::{Error, Reason},
-    key::{Layout, Span, position, position_of_token},
-    proto::{
-        rows,
-        v1::{self, reply, request},
+    query,
+    router::{
+        Router,
+        fake_cluster::{FakeCluster, Fault},
     },
 };
 use bytes::Bytes;
 use futures_util::StreamExt as _;
+use meridian_base::{
+    error::{Error, Reason},
+    key::{Layout, Span, position, position_of_token},
+};
+use meridian_proto::{
+    rows,
+    v1::{self, reply, request},
+};
 use proptest::prelude::*;
 use std::{sync::Arc, time::Duration};
 
@@ -368,6 +368,6 @@ async fn a_range_delete_that_failed_in_one_partition_has_an_unknown_outcome() {
     fake.state.lock().no_quorum.insert(2);
     let error = run(&router, request::Op::DeleteRange(v1::DeleteRangeRequest::default())).await.unwrap_err();
     assert_eq!(error.reason, Reason::NoQuorum);
-    assert_eq!(error.outcome, Some(crate::error::Outcome::Unknown));
+    assert_eq!(error.outcome, Some(meridian_base::error::Outcome::Unknown));
     assert!(error.metadata.iter().any(|(name, value)| name == "deleted_at_least" && value == "1"), "{error:?}");
 }

@@ -1,7 +1,7 @@
 //! Watches of rows that nobody changes.
 
 use super::ordered;
-use crate::proto::v1;
+use meridian_proto::v1;
 use std::time::Duration;
 use tokio::time::Instant;
 

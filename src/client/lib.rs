@@ -114,7 +114,7 @@ pub use writes::{
     Batch, BatchWritten, CompareAndSet, Delete, DeleteRange, Expected, Increment, Put, SingleWrite, Write, Written,
 };
 
-pub use crate::error::{ErrorKind, Outcome, Reason};
+pub use meridian_base::error::{ErrorKind, Outcome, Reason};
 
 /// Compiles the programs in `docs/clients.md` as documentation tests.
 #[cfg(doctest)]
