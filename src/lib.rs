@@ -169,11 +169,11 @@ pub use meridian_base::error;
 pub use meridian_base::feature;
 pub use meridian_base::key;
 pub use meridian_base::plant;
+pub use meridian_base::version;
 pub use meridian_env as env;
 pub use meridian_proto as proto;
 #[cfg(feature = "server")]
-pub mod telemetry;
-pub use meridian_base::version;
+pub use meridian_telemetry as telemetry;
 pub use meridian_tls as tls;
 // Layer 1: pure logic.
 #[cfg(feature = "server")]

@@ -23,10 +23,8 @@
 //! * a span has the status "error" only if the server is at fault, and not for a wrong request, such as one for a keyspace that
 //!   does not exist. Otherwise one program with a mistake would raise the error rate of the database.
 
-use crate::{
-    env,
-    error::{Code, Reason},
-};
+use meridian_base::error::{Code, Reason};
+use meridian_env as env;
 use opentelemetry::{
     Context, Key, KeyValue, Value,
     propagation::{Extractor, TextMapPropagator as _},
@@ -90,8 +88,10 @@ pub fn install(endpoint: &str, share: f64, instance: String) -> Result<(), Strin
         .with_max_export_batch_size(MESSAGE_SPANS_MAX)
         .with_scheduled_delay(SEND_EVERY)
         .build();
-    let process =
-        [KeyValue::new("service.version", crate::version::of_build()), KeyValue::new("service.instance.id", instance)];
+    let process = [
+        KeyValue::new("service.version", meridian_base::version::of_build()),
+        KeyValue::new("service.instance.id", instance),
+    ];
     let service = SdkProvidedResourceDetector.detect().get(&Key::new("service.name"));
     let service = service.filter(|name| !name.as_str().starts_with(UNNAMED)).unwrap_or_else(|| SERVICE.into());
     let provider = SdkTracerProvider::builder()

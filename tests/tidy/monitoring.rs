@@ -17,7 +17,7 @@ fn base(series: &str) -> &str {
 
 #[test]
 fn alerts_and_dashboard_ask_for_existing_metrics() {
-    let telemetry = fs::read_to_string(root().join("src/telemetry.rs")).unwrap();
+    let telemetry = fs::read_to_string(root().join("src/telemetry/lib.rs")).unwrap();
     let known = metrics(&telemetry);
     for file in ["deploy/monitoring/alerts.yaml", "deploy/monitoring/grafana.json", "docs/operations.md"] {
         let text = fs::read_to_string(root().join(file)).unwrap();

@@ -115,7 +115,7 @@ pub fn install_metrics() -> &'static PrometheusHandle {
             tracing::warn!("another metrics recorder is installed in this process; /metrics stays empty");
         }
         describe();
-        gauge!(BUILD_INFO, "version" => crate::version::of_build()).set(1.0);
+        gauge!(BUILD_INFO, "version" => meridian_base::version::of_build()).set(1.0);
         handle
     })
 }
