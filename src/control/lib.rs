@@ -19,10 +19,8 @@
 //! * without the setting, nothing here runs, and clock and disk are the real ones;
 //! * a node stops when the drill that started it has ended.
 
-use crate::{
-    env::{self, Clock, SystemClock},
-    telemetry,
-};
+use meridian_env::{self as env, Clock, SystemClock};
+use meridian_telemetry as telemetry;
 use parking_lot::{Condvar, Mutex};
 use serde::{Deserialize, Serialize};
 use std::{
