@@ -181,7 +181,7 @@ pub use meridian_kv as kv;
 pub use meridian_placement as placement;
 // Layer 2: consensus, disk and network.
 #[cfg(feature = "server")]
-pub mod log;
+pub use meridian_log as log;
 #[cfg(feature = "server")]
 pub mod raft;
 #[cfg(feature = "server")]

@@ -17,12 +17,12 @@
 use super::{
     EntryBytes, LogEngine, NodeMeta, OnDurable, OnRead, Record, Recovered, ReplicaKey, extent::Extent, report,
 };
-use crate::{
-    env,
+use bytes::Bytes;
+use meridian_base::{
     key::{PartitionId, ReplicaId},
     plant::{Bug, planted},
 };
-use bytes::Bytes;
+use meridian_env as env;
 use parking_lot::Mutex;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use std::{

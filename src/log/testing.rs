@@ -1,7 +1,7 @@
 //! Records and callbacks for the tests of all engines.
 
 use super::{EntryBytes, OnDurable, Record, ReplicaKey};
-use crate::key::{PartitionId, ReplicaId};
+use meridian_base::key::{PartitionId, ReplicaId};
 use parking_lot::Mutex;
 use proptest::prelude::*;
 use std::{io, sync::Arc};

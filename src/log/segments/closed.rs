@@ -15,7 +15,7 @@
 //! takes the log for one that was not closed. That is safe.
 
 use super::read::{LogOnDisk, SegmentBytes, path_of};
-use crate::plant::{Bug, planted};
+use meridian_base::plant::{Bug, planted};
 use std::{
     fs::{self, File},
     io::{self, Write as _},

@@ -22,7 +22,8 @@ use super::{
     read::{self, LogOnDisk, corrupt, path_of},
     sync_times::SyncTimes,
 };
-use crate::{env, telemetry};
+use meridian_env as env;
+use meridian_telemetry as telemetry;
 use std::{
     collections::BTreeMap,
     fs::{self, File, TryLockError},

@@ -12,7 +12,7 @@
 //! taken for frames of this one, and neither is the value of a row that contains the bytes of a frame.
 
 use super::super::{Record, ReplicaKey};
-use crate::key::{PartitionId, ReplicaId};
+use meridian_base::key::{PartitionId, ReplicaId};
 
 /// Bytes of the head of a segment, and of the head of a frame.
 pub(super) const HEAD_BYTES: usize = 40;

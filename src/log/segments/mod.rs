@@ -60,13 +60,11 @@ pub use queue::{BATCH_BYTES_MAX, QUEUE_BYTES_MAX};
 pub use writer::SEGMENTS_KEPT;
 
 use super::{LogEngine, NodeMeta, OnDurable, OnRead, Record, Recovered, ReplicaKey};
-use crate::{
-    control::Control,
-    key::{PartitionId, ReplicaId},
-    telemetry,
-};
 use bytes::Bytes;
 use files::Files;
+use meridian_base::key::{PartitionId, ReplicaId};
+use meridian_control::Control;
+use meridian_telemetry as telemetry;
 use parking_lot::Mutex;
 use queue::{Job, Queue};
 use read::LogOnDisk;

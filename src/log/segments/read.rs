@@ -24,8 +24,8 @@ use super::{
     frame::{Change, FrameHead, HEAD_BYTES, Item, SegmentHead, items},
     index::{Location, SmallValue, SmallValues},
 };
-use crate::plant::{Bug, planted};
 use bytes::Bytes;
+use meridian_base::plant::{Bug, planted};
 use std::{
     collections::BTreeMap,
     fs, io,

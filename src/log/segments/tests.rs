@@ -10,7 +10,7 @@ use super::{
     },
     *,
 };
-use crate::control::{Disk, SimulatedFaults};
+use meridian_control::{Disk, SimulatedFaults};
 use proptest::prelude::*;
 use std::{
     fs,

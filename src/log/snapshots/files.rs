@@ -15,14 +15,14 @@
 //! over the last one, and syncs the directory before it returns.
 
 use super::{Content, SnapshotHandle, SnapshotStore, SnapshotWriter};
-use crate::{
-    control::Control,
-    env,
+use crate::pacing::sync_and_pause;
+use bytes::{Bytes, BytesMut};
+use meridian_base::{
     key::{PartitionId, ReplicaId},
-    log::pacing::sync_and_pause,
     plant::{Bug, planted},
 };
-use bytes::{Bytes, BytesMut};
+use meridian_control::Control;
+use meridian_env as env;
 use std::{
     fs::{self, File},
     io::{self, Write as _},

@@ -1,12 +1,12 @@
 //! Snapshots in memory: for nodes that store nothing on disk, and as the snapshot files of the simulation.
 
 use super::{SnapshotHandle, SnapshotStore, SnapshotWriter};
-use crate::{
+use crate::ReplicaKey;
+use bytes::Bytes;
+use meridian_base::{
     key::{PartitionId, ReplicaId},
-    log::ReplicaKey,
     plant::{Bug, planted},
 };
-use bytes::Bytes;
 use parking_lot::Mutex;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use std::{

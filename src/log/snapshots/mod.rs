@@ -13,8 +13,8 @@ mod memory;
 pub use files::{CHUNK_BYTES, FileSnapshots, META_BYTES_MAX};
 pub use memory::MemorySnapshots;
 
-use crate::key::{PartitionId, ReplicaId};
 use bytes::Bytes;
+use meridian_base::key::{PartitionId, ReplicaId};
 use std::{io, sync::Arc, time::Duration};
 
 /// Keeps one snapshot per replica.

@@ -17,7 +17,7 @@ use std::{
 };
 
 impl Writer {
-    /// See [`LogEngine::read`](crate::log::LogEngine::read).
+    /// See [`LogEngine::read`](crate::LogEngine::read).
     pub(super) fn read_entries(
         &self,
         key: ReplicaKey,

@@ -19,12 +19,10 @@ use super::{
     queue::{BATCH_BYTES_MAX, Job, Queue},
     read::{self, AllRecovered, LogOnDisk},
 };
-use crate::{
-    control::Control,
-    plant::{Bug, planted},
-};
 use bytes::Bytes;
 use compaction::Compaction;
+use meridian_base::plant::{Bug, planted};
+use meridian_control::Control;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, io, ops::Range, sync::Arc, sync::mpsc::SyncSender, time::Duration};
 

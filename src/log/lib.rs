@@ -28,8 +28,8 @@ pub mod snapshots;
 #[cfg(test)]
 mod testing;
 
-use crate::key::{PartitionId, ReplicaId};
 use bytes::Bytes;
+use meridian_base::key::{PartitionId, ReplicaId};
 use std::{collections::BTreeMap, io, ops::Range};
 
 /// Identifies a replica of the node: its group and its own id.
