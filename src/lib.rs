@@ -185,7 +185,7 @@ pub use meridian_log as log;
 #[cfg(feature = "server")]
 pub mod raft;
 #[cfg(feature = "server")]
-pub mod transport;
+pub use meridian_transport as transport;
 // Layer 3: the client library and the node.
 #[doc(inline)]
 pub use meridian_client as client;

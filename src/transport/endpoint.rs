@@ -9,8 +9,9 @@
 //!   number, so that an answer to a call that this node made before a restart matches no new call.
 
 use super::{Frame, Inbox, Kind, SendError, Transport};
-use crate::{env, feature::ClusterLevel, key::NodeId};
 use bytes::Bytes;
+use meridian_base::{feature::ClusterLevel, key::NodeId};
+use meridian_env as env;
 use parking_lot::{Mutex, RwLock};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -397,7 +398,7 @@ pub(super) mod tests {
 
     /// Records the bodies that arrive, and answers with the same.
     #[derive(Default)]
-    pub(in crate::transport) struct Recorder(pub(in crate::transport) Mutex<Vec<Bytes>>);
+    pub(crate) struct Recorder(pub(crate) Mutex<Vec<Bytes>>);
     impl Service for Recorder {
         fn handle(&self, _from: NodeId, body: Bytes, reply: Reply) {
             self.0.lock().push(body.clone());

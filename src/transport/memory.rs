@@ -16,11 +16,11 @@
 //! * with the same seed and the same order of calls, every frame has the same fate.
 
 use super::{ConnectionLost, Frame, Inbox, Kind, SendError, Transport};
-use crate::{
-    env,
+use meridian_base::{
     feature::{ClusterLevel, Level},
     key::NodeId,
 };
+use meridian_env as env;
 use parking_lot::{Mutex, RwLock};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use std::{

@@ -10,7 +10,7 @@
 //! Invariant: in a cluster that requires TLS, nothing is sent on a plain connection, and nothing that comes on one is
 //! read beyond its first byte.
 
-use crate::tls::{Accepted, Certificates, Protocol, Stream, speaks_no_tls};
+use meridian_tls::{Accepted, Certificates, Protocol, Stream, speaks_no_tls};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, io, net::IpAddr, sync::Arc, time::Duration};
 use tokio::{net::TcpStream, sync::watch, time::Instant};

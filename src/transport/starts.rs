@@ -13,7 +13,7 @@
 //! One case cannot be told from a directory that was moved: a copy that was made after the latest start and is used
 //! after the original has ended for good.
 
-use crate::{
+use meridian_base::{
     error::{Error, Reason},
     key::NodeId,
 };

@@ -2,8 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a test stops at what it did not expect")]
 
-use crate::transport::Kind;
 use bytes::{Buf as _, Bytes};
+use meridian_transport::Kind;
 use std::{
     fs,
     path::{Path, PathBuf},

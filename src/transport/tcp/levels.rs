@@ -1,7 +1,7 @@
-//! Feature levels on connections. Both ends tell each other the highest [level](crate::feature) that their release
+//! Feature levels on connections. Both ends tell each other the highest [level](meridian_base::feature) that their release
 //! knows, and refuse a release that does not know the level of the cluster.
 
-use crate::{
+use meridian_base::{
     error::Error,
     feature::{ClusterLevel, Level},
     key::NodeId,

@@ -28,17 +28,17 @@ pub use serve::{FrameServer, LANES_MAX, refuse};
 pub use wire::GREETING;
 
 use super::{ConnectionLost, Frame, Kind, PROTOCOL_VERSION, SendError, Transport, security::Security, starts::Start};
-use crate::{
-    env,
-    error::{Error, Reason},
-    feature::{ClusterLevel, Level},
-    key::NodeId,
-    proto::{internal, v1},
-    tls::{Protocol, Stream},
-};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use levels::Levels;
+use meridian_base::{
+    error::{Error, Reason},
+    feature::{ClusterLevel, Level},
+    key::NodeId,
+};
+use meridian_env as env;
+use meridian_proto::{internal, v1};
+use meridian_tls::{Protocol, Stream};
 use parking_lot::{Mutex, RwLock};
 use prost::Message as _;
 use std::{

@@ -8,13 +8,13 @@ use super::{
     KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, TcpTransport,
     wire::{self, GREETING, Incoming},
 };
-use crate::{
+use bytes::BytesMut;
+use meridian_base::{
     error::{Error, Reason},
     feature::Level,
     key::NodeId,
-    proto::{internal, v1},
 };
-use bytes::BytesMut;
+use meridian_proto::{internal, v1};
 use parking_lot::Mutex;
 use prost::Message as _;
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};

@@ -22,8 +22,8 @@ use super::{
     super::{Frame, Kind},
     QUEUE_BYTES,
 };
-use crate::error::Error;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use meridian_base::error::Error;
 use std::io::{self, IoSlice};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
@@ -196,7 +196,7 @@ mod tests {
     fn frames_of_the_releases_are_unchanged() {
         // 0.2 also knows `HistoryQuery`, which is only sent for the web console.
         for (release, known) in [("0.1", 18), ("0.2", 21)] {
-            let releases = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
+            let releases = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/released");
             let recorded = std::fs::read(releases.join(release).join("frames.bin")).unwrap();
             let (mut buffer, mut frames) = (BytesMut::from(recorded.as_slice()), Vec::new());
             while let Some(Incoming::Frame(frame)) = decode_next(&mut buffer).unwrap() {

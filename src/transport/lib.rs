@@ -31,11 +31,11 @@ pub mod security;
 pub mod starts;
 pub mod tcp;
 
-use crate::{
+use bytes::Bytes;
+use meridian_base::{
     feature::{ClusterLevel, Level},
     key::NodeId,
 };
-use bytes::Bytes;
 
 /// Version of the frames and of every body in them. A node refuses connections from nodes with another version.
 pub const PROTOCOL_VERSION: u32 = 2;
