@@ -183,7 +183,7 @@ pub use meridian_placement as placement;
 #[cfg(feature = "server")]
 pub use meridian_log as log;
 #[cfg(feature = "server")]
-pub mod raft;
+pub use meridian_raft as raft;
 #[cfg(feature = "server")]
 pub use meridian_transport as transport;
 // Layer 3: the client library and the node.

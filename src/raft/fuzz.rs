@@ -1,6 +1,6 @@
 //! For the fuzzer: decodes messages between replicas and stored entries from any bytes.
 
-use crate::raft::{
+use crate::{
     network::messages::{self as m, Address},
     types::codec::{self, DecodeError, Reader},
 };

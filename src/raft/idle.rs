@@ -19,26 +19,26 @@
 //!   disconnected for a moment would replace the leaders of all sleeping groups.
 
 use crate::{
-    env,
-    key::{NodeId, PartitionId, Replica, ReplicaId},
-    plant::{Bug, planted},
-    raft::{
-        config::RaftConfig,
-        network::pauses::LeaderPauses,
-        storage::state_machine::Raft,
-        types::{
-            Types, answered_within,
-            codec::{self, DecodeError, Reader},
-            watch,
-        },
-    },
-    transport::{
-        Kind,
-        endpoint::{Endpoint, Reply, Service},
+    config::RaftConfig,
+    network::pauses::LeaderPauses,
+    storage::state_machine::Raft,
+    types::{
+        Types, answered_within,
+        codec::{self, DecodeError, Reader},
+        watch,
     },
 };
 use bytes::{BufMut as _, Bytes, BytesMut};
 use futures_util::future::join_all;
+use meridian_base::{
+    key::{NodeId, PartitionId, Replica, ReplicaId},
+    plant::{Bug, planted},
+};
+use meridian_env as env;
+use meridian_transport::{
+    Kind,
+    endpoint::{Endpoint, Reply, Service},
+};
 use openraft::{RaftMetrics, ServerState};
 use parking_lot::{Mutex, RwLock};
 use std::{

@@ -1,24 +1,22 @@
 //! The messages between replicas and the log of the placement driver still have the form that the releases wrote.
 
 use crate::{
-    key::DRIVER,
-    log::{
-        LogEngine as _,
-        segments::{SegmentLog, SegmentOptions},
-    },
-    placement::{Command, Map, State},
-    raft::{
-        idle,
-        network::messages::{self, Status},
-        types::{
-            Payload,
-            codec::{self, Reader},
-        },
-    },
+    idle,
+    network::messages::{self, Status},
     recorded::{RELEASES, is_unchanged, recorded},
-    transport::Kind,
+    types::{
+        Payload,
+        codec::{self, Reader},
+    },
 };
 use bytes::Bytes;
+use meridian_base::key::DRIVER;
+use meridian_log::{
+    LogEngine as _,
+    segments::{SegmentLog, SegmentOptions},
+};
+use meridian_placement::{Command, Map, State};
+use meridian_transport::Kind;
 use std::fs;
 
 /// Decodes and encodes the requests of one kind.

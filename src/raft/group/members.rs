@@ -21,12 +21,10 @@
 //!   Then the goal decides whether a new change may begin.
 
 use crate::{
-    key::{NodeId, Replica, ReplicaId},
-    raft::{
-        replica::running::RunningReplica,
-        types::{LeaderId, LogId, Membership, Types, answered_within, runtime::detached},
-    },
+    replica::running::RunningReplica,
+    types::{LeaderId, LogId, Membership, Types, answered_within, runtime::detached},
 };
+use meridian_base::key::{NodeId, Replica, ReplicaId};
 use openraft::{
     ChangeMembers, Precondition, ServerState,
     errors::{ClientWriteError, RaftError},
@@ -364,7 +362,7 @@ impl RunningReplica {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::types::log_id;
+    use crate::types::log_id;
 
     fn view(configs: &[&[u64]], learners: &[u64], lag: &[(u64, u64)]) -> View {
         let configs: Vec<BTreeSet<u64>> = configs.iter().map(|config| config.iter().copied().collect()).collect();

@@ -7,26 +7,26 @@
 pub(crate) mod members;
 
 use crate::{
-    error::Outcome,
-    key::{NodeId, PartitionId, Replica, ReplicaId},
-    log::Recovered,
-    plant::{Bug, planted},
-    raft::{
-        group::members::{Goal, MembersError, OwnChange},
-        reads::leadership_check::{LeadershipCheck, ReadIndexError, longest_real_time},
-        replica::{
-            hub::RaftHub,
-            running::{OpenError, RunningReplica},
-            seed::Seed,
-        },
-        storage::{
-            machine::{LogPosition, Machine, MachineCell, WaitError, position},
-            snapshots::Claim,
-        },
-        types::{self, BudgetShare, Cmd, Leadership, OutcomeSender, StoredMembership, runtime::detached, watch},
+    group::members::{Goal, MembersError, OwnChange},
+    reads::leadership_check::{LeadershipCheck, ReadIndexError, longest_real_time},
+    replica::{
+        hub::RaftHub,
+        running::{OpenError, RunningReplica},
+        seed::Seed,
     },
+    storage::{
+        machine::{LogPosition, Machine, MachineCell, WaitError, position},
+        snapshots::Claim,
+    },
+    types::{self, BudgetShare, Cmd, Leadership, OutcomeSender, StoredMembership, runtime::detached, watch},
 };
 use bytes::Bytes;
+use meridian_base::{
+    error::Outcome,
+    key::{NodeId, PartitionId, Replica, ReplicaId},
+    plant::{Bug, planted},
+};
+use meridian_log::Recovered;
 use openraft::{
     ServerState,
     errors::{ClientWriteError, ForwardReason, InitializeError, RaftError},
@@ -207,7 +207,7 @@ impl<M: Machine> Group<M> {
     }
 
     /// Opens a replica that begins with `seed` and the state of `machine`. `found` is what
-    /// [`seed_log`](crate::raft::seed_log()) returned, or what the log has held since.
+    /// [`seed_log`](crate::seed_log()) returned, or what the log has held since.
     ///
     /// The state is not durable yet. It is stored in the background, and `claim` is dropped once that is done. Until
     /// then, something else must be able to build the state again, see [`Claim`].
@@ -376,7 +376,7 @@ impl<M: Machine> Group<M> {
         if let Some(stale) = fresh.map(since).filter(|stale| *stale <= bound) {
             if stale > bound / 2 && !self.0.fresh.refreshing.swap(true, Ordering::AcqRel) {
                 let group = self.clone();
-                crate::env::spawn(async move {
+                meridian_env::spawn(async move {
                     // If it fails, the next read fetches a read index itself.
                     let lease = group.0.running.hub.config.lease();
                     let _ = group.refresh(Instant::now() + lease).await;

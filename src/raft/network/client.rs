@@ -11,27 +11,27 @@
 //! * Voters that the quorum does not need ([`super::fast_quorum`]) get their entries up to [`BATCH_INTERVAL`] later.
 
 use crate::{
-    key::{NodeId, PartitionId, ReplicaId},
-    plant::{Bug, planted},
-    raft::{
-        network::{
-            fast_quorum::FastQuorum,
-            messages::{self, Address, Sequence, SnapshotPiece, Status},
-            pauses::LeaderPauses,
-            quorum_contact::QuorumContact,
-            rate_limit::RateLimit,
-            refusals::SnapshotRefusals,
-        },
-        storage::snapshots::{CHUNK_BYTES, Content, ReplicaSnapshots, Snapshot},
-        types::{Entry, LogId, Types, Vote, codec::Reader},
+    network::{
+        fast_quorum::FastQuorum,
+        messages::{self, Address, Sequence, SnapshotPiece, Status},
+        pauses::LeaderPauses,
+        quorum_contact::QuorumContact,
+        rate_limit::RateLimit,
+        refusals::SnapshotRefusals,
     },
-    transport::{
-        Kind,
-        endpoint::{CallError, Endpoint},
-    },
+    storage::snapshots::{CHUNK_BYTES, Content, ReplicaSnapshots, Snapshot},
+    types::{Entry, LogId, Types, Vote, codec::Reader},
 };
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
+use meridian_base::{
+    key::{NodeId, PartitionId, ReplicaId},
+    plant::{Bug, planted},
+};
+use meridian_transport::{
+    Kind,
+    endpoint::{CallError, Endpoint},
+};
 use openraft::{
     OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2,
     base::{BoxFuture, BoxStream},
@@ -53,7 +53,7 @@ use std::{
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 /// Append requests of one session that may wait for an answer. Each carries up to
-/// [`APPEND_BYTES`](crate::raft::storage::log::APPEND_BYTES).
+/// [`APPEND_BYTES`](crate::storage::log::APPEND_BYTES).
 const APPEND_WINDOW: usize = 16;
 
 /// A piece of a snapshot is sent again if it was not answered within this time.

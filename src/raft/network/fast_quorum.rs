@@ -7,10 +7,8 @@
 //!
 //! Safety does not depend on this: it decides when messages are sent, not which answers count.
 
-use crate::{
-    key::{Replica, ReplicaId},
-    raft::types::{Types, watch::Receiver},
-};
+use crate::types::{Types, watch::Receiver};
+use meridian_base::key::{Replica, ReplicaId};
 use openraft::RaftMetrics;
 use std::sync::{
     OnceLock,

@@ -4,14 +4,12 @@
 //! of the message, which the transport carries. Nodes with different formats already refuse each other when they
 //! connect; the format byte is a second check.
 
-use crate::{
-    key::{PartitionId, ReplicaId},
-    raft::types::{
-        Entry, LogId, SnapshotMeta, Types, Vote,
-        codec::{self, DecodeError, Reader},
-    },
+use crate::types::{
+    Entry, LogId, SnapshotMeta, Types, Vote,
+    codec::{self, DecodeError, Reader},
 };
 use bytes::{BufMut as _, Bytes, BytesMut};
+use meridian_base::key::{PartitionId, ReplicaId};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest, VoteResponse};
 
 /// The replicas that send and receive a request.
@@ -317,7 +315,7 @@ pub(crate) fn decode_read_index_response(mut reader: Reader) -> Result<LogId, De
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::types::{Cmd, Payload, log_id};
+    use crate::types::{Cmd, Payload, log_id};
 
     const ADDRESS: Address = Address { group: PartitionId(5), from: ReplicaId(6), to: ReplicaId(7) };
 

@@ -7,7 +7,7 @@
 //! openraft has a setting for this, `quorum_loss_probe_interval`, but it pauses only heartbeats. It would also keep a
 //! leader that has just woken from sleep from asking its quorum.
 
-use crate::raft::types::{
+use crate::types::{
     Types,
     watch::{Receiver, Ref},
 };

@@ -16,7 +16,9 @@
 //! * a recorded time is from before the request was sent;
 //! * it counts only in the term in which the request was sent.
 
-use crate::{env::Clock, key::ReplicaId, raft::storage::state_machine::Raft};
+use crate::storage::state_machine::Raft;
+use meridian_base::key::ReplicaId;
+use meridian_env::Clock;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 use tokio::{

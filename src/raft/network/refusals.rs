@@ -1,7 +1,7 @@
 //! Pauses after a replica has refused a snapshot, for example because its disk is full. Without them, the leader would
 //! send the whole snapshot again every second, for as long as the disk stays full.
 
-use crate::key::ReplicaId;
+use meridian_base::key::ReplicaId;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, time::Duration};
 

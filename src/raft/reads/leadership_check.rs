@@ -21,19 +21,19 @@
 //! * a voter says yes only while its latest durable vote is for the leader that asks.
 
 use crate::{
+    network::{
+        client::Network,
+        fast_quorum::Choice,
+        messages::{self, Address, Status},
+    },
+    storage::{log::Log, machine::AnyMachine, state_machine::Raft},
+    types::{LogId, Vote},
+};
+use meridian_base::{
     key::{NodeId, Replica, ReplicaId},
     plant::{Bug, planted},
-    raft::{
-        network::{
-            client::Network,
-            fast_quorum::Choice,
-            messages::{self, Address, Status},
-        },
-        storage::{log::Log, machine::AnyMachine, state_machine::Raft},
-        types::{LogId, Vote},
-    },
-    transport::Kind,
 };
+use meridian_transport::Kind;
 use openraft::{
     LinearizerOption, ReadPolicy, ServerState,
     errors::{LinearizableReadError, RaftError},

@@ -18,17 +18,15 @@
 //! * every read ends: a round is limited by the leader's lease or by the deadline of a call.
 
 use crate::{
-    env,
-    plant::{Bug, planted},
-    raft::{
-        idle::Sleeper,
-        network::messages::{self, Address, Status},
-        reads::leadership_check::{Leader, LeadershipCheck, ReadIndexError, ReadIndexResult},
-        types::{Leadership, codec::DecodeError, watch},
-    },
-    transport::{Kind, endpoint::CallError},
+    idle::Sleeper,
+    network::messages::{self, Address, Status},
+    reads::leadership_check::{Leader, LeadershipCheck, ReadIndexError, ReadIndexResult},
+    types::{Leadership, codec::DecodeError, watch},
 };
 use bytes::Bytes;
+use meridian_base::plant::{Bug, planted};
+use meridian_env as env;
+use meridian_transport::{Kind, endpoint::CallError};
 use parking_lot::Mutex;
 use std::{future::Future, sync::Arc};
 use tokio::{
@@ -222,7 +220,7 @@ fn read_answer(answer: Result<Bytes, CallError>) -> ReadIndexResult {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::types::log_id;
+    use crate::types::log_id;
     use std::{
         sync::atomic::{AtomicU64, Ordering},
         time::Duration,

@@ -8,10 +8,8 @@
 //! Safety does not depend on this: votes are counted as always, and a voter that still hears from the leader grants
 //! none.
 
-use crate::{
-    key::{NodeId, ReplicaId},
-    raft::{replica::running::RunningReplica, types::Leadership},
-};
+use crate::{replica::running::RunningReplica, types::Leadership};
+use meridian_base::key::{NodeId, ReplicaId};
 use std::time::Duration;
 use tokio::time::Instant;
 

@@ -7,25 +7,23 @@
 //! * Delivery never blocks: if a replica's queue is full, the sender gets [`Status::Busy`].
 
 use crate::{
-    env::{self, Clock},
-    key::{NodeId, PartitionId, ReplicaId},
-    log::{LogEngine, Record, Recovered, snapshots::SnapshotStore},
-    raft::{
-        config::RaftConfig,
-        idle::{IdleGroups, Sleeper},
-        network::{
-            messages::{self, Address, Status},
-            rate_limit::RateLimit,
-        },
-        storage::log::Log,
-        types::codec::Reader,
+    config::RaftConfig,
+    idle::{IdleGroups, Sleeper},
+    network::{
+        messages::{self, Address, Status},
+        rate_limit::RateLimit,
     },
-    transport::{
-        Kind,
-        endpoint::{Endpoint, Reply, Service},
-    },
+    storage::log::Log,
+    types::codec::Reader,
 };
 use bytes::Bytes;
+use meridian_base::key::{NodeId, PartitionId, ReplicaId};
+use meridian_env::{self as env, Clock};
+use meridian_log::{LogEngine, Record, Recovered, snapshots::SnapshotStore};
+use meridian_transport::{
+    Kind,
+    endpoint::{Endpoint, Reply, Service},
+};
 use openraft::Config;
 use parking_lot::RwLock;
 use std::{

@@ -26,23 +26,21 @@
 //! next write.
 
 use crate::{
-    env,
-    key::{NodeId, PartitionId, Replica, ReplicaId},
-    log::Recovered,
-    raft::{
-        replica::{
-            campaign::PlannedCampaign,
-            hub::{RaftHub, Voter},
-            running::{OpenError, RunningReplica},
-            server,
-        },
-        storage::{
-            machine::AnyMachine,
-            snapshots::{Claim, ReplicaSnapshots, SnapshotTaker},
-        },
-        types::{Leadership, SnapshotMeta, Types, watch},
+    replica::{
+        campaign::PlannedCampaign,
+        hub::{RaftHub, Voter},
+        running::{OpenError, RunningReplica},
+        server,
     },
+    storage::{
+        machine::AnyMachine,
+        snapshots::{Claim, ReplicaSnapshots, SnapshotTaker},
+    },
+    types::{Leadership, SnapshotMeta, Types, watch},
 };
+use meridian_base::key::{NodeId, PartitionId, Replica, ReplicaId};
+use meridian_env as env;
+use meridian_log::Recovered;
 use openraft::ServerState;
 use std::{
     sync::{Arc, atomic::Ordering},

@@ -9,17 +9,15 @@
 //! * a replica that was removed is never opened again.
 
 use crate::{
-    key::{PartitionId, ReplicaId},
-    log::{Record, Recovered},
-    raft::{
-        replica::hub::RaftHub,
-        storage::{
-            machine::{AnyMachine as _, EntryToApply, LogPosition, Machine, MachineCell, position},
-            snapshots::ReplicaSnapshots,
-        },
-        types::{Entry, Payload, codec},
+    replica::hub::RaftHub,
+    storage::{
+        machine::{AnyMachine as _, EntryToApply, LogPosition, Machine, MachineCell, position},
+        snapshots::ReplicaSnapshots,
     },
+    types::{Entry, Payload, codec},
 };
+use meridian_base::key::{PartitionId, ReplicaId};
+use meridian_log::{Record, Recovered};
 use std::{io, sync::Arc};
 
 /// Number of entries applied before other tasks get their turn.

@@ -7,26 +7,24 @@
 //! * nothing is stored for a replica after its tombstone.
 
 use crate::{
-    env,
-    key::{PartitionId, Replica, ReplicaId},
-    log::Recovered,
-    raft::{
-        idle::Sleeper,
-        network::{client::Network, fast_quorum::FastQuorum, pauses::LeaderPauses, quorum_contact::QuorumContact},
-        reads::{
-            leadership_check::{Leader, LeadershipCheck},
-            read_index::ReadIndexes,
-        },
-        replica::{hub::RaftHub, recover, seed, server::Server},
-        storage::{
-            log::Log,
-            machine::AnyMachine,
-            snapshots::ReplicaSnapshots,
-            state_machine::{Raft, StateMachine},
-        },
-        types::{Leadership, SnapshotMeta, Types, watch},
+    idle::Sleeper,
+    network::{client::Network, fast_quorum::FastQuorum, pauses::LeaderPauses, quorum_contact::QuorumContact},
+    reads::{
+        leadership_check::{Leader, LeadershipCheck},
+        read_index::ReadIndexes,
     },
+    replica::{hub::RaftHub, recover, seed, server::Server},
+    storage::{
+        log::Log,
+        machine::AnyMachine,
+        snapshots::ReplicaSnapshots,
+        state_machine::{Raft, StateMachine},
+    },
+    types::{Leadership, SnapshotMeta, Types, watch},
 };
+use meridian_base::key::{PartitionId, Replica, ReplicaId};
+use meridian_env as env;
+use meridian_log::Recovered;
 use openraft::{Config, RaftMetrics, async_runtime::watch::WatchReceiver as _};
 use parking_lot::Mutex;
 use std::{
@@ -212,7 +210,7 @@ impl RunningReplica {
         timeout_at(deadline.min(Instant::now() + KNOWN_DEADLINE), known).await.ok()?
     }
 
-    /// Purges the entries that the snapshot holds, except for the last [`log_keep_bytes`](crate::raft::RaftConfig) of
+    /// Purges the entries that the snapshot holds, except for the last [`log_keep_bytes`](crate::RaftConfig) of
     /// the log, and except for entries that another replica still lacks while the log is smaller than `log_bytes_max`
     /// or than the snapshot. To send a larger snapshot would take longer than to send these entries. And while a
     /// snapshot is sent, its receiver must not lose the entries after it, or it would need another snapshot.

@@ -15,22 +15,20 @@
 //!
 //! Invariants:
 //! * The start of the log is durable before the vote is. The state is durable before both, unless a
-//!   [`Claim`](crate::raft::Claim) keeps the data from which it can be built again. So a replica is never opened
+//!   [`Claim`](crate::Claim) keeps the data from which it can be built again. So a replica is never opened
 //!   without the state that it began with.
 //! * A replica that was seeded at [`SEED_AT`] has promised no leader a lease: it may vote and campaign at once.
 
 use crate::{
-    key::{NodeId, PartitionId, Replica, ReplicaId, SEED_INDEX},
-    log::{Record, Recovered},
-    raft::{
-        replica::hub::RaftHub,
-        storage::{
-            machine::{LogPosition, Machine},
-            snapshots::{CHUNK_BYTES, ReplicaSnapshots},
-        },
-        types::{Entry, Membership, Payload, SnapshotMeta, StoredMembership, Vote, codec, log_id},
+    replica::hub::RaftHub,
+    storage::{
+        machine::{LogPosition, Machine},
+        snapshots::{CHUNK_BYTES, ReplicaSnapshots},
     },
+    types::{Entry, Membership, Payload, SnapshotMeta, StoredMembership, Vote, codec, log_id},
 };
+use meridian_base::key::{NodeId, PartitionId, Replica, ReplicaId, SEED_INDEX};
+use meridian_log::{Record, Recovered};
 use openraft::entry::RaftEntry;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -86,7 +84,7 @@ pub async fn seed<M: Machine>(
 
 /// Stores where the log of a replica begins, but not its state. Until the state is durable, something else must be able
 /// to build it again. Returns what to open the replica with, see
-/// [`Group::open_seeded`](crate::raft::Group::open_seeded).
+/// [`Group::open_seeded`](crate::Group::open_seeded).
 ///
 /// # Errors
 /// When it could not be made durable. It can be tried again.
@@ -105,7 +103,7 @@ pub async fn seed_log(
 }
 
 /// Whether a replica was seeded and its state is not durable yet. Such a replica can only be opened with
-/// [`Group::open_seeded`](crate::raft::Group::open_seeded). `purged` is the index before the start of its log. A
+/// [`Group::open_seeded`](crate::Group::open_seeded). `purged` is the index before the start of its log. A
 /// damaged snapshot counts as durable: opening the replica reports the damage.
 ///
 /// # Errors

@@ -12,30 +12,28 @@
 //!   forgotten. A piece that arrives twice is taken once.
 
 use crate::{
-    key::ReplicaId,
-    raft::{
-        network::{
-            client::PIECE_PATIENCE,
-            messages::{self, Sequence, SnapshotPiece, Status},
-        },
-        reads::{
-            leadership_check::{LeadershipCheck, ReadIndexError},
-            read_index::ReadIndexes,
-        },
-        replica::hub::Request,
-        storage::{
-            machine::AnyMachine,
-            snapshots::{IncomingSnapshot, ReplicaSnapshots, Snapshot},
-            state_machine::Raft,
-        },
-        types::{
-            LogId, SnapshotMeta, Vote,
-            codec::{DecodeError, Reader},
-        },
+    network::{
+        client::PIECE_PATIENCE,
+        messages::{self, Sequence, SnapshotPiece, Status},
     },
-    transport::{Kind, endpoint::Reply},
+    reads::{
+        leadership_check::{LeadershipCheck, ReadIndexError},
+        read_index::ReadIndexes,
+    },
+    replica::hub::Request,
+    storage::{
+        machine::AnyMachine,
+        snapshots::{IncomingSnapshot, ReplicaSnapshots, Snapshot},
+        state_machine::Raft,
+    },
+    types::{
+        LogId, SnapshotMeta, Vote,
+        codec::{DecodeError, Reader},
+    },
 };
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use meridian_base::key::ReplicaId;
+use meridian_transport::{Kind, endpoint::Reply};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use std::{collections::BTreeMap, future::Future, io, sync::Arc, time::Duration};
 use tokio::{
@@ -320,7 +318,7 @@ mod tests {
     #[tokio::test]
     async fn requests_keep_their_order_in_a_task_that_has_used_up_its_budget() {
         let (to_raft, mut taken) = mpsc::channel(1_000);
-        let serving = crate::env::spawn(async move {
+        let serving = meridian_env::spawn(async move {
             while tokio::task::coop::has_budget_remaining() {
                 to_raft.send(0).await.unwrap();
             }

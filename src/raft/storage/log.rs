@@ -11,14 +11,14 @@
 //! * An entry can be read when `append` returns, and is acknowledged only when it is durable. A vote can be read only
 //!   when it is durable.
 
-use crate::{
-    key::{PartitionId, ReplicaId},
-    log::{LogEngine, Record, Recovered},
-    plant::{Bug, planted},
-    raft::types::{Entry, LogId, Types, Vote, codec},
-};
+use crate::types::{Entry, LogId, Types, Vote, codec};
 use bytes::Bytes;
 use futures_util::{Stream, stream};
+use meridian_base::{
+    key::{PartitionId, ReplicaId},
+    plant::{Bug, planted},
+};
+use meridian_log::{LogEngine, Record, Recovered};
 use openraft::{
     LogState, OptionalSend, RaftLogReader,
     storage::{IOFlushed, RaftLogStorage},
@@ -295,7 +295,7 @@ impl Log {
         Ok(entries)
     }
 
-    fn submit(&self, record: Record, done: Option<crate::log::OnDurable>) {
+    fn submit(&self, record: Record, done: Option<meridian_log::OnDurable>) {
         self.0.engine.submit(self.0.group, self.0.replica, record, done);
     }
 }

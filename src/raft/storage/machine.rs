@@ -22,7 +22,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use crate::raft::types::{AnyReply, LogId, Types};
+use crate::types::{AnyReply, LogId, Types};
 
 /// A position in a group's log. The default is before the first entry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -390,7 +390,7 @@ mod tests {
         assert_eq!(applied_index.reached(3, deadline).await, Ok(()));
         let wait = |index| {
             let applied_index = std::sync::Arc::clone(&applied_index);
-            crate::env::spawn(async move { applied_index.reached(index, deadline).await })
+            meridian_env::spawn(async move { applied_index.reached(index, deadline).await })
         };
         let (four, five, six) = (wait(4), wait(5), wait(6));
         tokio::task::yield_now().await;

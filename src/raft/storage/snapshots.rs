@@ -14,16 +14,14 @@
 //! * Nothing is stored after [`ReplicaSnapshots::close`].
 
 use crate::{
-    env,
-    key::{PartitionId, ReplicaId},
-    log::snapshots::{CHUNK_BYTES as STORED_CHUNK_BYTES, SnapshotHandle, SnapshotStore, SnapshotWriter},
-    raft::{
-        storage::machine::{AnyMachine, AnyRestorer, Restored, SnapshotStep, position},
-        types::{SnapshotMeta, Types, codec},
-    },
-    telemetry,
+    storage::machine::{AnyMachine, AnyRestorer, Restored, SnapshotStep, position},
+    types::{SnapshotMeta, Types, codec},
 };
 use bytes::{BufMut as _, Bytes, BytesMut};
+use meridian_base::key::{PartitionId, ReplicaId};
+use meridian_env as env;
+use meridian_log::snapshots::{CHUNK_BYTES as STORED_CHUNK_BYTES, SnapshotHandle, SnapshotStore, SnapshotWriter};
+use meridian_telemetry as telemetry;
 use openraft::{RaftSnapshotBuilder, alias::SnapshotOf};
 use rand::RngExt as _;
 use std::{

@@ -5,17 +5,15 @@
 //! * if a machine panics, its replica stops. The process goes on, and every waiting writer gets an outcome.
 
 use crate::{
-    plant::{Bug, planted},
-    raft::{
-        storage::{
-            log::{self, Log},
-            machine::{AnyMachine, EntryToApply, position},
-            snapshots::{Content, ReplicaSnapshots, Snapshot, SnapshotTaker},
-        },
-        types::{Entry, LogId, Payload, SnapshotMeta, StoredMembership, Types},
+    storage::{
+        log::{self, Log},
+        machine::{AnyMachine, EntryToApply, position},
+        snapshots::{Content, ReplicaSnapshots, Snapshot, SnapshotTaker},
     },
+    types::{Entry, LogId, Payload, SnapshotMeta, StoredMembership, Types},
 };
 use futures_util::{Stream, StreamExt as _};
+use meridian_base::plant::{Bug, planted};
 use openraft::{
     OptionalSend,
     storage::{EntryResponder, RaftStateMachine},

@@ -1,12 +1,9 @@
 //! Groups that lose their leader, their quorum, messages or disks.
 
 use super::world::{World, definite, eventually, pair, replica, within};
-use crate::{
-    error::Outcome,
-    key::NodeId,
-    raft::{LeadershipCheck, RaftConfig, WriteError},
-    transport::memory::Shape,
-};
+use crate::{LeadershipCheck, RaftConfig, WriteError};
+use meridian_base::{error::Outcome, key::NodeId};
+use meridian_transport::memory::Shape;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::{Instant, sleep};
 
@@ -90,7 +87,7 @@ async fn a_write_proposed_by_a_deposed_leader_is_reported_as_unknown() {
     world.isolate(leader);
     let group = world.groups[&leader].clone();
     let pending = world.on(leader, async move { group.write(pair("x", "maybe"), within(30_000)).await });
-    let pending = crate::env::spawn(pending);
+    let pending = meridian_env::spawn(pending);
     sleep(Duration::from_secs(4)).await;
     world.network.heal_all();
     let error = pending.await.unwrap().unwrap_err();
@@ -107,7 +104,7 @@ async fn a_leader_that_gets_no_answers_is_replaced_although_its_messages_arrive(
     }
     // This entry reaches the others, but their answers are lost.
     let group = world.groups[&leader].clone();
-    let pending = crate::env::spawn(world.on(leader, async move { group.write(pair("x", 1), within(30_000)).await }));
+    let pending = meridian_env::spawn(world.on(leader, async move { group.write(pair("x", 1), within(30_000)).await }));
     eventually("another leads", || world.groups.iter().any(|(n, group)| *n != leader && group.is_leader())).await;
     let others: Vec<u64> = world.groups.keys().copied().filter(|n| *n != leader).collect();
     eventually("the new leader has the entry", || others.iter().any(|n| world.get(*n, "x").as_deref() == Some("1")))
@@ -132,7 +129,7 @@ async fn old_answers_do_not_confirm_a_leader() {
         }
         let group = world.groups[&leader].clone();
         let first = group.clone();
-        crate::env::spawn(world.on(leader, async move { first.write(pair("x", 1), within(30_000)).await }));
+        meridian_env::spawn(world.on(leader, async move { first.write(pair("x", 1), within(30_000)).await }));
         sleep(Duration::from_millis(20)).await;
         world.isolate(leader);
         world.network.close_connections_to(NodeId(leader));
@@ -142,7 +139,7 @@ async fn old_answers_do_not_confirm_a_leader() {
         while world.groups[next].write(pair("y", 2), within(100)).await.is_err() {
             sleep(Duration::from_millis(1)).await;
         }
-        let asked = crate::env::spawn(world.on(leader, async move { group.read_index(check, within(200)).await }));
+        let asked = meridian_env::spawn(world.on(leader, async move { group.read_index(check, within(200)).await }));
         sleep(Duration::from_millis(30)).await;
         for other in others {
             world.network.heal(NodeId(other), NodeId(leader));
@@ -229,7 +226,7 @@ async fn a_machine_that_panics_stops_its_replica_and_tells_the_writer() {
     let group = &world.groups[&1];
     let error = group.write(pair("panic", 1), within(5000)).await.unwrap_err();
     assert_eq!((error, error.effect()), (WriteError::Stopped { proposed: true }, Outcome::Unknown));
-    eventually("stopped", || group.role() == crate::raft::Role::Stopped).await;
+    eventually("stopped", || group.role() == crate::Role::Stopped).await;
     let error = group.write(pair("x", 1), within(1000)).await.unwrap_err();
     assert!(definite(error));
     group.shutdown().await;

@@ -2,15 +2,13 @@
 
 use super::world::{GROUP, World, definite, eventually, pair, replica, within};
 use crate::{
-    key::{NodeId, Replica, ReplicaId},
-    raft::{
-        Goal, LeadershipCheck, MembersError, RaftConfig, ReadIndexError, Role, WriteError,
-        network::messages::{self, Address, Status},
-        reads::leadership_check::VOTER_DEADLINE,
-        types::Vote,
-    },
-    transport::{Kind, memory::Shape},
+    Goal, LeadershipCheck, MembersError, RaftConfig, ReadIndexError, Role, WriteError,
+    network::messages::{self, Address, Status},
+    reads::leadership_check::VOTER_DEADLINE,
+    types::Vote,
 };
+use meridian_base::key::{NodeId, Replica, ReplicaId};
+use meridian_transport::{Kind, memory::Shape};
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -78,7 +76,7 @@ async fn a_read_index_includes_every_entry_that_any_replica_has_applied() {
     world.network.shape_all(Shape { delay_max: Duration::from_millis(3), ..Shape::default() });
     let leader = world.groups[&world.leader().await].clone();
     let writer = leader.clone();
-    let writes = crate::env::spawn(async move {
+    let writes = meridian_env::spawn(async move {
         for n in 0..500 {
             writer.write(pair("x", n), within(1000)).await.unwrap();
         }
@@ -379,8 +377,8 @@ async fn a_destroyed_replica_is_never_opened_again_and_a_new_one_has_another_id(
     let found = world.found(replica(gone));
     assert!(found.tombstone && found.entries.is_empty());
     let opened = super::world::Pairs::default();
-    let refused = crate::raft::Group::open(&hub, GROUP, ReplicaId(gone), &found, opened).await.unwrap_err();
-    assert!(matches!(refused, crate::raft::OpenError::Destroyed));
+    let refused = crate::Group::open(&hub, GROUP, ReplicaId(gone), &found, opened).await.unwrap_err();
+    assert!(matches!(refused, crate::OpenError::Destroyed));
 
     // A new replica of the group on the same node. It does not get the messages for the old one, and joins under its
     // own id.

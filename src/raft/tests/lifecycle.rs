@@ -1,7 +1,7 @@
 //! Snapshots, restarts, and the length of the log.
 
 use super::world::{GROUP, Pairs, World, eventually, pair, replica, within};
-use crate::raft::{
+use crate::{
     Goal, Group, LogPosition, MembersError, OpenError, RaftConfig, Role,
     storage::machine::{AnyMachine as _, EntryToApply, MachineCell, SnapshotStep},
 };
@@ -128,10 +128,10 @@ async fn a_break_of_the_connection_delays_a_snapshot_and_does_not_restart_it() {
     world.open(replica(2)).await;
     let (group, began) = (world.groups[&1].clone(), Instant::now());
     let adding = world.on(1, async move { group.set_members(Goal::new(&[1, 2].map(replica)), within(100_000)).await });
-    let adding = crate::env::spawn(adding);
+    let adding = meridian_env::spawn(adding);
     sleep(Duration::from_secs(7)).await;
     world.isolate(2);
-    world.network.close_connections_to(crate::key::NodeId(2));
+    world.network.close_connections_to(meridian_base::key::NodeId(2));
     sleep(Duration::from_secs(10)).await;
     world.network.heal_all();
     adding.await.unwrap().unwrap();
@@ -189,7 +189,7 @@ async fn a_blank_replica_joins_by_snapshot_even_when_frames_are_lost() {
     }
     world.groups[&1].snapshot_now(within(5000)).await.unwrap();
     assert!(world.groups[&1].status().purged > 1000);
-    world.network.shape_all(crate::transport::memory::Shape::loss(0.05));
+    world.network.shape_all(meridian_transport::memory::Shape::loss(0.05));
     for n in [2, 3] {
         world.start(n);
         world.open(replica(n)).await;
@@ -235,11 +235,11 @@ async fn a_lost_piece_of_a_snapshot_costs_seconds_only() {
         assert!(world.groups[&1].status().purged > 0);
         world.start(2);
         world.open(replica(2)).await;
-        world.network.shape_all(crate::transport::memory::Shape::delay(Duration::from_millis(15)));
+        world.network.shape_all(meridian_transport::memory::Shape::delay(Duration::from_millis(15)));
         let (group, began) = (world.groups[&1].clone(), Instant::now());
         let adding =
             world.on(1, async move { group.set_members(Goal::new(&[1, 2].map(replica)), within(100_000)).await });
-        let adding = crate::env::spawn(adding);
+        let adding = meridian_env::spawn(adding);
         sleep(Duration::from_millis(after_ms)).await;
         world.isolate(2);
         sleep(Duration::from_millis(40)).await;
@@ -297,7 +297,7 @@ async fn a_group_of_one_restarts_alone() {
     group.shutdown().await;
     group.shutdown().await;
     assert_eq!(group.role(), Role::Stopped);
-    assert!(group.read_index(crate::raft::LeadershipCheck::Quorum, within(100)).await.is_err());
+    assert!(group.read_index(crate::LeadershipCheck::Quorum, within(100)).await.is_err());
     world.open(replica(1)).await;
     world.write("x", 2).await;
 }
@@ -308,7 +308,7 @@ async fn damaged_logs_are_refused() {
     world.write("x", 1).await;
     let hub = std::sync::Arc::clone(&world.nodes[&1].process.as_ref().unwrap().hub);
     let found = world.found(replica(1));
-    let open = |found: crate::log::Recovered| {
+    let open = |found: meridian_log::Recovered| {
         let hub = std::sync::Arc::clone(&hub);
         async move { Group::open(&hub, GROUP, replica(1).id, &found, Pairs::default()).await.unwrap_err() }
     };
@@ -325,7 +325,7 @@ async fn damaged_logs_are_refused() {
     // A log that was purged needs the snapshot up to which it was purged.
     let mut purged = found;
     let last = *purged.entries.keys().next_back().unwrap();
-    let marker = crate::raft::types::codec::encode_log_id(&crate::raft::types::log_id(1, 1, last));
+    let marker = crate::types::codec::encode_log_id(&crate::types::log_id(1, 1, last));
     purged.entries.clear();
     purged.purged = Some((last, marker));
     assert!(matches!(open(purged).await, OpenError::State(_)));
@@ -339,7 +339,7 @@ async fn a_snapshot_holds_one_state_although_writes_continue() {
     }
     let group = world.groups[&1].clone();
     let taking = world.on(1, async move { group.snapshot_now(within(5000)).await });
-    let taking = crate::env::spawn(taking);
+    let taking = meridian_env::spawn(taking);
     for n in 0..500 {
         world.groups[&1].write(pair(&format!("key{n}"), 1), within(1000)).await.unwrap();
     }

@@ -2,14 +2,11 @@
 
 use super::world::*;
 use crate::{
-    key::{NodeId, Replica, ReplicaId, SEED_INDEX},
-    log::{Record, Recovered},
-    raft::{
-        Goal, LogPosition, Machine as _, MembersError, RaftConfig, SEED_AT, Seed, destroy_stored, recover_machine,
-        seed,
-        types::{Vote, codec},
-    },
+    Goal, LogPosition, Machine as _, MembersError, RaftConfig, SEED_AT, Seed, destroy_stored, recover_machine, seed,
+    types::{Vote, codec},
 };
+use meridian_base::key::{NodeId, Replica, ReplicaId, SEED_INDEX};
+use meridian_log::{Record, Recovered};
 use std::sync::Arc;
 
 /// Seeds the replica on node `n`. The group is on nodes 1 to 3, and node 1 leads at first. Returns what to open the
@@ -159,7 +156,7 @@ async fn a_group_whose_first_member_is_lost_after_the_votes_is_initialized_by_an
     world.open(replica(1)).await;
     let first = world.groups[&1].clone();
     let _refused = world.on(1, async move { first.initialize(&members).await }).await;
-    if world.groups[&1].status().role == crate::raft::Role::Stopped {
+    if world.groups[&1].status().role == crate::Role::Stopped {
         world.open(replica(1)).await;
     }
     let at = world.write("b", 2).await;

@@ -1,8 +1,8 @@
 //! Idle groups sleep.
 
 use super::world::{World, eventually, pair, within};
-use crate::key::NodeId;
-use crate::raft::{LeadershipCheck, RaftConfig, ReadIndexError, WriteError};
+use crate::{LeadershipCheck, RaftConfig, ReadIndexError, WriteError};
+use meridian_base::key::NodeId;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 

@@ -2,24 +2,22 @@
 
 use super::world::Pairs;
 use crate::{
-    key::{PartitionId, ReplicaId},
-    log::{
-        LogEngine, Recovered,
-        memory::MemoryLog,
-        segments::{SegmentLog, SegmentOptions},
-        snapshots::MemorySnapshots,
+    storage::{
+        log::{Log, entry_size},
+        machine::{AnyMachine, LogPosition, MachineCell},
+        snapshots::{Content, IncomingSnapshot, ReplicaSnapshots, Snapshot, SnapshotTaker},
+        state_machine::StateMachine,
     },
-    raft::{
-        storage::{
-            log::{Log, entry_size},
-            machine::{AnyMachine, LogPosition, MachineCell},
-            snapshots::{Content, IncomingSnapshot, ReplicaSnapshots, Snapshot, SnapshotTaker},
-            state_machine::StateMachine,
-        },
-        types::{Cmd, Entry, LogId, Payload, SnapshotMeta, StoredMembership, Types, log_id},
-    },
+    types::{Cmd, Entry, LogId, Payload, SnapshotMeta, StoredMembership, Types, log_id},
 };
 use futures_util::{Stream, StreamExt as _};
+use meridian_base::key::{PartitionId, ReplicaId};
+use meridian_log::{
+    LogEngine, Recovered,
+    memory::MemoryLog,
+    segments::{SegmentLog, SegmentOptions},
+    snapshots::MemorySnapshots,
+};
 use openraft::{
     OptionalSend, StorageError,
     storage::{EntryResponder, RaftLogReader as _, RaftLogStorage as _, RaftLogStorageExt as _, RaftStateMachine},

@@ -1,17 +1,15 @@
 //! A few nodes in one runtime, and a simple machine whose state is easy to check.
 
-use crate::{
-    env::{Clock, Scope},
-    key::{NodeId, PartitionId, Replica, ReplicaId},
-    log::{
-        LogEngine as _, Recovered,
-        memory::{Lose, MemoryLog, SyncTime},
-        snapshots::MemorySnapshots,
-    },
-    raft::{Group, LogPosition, Machine, RaftConfig, RaftHub, Restorer, WriteError},
-    transport::{endpoint::Endpoint, memory::MemoryNetwork},
-};
+use crate::{Group, LogPosition, Machine, RaftConfig, RaftHub, Restorer, WriteError};
 use bytes::Bytes;
+use meridian_base::key::{NodeId, PartitionId, Replica, ReplicaId};
+use meridian_env::{Clock, Scope};
+use meridian_log::{
+    LogEngine as _, Recovered,
+    memory::{Lose, MemoryLog, SyncTime},
+    snapshots::MemorySnapshots,
+};
+use meridian_transport::{endpoint::Endpoint, memory::MemoryNetwork};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, future::Future, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -196,7 +194,7 @@ impl World {
             let endpoint = Endpoint::new(NodeId(n), self.network.port(NodeId(n)));
             let clock = Arc::new(VirtualClock { began: Instant::now(), suspended: Mutex::default() });
             let disk = Arc::clone(&node.disk);
-            crate::env::spawn(async move {
+            meridian_env::spawn(async move {
                 let time = SyncTime {
                     min: Duration::ZERO,
                     max: Duration::from_millis(1),
@@ -314,5 +312,5 @@ impl World {
 
 /// Whether the write was certainly not applied.
 pub(super) fn definite(error: WriteError) -> bool {
-    error.effect() == crate::error::Outcome::NotApplied
+    error.effect() == meridian_base::error::Outcome::NotApplied
 }

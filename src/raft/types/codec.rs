@@ -8,12 +8,10 @@
 //!   unknown format;
 //! * decoding never panics and never reads past the end, whatever the bytes are.
 
-use crate::{
-    key::NodeId,
-    log::EntryBytes,
-    raft::types::{Cmd, Entry, LogId, Membership, Payload, SnapshotMeta, StoredMembership, Vote, log_id},
-};
+use crate::types::{Cmd, Entry, LogId, Membership, Payload, SnapshotMeta, StoredMembership, Vote, log_id};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use meridian_base::key::NodeId;
+use meridian_log::EntryBytes;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,

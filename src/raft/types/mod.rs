@@ -7,11 +7,9 @@ pub(crate) mod codec;
 pub(crate) mod runtime;
 pub mod watch;
 
-use crate::{
-    key::{NodeId, Replica, ReplicaId},
-    raft::types::runtime::Runtime,
-};
+use crate::types::runtime::Runtime;
 use bytes::Bytes;
+use meridian_base::key::{NodeId, Replica, ReplicaId};
 use openraft::{
     RaftMetrics, alias,
     raft::{ClientWriteResult, responder::Responder},
@@ -43,7 +41,7 @@ impl fmt::Debug for Cmd {
     }
 }
 
-/// The reply of a machine, without its type; [`Group`](crate::raft::Group) knows the type. `None` for entries that are
+/// The reply of a machine, without its type; [`Group`](crate::Group) knows the type. `None` for entries that are
 /// not commands.
 #[derive(Debug)]
 pub(crate) struct AnyReply(pub Option<Box<dyn Any + Send + Sync>>);

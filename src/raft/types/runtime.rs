@@ -10,10 +10,8 @@
 //! * `sleep_until` always waits until its time, however near that is. openraft computes the time of its next tick from
 //!   the time at which it wakes; if it woke too early, it would wait for the same time again and again.
 
-use crate::{
-    env::{self, ScopeRng},
-    raft::types::watch::OrderedWatch,
-};
+use crate::types::watch::OrderedWatch;
+use meridian_env::{self as env, ScopeRng};
 use openraft::async_runtime::AsyncRuntime;
 use openraft_rt_tokio::{TokioInstant, TokioMpsc, TokioMutex, TokioOneshot, TokioRuntime};
 use std::{

@@ -262,7 +262,7 @@ impl<T: Send + Sync> rt::WatchReceiver<OrderedWatch, T> for Receiver<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env;
+    use meridian_env as env;
 
     #[tokio::test]
     async fn waiters_wake_in_the_order_in_which_they_began_to_wait() {

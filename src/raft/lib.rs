@@ -35,6 +35,9 @@ mod idle;
 mod network;
 mod reads;
 #[cfg(test)]
+#[path = "../../tests/released/recorded.rs"]
+mod recorded;
+#[cfg(test)]
 mod released_tests;
 mod replica;
 mod storage;
