@@ -190,7 +190,7 @@ pub use meridian_transport as transport;
 #[doc(inline)]
 pub use meridian_client as client;
 #[cfg(feature = "server")]
-pub mod node;
+pub use meridian_node as node;
 // Layer 4: the API, the command line, and tools for tests.
 #[cfg(feature = "server")]
 pub mod cli;

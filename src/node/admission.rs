@@ -15,11 +15,12 @@
 //! * only writes of clients are limited, never messages between nodes.
 
 use super::response_budget::ResponseBudget;
-use crate::{
+use meridian_base::{
     error::{Error, Outcome, Reason},
     key::{NodeId, PartitionId},
-    kv, telemetry,
 };
+use meridian_kv as kv;
+use meridian_telemetry as telemetry;
 use parking_lot::Mutex;
 use std::{
     sync::{
@@ -434,7 +435,7 @@ mod tests {
         assert!(refused.message.contains("1000 bytes of rows and logs"), "{refused}");
         let put_and_delete = vec![item(Action::Delete { must_exist: true }), item(Action::Increment { delta: 1 })];
         assert_eq!(permit.admit(&of(Op::Batch(put_and_delete)), 0).unwrap_err().reason, Reason::MemoryFull);
-        let all = Op::DeleteRange { span: crate::key::Span::all(), tokens: None, versioned: false };
+        let all = Op::DeleteRange { span: meridian_base::key::Span::all(), tokens: None, versioned: false };
         let deletes = [delete(), of(Op::Batch(vec![item(Action::Delete { must_exist: true })])), of(all)];
         deletes.iter().for_each(|write| permit.admit(write, 0).unwrap());
         assert_eq!(used(&admission), 4, "deletes are counted");

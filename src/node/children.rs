@@ -17,14 +17,12 @@ use super::{
     Node, leaders,
     machines::{NewChild, PartitionMachine},
 };
-use crate::{
-    env,
-    key::{PartitionId, Replica},
-    kv,
-    log::Recovered,
-    placement::{self, Map},
-    raft::{self, Group, Machine as _, Role},
-};
+use meridian_base::key::{PartitionId, Replica};
+use meridian_env as env;
+use meridian_kv as kv;
+use meridian_log::Recovered;
+use meridian_placement::{self as placement, Map};
+use meridian_raft::{self as raft, Group, Machine as _, Role};
 use std::{io, sync::Arc, time::Duration};
 use tokio::time::timeout;
 
@@ -167,7 +165,7 @@ mod tests {
         },
         *,
     };
-    use crate::feature::Level;
+    use meridian_base::feature::Level;
     use tokio::time::Instant;
 
     /// Splits the only partition of a node whose disk has no space for snapshots, and writes to both halves. Then calls

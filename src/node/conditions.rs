@@ -1,13 +1,11 @@
 //! The condition of each node, as it tells the others with every ping.
 //!
-//! The condition follows the clocks in a message of [`Kind::Clock`](crate::transport::Kind::Clock). It is a protobuf
+//! The condition follows the clocks in a message of [`Kind::Clock`](meridian_transport::Kind::Clock). It is a protobuf
 //! message, so later releases may add fields. Never change the number or the type of a field. Release 0.2 sends only the
 //! clocks, and ignores what follows them.
 
-use crate::{
-    key::{NodeId, PartitionId},
-    placement::diagnosis::NodeFacts,
-};
+use meridian_base::key::{NodeId, PartitionId};
+use meridian_placement::diagnosis::NodeFacts;
 use parking_lot::Mutex;
 use prost::Message as _;
 use std::{

@@ -25,7 +25,8 @@ pub mod units;
 mod validate;
 
 use super::admission::Budgets;
-use crate::{placement::planner::MERGE_AFTER_MS_DEFAULT, tls};
+use meridian_placement::planner::MERGE_AFTER_MS_DEFAULT;
+use meridian_tls as tls;
 use setting::define_settings;
 use std::{collections::BTreeMap, fmt, net::SocketAddr, path::PathBuf};
 
@@ -54,7 +55,7 @@ impl fmt::Display for Storage {
     }
 }
 
-pub use crate::telemetry::LogFormat;
+pub use meridian_telemetry::LogFormat;
 pub use setting::{Setting, SettingValue, Unit, VARIABLE_PREFIX, list};
 
 /// Every setting, in the order of the documents.

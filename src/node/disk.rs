@@ -1,7 +1,8 @@
 //! Watches the disk of this node: how long the log waits for it, and how much room is left.
 
 use super::conditions::Conditions;
-use crate::{log::segments::SyncTimes, telemetry};
+use meridian_log::segments::SyncTimes;
+use meridian_telemetry as telemetry;
 use std::{
     path::PathBuf,
     sync::{Arc, Weak},

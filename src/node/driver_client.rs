@@ -5,22 +5,22 @@
 //! that node is asked next.
 
 use super::{levels::KnownLevels, liveness::Liveness, replicas::Replicas};
-use crate::{
-    client::routing::Routing,
-    env,
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use meridian_base::{
     error::{Error, Outcome},
     key::{DRIVER, NodeId, Replica},
-    placement::{
-        self, Answer, Command,
-        command::{decode_answer, encode_answer},
-    },
-    raft::WriteError,
-    transport::{
-        Kind,
-        endpoint::{Endpoint, Reply, Service},
-    },
 };
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use meridian_client::routing::Routing;
+use meridian_env as env;
+use meridian_placement::{
+    self as placement, Answer, Command,
+    command::{decode_answer, encode_answer},
+};
+use meridian_raft::WriteError;
+use meridian_transport::{
+    Kind,
+    endpoint::{Endpoint, Reply, Service},
+};
 use std::{
     sync::{Arc, Weak},
     time::Duration,
@@ -202,14 +202,12 @@ impl Service for DriverService {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        env::Scope,
-        error::{Hint, Reason},
-        log::{memory::MemoryLog, snapshots::MemorySnapshots},
-        node::testing::{FailingSnapshots, start_in},
-        placement::{Map, Reply as DriverReply},
-        transport::memory::MemoryNetwork,
-    };
+    use crate::testing::{FailingSnapshots, start_in};
+    use meridian_base::error::{Hint, Reason};
+    use meridian_env::Scope;
+    use meridian_log::{memory::MemoryLog, snapshots::MemorySnapshots};
+    use meridian_placement::{Map, Reply as DriverReply};
+    use meridian_transport::memory::MemoryNetwork;
 
     /// What another node answers to every command. `None`: nothing.
     struct FakeMember(Option<Vec<u8>>);

@@ -9,14 +9,12 @@
 //! in memory does no harm.
 
 use super::{Node, machines::DriverMachine, merge, soft_state::SoftState, split};
-use crate::{
-    key::NodeId,
-    placement::{self, Balancer, Command, Decision, Health, MapDelta, Standing},
-    raft::{Group, Role},
-    transport::Kind,
-};
 use bytes::Buf as _;
 use futures_util::{StreamExt as _, stream};
+use meridian_base::key::NodeId;
+use meridian_placement::{self as placement, Balancer, Command, Decision, Health, MapDelta, Standing};
+use meridian_raft::{Group, Role};
+use meridian_transport::Kind;
 use std::{collections::BTreeMap, sync::Weak, time::Duration};
 use tokio::time::{Instant, timeout};
 

@@ -4,11 +4,9 @@
 //! this needs no help. Otherwise its leader writes an empty entry when a row is due. So a partition can sleep until then.
 
 use super::{Node, Partition};
-use crate::{
-    env,
-    key::{PartitionId, Version},
-    kv,
-};
+use meridian_base::key::{PartitionId, Version};
+use meridian_env as env;
+use meridian_kv as kv;
 use parking_lot::Mutex;
 use std::{
     collections::BTreeSet,

@@ -16,17 +16,17 @@ use super::{
     recovery,
     replicas::Replicas,
 };
-use crate::{
-    env,
+use bytes::Bytes;
+use meridian_base::{
     error::{Error, Reason},
     key::{DRIVER, NodeId, PartitionId, Replica},
-    kv,
-    placement::{self, DeltaResult, Map, MapDelta, Phase, Standing},
     plant::{Bug, planted},
-    raft::{self, Group, Machine},
-    transport::endpoint::{Endpoint, Reply, Service},
 };
-use bytes::Bytes;
+use meridian_env as env;
+use meridian_kv as kv;
+use meridian_placement::{self as placement, DeltaResult, Map, MapDelta, Phase, Standing};
+use meridian_raft::{self as raft, Group, Machine};
+use meridian_transport::endpoint::{Endpoint, Reply, Service};
 use std::{
     collections::BTreeSet,
     sync::{Arc, Weak},
@@ -283,11 +283,9 @@ mod tests {
         super::testing::{FailingSnapshots, PATIENCE, founder, put, start},
         *,
     };
-    use crate::{
-        env::Scope,
-        feature::Level,
-        log::{memory::MemoryLog, snapshots::MemorySnapshots},
-    };
+    use meridian_base::feature::Level;
+    use meridian_env::Scope;
+    use meridian_log::{memory::MemoryLog, snapshots::MemorySnapshots};
 
     #[tokio::test(start_paused = true)]
     async fn a_replica_that_stops_by_itself_is_opened_again_with_all_it_had() {

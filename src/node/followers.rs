@@ -4,10 +4,8 @@
 //! *behind* if it still lacks an entry that the leader had [`BEHIND_AFTER`] ago. Such a member cannot take over. It may
 //! receive a snapshot at the moment, or refuse one because its disk is full.
 
-use crate::{
-    key::{NodeId, PartitionId},
-    raft::Status,
-};
+use meridian_base::key::{NodeId, PartitionId};
+use meridian_raft::Status;
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -68,10 +66,8 @@ impl Followers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        key::{Replica, ReplicaId},
-        raft::{LogPosition, Role},
-    };
+    use meridian_base::key::{Replica, ReplicaId};
+    use meridian_raft::{LogPosition, Role};
     use tokio::time::advance;
 
     const GROUP: PartitionId = PartitionId(7);

@@ -6,12 +6,10 @@
 //!   back.
 
 use super::Node;
-use crate::{
-    key::{DRIVER, PartitionId, Replica},
-    placement::{Map, Standing},
-    raft::{Group, Machine, MembersError, Status},
-};
 use futures_util::{StreamExt as _, stream};
+use meridian_base::key::{DRIVER, PartitionId, Replica};
+use meridian_placement::{Map, Standing};
+use meridian_raft::{Group, Machine, MembersError, Status};
 use std::{sync::atomic::Ordering, time::Duration};
 use tokio::time::timeout;
 

@@ -3,14 +3,12 @@
 //! [`placement::diagnosis`] judges. This module gives it what the node knows.
 
 use super::{Node, PartitionMachine};
-use crate::{
-    key::{DRIVER, NodeId, PartitionId},
-    placement::{
-        self, Map, Standing,
-        diagnosis::{Availability, Contact, Diagnosis, Facts, NodeFacts, View},
-    },
-    raft::{Group, LeadershipCheck, Machine, ReadIndexError, Role},
+use meridian_base::key::{DRIVER, NodeId, PartitionId};
+use meridian_placement::{
+    self as placement, Map, Standing,
+    diagnosis::{Availability, Contact, Diagnosis, Facts, NodeFacts, View},
 };
+use meridian_raft::{Group, LeadershipCheck, Machine, ReadIndexError, Role};
 use std::collections::BTreeSet;
 use tokio::time::Instant;
 

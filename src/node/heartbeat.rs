@@ -2,18 +2,18 @@
 //! what it stores.
 
 use super::{Node, followers::Followers, health, history, leaders, liveness::PING_EVERY};
-use crate::{
+use bytes::Bytes;
+use meridian_base::{
     feature::Level,
     key::{DRIVER, NodeId},
-    placement,
-    raft::{Group, Machine},
-    telemetry,
-    transport::{
-        Kind,
-        endpoint::{Reply, Service},
-    },
 };
-use bytes::Bytes;
+use meridian_placement as placement;
+use meridian_raft::{Group, Machine};
+use meridian_telemetry as telemetry;
+use meridian_transport::{
+    Kind,
+    endpoint::{Reply, Service},
+};
 use std::{collections::BTreeSet, sync::Weak};
 use tokio::time::{MissedTickBehavior, interval};
 

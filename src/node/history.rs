@@ -13,11 +13,9 @@
 //!   memory is.
 
 use super::{Node, Partition};
-use crate::{
-    env,
-    error::{Error, Reason},
-    kv,
-};
+use meridian_base::error::{Error, Reason};
+use meridian_env as env;
+use meridian_kv as kv;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout_at};
 

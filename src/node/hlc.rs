@@ -3,7 +3,7 @@
 //!
 //! Correctness does not depend on it: `kv` raises every stamp above the last version of its partition.
 
-use crate::key::{Version, version_at};
+use meridian_base::key::{Version, version_at};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Later wall times count as this one: the beginning of the year 2500. The largest version stands for a time in 2527.

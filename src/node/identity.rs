@@ -15,7 +15,8 @@
 //!   other nodes can tell a copy of the directory from the original;
 //! * a file is replaced as a whole: temporary file, fsync, rename, fsync of the directory.
 
-use crate::{key::NodeId, transport::starts::Start};
+use meridian_base::key::NodeId;
+use meridian_transport::starts::Start;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{
     collections::BTreeMap,

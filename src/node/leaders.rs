@@ -5,17 +5,17 @@
 //! node that is asked answers with a hint.
 
 use super::Node;
-use crate::{
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use meridian_base::{
     error::Hint,
     key::{NodeId, PartitionId},
-    raft::{Group, Machine},
-    telemetry,
-    transport::{
-        Kind,
-        endpoint::{Reply, Service},
-    },
 };
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use meridian_raft::{Group, Machine};
+use meridian_telemetry as telemetry;
+use meridian_transport::{
+    Kind,
+    endpoint::{Reply, Service},
+};
 use std::sync::Weak;
 
 /// Most partitions in one notice.

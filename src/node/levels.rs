@@ -1,13 +1,13 @@
-//! Which feature levels the nodes of the cluster know, see [`crate::feature`].
+//! Which feature levels the nodes of the cluster know, see [`meridian_base::feature`].
 
 use super::liveness::Liveness;
-use crate::{
+use meridian_base::{
     error::{Error, Outcome, Reason},
     feature::Level,
     key::NodeId,
-    placement::Map,
-    transport::endpoint::Endpoint,
 };
+use meridian_placement::Map;
+use meridian_transport::endpoint::Endpoint;
 use std::collections::BTreeMap;
 
 /// The highest feature level that each node knows. `None`: the node is out of contact.

@@ -6,16 +6,16 @@
 //! This only decides how long a request waits and which error it gets: `NO_QUORUM` at once, or `LEADER_UNKNOWN` while
 //! an election may still succeed. Correctness depends on Raft alone.
 
-use crate::{
+use bytes::Bytes;
+use meridian_base::{
     error::{Error, Outcome, Reason},
     key::{NodeId, PartitionId, Replica},
-    placement::{self, Health, diagnosis::Contact},
-    transport::{
-        Kind,
-        endpoint::{Endpoint, Reply, Service},
-    },
 };
-use bytes::Bytes;
+use meridian_placement::{self as placement, Health, diagnosis::Contact};
+use meridian_transport::{
+    Kind,
+    endpoint::{Endpoint, Reply, Service},
+};
 use parking_lot::Mutex;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -221,7 +221,8 @@ impl std::fmt::Debug for Liveness {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{key::ReplicaId, transport::memory::MemoryNetwork};
+    use meridian_base::key::ReplicaId;
+    use meridian_transport::memory::MemoryNetwork;
 
     #[tokio::test(start_paused = true)]
     async fn a_node_that_was_paused_does_not_conclude_that_the_others_are_lost() {

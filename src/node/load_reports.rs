@@ -4,19 +4,17 @@
 //! A lost report does not matter, because the next one replaces it.
 
 use super::{Node, machines::DriverMachine};
-use crate::{
-    key::{DRIVER, NodeId, PartitionId},
-    placement::{
-        Loads, PartitionLoad,
-        decisions::{DecisionRecord, ExplainQuery, ExplainReply},
-    },
-    raft::Group,
-    transport::{
-        Kind,
-        endpoint::{Reply, Service},
-    },
-};
 use bytes::Bytes;
+use meridian_base::key::{DRIVER, NodeId, PartitionId};
+use meridian_placement::{
+    Loads, PartitionLoad,
+    decisions::{DecisionRecord, ExplainQuery, ExplainReply},
+};
+use meridian_raft::Group;
+use meridian_transport::{
+    Kind,
+    endpoint::{Reply, Service},
+};
 use std::{sync::Weak, time::Duration};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 

@@ -1,15 +1,16 @@
 //! The state machines that Raft replicates: the rows of a partition, and the state of the placement driver.
 
 use super::watchers::Watchers;
-use crate::{
-    feature::{ClusterLevel, Level},
-    key::Span,
-    kv, placement,
-    plant::{Bug, planted},
-    raft::{LogPosition, Machine, Restorer},
-};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
+use meridian_base::{
+    feature::{ClusterLevel, Level},
+    key::Span,
+    plant::{Bug, planted},
+};
+use meridian_kv as kv;
+use meridian_placement as placement;
+use meridian_raft::{LogPosition, Machine, Restorer};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::sync::{Notify, watch};
@@ -285,7 +286,7 @@ impl Restorer<DriverMachine> for DriverRestorer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::key::{Layout, NodeId, PartitionId, Replica, ReplicaId, Span};
+    use meridian_base::key::{Layout, NodeId, PartitionId, Replica, ReplicaId, Span};
 
     #[test]
     fn a_partition_takes_no_snapshot_before_its_child_is_durable() {

@@ -5,8 +5,9 @@
 //! leader does not reach a node that this one reaches. So a node that lacks the map for long gets it from here.
 
 use super::{Node, driver_leader::send_delta};
-use crate::{key::NodeId, placement::MapDelta};
 use futures_util::{StreamExt as _, stream};
+use meridian_base::key::NodeId;
+use meridian_placement::MapDelta;
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::{Instant, sleep};
 

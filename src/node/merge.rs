@@ -28,20 +28,20 @@ use super::{
     Node,
     machines::{self, DriverMachine},
 };
-use crate::{
-    env,
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use meridian_base::{
     error::{Error, Outcome, Reason},
     feature::Level,
     key::{KeyspaceId, NodeId, PartitionId},
-    kv,
-    placement::{self, Command, Map, MergeProposal, MergeTask, limits::MERGE_BYTES_MAX},
-    raft::Group,
-    transport::{
-        Kind,
-        endpoint::{Reply, Service},
-    },
 };
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use meridian_env as env;
+use meridian_kv as kv;
+use meridian_placement::{self as placement, Command, Map, MergeProposal, MergeTask, limits::MERGE_BYTES_MAX};
+use meridian_raft::Group;
+use meridian_transport::{
+    Kind,
+    endpoint::{Reply, Service},
+};
 use std::{
     collections::BTreeMap,
     sync::{Arc, Weak},

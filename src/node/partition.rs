@@ -9,7 +9,7 @@
 //! Writes that arrive together stay together in one `Proposal`, which has one answer. So they are queued once, and
 //! their caller is woken once.
 //!
-//! This module only stamps and batches writes and reports their outcome. [`crate::kv`] decides what each one does, when
+//! This module only stamps and batches writes and reports their outcome. [`meridian_kv`] decides what each one does, when
 //! the log entry is applied.
 //!
 //! Invariants:
@@ -24,15 +24,15 @@ use super::{
     traffic::TrafficCounters,
     watchers::{HoldUse, Watchers},
 };
-use crate::{
-    env,
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use meridian_base::{
     error::{Error, Hint, Outcome, Reason},
     key::{PartitionId, Version},
-    kv,
-    raft::{Group, LogPosition, Status, WriteError},
-    telemetry,
 };
-use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use meridian_env as env;
+use meridian_kv as kv;
+use meridian_raft::{Group, LogPosition, Status, WriteError};
+use meridian_telemetry as telemetry;
 use std::{sync::Arc, time::Duration};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot},

@@ -18,18 +18,18 @@ use super::{
     time::NodeTime,
     traffic::ReplicaFigures,
 };
-use crate::{
-    client::routing::Routing,
-    env::Clock,
+use meridian_base::{
     error::Hint,
     feature::ClusterLevel,
     key::{NodeId, PartitionId, ReplicaId, Version},
-    log::Recovered,
-    placement::Map,
     plant::{Bug, planted},
-    raft::{Group, RaftHub},
-    transport::endpoint::Endpoint,
 };
+use meridian_client::routing::Routing;
+use meridian_env::Clock;
+use meridian_log::Recovered;
+use meridian_placement::Map;
+use meridian_raft::{Group, RaftHub};
+use meridian_transport::endpoint::Endpoint;
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,

@@ -9,10 +9,8 @@
 //!   round.
 
 use super::{Node, Partition};
-use crate::{
-    key::{NodeId, PartitionId, Replica},
-    placement::Map,
-};
+use meridian_base::key::{NodeId, PartitionId, Replica};
+use meridian_placement::Map;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Weak,

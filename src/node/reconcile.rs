@@ -10,12 +10,10 @@
 //! Invariant: the members that a leader reports are committed, and no change of them is under way.
 
 use super::{Node, children, hand_over, merge, split};
-use crate::{
-    key::{DRIVER, PartitionId, Replica},
-    placement::{Command, Map, Phase},
-    raft::{Goal, Role},
-};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use meridian_base::key::{DRIVER, PartitionId, Replica};
+use meridian_placement::{Command, Map, Phase};
+use meridian_raft::{Goal, Role};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Weak},

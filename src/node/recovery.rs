@@ -15,23 +15,23 @@
 //! * the new replica owns exactly the keys that the map says, whatever splits and merges the old one has seen.
 
 use super::{Node, children, machines::PartitionMachine};
-use crate::{
-    env,
-    error::{Error, Outcome, Reason},
-    key::{NodeId, PartitionId, Replica},
-    kv,
-    placement::{
-        self, Command, Map, Phase, RecoverPartition,
-        recovery::{SurveyReply, SurveyedReplica, Survivor, choose_survivor},
-    },
-    raft::{self, LogPosition, Machine as _, Role},
-    transport::{
-        Kind,
-        endpoint::{Reply, Service},
-    },
-};
 use bytes::{Buf as _, Bytes};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use meridian_base::{
+    error::{Error, Outcome, Reason},
+    key::{NodeId, PartitionId, Replica},
+};
+use meridian_env as env;
+use meridian_kv as kv;
+use meridian_placement::{
+    self as placement, Command, Map, Phase, RecoverPartition,
+    recovery::{SurveyReply, SurveyedReplica, Survivor, choose_survivor},
+};
+use meridian_raft::{self as raft, LogPosition, Machine as _, Role};
+use meridian_transport::{
+    Kind,
+    endpoint::{Reply, Service},
+};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Weak},
@@ -220,10 +220,8 @@ mod tests {
         super::testing::{Disk, PATIENCE, founder, put},
         *,
     };
-    use crate::{
-        feature::Level,
-        log::{LogEngine as _, Recovered},
-    };
+    use meridian_base::feature::Level;
+    use meridian_log::{LogEngine as _, Recovered};
 
     impl Disk {
         fn recovered(&self, id: PartitionId, replica: Replica) -> Recovered {
@@ -309,7 +307,7 @@ mod tests {
             disk.run_node(2, Map::default(), 0, async |node| {
                 let Phase::Recovering(from, term) = now.phase else { panic!("{now:?}") };
                 let config = kv::StoreConfig {
-                    layout: crate::key::Layout::Ordered,
+                    layout: meridian_base::key::Layout::Ordered,
                     span: now.initial_span.clone(),
                     limits: kv::SessionLimits::default(),
                 };

@@ -6,12 +6,12 @@ use super::{
     machines::{DriverMachine, NewChildren, PartitionMachine},
     partition::{Partition, PartitionContext},
 };
-use crate::{
+use meridian_base::{
     error::{Error, Reason},
     key::{DRIVER, PartitionId, Replica, ReplicaId},
-    log::Recovered,
-    raft::{Group, Machine, RaftHub, Role, Status},
 };
+use meridian_log::Recovered;
+use meridian_raft::{Group, Machine, RaftHub, Role, Status};
 use parking_lot::{Mutex, RwLock};
 use std::{collections::BTreeMap, io, sync::Arc};
 use tokio::sync::Notify;

@@ -12,11 +12,9 @@
 //!   others. Only scans of partitions whose average row is larger than this wait even if their answers will be small,
 //!   because the size is not known in advance.
 
-use crate::{
-    error::{Error, Reason},
-    telemetry,
-};
 use bytes::Bytes;
+use meridian_base::error::{Error, Reason};
+use meridian_telemetry as telemetry;
 use std::sync::{
     Arc,
     atomic::{AtomicU64, Ordering},

@@ -4,12 +4,10 @@
 //! This is soft state. It is in memory only, and a new leader begins with none: loads are reported again every two
 //! seconds, and everything that must not be forgotten is in the driver's log.
 
-use crate::{
-    key::PartitionId,
-    placement::{
-        Loads, MergePlanner, SplitPlanner,
-        decisions::{DecisionLog, DecisionRecord, ExplainQuery, ExplainReply},
-    },
+use meridian_base::key::PartitionId;
+use meridian_placement::{
+    Loads, MergePlanner, SplitPlanner,
+    decisions::{DecisionLog, DecisionRecord, ExplainQuery, ExplainReply},
 };
 use std::time::Duration;
 use tokio::time::Instant;

@@ -20,19 +20,19 @@ use super::{
     Node, Partition,
     machines::{self, PartitionMachine},
 };
-use crate::{
-    env,
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use meridian_base::{
     error::{Error, Outcome, Reason},
     key::{DRIVER, NodeId, PartitionId, position},
-    kv,
-    placement::{self, Command, Map, SplitBy, SplitProposal, planner::split_point_by_work},
-    raft::LeadershipCheck,
-    transport::{
-        Kind,
-        endpoint::{Reply, Service},
-    },
 };
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use meridian_env as env;
+use meridian_kv as kv;
+use meridian_placement::{self as placement, Command, Map, SplitBy, SplitProposal, planner::split_point_by_work};
+use meridian_raft::LeadershipCheck;
+use meridian_transport::{
+    Kind,
+    endpoint::{Reply, Service},
+};
 use std::{
     sync::{Arc, Weak},
     time::Duration,

@@ -1,20 +1,18 @@
 //! A node for the unit tests of this folder: one that runs alone, on a disk in memory that can fail.
 
 use super::{Budgets, Node, Partition, Parts, PlannerSettings};
-use crate::{
-    env::{Scope, SystemClock},
-    key::{NodeId, PartitionId, ReplicaId},
-    kv,
-    log::{
-        LogEngine as _,
-        memory::MemoryLog,
-        snapshots::{MemorySnapshots, SnapshotHandle, SnapshotStore, SnapshotWriter},
-    },
-    placement::{Map, RegisterNode},
-    raft::{RaftConfig, RaftHub},
-    transport::{endpoint::Endpoint, memory::MemoryNetwork},
-};
 use bytes::Bytes;
+use meridian_base::key::{NodeId, PartitionId, ReplicaId};
+use meridian_env::{Scope, SystemClock};
+use meridian_kv as kv;
+use meridian_log::{
+    LogEngine as _,
+    memory::MemoryLog,
+    snapshots::{MemorySnapshots, SnapshotHandle, SnapshotStore, SnapshotWriter},
+};
+use meridian_placement::{Map, RegisterNode};
+use meridian_raft::{RaftConfig, RaftHub};
+use meridian_transport::{endpoint::Endpoint, memory::MemoryNetwork};
 use std::{
     io,
     sync::{

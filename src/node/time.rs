@@ -18,12 +18,12 @@
 //! partition. If most clocks are wrong when all nodes start, rows with a time to live end too early or too late.
 
 use super::hlc::Hlc;
-use crate::{
-    env::Clock,
+use bytes::Bytes;
+use meridian_base::{
     key::{NodeId, VERSION_COUNTER_BITS, Version},
     plant::{Bug, planted},
 };
-use bytes::Bytes;
+use meridian_env::Clock;
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
@@ -233,7 +233,7 @@ fn signed(ms: u64) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::key::version_at;
+    use meridian_base::key::version_at;
 
     /// Clocks that a test sets: the wall clock and the elapsed time, in milliseconds.
     #[derive(Default)]

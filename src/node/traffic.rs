@@ -1,7 +1,7 @@
 //! Counts the requests to a partition.
 
-use crate::placement::planner::splits::SAMPLES_MAX;
 use bytes::Bytes;
+use meridian_placement::planner::splits::SAMPLES_MAX;
 use parking_lot::Mutex;
 use std::{
     collections::VecDeque,

@@ -1,12 +1,12 @@
-//! `meridian cluster upgrade`: raises the [feature level](crate::feature) of the cluster.
+//! `meridian cluster upgrade`: raises the [feature level](meridian_base::feature) of the cluster.
 
 use super::{Node, levels::KnownLevels};
-use crate::{
+use meridian_base::{
     error::{Error, Reason},
     feature::Level,
     key::NodeId,
-    placement::{Command, Reply},
 };
+use meridian_placement::{Command, Reply};
 use tokio::time::{Instant, timeout_at};
 
 /// The feature level of the cluster, and whether it can be raised.

@@ -9,8 +9,8 @@
 //!
 //! Invariant: a request that has registered before it looked at the partition's state misses no later change.
 
-use crate::key::{Span, Version, prefix_end, successor};
 use bytes::Bytes;
+use meridian_base::key::{Span, Version, prefix_end, successor};
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,

@@ -378,7 +378,7 @@ pub fn list(text: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::config::{bounds, settings};
+    use crate::config::{bounds, settings};
 
     fn setting(name: &str) -> &'static Setting {
         settings().find(|setting| setting.name == name).unwrap()

@@ -3,15 +3,13 @@
 //! Invariant: leaders may follow old and new maps, and their proposals and reports may be late, repeated or lost.
 //! Still, no two partitions ever own the same key, and no write is lost.
 
-use crate::{
-    key::PartitionId,
-    kv,
-    placement::{Command, Map, MergeTask, Partition},
-};
+use meridian_base::key::PartitionId;
+use meridian_kv as kv;
+use meridian_placement::{Command, Map, MergeTask, Partition};
 
 /// What the leader of a partition has to do next.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(in crate::node) enum Step {
+pub(crate) enum Step {
     /// Ask the right leader to seal its partition, and absorb the sealed state.
     Absorb,
     /// Write this change of bounds to the partition's log.
@@ -22,7 +20,7 @@ pub(in crate::node) enum Step {
 
 /// The next step for the leader of `partition`, according to a map of this version. `store` is the state that the
 /// partition's log has led to.
-pub(in crate::node) fn step(map_version: u64, partition: &Partition, store: &kv::Store) -> Option<Step> {
+pub(crate) fn step(map_version: u64, partition: &Partition, store: &kv::Store) -> Option<Step> {
     let merge = partition.merge.as_ref();
     // The right partition is sealed when the left leader asks for it, and not by a step of its own.
     if merge.is_some_and(|merge| merge.task == MergeTask::Seal) {
@@ -48,7 +46,7 @@ pub(in crate::node) fn step(map_version: u64, partition: &Partition, store: &kv:
 
 /// The change that seals a partition, if the map still asks for the merge that began with map version `since`. Also
 /// returns the partition as this map knows it.
-pub(in crate::node) fn sealing(map: &Map, id: PartitionId, since: u64) -> Option<(&Partition, kv::Change)> {
+pub(crate) fn sealing(map: &Map, id: PartitionId, since: u64) -> Option<(&Partition, kv::Change)> {
     let partition = map.partition(id)?;
     let merge = partition.merge.as_ref()?;
     let asked = merge.map_version == since && merge.task == MergeTask::Seal;

@@ -1,12 +1,12 @@
 //! A model of splits and merges: leaders that follow old and new maps, and messages that are late, repeated or lost.
 
 use super::*;
-use crate::{
+use bytes::Bytes;
+use meridian_base::{
     feature::Level,
     key::{KeyKind, KeyspaceId, Layout, Span},
-    placement::{CreateKeyspace, RegisterNode, Reply, SplitPoints, State},
 };
-use bytes::Bytes;
+use meridian_placement::{CreateKeyspace, RegisterNode, Reply, SplitPoints, State};
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 

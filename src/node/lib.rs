@@ -14,7 +14,7 @@
 //!
 //! | question | module |
 //! |---|---|
-//! | Who plans? Who sends the map? | `driver_leader`, with the planners in [`crate::placement`] |
+//! | Who plans? Who sends the map? | `driver_leader`, with the planners in [`meridian_placement`] |
 //! | How does a node reach the placement driver? | [`driver_client`] |
 //! | Which nodes have the newest map? | `map_copies` |
 //! | Which replicas run on a node, and when is one created or destroyed? | `follow_map`, with the list in `replicas` |
@@ -29,8 +29,8 @@
 //! | What time is it? | `time`, which gives log entries their stamps |
 //! | Who removes rows whose time to live has ended? | each log entry; if none comes, `expiry` writes one |
 //! | Who refuses requests when a node is overloaded or full? | `admission` for writes, `response_budget` for answers |
-//! | What does a log entry do? | `machines`, which passes it to [`crate::kv`] or [`crate::placement`] |
-//! | Which nodes are alive? Is the cluster healthy? | `liveness`, `health`; [`crate::placement::diagnosis`] judges |
+//! | What does a log entry do? | `machines`, which passes it to [`meridian_kv`] or [`meridian_placement`] |
+//! | Which nodes are alive? Is the cluster healthy? | `liveness`, `health`; [`meridian_placement::diagnosis`] judges |
 //! | What do nodes tell each other of their health? | `conditions`, with what `followers` and `disk` find out |
 //! | Which feature levels do the nodes know? Who raises the level of the cluster? | `levels`, `upgrade` |
 //! | Where do the figures for planning come from? | `traffic`, `cpu`, `load_reports`, `soft_state` |
@@ -104,14 +104,14 @@ pub use traffic::ReplicaFigures;
 pub use upgrade::{Upgrade, raise_feature_level};
 pub use watchers::{Watcher, Watchers};
 
-use crate::{
-    env,
+use meridian_base::{
     error::{Error, Reason},
     feature::Level,
     key::NodeId,
-    placement::{self, Command, Map, RegisterNode, Reply},
-    transport::Kind,
 };
+use meridian_env as env;
+use meridian_placement::{self as placement, Command, Map, RegisterNode, Reply};
+use meridian_transport::Kind;
 use std::sync::{Arc, Weak, atomic::Ordering};
 use tokio::time::{Instant, timeout_at};
 
