@@ -201,7 +201,7 @@ pub mod fuzz;
 #[cfg(feature = "server")]
 pub mod proof;
 #[cfg(feature = "server")]
-pub mod server;
+pub use meridian_server as server;
 
 #[cfg(all(test, feature = "server"))]
 #[path = "../tests/released/recorded.rs"]

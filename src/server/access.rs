@@ -33,18 +33,18 @@ use super::{
     newcomers::Newcomer,
     respond,
 };
-use crate::{
-    client::{query, user_token},
+use bytes::Bytes;
+use meridian_base::{
     error::{Error, ErrorKind, Outcome, Reason},
     key::Span,
-    node::Node,
-    placement::access::{ALL, ANONYMOUS, Account, Grant, Keys, Right, TokenFault, User},
-    proto::{
-        status_of,
-        v1::{self, batch_item, request::Op},
-    },
 };
-use bytes::Bytes;
+use meridian_client::{query, user_token};
+use meridian_node::Node;
+use meridian_placement::access::{ALL, ANONYMOUS, Account, Grant, Keys, Right, TokenFault, User};
+use meridian_proto::{
+    status_of,
+    v1::{self, batch_item, request::Op},
+};
 use std::{net::SocketAddr, sync::Arc};
 
 /// Most grants that an error names.

@@ -1,5 +1,5 @@
 use super::*;
-use crate::placement::access::{Grant, User};
+use meridian_placement::access::{Grant, User};
 use proptest::prelude::*;
 
 fn account(grants: Vec<Grant>) -> Account {

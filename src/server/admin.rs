@@ -15,17 +15,17 @@ use super::{
     topology::{keyspace_to_pb, node_to_pb, partition_to_pb, standing_to_pb, visible, visible_keyspaces},
     upgrade, users,
 };
-use crate::{
-    client::query,
+use meridian_base::{
     error::{Error, Outcome, Reason},
     key::{DRIVER, KeyKind, Layout, NodeId, PartitionId, reasons},
-    node::{self, Node, Upgrade},
-    placement::{
-        self, Assessment, Blocker, Command, CreateKeyspace, Partition, Refusal, Reply, SplitPoints, Standing,
-        access::ALL, assess, diagnosis::Diagnosis,
-    },
-    proto::{status_of, v1},
 };
+use meridian_client::query;
+use meridian_node::{self as node, Node, Upgrade};
+use meridian_placement::{
+    self as placement, Assessment, Blocker, Command, CreateKeyspace, Partition, Refusal, Reply, SplitPoints, Standing,
+    access::ALL, assess, diagnosis::Diagnosis,
+};
+use meridian_proto::{status_of, v1};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -171,7 +171,8 @@ impl AdminService {
         // A leader without followers does not know yet that it is none.
         let driver_leader = node.routing().leader(DRIVER).filter(|_| figures.driver.has_quorum);
         let ids = |partitions: &[PartitionId]| partitions.iter().map(|id| id.0).collect();
-        let replica = |replica: &crate::key::Replica| v1::Replica { replica: replica.id.0, node: replica.node.0 };
+        let replica =
+            |replica: &meridian_base::key::Replica| v1::Replica { replica: replica.id.0, node: replica.node.0 };
         let Upgrade { level, possible, .. } = Upgrade::look(&node);
         v1::ClusterStatusReply {
             cluster_id: map.cluster_id().to_owned(),

@@ -6,11 +6,9 @@
 //!   already, so its answer loses details instead.
 
 use super::{executor::is_write, reads::ROUTED_BYTES_MAX};
-use crate::{
-    client::query,
-    error::{Error, Outcome, Reason},
-    proto::v1::{self, batch_item_reply, reply::Result as Answer, request::Op},
-};
+use meridian_base::error::{Error, Outcome, Reason};
+use meridian_client::query;
+use meridian_proto::v1::{self, batch_item_reply, reply::Result as Answer, request::Op};
 use prost::Message as _;
 
 /// The rules for the answer to one request.

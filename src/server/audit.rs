@@ -7,7 +7,7 @@
 //! This module also counts the requests without a token. Before an operator closes the cluster for them, the count
 //! shows whether a program still lacks its token.
 
-use crate::error::Error;
+use meridian_base::error::Error;
 use parking_lot::{Mutex, RwLock};
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -23,12 +23,6 @@ use super::{
     needs,
     newcomers::Expired,
 };
-use crate::{
-    env,
-    proto::{HTTP2_FRAME_BYTES, v1},
-    telemetry::traces::Span,
-    tls::Stream,
-};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures_util::{StreamExt as _, stream};
 use hyper::{
@@ -39,6 +33,10 @@ use hyper::{
     service::service_fn,
 };
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use meridian_env as env;
+use meridian_proto::{HTTP2_FRAME_BYTES, v1};
+use meridian_telemetry::traces::Span;
+use meridian_tls::Stream;
 use prost::Message;
 use std::{
     convert::Infallible,

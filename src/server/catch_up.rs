@@ -10,11 +10,9 @@
 //! whatever happens to the next node, and the restart of that node may be its repair. If it gets a leader later, the
 //! node is unready again until the replica has caught up.
 
-use crate::{
-    key::PartitionId,
-    node::{self, Lag, Node},
-};
 use futures_util::{StreamExt as _, stream};
+use meridian_base::key::PartitionId;
+use meridian_node::{self as node, Lag, Node};
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -8,11 +8,9 @@
 //! Each node finds these changes by comparing each new map with the one before. The memory is not saved: a restarted
 //! node knows only what has changed since its last map.
 
-use crate::{
-    key::{KeyspaceId, NodeId, PartitionId},
-    placement::{Map, recovery::INDEX_GAP},
-};
 use bytes::Bytes;
+use meridian_base::key::{KeyspaceId, NodeId, PartitionId};
+use meridian_placement::{Map, recovery::INDEX_GAP};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
@@ -104,7 +102,7 @@ impl PastChanges {
 }
 
 impl Known {
-    fn of(partition: &crate::placement::Partition) -> Self {
+    fn of(partition: &meridian_placement::Partition) -> Self {
         let (keyspace, start) = (partition.keyspace, partition.span.start.clone());
         Self { keyspace, start, members_epoch: partition.epoch.members }
     }
@@ -113,7 +111,8 @@ impl Known {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{client::routing::Routing, proto::v1};
+    use meridian_client::routing::Routing;
+    use meridian_proto::v1;
 
     /// A map with these partitions of one keyspace: id, start, end, and the epoch of the members.
     fn map(version: u64, partitions: &[(u64, &str, &str, u64)]) -> Map {

@@ -3,16 +3,16 @@
 //! A request that is wrong in itself (a key that is too long, a batch without items) is refused here, before anything
 //! is proposed. The error names the field, the value and the limit.
 
-use crate::{
-    client::query,
+use bytes::Bytes;
+use meridian_base::{
     error::{Error, Outcome, Reason},
     key::{KeyKind, Span, Tokens, printable},
-    kv,
-    node::config::Limits,
-    placement::Keyspace,
-    proto::v1,
 };
-use bytes::Bytes;
+use meridian_client::query;
+use meridian_kv as kv;
+use meridian_node::config::Limits;
+use meridian_placement::Keyspace;
+use meridian_proto::v1;
 
 /// The rules that requests for one keyspace are checked against.
 #[derive(Clone, Copy)]

@@ -2,15 +2,13 @@
 //! production, on loopback ports of its own.
 
 use super::{ServerHandle, StartError, start};
-use crate::{
-    error::{Error, Reason},
-    node::{
-        config::{NodeConfig, SettingError, Storage},
-        diagnose,
-        identity::DataDirError,
-    },
-    proto::v1,
+use meridian_base::error::{Error, Reason};
+use meridian_node::{
+    config::{NodeConfig, SettingError, Storage},
+    diagnose,
+    identity::DataDirError,
 };
+use meridian_proto::v1;
 use std::{
     collections::BTreeSet,
     net::{Ipv4Addr, SocketAddr, TcpListener},

@@ -6,25 +6,23 @@
 //! Invariant: a process with `tls.dir` and without a map uses only encrypted connections.
 
 use super::{Process, StartError};
-use crate::{
-    env::Clock,
-    error::{Error, Reason},
-    node::{
-        Node,
-        config::{NodeConfig, SettingError},
-        identity::DataDir,
-    },
-    placement::{self, Command, Reply},
-    proto::{
-        error_of,
-        internal::{PlainClientsRequest, internode_client::InternodeClient},
-        v1::{self, admin_client::AdminClient},
-    },
-    telemetry,
-    tls::{Certificates, LOOK_EVERY},
-    transport::security::{NO_CERTIFICATE, Security},
-};
 use futures_util::future::join_all;
+use meridian_base::error::{Error, Reason};
+use meridian_env::Clock;
+use meridian_node::{
+    Node,
+    config::{NodeConfig, SettingError},
+    identity::DataDir,
+};
+use meridian_placement::{self as placement, Command, Reply};
+use meridian_proto::{
+    error_of,
+    internal::{PlainClientsRequest, internode_client::InternodeClient},
+    v1::{self, admin_client::AdminClient},
+};
+use meridian_telemetry as telemetry;
+use meridian_tls::{Certificates, LOOK_EVERY};
+use meridian_transport::security::{NO_CERTIFICATE, Security};
 use metrics::gauge;
 use std::{path::PathBuf, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout, timeout_at};

@@ -18,20 +18,20 @@ use super::{
     read_point::{self, ReadPoint},
     read_stats::ReadStats,
 };
-use crate::{
-    client::{
-        consistency::ReadLevel,
-        query,
-        token::{Seen, SessionToken},
-    },
+use bytes::Bytes;
+use meridian_base::{
     error::{Error, Outcome, Reason},
     key::PartitionId,
-    kv,
-    node::{Node, Partition, ResponseBudget, config::Limits},
-    proto::v1,
-    telemetry::{self, traces::Span},
 };
-use bytes::Bytes;
+use meridian_client::{
+    consistency::ReadLevel,
+    query,
+    token::{Seen, SessionToken},
+};
+use meridian_kv as kv;
+use meridian_node::{Node, Partition, ResponseBudget, config::Limits};
+use meridian_proto::v1;
+use meridian_telemetry::{self as telemetry, traces::Span};
 use std::sync::Arc;
 use tokio::time::Instant;
 use v1::{reply::Result as Answer, request::Op};
@@ -131,7 +131,7 @@ impl Executor {
 
     /// A new write session: a random id, and the time of this node.
     pub(crate) fn open_session(&self) -> v1::OpenSessionReply {
-        let id = u128::from(crate::env::random_u64()) << 64 | u128::from(crate::env::random_u64());
+        let id = u128::from(meridian_env::random_u64()) << 64 | u128::from(meridian_env::random_u64());
         v1::OpenSessionReply { client_id: Bytes::copy_from_slice(&id.to_be_bytes()), opened: self.node.stamp() }
     }
 

@@ -1,17 +1,17 @@
 //! Explains the state of partitions, and what would be lost if nodes failed, for the `Admin` service.
 
 use super::{topology::partition_to_pb, upgrade};
-use crate::{
+use meridian_base::{
     error::{Error, Reason},
     key::{KeyspaceId, NodeId, PartitionId},
-    node::{self, Node, ROW_BYTES, query_driver},
-    placement::{
-        self, PartitionLoad,
-        decisions::{DecisionRecord, ExplainQuery},
-        diagnosis::{self, Availability, View},
-    },
-    proto::v1,
 };
+use meridian_node::{self as node, Node, ROW_BYTES, query_driver};
+use meridian_placement::{
+    self as placement, PartitionLoad,
+    decisions::{DecisionRecord, ExplainQuery},
+    diagnosis::{self, Availability, View},
+};
+use meridian_proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
 
 fn load_to_pb(load: PartitionLoad) -> v1::PartitionLoad {

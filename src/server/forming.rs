@@ -22,16 +22,16 @@ use super::{
     founder::{Candidate, Founder, Peers},
     join::FOUNDER,
 };
-use crate::{
+use meridian_base::{
     error::{Error, Reason},
     feature::Level,
-    node::{Node, diagnose},
-    placement::{Map, limits::DEFAULT_KEYSPACE},
-    proto::{
-        error_of,
-        internal::{Reservation, ReserveReply, ReserveRequest, internode_client::InternodeClient},
-        v1,
-    },
+};
+use meridian_node::{Node, diagnose};
+use meridian_placement::{Map, limits::DEFAULT_KEYSPACE};
+use meridian_proto::{
+    error_of,
+    internal::{Reservation, ReserveReply, ReserveRequest, internode_client::InternodeClient},
+    v1,
 };
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout};

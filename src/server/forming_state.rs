@@ -2,7 +2,7 @@
 //!
 //! `forming` describes how processes use reservations to form exactly one cluster.
 
-use crate::proto::internal::{self as pb, Reservation};
+use meridian_proto::internal::{self as pb, Reservation};
 use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::{

@@ -4,22 +4,22 @@
 //! to find the partitions, and asks their leaders. [`Forwarder`] carries these requests: as frames between nodes, and
 //! not as gRPC calls. On the other node, `responder` answers them.
 //!
-//! [`Router`]: crate::client::Router
+//! [`Router`]: meridian_client::Router
 
 use super::executor::{self, Executor};
-use crate::{
-    client::{
-        router::{Caller, Question},
-        routing::Routing,
-    },
+use bytes::Bytes;
+use meridian_base::{
     error::{Error, Outcome, Reason},
     key::NodeId,
-    node::SMALL_RESPONSE_BYTES,
-    proto::v1::{self, reply::Result as Answer, request::Op},
-    telemetry::traces::{self, Span},
-    transport::{Kind, endpoint::CallError},
 };
-use bytes::Bytes;
+use meridian_client::{
+    router::{Caller, Question},
+    routing::Routing,
+};
+use meridian_node::SMALL_RESPONSE_BYTES;
+use meridian_proto::v1::{self, reply::Result as Answer, request::Op};
+use meridian_telemetry::traces::{self, Span};
+use meridian_transport::{Kind, endpoint::CallError};
 use prost::Message as _;
 use tokio::time::Instant;
 

@@ -1,11 +1,9 @@
 //! Decides which process may form a cluster. `forming` explains the rules.
 
 use super::forming_state::FormingState;
-use crate::{
-    error::Error,
-    proto::internal::{Reservation, ReserveReply, ReserveRequest},
-};
 use futures_util::future::join_all;
+use meridian_base::error::Error;
+use meridian_proto::internal::{Reservation, ReserveReply, ReserveRequest};
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
@@ -102,7 +100,7 @@ impl Candidate<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::Reason;
+    use meridian_base::error::Reason;
     use parking_lot::Mutex;
     use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
     use tokio::time::{sleep, sleep_until};

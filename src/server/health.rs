@@ -13,8 +13,9 @@ use super::{
     lifecycle::{Stage, refusal},
     methods::methods,
 };
-use crate::{node, proto::v1};
 use futures_util::{Stream, stream};
+use meridian_node as node;
+use meridian_proto::v1;
 use std::{pin::Pin, sync::Arc, time::Duration};
 use tokio::time::sleep;
 use tonic::{Request, Response, Status, server::NamedService};

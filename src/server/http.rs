@@ -11,7 +11,6 @@ use super::{
     accept::Acceptor,
     console::{Console, Reach},
 };
-use crate::{env, tls};
 use axum::{
     Extension, Router,
     body::Body,
@@ -22,6 +21,8 @@ use axum::{
 };
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use meridian_env as env;
+use meridian_tls as tls;
 use std::{sync::Arc, time::Duration};
 use tokio::{
     net::{TcpListener, TcpStream},
@@ -90,7 +91,7 @@ async fn open(stream: TcpStream, process: &Process) -> Option<(tls::Stream, Reac
 
 /// Counts the samples of histograms regularly, until the task is aborted.
 pub(crate) async fn upkeep() {
-    let handle = crate::telemetry::install_metrics();
+    let handle = meridian_telemetry::install_metrics();
     loop {
         sleep(UPKEEP_EVERY).await;
         handle.run_upkeep();
@@ -98,7 +99,7 @@ pub(crate) async fn upkeep() {
 }
 
 async fn metrics() -> impl IntoResponse {
-    let handle = crate::telemetry::install_metrics();
+    let handle = meridian_telemetry::install_metrics();
     ([("content-type", "text/plain; version=0.0.4")], handle.render())
 }
 

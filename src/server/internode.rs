@@ -1,15 +1,15 @@
 //! Answers other nodes: the internal gRPC service, and the connections that carry frames.
 
 use super::{Process, methods::methods, newcomers::Newcomer, respond};
-use crate::{
+use meridian_base::{
     error::{Error, Reason},
     feature::Level,
     key::NodeId,
-    node::{Node, Partition},
-    placement::{Refusal, RegisterNode},
-    proto::{internal as pb, status_of},
-    transport::{PROTOCOL_VERSION, starts::Start, tcp},
 };
+use meridian_node::{Node, Partition};
+use meridian_placement::{Refusal, RegisterNode};
+use meridian_proto::{internal as pb, status_of};
+use meridian_transport::{PROTOCOL_VERSION, starts::Start, tcp};
 use pb::internode_server::Internode;
 use std::{sync::Arc, time::Duration};
 use tokio::{

@@ -11,27 +11,27 @@
 //! a stranger may have got the address of one of its nodes, and the other nodes may come back.
 
 use super::{Process, StartError, waiting::Answer};
-use crate::{
-    client::channel::{needs_tls, refused, refuses_plain},
-    env,
+use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
+use hyper_util::rt::TokioIo;
+use meridian_base::{
     error::{Error, Reason},
     feature::Level,
     key::NodeId,
-    node::{
-        Node, apply_map,
-        identity::{DataDirError, Identity},
-    },
-    placement::{Command, Map, RegisterNode},
-    proto::{
-        error_of,
-        internal::{self as pb, internode_client::InternodeClient},
-        v1,
-    },
-    tls::{self, Protocol},
-    transport::{PROTOCOL_VERSION, starts::Conflict},
 };
-use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
-use hyper_util::rt::TokioIo;
+use meridian_client::channel::{needs_tls, refused, refuses_plain};
+use meridian_env as env;
+use meridian_node::{
+    Node, apply_map,
+    identity::{DataDirError, Identity},
+};
+use meridian_placement::{Command, Map, RegisterNode};
+use meridian_proto::{
+    error_of,
+    internal::{self as pb, internode_client::InternodeClient},
+    v1,
+};
+use meridian_tls::{self as tls, Protocol};
+use meridian_transport::{PROTOCOL_VERSION, starts::Conflict};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::transport::{Channel, Endpoint};
@@ -69,7 +69,7 @@ impl Process {
         let identity = self.identity.lock().await;
         let node = identity.node.map_or_else(|| "new".to_owned(), |id| id.to_string());
         let data = if self.data.is_some() { self.config.data.display().to_string() } else { "in memory".to_owned() };
-        tracing::info!(release = crate::version::of_build(), node, address = self.advertised, data, "starting");
+        tracing::info!(release = meridian_base::version::of_build(), node, address = self.advertised, data, "starting");
         let (Some(cluster_id), Some(id)) = (identity.cluster_id.clone(), identity.node) else { return Ok(()) };
         let map = match self.data.as_ref().map(|data| data.map()).transpose()?.flatten() {
             Some(bytes) => Map::decode(&bytes).map_err(|error| DataDirError::Damaged {

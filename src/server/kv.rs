@@ -11,18 +11,18 @@ use super::{
     responder::{patience, refuse_internal},
     row_watch,
 };
-use crate::{
-    error::{Error, Outcome, Reason},
-    key::NodeId,
-    proto::{
-        batch::{Replies, Requests},
-        rows, status_of, stream, v1,
-    },
-};
 use axum::{extract, routing};
 use bytes::Bytes;
 use futures_util::{FutureExt as _, Stream, StreamExt as _, future};
 use hyper::HeaderMap;
+use meridian_base::{
+    error::{Error, Outcome, Reason},
+    key::NodeId,
+};
+use meridian_proto::{
+    batch::{Replies, Requests},
+    rows, status_of, stream, v1,
+};
 use prost::{DecodeError, Message as _};
 use std::{pin::Pin, sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -321,7 +321,7 @@ impl Kv for KvService {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::error_of;
+    use meridian_proto::error_of;
 
     #[test]
     fn errors_of_tonic_get_the_details_of_all_errors() {

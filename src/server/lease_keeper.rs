@@ -21,17 +21,15 @@
 //! the leases that nobody has renewed by then. Nobody holds a lease that is due, so only its rows stay this much longer.
 
 use super::leases::{Leases, ttl_ms_of};
-use crate::{
-    env,
-    key::{NodeId, PartitionId, VERSION_COUNTER_BITS, first_u64},
-    kv,
-    node::{Node, Partition, write_empty_entry},
-    placement::LEASES_KEYSPACE,
-    raft::LeadershipCheck,
-    transport::endpoint::{Reply, Service},
-};
 use bytes::Bytes;
 use futures_util::future::join_all;
+use meridian_base::key::{NodeId, PartitionId, VERSION_COUNTER_BITS, first_u64};
+use meridian_env as env;
+use meridian_kv as kv;
+use meridian_node::{Node, Partition, write_empty_entry};
+use meridian_placement::LEASES_KEYSPACE;
+use meridian_raft::LeadershipCheck;
+use meridian_transport::endpoint::{Reply, Service};
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -336,8 +334,9 @@ async fn write(partition: &Partition, mut writes: Vec<kv::Write>) -> Vec<bool> {
     writes.retain(|_| keep.next() == Some(&true));
     let mut written = partition.write_all(writes, permit).await.into_iter();
     let is_applied = |written: Option<_>| match written {
-        Some(Ok(crate::node::CommittedWrite {
-            reply: kv::Reply { answer: Ok(kv::Effect::Single(done)), .. }, ..
+        Some(Ok(meridian_node::CommittedWrite {
+            reply: kv::Reply { answer: Ok(kv::Effect::Single(done)), .. },
+            ..
         })) => done.applied,
         _ => false,
     };

@@ -7,17 +7,17 @@
 //! Nothing here ends a lease or its rows; the leaders of their partitions do (`lease_keeper`).
 
 use super::forwarding::Forwarder;
-use crate::{
-    client::router::Router,
+use bytes::Bytes;
+use meridian_base::{
     error::{Error, ErrorKind, Reason},
     feature::Level,
     key::{KeyKind, Layout, first_u64},
-    node::Node,
-    placement::{Command, CreateKeyspace, LEASES_KEYSPACE, SplitPoints},
-    proto::v1::{self, condition::Must, reply::Result as Answer, request::Op},
-    transport::Kind,
 };
-use bytes::Bytes;
+use meridian_client::router::Router;
+use meridian_node::Node;
+use meridian_placement::{Command, CreateKeyspace, LEASES_KEYSPACE, SplitPoints};
+use meridian_proto::v1::{self, condition::Must, reply::Result as Answer, request::Op};
+use meridian_transport::Kind;
 use std::{collections::BTreeSet, sync::Arc};
 use tokio::time::Instant;
 
@@ -80,7 +80,7 @@ impl Leases {
             node.driver().execute(&Command::CreateKeyspace(create), deadline).await?;
         }
         // Random, so that nobody can guess the lease of another user. 0 stands for "none".
-        let id = crate::env::random_u64().max(1);
+        let id = meridian_env::random_u64().max(1);
         let put = v1::PutRequest {
             value: [&ttl_ms.to_be_bytes(), user.as_bytes()].concat().into(),
             condition: Some(v1::Condition { must: Some(Must::Absent(true)) }),

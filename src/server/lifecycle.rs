@@ -17,15 +17,13 @@
 //! 3. The connection ends after its last answer. Streams without an end, such as `Topology.Watch`, are ended with
 //!    `UNAVAILABLE`.
 
-use crate::{
-    error::{Error, Reason},
-    proto::status_of,
-};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use http::HeaderMap;
 use http_body::{Body as _, Frame};
 use http_body_util::{BodyStream, StreamBody};
+use meridian_base::error::{Error, Reason};
+use meridian_proto::status_of;
 use std::{
     future::Future,
     sync::{
@@ -177,7 +175,7 @@ mod tests {
         node.all_closed().await;
         let open = node.open();
         let other = node.clone();
-        let closed = crate::env::spawn(async move { other.all_closed().await });
+        let closed = meridian_env::spawn(async move { other.all_closed().await });
         tokio::task::yield_now().await;
         assert!(!closed.is_finished());
         drop(open);

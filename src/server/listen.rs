@@ -13,16 +13,14 @@
 //! killed can answer anything.
 
 use super::{accept::Acceptor, newcomers::Newcomer};
-use crate::{
-    error::{Error, ErrorKind},
-    tls::{self, Protocol, Stream},
-    transport::{
-        coalesce::CoalescedStream,
-        security::Security,
-        tcp::{GREETING, refuse},
-    },
-};
 use futures_util::{StreamExt as _, stream};
+use meridian_base::error::{Error, ErrorKind};
+use meridian_tls::{self as tls, Protocol, Stream};
+use meridian_transport::{
+    coalesce::CoalescedStream,
+    security::Security,
+    tcp::{GREETING, refuse},
+};
 use std::{
     io,
     net::SocketAddr,
@@ -254,7 +252,7 @@ fn goaway(reason: &str) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::newcomers::Newcomers;
+    use crate::newcomers::Newcomers;
     use futures_util::FutureExt as _;
 
     #[tokio::test]
@@ -283,7 +281,7 @@ mod tests {
         let mut connections = Box::pin(incoming(listener, KillSwitch::default()));
         let sent: Vec<u8> = (0..100_000_u32).map(|n| b'P'.wrapping_add((n / 7) as u8)).collect();
         let sending = sent.clone();
-        let sending = crate::env::spawn(async move { client.write_all(&sending).await.map(|()| client) });
+        let sending = meridian_env::spawn(async move { client.write_all(&sending).await.map(|()| client) });
         let newcomer = Newcomers::default().admit();
         let connection = connections.next().await.unwrap().unwrap();
         let opened = connection.open(&Security::default(), Arc::clone(&newcomer)).await;

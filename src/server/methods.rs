@@ -15,7 +15,7 @@ macro_rules! methods {
         fn $method<'s: 'f, 'f>(
             &'s self,
             request: tonic::Request<$request>,
-        ) -> $crate::server::methods::Answering<'f, $reply>
+        ) -> $crate::methods::Answering<'f, $reply>
         where
             Self: 'f,
         {
@@ -23,7 +23,7 @@ macro_rules! methods {
             fn boxed(
                 service: &$service,
                 request: tonic::Request<$request>,
-            ) -> $crate::server::methods::Answering<'_, $reply> {
+            ) -> $crate::methods::Answering<'_, $reply> {
                 Box::pin($service::$method(service, request))
             }
             boxed(self, request)

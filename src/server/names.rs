@@ -4,12 +4,10 @@
 //! connects to another one. Each node keeps the names that it has received in `names.json` in its data directory, and
 //! sends them to nodes that join. So the name of a dead node is still known.
 
-use crate::{
-    key::NodeId,
-    node::{config::is_node_name, identity::DataDir},
-    placement::limits::NODES_MAX,
-    proto::internal::NodeName,
-};
+use meridian_base::key::NodeId;
+use meridian_node::{config::is_node_name, identity::DataDir};
+use meridian_placement::limits::NODES_MAX;
+use meridian_proto::internal::NodeName;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, fs, io, path::PathBuf};
 

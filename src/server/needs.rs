@@ -2,12 +2,10 @@
 //!
 //! Invariant: a method that is not in the table does not exist, for anybody.
 
-use crate::{
-    error::{Error, Reason},
-    proto::status_of,
-};
 use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
+use meridian_base::error::{Error, Reason};
+use meridian_proto::status_of;
 use tonic::{Code, Status};
 
 /// What a method needs.
@@ -58,7 +56,7 @@ pub(super) fn unknown_method(head: &http::request::Parts) -> Option<Status> {
     if need_of(path).is_some() || !head.headers.get(CONTENT_TYPE).is_some_and(is_grpc) {
         return None;
     }
-    let message = format!("this node has no method {path}; it runs release {}", crate::version::of_build());
+    let message = format!("this node has no method {path}; it runs release {}", meridian_base::version::of_build());
     let status = status_of(&Error::new(Reason::VersionMismatch, message));
     // Other libraries know the cause only by this code.
     Some(Status::with_details(Code::Unimplemented, status.message(), Bytes::copy_from_slice(status.details())))
@@ -67,7 +65,7 @@ pub(super) fn unknown_method(head: &http::request::Parts) -> Option<Status> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::{DESCRIPTORS, error_of};
+    use meridian_proto::{DESCRIPTORS, error_of};
     use prost::Message as _;
 
     /// The fields of a `FileDescriptorSet` that name the methods.

@@ -4,7 +4,8 @@
 //! a metric and in the answer to `Diagnose`.
 
 use super::Process;
-use crate::{placement::access::ANONYMOUS, telemetry};
+use meridian_placement::access::ANONYMOUS;
+use meridian_telemetry as telemetry;
 use metrics::{counter, gauge};
 use std::{net::IpAddr, sync::Arc, time::Duration};
 use tokio::time::sleep;

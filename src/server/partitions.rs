@@ -6,12 +6,10 @@
 //! A page token holds the id of a keyspace (8 bytes) and a position in it. The next page begins with the partition that
 //! contains this position, so a token stays valid when partitions are split or merged.
 
-use crate::{
-    client::query::ANSWER_BYTES_MAX,
-    error::{Error, Reason},
-    proto::v1,
-};
 use bytes::Bytes;
+use meridian_base::error::{Error, Reason};
+use meridian_client::query::ANSWER_BYTES_MAX;
+use meridian_proto::v1;
 use prost::Message;
 
 /// Most bytes of partitions in one part of an update. The rest of the message is for keyspaces and nodes.

@@ -25,18 +25,18 @@ use super::{
     forwarding::reply_of,
     lifecycle::{Stage, refusal},
 };
-use crate::{
-    client::query,
-    error::{Error, Reason},
-    key::NodeId,
-    proto::{
-        self,
-        batch::{Items, Replies, Requests},
-        plain, v1,
-    },
-};
 use bytes::{Buf as _, Bytes};
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
+use meridian_base::{
+    error::{Error, Reason},
+    key::NodeId,
+};
+use meridian_client::query;
+use meridian_proto::{
+    self as proto,
+    batch::{Items, Replies, Requests},
+    plain, v1,
+};
 use prost::{DecodeError, Message as _};
 use std::{pin::pin, sync::Arc, time::Duration};
 use tokio::{
@@ -85,7 +85,7 @@ pub(crate) fn serve(
     let scope = Arc::clone(&process.scope);
     let (end, ended) = oneshot::channel();
     scope.enter(|| {
-        crate::env::spawn(async move {
+        meridian_env::spawn(async move {
             if let Err(error) = read(process, sender, pass_to, requests, answers).await {
                 // Fails if the client has left.
                 let _ = end.send(proto::status_of(&error));
@@ -166,7 +166,7 @@ async fn read(
                 && let Ok(permit) = Arc::clone(&watches).try_acquire_owned()
             {
                 let (process, sender, answers) = (Arc::clone(&process), sender.clone(), answers.clone());
-                crate::env::spawn(answer_watch(process, sender, pass_to, bundle, permit, answers));
+                meridian_env::spawn(answer_watch(process, sender, pass_to, bundle, permit, answers));
                 continue;
             }
             let permits = Arc::clone(&in_flight).acquire_many_owned(bundle.len() as u32).await;
@@ -184,7 +184,7 @@ async fn read(
                 Some(Ok(())) => {}
                 Some(Err(ClientLeft)) => return Ok(()),
                 None => {
-                    crate::env::spawn(work);
+                    meridian_env::spawn(work);
                 }
             }
         }

@@ -1,22 +1,22 @@
 //! Answers watchers: returns what has changed in a range of keys, on this node's replica of a partition.
 //!
-//! If nothing has changed yet, the request waits for the next change ([`Watchers`](crate::node::Watchers)), for ten
+//! If nothing has changed yet, the request waits for the next change ([`Watchers`](meridian_node::Watchers)), for ten
 //! seconds at most. Any replica can answer, the leader soonest. The watcher has the position up to which it knows the
 //! changes, so the node remembers nothing of it between two requests.
 //!
 //! Waiting requests do not keep a partition awake: they only read what this replica has applied.
 
 use super::{convert, executor::Call, lifecycle, read_point::ReadPoint};
-use crate::{
+use bytes::Bytes;
+use meridian_base::{
     error::{Error, ErrorKind, Reason},
     feature::Level,
     key::Tokens,
-    kv::{Changes, ChangesSpec, NoChanges, Position, RowChange, RowRef},
-    node::{SMALL_RESPONSE_BYTES, Watcher, hold_history},
-    proto::v1,
-    telemetry,
 };
-use bytes::Bytes;
+use meridian_kv::{Changes, ChangesSpec, NoChanges, Position, RowChange, RowRef};
+use meridian_node::{SMALL_RESPONSE_BYTES, Watcher, hold_history};
+use meridian_proto::v1;
+use meridian_telemetry as telemetry;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 

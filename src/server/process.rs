@@ -16,33 +16,33 @@ use super::{
     releases,
     waiting::Waiting,
 };
-use crate::{
-    control::{Control, ControlledClock},
-    env::{self, Clock, Scope, SystemClock},
+use arc_swap::ArcSwapOption;
+use meridian_base::{
     error::{Error, Outcome, Reason},
     key::NodeId,
-    log::{
-        LogEngine,
-        memory::MemoryLog,
-        segments::{SegmentLog, SegmentOptions, SyncTimes},
-        snapshots::{FileSnapshots, MemorySnapshots, SnapshotStore},
-    },
-    node::{
-        self, Budgets, Node, Parts, PlannerSettings,
-        config::{Limits, NodeConfig, Storage, bounds},
-        identity::{DataDir, Identity},
-    },
-    placement::Map,
-    proto::v1::request::Op,
-    raft::{RaftConfig, RaftHub},
-    transport::{
-        endpoint::Endpoint,
-        security::Security,
-        starts::{KnownStarts, Start},
-        tcp::{FrameServer, TcpTransport},
-    },
 };
-use arc_swap::ArcSwapOption;
+use meridian_control::{Control, ControlledClock};
+use meridian_env::{self as env, Clock, Scope, SystemClock};
+use meridian_log::{
+    LogEngine,
+    memory::MemoryLog,
+    segments::{SegmentLog, SegmentOptions, SyncTimes},
+    snapshots::{FileSnapshots, MemorySnapshots, SnapshotStore},
+};
+use meridian_node::{
+    self as node, Budgets, Node, Parts, PlannerSettings,
+    config::{Limits, NodeConfig, Storage, bounds},
+    identity::{DataDir, Identity},
+};
+use meridian_placement::Map;
+use meridian_proto::v1::request::Op;
+use meridian_raft::{RaftConfig, RaftHub};
+use meridian_transport::{
+    endpoint::Endpoint,
+    security::Security,
+    starts::{KnownStarts, Start},
+    tcp::{FrameServer, TcpTransport},
+};
 use std::{
     io,
     path::Path,

@@ -3,16 +3,16 @@
 //! [`ReadLevel::of`] decides how fresh an answer must be. Here the replica that is to answer reaches that level:
 //! [`wait_until_fresh`] waits until the replica may read its rows, or says why it cannot be fresh enough in time.
 
-use crate::{
-    client::{consistency::ReadLevel, token::SessionToken},
+use meridian_base::{
     error::{Error, Reason},
     key::PartitionId,
-    node::{Node, Partition},
     plant::{Bug, planted},
-    proto::v1,
-    raft::{LeadershipCheck, ReadIndexError},
-    telemetry,
 };
+use meridian_client::{consistency::ReadLevel, token::SessionToken};
+use meridian_node::{Node, Partition};
+use meridian_proto::v1;
+use meridian_raft::{LeadershipCheck, ReadIndexError};
+use meridian_telemetry as telemetry;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -175,11 +175,11 @@ fn too_stale(id: PartitionId, bound: Duration, error: &ReadIndexError) -> Error 
     Error::new(Reason::TooStale, message).with("max_staleness_ms", bound.as_millis())
 }
 
-pub(crate) const fn role_to_pb(role: crate::raft::Role) -> v1::Role {
+pub(crate) const fn role_to_pb(role: meridian_raft::Role) -> v1::Role {
     match role {
-        crate::raft::Role::Leader => v1::Role::Leader,
-        crate::raft::Role::Follower | crate::raft::Role::Candidate => v1::Role::Follower,
-        crate::raft::Role::Learner => v1::Role::Learner,
-        crate::raft::Role::Stopped => v1::Role::Unspecified,
+        meridian_raft::Role::Leader => v1::Role::Leader,
+        meridian_raft::Role::Follower | meridian_raft::Role::Candidate => v1::Role::Follower,
+        meridian_raft::Role::Learner => v1::Role::Learner,
+        meridian_raft::Role::Stopped => v1::Role::Unspecified,
     }
 }

@@ -3,7 +3,7 @@
 //! The metrics have counts, too, but they are those of the whole process, and have no times by level.
 
 use super::read_point::ReadPoint;
-use crate::proto::v1;
+use meridian_proto::v1;
 use std::{
     sync::atomic::{AtomicU64, Ordering},
     time::Duration,

@@ -1,17 +1,15 @@
 //! Reads rows by their keys, from this node's replica of a partition.
 //!
 //! Invariant: no more bytes are copied at once than fit into one message, and than the node has memory for
-//! ([`crate::node::ResponseBudget`]).
+//! ([`meridian_node::ResponseBudget`]).
 
 use super::{convert, executor::Call};
-use crate::{
-    client::query,
-    error::Error,
-    kv,
-    node::SMALL_RESPONSE_BYTES,
-    proto::v1::{self, reply::Result as Answer, request::Op},
-};
 use bytes::Bytes;
+use meridian_base::error::Error;
+use meridian_client::query;
+use meridian_kv as kv;
+use meridian_node::SMALL_RESPONSE_BYTES;
+use meridian_proto::v1::{self, reply::Result as Answer, request::Op};
 
 /// The requests of a bundle are answered together until their rows have this many bytes. The others are answered with
 /// the next messages.

@@ -5,13 +5,13 @@
 //! recovery that was done (see `changes`).
 
 use super::changes::PastChanges;
-use crate::{
+use meridian_base::{
     error::{Error, Reason},
     key::{NodeId, PartitionId},
-    node::{Node, Survey, recover_partition, survey_partition},
-    placement::{Partition, Phase, recovery::silence_ms},
-    proto::v1,
 };
+use meridian_node::{Node, Survey, recover_partition, survey_partition};
+use meridian_placement::{Partition, Phase, recovery::silence_ms};
+use meridian_proto::v1;
 use tokio::time::{Instant, timeout_at};
 
 /// Chooses the replica that a partition continues from, and says what that loses. Recovers the partition only if the
@@ -82,7 +82,7 @@ async fn done_before(
 }
 
 fn replicas(survey: &Survey) -> Vec<v1::SurveyedReplica> {
-    let surveyed = |replica: crate::key::Replica| {
+    let surveyed = |replica: meridian_base::key::Replica| {
         let held = survey.replies.get(&replica.node).and_then(|reply| reply.held);
         let held = held.filter(|held| held.replica == replica.id);
         v1::SurveyedReplica {

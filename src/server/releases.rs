@@ -1,6 +1,7 @@
 //! Which release each node runs, for people who upgrade a cluster. Nodes say it when they connect.
 
-use crate::{key::NodeId, placement::limits::NODES_MAX};
+use meridian_base::key::NodeId;
+use meridian_placement::limits::NODES_MAX;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 

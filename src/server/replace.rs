@@ -7,17 +7,17 @@
 //! data directory is refused from then on (`resume`).
 
 use super::{Process, topology::standing_to_pb};
-use crate::{
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use meridian_base::{
     error::{Error, Outcome, Reason},
     key::{DRIVER, NodeId},
-    node::Node,
-    placement::{self, Command, Map, Refusal, RegisterNode},
-    proto::{
-        internal::ReserveReply,
-        v1::{self, admin_client::AdminClient},
-    },
 };
-use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use meridian_node::Node;
+use meridian_placement::{self as placement, Command, Map, Refusal, RegisterNode};
+use meridian_proto::{
+    internal::ReserveReply,
+    v1::{self, admin_client::AdminClient},
+};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 

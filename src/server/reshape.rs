@@ -10,15 +10,15 @@
 //! | split without a key, merge without a second partition | each one asks for another split or merge, so the client library does not repeat it |
 
 use super::{changes::PastChanges, topology::visible};
-use crate::{
-    client::query,
+use bytes::Bytes;
+use meridian_base::{
     error::Error,
     key::{KeyspaceId, PartitionId, Span, position},
-    node::{Node, SplitAt, merge_partitions, split_partition},
-    placement::{Map, SplitBy},
-    proto::v1,
 };
-use bytes::Bytes;
+use meridian_client::query;
+use meridian_node::{Node, SplitAt, merge_partitions, split_partition};
+use meridian_placement::{Map, SplitBy};
+use meridian_proto::v1;
 use tokio::time::Instant;
 
 /// Splits a partition at a key or in its middle, and waits until the map shows both halves.

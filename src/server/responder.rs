@@ -34,24 +34,24 @@ use super::{
     pages::Pages,
     read_stats::ReadStats,
 };
-use crate::{
-    client::{
-        query,
-        router::{Caller as _, Question, Router, RowWatch},
-    },
-    env,
-    error::{Error, Outcome, Reason},
-    key::NodeId,
-    node::{Node, config::Limits},
-    proto::v1,
-    telemetry::{self, traces::Span},
-    transport::{
-        Kind,
-        endpoint::{Reply, Service},
-    },
-};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
+use meridian_base::{
+    error::{Error, Outcome, Reason},
+    key::NodeId,
+};
+use meridian_client::{
+    query,
+    router::{Caller as _, Question, Router, RowWatch},
+};
+use meridian_env as env;
+use meridian_node::{Node, config::Limits};
+use meridian_proto::v1;
+use meridian_telemetry::{self as telemetry, traces::Span};
+use meridian_transport::{
+    Kind,
+    endpoint::{Reply, Service},
+};
 use prost::Message as _;
 use std::{
     collections::BTreeMap,

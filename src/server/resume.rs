@@ -6,23 +6,23 @@
 //! cluster may be starting at the same time. What nodes of other clusters say does not matter.
 
 use super::{Process, join::is_final};
-use crate::{
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use meridian_base::{
     error::{Error, Reason},
     feature::Level,
     key::{NodeId, PartitionId, ReplicaId},
-    log::Recovered,
-    node::identity::Identity,
-    placement::{Map, Refusal, Standing, access::Users},
-    proto::{
-        error_of,
-        internal::{self as pb, internode_client::InternodeClient},
-        v1::{self, admin_client::AdminClient},
-    },
-    raft::{self, RaftHub},
-    transport::starts::{Conflict, Start},
 };
-use bytes::Bytes;
-use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use meridian_log::Recovered;
+use meridian_node::identity::Identity;
+use meridian_placement::{Map, Refusal, Standing, access::Users};
+use meridian_proto::{
+    error_of,
+    internal::{self as pb, internode_client::InternodeClient},
+    v1::{self, admin_client::AdminClient},
+};
+use meridian_raft::{self as raft, RaftHub};
+use meridian_transport::starts::{Conflict, Start};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,

@@ -4,14 +4,12 @@
 //! later: nothing is queued for it, because the next question is only sent after the last reply was taken.
 
 use super::{Process, access::Sender};
-use crate::{
-    error::Error,
-    proto::{
-        status_of,
-        v1::{self, request::Op},
-    },
-};
 use futures_util::{Stream, stream};
+use meridian_base::error::Error;
+use meridian_proto::{
+    status_of,
+    v1::{self, request::Op},
+};
 use std::sync::Arc;
 use tonic::Status;
 

@@ -4,17 +4,14 @@
 //! full, and at the end of the partition. The router that sent the request continues there.
 
 use super::{convert, executor::Call, pages::Turn};
-use crate::{
-    client::query,
-    error::Error,
-    key::Tokens,
-    kv::{self, ScanSpec},
-    node::SMALL_RESPONSE_BYTES,
-    placement::load::ROW_LOOKED_BYTES,
-    proto::{rows, v1},
-    telemetry,
-};
 use bytes::{Bytes, BytesMut};
+use meridian_base::{error::Error, key::Tokens};
+use meridian_client::query;
+use meridian_kv::{self as kv, ScanSpec};
+use meridian_node::SMALL_RESPONSE_BYTES;
+use meridian_placement::load::ROW_LOOKED_BYTES;
+use meridian_proto::{rows, v1};
+use meridian_telemetry as telemetry;
 
 /// Most bytes of keys and values in a page. A single larger row is a page of its own.
 const PAGE_BYTES_MAX: u64 = 1 << 20;

@@ -9,18 +9,18 @@ use super::{
     partitions::{self, PART_BYTES_MAX},
     respond,
 };
-use crate::{
-    client::{
-        query,
-        routing::{Leader, Routing},
-    },
+use futures_util::{Stream, StreamExt as _, stream};
+use meridian_base::{
     error::Error,
     key::{self, KeyspaceId},
-    node::Node,
-    placement::{self, Map, Standing},
-    proto::{status_of, stream::BYTES_MAX_HEADER, v1},
 };
-use futures_util::{Stream, StreamExt as _, stream};
+use meridian_client::{
+    query,
+    routing::{Leader, Routing},
+};
+use meridian_node::Node;
+use meridian_placement::{self as placement, Map, Standing};
+use meridian_proto::{status_of, stream::BYTES_MAX_HEADER, v1};
 use std::{pin::Pin, sync::Arc};
 use tonic::{Request, Response, Status};
 use v1::topology_server::Topology;

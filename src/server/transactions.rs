@@ -5,14 +5,14 @@ use super::{
     convert::{self, Rules},
     executor::Call,
 };
-use crate::{
-    client::query,
+use bytes::Bytes;
+use meridian_base::{
     error::{Error, Reason},
     key::Tokens,
-    kv,
-    proto::v1,
 };
-use bytes::Bytes;
+use meridian_client::query;
+use meridian_kv as kv;
+use meridian_proto::v1;
 use prost::Message as _;
 
 impl Rules<'_> {

@@ -1,11 +1,8 @@
-//! `RaiseFeatureLevel` of the `Admin` service, and what other answers say about the [feature level](crate::feature).
+//! `RaiseFeatureLevel` of the `Admin` service, and what other answers say about the [feature level](meridian_base::feature).
 
-use crate::{
-    error::Error,
-    feature::Level,
-    node::{Node, Upgrade, raise_feature_level},
-    proto::v1,
-};
+use meridian_base::{error::Error, feature::Level};
+use meridian_node::{Node, Upgrade, raise_feature_level};
+use meridian_proto::v1;
 use tokio::time::Instant;
 
 /// Raises the feature level, unless the request is a dry run.

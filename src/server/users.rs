@@ -4,17 +4,17 @@
 //! revoked token is refused everywhere.
 
 use super::Process;
-use crate::{
+use futures_util::future::join_all;
+use meridian_base::{
     error::{Error, Outcome, Reason},
     feature::Level,
-    node::{Node, nodes_behind},
-    placement::{
-        Command, Map, Reply,
-        access::{ALL, ANONYMOUS, Grant, Right, SetUser, Token, User},
-    },
-    proto::v1::{self, admin_client::AdminClient},
 };
-use futures_util::future::join_all;
+use meridian_node::{Node, nodes_behind};
+use meridian_placement::{
+    Command, Map, Reply,
+    access::{ALL, ANONYMOUS, Grant, Right, SetUser, Token, User},
+};
+use meridian_proto::v1::{self, admin_client::AdminClient};
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 

@@ -6,7 +6,7 @@
 //! | reaches all addresses in `--join`, and finds no cluster | the same |
 //! | does not reach some of them | which ones, and why. `meridian init` would not help, because a cluster may be there |
 
-use crate::error::{Error, Reason};
+use meridian_base::error::{Error, Reason};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;

@@ -11,19 +11,19 @@ use super::{
     reads::{ROUTED_BYTES_MAX, SLICE_BYTES},
     transactions,
 };
-use crate::{
-    client::token::{Seen, SessionToken},
+use bytes::Bytes;
+use meridian_base::{
     error::{Error, Reason},
     feature::Level,
     key::Version,
-    kv,
-    node::{CommittedWrite, WritePermit},
     plant::{Bug, planted},
-    proto::v1,
-    raft::LogPosition,
-    telemetry::{self, traces::Span},
 };
-use bytes::Bytes;
+use meridian_client::token::{Seen, SessionToken};
+use meridian_kv as kv;
+use meridian_node::{CommittedWrite, WritePermit};
+use meridian_proto::v1;
+use meridian_raft::LogPosition;
+use meridian_telemetry::{self as telemetry, traces::Span};
 use v1::{reply::Result as Answer, request::Op};
 
 impl Call<'_> {

@@ -12,14 +12,14 @@ use super::{
     },
     text,
 };
-use crate::{
-    client::query,
+use bytes::Bytes;
+use meridian_base::{
     error::{Error, ErrorKind, Reason},
     key::{KeyKind, Layout, NodeId, PartitionId, VERSION_COUNTER_BITS},
-    placement::Standing,
-    proto::{error_of, rows, v1},
 };
-use bytes::Bytes;
+use meridian_client::query;
+use meridian_placement::Standing;
+use meridian_proto::{error_of, rows, v1};
 use serde_json::{Value, json};
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -128,7 +128,7 @@ impl Asked<'_> {
             let keyspace = map.partition(id).and_then(|partition| map.keyspaces().get(&partition.keyspace));
             keyspace.is_none_or(|keyspace| keyspace.is_internal() || self.sender.sees(&keyspace.name))
         };
-        let shown = |blockers: &[crate::placement::Blocker]| {
+        let shown = |blockers: &[meridian_placement::Blocker]| {
             let seen = blockers.iter().filter(|blocker| is_seen(blocker.partition)).take(NAMED_MAX);
             let seen: Vec<Value> = seen.map(|one| json!({ "partition": one.partition.0, "why": one.why })).collect();
             json!({ "count": blockers.len(), "some": seen })

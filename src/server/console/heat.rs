@@ -8,11 +8,9 @@
 //! idle cluster takes nothing.
 
 use super::messages::{BandMessage, ColumnMessage};
-use crate::{
-    key::{DRIVER, PartitionId},
-    placement::Map,
-};
 use bytes::Bytes;
+use meridian_base::key::{DRIVER, PartitionId};
+use meridian_placement::Map;
 use std::{
     collections::{BTreeMap, VecDeque},
     sync::Arc,
@@ -253,7 +251,8 @@ fn share_bands(cells: Vec<Cell>) -> Vec<Cell> {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::{client::routing::Routing, proto::v1};
+    use meridian_client::routing::Routing;
+    use meridian_proto::v1;
 
     /// A map of one keyspace with partitions that begin at these keys: id, first key, node.
     pub(in super::super) fn map(version: u64, partitions: &[(u64, &str, u64)]) -> Map {

@@ -8,12 +8,10 @@ use super::{
     heat::{Band, Heat},
     messages::{ChangeMessage, DecisionMessage, HistoryQuery, HistoryReply, NodeFigures, NodeReport, PartitionFigures},
 };
-use crate::{
-    client::routing::Leader,
-    key::{DRIVER, KeyspaceId, NodeId, PartitionId},
-    placement::Map,
-};
 use bytes::Bytes;
+use meridian_base::key::{DRIVER, KeyspaceId, NodeId, PartitionId};
+use meridian_client::routing::Leader;
+use meridian_placement::Map;
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,

@@ -38,7 +38,6 @@ use super::{
     Process,
     access::{Proof, Sender},
 };
-use crate::error::{Error, ErrorKind};
 use axum::{
     body::{Body, Bytes},
     extract::Request,
@@ -46,6 +45,7 @@ use axum::{
 };
 use guard::Site;
 use http_body_util::{BodyExt as _, Limited};
+use meridian_base::error::{Error, ErrorKind};
 use reports::Reports;
 use serde_json::{Value, json};
 use sessions::Sessions;

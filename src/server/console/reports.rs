@@ -18,18 +18,18 @@ use super::{
         ReadFigures, SyncFigures,
     },
 };
-use crate::{
-    env,
+use bytes::Bytes;
+use meridian_base::{
     feature::Level,
     key::{DRIVER, NodeId, PartitionId},
-    node::{Node, ReplicaFigures, decisions_since},
-    placement::decisions::DecisionRecord,
-    transport::{
-        Kind,
-        endpoint::{Reply, Service},
-    },
 };
-use bytes::Bytes;
+use meridian_env as env;
+use meridian_node::{Node, ReplicaFigures, decisions_since};
+use meridian_placement::decisions::DecisionRecord;
+use meridian_transport::{
+    Kind,
+    endpoint::{Reply, Service},
+};
 use parking_lot::Mutex;
 use prost::Message as _;
 use std::{
@@ -154,7 +154,7 @@ fn figures(process: &Process, elapsed: Duration) -> Option<NodeFigures> {
         ReadFigures { level, by_leaders, by_followers, by_learners, times, staleness_us }
     });
     Some(NodeFigures {
-        version: crate::version::of_build().to_owned(),
+        version: meridian_base::version::of_build().to_owned(),
         elapsed_ms: elapsed.as_millis() as u64,
         syncs: running.syncs.as_ref().map(|syncs| sync(syncs.take())),
         budgets: running.responder.node().budgets().into_iter().map(budget).collect(),

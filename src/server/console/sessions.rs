@@ -4,7 +4,8 @@
 //! by the hash of its secret. The rights are looked up again for each request, so a session ends with its token.
 
 use super::super::access::Proof;
-use crate::{client::user_token, env};
+use meridian_client::user_token;
+use meridian_env as env;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;

@@ -3,9 +3,9 @@
 //! The page shows this text as it is, and never as HTML. Characters that cannot be seen, or that change the order of
 //! others, are replaced by ones that can be seen.
 
-pub(super) use crate::key::hex;
+pub(super) use meridian_base::key::hex;
 
-use crate::key::{KeyKind, integer_of_key};
+use meridian_base::key::{KeyKind, integer_of_key};
 use serde_json::{Value, json};
 
 /// Most bytes of a key that are shown. The whole key is sent too, in hexadecimal.

@@ -11,14 +11,12 @@ use super::{
     reports::REPORT_EVERY,
     text,
 };
-use crate::{
-    client::routing::Leader,
-    key::{DRIVER, Epoch, KeyKind, Layout, NodeId, PartitionId},
-    node::{self, Node},
-    placement::{
-        self, Map,
-        diagnosis::{Diagnosis, Level},
-    },
+use meridian_base::key::{DRIVER, Epoch, KeyKind, Layout, NodeId, PartitionId};
+use meridian_client::routing::Leader;
+use meridian_node::{self as node, Node};
+use meridian_placement::{
+    self as placement, Map,
+    diagnosis::{Diagnosis, Level},
 };
 use serde_json::{Value, json};
 use std::{

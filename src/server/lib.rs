@@ -85,25 +85,23 @@ mod writes;
 
 pub use responder::Responder;
 
-use crate::{
-    client::query::MESSAGE_BYTES_MAX,
-    control::Control,
-    env::{self, Scope},
-    error::Error,
-    node::{
-        Node,
-        config::{NodeConfig, SettingError, Storage},
-        hand_over_all,
-        identity::{DataDir, DataDirError, Identity},
-    },
-    proto::{self, DESCRIPTORS, internal::internode_server::InternodeServer, v1},
-    telemetry,
-    transport::starts::{KnownStarts, Start},
-};
 use arc_swap::ArcSwapOption;
 use forming_state::FormingState;
 use lifecycle::{Lifecycle, Stage};
 use listen::KillSwitch;
+use meridian_base::error::Error;
+use meridian_client::query::MESSAGE_BYTES_MAX;
+use meridian_control::Control;
+use meridian_env::{self as env, Scope};
+use meridian_node::{
+    Node,
+    config::{NodeConfig, SettingError, Storage},
+    hand_over_all,
+    identity::{DataDir, DataDirError, Identity},
+};
+use meridian_proto::{self as proto, DESCRIPTORS, internal::internode_server::InternodeServer, v1};
+use meridian_telemetry as telemetry;
+use meridian_transport::starts::{KnownStarts, Start};
 use process::Process;
 use std::{
     io,
