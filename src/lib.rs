@@ -199,7 +199,7 @@ pub mod drill;
 #[cfg(all(feature = "server", debug_assertions, any(test, fuzzing)))]
 pub mod fuzz;
 #[cfg(feature = "server")]
-pub mod proof;
+pub use meridian_proof as proof;
 #[cfg(feature = "server")]
 pub use meridian_server as server;
 

@@ -3,15 +3,13 @@
 //! Invariant: the error of a failed write has the outcome `NotApplied` only if the write was certainly not applied. The
 //! checkers rely on this.
 
-use crate::{
-    client::{Client, channel::Connector, pipeline::Pipeline},
-    error::{Error, Outcome, Reason},
-    proto::{
-        batch,
-        v1::{self, reply},
-    },
-};
 use futures_util::future::BoxFuture;
+use meridian_base::error::{Error, Outcome, Reason};
+use meridian_client::{Client, channel::Connector, pipeline::Pipeline};
+use meridian_proto::{
+    batch,
+    v1::{self, reply},
+};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::time::Instant;

@@ -2,11 +2,9 @@
 //! becomes the fields of the event that ends the operation.
 
 use super::history::{Event, Kind, Mode, Process, ReadMode, Served};
-use crate::{
-    key::NodeId,
-    proto::v1::{self, batch_item, batch_item_reply, condition::Must, reply, request},
-};
 use bytes::Bytes;
+use meridian_base::key::NodeId;
+use meridian_proto::v1::{self, batch_item, batch_item_reply, condition::Must, reply, request};
 use serde_json::{Value as Json, json};
 use std::collections::BTreeMap;
 

@@ -16,7 +16,7 @@ use super::{
     rows::{Scan, scans},
     search::{Entry, Role, SearchResult, search},
 };
-use crate::proof::history::Phase;
+use crate::history::Phase;
 use std::collections::BTreeMap;
 
 /// The value of an account. None if the row is absent.

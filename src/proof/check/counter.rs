@@ -14,7 +14,7 @@ use super::{
     ops::{History, KeyOp, Op, Outcome, number},
     writes::bound_ns,
 };
-use crate::proof::history::{Event, Phase};
+use crate::history::{Event, Phase};
 use std::collections::BTreeMap;
 
 /// The operations on one counter.

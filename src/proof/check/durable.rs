@@ -10,7 +10,7 @@ use super::{
     rows::{check_rows, key_order, scanned_rows, scans},
     writes::WriteIndex,
 };
-use crate::proof::history::Phase;
+use crate::history::Phase;
 use std::collections::BTreeSet;
 
 fn is_final(op: &Op<'_>) -> bool {

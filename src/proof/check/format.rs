@@ -1,14 +1,14 @@
 //! Checks that a history is well-formed: a process has one open operation at most, times do not decrease, a `fail` is
 //! definite.
 //!
-//! [`crate::proof::history::read`] checks some of this when it reads a file. It is repeated here for histories that
+//! [`crate::history::read`] checks some of this when it reads a file. It is repeated here for histories that
 //! were never in a file.
 
 use super::{
     CheckResult, Findings,
     ops::{History, Outcome},
 };
-use crate::proof::history::{Kind, Process};
+use crate::history::{Kind, Process};
 
 /// Checks that a history is well-formed.
 #[must_use]

@@ -11,7 +11,7 @@ use super::{
     CheckResult, Findings,
     ops::{History, Op, Outcome, number},
 };
-use crate::proof::history::Phase;
+use crate::history::Phase;
 use serde_json::Value as Json;
 use std::collections::BTreeMap;
 

@@ -15,7 +15,7 @@ use super::{
     ops::{History, KeyOp, Op, Outcome, shown, text},
     writes::{KeyRead, KeyWrites, WriteIndex, bound_ns},
 };
-use crate::proof::history::Event;
+use crate::history::Event;
 use std::collections::BTreeMap;
 
 /// Checks every read.

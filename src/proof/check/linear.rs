@@ -19,7 +19,7 @@ use super::{
     ops::{History, KeyOp, Op, PENDING, shown},
     search::{Entry, Role, SearchResult, search},
 };
-use crate::proof::history::Event;
+use crate::history::Event;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of configurations that the search visits for one key. This many take some seconds and some hundred
@@ -342,8 +342,8 @@ fn connected(steps: &[Step<'_>], value: i64) -> BTreeSet<i64> {
 
 fn describe(step: &Step<'_>) -> String {
     let process = match step.op.invoke.process {
-        crate::proof::history::Process::Client(number) => number,
-        crate::proof::history::Process::Nemesis => 0,
+        crate::history::Process::Client(number) => number,
+        crate::history::Process::Nemesis => 0,
     };
     let what = step.op.key_ops().into_iter().next().map(|(_, key_op)| match key_op {
         KeyOp::Read(value) => format!("finds {}", shown(value.as_deref())),

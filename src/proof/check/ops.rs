@@ -5,7 +5,7 @@
 //! * events that are not well-formed only lead to less knowledge, never to a wrong operation. [`super::format`] reports
 //!   them.
 
-use crate::proof::history::{Event, Kind, Process};
+use crate::history::{Event, Kind, Process};
 use serde_json::Value as Json;
 use std::collections::BTreeMap;
 

@@ -7,7 +7,7 @@
 //! Invariant: only digests at the same log index are compared.
 
 use super::{CheckResult, Findings, ops::History};
-use crate::proof::history::{Event, Process};
+use crate::history::{Event, Process};
 use serde_json::Value as Json;
 use std::collections::BTreeMap;
 

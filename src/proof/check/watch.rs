@@ -7,7 +7,7 @@ use super::{
     CheckResult, Findings, History,
     ops::{Op, Outcome, shown, text},
 };
-use crate::proof::history::Event;
+use crate::history::Event;
 use std::collections::BTreeMap;
 
 /// A change that a watcher was told of.
@@ -101,7 +101,7 @@ fn check_next(before: &Change<'_>, next: &Change<'_>, findings: &mut Findings) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proof::history::{Kind, Process};
+    use crate::history::{Kind, Process};
     use serde_json::{Value as Json, json};
 
     /// The kinds of violations in what one watcher was told of the key `a`: value, version, version before.

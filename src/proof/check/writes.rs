@@ -10,7 +10,7 @@
 //! Counters are not in the index; see [`super::counter`].
 
 use super::ops::{History, KeyOp, Op, Outcome, PENDING, shown};
-use crate::proof::history::{Event, Mode};
+use crate::history::{Event, Mode};
 use std::collections::{BTreeMap, BTreeSet};
 
 const NS_PER_MS: u64 = 1_000_000;

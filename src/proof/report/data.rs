@@ -11,7 +11,7 @@ use super::{
     ops::{Op, Outcome},
     stats::bucket_ns,
 };
-use crate::proof::{
+use crate::{
     check::{CheckResult, Valid},
     history::{Event, Served},
 };

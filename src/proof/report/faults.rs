@@ -8,7 +8,7 @@
 //! * a time in which no client sent requests is no outage.
 
 use super::ops::{Class, Op};
-use crate::proof::{
+use crate::{
     check::replicas,
     history::{Event, Process},
 };

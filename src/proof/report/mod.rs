@@ -16,7 +16,7 @@ pub mod stats;
 #[cfg(test)]
 mod tests;
 
-use crate::proof::{
+use crate::{
     check::{CheckResult, Valid},
     history::{Event, RunInfo},
 };

@@ -4,7 +4,7 @@
 //! * every `invoke` of a client is one operation, even if the history does not say how it ended;
 //! * each client has one lane. It keeps the lane when it continues under a new process number after an `info`.
 
-use crate::proof::history::{Event, Kind, Mode, Process};
+use crate::history::{Event, Kind, Mode, Process};
 use serde::{Serialize, Serializer};
 use std::{
     collections::{BTreeMap, VecDeque},

@@ -7,7 +7,7 @@ use super::{
     results,
     stats::{BUCKETS_MAX, bucket_ns, counts, latencies, percentile, series},
 };
-use crate::proof::{
+use crate::{
     check::{CheckResult, Valid, Violation},
     history::{Event, Failure, Kind, Mode, Process, ReadMode, RunInfo, Served},
 };

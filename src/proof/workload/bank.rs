@@ -5,7 +5,7 @@
 //! level.
 
 use super::client::Client;
-use crate::proof::{
+use crate::{
     history::Kind,
     operation::{Op, Scan, Swap},
 };

@@ -12,17 +12,15 @@
 
 use super::{Settings, Workload};
 use crate::{
-    client::token::SessionToken,
-    error::{Error, Outcome, Reason},
-    proof::{
-        gateway::Gateway,
-        history::{Event, Failure, Kind, Mode, Process, ReadMode},
-        operation::{Op, Scan, WriteResult, served, served_all, watched},
-        recorder::Recorder,
-    },
-    proto::v1::{self, reply, request},
+    gateway::Gateway,
+    history::{Event, Failure, Kind, Mode, Process, ReadMode},
+    operation::{Op, Scan, WriteResult, served, served_all, watched},
+    recorder::Recorder,
 };
 use bytes::Bytes;
+use meridian_base::error::{Error, Outcome, Reason};
+use meridian_client::token::SessionToken;
+use meridian_proto::v1::{self, reply, request};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::{Value as Json, json};
 use std::{sync::Arc, time::Duration};

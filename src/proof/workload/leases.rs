@@ -2,7 +2,7 @@
 //! given up, and its row must go away.
 
 use super::client::Client;
-use crate::proof::{
+use crate::{
     history::{Kind, Mode, ReadMode},
     operation::Op,
 };

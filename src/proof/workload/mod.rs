@@ -32,14 +32,12 @@ use super::{
     operation::{Op, Scan},
     recorder::Recorder,
 };
-use crate::{
-    env,
-    error::{Error, Reason},
-};
 use bank::Bank;
 use bytes::Bytes;
 use client::Client;
 use leases::Leases;
+use meridian_base::error::{Error, Reason};
+use meridian_env as env;
 use registers::Registers;
 use rows::Rows;
 use std::{

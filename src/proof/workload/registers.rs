@@ -2,7 +2,7 @@
 //! registers. `counter` increments and reads counters.
 
 use super::{Settings, Workload, client::Client};
-use crate::proof::{
+use crate::{
     history::{Event, Kind},
     operation::Op,
 };

@@ -2,7 +2,7 @@
 //! deleted at most once.
 
 use super::client::Client;
-use crate::proof::{
+use crate::{
     history::Kind,
     operation::{Op, Scan},
 };

@@ -1,7 +1,7 @@
 //! Counts the operations of a history. The simulation and the drill use the counts to reject runs in which too little
 //! happened.
 
-use crate::proof::history::{Event, Kind, Process};
+use crate::history::{Event, Kind, Process};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

@@ -2,7 +2,7 @@
 //! so a list shows the order of all transactions that have appended to it.
 
 use super::client::Client;
-use crate::proof::{
+use crate::{
     history::Event,
     operation::{Op, Transaction},
 };

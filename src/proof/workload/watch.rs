@@ -6,14 +6,12 @@
 
 use super::{Settings, client::Client, registers::Registers, retry_until_ok};
 use crate::{
-    error::{Error, ErrorKind, Reason},
-    proof::{
-        gateway::Gateway,
-        history::{Event, Kind, Process},
-        operation::Op,
-        recorder::Recorder,
-    },
+    gateway::Gateway,
+    history::{Event, Kind, Process},
+    operation::Op,
+    recorder::Recorder,
 };
+use meridian_base::error::{Error, ErrorKind, Reason};
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -5,7 +5,7 @@ use super::{
     super::{History, Valid, levels, linear},
     generate::{Settings, generate},
 };
-use crate::proof::history::{Event, Failure, Kind, Process};
+use crate::history::{Event, Failure, Kind, Process};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::{Value as Json, json};
 

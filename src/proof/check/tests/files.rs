@@ -1,7 +1,7 @@
 //! Checks the histories in `tests/histories`. They are examples for other tools that write or read the format.
 
 use super::{super::check_history, kinds};
-use crate::proof::{
+use crate::{
     check::infer_workload,
     history::{Event, read},
 };
@@ -18,7 +18,7 @@ const FILES: &[(&str, &str, &[&str])] = &[
 ];
 
 fn load(name: &str) -> Vec<Event> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/histories").join(name);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/histories").join(name);
     read(BufReader::new(File::open(path).unwrap())).unwrap()
 }
 

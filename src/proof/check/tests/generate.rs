@@ -1,7 +1,7 @@
 //! Generates linearizable histories of any size. It simulates clients and a correct store, with stalls and unknown
 //! outcomes.
 
-use crate::proof::history::{Event, Failure, Kind, Process};
+use crate::history::{Event, Failure, Kind, Process};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::{Value as Json, json};
 use std::collections::BTreeMap;

@@ -4,7 +4,7 @@ use super::{
     super::{Valid, check_history},
     generate::{Settings, generate},
 };
-use crate::proof::history::{RunInfo, SCHEMA, read, write};
+use crate::history::{RunInfo, SCHEMA, read, write};
 use std::{fs, io::Write as _, path::PathBuf};
 
 fn settings() -> Settings {

@@ -7,7 +7,7 @@ pub(super) mod generate;
 mod large;
 
 use super::{CheckResult, Valid};
-use crate::proof::history::{Event, Failure, Kind, Mode, Phase, Process, ReadMode, Served};
+use crate::history::{Event, Failure, Kind, Mode, Phase, Process, ReadMode, Served};
 use serde_json::{Value as Json, json};
 
 /// Parses a history in a short notation. Each line is an operation: `PROCESS BEGIN..END NAME KEY VALUE [-> RESULT]

@@ -1,7 +1,7 @@
 //! Tests the client with a gateway that gives prepared replies.
 
 use super::*;
-use crate::proof::history::ReadMode;
+use crate::history::ReadMode;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -29,7 +29,7 @@ impl Gateway for Script {
         Box::pin(async { reply })
     }
 
-    fn lease(&self, _: v1::LeaseRequest, _: Instant) -> crate::proof::gateway::LeaseAnswer<'_> {
+    fn lease(&self, _: v1::LeaseRequest, _: Instant) -> crate::gateway::LeaseAnswer<'_> {
         None
     }
 }

@@ -3,15 +3,13 @@
 
 use super::{ATTEMPTS_MAX, Client, RETRY_PAUSE_MS, failure, is_retryable, text, wrong_reply};
 use crate::{
-    client::transaction_reads::Reads,
-    error::{Error, Outcome, Reason},
-    proof::{
-        history::{Event, Kind, Served},
-        operation::{Transaction, served, served_all},
-    },
-    proto::v1::{self, batch_item, reply, request},
+    history::{Event, Kind, Served},
+    operation::{Transaction, served, served_all},
 };
 use bytes::Bytes;
+use meridian_base::error::{Error, Outcome, Reason};
+use meridian_client::transaction_reads::Reads;
+use meridian_proto::v1::{self, batch_item, reply, request};
 use rand::RngExt as _;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::{Instant, sleep};

@@ -4,7 +4,7 @@
 mod model;
 
 use super::*;
-use crate::proof::{
+use crate::{
     check::{self, Valid},
     history::{self, Event},
 };
@@ -155,13 +155,13 @@ async fn a_final_read_that_never_succeeds_is_named_in_the_error() {
 
         fn execute(
             &self,
-            _: crate::proto::v1::Request,
+            _: meridian_proto::v1::Request,
             _: Instant,
-        ) -> futures_util::future::BoxFuture<'_, Result<crate::proto::v1::reply::Result, Error>> {
+        ) -> futures_util::future::BoxFuture<'_, Result<meridian_proto::v1::reply::Result, Error>> {
             Box::pin(async { Err(Error::new(Reason::NoQuorum, "alone")) })
         }
 
-        fn lease(&self, _: crate::proto::v1::LeaseRequest, _: Instant) -> crate::proof::gateway::LeaseAnswer<'_> {
+        fn lease(&self, _: meridian_proto::v1::LeaseRequest, _: Instant) -> crate::gateway::LeaseAnswer<'_> {
             None
         }
     }

@@ -1,15 +1,15 @@
 //! A model of a store with three nodes. Followers lag behind, and some replies get lost. Tests can give it a
 //! [`Defect`].
 
-use crate::{
-    client::token::{Seen, SessionToken},
-    error::{Error, Outcome, Reason},
-    key::PartitionId,
-    proof::gateway::{Gateway, LeaseAnswer},
-    proto::v1::{self, batch_item, batch_item_reply, condition::Must, reply, request},
-};
+use crate::gateway::{Gateway, LeaseAnswer};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use meridian_base::{
+    error::{Error, Outcome, Reason},
+    key::PartitionId,
+};
+use meridian_client::token::{Seen, SessionToken};
+use meridian_proto::v1::{self, batch_item, batch_item_reply, condition::Must, reply, request};
 use parking_lot::Mutex;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use std::{
