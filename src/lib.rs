@@ -195,7 +195,7 @@ pub use meridian_node as node;
 #[cfg(feature = "server")]
 pub mod cli;
 #[cfg(feature = "server")]
-pub mod drill;
+pub use meridian_drill as drill;
 #[cfg(all(feature = "server", debug_assertions, any(test, fuzzing)))]
 pub mod fuzz;
 #[cfg(feature = "server")]

@@ -10,10 +10,8 @@
 //! | the clients in [`super::strangers`] | nothing, or a token without the right | nothing of what they try |
 
 use super::Error;
-use crate::{
-    client::{Builder, Client, channel::Connector, user_token::NewToken},
-    proto::v1::{self, Right},
-};
+use meridian_client::{Builder, Client, channel::Connector, user_token::NewToken};
+use meridian_proto::v1::{self, Right};
 use std::{
     path::{Path, PathBuf},
     process::{Command, Stdio},

@@ -1,12 +1,10 @@
 //! Requests to single nodes. Each uses a new connection and has a time limit.
 
 use super::access::Access;
-use crate::{
-    client::channel::Channel,
-    proto::{
-        internal::{DigestsRequest, ReplicaDigest, internode_client::InternodeClient},
-        v1::{self, admin_client::AdminClient, topology_client::TopologyClient},
-    },
+use meridian_client::channel::Channel;
+use meridian_proto::{
+    internal::{DigestsRequest, ReplicaDigest, internode_client::InternodeClient},
+    v1::{self, admin_client::AdminClient, topology_client::TopologyClient},
 };
 use std::{future::Future, time::Duration};
 use tokio::time::timeout;

@@ -4,7 +4,7 @@
 //! Invariant: if too little happened, the run is neither a pass nor a violation.
 
 use super::settings::Fault;
-use crate::proof::{
+use meridian_proof::{
     check::{CheckResult, VIOLATIONS_MAX, Valid, Violation},
     history::{Event, Kind, Phase, Process},
     report::Requirement,
@@ -170,7 +170,7 @@ const fn operations(workload: Workload) -> &'static [&'static str] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proof::history::Served;
+    use meridian_proof::history::Served;
     use serde_json::json;
 
     fn ok_at(seconds: u64) -> Event {

@@ -9,8 +9,8 @@ use super::{
     process::{Node, StartCommand, State},
     settings::{Area, Fault, Settings},
 };
-use crate::proto::internal::ReplicaDigest;
 use futures_util::future::join_all;
+use meridian_proto::internal::ReplicaDigest;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::{Value as Json, json};
 use std::{collections::BTreeMap, fs, path::Path, time::Duration};

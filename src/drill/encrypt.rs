@@ -2,7 +2,8 @@
 //! running cluster.
 
 use super::{Error, access::Access, cluster::Cluster, upgrade};
-use crate::{client::Client, proto::v1};
+use meridian_client::Client;
+use meridian_proto::v1;
 use std::time::Duration;
 
 /// The user of requests without a token.

@@ -9,7 +9,7 @@
 //! | `certs/` | the certificates of a cluster with TLS |
 
 use super::{Error, settings::Settings};
-use crate::proof::{
+use meridian_proof::{
     history::RunInfo,
     report::{self, Report},
     workload::Workload,

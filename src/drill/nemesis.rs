@@ -17,7 +17,8 @@ use super::{
     schedule::PlannedFault,
     settings::{Fault, Settings},
 };
-use crate::{env, proof::recorder::Recorder};
+use meridian_env as env;
+use meridian_proof::recorder::Recorder;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 use serde_json::{Value as Json, json};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};

@@ -4,8 +4,10 @@
 //! Each change runs in a task of its own. It sends a request, and then waits until the cluster's map shows the change.
 //! The wait has no time limit, so the caller has to abort tasks that take too long.
 
-use crate::{client::Client, env, proto::v1};
 use bytes::Bytes;
+use meridian_client::Client;
+use meridian_env as env;
+use meridian_proto::v1;
 use std::{collections::BTreeSet, time::Duration};
 use tokio::{
     task::JoinHandle,

@@ -7,10 +7,8 @@
 //! * when a [`Node`] is dropped, its process is killed and waited for.
 
 use super::Error;
-use crate::{
-    control::{Disk, SimulatedFaults},
-    plant,
-};
+use meridian_base::plant;
+use meridian_control::{Disk, SimulatedFaults};
 use rustix::process::{Pid, Signal, kill_process};
 use std::{
     fs::{self, File},

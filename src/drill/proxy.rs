@@ -10,8 +10,8 @@
 //! * the bytes of a connection are never lost or reordered while it is open;
 //! * a connection holds at most [`CHUNKS_MAX`] chunks of [`CHUNK_BYTES`]. Then its sender has to wait.
 
-use crate::env;
 use bytes::{Bytes, BytesMut};
+use meridian_env as env;
 use std::{
     io,
     net::{Ipv4Addr, SocketAddr},

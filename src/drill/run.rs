@@ -27,20 +27,18 @@ use super::{
     strangers::Strangers,
     upgrade,
 };
-use crate::{
-    client::Client,
-    env::{Clock as _, SystemClock},
-    proof::{
-        check,
-        gateway::{Gateway, Library, Replaceable, SingleNode},
-        history::{self, Event, Kind, Phase, Process, RunInfo},
-        recorder::Recorder,
-        report::{CheckedWorkload, Outcome, Report},
-        workload::{self, Summary, Workload},
-    },
-    proto::v1::{self, CreateKeyspaceRequest, Right},
-    telemetry,
+use meridian_client::Client;
+use meridian_env::{Clock as _, SystemClock};
+use meridian_proof::{
+    check,
+    gateway::{Gateway, Library, Replaceable, SingleNode},
+    history::{self, Event, Kind, Phase, Process, RunInfo},
+    recorder::Recorder,
+    report::{CheckedWorkload, Outcome, Report},
+    workload::{self, Summary, Workload},
 };
+use meridian_proto::v1::{self, CreateKeyspaceRequest, Right};
+use meridian_telemetry as telemetry;
 use serde_json::json;
 use std::{collections::BTreeMap, ops::RangeInclusive, sync::Arc, time::Duration};
 use tokio::{
@@ -259,7 +257,8 @@ impl Run<'_> {
         if !cluster.nodes.is_empty() {
             return Ok(());
         }
-        let failed = |error: crate::client::Error| Error::NotReady(format!("dropping the drill's keyspaces: {error}"));
+        let failed =
+            |error: meridian_client::Error| Error::NotReady(format!("dropping the drill's keyspaces: {error}"));
         let admin = connect(cluster, &cluster.access).await?.admin();
         for track in &self.tracks {
             admin.drop_keyspace(&track.settings.keyspace).await.map_err(failed)?;
@@ -421,7 +420,7 @@ impl Run<'_> {
         RunInfo {
             schema: history::SCHEMA.to_owned(),
             tool: "drill".to_owned(),
-            version: crate::version::of_build().to_owned(),
+            version: meridian_base::version::of_build().to_owned(),
             seed: settings.seed,
             plan_hash: settings.plan_hash(),
             started_wall_ms: self.started_wall_ms,

@@ -1,12 +1,10 @@
 //! The settings of a drill, and the kinds of faults.
 
-use crate::{
-    client::Builder,
-    drill::Error,
-    proof::{
-        history::{Mode, ReadMode},
-        workload::Workload,
-    },
+use crate::Error;
+use meridian_client::Builder;
+use meridian_proof::{
+    history::{Mode, ReadMode},
+    workload::Workload,
 };
 use sha2::{Digest as _, Sha256};
 use std::{fmt, path::PathBuf, str::FromStr, time::Duration};

@@ -4,13 +4,11 @@
 //! Invariant: a request counts as refused only if a node has said so.
 
 use super::{Error, access::Access};
-use crate::{
-    client::{Client, channel::refuses_plain},
-    error::ErrorKind,
-    proto::{
-        error_of,
-        v1::{self, Right, kv_client::KvClient},
-    },
+use meridian_base::error::ErrorKind;
+use meridian_client::{Client, channel::refuses_plain};
+use meridian_proto::{
+    error_of,
+    v1::{self, Right, kv_client::KvClient},
 };
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::{sleep, timeout};

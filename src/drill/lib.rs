@@ -2,7 +2,7 @@
 //!
 //! The drill starts nodes as processes of its own binary, with data on disk. Clients use them while a nemesis installs
 //! faults: it kills and pauses processes, disconnects nodes, fills disks, sets clocks, and more. Then the cluster must
-//! recover, and checkers compare what clients saw with what the database promises. [`crate::proof`] has the clients and
+//! recover, and checkers compare what clients saw with what the database promises. [`meridian_proof`] has the clients and
 //! the checkers.
 //!
 //! ```text
@@ -10,7 +10,7 @@
 //!                │                  │              │
 //!               n1 ──── proxy ──── n2 ── proxy ── n3     nodes reach each other through proxies, which can hold or delay data
 //!                │                  │              │
-//!             orders             orders         orders   files that make the disk and the clock of a node fail: `crate::control`
+//!             orders             orders         orders   files that make the disk and the clock of a node fail: `meridian_control`
 //! ```
 //!
 //! | module | purpose |
