@@ -193,7 +193,7 @@ pub use meridian_client as client;
 pub use meridian_node as node;
 // Layer 4: the API, the command line, and tools for tests.
 #[cfg(feature = "server")]
-pub mod cli;
+pub use meridian_cli as cli;
 #[cfg(feature = "server")]
 pub use meridian_drill as drill;
 #[cfg(all(feature = "server", debug_assertions, any(test, fuzzing)))]

@@ -24,12 +24,6 @@ use super::{
     text::KeyText,
     zipf::Zipf,
 };
-use crate::{
-    env,
-    error::Error,
-    key::{KeyKind, integer_key},
-    proto::v1,
-};
 use anyhow::Context as _;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
@@ -39,6 +33,12 @@ use futures_util::{
 };
 use hdrhistogram::Histogram;
 use indicatif::ProgressBar;
+use meridian_base::{
+    error::Error,
+    key::{KeyKind, integer_key},
+};
+use meridian_env as env;
+use meridian_proto::v1;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::{
@@ -469,7 +469,7 @@ fn report(workload: &Workload, measured: &Measured, options: &Options, output: &
             "errors_by_reason": measured.errors,
             "latency_us": latency,
             "machine": machine(),
-            "version": crate::version::of_build(),
+            "version": meridian_base::version::of_build(),
         }));
     }
     let rows = measured
@@ -520,7 +520,7 @@ fn machine() -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::Reason;
+    use meridian_base::error::Reason;
 
     #[test]
     fn a_request_is_due_at_the_beginning_of_its_interval() {

@@ -4,10 +4,11 @@
 //! Invariant: a plain call is made once and ends at its deadline. Only the library repeats failed requests.
 
 use super::{options::Options, remote::Remote};
-use crate::{
-    client::{channel::Channel, pipeline::ANSWER_BYTES_MAX},
-    error::Error,
-    proto::{self, v1, v1::kv_client::KvClient},
+use meridian_base::error::Error;
+use meridian_client::{channel::Channel, pipeline::ANSWER_BYTES_MAX};
+use meridian_proto::{
+    self as proto,
+    v1::{self, kv_client::KvClient},
 };
 use std::time::Duration;
 use tonic::{Request, Response};
@@ -64,10 +65,8 @@ impl BenchClient {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        client::channel::{ConnectLimit, Connector},
-        error::Reason,
-    };
+    use meridian_base::error::Reason;
+    use meridian_client::channel::{ConnectLimit, Connector};
     use tokio::net::TcpListener;
 
     #[tokio::test]

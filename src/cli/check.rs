@@ -11,11 +11,11 @@ use super::{
     output::{Output, print_message},
     text_file,
 };
-use crate::proof::{
+use clap::Args;
+use meridian_proof::{
     check::{self, CheckResult, History, Valid},
     history::{self, Event, RunInfo, SCHEMA},
 };
-use clap::Args;
 use serde::Serialize;
 use std::{
     fs,

@@ -9,8 +9,8 @@ use super::{
     upgrade::{self, Upgrade},
     views::node_json,
 };
-use crate::proto::v1;
 use clap::{Args, Subcommand};
+use meridian_proto::v1;
 use serde_json::{Value, json};
 
 /// Form a new cluster from the nodes that have been started.

@@ -2,7 +2,7 @@
 //! file, and the file over the default.
 //!
 //! For example, `meridian start --zone north` with `MERIDIAN_ZONE=south` and `zone = "east"` in the file gives the zone
-//! `north`. [`node::config`](crate::node::config) defines the settings and their names.
+//! `north`. [`node::config`](meridian_node::config) defines the settings and their names.
 //!
 //! Invariants:
 //! * an unknown name in the file or after `--set` is an error that names the most similar setting;
@@ -14,8 +14,8 @@
 //!   warning.
 
 use super::options::{Options, TOKEN_VARIABLE};
-use crate::node::config::{HTTP_PORT_OFFSET, NodeConfig, Setting, SettingError, VARIABLE_PREFIX, settings};
 use clap::Args as _;
+use meridian_node::config::{HTTP_PORT_OFFSET, NodeConfig, Setting, SettingError, VARIABLE_PREFIX, settings};
 use std::{ffi::OsString, net::IpAddr, path::PathBuf};
 
 /// Settings for which an empty variable means an empty value. For all others an empty variable counts as not set,
@@ -250,7 +250,7 @@ fn most_similar(name: &str, known: impl Iterator<Item = String>, similarity_min:
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::config::{LogFormat, Storage};
+    use meridian_node::config::{LogFormat, Storage};
     use std::collections::BTreeSet;
 
     fn layers(file: &str, variables: &[(&str, &str)], flags: &[(&str, &str)]) -> Layers {

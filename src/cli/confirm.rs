@@ -9,7 +9,8 @@
 //! script, and with `--yes`, it is refused: `kv del --all` is the command that says what it does.
 
 use super::{failure::Failure, options::Options, remote::Remote};
-use crate::{error::Error, proto::v1};
+use meridian_base::error::Error;
+use meridian_proto::v1;
 use std::{
     fs::File,
     io::{self, IsTerminal as _, Write as _},

@@ -11,9 +11,10 @@ use super::{
     remote::Remote,
     views::ReadView,
 };
-use crate::{proto::v1, server::dev::DevCluster};
 use anyhow::ensure;
 use bytes::Bytes;
+use meridian_proto::v1;
+use meridian_server::dev::DevCluster;
 use std::time::Duration;
 use tokio::time::Instant;
 

@@ -8,15 +8,13 @@ use super::{
     options::{Format, Options},
     output::{Output, announce},
 };
-use crate::{
-    node::config::{HTTP_PORT_OFFSET, LogFormat, NodeConfig, PORT_DEFAULT, units},
-    server::{
-        StartError,
-        dev::{DevCluster, DevConfig, NODES_MAX},
-    },
-    telemetry,
-};
 use clap::Args;
+use meridian_node::config::{HTTP_PORT_OFFSET, LogFormat, NodeConfig, PORT_DEFAULT, units};
+use meridian_server::{
+    StartError,
+    dev::{DevCluster, DevConfig, NODES_MAX},
+};
+use meridian_telemetry as telemetry;
 use serde_json::json;
 use std::{path::PathBuf, pin::pin};
 use tokio::{

@@ -7,22 +7,20 @@ use super::{
     options::{Format, Level, Options},
     output::{Output, print_message},
 };
-use crate::{
-    drill::{
-        self,
-        run::Progress,
-        settings::{Fault, NODES_MAX, Settings},
-    },
-    proof::{
-        check::Valid,
-        history::{Mode, ReadMode},
-        report::{self, Outcome, Report},
-        workload::Workload,
-    },
-    telemetry,
-};
 use clap::Args;
 use indicatif::{HumanCount, ProgressBar, ProgressStyle};
+use meridian_drill::{
+    self as drill,
+    run::Progress,
+    settings::{Fault, NODES_MAX, Settings},
+};
+use meridian_proof::{
+    check::Valid,
+    history::{Mode, ReadMode},
+    report::{self, Outcome, Report},
+    workload::Workload,
+};
+use meridian_telemetry as telemetry;
 use serde_json::json;
 use std::{
     path::{Path, PathBuf},
@@ -107,7 +105,7 @@ fn workloads(text: &str) -> Result<Workloads, String> {
     }
     let mut found = Vec::new();
     for name in text.split(',') {
-        let workload = name.trim().parse().map_err(|error: crate::error::Error| error.message.into_owned())?;
+        let workload = name.trim().parse().map_err(|error: meridian_base::error::Error| error.message.into_owned())?;
         if !found.contains(&workload) {
             found.push(workload);
         }
@@ -309,7 +307,7 @@ async fn soak(args: &Drill, options: &Options, hours: f64, output: &mut Output) 
 
 /// Number of operations that ended, and the kind of each fault that was injected.
 fn figures(report: &Report) -> (u64, Vec<String>) {
-    use crate::proof::history::{Kind, Process};
+    use meridian_proof::history::{Kind, Process};
     let events = || report.workloads.iter().flat_map(|workload| &workload.events);
     let ended = events().filter(|event| event.process != Process::Nemesis && event.kind != Kind::Invoke).count();
     // Every workload records the same faults.
@@ -374,7 +372,7 @@ impl From<drill::Error> for Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::{Cli, Command};
+    use crate::{Cli, Command};
     use clap::{CommandFactory as _, FromArgMatches as _};
 
     fn settings(line: &str) -> Result<Settings, String> {

@@ -17,15 +17,13 @@ use super::{
     scan::RangeArgs,
     text::KeyText,
 };
-use crate::{
-    env,
-    error::{Error, Reason},
-    proto::v1,
-};
 use anyhow::Context as _;
 use clap::Args;
 use futures_util::StreamExt as _;
 use indicatif::HumanCount;
+use meridian_base::error::{Error, Reason};
+use meridian_env as env;
+use meridian_proto::v1;
 use std::{future::Future, path::PathBuf, time::Duration};
 use tokio::time::Instant;
 

@@ -4,11 +4,9 @@
 //! * the exit code depends on what happened, not on the command;
 //! * if a write may or may not have happened, the exit code is always [`OUTCOME_UNKNOWN`].
 
-use crate::{
-    client,
-    error::{Code, Error, ErrorKind, KIND_FACT, Outcome, Reason},
-    server::StartError,
-};
+use meridian_base::error::{Code, Error, ErrorKind, KIND_FACT, Outcome, Reason};
+use meridian_client as client;
+use meridian_server::StartError;
 use std::{fmt, io};
 
 /// The command did what was asked.

@@ -17,11 +17,9 @@ use super::{
     options::Options,
     signals::{Signals, exit_code},
 };
-use crate::{
-    client::Lease,
-    error::{Error, Reason},
-};
 use anyhow::Context as _;
+use meridian_base::error::{Error, Reason};
+use meridian_client::Lease;
 use rustix::process::{Pid, Signal, WaitStatus, getpgrp, getppid, kill_process, setpgid};
 use std::{ffi::OsString, os::unix::process::CommandExt as _, pin::pin, process::Command, time::Duration};
 use tokio::time::sleep;

@@ -1,6 +1,6 @@
 //! A connection that several commands use, one after the other. `meridian shell` has one.
 
-use crate::client::Client;
+use meridian_client::Client;
 use parking_lot::Mutex;
 use std::sync::Arc;
 

@@ -10,9 +10,10 @@ use super::{
     remote::Remote,
     text::KeyText,
 };
-use crate::{error::Reason, key::KeyKind, proto::v1};
 use bytes::Bytes;
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
+use meridian_base::{error::Reason, key::KeyKind};
+use meridian_proto::v1;
 use serde_json::{Value, json};
 use std::{ffi::OsString, os::unix::ffi::OsStrExt as _};
 
@@ -278,8 +279,8 @@ fn keyspace_json(keyspace: &v1::Keyspace) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::key::integer_key;
     use clap::Parser;
+    use meridian_base::key::integer_key;
 
     #[derive(Parser)]
     struct Line {

@@ -17,13 +17,11 @@ use super::{
     transact,
     views::{GetView, ReadView, WriteView},
 };
-use crate::{
-    env::{Clock as _, SystemClock},
-    node::config::units::duration_ms,
-    proto::v1,
-};
 use bytes::Bytes;
 use clap::{ArgGroup, Args, Subcommand};
+use meridian_env::{Clock as _, SystemClock};
+use meridian_node::config::units::duration_ms;
+use meridian_proto::v1;
 use std::{
     ffi::OsString,
     io::{self, Read as _},
@@ -451,7 +449,7 @@ fn print_written(keys: KeyText, key: &Bytes, reply: &v1::WriteReply, output: &mu
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::Cli;
+    use crate::Cli;
     use clap::Parser as _;
 
     #[test]

@@ -3,9 +3,10 @@
 //! It runs in two processes. `child.rs` explains them.
 
 use super::{child, failure::Failure, keeper::Keeper, options::Options, remote::Remote, text::bytes_of_argument};
-use crate::{client::Lease, node::config::units::duration_ms};
 use bytes::Bytes;
 use clap::{Args, Subcommand};
+use meridian_client::Lease;
+use meridian_node::config::units::duration_ms;
 use std::{ffi::OsString, future::pending, os::unix::ffi::OsStrExt as _, time::Duration};
 
 /// Commands about leases.

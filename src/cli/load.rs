@@ -19,14 +19,12 @@ use super::{
     text::KeyText,
     text_file::{LineEnd, Lines},
 };
-use crate::{
-    env::{Clock as _, SystemClock},
-    node::config::units,
-};
 use anyhow::Context as _;
 use clap::Args;
 use futures_util::{Stream, StreamExt as _, stream};
 use indicatif::{HumanBytes, HumanCount, ProgressBar, ProgressStyle};
+use meridian_env::{Clock as _, SystemClock};
+use meridian_node::config::units;
 use std::{
     fs::File,
     io,
@@ -386,7 +384,7 @@ fn progress_bar(size: Option<u64>) -> ProgressBar {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
+    use meridian_base::{
         error::{Error, Reason},
         key::{KeyKind, integer_key},
     };
@@ -517,7 +515,7 @@ mod tests {
             assert!(refused.contains(part), "{refused}");
         }
         assert_eq!(refused.matches("next:").count(), 1, "{refused}");
-        let unknown = Error::new(Reason::OutcomeUnknown, "").outcome(crate::error::Outcome::Unknown);
+        let unknown = Error::new(Reason::OutcomeUnknown, "").outcome(meridian_base::error::Outcome::Unknown);
         assert_eq!(message(StopReason::Refused(Box::new(unknown), None)).matches("next:").count(), 1);
     }
 

@@ -13,15 +13,15 @@
 //!   key. A second load that begins at that line gives the same rows as one whole load.
 
 use super::{output::print_message, records::Row, remote::Remote};
-use crate::{
-    env::{self, Clock as _, SystemClock},
-    error::{Code, Error, Outcome, Reason},
-    key::{VERSION_COUNTER_BITS, Version},
-    proto::v1,
-};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream::FuturesUnordered};
 use indicatif::{HumanCount, ProgressBar};
+use meridian_base::{
+    error::{Code, Error, Outcome, Reason},
+    key::{VERSION_COUNTER_BITS, Version},
+};
+use meridian_env::{self as env, Clock as _, SystemClock};
+use meridian_proto::v1;
 use std::{
     collections::{BTreeMap, HashSet, VecDeque},
     future::Future,

@@ -1,5 +1,5 @@
 use super::*;
-use crate::cli::records::{BATCH_ROWS_MAX, Batch};
+use crate::records::{BATCH_ROWS_MAX, Batch};
 use futures_util::stream;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -245,6 +245,6 @@ fn rows_are_written_with_the_time_that_is_left() {
 
 #[test]
 fn versions_show_whether_the_clock_of_this_machine_is_wrong() {
-    let written_at = crate::key::version_at(100_000);
+    let written_at = meridian_base::key::version_at(100_000);
     assert_eq!([100_000, 160_000, 40_000].map(|now_ms| ahead_ms(now_ms, written_at)), [0, 60_000, -60_000]);
 }

@@ -3,16 +3,13 @@
 //! It runs in two processes. `child.rs` explains them.
 
 use super::{child, failure::Failure, keeper::Keeper, options::Options, output::print_message, remote::Remote};
-use crate::{
-    client::{Client, ErrorKind, Expiry, Guard, Keyspace, Lease, Reason, holder_of},
-    env::{Clock as _, SystemClock},
-    error::Error,
-    key::VERSION_COUNTER_BITS,
-    node::config::units::duration_ms,
-};
 use bytes::Bytes;
 use clap::Args;
 use indicatif::HumanDuration;
+use meridian_base::{error::Error, key::VERSION_COUNTER_BITS};
+use meridian_client::{Client, ErrorKind, Expiry, Guard, Keyspace, Lease, Reason, holder_of};
+use meridian_env::{Clock as _, SystemClock};
+use meridian_node::config::units::duration_ms;
 use std::{convert::Infallible, ffi::OsString, os::unix::ffi::OsStrExt as _, time::Duration};
 use tokio::time::{Instant, sleep};
 

@@ -6,7 +6,9 @@
 //! that several nodes have.
 
 use super::{failure::Failure, options::Options, remote::Remote};
-use crate::{error::Reason, node::config, proto::v1};
+use meridian_base::error::Reason;
+use meridian_node::config;
+use meridian_proto::v1;
 use std::{collections::BTreeMap, fmt};
 
 /// A node as an argument names it.

@@ -17,14 +17,14 @@ use super::{
     replace::{self, Replace},
     views::{node_json, standing},
 };
-use crate::{
-    error::{Error, Reason},
-    key::{PartitionId, reasons},
-    node::config::units,
-    proto::v1,
-};
 use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
+use meridian_base::{
+    error::{Error, Reason},
+    key::{PartitionId, reasons},
+};
+use meridian_node::config::units;
+use meridian_proto::v1;
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};

@@ -3,15 +3,13 @@
 //! Invariant: an unknown consistency level is a usage error, never a weaker read.
 
 use super::{failure::Failure, kept::Kept};
-use crate::{
-    client::{Builder, Client},
-    node::config::{PORT_DEFAULT, bounds, is_host_port, list, units},
-    proto::v1,
-    tls,
-};
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use bytes::Bytes;
 use clap::{ArgMatches, Args, ValueEnum, parser::ValueSource};
+use meridian_client::{Builder, Client};
+use meridian_node::config::{PORT_DEFAULT, bounds, is_host_port, list, units};
+use meridian_proto::v1;
+use meridian_tls as tls;
 use std::{path::PathBuf, time::Duration};
 
 /// The variable with the token of a user.

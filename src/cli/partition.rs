@@ -10,14 +10,12 @@ use super::{
     remote::{Remote, kind_of},
     text::KeyText,
 };
-use crate::{
-    env::{Clock as _, SystemClock},
-    error::{Error, Reason},
-    proto::v1,
-};
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use indicatif::HumanDuration;
+use meridian_base::error::{Error, Reason};
+use meridian_env::{Clock as _, SystemClock};
+use meridian_proto::v1;
 use serde_json::{Value, json};
 use std::{ffi::OsString, os::unix::ffi::OsStrExt as _, time::Duration};
 

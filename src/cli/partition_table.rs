@@ -1,11 +1,9 @@
 //! Shows partitions: as a table for people, and in JSON for programs.
 
 use super::{failure::Failure, names::Names, options::Format, output::Output, remote::kind_of, text::to_json};
-use crate::{
-    key::{KeyKind, Layout, Span, integer_of_key, position as position_of, printable},
-    proto::v1,
-};
 use bytes::Bytes;
+use meridian_base::key::{KeyKind, Layout, Span, integer_of_key, position as position_of, printable};
+use meridian_proto::v1;
 use serde_json::{Value, json};
 use std::collections::HashMap;
 

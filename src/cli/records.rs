@@ -12,9 +12,9 @@ use super::{
     row_warning::RowWarning,
     text::{KeyText, from_json, from_tsv, to_json, to_tsv, visible},
 };
-use crate::proto::v1;
 use bytes::Bytes;
 use clap::ValueEnum;
+use meridian_proto::v1;
 use serde::{Deserialize, Serialize, de::IgnoredAny};
 use serde_json::Value;
 use std::{borrow::Cow, collections::BTreeMap, path::Path};
@@ -385,7 +385,7 @@ impl Batch {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::key::{KeyKind, integer_key};
+    use meridian_base::key::{KeyKind, integer_key};
     use proptest::prelude::*;
 
     const BYTES: KeyText = KeyText::new(KeyKind::Bytes);

@@ -7,8 +7,8 @@ use super::{
     output::Output,
     remote::Remote,
 };
-use crate::proto::v1;
 use clap::Args;
+use meridian_proto::v1;
 use serde_json::json;
 
 /// Which partition to recover, and from which replica.

@@ -7,12 +7,12 @@ use super::{
     options::Options,
     text::KeyText,
 };
-use crate::{
-    client::{Caller, Client, router::RowWatch},
+use meridian_base::{
     error::{Error, Outcome, Reason},
     key::KeyKind,
-    proto::v1::{self, reply, request},
 };
+use meridian_client::{Caller, Client, router::RowWatch};
+use meridian_proto::v1::{self, reply, request};
 use std::{future::Future, time::Duration};
 
 /// The keyspace that always exists. Its keys are bytes.

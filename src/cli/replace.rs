@@ -8,8 +8,8 @@ use super::{
     remote::Remote,
     views::standing,
 };
-use crate::proto::v1;
 use clap::Args;
+use meridian_proto::v1;
 use serde_json::json;
 
 /// Which node to replace.

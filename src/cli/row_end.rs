@@ -11,8 +11,8 @@
 //!
 //! Invariant: [`utc_ms`] reads every time that [`utc_text`] writes (property test).
 
-use crate::proto::v1;
 use indicatif::HumanCount;
+use meridian_proto::v1;
 use serde_json::Value;
 
 const DAY_MS: i64 = 86_400_000;

@@ -11,14 +11,14 @@ use super::{
     text::{CELL_CHARS_MAX, KeyText, cell_within, to_tsv},
     views::{ReadView, RowView},
 };
-use crate::{
-    env::{Clock as _, SystemClock},
-    error::Error,
-    key::{Span, prefix_end},
-    proto::v1,
-};
 use bytes::Bytes;
 use clap::Args;
+use meridian_base::{
+    error::Error,
+    key::{Span, prefix_end},
+};
+use meridian_env::{Clock as _, SystemClock};
+use meridian_proto::v1;
 use std::{
     collections::{BTreeMap, BTreeSet},
     ffi::OsString,
@@ -64,8 +64,8 @@ impl RangeArgs {
     fn prefix(&self, keys: KeyText) -> Result<Bytes, Failure> {
         match (&self.prefix, keys.kind) {
             (None, _) => Ok(Bytes::new()),
-            (Some(prefix), crate::key::KeyKind::Bytes) => Ok(keys.parse(prefix.as_bytes())?),
-            (Some(_), crate::key::KeyKind::Integer { .. }) => {
+            (Some(prefix), meridian_base::key::KeyKind::Bytes) => Ok(keys.parse(prefix.as_bytes())?),
+            (Some(_), meridian_base::key::KeyKind::Integer { .. }) => {
                 Err(Failure::Usage("error: integer keys have no prefix; use --from and --to".to_owned()))
             }
         }
@@ -266,10 +266,10 @@ fn report_missing(missing: &[v1::MissingRange], keys: KeyText) -> Result<(), Fai
         let range = shown_range(missing.range.as_ref(), keys);
         print_message(&format!("missing: {range} of p{}: {cause}", missing.partition));
     }
-    let cause = first
-        .error
-        .clone()
-        .map_or_else(|| Error::new(crate::error::Reason::LeaderUnknown, "a partition did not answer"), Error::from);
+    let cause = first.error.clone().map_or_else(
+        || Error::new(meridian_base::error::Reason::LeaderUnknown, "a partition did not answer"),
+        Error::from,
+    );
     Err(Failure::Api(cause))
 }
 
@@ -373,7 +373,7 @@ pub async fn count(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::key::{KeyKind, integer_key};
+    use meridian_base::key::{KeyKind, integer_key};
 
     fn args(from: &str, to: &str, inclusive: bool) -> RangeArgs {
         RangeArgs { from: Some(from.into()), to: Some(to.into()), inclusive, prefix: None }

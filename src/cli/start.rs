@@ -10,15 +10,13 @@ use super::{
     output::{Output, announce, print_message},
     text_file,
 };
-use crate::{
-    env::SystemClock,
-    node::config::{FOR_DRILLS, NodeConfig, Setting, settings},
-    server,
-    telemetry::{self, traces},
-    tls::Certificates,
-};
 use anyhow::Context as _;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, parser::ValueSource};
+use meridian_env::SystemClock;
+use meridian_node::config::{FOR_DRILLS, NodeConfig, Setting, settings};
+use meridian_server as server;
+use meridian_telemetry::{self as telemetry, traces};
+use meridian_tls::Certificates;
 use rustix::{
     fs::Mode,
     process::{Resource, Rlimit, getrlimit, setrlimit, umask},

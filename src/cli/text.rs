@@ -6,12 +6,12 @@
 //! * TSV: `from_tsv(to_tsv(bytes)) == bytes` for all bytes, and the text has no tab, newline or carriage return;
 //! * integer keys are decimal numbers everywhere. A number outside of `[0, M)` is refused with `KEY_OUT_OF_DOMAIN`.
 
-use crate::{
+use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
+use bytes::Bytes;
+use meridian_base::{
     error::{Error, Reason},
     key::{KeyKind, integer_key, integer_of_key, printable},
 };
-use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::borrow::Cow;

@@ -8,12 +8,10 @@ use super::{
     text::{KeyText, bytes_of_argument},
     views::WriteView,
 };
-use crate::{
-    client::query,
-    proto::v1::{self, batch_item, condition::Must},
-};
 use bytes::Bytes;
 use clap::{ArgGroup, Args};
+use meridian_client::query;
+use meridian_proto::v1::{self, batch_item, condition::Must};
 use serde_json::json;
 use std::{ffi::OsString, os::unix::ffi::OsStrExt as _};
 

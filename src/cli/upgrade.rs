@@ -1,11 +1,9 @@
 //! `meridian cluster upgrade`: the last step after a newer release was installed on all nodes.
 
 use super::{failure::Failure, names::Names, options::Format, output::Output, remote::Remote};
-use crate::{
-    error::{Error, Outcome, Reason},
-    proto::v1,
-};
 use clap::Args;
+use meridian_base::error::{Error, Outcome, Reason};
+use meridian_proto::v1;
 use serde_json::json;
 
 /// A node that has been silent for less than this may be restarting.

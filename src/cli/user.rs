@@ -15,14 +15,12 @@ use super::{
     remote::Remote,
     text::{bytes_of_argument, to_json, visible},
 };
-use crate::{
-    client::user_token::NewToken,
-    env::{Clock as _, SystemClock},
-    node::config::units,
-    proto::v1::{self, Right},
-    tls::Pin,
-};
 use clap::{Args, Subcommand};
+use meridian_client::user_token::NewToken;
+use meridian_env::{Clock as _, SystemClock};
+use meridian_node::config::units;
+use meridian_proto::v1::{self, Right};
+use meridian_tls::Pin;
 use serde_json::{Value, json};
 use std::{fs, path::PathBuf};
 

@@ -6,9 +6,9 @@ use super::{
     row_end::RowEnd,
     text::{JsonKey, KeyText, to_json},
 };
-use crate::proto::v1;
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use bytes::Bytes;
+use meridian_proto::v1;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -262,7 +262,7 @@ impl WriteView {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::key::{KeyKind, integer_key};
+    use meridian_base::key::{KeyKind, integer_key};
 
     fn reply() -> v1::GetReply {
         let staleness = v1::Staleness { known: Some(v1::staleness::Known::AtMostUs(1_500)) };

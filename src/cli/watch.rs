@@ -13,15 +13,15 @@ use super::{
     text::{CELL_CHARS_MAX, KeyText, bytes_of_argument, cell_within, to_json, to_tsv, visible},
     views::RowView,
 };
-use crate::{
-    client::{Caller, router::RowWatch},
-    env,
-    error::{Error, ErrorKind, Reason},
-    key::hex,
-    proto::v1::{self, ChangesPosition},
-};
 use bytes::Bytes;
 use clap::Args;
+use meridian_base::{
+    error::{Error, ErrorKind, Reason},
+    key::hex,
+};
+use meridian_client::{Caller, router::RowWatch};
+use meridian_env as env;
+use meridian_proto::v1::{self, ChangesPosition};
 use parking_lot::Mutex;
 use rustix::process::Signal;
 use serde::Serialize;

@@ -21,7 +21,7 @@ use x509_cert::{
 };
 
 /// The name in the certificate of every node.
-pub(super) const NODE: &str = crate::tls::NODE_NAME;
+pub(super) const NODE: &str = meridian_tls::NODE_NAME;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// How long a CA is valid: ten years.

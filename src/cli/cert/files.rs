@@ -5,8 +5,9 @@
 //! * only the owner may read a private key;
 //! * if a file cannot be written, those written before it are deleted, because they belong together.
 
-use crate::{cli::output_file::OutputFile, tls::text};
+use crate::output_file::OutputFile;
 use anyhow::{Context as _, bail};
+use meridian_tls::text;
 use std::{
     fs::{self, OpenOptions},
     io::{self, Write as _},

@@ -20,11 +20,11 @@ mod authority;
 mod files;
 
 use super::{failure::Failure, options::Format, output::Output};
-use crate::env::{Clock as _, SystemClock};
 use anyhow::{Context as _, bail};
 use authority::{Authority, Content, NODE, host_name};
 use clap::{Args, Subcommand};
 use files::{AUTHORITIES, CERTIFICATE, KEY, OF_NODE};
+use meridian_env::{Clock as _, SystemClock};
 use serde_json::json;
 use std::{
     fs,

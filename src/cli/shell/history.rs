@@ -4,7 +4,7 @@
 //! * only the user can read the file, in the folder that the XDG Base Directory Specification names;
 //! * it never has lines with secrets, as far as they can be recognised.
 
-use crate::client::user_token;
+use meridian_client::user_token;
 use std::{
     ffi::OsString,
     fs::{DirBuilder, OpenOptions, Permissions},

@@ -28,8 +28,8 @@ use super::{
     remote::Remote,
     without_empty_variables,
 };
-use crate::env::Scope;
 use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use meridian_env::Scope;
 use prompt::Prompt;
 use signals::Signals;
 use std::{
@@ -271,7 +271,7 @@ fn without_mark(line: Vec<u8>) -> Result<Vec<u8>, Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::{
+    use crate::{
         Cli,
         options::{Format, Level},
     };

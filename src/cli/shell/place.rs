@@ -106,7 +106,7 @@ fn wanted(arg: &Arg) -> Wanted {
 #[cfg(test)]
 mod tests {
     use super::{super::commands, *};
-    use crate::cli::shell::words::split;
+    use crate::shell::words::split;
 
     fn at_end_of(line: &str) -> Place {
         let mut commands = commands();

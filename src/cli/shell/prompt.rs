@@ -9,12 +9,17 @@ use super::{
     words::{Word, quote, split},
 };
 use crate::{
-    cli::{failure::Failure, options::Level, options::Options, output::print_message, remote::Remote},
-    error::Error,
-    key::{KeyKind, hex, integer_of_key},
-    proto::v1,
+    failure::Failure,
+    options::{Level, Options},
+    output::print_message,
+    remote::Remote,
 };
 use bytes::Bytes;
+use meridian_base::{
+    error::Error,
+    key::{KeyKind, hex, integer_of_key},
+};
+use meridian_proto::v1;
 use rustyline::{
     Behavior, Config, Context, Editor,
     completion::{Completer, Pair},

@@ -4,11 +4,9 @@
 //! because Tokio takes a signal over for good once a command has listened to it. And a thread that reads a line cannot
 //! look at signals, so a task of its own ends the process then.
 
-use crate::{
-    cli::{failure::Failure, output::print_message},
-    env,
-};
+use crate::{failure::Failure, output::print_message};
 use futures_util::FutureExt as _;
+use meridian_env as env;
 use rustix::termios::{OptionalActions, tcgetattr, tcsetattr};
 use std::{
     io,

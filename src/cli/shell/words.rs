@@ -6,7 +6,7 @@
 //!
 //! Invariant, checked by a property test: `split(quote(bytes)) == [bytes]` for all bytes.
 
-use crate::cli::text::{to_tsv, visible};
+use crate::text::{to_tsv, visible};
 
 /// Characters besides letters and digits that need no quotes.
 const PLAIN: &str = "/._-:@%+,=";

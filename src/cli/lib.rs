@@ -74,7 +74,7 @@ const EVENT_INTERVAL: u32 = 512;
 /// Exit codes: 0 done, 1 error, 2 wrong usage, 3 not found, 4 condition not met, 5 cluster unavailable, 6 outcome of a
 /// write unknown, 7 drill without a verdict. `lock` and `lease run` return the exit code of their command.
 #[derive(Parser, Debug)]
-#[command(name = "meridian", version = crate::version::of_build(), max_term_width = 100)]
+#[command(name = "meridian", version = meridian_base::version::of_build(), max_term_width = 100)]
 pub struct Cli {
     #[command(flatten)]
     options: Options,
@@ -141,7 +141,7 @@ pub fn main() -> ExitCode {
         }
     }
     #[cfg(debug_assertions)]
-    if let Err(error) = crate::plant::set_from_env() {
+    if let Err(error) = meridian_base::plant::set_from_env() {
         print_message(&error.to_string());
         return ExitCode::from(failure::USAGE);
     }
@@ -164,7 +164,7 @@ pub fn main() -> ExitCode {
             ExitCode::from(failure.exit_code())
         }
     };
-    crate::telemetry::flush_logs();
+    meridian_telemetry::flush_logs();
     code
 }
 
@@ -198,8 +198,8 @@ async fn run(cli: Cli, output: &mut Output) -> Result<(), Failure> {
         Command::Completions(args) => manual::completions(&args, Cli::command(), output),
         Command::Man(args) => manual::man(&args, Cli::command()),
         Command::Version => match output.format {
-            Format::Json => output.json(&serde_json::json!({ "version": crate::version::of_build() })),
-            Format::Table | Format::Plain => output.line(&format!("meridian {}", crate::version::of_build())),
+            Format::Json => output.json(&serde_json::json!({ "version": meridian_base::version::of_build() })),
+            Format::Table | Format::Plain => output.line(&format!("meridian {}", meridian_base::version::of_build())),
         },
     }
 }
