@@ -163,11 +163,7 @@
 //! 8. The id of a replica is never used twice.
 
 // Layer 0: basic types and what the outside world provides.
-pub use meridian_base::error;
-pub use meridian_base::feature;
-pub use meridian_base::key;
-pub use meridian_base::plant;
-pub use meridian_base::version;
+pub use meridian_base::{error, feature, key, plant, version};
 #[cfg(feature = "server")]
 pub use meridian_control as control;
 pub use meridian_env as env;

@@ -27,6 +27,7 @@ use super::{
     strangers::Strangers,
     upgrade,
 };
+use futures_util::future::LocalBoxFuture;
 use meridian_client::Client;
 use meridian_env::{Clock as _, SystemClock};
 use meridian_proof::{
@@ -107,7 +108,16 @@ struct Run<'a> {
 ///
 /// # Errors
 /// When the drill itself fails. Violations are not errors; they are in the report.
-pub async fn run(settings: &Settings, progress: &watch::Sender<Progress>) -> Result<Report, Error> {
+#[inline(never)]
+pub fn run<'a>(
+    settings: &'a Settings,
+    progress: &'a watch::Sender<Progress>,
+) -> LocalBoxFuture<'a, Result<Report, Error>> {
+    // Boxed, so that the drill is compiled in this crate, and not in that of its caller.
+    Box::pin(run_phases(settings, progress))
+}
+
+async fn run_phases(settings: &Settings, progress: &watch::Sender<Progress>) -> Result<Report, Error> {
     settings.validate()?;
     export::prepare(&settings.out)?;
     let show = |phase: &str| progress.send_modify(|progress| progress.phase = phase.to_owned());

@@ -87,6 +87,7 @@ pub use responder::Responder;
 
 use arc_swap::ArcSwapOption;
 use forming_state::FormingState;
+use futures_util::future::BoxFuture;
 use lifecycle::{Lifecycle, Stage};
 use listen::KillSwitch;
 use meridian_base::error::Error;
@@ -222,8 +223,9 @@ impl ServerHandle {
     ///
     /// # Errors
     /// When the cluster cannot be formed now.
-    pub async fn init(&self, replicas: u32) -> Result<v1::InitReply, Error> {
-        self.process.init(v1::InitRequest { replicas, feature_level: 0 }).await
+    #[inline(never)]
+    pub fn init(&self, replicas: u32) -> BoxFuture<'_, Result<v1::InitReply, Error>> {
+        Box::pin(self.process.init(v1::InitRequest { replicas, feature_level: 0 }))
     }
 
     /// Waits until the cluster refuses this node, or the node cannot run. The process then has to stop. Returns why.
@@ -288,7 +290,13 @@ impl std::fmt::Debug for ServerHandle {
 ///
 /// # Errors
 /// See [`StartError`]. Nothing keeps running then.
-pub async fn start(config: NodeConfig) -> Result<ServerHandle, StartError> {
+#[inline(never)]
+pub fn start(config: NodeConfig) -> BoxFuture<'static, Result<ServerHandle, StartError>> {
+    // An `async fn` is compiled in each crate that awaits it, with all that it awaits or spawns: here, the whole server.
+    Box::pin(start_process(config))
+}
+
+async fn start_process(config: NodeConfig) -> Result<ServerHandle, StartError> {
     config.validate().map_err(StartError::Config)?;
     telemetry::install_metrics();
     let control = config.drill_control.as_deref().map(Control::open).transpose().map_err(StartError::Control)?;

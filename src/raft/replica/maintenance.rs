@@ -38,6 +38,7 @@ use crate::{
     },
     types::{Leadership, SnapshotMeta, Types, watch},
 };
+use futures_util::future::BoxFuture;
 use meridian_base::key::{NodeId, PartitionId, Replica, ReplicaId};
 use meridian_env as env;
 use meridian_log::Recovered;
@@ -63,7 +64,21 @@ const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(600);
 
 impl RunningReplica {
     /// Opens the replica and lets it take part in its group.
-    pub(crate) async fn open(
+    ///
+    /// The future is boxed, so that openraft is compiled in this crate, and not in each crate that opens a group.
+    #[inline(never)]
+    pub(crate) fn open<'a>(
+        hub: &'a Arc<RaftHub>,
+        group: PartitionId,
+        replica: ReplicaId,
+        found: &'a Recovered,
+        cell: Arc<dyn AnyMachine>,
+        begun: Option<(SnapshotMeta, Claim)>,
+    ) -> BoxFuture<'a, Result<Arc<Self>, OpenError>> {
+        Box::pin(Self::open_and_join(hub, group, replica, found, cell, begun))
+    }
+
+    async fn open_and_join(
         hub: &Arc<RaftHub>,
         group: PartitionId,
         replica: ReplicaId,
