@@ -14,7 +14,7 @@ use crate::{
     kv::{Entry, Reshape, Restore, SessionLimits, Store, StoreConfig},
     log::segments::fuzz as segments,
     placement::{Map, State},
-    proto::{batch, plain, rows, v1},
+    proto::{batch, op, plain, rows, v1},
     raft::fuzz as raft,
     transport::tcp::fuzz as frames,
 };
@@ -52,11 +52,11 @@ fn pipeline(data: &[u8]) {
     let middle = data.first().map_or(0, |first| usize::from(*first).min(data.len()));
     for pieces in [vec![bytes.clone()], vec![bytes.slice(..middle), bytes.slice(middle..)]] {
         for part in batch::Requests::of_pieces(pieces.clone()).parts().map_while(Result::ok) {
-            let slow = batch::read::<v1::Request>(again(&part));
+            let slow = batch::read::<op::Request>(again(&part));
             assert_eq!(plain::read_request(part).ok(), slow.ok());
         }
         for part in batch::Replies::of_pieces(pieces).parts().map_while(Result::ok) {
-            let slow = batch::read::<v1::Reply>(again(&part));
+            let slow = batch::read::<op::Reply>(again(&part));
             let _id = batch::reply_id(&part);
             assert_eq!(plain::read_reply(part).ok(), slow.ok());
         }

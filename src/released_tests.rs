@@ -13,7 +13,7 @@ use crate::{
         decisions::{ExplainQuery, ExplainReply},
         recovery::SurveyReply,
     },
-    proto::{internal, v1},
+    proto::{internal, op},
     recorded::{RELEASES, bodies, bodies_of, is_unchanged, recorded},
     transport::{Kind, PROTOCOL_VERSION},
 };
@@ -46,8 +46,8 @@ fn messages_of_the_placement_driver_are_unchanged() {
 
 #[test]
 fn requests_of_clients_and_hellos_are_unchanged() {
-    is_unchanged(Kind::ClientRequest, false, protobuf::<v1::Request>);
-    is_unchanged(Kind::ClientRequest, true, protobuf::<v1::Reply>);
+    is_unchanged(Kind::ClientRequest, false, protobuf::<op::Request>);
+    is_unchanged(Kind::ClientRequest, true, protobuf::<op::Reply>);
     for release in RELEASES {
         let hello = Bytes::from(fs::read(recorded(release, "hello.bin")).unwrap());
         assert_eq!(internal::Hello::decode(hello.clone()).unwrap().protocol_version, PROTOCOL_VERSION);

@@ -12,7 +12,10 @@ use meridian_base::{
     key::KeyKind,
 };
 use meridian_client::{Caller, Client, router::RowWatch};
-use meridian_proto::v1::{self, reply, request};
+use meridian_proto::{
+    op::{Answer, Op, Transact},
+    v1,
+};
 use std::{future::Future, time::Duration};
 
 /// The keyspace that always exists. Its keys are bytes.
@@ -37,8 +40,8 @@ macro_rules! calls {
             /// # Errors
             /// The error of the cluster, or `UNREACHABLE` and its like if it gave no answer.
             pub async fn $name(&self, request: v1::$request) -> Result<v1::$reply, Error> {
-                match self.client.execute(request::Op::$op(request), self.deadline).await? {
-                    reply::Result::$result(reply) => Ok(reply),
+                match self.client.run(Op::$op(request), self.deadline).await? {
+                    Answer::$result(reply) => Ok(reply),
                     _ => Err(Error::new(Reason::Internal, "the answer is not one to this request")),
                 }
             })*
@@ -68,6 +71,17 @@ calls! {
 }
 
 impl Remote {
+    /// Checks rows, and writes others if they are as expected.
+    ///
+    /// # Errors
+    /// As any write.
+    pub async fn transact(&self, request: v1::TransactRequest) -> Result<v1::TransactReply, Error> {
+        match self.client.run(Op::Transact(Transact { request, ..Default::default() }), self.deadline).await? {
+            Answer::Transact(reply) => Ok(*reply),
+            _ => Err(Error::new(Reason::Internal, "the answer is not one to this request")),
+        }
+    }
+
     /// Connects through any of the endpoints.
     ///
     /// # Errors

@@ -107,8 +107,7 @@ pub(super) async fn transact(
     output: &mut Output,
 ) -> Result<(), Failure> {
     let request = args.request(keys, options)?;
-    let batch = v1::BatchRequest { transaction: Some(request.clone()), ..Default::default() };
-    let reply = remote.write(batch).await?.transaction.unwrap_or_default();
+    let reply = remote.transact(request.clone()).await?;
     let unexpected: Vec<String> =
         reply.changed_rows.iter().map(|at| keys.shown(&request.checks[*at as usize].key)).collect();
     match output.format {

@@ -8,13 +8,17 @@ use super::{
     router::Router,
     user_token::TokenSource,
 };
+use futures_util::future::BoxFuture;
 use meridian_base::{
     error::{self, Outcome, Reason},
     feature::Level,
     key::KeyKind,
 };
 use meridian_env as env;
-use meridian_proto::v1::{self, batch_item, reply, request};
+use meridian_proto::{
+    op::{Answer, Op},
+    v1::{self, batch_item},
+};
 use meridian_tls::{self as tls, Certificates};
 use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
 use tokio::{sync::OnceCell, task::JoinHandle, time::Instant};
@@ -279,15 +283,26 @@ impl Client {
     ///
     /// # Errors
     /// Any [`Reason`](super::Reason).
-    pub async fn execute(&self, mut op: request::Op, deadline: Duration) -> Result<reply::Result, Error> {
+    pub async fn execute(&self, op: v1::request::Op, deadline: Duration) -> Result<v1::reply::Result, Error> {
+        Ok(self.run(op.into(), deadline).await?.into_api()?)
+    }
+
+    /// The same for any operation. Boxed, so that the router is compiled here, and not in each program.
+    #[doc(hidden)]
+    #[inline(never)]
+    pub fn run(&self, op: Op, deadline: Duration) -> BoxFuture<'_, Result<Answer, Error>> {
+        Box::pin(self.check_and_execute(op, deadline))
+    }
+
+    async fn check_and_execute(&self, mut op: Op, deadline: Duration) -> Result<Answer, Error> {
         if has_ttl(&op) {
             Box::pin(self.check_lifetimes()).await?;
         }
         self.execute_op(&mut op, deadline).await
     }
 
-    /// The same. Takes the content out of `op`.
-    pub(super) async fn execute_op(&self, op: &mut request::Op, deadline: Duration) -> Result<reply::Result, Error> {
+    /// Executes an operation without a time to live. Takes the content out of `op`.
+    pub(super) async fn execute_op(&self, op: &mut Op, deadline: Duration) -> Result<Answer, Error> {
         Ok(self.shared.router.execute_op(op, Instant::now() + deadline).await?)
     }
 
@@ -319,11 +334,11 @@ impl Client {
 }
 
 /// Whether an operation writes rows with a time to live. (A lease exists only if the cluster can store it.)
-pub(super) fn has_ttl(op: &request::Op) -> bool {
+pub(super) fn has_ttl(op: &Op) -> bool {
     let has_ttl = |put: &v1::PutRequest| put.ttl_ms > 0 && put.lease == 0;
     match op {
-        request::Op::Put(put) => has_ttl(put),
-        request::Op::Write(batch) => {
+        Op::Put(put) => has_ttl(put),
+        Op::Write(batch) => {
             batch.items.iter().any(|item| matches!(&item.op, Some(batch_item::Op::Put(put)) if has_ttl(put)))
         }
         _ => false,

@@ -7,7 +7,10 @@ use super::{
     writes::{Batch, CompareAndSet, Delete, DeleteRange, Expected, Increment, Put, SingleWrite, Write},
 };
 use bytes::Bytes;
-use meridian_proto::v1::{self, reply, request};
+use meridian_proto::{
+    op::{Answer, Op},
+    v1,
+};
 use std::{marker::PhantomData, sync::Arc, time::Duration};
 
 /// A keyspace: a named collection of rows, each with a key and a value.
@@ -145,8 +148,8 @@ impl<K: KeyType> Keyspace<K> {
         &self.client
     }
 
-    pub(super) async fn execute(&self, op: request::Op, deadline: Duration) -> Result<reply::Result, Error> {
-        self.client.execute(op, deadline).await
+    pub(super) async fn execute(&self, op: Op, deadline: Duration) -> Result<Answer, Error> {
+        self.client.run(op, deadline).await
     }
 }
 

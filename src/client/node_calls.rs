@@ -21,7 +21,7 @@ use super::{
     channel::{Connector, Target},
     pipeline::Pipeline,
     query,
-    router::Question,
+    router::Outgoing,
     routing::Routing,
 };
 use meridian_base::{
@@ -29,8 +29,8 @@ use meridian_base::{
     key::NodeId,
 };
 use meridian_proto::{
-    batch::REQUEST_HEAD_BYTES_MAX,
-    v1::{self, reply, request::Op},
+    batch::{REQUEST_HEAD_BYTES_MAX, request_body},
+    op::{self, Answer, Op, Rows},
 };
 use parking_lot::{Mutex, RwLock};
 use std::{
@@ -116,18 +116,18 @@ impl NodeCalls {
         &self,
         routing: &Routing,
         to: NodeId,
-        question: Question<'_>,
+        request: Outgoing<'_>,
         deadline: Instant,
-    ) -> Result<v1::Reply, Error> {
-        let used = if query::waits_for_changes(question.op) { Use::Watches } else { Use::Requests };
+    ) -> Result<op::Reply, Error> {
+        let used = if matches!(request.op, Op::Watch(_)) { Use::Watches } else { Use::Requests };
         let pipeline = self.pipeline(routing, to, used).map_err(|error| error.outcome(Outcome::NotApplied))?;
         if !pipeline.is_connected()
             && let Some(detour) = self.detour(to, used, pipeline.address())
-            && let Some(answer) = Box::pin(self.call_unconnected(&pipeline, &detour, question, deadline)).await
+            && let Some(answer) = Box::pin(self.call_unconnected(&pipeline, &detour, request, deadline)).await
         {
             return answer;
         }
-        pipeline.call(self.body_of(question)?, deadline).await
+        pipeline.send(self.body_of(request)?, deadline).await
     }
 
     /// Sends a request through the relay, unless there soon is a connection. `None`: it was not sent, or did not reach the
@@ -136,18 +136,18 @@ impl NodeCalls {
         &self,
         direct: &Pipeline,
         detour: &Detour,
-        question: Question<'_>,
+        request: Outgoing<'_>,
         deadline: Instant,
-    ) -> Option<Result<v1::Reply, Error>> {
-        let question = if detour.is_exact { question } else { without_route(question)? };
+    ) -> Option<Result<op::Reply, Error>> {
+        let request = if detour.is_exact { request } else { without_route(request)? };
         if detour.is_known_to_work(direct) {
-            return detour.call(self.body_of(question), deadline).await;
+            return detour.call(self.body_of(request), deadline).await;
         }
         let soon = CONNECT_MAX.min(deadline.saturating_duration_since(Instant::now()) / 2);
         if direct.connects_within(soon).await {
             return None;
         }
-        detour.call(self.body_of(question), deadline).await
+        detour.call(self.body_of(request), deadline).await
     }
 
     /// Encodes a request.
@@ -155,20 +155,20 @@ impl NodeCalls {
     /// # Errors
     /// If it is larger than the largest message of a node. The node would end the connection, and with it all other
     /// requests.
-    fn body_of(&self, question: Question<'_>) -> Result<Vec<u8>, Error> {
-        let body = question.to_body();
+    fn body_of(&self, request: Outgoing<'_>) -> Result<Vec<u8>, Error> {
+        let body = request_body(request.route.as_ref(), Some(request.op));
         let bytes = body.len() + 2 * REQUEST_HEAD_BYTES_MAX;
         if bytes <= query::MESSAGE_BYTES_MAX {
             return Ok(body);
         }
         let told = self.relay.lock().node.as_ref().and_then(|node| node.message_bytes_max);
-        let limit = match (told, question.op) {
+        let limit = match (told, request.op.facts().rows) {
             (Some(limit), _) => limit,
             // The node can have been set to accept larger batches, and does not tell.
-            (None, Op::Write(_) | Op::BatchGet(_)) => usize::MAX,
+            (None, Rows::Many(_) | Rows::Items(_) | Rows::Transaction(_)) => usize::MAX,
             (None, _) => query::MESSAGE_BYTES_MAX,
         };
-        if bytes <= limit { Ok(body) } else { Err(query::too_large(question.op, limit).outcome(Outcome::NotApplied)) }
+        if bytes <= limit { Ok(body) } else { Err(query::too_large(request.op, limit).outcome(Outcome::NotApplied)) }
     }
 
     /// The pipeline to a node. Makes one if there is none, or if the node has moved to another address.
@@ -230,14 +230,14 @@ impl Detour {
     }
 
     /// Sends a request this way. `None`: it did not reach the node.
-    async fn call(&self, body: Result<Vec<u8>, Error>, deadline: Instant) -> Option<Result<v1::Reply, Error>> {
+    async fn call(&self, body: Result<Vec<u8>, Error>, deadline: Instant) -> Option<Result<op::Reply, Error>> {
         let body = match body {
             Ok(body) => body,
             Err(error) => return Some(Err(error)),
         };
-        let answer = self.pipeline.get_or_init(|| Pipeline::to(self.target.clone())).call(body, deadline).await;
+        let answer = self.pipeline.get_or_init(|| Pipeline::to(self.target.clone())).send(body, deadline).await;
         let error = match &answer {
-            Ok(v1::Reply { result: Some(reply::Result::Error(error)), .. }) => Some(Error::from(error.clone())),
+            Ok(op::Reply { result: Some(Answer::Error(error)), .. }) => Some(Error::from(error.clone())),
             Ok(_) => None,
             Err(error) => Some(error.clone()),
         };
@@ -259,11 +259,11 @@ impl Detour {
 }
 
 /// The same request for any node, which then finds the partition itself. `None` if its answer would be another one.
-fn without_route(question: Question<'_>) -> Option<Question<'_>> {
-    let is_same = match question.op {
-        Op::Get(_) | Op::Put(_) | Op::Delete(_) | Op::CompareAndSet(_) | Op::Increment(_) | Op::OpenSession(_) => true,
+fn without_route(request: Outgoing<'_>) -> Option<Outgoing<'_>> {
+    let is_same = match request.op {
         Op::Write(batch) => batch.atomic,
-        Op::BatchGet(_) | Op::Scan(_) | Op::Count(_) | Op::DeleteRange(_) => false,
+        Op::Transact(_) => true,
+        op => matches!(op.facts().rows, Rows::None | Rows::One(_)),
     };
-    is_same.then_some(Question { route: None, ..question })
+    is_same.then_some(Outgoing { route: None, ..request })
 }

@@ -22,7 +22,7 @@ use meridian_env as env;
 use meridian_proto::{
     self as proto,
     batch::{self, Part, Replies, Requests},
-    plain, stream, v1,
+    op, plain, stream, v1,
 };
 use parking_lot::Mutex;
 use prost::DecodeError;
@@ -209,6 +209,12 @@ impl Pipeline {
     /// `UNREACHABLE`, `DEADLINE_EXCEEDED` or `OVERLOADED`. The outcome is `NotApplied` if the request was never sent,
     /// otherwise `Unknown`. An error of the node comes inside the reply.
     pub async fn call(&self, body: Vec<u8>, deadline: Instant) -> Result<v1::Reply, Error> {
+        self.send(body, deadline).await.map(Into::into)
+    }
+
+    /// As [`Self::call`], for any operation.
+    #[doc(hidden)]
+    pub async fn send(&self, body: Vec<u8>, deadline: Instant) -> Result<op::Reply, Error> {
         let _slot = self.slot(deadline).await?;
         let (id, answer) = self.shared.begin(deadline)?;
         let mut pending = RemoveOnDrop { shared: &self.shared, id: Some(id) };

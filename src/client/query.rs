@@ -13,7 +13,14 @@ use meridian_base::{
     key::{KeyKind, KeyspaceId, PartitionId, Span, Tokens, integer_key, integer_of_key, printable, successor},
 };
 use meridian_placement::Map;
-use meridian_proto::v1;
+use meridian_proto::{
+    op::{self, Op, Rows},
+    v1,
+};
+
+pub use meridian_proto::op::KEYSPACE_DEFAULT;
+#[doc(hidden)]
+pub use meridian_proto::op::keyspace_name;
 
 /// Most keys in a batch read, and by default most items in a batch of writes.
 pub const BATCH_ITEMS_MAX: usize = 1_000;
@@ -42,20 +49,6 @@ pub const PAGE_BYTES_MAX: usize = 1 << 20;
 pub const ANSWER_BYTES_MAX: u64 = (4 << 20) - 1024;
 /// Most bytes of an answer that a request can ask for.
 pub const ANSWER_BYTES_ASKED_MAX: u64 = (8 << 20) - 1024;
-/// The keyspace of requests that do not name one.
-pub const KEYSPACE_DEFAULT: &str = "default";
-
-/// Whether this request waits for changes of rows.
-#[doc(hidden)]
-pub const fn waits_for_changes(op: &v1::request::Op) -> bool {
-    matches!(op, v1::request::Op::Scan(scan) if scan.changes.is_some())
-}
-
-/// The name of the keyspace that a request is for.
-#[doc(hidden)]
-pub fn keyspace_name(name: &str) -> &str {
-    if name.is_empty() { KEYSPACE_DEFAULT } else { name }
-}
 
 /// Checks that a row of this keyspace can have this key.
 ///
@@ -245,21 +238,17 @@ pub const fn answer_bytes_max(asked: u64) -> u64 {
 }
 
 /// The error for a request that does not fit into the largest message of a node, which has `message_bytes_max` bytes.
-pub(crate) fn too_large(op: &v1::request::Op, message_bytes_max: usize) -> Error {
-    use v1::request::Op;
-    match op {
-        Op::Write(batch) if batch.items.iter().any(has_large_row) => value_too_large(),
-        Op::Write(_) => beyond(Reason::BatchTooLarge, "the batch", "items", message_bytes_max),
-        Op::BatchGet(_) => beyond(Reason::BatchTooLarge, "the list of keys", "keys", message_bytes_max),
-        Op::Scan(_) | Op::Count(_) | Op::DeleteRange(_) => {
-            beyond(Reason::KeyTooLarge, "a bound of the range", "range", KEY_BYTES_SET_MAX)
-        }
-        Op::Put(v1::PutRequest { key, .. }) | Op::CompareAndSet(v1::CompareAndSetRequest { key, .. })
-            if key.len() <= KEY_BYTES_SET_MAX =>
-        {
+#[doc(hidden)]
+pub fn too_large(op: &Op, message_bytes_max: usize) -> Error {
+    match op.facts().rows {
+        Rows::Items(items) if items.iter().any(has_large_row) => value_too_large(),
+        Rows::Items(_) | Rows::Transaction(_) => beyond(Reason::BatchTooLarge, "the batch", "items", message_bytes_max),
+        Rows::Many(_) => beyond(Reason::BatchTooLarge, "the list of keys", "keys", message_bytes_max),
+        Rows::Range(..) => beyond(Reason::KeyTooLarge, "a bound of the range", "range", KEY_BYTES_SET_MAX),
+        Rows::One(key) if matches!(op, Op::Put(_) | Op::CompareAndSet(_)) && key.len() <= KEY_BYTES_SET_MAX => {
             value_too_large()
         }
-        _ => beyond(Reason::KeyTooLarge, "the key", "key", KEY_BYTES_SET_MAX),
+        Rows::None | Rows::One(_) => beyond(Reason::KeyTooLarge, "the key", "key", KEY_BYTES_SET_MAX),
     }
 }
 
@@ -376,7 +365,13 @@ pub fn check_scan(scan: &v1::ScanRequest) -> Result<(), Error> {
 /// # Errors
 /// `INVALID_FIELD`.
 pub fn check_write(op: &v1::request::Op) -> Result<(), Error> {
-    use v1::request::Op;
+    check_op(&op.clone().into())
+}
+
+/// As [`check_write`], for any operation.
+#[doc(hidden)]
+#[inline]
+pub fn check_op(op: &Op) -> Result<(), Error> {
     match op {
         Op::CompareAndSet(cas) if cas.condition.as_ref().is_none_or(|condition| condition.must.is_none()) => {
             Err(Error::field("condition", "compare-and-set needs a condition; to write in any case use put or delete"))
@@ -394,14 +389,7 @@ pub fn check_write(op: &v1::request::Op) -> Result<(), Error> {
 /// `INVALID_FIELD` for an item without a write.
 #[doc(hidden)]
 pub fn key_of_item(item: &v1::BatchItem) -> Result<&Bytes, Error> {
-    use v1::batch_item::Op;
-    match &item.op {
-        Some(Op::Put(put)) => Ok(&put.key),
-        Some(Op::Delete(delete)) => Ok(&delete.key),
-        Some(Op::CompareAndSet(cas)) => Ok(&cas.key),
-        Some(Op::Increment(increment)) => Ok(&increment.key),
-        None => Err(Error::field("items", "an item of the batch names no write")),
-    }
+    op::key_of_item(item).ok_or_else(|| Error::field("items", "an item of the batch names no write"))
 }
 
 #[cfg(test)]

@@ -20,7 +20,10 @@ use super::{
 };
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
-use meridian_proto::v1::{self, reply, request};
+use meridian_proto::{
+    op::{Answer, Op},
+    v1,
+};
 use std::{
     future::{Future, IntoFuture},
     pin::Pin,
@@ -137,9 +140,9 @@ impl<K: KeyType> Get<K> {
 
     pub(super) async fn ask(&mut self) -> Result<(Option<v1::Row>, v1::ReadInfo), Error> {
         let (keyspace, key) = (self.keyspace.name(), std::mem::take(&mut self.key));
-        let mut op = request::Op::Get(v1::GetRequest { keyspace, key, options: self.read.to_pb() });
+        let mut op = Op::Get(v1::GetRequest { keyspace, key, options: self.read.to_pb() });
         match self.keyspace.client().execute_op(&mut op, self.deadline).await? {
-            reply::Result::Get(reply) => {
+            Answer::Get(reply) => {
                 self.read.saw(&reply.read)?;
                 Ok((reply.row, reply.read.unwrap_or_default()))
             }
@@ -177,7 +180,7 @@ impl<K: KeyType> GetMany<K> {
             let keys = std::mem::replace(&mut self.keys, later);
             let get = v1::BatchGetRequest { keyspace, keys, options, ..Default::default() };
             let left = until.saturating_duration_since(Instant::now());
-            let reply::Result::BatchGet(reply) = self.keyspace.execute(request::Op::BatchGet(get), left).await? else {
+            let Answer::BatchGet(reply) = self.keyspace.execute(Op::BatchGet(get), left).await? else {
                 return Err(mismatched().into());
             };
             self.read.saw(reply.items.iter().flat_map(|item| &item.read))?;
@@ -211,8 +214,8 @@ impl<K: KeyType> Count<K> {
             options: self.read.to_pb(),
             ..Default::default()
         };
-        match self.keyspace.execute(request::Op::Count(count), self.deadline).await? {
-            reply::Result::Count(reply) => {
+        match self.keyspace.execute(Op::Count(count), self.deadline).await? {
+            Answer::Count(reply) => {
                 self.read.saw(&reply.reads)?;
                 Ok(reply.count)
             }

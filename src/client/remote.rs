@@ -10,7 +10,7 @@ use super::{
     connection_attempts::{ConnectionAttempts, ConnectionErrors},
     node_calls::{NodeCalls, RelayNode},
     pipeline::{ANSWER_BYTES_MAX, is_denied},
-    router::{Caller, Question},
+    router::{Caller, Outgoing, Question},
     routing::Routing,
 };
 use meridian_base::{
@@ -20,7 +20,7 @@ use meridian_base::{
 use meridian_env as env;
 use meridian_placement::DeltaResult;
 use meridian_proto::{
-    self as proto, stream,
+    self as proto, op, stream,
     v1::{self, topology_client::TopologyClient},
 };
 use parking_lot::Mutex;
@@ -372,7 +372,11 @@ fn add_part(incomplete: &mut Option<v1::TopologyUpdate>, part: v1::TopologyUpdat
 
 impl Caller for Arc<RemoteCaller> {
     async fn call(&self, to: NodeId, question: Question<'_>, deadline: Instant) -> Result<v1::Reply, Error> {
-        self.nodes.call(&self.routing, to, question, deadline).await
+        question.send_by(self, to, deadline).await
+    }
+
+    async fn send(&self, to: NodeId, request: Outgoing<'_>, deadline: Instant) -> Result<op::Reply, Error> {
+        self.nodes.call(&self.routing, to, request, deadline).await
     }
 
     fn routing(&self) -> &Routing {

@@ -20,7 +20,10 @@ use meridian_base::{
     key::printable,
 };
 use meridian_env as env;
-use meridian_proto::v1::{self, batch_item, reply, request};
+use meridian_proto::{
+    op::{Answer, Op},
+    v1::{self, batch_item},
+};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -185,9 +188,9 @@ impl Transaction {
             return row.clone().map(Row::of_pb).transpose();
         }
         let (name, key) = place.clone();
-        let mut op = request::Op::Get(v1::GetRequest { keyspace: name, key, options: None });
+        let mut op = Op::Get(v1::GetRequest { keyspace: name, key, options: None });
         let reply = match self.shared.client.execute_op(&mut op, self.left()).await? {
-            reply::Result::Get(reply) => reply,
+            Answer::Get(reply) => reply,
             _ => return Err(mismatched().into()),
         };
         let is_torn = {

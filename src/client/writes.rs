@@ -9,7 +9,10 @@ use super::{
 };
 use bytes::Bytes;
 use meridian_base::error::Outcome;
-use meridian_proto::v1::{self, batch_item, batch_item_reply, condition::Must, reply, request};
+use meridian_proto::{
+    op::{Answer, Op},
+    v1::{self, batch_item, batch_item_reply, condition::Must},
+};
 use std::{future::IntoFuture, time::Duration};
 use tokio::time::Instant;
 
@@ -112,7 +115,7 @@ pub trait SingleWrite: Send + 'static {
     /// The fields `keyspace` and `return_previous`.
     fn fields(&mut self) -> (&mut String, &mut bool);
     /// Converts into an operation.
-    fn into_op(self) -> request::Op;
+    fn into_op(self) -> v1::request::Op;
 }
 
 macro_rules! single_write {
@@ -122,8 +125,8 @@ macro_rules! single_write {
                 (&mut self.keyspace, &mut self.return_previous)
             }
 
-            fn into_op(self) -> request::Op {
-                request::Op::$op(self)
+            fn into_op(self) -> v1::request::Op {
+                v1::request::Op::$op(self)
             }
         })*
     };
@@ -165,7 +168,7 @@ impl<K: KeyType, W: SingleWrite> IntoFuture for Write<K, W> {
         *write.fields().0 = keyspace.name();
         // This is made outside of the future to keep the future small: an argument of an `async fn` is stored in it
         // twice.
-        let mut op = write.into_op();
+        let mut op = Op::from(write.into_op());
         let has_ttl = has_ttl(&op);
         Box::pin(async move {
             if has_ttl {
@@ -332,8 +335,8 @@ impl<K: KeyType> Batch<K> {
 
     async fn run(mut self) -> Result<BatchWritten<K>, Error> {
         self.request.keyspace = self.keyspace.name();
-        let reply = match self.keyspace.execute(request::Op::Write(self.request), self.deadline).await? {
-            reply::Result::Batch(reply) => reply,
+        let reply = match self.keyspace.execute(Op::Write(self.request), self.deadline).await? {
+            Answer::Batch(reply) => reply,
             _ => return Err(outcome_unknown(mismatched()).into()),
         };
         let items: Vec<Result<Written<K>, Error>> = reply.items.into_iter().map(item_of).collect();
@@ -384,8 +387,8 @@ impl<K: KeyType> DeleteRange<K> {
     async fn run(self) -> Result<u64, Error> {
         let (keyspace, range) = (self.keyspace.name(), Some(self.range));
         let delete = v1::DeleteRangeRequest { keyspace, range, session: None };
-        match self.keyspace.execute(request::Op::DeleteRange(delete), self.deadline).await? {
-            reply::Result::DeleteRange(reply) => {
+        match self.keyspace.execute(Op::DeleteRange(delete), self.deadline).await? {
+            Answer::DeleteRange(reply) => {
                 if let Some(session) = &self.session {
                     let seen = reply.infos.iter().try_for_each(|info| session.see(&info.session_token));
                     seen.map_err(|error| with_outcome(error, true))?;

@@ -8,7 +8,8 @@ use meridian_base::error::{Error, Outcome, Reason};
 use meridian_client::{Client, channel::Connector, pipeline::Pipeline};
 use meridian_proto::{
     batch,
-    v1::{self, reply},
+    op::{self, Answer},
+    v1,
 };
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ pub trait Gateway: Send + Sync + 'static {
     /// Sends a request without a route, and waits for the reply until `deadline`.
     ///
     /// If a write fails, [`Error::outcome`] says whether it may have been applied.
-    fn execute(&self, request: v1::Request, deadline: Instant) -> BoxFuture<'_, Result<reply::Result, Error>>;
+    fn execute(&self, request: op::Request, deadline: Instant) -> BoxFuture<'_, Result<Answer, Error>>;
 
     /// Grants or renews a lease. `None` if the gateway cannot do that.
     fn lease(&self, request: v1::LeaseRequest, deadline: Instant) -> LeaseAnswer<'_>;
@@ -56,7 +57,7 @@ impl Gateway for Replaceable {
         self.current().node()
     }
 
-    fn execute(&self, request: v1::Request, deadline: Instant) -> BoxFuture<'_, Result<reply::Result, Error>> {
+    fn execute(&self, request: op::Request, deadline: Instant) -> BoxFuture<'_, Result<Answer, Error>> {
         let gateway = self.current();
         Box::pin(async move { gateway.execute(request, deadline).await })
     }
@@ -79,8 +80,8 @@ impl Gateway for Library {
         None
     }
 
-    fn execute(&self, request: v1::Request, deadline: Instant) -> BoxFuture<'_, Result<reply::Result, Error>> {
-        Box::pin(self.0.router().execute(request, deadline))
+    fn execute(&self, request: op::Request, deadline: Instant) -> BoxFuture<'_, Result<Answer, Error>> {
+        Box::pin(async move { self.0.router().execute_op(&mut request.op.ok_or_else(op::unknown)?, deadline).await })
     }
 
     fn lease(&self, request: v1::LeaseRequest, deadline: Instant) -> LeaseAnswer<'_> {
@@ -110,11 +111,11 @@ impl Gateway for SingleNode {
         Some(self.name.clone())
     }
 
-    fn execute(&self, request: v1::Request, deadline: Instant) -> BoxFuture<'_, Result<reply::Result, Error>> {
+    fn execute(&self, request: op::Request, deadline: Instant) -> BoxFuture<'_, Result<Answer, Error>> {
         let body = batch::request_body(request.route.as_ref(), request.op.as_ref());
         Box::pin(async move {
-            match self.pipeline.call(body, deadline).await?.result {
-                Some(reply::Result::Error(error)) => Err(error.into()),
+            match self.pipeline.send(body, deadline).await?.result {
+                Some(Answer::Error(error)) => Err(error.into()),
                 Some(result) => Ok(result),
                 None => {
                     Err(Error::new(Reason::Internal, format!("{} answered nothing", self.name))

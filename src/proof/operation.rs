@@ -4,7 +4,10 @@
 use super::history::{Event, Kind, Mode, Process, ReadMode, Served};
 use bytes::Bytes;
 use meridian_base::key::NodeId;
-use meridian_proto::v1::{self, batch_item, batch_item_reply, condition::Must, reply, request};
+use meridian_proto::{
+    op::{self, Answer},
+    v1::{self, batch_item, batch_item_reply, condition::Must},
+};
 use serde_json::{Value as Json, json};
 use std::collections::BTreeMap;
 
@@ -128,23 +131,23 @@ impl Op {
         session: Option<v1::WriteSession>,
         token: Bytes,
         page_token: Bytes,
-    ) -> v1::Request {
+    ) -> op::Request {
         let keyspace = keyspace.to_owned();
         let op = match self.clone() {
             Self::Read { key, mode } => {
                 let options = Some(read_options(mode, token));
-                request::Op::Get(v1::GetRequest { keyspace, key: key.into(), options })
+                op::Op::Get(v1::GetRequest { keyspace, key: key.into(), options })
             }
-            Self::Scan(scan) => request::Op::Scan(scan.request(keyspace, token, page_token)),
+            Self::Scan(scan) => op::Op::Scan(scan.request(keyspace, token, page_token)),
             Self::Write { key, value } => {
                 let (key, value) = (key.into(), value.into());
-                request::Op::Put(v1::PutRequest { keyspace, key, value, session, ..Default::default() })
+                op::Op::Put(v1::PutRequest { keyspace, key, value, session, ..Default::default() })
             }
             Self::Tie { key, value, lease, ttl_ms } => {
                 let (key, value) = (key.into(), value.into());
-                request::Op::Put(v1::PutRequest { keyspace, key, value, session, ttl_ms, lease, ..Default::default() })
+                op::Op::Put(v1::PutRequest { keyspace, key, value, session, ttl_ms, lease, ..Default::default() })
             }
-            Self::Cas { key, old, new } => request::Op::CompareAndSet(v1::CompareAndSetRequest {
+            Self::Cas { key, old, new } => op::Op::CompareAndSet(v1::CompareAndSetRequest {
                 keyspace,
                 key: key.into(),
                 condition: Some(condition(old)),
@@ -154,26 +157,26 @@ impl Op {
             }),
             Self::Delete { key } => {
                 let key = key.into();
-                request::Op::Delete(v1::DeleteRequest { keyspace, key, session, ..Default::default() })
+                op::Op::Delete(v1::DeleteRequest { keyspace, key, session, ..Default::default() })
             }
             Self::Incr { key, n } => {
                 let (key, delta) = (key.into(), n);
-                request::Op::Increment(v1::IncrementRequest { keyspace, key, delta, session, ..Default::default() })
+                op::Op::Increment(v1::IncrementRequest { keyspace, key, delta, session, ..Default::default() })
             }
             Self::Watch { token, .. } => {
                 let digits =
                     |at: usize| u8::from_str_radix(&token[at..at + 2], 16).expect("it was written by `watched`");
-                let page_token = (0..token.len()).step_by(2).map(digits).collect();
-                let changes = Some(v1::ChangesQuery { previous: true, wait_ms: WATCH_WAIT_MS, ..Default::default() });
-                request::Op::Scan(v1::ScanRequest { keyspace, page_token, changes, ..Default::default() })
+                let token = (0..token.len()).step_by(2).map(digits).collect();
+                let query = v1::ChangesQuery { previous: true, wait_ms: WATCH_WAIT_MS, ..Default::default() };
+                op::Op::Watch(op::Watch { keyspace, token, query, ..Default::default() })
             }
             Self::Batch(swaps) => {
                 let items = swaps.into_iter().map(Swap::item).collect();
-                request::Op::Write(v1::BatchRequest { keyspace, items, atomic: true, session, ..Default::default() })
+                op::Op::Write(v1::BatchRequest { keyspace, items, atomic: true, session, ..Default::default() })
             }
             Self::Transaction(_) => unreachable!("a transaction consists of several requests"),
         };
-        v1::Request { op: Some(op), ..Default::default() }
+        op::Request { op: Some(op), ..Default::default() }
     }
 }
 
@@ -309,10 +312,10 @@ pub(crate) struct WriteResult {
 
 impl WriteResult {
     /// Returns none if this is not the reply to a write. Of a batch, the first item stands for all.
-    pub(crate) fn from_reply(result: reply::Result) -> Option<Self> {
+    pub(crate) fn from_reply(result: Answer) -> Option<Self> {
         let (applied, first) = match result {
-            reply::Result::Write(reply) => (reply.applied, reply),
-            reply::Result::Batch(batch) => match batch.items.into_iter().next()?.result? {
+            Answer::Write(reply) => (reply.applied, reply),
+            Answer::Batch(batch) => match batch.items.into_iter().next()?.result? {
                 batch_item_reply::Result::Write(reply) => (batch.applied, reply),
                 batch_item_reply::Result::Error(_) => return None,
             },

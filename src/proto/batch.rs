@@ -8,10 +8,11 @@
 pub use super::part::{Part, read};
 
 use super::{
+    op::{self, Answer, Op},
     part::{DEADLINE_MS, ID, WRITE},
     plain,
     rows::{Head, RowBody},
-    v1::{self, reply, request},
+    v1,
 };
 use bytes::{Buf, BufMut, Bytes};
 use prost::{
@@ -154,19 +155,19 @@ impl<M> Message for Batch<M> {
 
 /// The bytes of a request without its id and deadline. [`put_request`] adds these when the request is sent.
 #[must_use]
-pub fn request_body(route: Option<&v1::Route>, op: Option<&request::Op>) -> Vec<u8> {
-    if let (Some(route), Some(request::Op::Put(put))) = (route, op)
+pub fn request_body(route: Option<&v1::Route>, op: Option<&Op>) -> Vec<u8> {
+    if let (Some(route), Some(Op::Put(put))) = (route, op)
         && let Some(body) = plain::put_body(route, put)
     {
         return body;
     }
     let route_len = route.map_or(0, |route| message::encoded_len(ROUTE, route));
-    let mut body = Vec::with_capacity(route_len + op.map_or(0, request::Op::encoded_len));
+    let mut body = Vec::with_capacity(route_len + op.map_or(0, Op::field_len));
     if let Some(route) = route {
         message::encode(ROUTE, route, &mut body);
     }
     if let Some(op) = op {
-        op.encode(&mut body);
+        op.encode_field(&mut body);
     }
     body
 }
@@ -245,11 +246,11 @@ impl<M: Message + Clone + PartialEq> Shared<M> {
 
 impl Items {
     /// Appends an answer.
-    pub fn push(&mut self, mut reply: v1::Reply) {
+    pub fn push(&mut self, mut reply: op::Reply) {
         match &mut reply.result {
-            Some(reply::Result::Get(get)) => self.push_get(reply.id, get),
-            Some(reply::Result::Write(write)) => self.push_write(reply.id, write),
-            Some(reply::Result::Scan(scan)) if scan.packed_rows.len() >= PIECE_BYTES_MIN => {
+            Some(Answer::Get(get)) => self.push_get(reply.id, get),
+            Some(Answer::Write(write)) => self.push_write(reply.id, write),
+            Some(Answer::Scan(scan)) if scan.packed_rows.len() >= PIECE_BYTES_MIN => {
                 self.push_scan(reply.id, scan);
             }
             _ => message::encode(ITEMS, &reply, &mut self.bytes),
@@ -314,6 +315,7 @@ impl Items {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+    use v1::{reply, request};
 
     /// The messages as prost would have generated them.
     #[derive(Clone, PartialEq, Message)]
@@ -395,7 +397,7 @@ mod tests {
         #[test]
         fn answers_are_the_bytes_of_the_message(replies in prop::collection::vec(any_reply(), 0..20)) {
             let mut items = Items::default();
-            replies.iter().cloned().for_each(|reply| items.push(reply));
+            replies.iter().cloned().for_each(|reply| items.push(reply.into()));
             let batch = Replies::of_pieces(items.finish(|written| written));
             let plain = PlainReplies { replies: replies.clone() }.encode_to_vec();
             prop_assert_eq!(batch.encoded_len(), plain.len());
@@ -412,7 +414,7 @@ mod tests {
         fn requests_are_the_bytes_of_the_message(requests in prop::collection::vec(any_request(), 0..20)) {
             let mut bytes = Vec::new();
             for request in &requests {
-                let (before, body) = (bytes.len(), request_body(request.route.as_ref(), request.op.as_ref()));
+                let (before, body) = (bytes.len(), request_body(request.route.as_ref(), request.op.clone().map(Op::from).as_ref()));
                 put_request(&mut bytes, request.id, request.deadline_ms, &body);
                 prop_assert!(bytes.len() - before <= body.len() + REQUEST_HEAD_BYTES_MAX);
             }

@@ -13,6 +13,7 @@ pub mod internal {
 }
 
 pub mod batch;
+pub mod op;
 mod part;
 pub mod plain;
 pub mod rows;

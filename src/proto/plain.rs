@@ -8,9 +8,10 @@
 //! does not compile any more when a field is added to a message and forgotten here.
 
 use super::{
+    op::{self, Answer, Op},
     part::{self, DEADLINE_MS, ID, Part, WRITE},
     rows::{HEAD_BYTES_MAX, Head},
-    v1::{self, reply, request},
+    v1,
 };
 use bytes::Bytes;
 use prost::DecodeError;
@@ -107,7 +108,7 @@ pub(super) fn written_fields(write: &v1::WriteReply) -> Option<[Head; 3]> {
 ///
 /// # Errors
 /// When these are not the bytes of a request.
-pub fn read_request(part: Part) -> Result<v1::Request, DecodeError> {
+pub fn read_request(part: Part) -> Result<op::Request, DecodeError> {
     let plain = if part.last_ref().is_empty() { put_of(part.first_ref()) } else { None };
     plain.map_or_else(|| part::read(part), Ok)
 }
@@ -116,7 +117,7 @@ pub fn read_request(part: Part) -> Result<v1::Request, DecodeError> {
 ///
 /// # Errors
 /// When these are not the bytes of a reply.
-pub fn read_reply(part: Part) -> Result<v1::Reply, DecodeError> {
+pub fn read_reply(part: Part) -> Result<op::Reply, DecodeError> {
     let plain = if part.last_ref().is_empty() { written_of(part.first_ref()) } else { None };
     plain.map_or_else(|| part::read(part), Ok)
 }
@@ -187,7 +188,7 @@ impl<'a> Fields<'a> {
 }
 
 /// Reads a request if it is a plain put.
-fn put_of(message: &Bytes) -> Option<v1::Request> {
+fn put_of(message: &Bytes) -> Option<op::Request> {
     let mut request = Fields(message);
     let (id, deadline_ms) = (request.number(ID)?, request.number(DEADLINE_MS)? as u32);
     let route = match request.message(ROUTE)? {
@@ -214,7 +215,7 @@ fn put_of(message: &Bytes) -> Option<v1::Request> {
         None => None,
     };
     put.end()?;
-    let op = request::Op::Put(v1::PutRequest {
+    let op = Op::Put(v1::PutRequest {
         keyspace: keyspace.to_owned(),
         key: message.slice_ref(key),
         value: message.slice_ref(value),
@@ -225,11 +226,11 @@ fn put_of(message: &Bytes) -> Option<v1::Request> {
         lease: 0,
         touch: false,
     });
-    Some(v1::Request { id, deadline_ms, route, op: Some(op) })
+    Some(op::Request { id, deadline_ms, route, op: Some(op) })
 }
 
 /// Reads a reply if it is the answer to a plain put.
-fn written_of(message: &Bytes) -> Option<v1::Reply> {
+fn written_of(message: &Bytes) -> Option<op::Reply> {
     let mut reply = Fields(message);
     let id = reply.number(ID)?;
     let mut write = reply.message(WRITE)??;
@@ -242,7 +243,7 @@ fn written_of(message: &Bytes) -> Option<v1::Reply> {
     write.end()?;
     let (applied, existed) = (applied != 0, existed != 0);
     let write = v1::WriteReply { applied, version, existed, info, ..Default::default() };
-    Some(v1::Reply { id, result: Some(reply::Result::Write(write)) })
+    Some(op::Reply { id, result: Some(Answer::Write(write)) })
 }
 
 fn info_of(message: &Bytes, mut info: Fields<'_>) -> Option<v1::WriteInfo> {
@@ -278,7 +279,7 @@ mod tests {
         prop_oneof![Just(0), 0..300_u64, any::<u64>()]
     }
 
-    fn any_put() -> impl Strategy<Value = v1::Request> {
+    fn any_put() -> impl Strategy<Value = op::Request> {
         let session = (any_bytes(), any_number(), any_number(), any_number()).prop_map(
             |(client_id, opened, sequence, acknowledged_below)| v1::WriteSession {
                 client_id,
@@ -301,11 +302,11 @@ mod tests {
             let put =
                 v1::PutRequest { keyspace, key, value, condition, return_previous, session, ttl_ms, lease, touch };
             let route = Some(v1::Route { partition, tokens });
-            v1::Request { id, deadline_ms, route, op: Some(request::Op::Put(put)) }
+            op::Request { id, deadline_ms, route, op: Some(Op::Put(put)) }
         })
     }
 
-    fn any_written() -> impl Strategy<Value = v1::Reply> {
+    fn any_written() -> impl Strategy<Value = op::Reply> {
         let epoch = (any_number(), any_number()).prop_map(|(bounds, members)| v1::Epoch { bounds, members });
         let info = (prop::option::of(epoch), any_number(), any::<bool>(), any_bytes()).prop_map(
             |(epoch, log_index, replayed, session_token)| {
@@ -317,7 +318,7 @@ mod tests {
         (any_number(), any::<bool>(), any_number(), any::<bool>(), number, prop::option::of(info)).prop_map(
             |(id, applied, version, existed, number, info)| {
                 let write = v1::WriteReply { applied, version, existed, number, info, ..Default::default() };
-                v1::Reply { id, result: Some(reply::Result::Write(write)) }
+                op::Reply { id, result: Some(Answer::Write(write)) }
             },
         )
     }
@@ -347,13 +348,13 @@ mod tests {
         #[test]
         fn puts_are_read_and_written_as_prost_does(request in any_put(), damage in any::<(prop::sample::Index, u8, bool)>()) {
             check(&request, damage, read_request)?;
-            let Some(request::Op::Put(put)) = &request.op else { unreachable!() };
+            let Some(Op::Put(put)) = &request.op else { unreachable!() };
             let route = request.route.as_ref().unwrap();
             let body = put_body(route, put);
             let ends = (put.ttl_ms, put.lease, put.touch) != (0, 0, false);
             let is_plain = !ends && !put.return_previous && put.condition.is_none() && route.tokens.is_none();
             prop_assert_eq!(body.is_some(), is_plain);
-            let without_head = v1::Request { id: 0, deadline_ms: 0, ..request.clone() };
+            let without_head = op::Request { id: 0, deadline_ms: 0, ..request.clone() };
             prop_assert!(body.is_none_or(|body| body == without_head.encode_to_vec()));
         }
 
@@ -369,12 +370,12 @@ mod tests {
         let session =
             Some(v1::WriteSession { client_id: vec![7; 16].into(), opened: 1, sequence: 2, acknowledged_below: 1 });
         let put = v1::PutRequest { key: "k".into(), value: vec![1; 256].into(), session, ..Default::default() };
-        let op = Some(request::Op::Put(put));
-        let request = v1::Request { id: 1, deadline_ms: 5_000, route: Some(v1::Route::default()), op };
+        let op = Some(Op::Put(put));
+        let request = op::Request { id: 1, deadline_ms: 5_000, route: Some(v1::Route::default()), op };
         assert_eq!(put_of(&request.encode_to_vec().into()), Some(request));
         let info = Some(v1::WriteInfo { partition: 1, epoch: Some(v1::Epoch::default()), ..Default::default() });
         let write = v1::WriteReply { applied: true, version: u64::MAX >> 1, info, ..Default::default() };
-        let reply = v1::Reply { id: 1, result: Some(reply::Result::Write(write)) };
+        let reply = op::Reply { id: 1, result: Some(Answer::Write(write)) };
         assert_eq!(written_of(&reply.encode_to_vec().into()), Some(reply));
     }
 }

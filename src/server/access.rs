@@ -27,13 +27,12 @@
 use super::{
     Process,
     audit::Who,
-    executor::{is_write, keyspace_of},
+    executor::is_write,
     listen::Caller,
     needs::{Need, need_of},
     newcomers::Newcomer,
     respond,
 };
-use bytes::Bytes;
 use meridian_base::{
     error::{Error, ErrorKind, Outcome, Reason},
     key::Span,
@@ -42,8 +41,8 @@ use meridian_client::{query, user_token};
 use meridian_node::Node;
 use meridian_placement::access::{ALL, ANONYMOUS, Account, Grant, Keys, Right, TokenFault, User};
 use meridian_proto::{
+    op::{self, Op, Rows, Touch},
     status_of,
-    v1::{self, batch_item, request::Op},
 };
 use std::{net::SocketAddr, sync::Arc};
 
@@ -325,13 +324,9 @@ impl Process {
             Rights::Refused(error) => return Err(self.refuse(sender, (**error).clone(), is_write(op))),
         };
         // A request without an operation is refused later.
-        let Some(op) = op.filter(|op| !matches!(op, Op::OpenSession(_))) else { return Ok(()) };
-        if may(account, op, is_routed) {
-            return Ok(());
-        }
-        let right = if is_write(Some(op)) { Right::Write } else { Right::Read };
-        let error = denied(account, &format!("needs the right {right} on all these keys of {}", keyspace_of(op)));
-        Err(self.refuse(sender, error, is_write(Some(op))))
+        let Some((right, keyspace)) = op.and_then(|op| lacks(account, op, is_routed)) else { return Ok(()) };
+        let error = denied(account, &format!("needs the right {right} on all these keys of {keyspace}"));
+        Err(self.refuse(sender, error, is_write(op)))
     }
 
     /// Makes a change for a sender who administers this keyspace, or everything ([`ALL`]), and writes it to the audit
@@ -442,72 +437,28 @@ fn is_internal(keyspace: &str) -> bool {
     keyspace.starts_with('_')
 }
 
-/// Whether the user may execute a transaction: read all that it checks, and write all that it writes. If the request names
-/// a partition, all this happens in the keyspace of the partition, whatever the transaction says.
-fn may_transact(account: &Account, transaction: &v1::TransactRequest, of_partition: Option<&str>) -> bool {
-    let may = |right: Right, keyspace: &str, keys: &Keys<'_>| {
-        let keyspace = of_partition.unwrap_or_else(|| query::keyspace_name(keyspace));
-        !is_internal(keyspace) && account.user.may(right, keyspace, keys)
+/// The first right that the user lacks for an operation, with the keyspace in which it is needed.
+fn lacks<'a>(account: &Account, op: &'a Op, is_routed: bool) -> Option<(Right, &'a str)> {
+    let right = |is_write| if is_write { Right::Write } else { Right::Read };
+    let sees = |keyspace: &str| !is_internal(keyspace) && account.user.sees(keyspace);
+    let is_denied = |touch: &Touch<'_>| {
+        let keys = match touch.keys {
+            op::Keys::One(key) => Keys::One(key),
+            op::Keys::Prefix(prefix) => Keys::Range(Span::prefix(&bytes::Bytes::copy_from_slice(prefix))),
+            op::Keys::Range(range) => Keys::Range(range.map_or_else(Span::all, query::span_of_range)),
+        };
+        !sees(touch.keyspace) || !account.user.may(right(touch.is_write), touch.keyspace, &keys)
     };
-    let v1::TransactRequest { checks, ranges, writes, session: _ } = transaction;
-    let span = |range: &v1::RangeCheck| {
-        let part = range.part.as_ref().and_then(|part| part.range.as_ref());
-        part.map_or_else(Span::all, query::span_of_range)
-    };
-    let is_empty = checks.is_empty() && ranges.is_empty() && writes.is_empty();
-    (!is_empty || !account.user.grants.is_empty())
-        && checks.iter().all(|check| may(Right::Read, &check.keyspace, &Keys::One(&check.key)))
-        && ranges.iter().all(|range| may(Right::Read, &range.keyspace, &Keys::Range(span(range))))
-        && writes.iter().all(|write| match write.item.as_ref().map(query::key_of_item) {
-            Some(Ok(key)) => may(Right::Write, &write.keyspace, &Keys::One(key)),
-            // Refused later.
-            Some(Err(_)) | None => true,
-        })
-}
-
-/// Whether the user may execute a request for rows.
-fn may(account: &Account, op: &Op, is_routed: bool) -> bool {
-    let keyspace = keyspace_of(op);
-    let transaction = match op {
-        Op::Write(batch) => batch.transaction.as_ref().map(|transaction| (transaction, batch.items.is_empty())),
-        Op::BatchGet(get) => get.verify.as_ref().map(|transaction| (transaction, get.keys.is_empty())),
-        _ => None,
-    };
-    if let Some((transaction, is_alone)) = transaction {
-        return is_alone && may_transact(account, transaction, is_routed.then_some(keyspace));
+    if let Some(touch) = op.find_touch(is_routed, is_denied) {
+        return Some((right(touch.is_write), touch.keyspace));
     }
-    if is_internal(keyspace) {
-        return false;
-    }
-    let may = |right: Right, keys: &Keys<'_>| account.user.may(right, keyspace, keys);
-    let may_write = |key: &Bytes| may(Right::Write, &Keys::One(key));
-    // A replica looks only at the range of a request that names its partition, and ignores the prefix.
-    let keys = |range: Option<&v1::KeyRange>, prefix: &Bytes| match range {
-        _ if !prefix.is_empty() && !is_routed => Keys::Range(Span::prefix(prefix)),
-        Some(range) => Keys::Range(query::span_of_range(range)),
-        None => Keys::Range(Span::all()),
+    // An empty batch touches nothing, but its error would tell whether the keyspace exists.
+    let looks_up_keyspace = match op.facts().rows {
+        Rows::None => false,
+        Rows::Transaction(_) => is_routed,
+        _ => true,
     };
-    account.user.sees(keyspace)
-        && match op {
-            Op::Get(get) => may(Right::Read, &Keys::One(&get.key)),
-            Op::BatchGet(get) => get.keys.iter().all(|key| may(Right::Read, &Keys::One(key))),
-            Op::Scan(scan) => may(Right::Read, &keys(scan.range.as_ref(), &scan.prefix)),
-            Op::Count(count) => may(Right::Read, &keys(count.range.as_ref(), &count.prefix)),
-            Op::Put(put) => may_write(&put.key),
-            Op::Delete(delete) => may_write(&delete.key),
-            Op::CompareAndSet(cas) => may_write(&cas.key),
-            Op::Increment(increment) => may_write(&increment.key),
-            Op::Write(batch) => batch.items.iter().all(|item| match &item.op {
-                Some(batch_item::Op::Put(put)) => may_write(&put.key),
-                Some(batch_item::Op::Delete(delete)) => may_write(&delete.key),
-                Some(batch_item::Op::CompareAndSet(cas)) => may_write(&cas.key),
-                Some(batch_item::Op::Increment(increment)) => may_write(&increment.key),
-                // Refused later.
-                None => true,
-            }),
-            Op::DeleteRange(delete) => may(Right::Write, &keys(delete.range.as_ref(), &Bytes::new())),
-            Op::OpenSession(_) => true,
-        }
+    (looks_up_keyspace && !sees(op.keyspace())).then(|| (right(op.is_write()), op.keyspace()))
 }
 
 /// The error of a user who lacks a right. `what` says what the request needs.

@@ -1,5 +1,7 @@
 use super::*;
+use bytes::Bytes;
 use meridian_placement::access::{Grant, User};
+use meridian_proto::v1::{self, batch_item};
 use proptest::prelude::*;
 
 fn account(grants: Vec<Grant>) -> Account {
@@ -147,7 +149,7 @@ proptest! {
             let covers = |grant: &Grant| grant.right >= needed && grant.keyspace != "y" && key.starts_with(&grant.prefix);
             shop.user.grants.iter().any(covers)
         });
-        let is_allowed = may(&shop, &op, is_routed);
+        let is_allowed = lacks(&shop, &op, is_routed).is_none();
         prop_assert!(lies_within || !is_allowed, "{:?}", shop);
         let names_keys = !matches!(op, Op::Scan(_) | Op::Count(_) | Op::DeleteRange(_));
         prop_assert!(!names_keys || is_allowed == (lies_within && shop.user.sees("x")), "{:?}", shop);
@@ -160,17 +162,18 @@ fn a_transaction_gives_no_right_on_other_keys_and_keyspaces() {
     let put = || v1::PutRequest { key: "a".into(), ..Default::default() };
     let item = || v1::BatchItem { op: Some(batch_item::Op::Put(put())) };
     let writes = vec![v1::KeyedItem { keyspace: "x".to_owned(), item: Some(item()) }];
-    let transaction = Some(v1::TransactRequest { writes, ..Default::default() });
-    let batch = |keyspace: &str, items| {
-        let (keyspace, transaction) = (keyspace.to_owned(), transaction.clone());
-        Op::Write(v1::BatchRequest { keyspace, items, transaction, ..Default::default() })
+    let request = v1::TransactRequest { writes, ..Default::default() };
+    let transact = |keyspace: &str| {
+        Op::Transact(op::Transact { keyspace: keyspace.to_owned(), request: request.clone(), answer_bytes_max: 0 })
     };
-    assert!(may(&shop, &batch("x", vec![]), true) && may(&shop, &batch("", vec![]), false));
-    assert!(!may(&shop, &batch("y", vec![]), true), "the partition belongs to y");
-    assert!(!may(&shop, &batch("y", vec![item()]), false));
-    let (keyspace, keys, verify) = ("y".to_owned(), vec!["a".into()], Some(v1::TransactRequest::default()));
-    let get = Op::BatchGet(v1::BatchGetRequest { keyspace, keys, verify, ..Default::default() });
-    assert!(!may(&shop, &get, true) && !may(&shop, &get, false));
+    assert_eq!((lacks(&shop, &transact("x"), true), lacks(&shop, &transact(""), false)), (None, None));
+    assert_eq!(lacks(&shop, &transact("y"), true), Some((Right::Write, "y")), "the partition belongs to y");
+    let reader = account(vec![Grant::new(Right::Read, ALL)]);
+    assert_eq!(lacks(&reader, &transact(""), false), Some((Right::Write, "x")));
+    for keyspace in ["y", "_leases"] {
+        let empty = Op::Verify(op::Verify { keyspace: keyspace.to_owned(), ..Default::default() });
+        assert_eq!(lacks(&shop, &empty, true), Some((Right::Read, keyspace)));
+    }
 }
 
 #[test]

@@ -8,7 +8,10 @@
 use super::{executor::is_write, reads::ROUTED_BYTES_MAX};
 use meridian_base::error::{Error, Outcome, Reason};
 use meridian_client::query;
-use meridian_proto::v1::{self, batch_item_reply, reply::Result as Answer, request::Op};
+use meridian_proto::{
+    op::{Answer, Op},
+    v1::{self, batch_item_reply},
+};
 use prost::Message as _;
 
 /// The rules for the answer to one request.
@@ -24,11 +27,8 @@ impl AnswerRules {
     /// The rules for the answer to this request. Requests that name their partition (`is_routed`) come from the client
     /// library and from other nodes, which accept larger answers.
     pub(super) fn of(op: Option<&Op>, is_routed: bool) -> Self {
-        let (asked, partial) = match op {
-            Some(Op::BatchGet(get)) => (get.answer_bytes_max, get.partial),
-            Some(Op::Write(batch)) => (batch.answer_bytes_max, false),
-            _ => (0, false),
-        };
+        let (asked, partial) =
+            (op.map_or(0, Op::answer_bytes_max), matches!(op, Some(Op::BatchGet(get)) if get.partial));
         let bytes_max = if is_routed { ROUTED_BYTES_MAX + (1 << 19) } else { query::answer_bytes_max(asked) };
         Self { is_write: is_write(op), bytes_max, partial }
     }
@@ -52,9 +52,8 @@ impl AnswerRules {
             Answer::Get(_) | Answer::Write(_) | Answer::OpenSession(_) | Answer::Error(_) => return Ok(answer),
             Answer::BatchGet(reply) => reply.encoded_len(),
             Answer::Batch(reply) => reply.encoded_len(),
-            Answer::DeleteRange(reply) => reply.encoded_len(),
-            Answer::Scan(reply) => reply.encoded_len(),
-            Answer::Count(reply) => reply.encoded_len(),
+            Answer::Transact(reply) | Answer::Verify(reply) => reply.encoded_len(),
+            answer => answer.encoded_len(),
         };
         let (bytes, limit) = (bytes as u64, self.bytes_max);
         if bytes <= limit {
@@ -63,7 +62,7 @@ impl AnswerRules {
         Ok(match answer {
             Answer::BatchGet(reply) if self.partial => Answer::BatchGet(leave_out_rows(reply, bytes - limit)),
             Answer::BatchGet(_) => return Err(query::answer_too_large(bytes, limit)),
-            Answer::Batch(reply) => Answer::Batch(leave_out_previous(reply, bytes - limit)),
+            answer @ (Answer::Batch(_) | Answer::Transact(_)) => leave_out_previous(answer, bytes - limit),
             Answer::DeleteRange(reply) => Answer::DeleteRange(v1::DeleteRangeReply { infos: Vec::new(), ..reply }),
             Answer::Count(reply) => Answer::Count(v1::CountReply { reads: Vec::new(), ..reply }),
             _ => {
@@ -96,7 +95,7 @@ fn leave_out_rows(mut reply: v1::BatchGetReply, excess: u64) -> v1::BatchGetRepl
 
 /// Leaves out previous rows, from the end, until the reply is `excess` bytes smaller. If that is not enough, only the
 /// first item keeps its `info`.
-fn leave_out_previous(mut reply: v1::BatchReply, excess: u64) -> v1::BatchReply {
+fn leave_out_previous(mut reply: Answer, excess: u64) -> Answer {
     let mut saved = 0;
     for write in writes_of(&mut reply) {
         if saved >= excess {
@@ -115,12 +114,17 @@ fn leave_out_previous(mut reply: v1::BatchReply, excess: u64) -> v1::BatchReply 
 }
 
 /// The answers to the single writes of a batch or a transaction, without those that failed, the last one first.
-fn writes_of(reply: &mut v1::BatchReply) -> impl Iterator<Item = &mut v1::WriteReply> {
-    let of_batch = reply.items.iter_mut().rev().filter_map(|item| match &mut item.result {
+fn writes_of(answer: &mut Answer) -> impl Iterator<Item = &mut v1::WriteReply> {
+    let (items, writes): (&mut [_], &mut [_]) = match answer {
+        Answer::Batch(reply) => (&mut reply.items, &mut []),
+        Answer::Transact(reply) => (&mut [], &mut reply.writes),
+        _ => Default::default(),
+    };
+    let of_batch = items.iter_mut().filter_map(|item| match &mut item.result {
         Some(batch_item_reply::Result::Write(write)) => Some(write),
         _ => None,
     });
-    of_batch.chain(reply.transaction.iter_mut().flat_map(|transaction| transaction.writes.iter_mut().rev()))
+    of_batch.chain(writes).rev()
 }
 
 #[cfg(test)]
@@ -140,7 +144,7 @@ mod tests {
     }
 
     fn size(answer: &Answer) -> usize {
-        v1::Reply { id: u64::MAX, result: Some(answer.clone()) }.encoded_len()
+        meridian_proto::op::Reply { id: u64::MAX, result: Some(answer.clone()) }.encoded_len()
     }
 
     /// Every operation, with whether it writes.
@@ -205,8 +209,8 @@ mod tests {
         for (count, bytes, returned) in [(9, 1 << 20, 3), (100_000, 1, 0)] {
             let answer = rules.check(Ok(batch(count, bytes))).unwrap();
             assert!(size(&answer) <= 4 << 20);
-            let Answer::Batch(mut reply) = answer else { unreachable!() };
-            assert!(reply.applied && reply.items.len() == count);
+            assert!(matches!(&answer, Answer::Batch(reply) if reply.applied && reply.items.len() == count));
+            let mut reply = answer;
             let left_out = |write: &v1::WriteReply| write.previous_left_out && write.previous.is_none();
             assert_eq!(writes_of(&mut reply).filter(|write| !left_out(write)).count(), returned);
         }

@@ -1,15 +1,9 @@
 //! gRPC calls, from the connection to the service that answers them.
 //!
-//! hyper reads HTTP/2 requests from the connection, and tonic decodes them and calls the service. Other nodes connect
-//! to the same port; their connections carry frames and not HTTP/2.
-//!
-//! Frequent calls skip tonic. Its part of a unary call (a router, layers, streams of one message in buffers of 8 KiB,
-//! four boxes) takes as much time as the read of a row. So if a call reads or writes rows by key and its message has
-//! arrived in one piece, it is decoded, answered and encoded here. Scans are answered here too, with the rows as the
-//! bytes that were packed for them. All other calls go to tonic, together with the part of the body that was read here.
+//! hyper reads HTTP/2 requests from the connection. Calls of `Kv` with one message go to [`KvService::call`], all others
+//! to tonic. Other nodes connect to the same port; their connections carry frames and not HTTP/2.
 //!
 //! Invariants:
-//! * an answer is the same whether tonic or this module made it;
 //! * each call passes [`Process::admit_call`](super::Process::admit_call) before its body is read;
 //! * a connection has the limits in `newcomers` until its client is recognized.
 
@@ -17,38 +11,24 @@ use super::{
     KEEPALIVE_EVERY,
     access::Origin,
     internode,
-    kv::{self, Direct, KvService},
+    kv::{self, KvService},
+    kv_methods::{self, Method},
     lifecycle::Stage,
     listen::{Caller, Connection, Opened},
     needs,
     newcomers::Expired,
+    response::ResponseBody,
 };
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures_util::{StreamExt as _, stream};
-use hyper::{
-    HeaderMap, Request, Response,
-    body::{Body as _, Frame, Incoming},
-    header::{CONTENT_TYPE, HeaderName, HeaderValue},
-    server::conn::http2,
-    service::service_fn,
-};
+use hyper::{Request, Response, body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use meridian_env as env;
-use meridian_proto::{HTTP2_FRAME_BYTES, v1};
+use meridian_proto::{HTTP2_FRAME_BYTES, status_of};
 use meridian_telemetry::traces::Span;
 use meridian_tls::Stream;
-use prost::Message;
-use std::{
-    convert::Infallible,
-    io,
-    pin::{Pin, pin},
-    sync::Arc,
-    task::{Context, Poll},
-    time::Duration,
-};
-use tokio::{net::TcpStream, sync::OwnedSemaphorePermit, time::timeout};
+use std::{convert::Infallible, io, pin::pin, sync::Arc, time::Duration};
+use tokio::{net::TcpStream, time::timeout};
 use tonic::{Status, body::Body, codegen::Service as _, service::Routes};
-use v1::reply::Result as Answer;
 
 /// Bytes that a client can send before they are read: on one stream, and on a whole connection.
 const WINDOW_BYTES: (u32, u32) = (1 << 20, 8 << 20);
@@ -63,10 +43,6 @@ const GIVEN_UP_MAX: usize = 16_384;
 /// How long a connection lasts after the node has told its client to leave. Some answers are streams that would never
 /// end.
 const LAST_ANSWERS_MAX: Duration = Duration::from_secs(1);
-const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
-/// Length of the head of each gRPC message: one byte that says whether the message is compressed, and four with its
-/// length.
-const HEAD_BYTES: usize = 5;
 
 /// Accepts connections until the node stops. Each connection is served by a task of its own, which ends with the
 /// connection, even if that is later.
@@ -166,8 +142,8 @@ async fn answer(
     routes: Routes,
     origin: Arc<Origin>,
     request: Request<Incoming>,
-) -> Result<Response<Reply>, Infallible> {
-    let (mut head, mut body) = request.into_parts();
+) -> Result<Response<ResponseBody>, Infallible> {
+    let (mut head, body) = request.into_parts();
     if kv.0.lifecycle.is(Stage::Starting) {
         Box::pin(kv.0.lifecycle.started(head.uri.path())).await;
     }
@@ -176,152 +152,22 @@ async fn answer(
     }
     let sender = match kv.0.admit_call(&origin, &head) {
         Ok(sender) => sender,
-        Err(error) => return Ok(kv::refused(head.uri.path(), error).into_http()),
+        Err(error) => return Ok(kv_methods::refused(head.uri.path(), error).into_http()),
     };
-    let mut read = None;
-    if let Some(method) = kv::direct_method(head.uri.path())
-        && !head.headers.contains_key("grpc-encoding")
-    {
-        read = next_data(&mut body).await;
-        if let Some(Ok(asked)) = read.as_ref().and_then(whole_message).map(method) {
-            while next_data(&mut body).await.is_some() {}
-            let deadline = kv.deadline(&head.headers);
-            let mut op = match asked {
-                Direct::One(op) => op,
-                Direct::Pages { scan, all } => {
-                    let pages = Box::pin(kv.pages(sender, deadline, scan, all)).await;
-                    return Ok(pages.map(|pages| Reply::Routed(pages, None)));
-                }
-            };
-            let answer = Box::pin(kv.answer(&sender, deadline, &mut op)).await;
-            return Ok(answer.map_or_else(Status::into_http, |answer| encoded(&kv, &answer)));
-        }
-    }
     let turn = origin.newcomer.begin_call().await;
+    if let Some(method) = Method::at(head.uri.path()) {
+        return Ok(Box::pin(kv.call(method, sender, &head, body)).await.unwrap_or_else(Status::into_http));
+    }
     head.extensions.insert(sender);
     let uri = head.uri.clone();
-    let request = Request::from_parts(head, Body::new(PartlyRead { read, rest: body }));
-    let answer = Box::pin(routed(routes, request)).await;
-    Ok(kv.0.lifecycle.end_when_closing(uri.path(), answer).map(|body| Reply::Routed(body, turn)))
+    let answer = Box::pin(routed(routes, Request::from_parts(head, Body::new(body)))).await;
+    Ok(kv.0.lifecycle.end_when_closing(uri.path(), answer).map(|body| ResponseBody::Stream(body, turn)))
 }
 
 /// Calls tonic, limited by the caller's timeout.
 async fn routed(mut routes: Routes, request: Request<Body>) -> Response<Body> {
-    let (patience, path) = (kv::grpc_timeout(request.headers()), request.uri().path().to_owned());
+    let patience = kv::grpc_timeout(request.headers());
     let answer = async { routes.call(request).await.unwrap_or_else(|never| match never {}) };
-    let answer = match patience {
-        None => answer.await,
-        Some(patience) => match timeout(patience, answer).await {
-            Ok(answer) => answer,
-            Err(_late) => kv::deadline_passed(&path).into_http(),
-        },
-    };
-    let refused = Status::from_header_map(answer.headers()).and_then(|status| kv::unreadable(&path, &status));
-    refused.map_or(answer, Status::into_http)
-}
-
-/// The next piece of a body. `None`: the body has ended, or the caller has left.
-async fn next_data(body: &mut Incoming) -> Option<Bytes> {
-    loop {
-        if body.is_end_stream() {
-            return None;
-        }
-        let frame = std::future::poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await?.ok()?;
-        if let Ok(data) = frame.into_data() {
-            return Some(data);
-        }
-    }
-}
-
-/// The message in a piece of a body, if the piece holds exactly one message that is not compressed.
-fn whole_message(piece: &Bytes) -> Option<Bytes> {
-    let mut head = piece.get(..HEAD_BYTES)?;
-    let (compressed, length) = (head.get_u8(), head.get_u32() as usize);
-    (compressed == 0 && piece.len() == HEAD_BYTES + length).then(|| piece.slice(HEAD_BYTES..))
-}
-
-/// The response with the message of one answer.
-fn encoded(kv: &KvService, answer: &Answer) -> Response<Reply> {
-    let message = match answer {
-        Answer::Get(reply) => message(reply),
-        Answer::Write(reply) => message(reply),
-        Answer::BatchGet(reply) => message(reply),
-        Answer::Batch(reply) => message(reply),
-        _ => return kv::unexpected().into_http(),
-    };
-    let mut response = Response::new(Reply::Message(kv.count_bytes(message)));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-    response
-}
-
-fn message(reply: &impl Message) -> Bytes {
-    let length = reply.encoded_len();
-    let mut message = BytesMut::with_capacity(HEAD_BYTES + length);
-    message.put_u8(0);
-    message.put_u32(length as u32);
-    reply.encode(&mut message).expect("there is room for it");
-    message.freeze()
-}
-
-/// The body of a response.
-#[derive(Default)]
-enum Reply {
-    /// One message. The trailers follow.
-    Message(Bytes),
-    /// The trailers, with the status OK.
-    Trailers,
-    #[default]
-    End,
-    /// A body that tonic or a scan has made. The call of a stranger is counted until the body has ended.
-    Routed(Body, #[expect(dead_code, reason = "the call is counted while it exists")] Option<OwnedSemaphorePermit>),
-}
-
-impl hyper::body::Body for Reply {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let (frame, then) = match &mut *self {
-            Self::Message(message) => (Frame::data(std::mem::take(message)), Self::Trailers),
-            Self::Trailers => {
-                let mut trailers = HeaderMap::with_capacity(1);
-                trailers.insert(GRPC_STATUS, HeaderValue::from_static("0"));
-                (Frame::trailers(trailers), Self::End)
-            }
-            Self::End => return Poll::Ready(None),
-            Self::Routed(body, _) => return Pin::new(body).poll_frame(cx),
-        };
-        *self = then;
-        Poll::Ready(Some(Ok(frame)))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        match self {
-            Self::Message(_) | Self::Trailers => false,
-            Self::End => true,
-            Self::Routed(body, _) => body.is_end_stream(),
-        }
-    }
-}
-
-/// The body of a request whose first piece has been read already.
-struct PartlyRead {
-    read: Option<Bytes>,
-    rest: Incoming,
-}
-
-impl hyper::body::Body for PartlyRead {
-    type Data = Bytes;
-    type Error = hyper::Error;
-
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        match self.read.take() {
-            Some(read) => Poll::Ready(Some(Ok(Frame::data(read)))),
-            None => Pin::new(&mut self.rest).poll_frame(cx),
-        }
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.read.is_none() && self.rest.is_end_stream()
-    }
+    let Some(patience) = patience else { return answer.await };
+    timeout(patience, answer).await.unwrap_or_else(|_late| status_of(&kv::deadline_passed()).into_http())
 }

@@ -12,7 +12,7 @@ use meridian_client::query;
 use meridian_kv as kv;
 use meridian_node::config::Limits;
 use meridian_placement::Keyspace;
-use meridian_proto::v1;
+use meridian_proto::{op::Op, v1};
 
 /// The rules that requests for one keyspace are checked against.
 #[derive(Clone, Copy)]
@@ -134,35 +134,27 @@ impl<'a> Rules<'a> {
     ///
     /// # Errors
     /// When the request is wrong in itself, with the outcome "not applied".
-    pub(crate) fn write(&self, op: v1::request::Op, tokens: Option<Tokens>) -> Result<Option<kv::Write>, Error> {
-        use v1::request::Op;
-        query::check_write(&op).map_err(|error| error.outcome(Outcome::NotApplied))?;
-        let (op, session) = match op {
-            Op::Put(mut put) => {
-                let session = put.session.take();
-                (self.put(put).map(kv::Op::Single), session)
+    pub(crate) fn write(&self, mut op: Op, tokens: Option<Tokens>) -> Result<Option<kv::Write>, Error> {
+        query::check_op(&op).map_err(|error| error.outcome(Outcome::NotApplied))?;
+        let session = op.session_mut().and_then(Option::take);
+        let op = match op {
+            Op::Put(put) => self.put(put).map(kv::Op::Single),
+            Op::Delete(delete) => self.delete(delete).map(kv::Op::Single),
+            Op::CompareAndSet(cas) => self.compare_and_set(cas).map(kv::Op::Single),
+            Op::Increment(increment) => self.increment(increment).map(kv::Op::Single),
+            Op::Transact(transact) => self.transaction(transact.request).map(Box::new).map(kv::Op::Transaction),
+            Op::Write(batch) => self.batch(batch.items),
+            Op::DeleteRange(delete) => {
+                self.span(delete.range.as_ref()).map(|span| kv::Op::DeleteRange { span, tokens, versioned: false })
             }
-            Op::Delete(mut delete) => {
-                let session = delete.session.take();
-                (self.delete(delete).map(kv::Op::Single), session)
-            }
-            Op::CompareAndSet(mut cas) => {
-                let session = cas.session.take();
-                (self.compare_and_set(cas).map(kv::Op::Single), session)
-            }
-            Op::Increment(mut increment) => {
-                let session = increment.session.take();
-                (self.increment(increment).map(kv::Op::Single), session)
-            }
-            Op::Write(v1::BatchRequest { transaction: Some(transaction), session, .. }) => {
-                (self.transaction(transaction).map(|transaction| kv::Op::Transaction(Box::new(transaction))), session)
-            }
-            Op::Write(batch) => (self.batch(batch.items), batch.session),
-            Op::DeleteRange(range) => {
-                let span = self.span(range.range.as_ref());
-                (span.map(|span| kv::Op::DeleteRange { span, tokens, versioned: false }), range.session)
-            }
-            Op::Get(_) | Op::BatchGet(_) | Op::Scan(_) | Op::Count(_) | Op::OpenSession(_) => return Ok(None),
+            // Reads are executed by `Call::gets` and `Call::other`.
+            Op::Get(_)
+            | Op::BatchGet(_)
+            | Op::Scan(_)
+            | Op::Count(_)
+            | Op::Verify(_)
+            | Op::Watch(_)
+            | Op::OpenSession(_) => return Ok(None),
         };
         let checked = || Ok(kv::Write { session: session_of(session)?, op: op? });
         checked().map(Some).map_err(|error: Error| error.outcome(Outcome::NotApplied))
@@ -278,7 +270,7 @@ mod tests {
             let puts = [v1::PutRequest { condition, ..first }, second];
             let items = puts.map(|put| v1::BatchItem { op: Some(v1::batch_item::Op::Put(put)) }).to_vec();
             let batch = v1::BatchRequest { items, ..Default::default() };
-            rules.write(v1::request::Op::Write(batch), None).map(|_| ()).map_err(|error| error.reason)
+            rules.write(Op::Write(batch), None).map(|_| ()).map_err(|error| error.reason)
         };
         assert_eq!(batch([400, 600], None), Ok(()));
         assert_eq!(batch([400, 601], None), Err(Reason::BatchTooLarge));

@@ -25,16 +25,17 @@ use meridian_base::{
 };
 use meridian_client::{
     consistency::ReadLevel,
-    query,
     token::{Seen, SessionToken},
 };
 use meridian_kv as kv;
 use meridian_node::{Node, Partition, ResponseBudget, config::Limits};
-use meridian_proto::v1;
+use meridian_proto::{
+    op::{self, Answer, Op},
+    v1,
+};
 use meridian_telemetry::{self as telemetry, traces::Span};
 use std::sync::Arc;
 use tokio::time::Instant;
-use v1::{reply::Result as Answer, request::Op};
 
 /// Executes requests on this node's replicas.
 #[derive(Clone)]
@@ -59,7 +60,7 @@ pub(super) struct Call<'a> {
 
 impl Executor {
     /// Answers a request that names its partition.
-    pub(crate) async fn execute(&self, request: v1::Request, deadline: Instant) -> Result<Answer, Error> {
+    pub(crate) async fn execute(&self, request: op::Request, deadline: Instant) -> Result<Answer, Error> {
         let mut answers = self.execute_alike(&mut vec![request], deadline).await;
         answers.pop().expect("one answer at least")
     }
@@ -69,7 +70,7 @@ impl Executor {
     /// would make the message too large.
     pub(crate) async fn execute_alike(
         &self,
-        requests: &mut Vec<v1::Request>,
+        requests: &mut Vec<op::Request>,
         deadline: Instant,
     ) -> Vec<Result<Answer, Error>> {
         let is_write = is_write(requests.first().and_then(|request| request.op.as_ref()));
@@ -91,17 +92,17 @@ impl Executor {
     }
 
     /// Waits for changes in the partition that the request names.
-    pub(crate) async fn watch(&self, request: Box<v1::Request>, deadline: Instant) -> Result<Answer, Error> {
-        let call = self.call(Some(&request), deadline)?.ok_or_else(unknown_op)?;
+    pub(crate) async fn watch(&self, request: Box<op::Request>, deadline: Instant) -> Result<Answer, Error> {
+        let call = self.call(Some(&request), deadline)?.ok_or_else(op::unknown)?;
         let tokens = convert::tokens_of(request.route.and_then(|route| route.tokens));
-        let Some(Op::Scan(scan)) = request.op else { return Err(unknown_op()) };
-        call.changes(scan, tokens).await.map(Answer::Scan)
+        let Some(Op::Watch(watch)) = request.op else { return Err(op::unknown()) };
+        call.changes(watch, tokens).await.map(Answer::Scan)
     }
 
     /// Checks what is the same for all requests that are like this one. `None` if it opens a session, which needs no
     /// partition.
-    fn call(&self, request: Option<&v1::Request>, deadline: Instant) -> Result<Option<Call<'_>>, Error> {
-        let op = request.and_then(|request| request.op.as_ref()).ok_or_else(unknown_op)?;
+    fn call(&self, request: Option<&op::Request>, deadline: Instant) -> Result<Option<Call<'_>>, Error> {
+        let op = request.and_then(|request| request.op.as_ref()).ok_or_else(op::unknown)?;
         let began = Instant::now();
         if began >= deadline {
             return Err(Error::new(Reason::DeadlineExceeded, "the deadline had passed when the request was looked at"));
@@ -118,7 +119,7 @@ impl Executor {
         let id = PartitionId(route.partition);
         let partition = self.node.partition(id).ok_or_else(|| self.not_here(id))?;
         let map = self.node.routing().map();
-        let name = keyspace_of(op);
+        let name = op.keyspace();
         let keyspace = map.keyspace_by_name(name).ok_or_else(|| keyspace_unknown(name))?;
         let belongs = map.partition(id).is_some_and(|partition| partition.keyspace == keyspace.id);
         if !belongs {
@@ -143,49 +144,20 @@ impl Executor {
 
 /// Whether two requests can be executed together: both read single rows of the same partition with the same options, or
 /// both write to the same partition.
-pub(crate) fn alike(one: &v1::Request, other: &v1::Request) -> bool {
+pub(crate) fn alike(one: &op::Request, other: &op::Request) -> bool {
     let (Some(route), Some(other_route)) = (&one.route, &other.route) else { return false };
     let (Some(op), Some(other_op)) = (&one.op, &other.op) else { return false };
     route.partition == other_route.partition
-        && keyspace_of(op) == keyspace_of(other_op)
+        && op.keyspace() == other_op.keyspace()
         && match (op, other_op) {
             (Op::Get(get), Op::Get(other)) => get.options == other.options,
-            (op, other) => is_write(Some(op)) && is_write(Some(other)),
+            (op, other) => op.is_write() && other.is_write(),
         }
 }
 
-/// Whether the request can change rows.
+/// Whether a request with this operation can change rows.
 pub(crate) fn is_write(op: Option<&Op>) -> bool {
-    match op {
-        Some(
-            Op::Put(_) | Op::Delete(_) | Op::CompareAndSet(_) | Op::Increment(_) | Op::Write(_) | Op::DeleteRange(_),
-        ) => true,
-        Some(Op::Get(_) | Op::BatchGet(_) | Op::Scan(_) | Op::Count(_) | Op::OpenSession(_)) | None => false,
-    }
-}
-
-/// The name of a request's method, as a label of metrics.
-pub(crate) fn method(op: Option<&Op>) -> &'static str {
-    match op {
-        Some(Op::Get(_)) => "Get",
-        Some(Op::BatchGet(v1::BatchGetRequest { verify: Some(_), .. })) => "Transact",
-        Some(Op::BatchGet(_)) => "BatchGet",
-        Some(Op::Put(_)) => "Put",
-        Some(Op::Delete(_)) => "Delete",
-        Some(Op::CompareAndSet(_)) => "CompareAndSet",
-        Some(Op::Increment(_)) => "Increment",
-        Some(Op::Write(v1::BatchRequest { transaction: Some(_), .. })) => "Transact",
-        Some(Op::Write(_)) => "Write",
-        Some(Op::DeleteRange(_)) => "DeleteRange",
-        Some(Op::Scan(_)) => "Scan",
-        Some(Op::Count(_)) => "Count",
-        Some(Op::OpenSession(_)) => "OpenSession",
-        None => "Unknown",
-    }
-}
-
-pub(crate) fn unknown_op() -> Error {
-    Error::field("op", "the request is empty or of a kind that this server does not know")
+    op.is_some_and(Op::is_write)
 }
 
 pub(crate) fn keyspace_unknown(name: &str) -> Error {
@@ -193,27 +165,9 @@ pub(crate) fn keyspace_unknown(name: &str) -> Error {
     Error::new(Reason::KeyspaceUnknown, message).with("keyspace", name).in_field("keyspace")
 }
 
-/// Name of the keyspace that a request is for.
-pub(crate) fn keyspace_of(op: &Op) -> &str {
-    let name = match op {
-        Op::Get(get) => &get.keyspace,
-        Op::BatchGet(get) => &get.keyspace,
-        Op::Put(put) => &put.keyspace,
-        Op::Delete(delete) => &delete.keyspace,
-        Op::CompareAndSet(cas) => &cas.keyspace,
-        Op::Increment(increment) => &increment.keyspace,
-        Op::Write(batch) => &batch.keyspace,
-        Op::DeleteRange(range) => &range.keyspace,
-        Op::Scan(scan) => &scan.keyspace,
-        Op::Count(count) => &count.keyspace,
-        Op::OpenSession(_) => "",
-    };
-    query::keyspace_name(name)
-}
-
 impl Call<'_> {
     /// Answers the first requests, removes them, and returns one answer for each, in order.
-    async fn answer(&self, requests: &mut Vec<v1::Request>) -> Vec<Result<Answer, Error>> {
+    async fn answer(&self, requests: &mut Vec<op::Request>) -> Vec<Result<Answer, Error>> {
         let first = requests.first().and_then(|request| request.op.as_ref());
         if let Some(Op::Get(_)) = first {
             return self.gets(requests).await;
@@ -225,19 +179,18 @@ impl Call<'_> {
         vec![Box::pin(self.other(requests.remove(0))).await]
     }
 
-    /// Executes a batch read, a scan or a count.
-    async fn other(&self, request: v1::Request) -> Result<Answer, Error> {
+    /// Executes a read that is not a get.
+    async fn other(&self, request: op::Request) -> Result<Answer, Error> {
         let tokens = convert::tokens_of(request.route.and_then(|route| route.tokens));
-        match request.op.ok_or_else(unknown_op)? {
-            Op::BatchGet(v1::BatchGetRequest { verify: Some(checks), options, .. }) => {
-                self.verify(checks, options).await.map(Answer::BatchGet)
-            }
+        match request.op.ok_or_else(op::unknown)? {
+            Op::Verify(verify) => self.verify(verify.request, verify.options).await.map(Box::new).map(Answer::Verify),
             Op::BatchGet(get) => self.batch_get(get).await.map(Answer::BatchGet),
             // Boxed, because it waits for long, and the state of the others would wait with it.
-            Op::Scan(scan) if scan.changes.is_some() => Box::pin(self.changes(scan, tokens)).await.map(Answer::Scan),
+            Op::Watch(watch) => Box::pin(self.changes(watch, tokens)).await.map(Answer::Scan),
             Op::Scan(scan) => self.scan(scan, tokens).await.map(Answer::Scan),
             Op::Count(count) => self.count(count, tokens).await.map(Answer::Count),
-            _ => unreachable!("single rows, writes and sessions are answered elsewhere"),
+            // Gets, writes and sessions do not come here.
+            op => Err(Error::new(Reason::Internal, format!("replicas cannot execute {}", op.facts().method))),
         }
     }
 

@@ -13,18 +13,21 @@ use meridian_base::{
     key::NodeId,
 };
 use meridian_client::{
-    router::{Caller, Question},
+    router::{Caller, Outgoing, Question},
     routing::Routing,
 };
 use meridian_node::SMALL_RESPONSE_BYTES;
-use meridian_proto::v1::{self, reply::Result as Answer, request::Op};
+use meridian_proto::{
+    op::{self, Answer, Op},
+    v1,
+};
 use meridian_telemetry::traces::{self, Span};
 use meridian_transport::{Kind, endpoint::CallError};
 use prost::Message as _;
 use tokio::time::Instant;
 
 /// The trace to which a request belongs, with the headers of W3C Trace Context. It follows the request in the same
-/// bytes. As [`v1::Request`] has no fields with these numbers, nodes that know nothing of traces skip it.
+/// bytes. As [`op::Request`] has no fields with these numbers, nodes that know nothing of traces skip it.
 #[derive(Clone, PartialEq, prost::Message)]
 struct TraceHeaders {
     #[prost(string, tag = "1000")]
@@ -50,8 +53,12 @@ pub(crate) struct Forwarder {
 
 impl Caller for Forwarder {
     async fn call(&self, to: NodeId, question: Question<'_>, deadline: Instant) -> Result<v1::Reply, Error> {
+        question.send_by(self, to, deadline).await
+    }
+
+    async fn send(&self, to: NodeId, request: Outgoing<'_>, deadline: Instant) -> Result<op::Reply, Error> {
         let node = &self.executor.node;
-        let mut request = question.to_request(deadline);
+        let mut request = request.to_request(deadline);
         if to == node.id() {
             // Boxed here once. Otherwise each future that waits for this would hold its state, and move it for every
             // call.
@@ -61,7 +68,9 @@ impl Caller for Forwarder {
         if !answers.has_room() {
             // This node's own replicas do the same when answers take too much memory.
             match &mut request.op {
-                Some(Op::Scan(scan)) => scan.page_bytes = SMALL_RESPONSE_BYTES as u32,
+                Some(Op::Scan(v1::ScanRequest { page_bytes, .. }) | Op::Watch(op::Watch { page_bytes, .. })) => {
+                    *page_bytes = SMALL_RESPONSE_BYTES as u32
+                }
                 Some(Op::BatchGet(_)) => {
                     if let Some(small) = Box::pin(self.read_small_batch(to, &request, deadline)).await? {
                         return Ok(small);
@@ -71,7 +80,7 @@ impl Caller for Forwarder {
                 _ => {}
             }
         }
-        let body = self.send(to, &request, deadline).await?;
+        let body = self.forward(to, &request, deadline).await?;
         // Other large answers can have arrived since the room was checked.
         if !is_write && body.len() as u64 > 2 * SMALL_RESPONSE_BYTES && !answers.has_room() {
             return Err(answers.overloaded());
@@ -103,7 +112,7 @@ impl Caller for Forwarder {
 
 impl Forwarder {
     /// Sends a request to another node. Returns the encoded reply.
-    async fn send(&self, to: NodeId, request: &v1::Request, deadline: Instant) -> Result<Bytes, Error> {
+    async fn forward(&self, to: NodeId, request: &op::Request, deadline: Instant) -> Result<Bytes, Error> {
         let patience = deadline.saturating_duration_since(Instant::now());
         let mut body = request.encode_to_vec();
         if let Some((traceparent, tracestate)) = Span::headers() {
@@ -119,9 +128,9 @@ impl Forwarder {
     async fn read_small_batch(
         &self,
         to: NodeId,
-        request: &v1::Request,
+        request: &op::Request,
         deadline: Instant,
-    ) -> Result<Option<v1::Reply>, Error> {
+    ) -> Result<Option<op::Reply>, Error> {
         let mut request = request.clone();
         if let Some(Op::BatchGet(get)) = &mut request.op {
             get.partial = true;
@@ -130,7 +139,7 @@ impl Forwarder {
                 asked => asked.min(SMALL_RESPONSE_BYTES),
             };
         }
-        let body = self.send(to, &request, deadline).await?;
+        let body = self.forward(to, &request, deadline).await?;
         if body.len() as u64 > 2 * SMALL_RESPONSE_BYTES {
             return Ok(None);
         }
@@ -140,8 +149,8 @@ impl Forwarder {
     }
 }
 
-fn decode_reply(from: NodeId, body: Bytes, is_write: bool) -> Result<v1::Reply, Error> {
-    v1::Reply::decode(body).map_err(|error| {
+fn decode_reply(from: NodeId, body: Bytes, is_write: bool) -> Result<op::Reply, Error> {
+    op::Reply::decode(body).map_err(|error| {
         let mut unreadable = Error::new(Reason::Unreachable, format!("node {from} sent an unreadable answer: {error}"));
         unreadable.outcome = is_write.then_some(Outcome::Unknown);
         unreadable
@@ -149,8 +158,8 @@ fn decode_reply(from: NodeId, body: Bytes, is_write: bool) -> Result<v1::Reply, 
 }
 
 /// The answer as a reply to the request of this id.
-pub(crate) fn reply_of(id: u64, answer: Result<Answer, Error>) -> v1::Reply {
-    v1::Reply { id, result: Some(answer.unwrap_or_else(|error| Answer::Error(v1::Error::from(&error)))) }
+pub(crate) fn reply_of(id: u64, answer: Result<Answer, Error>) -> op::Reply {
+    op::Reply { id, result: Some(answer.unwrap_or_else(|error| Answer::Error(v1::Error::from(&error)))) }
 }
 
 fn unanswered(to: NodeId, error: CallError, is_write: bool) -> Error {

@@ -53,7 +53,7 @@ impl HealthService {
     fn status(&self, service: &str) -> ServingStatus {
         const SERVICES: [&str; 4] = [
             "",
-            <v1::kv_server::KvServer<super::kv::KvService> as NamedService>::NAME,
+            v1::kv_server::SERVICE_NAME,
             <v1::topology_server::TopologyServer<super::topology::TopologyService> as NamedService>::NAME,
             <v1::admin_server::AdminServer<super::admin::AdminService> as NamedService>::NAME,
         ];

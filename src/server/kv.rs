@@ -1,47 +1,92 @@
 //! The `Kv` service: unary calls, streamed scans, and the pipeline that the client library uses.
 //!
 //! Its methods only translate between gRPC and the [`Responder`](super::Responder), which answers all requests.
+//!
+//! The service does not use the server that tonic generates. tonic's part of a unary call (a router, layers, streams of one
+//! message in buffers of 8 KiB, four boxes) takes as much time as the read of a row.
 
 use super::{
     Process,
     access::Sender,
-    executor::is_write,
-    methods::methods,
-    pipeline,
+    kv_methods::{Method, damaged, refused, unreadable},
+    message, pipeline,
     responder::{patience, refuse_internal},
+    response::{self, ResponseBody},
     row_watch,
 };
 use axum::{extract, routing};
 use bytes::Bytes;
 use futures_util::{FutureExt as _, Stream, StreamExt as _, future};
-use hyper::HeaderMap;
+use http::{Response, request::Parts};
+use hyper::{HeaderMap, body::Incoming};
 use meridian_base::{
     error::{Error, Outcome, Reason},
     key::NodeId,
 };
 use meridian_proto::{
     batch::{Replies, Requests},
+    op::{Answer, Op},
     rows, status_of, stream, v1,
 };
 use prost::{DecodeError, Message as _};
-use std::{pin::Pin, sync::Arc, time::Duration};
-use tokio::time::Instant;
-use tonic::{Code, Request, Response, Status, Streaming, body::Body, codec::Codec as _, metadata::MetadataMap};
+use std::{sync::Arc, time::Duration};
+use tokio::time::{Instant, timeout_at};
+use tonic::{Status, Streaming, body::Body, codec::Codec as _};
 use tonic_prost::ProstCodec;
-use v1::{kv_server::Kv, reply::Result as Answer, request::Op};
-
-type ScanStreamStream = Pin<Box<dyn Stream<Item = Result<v1::ScanReply, Status>> + Send>>;
-type WatchRowsStream = Pin<Box<dyn Stream<Item = Result<v1::WatchRowsReply, Status>> + Send>>;
-type PipelineStream = Pin<Box<dyn Stream<Item = Result<Replies, Status>> + Send>>;
 
 /// The service.
 #[derive(Clone)]
 pub(crate) struct KvService(pub(crate) Arc<Process>);
 
 impl KvService {
-    /// Answers a unary call. `op` is empty afterwards.
+    /// Reads the message of a call, and answers it.
+    pub(super) async fn call(
+        &self,
+        method: Method<'_>,
+        sender: Sender,
+        head: &Parts,
+        mut body: Incoming,
+    ) -> Result<Response<ResponseBody>, Status> {
+        let (path, bytes_max) = (head.uri.path(), self.0.message_bytes_max());
+        let asked = grpc_timeout(&head.headers);
+        let end = Instant::now() + patience(asked, Duration::MAX);
+        let message = timeout_at(end, message::read(&mut body, bytes_max)).await;
+        let message = message.map_err(|_late| refused(path, deadline_passed()))?;
+        let message = message.map_err(|why| unreadable(path, why, bytes_max))?;
+        // The default of the node does not include the time in which a slow client sends its message.
+        let deadline = if asked.is_some() { end } else { Instant::now() + patience(None, self.0.deadline_default) };
+        let damaged = |error: DecodeError| damaged(path, error);
+        // All but plain operations are boxed, so that the future of a put or a get stays small.
+        let streamed = match method {
+            Method::Op(name, decode) => match &mut decode(message).map_err(damaged)? {
+                Op::Scan(scan) => Box::pin(self.pages(sender, deadline, std::mem::take(scan), false)).await,
+                op => {
+                    let answer = self.answer(&sender, deadline, op).await?;
+                    return Ok(response::of_message(self.count_bytes(answer.to_response(name))));
+                }
+            },
+            Method::Lease => {
+                let request = v1::LeaseRequest::decode(message).map_err(damaged)?;
+                let reply =
+                    Box::pin(self.lease(&sender, deadline, request)).await.map_err(|error| status_of(&error))?;
+                return Ok(response::of_message(stream::framed(&reply)));
+            }
+            Method::ScanStream => {
+                let scan = v1::ScanRequest::decode(message).map_err(damaged)?;
+                Box::pin(self.pages(sender, deadline, scan, true)).await
+            }
+            Method::WatchRows => {
+                let request = v1::WatchRowsRequest::decode(message).map_err(damaged)?;
+                let replies = Box::pin(row_watch::watch_rows(Arc::clone(&self.0), sender, request)).await?;
+                stream::response_of(replies.map(|reply| reply.map(|reply| vec![reply.encode_to_vec().into()])))
+            }
+        };
+        Ok(self.0.lifecycle.end_when_closing(path, streamed).map(|body| ResponseBody::Stream(body, None)))
+    }
+
+    /// Answers an operation. `op` is empty afterwards.
     pub(super) async fn answer(&self, sender: &Sender, deadline: Instant, op: &mut Op) -> Result<Answer, Status> {
-        let (admitted, is_write) = (self.0.admit(Some(op), false), is_write(Some(op)));
+        let (admitted, is_write) = (self.0.admit(Some(op), false), op.is_write());
         let answer = match admitted.and_then(|running| self.0.check_rows(sender, Some(op), false).map(|()| running)) {
             Ok(running) => {
                 let answer = running.responder.answer_op(op, deadline).await;
@@ -54,7 +99,7 @@ impl KvService {
     }
 
     /// Counts the bytes of an answer as memory in use until they are sent.
-    pub(super) fn count_bytes(&self, answer: Bytes) -> Bytes {
+    fn count_bytes(&self, answer: Bytes) -> Bytes {
         match self.0.running() {
             Ok(running) => running.responder.node().response_budget().count(answer),
             Err(_stopped) => answer,
@@ -63,13 +108,7 @@ impl KvService {
 
     /// Answers a scan with one page, or with all pages. The rows are sent as the bytes that were packed for them, also
     /// if the caller has not asked for packed rows: both forms of the message have the same bytes for a row.
-    pub(super) async fn pages(
-        &self,
-        sender: Sender,
-        deadline: Instant,
-        mut scan: v1::ScanRequest,
-        all: bool,
-    ) -> http::Response<Body> {
+    async fn pages(&self, sender: Sender, deadline: Instant, mut scan: v1::ScanRequest, all: bool) -> Response<Body> {
         let packed = std::mem::replace(&mut scan.packed, true);
         let counts = self.clone();
         let pieces = move |page: v1::ScanReply| match packed {
@@ -110,34 +149,16 @@ impl KvService {
         }))
     }
 
-    /// The deadline of a call: from the caller's `grpc-timeout`, or else the node's default.
-    pub(super) fn deadline(&self, headers: &HeaderMap) -> Instant {
-        Instant::now() + patience(grpc_timeout(headers), self.0.deadline_default)
+    async fn lease(
+        &self,
+        sender: &Sender,
+        deadline: Instant,
+        request: v1::LeaseRequest,
+    ) -> Result<v1::LeaseReply, Error> {
+        let running = self.0.admit(None, true)?;
+        self.0.check_writes(sender)?;
+        running.responder.lease(sender.who().user, request, deadline).await
     }
-}
-
-/// A call that is answered without tonic (see `calls`).
-pub(super) enum Direct {
-    /// A call that is answered with one message.
-    One(Op),
-    /// A scan that is answered with one page, or with all pages.
-    Pages { scan: v1::ScanRequest, all: bool },
-}
-
-/// The decoder for the messages of a method that is answered without tonic. `None` for other methods.
-pub(super) fn direct_method(path: &str) -> Option<fn(Bytes) -> Result<Direct, DecodeError>> {
-    Some(match path.strip_prefix("/meridian.v1.Kv/")? {
-        "Get" => |message| v1::GetRequest::decode(message).map(Op::Get).map(Direct::One),
-        "Put" => |message| v1::PutRequest::decode(message).map(Op::Put).map(Direct::One),
-        "Delete" => |message| v1::DeleteRequest::decode(message).map(Op::Delete).map(Direct::One),
-        "CompareAndSet" => |message| v1::CompareAndSetRequest::decode(message).map(Op::CompareAndSet).map(Direct::One),
-        "Increment" => |message| v1::IncrementRequest::decode(message).map(Op::Increment).map(Direct::One),
-        "BatchGet" => |message| v1::BatchGetRequest::decode(message).map(Op::BatchGet).map(Direct::One),
-        "Write" => |message| v1::BatchRequest::decode(message).map(Op::Write).map(Direct::One),
-        "Scan" => |message| v1::ScanRequest::decode(message).map(|scan| Direct::Pages { scan, all: false }),
-        "ScanStream" => |message| v1::ScanRequest::decode(message).map(|scan| Direct::Pages { scan, all: true }),
-        _ => return None,
-    })
 }
 
 /// How long the caller waits for the answer, if its headers say so.
@@ -163,45 +184,13 @@ fn duration(text: &str) -> Option<Duration> {
     })
 }
 
-/// Whether a call can change rows.
-fn writes(path: &str) -> bool {
-    let method = path.strip_prefix("/meridian.v1.Kv/").unwrap_or_default();
-    matches!(method, "Put" | "Delete" | "CompareAndSet" | "Increment" | "Write" | "Transact" | "DeleteRange")
-}
-
-/// The status of a call that its sender may not make.
-pub(super) fn refused(path: &str, error: Error) -> Status {
-    status_of(&Error { outcome: writes(path).then_some(Outcome::NotApplied), ..error })
-}
-
 /// The error of a call whose deadline passed before there was an answer.
-pub(super) fn deadline_passed(path: &str) -> Status {
-    let error = Error::new(Reason::DeadlineExceeded, "the deadline passed before there was an answer");
-    status_of(&Error { outcome: writes(path).then_some(Outcome::Unknown), ..error })
-}
-
-/// Turns the status that tonic makes for a request it cannot read into one with the details of all our errors. Nothing
-/// was executed. `None` if the status has details already, or comes from another service.
-pub(super) fn unreadable(path: &str, status: &Status) -> Option<Status> {
-    let method = path.strip_prefix("/meridian.v1.Kv/")?;
-    if !status.details().is_empty() {
-        return None;
-    }
-    let reason = match (status.code(), method) {
-        (Code::OutOfRange, "Put" | "CompareAndSet") => Reason::ValueTooLarge,
-        (Code::OutOfRange, "BatchGet" | "Write" | "Transact") => Reason::BatchTooLarge,
-        // These have no other field that can be so long.
-        (Code::OutOfRange, _) => Reason::KeyTooLarge,
-        (Code::Internal, _) => Reason::Internal,
-        _ => return None,
-    };
-    let message = format!("the request cannot be taken: {}", status.message());
-    let error = Error::new(reason, message);
-    Some(status_of(&Error { outcome: writes(path).then_some(Outcome::NotApplied), ..error }))
+pub(super) fn deadline_passed() -> Error {
+    Error::new(Reason::DeadlineExceeded, "the deadline passed before there was an answer")
 }
 
 /// The error for an answer that does not belong to its request.
-pub(super) fn unexpected() -> Status {
+fn unexpected() -> Status {
     let error = Error::new(Reason::Internal, "the answer is not of the kind that was asked for");
     status_of(&error.outcome(Outcome::Unknown))
 }
@@ -209,135 +198,23 @@ pub(super) fn unexpected() -> Status {
 /// The method `Pipeline` of [`KvService`], as a route of its own. Its answers are sent as the bytes that were written
 /// for them; tonic would copy them.
 pub(crate) fn pipelines(process: Arc<Process>) -> routing::MethodRouter {
-    let (service, bytes_max) = (KvService(Arc::clone(&process)), process.message_bytes_max());
     routing::post(async move |request: extract::Request| {
+        let (mut head, body) = request.into_parts();
+        let pass_to = head.headers.get(stream::PASS_TO_HEADER).map(|node| node.to_str().unwrap_or_default().parse());
+        let Ok(pass_to) = pass_to.transpose() else {
+            return status_of(&Error::field(stream::PASS_TO_HEADER, "the header is not the id of a node")).into_http();
+        };
         let decoder = ProstCodec::<Replies, Requests>::default().decoder();
-        let (head, body) = request.into_parts();
-        let requests = Streaming::new_request(decoder, body, None, Some(bytes_max));
-        let requests = Request::from_parts(MetadataMap::from_headers(head.headers), head.extensions, requests);
-        match service.pipeline(requests).await {
-            Ok(replies) => stream::response_of(replies.into_inner().map(|replies| replies.map(Replies::into_pieces))),
-            Err(status) => status.into_http(),
-        }
+        let requests = Streaming::new_request(decoder, body, None, Some(process.message_bytes_max()));
+        let sender: Sender = head.extensions.remove().unwrap_or_default();
+        let replies = pipeline::serve(process, sender, pass_to.map(NodeId), requests);
+        stream::response_of(replies.map(|replies| replies.map(Replies::into_pieces)))
     })
-}
-
-impl KvService {
-    async fn transact(&self, request: Request<v1::TransactRequest>) -> Result<Response<v1::TransactReply>, Status> {
-        let (sender, deadline) = (Sender::of(&request), self.deadline(request.metadata().as_ref()));
-        let transaction = Some(request.into_inner());
-        let mut op = Op::Write(v1::BatchRequest { transaction, ..Default::default() });
-        match self.answer(&sender, deadline, &mut op).await? {
-            Answer::Batch(v1::BatchReply { transaction: Some(reply), .. }) => Ok(Response::new(reply)),
-            _ => Err(unexpected()),
-        }
-    }
-
-    async fn lease(&self, request: Request<v1::LeaseRequest>) -> Result<Response<v1::LeaseReply>, Status> {
-        let (sender, deadline) = (Sender::of(&request), self.deadline(request.metadata().as_ref()));
-        let running = self.0.admit(None, true).map_err(|error| status_of(&error))?;
-        self.0.check_writes(&sender).map_err(|error| status_of(&error))?;
-        let done = running.responder.lease(sender.who().user, request.into_inner(), deadline).await;
-        done.map(Response::new).map_err(|error| status_of(&error))
-    }
-
-    async fn scan_stream(&self, request: Request<v1::ScanRequest>) -> Result<Response<ScanStreamStream>, Status> {
-        let (sender, deadline) = (Sender::of(&request), self.deadline(request.metadata().as_ref()));
-        let pages = self.every_page(sender, deadline, request.into_inner())?;
-        Ok(Response::new(Box::pin(pages)))
-    }
-
-    async fn watch_rows(&self, request: Request<v1::WatchRowsRequest>) -> Result<Response<WatchRowsStream>, Status> {
-        let sender = Sender::of(&request);
-        let replies = row_watch::watch_rows(Arc::clone(&self.0), sender, request.into_inner()).await?;
-        Ok(Response::new(Box::pin(replies)))
-    }
-
-    async fn pipeline(&self, request: Request<Streaming<Requests>>) -> Result<Response<PipelineStream>, Status> {
-        let sender = Sender::of(&request);
-        let pass_to =
-            request.metadata().get(stream::PASS_TO_HEADER).map(|node| node.to_str().unwrap_or_default().parse());
-        let unreadable = |_| status_of(&Error::field(stream::PASS_TO_HEADER, "the header is not the id of a node"));
-        let pass_to = pass_to.transpose().map_err(unreadable)?.map(NodeId);
-        let replies = pipeline::serve(Arc::clone(&self.0), sender, pass_to, request.into_inner());
-        Ok(Response::new(Box::pin(replies)))
-    }
-}
-
-/// Methods that send one request to the responder, and return its answer.
-macro_rules! unary {
-    ($($method:ident: $request:ident, $op:ident -> $answer:ident($reply:ident);)*) => {$(
-        async fn $method(&self, request: Request<v1::$request>) -> Result<Response<v1::$reply>, Status> {
-            let (sender, deadline) = (Sender::of(&request), self.deadline(request.metadata().as_ref()));
-            match self.answer(&sender, deadline, &mut Op::$op(request.into_inner())).await? {
-                Answer::$answer(reply) => Ok(Response::new(reply)),
-                _ => Err(unexpected()),
-            }
-        }
-    )*};
-}
-
-impl KvService {
-    unary! {
-        get: GetRequest, Get -> Get(GetReply);
-        batch_get: BatchGetRequest, BatchGet -> BatchGet(BatchGetReply);
-        put: PutRequest, Put -> Write(WriteReply);
-        delete: DeleteRequest, Delete -> Write(WriteReply);
-        compare_and_set: CompareAndSetRequest, CompareAndSet -> Write(WriteReply);
-        increment: IncrementRequest, Increment -> Write(WriteReply);
-        write: BatchRequest, Write -> Batch(BatchReply);
-        delete_range: DeleteRangeRequest, DeleteRange -> DeleteRange(DeleteRangeReply);
-        scan: ScanRequest, Scan -> Scan(ScanReply);
-        count: CountRequest, Count -> Count(CountReply);
-        open_session: OpenSessionRequest, OpenSession -> OpenSession(OpenSessionReply);
-    }
-}
-
-impl Kv for KvService {
-    type ScanStreamStream = ScanStreamStream;
-    type WatchRowsStream = WatchRowsStream;
-    type PipelineStream = PipelineStream;
-
-    methods! { KvService:
-        get(v1::GetRequest) -> v1::GetReply,
-        batch_get(v1::BatchGetRequest) -> v1::BatchGetReply,
-        put(v1::PutRequest) -> v1::WriteReply,
-        delete(v1::DeleteRequest) -> v1::WriteReply,
-        compare_and_set(v1::CompareAndSetRequest) -> v1::WriteReply,
-        increment(v1::IncrementRequest) -> v1::WriteReply,
-        write(v1::BatchRequest) -> v1::BatchReply,
-        delete_range(v1::DeleteRangeRequest) -> v1::DeleteRangeReply,
-        scan(v1::ScanRequest) -> v1::ScanReply,
-        count(v1::CountRequest) -> v1::CountReply,
-        open_session(v1::OpenSessionRequest) -> v1::OpenSessionReply,
-        transact(v1::TransactRequest) -> v1::TransactReply,
-        lease(v1::LeaseRequest) -> v1::LeaseReply,
-        scan_stream(v1::ScanRequest) -> ScanStreamStream,
-        watch_rows(v1::WatchRowsRequest) -> WatchRowsStream,
-        pipeline(Streaming<Requests>) -> PipelineStream,
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use meridian_proto::error_of;
-
-    #[test]
-    fn errors_of_tonic_get_the_details_of_all_errors() {
-        let told = |method, status| unreadable(method, &status).map(|status| error_of(&status));
-        let too_large = || Status::out_of_range("found 9000000 bytes, the limit is: 8388608 bytes");
-        let put = told("/meridian.v1.Kv/Put", too_large()).unwrap();
-        assert_eq!((put.reason, put.outcome), (Reason::ValueTooLarge, Some(Outcome::NotApplied)));
-        assert!(put.message.contains("8388608"), "{put}");
-        let get = told("/meridian.v1.Kv/BatchGet", too_large()).unwrap();
-        assert_eq!((get.reason, get.outcome), (Reason::BatchTooLarge, None));
-        let scan = told("/meridian.v1.Kv/Scan", too_large()).unwrap();
-        assert_eq!((scan.reason, scan.outcome), (Reason::KeyTooLarge, None));
-        assert_eq!(told("/meridian.v1.Kv/Put", status_of(&put)), None, "it is one of ours");
-        assert_eq!(told("/meridian.v1.Topology/Watch", too_large()), None);
-        assert_eq!(error_of(&deadline_passed("/meridian.v1.Kv/DeleteRange")).outcome, Some(Outcome::Unknown));
-    }
 
     #[test]
     fn grpc_timeouts_are_read_with_their_units() {

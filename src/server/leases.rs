@@ -16,7 +16,10 @@ use meridian_base::{
 use meridian_client::router::Router;
 use meridian_node::Node;
 use meridian_placement::{Command, CreateKeyspace, LEASES_KEYSPACE, SplitPoints};
-use meridian_proto::v1::{self, condition::Must, reply::Result as Answer, request::Op};
+use meridian_proto::{
+    op::{Answer, Op},
+    v1::{self, condition::Must},
+};
 use meridian_transport::Kind;
 use std::{collections::BTreeSet, sync::Arc};
 use tokio::time::Instant;

@@ -50,11 +50,13 @@ mod http;
 mod internode;
 mod join;
 mod kv;
+mod kv_methods;
 mod lease_keeper;
 mod leases;
 mod lifecycle;
 mod listen;
 mod memory;
+mod message;
 mod methods;
 mod names;
 mod needs;
@@ -73,6 +75,7 @@ mod releases;
 mod replace;
 mod reshape;
 mod responder;
+mod response;
 mod resume;
 mod row_watch;
 mod scans;
@@ -405,20 +408,13 @@ async fn serve_grpc(process: Arc<Process>, listener: TcpListener, switch: KillSw
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
     const MADE_BY_BUILD: &str = "the descriptors were made by the build";
-    let (kv, bytes_max) = (kv::KvService(Arc::clone(&process)), process.message_bytes_max());
-    macro_rules! sized {
-        ($server:expr) => {
-            $server.max_decoding_message_size(bytes_max).max_encoding_message_size(MESSAGE_BYTES_MAX)
-        };
-    }
-    // This route comes before that of the `Kv` service, which would copy the answers.
+    let kv = kv::KvService(Arc::clone(&process));
     let pipelines = axum::Router::new().route(proto::stream::PATH, kv::pipelines(Arc::clone(&process)));
     let routes = Routes::from(pipelines)
         .add_service(HealthServer::new(health::HealthService(Arc::clone(&process))))
         .add_service(reflection().build_v1().expect(MADE_BY_BUILD))
         // grpc_cli, grpcui and Postman use this version.
         .add_service(reflection().build_v1alpha().expect(MADE_BY_BUILD))
-        .add_service(sized!(v1::kv_server::KvServer::new(kv.clone())))
         .add_service(v1::topology_server::TopologyServer::new(topology::TopologyService(Arc::clone(&process))))
         .add_service(v1::admin_server::AdminServer::new(admin::AdminService(Arc::clone(&process))))
         .add_service(InternodeServer::new(internode::InternodeService(Arc::clone(&process))));

@@ -2,6 +2,7 @@
 //!
 //! Invariant: a method that is not in the table does not exist, for anybody.
 
+use super::kv_methods::Method;
 use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use meridian_base::error::{Error, Reason};
@@ -29,9 +30,7 @@ pub(super) fn need_of(path: &str) -> Option<Need> {
     Some(match (service, method) {
         ("grpc.health.v1.Health", _) => Need::Nothing,
         ("grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection", _) => Need::Nothing,
-        ("meridian.v1.Kv", "Get" | "BatchGet" | "Scan" | "ScanStream" | "Count" | "WatchRows") => Need::User,
-        ("meridian.v1.Kv", "Put" | "Delete" | "CompareAndSet" | "Increment" | "Write" | "DeleteRange") => Need::User,
-        ("meridian.v1.Kv", "Transact" | "Lease" | "OpenSession" | "Pipeline") => Need::User,
+        ("meridian.v1.Kv", _) if method == "Pipeline" || Method::at(path).is_some() => Need::User,
         ("meridian.v1.Topology", "ListPartitions" | "Locate" | "Watch") => Need::User,
         ("meridian.v1.Admin", method) => match method {
             "ClusterStatus" | "ListNodes" | "Diagnose" => Need::User,

@@ -31,11 +31,11 @@ use meridian_base::{
     error::{Error, Reason},
     key::NodeId,
 };
-use meridian_client::query;
 use meridian_proto::{
     self as proto,
     batch::{Items, Replies, Requests},
-    plain, v1,
+    op::{self, Answer, Op},
+    plain,
 };
 use prost::{DecodeError, Message as _};
 use std::{pin::pin, sync::Arc, time::Duration};
@@ -192,8 +192,8 @@ async fn read(
 }
 
 /// Whether this is a request that waits for changes. It is always alone.
-fn is_watch(bundle: &[v1::Request]) -> bool {
-    bundle.first().and_then(|request| request.op.as_ref()).is_some_and(query::waits_for_changes)
+fn is_watch(bundle: &[op::Request]) -> bool {
+    matches!(bundle, [op::Request { op: Some(Op::Watch(_)), .. }])
 }
 
 fn too_many_watches() -> Error {
@@ -212,8 +212,8 @@ fn unreadable(error: DecodeError) -> Error {
 ///
 /// # Errors
 /// When a request cannot be read.
-fn bundles(message: Requests, bundle_max: usize) -> Result<Vec<Vec<v1::Request>>, DecodeError> {
-    let mut bundles: Vec<Vec<v1::Request>> = Vec::new();
+fn bundles(message: Requests, bundle_max: usize) -> Result<Vec<Vec<op::Request>>, DecodeError> {
+    let mut bundles: Vec<Vec<op::Request>> = Vec::new();
     let all_bytes = message.encoded_len();
     for part in message.parts() {
         let part = part?;
@@ -238,7 +238,7 @@ fn bundles(message: Requests, bundle_max: usize) -> Result<Vec<Vec<v1::Request>>
 /// The client has closed its stream, so nobody reads the answers.
 struct ClientLeft;
 
-fn replies_of(replies: impl IntoIterator<Item = v1::Reply>) -> Vec<Bytes> {
+fn replies_of(replies: impl IntoIterator<Item = op::Reply>) -> Vec<Bytes> {
     let mut items = Items::default();
     replies.into_iter().for_each(|reply| items.push(reply));
     items.finish(|written| written)
@@ -249,7 +249,7 @@ async fn answer_watch(
     process: Arc<Process>,
     sender: Arc<Sender>,
     pass_to: Option<NodeId>,
-    mut requests: Vec<v1::Request>,
+    mut requests: Vec<op::Request>,
     permits: OwnedSemaphorePermit,
     answers: mpsc::Sender<Answered>,
 ) {
@@ -279,7 +279,7 @@ async fn answer(
     process: Arc<Process>,
     sender: Arc<Sender>,
     pass_to: Option<NodeId>,
-    mut requests: Vec<v1::Request>,
+    mut requests: Vec<op::Request>,
     mut permits: OwnedSemaphorePermit,
     answers: mpsc::Sender<Answered>,
 ) -> Result<(), ClientLeft> {
@@ -301,7 +301,7 @@ async fn answer(
                 let node = running.responder.node();
                 // One check for all of them: they are executed before the first reply comes.
                 let mut checked = None;
-                let mut out = |reply: v1::Reply| {
+                let mut out = |reply: op::Reply| {
                     let checked = checked.get_or_insert_with(|| process.check_still(node, &sender, is_write));
                     items.push(match checked {
                         Err(error) if !is_error(&reply) => reply_of(reply.id, Err(error.clone())),
@@ -328,12 +328,12 @@ async fn answer(
     Ok(())
 }
 
-const fn is_error(reply: &v1::Reply) -> bool {
-    matches!(reply.result, Some(v1::reply::Result::Error(_)))
+const fn is_error(reply: &op::Reply) -> bool {
+    matches!(reply.result, Some(Answer::Error(_)))
 }
 
 /// Removes the requests that their sender may not make. Returns the answers to them.
-fn refuse_some(process: &Process, sender: &Sender, requests: &mut Vec<v1::Request>) -> Vec<Bytes> {
+fn refuse_some(process: &Process, sender: &Sender, requests: &mut Vec<op::Request>) -> Vec<Bytes> {
     if sender.may_everything() {
         return Vec::new();
     }
@@ -352,10 +352,13 @@ fn refuse_some(process: &Process, sender: &Sender, requests: &mut Vec<v1::Reques
 #[cfg(test)]
 mod tests {
     use super::*;
-    use v1::{Consistency, request::Op};
+    use meridian_proto::{
+        batch::Batch,
+        v1::{self, Consistency},
+    };
 
-    fn request(id: u64, partition: u64, op: Op) -> v1::Request {
-        v1::Request { id, deadline_ms: 0, route: Some(v1::Route { partition, tokens: None }), op: Some(op) }
+    fn request(id: u64, partition: u64, op: Op) -> op::Request {
+        op::Request { id, deadline_ms: 0, route: Some(v1::Route { partition, tokens: None }), op: Some(op) }
     }
 
     fn get(consistency: Consistency) -> Op {
@@ -377,10 +380,10 @@ mod tests {
             request(7, 1, elsewhere),
             request(8, 1, Op::Scan(v1::ScanRequest::default())),
             request(9, 1, Op::Scan(v1::ScanRequest::default())),
-            v1::Request { route: None, ..request(10, 1, put()) },
-            v1::Request { route: None, ..request(11, 1, put()) },
+            op::Request { route: None, ..request(10, 1, put()) },
+            op::Request { route: None, ..request(11, 1, put()) },
         ];
-        let ids: Vec<Vec<u64>> = bundles(Requests::of(&requests), BUNDLE_MAX)
+        let ids: Vec<Vec<u64>> = bundles(Requests::of_pieces(Batch::of(&requests).into_pieces()), BUNDLE_MAX)
             .unwrap()
             .iter()
             .map(|bundle| bundle.iter().map(|request| request.id).collect())
@@ -392,7 +395,11 @@ mod tests {
     #[test]
     fn bundles_are_bounded() {
         let requests: Vec<_> = (0..BUNDLE_MAX as u64 + 1).map(|id| request(id, 1, get(Consistency::Lease))).collect();
-        let sizes: Vec<usize> = bundles(Requests::of(&requests), BUNDLE_MAX).unwrap().iter().map(Vec::len).collect();
+        let sizes: Vec<usize> = bundles(Requests::of_pieces(Batch::of(&requests).into_pieces()), BUNDLE_MAX)
+            .unwrap()
+            .iter()
+            .map(Vec::len)
+            .collect();
         assert_eq!(sizes, [BUNDLE_MAX, 1]);
     }
 }

@@ -15,7 +15,7 @@ use meridian_base::{
 };
 use meridian_kv::{Changes, ChangesSpec, NoChanges, Position, RowChange, RowRef};
 use meridian_node::{SMALL_RESPONSE_BYTES, Watcher, hold_history};
-use meridian_proto::v1;
+use meridian_proto::{op, v1};
 use meridian_telemetry as telemetry;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -30,11 +30,11 @@ const CHANGES_MAX: usize = 1_000;
 const ANSWER_BYTES_MAX: u64 = 1 << 20;
 
 impl Call<'_> {
-    /// Returns the changes that [`ScanRequest.changes`](v1::ScanRequest::changes) asks for, or waits for them.
-    pub(super) async fn changes(&self, scan: v1::ScanRequest, tokens: Option<Tokens>) -> Result<v1::ScanReply, Error> {
+    /// Returns the changes that a watcher asks for, or waits for them.
+    pub(super) async fn changes(&self, watch: op::Watch, tokens: Option<Tokens>) -> Result<v1::ScanReply, Error> {
         self.node.feature_level().require(Level::SECOND, "watching keys")?;
-        let span = self.rules.span(scan.range.as_ref())?;
-        let (query, bytes_max) = (scan.changes.unwrap_or_default(), scan.page_bytes.into());
+        let span = self.rules.span(watch.range.as_ref())?;
+        let (query, bytes_max) = (watch.query, watch.page_bytes.into());
         // A new watcher gets no change that was acknowledged before it has asked. So this replica must have all of them.
         let begins = query.after.is_none();
         let consistency = if begins { v1::Consistency::Linearizable } else { v1::Consistency::Eventual };

@@ -35,7 +35,7 @@ use meridian_node::{
     identity::{DataDir, Identity},
 };
 use meridian_placement::Map;
-use meridian_proto::v1::request::Op;
+use meridian_proto::op::Op;
 use meridian_raft::{RaftConfig, RaftHub};
 use meridian_transport::{
     endpoint::Endpoint,

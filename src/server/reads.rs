@@ -9,7 +9,10 @@ use meridian_base::error::Error;
 use meridian_client::query;
 use meridian_kv as kv;
 use meridian_node::SMALL_RESPONSE_BYTES;
-use meridian_proto::v1::{self, reply::Result as Answer, request::Op};
+use meridian_proto::{
+    op::{self, Answer, Op},
+    v1,
+};
 
 /// The requests of a bundle are answered together until their rows have this many bytes. The others are answered with
 /// the next messages.
@@ -27,8 +30,8 @@ type Rows = Vec<Result<Option<kv::Row>, u64>>;
 impl Call<'_> {
     /// Answers the first of these reads of single rows, removes them, and returns one answer for each, in order. It
     /// answers at least one. All rows are read at the same moment.
-    pub(super) async fn gets(&self, requests: &mut Vec<v1::Request>) -> Vec<Result<Answer, Error>> {
-        let key = |request: &v1::Request| match &request.op {
+    pub(super) async fn gets(&self, requests: &mut Vec<op::Request>) -> Vec<Result<Answer, Error>> {
+        let key = |request: &op::Request| match &request.op {
             Some(Op::Get(get)) => self.rules.key(get.key.clone()),
             _ => unreachable!("all requests of a bundle are reads of single rows if the first one is"),
         };

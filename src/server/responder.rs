@@ -27,7 +27,7 @@
 
 use super::{
     answer_rules::AnswerRules,
-    executor::{self, Executor, keyspace_of, keyspace_unknown},
+    executor::{Executor, keyspace_unknown},
     forwarding::{self, Forwarder, reply_of},
     lease_keeper::{self, EndedLeases},
     leases::Leases,
@@ -42,11 +42,14 @@ use meridian_base::{
 };
 use meridian_client::{
     query,
-    router::{Caller as _, Question, Router, RowWatch},
+    router::{Caller as _, Outgoing, Router, RowWatch},
 };
 use meridian_env as env;
 use meridian_node::{Node, config::Limits};
-use meridian_proto::v1;
+use meridian_proto::{
+    op::{self, Answer, Op, Rows},
+    v1,
+};
 use meridian_telemetry::{self as telemetry, traces::Span};
 use meridian_transport::{
     Kind,
@@ -59,7 +62,6 @@ use std::{
     time::Duration,
 };
 use tokio::time::Instant;
-use v1::{reply::Result as Answer, request::Op};
 
 /// Longest time that a request can take.
 const DEADLINE_MAX: Duration = Duration::from_secs(3_600);
@@ -131,7 +133,7 @@ impl Responder {
     ///
     /// # Errors
     /// Of the catalogue. An error of a write says whether the write was applied.
-    pub async fn answer(&self, mut request: v1::Request, deadline: Instant) -> Result<Answer, Error> {
+    pub async fn answer(&self, mut request: op::Request, deadline: Instant) -> Result<Answer, Error> {
         match &mut request.op {
             // Boxed, because clients that know the map send routes, and then need no state for this.
             Some(op) if request.route.is_none() => Box::pin(self.answer_op(op, deadline)).await,
@@ -160,35 +162,33 @@ impl Responder {
 
     /// Applies the limits of this node to a request for many rows, before any work is done for it.
     fn apply_limits(&self, op: &mut Op) -> Result<(), Error> {
-        match op {
-            Op::BatchGet(get) => get.answer_bytes_max = query::answer_bytes_max(get.answer_bytes_max),
-            Op::Write(batch) => {
-                let Limits { batch_items_max, batch_bytes_max, .. } = *self.limits();
-                let fits = match &batch.transaction {
-                    Some(transaction) => query::check_transaction(transaction, batch_items_max, batch_bytes_max),
-                    None => query::check_batch(&batch.items, batch_items_max, batch_bytes_max),
-                };
-                fits.map_err(|error| error.outcome(Outcome::NotApplied))?;
-                batch.answer_bytes_max = query::answer_bytes_max(batch.answer_bytes_max);
-            }
-            _ => {}
+        let Limits { batch_items_max, batch_bytes_max, .. } = *self.limits();
+        let fits = match op.facts().rows {
+            Rows::Items(items) => query::check_batch(items, batch_items_max, batch_bytes_max),
+            Rows::Transaction(transaction) => query::check_transaction(transaction, batch_items_max, batch_bytes_max),
+            _ => Ok(()),
+        };
+        if let Op::BatchGet(v1::BatchGetRequest { answer_bytes_max, .. })
+        | Op::Write(v1::BatchRequest { answer_bytes_max, .. }) = op
+        {
+            *answer_bytes_max = query::answer_bytes_max(*answer_bytes_max);
         }
-        Ok(())
+        fits.map_err(|error| Error { outcome: op.is_write().then_some(Outcome::NotApplied), ..error })
     }
 
     /// Answers one request of a pipeline or of another node, within the deadline that it states or else the default.
-    pub async fn reply(&self, request: v1::Request) -> v1::Reply {
+    pub async fn reply(&self, request: op::Request) -> op::Reply {
         let (id, deadline) = (request.id, Instant::now() + self.patience(&request));
         reply_of(id, self.answer(request, deadline).await)
     }
 
     /// Has another node answer a request, for a client that cannot connect to that node.
-    pub(super) async fn pass_on(&self, to: NodeId, request: v1::Request) -> v1::Reply {
+    pub(super) async fn pass_on(&self, to: NodeId, request: op::Request) -> op::Reply {
         if to == self.node().id() {
             return self.reply(request).await;
         }
         let (id, deadline) = (request.id, Instant::now() + self.patience(&request));
-        let Some(op) = &request.op else { return reply_of(id, Err(executor::unknown_op())) };
+        let Some(op) = &request.op else { return reply_of(id, Err(op::unknown())) };
         let refusal = if !is_answered_here(&request) {
             Some(Error::field("route", "a request for another node must name its partition"))
         } else if !self.node().liveness().is_alive(to) {
@@ -198,14 +198,14 @@ impl Responder {
             None
         };
         let answer = match refusal {
-            Some(error) => Err(Error { outcome: executor::is_write(Some(op)).then_some(Outcome::NotApplied), ..error }),
-            None => self.0.router.caller().call(to, Question { route: request.route, op }, deadline).await,
+            Some(error) => Err(Error { outcome: op.is_write().then_some(Outcome::NotApplied), ..error }),
+            None => self.0.router.caller().send(to, Outgoing { route: request.route, op }, deadline).await,
         };
-        answer.map_or_else(|error| reply_of(id, Err(error)), |reply| v1::Reply { id, ..reply })
+        answer.map_or_else(|error| reply_of(id, Err(error)), |reply| op::Reply { id, ..reply })
     }
 
     /// Answers a request that waits for changes. Boxed, so that waiting takes little memory.
-    pub(crate) async fn reply_to_watch(&self, request: Box<v1::Request>) -> v1::Reply {
+    pub(crate) async fn reply_to_watch(&self, request: Box<op::Request>) -> op::Reply {
         if request.route.is_none() {
             return Box::pin(self.reply(*request)).await;
         }
@@ -224,9 +224,9 @@ impl Responder {
     /// itself.
     pub(crate) async fn reply_alike(
         &self,
-        requests: &mut Vec<v1::Request>,
+        requests: &mut Vec<op::Request>,
         began: Instant,
-        mut out: impl FnMut(v1::Reply),
+        mut out: impl FnMut(op::Reply),
     ) {
         if requests.len() == 1 {
             let request = requests.pop().expect("there is one");
@@ -251,7 +251,7 @@ impl Responder {
         }
     }
 
-    fn patience(&self, request: &v1::Request) -> Duration {
+    fn patience(&self, request: &op::Request) -> Duration {
         let asked = (request.deadline_ms != 0).then(|| Duration::from_millis(request.deadline_ms.into()));
         patience(asked, self.0.deadline_default)
     }
@@ -285,18 +285,11 @@ impl Responder {
 
 /// Refuses a request of a client for an internal keyspace.
 pub(super) fn refuse_internal(op: &Op) -> Result<(), Error> {
-    let transaction = match op {
-        Op::Write(batch) => batch.transaction.as_ref(),
-        Op::BatchGet(get) => get.verify.as_ref(),
-        _ => None,
-    };
-    let named = transaction.into_iter().flat_map(|v1::TransactRequest { checks, ranges, writes, .. }| {
-        let checks = checks.iter().map(|check| &check.keyspace).chain(ranges.iter().map(|range| &range.keyspace));
-        checks.chain(writes.iter().map(|write| &write.keyspace)).map(String::as_str)
-    });
-    match std::iter::once(keyspace_of(op)).chain(named).find(|keyspace| keyspace.starts_with('_')) {
+    let is_internal = |keyspace: &&str| keyspace.starts_with('_');
+    let touched = op.find_touch(false, |touch| is_internal(&touch.keyspace));
+    match touched.map(|touch| touch.keyspace).or_else(|| Some(op.keyspace()).filter(is_internal)) {
         None => Ok(()),
-        Some(keyspace) if executor::is_write(Some(op)) => Err(keyspace_unknown(keyspace).outcome(Outcome::NotApplied)),
+        Some(keyspace) if op.is_write() => Err(keyspace_unknown(keyspace).outcome(Outcome::NotApplied)),
         Some(keyspace) => Err(keyspace_unknown(keyspace)),
     }
 }
@@ -309,7 +302,7 @@ struct Received {
 
 impl Received {
     fn new(op: Option<&Op>, is_routed: bool) -> Self {
-        Self { method: executor::method(op), rules: AnswerRules::of(op, is_routed) }
+        Self { method: op.map_or("Unknown", |op| op.facts().method), rules: AnswerRules::of(op, is_routed) }
     }
 
     /// Checks the answer, counts it in the metrics, and ends the span of the request.
@@ -341,7 +334,7 @@ impl WeakResponder {
 }
 
 /// Whether this node answers a request itself, without passing it on again.
-fn is_answered_here(request: &v1::Request) -> bool {
+fn is_answered_here(request: &op::Request) -> bool {
     request.route.is_some() || matches!(request.op, Some(Op::OpenSession(_)))
 }
 
@@ -352,7 +345,7 @@ impl Service for ForwardedRequests {
     fn handle(&self, from: NodeId, body: Bytes, reply: Reply) {
         let Some(responder) = self.0.upgrade() else { return };
         let span = forwarding::span_of(&body);
-        match v1::Request::decode(body) {
+        match op::Request::decode(body) {
             Ok(request) if is_answered_here(&request) => {
                 env::spawn(async move {
                     let answer = span.run(responder.reply(request)).await.encode_to_vec();

@@ -7,8 +7,8 @@ use super::{Process, access::Sender};
 use futures_util::{Stream, stream};
 use meridian_base::error::Error;
 use meridian_proto::{
-    status_of,
-    v1::{self, request::Op},
+    op::{self, Op},
+    status_of, v1,
 };
 use std::sync::Arc;
 use tonic::Status;
@@ -20,7 +20,7 @@ pub(super) async fn watch_rows(
     request: v1::WatchRowsRequest,
 ) -> Result<impl Stream<Item = Result<v1::WatchRowsReply, Status>> + Send + use<>, Status> {
     let v1::WatchRowsRequest { keyspace, range, prefix, .. } = request.clone();
-    let read = Op::Scan(v1::ScanRequest { keyspace, range, prefix, ..Default::default() });
+    let read = Op::Watch(op::Watch { keyspace, range, prefix, ..Default::default() });
     let told = |error: Error| status_of(&error);
     let running = process.admit(None, false).map_err(told)?;
     process.check_rows(&sender, Some(&read), false).map_err(told)?;

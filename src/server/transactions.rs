@@ -82,7 +82,7 @@ impl Call<'_> {
         &self,
         checks: v1::TransactRequest,
         options: Option<v1::ReadOptions>,
-    ) -> Result<v1::BatchGetReply, Error> {
+    ) -> Result<v1::TransactReply, Error> {
         if !checks.writes.is_empty() {
             return Err(Error::new(Reason::Internal, "a check of a transaction has writes"));
         }
@@ -92,7 +92,6 @@ impl Call<'_> {
         let (failed, read) = self.read_store(&point, |store| store.verify(&checks));
         let failed = self.finish_read(&point, failed)?;
         let applied = failed.is_empty();
-        let verified = Some(v1::TransactReply { applied, reads: vec![read], ..not_applied(failed) });
-        Ok(v1::BatchGetReply { verified, ..Default::default() })
+        Ok(v1::TransactReply { applied, reads: vec![read], ..not_applied(failed) })
     }
 }

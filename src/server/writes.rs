@@ -7,7 +7,7 @@
 
 use super::{
     convert,
-    executor::{Call, unknown_op},
+    executor::Call,
     reads::{ROUTED_BYTES_MAX, SLICE_BYTES},
     transactions,
 };
@@ -21,15 +21,17 @@ use meridian_base::{
 use meridian_client::token::{Seen, SessionToken};
 use meridian_kv as kv;
 use meridian_node::{CommittedWrite, WritePermit};
-use meridian_proto::v1;
+use meridian_proto::{
+    op::{self, Answer},
+    v1,
+};
 use meridian_raft::LogPosition;
 use meridian_telemetry::{self as telemetry, traces::Span};
-use v1::{reply::Result as Answer, request::Op};
 
 impl Call<'_> {
     /// Executes the first of these writes together, removes them, and returns one answer for each, in order. If the
     /// previous rows that they return would make the message too large, the other writes are left.
-    pub(super) async fn writes(&self, requests: &mut Vec<v1::Request>) -> Vec<Result<Answer, Error>> {
+    pub(super) async fn writes(&self, requests: &mut Vec<op::Request>) -> Vec<Result<Answer, Error>> {
         let mut writes = Vec::with_capacity(requests.len());
         let mut asked = Vec::with_capacity(requests.len());
         let mut permit = self.partition.write_permit(self.deadline);
@@ -69,17 +71,17 @@ impl Call<'_> {
     /// and the bytes of the previous rows that the answer will have.
     fn check_write(
         &self,
-        request: v1::Request,
+        request: op::Request,
         permit: &mut WritePermit,
     ) -> Result<(AskedWrite, kv::Write, u64), Error> {
-        let op = request.op.ok_or_else(unknown_op)?;
-        let answer_bytes_max = match &op {
-            Op::Write(batch) if batch.answer_bytes_max != 0 => batch.answer_bytes_max.min(ROUTED_BYTES_MAX),
-            _ => ROUTED_BYTES_MAX,
+        let op = request.op.ok_or_else(op::unknown)?;
+        let answer_bytes_max = match op.answer_bytes_max() {
+            0 => ROUTED_BYTES_MAX,
+            asked => asked.min(ROUTED_BYTES_MAX),
         };
-        let is_batch = matches!(op, Op::Write(_));
+        let is_batch = op.key().is_none();
         let tokens = convert::tokens_of(request.route.and_then(|route| route.tokens));
-        let mut write = self.rules.write(op, tokens)?.ok_or_else(unknown_op)?;
+        let mut write = self.rules.write(op, tokens)?.ok_or_else(op::unknown)?;
         if write.op.is_new() {
             let is_transaction = matches!(write.op, kv::Op::Transaction(_));
             let what = if is_transaction { "a transaction" } else { "a time to live or a lease" };
@@ -144,9 +146,7 @@ impl Call<'_> {
                 Answer::Batch(v1::BatchReply { applied, items, transaction: None })
             }
             kv::Effect::Transaction(result) => {
-                let transaction = transactions::reply_of(&asked.keys, *result, info);
-                let (applied, transaction) = (transaction.applied, Some(transaction));
-                Answer::Batch(v1::BatchReply { applied, transaction, ..Default::default() })
+                Answer::Transact(Box::new(transactions::reply_of(&asked.keys, *result, info)))
             }
             kv::Effect::Done => unreachable!("clients hold no rows themselves"),
             kv::Effect::DeleteRange(deleted) => Answer::DeleteRange(v1::DeleteRangeReply {

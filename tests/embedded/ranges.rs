@@ -169,16 +169,16 @@ async fn reads_like_a_set(cluster: &Cluster, name: &str) {
     in_either_form(cluster, name).await;
 }
 
-/// Checks that packed and unpacked rows are the same, on single pages and in streams. The node has two code paths for a
-/// call; the header `grpc-encoding` selects the slower one.
+/// Checks that packed and unpacked rows are the same, on single pages and in streams. Some libraries send the
+/// header `grpc-encoding` although they do not compress.
 async fn in_either_form(cluster: &Cluster, name: &str) {
     let mut kv = cluster.kv(1).await;
     for page_rows in [37, 2_000] {
         let mut forms = Vec::new();
-        for (packed, short) in [(false, true), (true, true), (false, false), (true, false)] {
+        for (packed, is_bare) in [(false, true), (true, true), (false, false), (true, false)] {
             let request = || {
                 let mut request = tonic::Request::new(v1::ScanRequest { page_rows, packed, ..scan(name, None) });
-                if !short {
+                if !is_bare {
                     request.metadata_mut().insert("grpc-encoding", "identity".parse().unwrap());
                 }
                 request

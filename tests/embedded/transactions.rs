@@ -240,3 +240,15 @@ async fn a_plain_client_reads_then_checks_and_writes() {
         assert_eq!(reason(kv.transact(broken.clone()).await), wanted, "{broken:?}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wrong_transaction_is_not_blamed_on_an_old_node() {
+    let _turn = shared().await;
+    let cluster = Cluster::start(1, 1).await;
+    let op = v1::batch_item::Op::Put(v1::PutRequest { key: "a".into(), ..Default::default() });
+    let write = |op| v1::KeyedItem { keyspace: String::new(), item: Some(v1::BatchItem { op }) };
+    for writes in [vec![write(Some(op)); 2], vec![write(None)], Vec::new()] {
+        let refused = cluster.kv(0).await.transact(v1::TransactRequest { writes, ..Default::default() }).await;
+        assert_eq!(meridian::proto::error_of(&refused.unwrap_err()).reason, Reason::InvalidField);
+    }
+}

@@ -5,11 +5,13 @@ use crate::world::{PATIENCE, World};
 use meridian::{
     env::spawn,
     error::{Error, Outcome, Reason},
-    proto::v1,
+    proto::{
+        op::{self, Answer, Op},
+        v1,
+    },
 };
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use v1::{reply::Result as Answer, request::Op};
 
 /// Deadline of a request.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(2);
@@ -21,7 +23,7 @@ pub(crate) async fn ask(world: &World, n: u64, op: Op, patience: Duration) -> Re
     let Some(life) = world.life(n) else {
         return Err(Error::new(Reason::Unreachable, format!("node {n} is down")).outcome(Outcome::NotApplied));
     };
-    let request = v1::Request { id: 0, deadline_ms: 0, route: None, op: Some(op) };
+    let request = op::Request { id: 0, deadline_ms: 0, route: None, op: Some(op) };
     let deadline = Instant::now() + patience;
     let responder = life.responder;
     let asked = life.scope.enter(|| spawn(async move { responder.answer(request, deadline).await }));

@@ -89,7 +89,7 @@ fn a_leader_that_slept_when_it_lost_its_quorum_applies_no_write() {
     use crate::client::ask;
     use meridian::{
         error::{Outcome, Reason},
-        proto::v1::{PutRequest, request::Op},
+        proto::{op::Op, v1::PutRequest},
     };
     simulate(11, Settings::default(), async |world| {
         world.form(3).await;

@@ -3,12 +3,15 @@
 use crate::world::World;
 use futures_util::future::BoxFuture;
 use meridian::{
-    client::{Caller, Question, Router, Routing},
+    client::{Caller, Question, Router, Routing, router::Outgoing},
     env::spawn,
     error::{Error, Hint, Outcome, Reason},
     key::NodeId,
     proof::gateway::{Gateway, LeaseAnswer},
-    proto::v1::{self, reply},
+    proto::{
+        op::{self, Answer},
+        v1,
+    },
 };
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -23,7 +26,7 @@ async fn way(world: &World) {
 
 /// Sends a request to one node, with the delay of the link. If the node is down, the request is refused. If it crashes
 /// or is paused, there is no answer.
-async fn execute(world: &World, n: u64, request: v1::Request, deadline: Instant) -> Result<v1::Reply, Error> {
+async fn execute(world: &World, n: u64, request: op::Request, deadline: Instant) -> Result<op::Reply, Error> {
     way(world).await;
     let Some(life) = world.life(n) else {
         return Err(Error::new(Reason::Unreachable, format!("node {n} is down")).outcome(Outcome::NotApplied));
@@ -45,9 +48,9 @@ async fn execute(world: &World, n: u64, request: v1::Request, deadline: Instant)
     }
 }
 
-fn result_of(reply: v1::Reply) -> Result<reply::Result, Error> {
+fn result_of(reply: op::Reply) -> Result<Answer, Error> {
     match reply.result {
-        Some(reply::Result::Error(error)) => Err(error.into()),
+        Some(Answer::Error(error)) => Err(error.into()),
         Some(result) => Ok(result),
         None => Err(Error::new(Reason::Internal, "an empty answer").outcome(Outcome::Unknown)),
     }
@@ -64,7 +67,7 @@ impl Gateway for NodeGateway {
         Some(NodeId(self.n).to_string())
     }
 
-    fn execute(&self, mut request: v1::Request, deadline: Instant) -> BoxFuture<'_, Result<reply::Result, Error>> {
+    fn execute(&self, mut request: op::Request, deadline: Instant) -> BoxFuture<'_, Result<Answer, Error>> {
         request.deadline_ms = (deadline.saturating_duration_since(Instant::now()).as_millis() as u32).max(1);
         Box::pin(async move { result_of(execute(&self.world, self.n, request, deadline).await?) })
     }
@@ -99,8 +102,8 @@ impl Gateway for RouterGateway {
         None
     }
 
-    fn execute(&self, request: v1::Request, deadline: Instant) -> BoxFuture<'_, Result<reply::Result, Error>> {
-        Box::pin(self.0.execute(request, deadline))
+    fn execute(&self, request: op::Request, deadline: Instant) -> BoxFuture<'_, Result<Answer, Error>> {
+        Box::pin(async move { self.0.execute_op(&mut request.op.ok_or_else(op::unknown)?, deadline).await })
     }
 
     /// The router sends only what goes through the pipeline.
@@ -134,7 +137,11 @@ impl Links {
 
 impl Caller for Links {
     async fn call(&self, to: NodeId, question: Question<'_>, deadline: Instant) -> Result<v1::Reply, Error> {
-        execute(&self.world, to.0, question.to_request(deadline), deadline).await
+        question.send_by(self, to, deadline).await
+    }
+
+    async fn send(&self, to: NodeId, request: Outgoing<'_>, deadline: Instant) -> Result<op::Reply, Error> {
+        execute(&self.world, to.0, request.to_request(deadline), deadline).await
     }
 
     fn routing(&self) -> &Routing {

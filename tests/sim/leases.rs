@@ -10,7 +10,10 @@ use meridian::{
     log::memory::Lose,
     placement::LEASES_KEYSPACE,
     proof::gateway::Gateway,
-    proto::v1::{LeaseRequest, PutRequest, request::Op},
+    proto::{
+        op::Op,
+        v1::{LeaseRequest, PutRequest},
+    },
 };
 use std::time::Duration;
 use tokio::time::{Instant, sleep};

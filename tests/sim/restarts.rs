@@ -8,7 +8,7 @@ use crate::{
 use meridian::{
     log::memory::{FailedSync, Lose},
     proof::workload::Workload,
-    proto::v1::request::Op,
+    proto::op::Op,
     raft::RaftConfig,
 };
 use std::time::Duration;

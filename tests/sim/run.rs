@@ -32,7 +32,7 @@ use meridian::{
         recorder::Recorder,
         workload::{self, Summary},
     },
-    proto::v1::{self, request::Op},
+    proto::{op::Op, v1},
     raft::RaftConfig,
 };
 use std::{collections::BTreeMap, future::Future, sync::Arc, time::Duration};

@@ -3,16 +3,21 @@
 use super::*;
 use crate::{Client, Consistency};
 use bytes::Bytes;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream::BoxStream};
+use futures_util::{StreamExt as _, TryStreamExt as _, future::BoxFuture, stream::BoxStream};
 use meridian_proto::stream::{BYTES_MAX_HEADER, PASS_TO_HEADER};
 use std::{
     net::SocketAddr,
     sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
+    task::{Context, Poll},
 };
 use tokio::{net::TcpListener, task::JoinHandle};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{
+    Request, Response, Status, Streaming,
+    body::Body,
+    server::{Grpc, NamedService},
+};
+use tonic_prost::ProstCodec;
 use v1::{
-    kv_server::{Kv, KvServer},
     reply, request,
     topology_server::{Topology, TopologyServer},
 };
@@ -73,13 +78,29 @@ fn answer(request: v1::Request) -> Option<v1::Reply> {
 
 type Answers<T> = Result<Response<BoxStream<'static, Result<T, Status>>>, Status>;
 
-#[tonic::async_trait]
-impl Kv for Handle {
-    type PipelineStream = BoxStream<'static, Result<Replies, Status>>;
-    type ScanStreamStream = BoxStream<'static, Result<v1::ScanReply, Status>>;
-    type WatchRowsStream = BoxStream<'static, Result<v1::WatchRowsReply, Status>>;
+/// The service `Kv`, with only the method that the client library calls.
+impl tower::Service<http::Request<Body>> for Handle {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
 
-    async fn pipeline(&self, messages: Request<Streaming<Requests>>) -> Answers<Replies> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        let handle = self.clone();
+        let method = tower::service_fn(move |messages| handle.clone().pipeline(messages));
+        Box::pin(async { Ok(Grpc::new(ProstCodec::<Replies, Requests>::default()).streaming(method, request).await) })
+    }
+}
+
+impl NamedService for Handle {
+    const NAME: &str = v1::kv_server::SERVICE_NAME;
+}
+
+impl Handle {
+    async fn pipeline(self, messages: Request<Streaming<Requests>>) -> Answers<Replies> {
         self.0.be_busy().await;
         let server = Arc::clone(&self.0);
         let pass_to = messages.metadata().get(PASS_TO_HEADER).map(|node| node.to_str().unwrap().to_owned());
@@ -106,52 +127,6 @@ impl Kv for Handle {
             Ok(Replies::of(&replies))
         });
         Ok(Response::new(replies.boxed()))
-    }
-
-    async fn get(&self, _: Request<v1::GetRequest>) -> Result<Response<v1::GetReply>, Status> {
-        Err(Status::unimplemented(""))
-    }
-    async fn batch_get(&self, _: Request<v1::BatchGetRequest>) -> Result<Response<v1::BatchGetReply>, Status> {
-        Err(Status::unimplemented(""))
-    }
-    async fn put(&self, _: Request<v1::PutRequest>) -> Result<Response<v1::WriteReply>, Status> {
-        Err(Status::unimplemented(""))
-    }
-    async fn delete(&self, _: Request<v1::DeleteRequest>) -> Result<Response<v1::WriteReply>, Status> {
-        Err(Status::unimplemented(""))
-    }
-    async fn compare_and_set(&self, _: Request<v1::CompareAndSetRequest>) -> Result<Response<v1::WriteReply>, Status> {
-        Err(Status::unimplemented(""))
-    }
-    async fn increment(&self, _: Request<v1::IncrementRequest>) -> Result<Response<v1::WriteReply>, Status> {
-        Err(Status::unimplemented(""))
-    }
-    async fn write(&self, _: Request<v1::BatchRequest>) -> Result<Response<v1::BatchReply>, Status> {
-        Err(Status::unimplemented(""))
-    }
-    async fn transact(&self, _: Request<v1::TransactRequest>) -> Result<Response<v1::TransactReply>, Status> {
-        Err(Status::unimplemented(""))
-    }
-    async fn delete_range(&self, _: Request<v1::DeleteRangeRequest>) -> Result<Response<v1::DeleteRangeReply>, Status> {
-        Err(Status::unimplemented(""))
-    }
-    async fn scan(&self, _: Request<v1::ScanRequest>) -> Result<Response<v1::ScanReply>, Status> {
-        Err(Status::unimplemented(""))
-    }
-    async fn scan_stream(&self, _: Request<v1::ScanRequest>) -> Answers<v1::ScanReply> {
-        Err(Status::unimplemented(""))
-    }
-    async fn watch_rows(&self, _: Request<v1::WatchRowsRequest>) -> Answers<v1::WatchRowsReply> {
-        Err(Status::unimplemented(""))
-    }
-    async fn count(&self, _: Request<v1::CountRequest>) -> Result<Response<v1::CountReply>, Status> {
-        Err(Status::unimplemented(""))
-    }
-    async fn lease(&self, _: Request<v1::LeaseRequest>) -> Result<Response<v1::LeaseReply>, Status> {
-        Err(Status::unimplemented(""))
-    }
-    async fn open_session(&self, _: Request<v1::OpenSessionRequest>) -> Result<Response<v1::OpenSessionReply>, Status> {
-        Err(Status::unimplemented(""))
     }
 }
 
@@ -211,7 +186,7 @@ async fn serve_also(server: &Arc<Server>, at: &str) -> (SocketAddr, JoinHandle<(
     let serving = env::spawn(async move {
         let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
         let mut router = tonic::transport::Server::builder();
-        let router = router.add_service(KvServer::new(handle.clone())).add_service(TopologyServer::new(handle));
+        let router = router.add_service(handle.clone()).add_service(TopologyServer::new(handle));
         router.serve_with_incoming(incoming).await.unwrap();
     });
     (address, serving)
@@ -219,7 +194,7 @@ async fn serve_also(server: &Arc<Server>, at: &str) -> (SocketAddr, JoinHandle<(
 
 fn get(key: impl Into<Bytes>) -> Vec<u8> {
     let get = v1::GetRequest { key: key.into(), ..Default::default() };
-    batch::request_body(None, Some(&request::Op::Get(get)))
+    batch::request_body(None, Some(&op::Op::Get(get)))
 }
 
 fn value_of(reply: v1::Reply) -> Bytes {

@@ -14,13 +14,19 @@ use crate::{
     query::{self, ANSWER_BYTES_MAX},
 };
 use bytes::Bytes;
-use futures_util::{StreamExt as _, stream, stream::FuturesUnordered};
+use futures_util::{
+    StreamExt as _,
+    stream::{self, FuturesUnordered},
+};
 use meridian_base::{
     error::{Error, Reason},
     key::{PartitionId, position},
 };
 use meridian_placement::Map;
-use meridian_proto::v1::{self, reply, request};
+use meridian_proto::{
+    op::{Answer, Op},
+    v1,
+};
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
@@ -193,12 +199,12 @@ impl<C: Caller> Router<C> {
     ) -> Result<Option<v1::BatchGetReply>, Error> {
         let keys: Vec<Bytes> = asked.iter().map(|key| get.keys[key.index].clone()).collect();
         let positions: Vec<Bytes> = keys.iter().map(|key| position(keyspace.layout, key)).collect();
-        let locate = |map: &Map, _: &request::Op| one_partition(map, keyspace, positions.iter());
+        let locate = |map: &Map, _: &Op| one_partition(map, keyspace, positions.iter());
         let (name, options) = (get.keyspace.clone(), get.options.clone());
         let part = v1::BatchGetRequest { keyspace: name, keys, options, partial: true, answer_bytes_max, verify: None };
-        match self.partitions().read(&locate, &mut request::Op::BatchGet(part), None, deadline).await {
+        match self.partitions().read(&locate, &mut Op::BatchGet(part), None, deadline).await {
             Ok(served) => match served.result {
-                reply::Result::BatchGet(reply) if reply.items.len() == asked.len() => Ok(Some(reply)),
+                Answer::BatchGet(reply) if reply.items.len() == asked.len() => Ok(Some(reply)),
                 _ => Err(mismatched()),
             },
             Err(error) if error.reason == Reason::CrossPartition => Ok(None),
@@ -222,7 +228,7 @@ impl<C: Caller> Router<C> {
             .into_iter()
             .map(|index| async move {
                 let (name, key, options) = (get.keyspace.clone(), get.keys[index].clone(), get.options.clone());
-                let mut op = request::Op::Get(v1::GetRequest { keyspace: name, key, options });
+                let mut op = Op::Get(v1::GetRequest { keyspace: name, key, options });
                 (index, self.get_in(keyspace, &mut op, deadline).await)
             })
             .collect();

@@ -14,7 +14,10 @@ use meridian_base::{
     key::{PartitionId, position, printable},
 };
 use meridian_placement::Map;
-use meridian_proto::v1::{self, batch_item, batch_item_reply, reply, request};
+use meridian_proto::{
+    op::{Answer, Op},
+    v1::{self, batch_item, batch_item_reply},
+};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
@@ -141,9 +144,9 @@ impl<C: Caller> Router<C> {
         let positions: Result<Vec<Bytes>, Error> =
             batch.items.iter().map(|item| Ok(position(keyspace.layout, query::key_of_item(item)?))).collect();
         let positions = positions?;
-        let locate = |map: &Map, _: &request::Op| one_partition(map, keyspace, positions.iter());
-        match self.partitions().write(&locate, &mut request::Op::Write(batch), None, deadline).await?.result {
-            reply::Result::Batch(reply) => Ok(reply),
+        let locate = |map: &Map, _: &Op| one_partition(map, keyspace, positions.iter());
+        match self.partitions().write(&locate, &mut Op::Write(batch), None, deadline).await?.result {
+            Answer::Batch(reply) => Ok(reply),
             _ => Err(outcome_unknown(mismatched())),
         }
     }
@@ -158,15 +161,13 @@ impl<C: Caller> Router<C> {
         query::key_of_item(&item)?;
         let session = None;
         let mut op = match item.op.expect("checked: it has a key") {
-            batch_item::Op::Put(put) => request::Op::Put(v1::PutRequest { keyspace: name, session, ..put }),
-            batch_item::Op::Delete(delete) => {
-                request::Op::Delete(v1::DeleteRequest { keyspace: name, session, ..delete })
-            }
+            batch_item::Op::Put(put) => Op::Put(v1::PutRequest { keyspace: name, session, ..put }),
+            batch_item::Op::Delete(delete) => Op::Delete(v1::DeleteRequest { keyspace: name, session, ..delete }),
             batch_item::Op::CompareAndSet(cas) => {
-                request::Op::CompareAndSet(v1::CompareAndSetRequest { keyspace: name, session, ..cas })
+                Op::CompareAndSet(v1::CompareAndSetRequest { keyspace: name, session, ..cas })
             }
             batch_item::Op::Increment(increment) => {
-                request::Op::Increment(v1::IncrementRequest { keyspace: name, session, ..increment })
+                Op::Increment(v1::IncrementRequest { keyspace: name, session, ..increment })
             }
         };
         self.write_in(keyspace, &mut op, deadline).await

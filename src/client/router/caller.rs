@@ -8,6 +8,7 @@ use bytes::Bytes;
 use meridian_base::{error::Error, key::NodeId};
 use meridian_proto::{
     batch,
+    op::{self, Op},
     v1::{self, request},
 };
 use std::future::Future;
@@ -28,16 +29,44 @@ impl Question<'_> {
     /// deadline.
     #[must_use]
     pub fn to_body(self) -> Vec<u8> {
-        batch::request_body(self.route.as_ref(), Some(self.op))
+        batch::request_body(self.route.as_ref(), Some(&self.op.clone().into()))
     }
 
     /// Makes a complete message, which tells the node how much time is left until `deadline`.
     #[must_use]
     pub fn to_request(&self, deadline: Instant) -> v1::Request {
-        let left_ms = deadline.saturating_duration_since(Instant::now()).as_millis();
-        let deadline_ms = u32::try_from(left_ms).unwrap_or(u32::MAX).max(1);
-        v1::Request { id: 0, deadline_ms, route: self.route, op: Some(self.op.clone()) }
+        v1::Request { id: 0, deadline_ms: ms_until(deadline), route: self.route, op: Some(self.op.clone()) }
     }
+
+    /// Implements [`Caller::call`] for a caller that implements `send` itself.
+    #[doc(hidden)]
+    pub async fn send_by(self, caller: &impl Caller, to: NodeId, deadline: Instant) -> Result<v1::Reply, Error> {
+        let op = &self.op.clone().into();
+        caller.send(to, Outgoing { route: self.route, op }, deadline).await.map(Into::into)
+    }
+}
+
+/// A request to one node, as the router makes it. [`Question`] is the same with the types of the API.
+#[derive(Clone, Copy, Debug)]
+pub struct Outgoing<'a> {
+    /// As [`Question::route`].
+    pub route: Option<v1::Route>,
+    /// The operation.
+    pub op: &'a Op,
+}
+
+impl Outgoing<'_> {
+    /// Makes a complete message, which tells the node how much time is left until `deadline`.
+    #[must_use]
+    pub fn to_request(&self, deadline: Instant) -> op::Request {
+        op::Request { id: 0, deadline_ms: ms_until(deadline), route: self.route, op: Some(self.op.clone()) }
+    }
+}
+
+/// At least 1, because 0 asks for the default of the node.
+fn ms_until(deadline: Instant) -> u32 {
+    let left_ms = deadline.saturating_duration_since(Instant::now()).as_millis();
+    u32::try_from(left_ms).unwrap_or(u32::MAX).max(1)
 }
 
 /// Carries the requests of a [`Router`](super::Router) to nodes.
@@ -56,6 +85,21 @@ pub trait Caller: Send + Sync + 'static {
         question: Question<'_>,
         deadline: Instant,
     ) -> impl Future<Output = Result<v1::Reply, Error>> + Send;
+
+    /// As [`Self::call`], for any operation. The router calls this. The callers of Meridian implement it, so that nothing
+    /// is translated on the way.
+    #[doc(hidden)]
+    fn send(
+        &self,
+        to: NodeId,
+        request: Outgoing<'_>,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<op::Reply, Error>> + Send {
+        async move {
+            let op = &request.op.clone().into_api()?;
+            self.call(to, Question { route: request.route, op }, deadline).await.map(Into::into)
+        }
+    }
 
     /// The map of the cluster and the known leaders.
     fn routing(&self) -> &Routing;

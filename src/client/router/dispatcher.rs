@@ -16,18 +16,17 @@
 use super::{
     attempts::{Attempts, attempt_deadline},
     caller::Caller,
-    fields::session_mut,
     map_version,
     partition_request::{PartitionReply, PartitionRequest},
-    replicas::{Replicas, question},
+    replicas::{Replicas, outgoing},
 };
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, Outcome, Reason},
     key::{NodeId, PartitionId},
     plant::{Bug, planted},
 };
 use meridian_placement::Map;
-use meridian_proto::v1::reply;
+use meridian_proto::op::{self, Answer, Op};
 use std::{
     collections::BTreeSet,
     sync::atomic::{AtomicU64, Ordering},
@@ -107,9 +106,9 @@ impl<C: Caller> Dispatcher<C> {
     pub(super) async fn send(&self, request: &PartitionRequest<'_>) -> Result<PartitionReply, Error> {
         self.retry_budget.earn();
         let Some(first) = self.choose_first(request) else { return Box::pin(self.retry(request, None)).await };
-        let answer = self.replicas.caller().call(
+        let answer = self.replicas.caller().send(
             first.node,
-            question(first.partition, request.op, request.tokens),
+            outgoing(first.partition, request.op, request.tokens),
             first.deadline,
         );
         let error = match self.replicas.result_of(first.node, answer.await) {
@@ -181,11 +180,11 @@ impl<C: Caller> Dispatcher<C> {
         partition: PartitionId,
         node: NodeId,
         attempts: &mut Attempts,
-    ) -> Result<reply::Result, Error> {
+    ) -> Result<Answer, Error> {
         let deadline = attempts.begin(request)?;
         if attempts.count() > 1 && planted(Bug::RetryRenumbered) {
             let mut op = request.op.clone();
-            if let Some(Some(session)) = session_mut(&mut op) {
+            if let Some(Some(session)) = op.session_mut() {
                 session.sequence += u64::from(attempts.count()) << 32;
             }
             return self.replicas.ask(node, partition, &op, request.tokens, deadline).await;
@@ -206,7 +205,7 @@ impl<C: Caller> Dispatcher<C> {
         map_version: u64,
     ) -> Result<(), Error> {
         let (hint, is_elsewhere) = (error.hint, error.reason == Reason::WrongPartition);
-        attempts.fail(request, node, error)?;
+        attempts.fail(request, node, explain_old_node(request.op, node, error))?;
         if let Some(hint) = hint {
             self.replicas.routing().learn(&hint);
             if is_elsewhere && hint.map_version > map_version {
@@ -271,4 +270,16 @@ impl<C: Caller> Dispatcher<C> {
         attempts.begin_round();
         Ok(())
     }
+}
+
+/// Says what to do if the release of a node does not know an operation. Other errors stay as they are.
+fn explain_old_node(op: &Op, node: NodeId, error: Error) -> Error {
+    if !op::is_unknown(op, &error) {
+        return error;
+    }
+    let method = op.facts().method;
+    let message = format!(
+        "{node} does not know {method}: install a newer release on every node, then run `meridian cluster upgrade`"
+    );
+    Error { outcome: op.is_write().then_some(Outcome::NotApplied), ..Error::new(Reason::VersionMismatch, message) }
 }

@@ -11,18 +11,21 @@
 //!
 //! Pure.
 
-use super::fields::{self, for_each_read, for_each_write};
+use super::fields::{for_each_read, for_each_write};
 use crate::token::SessionToken;
 use bytes::Bytes;
 use meridian_base::error::Error;
-use meridian_proto::v1::{self, reply, request};
+use meridian_proto::{
+    op::{Answer, Op},
+    v1,
+};
 
 /// The epoch of bounds of a partition that was never split or merged.
 const AS_CREATED: u64 = 1;
 
 /// Adds the version of the map to the tokens in an answer, unless the partition has the bounds with which it was
 /// created. `bounds` is the epoch of its bounds.
-pub(super) fn add_to_tokens(result: &mut reply::Result, bounds: u64, map_version: u64) {
+pub(super) fn add_to_tokens(result: &mut Answer, bounds: u64, map_version: u64) {
     if bounds <= AS_CREATED {
         return;
     }
@@ -37,9 +40,8 @@ pub(super) fn add_to_tokens(result: &mut reply::Result, bounds: u64, map_version
 ///
 /// # Errors
 /// `INVALID_FIELD` if its session token is damaged.
-pub(super) fn needed_by(op: &request::Op) -> Result<u64, Error> {
-    let options = fields::options(op).and_then(Option::as_ref);
-    let session = options.filter(|options| options.consistency() == v1::Consistency::Session);
+pub(super) fn needed_by(op: &Op) -> Result<u64, Error> {
+    let session = op.options().filter(|options| options.consistency() == v1::Consistency::Session);
     session.map_or(Ok(0), |options| Ok(SessionToken::decode(options.session_token.clone())?.map_version()))
 }
 
@@ -52,17 +54,26 @@ mod tests {
     const ID: PartitionId = PartitionId(7);
     const SEEN: Seen = Seen { index: 3, version: 4 };
 
-    fn answer() -> reply::Result {
+    fn answer() -> Answer {
         let token = SessionToken::of(ID, SEEN).encode();
         let read = Some(v1::ReadInfo { session_token: token, ..Default::default() });
-        reply::Result::Get(v1::GetReply { read, ..Default::default() })
+        Answer::Get(v1::GetReply { read, ..Default::default() })
     }
 
-    fn token_of(result: &reply::Result) -> Bytes {
+    fn token_of(result: &Answer) -> Bytes {
         match result {
-            reply::Result::Get(reply) => reply.read.as_ref().unwrap().session_token.clone(),
+            Answer::Get(reply) => reply.read.as_ref().unwrap().session_token.clone(),
             _ => unreachable!(),
         }
+    }
+
+    #[test]
+    fn the_token_of_a_transaction_needs_the_map_as_well() {
+        let info = Some(v1::WriteInfo { session_token: SessionToken::of(ID, SEEN).encode(), ..Default::default() });
+        let mut result = Answer::Transact(Box::new(v1::TransactReply { info, ..Default::default() }));
+        add_to_tokens(&mut result, AS_CREATED + 1, 41);
+        let Answer::Transact(reply) = result else { unreachable!() };
+        assert_eq!(SessionToken::decode(reply.info.unwrap().session_token).unwrap().map_version(), 41);
     }
 
     #[test]
@@ -73,7 +84,7 @@ mod tests {
         assert_eq!(SessionToken::decode(token.clone()).unwrap().seen(ID), Some(SEEN));
         let consistency = v1::Consistency::Session as i32;
         let options = v1::ReadOptions { consistency, session_token: token, ..Default::default() };
-        let get = |options| request::Op::Get(v1::GetRequest { options: Some(options), ..Default::default() });
+        let get = |options| Op::Get(v1::GetRequest { options: Some(options), ..Default::default() });
         assert_eq!(needed_by(&get(options.clone())), Ok(41));
         let eventual = v1::ReadOptions { consistency: v1::Consistency::Eventual as i32, ..options.clone() };
         assert_eq!(needed_by(&get(eventual)), Ok(0), "it promises nothing about sessions");

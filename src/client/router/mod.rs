@@ -45,11 +45,13 @@ mod transact;
 mod watch;
 mod write_sessions;
 
+#[doc(hidden)]
+pub use caller::Outgoing;
 pub use caller::{Caller, Question};
 #[doc(hidden)]
 pub use watch::{OLDEST_TOKEN_FACT, RowWatch, WatchBatch};
 
-use self::{dispatcher::REFRESH_MAX, fields::written_key, partition_client::PartitionClient};
+use self::{dispatcher::REFRESH_MAX, partition_client::PartitionClient};
 use super::{query, routing::Routing};
 use bytes::Bytes;
 use meridian_base::{
@@ -57,7 +59,10 @@ use meridian_base::{
     key::{KeyKind, KeyspaceId, Layout, PartitionId, position},
 };
 use meridian_placement::{Map, map::DRIVER_KEYSPACE};
-use meridian_proto::v1::{self, reply, request};
+use meridian_proto::{
+    op::{Answer, Op},
+    v1,
+};
 use std::{fmt, sync::Arc};
 use tokio::time::Instant;
 
@@ -126,9 +131,9 @@ impl<C: Caller> Router<C> {
     ///
     /// # Errors
     /// Any [`Reason`]. The error of a write has the outcome of the write.
-    pub async fn execute(&self, request: v1::Request, deadline: Instant) -> Result<reply::Result, Error> {
-        let Some(mut op) = request.op else { return Err(Error::field("op", "the request names no operation")) };
-        self.execute_op(&mut op, deadline).await
+    pub async fn execute(&self, request: v1::Request, deadline: Instant) -> Result<v1::reply::Result, Error> {
+        let Some(op) = request.op else { return Err(Error::field("op", "the request names no operation")) };
+        self.execute_op(&mut op.into(), deadline).await?.into_api()
     }
 
     /// Executes an operation. Takes the content out of `op`.
@@ -137,47 +142,42 @@ impl<C: Caller> Router<C> {
     /// passed by reference, and the futures of all other operations are boxed, here and in the functions that this one
     /// calls.
     #[doc(hidden)]
-    pub async fn execute_op(&self, op: &mut request::Op, deadline: Instant) -> Result<reply::Result, Error> {
-        use request::Op;
+    pub async fn execute_op(&self, op: &mut Op, deadline: Instant) -> Result<Answer, Error> {
         use std::mem::take;
         match op {
-            Op::Get(_) => self.get(op, deadline).await.map(reply::Result::Get),
-            Op::BatchGet(get) => Box::pin(self.batch_get(take(get), deadline)).await.map(reply::Result::BatchGet),
-            Op::Scan(scan) if scan.changes.is_some() => {
-                Box::pin(self.watch_once(take(scan), deadline)).await.map(reply::Result::Scan)
-            }
-            Op::Scan(scan) => Box::pin(self.scan(take(scan), deadline)).await.map(reply::Result::Scan),
-            Op::Count(count) => Box::pin(self.count(take(count), deadline)).await.map(reply::Result::Count),
+            Op::Get(_) => self.get(op, deadline).await.map(Answer::Get),
+            Op::BatchGet(get) => Box::pin(self.batch_get(take(get), deadline)).await.map(Answer::BatchGet),
+            Op::Watch(watch) => Box::pin(self.watch_once(take(watch), deadline)).await.map(Answer::Scan),
+            Op::Scan(scan) => Box::pin(self.scan(take(scan), deadline)).await.map(Answer::Scan),
+            Op::Count(count) => Box::pin(self.count(take(count), deadline)).await.map(Answer::Count),
             Op::OpenSession(_) => {
                 let opened = Box::pin(self.partitions.open_session(None, &[], deadline)).await;
-                opened.map(|(_, reply)| reply::Result::OpenSession(reply))
+                opened.map(|(_, reply)| Answer::OpenSession(reply))
             }
-            Op::Write(v1::BatchRequest { transaction: transaction @ Some(_), session, .. }) => {
-                let session = session.take();
-                let transaction = transaction.take().unwrap_or_default();
-                let transaction = v1::TransactRequest { session: transaction.session.or(session), ..transaction };
-                let done = self.end_transaction(transaction, deadline).await?;
-                let (applied, transaction) = (done.applied, Some(done));
-                Ok(reply::Result::Batch(v1::BatchReply { applied, transaction, ..Default::default() }))
+            Op::Transact(transact) => {
+                let ended = Box::pin(self.end_transaction(take(&mut transact.request), deadline)).await;
+                ended.map(Box::new).map(Answer::Transact)
             }
+            Op::Verify(_) => Err(Error::field("verify", "is for requests that name a partition: call Transact")),
             Op::Write(batch) => {
                 let written = Box::pin(self.batch_write(take(batch), deadline)).await;
-                written.map(reply::Result::Batch).map_err(or_not_applied)
+                written.map(Answer::Batch).map_err(or_not_applied)
             }
             Op::DeleteRange(delete) => {
                 let deleted = Box::pin(self.delete_range(take(delete), deadline)).await;
-                deleted.map(reply::Result::DeleteRange).map_err(or_not_applied)
+                deleted.map(Answer::DeleteRange).map_err(or_not_applied)
             }
-            op => self.write_row(op, deadline).await.map(reply::Result::Write),
+            Op::Put(_) | Op::Delete(_) | Op::CompareAndSet(_) | Op::Increment(_) => {
+                self.write_row(op, deadline).await.map(Answer::Write)
+            }
         }
     }
 
     /// Executes a write to one row, as [`Self::execute_op`] does.
     #[doc(hidden)]
-    pub async fn write_row(&self, op: &mut request::Op, deadline: Instant) -> Result<v1::WriteReply, Error> {
+    pub async fn write_row(&self, op: &mut Op, deadline: Instant) -> Result<v1::WriteReply, Error> {
         let written = async {
-            let (keyspace, _) = written_key(op).ok_or_else(|| Error::field("op", "not a write"))?;
-            let keyspace = self.keyspace(keyspace, deadline).await?;
+            let keyspace = self.keyspace(op.keyspace(), deadline).await?;
             self.write_in(keyspace, op, deadline).await
         };
         written.await.map_err(or_not_applied)

@@ -7,7 +7,7 @@ use super::{
     attempts::{ATTEMPT_MIN, HOPELESS_MAX},
     caller::Caller,
     dispatcher::Dispatcher,
-    fields::{for_each_read, options_mut, session_mut},
+    fields::for_each_read,
     mismatched,
     partition_request::{Effect, Locate, PartitionReply, PartitionRequest, Patience},
     replicas::is_unavailable,
@@ -21,7 +21,10 @@ use meridian_base::{
     error::{Error, Outcome, Reason},
     key::{NodeId, PartitionId},
 };
-use meridian_proto::v1::{self, reply, request};
+use meridian_proto::{
+    op::{Answer, Op},
+    v1,
+};
 use tokio::time::Instant;
 
 /// A write is tried in this many sessions at most, if partitions refuse one after the other.
@@ -56,11 +59,11 @@ impl<C: Caller> PartitionClient<C> {
     pub(super) async fn read(
         &self,
         locate: Locate<'_>,
-        op: &mut request::Op,
+        op: &mut Op,
         tokens: Option<v1::Tokens>,
         deadline: Instant,
     ) -> Result<PartitionReply, Error> {
-        let Some(options) = options_mut(op) else { return Err(mismatched()) };
+        let Some(options) = op.options_mut() else { return Err(mismatched()) };
         let serve = ReadLevel::of(options.as_ref())?.serve();
         let degrades = consistency::degrades(options.as_ref());
         if let Some(options) = options {
@@ -76,7 +79,7 @@ impl<C: Caller> PartitionClient<C> {
     async fn read_or_degrade(
         &self,
         locate: Locate<'_>,
-        op: &mut request::Op,
+        op: &mut Op,
         tokens: Option<v1::Tokens>,
         serve: Serve,
         deadline: Instant,
@@ -88,7 +91,7 @@ impl<C: Caller> PartitionClient<C> {
             Err(error) if is_unavailable(error.reason) => error,
             other => return other,
         };
-        if let Some(Some(options)) = options_mut(op) {
+        if let Some(Some(options)) = op.options_mut() {
             options.consistency = v1::Consistency::Eventual as i32;
         }
         let weak = PartitionRequest::read(locate, op, tokens, Serve::NearestFirst, deadline);
@@ -99,12 +102,7 @@ impl<C: Caller> PartitionClient<C> {
     }
 
     /// Asks for a linearizable answer, but tries each replica only once and for a second at most.
-    pub(super) async fn read_once(
-        &self,
-        locate: Locate<'_>,
-        op: &request::Op,
-        deadline: Instant,
-    ) -> Result<reply::Result, Error> {
+    pub(super) async fn read_once(&self, locate: Locate<'_>, op: &Op, deadline: Instant) -> Result<Answer, Error> {
         let deadline = deadline.min(Instant::now() + HOPELESS_MAX);
         let read = PartitionRequest::read(locate, op, None, Serve::LeaderFirst, deadline);
         let reply = self.dispatcher.send(&PartitionRequest { patience: Patience::OneRound, ..read }).await?;
@@ -115,7 +113,7 @@ impl<C: Caller> PartitionClient<C> {
     pub(super) async fn poll(
         &self,
         locate: Locate<'_>,
-        op: &request::Op,
+        op: &Op,
         tokens: Option<v1::Tokens>,
         deadline: Instant,
     ) -> Result<PartitionReply, Error> {
@@ -128,9 +126,9 @@ impl<C: Caller> PartitionClient<C> {
         &self,
         node: NodeId,
         partition: PartitionId,
-        op: &request::Op,
+        op: &Op,
         deadline: Instant,
-    ) -> Result<reply::Result, Error> {
+    ) -> Result<Answer, Error> {
         self.dispatcher.replicas().ask(node, partition, op, None, deadline.min(Instant::now() + ATTEMPT_MIN)).await
     }
 
@@ -138,12 +136,12 @@ impl<C: Caller> PartitionClient<C> {
     pub(super) async fn write(
         &self,
         locate: Locate<'_>,
-        op: &mut request::Op,
+        op: &mut Op,
         tokens: Option<v1::Tokens>,
         deadline: Instant,
     ) -> Result<PartitionReply, Error> {
         let has_session =
-            session_mut(op).is_none_or(|session| session.as_ref().is_some_and(|s| !s.client_id.is_empty()));
+            op.session_mut().is_none_or(|session| session.as_ref().is_some_and(|s| !s.client_id.is_empty()));
         if has_session {
             let write = PartitionRequest::write(locate, op, tokens, Effect::WriteInSessionOfCaller, deadline);
             return self.dispatcher.send(&write).await;
@@ -161,7 +159,7 @@ impl<C: Caller> PartitionClient<C> {
                     Box::pin(self.sessions.next_or_open(open)).await?
                 }
             };
-            if let Some(session) = session_mut(op) {
+            if let Some(session) = op.session_mut() {
                 *session = Some(ticket.to_pb());
             }
             let write = PartitionRequest::write(locate, op, tokens, Effect::Write, deadline);

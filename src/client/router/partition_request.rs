@@ -6,7 +6,10 @@ use meridian_base::{
     key::{NodeId, PartitionId},
 };
 use meridian_placement::Map;
-use meridian_proto::v1::{self, reply, request};
+use meridian_proto::{
+    op::{Answer, Op},
+    v1,
+};
 use tokio::time::Instant;
 
 /// How long a request goes on while no replica can serve it.
@@ -33,12 +36,12 @@ pub(super) enum Effect {
 
 /// Finds the partition of an operation in a map. `None` means that this map has none, and a newer one may. An error
 /// ends the request, for example because the keys of an atomic batch lie in two partitions.
-pub(super) type Locate<'a> = &'a (dyn Fn(&Map, &request::Op) -> Result<Option<PartitionId>, Error> + Send + Sync);
+pub(super) type Locate<'a> = &'a (dyn Fn(&Map, &Op) -> Result<Option<PartitionId>, Error> + Send + Sync);
 
 /// A request to one partition.
 pub(super) struct PartitionRequest<'a> {
     pub(super) locate: Locate<'a>,
-    pub(super) op: &'a request::Op,
+    pub(super) op: &'a Op,
     /// In a hashed keyspace, the tokens of the keys that a range request is for.
     pub(super) tokens: Option<v1::Tokens>,
     pub(super) serve: Serve,
@@ -53,26 +56,26 @@ impl<'a> PartitionRequest<'a> {
     /// A read that waits for an election if it has to.
     pub(super) fn read(
         locate: Locate<'a>,
-        op: &'a request::Op,
+        op: &'a Op,
         tokens: Option<v1::Tokens>,
         serve: Serve,
         deadline: Instant,
     ) -> Self {
         let (effect, patience) = (Effect::Read, Patience::UntilDeadline);
-        let is_long = matches!(op, request::Op::Count(_));
+        let is_long = matches!(op, Op::Count(_));
         Self { locate, op, tokens, serve, effect, patience, is_long, deadline }
     }
 
     /// A write, to the leader.
     pub(super) fn write(
         locate: Locate<'a>,
-        op: &'a request::Op,
+        op: &'a Op,
         tokens: Option<v1::Tokens>,
         effect: Effect,
         deadline: Instant,
     ) -> Self {
         let (serve, patience) = (Serve::Leader, Patience::UntilDeadline);
-        let is_long = matches!(op, request::Op::DeleteRange(_));
+        let is_long = matches!(op, Op::DeleteRange(_));
         Self { locate, op, tokens, serve, effect, patience, is_long, deadline }
     }
 }
@@ -83,7 +86,7 @@ pub(super) struct PartitionReply {
     pub(super) partition: PartitionId,
     /// The node that answered.
     pub(super) node: NodeId,
-    pub(super) result: reply::Result,
+    pub(super) result: Answer,
     /// How many nodes were asked, including this one.
     pub(super) attempts: u32,
 }

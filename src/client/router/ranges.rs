@@ -15,7 +15,10 @@ use crate::{
     token::SessionToken,
 };
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt as _, stream, stream::FuturesUnordered};
+use futures_util::{
+    Stream, StreamExt as _,
+    stream::{self, FuturesUnordered},
+};
 use meridian_base::{
     error::{Error, Outcome, Reason},
     feature::Level,
@@ -24,8 +27,8 @@ use meridian_base::{
 };
 use meridian_placement::Map;
 use meridian_proto::{
-    rows,
-    v1::{self, reply, request},
+    op::{Answer, Op},
+    rows, v1,
 };
 use prost::Message;
 use std::{future::Future, time::Duration};
@@ -114,7 +117,7 @@ impl Cursor {
     /// The next part to ask for, with the request, when `asked` parts are under way and the page has room for `room`
     /// rows. `None` if the rows that were fetched and those that are expected fill the page: further rows would have to
     /// wait in memory for the next page.
-    fn next_part(&mut self, map: &Map, room: usize, asked: usize) -> Option<(Part, request::Op)> {
+    fn next_part(&mut self, map: &Map, room: usize, asked: usize) -> Option<(Part, Op)> {
         let id = self.keyspace.id;
         let enough = self.progress.limit().map_or(room, |limit| room.min(usize::try_from(limit).unwrap_or(room)));
         // The first part that an ordered scan asks for is next in order: its rows are needed in any case.
@@ -140,7 +143,7 @@ impl Cursor {
             limit: None,
             ..self.request.clone()
         };
-        Some((part, request::Op::Scan(request)))
+        Some((part, Op::Scan(request)))
     }
 
     /// Learns from the answer of a partition how many partitions to ask ahead.
@@ -309,7 +312,7 @@ impl<C: Caller> Router<C> {
         &self,
         keyspace: KeyspaceInfo,
         part: Part,
-        op: request::Op,
+        op: Op,
         skips: bool,
         deadline: Instant,
     ) -> (Part, Result<(Coverage, v1::ScanReply), Error>) {
@@ -317,7 +320,7 @@ impl<C: Caller> Router<C> {
         // If this partition does not answer and is left out, time must remain for the rest of the page.
         let deadline = if skips { now + deadline.saturating_duration_since(now) / 2 } else { deadline };
         let result = self.read_part(keyspace, &part, op, deadline).await.and_then(|served| match served.result {
-            reply::Result::Scan(mut answer) => {
+            Answer::Scan(mut answer) => {
                 if !answer.packed_rows.is_empty() {
                     answer.rows = rows::unpack(&answer.packed_rows).map_err(|error| damaged(&error))?;
                 }
@@ -336,11 +339,10 @@ impl<C: Caller> Router<C> {
         &self,
         keyspace: KeyspaceInfo,
         part: &Part,
-        mut op: request::Op,
+        mut op: Op,
         deadline: Instant,
     ) -> Result<PartitionReply, Error> {
-        let locate =
-            |map: &Map, _: &request::Op| Ok(query::partition_at(map, keyspace.id, &part.edge).map(|(id, _)| id));
+        let locate = |map: &Map, _: &Op| Ok(query::partition_at(map, keyspace.id, &part.edge).map(|(id, _)| id));
         let tokens = (keyspace.layout == Layout::Hashed).then(|| query::tokens_to_pb(&part.tokens)).flatten();
         let read = self.partitions().read(&locate, &mut op, tokens, deadline).await;
         read.map_err(|error| {
@@ -363,9 +365,9 @@ impl<C: Caller> Router<C> {
         let count = &v1::CountRequest { prefix: Bytes::new(), ..count };
         let ask = |part: Part| async move {
             let range = Some(query::range_of_span(&part.span));
-            let op = request::Op::Count(v1::CountRequest { range, ..count.clone() });
+            let op = Op::Count(v1::CountRequest { range, ..count.clone() });
             let result = self.read_part(keyspace, &part, op, deadline).await.and_then(|served| match served.result {
-                reply::Result::Count(answer) => Ok((query::coverage_of_pb(answer.covered.as_ref())?, answer)),
+                Answer::Count(answer) => Ok((query::coverage_of_pb(answer.covered.as_ref())?, answer)),
                 _ => Err(mismatched()),
             });
             (part, result)
@@ -400,9 +402,8 @@ impl<C: Caller> Router<C> {
         let ask = |part: Part| async move {
             let span = end.clone().map_or_else(|| part.span.clone(), |end| Span::new(part.span.start.clone(), end));
             let range = Some(query::range_of_span(&span));
-            let mut op = request::Op::DeleteRange(v1::DeleteRangeRequest { range, ..delete.clone() });
-            let locate =
-                |map: &Map, _: &request::Op| Ok(query::partition_at(map, keyspace.id, &part.edge).map(|(id, _)| id));
+            let mut op = Op::DeleteRange(v1::DeleteRangeRequest { range, ..delete.clone() });
+            let locate = |map: &Map, _: &Op| Ok(query::partition_at(map, keyspace.id, &part.edge).map(|(id, _)| id));
             let tokens = match keyspace.layout {
                 Layout::Ordered => None,
                 Layout::Hashed if !is_in_session_of_caller => query::tokens_to_pb(&part.tokens),
@@ -412,7 +413,7 @@ impl<C: Caller> Router<C> {
             };
             let served = self.partitions().write(&locate, &mut op, tokens, deadline).await;
             let result = served.and_then(|served| match served.result {
-                reply::Result::DeleteRange(answer) => {
+                Answer::DeleteRange(answer) => {
                     Ok((query::coverage_of_pb(answer.covered.as_ref()).map_err(outcome_unknown)?, answer))
                 }
                 _ => Err(outcome_unknown(mismatched())),

@@ -1,7 +1,7 @@
 //! Chooses the replica to ask next, asks it, and remembers which nodes do not answer.
 
 use super::{
-    caller::{Caller, Question},
+    caller::{Caller, Outgoing},
     mismatched,
     suspects::Suspects,
 };
@@ -11,7 +11,10 @@ use meridian_base::{
     key::{NodeId, PartitionId},
 };
 use meridian_placement::Partition;
-use meridian_proto::v1::{self, reply, request};
+use meridian_proto::{
+    op::{self, Answer, Op},
+    v1,
+};
 use std::{
     collections::BTreeSet,
     sync::atomic::{AtomicUsize, Ordering},
@@ -72,20 +75,20 @@ impl<C: Caller> Replicas<C> {
         &self,
         node: NodeId,
         partition: PartitionId,
-        op: &request::Op,
+        op: &Op,
         tokens: Option<v1::Tokens>,
         deadline: Instant,
-    ) -> Result<reply::Result, Error> {
-        let answer = self.caller.call(node, question(partition, op, tokens), deadline).await;
+    ) -> Result<Answer, Error> {
+        let answer = self.caller.send(node, outgoing(partition, op, tokens), deadline).await;
         self.result_of(node, answer)
     }
 
     /// Takes the result out of an answer, and notes whether the node can be reached.
-    pub(super) fn result_of(&self, node: NodeId, answer: Result<v1::Reply, Error>) -> Result<reply::Result, Error> {
+    pub(super) fn result_of(&self, node: NodeId, answer: Result<op::Reply, Error>) -> Result<Answer, Error> {
         let result = match answer {
-            Ok(v1::Reply { result: Some(reply::Result::Error(error)), .. }) => Err(Error::from(error)),
-            Ok(v1::Reply { result: Some(result), .. }) => Ok(result),
-            Ok(v1::Reply { result: None, .. }) => Err(Error::new(Reason::Internal, format!("{node} answered nothing"))),
+            Ok(op::Reply { result: Some(Answer::Error(error)), .. }) => Err(Error::from(error)),
+            Ok(op::Reply { result: Some(result), .. }) => Ok(result),
+            Ok(op::Reply { result: None, .. }) => Err(Error::new(Reason::Internal, format!("{node} answered nothing"))),
             Err(error) => Err(error),
         };
         match &result {
@@ -109,10 +112,10 @@ impl<C: Caller> Replicas<C> {
 
     /// Asks one node to open a session for writes.
     pub(super) async fn open_session(&self, node: NodeId, deadline: Instant) -> Result<v1::OpenSessionReply, Error> {
-        let op = request::Op::OpenSession(v1::OpenSessionRequest {});
-        match self.caller.call(node, Question { route: None, op: &op }, deadline).await.map(|reply| reply.result) {
-            Ok(Some(reply::Result::OpenSession(reply))) => Ok(reply),
-            Ok(Some(reply::Result::Error(error))) => Err(error.into()),
+        let op = Op::OpenSession(v1::OpenSessionRequest {});
+        match self.caller.send(node, Outgoing { route: None, op: &op }, deadline).await.map(|reply| reply.result) {
+            Ok(Some(Answer::OpenSession(reply))) => Ok(reply),
+            Ok(Some(Answer::Error(error))) => Err(error.into()),
             Ok(_) => Err(mismatched()),
             Err(error) => {
                 self.suspects.add(node);
@@ -127,8 +130,8 @@ impl<C: Caller> Replicas<C> {
 }
 
 /// The request for one partition, as its replicas receive it.
-pub(super) fn question(partition: PartitionId, op: &request::Op, tokens: Option<v1::Tokens>) -> Question<'_> {
-    Question { route: Some(v1::Route { partition: partition.0, tokens }), op }
+pub(super) fn outgoing(partition: PartitionId, op: &Op, tokens: Option<v1::Tokens>) -> Outgoing<'_> {
+    Outgoing { route: Some(v1::Route { partition: partition.0, tokens }), op }
 }
 
 /// Whether an error says that the node cannot serve anybody now, whatever the partition.

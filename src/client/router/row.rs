@@ -1,8 +1,6 @@
 //! Reads and writes of one row.
 
-use super::{
-    KeyspaceInfo, Router, caller::Caller, fields::written_key, mismatched, outcome_unknown, partition_request::Locate,
-};
+use super::{KeyspaceInfo, Router, caller::Caller, mismatched, outcome_unknown, partition_request::Locate};
 use crate::{consistency, query};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use meridian_base::{
@@ -10,13 +8,16 @@ use meridian_base::{
     key::{NodeId, PartitionId},
 };
 use meridian_placement::Map;
-use meridian_proto::v1::{self, reply, request};
+use meridian_proto::{
+    op::{Answer, Op},
+    v1,
+};
 use tokio::time::Instant;
 
 impl<C: Caller> Router<C> {
     /// Reads one row. Spends `op`.
-    pub(super) async fn get(&self, op: &mut request::Op, deadline: Instant) -> Result<v1::GetReply, Error> {
-        let request::Op::Get(get) = &*op else { return Err(mismatched()) };
+    pub(super) async fn get(&self, op: &mut Op, deadline: Instant) -> Result<v1::GetReply, Error> {
+        let Op::Get(get) = &*op else { return Err(mismatched()) };
         let keyspace = self.keyspace(&get.keyspace, deadline).await?;
         query::check_key(keyspace.kind, &get.key)?;
         self.get_in(keyspace, op, deadline).await
@@ -26,24 +27,21 @@ impl<C: Caller> Router<C> {
     pub(super) async fn get_in(
         &self,
         keyspace: KeyspaceInfo,
-        op: &mut request::Op,
+        op: &mut Op,
         deadline: Instant,
     ) -> Result<v1::GetReply, Error> {
-        let request::Op::Get(get) = &*op else { return Err(mismatched()) };
-        let locate = |map: &Map, op: &request::Op| match op {
-            request::Op::Get(get) => Ok(keyspace.locate(map, &get.key)),
-            _ => Err(mismatched()),
-        };
+        let Op::Get(get) = &*op else { return Err(mismatched()) };
+        let locate = |map: &Map, op: &Op| Ok(op.key().and_then(|key| keyspace.locate(map, key)));
         let confirms = consistency::confirms_absent(get.options.as_ref());
         let confirms_degraded = get.options.as_ref().is_some_and(|options| options.confirm_absent.unwrap_or(true));
         let served = self.partitions().read(&locate, op, None, deadline).await?;
         let (partition, node) = (served.partition, served.node);
-        let reply::Result::Get(reply) = served.result else { return Err(mismatched()) };
+        let Answer::Get(reply) = served.result else { return Err(mismatched()) };
         let is_of_leader = reply.read.as_ref().is_some_and(|read| read.role() == v1::Role::Leader);
         if reply.found || is_of_leader || !(confirms || confirms_degraded && is_degraded(&reply)) {
             return Ok(reply);
         }
-        let request::Op::Get(get) = op else { return Err(mismatched()) };
+        let Op::Get(get) = op else { return Err(mismatched()) };
         Box::pin(self.confirm_absent(&locate, std::mem::take(get), reply, (partition, node), deadline)).await
     }
 
@@ -57,8 +55,8 @@ impl<C: Caller> Router<C> {
         (partition, asked): (PartitionId, NodeId),
         deadline: Instant,
     ) -> Result<v1::GetReply, Error> {
-        let strong = request::Op::Get(v1::GetRequest { options: None, ..get.clone() });
-        if let Ok(reply::Result::Get(reply)) = self.partitions().read_once(locate, &strong, deadline).await {
+        let strong = Op::Get(v1::GetRequest { options: None, ..get.clone() });
+        if let Ok(Answer::Get(reply)) = self.partitions().read_once(locate, &strong, deadline).await {
             return Ok(reply);
         }
         let options = v1::ReadOptions {
@@ -66,7 +64,7 @@ impl<C: Caller> Router<C> {
             confirm_absent: Some(false),
             ..Default::default()
         };
-        let weak = request::Op::Get(v1::GetRequest { options: Some(options), ..get });
+        let weak = Op::Get(v1::GetRequest { options: Some(options), ..get });
         let map = self.routing().map();
         let members = map.partition(partition).map_or_else(Vec::new, |partition| partition.members.clone());
         let mut answers: FuturesUnordered<_> = members
@@ -75,7 +73,7 @@ impl<C: Caller> Router<C> {
             .map(|member| self.partitions().read_at(member.node, partition, &weak, deadline))
             .collect();
         while let Some(answer) = answers.next().await {
-            if let Ok(reply::Result::Get(mut reply)) = answer
+            if let Ok(Answer::Get(mut reply)) = answer
                 && reply.found
             {
                 let degraded = is_degraded(&absent);
@@ -90,15 +88,15 @@ impl<C: Caller> Router<C> {
     pub(super) async fn write_in(
         &self,
         keyspace: KeyspaceInfo,
-        op: &mut request::Op,
+        op: &mut Op,
         deadline: Instant,
     ) -> Result<v1::WriteReply, Error> {
-        let (_, key) = written_key(op).ok_or_else(|| Error::field("op", "not a write"))?;
+        let key = op.key().filter(|_| op.is_write()).ok_or_else(|| Error::field("op", "not a write"))?;
         query::check_key(keyspace.kind, key)?;
-        query::check_write(op)?;
-        let locate = |map: &Map, op: &request::Op| Ok(written_key(op).and_then(|(_, key)| keyspace.locate(map, key)));
+        query::check_op(op)?;
+        let locate = |map: &Map, op: &Op| Ok(op.key().and_then(|key| keyspace.locate(map, key)));
         match self.partitions().write(&locate, op, None, deadline).await?.result {
-            reply::Result::Write(reply) => Ok(reply),
+            Answer::Write(reply) => Ok(reply),
             _ => Err(outcome_unknown(mismatched())),
         }
     }

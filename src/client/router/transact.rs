@@ -10,11 +10,14 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use meridian_base::{
     error::{Error, Reason},
-    key::{KeyspaceId, Layout, PartitionId, Span, position, position_of_token, successor},
+    key::{KeyspaceId, Layout, PartitionId, Span, position, position_of_token, printable, successor},
 };
 use meridian_placement::Map;
-use meridian_proto::v1::{self, reply, request};
-use std::collections::BTreeMap;
+use meridian_proto::{
+    op::{self, Answer, Op},
+    v1,
+};
+use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
 /// A row or a range of a transaction: its positions in its keyspace.
@@ -127,10 +130,18 @@ impl<C: Caller> Router<C> {
         if request.writes.is_empty() {
             return self.verify(request, &rows, &ranges, deadline).await;
         }
+        let mut written = BTreeSet::new();
         let writes = request.writes.iter().map(|write| {
             let item =
                 write.item.as_ref().ok_or_else(|| Error::field("writes", "a write of the transaction is empty"))?;
-            of_key(&write.keyspace, query::key_of_item(item)?)
+            let key = query::key_of_item(item)?;
+            // The replica would refuse this too, but with the reason and the field by which `op::is_unknown` knows an old node.
+            if !written.insert((keyspaces[&write.keyspace].id, key)) {
+                let message =
+                    format!("{} is written twice; the keys of a transaction must be distinct", printable(key));
+                return Err(Error::field("items", message));
+            }
+            of_key(&write.keyspace, key)
         });
         let writes = writes.collect::<Result<Vec<Place>, Error>>()?;
         self.commit(request, &[rows, ranges, writes].concat(), deadline).await
@@ -139,17 +150,15 @@ impl<C: Caller> Router<C> {
     /// Makes the writes of a transaction, if all that it has read is unchanged.
     async fn commit(
         &self,
-        mut request: v1::TransactRequest,
+        request: v1::TransactRequest,
         places: &[Place],
         deadline: Instant,
     ) -> Result<v1::TransactReply, Error> {
-        let locate = |map: &Map, _: &request::Op| one_partition(map, places.iter());
-        let (session, keyspace) = (request.session.take(), request.writes[0].keyspace.clone());
-        let transaction = Some(request);
-        let batch = v1::BatchRequest { keyspace, atomic: true, session, transaction, ..Default::default() };
-        let written = self.partitions().write(&locate, &mut request::Op::Write(batch), None, deadline).await;
-        match written.map_err(explain_old_node)?.result {
-            reply::Result::Batch(v1::BatchReply { transaction: Some(reply), .. }) => Ok(reply),
+        let locate = |map: &Map, _: &Op| one_partition(map, places.iter());
+        let keyspace = request.writes[0].keyspace.clone();
+        let mut op = Op::Transact(op::Transact { keyspace, request, answer_bytes_max: 0 });
+        match self.partitions().write(&locate, &mut op, None, deadline).await?.result {
+            Answer::Transact(reply) => Ok(*reply),
             _ => Err(outcome_unknown(mismatched())),
         }
     }
@@ -228,22 +237,12 @@ impl<C: Caller> Router<C> {
             let rows = group.rows.iter().map(|at| &rows[*at as usize]);
             rows.chain(group.ranges.iter().map(|at| &ranges[*at as usize]))
         };
-        let locate = |map: &Map, _: &request::Op| one_partition(map, places());
-        let verify = Some(v1::TransactRequest { checks, ranges: its_ranges, ..Default::default() });
-        let get = v1::BatchGetRequest { keyspace: group.keyspace.clone(), verify, ..Default::default() };
-        let read = self.partitions().read(&locate, &mut request::Op::BatchGet(get), None, deadline).await;
-        match read.map_err(explain_old_node)?.result {
-            reply::Result::BatchGet(v1::BatchGetReply { verified: Some(reply), .. }) => Ok(reply),
+        let locate = |map: &Map, _: &Op| one_partition(map, places());
+        let request = v1::TransactRequest { checks, ranges: its_ranges, ..Default::default() };
+        let mut op = Op::Verify(op::Verify { keyspace: group.keyspace.clone(), request, options: None });
+        match self.partitions().read(&locate, &mut op, None, deadline).await?.result {
+            Answer::Verify(reply) => Ok(*reply),
             _ => Err(mismatched()),
         }
     }
-}
-
-/// A node of an older release takes a transaction for an empty batch.
-fn explain_old_node(error: Error) -> Error {
-    if error.reason != Reason::InvalidField || error.message != "the batch is empty" {
-        return error;
-    }
-    let message = "transactions need a newer release on every node, and then `meridian cluster upgrade`";
-    Error { outcome: error.outcome, ..Error::new(Reason::VersionMismatch, message) }
 }

@@ -19,7 +19,10 @@ use meridian_base::{
 };
 use meridian_env as env;
 use meridian_placement::Map;
-use meridian_proto::v1::{self, ChangesPosition, reply, request};
+use meridian_proto::{
+    op::{self, Answer, Op},
+    v1::{self, ChangesPosition},
+};
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -47,7 +50,7 @@ const BEGIN_DEADLINE: Duration = Duration::from_secs(5);
 /// Name of the fact with the oldest token that still works, in hexadecimal.
 pub const OLDEST_TOKEN_FACT: &str = "oldest_token";
 
-type Answer = (u64, Result<(Coverage, v1::Changes), Error>);
+type CellAnswer = (u64, Result<(Coverage, v1::Changes), Error>);
 
 /// A watch that goes on until it is dropped.
 pub struct RowWatch<C: Caller> {
@@ -55,7 +58,7 @@ pub struct RowWatch<C: Caller> {
     keyspace: KeyspaceInfo,
     request: v1::WatchRowsRequest,
     progress: WatchProgress,
-    questions: FuturesUnordered<BoxFuture<'static, Answer>>,
+    questions: FuturesUnordered<BoxFuture<'static, CellAnswer>>,
     /// When the last batch was returned; `None` before the first.
     returned_at: Option<Instant>,
     /// The cells whose partition answers with errors, and since when.
@@ -118,18 +121,11 @@ impl<C: Caller> Router<C> {
 }
 
 impl<C: Caller> Router<C> {
-    /// Waits for changes once, for [`ScanRequest.changes`](v1::ScanRequest::changes) without a route. The page token is that
-    /// of the watch. Without one, the answer is the token of now.
-    pub(super) async fn watch_once(&self, scan: v1::ScanRequest, deadline: Instant) -> Result<v1::ScanReply, Error> {
-        let query = scan.changes.unwrap_or_default();
-        let request = v1::WatchRowsRequest {
-            keyspace: scan.keyspace,
-            range: scan.range,
-            prefix: scan.prefix,
-            token: scan.page_token,
-            previous: query.previous,
-            keys_only: query.keys_only,
-        };
+    /// Waits for changes once, for a request that names no partition. Without a token, the answer is the token of now.
+    pub(super) async fn watch_once(&self, watch: op::Watch, deadline: Instant) -> Result<v1::ScanReply, Error> {
+        let op::Watch { keyspace, range, prefix, token, query, page_bytes: _ } = watch;
+        let v1::ChangesQuery { previous, keys_only, .. } = query;
+        let request = v1::WatchRowsRequest { keyspace, range, prefix, token, previous, keys_only };
         let is_new = request.token.is_empty();
         let mut watch = self.watch(request).await?;
         // The empty batch that says that the watch has begun.
@@ -282,20 +278,12 @@ impl<C: Caller> Router<C> {
         part: Part,
         changes: v1::ChangesQuery,
     ) -> Result<(Coverage, v1::Changes), Error> {
-        let op = request::Op::Scan(v1::ScanRequest {
-            keyspace: name,
-            range: Some(query::range_of_span(&part.span)),
-            changes: Some(changes),
-            // A node that does not know `changes` answers with rows, which nobody needs.
-            page_rows: 1,
-            keys_only: true,
-            ..Default::default()
-        });
-        let locate =
-            |map: &Map, _: &request::Op| Ok(query::partition_at(map, keyspace.id, &part.edge).map(|(id, _)| id));
+        let range = Some(query::range_of_span(&part.span));
+        let op = Op::Watch(op::Watch { keyspace: name, range, query: changes, ..Default::default() });
+        let locate = |map: &Map, _: &Op| Ok(query::partition_at(map, keyspace.id, &part.edge).map(|(id, _)| id));
         let tokens = (keyspace.layout == Layout::Hashed).then(|| query::tokens_to_pb(&part.tokens)).flatten();
         let answer = self.partitions().poll(&locate, &op, tokens, Instant::now() + QUESTION_DEADLINE).await?;
-        let reply::Result::Scan(answer) = answer.result else { return Err(mismatched()) };
+        let Answer::Scan(answer) = answer.result else { return Err(mismatched()) };
         let changes = answer.changes.ok_or_else(|| {
             let message = "a node runs a release that cannot watch keys; when all nodes run the new release, run \
                            `meridian cluster upgrade`";

@@ -20,7 +20,10 @@ use crate::{
 use bytes::Bytes;
 use meridian_base::error::{Error, Outcome, Reason};
 use meridian_client::token::SessionToken;
-use meridian_proto::v1::{self, reply, request};
+use meridian_proto::{
+    op::{self, Answer},
+    v1,
+};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::{Value as Json, json};
 use std::{sync::Arc, time::Duration};
@@ -70,7 +73,7 @@ struct ReadSession {
 
 /// How the attempts for one write ended.
 struct Attempts {
-    reply: Result<reply::Result, Error>,
+    reply: Result<Answer, Error>,
     /// Whether a failed attempt may have been applied, or may still be.
     maybe_applied: bool,
     count: u32,
@@ -212,10 +215,10 @@ impl Client {
     /// first if there is none. Returns none if that fails.
     async fn next_write(&mut self, gateway: usize) -> Option<(String, v1::WriteSession)> {
         if self.write_session.is_none() {
-            let open = request::Op::OpenSession(v1::OpenSessionRequest {});
-            let request = v1::Request { op: Some(open), ..Default::default() };
+            let open = op::Op::OpenSession(v1::OpenSessionRequest {});
+            let request = op::Request { op: Some(open), ..Default::default() };
             let deadline = Instant::now() + self.settings.deadline;
-            if let Ok(reply::Result::OpenSession(opened)) = self.gateways[gateway].execute(request, deadline).await {
+            if let Ok(Answer::OpenSession(opened)) = self.gateways[gateway].execute(request, deadline).await {
                 let name = opened.client_id.iter().map(|byte| format!("{byte:02x}")).collect();
                 self.write_session = Some(WriteSession { name, opened, sequence: 0 });
             }
@@ -234,7 +237,7 @@ impl Client {
     async fn read(&mut self, op: &Op, gateway: usize, deadline: Instant, event: &mut Event) {
         let request = op.request(&self.settings.keyspace, None, self.token(), Bytes::new());
         match self.gateways[gateway].execute(request, deadline).await {
-            Ok(reply::Result::Get(get)) => {
+            Ok(Answer::Get(get)) => {
                 event.kind = Kind::Ok;
                 event.value = get.row.as_ref().map_or(Json::Null, |row| self.value_of(&row.value));
                 let version = get.row.as_ref().map(|row| row.version);
@@ -251,7 +254,7 @@ impl Client {
     async fn watch(&mut self, op: &Op, gateway: usize, deadline: Instant, event: &mut Event) {
         let request = op.request(&self.settings.keyspace, None, Bytes::new(), Bytes::new());
         match self.gateways[gateway].execute(request, deadline).await {
-            Ok(reply::Result::Scan(answer)) => {
+            Ok(Answer::Scan(answer)) => {
                 event.kind = Kind::Ok;
                 event.value = watched(&answer);
             }
@@ -313,7 +316,7 @@ impl Client {
     /// have a sequence number.
     async fn send(
         &mut self,
-        request: &v1::Request,
+        request: &op::Request,
         can_retry: bool,
         mut gateway: usize,
         deadline: Instant,
@@ -349,7 +352,7 @@ impl Client {
         let more = loop {
             let request = op.request(&self.settings.keyspace, None, self.token(), token.clone());
             let error = match self.gateways[gateway].execute(request, deadline).await {
-                Ok(reply::Result::Scan(page)) => {
+                Ok(Answer::Scan(page)) => {
                     let srv = served_all(page.reads.iter().map(|read| served(read, None)));
                     event.srv = served_all(event.srv.take().into_iter().chain(srv.clone()));
                     pages.push(json!({"n": page.rows.len(), "srv": srv}));

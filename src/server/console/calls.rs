@@ -19,12 +19,16 @@ use meridian_base::{
 };
 use meridian_client::query;
 use meridian_placement::Standing;
-use meridian_proto::{error_of, rows, v1};
+use meridian_proto::{
+    error_of,
+    op::{Answer as Found, Op},
+    rows, v1,
+};
 use serde_json::{Value, json};
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
-use v1::{admin_server::Admin as _, reply::Result as Found, request::Op};
+use v1::admin_server::Admin as _;
 
 /// Rows in one page of the data browser, and the bytes of a value that it shows there.
 const ROWS_MAX: u32 = 50;

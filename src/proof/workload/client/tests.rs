@@ -3,14 +3,15 @@
 use super::*;
 use crate::history::ReadMode;
 use futures_util::future::BoxFuture;
+use meridian_proto::op::{self, Answer};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 
 /// Gives the replies in this order. Requests to open a session always succeed and take none of them.
 #[derive(Default)]
 struct Script {
-    replies: Mutex<VecDeque<Result<reply::Result, Error>>>,
-    requests: Mutex<Vec<request::Op>>,
+    replies: Mutex<VecDeque<Result<Answer, Error>>>,
+    requests: Mutex<Vec<op::Op>>,
 }
 
 impl Gateway for Script {
@@ -18,11 +19,11 @@ impl Gateway for Script {
         Some("n1".to_owned())
     }
 
-    fn execute(&self, request: v1::Request, _: Instant) -> BoxFuture<'_, Result<reply::Result, Error>> {
+    fn execute(&self, request: op::Request, _: Instant) -> BoxFuture<'_, Result<Answer, Error>> {
         let op = request.op.unwrap();
-        if let request::Op::OpenSession(_) = op {
+        if let op::Op::OpenSession(_) = op {
             let opened = v1::OpenSessionReply { client_id: Bytes::from_static(&[7; 16]), opened: 1 };
-            return Box::pin(async { Ok(reply::Result::OpenSession(opened)) });
+            return Box::pin(async { Ok(Answer::OpenSession(opened)) });
         }
         self.requests.lock().push(op);
         let reply = self.replies.lock().pop_front().expect("there is a reply for every request");
@@ -38,8 +39,8 @@ impl Script {
     /// The sequence numbers of all writes that were sent.
     fn sequences(&self) -> Vec<Option<u64>> {
         let requests = self.requests.lock();
-        let put = |op: &request::Op| match op {
-            request::Op::Put(put) => put.session.as_ref().map(|session| session.sequence),
+        let put = |op: &op::Op| match op {
+            op::Op::Put(put) => put.session.as_ref().map(|session| session.sequence),
             other => panic!("no put: {other:?}"),
         };
         requests.iter().map(put).collect()
@@ -47,7 +48,7 @@ impl Script {
 }
 
 /// A client and its gateway. The client keeps a write session if its number is even.
-fn client(number: u64, drop_replies: f64, replies: Vec<Result<reply::Result, Error>>) -> (Client, Arc<Script>) {
+fn client(number: u64, drop_replies: f64, replies: Vec<Result<Answer, Error>>) -> (Client, Arc<Script>) {
     let script = Arc::new(Script { replies: Mutex::new(replies.into()), ..Script::default() });
     let settings = Settings { drop_replies, ..Settings::new(Workload::Register, "k", 1) };
     let gateways = [Arc::clone(&script) as Arc<dyn Gateway>];
@@ -59,12 +60,12 @@ fn put() -> Op {
     Op::Write { key: "k".to_owned(), value: "0:1".to_owned() }
 }
 
-fn written() -> Result<reply::Result, Error> {
+fn written() -> Result<Answer, Error> {
     let info = Some(v1::WriteInfo { node: 2, log_index: 9, ..Default::default() });
-    Ok(reply::Result::Write(v1::WriteReply { applied: true, version: 5, info, ..Default::default() }))
+    Ok(Answer::Write(v1::WriteReply { applied: true, version: 5, info, ..Default::default() }))
 }
 
-fn error(reason: Reason, outcome: Outcome) -> Result<reply::Result, Error> {
+fn error(reason: Reason, outcome: Outcome) -> Result<Answer, Error> {
     Err(Error::new(reason, "prepared by the test").outcome(outcome))
 }
 
@@ -136,7 +137,7 @@ async fn without_a_write_session_no_write_is_repeated_and_no_reply_dropped() {
 async fn a_cas_that_does_not_match_fails_with_the_value_that_it_found() {
     let unmet = |previous| {
         let info = Some(v1::WriteInfo::default());
-        Ok(reply::Result::Write(v1::WriteReply { applied: false, previous, info, ..Default::default() }))
+        Ok(Answer::Write(v1::WriteReply { applied: false, previous, info, ..Default::default() }))
     };
     let row = v1::Row { value: "3:9".into(), ..Default::default() };
     let (mut client, _) = client(0, 0.0, vec![unmet(Some(row)), unmet(None)]);

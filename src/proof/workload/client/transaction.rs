@@ -9,7 +9,10 @@ use crate::{
 use bytes::Bytes;
 use meridian_base::error::{Error, Outcome, Reason};
 use meridian_client::transaction_reads::Reads;
-use meridian_proto::v1::{self, batch_item, reply, request};
+use meridian_proto::{
+    op::{self, Answer},
+    v1::{self, batch_item},
+};
 use rand::RngExt as _;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -76,9 +79,9 @@ impl Client {
         for key in &transaction.read {
             let get =
                 v1::GetRequest { keyspace: self.settings.keyspace.clone(), key: key.clone().into(), options: None };
-            let request = v1::Request { op: Some(request::Op::Get(get)), ..Default::default() };
+            let request = op::Request { op: Some(op::Op::Get(get)), ..Default::default() };
             let reply = match self.gateways[gateway].execute(request, deadline).await {
-                Ok(reply::Result::Get(reply)) => reply,
+                Ok(Answer::Get(reply)) => reply,
                 Ok(_) => return failed(wrong_reply()),
                 Err(error) => return failed(error),
             };
@@ -96,14 +99,12 @@ impl Client {
         end.writes = transaction.append.iter().map(|(key, element)| self.append(key, element, &found.lists)).collect();
         let session = if self.keeps_write_session { self.next_write(gateway).await } else { None };
         let (can_retry, session) = (session.is_some(), session.map(|(_, session)| session));
-        let batch = v1::BatchRequest { session, transaction: Some(end), ..Default::default() };
-        let request = v1::Request { op: Some(request::Op::Write(batch)), ..Default::default() };
+        let transact = op::Transact { request: v1::TransactRequest { session, ..end }, ..Default::default() };
+        let request = op::Request { op: Some(op::Op::Transact(transact)), ..Default::default() };
         let attempts = self.send(&request, can_retry, gateway, deadline).await;
         match attempts.reply {
-            Ok(reply::Result::Batch(v1::BatchReply { transaction: Some(reply), .. })) if reply.applied => {
-                Run::Done(found)
-            }
-            Ok(reply::Result::Batch(v1::BatchReply { transaction: Some(_), .. })) => Run::Changed,
+            Ok(Answer::Transact(reply)) if reply.applied => Run::Done(found),
+            Ok(Answer::Transact(_)) => Run::Changed,
             reply => {
                 let error = reply.err().unwrap_or_else(wrong_reply);
                 if matches!(error.reason, Reason::SessionExpired | Reason::SessionAhead | Reason::SequenceReused) {

@@ -155,9 +155,9 @@ async fn a_final_read_that_never_succeeds_is_named_in_the_error() {
 
         fn execute(
             &self,
-            _: meridian_proto::v1::Request,
+            _: meridian_proto::op::Request,
             _: Instant,
-        ) -> futures_util::future::BoxFuture<'_, Result<meridian_proto::v1::reply::Result, Error>> {
+        ) -> futures_util::future::BoxFuture<'_, Result<meridian_proto::op::Answer, Error>> {
             Box::pin(async { Err(Error::new(Reason::NoQuorum, "alone")) })
         }
 

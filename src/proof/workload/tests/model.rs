@@ -9,7 +9,10 @@ use meridian_base::{
     key::PartitionId,
 };
 use meridian_client::token::{Seen, SessionToken};
-use meridian_proto::v1::{self, batch_item, batch_item_reply, condition::Must, reply, request};
+use meridian_proto::{
+    op::{self, Answer},
+    v1::{self, batch_item, batch_item_reply, condition::Must},
+};
 use parking_lot::Mutex;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use std::{
@@ -50,7 +53,7 @@ pub(super) struct Model {
     /// The rows after each write, with the time of the write. The index is the log index.
     states: Vec<(Instant, Rows)>,
     /// Replies to writes that had a session, by session and sequence number.
-    replies: BTreeMap<(Bytes, u64), reply::Result>,
+    replies: BTreeMap<(Bytes, u64), Answer>,
     sessions: u64,
 }
 
@@ -81,7 +84,7 @@ impl Gateway for Node {
         Some(format!("n{}", self.number))
     }
 
-    fn execute(&self, request: v1::Request, deadline: Instant) -> BoxFuture<'_, Result<reply::Result, Error>> {
+    fn execute(&self, request: op::Request, deadline: Instant) -> BoxFuture<'_, Result<Answer, Error>> {
         Box::pin(async move {
             let op = request.op.expect("a request names its operation");
             self.delay().await;
@@ -130,19 +133,19 @@ impl Model {
         &self.states.last().expect("there is a first state").1
     }
 
-    fn reply(&mut self, op: request::Op, node: u64) -> reply::Result {
+    fn reply(&mut self, op: op::Op, node: u64) -> Answer {
         match op {
-            request::Op::Get(get) => {
+            op::Op::Get(get) => {
                 let (index, read) = self.serve(get.options, node);
                 let row = self.states[index].1.get(&get.key).map(|found| row(&get.key, found));
-                reply::Result::Get(v1::GetReply { found: row.is_some(), row, read: Some(read) })
+                Answer::Get(v1::GetReply { found: row.is_some(), row, read: Some(read) })
             }
-            request::Op::Scan(scan) if scan.changes.is_some() => reply::Result::Scan(self.changes(&scan.page_token)),
-            request::Op::Scan(scan) => reply::Result::Scan(self.scan(scan, node)),
-            request::Op::OpenSession(_) => {
+            op::Op::Watch(watch) => Answer::Scan(self.changes(&watch.token)),
+            op::Op::Scan(scan) => Answer::Scan(self.scan(scan, node)),
+            op::Op::OpenSession(_) => {
                 self.sessions += 1;
                 let client_id = Bytes::copy_from_slice(&u128::from(self.sessions).to_be_bytes());
-                reply::Result::OpenSession(v1::OpenSessionReply { client_id, opened: self.sessions })
+                Answer::OpenSession(v1::OpenSessionReply { client_id, opened: self.sessions })
             }
             write => self.write(write),
         }
@@ -251,13 +254,14 @@ impl Model {
         v1::ScanReply { changes, next_page_token, ..Default::default() }
     }
 
-    fn write(&mut self, op: request::Op) -> reply::Result {
+    fn write(&mut self, op: op::Op) -> Answer {
         let session = match &op {
-            request::Op::Put(put) => &put.session,
-            request::Op::Delete(delete) => &delete.session,
-            request::Op::CompareAndSet(cas) => &cas.session,
-            request::Op::Increment(increment) => &increment.session,
-            request::Op::Write(batch) => &batch.session,
+            op::Op::Put(put) => &put.session,
+            op::Op::Delete(delete) => &delete.session,
+            op::Op::CompareAndSet(cas) => &cas.session,
+            op::Op::Increment(increment) => &increment.session,
+            op::Op::Write(batch) => &batch.session,
+            op::Op::Transact(transact) => &transact.request.session,
             other => panic!("no write: {other:?}"),
         };
         let slot = session.as_ref().map(|session| (session.client_id.clone(), session.sequence));
@@ -276,12 +280,12 @@ impl Model {
         answer
     }
 
-    fn apply(&mut self, op: request::Op) -> reply::Result {
+    fn apply(&mut self, op: op::Op) -> Answer {
         let mut rows = self.rows().clone();
         let index = self.states.len();
         let torn = self.fails(Defect::TornBatch, 20);
         let answer = match op {
-            request::Op::Write(v1::BatchRequest { transaction: Some(transaction), .. }) => {
+            op::Op::Transact(op::Transact { request: transaction, .. }) => {
                 let holds = |check: &v1::RowCheck| {
                     put_if(&mut rows.clone(), index, check.key.clone(), check.condition.clone(), None).applied
                 };
@@ -294,10 +298,9 @@ impl Model {
                         put_if(&mut rows, index, put.key, None, Some(put.value));
                     }
                 }
-                let transaction = Some(v1::TransactReply { applied, ..Default::default() });
-                reply::Result::Batch(v1::BatchReply { applied, items: Vec::new(), transaction })
+                Answer::Transact(Box::new(v1::TransactReply { applied, ..Default::default() }))
             }
-            request::Op::Write(batch) => {
+            op::Op::Write(batch) => {
                 let mut items = Vec::new();
                 for (n, item) in batch.items.into_iter().enumerate() {
                     let Some(batch_item::Op::Put(put)) = item.op else { panic!("only puts are expected") };
@@ -310,26 +313,20 @@ impl Model {
                     rows = self.rows().clone();
                 }
                 let item = |write| v1::BatchItemReply { result: Some(batch_item_reply::Result::Write(write)) };
-                reply::Result::Batch(v1::BatchReply {
+                Answer::Batch(v1::BatchReply {
                     applied,
                     items: items.into_iter().map(item).collect(),
                     transaction: None,
                 })
             }
-            request::Op::Put(put) => {
-                reply::Result::Write(put_if(&mut rows, index, put.key, put.condition, Some(put.value)))
-            }
-            request::Op::Delete(delete) => {
-                reply::Result::Write(put_if(&mut rows, index, delete.key, delete.condition, None))
-            }
-            request::Op::CompareAndSet(cas) => {
-                reply::Result::Write(put_if(&mut rows, index, cas.key, cas.condition, cas.value))
-            }
-            request::Op::Increment(increment) => {
+            op::Op::Put(put) => Answer::Write(put_if(&mut rows, index, put.key, put.condition, Some(put.value))),
+            op::Op::Delete(delete) => Answer::Write(put_if(&mut rows, index, delete.key, delete.condition, None)),
+            op::Op::CompareAndSet(cas) => Answer::Write(put_if(&mut rows, index, cas.key, cas.condition, cas.value)),
+            op::Op::Increment(increment) => {
                 let text = rows.get(&increment.key).map_or_else(|| "0".into(), |(value, _)| value.clone());
                 let number = std::str::from_utf8(&text).unwrap().parse::<i64>().unwrap() + increment.delta;
                 let reply = put_if(&mut rows, index, increment.key, None, Some(number.to_string().into()));
-                reply::Result::Write(v1::WriteReply { number: Some(number), ..reply })
+                Answer::Write(v1::WriteReply { number: Some(number), ..reply })
             }
             other => panic!("no write: {other:?}"),
         };

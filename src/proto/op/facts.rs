@@ -1,0 +1,166 @@
+//! The terms in which [`Op::facts`] describes an operation, and what follows from them.
+
+use super::Op;
+use crate::v1::{self, batch_item};
+use bytes::Bytes;
+
+/// The keyspace of requests that do not name one.
+pub const KEYSPACE_DEFAULT: &str = "default";
+
+/// The keyspace that a request with this name is for.
+#[inline]
+#[must_use]
+pub const fn keyspace_name(name: &str) -> &str {
+    if name.is_empty() { KEYSPACE_DEFAULT } else { name }
+}
+
+/// What an operation does, and to which rows.
+#[derive(Clone, Copy, Debug)]
+pub struct Facts<'a> {
+    /// Its name in metrics and traces.
+    pub method: &'static str,
+    /// The name of its keyspace. The rows of a transaction name their own.
+    pub keyspace: &'a str,
+    /// Whether it reads or writes.
+    pub mode: Mode<'a>,
+    /// The rows that it reads or writes.
+    pub rows: Rows<'a>,
+}
+
+/// Whether an operation reads or writes.
+#[derive(Clone, Copy, Debug)]
+pub enum Mode<'a> {
+    /// It changes nothing. The options say how fresh the answer must be.
+    Read(&'a Option<v1::ReadOptions>),
+    /// It can change rows. So it goes to the leader, in a session, and its errors have an outcome.
+    Write,
+}
+
+pub(super) enum ModeMut<'a> {
+    Read(&'a mut Option<v1::ReadOptions>),
+    Write(&'a mut Option<v1::WriteSession>),
+    Neither,
+}
+
+/// The rows of an operation.
+#[derive(Clone, Copy, Debug)]
+pub enum Rows<'a> {
+    /// No rows. Any node answers it, for any user.
+    None,
+    /// The row with this key.
+    One(&'a Bytes),
+    /// The rows with these keys.
+    Many(&'a [Bytes]),
+    /// The rows of these writes.
+    Items(&'a [v1::BatchItem]),
+    /// The rows in the range, or those with the prefix if that is not empty.
+    Range(&'a Option<v1::KeyRange>, &'a [u8]),
+    /// The rows that a transaction checks, and those that it writes.
+    Transaction(&'a v1::TransactRequest),
+}
+
+/// Keys that an operation reads or writes.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub struct Touch<'a> {
+    /// The name of their keyspace.
+    pub keyspace: &'a str,
+    /// The keys.
+    pub keys: Keys<'a>,
+    /// Whether the operation needs the right to write them, which includes the right to read them.
+    pub is_write: bool,
+}
+
+/// The keys of a [`Touch`].
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub enum Keys<'a> {
+    /// One key.
+    One(&'a [u8]),
+    /// All keys with this prefix.
+    Prefix(&'a [u8]),
+    /// The keys in this range. `None`: all keys.
+    Range(Option<&'a v1::KeyRange>),
+}
+
+impl Op {
+    /// Whether it can change rows.
+    #[inline]
+    #[must_use]
+    pub fn is_write(&self) -> bool {
+        matches!(self.facts().mode, Mode::Write)
+    }
+
+    /// The name of its keyspace.
+    #[inline]
+    #[must_use]
+    pub fn keyspace(&self) -> &str {
+        self.facts().keyspace
+    }
+
+    /// The key, if the operation is for one row.
+    #[inline]
+    #[must_use]
+    pub fn key(&self) -> Option<&Bytes> {
+        if let Rows::One(key) = self.facts().rows { Some(key) } else { None }
+    }
+
+    /// The options, if it is a read that has some.
+    #[inline]
+    #[must_use]
+    pub fn options(&self) -> Option<&v1::ReadOptions> {
+        if let Mode::Read(options) = self.facts().mode { options.as_ref() } else { None }
+    }
+
+    /// The field with the options of a read.
+    #[inline]
+    pub fn options_mut(&mut self) -> Option<&mut Option<v1::ReadOptions>> {
+        if let ModeMut::Read(options) = self.mode_mut() { Some(options) } else { None }
+    }
+
+    /// The field with the session of a write.
+    #[inline]
+    pub fn session_mut(&mut self) -> Option<&mut Option<v1::WriteSession>> {
+        if let ModeMut::Write(session) = self.mode_mut() { Some(session) } else { None }
+    }
+
+    /// The first keys that the operation touches and for which `is_wanted` is true.
+    ///
+    /// `is_routed`: the request names its partition. The replica then ignores prefixes and the keyspaces that the rows of a
+    /// transaction name, and so does this function. Empty items touch nothing: the replica refuses them.
+    pub fn find_touch(&self, is_routed: bool, is_wanted: impl Fn(&Touch<'_>) -> bool) -> Option<Touch<'_>> {
+        let (Facts { keyspace, rows, .. }, is_write) = (self.facts(), self.is_write());
+        let wanted = |keyspace, keys, is_write| Some(Touch { keyspace, keys, is_write }).filter(&is_wanted);
+        let own = |keys| wanted(keyspace, keys, is_write);
+        match rows {
+            Rows::None => None,
+            Rows::One(key) => own(Keys::One(key)),
+            Rows::Many(keys) => keys.iter().find_map(|key| own(Keys::One(key))),
+            Rows::Items(items) => items.iter().find_map(|item| own(Keys::One(key_of_item(item)?))),
+            Rows::Range(range, prefix) if is_routed || prefix.is_empty() => own(Keys::Range(range.as_ref())),
+            Rows::Range(_, prefix) => own(Keys::Prefix(prefix)),
+            Rows::Transaction(v1::TransactRequest { checks, ranges, writes, session: _ }) => {
+                let checks = checks.iter().map(|check| (&check.keyspace, Keys::One(&check.key), false));
+                let ranges = ranges.iter().map(|check| {
+                    (&check.keyspace, Keys::Range(check.part.as_ref().and_then(|part| part.range.as_ref())), false)
+                });
+                let writes = writes
+                    .iter()
+                    .filter_map(|write| Some((&write.keyspace, Keys::One(key_of_item(write.item.as_ref()?)?), true)));
+                checks.chain(ranges).chain(writes).find_map(|(named, keys, is_write)| {
+                    wanted(if is_routed { keyspace } else { keyspace_name(named) }, keys, is_write)
+                })
+            }
+        }
+    }
+}
+
+/// The key of one write of a batch or a transaction. `None`: the item is empty.
+#[inline]
+#[must_use]
+pub fn key_of_item(item: &v1::BatchItem) -> Option<&Bytes> {
+    Some(match item.op.as_ref()? {
+        batch_item::Op::Put(put) => &put.key,
+        batch_item::Op::Delete(delete) => &delete.key,
+        batch_item::Op::CompareAndSet(cas) => &cas.key,
+        batch_item::Op::Increment(increment) => &increment.key,
+    })
+}
