@@ -12,7 +12,7 @@ use meridian::{
     feature::Level,
     key::{KeyKind, KeyspaceId, Layout, PartitionId, Span, integer_key, version_at},
     kv::{
-        Action, Command, Condition, Entry, Item, Op, Restore, ScanSpec, Session, SessionLimits, Store, StoreConfig,
+        Action, Command, Condition, Entry, Item, Op, Restore, ScanSpec, WriteId, SessionLimits, Store, StoreConfig,
         Write,
     },
     placement::{self, CreateKeyspace, Map, Placer, RegisterNode, Ring, SplitPoints, State},
@@ -92,7 +92,7 @@ fn value() -> Bytes {
 }
 
 /// A command with a put for each of these rows.
-fn puts(rows: impl Iterator<Item = u64>, value: &Bytes, session: impl Fn(u64) -> Option<Session>) -> Command {
+fn puts(rows: impl Iterator<Item = u64>, value: &Bytes, session: impl Fn(u64) -> Option<WriteId>) -> Command {
     let write = |(i, row)| {
         let action = Action::Put { value: value.clone() };
         let item = Item { key: key(row), condition: Condition::Any, action, return_previous: false };
@@ -146,15 +146,15 @@ fn reads(group: &mut BenchmarkGroup<'_, WallTime>) {
 /// Overwrites random rows: without sessions; with one session for each put of a command, as if many processes wrote;
 /// and with a single session, as if many tasks of one process wrote.
 fn writes(group: &mut BenchmarkGroup<'_, WallTime>) {
-    type Sessions = fn(u64, u64) -> Option<Session>;
+    type Sessions = fn(u64, u64) -> Option<WriteId>;
     let one_each: Sessions = |put, command| {
         let (client, opened) = (u128::from(put) + 1, version_at(999_000));
-        Some(Session { client, opened, sequence: command, acknowledged_below: command, is_part: false })
+        Some(WriteId { client, opened, sequence: command, acknowledged_below: command, is_part: false })
     };
     let single: Sessions = |put, command| {
         let sequence = command * PUTS + put;
         let acknowledged_below = sequence.saturating_sub(OUTSTANDING);
-        Some(Session { client: u128::MAX, opened: version_at(999_000), sequence, acknowledged_below })
+        Some(WriteId { client: u128::MAX, opened: version_at(999_000), sequence, acknowledged_below, is_part: false })
     };
     let (mut store, value, mut dice, mut count) = (filled(ROWS), value(), Dice(11), 0);
     group.throughput(Throughput::Elements(PUTS));

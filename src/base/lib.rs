@@ -1,5 +1,6 @@
 //! The types that all layers of Meridian share. Nothing here sees a clock, a task, a socket or a file.
 
+pub mod codec;
 pub mod error;
 pub mod feature;
 pub mod key;

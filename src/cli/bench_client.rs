@@ -5,7 +5,7 @@
 
 use super::{options::Options, remote::Remote};
 use meridian_base::error::Error;
-use meridian_client::{channel::Channel, pipeline::ANSWER_BYTES_MAX};
+use meridian_client::{channel::Channel, pipeline::RECEIVED_BYTES_MAX};
 use meridian_proto::{
     self as proto,
     v1::{self, kv_client::KvClient},
@@ -55,7 +55,7 @@ impl BenchClient {
         let (connector, mut clients) = (options.client().connector()?, Vec::new());
         for address in &options.endpoints {
             let node = KvClient::new(connector.connect(address).await?);
-            let node = node.max_decoding_message_size(ANSWER_BYTES_MAX);
+            let node = node.max_decoding_message_size(RECEIVED_BYTES_MAX);
             clients.push(Self::Unary(Box::new(node), options.deadline));
         }
         Ok(clients)

@@ -12,7 +12,7 @@ use clap::Args;
 use meridian_node::config::{HTTP_PORT_OFFSET, LogFormat, NodeConfig, PORT_DEFAULT, units};
 use meridian_server::{
     StartError,
-    dev::{DevCluster, DevConfig, NODES_MAX},
+    dev::{DevCluster, DevConfig, LOCAL_NODES_MAX},
 };
 use meridian_telemetry as telemetry;
 use serde_json::json;
@@ -29,7 +29,7 @@ const REPLICAS_MAX: u16 = 3;
 #[derive(Args, Debug)]
 pub struct Dev {
     /// Number of nodes
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=NODES_MAX as i64))]
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=LOCAL_NODES_MAX as i64))]
     nodes: u16,
     /// Port of the first node; the other nodes use the next ports; 0 uses any free ports [default: 7170, with --demo 0]
     #[arg(long, value_name = "PORT")]

@@ -12,7 +12,7 @@ use indicatif::{HumanCount, ProgressBar, ProgressStyle};
 use meridian_drill::{
     self as drill,
     run::Progress,
-    settings::{Fault, NODES_MAX, Settings},
+    settings::{Fault, LOCAL_NODES_MAX, Settings},
 };
 use meridian_proof::{
     check::Valid,
@@ -62,10 +62,10 @@ pub struct Drill {
     #[arg(long, default_value = "all", value_name = "LIST", value_parser = workloads)]
     workload: Workloads,
     /// Number of nodes
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=NODES_MAX as i64))]
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=LOCAL_NODES_MAX as i64))]
     nodes: u16,
     /// Replicas of each partition
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=NODES_MAX as i64))]
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=LOCAL_NODES_MAX as i64))]
     replicas: u32,
     /// Number of clients of each workload
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=1_000))]

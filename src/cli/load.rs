@@ -1,6 +1,6 @@
 //! `meridian kv load`: writes all rows of a file.
 //!
-//! One thread reads the file and gathers rows into batches (`Reader`), and a `Loader` sends the batches.
+//! One thread reads the file and gathers rows into batches (`RowBatcher`), and a `Loader` sends the batches.
 //!
 //! Invariants:
 //! * a load that ends early says which rows are written, and how to continue;
@@ -103,7 +103,7 @@ pub(super) fn format_of(path: &Path, format: Option<RecordFormat>) -> Result<Rec
 
 /// Reads rows from a file and gathers them into batches. It has a thread of its own, because reading from a terminal or
 /// a pipe can block for ever.
-struct Reader {
+struct RowBatcher {
     form: RowForm,
     keys: KeyText,
     from_line: u64,
@@ -112,7 +112,7 @@ struct Reader {
     progress: ProgressBar,
 }
 
-impl Reader {
+impl RowBatcher {
     fn start(self, file: impl io::Read + Send + 'static) -> io::Result<mpsc::Receiver<Input>> {
         let (to, rows) = mpsc::channel(READ_AHEAD);
         let run = move || {
@@ -240,7 +240,7 @@ pub async fn load(
     let (input, size) = open(&args.file)?;
     let progress = progress_bar(size);
     let began = Instant::now();
-    let reader = Reader { form, keys, from_line, file: file.clone(), progress: progress.clone() };
+    let reader = RowBatcher { form, keys, from_line, file: file.clone(), progress: progress.clone() };
     let mut rows = reader.start(input)?;
     let load_options = LoadOptions {
         keyspace: options.keyspace.clone(),
@@ -394,7 +394,7 @@ mod tests {
     /// The rows of a file, and the error at which reading ends.
     fn read(form: RowForm, from_line: u64, file: &[u8]) -> (Vec<(u64, String, String)>, Option<LineError>) {
         let keys = KeyText::new(KeyKind::Bytes);
-        let reader = Reader { form, keys, from_line, file: "f".to_owned(), progress: ProgressBar::hidden() };
+        let reader = RowBatcher { form, keys, from_line, file: "f".to_owned(), progress: ProgressBar::hidden() };
         let mut rows = reader.start(io::Cursor::new(file.to_vec())).unwrap();
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
         let mut all = Vec::new();
@@ -447,7 +447,7 @@ mod tests {
     /// What the reader sends, with the ends of the rows.
     fn inputs(file: &[u8]) -> (Vec<(u64, Option<u64>)>, Skipped) {
         let (keys, form) = (KeyText::new(KeyKind::Bytes), RowForm::dumped(RecordFormat::Jsonl));
-        let reader = Reader { form, keys, from_line: 1, file: "f".to_owned(), progress: ProgressBar::hidden() };
+        let reader = RowBatcher { form, keys, from_line: 1, file: "f".to_owned(), progress: ProgressBar::hidden() };
         let mut inputs = reader.start(io::Cursor::new(file.to_vec())).unwrap();
         let (mut all, mut skipped) = (Vec::new(), Skipped::default());
         loop {

@@ -22,7 +22,7 @@ use std::{borrow::Cow, collections::BTreeMap, path::Path};
 /// Most rows of one batch.
 pub const BATCH_ROWS_MAX: usize = 500;
 /// Most bytes of keys and values in one batch. A single row may be larger.
-pub const BATCH_BYTES_MAX: usize = 512 << 10;
+pub const LOAD_BATCH_BYTES_MAX: usize = 512 << 10;
 /// Most characters of a line that a message shows.
 const SHOWN_CHARS_MAX: usize = 40;
 /// Fields of a JSON line that say what the row is.
@@ -366,7 +366,7 @@ impl Batch {
     /// Whether the batch must be sent before a row of this many bytes may be added.
     #[must_use]
     pub fn is_full_for(&self, row_bytes: usize) -> bool {
-        self.rows.len() >= BATCH_ROWS_MAX || (!self.rows.is_empty() && self.bytes + row_bytes > BATCH_BYTES_MAX)
+        self.rows.len() >= BATCH_ROWS_MAX || (!self.rows.is_empty() && self.bytes + row_bytes > LOAD_BATCH_BYTES_MAX)
     }
 
     /// Whether there are no rows.
@@ -585,7 +585,7 @@ mod tests {
     fn a_batch_is_bounded_in_rows_and_bytes() {
         let mut batch = Batch::default();
         assert!(!batch.is_full_for(usize::MAX), "one row always fits");
-        push(&mut batch, "k", vec![0; BATCH_BYTES_MAX - 1], 1);
+        push(&mut batch, "k", vec![0; LOAD_BATCH_BYTES_MAX - 1], 1);
         assert!(batch.is_full_for(1) && !batch.is_full_for(0));
         let mut batch = Batch::default();
         (0..BATCH_ROWS_MAX as u64).for_each(|n| push(&mut batch, integer_key(n), Bytes::new(), n));

@@ -3,7 +3,7 @@
 //! Any node can answer them, so the client asks another node when the first one is lost. Most commands can be executed
 //! twice without harm. The others are not sent again once a node may have executed them; see [`Repeat`].
 
-use super::{Client, Error, channel::Channel, pipeline::ANSWER_BYTES_MAX, remote::Repeat, router::Caller as _};
+use super::{Client, Error, channel::Channel, pipeline::RECEIVED_BYTES_MAX, remote::Repeat, router::Caller as _};
 use meridian_base::error::{self, Outcome, Reason};
 use meridian_proto::v1::{self, admin_client::AdminClient, topology_client::TopologyClient};
 use std::{future::Future, time::Duration};
@@ -317,9 +317,9 @@ pub(super) fn limited<T>(message: T, until: Instant) -> tonic::Request<T> {
 }
 
 fn admin(channel: Channel) -> AdminClient<Channel> {
-    AdminClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
+    AdminClient::new(channel).max_decoding_message_size(RECEIVED_BYTES_MAX)
 }
 
 fn topology(channel: Channel) -> TopologyClient<Channel> {
-    TopologyClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
+    TopologyClient::new(channel).max_decoding_message_size(RECEIVED_BYTES_MAX)
 }

@@ -50,7 +50,10 @@ const MESSAGE_BYTES: usize = 1 << 20;
 /// Messages that wait for the stream to take them.
 const MESSAGES_QUEUED_MAX: usize = 2;
 /// Largest message that is accepted from a node.
-pub const ANSWER_BYTES_MAX: usize = 16 << 20;
+pub const RECEIVED_BYTES_MAX: usize = 16 << 20;
+/// The name of [`RECEIVED_BYTES_MAX`] in release 0.1.
+#[doc(hidden)]
+pub const ANSWER_BYTES_MAX: usize = RECEIVED_BYTES_MAX;
 /// Stands in the queue for the wish to connect. No request has this id.
 const NO_REQUEST: u64 = 0;
 /// For this time after a connection was lost or refused, requests fail without a try.
@@ -390,7 +393,7 @@ impl Shared {
     ) -> Result<(), Error> {
         let channel = target.open(limit).await?;
         let (out, outgoing) = mpsc::channel(MESSAGES_QUEUED_MAX);
-        let opened = stream::open(channel, ReceiverStream::new(outgoing), ANSWER_BYTES_MAX);
+        let opened = stream::open(channel, ReceiverStream::new(outgoing), RECEIVED_BYTES_MAX);
         let mut answers = limit.run(async { opened.await.map_err(|status| proto::error_of(&status)) }).await?;
         self.is_connected.store(true, Ordering::Relaxed);
         self.attempted.notify_waiters();

@@ -9,7 +9,7 @@ use super::{
     channel::{self, Channel, ConnectLimit, Connector},
     connection_attempts::{ConnectionAttempts, ConnectionErrors},
     node_calls::{NodeCalls, RelayNode},
-    pipeline::{ANSWER_BYTES_MAX, is_denied},
+    pipeline::{RECEIVED_BYTES_MAX, is_denied},
     router::{Caller, Outgoing, Question},
     routing::Routing,
 };
@@ -204,7 +204,7 @@ impl RemoteCaller {
     /// Opens a stream of maps and takes the first one.
     async fn open_map_stream(&self, address: String, limit: ConnectLimit) -> Result<MapStream, Error> {
         let channel = self.connector.connect_within(&address, limit).await?;
-        let mut client = TopologyClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX * 4);
+        let mut client = TopologyClient::new(channel.clone()).max_decoding_message_size(RECEIVED_BYTES_MAX * 4);
         let updates =
             client.watch(v1::WatchRequest { parts: true }).await.map_err(|status| proto::error_of(&status))?;
         let told = updates.metadata().get(stream::BYTES_MAX_HEADER);

@@ -8,7 +8,7 @@
 //! * a disconnected proxy is silent: it accepts connections and keeps them open, but forwards nothing, not even the end
 //!   of a connection. When it is open again, it forwards what it has held, as a network does that repeats lost packets;
 //! * the bytes of a connection are never lost or reordered while it is open;
-//! * a connection holds at most [`CHUNKS_MAX`] chunks of [`CHUNK_BYTES`]. Then its sender has to wait.
+//! * a connection holds at most [`CHUNKS_MAX`] chunks of [`COPY_BYTES`]. Then its sender has to wait.
 
 use bytes::{Bytes, BytesMut};
 use meridian_env as env;
@@ -29,7 +29,7 @@ use tokio::{
 };
 
 /// Maximum number of bytes that are read at once.
-pub const CHUNK_BYTES: usize = 16 << 10;
+pub const COPY_BYTES: usize = 16 << 10;
 /// Maximum number of chunks that are held in one direction of a connection.
 pub const CHUNKS_MAX: usize = 64;
 /// Number of bytes that are written at once in [`Mode::Throttled`].
@@ -148,7 +148,7 @@ async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mode: watch::R
     let (queue, mut queued) = mpsc::channel::<(Instant, Bytes)>(CHUNKS_MAX);
     let mut mode_when_writing = mode.clone();
     let reading = async move {
-        let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
+        let mut chunk = BytesMut::with_capacity(COPY_BYTES);
         while matches!(from.read_buf(&mut chunk).await, Ok(1..)) {
             let delay = match *mode.borrow() {
                 Mode::Delayed { delay } => delay,
@@ -157,7 +157,7 @@ async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mode: watch::R
             if queue.send((Instant::now() + delay, chunk.split().freeze())).await.is_err() {
                 return;
             }
-            chunk.reserve(CHUNK_BYTES);
+            chunk.reserve(COPY_BYTES);
         }
     };
     let writing = async move {

@@ -10,7 +10,7 @@ use sha2::{Digest as _, Sha256};
 use std::{fmt, path::PathBuf, str::FromStr, time::Duration};
 
 /// Maximum number of nodes. All of them run on one machine.
-pub const NODES_MAX: usize = 15;
+pub const LOCAL_NODES_MAX: usize = 15;
 
 /// A kind of fault.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

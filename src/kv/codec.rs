@@ -1,30 +1,11 @@
-//! Encodes and decodes what entries, snapshots and session tables are made of: integers, length-prefixed bytes, spans.
-//!
-//! Integers are little-endian. Variable integers are LEB128, at most 10 bytes. A [`Reader`] never panics on damaged
-//! bytes. It does not trust a length that it reads: it allocates memory only after it has checked that the buffer has
-//! as many bytes.
+//! Encodes what entries, snapshots and session tables are made of: integers, length-prefixed bytes, spans. [`Reader`]
+//! decodes them, and describes the bytes.
 
-use bytes::Bytes;
 use crc32fast::Hasher;
 use meridian_base::key::{Span, Tokens};
-use std::{fmt, sync::LazyLock};
+use std::sync::LazyLock;
 
-/// Bytes that cannot be decoded.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct DecodeError {
-    /// How many bytes had been read when the error was found.
-    pub at: usize,
-    /// What is wrong.
-    pub what: &'static str,
-}
-
-impl fmt::Display for DecodeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "byte {}: {}", self.at, self.what)
-    }
-}
-
-impl std::error::Error for DecodeError {}
+pub(super) use meridian_base::codec::{DecodeError, Reader, VARINT_BYTES_MAX};
 
 pub(super) fn put_u64(out: &mut Vec<u8>, n: u64) {
     out.extend_from_slice(&n.to_le_bytes());
@@ -84,116 +65,6 @@ pub(super) fn put_tokens(out: &mut Vec<u8>, tokens: Option<Tokens>) {
             put_u64(out, first);
             put_u64(out, last);
         }
-    }
-}
-
-/// Most bytes of a variable integer.
-pub(super) const VARINT_BYTES_MAX: usize = 10;
-
-/// Reads what the `put_` functions have written.
-pub(super) struct Reader<'a> {
-    bytes: &'a [u8],
-    at: usize,
-}
-
-impl<'a> Reader<'a> {
-    pub(super) fn new(bytes: &'a [u8]) -> Self {
-        Self { bytes, at: 0 }
-    }
-
-    /// Bytes read.
-    pub(super) fn at(&self) -> usize {
-        self.at
-    }
-
-    /// Bytes not yet read.
-    pub(super) fn left(&self) -> usize {
-        self.bytes.len() - self.at
-    }
-
-    pub(super) fn fail<T>(&self, what: &'static str) -> Result<T, DecodeError> {
-        Err(DecodeError { at: self.at, what })
-    }
-
-    pub(super) fn end(&self) -> Result<(), DecodeError> {
-        if self.left() == 0 { Ok(()) } else { self.fail("nothing more was expected") }
-    }
-
-    pub(super) fn take(&mut self, length: usize) -> Result<&'a [u8], DecodeError> {
-        if length > self.left() {
-            return self.fail("the bytes end too early");
-        }
-        let taken = &self.bytes[self.at..self.at + length];
-        self.at += length;
-        Ok(taken)
-    }
-
-    pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
-        Ok(self.take(N)?.try_into().expect("took N bytes"))
-    }
-
-    pub(super) fn u8(&mut self) -> Result<u8, DecodeError> {
-        Ok(self.array::<1>()?[0])
-    }
-
-    pub(super) fn flag(&mut self) -> Result<bool, DecodeError> {
-        match self.u8()? {
-            0 => Ok(false),
-            1 => Ok(true),
-            _ => self.fail("0 or 1 was expected before here"),
-        }
-    }
-
-    pub(super) fn u64(&mut self) -> Result<u64, DecodeError> {
-        Ok(u64::from_le_bytes(self.array()?))
-    }
-
-    pub(super) fn varint(&mut self) -> Result<u64, DecodeError> {
-        let mut n = 0;
-        for i in 0..VARINT_BYTES_MAX {
-            let byte = self.u8()?;
-            if i == VARINT_BYTES_MAX - 1 && byte > 1 {
-                break;
-            }
-            n |= u64::from(byte & 0x7F) << (7 * i);
-            if byte & 0x80 == 0 {
-                return Ok(n);
-            }
-        }
-        self.fail("a variable integer is longer than 64 bits")
-    }
-
-    pub(super) fn bytes(&mut self) -> Result<&'a [u8], DecodeError> {
-        let length = self.varint()?;
-        match usize::try_from(length) {
-            Ok(length) => self.take(length),
-            Err(_) => self.fail("a length does not fit this machine"),
-        }
-    }
-
-    /// The number of elements that follow. Each takes at least one byte, so a number above that of the bytes left is an
-    /// error.
-    pub(super) fn count(&mut self) -> Result<usize, DecodeError> {
-        let count = self.varint()?;
-        match usize::try_from(count) {
-            Ok(count) if count <= self.left() => Ok(count),
-            _ => self.fail("more things are announced than bytes are left"),
-        }
-    }
-
-    /// A span. `own` turns a slice of the buffer into `Bytes`, by sharing the buffer or by copying.
-    pub(super) fn span(&mut self, own: impl Fn(&'a [u8]) -> Bytes) -> Result<Span, DecodeError> {
-        let start = own(self.bytes()?);
-        let end = if self.flag()? { Some(own(self.bytes()?)) } else { None };
-        Ok(Span { start, end })
-    }
-
-    pub(super) fn tokens(&mut self) -> Result<Option<Tokens>, DecodeError> {
-        if !self.flag()? {
-            return Ok(None);
-        }
-        let (first, last) = (self.u64()?, self.u64()?);
-        if first > last { self.fail("tokens in the wrong order") } else { Ok(Some(Tokens { first, last })) }
     }
 }
 

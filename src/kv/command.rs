@@ -42,14 +42,14 @@ pub struct Entry {
 pub struct Write {
     /// Identifies the write, so that a repetition gets the first reply and changes nothing. `None`: a repetition is
     /// applied again.
-    pub session: Option<Session>,
+    pub session: Option<WriteId>,
     /// What to do.
     pub op: Op,
 }
 
 /// Identity of a write: the same `(client, sequence)` is applied once.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Session {
+pub struct WriteId {
     /// The client's 16 random bytes, big-endian.
     pub client: u128,
     /// When the session was opened.
@@ -294,7 +294,7 @@ impl Entry {
         let room = count.min(WRITES_RESERVED_MAX);
         let (mut writes, mut fingerprints) = (Vec::with_capacity(room), Vec::with_capacity(room));
         for _ in 0..count {
-            let session = Session::decode(&mut reader)?;
+            let session = WriteId::decode(&mut reader)?;
             let op_at = reader.at();
             let op = Op::decode(&mut reader, bytes)?;
             fingerprints.push(match (session, &op) {
@@ -348,7 +348,7 @@ impl Write {
     }
 }
 
-impl Session {
+impl WriteId {
     fn decode(reader: &mut Reader<'_>) -> Result<Option<Self>, DecodeError> {
         Ok(match reader.u8()? {
             0 => None,

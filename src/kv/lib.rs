@@ -82,8 +82,7 @@ mod tests;
 
 pub use bounds::NotOwned;
 pub use checks::{Checks, Failed, RangeCheck, RowCheck};
-pub use codec::DecodeError;
-pub use command::{Action, Command, Entry, Item, Lifetime, Op, Session, Transaction, Write, fingerprint};
+pub use command::{Action, Command, Entry, Item, Lifetime, Op, Transaction, Write, WriteId, fingerprint};
 pub use condition::Condition;
 pub use extra::Hold;
 pub use reply::{Answer, Committed, Effect, ItemResult, RangeDeletion, Refusal, Reply};

@@ -87,7 +87,7 @@ pub struct RangeDeletion {
     pub covered: Span,
     /// Hashed layout: the requested tokens that this partition owns.
     pub covered_tokens: Option<Tokens>,
-    /// Whether it is the answer to one of several [parts](super::Session::is_part).
+    /// Whether it is the answer to one of several [parts](super::WriteId::is_part).
     pub is_part: bool,
 }
 

@@ -8,7 +8,7 @@
 //! * the *floor* of a client: answers to sequences below it may have been forgotten;
 //! * the *horizon* of the table: clients that opened their session at or before it may have been forgotten.
 //!
-//! The parts of a deletion have one sequence in all partitions ([`Session::is_part`]). A merge brings several of them
+//! The parts of a deletion have one sequence in all partitions ([`WriteId::is_part`]). A merge brings several of them
 //! together, so there can be an answer to each part under one sequence. Their fingerprints tell them apart.
 //!
 //! A write below the floor may have been applied already, and so may a write of an unknown client that opened its
@@ -25,7 +25,7 @@
 //! file may only change together with the command format.
 
 use super::codec::{DecodeError, Reader, mix, put_u64, put_varint};
-use super::command::Session;
+use super::command::WriteId;
 use super::reply::{self, Answer, Effect, Refusal};
 use meridian_base::key::{Version, version_at};
 use meridian_base::plant::{Bug, planted};
@@ -192,7 +192,7 @@ impl Sessions {
 
     /// The answer that an earlier attempt of this write got, or a refusal if its sequence was used for another write.
     /// `None` if no answer is remembered.
-    pub(super) fn recall(&mut self, session: &Session, fingerprint: u64, now: Version) -> Option<Answer> {
+    pub(super) fn recall(&mut self, session: &WriteId, fingerprint: u64, now: Version) -> Option<Answer> {
         let answer = self.clients.get(&session.client)?.recall(session, fingerprint)?;
         if matches!(answer, Err(Refusal::SequenceReused { .. })) {
             return Some(answer);
@@ -204,7 +204,7 @@ impl Sessions {
     }
 
     /// Refuses a write for which [`Self::recall`] found no answer, unless it is surely new.
-    pub(super) fn admit(&self, session: &Session, now: Version) -> Result<(), Refusal> {
+    pub(super) fn admit(&self, session: &WriteId, now: Version) -> Result<(), Refusal> {
         let known = self.clients.get(&session.client);
         let floor = known.map_or(1, |client| client.floor).max(session.acknowledged_below);
         let below = session.sequence < floor && !planted(Bug::LateDuplicateApplied);
@@ -218,7 +218,7 @@ impl Sessions {
     }
 
     /// Remembers the answer to an admitted write, then forgets answers and clients beyond the limits.
-    pub(super) fn record(&mut self, session: &Session, fingerprint: u64, answer: Answer, now: Version) {
+    pub(super) fn record(&mut self, session: &WriteId, fingerprint: u64, answer: Answer, now: Version) {
         let id = session.client;
         if planted(Bug::LateDuplicateApplied) && self.clients.get(&id).is_some_and(|c| session.sequence < c.floor) {
             return; // A snapshot with an answer below the floor could not be restored.
@@ -359,7 +359,7 @@ impl Sessions {
 
 impl Client {
     /// See [`Sessions::recall`].
-    fn recall(&self, session: &Session, fingerprint: u64) -> Option<Answer> {
+    fn recall(&self, session: &WriteId, fingerprint: u64) -> Option<Answer> {
         let reused = Some(Err(Refusal::SequenceReused { sequence: session.sequence }));
         if self.opened != session.opened {
             return reused;

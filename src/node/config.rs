@@ -202,22 +202,22 @@ define_settings! {
         /// Longest key that can be written.
         // Enough for any path or URL. The index holds about one key per hundred rows, and stays small with keys of this
         // length.
-        #[setting("limits.key_bytes_max", allowed = bounds::KEY_BYTES_MIN..=bounds::KEY_BYTES_MAX)]
+        #[setting("limits.key_bytes_max", allowed = bounds::KEY_BYTES_MIN..=bounds::KEY_BYTES_SET_MAX)]
         key_bytes_max: usize = 4 << 10,
 
         /// Longest value that can be written.
         // A row travels in one log entry. Larger entries would delay the heartbeats behind them.
-        #[setting("limits.value_bytes_max", allowed = 1..=bounds::VALUE_BYTES_MAX)]
+        #[setting("limits.value_bytes_max", allowed = 1..=bounds::VALUE_BYTES_SET_MAX)]
         value_bytes_max: usize = 1 << 20,
 
         /// Most items in one batch.
         // While a batch is applied, the other requests of the partition wait.
-        #[setting("limits.batch_items_max", allowed = 1..=bounds::BATCH_ITEMS_MAX)]
+        #[setting("limits.batch_items_max", allowed = 1..=bounds::BATCH_ITEMS_SET_MAX)]
         batch_items_max: usize = 1_000,
 
         /// Most bytes of keys and values in one batch. The longest key and the longest value must fit in together.
         // Half of the usual limit for gRPC messages.
-        #[setting("limits.batch_bytes_max", allowed = 1..=bounds::BATCH_BYTES_MAX)]
+        #[setting("limits.batch_bytes_max", allowed = 1..=bounds::BATCH_BYTES_SET_MAX)]
         batch_bytes_max: usize = 2 << 20,
     }
 }

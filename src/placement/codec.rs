@@ -8,7 +8,6 @@
 //! The first release reads only format 3. So a value is written in format 4 only if format 3 cannot hold it.
 
 use bytes::Bytes;
-use meridian_base::error::{Error, Reason};
 use serde::{Serialize, de::DeserializeOwned};
 
 /// First byte of a value as postcard writes it.
@@ -16,21 +15,7 @@ const FORMAT: u8 = 3;
 /// First byte of a protobuf message.
 const MESSAGE_FORMAT: u8 = 4;
 
-/// Bytes could not be decoded.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{what}: {why}")]
-pub struct DecodeError {
-    /// What the bytes should have been.
-    pub what: &'static str,
-    /// What is wrong with them.
-    pub why: String,
-}
-
-impl From<DecodeError> for Error {
-    fn from(error: DecodeError) -> Self {
-        Self::new(Reason::Corrupt, error.to_string())
-    }
-}
+pub use meridian_base::codec::DecodeError;
 
 pub(super) fn encode<T: Serialize>(value: &T) -> Bytes {
     postcard::to_extend(value, vec![FORMAT]).expect("a growing buffer takes any value of ours").into()

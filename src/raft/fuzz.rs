@@ -2,7 +2,7 @@
 
 use crate::{
     network::messages::{self as m, Address},
-    types::codec::{self, DecodeError, Reader},
+    types::codec::{self, DecodeError, RaftDecoder},
 };
 use bytes::Bytes;
 
@@ -41,12 +41,12 @@ pub fn message(data: &[u8]) {
 
 fn request(
     body: Bytes,
-    again: impl FnOnce(Address, Reader) -> Result<Bytes, DecodeError>,
+    again: impl FnOnce(Address, RaftDecoder) -> Result<Bytes, DecodeError>,
 ) -> Result<Bytes, DecodeError> {
     let (address, rest) = m::decode_address(body)?;
     again(address, rest)
 }
 
-fn answer(body: Bytes, again: impl FnOnce(Reader) -> Result<Bytes, DecodeError>) -> Result<Bytes, DecodeError> {
+fn answer(body: Bytes, again: impl FnOnce(RaftDecoder) -> Result<Bytes, DecodeError>) -> Result<Bytes, DecodeError> {
     again(m::decode_status(body)?.1)
 }

@@ -24,7 +24,7 @@ use crate::{
     storage::state_machine::Raft,
     types::{
         Types, answered_within,
-        codec::{self, DecodeError, Reader},
+        codec::{self, DecodeError, RaftDecoder},
         watch,
     },
 };
@@ -387,7 +387,7 @@ pub(crate) fn encode(all: &[IdleGroup]) -> Bytes {
 }
 
 pub(crate) fn decode(body: Bytes) -> Result<Vec<IdleGroup>, DecodeError> {
-    let mut reader = Reader::versioned("groups that may sleep", body)?;
+    let mut reader = RaftDecoder::versioned("groups that may sleep", body)?;
     let count = reader.u32()?;
     let mut next = || -> Result<IdleGroup, DecodeError> {
         Ok(IdleGroup {

@@ -6,7 +6,7 @@ use crate::{
     recorded::{RELEASES, is_unchanged, recorded},
     types::{
         Payload,
-        codec::{self, Reader},
+        codec::{self, RaftDecoder},
     },
 };
 use bytes::Bytes;
@@ -20,7 +20,7 @@ use meridian_transport::Kind;
 use std::fs;
 
 /// Decodes and encodes the requests of one kind.
-fn requests(kind: Kind, again: impl Fn(messages::Address, Reader) -> Bytes) {
+fn requests(kind: Kind, again: impl Fn(messages::Address, RaftDecoder) -> Bytes) {
     is_unchanged(kind, false, |body| {
         let (address, rest) = messages::decode_address(body).unwrap();
         again(address, rest)
@@ -28,7 +28,7 @@ fn requests(kind: Kind, again: impl Fn(messages::Address, Reader) -> Bytes) {
 }
 
 /// Decodes and encodes the answers of one kind. Most have content besides the status.
-fn answers(kind: Kind, again: impl Fn(Reader) -> Bytes) {
+fn answers(kind: Kind, again: impl Fn(RaftDecoder) -> Bytes) {
     is_unchanged(kind, true, |body| {
         let (status, rest) = messages::decode_status(body).unwrap();
         if status == Status::Ok { again(rest) } else { status.body() }

@@ -162,14 +162,14 @@ impl<'a> Rules<'a> {
 }
 
 /// Longest time to live.
-const TTL_MS_MAX: u64 = 10 * 366 * 86_400_000;
+const ROW_TTL_MS_MAX: u64 = 10 * 366 * 86_400_000;
 /// When the leader of a row first asks for its lease, if the client does not say how long the lease lasts.
 const LEASE_CHECK_MS: u64 = 1_000;
 
 /// How long a row stays. `None`: until it is deleted.
 fn lifetime(ttl_ms: u64, lease: u64) -> Result<Option<kv::Lifetime>, Error> {
-    if ttl_ms > TTL_MS_MAX {
-        return Err(Error::field("ttl_ms", format!("is {ttl_ms}; the limit is {TTL_MS_MAX}, ten years")));
+    if ttl_ms > ROW_TTL_MS_MAX {
+        return Err(Error::field("ttl_ms", format!("is {ttl_ms}; the limit is {ROW_TTL_MS_MAX}, ten years")));
     }
     let ms = if ttl_ms == 0 { LEASE_CHECK_MS } else { ttl_ms };
     Ok((ttl_ms > 0 || lease > 0).then_some(kv::Lifetime { ms, lease }))
@@ -191,7 +191,7 @@ pub(super) fn condition(pb: Option<v1::Condition>) -> Result<kv::Condition, Erro
     }
 }
 
-fn session_of(pb: Option<v1::WriteSession>) -> Result<Option<kv::Session>, Error> {
+fn session_of(pb: Option<v1::WriteSession>) -> Result<Option<kv::WriteId>, Error> {
     let Some(pb) = pb.filter(|pb| !pb.client_id.is_empty()) else { return Ok(None) };
     let client: [u8; 16] = pb.client_id.as_ref().try_into().map_err(|_| {
         Error::field("session.client_id", format!("has {} bytes; OpenSession gives 16", pb.client_id.len()))
@@ -199,7 +199,7 @@ fn session_of(pb: Option<v1::WriteSession>) -> Result<Option<kv::Session>, Error
     if pb.sequence == 0 {
         return Err(Error::field("session.sequence", "is 0; the first sequence of a session is 1"));
     }
-    Ok(Some(kv::Session {
+    Ok(Some(kv::WriteId {
         client: u128::from_be_bytes(client),
         opened: pb.opened,
         sequence: pb.sequence,

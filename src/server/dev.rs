@@ -18,7 +18,7 @@ use std::{
 use tokio::time::{Instant, sleep};
 
 /// Largest number of nodes.
-pub const NODES_MAX: usize = 15;
+pub const LOCAL_NODES_MAX: usize = 15;
 /// How long [`DevCluster::healthy`] waits.
 const HEALTHY_DEADLINE: Duration = Duration::from_secs(30);
 /// How long [`DevCluster::restart`] waits for a killed node to release its data directory, its log and its ports.
@@ -32,7 +32,7 @@ const HEALTHY_EVERY: Duration = Duration::from_millis(20);
 /// Settings of the cluster.
 #[derive(Clone, Debug)]
 pub struct DevConfig {
-    /// Number of nodes, from 1 to [`NODES_MAX`].
+    /// Number of nodes, from 1 to [`LOCAL_NODES_MAX`].
     pub nodes: usize,
     /// Directory for the data, with a directory for each node in it. `None` keeps all data in memory.
     pub data: Option<PathBuf>,
@@ -84,7 +84,7 @@ impl DevCluster {
     }
 
     async fn start_nodes(&mut self, config: &DevConfig) -> Result<(), StartError> {
-        let nodes = config.nodes.clamp(1, NODES_MAX);
+        let nodes = config.nodes.clamp(1, LOCAL_NODES_MAX);
         for index in 0..nodes {
             let settings = self.settings(config, index);
             let handle = start(settings.clone()).await?;

@@ -15,7 +15,7 @@
 use super::{
     convert::{self, Rules},
     pages::Pages,
-    read_point::{self, ReadPoint},
+    read_point::{self, Freshness},
     read_stats::ReadStats,
 };
 use bytes::Bytes;
@@ -195,14 +195,14 @@ impl Call<'_> {
     }
 
     /// Waits until the replica is as fresh as the options of a read ask for.
-    pub(super) async fn wait_until_fresh(&self, options: Option<v1::ReadOptions>) -> Result<ReadPoint, Error> {
+    pub(super) async fn wait_until_fresh(&self, options: Option<v1::ReadOptions>) -> Result<Freshness, Error> {
         let level = ReadLevel::of(options.as_ref())?;
-        let waiting = read_point::wait_until_fresh(self.node, &self.partition, level, self.deadline);
+        let waiting = read_point::wait_for_level(self.node, &self.partition, level, self.deadline);
         Span::of_part("wait until fresh").run(waiting).await
     }
 
     /// Reads rows, and describes the replica that they were read from.
-    pub(super) fn read_store<T>(&self, point: &ReadPoint, read: impl FnOnce(&kv::Store) -> T) -> (T, v1::ReadInfo) {
+    pub(super) fn read_store<T>(&self, point: &Freshness, read: impl FnOnce(&kv::Store) -> T) -> (T, v1::ReadInfo) {
         let group = self.partition.group();
         let (value, version, index) =
             group.read(|machine, applied| (read(machine.store()), machine.store().last_version(), applied.index));
@@ -226,14 +226,14 @@ impl Call<'_> {
 
     /// Returns what was read, and counts the read. Fails with a hint if the keys do not belong to this replica's
     /// partition.
-    pub(super) fn finish_read<T>(&self, point: &ReadPoint, read: Result<T, kv::NotOwned>) -> Result<T, Error> {
+    pub(super) fn finish_read<T>(&self, point: &Freshness, read: Result<T, kv::NotOwned>) -> Result<T, Error> {
         let value = read.map_err(|refusal| Error::from(refusal).hint(self.node.hint(self.partition.id)))?;
         self.count_reads(point, 1);
         Ok(value)
     }
 
     /// Counts reads that were answered together.
-    pub(super) fn count_reads(&self, point: &ReadPoint, reads: u64) {
+    pub(super) fn count_reads(&self, point: &Freshness, reads: u64) {
         telemetry::observe_reads(point.level_name(), point.role_name(), reads);
         self.reads.count(point, self.began.elapsed(), reads);
     }

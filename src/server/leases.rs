@@ -26,7 +26,7 @@ use tokio::time::Instant;
 
 /// Shortest and longest duration of a lease, in milliseconds. A shorter one could end because of a slow disk.
 const TTL_MS_MIN: u64 = 1_000;
-const TTL_MS_MAX: u64 = 86_400_000;
+const LEASE_TTL_MS_MAX: u64 = 86_400_000;
 /// Bytes of a lease's value before the name of its owner.
 const TTL_BYTES: usize = 8;
 
@@ -60,8 +60,8 @@ impl Leases {
         let v1::LeaseRequest { id, ttl_ms, revoke } = request;
         match (id, revoke) {
             (0, true) => Err(Error::field("id", "names no lease to revoke")),
-            (0, false) if !(TTL_MS_MIN..=TTL_MS_MAX).contains(&ttl_ms) => {
-                let message = format!("is {ttl_ms}; a lease lasts {TTL_MS_MIN} to {TTL_MS_MAX} ms");
+            (0, false) if !(TTL_MS_MIN..=LEASE_TTL_MS_MAX).contains(&ttl_ms) => {
+                let message = format!("is {ttl_ms}; a lease lasts {TTL_MS_MIN} to {LEASE_TTL_MS_MAX} ms");
                 Err(Error::field("ttl_ms", message))
             }
             (0, false) => self.grant(user, ttl_ms, deadline).await,

@@ -9,7 +9,7 @@
 //! * each request gets one answer, with its own id and its own error;
 //! * each request is executed only if its sender has the right to it at that time, and answered only if they still have
 //!   it;
-//! * at most [`IN_FLIGHT_MAX`] requests of a pipeline are executed at a time. Further requests are not read from the
+//! * at most [`EXECUTING_MAX`] requests of a pipeline are executed at a time. Further requests are not read from the
 //!   connection, so the client's flow control stops it from sending more;
 //! * requests that wait for changes do not count there, or many watches would block everything else. There are at most
 //!   [`WATCHES_MAX`] of them. Further ones are refused.
@@ -46,7 +46,7 @@ use tokio::{
 use tonic::{Status, Streaming};
 
 /// Most requests of one pipeline that are executed at a time.
-pub(crate) const IN_FLIGHT_MAX: usize = 4_096;
+pub(crate) const EXECUTING_MAX: usize = 4_096;
 /// Most requests of one pipeline that wait for changes.
 const WATCHES_MAX: usize = 65_536;
 /// Most requests in a bundle. Reads look up all their rows under one lock, and writes wait for it.
@@ -60,7 +60,7 @@ const REPLIES_MAX: usize = 512;
 const REPLY_BYTES_MAX: usize = 64 << 10;
 /// An answer that would make a message longer than this goes into the next one. Clients would refuse the long message,
 /// and lose the connection.
-const MESSAGE_BYTES_MAX: usize = 4 << 20;
+const COLLECTED_BYTES_MAX: usize = 4 << 20;
 /// When the node stops, a client that has sent nothing for this long is taken to have turned to other nodes.
 const QUIET: Duration = Duration::from_millis(50);
 /// When the node stops, it reads requests for this long at most.
@@ -80,8 +80,8 @@ pub(crate) fn serve(
     pass_to: Option<NodeId>,
     requests: Streaming<Requests>,
 ) -> impl Stream<Item = Result<Replies, Status>> + Send {
-    // Only answers to watchers ever wait for room: each other message holds at least one of the `IN_FLIGHT_MAX` permits.
-    let (answers, ready) = mpsc::channel(IN_FLIGHT_MAX);
+    // Only answers to watchers ever wait for room: each other message holds at least one of the `EXECUTING_MAX` permits.
+    let (answers, ready) = mpsc::channel(EXECUTING_MAX);
     let scope = Arc::clone(&process.scope);
     let (end, ended) = oneshot::channel();
     scope.enter(|| {
@@ -113,7 +113,7 @@ async fn collect(ready: &mut mpsc::Receiver<Answered>, next: &mut Option<Answere
     while replies < REPLIES_MAX && bytes < REPLY_BYTES_MAX {
         let Ok(more) = ready.try_recv() else { break };
         bytes += bytes_in(&more.replies);
-        if bytes > MESSAGE_BYTES_MAX {
+        if bytes > COLLECTED_BYTES_MAX {
             *next = Some(more);
             break;
         }
@@ -123,7 +123,7 @@ async fn collect(ready: &mut mpsc::Receiver<Answered>, next: &mut Option<Answere
     Some(pieces)
 }
 
-/// Reads requests and executes them, at most [`IN_FLIGHT_MAX`] at a time.
+/// Reads requests and executes them, at most [`EXECUTING_MAX`] at a time.
 ///
 /// # Errors
 /// Why the server ends the stream: a message cannot be read (then nothing in it is executed), or the node stops.
@@ -134,7 +134,7 @@ async fn read(
     mut messages: Streaming<Requests>,
     answers: mpsc::Sender<Answered>,
 ) -> Result<(), Error> {
-    let in_flight = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
+    let in_flight = Arc::new(Semaphore::new(EXECUTING_MAX));
     let watches = Arc::new(Semaphore::new(WATCHES_MAX));
     let mut closing = pin!(process.lifecycle.reached(Stage::Closing));
     let (mut ends, mut quiet_at) = (None, Instant::now());

@@ -6,7 +6,7 @@
 //!
 //! Waiting requests do not keep a partition awake: they only read what this replica has applied.
 
-use super::{convert, executor::Call, lifecycle, read_point::ReadPoint};
+use super::{convert, executor::Call, lifecycle, read_point::Freshness};
 use bytes::Bytes;
 use meridian_base::{
     error::{Error, ErrorKind, Reason},
@@ -27,7 +27,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// Most changes in an answer.
 const CHANGES_MAX: usize = 1_000;
 /// Most bytes of keys and values in an answer. A single larger change is sent alone.
-const ANSWER_BYTES_MAX: u64 = 1 << 20;
+const CHANGES_BYTES_MAX: u64 = 1 << 20;
 
 impl Call<'_> {
     /// Returns the changes that a watcher asks for, or waits for them.
@@ -44,7 +44,7 @@ impl Call<'_> {
         let until = self.deadline.min(Instant::now() + wait);
         let after = query.after.clone().unwrap_or_default();
         let after = Position { version: after.version, key: after.key };
-        let mut spec = ChangesSpec { span, tokens, after, count_max: CHANGES_MAX, bytes_max: ANSWER_BYTES_MAX };
+        let mut spec = ChangesSpec { span, tokens, after, count_max: CHANGES_MAX, bytes_max: CHANGES_BYTES_MAX };
         // Registered before the first look, so that no change falls in between.
         let watcher = self.partition.watchers().watch(spec.span.clone());
         loop {
@@ -67,13 +67,13 @@ impl Call<'_> {
     /// Looks for changes once. Without any, it moves the position on, and there is no answer before `until`.
     fn look(
         &self,
-        point: &ReadPoint,
+        point: &Freshness,
         query: &v1::ChangesQuery,
         spec: &mut ChangesSpec,
         watcher: &Watcher,
         (bytes_max, until): (u64, Instant),
     ) -> Result<Option<v1::ScanReply>, Error> {
-        spec.bytes_max = if self.answers.has_room() { ANSWER_BYTES_MAX } else { SMALL_RESPONSE_BYTES };
+        spec.bytes_max = if self.answers.has_room() { CHANGES_BYTES_MAX } else { SMALL_RESPONSE_BYTES };
         if bytes_max > 0 {
             spec.bytes_max = spec.bytes_max.min(bytes_max);
         }
@@ -110,7 +110,7 @@ impl Call<'_> {
     }
 
     /// The position from which a new watcher goes on: it has everything that was applied here until now.
-    fn first_position(&self, point: &ReadPoint, spec: &ChangesSpec) -> Result<v1::ScanReply, Error> {
+    fn first_position(&self, point: &Freshness, spec: &ChangesSpec) -> Result<v1::ScanReply, Error> {
         let (page, read) = self.read_store(point, |store| {
             store.changes(&ChangesSpec { after: Position::after(store.last_version()), ..spec.clone() }, |_| {})
         });

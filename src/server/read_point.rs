@@ -1,7 +1,7 @@
 //! Making a replica fresh enough for a read.
 //!
 //! [`ReadLevel::of`] decides how fresh an answer must be. Here the replica that is to answer reaches that level:
-//! [`wait_until_fresh`] waits until the replica may read its rows, or says why it cannot be fresh enough in time.
+//! [`wait_for_level`] waits until the replica may read its rows, or says why it cannot be fresh enough in time.
 
 use meridian_base::{
     error::{Error, Reason},
@@ -21,7 +21,7 @@ const QUORUM_CHECK: Duration = Duration::from_millis(200);
 
 /// The state in which a replica may answer a read.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ReadPoint {
+pub(crate) struct Freshness {
     pub(crate) level: v1::Consistency,
     pub(crate) role: v1::Role,
     staleness: Staleness,
@@ -35,7 +35,7 @@ enum Staleness {
     Unknown,
 }
 
-impl ReadPoint {
+impl Freshness {
     pub(crate) fn staleness_to_pb(self) -> v1::Staleness {
         use v1::staleness::Known;
         let known = match self.staleness {
@@ -81,12 +81,12 @@ impl ReadPoint {
 /// Waits until the replica may answer at this level.
 ///
 /// Each wait is boxed, so that reads that do not wait have no state for it.
-pub(crate) async fn wait_until_fresh(
+pub(crate) async fn wait_for_level(
     node: &Node,
     partition: &Partition,
     level: ReadLevel,
     deadline: Instant,
-) -> Result<ReadPoint, Error> {
+) -> Result<Freshness, Error> {
     let group = partition.group();
     let (level, staleness) = match level {
         ReadLevel::Linearizable if planted(Bug::LinearizableWeakened) => {
@@ -123,7 +123,7 @@ pub(crate) async fn wait_until_fresh(
         }
         ReadLevel::Eventual => (v1::Consistency::Eventual, Staleness::Unknown),
     };
-    Ok(ReadPoint { level, role: role_to_pb(group.role()), staleness })
+    Ok(Freshness { level, role: role_to_pb(group.role()), staleness })
 }
 
 /// Runs `waiting` to its end, or until the group has lost its quorum: without a quorum it would wait in vain.

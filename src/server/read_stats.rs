@@ -2,7 +2,7 @@
 //!
 //! The metrics have counts, too, but they are those of the whole process, and have no times by level.
 
-use super::read_point::ReadPoint;
+use super::read_point::Freshness;
 use meridian_proto::v1;
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -51,7 +51,7 @@ impl Default for ReadStats {
 
 impl ReadStats {
     /// Counts reads that were answered together.
-    pub(super) fn count(&self, point: &ReadPoint, took: Duration, reads: u64) {
+    pub(super) fn count(&self, point: &Freshness, took: Duration, reads: u64) {
         let Some(level) = (point.level as usize).checked_sub(1).and_then(|at| self.0.get(at)) else { return };
         let role = match point.role {
             v1::Role::Leader => 0,

@@ -35,7 +35,7 @@ use tokio::{
 };
 
 /// Frames that may be on their way to one node.
-pub const QUEUE_FRAMES: usize = 1 << 16;
+pub const MEMORY_QUEUE_FRAMES: usize = 1 << 16;
 
 /// Frames delivered before the delivery task yields to other tasks.
 const DELIVER_FRAMES: usize = 256;
@@ -403,7 +403,7 @@ impl Transport for NodePort {
         if queue.closed {
             return Err(SendError::NotConnected);
         }
-        if queue.frames.len() + queue.paused.len() >= QUEUE_FRAMES {
+        if queue.frames.len() + queue.paused.len() >= MEMORY_QUEUE_FRAMES {
             return Err(SendError::QueueFull);
         }
         let before = queue.next_arrival();

@@ -23,13 +23,13 @@ const SPAN_MAX: usize = 4_096;
 /// The session in use. It is opened when the first write needs it.
 #[derive(Debug, Default)]
 pub(super) struct WriteSessions {
-    current: Mutex<Option<Arc<Session>>>,
+    current: Mutex<Option<Arc<WriteSession>>>,
     /// Held while a session is being opened. Other writers wait for that session instead of opening more.
     opening: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug)]
-struct Session {
+struct WriteSession {
     opened_by: NodeId,
     client_id: Bytes,
     /// When it was opened, by the clock of that node.
@@ -72,7 +72,7 @@ impl Numbers {
 /// The number of one write. Drop it when the write will not be sent again.
 #[derive(Debug)]
 pub(super) struct Ticket {
-    session: Arc<Session>,
+    session: Arc<WriteSession>,
     number: u64,
 }
 
@@ -96,7 +96,7 @@ impl WriteSessions {
             return Ok(ticket);
         }
         let (opened_by, v1::OpenSessionReply { client_id, opened }) = open().await?;
-        let session = Arc::new(Session { opened_by, client_id, opened, numbers: Mutex::default() });
+        let session = Arc::new(WriteSession { opened_by, client_id, opened, numbers: Mutex::default() });
         let first = Ticket::next(Arc::clone(&session)).expect("a new session has numbers");
         *self.current.lock() = Some(session);
         Ok(first)
@@ -113,7 +113,7 @@ impl WriteSessions {
 }
 
 impl Ticket {
-    fn next(session: Arc<Session>) -> Option<Self> {
+    fn next(session: Arc<WriteSession>) -> Option<Self> {
         let number = session.numbers.lock().next()?;
         Some(Self { session, number })
     }

@@ -3,7 +3,7 @@
 use super::*;
 
 fn one_of_each() -> Command {
-    let session = Session {
+    let session = WriteId {
         client: 0x0102_0304_0506_0708_090a_0b0c_0d0e_0f10,
         opened: 0x1122_3344_5566_7788,
         sequence: 300,
@@ -98,7 +98,7 @@ const GOLDEN_LEVEL_2: &str = "\
 #[test]
 fn golden_bytes_of_a_part() {
     let command = one_of_each();
-    let session = command.writes[0].session.map(|session| Session { is_part: true, ..session });
+    let session = command.writes[0].session.map(|session| WriteId { is_part: true, ..session });
     let writes = vec![Write { session, ..one_of_each_at_level_2().writes[0].clone() }];
     let command = Command { writes, ..command };
     assert_eq!(hex(&command.encode()), GOLDEN_PART);
@@ -159,13 +159,13 @@ fn stored_rows_do_not_keep_the_entry_alive() {
     let command = Command {
         stamp: 1,
         writes: vec![
-            Write { session: Some(Session { opened: 1, ..session(1, 1) }), op: Op::Single(put("key", vec![7; 5000])) },
+            Write { session: Some(WriteId { opened: 1, ..session(1, 1) }), op: Op::Single(put("key", vec![7; 5000])) },
             Write {
-                session: Some(Session { opened: 1, ..session(1, 2) }),
+                session: Some(WriteId { opened: 1, ..session(1, 2) }),
                 op: Op::Single(item("none", Action::Delete { must_exist: true })),
             },
             Write {
-                session: Some(Session { opened: 1, ..session(1, 3) }),
+                session: Some(WriteId { opened: 1, ..session(1, 3) }),
                 op: Op::DeleteRange { span: span("x", Some("y")), tokens: None, versioned: false },
             },
         ],
@@ -187,7 +187,7 @@ proptest! {
             .into_iter()
             .map(|(session, op)| Write {
                 session: session.map(|(client, opened, sequence, acknowledged_below)| {
-                    Session { client, opened, sequence, acknowledged_below, is_part: sequence % 2 == 0 }
+                    WriteId { client, opened, sequence, acknowledged_below, is_part: sequence % 2 == 0 }
                 }),
                 op,
             })

@@ -53,7 +53,7 @@ impl Log {
         self.store.apply(self.index, &entry)
     }
 
-    fn write(&mut self, session: Option<Session>, op: Op) -> Reply {
+    fn write(&mut self, session: Option<WriteId>, op: Op) -> Reply {
         self.command(vec![Write { session, op }]).pop().unwrap()
     }
 
@@ -99,8 +99,8 @@ impl Item {
     }
 }
 
-fn session(client: u128, sequence: u64) -> Session {
-    Session { client, opened: version_at(START_MS), sequence, acknowledged_below: 1, is_part: false }
+fn session(client: u128, sequence: u64) -> WriteId {
+    WriteId { client, opened: version_at(START_MS), sequence, acknowledged_below: 1, is_part: false }
 }
 
 fn span(start: &'static str, end: Option<&'static str>) -> Span {

@@ -54,7 +54,7 @@ impl Keyspace {
                 (Span::all(), Some(Tokens { first, last: u64::MAX }))
             }
         };
-        let session = Some(Session { is_part: true, ..session(1, sequence) });
+        let session = Some(WriteId { is_part: true, ..session(1, sequence) });
         let write = Write { session, op: Op::DeleteRange { span, tokens, versioned: true } };
         let command = Command { stamp: version_at(START_MS), writes: vec![write] };
         let reply = store.apply(store.applied() + 1, &entry(&command)).remove(0);

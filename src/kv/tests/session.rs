@@ -9,7 +9,7 @@ fn small(sessions_max: u64, replies_per_session_max: u64) -> Log {
     Log::with_limits(Layout::Ordered, Span::all(), limits)
 }
 
-fn add(log: &mut Log, session: Session) -> Reply {
+fn add(log: &mut Log, session: WriteId) -> Reply {
     log.write(Some(session), Op::Single(increment("n", 1)))
 }
 
@@ -54,7 +54,7 @@ fn a_sequence_used_for_another_request_is_refused() {
     let other = log.write(Some(session(1, 1)), Op::Single(increment("n", 2)));
     assert_eq!(other.answer, Err(Refusal::SequenceReused { sequence: 1 }));
     assert!(!other.replayed);
-    let reopened = Session { opened: version_at(START_MS) + 1, ..session(1, 2) };
+    let reopened = WriteId { opened: version_at(START_MS) + 1, ..session(1, 2) };
     assert_eq!(add(&mut log, reopened).answer, Err(Refusal::SequenceReused { sequence: 2 }));
     assert_eq!(log.value("n"), Some("1".into()));
 }
@@ -66,7 +66,7 @@ fn acknowledged_answers_are_forgotten_and_then_refused() {
         add(&mut log, session(1, sequence));
     }
     let full = log.store.session_bytes();
-    add(&mut log, Session { acknowledged_below: 100, ..session(1, 101) });
+    add(&mut log, WriteId { acknowledged_below: 100, ..session(1, 101) });
     assert!(log.store.session_bytes() * 10 < full);
     let late = add(&mut log, session(1, 99));
     let error = Error::from(late.answer.unwrap_err());
@@ -105,7 +105,7 @@ fn bytes_of_answers_are_bounded_per_client_and_in_total() {
     let mut log = Log::with_limits(Layout::Ordered, Span::all(), limits);
     log.single(put("k", vec![1; 3000]));
     let session =
-        |client, sequence| Session { opened: version_at(START_MS) + client as u64, ..session(client, sequence) };
+        |client, sequence| WriteId { opened: version_at(START_MS) + client as u64, ..session(client, sequence) };
     for client in 1..=6 {
         for sequence in 1..=6 {
             log.write(Some(session(client, sequence)), Op::Single(put("k", vec![2; 3000]).with_previous()));
@@ -138,14 +138,14 @@ fn a_forgotten_client_is_refused_and_a_newer_one_is_not() {
     for client in 1..=3 {
         log.now_ms += 2000;
         let opened = version_at(START_MS + client as u64);
-        assert!(add(&mut log, Session { opened, ..session(client, 1) }).answer.is_ok());
+        assert!(add(&mut log, WriteId { opened, ..session(client, 1) }).answer.is_ok());
     }
     assert_eq!(log.store.sessions(), 2);
-    let late = add(&mut log, Session { opened: version_at(START_MS + 1), ..session(1, 1) });
+    let late = add(&mut log, WriteId { opened: version_at(START_MS + 1), ..session(1, 1) });
     assert_eq!(late.answer, Err(Refusal::SessionExpired { horizon: version_at(START_MS + 1) }));
     let older = add(&mut log, session(9, 1));
     assert!(expired(&older), "it opened its session before the forgotten client, so it may be a forgotten one too");
-    assert!(add(&mut log, Session { opened: version_at(START_MS + 2), ..session(8, 1) }).answer.is_ok());
+    assert!(add(&mut log, WriteId { opened: version_at(START_MS + 2), ..session(8, 1) }).answer.is_ok());
     assert_eq!(log.value("n"), Some("4".into()));
 }
 
@@ -157,7 +157,7 @@ fn the_least_recently_used_client_is_forgotten_first() {
         let sequence = log.now_ms;
         add(&mut log, session(client, sequence));
     }
-    add(&mut log, Session { opened: version_at(START_MS + 1), ..session(3, 1) });
+    add(&mut log, WriteId { opened: version_at(START_MS + 1), ..session(3, 1) });
     assert!(add(&mut log, session(1, START_MS + 2000)).replayed);
     assert!(expired(&add(&mut log, session(2, START_MS + 4000))));
 }
@@ -179,7 +179,7 @@ fn an_idle_client_is_forgotten_in_log_time() {
 fn a_session_from_the_future_is_refused() {
     let mut log = small(1, 10);
     let opened = version_at(START_MS + SESSION_AHEAD_MAX_MS + 1000);
-    let ahead = add(&mut log, Session { opened, ..session(1, 1) });
+    let ahead = add(&mut log, WriteId { opened, ..session(1, 1) });
     let error = Error::from(ahead.answer.unwrap_err());
     assert_eq!((error.reason, error.outcome), (Reason::SessionAhead, Some(Outcome::NotApplied)));
     assert_eq!(log.store.sessions(), 0);
@@ -229,7 +229,7 @@ proptest! {
                 prop_assert_eq!(restored.digest(), log.store.digest());
                 log.store = restored;
             }
-            let session = Session {
+            let session = WriteId {
                 client,
                 opened: version_at(START_MS + client as u64 * 30_000),
                 sequence,

@@ -122,7 +122,7 @@ fn golden_bytes_of_the_fourth_format() {
     assert_eq!(shown[2..4], [GOLDEN_CHANGES, GOLDEN_HORIZONS]);
 
     let mut log = Log::all();
-    let session = Some(Session { is_part: true, ..session(1, 1) });
+    let session = Some(WriteId { is_part: true, ..session(1, 1) });
     log.write(session, Op::DeleteRange { span: span("a", Some("b")), tokens: None, versioned: true });
     assert_eq!(bodies(&mut log)[1], GOLDEN_PART);
 }

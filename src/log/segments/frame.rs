@@ -12,7 +12,10 @@
 //! taken for frames of this one, and neither is the value of a row that contains the bytes of a frame.
 
 use super::super::{Record, ReplicaKey};
-use meridian_base::key::{PartitionId, ReplicaId};
+use meridian_base::{
+    codec::{DecodeError, Reader},
+    key::{PartitionId, ReplicaId},
+};
 
 /// Bytes of the head of a segment, and of the head of a frame.
 pub(super) const HEAD_BYTES: usize = 40;
@@ -55,7 +58,7 @@ impl SegmentHead {
     /// A description of what is wrong.
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, String> {
         let head = bytes.get(..HEAD_BYTES).ok_or("it is shorter than its head")?;
-        let mut rest = Reader(&head[MAGIC.len()..]);
+        let mut rest = Reader::new(&head[MAGIC.len()..]);
         let format = rest.u32().unwrap_or_default();
         if !head.starts_with(&MAGIC) {
             return Err("it does not begin as a segment of a log".into());
@@ -87,9 +90,10 @@ impl FrameHead {
     /// Decodes the head that `bytes` begin with. `None` if it is damaged, belongs to another log, or is no head.
     pub(super) fn decode(id: u64, bytes: &[u8]) -> Option<Self> {
         let head = bytes.get(..HEAD_BYTES).filter(|head| head.starts_with(&id.to_le_bytes()))?;
-        let mut rest = Reader(&head[8..]);
-        let found = Self { number: rest.u64()?, oldest: rest.u64()?, len: rest.u64()?, payload_crc: rest.u32()? };
-        (rest.u32()? == crc32fast::hash(&head[..HEAD_BYTES - 4])).then_some(found)
+        let mut rest = Reader::new(&head[8..]);
+        let (number, oldest, len) = (rest.u64().ok()?, rest.u64().ok()?, rest.u64().ok()?);
+        let found = Self { number, oldest, len, payload_crc: rest.u32().ok()? };
+        (rest.u32().ok()? == crc32fast::hash(&head[..HEAD_BYTES - 4])).then_some(found)
     }
 
     /// The payload of the frame that `bytes` begin with. `None` if it is not complete or not as it was written.
@@ -218,56 +222,41 @@ fn put_bytes(frame: &mut Vec<u8>, bytes: &[u8]) {
 
 /// The items of a payload, in order. `None` if it cannot be decoded.
 pub(super) fn items(payload: &[u8]) -> Option<Vec<Item<'_>>> {
-    let mut rest = Reader(payload);
+    let mut rest = Reader::new(payload);
     let mut items = Vec::new();
-    while !rest.0.is_empty() {
-        items.push(rest.item()?);
+    while rest.left() > 0 {
+        items.push(read_item(&mut rest).ok()?);
     }
     Some(items)
 }
 
-struct Reader<'a>(&'a [u8]);
+fn read_bytes<'a>(rest: &mut Reader<'a>) -> Result<&'a [u8], DecodeError> {
+    let count = usize::try_from(rest.u64()?).unwrap_or(usize::MAX);
+    rest.take(count)
+}
 
-impl<'a> Reader<'a> {
-    fn take(&mut self, count: usize) -> Option<&'a [u8]> {
-        let (taken, rest) = self.0.split_at_checked(count)?;
-        self.0 = rest;
-        Some(taken)
-    }
-
-    fn u32(&mut self) -> Option<u32> {
-        Some(u32::from_le_bytes(self.take(4)?.try_into().ok()?))
-    }
-
-    fn u64(&mut self) -> Option<u64> {
-        Some(u64::from_le_bytes(self.take(8)?.try_into().ok()?))
-    }
-
-    fn bytes(&mut self) -> Option<&'a [u8]> {
-        let count = usize::try_from(self.u64()?).ok()?;
-        self.take(count)
-    }
-
-    fn item(&mut self) -> Option<Item<'a>> {
-        let kind = self.take(1)?[0];
-        let key = (PartitionId(self.u64()?), ReplicaId(self.u64()?));
-        let change = match kind {
-            APPEND => {
-                let (first, count) = (self.u64()?, self.u64()?);
-                first.checked_add(count)?;
-                Change::Append { first, entries: (0..count).map(|_| self.bytes()).collect::<Option<_>>()? }
+fn read_item<'a>(rest: &mut Reader<'a>) -> Result<Item<'a>, DecodeError> {
+    let kind = rest.u8()?;
+    let key = (PartitionId(rest.u64()?), ReplicaId(rest.u64()?));
+    let change = match kind {
+        APPEND => {
+            let (first, count) = (rest.u64()?, rest.u64()?);
+            if first.checked_add(count).is_none() {
+                return rest.fail("too many entries");
             }
-            VOTE => Change::Vote(self.bytes()?),
-            TRUNCATE => Change::Truncate { from: self.u64()? },
-            PURGE => Change::Purge { upto: self.u64()?, marker: self.bytes()? },
-            COMMITTED => Change::Committed(self.bytes()?),
-            TOMBSTONE => Change::Tombstone,
-            META => {
-                return Some(Item::Meta { name: std::str::from_utf8(self.bytes()?).ok()?, value: self.bytes()? });
-            }
-            END => return Some(Item::End),
-            _ => return None,
-        };
-        Some(Item::Record(key, change))
-    }
+            Change::Append { first, entries: (0..count).map(|_| read_bytes(rest)).collect::<Result<_, _>>()? }
+        }
+        VOTE => Change::Vote(read_bytes(rest)?),
+        TRUNCATE => Change::Truncate { from: rest.u64()? },
+        PURGE => Change::Purge { upto: rest.u64()?, marker: read_bytes(rest)? },
+        COMMITTED => Change::Committed(read_bytes(rest)?),
+        TOMBSTONE => Change::Tombstone,
+        META => {
+            let name = std::str::from_utf8(read_bytes(rest)?).or_else(|_| rest.fail("a name is no text"))?;
+            return Ok(Item::Meta { name, value: read_bytes(rest)? });
+        }
+        END => return Ok(Item::End),
+        _ => return rest.fail("an unknown kind of record"),
+    };
+    Ok(Item::Record(key, change))
 }

@@ -56,7 +56,7 @@ mod writer;
 #[cfg(test)]
 mod tests;
 
-pub use queue::{BATCH_BYTES_MAX, QUEUE_BYTES_MAX};
+pub use queue::{QUEUE_BYTES_MAX, SYNC_BYTES_MAX};
 pub use writer::SEGMENTS_KEPT;
 
 use super::{LogEngine, NodeMeta, OnDurable, OnRead, Record, Recovered, ReplicaKey};

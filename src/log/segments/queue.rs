@@ -14,7 +14,7 @@ use tokio::time::Instant;
 pub const QUEUE_BYTES_MAX: usize = 128 << 20;
 
 /// Most bytes of records in one frame, unless a single record is longer.
-pub const BATCH_BYTES_MAX: usize = 16 << 20;
+pub const SYNC_BYTES_MAX: usize = 16 << 20;
 
 /// How long the writer polls an empty queue before it sleeps. A client that got its answer with the last frame often
 /// writes again at once, and on an idle machine it takes long to wake up a sleeping core.
@@ -106,7 +106,7 @@ impl Queue {
         state.recovered = None;
         state.bytes += job.bytes();
         // A hint is written together with the next other record.
-        let wakes = !job.is_hint() || state.bytes >= BATCH_BYTES_MAX;
+        let wakes = !job.is_hint() || state.bytes >= SYNC_BYTES_MAX;
         state.jobs.push_back(job);
         drop(state);
         if wakes {
@@ -161,7 +161,7 @@ impl Queue {
         }
         let (mut taken, mut bytes) = (Vec::new(), 0);
         while let Some(job) = state.jobs.front() {
-            if !taken.is_empty() && bytes + job.bytes() > BATCH_BYTES_MAX {
+            if !taken.is_empty() && bytes + job.bytes() > SYNC_BYTES_MAX {
                 break;
             }
             bytes += job.bytes();

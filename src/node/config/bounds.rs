@@ -3,13 +3,13 @@
 /// Smallest limit for keys: the length of an integer key.
 pub const KEY_BYTES_MIN: u64 = 8;
 /// Longest key that can be allowed. Every page token and error holds a copy of a key.
-pub const KEY_BYTES_MAX: u64 = meridian_client::query::KEY_BYTES_SET_MAX as u64;
+pub const KEY_BYTES_SET_MAX: u64 = meridian_client::query::KEY_BYTES_SET_MAX as u64;
 /// Longest value that can be allowed. A row must fit into a page of a scan, and a page into a gRPC message.
-pub const VALUE_BYTES_MAX: u64 = meridian_client::query::VALUE_BYTES_SET_MAX as u64;
+pub const VALUE_BYTES_SET_MAX: u64 = meridian_client::query::VALUE_BYTES_SET_MAX as u64;
 /// Most items of a batch that can be allowed. While a batch is applied, the other requests of the partition wait.
-pub const BATCH_ITEMS_MAX: u64 = meridian_client::query::BATCH_ITEMS_SET_MAX as u64;
+pub const BATCH_ITEMS_SET_MAX: u64 = meridian_client::query::BATCH_ITEMS_SET_MAX as u64;
 /// Most bytes of a batch that can be allowed. A batch is one log entry.
-pub const BATCH_BYTES_MAX: u64 = meridian_client::query::BATCH_BYTES_SET_MAX as u64;
+pub const BATCH_BYTES_SET_MAX: u64 = meridian_client::query::BATCH_BYTES_SET_MAX as u64;
 /// Shortest time between heartbeats. With less, the heartbeats of a few hundred groups use up a core.
 pub const HEARTBEAT_MS_MIN: u64 = 10;
 /// Heartbeats that must fit into the shortest election timeout, so that one lost message starts no election.

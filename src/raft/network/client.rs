@@ -19,8 +19,8 @@ use crate::{
         rate_limit::RateLimit,
         refusals::SnapshotRefusals,
     },
-    storage::snapshots::{CHUNK_BYTES, Content, ReplicaSnapshots, Snapshot},
-    types::{Entry, LogId, Types, Vote, codec::Reader},
+    storage::snapshots::{Content, FREEZE_BYTES, ReplicaSnapshots, Snapshot},
+    types::{Entry, LogId, Types, Vote, codec::RaftDecoder},
 };
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
@@ -86,7 +86,7 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 const VOTER_DELAY_MAX: Duration = Duration::from_millis(25);
 
 /// Bytes of one piece of a snapshot.
-const PIECE_BYTES: usize = 4 * CHUNK_BYTES;
+const PIECE_BYTES: usize = 4 * FREEZE_BYTES;
 
 /// The parts that all connections of one replica share.
 #[derive(Clone)]
@@ -161,7 +161,7 @@ impl PeerClient {
         kind: Kind,
         body: Bytes,
         deadline: Duration,
-    ) -> impl Future<Output = Result<Reader, RPCError<Types>>> + Send + use<> {
+    ) -> impl Future<Output = Result<RaftDecoder, RPCError<Types>>> + Send + use<> {
         let (id, target) = (self.network.me.0, self.to.0);
         let answer = self.network.endpoint.call(self.node, kind, body, deadline);
         async move {
@@ -281,7 +281,7 @@ impl PeerClient {
 }
 
 /// The content of an answer, unless the other replica has refused the request.
-fn accepted(answer: Bytes) -> Result<Reader, RPCError<Types>> {
+fn accepted(answer: Bytes) -> Result<RaftDecoder, RPCError<Types>> {
     match messages::decode_status(answer).map_err(|damaged| NetworkError::new(&damaged))? {
         (Status::Ok, reader) => Ok(reader),
         (Status::Gap, _) => Err(NetworkError::from_string("a request before this one was lost").into()),

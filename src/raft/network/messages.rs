@@ -6,7 +6,7 @@
 
 use crate::types::{
     Entry, LogId, SnapshotMeta, Types, Vote,
-    codec::{self, DecodeError, Reader},
+    codec::{self, DecodeError, RaftDecoder},
 };
 use bytes::{BufMut as _, Bytes, BytesMut};
 use meridian_base::key::{PartitionId, ReplicaId};
@@ -68,8 +68,8 @@ fn begin_request(address: Address, len: usize) -> BytesMut {
 ///
 /// # Errors
 /// When it is damaged.
-pub(crate) fn decode_address(body: Bytes) -> Result<(Address, Reader), DecodeError> {
-    let mut reader = Reader::versioned("message of a replica", body)?;
+pub(crate) fn decode_address(body: Bytes) -> Result<(Address, RaftDecoder), DecodeError> {
+    let mut reader = RaftDecoder::versioned("message of a replica", body)?;
     let (group, from, to) = (PartitionId(reader.u64()?), ReplicaId(reader.u64()?), ReplicaId(reader.u64()?));
     Ok((Address { group, from, to }, reader))
 }
@@ -78,8 +78,8 @@ pub(crate) fn decode_address(body: Bytes) -> Result<(Address, Reader), DecodeErr
 ///
 /// # Errors
 /// When it is damaged.
-pub(crate) fn decode_status(body: Bytes) -> Result<(Status, Reader), DecodeError> {
-    let mut reader = Reader::new("answer of a replica", body);
+pub(crate) fn decode_status(body: Bytes) -> Result<(Status, RaftDecoder), DecodeError> {
+    let mut reader = RaftDecoder::new("answer of a replica", body);
     let status = Status::of(reader.u8()?).ok_or_else(|| reader.damaged("of an unknown status"))?;
     Ok((status, reader))
 }
@@ -120,11 +120,11 @@ pub(crate) fn encode_append(address: Address, sequence: Sequence, request: &Appe
 ///
 /// # Errors
 /// When it is damaged.
-pub(crate) fn decode_sequence(reader: &mut Reader) -> Result<Sequence, DecodeError> {
+pub(crate) fn decode_sequence(reader: &mut RaftDecoder) -> Result<Sequence, DecodeError> {
     Ok(Sequence { session: reader.u64()?, number: reader.u64()? })
 }
 
-pub(crate) fn decode_append(mut reader: Reader) -> Result<AppendEntriesRequest<Types>, DecodeError> {
+pub(crate) fn decode_append(mut reader: RaftDecoder) -> Result<AppendEntriesRequest<Types>, DecodeError> {
     let vote = reader.vote()?;
     let prev_log_id = reader.log_id_opt()?;
     let leader_commit = reader.log_id_opt()?;
@@ -150,7 +150,7 @@ pub(crate) fn encode_append_response(response: &AppendEntriesResponse<Types>) ->
     })
 }
 
-pub(crate) fn decode_append_response(mut reader: Reader) -> Result<AppendEntriesResponse<Types>, DecodeError> {
+pub(crate) fn decode_append_response(mut reader: RaftDecoder) -> Result<AppendEntriesResponse<Types>, DecodeError> {
     let response = match reader.u8()? {
         0 => AppendEntriesResponse::Success,
         1 => AppendEntriesResponse::PartialSuccess(reader.log_id_opt()?),
@@ -172,7 +172,7 @@ pub(crate) fn encode_vote(address: Address, request: &VoteRequest<Types>) -> Byt
     out.freeze()
 }
 
-pub(crate) fn decode_vote(mut reader: Reader) -> Result<VoteRequest<Types>, DecodeError> {
+pub(crate) fn decode_vote(mut reader: RaftDecoder) -> Result<VoteRequest<Types>, DecodeError> {
     let mut request = VoteRequest::new(reader.vote()?, reader.log_id_opt()?);
     request.leadership_transfer = reader.bool()?;
     reader.end()?;
@@ -188,7 +188,7 @@ pub(crate) fn encode_vote_response(response: &VoteResponse<Types>) -> Bytes {
     })
 }
 
-pub(crate) fn decode_vote_response(mut reader: Reader) -> Result<VoteResponse<Types>, DecodeError> {
+pub(crate) fn decode_vote_response(mut reader: RaftDecoder) -> Result<VoteResponse<Types>, DecodeError> {
     let (vote, last_log_id, granted) = (reader.vote()?, reader.log_id_opt()?, reader.bool()?);
     reader.end()?;
     Ok(VoteResponse::new(vote, last_log_id, granted))
@@ -204,7 +204,7 @@ pub(crate) fn encode_transfer(address: Address, request: &TransferLeaderRequest<
     out.freeze()
 }
 
-pub(crate) fn decode_transfer(mut reader: Reader) -> Result<TransferLeaderRequest<Types>, DecodeError> {
+pub(crate) fn decode_transfer(mut reader: RaftDecoder) -> Result<TransferLeaderRequest<Types>, DecodeError> {
     let request = TransferLeaderRequest::new(reader.vote()?, reader.u64()?, reader.log_id_opt()?);
     reader.end()?;
     Ok(request)
@@ -245,7 +245,7 @@ pub(crate) fn encode_piece(address: Address, piece: &SnapshotPiece) -> Bytes {
     out.freeze()
 }
 
-pub(crate) fn decode_piece(mut reader: Reader) -> Result<SnapshotPiece, DecodeError> {
+pub(crate) fn decode_piece(mut reader: RaftDecoder) -> Result<SnapshotPiece, DecodeError> {
     Ok(SnapshotPiece {
         transfer: reader.u64()?,
         offset: reader.u64()?,
@@ -267,7 +267,7 @@ pub(crate) fn encode_piece_response(vote: Option<&Vote>) -> Bytes {
     })
 }
 
-pub(crate) fn decode_piece_response(mut reader: Reader) -> Result<Option<Vote>, DecodeError> {
+pub(crate) fn decode_piece_response(mut reader: RaftDecoder) -> Result<Option<Vote>, DecodeError> {
     let vote = if reader.bool()? { Some(reader.vote()?) } else { None };
     reader.end()?;
     Ok(vote)
@@ -281,7 +281,7 @@ pub(crate) fn encode_check(address: Address, vote: &Vote) -> Bytes {
     out.freeze()
 }
 
-pub(crate) fn decode_check(mut reader: Reader) -> Result<Vote, DecodeError> {
+pub(crate) fn decode_check(mut reader: RaftDecoder) -> Result<Vote, DecodeError> {
     let vote = reader.vote()?;
     reader.end()?;
     Ok(vote)
@@ -295,7 +295,7 @@ pub(crate) fn encode_read_index(address: Address, lease: bool) -> Bytes {
     out.freeze()
 }
 
-pub(crate) fn decode_read_index(mut reader: Reader) -> Result<bool, DecodeError> {
+pub(crate) fn decode_read_index(mut reader: RaftDecoder) -> Result<bool, DecodeError> {
     let lease = reader.bool()?;
     reader.end()?;
     Ok(lease)
@@ -306,7 +306,7 @@ pub(crate) fn encode_read_index_response(at: &LogId) -> Bytes {
     answer(|out| codec::put_log_id(out, at))
 }
 
-pub(crate) fn decode_read_index_response(mut reader: Reader) -> Result<LogId, DecodeError> {
+pub(crate) fn decode_read_index_response(mut reader: RaftDecoder) -> Result<LogId, DecodeError> {
     let at = reader.log_id()?;
     reader.end()?;
     Ok(at)
@@ -319,13 +319,13 @@ mod tests {
 
     const ADDRESS: Address = Address { group: PartitionId(5), from: ReplicaId(6), to: ReplicaId(7) };
 
-    fn asked(body: Bytes) -> Reader {
+    fn asked(body: Bytes) -> RaftDecoder {
         let (address, reader) = decode_address(body).unwrap();
         assert_eq!(address, ADDRESS);
         reader
     }
 
-    fn answered(body: Bytes) -> Reader {
+    fn answered(body: Bytes) -> RaftDecoder {
         let (status, reader) = decode_status(body).unwrap();
         assert_eq!(status, Status::Ok);
         reader

@@ -14,7 +14,7 @@ use crate::{
         rate_limit::RateLimit,
     },
     storage::log::Log,
-    types::codec::Reader,
+    types::codec::RaftDecoder,
 };
 use bytes::Bytes;
 use meridian_base::key::{NodeId, PartitionId, ReplicaId};
@@ -40,7 +40,7 @@ pub(crate) struct Request {
     /// The replicas that send and receive it.
     pub address: Address,
     /// The content, which follows the address.
-    pub body: Reader,
+    pub body: RaftDecoder,
     /// Takes the answer.
     pub reply: Reply,
 }

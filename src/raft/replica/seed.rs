@@ -23,7 +23,7 @@ use crate::{
     replica::hub::RaftHub,
     storage::{
         machine::{LogPosition, Machine},
-        snapshots::{CHUNK_BYTES, ReplicaSnapshots},
+        snapshots::{FREEZE_BYTES, ReplicaSnapshots},
     },
     types::{Entry, Membership, Payload, SnapshotMeta, StoredMembership, Vote, codec, log_id},
 };
@@ -76,7 +76,7 @@ pub async fn seed<M: Machine>(
 ) -> io::Result<Recovered> {
     let snapshots = ReplicaSnapshots::new(group, replica, Arc::clone(&hub.snapshots));
     machine.freeze();
-    let stored = snapshots.store(std::iter::from_fn(|| machine.freeze_next(CHUNK_BYTES)), &seed.0).await;
+    let stored = snapshots.store(std::iter::from_fn(|| machine.freeze_next(FREEZE_BYTES)), &seed.0).await;
     machine.thaw();
     stored?;
     seed_log(hub, group, replica, seed).await

@@ -28,7 +28,7 @@ use crate::{
     },
     types::{
         LogId, SnapshotMeta, Vote,
-        codec::{DecodeError, Reader},
+        codec::{DecodeError, RaftDecoder},
     },
 };
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
@@ -173,7 +173,7 @@ async fn answer(server: Arc<Server>, request: Request) {
 }
 
 impl Server {
-    async fn append(&self, body: Reader, reply: Reply) -> Result<(), DecodeError> {
+    async fn append(&self, body: RaftDecoder, reply: Reply) -> Result<(), DecodeError> {
         let request = messages::decode_append(body)?;
         reply.send(match self.raft.append_entries(request).await {
             Ok(response) => messages::encode_append_response(&response),
@@ -186,7 +186,7 @@ impl Server {
         leadership_transfer || Instant::now() >= self.votes_from
     }
 
-    async fn vote(&self, body: Reader, reply: Reply) -> Result<(), DecodeError> {
+    async fn vote(&self, body: RaftDecoder, reply: Reply) -> Result<(), DecodeError> {
         let request = messages::decode_vote(body)?;
         if self.may_vote(request.leadership_transfer) {
             reply.send(match self.raft.vote(request).await {
@@ -197,7 +197,7 @@ impl Server {
         Ok(())
     }
 
-    async fn pre_vote(&self, body: Reader, reply: Reply) -> Result<(), DecodeError> {
+    async fn pre_vote(&self, body: RaftDecoder, reply: Reply) -> Result<(), DecodeError> {
         let request = messages::decode_vote(body)?;
         if self.may_vote(request.leadership_transfer) && !self.reads.sleeper.has_live_leader() {
             reply.send(match self.raft.pre_vote(request).await {
@@ -208,7 +208,7 @@ impl Server {
         Ok(())
     }
 
-    async fn transfer(&self, body: Reader, reply: Reply) -> Result<(), DecodeError> {
+    async fn transfer(&self, body: RaftDecoder, reply: Reply) -> Result<(), DecodeError> {
         let request = messages::decode_transfer(body)?;
         reply.send(match self.raft.handle_transfer_leader(request).await {
             Ok(Ok(())) => Status::Ok.body(),
@@ -217,7 +217,7 @@ impl Server {
         Ok(())
     }
 
-    async fn read_index(&self, body: Reader, reply: Reply) -> Result<(), DecodeError> {
+    async fn read_index(&self, body: RaftDecoder, reply: Reply) -> Result<(), DecodeError> {
         let check = if messages::decode_read_index(body)? { LeadershipCheck::Lease } else { LeadershipCheck::Quorum };
         reply.send(match self.reads.get_as_leader(check, Instant::now() + CONFIRM_DEADLINE).await {
             Ok(at) => messages::encode_read_index_response(&at),
@@ -228,7 +228,7 @@ impl Server {
         Ok(())
     }
 
-    async fn piece(&self, from: ReplicaId, body: Reader, reply: Reply) -> Result<(), DecodeError> {
+    async fn piece(&self, from: ReplicaId, body: RaftDecoder, reply: Reply) -> Result<(), DecodeError> {
         let piece = messages::decode_piece(body)?;
         reply.send(match self.take_piece(from, piece).await {
             Ok(body) => body,

@@ -34,9 +34,9 @@ use std::{
 use tokio::sync::{Mutex, Notify};
 
 /// Size of the chunks that a machine is asked for. The machine is locked while it makes one.
-pub(crate) const CHUNK_BYTES: usize = 128 << 10;
+pub(crate) const FREEZE_BYTES: usize = 128 << 10;
 
-/// Largest chunk that is accepted. A machine exceeds [`CHUNK_BYTES`] by one row at most.
+/// Largest chunk that is accepted. A machine exceeds [`FREEZE_BYTES`] by one row at most.
 const CHUNK_BYTES_MAX: usize = 64 << 20;
 
 /// Keeps the data from which the state of a seeded replica can be built again, such as the parent's log after a split.
@@ -340,7 +340,7 @@ impl SnapshotTaker {
     async fn take(&mut self) -> io::Result<Snapshot> {
         let mut writer = self.snapshots.create().await?;
         loop {
-            match self.cell.freeze_next(self.generation, CHUNK_BYTES) {
+            match self.cell.freeze_next(self.generation, FREEZE_BYTES) {
                 SnapshotStep::Chunk(chunk) => writer = self.snapshots.write(writer, with_length(chunk)).await?,
                 SnapshotStep::End => break,
                 SnapshotStep::Aborted => return self.previous().await,

@@ -12,10 +12,9 @@ use crate::types::{Cmd, Entry, LogId, Membership, Payload, SnapshotMeta, StoredM
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use meridian_base::key::NodeId;
 use meridian_log::EntryBytes;
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    io,
-};
+use std::collections::{BTreeMap, BTreeSet};
+
+pub(crate) use meridian_base::codec::DecodeError;
 
 /// First byte of everything that this module writes to the disk.
 pub(crate) const FORMAT: u8 = 1;
@@ -27,30 +26,15 @@ const BLANK: u8 = 0;
 const NORMAL: u8 = 1;
 const MEMBERSHIP: u8 = 2;
 
-/// Bytes that cannot be decoded.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("damaged {what}: {why}")]
-pub struct DecodeError {
-    /// The kind of value that was read.
-    pub what: &'static str,
-    /// What is wrong with it.
-    pub why: &'static str,
-}
-
-impl From<DecodeError> for io::Error {
-    fn from(damaged: DecodeError) -> Self {
-        Self::new(io::ErrorKind::InvalidData, damaged)
-    }
-}
-
-/// Reads fields from the front of some bytes. Every method returns an error if too few bytes are left.
+/// Reads Raft's types from the front of some bytes, with integers in network byte order.
+/// Every method returns an error if too few bytes are left.
 #[derive(Debug)]
-pub(crate) struct Reader {
+pub(crate) struct RaftDecoder {
     bytes: Bytes,
     what: &'static str,
 }
 
-impl Reader {
+impl RaftDecoder {
     /// A reader of `bytes`. `what` names them in errors.
     #[must_use]
     pub(crate) fn new(what: &'static str, bytes: Bytes) -> Self {
@@ -66,7 +50,7 @@ impl Reader {
     /// The error for a value that is damaged; `why` says how.
     #[must_use]
     pub(crate) fn damaged(&self, why: &'static str) -> DecodeError {
-        DecodeError { what: self.what, why }
+        DecodeError { what: self.what, why: format!("damaged: {why}") }
     }
 
     fn need(&self, len: usize) -> Result<(), DecodeError> {
@@ -257,9 +241,9 @@ fn encode(len: usize, put: impl FnOnce(&mut BytesMut)) -> Bytes {
 fn decode<T>(
     what: &'static str,
     bytes: &Bytes,
-    read: impl FnOnce(&mut Reader) -> Result<T, DecodeError>,
+    read: impl FnOnce(&mut RaftDecoder) -> Result<T, DecodeError>,
 ) -> Result<T, DecodeError> {
-    let mut reader = Reader::versioned(what, bytes.clone())?;
+    let mut reader = RaftDecoder::versioned(what, bytes.clone())?;
     let value = read(&mut reader)?;
     reader.end()?;
     Ok(value)
@@ -274,7 +258,7 @@ pub(crate) fn encode_entry(entry: &Entry) -> EntryBytes {
 }
 
 pub(crate) fn decode_entry(bytes: &Bytes) -> Result<Entry, DecodeError> {
-    decode("log entry", bytes, Reader::entry)
+    decode("log entry", bytes, RaftDecoder::entry)
 }
 
 #[must_use]
@@ -283,7 +267,7 @@ pub(crate) fn encode_vote(vote: &Vote) -> Bytes {
 }
 
 pub(crate) fn decode_vote(bytes: &Bytes) -> Result<Vote, DecodeError> {
-    decode("vote", bytes, Reader::vote)
+    decode("vote", bytes, RaftDecoder::vote)
 }
 
 #[must_use]
@@ -292,7 +276,7 @@ pub(crate) fn encode_log_id(log_id: &LogId) -> Bytes {
 }
 
 pub(crate) fn decode_log_id(bytes: &Bytes) -> Result<LogId, DecodeError> {
-    decode("log position", bytes, Reader::log_id)
+    decode("log position", bytes, RaftDecoder::log_id)
 }
 
 /// Encodes the description of a snapshot.
@@ -385,7 +369,7 @@ mod tests {
             assert!(decode_entry(&longer.into()).is_err());
             let mut other = whole.to_vec();
             other[0] = 9;
-            assert_eq!(decode_entry(&other.into()).unwrap_err().why, "of an unknown format version");
+            assert_eq!(decode_entry(&other.into()).unwrap_err().why, "damaged: of an unknown format version");
         }
     }
 }

@@ -20,15 +20,15 @@ const AGE_MAX: Duration = Duration::from_secs(12 * 3_600);
 /// The sessions of this node, by the hashes of their names: so nobody can find a name by measuring how long a
 /// comparison takes.
 #[derive(Default)]
-pub(super) struct Sessions(Mutex<BTreeMap<[u8; 32], Session>>);
+pub(super) struct Sessions(Mutex<BTreeMap<[u8; 32], Login>>);
 
-struct Session {
+struct Login {
     proof: Proof,
     began: Instant,
     used: Instant,
 }
 
-impl Session {
+impl Login {
     fn has_ended(&self) -> bool {
         self.used.elapsed() >= IDLE_MAX || self.began.elapsed() >= AGE_MAX
     }
@@ -45,7 +45,7 @@ impl Sessions {
             oldest.map(|name| sessions.remove(&name));
         }
         let now = Instant::now();
-        sessions.insert(user_token::hash_of(&name), Session { proof, began: now, used: now });
+        sessions.insert(user_token::hash_of(&name), Login { proof, began: now, used: now });
         name
     }
 

@@ -129,12 +129,12 @@ async fn a_removed_node_neither_receives_nor_sends_until_attached_again() {
 #[tokio::test(start_paused = true)]
 async fn a_full_queue_refuses_frames() {
     let (_network, [a, ..], [_, at_b, _]) = network(1);
-    for n in 0..QUEUE_FRAMES as u64 {
+    for n in 0..MEMORY_QUEUE_FRAMES as u64 {
         a.send(B, frame(n)).unwrap();
     }
     assert_eq!(a.send(B, frame(0)), Err(SendError::QueueFull));
     settle().await;
-    assert_eq!(at_b.numbers(A).len(), QUEUE_FRAMES);
+    assert_eq!(at_b.numbers(A).len(), MEMORY_QUEUE_FRAMES);
     a.send(B, frame(0)).unwrap();
 }
 

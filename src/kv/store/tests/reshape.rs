@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{
-    Action, Command, Condition, Effect, Entry, Item, Op, Refusal, Reply, Session, SessionLimits, StoreConfig, Write,
+    Action, Command, Condition, Effect, Entry, Item, Op, Refusal, Reply, SessionLimits, StoreConfig, Write, WriteId,
 };
 use meridian_base::key::{NodeId, PartitionId, Replica, ReplicaId, Version, position, successor, version_at};
 use proptest::prelude::*;
@@ -220,7 +220,7 @@ impl World {
             action: Action::Increment { delta: 1 },
             return_previous: false,
         };
-        let session = Session { client, opened, sequence, acknowledged_below: 0, is_part: false };
+        let session = WriteId { client, opened, sequence, acknowledged_below: 0, is_part: false };
         let write = Write { session: Some(session), op: Op::Single(item) };
         let store = self.store_of(&key);
         let index = store.applied() + 1;

@@ -16,7 +16,7 @@ use super::{
     files::Files,
     frame,
     index::{ReplicaIndex, SmallValue},
-    queue::{BATCH_BYTES_MAX, Job, Queue},
+    queue::{Job, Queue, SYNC_BYTES_MAX},
     read::{self, AllRecovered, LogOnDisk},
 };
 use bytes::Bytes;
@@ -202,7 +202,7 @@ impl Writer {
     fn append(&mut self) -> io::Result<()> {
         self.files.append(&mut self.frame, self.number)?;
         self.number += 1;
-        self.frame.shrink_to(BATCH_BYTES_MAX);
+        self.frame.shrink_to(SYNC_BYTES_MAX);
         frame::begin(&mut self.frame);
         Ok(())
     }
