@@ -188,6 +188,10 @@ impl Machine for PartitionMachine {
         Box::new(PartitionRestorer(kv::Restore::new(), children, watchers))
     }
 
+    fn installed(&self) {
+        self.watchers.wake_all();
+    }
+
     fn bytes(&self) -> u64 {
         self.store.bytes()
     }
@@ -202,8 +206,6 @@ impl Restorer<PartitionMachine> for PartitionRestorer {
 
     fn finish(self: Box<Self>) -> Result<PartitionMachine, String> {
         let store = self.0.finish().map_err(|error| error.to_string())?;
-        // They look at the new state once this machine is in use, at the latest after two seconds.
-        self.2.wake_all();
         Ok(PartitionMachine { watchers: self.2, ..PartitionMachine::new(store, self.1) })
     }
 }
@@ -263,6 +265,10 @@ impl Machine for DriverMachine {
     fn bytes(&self) -> u64 {
         (self.state.map().partitions().len() * size_of::<placement::Partition>()) as u64
     }
+
+    fn installed(&self) {
+        self.changed.notify_one();
+    }
 }
 
 struct DriverRestorer {
@@ -278,7 +284,6 @@ impl Restorer<DriverMachine> for DriverRestorer {
 
     fn finish(self: Box<Self>) -> Result<DriverMachine, String> {
         let state = placement::State::decode(&self.bytes).map_err(|error| error.to_string())?;
-        self.changed.notify_one();
         Ok(DriverMachine { state, changed: self.changed, frozen: None })
     }
 }
@@ -287,6 +292,21 @@ impl Restorer<DriverMachine> for DriverRestorer {
 mod tests {
     use super::*;
     use meridian_base::key::{Layout, NodeId, PartitionId, Replica, ReplicaId, Span};
+
+    #[test]
+    fn a_watcher_that_looks_while_a_snapshot_is_installed_skips_none_of_its_changes() {
+        let new_children = NewChildren::new(Arc::default(), Arc::default(), ClusterLevel::default());
+        let (layout, limits) = (Layout::Ordered, kv::SessionLimits::default());
+        let old =
+            PartitionMachine::new(kv::Store::new(kv::StoreConfig { layout, span: Span::all(), limits }), new_children);
+        let watcher = old.watchers.watch(Span::all());
+        let mut restorer = old.restorer();
+        restorer.feed(old.store().export()).unwrap();
+        let new = restorer.finish().unwrap();
+        let _looked_at_the_old_state = watcher.unchanged_until(5);
+        new.installed();
+        assert_eq!(watcher.unchanged_until(9), None, "the snapshot can have changes between 5 and 9");
+    }
 
     #[test]
     fn a_partition_takes_no_snapshot_before_its_child_is_durable() {

@@ -77,6 +77,10 @@ pub trait Machine: Send + Sync + Sized + 'static {
     /// Creates a restorer, which builds a machine like this one from a snapshot.
     fn restorer(&self) -> Box<dyn Restorer<Self>>;
 
+    /// Called when this machine, which was built from a snapshot, has replaced the one before. No reader sees it earlier.
+    /// Wake waiting readers here, and not in [`Restorer::finish`]: they would still find the old state then.
+    fn installed(&self) {}
+
     /// Approximate size of the state in bytes.
     fn bytes(&self) -> u64;
 }
@@ -253,7 +257,9 @@ impl<M: Machine> AnyMachine for MachineCell<M> {
             let mut state = self.state.write();
             state.generation += 1;
             state.applied = at;
-            std::mem::replace(&mut state.machine, machine)
+            let replaced = std::mem::replace(&mut state.machine, machine);
+            state.machine.installed();
+            replaced
         };
         self.applied_index.reach(at.index);
         // Outside the lock, because dropping a large state takes time.
@@ -381,6 +387,36 @@ impl AppliedIndex {
 mod tests {
     use super::*;
     use std::time::Duration;
+
+    /// Counts how often it was installed.
+    #[derive(Default)]
+    struct Counting(AtomicU64);
+
+    impl Machine for Counting {
+        type Reply = ();
+        fn apply(&mut self, _: LogPosition, _: Bytes) {}
+        fn freeze(&mut self) {}
+        fn freeze_next(&mut self, _: usize) -> Option<Bytes> {
+            None
+        }
+        fn thaw(&mut self) {}
+        fn restorer(&self) -> Box<dyn Restorer<Self>> {
+            unreachable!("the test builds the machine")
+        }
+        fn installed(&self) {
+            self.0.fetch_add(1, Ordering::Relaxed);
+        }
+        fn bytes(&self) -> u64 {
+            0
+        }
+    }
+
+    #[test]
+    fn a_machine_learns_that_it_has_replaced_another() {
+        let cell = MachineCell::new(Counting::default(), LogPosition::default());
+        cell.replace(Box::new(Counting::default()), LogPosition { index: 5, term: 1 });
+        assert_eq!(cell.read(|machine, _| machine.0.load(Ordering::Relaxed)), 1);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn waiters_wake_when_their_index_is_applied() {
