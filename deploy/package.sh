@@ -8,6 +8,7 @@
 #   meridian_kv-VERSION-*.whl        the Python client, for CPython 3.10 and later, except free-threaded builds
 #   meridian_kv_server-VERSION-*.whl the binary, for `pip install`
 #   meridian_VERSION_MACHINE.deb     the same for Debian and Ubuntu, with the user `meridian`
+#   meridian-VERSION-source.tar.gz   the committed sources with all libraries: builds without a registry
 # The binary is $MERIDIAN_BIN, else target/dist/meridian, which is built first. Needs git, python3 and binutils. The wheels need
 # python3-venv and PyPI, and their build takes some minutes more. The Debian package needs dpkg-deb; without it none is made.
 set -euo pipefail
@@ -45,6 +46,14 @@ install -m 0644 LICENSE deploy/node.example.toml deploy/systemd/meridian.service
 deploy/licences.py >"$tree/LICENSES-OF-LIBRARIES"
 tar -C "$DIR" --owner=0 --group=0 -czf "$OUT/$name.tar.gz" "$name"
 say "$OUT/$name.tar.gz"
+
+# The sources. `cargo vendor` prints the settings that make cargo use the copies.
+sources=meridian-$version-source
+git archive --prefix="$sources/" HEAD | tar -C "$DIR" -x
+vendored=$(cd "$DIR/$sources" && cargo vendor --locked --respect-source-config 2>"$DIR/vendor.log") || die "$(cat "$DIR/vendor.log")"
+printf '\n%s\n' "$vendored" >>"$DIR/$sources/.cargo/config.toml"
+tar -C "$DIR" --owner=0 --group=0 -czf "$OUT/$sources.tar.gz" "$sources"
+say "$OUT/$sources.tar.gz"
 
 # The wheels, for Python. pip fetches the tools that build them.
 if [ $wheels = yes ]; then
