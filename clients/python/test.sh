@@ -6,7 +6,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")"
 die() { printf 'error: %s\n' "$*" >&2; exit 1; }
 
 export MERIDIAN_PROGRAM=${MERIDIAN_PROGRAM:-$PWD/../../target/debug/meridian}
-# Shares compiled dependencies with the crate above.
+# Shares compiled macros with the crate above.
 export CARGO_TARGET_DIR=$PWD/../../target
 
 # What may be missing is asked for before anything is built.
