@@ -18,7 +18,7 @@
 //! | [`check`] | the checkers. They only read histories, so they also judge those of other tools |
 //! | [`report`] | the results of a run as `report.html` and `results.json` |
 //!
-//! The simulation (`tests/sim`) and `meridian drill` ([`meridian_drill`]) both use these modules. Each has a nemesis of
+//! The simulation (`tests/sim`) and `meridian drill` both use these modules. Each has a nemesis of
 //! its own.
 
 pub mod check;

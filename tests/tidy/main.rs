@@ -48,10 +48,7 @@ fn every_source_file_keeps_every_rule() {
         .iter()
         .map(|path| {
             let relative = path.strip_prefix(&src).unwrap().to_string_lossy().replace('\\', "/");
-            let is_in_layer =
-                relative.split_once('/').is_some_and(|(layer, _)| src.join(layer).join("Cargo.toml").exists());
-            let text = fs::read_to_string(path).unwrap();
-            let text = if is_in_layer { source::with_full_paths(&relative, &text) } else { text };
+            let text = source::with_full_paths(&relative, &fs::read_to_string(path).unwrap());
             (relative, text)
         })
         .collect();

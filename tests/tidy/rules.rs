@@ -58,8 +58,7 @@ const LAYERS: &[(&str, &str)] = &[
 ];
 
 /// The places that may name `proto::`: where messages are encoded, decoded and sent.
-const WIRE: &[&str] =
-    &["proto.rs", "proto/", "server/", "client/", "cli/", "proof/", "drill/", "transport/tcp/", "fuzz.rs"];
+const WIRE: &[&str] = &["proto/", "server/", "client/", "cli/", "proof/", "drill/", "transport/tcp/", "fuzz.rs"];
 
 /// The labels of metrics. Everybody may read `/metrics`, so no label has a key, a keyspace or a user as its value.
 const LABELS: &[&str] = &["budget", "by", "code", "consistency", "kind", "method", "role", "state", "version"];
@@ -132,7 +131,7 @@ fn purity(file: &File<'_>) -> Vec<String> {
         "std::time::Instant",
         "std::time::SystemTime",
     ];
-    if !["kv", "placement", "key", "error", "feature"].contains(&module(file)) {
+    if !["kv", "placement", "codec", "key", "error", "feature"].contains(&module(file)) {
         return Vec::new();
     }
     faults_at(file, |path| {
