@@ -13,6 +13,7 @@ pub mod internal {
 }
 
 pub mod batch;
+pub mod frame;
 pub mod op;
 mod part;
 pub mod plain;

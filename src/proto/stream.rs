@@ -9,6 +9,7 @@ use super::{
     batch::{Replies, Requests},
     v1,
 };
+use crate::frame::PREFIX_BYTES;
 use bytes::{Buf as _, Bytes};
 use futures_util::{Stream, StreamExt as _, stream};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
@@ -32,9 +33,6 @@ pub const PASS_TO_HEADER: &str = "meridian-pass-to";
 pub const BYTES_MAX_HEADER: &str = "meridian-message-bytes-max";
 
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
-/// Length of the prefix of each gRPC message: one byte that says whether the message is compressed, and four with its
-/// length.
-pub const PREFIX_BYTES: usize = 5;
 /// Shorter pieces are copied into one frame, because that takes less time than a frame and a system call for each.
 const FRAME_BYTES_MIN: usize = 32 << 10;
 
@@ -53,17 +51,6 @@ pub fn response_of(messages: impl Stream<Item = Result<Vec<Bytes>, Status>> + Se
     let mut response = Response::new(Body::new(StreamBody::new(frames.chain(last).map(Ok::<_, Infallible>))));
     response.headers_mut().insert(header::CONTENT_TYPE, GRPC);
     response
-}
-
-/// A message with the prefix that gRPC puts before it.
-#[must_use]
-pub fn framed(message: &impl prost::Message) -> Bytes {
-    let length = message.encoded_len();
-    let mut bytes = Vec::with_capacity(PREFIX_BYTES + length);
-    bytes.push(0);
-    bytes.extend_from_slice(&(length as u32).to_be_bytes());
-    message.encode_raw(&mut bytes);
-    bytes.into()
 }
 
 fn frames_of(pieces: &[Bytes]) -> Vec<Frame<Bytes>> {

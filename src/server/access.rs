@@ -455,7 +455,7 @@ fn lacks<'a>(account: &Account, op: &'a Op, is_routed: bool) -> Option<(Right, &
     // An empty batch touches nothing, but its error would tell whether the keyspace exists.
     let looks_up_keyspace = match op.facts().rows {
         Rows::None => false,
-        Rows::Transaction(_) => is_routed,
+        Rows::Transaction(_) => is_routed || op.find_touch(is_routed, |_| true).is_none(),
         _ => true,
     };
     (looks_up_keyspace && !sees(op.keyspace())).then(|| (right(op.is_write()), op.keyspace()))

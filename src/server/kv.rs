@@ -25,6 +25,7 @@ use meridian_base::{
 };
 use meridian_proto::{
     batch::{Replies, Requests},
+    frame,
     op::{Answer, Op},
     rows, status_of, stream, v1,
 };
@@ -52,7 +53,13 @@ impl KvService {
         let end = Instant::now() + patience(asked, Duration::MAX);
         let message = timeout_at(end, message::read(&mut body, bytes_max)).await;
         let message = message.map_err(|_late| refused(path, deadline_passed()))?;
-        let message = message.map_err(|why| unreadable(path, why, bytes_max))?;
+        let message = message.map_err(|why| match why {
+            // gRPC prescribes this code.
+            message::Unreadable::Compressed if !head.headers.contains_key("grpc-encoding") => {
+                Status::internal("the message is marked as compressed, but the request names no encoding")
+            }
+            why => unreadable(path, why, bytes_max),
+        })?;
         // The default of the node does not include the time in which a slow client sends its message.
         let deadline = if asked.is_some() { end } else { Instant::now() + patience(None, self.0.deadline_default) };
         let damaged = |error: DecodeError| damaged(path, error);
@@ -69,7 +76,7 @@ impl KvService {
                 let request = v1::LeaseRequest::decode(message).map_err(damaged)?;
                 let reply =
                     Box::pin(self.lease(&sender, deadline, request)).await.map_err(|error| status_of(&error))?;
-                return Ok(response::of_message(stream::framed(&reply)));
+                return Ok(response::of_message(frame::framed(&reply)));
             }
             Method::ScanStream => {
                 let scan = v1::ScanRequest::decode(message).map_err(damaged)?;

@@ -6,7 +6,7 @@
 use bytes::{Buf as _, Bytes, BytesMut};
 use http_body_util::BodyExt as _;
 use hyper::body::Body;
-use meridian_proto::stream::PREFIX_BYTES;
+use meridian_proto::frame::PREFIX_BYTES;
 
 /// Why a call has no message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -258,7 +258,8 @@ async fn users_reach_only_the_rows_of_their_grants() {
     assert_eq!((error.kind(), error.outcome), (ErrorKind::PermissionDenied, Some(Outcome::NotApplied)));
     let (keys, verify) = (vec!["us-1".into()], Some(v1::TransactRequest::default()));
     let get = v1::BatchGetRequest { keyspace: keyspace(), keys, verify, ..Default::default() };
-    assert_eq!(node.batch_get(with(&token, get)).await.unwrap_err().code(), Code::PermissionDenied);
+    // Keys beside a transaction are dropped, which leaves an empty request.
+    assert_eq!(node.batch_get(with(&token, get)).await.unwrap_err().code(), Code::InvalidArgument);
     let partition = closed.admin.admin().partitions("catalog").await.unwrap().partitions[0].id;
     // A replica ignores the prefix of a request that names its partition.
     let scan = v1::ScanRequest { keyspace: keyspace(), prefix: "eu-".into(), ..Default::default() };

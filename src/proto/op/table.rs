@@ -68,7 +68,7 @@ macro_rules! table {
             /// The message alone, with the prefix that gRPC puts before it.
             fn framed(&self) -> Bytes {
                 match self {
-                    $(Self::$member(message) => crate::stream::framed(message),)*
+                    $(Self::$member(message) => crate::frame::framed(message),)*
                     _ => self.clone().wrap().framed(),
                 }
             }

@@ -14,7 +14,7 @@
 
 use super::{Answer, Op, Transact, Verify, Watch};
 use crate::{
-    stream,
+    frame,
     v1::{self, reply, request},
 };
 use bytes::{Buf, BufMut, Bytes};
@@ -117,7 +117,7 @@ impl Answer {
     #[must_use]
     pub fn to_response(&self, method: &str) -> Bytes {
         match self {
-            Self::Transact(reply) if method == "Transact" => stream::framed(&**reply),
+            Self::Transact(reply) if method == "Transact" => frame::framed(&**reply),
             answer => answer.framed(),
         }
     }
