@@ -12,6 +12,8 @@ RUN cargo build --profile dist --locked --bin meridian
 
 FROM debian:stable-slim
 RUN useradd --uid 7170 meridian && install -d -m 0700 -o meridian /data /certs /certs/node
+# The authorities by which `meridian backup` checks an S3 store.
+COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 COPY --from=build /src/target/dist/meridian /usr/local/bin/meridian
 USER meridian
 VOLUME /data

@@ -16,6 +16,8 @@
 //! | placement driver | the group that decides which partitions exist, and which nodes have their replicas |
 //! | map | all nodes, keyspaces and partitions; nodes and clients have copies, and find partitions with it |
 //! | epoch | two counters of a partition: one for changes of its bounds, one for changes of its members |
+//! | time | a version, as the moment at which rows are read |
+//! | history | the rows that a partition has replaced lately, for watches and reads at a time |
 //! | session | what a client has seen, so that its reads do not go back |
 //! | write session | numbers the writes of a client, so that each is applied once |
 //! | version | the time of a row's last write, as a number that only goes up for each key |
@@ -29,6 +31,7 @@
 //! |---|---|---|
 //! | 4 | [`server`] | the gRPC API: decodes and checks requests, and calls the node |
 //! | | [`cli`] | the command line |
+//! | | [`backup`] | makes and restores backups, as a client |
 //! | | [`proof`], [`drill`] | test workloads and checkers; faults on real processes |
 //! | 3 | [`client`] | finds the right replica, retries, scans ranges; the server uses it, too |
 //! | | [`node`] | one process: its replicas, and its part in the placement driver |
@@ -99,6 +102,8 @@ pub use meridian_client as client;
 #[cfg(feature = "server")]
 pub use meridian_node as node;
 // Layer 4: the API, the command line, and tools for tests.
+#[cfg(feature = "server")]
+pub use meridian_backup as backup;
 #[cfg(feature = "server")]
 pub use meridian_cli as cli;
 #[cfg(feature = "server")]

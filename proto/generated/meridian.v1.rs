@@ -29,6 +29,11 @@ pub struct ReadOptions {
     /// answering "not found". Left out: true.
     #[prost(bool, optional, tag = "5")]
     pub confirm_absent: ::core::option::Option<bool>,
+    /// Read the rows as they were at this time: a version, or `SnapshotReply.at`. Milliseconds since 1970, shifted left by 20
+    /// bits, are a version. The other options are ignored then. If the rows of that time are no longer known, the request fails
+    /// with HISTORY_COMPACTED. 0: read the present.
+    #[prost(fixed64, tag = "6")]
+    pub at: u64,
 }
 /// Which replica served a read, and how fresh the answer is.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -66,6 +71,9 @@ pub struct ReadInfo {
     /// For scans: what reading this partition cost.
     #[prost(message, optional, tag = "11")]
     pub scan: ::core::option::Option<ScanCost>,
+    /// For a read with `ReadOptions.at`: the time of the rows. If it is 0, the node runs a release that ignores the option.
+    #[prost(fixed64, tag = "12")]
+    pub at: u64,
 }
 /// What reading one partition cost, for one page of a scan.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -895,6 +903,12 @@ pub struct ScanRequest {
     /// For nodes and the client library: asks one partition for changes instead of rows. Programs call `Kv.WatchRows`.
     #[prost(message, optional, tag = "13")]
     pub changes: ::core::option::Option<ChangesQuery>,
+    /// For backups: return the difference between this time and `options.at`. Needs ascending order and no limit. Rows with
+    /// higher versions come whole. Other rows come without their values if they end by themselves or lie in `ScanReply.listed`,
+    /// and otherwise not at all. So 0 asks for all rows. A replica that does not remember `options.at` answers with newer rows,
+    /// and says so in `ReadInfo.at`.
+    #[prost(fixed64, optional, tag = "15")]
+    pub since: ::core::option::Option<u64>,
 }
 /// The rows of a page, as one message that is sent as bytes.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -918,7 +932,7 @@ pub struct ScanReply {
     /// With `on_partition_failure` = SKIP: the ranges that could not be read.
     #[prost(message, repeated, tag = "4")]
     pub missing: ::prost::alloc::vec::Vec<MissingRange>,
-    /// For requests with a `Route`: the part of the range that this answer covers.
+    /// For requests with a `Route` or with `since`: the part of the range that this answer covers.
     #[prost(message, optional, tag = "5")]
     pub covered: ::core::option::Option<Covered>,
     /// With `packed`: the rows as one serialized `PackedRows` message. Servers and clients handle this faster than one
@@ -931,6 +945,9 @@ pub struct ScanReply {
     /// Answer to `changes`.
     #[prost(message, optional, tag = "9")]
     pub changes: ::core::option::Option<Changes>,
+    /// With `since`: the parts of the range of which this page has all keys. Any other row that they had was removed.
+    #[prost(message, repeated, tag = "10")]
+    pub listed: ::prost::alloc::vec::Vec<Covered>,
 }
 /// A range that could not be read.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1079,6 +1096,20 @@ pub struct CountReply {
     /// For requests with a `Route`: the part of the range that this answer covers.
     #[prost(message, optional, tag = "3")]
     pub covered: ::core::option::Option<Covered>,
+}
+/// Opens a snapshot.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotRequest {
+    /// Names of the keyspaces, at least one. The user needs the right to read all their rows.
+    #[prost(string, repeated, tag = "1")]
+    pub keyspaces: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// A snapshot.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotReply {
+    /// Its time, for `ReadOptions.at`.
+    #[prost(fixed64, tag = "1")]
+    pub at: u64,
 }
 /// Opens a write session.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1674,6 +1705,26 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("meridian.v1.Kv", "WatchRows"));
             self.inner.server_streaming(req, path, codec).await
         }
+        /// Finds a time at which all rows of some keyspaces can be read, for five minutes: set it as `ReadOptions.at`. It has every
+        /// write that was acknowledged before. Nothing needs to be closed.
+        pub async fn snapshot(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SnapshotRequest>,
+        ) -> std::result::Result<tonic::Response<super::SnapshotReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/meridian.v1.Kv/Snapshot");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("meridian.v1.Kv", "Snapshot"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Opens a write session. A write that is repeated within a session is applied only once.
         pub async fn open_session(
             &mut self,
@@ -1722,9 +1773,7 @@ pub mod kv_client {
         /// can differ from that of the requests. `Reply.id` tells which request an answer belongs to.
         pub async fn pipeline(
             &mut self,
-            request: impl tonic::IntoStreamingRequest<
-                Message = crate::batch::Requests,
-            >,
+            request: impl tonic::IntoStreamingRequest<Message = crate::batch::Requests>,
         ) -> std::result::Result<
             tonic::Response<tonic::codec::Streaming<crate::batch::Replies>>,
             tonic::Status,
@@ -1841,6 +1890,12 @@ pub mod kv_server {
             &self,
             request: tonic::Request<super::WatchRowsRequest>,
         ) -> std::result::Result<tonic::Response<Self::WatchRowsStream>, tonic::Status>;
+        /// Finds a time at which all rows of some keyspaces can be read, for five minutes: set it as `ReadOptions.at`. It has every
+        /// write that was acknowledged before. Nothing needs to be closed.
+        async fn snapshot(
+            &self,
+            request: tonic::Request<super::SnapshotRequest>,
+        ) -> std::result::Result<tonic::Response<super::SnapshotReply>, tonic::Status>;
         /// Opens a write session. A write that is repeated within a session is applied only once.
         async fn open_session(
             &self,
@@ -2515,6 +2570,49 @@ pub mod kv_server {
                     };
                     Box::pin(fut)
                 }
+                "/meridian.v1.Kv/Snapshot" => {
+                    #[allow(non_camel_case_types)]
+                    struct SnapshotSvc<T: Kv>(pub Arc<T>);
+                    impl<T: Kv> tonic::server::UnaryService<super::SnapshotRequest>
+                    for SnapshotSvc<T> {
+                        type Response = super::SnapshotReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SnapshotRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::snapshot(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SnapshotSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/meridian.v1.Kv/OpenSession" => {
                     #[allow(non_camel_case_types)]
                     struct OpenSessionSvc<T: Kv>(pub Arc<T>);
@@ -2604,9 +2702,7 @@ pub mod kv_server {
                 "/meridian.v1.Kv/Pipeline" => {
                     #[allow(non_camel_case_types)]
                     struct PipelineSvc<T: Kv>(pub Arc<T>);
-                    impl<
-                        T: Kv,
-                    > tonic::server::StreamingService<crate::batch::Requests>
+                    impl<T: Kv> tonic::server::StreamingService<crate::batch::Requests>
                     for PipelineSvc<T> {
                         type Response = crate::batch::Replies;
                         type ResponseStream = T::PipelineStream;
@@ -2714,6 +2810,9 @@ pub struct Keyspace {
     /// Number of partitions.
     #[prost(uint64, tag = "7")]
     pub partitions: u64,
+    /// For how many milliseconds replaced rows are remembered, also if nobody watches them. 0: not at all.
+    #[prost(uint64, tag = "8")]
+    pub history_ms: u64,
 }
 /// A replica of a partition that votes in its Raft group.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4103,6 +4202,23 @@ pub struct SetUserReply {
     #[prost(uint64, repeated, tag = "2")]
     pub nodes_behind: ::prost::alloc::vec::Vec<u64>,
 }
+/// Changes the settings of a keyspace. Those that are left out stay.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AlterKeyspaceRequest {
+    /// Name of the keyspace.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// For how many milliseconds replaced rows are remembered, so that they can be read at a time. Up to one day. 0: not at all.
+    #[prost(uint64, optional, tag = "2")]
+    pub history_ms: ::core::option::Option<u64>,
+}
+/// The changed keyspace.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AlterKeyspaceReply {
+    /// The keyspace.
+    #[prost(message, optional, tag = "1")]
+    pub keyspace: ::core::option::Option<Keyspace>,
+}
 /// What a grant allows. Each right includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -4680,6 +4796,31 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("meridian.v1.Admin", "DropKeyspace"));
             self.inner.unary(req, path, codec).await
         }
+        /// Changes the settings of a keyspace.
+        pub async fn alter_keyspace(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AlterKeyspaceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AlterKeyspaceReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/meridian.v1.Admin/AlterKeyspace",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("meridian.v1.Admin", "AlterKeyspace"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -4831,6 +4972,14 @@ pub mod admin_server {
             request: tonic::Request<super::DropKeyspaceRequest>,
         ) -> std::result::Result<
             tonic::Response<super::DropKeyspaceReply>,
+            tonic::Status,
+        >;
+        /// Changes the settings of a keyspace.
+        async fn alter_keyspace(
+            &self,
+            request: tonic::Request<super::AlterKeyspaceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AlterKeyspaceReply>,
             tonic::Status,
         >;
     }
@@ -5695,6 +5844,51 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DropKeyspaceSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/meridian.v1.Admin/AlterKeyspace" => {
+                    #[allow(non_camel_case_types)]
+                    struct AlterKeyspaceSvc<T: Admin>(pub Arc<T>);
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::AlterKeyspaceRequest>
+                    for AlterKeyspaceSvc<T> {
+                        type Response = super::AlterKeyspaceReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AlterKeyspaceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::alter_keyspace(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AlterKeyspaceSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

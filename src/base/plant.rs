@@ -180,6 +180,15 @@ bugs! {
 
     // Watching keys.
 
+    /// A replica answers a read at a time before it has all writes up to that time.
+    TimeNotClosed = "time-not-closed", "reads from followers without a closed timestamp", "history (missing write)";
+    /// A snapshot takes the time of the partition that answers first, not the latest of all.
+    SnapshotOpenedEarly = "snapshot-opened-early", "snapshots that miss acknowledged writes", "history (stale snapshot)";
+    /// A difference does not say where rows were removed.
+    DifferenceWithoutRemovals = "difference-without-removals", "incremental backups that bring deleted rows back", "backup";
+    /// A backup counts as complete although some of its pages are newer than the others.
+    BackupOfTwoTimes = "backup-of-two-times", "dumps of a running database", "backup";
+
     /// A replica forgets changes that watchers may still need, and does not tell them.
     HistoryDroppedEarly = "history-dropped-early", "etcd #18089 (events lost after a compaction)", "watch (lost event)";
     /// The changes of a page are sent in the reverse order.

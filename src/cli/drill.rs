@@ -58,7 +58,7 @@ pub struct Drill {
     #[arg(long, value_name = "LIST", value_parser = faults)]
     faults: Option<Faults>,
     /// Workloads to run at the same time: all, or some of register, levels, counter, rows, bank, transactions, leases,
-    /// watch, separated by commas; the last three not with --beside
+    /// watch, history, separated by commas; the last four not with --beside
     #[arg(long, default_value = "all", value_name = "LIST", value_parser = workloads)]
     workload: Workloads,
     /// Number of nodes

@@ -11,6 +11,7 @@ use super::{
     options::Options,
     output::{Output, print_message},
     output_file::OutputFile,
+    past::PastArgs,
     records::{RecordFormat, write_line},
     remote::Remote,
     row_end::LostEnds,
@@ -48,6 +49,8 @@ pub struct Dump {
     format: Option<RecordFormat>,
     #[command(flatten)]
     range: RangeArgs,
+    #[command(flatten)]
+    past: PastArgs,
     /// How long to repeat reads that fail; by default 1m while the cluster is busy, and as long as --deadline while a
     /// partition has no quorum or does not answer
     #[arg(long, value_name = "DURATION", value_parser = patience)]
@@ -129,6 +132,7 @@ async fn dump_rows(
         options: Some(options.consistency.read_options()),
         ..Default::default()
     };
+    args.past.apply(request.options.get_or_insert_default(), remote, options).await?;
     let patience = Patience::of(args.patience, options);
     let (mut rows, mut lost_ends) = (0, LostEnds::default());
     loop {

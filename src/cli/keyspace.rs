@@ -7,12 +7,17 @@ use super::{
     options::{Format, Options},
     output::{Output, print_message},
     partition_table::print_partitions,
+    past,
     remote::Remote,
     text::KeyText,
 };
 use bytes::Bytes;
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
-use meridian_base::{error::Reason, key::KeyKind};
+use meridian_base::{
+    error::{Error, Reason},
+    key::KeyKind,
+};
+use meridian_node::config::units;
 use meridian_proto::v1;
 use serde_json::{Value, json};
 use std::{ffi::OsString, os::unix::ffi::OsStrExt as _};
@@ -32,6 +37,15 @@ pub enum Command {
         /// Name of the keyspace; by default that of --keyspace
         #[arg(value_name = "KEYSPACE")]
         name: Option<String>,
+    },
+    /// Change how long a keyspace remembers replaced rows, so that --at can read them
+    Alter {
+        /// Name of the keyspace
+        #[arg(value_name = "KEYSPACE")]
+        name: String,
+        /// How far back, such as 10m; at most 1d, and 0 for not at all
+        #[arg(long, value_name = "DURATION", value_parser = past::duration_ms)]
+        history: u64,
     },
     /// Drop a keyspace with all its rows
     Drop {
@@ -138,6 +152,7 @@ fn usage(message: &str) -> Failure {
 pub async fn run(command: Command, options: &Options, output: &mut Output) -> Result<(), Failure> {
     match command {
         Command::Create(args) => create(&args, options, output).await,
+        Command::Alter { name, history } => alter(name, history, options, output).await,
         Command::List => list(options, output).await,
         Command::Show { name } => show(name.unwrap_or_else(|| options.keyspace.clone()), options, output).await,
         Command::Drop { name, yes } => {
@@ -188,6 +203,21 @@ async fn create(args: &Create, options: &Options, output: &mut Output) -> Result
     }
 }
 
+async fn alter(name: String, history_ms: u64, options: &Options, output: &mut Output) -> Result<(), Failure> {
+    let request = v1::AlterKeyspaceRequest { name, history_ms: Some(history_ms) };
+    let altered = Remote::connect(options).await?.client().admin().alter_keyspace(request).await;
+    let keyspace = altered.map_err(Error::from)?.keyspace.unwrap_or_default();
+    match output.format {
+        Format::Json => output.json(&keyspace_json(&keyspace)),
+        Format::Plain => output.line(&keyspace.name),
+        Format::Table => output.line(&format!("history of {} from now on: {}", keyspace.name, history(&keyspace))),
+    }
+}
+
+fn history(keyspace: &v1::Keyspace) -> String {
+    if keyspace.history_ms == 0 { "none".to_owned() } else { units::milliseconds_text(keyspace.history_ms) }
+}
+
 async fn list(options: &Options, output: &mut Output) -> Result<(), Failure> {
     let keyspaces = Remote::connect(options).await?.keyspaces().await?;
     match output.format {
@@ -226,6 +256,7 @@ async fn show(name: String, options: &Options, output: &mut Output) -> Result<()
                 ("keys", keys_name(&keyspace)),
                 ("layout", layout_name(&keyspace).to_owned()),
                 ("replicas", keyspace.replicas.to_string()),
+                ("history", history(&keyspace)),
                 ("failures tolerated", failures_tolerated(&reply)),
             ])?;
             print_partitions(&keyspace, &reply.partitions, (&reply.statuses, &Names::default()), output)
@@ -273,6 +304,7 @@ fn keyspace_json(keyspace: &v1::Keyspace) -> Value {
         "layout": layout_name(keyspace),
         "replicas": keyspace.replicas,
         "partitions": keyspace.partitions,
+        "history_ms": keyspace.history_ms,
     })
 }
 

@@ -10,6 +10,7 @@ use super::{
     load,
     options::{Format, Options, ReadArgs},
     output::Output,
+    past::PastArgs,
     remote::Remote,
     row_end::{RowEnd, utc_text},
     scan,
@@ -76,6 +77,8 @@ pub struct Get {
     key: Key,
     #[command(flatten)]
     read: ReadArgs,
+    #[command(flatten)]
+    past: PastArgs,
     /// With --consistency eventual: if a replica does not have the row, do not ask the other replicas for it
     #[arg(long)]
     no_confirm_absent: bool,
@@ -305,6 +308,7 @@ async fn get(
 ) -> Result<(), Failure> {
     let key = args.key.bytes(keys)?;
     let mut read = args.read.read_options(&options.consistency)?;
+    args.past.apply(&mut read, remote, options).await?;
     read.confirm_absent = args.no_confirm_absent.then_some(false);
     let request = v1::GetRequest { keyspace: options.keyspace.clone(), key: key.clone(), options: Some(read) };
     let reply = remote.get(request).await?;

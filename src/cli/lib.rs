@@ -10,6 +10,7 @@
 //!    JSON.
 //! 4. An error goes to standard error, and [`failure`] turns it into an exit code.
 
+pub mod backup;
 pub mod bench;
 mod bench_client;
 pub mod cert;
@@ -40,6 +41,7 @@ pub mod output;
 mod output_file;
 pub mod partition;
 pub mod partition_table;
+pub mod past;
 pub mod records;
 pub mod recover;
 pub mod remote;
@@ -89,7 +91,7 @@ enum Command {
     Start(Box<start::Start>),
     /// Form a new cluster from nodes that have been started; it is no error if the cluster exists
     Init(cluster::Init),
-    /// Create, list, show and drop keyspaces
+    /// Create, list, show, alter and drop keyspaces
     #[command(subcommand)]
     Keyspace(keyspace::Command),
     /// Read and write rows
@@ -101,6 +103,9 @@ enum Command {
     Lease(lease::Command),
     Watch(watch::Watch),
     Shell(shell::Shell),
+    /// Make, list, check and restore backups
+    #[command(subcommand)]
+    Backup(Box<backup::Command>),
     /// Show the state of the cluster and its problems
     #[command(subcommand)]
     Cluster(cluster::Command),
@@ -187,6 +192,7 @@ async fn run(cli: Cli, output: &mut Output) -> Result<(), Failure> {
         Command::Lease(command) => lease::run(&command, &options).await,
         Command::Watch(args) => watch::run(&args, &options, output).await,
         Command::Shell(args) => shell::run(&args, &options).await,
+        Command::Backup(command) => Box::pin(backup::run(&command, &options, output)).await,
         Command::Cluster(command) => cluster::run(&command, &options, output).await,
         Command::Node(command) => node::run(&command, &options, output).await,
         Command::Partition(command) => partition::run(&command, &options, output).await,

@@ -52,6 +52,8 @@ macro_rules! calls {
 calls! {
     /// Reads one row.
     get(GetRequest) -> GetReply = Get, Get;
+    /// Finds the time of a snapshot.
+    snapshot(SnapshotRequest) -> SnapshotReply = Snapshot, Snapshot;
     /// Writes one row.
     put(PutRequest) -> WriteReply = Put, Write;
     /// Deletes one row.

@@ -6,6 +6,7 @@ use super::{
     failure::Failure,
     options::{Format, Options, ReadArgs},
     output::{Output, print_message},
+    past::PastArgs,
     remote::Remote,
     row_end::{LostEnds, RowEnd},
     text::{CELL_CHARS_MAX, KeyText, cell_within, to_tsv},
@@ -127,6 +128,8 @@ pub struct Scan {
     explain: bool,
     #[command(flatten)]
     read: ReadArgs,
+    #[command(flatten)]
+    past: PastArgs,
 }
 
 /// Count a range.
@@ -136,6 +139,8 @@ pub struct Count {
     range: RangeArgs,
     #[command(flatten)]
     read: ReadArgs,
+    #[command(flatten)]
+    past: PastArgs,
 }
 
 impl Scan {
@@ -174,6 +179,7 @@ pub async fn scan(
     output: &mut Output,
 ) -> Result<(), Failure> {
     let mut request = args.request(keys, options)?;
+    args.past.apply(request.options.get_or_insert_default(), remote, options).await?;
     let mut missing = Vec::new();
     let mut costs = Costs::default();
     let (mut header, mut lost_ends) = (None, LostEnds::default());
@@ -354,12 +360,13 @@ pub async fn count(
     output: &mut Output,
 ) -> Result<(), Failure> {
     let prefix = args.range.prefix(keys)?;
-    let request = v1::CountRequest {
+    let mut request = v1::CountRequest {
         keyspace: options.keyspace.clone(),
         range: if prefix.is_empty() { Some(args.range.range(keys)?) } else { None },
         prefix,
         options: Some(args.read.read_options(&options.consistency)?),
     };
+    args.past.apply(request.options.get_or_insert_default(), remote, options).await?;
     let reply = remote.count(request).await?;
     match output.format {
         Format::Json => {

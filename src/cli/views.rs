@@ -44,7 +44,7 @@ impl From<&v1::ReadInfo> for ReadView {
         Self {
             node: info.node,
             role: role_name(info.role()),
-            level: level_name(info.consistency()),
+            level: if info.at == 0 { level_name(info.consistency()) } else { "past" },
             staleness_ms,
             partition: info.partition,
             applied_index: info.applied_index,

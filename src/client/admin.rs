@@ -260,6 +260,16 @@ impl Admin {
         Ok(self.call_with(Repeat::IfNotExecuted, drop).await?.dropped)
     }
 
+    /// Changes the settings of a keyspace: how long it remembers replaced rows.
+    ///
+    /// # Errors
+    /// `KEYSPACE_UNKNOWN`, `INVALID_FIELD`; `VERSION_MISMATCH` before `meridian cluster upgrade`.
+    pub async fn alter_keyspace(&self, request: v1::AlterKeyspaceRequest) -> Result<v1::AlterKeyspaceReply, Error> {
+        let (request, until) = (&request, Instant::now() + self.deadline);
+        let alter = |channel| async move { admin(channel).alter_keyspace(limited(request.clone(), until)).await };
+        self.call_with(Repeat::IfNotExecuted, alter).await
+    }
+
     /// Lists the partitions of a keyspace in key order. An empty name means all keyspaces.
     ///
     /// # Errors

@@ -63,6 +63,8 @@ pub enum ReadLevel {
     /// With the session token as it was sent: only the replica that answers decodes it.
     Session(Bytes),
     Eventual,
+    /// The rows as they were at this time.
+    At(u64),
 }
 
 /// Which replicas can serve a request, and in which order they are asked.
@@ -91,6 +93,7 @@ impl ReadLevel {
             return Err(Error::field("options.on_unavailable", message));
         }
         match v1::Consistency::try_from(options.consistency) {
+            Ok(_) if options.at != 0 => Ok(Self::At(options.at)),
             Ok(v1::Consistency::Unspecified | v1::Consistency::Linearizable) => Ok(Self::Linearizable),
             Ok(v1::Consistency::Lease) => Ok(Self::Lease),
             Ok(v1::Consistency::Bounded) => bound(options.max_staleness_ms).map(Self::Bounded),
@@ -108,7 +111,7 @@ impl ReadLevel {
         match self {
             Self::Linearizable => Serve::LeaderFirst,
             Self::Lease => Serve::Leader,
-            Self::Bounded(_) | Self::Session(_) | Self::Eventual => Serve::NearestFirst,
+            Self::Bounded(_) | Self::Session(_) | Self::Eventual | Self::At(_) => Serve::NearestFirst,
         }
     }
 }
@@ -124,14 +127,14 @@ fn bound(max_staleness_ms: u64) -> Result<Duration, Error> {
 
 /// Whether a read is answered as eventual if its own level cannot be reached.
 pub(crate) fn degrades(options: Option<&v1::ReadOptions>) -> bool {
-    options.is_some_and(|options| {
+    options.filter(|options| options.at == 0).is_some_and(|options| {
         options.on_unavailable() == v1::OnUnavailable::Degrade && options.consistency() != v1::Consistency::Eventual
     })
 }
 
 /// Whether the leader or other replicas are asked before an eventual read answers "not found".
 pub(crate) fn confirms_absent(options: Option<&v1::ReadOptions>) -> bool {
-    options.is_some_and(|options| {
+    options.filter(|options| options.at == 0).is_some_and(|options| {
         options.consistency() == v1::Consistency::Eventual && options.confirm_absent.unwrap_or(true)
     })
 }

@@ -41,6 +41,7 @@
 //! | [`Transaction`] | several reads and writes as one, made by [`Client::transaction`] |
 //! | [`Watch`], [`Events`] | following the changes of rows |
 //! | [`Consistency`], [`Session`] | how fresh reads must be |
+//! | [`Snapshot`], [`Time`] | reading rows as they were at one moment |
 //! | [`Expected`] | the condition of a write |
 //! | [`Error`] | why an operation failed, and whether a write was applied |
 //! | [`Admin`] | creating keyspaces, and managing nodes and partitions |
@@ -84,6 +85,8 @@ mod remote;
 pub mod router;
 pub mod routing;
 mod session;
+mod snapshot;
+mod time;
 pub mod token;
 mod transaction;
 #[doc(hidden)]
@@ -108,6 +111,8 @@ pub use reads::{Count, Get, GetMany, Page, Running, Scan};
 pub use router::{Caller, Question, Router};
 pub use routing::Routing;
 pub use session::Session;
+pub use snapshot::{PastKeyspace, Snapshot};
+pub use time::Time;
 pub use transaction::Transaction;
 pub use watch::{Event, Events, Watch};
 pub use writes::{
@@ -130,3 +135,8 @@ struct DocumentedTransactions;
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/leases.md")]
 struct DocumentedLeases;
+
+/// The same for `docs/history.md`.
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/history.md")]
+struct DocumentedHistory;

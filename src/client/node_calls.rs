@@ -19,9 +19,9 @@
 
 use super::{
     channel::{Connector, Target},
-    pipeline::Pipeline,
+    pipeline::{Pipeline, raise},
     query,
-    router::Outgoing,
+    router::{Outgoing, newest_version},
     routing::Routing,
 };
 use meridian_base::{
@@ -35,7 +35,10 @@ use meridian_proto::{
 use parking_lot::{Mutex, RwLock};
 use std::{
     collections::BTreeMap,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 use tokio::time::Instant;
@@ -60,6 +63,8 @@ pub(super) struct NodeCalls {
     connector: Connector,
     pipelines: RwLock<BTreeMap<(NodeId, Use), Arc<Pipeline>>>,
     relay: Mutex<Relay>,
+    /// The highest version in any answer.
+    seen: AtomicU64,
 }
 
 /// The node that sends the map, and the requests that it passes on.
@@ -100,7 +105,7 @@ enum DetourState {
 
 impl NodeCalls {
     pub(super) fn new(connector: Connector) -> Self {
-        Self { connector, pipelines: RwLock::default(), relay: Mutex::default() }
+        Self { connector, pipelines: RwLock::default(), relay: Mutex::default(), seen: AtomicU64::new(0) }
     }
 
     /// Notes which node sends the map now.
@@ -127,7 +132,12 @@ impl NodeCalls {
         {
             return answer;
         }
-        pipeline.send(self.body_of(request)?, deadline).await
+        pipeline.see(self.seen.load(Ordering::Relaxed));
+        let reply = pipeline.send(self.body_of(request)?, deadline).await;
+        if let Ok(op::Reply { result: Some(answer), .. }) = &reply {
+            raise(&self.seen, newest_version(answer));
+        }
+        reply
     }
 
     /// Sends a request through the relay, unless there soon is a connection. `None`: it was not sent, or did not reach the

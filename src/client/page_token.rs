@@ -39,6 +39,8 @@ pub(crate) struct Query<'a> {
     pub(crate) limit: Option<u64>,
     /// Whether the values are left out.
     pub(crate) keys_only: bool,
+    /// The time of the rows, or the beginning of a difference; else 0.
+    pub(crate) time: u64,
 }
 
 impl Query<'_> {
@@ -52,6 +54,9 @@ impl Query<'_> {
         if let Some(end) = &self.whole.end {
             hash.update(end);
             hash.update([1]);
+        }
+        if self.time != 0 {
+            hash.update(self.time.to_be_bytes());
         }
         first_u64(&hash.finalize())
     }
@@ -152,7 +157,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn query(whole: &Span) -> Query<'_> {
-        Query { keyspace: KeyspaceId(3), whole, reverse: false, limit: Some(9), keys_only: false }
+        Query { keyspace: KeyspaceId(3), whole, reverse: false, limit: Some(9), keys_only: false, time: 0 }
     }
 
     proptest! {

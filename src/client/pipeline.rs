@@ -31,7 +31,7 @@ use std::{
     convert::Infallible,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -82,6 +82,8 @@ struct Shared {
     /// Wakes [`Shared::expire`], which sleeps until a deadline, because there is a nearer one.
     nearer_deadline: Notify,
     is_connected: AtomicBool,
+    /// For `PipelineRequest.seen`.
+    seen: AtomicU64,
     /// Tells that an attempt to connect has ended.
     attempted: Notify,
 }
@@ -215,6 +217,12 @@ impl Pipeline {
         self.send(body, deadline).await.map(Into::into)
     }
 
+    /// Tells the node with the next requests that the client has seen this version.
+    #[inline]
+    pub(super) fn see(&self, version: u64) {
+        raise(&self.shared.seen, version);
+    }
+
     /// As [`Self::call`], for any operation.
     #[doc(hidden)]
     pub async fn send(&self, body: Vec<u8>, deadline: Instant) -> Result<op::Reply, Error> {
@@ -295,6 +303,14 @@ impl Pending {
     }
 }
 
+/// Raises a number that many threads read, and writes to it only if it grows.
+#[inline]
+pub(super) fn raise(highest: &AtomicU64, number: u64) {
+    if number > highest.load(Ordering::Relaxed) {
+        highest.fetch_max(number, Ordering::Relaxed);
+    }
+}
+
 impl Shared {
     fn new(in_flight_max: usize) -> Self {
         Self {
@@ -302,6 +318,7 @@ impl Shared {
             state: Mutex::default(),
             nearer_deadline: Notify::new(),
             is_connected: AtomicBool::new(false),
+            seen: AtomicU64::new(0),
             attempted: Notify::new(),
         }
     }
@@ -443,7 +460,8 @@ impl Shared {
             fits
         });
         let take = take.count();
-        let (mut message, mut count) = (Vec::with_capacity(bytes), 0);
+        let (mut message, mut count) = (Vec::with_capacity(batch::SEEN_BYTES + bytes), 0);
+        batch::put_seen(&mut message, self.seen.load(Ordering::Relaxed));
         let (mut state, now) = (self.state.lock(), Instant::now());
         for Queued { id, body } in batch.drain(..take) {
             let Some(request) = state.pending.find(id) else { continue };
@@ -453,7 +471,7 @@ impl Shared {
             count += 1;
         }
         drop(state);
-        match message.is_empty() {
+        match count == 0 {
             true if batch.is_empty() => None,
             true => self.next_message(batch),
             false => Some((count, Requests::of_pieces(vec![message.into()]))),

@@ -243,7 +243,9 @@ pub fn too_large(op: &Op, message_bytes_max: usize) -> Error {
     match op.facts().rows {
         Rows::Items(items) if items.iter().any(has_large_row) => value_too_large(),
         Rows::Items(_) | Rows::Transaction(_) => beyond(Reason::BatchTooLarge, "the batch", "items", message_bytes_max),
-        Rows::Many(_) => beyond(Reason::BatchTooLarge, "the list of keys", "keys", message_bytes_max),
+        Rows::Many(_) | Rows::Keyspaces(_) => {
+            beyond(Reason::BatchTooLarge, "the list of keys", "keys", message_bytes_max)
+        }
         Rows::Range(..) => beyond(Reason::KeyTooLarge, "a bound of the range", "range", KEY_BYTES_SET_MAX),
         Rows::One(key) if matches!(op, Op::Put(_) | Op::CompareAndSet(_)) && key.len() <= KEY_BYTES_SET_MAX => {
             value_too_large()
@@ -347,6 +349,19 @@ pub fn check_scan(scan: &v1::ScanRequest) -> Result<(), Error> {
     }
     if v1::OnPartitionFailure::try_from(scan.on_partition_failure).is_err() {
         return Err(Error::field("on_partition_failure", "not a value of OnPartitionFailure; use FAIL or SKIP"));
+    }
+    let at = scan.options.as_ref().map_or(0, |options| options.at);
+    if scan.with_checks && at != 0 {
+        return Err(Error::field("with_checks", "a transaction cannot depend on rows of the past"));
+    }
+    let is_whole = scan.limit.is_none()
+        && scan.order() != v1::Order::Descending
+        && scan.on_partition_failure() != v1::OnPartitionFailure::Skip;
+    if scan.since.is_some_and(|since| at == 0 || since > at || !is_whole) {
+        return Err(Error::field(
+            "since",
+            "needs an `options.at` that is not earlier, and all rows in ascending order",
+        ));
     }
     if scan.limit == Some(0) {
         return Err(Error::field("limit", "a limit of 0 asks for nothing; leave it out to get every row"));

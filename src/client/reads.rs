@@ -13,7 +13,7 @@
 //! ```
 
 use super::{
-    Consistency, Error, Keyspace, Session,
+    Consistency, Error, Keyspace, Session, Time,
     keys::{IntoBytes, KeyType, Row},
     query::BATCH_ITEMS_MAX,
     router::mismatched,
@@ -71,6 +71,13 @@ macro_rules! read_methods {
             pub fn session(mut self, session: &Session) -> Self {
                 self.read.options.consistency = v1::Consistency::Session as i32;
                 self.read.session = Some(session.clone());
+                self
+            }
+
+            /// Reads the rows as they were at this time, from any replica. The consistency is ignored then. Fails with
+            /// `HISTORY_COMPACTED` if they have changed since, and the history does not reach back that far.
+            pub fn at(mut self, time: Time) -> Self {
+                self.read.options.at = time.version();
                 self
             }
 
@@ -229,7 +236,7 @@ into_future!(Count, u64);
 /// Reads the rows of a range, in the order of their keys.
 ///
 /// Each partition is read at a moment of its own, with the chosen consistency. So the result as a whole is not a
-/// snapshot of one moment.
+/// snapshot of one moment, unless it is read [`at`](Self::at) a time.
 #[derive(Debug)]
 #[must_use = "nothing is sent until it is awaited"]
 pub struct Scan<K: KeyType> {

@@ -208,6 +208,7 @@ fn hint_of(partition: &v1::Partition, map_version: u64) -> Hint {
 /// filled in as if no change was going on.
 fn delta_of(update: v1::TopologyUpdate, from_version: u64) -> MapDelta {
     MapDelta {
+        history_ms: BTreeMap::new(),
         cluster_id: update.cluster_id,
         from_version: (!update.full).then_some(from_version),
         to_version: update.map_version,

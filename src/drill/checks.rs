@@ -163,6 +163,7 @@ const fn operations(workload: Workload) -> &'static [&'static str] {
         Workload::Bank => &["scan", "batch"],
         Workload::Transactions => &["txn"],
         Workload::Leases => &["lease", "write", "read"],
+        Workload::History => &["write", "delete", "snapshot", "backup"],
         Workload::Watch => &["write", "delete", "watch"],
     }
 }

@@ -232,6 +232,7 @@ impl Run<'_> {
         workload_settings.clients = settings.clients;
         workload_settings.deadline = DEADLINE;
         workload_settings.page_rows = PAGE_ROWS;
+        workload_settings.backups = export::folder(settings, workload).join("backups").to_str().map(str::to_owned);
         let levels = settings.levels.iter().filter(|level| workload != Workload::Register || level.mode.is_strong());
         let levels: Vec<_> = levels.copied().collect();
         if !levels.is_empty() && matches!(workload, Workload::Register | Workload::Levels | Workload::Rows) {

@@ -92,6 +92,12 @@ pub enum Op {
         /// Its id.
         id: u64,
     },
+    /// Raises the partition's time, so that all later writes get higher versions. Unlike a later stamp, it ends no rows.
+    /// Needs feature level 3.
+    Close {
+        /// The time.
+        until: Version,
+    },
     /// Checks what a transaction has read, then writes all of its rows or none. From feature level 2 on.
     Transaction(Box<Transaction>),
 }
@@ -106,7 +112,7 @@ impl Op {
             Self::Batch(items) => items.first().map_or(&EMPTY, |item| &item.key),
             Self::DeleteRange { span, .. } => &span.start,
             Self::Transaction(transaction) => transaction.items.first().map_or(&EMPTY, |item| &item.key),
-            Self::Hold { .. } | Self::Release { .. } => &EMPTY,
+            Self::Hold { .. } | Self::Release { .. } | Self::Close { .. } => &EMPTY,
         }
     }
 
@@ -116,7 +122,7 @@ impl Op {
         match self {
             Self::Single(item) => std::slice::from_ref(item),
             Self::Batch(items) => items,
-            Self::DeleteRange { .. } | Self::Hold { .. } | Self::Release { .. } => &[],
+            Self::DeleteRange { .. } | Self::Hold { .. } | Self::Release { .. } | Self::Close { .. } => &[],
             Self::Transaction(transaction) => &transaction.items,
         }
     }
@@ -132,7 +138,7 @@ impl Op {
             Self::Single(item) => is_new(item),
             Self::Batch(items) => items.iter().any(is_new),
             Self::DeleteRange { versioned, .. } => *versioned,
-            Self::Transaction(_) | Self::Hold { .. } | Self::Release { .. } => true,
+            Self::Transaction(_) | Self::Hold { .. } | Self::Release { .. } | Self::Close { .. } => true,
         }
     }
 
@@ -226,6 +232,7 @@ const OP_TRANSACTION: u8 = 4;
 const OP_DELETE_RANGE_AT: u8 = 5;
 const OP_HOLD: u8 = 6;
 const OP_RELEASE: u8 = 7;
+const OP_CLOSE: u8 = 8;
 
 const ACTION_PUT: u8 = 1;
 const ACTION_DELETE: u8 = 2;
@@ -329,7 +336,7 @@ impl Write {
                         + items.iter().map(Item::bytes_max).sum::<usize>()
                 }
                 Op::Hold { .. } => HOLD_BYTES_MAX,
-                Op::Release { .. } => size_of::<u64>(),
+                Op::Release { .. } | Op::Close { .. } => size_of::<u64>(),
             }
     }
 
@@ -407,6 +414,10 @@ impl Op {
                 put_u64(out, *id);
                 put_varint(out, hold.window_ms);
             }
+            Self::Close { until } => {
+                out.extend_from_slice(&[OP_CLOSE]);
+                put_u64(out, *until);
+            }
             Self::Release { id } => {
                 out.extend_from_slice(&[OP_RELEASE]);
                 put_u64(out, *id);
@@ -429,6 +440,7 @@ impl Op {
                 versioned: tag == OP_DELETE_RANGE_AT,
             },
             OP_HOLD => Self::Hold { id: reader.u64()?, hold: Hold { window_ms: reader.varint()? } },
+            OP_CLOSE => Self::Close { until: reader.u64()? },
             OP_RELEASE => Self::Release { id: reader.u64()? },
             _ => return reader.fail("an unknown operation"),
         })

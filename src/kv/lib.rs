@@ -90,6 +90,7 @@ pub use reshape::{Change, Reshape, Split};
 pub use session::{SESSION_AHEAD_MAX_MS, SessionLimits};
 pub use snapshot::{FREEZE_EXAMINED_MAX, Restore, SnapshotError};
 pub use store::{
-    Changes, ChangesSpec, Child, NoChanges, Page, SCAN_EXAMINED_MAX, ScanSpec, ScannedRow, Store, StoreConfig,
+    Changes, ChangesSpec, Child, NoChanges, NoRows, Page, PastPage, SCAN_EXAMINED_MAX, ScanSpec, ScannedRow, Store,
+    StoreConfig,
 };
 pub use table::{Change as RowChange, Expiry, PREFETCH_ROWS_MAX, Position, Row, RowRef};

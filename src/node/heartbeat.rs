@@ -5,7 +5,7 @@ use super::{Node, followers::Followers, health, history, leaders, liveness::PING
 use bytes::Bytes;
 use meridian_base::{
     feature::Level,
-    key::{DRIVER, NodeId},
+    key::{DRIVER, NodeId, VERSION_COUNTER_BITS},
 };
 use meridian_placement as placement;
 use meridian_raft::{Group, Machine};
@@ -139,11 +139,12 @@ fn measure_memory(node: &Node) {
     node.admission.set_memory(rows, row_bytes, log_bytes);
     history::limit_memory(&partitions, node.admission.history_bytes_max(rows, row_bytes, log_bytes));
     history::release_unused(&partitions);
+    history::follow_settings(&node.routing.map(), &partitions);
 }
 
 fn publish_metrics(node: &Node) {
     let (mut leaders, mut followers, mut asleep, mut bytes, mut rows) = (0_u32, 0_u32, 0_u32, 0, 0);
-    let (mut history_bytes, mut watchers) = (0, 0);
+    let (mut history_bytes, mut watchers, mut horizon) = (0, 0, None);
     for partition in node.partitions() {
         if partition.group().is_asleep() {
             asleep += 1;
@@ -157,6 +158,7 @@ fn publish_metrics(node: &Node) {
         bytes += more_bytes;
         rows += more_rows;
         history_bytes += more_history;
+        horizon = horizon.max(partition.group().read(|machine, _| machine.store().history_horizon()));
         watchers += partition.watchers().len();
     }
     metrics::gauge!(telemetry::RAFT_GROUPS, "state" => "leader").set(leaders);
@@ -166,6 +168,8 @@ fn publish_metrics(node: &Node) {
     metrics::gauge!(telemetry::ROWS).set(rows as f64);
     metrics::gauge!(telemetry::MEM_BYTES, "kind" => "history").set(history_bytes as f64);
     metrics::gauge!(telemetry::WATCHERS).set(watchers as f64);
+    let reach_ms = horizon.map_or(0, |horizon| node.now_ms().saturating_sub(horizon >> VERSION_COUNTER_BITS));
+    metrics::gauge!(telemetry::HISTORY_REACH_SECONDS).set(reach_ms as f64 / 1_000.0);
 }
 
 /// Publishes what this node finds wrong with the cluster. Returns whether its own wall clock is wrong.

@@ -4,6 +4,9 @@
 //! every replica remembers the rows that are replaced or removed, for the time of `watch.window_ms`. All watchers share
 //! this hold. When none has come for [`UNUSED_MAX`], the leader writes the release.
 //!
+//! Snapshots use the same hold. A keyspace with a history of its own has a second one, which each leader keeps equal to the
+//! setting in the map.
+//!
 //! The node limits the memory of this history: `history.bytes_max`, for all its replicas together.
 //!
 //! Invariants:
@@ -12,15 +15,22 @@
 //! * each replica may remember at least [`SHARE_MIN`] bytes, so that watchers who keep up miss nothing, however scarce
 //!   memory is.
 
-use super::{Node, Partition};
-use meridian_base::error::{Error, Reason};
+use super::{Node, Partition, hlc::AHEAD_MS_MAX};
+use meridian_base::{
+    error::{Error, Reason},
+    key::{VERSION_COUNTER_BITS, Version},
+    plant::{Bug, planted},
+};
 use meridian_env as env;
 use meridian_kv as kv;
+use meridian_placement::Map;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout_at};
 
 /// The hold that all watchers of a partition share.
 const WATCH_HOLD: u64 = 1;
+/// The hold for `meridian keyspace alter --history`.
+const KEYSPACE_HOLD: u64 = 2;
 /// A hold that nobody has used for this long is released.
 const UNUSED_MAX: Duration = Duration::from_secs(600);
 /// Most time to write a release.
@@ -29,7 +39,7 @@ const RELEASE_DEADLINE: Duration = Duration::from_secs(5);
 const SHARE_MIN: u64 = 4 << 20;
 
 fn is_held(partition: &Partition) -> bool {
-    partition.group().read(|machine, _| machine.store().is_held(WATCH_HOLD))
+    partition.group().read(|machine, _| machine.store().hold(WATCH_HOLD).is_some())
 }
 
 /// Makes the partition remember what changes from now on, if it does not do so yet. Call it for each request of a
@@ -49,6 +59,46 @@ pub async fn hold(node: &Node, partition: &Partition, deadline: Instant) -> Resu
     }
     let hold = kv::Hold { window_ms: node.admission.watch_window_ms() };
     write(partition, kv::Op::Hold { id: WATCH_HOLD, hold }, deadline).await
+}
+
+/// Makes the changes of a partition final up to a time, so that it can be read at that time.
+///
+/// # Errors
+/// As a write. `NOT_LEADER` if this replica has not reached the time and does not lead. `TOO_STALE` if the time has not come:
+/// a read must not push a partition into the future.
+pub async fn close(node: &Node, partition: &Partition, until: Version, deadline: Instant) -> Result<(), Error> {
+    let is_closed = || partition.group().read(|machine, _| machine.store().changes_until()) >= until;
+    if is_closed() || planted(Bug::TimeNotClosed) {
+        return Ok(());
+    }
+    let ahead_ms = (until >> VERSION_COUNTER_BITS).saturating_sub(node.now_ms());
+    if ahead_ms > AHEAD_MS_MAX {
+        let message = format!("the time of the read lies {ahead_ms} ms in the future, by the clock of {}", node.id());
+        return Err(
+            Error::new(Reason::TooStale, message).with("next", "choose an earlier time, or set the clocks right")
+        );
+    }
+    let late = |_| Error::new(Reason::DeadlineExceeded, "the deadline passed before the partition reached the time");
+    let _writing = timeout_at(deadline, partition.hold_use.writing.lock()).await.map_err(late)?;
+    if is_closed() { Ok(()) } else { write(partition, kv::Op::Close { until }, deadline).await }
+}
+
+/// Lets each partition that this node leads remember as much as the setting of its keyspace says.
+pub(super) fn follow_settings(map: &Map, partitions: &[Arc<Partition>]) {
+    for partition in partitions.iter().filter(|partition| partition.group().is_leader()) {
+        let Some(window_ms) = map.partition(partition.id).map(|found| map.history_ms(found.keyspace)) else { continue };
+        let wanted = (window_ms > 0).then_some(kv::Hold { window_ms });
+        if partition.group().read(|machine, _| machine.store().hold(KEYSPACE_HOLD)) == wanted {
+            continue;
+        }
+        let (id, partition) = (KEYSPACE_HOLD, Arc::clone(partition));
+        env::spawn(async move {
+            // The next call tries again.
+            let Ok(_writing) = partition.hold_use.writing.try_lock() else { return };
+            let op = wanted.map_or(kv::Op::Release { id }, |hold| kv::Op::Hold { id, hold });
+            let _failed = write(&partition, op, Instant::now() + RELEASE_DEADLINE).await;
+        });
+    }
 }
 
 async fn write(partition: &Partition, op: kv::Op, deadline: Instant) -> Result<(), Error> {

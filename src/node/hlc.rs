@@ -10,13 +10,31 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Without this limit, a clock that is wrong by centuries could use up all versions, and no later write could get one.
 const WALL_MS_MAX: u64 = 16_725_225_600_000;
 
+/// A client can move the time of a partition this far beyond the clock of its leader.
+pub(super) const AHEAD_MS_MAX: u64 = 1_000;
+
 /// Gives stamps that always increase.
 #[derive(Debug, Default)]
 pub(super) struct Hlc {
     last: AtomicU64,
+    /// The highest version that a client has seen, of those that were ahead of the clock.
+    ahead: AtomicU64,
 }
 
 impl Hlc {
+    /// Notes a version that a client has seen. Stamps pass it only if its millisecond has come, because they decide when rows
+    /// end.
+    pub(super) fn see(&self, version: Version, wall_ms: u64) {
+        let wall_ms = wall_ms.min(WALL_MS_MAX);
+        let highest = if version < version_at(wall_ms + 1) { &self.last } else { &self.ahead };
+        highest.fetch_max(version.min(version_at(wall_ms + AHEAD_MS_MAX)), Ordering::Relaxed);
+    }
+
+    /// A version that a client has seen, and that the next stamp may not pass.
+    pub(super) fn seen_ahead(&self) -> Option<Version> {
+        Some(self.ahead.load(Ordering::Relaxed)).filter(|ahead| *ahead > self.last.load(Ordering::Relaxed))
+    }
+
     /// A stamp for the wall time `wall_ms`, raised above every stamp given before.
     pub(super) fn stamp(&self, wall_ms: u64) -> Version {
         let at = version_at(wall_ms.min(WALL_MS_MAX));
@@ -31,6 +49,16 @@ impl Hlc {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn what_a_client_has_seen_moves_no_stamp_into_the_future() {
+        let hlc = Hlc::default();
+        hlc.see(version_at(5) + 7, 5);
+        assert_eq!((hlc.stamp(5), hlc.seen_ahead()), (version_at(5) + 8, None));
+        hlc.see(Version::MAX, 5);
+        assert_eq!((hlc.stamp(6), hlc.seen_ahead()), (version_at(6), Some(version_at(1_005))));
+        assert_eq!((hlc.stamp(1_006), hlc.seen_ahead()), (version_at(1_006), None));
+    }
 
     #[test]
     fn stamps_increase_even_when_the_wall_clock_goes_back() {

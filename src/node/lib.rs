@@ -88,7 +88,7 @@ pub use expiry::write_empty_entry;
 pub use follow_map::apply as apply_map;
 pub use hand_over::hand_over_all;
 pub use health::{Lag, check_serving, diagnose, facts, lag, voters_here};
-pub use history::hold as hold_history;
+pub use history::{close as close_time, hold as hold_history};
 pub use liveness::{CONTACT_LOST_AFTER, Liveness};
 pub use load_reports::{decisions_since, query_driver};
 pub use machines::{DriverMachine, PartitionMachine};

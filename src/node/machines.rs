@@ -102,7 +102,7 @@ impl PartitionMachine {
 
     /// Applies writes, and wakes those who wait for changes of the same keys.
     fn apply_writes(&mut self, index: u64, entry: &kv::Entry) -> Vec<kv::Reply> {
-        let before = self.store.last_version();
+        let before = self.store.changes_until();
         let replies = self.store.apply(index, entry);
         if !self.watchers.is_empty() {
             self.watchers.changed(self.store.changed_after(before));

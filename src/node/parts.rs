@@ -215,6 +215,18 @@ impl Node {
         self.time.stamp()
     }
 
+    /// Notes a version that a client has seen. Its later writes get higher versions: by their stamps, or by
+    /// [`Self::seen_ahead`].
+    pub fn see(&self, version: Version) {
+        self.time.hlc.see(version, self.now_ms());
+    }
+
+    /// A time that must be closed before the next write of a client, because a client has seen it and the clock has not.
+    #[must_use]
+    pub fn seen_ahead(&self) -> Option<Version> {
+        self.time.hlc.seen_ahead()
+    }
+
     /// The time of this node in milliseconds since 1970. Unlike the wall clock, it never jumps (`node::time`).
     #[must_use]
     pub fn now_ms(&self) -> u64 {

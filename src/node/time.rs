@@ -53,7 +53,7 @@ pub(super) struct NodeTime {
     /// What this clock is ahead of [`Clock::elapsed`], in milliseconds.
     offset_ms: AtomicI64,
     steering: Mutex<Steering>,
-    hlc: Hlc,
+    pub(super) hlc: Hlc,
 }
 
 struct Steering {

@@ -24,7 +24,7 @@ use super::{
 use bytes::Bytes;
 use meridian_base::{
     feature::Level,
-    key::{Epoch, KeyKind, Layout, NodeId, PartitionId, Replica, ReplicaId},
+    key::{Epoch, KeyKind, KeyspaceId, Layout, NodeId, PartitionId, Replica, ReplicaId},
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -136,6 +136,14 @@ pub enum Command {
     /// Lets the cluster accept only encrypted connections. This cannot be undone.
     #[serde(skip)]
     RequireTls,
+    /// Sets how long a keyspace remembers replaced rows.
+    #[serde(skip)]
+    SetHistory {
+        /// The keyspace.
+        keyspace: KeyspaceId,
+        /// 0: not at all.
+        history_ms: u64,
+    },
 }
 
 /// Recovers a partition from a single replica, the survivor.
@@ -500,6 +508,10 @@ impl Command {
                 let new = Some(NewCommand::RaiseFeatureLevel(raise));
                 codec::encode_message(&CommandMessage { new, ..CommandMessage::default() })
             }
+            &Self::SetHistory { keyspace, history_ms } => {
+                let new = Some(NewCommand::SetHistory(messages::SetHistory { keyspace: keyspace.0, history_ms }));
+                codec::encode_message(&CommandMessage { new, ..CommandMessage::default() })
+            }
             Self::SetUser(asked) => {
                 let new = Some(NewCommand::SetUser(asked.clone()));
                 codec::encode_message(&CommandMessage { new, ..CommandMessage::default() })
@@ -514,6 +526,7 @@ impl Command {
         match self {
             Self::Bootstrap { feature_level: level, .. } | Self::RaiseFeatureLevel(level) => *level,
             Self::RequireTls | Self::SetUser(_) => Level::SECOND,
+            Self::SetHistory { .. } => Level::THIRD,
             _ => Level::FIRST,
         }
     }
@@ -532,6 +545,9 @@ impl Command {
                 return Ok(Self::RaiseFeatureLevel(Level::from_number(raise.to)));
             }
             Some(NewCommand::SetUser(asked)) => return Ok(Self::SetUser(asked)),
+            Some(NewCommand::SetHistory(set)) => {
+                return Ok(Self::SetHistory { keyspace: KeyspaceId(set.keyspace), history_ms: set.history_ms });
+            }
             Some(NewCommand::RequireTls(_)) => return Ok(Self::RequireTls),
             None => {}
         }

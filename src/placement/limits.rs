@@ -30,6 +30,8 @@ pub const SPLIT_POINT_BYTES_MAX: usize = 1_024;
 pub const NODES_MAX: usize = 10_000;
 /// Most keyspaces at one time.
 pub const KEYSPACES_MAX: usize = 1_024;
+/// Longest history of a keyspace: one day.
+pub const HISTORY_MS_MAX: u64 = 86_400_000;
 /// Most partitions at one time.
 pub const PARTITIONS_MAX: usize = 200_000;
 /// Most bytes of rows and remembered replies of a partition that is merged into its neighbour.

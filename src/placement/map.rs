@@ -10,11 +10,13 @@
 //! * the version only goes up, and two maps of one cluster with the same version are equal;
 //! * a partition that is missing in a newer map never comes back.
 
+mod check;
+
 use super::{
     access::Users,
     codec::{self, DecodeError},
     messages::DeltaMessage,
-    partition::{MergeTask, Partition, Phase},
+    partition::Partition,
 };
 use bytes::Bytes;
 use meridian_base::{
@@ -22,11 +24,7 @@ use meridian_base::{
     key::{DRIVER, KeyKind, KeyspaceId, Layout, NodeId, PartitionId, Span},
 };
 use serde::{Deserialize, Serialize};
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    ops::Bound,
-    sync::Arc,
-};
+use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
 /// The internal keyspace whose only partition is the placement driver's group.
 pub const DRIVER_KEYSPACE: KeyspaceId = KeyspaceId(0);
@@ -164,6 +162,9 @@ pub struct MapDelta {
     /// Whether the cluster accepts only encrypted connections. Format 3 does not have this either.
     #[serde(skip)]
     pub requires_tls: bool,
+    /// [`Map::history_ms`] of all keyspaces that have a history, by their ids.
+    #[serde(skip)]
+    pub history_ms: BTreeMap<u64, u64>,
 }
 
 impl MapDelta {
@@ -175,7 +176,13 @@ impl MapDelta {
             return format3;
         }
         let (feature_level, requires_tls) = (self.feature_level.number(), self.requires_tls);
-        codec::encode_message(&DeltaMessage { format3, feature_level, users, requires_tls })
+        codec::encode_message(&DeltaMessage {
+            format3,
+            feature_level,
+            users,
+            requires_tls,
+            history_ms: self.history_ms.clone(),
+        })
     }
 
     /// Reads what [`MapDelta::encode`] wrote.
@@ -190,7 +197,7 @@ impl MapDelta {
         let delta = codec::decode(WHAT, &message.format3)?;
         let users = message.users.map(|users| Arc::new(Users::of_message(users)));
         let feature_level = Level::from_number(message.feature_level);
-        Ok(Self { feature_level, users, requires_tls: message.requires_tls, ..delta })
+        Ok(Self { feature_level, users, requires_tls: message.requires_tls, history_ms: message.history_ms, ..delta })
     }
 }
 
@@ -213,6 +220,7 @@ pub enum DeltaResult {
 pub struct Map {
     cluster_id: String,
     version: u64,
+    pub(super) history_ms: BTreeMap<u64, u64>,
     feature_level: Level,
     users: Arc<Users>,
     requires_tls: bool,
@@ -226,6 +234,12 @@ pub struct Map {
 }
 
 impl Map {
+    /// For how many milliseconds a keyspace remembers replaced rows, also if nobody watches them.
+    #[must_use]
+    pub fn history_ms(&self, keyspace: KeyspaceId) -> u64 {
+        self.history_ms.get(&keyspace.0).copied().unwrap_or(0)
+    }
+
     /// Id of the cluster; empty before the cluster is formed.
     #[must_use]
     pub fn cluster_id(&self) -> &str {
@@ -356,6 +370,7 @@ impl Map {
             feature_level: self.feature_level,
             users: (self.users.version() != 0).then(|| Arc::clone(&self.users)),
             requires_tls: self.requires_tls,
+            history_ms: self.history_ms.clone(),
         }
     }
 
@@ -391,6 +406,7 @@ impl Map {
         }
         self.cluster_id = delta.cluster_id;
         (self.feature_level, self.requires_tls) = (delta.feature_level, delta.requires_tls);
+        self.history_ms = delta.history_ms;
         self.version = delta.to_version;
         DeltaResult::Applied
     }
@@ -417,103 +433,6 @@ impl Map {
         }
         map.check().map_err(wrong)?;
         Ok(map)
-    }
-
-    /// Checks that the map is sound:
-    ///
-    /// * the partitions of each keyspace cover it without gap or overlap;
-    /// * the replicas of a partition are on distinct nodes, and these nodes exist;
-    /// * names of keyspaces and ids of replicas are unique;
-    /// * both partitions of a pending merge know of it.
-    ///
-    /// # Errors
-    /// What is wrong, as text for users.
-    pub fn check(&self) -> Result<(), String> {
-        if self.by_name.len() != self.keyspaces.len() {
-            return Err("two keyspaces share a name".to_owned());
-        }
-        let placed: usize = self.by_start.values().map(BTreeMap::len).sum();
-        if placed != self.partitions.len() {
-            return Err("two partitions share a start".to_owned());
-        }
-        for keyspace in self.by_start.keys() {
-            if !self.keyspaces.contains_key(keyspace) {
-                return Err(format!("partitions of the keyspace {keyspace}, which does not exist"));
-            }
-        }
-        for keyspace in self.keyspaces.keys() {
-            self.check_tiling(*keyspace)?;
-        }
-        let mut used = BTreeMap::new();
-        for partition in self.partitions.values() {
-            self.check_replicas(partition)?;
-            self.check_merge(partition)?;
-            let of_child = partition.split.iter().flat_map(|split| split.members.iter().copied());
-            for replica in partition.replicas().chain(of_child) {
-                if used.insert(replica.id, partition.id).is_some() {
-                    return Err(format!("{}: {} is used twice", partition.id, replica.id));
-                }
-            }
-        }
-        Ok(())
-    }
-
-    fn check_tiling(&self, keyspace: KeyspaceId) -> Result<(), String> {
-        let mut next = Some(Bytes::new());
-        for partition in self.partitions_of(keyspace) {
-            if next.as_ref() != Some(&partition.span.start) {
-                return Err(format!("{keyspace}: gap or overlap before {}", partition.id));
-            }
-            if partition.span.is_empty() {
-                return Err(format!("{keyspace}: {} is empty", partition.id));
-            }
-            next.clone_from(&partition.span.end);
-        }
-        if next.is_some() {
-            return Err(format!("{keyspace}: its last part is missing"));
-        }
-        Ok(())
-    }
-
-    fn check_replicas(&self, partition: &Partition) -> Result<(), String> {
-        let (members, target, cancelled) = (&partition.members, &partition.target, &partition.cancelled);
-        for (what, replicas, needed) in
-            [("member", members, true), ("target", target, true), ("cancelled", cancelled, false)]
-        {
-            let nodes: BTreeSet<NodeId> = replicas.iter().map(|replica| replica.node).collect();
-            if nodes.len() != replicas.len() || (needed && replicas.is_empty()) {
-                return Err(format!("{}: its {what} replicas are not on distinct nodes: {replicas:?}", partition.id));
-            }
-            if let Some(node) = nodes.iter().find(|node| !self.nodes.contains_key(node)) {
-                return Err(format!("{}: {what} on {node}, which does not exist", partition.id));
-            }
-        }
-        let elsewhere = |node| partition.members.iter().chain(&partition.target).all(|replica| replica.node != node);
-        if let Some(replica) = partition.cancelled.iter().find(|replica| !elsewhere(replica.node)) {
-            return Err(format!("{}: {} is cancelled, but {} has another", partition.id, replica.id, replica.node));
-        }
-        if partition.phase == Phase::Creating && !partition.members.iter().any(|r| r.id == partition.initializer) {
-            return Err(format!("{}: its initializer {} is no member", partition.id, partition.initializer));
-        }
-        Ok(())
-    }
-
-    /// Checks that the other partition of a pending merge is the neighbour and has the same merge.
-    fn check_merge(&self, partition: &Partition) -> Result<(), String> {
-        let Some(merge) = &partition.merge else { return Ok(()) };
-        let fits = |other: &Partition| {
-            let (left, right) = if merge.task == MergeTask::Seal { (other, partition) } else { (partition, other) };
-            let mutual = other.merge.as_ref().is_some_and(|theirs| {
-                theirs.with == partition.id
-                    && theirs.map_version == merge.map_version
-                    && (theirs.task == MergeTask::Seal) != (merge.task == MergeTask::Seal)
-            });
-            mutual && left.keyspace == right.keyspace && left.span.end.as_ref() == Some(&right.span.start)
-        };
-        if self.partition(merge.with).is_some_and(fits) {
-            return Ok(());
-        }
-        Err(format!("{}: it is to be merged with {}, which does not fit: {merge:?}", partition.id, merge.with))
     }
 }
 
@@ -550,6 +469,7 @@ impl Map {
     }
 
     pub(super) fn remove_keyspace(&mut self, id: KeyspaceId) {
+        self.history_ms.remove(&id.0);
         if let Some(old) = self.keyspaces.remove(&id) {
             self.by_name.remove(&old.name);
         }

@@ -1,5 +1,5 @@
 use super::*;
-use crate::codec::hex;
+use crate::{codec::hex, partition::Phase};
 use meridian_base::key::{Epoch, Replica, ReplicaId};
 use proptest::prelude::*;
 

@@ -10,6 +10,7 @@
 
 use super::access::{SetUser, UsersMessage};
 use bytes::Bytes;
+use std::collections::BTreeMap;
 
 /// The state of the placement driver.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -22,6 +23,9 @@ pub(super) struct StateMessage {
     pub(super) requires_tls: bool,
     #[prost(message, optional, tag = "10")]
     pub(super) users: Option<UsersMessage>,
+    /// How long keyspaces remember replaced rows, by their ids. From feature level 3 on.
+    #[prost(btree_map = "uint64, uint64", tag = "11")]
+    pub(super) history_ms: BTreeMap<u64, u64>,
 }
 
 /// A change of the map, or the whole map.
@@ -36,6 +40,9 @@ pub(super) struct DeltaMessage {
     /// All users, if any of them has changed.
     #[prost(message, optional, tag = "10")]
     pub(super) users: Option<UsersMessage>,
+    /// How long keyspaces remember replaced rows, by their ids. From feature level 3 on.
+    #[prost(btree_map = "uint64, uint64", tag = "11")]
+    pub(super) history_ms: BTreeMap<u64, u64>,
 }
 
 /// A command.
@@ -50,7 +57,7 @@ pub(super) struct CommandMessage {
     /// Of `Bootstrap`: whether every request needs a token.
     #[prost(bool, tag = "11")]
     pub(super) is_closed: bool,
-    #[prost(oneof = "NewCommand", tags = "3, 4, 10")]
+    #[prost(oneof = "NewCommand", tags = "3, 4, 10, 12")]
     pub(super) new: Option<NewCommand>,
     /// Of `Bootstrap`: whether the new cluster accepts only encrypted connections.
     #[prost(bool, tag = "5")]
@@ -66,6 +73,8 @@ pub(super) enum NewCommand {
     RequireTls(RequireTls),
     #[prost(message, tag = "10")]
     SetUser(SetUser),
+    #[prost(message, tag = "12")]
+    SetHistory(SetHistory),
 }
 
 /// Lets the cluster accept only encrypted connections.
@@ -77,4 +86,13 @@ pub(super) struct RequireTls {}
 pub(super) struct RaiseFeatureLevel {
     #[prost(uint32, tag = "1")]
     pub(super) to: u32,
+}
+
+/// Sets how long a keyspace remembers replaced rows.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct SetHistory {
+    #[prost(uint64, tag = "1")]
+    pub(super) keyspace: u64,
+    #[prost(uint64, tag = "2")]
+    pub(super) history_ms: u64,
 }

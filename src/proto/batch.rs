@@ -29,6 +29,8 @@ pub type Replies = Batch<v1::Reply>;
 /// The field of either message, and its tag.
 const ITEMS: u32 = 1;
 const ITEM: u8 = 0x0A;
+/// `PipelineRequest.seen`.
+const SEEN: u32 = 2;
 /// Fields and tags of `Request` and `Reply`. `part` has those that `plain` needs too.
 const ROUTE: u32 = 3;
 const GET: u8 = 0x52;
@@ -101,6 +103,34 @@ impl<M: Message + Default> Batch<M> {
     pub fn items(self) -> Result<Vec<M>, DecodeError> {
         self.parts().map(|part| read(part?)).collect()
     }
+}
+
+impl Requests {
+    /// The field `seen`; 0 if it is missing or the message is damaged.
+    #[must_use]
+    pub fn seen(&self) -> u64 {
+        // A node receives a message in one piece.
+        let mut rest: &[u8] = self.pieces.first().map_or(&[], |piece| piece);
+        while rest.has_remaining()
+            && let Ok((tag, wire_type)) = decode_key(&mut rest)
+        {
+            if (tag, wire_type) == (SEEN, WireType::SixtyFourBit) {
+                return rest.try_get_u64_le().unwrap_or(0);
+            }
+            if skip_field(wire_type, tag, &mut rest, DecodeContext::default()).is_err() {
+                break;
+            }
+        }
+        0
+    }
+}
+
+/// Bytes that [`put_seen`] writes.
+pub const SEEN_BYTES: usize = 9;
+
+/// Appends the field `seen` to the bytes of a `PipelineRequest`. A node finds it soonest before the requests.
+pub fn put_seen(out: &mut Vec<u8>, seen: u64) {
+    prost::encoding::fixed64::encode(SEEN, &seen, out);
 }
 
 fn next_part(rest: &mut Part) -> Result<Option<Part>, DecodeError> {

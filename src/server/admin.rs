@@ -6,7 +6,7 @@
 use super::{
     Process,
     access::Sender,
-    explain, kv,
+    alter, explain, kv,
     methods::methods,
     partitions::check_whole,
     recover,
@@ -538,6 +538,18 @@ impl AdminService {
         self.0.change(&sender, ALL, &what, Box::pin(users::set(&self.0, request, deadline))).await
     }
 
+    async fn alter_keyspace(
+        &self,
+        request: Request<v1::AlterKeyspaceRequest>,
+    ) -> Result<Response<v1::AlterKeyspaceReply>, Status> {
+        let (sender, deadline, request) = (Sender::of(&request), deadline_of(&request), request.into_inner());
+        let (name, what) = (
+            request.name.clone(),
+            format!("set the history of keyspace {:?} to {} ms", request.name, request.history_ms()),
+        );
+        self.0.change(&sender, &name, &what, alter::alter(&self.0, request, deadline)).await
+    }
+
     async fn drop_keyspace(
         &self,
         request: Request<v1::DropKeyspaceRequest>,
@@ -558,6 +570,7 @@ impl Admin for AdminService {
         raise_feature_level(v1::RaiseFeatureLevelRequest) -> v1::RaiseFeatureLevelReply,
         require_tls(v1::RequireTlsRequest) -> v1::RequireTlsReply,
         create_keyspace(v1::CreateKeyspaceRequest) -> v1::CreateKeyspaceReply,
+        alter_keyspace(v1::AlterKeyspaceRequest) -> v1::AlterKeyspaceReply,
         list_keyspaces(v1::ListKeyspacesRequest) -> v1::ListKeyspacesReply,
         get_keyspace(v1::GetKeyspaceRequest) -> v1::GetKeyspaceReply,
         split_partition(v1::SplitPartitionRequest) -> v1::SplitPartitionReply,

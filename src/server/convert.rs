@@ -154,6 +154,7 @@ impl<'a> Rules<'a> {
             | Op::Count(_)
             | Op::Verify(_)
             | Op::Watch(_)
+            | Op::Snapshot(_)
             | Op::OpenSession(_) => return Ok(None),
         };
         let checked = || Ok(kv::Write { session: session_of(session)?, op: op? });

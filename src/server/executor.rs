@@ -20,8 +20,8 @@ use super::{
 };
 use bytes::Bytes;
 use meridian_base::{
-    error::{Error, Outcome, Reason},
-    key::PartitionId,
+    error::{Error, ErrorKind, Outcome, Reason},
+    key::{PartitionId, VERSION_COUNTER_BITS},
 };
 use meridian_client::{
     consistency::ReadLevel,
@@ -188,6 +188,7 @@ impl Call<'_> {
             // Boxed, because it waits for long, and the state of the others would wait with it.
             Op::Watch(watch) => Box::pin(self.changes(watch, tokens)).await.map(Answer::Scan),
             Op::Scan(scan) => self.scan(scan, tokens).await.map(Answer::Scan),
+            Op::Snapshot(_) => Err(Error::field("route", "a snapshot is not for one partition")),
             Op::Count(count) => self.count(count, tokens).await.map(Answer::Count),
             // Gets, writes and sessions do not come here.
             op => Err(Error::new(Reason::Internal, format!("replicas cannot execute {}", op.facts().method))),
@@ -205,7 +206,7 @@ impl Call<'_> {
     pub(super) fn read_store<T>(&self, point: &Freshness, read: impl FnOnce(&kv::Store) -> T) -> (T, v1::ReadInfo) {
         let group = self.partition.group();
         let (value, version, index) =
-            group.read(|machine, applied| (read(machine.store()), machine.store().last_version(), applied.index));
+            group.read(|machine, applied| (read(machine.store()), machine.store().changes_until(), applied.index));
         let map = self.node.routing().map();
         let epoch = map.partition(self.partition.id).map(|partition| partition.epoch).unwrap_or_default();
         let info = v1::ReadInfo {
@@ -220,16 +221,39 @@ impl Call<'_> {
             session_token: SessionToken::of(self.partition.id, Seen { index, version }).encode(),
             degraded: false,
             scan: None,
+            at: point.at.unwrap_or(0),
         };
         (value, info)
     }
 
     /// Returns what was read, and counts the read. Fails with a hint if the keys do not belong to this replica's
     /// partition.
-    pub(super) fn finish_read<T>(&self, point: &Freshness, read: Result<T, kv::NotOwned>) -> Result<T, Error> {
-        let value = read.map_err(|refusal| Error::from(refusal).hint(self.node.hint(self.partition.id)))?;
+    pub(super) fn finish_read<T>(&self, point: &Freshness, read: Result<T, impl Into<kv::NoRows>>) -> Result<T, Error> {
+        let value = read.map_err(|none| self.no_rows(none.into()))?;
         self.count_reads(point, 1);
         Ok(value)
+    }
+
+    /// The error for rows that this replica cannot read.
+    pub(super) fn no_rows(&self, none: kv::NoRows) -> Error {
+        let id = self.partition.id;
+        if let kv::NoRows::NotOwned(refusal) = none {
+            return Error::from(refusal).hint(self.node.hint(id));
+        }
+        let known = match self.partition.group().read(|machine, _| machine.store().history_horizon()) {
+            Some(horizon) => format!(
+                "remembers only the last {} s",
+                self.node.now_ms().saturating_sub(horizon >> VERSION_COUNTER_BITS) / 1_000
+            ),
+            None => "keeps no history".to_owned(),
+        };
+        let next =
+            "read a later time, or restore a backup; `meridian keyspace alter --history` remembers more from now on";
+        Error::of_kind(
+            ErrorKind::HistoryCompacted,
+            format!("rows may have changed since that time, and partition {id} {known}"),
+        )
+        .with("next", next)
     }
 
     /// Counts reads that were answered together.

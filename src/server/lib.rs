@@ -30,6 +30,7 @@
 mod accept;
 mod access;
 mod admin;
+mod alter;
 mod answer_rules;
 mod audit;
 mod calls;

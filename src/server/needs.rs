@@ -35,7 +35,7 @@ pub(super) fn need_of(path: &str) -> Option<Need> {
         ("meridian.v1.Admin", method) => match method {
             "ClusterStatus" | "ListNodes" | "Diagnose" => Need::User,
             "ListKeyspaces" | "GetKeyspace" | "ExplainPartition" => Need::User,
-            "CreateKeyspace" | "DropKeyspace" => Need::SomeAdmin,
+            "CreateKeyspace" | "AlterKeyspace" | "DropKeyspace" => Need::SomeAdmin,
             "SplitPartition" | "MergePartition" | "RecoverPartition" => Need::SomeAdmin,
             "SetNodeStanding" | "ReplaceNode" | "RaiseFeatureLevel" => Need::Everything,
             "RequireTls" | "ListUsers" | "SetUser" => Need::Everything,

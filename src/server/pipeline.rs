@@ -157,6 +157,9 @@ async fn read(
             }
             quiet_at = Instant::now() + QUIET;
         }
+        if let Some(running) = &*process.running.load() {
+            running.responder.node().see(message.seen());
+        }
         let sender = Arc::new(sender.now(&process));
         for bundle in bundles(message, bundle_max).map_err(unreadable)? {
             if sender.is_anonymous() {

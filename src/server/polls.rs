@@ -80,7 +80,7 @@ impl Call<'_> {
         let mut changes = Vec::new();
         let (page, read) = self.read_store(point, |store| {
             // Otherwise each look would go through all changes of other keys since the last one.
-            if let Some(unchanged_until) = watcher.unchanged_until(store.last_version())
+            if let Some(unchanged_until) = watcher.unchanged_until(store.changes_until())
                 && unchanged_until > spec.after.version
             {
                 spec.after = Position::after(unchanged_until);
@@ -112,7 +112,7 @@ impl Call<'_> {
     /// The position from which a new watcher goes on: it has everything that was applied here until now.
     fn first_position(&self, point: &Freshness, spec: &ChangesSpec) -> Result<v1::ScanReply, Error> {
         let (page, read) = self.read_store(point, |store| {
-            store.changes(&ChangesSpec { after: Position::after(store.last_version()), ..spec.clone() }, |_| {})
+            store.changes(&ChangesSpec { after: Position::after(store.changes_until()), ..spec.clone() }, |_| {})
         });
         Ok(reply(page.map_err(|none| self.explain(none))?, Vec::new(), read))
     }

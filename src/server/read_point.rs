@@ -5,11 +5,12 @@
 
 use meridian_base::{
     error::{Error, Reason},
-    key::PartitionId,
+    feature::Level,
+    key::{PartitionId, Version},
     plant::{Bug, planted},
 };
 use meridian_client::{consistency::ReadLevel, token::SessionToken};
-use meridian_node::{Node, Partition};
+use meridian_node::{Node, Partition, close_time};
 use meridian_proto::v1;
 use meridian_raft::{LeadershipCheck, ReadIndexError};
 use meridian_telemetry as telemetry;
@@ -25,6 +26,8 @@ pub(crate) struct Freshness {
     pub(crate) level: v1::Consistency,
     pub(crate) role: v1::Role,
     staleness: Staleness,
+    /// The time of a read of the past.
+    pub(crate) at: Option<Version>,
 }
 
 /// How old the rows of the replica can be.
@@ -59,6 +62,7 @@ impl Freshness {
     /// The level as a label of metrics.
     pub(crate) const fn level_name(self) -> &'static str {
         match self.level {
+            _ if self.at.is_some() => "at",
             v1::Consistency::Unspecified | v1::Consistency::Linearizable => "linearizable",
             v1::Consistency::Lease => "lease",
             v1::Consistency::Bounded => "bounded",
@@ -88,7 +92,12 @@ pub(crate) async fn wait_for_level(
     deadline: Instant,
 ) -> Result<Freshness, Error> {
     let group = partition.group();
+    let at = if let ReadLevel::At(at) = level { Some(at) } else { None };
     let (level, staleness) = match level {
+        ReadLevel::At(at) => {
+            Box::pin(wait_for_time(node, partition, at, deadline)).await?;
+            (v1::Consistency::Eventual, Staleness::Unknown)
+        }
         ReadLevel::Linearizable if planted(Bug::LinearizableWeakened) => {
             (v1::Consistency::Eventual, Staleness::Unknown)
         }
@@ -123,7 +132,22 @@ pub(crate) async fn wait_for_level(
         }
         ReadLevel::Eventual => (v1::Consistency::Eventual, Staleness::Unknown),
     };
-    Ok(Freshness { level, role: role_to_pb(group.role()), staleness })
+    Ok(Freshness { level, role: role_to_pb(group.role()), staleness, at })
+}
+
+/// Waits until the replica has all writes up to a time.
+async fn wait_for_time(node: &Node, partition: &Partition, at: Version, deadline: Instant) -> Result<(), Error> {
+    let closed = async {
+        node.feature_level().require(Level::THIRD, "reading at a time")?;
+        close_time(node, partition, at, deadline).await
+    };
+    // The client has only read, whatever became of the log entry.
+    closed.await.map_err(|error| Error {
+        reason: if error.reason == Reason::OutcomeUnknown { Reason::LeaderUnknown } else { error.reason },
+        outcome: None,
+        hint: Some(node.hint(partition.id)),
+        ..error
+    })
 }
 
 /// Runs `waiting` to its end, or until the group has lost its quorum: without a quorum it would wait in vain.

@@ -5,7 +5,7 @@
 
 use super::{convert, executor::Call};
 use bytes::Bytes;
-use meridian_base::error::Error;
+use meridian_base::{error::Error, key::Version};
 use meridian_client::query;
 use meridian_kv as kv;
 use meridian_node::SMALL_RESPONSE_BYTES;
@@ -22,7 +22,7 @@ pub(super) const SLICE_BYTES: u64 = 1 << 20;
 pub(super) const ROUTED_BYTES_MAX: u64 = 14 << 20;
 
 /// What a replica has under a key. `None`: this cannot be a key, so it was not looked up.
-type Found = Option<Result<Option<kv::Row>, kv::NotOwned>>;
+type Found = Option<Result<Option<kv::Row>, kv::NoRows>>;
 
 /// The rows of a batch read. A row that did not fit is replaced by its size in bytes.
 type Rows = Vec<Result<Option<kv::Row>, u64>>;
@@ -49,7 +49,7 @@ impl Call<'_> {
         };
         let (rows, info) = loop {
             let row_bytes_max = if self.answers.has_room() { u64::MAX } else { SMALL_RESPONSE_BYTES };
-            let (rows, info) = self.read_store(&point, |store| look_up(store, &keys, row_bytes_max));
+            let (rows, info) = self.read_store(&point, |store| look_up(store, point.at, &keys, row_bytes_max));
             if !rows.is_empty() {
                 break (rows, info);
             }
@@ -62,7 +62,7 @@ impl Call<'_> {
         let mut served = 0;
         let answer = |(key, row): (Result<Bytes, Error>, Found)| {
             let (key, Some(row)) = (key?, row) else { unreachable!("every valid key was looked up") };
-            let row = row.map_err(|refusal| Error::from(refusal).hint(self.node.hint(self.partition.id)))?;
+            let row = row.map_err(|none| self.no_rows(none))?;
             self.partition.counters().read(&key, row.as_ref().map_or(0, value_bytes));
             served += 1;
             Ok(Answer::Get(get_reply(key, row, info.clone())))
@@ -85,7 +85,7 @@ impl Call<'_> {
         let (rows, read) = loop {
             let has_room = self.answers.has_room();
             let most = if has_room { bytes_max } else { bytes_max.min(SMALL_RESPONSE_BYTES) };
-            let (rows, read) = self.read_store(&point, |store| look_up_all(store, &keys, most));
+            let (rows, read) = self.read_store(&point, |store| look_up_all(store, point.at, &keys, most));
             let rows = self.finish_read(&point, rows)?;
             if most == bytes_max || rows.iter().all(Result::is_ok) {
                 break (rows, read);
@@ -116,7 +116,7 @@ impl Call<'_> {
 
 /// Looks up the first of these keys. Stops when their rows have [`SLICE_BYTES`], and before a row with more than
 /// `row_bytes_max`.
-fn look_up(store: &kv::Store, keys: &[Result<Bytes, Error>], row_bytes_max: u64) -> Vec<Found> {
+fn look_up(store: &kv::Store, at: Option<Version>, keys: &[Result<Bytes, Error>], row_bytes_max: u64) -> Vec<Found> {
     let (mut rows, mut bytes) = (Vec::with_capacity(keys.len()), 0);
     for keys in keys.chunks(kv::PREFETCH_ROWS_MAX) {
         store.prefetch(keys.iter().flatten());
@@ -124,7 +124,7 @@ fn look_up(store: &kv::Store, keys: &[Result<Bytes, Error>], row_bytes_max: u64)
             if bytes >= SLICE_BYTES {
                 return rows;
             }
-            rows.push(match key.as_ref().ok().map(|key| (key, store.get_within(key, row_bytes_max))) {
+            rows.push(match key.as_ref().ok().map(|key| (key, store.get_within(key, at, row_bytes_max))) {
                 None => None,
                 Some((_, Ok(Err(_too_large)))) => return rows,
                 Some((key, Ok(Ok(row)))) => {
@@ -139,10 +139,10 @@ fn look_up(store: &kv::Store, keys: &[Result<Bytes, Error>], row_bytes_max: u64)
 }
 
 /// Looks up all of these keys, and copies the rows that fit into `bytes_max`.
-fn look_up_all(store: &kv::Store, keys: &[Bytes], bytes_max: u64) -> Result<Rows, kv::NotOwned> {
+fn look_up_all(store: &kv::Store, at: Option<Version>, keys: &[Bytes], bytes_max: u64) -> Result<Rows, kv::NoRows> {
     let mut room = bytes_max;
     let look_up = |key: &Bytes| {
-        let row = store.get_within(key, room)?;
+        let row = store.get_within(key, at, room)?;
         if let Ok(Some(row)) = &row {
             room -= key.len() as u64 + value_bytes(row);
         }

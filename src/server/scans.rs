@@ -5,13 +5,17 @@
 
 use super::{convert, executor::Call, pages::Turn};
 use bytes::{Bytes, BytesMut};
-use meridian_base::{error::Error, key::Tokens};
+use meridian_base::{
+    error::Error,
+    key::{Tokens, Version},
+};
 use meridian_client::query;
-use meridian_kv::{self as kv, ScanSpec};
+use meridian_kv::{self as kv, NoRows, PastPage, ScanSpec};
 use meridian_node::SMALL_RESPONSE_BYTES;
 use meridian_placement::load::ROW_LOOKED_BYTES;
 use meridian_proto::{rows, v1};
 use meridian_telemetry as telemetry;
+use prost::Message as _;
 
 /// Most bytes of keys and values in a page. A single larger row is a page of its own.
 const PAGE_BYTES_MAX: u64 = 1 << 20;
@@ -30,16 +34,19 @@ impl Call<'_> {
         let bytes_max = if scan.page_bytes == 0 { page_bytes_max } else { page_bytes_max.min(scan.page_bytes.into()) };
         let (rows_max, keys_only) = (limit, scan.keys_only);
         let spec = ScanSpec { span, tokens, reverse, rows_max, bytes_max, keys_only, count_only: false };
-        let (page, mut read) = self.read_store(&point, |store| pack(store, &spec, &mut turn.memory));
+        let (page, mut read) =
+            self.read_store(&point, |store| pack(store, &spec, point.at, scan.since, &mut turn.memory));
         let page = page.map(|(page, packed)| (page, self.answers.count(packed)));
         drop(turn);
-        let (page, packed) = self.finish_read(&point, page)?;
+        let (PastPage { page, at, listed }, packed) = self.finish_read(&point, page)?;
+        read.at = at;
+        let listed = listed.iter().map(|span| convert::covered_to_pb(span, page.covered_tokens)).collect();
         self.partition.counters().read(&spec.span.start, page.bytes.max(page.examined * ROW_LOOKED_BYTES));
         let (rows, rows_scanned) = (page.count, page.examined);
         read.scan = Some(v1::ScanCost { rows, rows_scanned, bytes: page.bytes, ..Default::default() });
         metrics::counter!(telemetry::SCAN_ROWS_RETURNED_TOTAL).increment(rows);
         let covered = Some(convert::covered_to_pb(&page.covered, page.covered_tokens));
-        let reply = v1::ScanReply { reads: vec![read], covered, ..Default::default() };
+        let reply = v1::ScanReply { reads: vec![read], covered, listed, ..Default::default() };
         if scan.packed {
             return Ok(v1::ScanReply { packed_rows: packed, ..reply });
         }
@@ -78,8 +85,8 @@ impl Call<'_> {
             keys_only: true,
             count_only: true,
         };
-        let (page, read) = self.read_store(&point, |store| store.scan(&spec, |_| {}));
-        let page = self.finish_read(&point, page)?;
+        let (page, read) = self.read_store(&point, |store| read_page(store, &spec, point.at, None, |_| {}));
+        let page = self.finish_read(&point, page)?.page;
         self.partition.counters().read(&spec.span.start, page.examined * ROW_LOOKED_BYTES);
         let covered = convert::covered_to_pb(&page.covered, page.covered_tokens);
         Ok(v1::CountReply { count: page.count, reads: vec![read], covered: Some(covered) })
@@ -87,10 +94,36 @@ impl Call<'_> {
 }
 
 /// Reads a page, and packs its rows into the bytes that are sent.
-fn pack(store: &kv::Store, spec: &ScanSpec, memory: &mut BytesMut) -> Result<(kv::Page, Bytes), kv::NotOwned> {
+fn pack(
+    store: &kv::Store,
+    spec: &ScanSpec,
+    at: Option<Version>,
+    since: Option<Version>,
+    memory: &mut BytesMut,
+) -> Result<(PastPage, Bytes), NoRows> {
     let row_bytes = store.bytes() / store.rows().max(1) + rows::ROW_OVERHEAD_BYTES as u64;
     let room = (spec.rows_max.min(store.rows()) * row_bytes).min(PAGE_BYTES_MAX);
     let mut packer = rows::Packer::new(memory, room as usize);
-    let page = store.scan(spec, |found| packer.push(found.encoded_fields()))?;
+    let page = read_page(store, spec, at, since, |found| match since.map(|since| (since, found.parts())) {
+        // A row of a difference that comes without its value keeps its end.
+        Some((since, (key, row))) if row.version <= since && row.expiry != kv::Expiry::NEVER => {
+            let fields = v1::Row { version: 0, ..convert::row_to_pb(Bytes::copy_from_slice(key), row.to_row()) };
+            packer.push((row.version, &fields.encode_to_vec()));
+        }
+        _ => packer.push(found.encoded_fields()),
+    })?;
     Ok((page, packer.finish()))
+}
+
+/// Reads a page of the present, or of the time `at`. Only a difference accepts rows of a later time instead.
+fn read_page(
+    store: &kv::Store,
+    spec: &ScanSpec,
+    at: Option<Version>,
+    since: Option<Version>,
+    take: impl FnMut(kv::ScannedRow<'_>),
+) -> Result<PastPage, NoRows> {
+    let Some(at) = at else { return Ok(PastPage { page: store.scan(spec, take)?, at: 0, listed: Vec::new() }) };
+    let past = store.scan_at(spec, at, since.unwrap_or(0), take)?;
+    if past.at == at || since.is_some() { Ok(past) } else { Err(NoRows::Forgotten) }
 }

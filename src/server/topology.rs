@@ -268,6 +268,7 @@ pub(crate) fn keyspace_to_pb(keyspace: &placement::Keyspace, map: &Map) -> v1::K
         key::Layout::Hashed => v1::Layout::Hashed,
     };
     v1::Keyspace {
+        history_ms: map.history_ms(keyspace.id),
         id: keyspace.id.0,
         name: keyspace.name.clone(),
         keys: keys as i32,

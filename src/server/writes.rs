@@ -35,6 +35,11 @@ impl Call<'_> {
         let mut writes = Vec::with_capacity(requests.len());
         let mut asked = Vec::with_capacity(requests.len());
         let mut permit = self.partition.write_permit(self.deadline);
+        // So that a snapshot with one of these writes has all that its client did before.
+        let ahead = self.node.seen_ahead().filter(|_| self.node.feature_level().is_at_least(Level::THIRD));
+        let close = ahead.map(|until| kv::Write { session: None, op: kv::Op::Close { until } });
+        writes.extend(close.filter(|close| permit.admit(close, 0).is_ok()));
+        let closes = writes.len();
         let (mut previous_bytes, mut left) = (0, std::mem::take(requests).into_iter());
         for request in left.by_ref() {
             asked.push(self.check_write(request, &mut permit).map(|(asked, write, bytes)| {
@@ -58,7 +63,7 @@ impl Call<'_> {
             span.note("meridian.log_index", first.at.index as i64);
         }
         drop(span);
-        let mut written = written.into_iter();
+        let mut written = written.into_iter().skip(closes);
         let mut infos = WriteInfos { call: self, last: None };
         let mut answer = |asked: AskedWrite| {
             let written = written.next().expect("one result for each write");

@@ -40,6 +40,11 @@ pub const READ_STALENESS_SECONDS: &str = "meridian_read_staleness_seconds";
 pub const SCAN_ROWS_RETURNED_TOTAL: &str = "meridian_scan_rows_returned_total";
 /// Requests that wait for changes of rows on this node.
 pub const WATCHERS: &str = "meridian_watchers";
+/// How far back the shortest history of this node's replicas reaches. 0 if none keeps one.
+pub const HISTORY_REACH_SECONDS: &str = "meridian_history_reach_seconds";
+/// When the newest backup was made, in seconds since 1970. Label `target`. Nodes do not have it: `meridian backup create`
+/// writes it to a file for the node exporter.
+pub const BACKUP_NEWEST_SECONDS: &str = "meridian_backup_newest_timestamp_seconds";
 /// Changes sent to watchers.
 pub const WATCH_CHANGES_TOTAL: &str = "meridian_watch_changes_total";
 /// Requests refused because a budget was used up. Label `budget`: `node_writes`, `node_bytes`, `partition_writes`,
@@ -123,6 +128,7 @@ pub fn install_metrics() -> &'static PrometheusHandle {
 fn describe() {
     describe_histogram!(RPC_DURATION_SECONDS, "Time from the arrival of a request to its answer.");
     describe_gauge!(RAFT_GROUPS, "Replicas on this node by state.");
+    describe_gauge!(HISTORY_REACH_SECONDS, "How far back the shortest history of the replicas reaches.");
     describe_gauge!(WATCHERS, "Requests that wait for changes of rows.");
     describe_counter!(WATCH_CHANGES_TOTAL, "Changes sent to watchers.");
     describe_counter!(RAFT_LEADER_CHANGES_TOTAL, "Elections won by replicas of this node.");

@@ -4,6 +4,7 @@
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+mod backups;
 mod certificates;
 mod commands;
 mod ends;

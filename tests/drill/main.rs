@@ -4,7 +4,10 @@
 
 #![allow(clippy::unwrap_used, reason = "a test stops at what it did not expect")]
 
-use meridian::proof::history::{self, Event, Kind, Process, RunInfo};
+use meridian::{
+    proof::history::{self, Event, Kind, Process, RunInfo},
+    server::dev::{DevCluster, DevConfig},
+};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value as Json;
 use std::{
@@ -78,6 +81,36 @@ impl Runner {
     }
 }
 
+/// Restores the last backup of the workload `history` into a new cluster. It must get the rows that the checker has compared
+/// with the writes.
+#[tokio::main]
+async fn restores_the_last_backup(runner: &Runner) {
+    let (_, events) = runner.history("history");
+    let recorded = &events.iter().rfind(|event| event.kind == Kind::Ok && event.f == "backup").unwrap().value;
+    let cluster =
+        DevCluster::start(DevConfig { nodes: 1, replicas: 1, base_port: 0, ..DevConfig::default() }).await.unwrap();
+    let run = |words: &[&str]| {
+        let output = Command::new(env!("CARGO_BIN_EXE_meridian"))
+            .args(words)
+            .env_clear()
+            .env("MERIDIAN_ENDPOINTS", cluster.addresses().join(","))
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{words:?}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let folder = runner.out().join("history/backups").display().to_string();
+    let listed = run(&["backup", "list", &folder, "-o", "json"]);
+    let backup = listed
+        .lines()
+        .map(|line| line.parse::<Json>().unwrap())
+        .find(|backup| backup["version"] == recorded["at"])
+        .unwrap();
+    run(&["backup", "restore", &folder, "--id", backup["id"].as_str().unwrap(), "--as", "default"]);
+    let line = |row: &Json| format!("{}\t{}\n", row[0].as_str().unwrap(), row[1].as_str().unwrap());
+    assert_eq!(run(&["kv", "dump"]), recorded["rows"].as_array().unwrap().iter().map(line).collect::<String>());
+}
+
 /// How often a fault was installed.
 fn installed(events: &[Event], f: &str) -> usize {
     let of = |event: &&Event| event.process == Process::Nemesis && event.f == f && event.value["state"] == "installed";
@@ -128,8 +161,9 @@ fn lease_reads_are_correct_when_leaders_are_paused_and_isolated() {
 fn acknowledged_writes_and_users_survive_power_losses() {
     let runner = Runner::new();
     let faults = "power-loss,disk-full,stall";
-    let what = ["--seconds", "40", "--nodes", "3", "--faults", faults, "--workload", "register,counter,rows"];
+    let what = ["--seconds", "40", "--nodes", "3", "--faults", faults, "--workload", "register,counter,rows,history"];
     let results = runner.pass(&[what.as_slice(), &["--tls"]].concat());
+    restores_the_last_backup(&runner);
     let refused = |one: &&Json| one["name"].as_str().unwrap().starts_with("refused: ");
     assert_eq!(results["gates"].as_array().unwrap().iter().filter(refused).count(), 5);
     let (run, events) = runner.history("counter");

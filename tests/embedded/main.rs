@@ -21,6 +21,7 @@ mod leases;
 mod locks;
 mod operator;
 mod overload;
+mod past;
 mod pki;
 mod ranges;
 mod reach;

@@ -67,6 +67,15 @@ async fn a_cluster_is_upgraded_under_load_and_then_refuses_older_nodes() {
     let asked = client.admin().raise_feature_level(true).await.unwrap();
     assert_eq!((asked.feature_level, asked.possible, asked.changed, asked.behind.len()), (1, LATEST, false, 0));
 
+    let past = client.keyspace("default").get("a").at(meridian::client::Time::from_version(1)).await.unwrap_err();
+    let alter = v1::AlterKeyspaceRequest { name: "default".into(), history_ms: Some(1) };
+    let altered = client.admin().alter_keyspace(alter).await.unwrap_err();
+    assert_eq!(
+        [past.reason(), altered.reason()],
+        [Reason::VersionMismatch; 2],
+        "older nodes could not read the entries"
+    );
+
     for changed in [true, false] {
         let raised = client.admin().raise_feature_level(false).await.unwrap();
         assert_eq!((raised.feature_level, raised.possible, raised.changed), (LATEST, LATEST, changed));

@@ -317,7 +317,7 @@ fn workloads(seed: u64) -> Vec<Work> {
         let workload = first.remove(rng.random_range(0..first.len()));
         chosen.push(work(rng, workload));
     }
-    for workload in [Workload::Transactions, Workload::Leases, Workload::Watch] {
+    for workload in [Workload::Transactions, Workload::Leases, Workload::Watch, Workload::History] {
         let newer = &mut stream(seed, workload.name());
         if chance(newer, 0.3) {
             chosen.push(work(newer, workload));

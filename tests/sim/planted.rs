@@ -70,6 +70,11 @@ fn provocation(bug: Bug) -> Provocation {
     let nothing: fn(&mut Plan) = |_| {};
     match bug {
         Bug::HistoryDroppedEarly => new(5, &[Watch], &[], nothing, &["lost-event"]),
+        Bug::TimeNotClosed => new(10, &[Workload::History], &[], slow_links, &["wrong-snapshot"]),
+        Bug::SnapshotOpenedEarly => new(10, &[Workload::History], &[], nothing, &["stale-snapshot"]),
+        Bug::DifferenceWithoutRemovals | Bug::BackupOfTwoTimes => {
+            new(5, &[Workload::History], &[], nothing, &["wrong-backup"])
+        }
         Bug::EventOutOfOrder => new(5, &[Watch], &[], nothing, &["event-out-of-order", "lost-event"]),
         Bug::AckBeforeFsync => new(5, &[Register, Counter], &["power-loss"], slow_disks, LOST),
         Bug::VoteNotPersisted => {

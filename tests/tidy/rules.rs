@@ -52,13 +52,15 @@ const LAYERS: &[(&str, &str)] = &[
     ("client", "key plant error feature env telemetry proto tls placement transport"),
     ("node", "key plant error feature env telemetry control tls kv placement log transport raft client"),
     ("server", "key plant error feature env telemetry control proto tls kv placement log transport raft client node"),
-    ("proof", "key plant error feature env telemetry control proto client"),
+    ("backup", "key plant error proto tls placement client"),
+    ("proof", "key plant error feature env telemetry control proto client backup"),
     ("drill", "key plant error feature env telemetry control proto client proof"),
-    ("cli", "key plant error feature env telemetry control proto tls client node server proof drill"),
+    ("cli", "key plant error feature env telemetry control proto tls client node server backup proof drill"),
 ];
 
 /// The places that may name `proto::`: where messages are encoded, decoded and sent.
-const WIRE: &[&str] = &["proto/", "server/", "client/", "cli/", "proof/", "drill/", "transport/tcp/", "fuzz.rs"];
+const WIRE: &[&str] =
+    &["proto/", "server/", "client/", "cli/", "backup/", "proof/", "drill/", "transport/tcp/", "fuzz.rs"];
 
 /// The labels of metrics. Everybody may read `/metrics`, so no label has a key, a keyspace or a user as its value.
 const LABELS: &[&str] = &["budget", "by", "code", "consistency", "kind", "method", "role", "state", "version"];

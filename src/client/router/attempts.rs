@@ -211,7 +211,7 @@ impl Attempts {
         let is_lost = |error: &Error| error.reason == Reason::NoQuorum || is_contact_lost(error.reason);
         let all_lost = self.errors.values().all(is_lost);
         let asked: Vec<String> =
-            self.errors.iter().map(|(node, error)| format!("{node}: {}", error.reason.as_str())).collect();
+            self.errors.iter().map(|(node, error)| format!("{node}: {}", error.kind().as_str())).collect();
         let asked = asked.join(", ");
         // An answer of a node tells more than a connection that failed.
         let telling = self.errors.values().find(|error| !is_contact_lost(error.reason)).or(self.last.as_ref());

@@ -1,5 +1,6 @@
 //! Fields that several answers have in common.
 
+use crate::token::SessionToken;
 use meridian_proto::{
     op::Answer,
     v1::{self, batch_item_reply},
@@ -34,4 +35,27 @@ pub(super) fn for_each_write(result: &mut Answer, change: impl FnMut(&mut v1::Wr
         Answer::DeleteRange(reply) => reply.infos.iter_mut().for_each(change),
         _ => {}
     }
+}
+
+/// A version that is at least that of every change which the answer of a partition shows.
+pub(crate) fn newest_version(answer: &Answer) -> u64 {
+    let token = match answer {
+        Answer::Write(reply) if reply.applied => return reply.version,
+        Answer::Get(v1::GetReply { row: Some(row), .. }) => return row.version,
+        Answer::Write(reply) => reply.info.as_ref().map(|info| &info.session_token),
+        Answer::Get(reply) => reply.read.as_ref().map(|read| &read.session_token),
+        Answer::BatchGet(reply) => reply.items.iter().find_map(|item| Some(&item.read.as_ref()?.session_token)),
+        Answer::Scan(v1::ScanReply { reads, .. }) | Answer::Count(v1::CountReply { reads, .. }) => {
+            reads.first().map(|read| &read.session_token)
+        }
+        Answer::Batch(reply) => reply.items.iter().find_map(|item| match &item.result {
+            Some(batch_item_reply::Result::Write(reply)) => Some(&reply.info.as_ref()?.session_token),
+            _ => None,
+        }),
+        Answer::Transact(reply) => reply.info.as_ref().map(|info| &info.session_token),
+        Answer::DeleteRange(reply) => reply.infos.first().map(|info| &info.session_token),
+        _ => None,
+    };
+    let token = token.and_then(|token| SessionToken::decode(token.clone()).ok());
+    token.and_then(|token| token.iter().map(|(_, seen)| seen.version).max()).unwrap_or(0)
 }

@@ -38,6 +38,7 @@ mod partition_request;
 mod ranges;
 mod replicas;
 mod row;
+mod snapshot;
 mod suspects;
 #[cfg(test)]
 mod tests;
@@ -48,6 +49,7 @@ mod write_sessions;
 #[doc(hidden)]
 pub use caller::Outgoing;
 pub use caller::{Caller, Question};
+pub(crate) use fields::newest_version;
 #[doc(hidden)]
 pub use watch::{OLDEST_TOKEN_FACT, RowWatch, WatchBatch};
 
@@ -150,6 +152,7 @@ impl<C: Caller> Router<C> {
             Op::Watch(watch) => Box::pin(self.watch_once(take(watch), deadline)).await.map(Answer::Scan),
             Op::Scan(scan) => Box::pin(self.scan(take(scan), deadline)).await.map(Answer::Scan),
             Op::Count(count) => Box::pin(self.count(take(count), deadline)).await.map(Answer::Count),
+            Op::Snapshot(request) => Box::pin(self.snapshot(take(request), deadline)).await.map(Answer::Snapshot),
             Op::OpenSession(_) => {
                 let opened = Box::pin(self.partitions.open_session(None, &[], deadline)).await;
                 opened.map(|(_, reply)| Answer::OpenSession(reply))

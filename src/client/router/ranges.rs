@@ -40,7 +40,7 @@ const WINDOW_ORDERED_MAX: usize = 16;
 /// Partitions that a scan of a hashed keyspace asks at the same time.
 const WINDOW_HASHED: usize = 64;
 /// Partitions that a count or a range delete asks at the same time.
-const WINDOW_TOTAL: usize = 32;
+pub(super) const WINDOW_TOTAL: usize = 32;
 /// Most rows in a page of [`Router::scan_pages`]. While a page is packed or read, all other requests of its thread
 /// wait. With pages of 10,000 rows, a put beside a long scan takes up to twice as long, and the scan is hardly faster.
 const STREAM_PAGE_ROWS_MAX: u32 = 2_500;
@@ -54,6 +54,10 @@ const SHARE_SLACK_ROWS: usize = 16;
 const SHARE_SLACK_BYTES: usize = 16 << 10;
 /// A page of an ordered scan ends when the notes in it about the partitions that were read have this many bytes.
 const DETAILS_BYTES_MAX: usize = 512 << 10;
+
+/// A page of a difference ends after this many answers from each partition that shares it, even if it has no rows. Otherwise
+/// it could go through a large keyspace without changes for longer than its deadline.
+const DIFFERENCE_ANSWERS_MAX: usize = 8;
 
 /// The state of a scan between two pages.
 struct Cursor {
@@ -73,6 +77,8 @@ struct Cursor {
     part_rows: usize,
     /// The same for bytes.
     part_bytes: usize,
+    /// In a difference: the parts whose keys the partitions have listed, until pages have covered them.
+    listed: Vec<v1::Covered>,
 }
 
 impl Cursor {
@@ -83,6 +89,7 @@ impl Cursor {
             reverse: self.reverse,
             limit: self.request.limit,
             keys_only: self.request.keys_only,
+            time: self.request.since.or_else(|| self.request.options.as_ref().map(|options| options.at)).unwrap_or(0),
         }
     }
 
@@ -103,6 +110,24 @@ impl Cursor {
             0 => query::PAGE_BYTES_MAX,
             asked => asked.min(query::PAGE_BYTES_MAX),
         }
+    }
+
+    /// Says which keys a page of a difference covers, and which of them it lists. `left` was left to read before the page.
+    fn describe_difference(&mut self, left: Span, reply: &mut v1::ScanReply) -> Result<(), Error> {
+        let rest = self.progress.rest();
+        let covered = Span { start: left.start, end: rest.as_ref().map(|rest| rest.start.clone()).or(left.end) };
+        for listed in std::mem::take(&mut self.listed) {
+            let span = query::coverage_of_pb(Some(&listed))?.span;
+            let part = span.intersect(&covered);
+            if !part.is_empty() {
+                reply.listed.push(v1::Covered { range: Some(query::range_of_span(&part)), tokens: listed.tokens });
+            }
+            if rest.as_ref().is_some_and(|rest| rest.overlaps(&span)) {
+                self.listed.push(listed);
+            }
+        }
+        reply.covered = Some(v1::Covered { range: Some(query::range_of_span(&covered)), tokens: None });
+        Ok(())
     }
 
     /// The token for the next page; empty if there is none.
@@ -237,6 +262,7 @@ impl<C: Caller> Router<C> {
             sharers,
             part_rows: 0,
             part_bytes: 0,
+            listed: Vec::new(),
             request: scan,
         };
         if !token.is_empty() {
@@ -253,9 +279,13 @@ impl<C: Caller> Router<C> {
         // Of each answer, how many rows it had, and their bytes as they came.
         let mut answers = Vec::new();
         let (bytes_max, mut details_bytes) = (cursor.page_bytes_max(), 0);
+        let difference = cursor.request.since.and_then(|_| cursor.progress.rest());
         let mut flight = FuturesUnordered::new();
         while !cursor.progress.take_rows(&mut page, rows_max, bytes_max) && !cursor.progress.is_done() {
-            if cursor.sharers == 1 && details_bytes >= DETAILS_BYTES_MAX {
+            let is_long = difference.is_some() && reply.reads.len() >= DIFFERENCE_ANSWERS_MAX * cursor.sharers;
+            if cursor.sharers == 1 && details_bytes >= DETAILS_BYTES_MAX
+                || is_long && cursor.progress.rest() != difference
+            {
                 break;
             }
             let map = self.routing().map();
@@ -279,6 +309,7 @@ impl<C: Caller> Router<C> {
                     }
                     cursor.progress.add_answer(part.cell, &covered, answer.rows)?;
                     reply.reads.extend(answer.reads);
+                    cursor.listed.extend(answer.listed);
                 }
                 Err(error) if is_unavailable(error.reason) && planted(Bug::ScanSkipsSilently) => {
                     cursor.progress.skip(part.cell);
@@ -293,6 +324,7 @@ impl<C: Caller> Router<C> {
         }
         drop(flight);
         cursor.progress.cancel_questions();
+        difference.map_or(Ok(()), |left| cursor.describe_difference(left, &mut reply))?;
         reply.next_page_token = cursor.token_after(&page);
         if cursor.request.packed {
             reply.packed_rows = match answers.as_slice() {
@@ -438,7 +470,7 @@ impl<C: Caller> Router<C> {
     ///
     /// # Errors
     /// The first error, and whether no other partition was being asked at that time.
-    async fn ask_all<T, F>(
+    pub(super) async fn ask_all<T, F>(
         &self,
         keyspace: KeyspaceInfo,
         whole: Span,

@@ -238,7 +238,10 @@ impl<C: Caller> RowWatch<C> {
                     sleep(pause / 2 + pause.mul_f64((env::random_u64() % 1_000) as f64 / 1_000.0)).await;
                 }
                 let cell = part.cell;
-                (cell, router.ask_for_changes(keyspace, name, part, question).await)
+                (
+                    cell,
+                    router.ask_for_changes(keyspace, name, &part, question, Instant::now() + QUESTION_DEADLINE).await,
+                )
             }));
         }
     }
@@ -271,18 +274,19 @@ impl<C: Caller> RowWatch<C> {
 }
 
 impl<C: Caller> Router<C> {
-    async fn ask_for_changes(
+    pub(super) async fn ask_for_changes(
         &self,
         keyspace: KeyspaceInfo,
         name: String,
-        part: Part,
+        part: &Part,
         changes: v1::ChangesQuery,
+        deadline: Instant,
     ) -> Result<(Coverage, v1::Changes), Error> {
         let range = Some(query::range_of_span(&part.span));
         let op = Op::Watch(op::Watch { keyspace: name, range, query: changes, ..Default::default() });
         let locate = |map: &Map, _: &Op| Ok(query::partition_at(map, keyspace.id, &part.edge).map(|(id, _)| id));
         let tokens = (keyspace.layout == Layout::Hashed).then(|| query::tokens_to_pb(&part.tokens)).flatten();
-        let answer = self.partitions().poll(&locate, &op, tokens, Instant::now() + QUESTION_DEADLINE).await?;
+        let answer = self.partitions().poll(&locate, &op, tokens, deadline).await?;
         let Answer::Scan(answer) = answer.result else { return Err(mismatched()) };
         let changes = answer.changes.ok_or_else(|| {
             let message = "a node runs a release that cannot watch keys; when all nodes run the new release, run \

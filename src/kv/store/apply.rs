@@ -24,6 +24,9 @@ use bytes::Bytes;
 use meridian_base::key::{Span, Tokens, VERSION_COUNTER_BITS, Version};
 use meridian_base::plant::{Bug, planted};
 
+/// No entry closes a later time, so that versions are left for writes. Part of the format.
+const CLOSE_MAX: Version = Version::MAX - (1 << 48);
+
 /// What an item will do to its row. Decided before anything changes.
 enum Step<'a> {
     Put(&'a [u8], Expiry),
@@ -132,7 +135,7 @@ impl Store {
                 transaction.items.iter().try_for_each(|item| bounds.check(&item.key))?;
                 transaction.checks.check_owned(bounds)?;
             }
-            Op::Hold { .. } | Op::Release { .. } => bounds.check_serving()?,
+            Op::Hold { .. } | Op::Release { .. } | Op::Close { .. } => bounds.check_serving()?,
         }
         Ok(())
     }
@@ -156,6 +159,10 @@ impl Store {
             Op::DeleteRange { span, tokens, versioned } => self.delete_range(span, *tokens, *versioned),
             Op::Hold { id, hold } => {
                 self.state.change_extra(|extra| extra.hold(*id, *hold));
+                Ok(Effect::Done)
+            }
+            Op::Close { until } => {
+                self.state.last_version = self.state.last_version.max((*until).min(CLOSE_MAX));
                 Ok(Effect::Done)
             }
             Op::Release { id } => {

@@ -97,14 +97,14 @@ impl Store {
         let position = match last.filter(|_| more) {
             Some((version, key)) => Position { version, key: Some(Bytes::copy_from_slice(key)) },
             // A replica that lags behind has not come to the requested position yet.
-            None if spec.after.version > self.last_version() => spec.after.clone(),
-            None => Position::after(self.last_version()),
+            None if spec.after.version > self.changes_until() => spec.after.clone(),
+            None => Position::after(self.changes_until()),
         };
         Ok(Changes { covered: part.span, covered_tokens: part.tokens, count, position, more })
     }
 
     /// Changes of these keys up to this version may have been forgotten. `None`: no change is remembered.
-    fn horizon(&self, span: &Span, tokens: Option<Tokens>) -> Option<Version> {
+    pub(super) fn horizon(&self, span: &Span, tokens: Option<Tokens>) -> Option<Version> {
         let history = self.state.table.history()?;
         Some(match (self.layout(), tokens) {
             (Layout::Ordered, _) => history.horizon(&span.start, span.end.as_deref()),
@@ -122,10 +122,10 @@ impl Store {
         changes.into_iter().flatten().map(|(version, key, _)| (version, key))
     }
 
-    /// Whether the partition has a hold with this id.
+    /// The hold with this id, if the partition has it.
     #[must_use]
-    pub fn is_held(&self, id: u64) -> bool {
-        self.state.extra.as_ref().is_some_and(|extra| extra.holds().contains_key(&id))
+    pub fn hold(&self, id: u64) -> Option<crate::Hold> {
+        self.state.extra.as_ref()?.holds().get(&id).copied()
     }
 
     /// Bytes of the changes that are remembered.

@@ -12,12 +12,14 @@
 mod apply;
 mod changes;
 mod expiry;
+mod past;
 mod reshape;
 mod scan;
 
 pub use changes::{Changes, ChangesSpec, NoChanges};
 #[cfg(test)]
 pub(crate) use expiry::ENDED_ROWS_MAX;
+pub use past::{NoRows, PastPage};
 pub use reshape::Child;
 pub use scan::{Page, SCAN_EXAMINED_MAX, ScanSpec, ScannedRow};
 
@@ -79,12 +81,20 @@ impl Store {
     }
 
     /// Reads one row if its key and value have at most `bytes_max` bytes. For a larger row, returns its size as
-    /// `Ok(Err(bytes))`.
+    /// `Ok(Err(bytes))`. With `at`, it is the row of that time.
     ///
     /// # Errors
-    /// When the key lies in another partition.
-    pub fn get_within(&self, key: &Bytes, bytes_max: u64) -> Result<Result<Option<Row>, u64>, NotOwned> {
-        let row = self.find(key)?;
+    /// See [`NoRows`].
+    pub fn get_within(
+        &self,
+        key: &Bytes,
+        at: Option<Version>,
+        bytes_max: u64,
+    ) -> Result<Result<Option<Row>, u64>, NoRows> {
+        let row = match at {
+            None => self.find(key)?,
+            Some(at) => self.find_at(key, at)?,
+        };
         let bytes = row.as_ref().map_or(0, |row| (key.len() + row.value.len()) as u64);
         Ok(if bytes <= bytes_max { Ok(row.as_ref().map(RowRef::to_row)) } else { Err(bytes) })
     }

@@ -34,19 +34,20 @@ pub struct ScanSpec {
 /// A row that a scan returns, borrowed from the table.
 #[derive(Clone, Copy, Debug)]
 pub struct ScannedRow<'a> {
-    row: &'a PackedRow,
-    keys_only: bool,
+    pub(super) row: &'a PackedRow,
+    pub(super) keys_only: bool,
 }
 
 impl<'a> ScannedRow<'a> {
     /// Key and row; the value is empty if only keys were asked for.
-    #[cfg(test)]
-    pub(crate) fn parts(&self) -> (&'a [u8], crate::RowRef<'a>) {
+    #[must_use]
+    pub fn parts(&self) -> (&'a [u8], crate::RowRef<'a>) {
         let (key, row) = self.row.parts();
         (key, if self.keys_only { crate::RowRef { value: &[], ..row } } else { row })
     }
 
     /// The version, and the other fields as the API's `Row` message encodes them.
+    #[inline]
     #[must_use]
     pub fn encoded_fields(&self) -> (Version, &'a [u8]) {
         self.row.encoded_fields(self.keys_only)
@@ -102,14 +103,7 @@ impl Store {
         } else {
             page.fill(spec, &part, prefetch_ahead(rows, lines), &mut take)
         };
-        if let Some(last) = stopped_after {
-            page.more = true;
-            if spec.reverse {
-                page.covered.start = Bytes::copy_from_slice(last);
-            } else {
-                page.covered.end = Some(successor(last));
-            }
-        }
+        page.end_after(stopped_after, spec.reverse);
         Ok(page)
     }
 
@@ -124,6 +118,28 @@ impl Store {
 }
 
 impl Page {
+    /// Counts a row with this many bytes. False if the page is full.
+    #[inline]
+    pub(super) fn add(&mut self, spec: &ScanSpec, row_bytes: usize) -> bool {
+        let bytes = self.bytes + row_bytes as u64;
+        if self.count == spec.rows_max.max(1) || (bytes > spec.bytes_max && self.count > 0 && !spec.count_only) {
+            return false;
+        }
+        (self.count, self.bytes) = (self.count + 1, bytes);
+        true
+    }
+
+    /// Ends the page after the key `last`, if there is one.
+    pub(super) fn end_after(&mut self, last: Option<&[u8]>, reverse: bool) {
+        let Some(last) = last else { return };
+        self.more = true;
+        if reverse {
+            self.covered.start = Bytes::copy_from_slice(last);
+        } else {
+            self.covered.end = Some(successor(last));
+        }
+    }
+
     /// Adds rows up to the limits. If there are rows left, returns the last key that the page covers.
     fn fill<'a>(
         &mut self,
@@ -132,7 +148,6 @@ impl Page {
         rows: impl Iterator<Item = &'a PackedRow>,
         take: &mut impl FnMut(ScannedRow<'_>),
     ) -> Option<&'a [u8]> {
-        let rows_max = spec.rows_max.max(1);
         let mut last = None;
         for row in rows {
             let (key, content) = row.parts();
@@ -141,12 +156,9 @@ impl Page {
             }
             if part.contains(key) {
                 let value_bytes = if spec.keys_only { 0 } else { content.value.len() };
-                let bytes = self.bytes + (key.len() + value_bytes) as u64;
-                let full = self.count == rows_max || (bytes > spec.bytes_max && self.count > 0 && !spec.count_only);
-                if full {
+                if !self.add(spec, key.len() + value_bytes) {
                     return if planted(Bug::PageSkipsRow) { Some(key) } else { last };
                 }
-                (self.count, self.bytes) = (self.count + 1, bytes);
                 if !spec.count_only {
                     take(ScannedRow { row, keys_only: spec.keys_only });
                 }

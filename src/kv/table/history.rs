@@ -19,7 +19,7 @@
 
 use super::row::{PackedRow, RowRef};
 use bytes::Bytes;
-use meridian_base::key::{Layout, Version, position, successor};
+use meridian_base::key::{Layout, Span, Version, position, successor};
 use meridian_base::plant::{Bug, planted};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -190,13 +190,36 @@ impl History {
     /// The row of a key after its change with this version, if the key has changed again since: the row before that
     /// change.
     pub(crate) fn row_after(&self, key: &[u8], version: Version) -> Option<Option<RowRef<'_>>> {
-        let from = (Key::from(key), version);
-        let (next_key, next) = self.by_key.range((Excluded(from), Unbounded)).next()?;
-        if **next_key != *key {
-            return None;
-        }
-        let before = self.changes.get(&(*next, Arc::clone(next_key)))?;
-        Some(before.as_ref().map(PackedRow::row))
+        self.before_next(Key::from(key), version).map(|row| row.map(PackedRow::row))
+    }
+
+    fn before_next(&self, key: Key, version: Version) -> Option<Option<&PackedRow>> {
+        let from = (key, version);
+        let (_, next) = self.by_key.range((Excluded(&from), Unbounded)).next().filter(|(next, _)| *next == from.0)?;
+        self.changes.get(&(*next, from.0)).map(Option::as_ref)
+    }
+
+    /// The keys of a span that have changes here, in order, each with what [`Self::row_after`] says for the time `at`. A key
+    /// takes the same time however often it has changed.
+    pub(crate) fn keys_at<'a>(
+        &'a self,
+        span: &'a Span,
+        at: Version,
+        reverse: bool,
+    ) -> impl Iterator<Item = (&'a [u8], Option<Option<&'a PackedRow>>)> {
+        let mut edge = match reverse {
+            true => span.end.as_deref().map_or(Unbounded, |end| Excluded((Key::from(end), 0))),
+            false => Included((Key::from(&*span.start), 0)),
+        };
+        std::iter::from_fn(move || {
+            let next = match reverse {
+                true => self.by_key.range((Unbounded, edge.as_ref())).next_back(),
+                false => self.by_key.range((edge.as_ref(), Unbounded)).next(),
+            };
+            let (key, _) = next.filter(|(key, _)| span.contains(key))?;
+            edge = Excluded((Arc::clone(key), if reverse { 0 } else { Version::MAX }));
+            Some((&**key, self.before_next(Arc::clone(key), at)))
+        })
     }
 
     /// Removes the changes at positions from `at` on, and returns them as a history of their own.

@@ -270,10 +270,10 @@ fn nothing_is_remembered_without_a_hold() {
     log.single(put("a", "1"));
     let after = Position::after(log.store.last_version());
     let read = |log: &Log| changes(&log.store, &Span::all(), after.clone(), 9).map(|seen| seen.len());
-    assert_eq!((read(&log), log.store.is_held(HOLD)), (Err(NoChanges::NotHeld), false));
+    assert_eq!((read(&log), log.store.hold(HOLD).is_some()), (Err(NoChanges::NotHeld), false));
     log.op(hold(60_000)).unwrap();
     log.single(put("a", "2"));
-    assert_eq!((read(&log), log.store.is_held(HOLD)), (Ok(1), true));
+    assert_eq!((read(&log), log.store.hold(HOLD).is_some()), (Ok(1), true));
     log.op(Op::Hold { id: 8, hold: Hold { window_ms: 1 } }).unwrap();
     log.op(Op::Release { id: HOLD }).unwrap();
     assert_eq!(read(&log), Ok(1), "there is another hold");

@@ -5,6 +5,7 @@ mod expiry;
 mod history;
 mod model;
 mod parts;
+mod past;
 mod scan;
 mod session;
 mod snapshot;

@@ -53,7 +53,7 @@ impl Model {
                 }
                 Ok(effect)
             }
-            Op::Hold { .. } | Op::Release { .. } => Ok(Effect::Done),
+            Op::Hold { .. } | Op::Release { .. } | Op::Close { .. } => Ok(Effect::Done),
         };
         if let Some(id) = id {
             self.answers.insert(id, answer.clone());

@@ -130,6 +130,16 @@ impl State {
         placer
     }
 
+    pub(super) fn set_history(&mut self, id: KeyspaceId, history_ms: u64, change: &mut ChangedIds) -> Reply {
+        let changed = self.map.keyspaces().contains_key(&id) && self.map.history_ms(id) != history_ms;
+        if changed {
+            self.map.history_ms.insert(id.0, history_ms);
+            self.map.history_ms.retain(|_, ms| *ms > 0);
+            change.keyspaces.insert(id);
+        }
+        Reply::Reported { changed }
+    }
+
     pub(super) fn drop_keyspace(&mut self, name: &str, change: &mut ChangedIds) -> Answer {
         limits::check_name(name)?;
         if name == limits::DEFAULT_KEYSPACE {

@@ -191,6 +191,7 @@ impl State {
                 }
                 Ok(Reply::Reported { changed: change.settings })
             }
+            Command::SetHistory { keyspace, history_ms } => Ok(self.set_history(keyspace, history_ms, &mut change)),
             Command::SetUser(asked) => self.set_user(asked, &mut change),
         };
         assert!(answer.is_ok() || change.len() == 0, "a refused command changes nothing");
@@ -227,6 +228,7 @@ impl State {
             feature_level: self.map.feature_level(),
             users: all.users.then(|| Arc::clone(self.map.users())),
             requires_tls: self.map.requires_tls(),
+            history_ms: self.map.history_ms.clone(),
         })
     }
 
@@ -243,7 +245,13 @@ impl State {
             return format3;
         }
         let (feature_level, requires_tls) = (feature_level.number(), self.map.requires_tls());
-        codec::encode_message(&StateMessage { format3, feature_level, requires_tls, users })
+        codec::encode_message(&StateMessage {
+            format3,
+            feature_level,
+            requires_tls,
+            users,
+            history_ms: self.map.history_ms.clone(),
+        })
     }
 
     /// Reads what [`State::encode`] wrote, and checks it. The history is empty.
@@ -259,6 +267,7 @@ impl State {
         if let Some(message) = message {
             full.feature_level = Level::from_number(message.feature_level);
             full.requires_tls = message.requires_tls;
+            full.history_ms = message.history_ms;
             full.users = message.users.map(|users| Arc::new(Users::of_message(users)));
         }
         let wrong = |why: String| DecodeError { what: WHAT, why };

@@ -33,6 +33,7 @@ pub mod leases;
 pub mod levels;
 pub mod linear;
 mod ops;
+pub mod past;
 pub mod replicas;
 pub mod rows;
 mod search;
@@ -96,7 +97,8 @@ pub const VIOLATIONS_MAX: usize = 20;
 pub type Checker = (&'static str, fn(&History<'_>) -> CheckResult);
 
 /// Names of the workloads that have checkers.
-pub const WORKLOADS: &[&str] = &["register", "levels", "counter", "rows", "bank", "transactions", "leases", "watch"];
+pub const WORKLOADS: &[&str] =
+    &["register", "levels", "counter", "rows", "bank", "transactions", "leases", "watch", "history"];
 
 /// Returns the checkers that apply to a history of a workload. For an unknown workload, that is only
 /// [`format`](mod@format).
@@ -123,6 +125,10 @@ pub fn checkers(workload: &str, events: &[Event]) -> Vec<Checker> {
         "bank" => checkers.push(("bank", bank::check)),
         "transactions" => checkers.push(("cycles", cycles::check)),
         "leases" => checkers.push(("leases", leases::check)),
+        "history" => checkers.extend([
+            ("history", past::check_snapshots as fn(&History<'_>) -> CheckResult),
+            ("backup", past::check_backups),
+        ]),
         "watch" => {
             checkers.extend([("linear", linear::check as fn(&History<'_>) -> CheckResult), ("watch", watch::check)])
         }
@@ -153,6 +159,8 @@ pub fn infer_workload(events: &[Event]) -> Option<&'static str> {
     let has = |f: &str| clients().any(|event| event.f == f);
     if has("txn") {
         Some("transactions")
+    } else if has("snapshot") {
+        Some("history")
     } else if has("lease") {
         Some("leases")
     } else if has("batch") {

@@ -207,6 +207,23 @@ impl Client {
         event
     }
 
+    /// Records an operation `f` that only reads, and whose result `read` returns.
+    pub(crate) async fn observe(&mut self, f: &str, read: impl Future<Output = Result<Json, Error>>) {
+        let mut event = Event::new(self.process, Kind::Invoke, f);
+        self.recorder.invoke(event.clone());
+        match read.await {
+            Ok(value) => (event.kind, event.value) = (Kind::Ok, value),
+            Err(error) => fail_read(&mut event, &error),
+        }
+        self.recorder.complete(event);
+    }
+
+    /// A random gateway.
+    pub(crate) fn any_gateway(&mut self) -> Arc<dyn Gateway> {
+        let index = self.draw_gateway();
+        Arc::clone(&self.gateways[index])
+    }
+
     fn draw_gateway(&mut self) -> usize {
         self.rng.random_range(0..self.gateways.len())
     }

@@ -16,6 +16,7 @@
 mod bank;
 mod client;
 mod leases;
+mod past;
 mod registers;
 mod rows;
 mod summary;
@@ -86,11 +87,13 @@ pub enum Workload {
     Leases,
     /// Writes of single rows, while some clients watch all rows.
     Watch,
+    /// Writes and deletions beside snapshots and backups.
+    History,
 }
 
 impl Workload {
     /// Every workload.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Register,
         Self::Levels,
         Self::Counter,
@@ -99,12 +102,13 @@ impl Workload {
         Self::Transactions,
         Self::Leases,
         Self::Watch,
+        Self::History,
     ];
 
     /// Whether it does nothing before nodes of the first release have left the cluster, and the upgrade is final.
     #[must_use]
     pub const fn needs_upgrade(self) -> bool {
-        matches!(self, Self::Transactions | Self::Leases | Self::Watch)
+        matches!(self, Self::Transactions | Self::Leases | Self::Watch | Self::History)
     }
 
     /// Whether all keys have to stay in one partition, which must not be split.
@@ -125,6 +129,7 @@ impl Workload {
             Self::Transactions => "transactions",
             Self::Leases => "leases",
             Self::Watch => "watch",
+            Self::History => "history",
         }
     }
 
@@ -147,7 +152,9 @@ impl Workload {
             ],
             Self::Counter => vec![of(Mode::Linearizable)],
             Self::Rows => vec![of(Mode::Linearizable), of(Mode::Linearizable), bounded(500), of(Mode::Eventual)],
-            Self::Bank | Self::Transactions | Self::Leases | Self::Watch => vec![of(Mode::Linearizable)],
+            Self::Bank | Self::Transactions | Self::Leases | Self::Watch | Self::History => {
+                vec![of(Mode::Linearizable)]
+            }
         }
     }
 }
@@ -197,6 +204,8 @@ pub struct Settings {
     pub drop_replies: f64,
     /// The seed of all random choices.
     pub seed: u64,
+    /// The folder for the backups of the workload `history`. `None`: they stay in memory.
+    pub backups: Option<String>,
 }
 
 impl Settings {
@@ -213,6 +222,7 @@ impl Settings {
                 Workload::Rows => 400,
                 Workload::Bank | Workload::Transactions | Workload::Watch => 6,
                 Workload::Leases => 20,
+                Workload::History => 48,
             },
             ops_per_key_max: 500,
             pause: Duration::from_millis(2)..=Duration::from_millis(40),
@@ -221,6 +231,7 @@ impl Settings {
             page_rows: 1..=50,
             drop_replies: if workload == Workload::Counter { 0.2 } else { 0.02 },
             seed,
+            backups: None,
         }
     }
 }
@@ -240,6 +251,7 @@ enum Shared {
     Transactions(Lists),
     Leases(Leases),
     Watched(Watched),
+    Past(past::Past),
 }
 
 impl Shared {
@@ -251,6 +263,7 @@ impl Shared {
             Workload::Transactions => Self::Transactions(Lists::new(settings.keys)),
             Workload::Leases => Self::Leases(Leases::default()),
             Workload::Watch => Self::Watched(Watched::new(settings)),
+            Workload::History => Self::Past(past::Past::new(settings)),
         }
     }
 
@@ -263,6 +276,7 @@ impl Shared {
             Self::Transactions(lists) => lists.step(client).await,
             Self::Leases(leases) => leases.step(client).await,
             Self::Watched(watched) => watched.step(client).await,
+            Self::Past(past) => past.step(client).await,
         }
     }
 }
@@ -392,14 +406,14 @@ fn plan_final_reads(settings: &Settings, gateways: usize, recorder: &Recorder) -
     for (n, key) in keys.into_iter().enumerate() {
         let read = Op::Read { key, mode };
         match settings.workload {
-            Workload::Rows | Workload::Leases => plan.push((n % gateways, read)),
+            Workload::Rows | Workload::Leases | Workload::History => plan.push((n % gateways, read)),
             _ => plan.extend((0..gateways).map(|gateway| (gateway, read.clone()))),
         }
     }
     let ranges = match settings.workload {
         Workload::Rows => rows::split_range(FINAL_SCANS),
         Workload::Bank => vec![bank::range()],
-        Workload::Register | Workload::Levels | Workload::Counter => Vec::new(),
+        Workload::Register | Workload::Levels | Workload::Counter | Workload::History => Vec::new(),
         Workload::Transactions | Workload::Leases | Workload::Watch => Vec::new(),
     };
     for (from, to) in ranges {

@@ -55,6 +55,8 @@ pub enum Rows<'a> {
     Items(&'a [v1::BatchItem]),
     /// The rows in the range, or those with the prefix if that is not empty.
     Range(&'a Option<v1::KeyRange>, &'a [u8]),
+    /// All rows of these keyspaces.
+    Keyspaces(&'a [String]),
     /// The rows that a transaction checks, and those that it writes.
     Transaction(&'a v1::TransactRequest),
 }
@@ -137,6 +139,9 @@ impl Op {
             Rows::Items(items) => items.iter().find_map(|item| own(Keys::One(key_of_item(item)?))),
             Rows::Range(range, prefix) if is_routed || prefix.is_empty() => own(Keys::Range(range.as_ref())),
             Rows::Range(_, prefix) => own(Keys::Prefix(prefix)),
+            Rows::Keyspaces(names) => {
+                names.iter().find_map(|name| wanted(keyspace_name(name), Keys::Range(None), is_write))
+            }
             Rows::Transaction(v1::TransactRequest { checks, ranges, writes, session: _ }) => {
                 let checks = checks.iter().map(|check| (&check.keyspace, Keys::One(&check.key), false));
                 let ranges = ranges.iter().map(|check| {

@@ -49,6 +49,8 @@ table! {
         Count(v1::CountRequest) = 19,
         /// Opens a write session.
         OpenSession(v1::OpenSessionRequest) = 20,
+        /// Finds the time of a snapshot.
+        Snapshot(v1::SnapshotRequest) = 21,
     }
     // Release 0.2 sends these inside the messages of other operations.
     wrapped {
@@ -82,6 +84,8 @@ table! {
         Count(v1::CountReply) = 16,
         /// A new write session.
         OpenSession(v1::OpenSessionReply) = 17,
+        /// The time of a snapshot.
+        Snapshot(v1::SnapshotReply) = 18,
     }
     wrapped {
         /// The result of [`Op::Transact`].
@@ -109,6 +113,12 @@ impl Op {
             Self::Scan(op) => ("Scan", &op.keyspace, Read(&op.options), Rows::Range(&op.range, &op.prefix)),
             Self::Count(op) => ("Count", &op.keyspace, Read(&op.options), Rows::Range(&op.range, &op.prefix)),
             Self::OpenSession(_) => ("OpenSession", "", Read(&None), Rows::None),
+            Self::Snapshot(op) => (
+                "Snapshot",
+                op.keyspaces.first().map_or("", String::as_str),
+                Read(&None),
+                Rows::Keyspaces(&op.keyspaces),
+            ),
             Self::Transact(op) => ("Transact", &op.keyspace, Write, Rows::Transaction(&op.request)),
             Self::Verify(op) => ("Transact", &op.keyspace, Read(&op.options), Rows::Transaction(&op.request)),
             Self::Watch(op) => ("Scan", &op.keyspace, Read(&None), Rows::Range(&op.range, &op.prefix)),
@@ -144,7 +154,7 @@ impl Op {
             Self::Write(op) => ModeMut::Write(&mut op.session),
             Self::DeleteRange(op) => ModeMut::Write(&mut op.session),
             Self::Transact(op) => ModeMut::Write(&mut op.request.session),
-            Self::OpenSession(_) | Self::Watch(_) => ModeMut::Neither,
+            Self::OpenSession(_) | Self::Snapshot(_) | Self::Watch(_) => ModeMut::Neither,
         }
     }
 }

@@ -73,7 +73,7 @@ fn check_form(events: &[Event]) {
 
 #[tokio::test(start_paused = true)]
 async fn histories_are_well_formed_and_can_be_written_and_read() {
-    for workload in Workload::ALL {
+    for workload in modelled() {
         let (events, _) = run(workload, 1, Defect::None).await;
         check_form(&events);
         let mut file = Vec::new();
@@ -84,7 +84,7 @@ async fn histories_are_well_formed_and_can_be_written_and_read() {
 
 #[tokio::test(start_paused = true)]
 async fn histories_are_equal_only_for_equal_seeds() {
-    for workload in Workload::ALL {
+    for workload in modelled() {
         let first = run(workload, 7, Defect::None).await;
         assert!(first == run(workload, 7, Defect::None).await, "{workload}");
         assert!(first.0 != run(workload, 8, Defect::None).await.0, "{workload}");
@@ -94,7 +94,7 @@ async fn histories_are_equal_only_for_equal_seeds() {
 #[tokio::test(start_paused = true)]
 async fn every_workload_has_many_successful_operations_of_its_kind() {
     let mut all = Summary::default();
-    for workload in Workload::ALL {
+    for workload in modelled() {
         let (events, sum) = run(workload, 3, Defect::None).await;
         if workload == Workload::Leases {
             assert!(sum.ok_of("lease") > 40 && sum.ok_of("write") > 20 && sum.ok_of("read") > 100, "{sum:?}");
@@ -110,6 +110,7 @@ async fn every_workload_has_many_successful_operations_of_its_kind() {
             Workload::Transactions => "txn",
             Workload::Leases => "lease",
             Workload::Watch => "watch",
+            Workload::History => "snapshot",
         };
         assert!(sum.ok_of(f) > 100, "{workload}: {sum:?}");
         all.join(&sum);
@@ -192,7 +193,7 @@ async fn failed_checkers(workload: Workload, seed: u64, defect: Defect) -> BTree
 
 #[tokio::test(start_paused = true)]
 async fn no_checker_fails_with_a_correct_store() {
-    for workload in Workload::ALL {
+    for workload in modelled() {
         for seed in 1..=3 {
             assert_eq!(failed_checkers(workload, seed, Defect::None).await, BTreeSet::new(), "{workload} {seed}");
         }
@@ -232,4 +233,9 @@ async fn every_defect_is_found_by_every_workload_that_can_notice_it() {
         let failed = failed_checkers(*workload, 1, *defect).await;
         assert!(checkers.iter().all(|name| failed.contains(*name)), "{workload} {defect:?}: only {failed:?}");
     }
+}
+
+/// The model has no past. Planted bugs of the simulation test the workload `history` and its checkers.
+fn modelled() -> impl Iterator<Item = Workload> {
+    Workload::ALL.into_iter().filter(|workload| *workload != Workload::History)
 }

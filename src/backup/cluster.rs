@@ -1,0 +1,102 @@
+//! What a backup needs of a cluster, and how the client library provides it.
+
+use super::manifest::{Binary, Shape};
+use futures_util::future::BoxFuture;
+use meridian_base::{
+    error::{Error, ErrorKind, Outcome, Reason},
+    key::VERSION_COUNTER_BITS,
+};
+use meridian_client::Client;
+use meridian_proto::{
+    op::{Answer, Op},
+    v1,
+};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+
+/// A cluster whose rows are copied. The simulation has its own.
+pub trait Cluster: Send + Sync {
+    /// Executes an operation.
+    fn execute(&self, op: Op) -> BoxFuture<'_, Result<Answer, Error>>;
+
+    /// The id of the cluster, and the keyspaces that the user sees.
+    fn describe(&self) -> BoxFuture<'_, Result<(String, Vec<Shape>), Error>>;
+}
+
+/// The time of the cluster in milliseconds since 1970. The clock of this machine may be wrong.
+pub(crate) async fn now_ms(cluster: &dyn Cluster) -> Result<u64, Error> {
+    match cluster.execute(Op::OpenSession(v1::OpenSessionRequest {})).await? {
+        Answer::OpenSession(session) => Ok(session.opened >> VERSION_COUNTER_BITS),
+        _ => Err(mismatched()),
+    }
+}
+
+pub(crate) fn mismatched() -> Error {
+    Error::new(Reason::Internal, "an answer does not match its request")
+}
+
+/// A cluster that is reached with the client library.
+#[derive(Clone, Debug)]
+pub struct Connected {
+    /// The connection.
+    pub client: Client,
+    /// Most time for one request.
+    pub deadline: Duration,
+    /// How long a request is repeated while the cluster is busy, elects a leader or does not answer.
+    pub patience: Duration,
+}
+
+impl Connected {
+    /// Repeats an attempt after errors that may pass, with growing pauses. So an overloaded cluster slows the command down.
+    pub(crate) async fn insist<T, E: Into<Error>, F: Future<Output = Result<T, E>>>(
+        &self,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, Error> {
+        let (until, mut pause) = (Instant::now() + self.patience, PAUSE_MIN);
+        loop {
+            let error = match attempt().await.map_err(Into::into) {
+                Ok(done) => return Ok(done),
+                Err(error) => error,
+            };
+            let may_pass = error.is_retryable()
+                || error.outcome == Some(Outcome::Unknown)
+                || matches!(error.kind(), ErrorKind::DeadlineExceeded | ErrorKind::SessionExpired);
+            if !may_pass || Instant::now() >= until {
+                return Err(error);
+            }
+            sleep(pause.max(Duration::from_millis(error.retry_after_ms.into())).min(PAUSE_MAX)).await;
+            pause = (pause * 2).min(PAUSE_MAX);
+        }
+    }
+}
+
+impl Cluster for Connected {
+    fn execute(&self, op: Op) -> BoxFuture<'_, Result<Answer, Error>> {
+        Box::pin(self.insist(move || self.client.run(op.clone(), self.deadline)))
+    }
+
+    fn describe(&self) -> BoxFuture<'_, Result<(String, Vec<Shape>), Error>> {
+        Box::pin(async move {
+            let admin = self.client.admin();
+            let keyspaces = self.insist(|| admin.keyspaces()).await?;
+            let map = self.client.router().routing().map();
+            let shape = |keyspace: v1::Keyspace| Shape {
+                id: keyspace.id,
+                integers_below: (keyspace.keys() == v1::KeyKind::Integer).then_some(keyspace.max),
+                is_hashed: keyspace.layout() == v1::Layout::Hashed,
+                replicas: keyspace.replicas,
+                history_ms: keyspace.history_ms,
+                split_at: map
+                    .partitions_of(meridian_base::key::KeyspaceId(keyspace.id))
+                    .skip(1)
+                    .map(|partition| Binary(partition.span.start.clone()))
+                    .collect(),
+                name: keyspace.name,
+            };
+            Ok((map.cluster_id().to_owned(), keyspaces.into_iter().map(shape).collect()))
+        })
+    }
+}

@@ -1,0 +1,44 @@
+//! Backups: copies of all rows as they were at one moment, in a folder or an object store.
+//!
+//! Nodes know nothing of backups. This crate reads and writes rows as any client does ([`Cluster`]).
+//!
+//! A backup has a stack of *layers* for each keyspace. The lowest has all rows, and each of the others a difference: what
+//! has changed since the time of the layer below. An incremental backup puts new layers on those of the backup before.
+//!
+//! | module | job |
+//! |---|---|
+//! | `target` | the folder or bucket |
+//! | `key`, `manifest`, `file` | the format: encryption, the description of a backup, files of rows |
+//! | `series` | the backups in a target: lists them, and removes old ones |
+//! | `create` | copies layers until one has a single moment |
+//! | `merge` | reads the layers of a keyspace together, and returns its rows |
+//! | `restore` | writes these rows to a cluster |
+//!
+//! Invariants:
+//! * a backup counts only when it has its manifest, which is written after all its files and never replaced;
+//! * no row of a file is used before the file's checksum was compared with the manifest;
+//! * a target holds the backups of one cluster and one choice of keyspaces. So the backup of a new, empty cluster never hides
+//!   or removes that of the lost one.
+
+mod cluster;
+mod create;
+mod error;
+mod file;
+mod key;
+mod manifest;
+mod merge;
+mod progress;
+mod restore;
+mod series;
+mod target;
+
+pub use cluster::{Cluster, Connected};
+pub use create::{CreateOptions, create};
+pub use error::BackupError;
+pub use key::Key;
+pub use manifest::{Manifest, SavedKeyspace, Shape, Summary};
+pub use merge::Rows;
+pub use progress::Progress;
+pub use restore::{RestoreOptions, Restored, restore, restore_users};
+pub use series::Series;
+pub use target::Target;

@@ -1,0 +1,112 @@
+//! Reads the layers of a keyspace side by side, and returns the rows that it had at the time of the backup.
+//!
+//! All layers are in the order of their keys. Each step takes the keys up to the nearest end of a page, and applies the
+//! layers to them from the bottom up. So only one file of each layer is in memory.
+
+use super::{
+    BackupError, Key, SavedKeyspace, Target,
+    file::{FileReader, Page},
+    manifest::DataFile,
+};
+use bytes::Bytes;
+use meridian_base::key::{Span, Tokens, Version, token};
+use meridian_proto::v1::Row;
+
+/// The rows of one keyspace in a backup, in the order of their keys.
+#[derive(Debug)]
+pub struct Rows<'a> {
+    target: &'a Target,
+    key: Option<&'a Key>,
+    layers: Vec<Cursor<'a>>,
+    /// The keys that were not returned yet. `None` at the end.
+    rest: Option<Span>,
+}
+
+/// How far one layer was read.
+#[derive(Debug)]
+struct Cursor<'a> {
+    since: Version,
+    files: std::slice::Iter<'a, DataFile>,
+    file: FileReader,
+    page: Page,
+}
+
+impl<'a> Rows<'a> {
+    /// Begins to read the rows in `span`. Files outside of it are not fetched.
+    #[must_use]
+    pub fn new(target: &'a Target, key: Option<&'a Key>, keyspace: &'a SavedKeyspace, span: Span) -> Self {
+        let layers = keyspace.layers.iter().map(|layer| Cursor {
+            since: layer.since,
+            files: layer.files.iter(),
+            file: FileReader::default(),
+            page: Page { end: Some(Bytes::new()), ..Page::default() },
+        });
+        Self { target, key, layers: layers.collect(), rest: Some(span) }
+    }
+
+    /// The next rows, which can be none. `None` at the end.
+    ///
+    /// # Errors
+    /// When a file is missing or damaged, or the target fails.
+    pub async fn next(&mut self) -> Result<Option<Vec<Row>>, BackupError> {
+        let Some(rest) = self.rest.clone().filter(|rest| !rest.is_empty()) else { return Ok(None) };
+        for layer in &mut self.layers {
+            layer.seek(self.target, self.key, &rest.start).await?;
+        }
+        let end = self.layers.iter().filter_map(|layer| layer.page.end.clone()).chain(rest.end.clone()).min();
+        let step = Span { start: rest.start, end: end.clone() };
+        self.rest = end.map(|start| Span { start, end: rest.end });
+        Ok(Some(self.layers.iter().fold(Vec::new(), |below, layer| layer.apply(below, &step))))
+    }
+}
+
+impl Cursor<'_> {
+    /// Goes on to the page that has this key.
+    async fn seek(&mut self, target: &Target, key: Option<&Key>, at: &Bytes) -> Result<(), BackupError> {
+        while self.page.end.as_ref().is_some_and(|end| end <= at) {
+            if let Some(page) = self.file.next_page()? {
+                self.page = page;
+                continue;
+            }
+            let file = self.files.find(|file| file.end.as_ref().is_none_or(|end| end.0 > at));
+            let file =
+                file.ok_or_else(|| BackupError::damaged("the manifest", "the files of a keyspace end too early"))?;
+            self.file = FileReader::new(file, target.get(&file.path()).await?, key)?;
+        }
+        Ok(())
+    }
+
+    /// Applies this layer to the rows that those below it have in `step`.
+    fn apply(&self, below: Vec<Row>, step: &Span) -> Vec<Row> {
+        let own = &self.page.rows[within(&self.page.rows, step)];
+        let mut is_listed = vec![false; below.len()];
+        let mut row_tokens = vec![None; below.len()];
+        for (span, tokens) in &self.page.listed {
+            for at in within(&below, span) {
+                let mut token = || *row_tokens[at].get_or_insert_with(|| token(&below[at].key));
+                is_listed[at] |= *tokens == Tokens::ALL || (tokens.first..=tokens.last).contains(&token());
+            }
+        }
+        let mut rows = Vec::with_capacity(below.len() + own.len());
+        let mut below = below.into_iter().zip(is_listed).peekable();
+        // A row that this layer does not name stays, unless the layer lists all keys around it.
+        let staying = |(row, is_listed): (Row, bool)| (!is_listed).then_some(row);
+        for row in own {
+            rows.extend(std::iter::from_fn(|| below.next_if(|(old, _)| old.key < row.key)).filter_map(staying));
+            let old = below.next_if(|(old, _)| old.key == row.key);
+            rows.extend(match row.version > self.since {
+                true => Some(row.clone()),
+                false => old.map(|(old, _)| Row { expires: row.expires, lease: row.lease, ..old }),
+            });
+        }
+        rows.extend(below.filter_map(staying));
+        rows
+    }
+}
+
+/// The positions of the rows whose keys lie in a span.
+fn within(rows: &[Row], span: &Span) -> std::ops::Range<usize> {
+    let before = |key: &Bytes| rows.partition_point(|row| row.key < key);
+    let start = before(&span.start);
+    start..span.end.as_ref().map_or(rows.len(), before).max(start)
+}

@@ -1,0 +1,107 @@
+//! The options and the output that several commands about backups share.
+
+use crate::{failure::Failure, load::patience, options::Options, past, remote::Remote, row_end::utc_text};
+use clap::Args;
+use meridian_backup::{BackupError, Connected, Key, Manifest, Series, Summary, Target};
+use meridian_client::Time;
+use meridian_node::config::units;
+use serde_json::{Value, json};
+use std::{path::PathBuf, time::Duration};
+
+/// Where backups are, and their key.
+#[derive(Args, Debug)]
+pub(super) struct Place {
+    /// A folder, or s3://BUCKET/PATH with the credentials in AWS_* (see docs/backup.md)
+    pub(super) target: String,
+    /// File with the key that encrypts the backups, made by `openssl rand -hex 32`
+    #[arg(long, value_name = "FILE")]
+    key: Option<PathBuf>,
+}
+
+impl Place {
+    pub(super) fn key(&self) -> Result<Option<Key>, BackupError> {
+        self.key.as_deref().map(Key::read).transpose()
+    }
+}
+
+/// One of the backups in a target.
+#[derive(Args, Debug)]
+pub struct Choice {
+    #[command(flatten)]
+    place: Place,
+    /// The last backup up to this time, such as 2026-12-23T06:00:00Z or -2h; by default the newest
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = past::time)]
+    at: Option<Time>,
+    /// The backup with this id, as `meridian backup list` prints it
+    #[arg(long, conflicts_with = "at")]
+    id: Option<String>,
+}
+
+impl Choice {
+    pub(super) async fn open(&self) -> Result<(Target, Manifest, Option<Key>), BackupError> {
+        let (key, target) = (self.place.key()?, Target::open(&self.place.target, false)?);
+        let series = Series::read(&target).await?;
+        let id = match &self.id {
+            Some(id) => id,
+            None => &series.newest(self.at.map(Time::unix_ms))?.id,
+        };
+        let manifest = series.open(&target, id, key.as_ref()).await?;
+        Ok((target, manifest, key))
+    }
+}
+
+/// How hard a command presses the cluster.
+#[derive(Args, Debug)]
+pub(super) struct Effort {
+    /// Most bytes of rows per second, such as 100MB/s or 20MiB/s
+    #[arg(long, value_parser = rate)]
+    pub(super) rate: Option<u64>,
+    /// How long to repeat a request while the cluster is busy, or a partition does not answer
+    #[arg(long, value_name = "DURATION", value_parser = patience, default_value = "1m")]
+    patience: Duration,
+}
+
+impl Effort {
+    pub(super) async fn connect(&self, options: &Options) -> Result<Connected, Failure> {
+        let client = Remote::connect(options).await?.client().clone();
+        Ok(Connected { client, deadline: options.deadline, patience: self.patience })
+    }
+}
+
+fn rate(text: &str) -> Result<u64, String> {
+    let size = text.trim().trim_end_matches("/s").to_ascii_uppercase();
+    let decimal = [("KB", 1_000), ("MB", 1_000_000), ("GB", 1_000_000_000)];
+    let decimal = decimal
+        .iter()
+        .find_map(|(unit, factor)| size.strip_suffix(unit)?.trim().parse::<u64>().ok()?.checked_mul(*factor));
+    let rate = decimal.or_else(|| units::bytes(&size).ok()).filter(|rate| *rate >= 1_000);
+    rate.ok_or_else(|| "write a rate such as 100MB/s, and at least 1KB/s".to_owned())
+}
+
+/// The keyspaces that `--keyspace` names; none for all. `MERIDIAN_KEYSPACE` does not count: a variable that was set for other
+/// commands must not make a backup smaller.
+pub(super) fn keyspaces(options: &Options) -> Vec<String> {
+    options.keyspace.split(',').filter(|_| options.given.keyspace).map(|name| name.trim().to_owned()).collect()
+}
+
+pub(super) fn kind_of(backup: &Summary) -> &'static str {
+    if backup.full == backup.id { "full" } else { "incremental" }
+}
+
+pub(super) fn json_of(backup: &Summary) -> Value {
+    json!({
+        "id": backup.id, "kind": kind_of(backup), "full": backup.full, "time": utc_text(backup.time_ms),
+        "version": backup.version.to_string(), "rows": backup.rows, "bytes": backup.bytes, "encrypted": backup.key.is_some(),
+    })
+}
+
+impl From<BackupError> for Failure {
+    fn from(error: BackupError) -> Self {
+        match error {
+            BackupError::Cluster(error) => Self::Api(error),
+            BackupError::Usage(text) => Self::Usage(format!("error: {text}")),
+            BackupError::NotFound(text) => Self::NotFound(format!("not found: {text}")),
+            BackupError::Store(_) | BackupError::Damaged { .. } => Self::Other(error.into()),
+        }
+    }
+}

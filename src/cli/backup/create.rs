@@ -1,0 +1,115 @@
+//! `meridian backup create`.
+
+use super::{
+    common::{Effort, Place, json_of, keyspaces, kind_of},
+    running,
+};
+use crate::{
+    failure::Failure,
+    options::{Format, Options},
+    output::Output,
+    output_file::OutputFile,
+    past,
+};
+use anyhow::Context as _;
+use clap::Args;
+use indicatif::{HumanBytes, HumanCount};
+use meridian_backup::{BackupError, CreateOptions, Progress, Series, Target};
+use meridian_client::Time;
+use meridian_telemetry::BACKUP_NEWEST_SECONDS;
+use serde_json::json;
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
+
+/// Make a backup.
+#[derive(Args, Debug)]
+pub struct Create {
+    #[command(flatten)]
+    place: Place,
+    /// Make a full backup if the last one is older than this
+    #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = past::duration_ms)]
+    full_every: u64,
+    /// Make a full backup now
+    #[arg(long)]
+    full: bool,
+    /// Afterwards remove the backups that are older than this, such as 30d, unless a younger one builds on them
+    #[arg(long, value_name = "DURATION", value_parser = keep)]
+    keep: Option<u64>,
+    /// Copy the rows as they were at this time, such as -5m; the history must reach back to it
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = past::time, conflicts_with_all = ["keep", "metrics_file"])]
+    at: Option<Time>,
+    /// Also copy users, with their grants and the hashes of their tokens; needs the right admin on everything
+    #[arg(long)]
+    users: bool,
+    /// Write the time of the backup to this file, for the textfile collector of Prometheus' node exporter
+    #[arg(long, value_name = "FILE")]
+    metrics_file: Option<PathBuf>,
+    #[command(flatten)]
+    effort: Effort,
+}
+
+fn keep(text: &str) -> Result<u64, String> {
+    Some(past::duration_ms(text)?)
+        .filter(|ms| *ms > 0)
+        .ok_or_else(|| "to keep all backups, leave out --keep".to_owned())
+}
+
+pub(super) async fn create(args: &Create, options: &Options, output: &mut Output) -> Result<(), Failure> {
+    let (key, cluster) = (args.place.key()?, args.effort.connect(options).await?);
+    let users = if args.users { Some(cluster.client.admin().users().await.map_err(BackupError::from)?) } else { None };
+    let full_every_ms = if args.full { 0 } else { args.full_every };
+    let asked = CreateOptions {
+        keyspaces: keyspaces(options),
+        full_every_ms,
+        at: args.at,
+        key,
+        users,
+        rate: args.effort.rate,
+        ..CreateOptions::default()
+    };
+    let (target, progress) = (Target::open(&args.place.target, true)?, Progress::default());
+    let work = meridian_backup::create(&cluster, &target, &asked, &progress);
+    let manifest = running::show(&progress, "the same command continues", work).await?;
+    let backup = &manifest.summary;
+    let names: Vec<&str> = manifest.keyspaces().iter().map(|saved| &*saved.shape.name).collect();
+    match output.format {
+        Format::Json => {
+            let mut object = json_of(backup);
+            object["keyspaces"] = json!(names);
+            output.json(&object)?;
+        }
+        Format::Plain => output.line(&backup.id)?,
+        Format::Table => {
+            let (rows, bytes) = (HumanCount(backup.rows), HumanBytes(backup.bytes));
+            output.line(&format!(
+                "{} backup {} of {}: {rows} rows copied, {bytes}",
+                kind_of(backup),
+                backup.id,
+                names.join(", ")
+            ))?;
+        }
+    }
+    output.flush()?;
+    if let Some(path) = &args.metrics_file {
+        write_metric(path, &args.place.target, backup.time_ms)
+            .with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    if let Some(keep_ms) = args.keep {
+        let series = Series::read(&target).await?;
+        let removing = series.remove_outdated(&target, keep_ms);
+        for id in running::show(&Progress::default(), "", removing).await? {
+            crate::output::print_message(&format!("removed {id}"));
+        }
+    }
+    Ok(())
+}
+
+fn write_metric(path: &Path, target: &str, time_ms: u64) -> io::Result<()> {
+    let target = target.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+    let mut file = OutputFile::open(path)?;
+    file.line(&format!("# TYPE {BACKUP_NEWEST_SECONDS} gauge"))?;
+    file.line(&format!("{BACKUP_NEWEST_SECONDS}{{target=\"{target}\"}} {}", time_ms / 1_000))?;
+    file.finish()
+}

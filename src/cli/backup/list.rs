@@ -1,0 +1,86 @@
+//! `meridian backup list` and `verify`, which need no cluster.
+
+use super::{
+    common::{Choice, json_of, kind_of},
+    running,
+};
+use crate::{failure::Failure, options::Format, output::Output, past, row_end::utc_text};
+use clap::Args;
+use indicatif::{HumanBytes, HumanCount, HumanDuration};
+use meridian_backup::{Progress, Rows, Series, Target};
+use meridian_base::key::Span;
+use meridian_env::{Clock as _, SystemClock};
+use serde_json::json;
+use std::{collections::BTreeMap, time::Duration};
+
+/// List backups.
+#[derive(Args, Debug)]
+pub struct List {
+    /// A folder, or s3://BUCKET/PATH
+    target: String,
+    /// Exit with code 3 if there is no backup that is younger than this, such as 26h
+    #[arg(long, value_name = "DURATION", value_parser = past::duration_ms)]
+    max_age: Option<u64>,
+}
+
+pub(super) async fn list(args: &List, output: &mut Output) -> Result<(), Failure> {
+    let series = Series::read(&Target::open(&args.target, false)?).await?;
+    let mut lines = BTreeMap::new();
+    for backup in &series.complete {
+        let (rows, bytes) = (HumanCount(backup.rows).to_string(), HumanBytes(backup.bytes).to_string());
+        let kind = format!("{}{}", kind_of(backup), if backup.key.is_some() { ", encrypted" } else { "" });
+        lines.insert(
+            &backup.id,
+            (json_of(backup), vec![backup.id.clone(), kind, utc_text(backup.time_ms), rows, bytes]),
+        );
+    }
+    let others = series
+        .incomplete
+        .iter()
+        .map(|id| (id, "incomplete"))
+        .chain(series.damaged.iter().map(|(id, _)| (id, "damaged")));
+    for (id, kind) in others {
+        lines.insert(id, (json!({ "id": id, "kind": kind }), [id, kind, "", "", ""].map(str::to_owned).to_vec()));
+    }
+    match output.format {
+        Format::Json => lines.values().try_for_each(|(object, _)| output.json(object))?,
+        Format::Plain => series.complete.iter().try_for_each(|backup| output.line(&backup.id))?,
+        Format::Table => output
+            .table(&["ID", "KIND", "TIME", "ROWS", "SIZE"], lines.into_values().map(|(_, line)| line).collect())?,
+    }
+    let Some(max_age_ms) = args.max_age else { return Ok(()) };
+    match SystemClock.wall_ms().saturating_sub(series.newest(None)?.time_ms) {
+        age_ms if age_ms <= max_age_ms => Ok(()),
+        age_ms => Err(Failure::NotFound(format!(
+            "too old: the newest backup was made {} ago",
+            HumanDuration(Duration::from_millis(age_ms))
+        ))),
+    }
+}
+
+pub(super) async fn verify(choice: &Choice, output: &mut Output) -> Result<(), Failure> {
+    let ((target, manifest, key), progress) = (choice.open().await?, Progress::default());
+    manifest.keyspaces().iter().for_each(|saved| progress.expect(saved.rows_estimate()));
+    let read = async {
+        let mut counts = BTreeMap::new();
+        for saved in manifest.keyspaces() {
+            let mut rows = Rows::new(&target, key.as_ref(), saved, Span::all());
+            while let Some(rows) = rows.next().await? {
+                *counts.entry(&saved.shape.name).or_insert(0) += rows.len() as u64;
+                progress.add(rows.len(), rows.iter().map(|row| row.key.len() + row.value.len()).sum());
+            }
+        }
+        Ok(counts)
+    };
+    let counts = running::show(&progress, "the rest was not checked", read).await?;
+    let (id, time) = (&manifest.summary.id, utc_text(manifest.summary.time_ms));
+    match output.format {
+        Format::Json => output.json(&json!({ "id": id, "time": time, "rows": counts })),
+        Format::Plain => output.line(id),
+        Format::Table => {
+            let lines = counts.into_iter().map(|(name, rows)| vec![name.clone(), HumanCount(rows).to_string()]);
+            output.table(&["KEYSPACE", "ROWS"], lines.collect())?;
+            output.line(&format!("backup {id} is whole, and has the rows of {time}"))
+        }
+    }
+}

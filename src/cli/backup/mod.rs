@@ -1,0 +1,40 @@
+//! `meridian backup`: makes, lists, checks and restores backups. [`meridian_backup`] does the work.
+
+mod common;
+mod create;
+mod list;
+mod restore;
+mod running;
+
+use super::{failure::Failure, options::Options, output::Output};
+use clap::Subcommand;
+
+/// Commands about backups.
+#[derive(Subcommand, Debug)]
+pub enum Command {
+    /// Copy all rows as they are at one moment; only the changes if there is a recent full backup
+    ///
+    /// It copies all keyspaces, or those of --keyspace A,B. After an interruption, the same command continues.
+    Create(create::Create),
+    /// List the backups, and check the age of the newest
+    List(list::List),
+    /// Read every file of a backup, and compare checksums and numbers of rows; needs no cluster
+    Verify(common::Choice),
+    /// Write the rows of a backup to new or empty keyspaces; never replaces a row
+    ///
+    /// It restores all keyspaces, or those of --keyspace A,B. After an interruption, add --missing.
+    Restore(restore::Restore),
+}
+
+/// Runs `meridian backup`.
+///
+/// # Errors
+/// When the cluster or the target fails, or a backup is missing or damaged.
+pub async fn run(command: &Command, options: &Options, output: &mut Output) -> Result<(), Failure> {
+    match command {
+        Command::Create(args) => create::create(args, options, output).await,
+        Command::List(args) => list::list(args, output).await,
+        Command::Verify(choice) => list::verify(choice, output).await,
+        Command::Restore(args) => restore::restore(args, options, output).await,
+    }
+}

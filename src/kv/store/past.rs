@@ -1,0 +1,228 @@
+//! Reads rows as they were at an earlier time, and the difference between two times.
+//!
+//! The row of a key at time T is the row before its first change after T, or else its current row. The history has these
+//! changes. Where it does not reach back to T, the current rows are still right if none is newer than T and none was
+//! removed since.
+//!
+//! A *difference* since V needs no history, so V can be months old. It has the rows that are newer than V. Removed rows
+//! leave no trace of their own. So where a row may have been removed since V, the difference *lists* all keys that are left.
+//!
+//! The caller makes sure that [`Store::changes_until`] has reached T.
+
+use super::{
+    Store,
+    scan::{Page, SCAN_EXAMINED_MAX, ScanSpec, ScannedRow},
+};
+use crate::{
+    bounds::{NotOwned, Part},
+    table::{Expiry, History, PREFETCH_LINES, PackedRow, RowRef, prefetch_ahead},
+};
+use bytes::Bytes;
+use meridian_base::{
+    key::{Layout, Span, Tokens, Version, successor, token},
+    plant::{Bug, planted},
+};
+use std::cmp::Ordering;
+
+/// A difference decides for this many keys together whether it lists them. About half of a leaf of the tree.
+const LISTED_TOGETHER: usize = if cfg!(test) { 3 } else { 64 };
+
+/// Why rows cannot be read as they were.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum NoRows {
+    /// The keys lie in another partition.
+    NotOwned(NotOwned),
+    /// They may have changed since, and this replica does not remember how.
+    Forgotten,
+}
+
+impl From<NotOwned> for NoRows {
+    fn from(refusal: NotOwned) -> Self {
+        Self::NotOwned(refusal)
+    }
+}
+
+/// A page of rows at a time.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PastPage {
+    /// What the page covers.
+    pub page: Page,
+    /// The time of its rows: the requested one, or the present if the replica does not remember that far back.
+    pub at: Version,
+    /// In a difference: the spans in which it lists all keys, in order.
+    pub listed: Vec<Span>,
+}
+
+/// A key, and the row that it had.
+type Slot<'a> = (&'a [u8], Option<&'a PackedRow>);
+
+impl Store {
+    /// The time up to which all changes are final: every later write gets a higher version.
+    #[inline]
+    #[must_use]
+    pub const fn changes_until(&self) -> Version {
+        self.state.last_version
+    }
+
+    /// The earliest time at which all rows can be read. `None`: no history is kept.
+    #[must_use]
+    pub fn history_horizon(&self) -> Option<Version> {
+        self.state.table.history().map(|history| history.horizon(&[], None))
+    }
+
+    /// The history, if it has all changes of these keys after `at`.
+    fn history_after(&self, span: &Span, tokens: Option<Tokens>, at: Version) -> Option<&History> {
+        self.state.table.history().filter(|_| self.horizon(span, tokens).is_some_and(|horizon| horizon <= at))
+    }
+
+    /// The row of a key at a time.
+    pub(super) fn find_at(&self, key: &Bytes, at: Version) -> Result<Option<RowRef<'_>>, NoRows> {
+        let now = self.find(key)?;
+        if now.is_some_and(|row| row.version <= at) {
+            return Ok(now);
+        }
+        let span = Span::new(key.clone(), Some(successor(key)));
+        let tokens = (self.layout() == Layout::Hashed).then(|| token(key)).map(|first| Tokens { first, last: first });
+        match self.history_after(&span, tokens, at) {
+            Some(history) => Ok(history.row_after(key, at).unwrap_or(now)),
+            None if now.is_none() && !self.state.table.may_have_lost(&span, at, |_| true) => Ok(None),
+            None => Err(NoRows::Forgotten),
+        }
+    }
+
+    /// As [`Store::scan`], with the rows as they were at `at`. If the replica does not remember that far back, the page has
+    /// the current rows and says so.
+    ///
+    /// With `since` above 0, it is a page of a difference, which must be read in ascending order. Rows that are not newer
+    /// than `since` are then left out, or come without their values: where keys are listed, and if they end by themselves,
+    /// because a new end gives a row no new version.
+    ///
+    /// # Errors
+    /// As [`Store::scan`].
+    pub fn scan_at(
+        &self,
+        spec: &ScanSpec,
+        at: Version,
+        since: Version,
+        mut take: impl FnMut(ScannedRow<'_>),
+    ) -> Result<PastPage, NotOwned> {
+        let (part, table) = (self.state.bounds.part(&spec.span, spec.tokens, spec.reverse)?, &self.state.table);
+        let history = self.history_after(&part.span, part.tokens, at);
+        let changes = history.filter(|history| history.last_change() > at);
+        if part.span.is_empty() || since == 0 && history.is_some() && changes.is_none() {
+            return Ok(PastPage { page: self.scan(spec, take)?, at, listed: Vec::new() });
+        }
+        let page = Page {
+            count: 0,
+            bytes: 0,
+            examined: 0,
+            covered: part.span.clone(),
+            covered_tokens: part.tokens,
+            more: false,
+        };
+        let mut filler = Filler { store: self, spec, part: &part, since, page, listed: Vec::new(), newest: 0 };
+        let changed = changes.into_iter().flat_map(|history| history.keys_at(&part.span, at, spec.reverse));
+        let (rows, lines) = (table.range(&part.span), if since > 0 || spec.keys_only { 1 } else { PREFETCH_LINES });
+        let stopped_after = match spec.reverse {
+            true => filler.fill(merged(prefetch_ahead(rows.rev(), lines), changed, true), &mut take),
+            false => filler.fill(merged(prefetch_ahead(rows, lines), changed, false), &mut take),
+        };
+        let Filler { mut page, listed, newest, .. } = filler;
+        page.end_after(stopped_after, spec.reverse);
+        let listed = listed.iter().map(|span| span.intersect(&page.covered)).filter(|span| !span.is_empty()).collect();
+        let is_exact =
+            history.is_some() || newest <= at && !table.may_have_lost(&page.covered, at, |key| part.contains(key));
+        Ok(PastPage { page, at: if is_exact { at } else { self.changes_until() }, listed })
+    }
+}
+
+/// The keys that have a row now or are in the history, each with the row that it had. `changed` is
+/// [`History::keys_at`].
+fn merged<'a>(
+    current: impl Iterator<Item = &'a PackedRow>,
+    changed: impl Iterator<Item = (&'a [u8], Option<Option<&'a PackedRow>>)>,
+    reverse: bool,
+) -> impl Iterator<Item = Slot<'a>> {
+    let (mut current, mut changed) = (current.peekable(), changed.peekable());
+    std::iter::from_fn(move || {
+        let order = match (current.peek(), changed.peek()) {
+            (Some(row), Some((key, _))) if reverse => (*key).cmp(row.key()),
+            (Some(row), Some((key, _))) => row.key().cmp(key),
+            (_, None) => Ordering::Less,
+            (None, _) => Ordering::Greater,
+        };
+        let now = current.next_if(|_| order.is_le());
+        match changed.next_if(|_| order.is_ge()) {
+            Some((key, then)) => Some((key, then.unwrap_or(now))),
+            None => now.map(|row| (row.key(), now)),
+        }
+    })
+}
+
+/// Fills one page.
+struct Filler<'a> {
+    store: &'a Store,
+    spec: &'a ScanSpec,
+    part: &'a Part,
+    since: Version,
+    page: Page,
+    listed: Vec<Span>,
+    /// The highest version of the rows that the page covers.
+    newest: Version,
+}
+
+impl Filler<'_> {
+    /// Adds rows up to the limits. If there are keys left, returns the last one that the page covers.
+    fn fill<'a>(
+        &mut self,
+        mut slots: impl Iterator<Item = Slot<'a>>,
+        take: &mut impl FnMut(ScannedRow<'_>),
+    ) -> Option<&'a [u8]> {
+        let (mut last, mut group) = (None, Vec::with_capacity(LISTED_TOGETHER));
+        while self.page.examined < SCAN_EXAMINED_MAX {
+            group.clear();
+            group.extend(slots.by_ref().take(LISTED_TOGETHER));
+            let until = group.get(LISTED_TOGETHER - 1).map(|(key, _)| *key);
+            let is_listed = self.since > 0 && self.lists(last, until);
+            for &(key, row) in &group {
+                if let Some(row) = row.filter(|_| self.part.contains(key)) {
+                    let content = row.row();
+                    let is_new = content.version > self.since;
+                    if is_new || is_listed || content.expiry != Expiry::NEVER {
+                        let keys_only = self.spec.keys_only || !is_new;
+                        if !self.page.add(self.spec, key.len() + if keys_only { 0 } else { content.value.len() }) {
+                            return last;
+                        }
+                        if !self.spec.count_only {
+                            take(ScannedRow { row, keys_only });
+                        }
+                    }
+                    self.newest = self.newest.max(content.version);
+                }
+                self.page.examined += 1;
+                last = Some(key);
+            }
+            until?;
+        }
+        last
+    }
+
+    /// Decides whether to list the keys behind `after`, up to and with `until`. `None` stands for the ends of the part.
+    fn lists(&mut self, after: Option<&[u8]>, until: Option<&[u8]>) -> bool {
+        let Span { start, end } = &self.part.span;
+        let span = Span {
+            start: after.map_or_else(|| start.clone(), successor),
+            end: until.map(successor).or_else(|| end.clone()),
+        };
+        let has_lost =
+            !span.is_empty() && self.store.state.table.may_have_lost(&span, self.since, |key| self.part.contains(key));
+        if !has_lost || planted(Bug::DifferenceWithoutRemovals) {
+            return false;
+        }
+        match self.listed.last_mut() {
+            Some(before) if before.end.as_ref() == Some(&span.start) => before.end = span.end,
+            _ => self.listed.push(span),
+        }
+        true
+    }
+}

@@ -1,0 +1,113 @@
+//! Reads at a time and differences, compared with copies of all rows that were made at those times.
+
+use super::*;
+use meridian_base::key::Version;
+use std::collections::BTreeMap;
+
+type Rows = BTreeMap<Bytes, Row>;
+
+/// All pages at a time: their rows, the listed spans, and whether all had exactly that time.
+fn read(store: &Store, (at, since): (Version, Version), rows_max: u64, reverse: bool) -> (Rows, Vec<Span>, bool) {
+    let (mut rows, mut listed, mut is_exact) = (Rows::new(), Vec::new(), true);
+    let mut spec = ScanSpec { rows_max, reverse, ..everything(Span::all()) };
+    loop {
+        let past = store.scan_at(&spec, at, since, |found| {
+            let (key, row) = found.parts();
+            assert_eq!(rows.insert(Bytes::copy_from_slice(key), row.to_row()), None, "each key comes once");
+        });
+        let past = past.unwrap();
+        is_exact &= past.at == at;
+        listed.extend(past.listed);
+        match (past.page.more, reverse) {
+            (false, _) => return (rows, listed, is_exact),
+            (true, true) => spec.span.end = Some(past.page.covered.start),
+            (true, false) => spec.span.start = past.page.covered.end.unwrap(),
+        }
+    }
+}
+
+/// A new end is no change, so the past can have it.
+fn without_ends(rows: &Rows) -> Vec<(&Bytes, &Bytes, Version)> {
+    rows.iter().map(|(key, row)| (key, &row.value, row.version)).collect()
+}
+
+/// Applies the operations, with a hold from the one at `hold_at` on. Returns the rows after each, with their time.
+fn states(log: &mut Log, ops: Vec<Op>, hold_at: usize) -> Vec<(Version, Rows)> {
+    let apply = |(index, mut op)| {
+        if index == hold_at {
+            log.op(Op::Hold { id: 1, hold: Hold { window_ms: 60_000 } }).unwrap();
+        }
+        if let Op::DeleteRange { versioned, .. } = &mut op {
+            *versioned = true;
+        }
+        let _maybe_refused = log.op(op);
+        (log.store.changes_until(), rows(&log.store).into_iter().collect())
+    };
+    ops.into_iter().enumerate().map(apply).collect()
+}
+
+proptest! {
+    #[test]
+    fn a_read_at_a_time_has_the_rows_of_that_time_or_says_that_it_does_not(
+        (layout, _) in any_partition(),
+        ops in prop::collection::vec(any_op(), 1..40),
+        (hold_at, rows_max, reverse, key) in (0..50_usize, 1..6_u64, any::<bool>(), any_key()),
+    ) {
+        let mut log = Log::new(layout, Span::all());
+        for (index, (at, want)) in states(&mut log, ops, hold_at).iter().enumerate() {
+            let (got, _, is_exact) = read(&log.store, (*at, 0), rows_max, reverse);
+            prop_assert!(is_exact || index < hold_at);
+            prop_assert!(!is_exact || without_ends(&got) == without_ends(want), "{:?} {:?}", got, want);
+            match log.store.get_within(&key, Some(*at), u64::MAX) {
+                Ok(row) => prop_assert_eq!(row.unwrap().map(|row| row.version), want.get(&key).map(|row| row.version)),
+                Err(none) => prop_assert!(none == NoRows::Forgotten && index < hold_at),
+            }
+        }
+    }
+
+    #[test]
+    fn old_rows_and_the_difference_since_give_the_current_rows_with_their_ends(
+        (layout, _) in any_partition(),
+        ops in prop::collection::vec(any_op(), 1..40),
+        (hold_at, rows_max) in (0..80_usize, 1..6_u64),
+    ) {
+        let mut log = Log::new(layout, Span::all());
+        let states = states(&mut log, ops, hold_at);
+        let (now, want) = states.last().unwrap();
+        for (since, old) in &states {
+            let (difference, listed, _) = read(&log.store, (*now, *since), rows_max, false);
+            let mut got = old.clone();
+            got.retain(|key, _| !listed.iter().any(|span| span.contains(key)));
+            for (key, row) in difference {
+                prop_assert!(row.version > *since || row.value.is_empty());
+                let value = if row.version > *since { row.value } else { old[&key].value.clone() };
+                got.insert(key, Row { value, ..row });
+            }
+            prop_assert_eq!(&got, want);
+        }
+    }
+}
+
+#[test]
+fn a_difference_has_only_the_surroundings_of_a_removal() {
+    let mut log = Log::all();
+    (0..1_000).for_each(|n| drop(log.single(put(format!("{n:04}"), "v"))));
+    let since = log.store.changes_until();
+    log.single(delete("0500"));
+    log.single(put("0900", "new"));
+    let (rows, listed, _) = read(&log.store, (log.store.changes_until(), since), 100, false);
+    assert_eq!((rows.len(), listed.len()), (4, 1), "{rows:?}");
+}
+
+#[test]
+fn closing_a_time_raises_later_versions_and_ends_no_row() {
+    let mut log = Log::all();
+    log.single(item("code", Action::PutFor { value: "1".into(), lifetime: Lifetime { ms: 500, lease: 0 } }));
+    let until = version_at(START_MS + 900);
+    assert_eq!(log.op(Op::Close { until }), Ok(Effect::Done));
+    assert_eq!(log.op(Op::Close { until: 1 }), Ok(Effect::Done));
+    assert_eq!(log.single(put("a", "1")).version, until + 1);
+    assert_eq!(log.value("code"), Some("1".into()));
+    let command = Command { stamp: 0, writes: vec![Write { session: None, op: Op::Close { until: 0x0102 } }] };
+    assert!(command.encode().ends_with(&[8, 2, 1, 0, 0, 0, 0, 0, 0]));
+}

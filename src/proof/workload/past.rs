@@ -1,0 +1,167 @@
+//! Rows that are written and deleted while clients read snapshots, and one client makes backups.
+//!
+//! The operations `snapshot` and `backup` end with the value `{"at": VERSION, "rows": [[KEY, VALUE, VERSION], …]}`. Backups are
+//! real ones, with tiny files. Some are interrupted, and some get pages that are newer than they asked for, as from a replica
+//! that has forgotten the time.
+
+use super::{Settings, client::Client};
+use crate::{gateway::Gateway, operation};
+use futures_util::future::BoxFuture;
+use meridian_backup::{BackupError, Cluster, CreateOptions, Progress, Rows, Series, Shape, Target};
+use meridian_base::{
+    error::{Error, Reason},
+    key::Span,
+};
+use meridian_proto::{
+    op::{self, Answer, Op},
+    v1,
+};
+use rand::RngExt as _;
+use serde_json::{Value as Json, json};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicI32, Ordering},
+    },
+    time::Duration,
+};
+use tokio::time::{Instant, sleep, timeout};
+
+/// The share of operations that read a snapshot.
+const SNAPSHOT_SHARE: f64 = 0.05;
+const BACKUP_EVERY: Duration = Duration::from_millis(300);
+/// How long backups are kept, and how often one is full.
+const KEEP_MS: u64 = 4_000;
+
+#[derive(Debug)]
+pub(super) struct Past {
+    target: Target,
+    /// Even the shortest run reads a snapshot.
+    has_read: AtomicBool,
+}
+
+impl Past {
+    pub(super) fn new(settings: &Settings) -> Self {
+        let folder = |folder: &String| Target::open(folder, true).expect("the folder of the history can be written");
+        Self {
+            target: settings.backups.as_ref().map_or_else(Target::in_memory, folder),
+            has_read: AtomicBool::new(false),
+        }
+    }
+
+    pub(super) async fn step(&self, client: &mut Client) {
+        let Settings { keyspace, deadline, keys, .. } = client.settings().clone();
+        let through = Through { gateway: client.any_gateway(), keyspace, deadline, until_newer: AtomicI32::new(-1) };
+        let rng = &mut client.rng;
+        let (page_rows, reverse, wait) =
+            (rng.random_range(4..30), rng.random_bool(0.5), Duration::from_millis(rng.random_range(0..100)));
+        if client.number() == 0 {
+            through.until_newer.store(client.rng.random_range(0..6), Ordering::Relaxed);
+            let patience = if client.rng.random_bool(0.3) { wait } else { deadline };
+            client.observe("backup", Box::pin(self.backup(&through, page_rows, patience))).await;
+            sleep(BACKUP_EVERY).await;
+        } else if !self.has_read.swap(true, Ordering::Relaxed) || client.rng.random_bool(SNAPSHOT_SHARE) {
+            client.observe("snapshot", Box::pin(through.read_snapshot(wait, page_rows, reverse))).await;
+        } else {
+            let key = format!("{:02x}/past", client.rng.random_range(0..keys) * 256 / keys);
+            let op = match client.rng.random_bool(0.3) {
+                true => operation::Op::Delete { key },
+                false => operation::Op::Write { key, value: client.fresh_value() },
+            };
+            client.invoke(&op).await;
+        }
+    }
+
+    /// Makes a backup, unless `patience` ends first, and reads its rows as a restore does.
+    async fn backup(&self, through: &Through, page_rows: u32, patience: Duration) -> Result<Json, Error> {
+        let options = CreateOptions { full_every_ms: KEEP_MS, page_rows, file_bytes: 400, ..CreateOptions::default() };
+        let made = async {
+            let made =
+                timeout(patience, meridian_backup::create(through, &self.target, &options, &Progress::default())).await;
+            let id = made.map_err(|_| Error::new(Reason::DeadlineExceeded, "the backup was interrupted"))??.summary.id;
+            let series = Series::read(&self.target).await?;
+            let manifest = series.open(&self.target, &id, None).await?;
+            let (mut reader, mut rows) =
+                (Rows::new(&self.target, None, &manifest.keyspaces()[0], Span::all()), Vec::new());
+            while let Some(more) = reader.next().await? {
+                rows.extend(more);
+            }
+            series.remove_outdated(&self.target, KEEP_MS).await?;
+            Ok(state(manifest.summary.version, &rows))
+        };
+        made.await.map_err(|error| match error {
+            BackupError::Cluster(error) => error,
+            BackupError::Store(why) => Error::new(Reason::Unreachable, why),
+            other => Error::new(Reason::Corrupt, other.to_string()),
+        })
+    }
+}
+
+fn state(at: u64, rows: &[v1::Row]) -> Json {
+    let row = |row: &v1::Row| {
+        json!([String::from_utf8_lossy(&row.key), String::from_utf8_lossy(&row.value), row.version.to_string()])
+    };
+    json!({ "at": at.to_string(), "rows": rows.iter().map(row).collect::<Json>() })
+}
+
+/// The keyspace of the workload, through one gateway.
+struct Through {
+    gateway: Arc<dyn Gateway>,
+    keyspace: String,
+    deadline: Duration,
+    /// Counts down to the page of a backup that is read at a later time.
+    until_newer: AtomicI32,
+}
+
+impl Through {
+    async fn send(&self, op: Op) -> Result<Answer, Error> {
+        self.gateway.execute(op::Request { op: Some(op), ..Default::default() }, Instant::now() + self.deadline).await
+    }
+
+    async fn open_snapshot(&self) -> Result<v1::ReadOptions, Error> {
+        match self.send(Op::Snapshot(v1::SnapshotRequest { keyspaces: vec![self.keyspace.clone()] })).await? {
+            Answer::Snapshot(snapshot) => Ok(v1::ReadOptions { at: snapshot.at, ..Default::default() }),
+            _ => Err(op::unknown()),
+        }
+    }
+
+    /// Opens a snapshot, and reads all its rows. Others write for the time `wait` between two pages.
+    async fn read_snapshot(&self, wait: Duration, page_rows: u32, reverse: bool) -> Result<Json, Error> {
+        let options = self.open_snapshot().await?;
+        let (at, mut rows) = (options.at, Vec::new());
+        let mut scan = v1::ScanRequest {
+            keyspace: self.keyspace.clone(),
+            page_rows,
+            options: Some(options),
+            ..Default::default()
+        };
+        scan.set_order(if reverse { v1::Order::Descending } else { v1::Order::Ascending });
+        loop {
+            let Answer::Scan(page) = self.send(Op::Scan(scan.clone())).await? else { return Err(op::unknown()) };
+            rows.extend(page.rows);
+            if page.next_page_token.is_empty() {
+                return Ok(state(at, &rows));
+            }
+            scan.page_token = page.next_page_token;
+            sleep(wait).await;
+        }
+    }
+}
+
+impl Cluster for Through {
+    fn execute(&self, mut op: Op) -> BoxFuture<'_, Result<Answer, Error>> {
+        Box::pin(async move {
+            if let Op::Scan(v1::ScanRequest { options: Some(options), .. }) = &mut op
+                && self.until_newer.fetch_sub(1, Ordering::Relaxed) == 0
+            {
+                sleep(Duration::from_millis(30)).await;
+                options.at = options.at.max(self.open_snapshot().await?.at);
+            }
+            self.send(op).await
+        })
+    }
+
+    fn describe(&self) -> BoxFuture<'_, Result<(String, Vec<Shape>), Error>> {
+        Box::pin(async { Ok((String::new(), vec![Shape::named(&self.keyspace)])) })
+    }
+}
