@@ -74,6 +74,10 @@ pub(crate) fn admin(core: &Bound<'_, Core>, name: &str, fields: &Bound<'_, PyDic
             let v1::GetKeyspaceRequest { name } = message("GetKeyspaceRequest", fields)?;
             command!(core, py, |admin| admin.keyspace(&name) => "GetKeyspaceReply")
         }
+        "alter_keyspace" => {
+            let request = message("AlterKeyspaceRequest", fields)?;
+            command!(core, py, |admin| admin.alter_keyspace(request) => "AlterKeyspaceReply")
+        }
         "drop_keyspace" => {
             let v1::DropKeyspaceRequest { name } = message("DropKeyspaceRequest", fields)?;
             command!(core, py, |admin| admin.drop_keyspace(&name))

@@ -3,7 +3,7 @@
 use crate::{errors::value_error, lease::Lease, session::Session};
 use bytes::Bytes;
 use meridian::{
-    client::{self, Consistency, Expected},
+    client::{self, Consistency, Expected, Time},
     key,
 };
 use pyo3::{
@@ -114,6 +114,7 @@ impl FromPyObject<'_, '_> for Seconds {
 
 /// How fresh a read must be.
 pub(crate) enum Freshness {
+    At(Time),
     Level(Consistency),
     Session(client::Session),
 }
@@ -130,10 +131,14 @@ impl FromPyObject<'_, '_> for ReadOptions {
     type Error = PyErr;
 
     fn extract(options: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
-        type Options<'py> = (Option<Bound<'py, PyAny>>, Option<Seconds>, Option<Py<Session>>, bool, Option<Seconds>);
-        let (level, staleness, session, or_degrade, deadline): Options<'_> = options.extract()?;
+        type Options<'py> =
+            (Option<Bound<'py, PyAny>>, Option<Seconds>, Option<Py<Session>>, bool, Option<Seconds>, Option<u64>);
+        let (level, staleness, session, or_degrade, deadline, at): Options<'_> = options.extract()?;
         let freshness = match (level, staleness, session) {
-            (None, None, None) => None,
+            (None, None, None) => at.map(|at| Freshness::At(Time::from_version(at))),
+            _ if at.is_some() => {
+                return Err(value_error("at takes the place of consistency, max_staleness and session"));
+            }
             (None, None, Some(session)) => Some(Freshness::Session(session.get().inner().clone())),
             (None, Some(Seconds(staleness)), None) => Some(Freshness::Level(Consistency::Bounded(staleness))),
             (Some(level), None, None) => Some(Freshness::Level(consistency(&level)?)),
@@ -161,6 +166,7 @@ macro_rules! read_with {
         let (mut operation, options) = ($operation, $options);
         operation = match &options.freshness {
             None => operation,
+            Some($crate::arguments::Freshness::At(time)) => operation.at(*time),
             Some($crate::arguments::Freshness::Level(level)) => operation.consistency(*level),
             Some($crate::arguments::Freshness::Session(session)) => operation.session(session),
         };

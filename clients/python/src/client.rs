@@ -258,6 +258,10 @@ impl Core {
         self.run(py, |_client| async { Ok(()) })
     }
 
+    fn snapshot(&self, py: Python<'_>, keyspaces: Vec<String>) -> PyResult<Py<PyAny>> {
+        self.run(py, move |client| async move { Ok(client.snapshot(keyspaces).await?.time().version()) })
+    }
+
     /// Ends all connections. Requests that wait for an answer fail.
     fn close(&self) {
         // Dropped after the lock was released.

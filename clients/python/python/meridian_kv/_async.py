@@ -17,6 +17,7 @@ from ._core import Row, Rows, Run, Runs, Session, Written
 from ._core import admin as _admin
 from ._errors import MeridianError, waiting_for_changes
 from ._results import BatchWritten, Event, Expiry, Page
+from ._time import Moment, version_of
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -115,6 +116,13 @@ class AsyncClient:
         """
         return AsyncKeyspace(Rows(self._core, name, True), name)
 
+    async def snapshot(self, keyspace: str = "default", *more: str) -> int:
+        """Returns a moment at which all rows of these keyspaces can be read for five minutes: pass it to reads as `at`.
+
+        It has every write that was acknowledged before, and each transaction whole or not at all.
+        """
+        return await self._core.snapshot([keyspace, *more])
+
     def session(self) -> Session:
         """Begins a session, so that reads see earlier writes. See `Session`."""
         return Session()
@@ -202,6 +210,7 @@ class AsyncKeyspace(Generic[K]):
     * `consistency`: `"linearizable"` (the default), `"lease"` or `"eventual"`.
     * `max_staleness`: accepts an answer that misses writes of the last so many seconds.
     * `session`: reads at least what this `Session` has seen, from any replica.
+    * `at`: reads the rows as they were at a `datetime`, a `timedelta` ago, at a version, or in `client.snapshot()`.
     * `or_degrade`: accepts an eventual answer if the chosen consistency cannot be reached.
     * `deadline`: how long the operation may take, in seconds. For scans: each page.
 
@@ -224,6 +233,7 @@ class AsyncKeyspace(Generic[K]):
         consistency: Consistency | None = None,
         max_staleness: Seconds | None = None,
         session: Session | None = None,
+        at: Moment | None = None,
         or_degrade: bool = False,
         confirm_absent: bool | None = None,
         deadline: Seconds | None = None,
@@ -233,7 +243,7 @@ class AsyncKeyspace(Generic[K]):
         An eventual read that finds nothing asks the leader or other replicas before it says so, unless
         `confirm_absent` is false.
         """
-        options = (consistency, max_staleness, session, or_degrade, deadline)
+        options = (consistency, max_staleness, session, or_degrade, deadline, version_of(at))
         return await self._rows.get(key, options, confirm_absent)
 
     async def get_with_info(
@@ -243,12 +253,13 @@ class AsyncKeyspace(Generic[K]):
         consistency: Consistency | None = None,
         max_staleness: Seconds | None = None,
         session: Session | None = None,
+        at: Moment | None = None,
         or_degrade: bool = False,
         confirm_absent: bool | None = None,
         deadline: Seconds | None = None,
     ) -> tuple[Row[K] | None, messages.ReadInfo]:
         """Reads one row, and also returns which replica answered and how fresh the answer is."""
-        options = (consistency, max_staleness, session, or_degrade, deadline)
+        options = (consistency, max_staleness, session, or_degrade, deadline, version_of(at))
         return await self._rows.get_with_info(key, options, confirm_absent)
 
     async def get_with_expiry(
@@ -258,12 +269,13 @@ class AsyncKeyspace(Generic[K]):
         consistency: Consistency | None = None,
         max_staleness: Seconds | None = None,
         session: Session | None = None,
+        at: Moment | None = None,
         or_degrade: bool = False,
         confirm_absent: bool | None = None,
         deadline: Seconds | None = None,
     ) -> tuple[Row[K], Expiry] | None:
         """Reads one row, and also returns when it ends by itself."""
-        options = (consistency, max_staleness, session, or_degrade, deadline)
+        options = (consistency, max_staleness, session, or_degrade, deadline, version_of(at))
         found = await self._rows.get_with_expiry(key, options, confirm_absent)
         return found and (found[0], Expiry._of(*found[1]))
 
@@ -274,6 +286,7 @@ class AsyncKeyspace(Generic[K]):
         consistency: Consistency | None = None,
         max_staleness: Seconds | None = None,
         session: Session | None = None,
+        at: Moment | None = None,
         or_degrade: bool = False,
         deadline: Seconds | None = None,
     ) -> list[Row[K] | None]:
@@ -282,7 +295,7 @@ class AsyncKeyspace(Generic[K]):
         The rows are not read at one moment: a write that happens meanwhile can be seen in one row and missing in
         another. More than 1,000 keys take several requests.
         """
-        options = (consistency, max_staleness, session, or_degrade, deadline)
+        options = (consistency, max_staleness, session, or_degrade, deadline, version_of(at))
         return await self._rows.get_many(keys, options)
 
     async def put(
@@ -406,11 +419,12 @@ class AsyncKeyspace(Generic[K]):
         consistency: Consistency | None = None,
         max_staleness: Seconds | None = None,
         session: Session | None = None,
+        at: Moment | None = None,
         or_degrade: bool = False,
         deadline: Seconds | None = None,
     ) -> int:
         """Counts the rows from `start` up to `end`. Without them, counts all rows."""
-        options = (consistency, max_staleness, session, or_degrade, deadline)
+        options = (consistency, max_staleness, session, or_degrade, deadline, version_of(at))
         return await self._rows.count((start, end, include_start, include_end), options)
 
     def scan(
@@ -429,6 +443,7 @@ class AsyncKeyspace(Generic[K]):
         consistency: Consistency | None = None,
         max_staleness: Seconds | None = None,
         session: Session | None = None,
+        at: Moment | None = None,
         or_degrade: bool = False,
         deadline: Seconds | None = None,
     ) -> AsyncScan[K]:
@@ -449,7 +464,7 @@ class AsyncKeyspace(Generic[K]):
         """
         range_ = (start, end, include_start, include_end)
         scan = (range_, None, reverse, limit, keys_only, page_rows, page_token, skip_unavailable)
-        return AsyncScan(self._rows, scan, (consistency, max_staleness, session, or_degrade, deadline))
+        return AsyncScan(self._rows, scan, (consistency, max_staleness, session, or_degrade, deadline, version_of(at)))
 
     def scan_prefix(
         self,
@@ -464,13 +479,14 @@ class AsyncKeyspace(Generic[K]):
         consistency: Consistency | None = None,
         max_staleness: Seconds | None = None,
         session: Session | None = None,
+        at: Moment | None = None,
         or_degrade: bool = False,
         deadline: Seconds | None = None,
     ) -> AsyncScan[K]:
         """Reads the rows whose keys begin with `prefix`. The arguments are those of `scan`."""
         range_ = (None, None, True, False)
         scan = (range_, prefix, reverse, limit, keys_only, page_rows, page_token, skip_unavailable)
-        return AsyncScan(self._rows, scan, (consistency, max_staleness, session, or_degrade, deadline))
+        return AsyncScan(self._rows, scan, (consistency, max_staleness, session, or_degrade, deadline, version_of(at)))
 
     def watch(
         self,
@@ -869,6 +885,11 @@ class AsyncAdmin:
     async def keyspace(self, name: str) -> messages.GetKeyspaceReply:
         """Returns one keyspace with its partitions, and how many lost nodes it survives."""
         return await _admin(self._core, "keyspace", {"name": name})
+
+    async def alter_keyspace(self, name: str, *, history: Seconds) -> messages.AlterKeyspaceReply:
+        """Sets how long a keyspace remembers replaced rows, so that they can be read with `at`. At most a day."""
+        seconds = history.total_seconds() if isinstance(history, timedelta) else history
+        return await _admin(self._core, "alter_keyspace", {"name": name, "history_ms": round(seconds * 1000)})
 
     async def drop_keyspace(self, name: str) -> bool:
         """Drops a keyspace with all its rows. Returns false if there was none."""

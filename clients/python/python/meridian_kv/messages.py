@@ -460,6 +460,14 @@ class SetUserReply:
 
 
 @dataclass(frozen=True)
+class AlterKeyspaceReply:
+    """The changed keyspace."""
+
+    #: The keyspace.
+    keyspace: Keyspace | None
+
+
+@dataclass(frozen=True)
 class WriteInfo:
     """Where a write was applied."""
 
@@ -511,6 +519,9 @@ class Keyspace:
     replicas: int
     #: Number of partitions.
     partitions: int
+    #: For how many milliseconds replaced rows are remembered, also if nobody watches them. 0: not
+    #: at all.
+    history_ms: int
 
 
 @dataclass(frozen=True)
@@ -629,6 +640,9 @@ class ReadInfo:
     degraded: bool
     #: For scans: what reading this partition cost.
     scan: ScanCost | None
+    #: For a read with `ReadOptions.at`: the time of the rows. If it is 0, the node runs a release
+    #: that ignores the option.
+    at: int
 
 
 @dataclass(frozen=True)
