@@ -42,7 +42,7 @@ install -m 0755 "${BIN}" "$tree/meridian"
 strip "$tree/meridian"
 for shell in bash zsh fish; do "$BIN" completions "$shell" >"$tree/completions/meridian.$shell"; done
 "$BIN" man "$tree/man/man1"
-install -m 0644 LICENSE deploy/node.example.toml deploy/systemd/meridian.service "$tree"
+install -m 0644 LICENSE deploy/node.example.toml deploy/systemd/* "$tree"
 deploy/licences.py >"$tree/LICENSES-OF-LIBRARIES"
 tar -C "$DIR" --owner=0 --group=0 -czf "$OUT/$name.tar.gz" "$name"
 say "$OUT/$name.tar.gz"
@@ -88,8 +88,9 @@ gzip -9n "$deb"/usr/share/man/man1/*
 cp "$tree/node.example.toml" "$doc"
 cat "$tree/LICENSE" "$tree/LICENSES-OF-LIBRARIES" >"$doc/copyright"
 # The comments at the top of the unit are about an installation by hand.
-sed -n '/^\[Unit\]/,$p' "$tree/meridian.service" | sed 's|/usr/local/bin/|/usr/bin/|' \
-  >"$deb/usr/lib/systemd/system/meridian.service"
+for unit in deploy/systemd/*; do
+  sed -n '/^\[Unit\]/,$p' "$unit" | sed 's|/usr/local/bin/|/usr/bin/|' >"$deb/usr/lib/systemd/system/${unit##*/}"
+done
 
 libc=$(objdump -T "$tree/meridian" | grep -o 'GLIBC_[0-9.]*' | sort -Vu | tail -n 1)
 cat >"$deb/DEBIAN/control" <<END
@@ -99,6 +100,7 @@ Architecture: $architecture
 Maintainer: The Meridian project <meridian@localhost>
 Installed-Size: $(du -ks "$deb" | cut -f 1)
 Depends: libc6 (>= ${libc#GLIBC_}), libgcc-s1, passwd
+Recommends: ca-certificates
 Section: database
 Priority: optional
 Description: distributed, in-memory key-value store with range queries
@@ -119,7 +121,7 @@ END
 cat >"$deb/DEBIAN/prerm" <<'END'
 #!/bin/sh
 set -e
-if [ "$1" = remove ] && [ -d /run/systemd/system ]; then systemctl disable --now meridian; fi
+if [ "$1" = remove ] && [ -d /run/systemd/system ]; then systemctl disable --now meridian meridian-backup.timer; fi
 END
 cat >"$deb/DEBIAN/postrm" <<'END'
 #!/bin/sh

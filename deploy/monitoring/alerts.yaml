@@ -100,3 +100,12 @@ groups:
         annotations:
           summary: "The cluster accepts strangers ({{ $labels.by }})"
           description: Everybody who reaches a node can use the cluster. `meridian cluster doctor` says how to close it.
+      - alert: MeridianBackupTooOld
+        expr: >-
+          time() - (meridian_backup_newest_timestamp_seconds
+          or kube_cronjob_status_last_successful_time{cronjob="meridian-backup"}
+          or kube_cronjob_created{cronjob="meridian-backup"}) > 26 * 3600
+        labels: { severity: warning }
+        annotations:
+          summary: "The newest backup is {{ $value | humanizeDuration }} old"
+          description: The log of the service or the job meridian-backup says why.
