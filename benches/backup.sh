@@ -6,10 +6,10 @@
 # The binary is $MERIDIAN_BIN, else target/release/meridian.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
-rows=${1:-1000000} dir=$(mktemp -d)
+rows=${1:-1000000} dir=$(mktemp -d) other_disk=$(mktemp -d -p /dev/shm)
 export MERIDIAN_BIN=${MERIDIAN_BIN:-$PWD/target/release/meridian} MERIDIAN_ENDPOINTS=127.0.0.1:18700
 cluster() { deploy/cluster.sh "$@" --dir "$dir/cluster" >/dev/null 2>&1; }
-trap 'cluster wipe; rm -rf "$dir"' EXIT
+trap 'cluster wipe; rm -rf "$dir" "$other_disk"' EXIT
 
 quietly() { "$MERIDIAN_BIN" "$@" >/dev/null 2>"$dir/errors" || { cat "$dir/errors" >&2; return 1; }; }
 timed() {
@@ -34,12 +34,12 @@ timed "kv dump of a snapshot" kv dump --snapshot
 timed "full backup" backup create "$dir/backups"
 full=$(du -sk "$dir/backups" | cut -f 1)
 quietly kv load "$dir/some.tsv"
-timed "backup after 1 % has changed" backup create "$dir/backups"
+timed "backup after a hundredth has changed" backup create "$dir/backups"
 echo "sizes: $full KiB, then $(($(du -sk "$dir/backups" | cut -f 1) - full)) KiB"
 puts_beside nothing sleep 0.2
 puts_beside dumps quietly kv dump
 puts_beside "dumps of snapshots" quietly kv dump --snapshot
-puts_beside backups quietly backup create "$dir/more" --full
+puts_beside backups quietly backup create "$other_disk" --full --keep 1s
 cluster wipe
 cluster up --nodes 3 --base-port 18700
 timed restore backup restore "$dir/backups"
