@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Measures backups and restores on three nodes, beside dumps and loads of the same rows.
 #
-#   benches/backup.sh [ROWS]      default: 1000000 rows of 128 bytes; 10000000 need 12 GB of memory
+#   benches/backup.sh [ROWS]      default: 1000000 rows of 128 bytes; 10000000 need 10 GB of memory
 #
 # The binary is $MERIDIAN_BIN, else target/release/meridian.
 set -euo pipefail
@@ -18,11 +18,11 @@ timed() {
 }
 # Prints every Nth row. The values are random, so that compression gains little.
 every() { head -c $((rows / $1 * 96)) /dev/urandom | base64 -w 128 | awk -v n="$1" '{ printf "row/%010d\t%s\n", NR * n, $0 }'; }
-# Measures 2,000 puts per second while a command runs again and again.
+# Notes the p99 of 2,000 puts per second, while a command runs again and again.
 puts_beside() {
-    "$MERIDIAN_BIN" bench put --rate 2000 --seconds 3 --warmup 0 --keys 1000 -o json >"$dir/puts" 2>/dev/null &
+    "$MERIDIAN_BIN" bench put --rate 2000 --seconds 2 --warmup 0 --keys 1000 -o json >"$dir/puts" 2>/dev/null &
     while kill -0 $! 2>/dev/null; do "${@:2}"; done
-    echo "puts beside $1: $(grep -o '"p99[_"][^,]*' "$dir/puts" | head -n 1)"
+    grep -om 1 '"p99":[0-9]*' "$dir/puts" | cut -d : -f 2 >>"$dir/beside $1"
 }
 
 cluster up --nodes 3 --base-port 18700
@@ -36,10 +36,15 @@ full=$(du -sk "$dir/backups" | cut -f 1)
 quietly kv load "$dir/some.tsv"
 timed "backup after a hundredth has changed" backup create "$dir/backups"
 echo "sizes: $full KiB, then $(($(du -sk "$dir/backups" | cut -f 1) - full)) KiB"
-puts_beside nothing sleep 0.2
-puts_beside dumps quietly kv dump
-puts_beside "dumps of snapshots" quietly kv dump --snapshot
-puts_beside backups quietly backup create "$other_disk" --full --keep 1s
+sync
+for _ in 1 2 3 4 5; do
+    puts_beside nothing sleep 0.2
+    puts_beside dumps quietly kv dump
+    puts_beside "dumps of snapshots" quietly kv dump --snapshot
+    puts_beside backups quietly backup create "$other_disk" --full --keep 1s
+    puts_beside "backups at 20 MB per second" quietly backup create "$other_disk" --full --keep 1s --rate 20MB/s
+done
+for file in "$dir"/beside*; do echo "p99 of puts ${file##*/}: $(sort -n "$file" | sed -n 3p) µs"; done
 cluster wipe
 cluster up --nodes 3 --base-port 18700
 timed restore backup restore "$dir/backups"
