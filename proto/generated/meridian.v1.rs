@@ -997,6 +997,10 @@ pub struct WatchRowsRequest {
     /// Return keys and versions without values.
     #[prost(bool, tag = "6")]
     pub keys_only: bool,
+    /// Return the changes of all partitions in the order of their versions, and all changes with the same version in one
+    /// reply. No change comes while one of the partitions has no quorum. Needs feature level 3.
+    #[prost(bool, tag = "7")]
+    pub ordered: bool,
 }
 /// Changes of the watched rows.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1009,6 +1013,9 @@ pub struct WatchRowsReply {
     /// change takes effect once.
     #[prost(bytes = "bytes", tag = "2")]
     pub token: ::prost::bytes::Bytes,
+    /// Confirms `WatchRowsRequest.ordered`, which a node of release 0.2 ignores.
+    #[prost(bool, tag = "3")]
+    pub ordered: bool,
 }
 /// A change of one row.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1028,6 +1035,12 @@ pub struct RowChange {
     /// If it was asked for: the row before the change. Left out if there was none.
     #[prost(message, optional, tag = "5")]
     pub previous: ::core::option::Option<Row>,
+    /// As `Row.expires`, for the row after the change.
+    #[prost(fixed64, tag = "6")]
+    pub expires: u64,
+    /// As `Row.lease`, for the row after the change.
+    #[prost(fixed64, tag = "7")]
+    pub lease: u64,
 }
 /// Asks one partition for changes.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1044,6 +1057,10 @@ pub struct ChangesQuery {
     /// How long to wait for a change if there is none yet, in milliseconds, up to 10,000.
     #[prost(uint32, tag = "4")]
     pub wait_ms: u32,
+    /// Also answer without changes, as soon as they are final up to this version. If the partition has not reached it, its
+    /// leader writes it to the log. 0: wait only for changes.
+    #[prost(fixed64, tag = "5")]
+    pub until: u64,
 }
 /// Up to where the changes of a partition were returned.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1067,6 +1084,9 @@ pub struct Changes {
     /// Changes up to this version are final: later ones have a higher version.
     #[prost(fixed64, tag = "3")]
     pub resolved: u64,
+    /// Repeats `ChangesQuery.until`, which a node of release 0.2 ignores.
+    #[prost(fixed64, tag = "4")]
+    pub until: u64,
 }
 /// Counts the rows of a range.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1682,8 +1702,8 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("meridian.v1.Kv", "Count"));
             self.inner.unary(req, path, codec).await
         }
-        /// Watches the rows of a range: sends every change, in the order of each key. The changes of one write in one partition
-        /// come together. The stream has no end; after an error, continue with the token of the last reply.
+        /// Watches the rows of a range: sends every change, in the order of each key. With `ordered`, all changes of a
+        /// transaction come in one reply. The stream has no end; after an error, continue with the token of the last reply.
         pub async fn watch_rows(
             &mut self,
             request: impl tonic::IntoRequest<super::WatchRowsRequest>,
@@ -1884,8 +1904,8 @@ pub mod kv_server {
             >
             + std::marker::Send
             + 'static;
-        /// Watches the rows of a range: sends every change, in the order of each key. The changes of one write in one partition
-        /// come together. The stream has no end; after an error, continue with the token of the last reply.
+        /// Watches the rows of a range: sends every change, in the order of each key. With `ordered`, all changes of a
+        /// transaction come in one reply. The stream has no end; after an error, continue with the token of the last reply.
         async fn watch_rows(
             &self,
             request: tonic::Request<super::WatchRowsRequest>,

@@ -4,7 +4,8 @@
 //! seconds at most. Any replica can answer, the leader soonest. The watcher has the position up to which it knows the
 //! changes, so the node remembers nothing of it between two requests.
 //!
-//! Waiting requests do not keep a partition awake: they only read what this replica has applied.
+//! Waiting requests do not keep a partition awake: they only read what this replica has applied. An ordered watch must also
+//! learn that a quiet partition has no change up to some version (`until`). Only then the leader writes to its log.
 
 use super::{convert, executor::Call, lifecycle, read_point::Freshness};
 use bytes::Bytes;
@@ -24,6 +25,8 @@ use tokio::time::{Instant, timeout_at};
 const WAIT_MAX: Duration = Duration::from_secs(10);
 /// How often a waiting request checks whether this replica can still learn of changes.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
+/// How often a request looks whether an open transaction still holds the position below its `until`.
+const RESOLVED_CHECK_EVERY: Duration = Duration::from_millis(10);
 /// Most changes in an answer.
 const CHANGES_MAX: usize = 1_000;
 /// Most bytes of keys and values in an answer. A single larger change is sent alone.
@@ -35,6 +38,9 @@ impl Call<'_> {
         self.node.feature_level().require(Level::SECOND, "watching keys")?;
         let span = self.rules.span(watch.range.as_ref())?;
         let (query, bytes_max) = (watch.query, watch.page_bytes.into());
+        if query.until > 0 {
+            self.node.feature_level().require(Level::THIRD, "watching keys in order")?;
+        }
         // A new watcher gets no change that was acknowledged before it has asked. So this replica must have all of them.
         let begins = query.after.is_none();
         let consistency = if begins { v1::Consistency::Linearizable } else { v1::Consistency::Eventual };
@@ -47,6 +53,7 @@ impl Call<'_> {
         let mut spec = ChangesSpec { span, tokens, after, count_max: CHANGES_MAX, bytes_max: CHANGES_BYTES_MAX };
         // Registered before the first look, so that no change falls in between.
         let watcher = self.partition.watchers().watch(spec.span.clone());
+        let mut must_close = query.until > 0;
         loop {
             self.check_reachable()?;
             // Boxed, because thousands of these requests wait below.
@@ -54,12 +61,18 @@ impl Call<'_> {
                 if error.hint.is_none() { error.hint(self.node.hint(self.partition.id)) } else { error }
             })?;
             if begins {
-                return self.first_position(&point, &spec);
+                return self.first_position(&point, &query, &spec);
             }
             if let Some(answer) = self.look(&point, &query, &mut spec, &watcher, (bytes_max, until))? {
                 return Ok(answer);
             }
-            let check_at = until.min(Instant::now() + CHECK_EVERY);
+            if std::mem::take(&mut must_close) {
+                // A read at that time makes the partition reach it.
+                let at = v1::ReadOptions { at: query.until, ..Default::default() };
+                Box::pin(self.wait_until_fresh(Some(at))).await?;
+                continue;
+            }
+            let check_at = until.min(Instant::now() + if query.until > 0 { RESOLVED_CHECK_EVERY } else { CHECK_EVERY });
             let _unchanged = timeout_at(check_at, watcher.changed()).await;
         }
     }
@@ -89,8 +102,9 @@ impl Call<'_> {
         });
         let page = page.map_err(|none| self.explain(none))?;
         metrics::counter!(telemetry::WATCH_CHANGES_TOTAL).increment(changes.len() as u64);
-        if page.count > 0 || page.more || Instant::now() >= until {
-            return Ok(Some(reply(page, changes, read)));
+        let is_resolved = query.until > 0 && page.position.version >= query.until && page.position.key.is_none();
+        if page.count > 0 || page.more || is_resolved || Instant::now() >= until {
+            return Ok(Some(reply(page, changes, query, read)));
         }
         // If the partition grows by a merge while this waits, the new keys are not at this position.
         (spec.span, spec.tokens, spec.after) = (page.covered, page.covered_tokens, page.position);
@@ -110,11 +124,16 @@ impl Call<'_> {
     }
 
     /// The position from which a new watcher goes on: it has everything that was applied here until now.
-    fn first_position(&self, point: &Freshness, spec: &ChangesSpec) -> Result<v1::ScanReply, Error> {
+    fn first_position(
+        &self,
+        point: &Freshness,
+        query: &v1::ChangesQuery,
+        spec: &ChangesSpec,
+    ) -> Result<v1::ScanReply, Error> {
         let (page, read) = self.read_store(point, |store| {
             store.changes(&ChangesSpec { after: Position::after(store.changes_until()), ..spec.clone() }, |_| {})
         });
-        Ok(reply(page.map_err(|none| self.explain(none))?, Vec::new(), read))
+        Ok(reply(page.map_err(|none| self.explain(none))?, Vec::new(), query, read))
     }
 
     fn explain(&self, none: NoChanges) -> Error {
@@ -136,14 +155,14 @@ impl Call<'_> {
     }
 }
 
-fn reply(page: Changes, changes: Vec<v1::RowChange>, read: v1::ReadInfo) -> v1::ScanReply {
+fn reply(page: Changes, changes: Vec<v1::RowChange>, query: &v1::ChangesQuery, read: v1::ReadInfo) -> v1::ScanReply {
     let covered = convert::covered_to_pb(&page.covered, page.covered_tokens);
     let resolved = page.position.version;
     let position = v1::ChangesPosition { version: resolved, key: page.position.key };
     v1::ScanReply {
         reads: vec![read],
         covered: Some(covered),
-        changes: Some(v1::Changes { changes, position: Some(position), resolved }),
+        changes: Some(v1::Changes { changes, position: Some(position), resolved, until: query.until }),
         ..Default::default()
     }
 }
@@ -164,5 +183,7 @@ fn change_to_pb(change: &RowChange<'_>, query: &v1::ChangesQuery) -> v1::RowChan
         removed: change.row.is_none(),
         value: change.row.as_ref().map(value).unwrap_or_default(),
         previous,
+        expires: change.row.as_ref().map_or(0, |row| row.expiry.at_ms),
+        lease: change.row.as_ref().map_or(0, |row| row.expiry.lease),
     }
 }

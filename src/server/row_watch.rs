@@ -33,7 +33,7 @@ pub(super) async fn watch_rows(
                 let batch = watch.next().await?;
                 process.check_rows(&sender.now(&process), Some(&read), false)?;
                 let token = batch.token(None).unwrap_or_default();
-                Ok::<_, Error>(v1::WatchRowsReply { changes: batch.changes, token })
+                Ok::<_, Error>(v1::WatchRowsReply { changes: batch.changes, token, ordered: false })
             };
             match next.await {
                 Ok(reply) => Some((Ok(reply), Some(watch))),

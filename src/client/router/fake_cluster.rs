@@ -298,7 +298,7 @@ impl ClusterState {
                 let (_, covered) = self.look(part, tokens, scan.range.as_ref(), false, usize::MAX)?;
                 let version = self.last_version;
                 let position = Some(v1::ChangesPosition { version, key: None });
-                let changes = Some(v1::Changes { changes: Vec::new(), position, resolved: version });
+                let changes = Some(v1::Changes { position, resolved: version, ..Default::default() });
                 Ok(reply::Result::Scan(v1::ScanReply { covered: Some(covered), changes, ..Default::default() }))
             }
             request::Op::Scan(scan) => {

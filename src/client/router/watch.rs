@@ -125,7 +125,7 @@ impl<C: Caller> Router<C> {
     pub(super) async fn watch_once(&self, watch: op::Watch, deadline: Instant) -> Result<v1::ScanReply, Error> {
         let op::Watch { keyspace, range, prefix, token, query, page_bytes: _ } = watch;
         let v1::ChangesQuery { previous, keys_only, .. } = query;
-        let request = v1::WatchRowsRequest { keyspace, range, prefix, token, previous, keys_only };
+        let request = v1::WatchRowsRequest { keyspace, range, prefix, token, previous, keys_only, ordered: false };
         let is_new = request.token.is_empty();
         let mut watch = self.watch(request).await?;
         // The empty batch that says that the watch has begun.
@@ -229,6 +229,7 @@ impl<C: Caller> RowWatch<C> {
                 previous: self.request.previous,
                 keys_only: self.request.keys_only,
                 wait_ms: if is_current { WAIT.as_millis() as u32 } else { 0 },
+                until: 0,
             };
             let pause = if self.failing.contains_key(&part.cell) { RETRY_AFTER } else { Duration::ZERO };
             let (router, keyspace) = (self.router.clone(), self.keyspace);

@@ -243,6 +243,7 @@ impl Model {
                     removed: value.is_none(),
                     value: value.unwrap_or_default(),
                     previous: before.get(key).map(|found| row(key, found)),
+                    ..Default::default()
                 });
             }
         }
