@@ -66,6 +66,9 @@ pub struct Watch {
     /// Print keys without values
     #[arg(long)]
     keys_only: bool,
+    /// Print the changes of all partitions in the order of their versions, those of a transaction together
+    #[arg(long)]
+    ordered: bool,
     /// End after this many events
     #[arg(long, value_name = "EVENTS", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
@@ -94,6 +97,7 @@ impl Watch {
             token,
             previous: self.previous,
             keys_only: self.keys_only,
+            ordered: self.ordered,
             ..Default::default()
         })
     }
@@ -117,6 +121,9 @@ struct EventView {
     /// The value before the change, if it was asked for and there was one.
     #[serde(skip_serializing_if = "Option::is_none")]
     previous: Option<String>,
+    /// With `--ordered`: whether this is the last event with its version.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    last: Option<bool>,
     /// For `--from`: continues after this event.
     token: String,
 }
@@ -219,10 +226,11 @@ impl Printed {
                 print_message("watching; Ctrl-C ends it");
             }
             let (mut token, mut left) = (None, self.left);
-            for change in &batch.changes {
+            for (index, change) in batch.changes.iter().enumerate() {
                 let position = ChangesPosition { version: change.version, key: Some(change.key.clone()) };
                 token = batch.token(Some(&position));
-                print(change, keys, args, token.as_ref(), output)?;
+                let is_last = batch.changes.get(index + 1).is_none_or(|next| next.version != change.version);
+                print(change, keys, args, (token.as_ref(), is_last), output)?;
                 left -= 1;
                 if left == 0 {
                     break;
@@ -243,7 +251,7 @@ fn print(
     change: &v1::RowChange,
     keys: KeyText,
     args: &Watch,
-    token: Option<&Bytes>,
+    (token, is_last): (Option<&Bytes>, bool),
     output: &mut Output,
 ) -> Result<(), Failure> {
     let event = if change.removed { "delete" } else { "put" };
@@ -255,11 +263,12 @@ fn print(
                 key: change.key.clone(),
                 value: change.value.clone(),
                 version: change.version,
-                ..Default::default()
+                expires: change.expires,
+                lease: change.lease,
             };
             let row = if has_value { RowView::new(keys, &row) } else { RowView::key_only(keys, &row) };
             let (previous, token) = (previous.map(|value| to_json(value)), token.map_or_else(String::new, |t| hex(t)));
-            output.json(&EventView { event, row, previous, token })
+            output.json(&EventView { event, row, previous, last: args.ordered.then_some(is_last), token })
         }
         Format::Plain => {
             let mut fields = vec![event.to_owned(), keys.tsv(&change.key)];

@@ -40,6 +40,7 @@
 //! | [`Keyspace`] | operations on the rows of one keyspace |
 //! | [`Transaction`] | several reads and writes as one, made by [`Client::transaction`] |
 //! | [`Watch`], [`Events`] | following the changes of rows |
+//! | [`Mirror`] | a copy of some rows in memory that stays up to date |
 //! | [`Consistency`], [`Session`] | how fresh reads must be |
 //! | [`Snapshot`], [`Time`] | reading rows as they were at one moment |
 //! | [`Expected`] | the condition of a write |
@@ -75,6 +76,7 @@ pub mod keys;
 mod keyspace;
 mod lease;
 mod lock;
+mod mirror;
 mod node_calls;
 mod page_token;
 pub mod pipeline;
@@ -94,6 +96,7 @@ pub mod transaction_reads;
 #[doc(hidden)]
 pub mod user_token;
 mod watch;
+mod watch_order;
 mod watch_progress;
 mod writes;
 
@@ -107,6 +110,7 @@ pub use lease::{Expiry, Lease};
 #[doc(hidden)]
 pub use lock::holder_of;
 pub use lock::{Guard, Lock};
+pub use mirror::Mirror;
 pub use reads::{Count, Get, GetMany, Page, Running, Scan};
 pub use router::{Caller, Question, Router};
 pub use routing::Routing;

@@ -113,16 +113,28 @@ impl<K: KeyType> Watch<K> {
         self
     }
 
+    /// Returns the changes of all partitions in the order of their versions, so those of a transaction follow each other.
+    /// [`Events::next_group`] returns them together.
+    ///
+    /// No event comes while one of the watched partitions has no quorum. Needs feature level 3.
+    pub fn ordered(mut self) -> Self {
+        self.request.ordered = true;
+        self
+    }
+
+    pub(super) fn into_request(self) -> v1::WatchRowsRequest {
+        v1::WatchRowsRequest { keyspace: self.keyspace.name(), ..self.request }
+    }
+
     /// Returns the changes one after the other, without an end. For each key they are in order, and none is missing or
     /// comes twice, whatever happens to partitions and nodes.
     ///
     /// Short outages only delay events. After an error, you may go on taking events: the watch continues at the same
     /// place. `HISTORY_COMPACTED` means that changes since the token are no longer known: read the rows again, and watch
     /// them without a token.
-    pub fn events(mut self) -> Events<K> {
-        self.request.keyspace = self.keyspace.name();
+    pub fn events(self) -> Events<K> {
         let router = self.keyspace.client().router().clone();
-        let begin = (self.keyspace, self.request);
+        let begin = (self.keyspace.clone(), self.into_request());
         let batches = stream::unfold((begin, None), move |(begin, watch)| {
             let router = router.clone();
             async move {
@@ -156,8 +168,7 @@ pub struct Events<K: KeyType = RawKeys> {
 impl<K: KeyType> Events<K> {
     /// Waits until the watch has begun: from then on it misses no change.
     ///
-    /// To keep a copy of some rows up to date, begin the watch first, then read the rows, and then apply the events
-    /// whose version is above that of the row in the copy.
+    /// To keep a copy of some rows up to date, use [`Client::mirror`](super::Client::mirror).
     ///
     /// # Errors
     /// Any [`ErrorKind`](super::ErrorKind).
@@ -185,6 +196,27 @@ impl<K: KeyType> Events<K> {
         let change = self.left.pop_front()?;
         self.seen = Some(v1::ChangesPosition { version: change.version, key: Some(change.key.clone()) });
         Some(Event::of_pb(change))
+    }
+
+    /// Waits for the next event, and returns it with those behind it that have the same version. In an
+    /// [ordered](Watch::ordered) watch, these are all changes that a transaction has made to the watched rows; rarely, those
+    /// of several transactions. It can be cancelled at any time.
+    ///
+    /// # Errors
+    /// As the stream itself.
+    pub async fn next_group(&mut self) -> Result<Vec<Event<K>>, Error> {
+        self.ready().await?;
+        self.next_ready_group()
+    }
+
+    /// As [`Self::next_group`], without waiting: empty if no event has come yet.
+    ///
+    /// # Errors
+    /// `KEY_OUT_OF_DOMAIN` if the keyspace has keys of the other kind.
+    pub fn next_ready_group(&mut self) -> Result<Vec<Event<K>>, Error> {
+        let version = self.left.front().map(|change| change.version);
+        let count = self.left.iter().take_while(|change| Some(change.version) == version).count();
+        std::iter::from_fn(|| self.next_ready()).take(count).collect()
     }
 
     /// A token to continue after the last event that was returned, with [`Watch::from`]. `None` until the watch has

@@ -10,7 +10,7 @@
 //! | bytes | content |
 //! |---|---|
 //! | 1 | version |
-//! | 8 | hash of the keyspace and the watched keys |
+//! | 8 | hash of the keyspace, the watched keys, and whether the watch is ordered |
 //! | 4 | number of cells |
 //! | for each | flags; 4 + n bytes for the first key, and for the key after the last one; 16 for the tokens; 8 for the version; 4 + n for the key in this version |
 //! | 4 | CRC-32 of all that |
@@ -23,7 +23,7 @@ use super::range_progress::{Coverage, Edge, Part};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use meridian_base::{
     error::{Error, Reason},
-    key::{KeyspaceId, Layout, Span, Tokens, first_u64, position_of_token},
+    key::{KeyspaceId, Layout, Span, Tokens, Version, first_u64, position_of_token, token},
 };
 use meridian_proto::v1::{ChangesPosition, RowChange};
 use sha2::{Digest as _, Sha256};
@@ -32,6 +32,21 @@ const VERSION: u8 = 1;
 const HAS_END: u8 = 1;
 const HAS_TOKENS: u8 = 2;
 const HAS_KEY: u8 = 4;
+
+/// The position behind all changes of a version.
+pub(crate) const fn after(version: Version) -> ChangesPosition {
+    ChangesPosition { version, key: None }
+}
+
+/// The highest version of which all changes lie before a position.
+pub(crate) fn complete(position: &ChangesPosition) -> Version {
+    position.version.saturating_sub(position.key.is_some().into())
+}
+
+/// Orders positions.
+pub(crate) fn rank(position: &ChangesPosition) -> (Version, bool, Option<&Bytes>) {
+    (position.version, position.key.is_none(), position.key.as_ref())
+}
 
 #[derive(Clone, Debug)]
 struct Cell {
@@ -44,12 +59,27 @@ struct Cell {
     asked: bool,
 }
 
+impl Cell {
+    fn is_below(&self, version: Version) -> bool {
+        self.seen.as_ref().is_none_or(|seen| complete(seen) < version)
+    }
+
+    /// Whether this is a change of the cell that was not seen yet.
+    fn lacks(&self, change: &RowChange) -> bool {
+        self.seen.as_ref().is_none_or(|seen| (change.version, false, Some(&change.key)) > rank(seen))
+            && self.span.contains(&change.key)
+            && (self.tokens == Tokens::ALL || self.tokens.contains(token(&change.key)))
+    }
+}
+
 /// What a watcher has seen.
 #[derive(Clone, Debug)]
 pub(crate) struct WatchProgress {
     keyspace: KeyspaceId,
     layout: Layout,
     whole: Span,
+    /// An ordered watch can have a second question under way for a cell: see [`Self::parts_asked`].
+    pub(crate) is_ordered: bool,
     cells: Vec<Cell>,
     /// Cells made so far: the next id.
     ids: u64,
@@ -59,7 +89,38 @@ impl WatchProgress {
     /// Begins to watch these keys.
     pub(crate) fn new(keyspace: KeyspaceId, layout: Layout, whole: Span) -> Self {
         let cell = Cell { id: 0, span: whole.clone(), tokens: Tokens::ALL, seen: None, asked: false };
-        Self { keyspace, layout, whole, cells: vec![cell], ids: 1 }
+        Self { keyspace, layout, whole, is_ordered: false, cells: vec![cell], ids: 1 }
+    }
+
+    /// The same watch, with all keys at one position.
+    pub(crate) fn all_at(&self, position: ChangesPosition) -> Self {
+        let mut all = Self { is_ordered: self.is_ordered, ..Self::new(self.keyspace, self.layout, self.whole.clone()) };
+        all.cells[0].seen = Some(position);
+        all
+    }
+
+    /// The positions of the cells that have begun.
+    pub(crate) fn positions(&self) -> impl Iterator<Item = &ChangesPosition> {
+        self.cells.iter().filter_map(|cell| cell.seen.as_ref())
+    }
+
+    /// The version up to which the changes of all keys were seen.
+    pub(crate) fn resolved(&self) -> Version {
+        self.cells.iter().map(|cell| cell.seen.as_ref().map_or(0, complete)).min().unwrap_or(0)
+    }
+
+    /// The parts for which an answer is awaited, and of which not all changes up to `below` were seen.
+    pub(crate) fn parts_asked(&self, below: Version) -> Vec<(Part, Option<ChangesPosition>)> {
+        let behind = self.cells.iter().enumerate().filter(|(_, cell)| cell.asked && cell.is_below(below));
+        behind.map(|(index, _)| self.part(index)).collect()
+    }
+
+    fn part(&self, index: usize) -> (Part, Option<ChangesPosition>) {
+        let cell = &self.cells[index];
+        (
+            Part { cell: cell.id, span: cell.span.clone(), tokens: cell.tokens, edge: self.edge(index) },
+            cell.seen.clone(),
+        )
     }
 
     /// Whether the watch has begun for all keys.
@@ -69,25 +130,24 @@ impl WatchProgress {
 
     /// The next part to ask for, with its position. `None` if an answer is awaited for every part. `bounds` looks up a
     /// partition in the map and returns its positions. Until the watch has begun for all keys, only the others are asked
-    /// for.
+    /// for. Parts of which all changes up to `below` were seen are left out.
     pub(crate) fn next_part(
         &mut self,
+        below: Version,
         bounds: impl Fn(&Edge) -> Option<Span>,
     ) -> Option<(Part, Option<ChangesPosition>)> {
         let has_begun = self.has_begun();
         self.join(&bounds);
-        let index = self.cells.iter().position(|cell| !cell.asked && (has_begun || cell.seen.is_none()))?;
-        let edge = self.edge(index);
-        if let Some(partition) = bounds(&edge) {
+        let is_due = |cell: &Cell| !cell.asked && (has_begun || cell.seen.is_none()) && cell.is_below(below);
+        let index = self.cells.iter().position(is_due)?;
+        if let Some(partition) = bounds(&self.edge(index)) {
             let tokens = Tokens::of_span(&partition).filter(|_| self.layout == Layout::Hashed);
             let span = if self.layout == Layout::Ordered { partition } else { Span::all() };
             // An old map can name a partition that does not hold the beginning of the cell. Then its answer decides.
             self.limit_to(index, &Coverage { span, tokens: tokens.unwrap_or(Tokens::ALL) });
         }
-        let cell = &mut self.cells[index];
-        cell.asked = true;
-        let part = Part { cell: cell.id, span: cell.span.clone(), tokens: cell.tokens, edge };
-        Some((part, cell.seen.clone()))
+        self.cells[index].asked = true;
+        Some(self.part(index))
     }
 
     /// Where the partition of a cell is looked up.
@@ -143,10 +203,16 @@ impl WatchProgress {
     ) -> Result<(usize, Option<ChangesPosition>), Error> {
         let broken =
             || Error::new(Reason::WrongPartition, "the answer of a partition to a watcher does not cover its part");
-        let index = self.cells.iter().position(|other| other.id == cell).ok_or_else(broken)?;
-        self.cells[index].asked = false;
+        let index = self.index(cell).ok_or_else(broken)?;
         if !self.limit_to(index, covered) {
             return Err(broken());
+        }
+        if let Some(seen) = self.cells[index].seen.as_ref().filter(|_| self.is_ordered) {
+            // The answer to the other question may have come first, and moved or limited the cell.
+            changes.retain(|change| self.cells[index].lacks(change));
+            if rank(seen) > rank(&position) {
+                position = seen.clone();
+            }
         }
         if let Some(version) = self.position_to_join(index, &position, bounds) {
             changes.retain(|change| change.version <= version);
@@ -172,11 +238,16 @@ impl WatchProgress {
         })
     }
 
-    /// Notes that there is no answer for a part, so that it is asked for again.
-    pub(crate) fn add_failure(&mut self, cell: u64) -> Option<usize> {
-        let index = self.cells.iter().position(|other| other.id == cell)?;
-        self.cells[index].asked = false;
-        Some(index)
+    /// Notes that the question for a part has ended, with or without an answer, so that it is asked for again.
+    pub(crate) fn end_question(&mut self, cell: u64) {
+        if let Some(index) = self.index(cell) {
+            self.cells[index].asked = false;
+        }
+    }
+
+    /// The index of a cell, for [`Self::token`].
+    pub(crate) fn index(&self, cell: u64) -> Option<usize> {
+        self.cells.iter().position(|other| other.id == cell)
     }
 
     /// Limits a cell to what is covered. The rest becomes another cell, at the same position. False, and nothing changes,
@@ -220,6 +291,9 @@ impl WatchProgress {
         if let Some(end) = &self.whole.end {
             hash.update([1]);
             hash.update(end);
+        }
+        if self.is_ordered {
+            hash.update("ordered");
         }
         first_u64(&hash.finalize())
     }
@@ -281,7 +355,7 @@ impl WatchProgress {
             return Err("comes from another version of Meridian");
         }
         if rest.try_get_u64().map_err(|_| SHORT)? != self.hash() {
-            return Err("belongs to other keys or another keyspace");
+            return Err("belongs to other keys or another keyspace, or only one of the two watches is ordered");
         }
         let count = rest.try_get_u32().map_err(|_| SHORT)?;
         let mut cells = Vec::new();
@@ -349,6 +423,12 @@ mod tests {
         ChangesPosition { version, key: None }
     }
 
+    impl WatchProgress {
+        fn ask(&mut self, bounds: impl Fn(&Edge) -> Option<Span>) -> Option<(Part, Option<ChangesPosition>)> {
+            self.next_part(Version::MAX, bounds)
+        }
+    }
+
     fn all_keys(span: Span) -> Coverage {
         Coverage { span, tokens: Tokens::ALL }
     }
@@ -362,7 +442,7 @@ mod tests {
             Edge::Below(_) => None,
         };
         let mut parts = Vec::new();
-        while let Some((part, seen)) = watch.next_part(bounds) {
+        while let Some((part, seen)) = watch.ask(bounds) {
             assert_eq!(seen, None);
             parts.push(part);
         }
@@ -370,6 +450,7 @@ mod tests {
         assert_eq!(spans, [span("b", Some("m")), span("m", Some("p")), span("p", Some("x"))]);
         assert!(!watch.has_begun() && watch.token(0, None).is_none());
         for (part, version) in parts.into_iter().zip([5, 6, 7]) {
+            watch.end_question(part.cell);
             watch.add_answer(part.cell, &all_keys(part.span), at(version), &mut Vec::new(), |_| None).unwrap();
         }
         assert!(watch.has_begun());
@@ -379,11 +460,11 @@ mod tests {
     #[test]
     fn what_an_answer_does_not_cover_is_asked_for_again_from_the_same_position() {
         let mut watch = begun();
-        let next =
-            |watch: &mut WatchProgress| watch.next_part(|_| None).map(|(part, seen)| (part, seen.unwrap().version));
+        let next = |watch: &mut WatchProgress| watch.ask(|_| None).map(|(part, seen)| (part, seen.unwrap().version));
         let (first, seen) = next(&mut watch).unwrap();
         assert_eq!((first.span.clone(), seen), (span("b", Some("m")), 5));
         // The partition was split at `f` meanwhile.
+        watch.end_question(first.cell);
         let answered = watch.add_answer(first.cell, &all_keys(span("a", Some("f"))), at(9), &mut Vec::new(), |_| None);
         assert_eq!(answered, Ok((0, Some(at(5)))));
         let rest: Vec<_> = std::iter::from_fn(|| next(&mut watch)).map(|(part, seen)| (part.span, seen)).collect();
@@ -404,18 +485,36 @@ mod tests {
             Edge::At(at) if at < &Bytes::from("p") => Some(span("", Some("p"))),
             _ => Some(span("p", None)),
         };
-        let (first, _) = watch.next_part(bounds).unwrap();
-        let (second, _) = watch.next_part(bounds).unwrap();
+        let (first, _) = watch.ask(bounds).unwrap();
+        let (second, _) = watch.ask(bounds).unwrap();
         let change = |version| RowChange { key: "c".into(), version, ..Default::default() };
         let mut changes = vec![change(6), change(8)];
         let covered = all_keys(first.span);
+        watch.end_question(first.cell);
         watch.add_answer(first.cell, &covered, at(9), &mut changes, bounds).unwrap();
         assert_eq!(changes, [change(6)], "version 8 comes with the next answer, for both cells");
-        let (joined, seen) = watch.next_part(bounds).unwrap();
+        let (joined, seen) = watch.ask(bounds).unwrap();
         assert_eq!((joined.span, seen), (span("b", Some("p")), Some(at(6))));
         assert!(watch.has(joined.cell) && !watch.has(first.cell) && !watch.has(second.cell));
-        assert_eq!(watch.next_part(bounds).map(|(part, _)| part.span), Some(span("p", Some("x"))));
-        assert_eq!(watch.next_part(bounds), None);
+        assert_eq!(watch.ask(bounds).map(|(part, _)| part.span), Some(span("p", Some("x"))));
+        assert_eq!(watch.ask(bounds), None);
+    }
+
+    #[test]
+    fn the_later_of_two_answers_brings_no_change_twice() {
+        let mut watch = WatchProgress { is_ordered: true, ..begun() };
+        let (part, _) = watch.next_part(6, |_| None).unwrap();
+        assert_eq!(watch.next_part(6, |_| None), None, "the others have reached 6");
+        assert_eq!(watch.parts_asked(9), [(part.clone(), Some(at(5)))]);
+        let change = |version, key: &'static str| RowChange { key: key.into(), version, ..Default::default() };
+        // The partition was split at `f` between the two answers.
+        let (within, left) = (ChangesPosition { version: 8, key: Some("c".into()) }, all_keys(span("a", Some("f"))));
+        watch.add_answer(part.cell, &left, within, &mut vec![change(8, "c")], |_| None).unwrap();
+        let mut changes = vec![change(8, "c"), change(8, "d"), change(8, "g")];
+        watch.add_answer(part.cell, &all_keys(part.span), at(9), &mut changes, |_| None).unwrap();
+        assert_eq!(changes, [change(8, "d")], "g belongs to another cell now");
+        watch.add_answer(part.cell, &left, at(7), &mut Vec::new(), |_| None).unwrap();
+        assert_eq!(watch.positions().map(complete).collect::<Vec<_>>(), [9, 5, 6, 7]);
     }
 
     #[test]
@@ -425,7 +524,7 @@ mod tests {
         let token = watch.token(2, Some(&behind)).unwrap();
         let mut resumed = WatchProgress::new(KeyspaceId(3), Layout::Ordered, span("b", Some("x")));
         resumed.resume(&token).unwrap();
-        let seen: Vec<_> = std::iter::from_fn(|| resumed.next_part(|_| None)).map(|(_, seen)| seen.unwrap()).collect();
+        let seen: Vec<_> = std::iter::from_fn(|| resumed.ask(|_| None)).map(|(_, seen)| seen.unwrap()).collect();
         assert_eq!(seen, [at(5), at(6), behind]);
         for (keyspace, keys) in [(4, span("b", Some("x"))), (3, span("b", None)), (3, span("", Some("x")))] {
             let error = WatchProgress::new(KeyspaceId(keyspace), Layout::Ordered, keys).resume(&token).unwrap_err();
@@ -446,7 +545,7 @@ mod tests {
             Edge::Below(_) => None,
         };
         let mut version = 0;
-        while let Some((part, _)) = watch.next_part(bounds) {
+        while let Some((part, _)) = watch.ask(bounds) {
             version += 1;
             assert_eq!(part.span, span("a", Some("b")));
             let covered = Coverage { span: part.span, tokens: part.tokens };

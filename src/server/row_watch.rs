@@ -19,7 +19,7 @@ pub(super) async fn watch_rows(
     sender: Sender,
     request: v1::WatchRowsRequest,
 ) -> Result<impl Stream<Item = Result<v1::WatchRowsReply, Status>> + Send + use<>, Status> {
-    let v1::WatchRowsRequest { keyspace, range, prefix, .. } = request.clone();
+    let v1::WatchRowsRequest { keyspace, range, prefix, ordered, .. } = request.clone();
     let read = Op::Watch(op::Watch { keyspace, range, prefix, ..Default::default() });
     let told = |error: Error| status_of(&error);
     let running = process.admit(None, false).map_err(told)?;
@@ -33,7 +33,7 @@ pub(super) async fn watch_rows(
                 let batch = watch.next().await?;
                 process.check_rows(&sender.now(&process), Some(&read), false)?;
                 let token = batch.token(None).unwrap_or_default();
-                Ok::<_, Error>(v1::WatchRowsReply { changes: batch.changes, token, ordered: false })
+                Ok::<_, Error>(v1::WatchRowsReply { changes: batch.changes, token, ordered })
             };
             match next.await {
                 Ok(reply) => Some((Ok(reply), Some(watch))),

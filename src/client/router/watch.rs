@@ -4,18 +4,22 @@
 //! A question waits at the partition until there is a change, for five seconds at most. Usually its leader answers, and
 //! any other replica if the leader does not. The watcher alone knows what it has seen ([`WatchProgress`]), so nodes keep
 //! no state for it between two questions.
+//!
+//! An ordered watch passes the changes through an [`Order`]. When changes wait there, it asks the partitions that are behind
+//! to reach their version. A question cannot be taken back, so a partition at which one waits gets a second question.
 
 use super::{KeyspaceInfo, Router, caller::Caller, mismatched};
 use crate::{
     query,
     range_progress::{Coverage, Part},
-    watch_progress::WatchProgress,
+    watch_order::Order,
+    watch_progress::{WatchProgress, after, complete, rank},
 };
 use bytes::Bytes;
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use meridian_base::{
     error::{Error, ErrorKind, Reason},
-    key::{Layout, hex},
+    key::{Layout, Version, hex},
 };
 use meridian_env as env;
 use meridian_placement::Map;
@@ -46,11 +50,21 @@ const OTHERS_WITHIN: Duration = Duration::from_millis(10);
 const BYTES_ENOUGH: usize = 1 << 20;
 /// Most time to find the keyspace.
 const BEGIN_DEADLINE: Duration = Duration::from_secs(5);
+/// Least time between two versions that an ordered watch wants. Each costs every quiet partition an entry in its log.
+const WANT_EVERY: Duration = Duration::from_millis(20);
+/// The same for each watched partition. So one watch causes at most 500 entries per second.
+const WANT_EVERY_PER_CELL: Duration = Duration::from_millis(2);
 
 /// Name of the fact with the oldest token that still works, in hexadecimal.
 pub const OLDEST_TOKEN_FACT: &str = "oldest_token";
 
-type CellAnswer = (u64, Result<(Coverage, v1::Changes), Error>);
+/// The answer to a question.
+struct CellAnswer {
+    cell: u64,
+    /// Whether another question for the cell was waiting when this one was sent.
+    is_second: bool,
+    result: Result<(Coverage, v1::Changes), Error>,
+}
 
 /// A watch that goes on until it is dropped.
 pub struct RowWatch<C: Caller> {
@@ -68,13 +82,23 @@ pub struct RowWatch<C: Caller> {
     current: BTreeSet<u64>,
     /// The cells that are being asked without waiting.
     catching_up: BTreeSet<u64>,
+    /// For an ordered watch, as soon as all cells have a position.
+    order: Option<Order>,
+    /// When the order may want a later version.
+    want_at: Instant,
+    /// The cells whose question waits until there is a change.
+    waiting: BTreeSet<u64>,
+    /// The cells that have a second question.
+    asked_twice: BTreeSet<u64>,
 }
 
-/// Changes of one partition, and what was seen with them.
+/// Changes of one partition, or of all in an ordered watch, and what was seen with them.
 #[derive(Clone, Debug)]
 pub struct WatchBatch {
     /// The changes, in the order of their versions.
     pub changes: Vec<v1::RowChange>,
+    /// In an ordered watch: all changes up to this version were returned now.
+    pub resolved: Version,
     /// The position before them.
     pub(crate) before: Option<ChangesPosition>,
     progress: WatchProgress,
@@ -100,12 +124,15 @@ impl<C: Caller> Router<C> {
         let keyspace = self.keyspace(&request.keyspace, Instant::now() + BEGIN_DEADLINE).await?;
         let whole = query::span_of_query(keyspace.kind, request.range.as_ref(), &request.prefix)?;
         let mut progress = WatchProgress::new(keyspace.id, keyspace.layout, whole);
+        progress.is_ordered = request.ordered;
         let token = std::mem::take(&mut request.token);
         if !token.is_empty() {
             progress.resume(&token)?;
         }
+        let lowest = progress.positions().min_by(|one, other| rank(one).cmp(&rank(other)));
+        let order = lowest.filter(|_| request.ordered).cloned().map(Order::new);
         let (router, questions) = (self.clone(), FuturesUnordered::new());
-        let (failing, current, catching_up) = Default::default();
+        let (failing, current, catching_up, waiting, asked_twice) = Default::default();
         Ok(RowWatch {
             router,
             keyspace,
@@ -116,7 +143,29 @@ impl<C: Caller> Router<C> {
             failing,
             current,
             catching_up,
+            order,
+            want_at: Instant::now(),
+            waiting,
+            asked_twice,
         })
+    }
+
+    /// An ordered watch of the changes of a keyspace after `since`. Its last batch has `until` as `resolved`.
+    ///
+    /// # Errors
+    /// `KEYSPACE_UNKNOWN`.
+    #[doc(hidden)]
+    pub async fn changes_between(
+        &self,
+        keyspace: String,
+        since: Version,
+        until: Version,
+    ) -> Result<RowWatch<C>, Error> {
+        let mut watch = self.watch(v1::WatchRowsRequest { keyspace, ordered: true, ..Default::default() }).await?;
+        let mut order = Order::new(after(since));
+        (order.wanted, order.end) = (until, until);
+        (watch.progress, watch.order) = (watch.progress.all_at(after(since)), Some(order));
+        Ok(watch)
     }
 }
 
@@ -174,42 +223,101 @@ impl<C: Caller> RowWatch<C> {
     /// lasted for half a minute.
     pub async fn next(&mut self) -> Result<WatchBatch, Error> {
         loop {
-            if self.returned_at.is_none() && self.progress.has_begun() {
-                return Ok(self.batch(Vec::new(), 0, None));
+            if let Some(batch) = self.ready() {
+                return Ok(batch);
             }
+            let want_at = self.want();
             self.ask();
-            let Some((cell, result)) = self.questions.next().await else {
-                return Err(Error::new(Reason::Internal, "a watch has nothing to wait for"));
+            let answer = match want_at {
+                Some(at) => timeout_at(at, self.questions.next()).await,
+                None => Ok(self.questions.next().await),
             };
-            let has_caught_up = self.catching_up.remove(&cell) && self.catching_up.is_empty();
-            if !self.progress.has(cell) {
-                continue;
-            }
-            let answer = result.and_then(|(covered, mut changes)| {
-                let position = changes.position.ok_or_else(mismatched)?;
-                let map = self.router.routing().map();
-                let bounds = |edge: &_| query::partition_at(&map, self.keyspace.id, edge).map(|(_, span)| span);
-                let (index, before) =
-                    self.progress.add_answer(cell, &covered, position, &mut changes.changes, bounds)?;
-                Ok((index, before, changes.changes))
-            });
-            match answer {
-                Ok((index, before, changes)) => {
-                    self.failing.remove(&cell);
-                    self.current.insert(cell);
-                    let is_due = self.returned_at.is_some_and(|at| has_caught_up || at.elapsed() >= TOKEN_EVERY);
-                    if !changes.is_empty() || is_due {
-                        return Ok(self.batch(changes, index, before));
-                    }
-                }
-                Err(error) => self.fail(cell, error)?,
+            let Ok(answer) = answer else { continue };
+            let answer = answer.ok_or_else(|| Error::new(Reason::Internal, "a watch has nothing to wait for"))?;
+            if let Some(batch) = self.add(answer)? {
+                return Ok(batch);
             }
         }
     }
 
+    /// The batch that needs no further answer: the first one, or changes whose turn has come.
+    fn ready(&mut self) -> Option<WatchBatch> {
+        let is_first = self.returned_at.is_none();
+        if !self.request.ordered {
+            return (is_first && self.progress.has_begun()).then(|| self.batch(Vec::new(), 0, None));
+        }
+        if self.order.is_none() && self.progress.has_begun() {
+            // All keys begin at the same version. Otherwise the watch could get only a part of a transaction.
+            self.order = self.progress.positions().map(complete).max().map(after).map(Order::new);
+        }
+        let (resolved, order) = (self.progress.resolved(), self.order.as_mut()?);
+        if is_first {
+            // Until all partitions have reached the beginning, a new write could still get a version before it.
+            return (resolved >= complete(&order.returned)).then(|| self.batch(Vec::new(), 0, None));
+        }
+        let mut before = order.returned.clone();
+        let changes = order.take(resolved);
+        // The position of a watch that was quiet for long would make a token that is too old.
+        if let Some(first) = changes.first().filter(|first| first.version > before.version) {
+            before = after(first.version - 1);
+        }
+        (!changes.is_empty() || resolved >= order.end).then(|| self.batch(changes, 0, Some(before)))
+    }
+
+    /// Wants the version of the changes that wait. If it is too early for that, returns when to call this again.
+    fn want(&mut self) -> Option<Instant> {
+        let order = self.order.as_mut()?;
+        let (wanted, now) = (order.next_wanted(self.progress.resolved())?, Instant::now());
+        if now < self.want_at {
+            return Some(self.want_at);
+        }
+        order.wanted = wanted;
+        self.want_at = now + WANT_EVERY.max(WANT_EVERY_PER_CELL * self.progress.positions().count() as u32);
+        None
+    }
+
+    /// Takes an answer. Returns the batch that it brings at once, if any.
+    fn add(&mut self, CellAnswer { cell, is_second, result }: CellAnswer) -> Result<Option<WatchBatch>, Error> {
+        let has_caught_up = self.catching_up.remove(&cell) && self.catching_up.is_empty();
+        if is_second {
+            self.asked_twice.remove(&cell);
+        } else {
+            self.waiting.remove(&cell);
+            self.progress.end_question(cell);
+        }
+        if !self.progress.has(cell) {
+            return Ok(None);
+        }
+        let answer = result.and_then(|(covered, mut changes)| {
+            let position = changes.position.ok_or_else(mismatched)?;
+            let map = self.router.routing().map();
+            let bounds = |edge: &_| query::partition_at(&map, self.keyspace.id, edge).map(|(_, span)| span);
+            let (index, before) = self.progress.add_answer(cell, &covered, position, &mut changes.changes, bounds)?;
+            Ok((index, before, changes.changes))
+        });
+        let (index, before, changes) = match answer {
+            Ok(answer) => answer,
+            Err(error) => return self.fail(cell, error).map(|()| None),
+        };
+        self.failing.remove(&cell);
+        self.current.insert(cell);
+        let is_due = self.returned_at.is_some_and(|at| has_caught_up || at.elapsed() >= TOKEN_EVERY);
+        let Some(order) = &mut self.order else {
+            return Ok((!changes.is_empty() || is_due).then(|| self.batch(changes, index, before)));
+        };
+        order.add(changes);
+        Ok((is_due && order.is_empty()).then(|| self.batch(Vec::new(), 0, None)))
+    }
+
     fn batch(&mut self, changes: Vec<v1::RowChange>, cell: usize, before: Option<ChangesPosition>) -> WatchBatch {
         self.returned_at = Some(Instant::now());
-        WatchBatch { changes, before, progress: self.progress.clone(), cell }
+        let resolved = self.order.as_ref().map_or(0, |order| complete(&order.returned));
+        let progress = match &self.order {
+            // The cells have seen more than was returned.
+            Some(order) if !order.is_empty() || !changes.is_empty() => self.progress.all_at(order.returned.clone()),
+            _ => self.progress.clone(),
+        };
+        WatchBatch { changes, resolved, before, progress, cell }
     }
 
     /// Asks for every part for which no answer is awaited.
@@ -219,42 +327,57 @@ impl<C: Caller> RowWatch<C> {
         let bounds = |edge: &_| query::partition_at(&map, id, edge).map(|(_, span)| span);
         self.failing.retain(|cell, _| self.progress.has(*cell));
         self.current.retain(|cell| self.progress.has(*cell));
-        while let Some((part, after)) = self.progress.next_part(bounds) {
+        let (wanted, enough) = match &self.order {
+            Some(order) => (order.wanted, order.enough(self.progress.resolved())),
+            None => (0, Version::MAX),
+        };
+        for (part, seen) in self.progress.parts_asked(wanted.min(enough)) {
+            if self.waiting.contains(&part.cell) && self.asked_twice.insert(part.cell) {
+                self.send(part, seen, (wanted, WAIT), true);
+            }
+        }
+        while let Some((part, seen)) = self.progress.next_part(enough, bounds) {
             let is_current = self.current.contains(&part.cell);
             if !is_current {
                 self.catching_up.insert(part.cell);
             }
-            let question = v1::ChangesQuery {
-                after,
-                previous: self.request.previous,
-                keys_only: self.request.keys_only,
-                wait_ms: if is_current { WAIT.as_millis() as u32 } else { 0 },
-                until: 0,
+            let waits_for = if seen.as_ref().is_some_and(|seen| complete(seen) < wanted) {
+                (wanted, WAIT)
+            } else if is_current {
+                self.waiting.insert(part.cell);
+                (0, WAIT)
+            } else {
+                // With any `until`, a cluster that cannot order changes refuses the first question.
+                (self.request.ordered.into(), Duration::ZERO)
             };
-            let pause = if self.failing.contains_key(&part.cell) { RETRY_AFTER } else { Duration::ZERO };
-            let (router, keyspace) = (self.router.clone(), self.keyspace);
-            let name = self.request.keyspace.clone();
-            self.questions.push(Box::pin(async move {
-                if !pause.is_zero() {
-                    sleep(pause / 2 + pause.mul_f64((env::random_u64() % 1_000) as f64 / 1_000.0)).await;
-                }
-                let cell = part.cell;
-                (
-                    cell,
-                    router.ask_for_changes(keyspace, name, &part, question, Instant::now() + QUESTION_DEADLINE).await,
-                )
-            }));
+            self.send(part, seen, waits_for, false);
         }
+    }
+
+    fn send(&self, part: Part, after: Option<ChangesPosition>, (until, wait): (Version, Duration), is_second: bool) {
+        let v1::WatchRowsRequest { previous, keys_only, .. } = self.request;
+        let question = v1::ChangesQuery { after, previous, keys_only, wait_ms: wait.as_millis() as u32, until };
+        let pause = if self.failing.contains_key(&part.cell) { RETRY_AFTER } else { Duration::ZERO };
+        let (router, keyspace, name) = (self.router.clone(), self.keyspace, self.request.keyspace.clone());
+        self.questions.push(Box::pin(async move {
+            if !pause.is_zero() {
+                sleep(pause / 2 + pause.mul_f64((env::random_u64() % 1_000) as f64 / 1_000.0)).await;
+            }
+            let deadline = Instant::now() + QUESTION_DEADLINE;
+            let result = router.ask_for_changes(keyspace, name, &part, question, deadline).await;
+            CellAnswer { cell: part.cell, is_second, result }
+        }));
     }
 
     /// Notes the error of a partition. Returns it if the watcher has to know.
     fn fail(&mut self, cell: u64, error: Error) -> Result<(), Error> {
-        let index = self.progress.add_failure(cell);
         if error.kind() == ErrorKind::HistoryCompacted {
             let horizon = error.metadata.iter().find(|(name, _)| name == "horizon");
             let version = horizon.and_then(|(_, horizon)| horizon.parse().ok());
-            let oldest = version.map(|version| ChangesPosition { version, key: None });
-            let token = index.zip(oldest).and_then(|(index, oldest)| self.progress.token(index, Some(&oldest)));
+            let token = version.map(after).and_then(|oldest| match self.request.ordered {
+                true => self.progress.all_at(oldest).token(0, None),
+                false => self.progress.token(self.progress.index(cell)?, Some(&oldest)),
+            });
             return Err(match token {
                 Some(token) => error.with(OLDEST_TOKEN_FACT, hex(&token)),
                 None => error,
@@ -284,14 +407,18 @@ impl<C: Caller> Router<C> {
         deadline: Instant,
     ) -> Result<(Coverage, v1::Changes), Error> {
         let range = Some(query::range_of_span(&part.span));
+        let until = changes.until;
         let op = Op::Watch(op::Watch { keyspace: name, range, query: changes, ..Default::default() });
         let locate = |map: &Map, _: &Op| Ok(query::partition_at(map, keyspace.id, &part.edge).map(|(id, _)| id));
         let tokens = (keyspace.layout == Layout::Hashed).then(|| query::tokens_to_pb(&part.tokens)).flatten();
         let answer = self.partitions().poll(&locate, &op, tokens, deadline).await?;
         let Answer::Scan(answer) = answer.result else { return Err(mismatched()) };
-        let changes = answer.changes.ok_or_else(|| {
-            let message = "a node runs a release that cannot watch keys; when all nodes run the new release, run \
-                           `meridian cluster upgrade`";
+        let changes = answer.changes.filter(|changes| changes.until == until).ok_or_else(|| {
+            let message = format!(
+                "a node runs a release that cannot watch keys{}; when all nodes run the new release, run `meridian \
+                 cluster upgrade`",
+                if until > 0 { " in order" } else { "" }
+            );
             Error::new(Reason::VersionMismatch, message)
         })?;
         Ok((query::coverage_of_pb(answer.covered.as_ref())?, changes))
