@@ -38,6 +38,13 @@ pub(crate) fn mismatched() -> Error {
     Error::new(Reason::Internal, "an answer does not match its request")
 }
 
+/// Whether the same request may succeed later.
+pub(crate) fn may_pass(error: &Error) -> bool {
+    error.is_retryable()
+        || error.outcome == Some(Outcome::Unknown)
+        || matches!(error.kind(), ErrorKind::DeadlineExceeded | ErrorKind::SessionExpired)
+}
+
 /// A cluster that is reached with the client library.
 #[derive(Clone, Debug)]
 pub struct Connected {
@@ -61,10 +68,7 @@ impl Connected {
                 Ok(done) => return Ok(done),
                 Err(error) => error,
             };
-            let may_pass = error.is_retryable()
-                || error.outcome == Some(Outcome::Unknown)
-                || matches!(error.kind(), ErrorKind::DeadlineExceeded | ErrorKind::SessionExpired);
-            if !may_pass || Instant::now() >= until {
+            if !may_pass(&error) || Instant::now() >= until {
                 return Err(error);
             }
             sleep(pause.max(Duration::from_millis(error.retry_after_ms.into())).min(PAUSE_MAX)).await;

@@ -11,7 +11,7 @@ use super::{
     BackupError, Cluster, Key, Manifest, Progress, SavedKeyspace, Series, Shape, Summary, Target,
     cluster::{mismatched, now_ms},
     file::FileWriter,
-    manifest::{Binary, Content, Layer},
+    manifest::{Binary, Layer},
     progress::Pace,
     series::{begun_ms, manifest_path, progress_path},
 };
@@ -111,12 +111,8 @@ impl Backup<'_> {
     /// Decides whether to continue an interrupted backup, to build on the last one, or to make a full one.
     async fn begin(&mut self) -> Result<(), BackupError> {
         let (series, now_ms) = (Series::read(self.target).await?, now_ms(self.cluster).await?);
-        let (key, mut chosen) = (self.options.key.as_ref(), self.options.keyspaces.clone());
-        chosen.sort();
-        chosen.dedup();
-        let (id, cluster) = (series.next_id(now_ms), self.cluster.describe().await?.0);
-        let new =
-            Summary { full: id.clone(), id, cluster, chosen, key: key.map(|key| key.id.clone()), ..Summary::default() };
+        let (key, new) =
+            (self.options.key.as_ref(), new_summary(self.cluster, self.options, series.next_id(now_ms)).await?);
         let last = series.complete.last();
         last.map_or(Ok(()), |last| check_same_series(last, &new))?;
         let may_build_on = |old: &Manifest| {
@@ -142,24 +138,21 @@ impl Backup<'_> {
             return self.copy_layers().await.map(drop);
         }
         self.manifest = match usable(last.map(|last| manifest_path(&last.id))).await?.filter(may_build_on) {
-            Some(base) => Manifest { summary: Summary { full: base.summary.full, ..new }, content: base.content },
-            None => Manifest { summary: new, content: Content::default() },
+            Some(base) => Manifest { summary: Summary { full: base.summary.full.clone(), ..new }, ..base },
+            None => Manifest { summary: new, ..Manifest::default() },
         };
         Ok(())
     }
 
     /// Lets the manifest have the keyspaces that exist now. Returns whether these are the same as before.
     async fn choose_keyspaces(&mut self) -> Result<bool, BackupError> {
-        let (mut shapes, chosen) = (self.cluster.describe().await?.1, &self.options.keyspaces);
-        if let Some(name) = chosen.iter().find(|name| shapes.iter().all(|shape| shape.name != **name)) {
-            return Err(BackupError::NotFound(format!("there is no keyspace {name:?}, or this user may not read it")));
-        }
-        shapes.retain(|shape| chosen.is_empty() || chosen.contains(&shape.name));
+        let shapes = chosen_shapes(self.cluster, &self.options.keyspaces).await?;
         let mut before = std::mem::take(&mut self.manifest.content.keyspaces);
         let are_same = before.iter().map(|saved| saved.shape.id).eq(shapes.iter().map(|shape| shape.id));
         let with_layers = |shape: Shape| {
             let saved = before.iter_mut().find(|saved| saved.shape.id == shape.id);
-            SavedKeyspace { shape, layers: saved.map(|saved| std::mem::take(&mut saved.layers)).unwrap_or_default() }
+            let layers = saved.map(|saved| std::mem::take(&mut saved.layers)).unwrap_or_default();
+            SavedKeyspace { shape, layers, changes: None }
         };
         self.manifest.content.keyspaces = shapes.into_iter().map(with_layers).collect();
         Ok(are_same)
@@ -277,8 +270,26 @@ impl Backup<'_> {
     }
 }
 
+/// The summary with which a full backup begins.
+pub(crate) async fn new_summary(cluster: &dyn Cluster, options: &CreateOptions, id: String) -> Result<Summary, Error> {
+    let (key, mut chosen) = (options.key.as_ref().map(|key| key.id.clone()), options.keyspaces.clone());
+    chosen.sort();
+    chosen.dedup();
+    Ok(Summary { full: id.clone(), id, cluster: cluster.describe().await?.0, chosen, key, ..Summary::default() })
+}
+
+/// The keyspaces with these names; all if there are none.
+pub(crate) async fn chosen_shapes(cluster: &dyn Cluster, chosen: &[String]) -> Result<Vec<Shape>, BackupError> {
+    let mut shapes = cluster.describe().await?.1;
+    if let Some(name) = chosen.iter().find(|name| shapes.iter().all(|shape| shape.name != **name)) {
+        return Err(BackupError::NotFound(format!("there is no keyspace {name:?}, or this user may not read it")));
+    }
+    shapes.retain(|shape| chosen.is_empty() || chosen.contains(&shape.name));
+    Ok(shapes)
+}
+
 /// Checks that a new backup may lie beside an old one.
-fn check_same_series(old: &Summary, new: &Summary) -> Result<(), BackupError> {
+pub(crate) fn check_same_series(old: &Summary, new: &Summary) -> Result<(), BackupError> {
     let advice = if old.cluster != new.cluster {
         "of another cluster: use another target for this one".to_owned()
     } else if old.chosen != new.chosen {

@@ -1,27 +1,21 @@
-//! Files of rows: a chain of frames, each with one page of a scan.
-//!
-//! | bytes of a frame | content |
-//! |---|---|
-//! | 1 | its kind: 1 for a page. A reader refuses other kinds |
-//! | 4, 4 | the length of the page, and its length when compressed; little-endian |
-//! | the rest | the page as a block of LZ4: a `ScanReply` of the API with `packed_rows`, `covered` and `listed` |
+//! Files of rows: a chain of frames of kind 1, each with one page of a scan: a `ScanReply` of the API with `packed_rows`,
+//! `covered` and `listed`.
 //!
 //! The file is encrypted as a whole. The manifest has the SHA-256 of the stored bytes.
 
 use super::{
     BackupError, Key,
+    frame::{Frame, put_frame},
     key::sha256,
     manifest::{Binary, DataFile},
 };
-use bytes::{Buf as _, BufMut as _, Bytes};
+use bytes::Bytes;
 use meridian_base::key::{Span, Tokens};
 use meridian_client::query;
 use meridian_proto::{rows, v1};
 use prost::Message as _;
 
 const PAGE: u8 = 1;
-/// A longer page is damage: an answer of a node has 16 MiB at most.
-const PAGE_BYTES_READ_MAX: usize = 256 << 20;
 const CONTEXT: &[u8] = b"rows";
 
 /// A page of a layer. It begins where the page before ends.
@@ -55,11 +49,7 @@ impl FileWriter {
         let rows = rows::unpack(&packed_rows).map_err(|error| BackupError::damaged("an answer", error))?.len();
         self.end = span_of(covered.as_ref()).end;
         let page = v1::ScanReply { packed_rows, covered, listed, ..Default::default() }.encode_to_vec();
-        let compressed = lz4_flex::block::compress(&page);
-        self.bytes.put_u8(PAGE);
-        self.bytes.put_u32_le(page.len() as u32);
-        self.bytes.put_u32_le(compressed.len() as u32);
-        self.bytes.put_slice(&compressed);
+        put_frame(&mut self.bytes, PAGE, &page);
         self.page_bytes += page.len();
         self.rows += rows as u64;
         Ok(rows)
@@ -109,15 +99,7 @@ impl FileReader {
     }
 
     fn read_frame(&mut self) -> Option<Page> {
-        let rest = &mut self.rest;
-        let (kind, length, compressed) =
-            (rest.try_get_u8().ok()?, rest.try_get_u32_le().ok()? as usize, rest.try_get_u32_le().ok()? as usize);
-        if kind != PAGE || length > PAGE_BYTES_READ_MAX || compressed > rest.len() {
-            return None;
-        }
-        let page =
-            v1::ScanReply::decode(Bytes::from(lz4_flex::block::decompress(&rest.split_to(compressed), length).ok()?))
-                .ok()?;
+        let page: v1::ScanReply = Frame::take(&mut self.rest, PAGE)?.decode()?;
         let listed = page.listed.iter().map(|part| (span_of(Some(part)), query::tokens_of_pb(part.tokens.as_ref())));
         Some(Page {
             rows: rows::unpack(&page.packed_rows).ok()?,

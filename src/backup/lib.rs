@@ -4,37 +4,47 @@
 //!
 //! A backup has a stack of *layers* for each keyspace. The lowest has all rows, and each of the others a difference: what
 //! has changed since the time of the layer below. An incremental backup puts new layers on those of the backup before.
+//! Files of *changes* lead from a backup to any later moment.
 //!
 //! | module | job |
 //! |---|---|
 //! | `target` | the folder or bucket |
-//! | `key`, `manifest`, `file` | the format: encryption, the description of a backup, files of rows |
+//! | `key`, `manifest`, `frame`, `file`, `changes` | the format: encryption, the description of a backup, files of rows and of changes |
 //! | `series` | the backups in a target: lists them, and removes old ones |
+//! | `timeline` | the backups and the changes in a target: finds those that restore a time |
 //! | `create` | copies layers until one has a single moment |
-//! | `merge` | reads the layers of a keyspace together, and returns its rows |
+//! | `follow` | copies every change |
+//! | `merge`, `replay` | read the layers of a keyspace together, apply the changes, and return its rows |
 //! | `restore` | writes these rows to a cluster |
 //!
 //! Invariants:
 //! * a backup counts only when it has its manifest, which is written after all its files and never replaced;
-//! * no row of a file is used before the file's checksum was compared with the manifest;
+//! * no row of a file is used before the file's checksum was compared;
 //! * a target holds the backups of one cluster and one choice of keyspaces. So the backup of a new, empty cluster never hides
 //!   or removes that of the lost one.
 
+mod changes;
 mod cluster;
 mod create;
 mod error;
 mod file;
+mod follow;
+mod frame;
 mod key;
 mod manifest;
 mod merge;
 mod progress;
+mod replay;
 mod restore;
 mod series;
 mod target;
+mod timeline;
 
+pub use changes::Moment;
 pub use cluster::{Cluster, Connected};
 pub use create::{CreateOptions, create};
 pub use error::BackupError;
+pub use follow::{FollowOptions, Report, follow};
 pub use key::Key;
 pub use manifest::{Manifest, SavedKeyspace, Shape, Summary};
 pub use merge::Rows;
@@ -42,3 +52,4 @@ pub use progress::Progress;
 pub use restore::{RestoreOptions, Restored, restore, restore_users};
 pub use series::Series;
 pub use target::Target;
+pub use timeline::{Period, Timeline};

@@ -3,7 +3,7 @@
 //! The summary is always readable, so that backups can be listed and removed without the key. The content has keys of rows
 //! and users, so it is encrypted like the rows. Versions are texts, because many readers of JSON round large numbers.
 
-use super::{BackupError, Key, key::sha256};
+use super::{BackupError, Key, Moment, changes::LaterChanges, key::sha256};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use meridian_base::key::Version;
@@ -18,6 +18,8 @@ pub struct Manifest {
     /// What can be read without the key.
     pub summary: Summary,
     pub(crate) content: Content,
+    /// The moment to which followed changes lead, if it was opened with some. It is not stored.
+    pub followed: Option<Moment>,
 }
 
 /// What a list says of a backup.
@@ -44,6 +46,14 @@ pub struct Summary {
     pub key: Option<String>,
 }
 
+impl Summary {
+    /// The moment that it shows.
+    #[must_use]
+    pub const fn moment(&self) -> Moment {
+        Moment { time_ms: self.time_ms, version: self.version }
+    }
+}
+
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Content {
     pub(crate) keyspaces: Vec<SavedKeyspace>,
@@ -58,6 +68,9 @@ pub struct SavedKeyspace {
     pub shape: Shape,
     /// The oldest first. The files of some can lie in earlier backups.
     pub(crate) layers: Vec<Layer>,
+    /// What to apply to the layers, if it was opened at a later moment.
+    #[serde(skip)]
+    pub(crate) changes: Option<LaterChanges>,
 }
 
 /// What is needed to create a keyspace again.
@@ -127,6 +140,12 @@ impl SavedKeyspace {
 }
 
 impl Manifest {
+    /// The moment whose rows are read from it.
+    #[must_use]
+    pub fn moment(&self) -> Moment {
+        self.followed.unwrap_or_else(|| self.summary.moment())
+    }
+
     /// Its keyspaces.
     #[must_use]
     pub fn keyspaces(&self) -> &[SavedKeyspace] {
@@ -170,7 +189,7 @@ impl Manifest {
                 serde_json::from_slice(&opened.ok_or_else(|| BackupError::damaged(path, "it cannot be decrypted"))?)
             }
         };
-        Ok(Self { summary, content: content.map_err(|error| BackupError::damaged(path, error))? })
+        Ok(Self { summary, content: content.map_err(|error| BackupError::damaged(path, error))?, followed: None })
     }
 }
 
@@ -228,8 +247,8 @@ mod tests {
         for key in [None, Some(Key::parse(&[b'a'; 64]).unwrap())] {
             let key = key.as_ref();
             let summary = Summary { version: u64::MAX, key: key.map(|key| key.id.clone()), ..Summary::default() };
-            let keyspaces = vec![SavedKeyspace { shape: Shape::named("secrets"), layers: Vec::new() }];
-            let manifest = Manifest { summary, content: Content { keyspaces, users: None } };
+            let keyspaces = vec![SavedKeyspace { shape: Shape::named("secrets"), layers: Vec::new(), changes: None }];
+            let manifest = Manifest { summary, content: Content { keyspaces, users: None }, followed: None };
             let bytes = manifest.encode(key);
             assert_eq!(Manifest::decode("m", &bytes, key).unwrap(), manifest);
             assert_eq!(String::from_utf8_lossy(&bytes).contains("secrets"), key.is_none());

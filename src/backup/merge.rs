@@ -1,12 +1,13 @@
 //! Reads the layers of a keyspace side by side, and returns the rows that it had at the time of the backup.
 //!
 //! All layers are in the order of their keys. Each step takes the keys up to the nearest end of a page, and applies the
-//! layers to them from the bottom up. So only one file of each layer is in memory.
+//! layers to them from the bottom up. So only one file of each layer is in memory. Followed changes are applied last.
 
 use super::{
     BackupError, Key, SavedKeyspace, Target,
     file::{FileReader, Page},
     manifest::DataFile,
+    replay::Replay,
 };
 use bytes::Bytes;
 use meridian_base::key::{Span, Tokens, Version, token};
@@ -17,7 +18,10 @@ use meridian_proto::v1::Row;
 pub struct Rows<'a> {
     target: &'a Target,
     key: Option<&'a Key>,
+    keyspace: &'a SavedKeyspace,
     layers: Vec<Cursor<'a>>,
+    /// The changes of the next keys, once they were read.
+    replay: Option<Replay>,
     /// The keys that were not returned yet. `None` at the end.
     rest: Option<Span>,
 }
@@ -41,7 +45,7 @@ impl<'a> Rows<'a> {
             file: FileReader::default(),
             page: Page { end: Some(Bytes::new()), ..Page::default() },
         });
-        Self { target, key, layers: layers.collect(), rest: Some(span) }
+        Self { target, key, keyspace, layers: layers.collect(), replay: None, rest: Some(span) }
     }
 
     /// The next rows, which can be none. `None` at the end.
@@ -53,10 +57,16 @@ impl<'a> Rows<'a> {
         for layer in &mut self.layers {
             layer.seek(self.target, self.key, &rest.start).await?;
         }
-        let end = self.layers.iter().filter_map(|layer| layer.page.end.clone()).chain(rest.end.clone()).min();
+        let replay = match self.replay.take().filter(|replay| replay.end.as_ref() != Some(&rest.start)) {
+            Some(replay) => replay,
+            None => Replay::read(self.target, self.key, self.keyspace, &rest).await?,
+        };
+        let replay = self.replay.insert(replay);
+        let end = self.layers.iter().filter_map(|layer| layer.page.end.clone()).chain(replay.end.clone()).min();
         let step = Span { start: rest.start, end: end.clone() };
         self.rest = end.map(|start| Span { start, end: rest.end });
-        Ok(Some(self.layers.iter().fold(Vec::new(), |below, layer| layer.apply(below, &step))))
+        let rows = self.layers.iter().fold(Vec::new(), |below, layer| layer.apply(below, &step));
+        Ok(Some(replay.apply(rows, step.end.as_ref())))
     }
 }
 
@@ -109,4 +119,36 @@ fn within(rows: &[Row], span: &Span) -> std::ops::Range<usize> {
     let before = |key: &Bytes| rows.partition_point(|row| row.key < key);
     let start = before(&span.start);
     start..span.end.as_ref().map_or(rows.len(), before).max(start)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        Shape,
+        changes::{ChangesFile, LaterChanges},
+    };
+    use meridian_proto::v1::RowChange;
+
+    #[tokio::test]
+    async fn changes_that_do_not_fit_into_memory_are_read_in_several_passes() {
+        let (target, file) = (Target::in_memory(), ChangesFile::of_path("changes/1-0_2-200.changes").unwrap());
+        let change = |version: u64| RowChange {
+            key: format!("{:02}", version * 7 % 50).into(),
+            version,
+            removed: version.is_multiple_of(3),
+            ..Default::default()
+        };
+        target.put(&file.path(), file.encode(vec![(0, (1..=200).map(change).collect())], None)).await.unwrap();
+        let changes = Some(LaterChanges { files: [file].into(), since: 0, until: 120 });
+        let keyspace = SavedKeyspace { shape: Shape::named("rows"), layers: Vec::new(), changes };
+        let (mut rows, mut steps) = (Rows::new(&target, None, &keyspace, Span::all()), Vec::new());
+        while let Some(step) = rows.next().await.unwrap() {
+            steps.push(step.into_iter().map(|row| (row.key, row.version)).collect::<Vec<_>>());
+        }
+        let last = (71..=120).map(change).filter(|change| !change.removed);
+        let mut expected: Vec<_> = last.map(|change| (change.key, change.version)).collect();
+        expected.sort();
+        assert_eq!((steps.concat(), steps.len() > 5), (expected, true));
+    }
 }

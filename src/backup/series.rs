@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 const ID_FORMAT: &str = "%Y%m%dT%H%M%S%.3fZ";
 /// Requests to the target that are sent at the same time.
-const REQUESTS_AT_ONCE: usize = 16;
+pub(crate) const REQUESTS_AT_ONCE: usize = 16;
 
 pub(crate) fn manifest_path(id: &str) -> String {
     format!("{id}/manifest.json")

@@ -35,12 +35,12 @@ fn dumps(cluster: &Cluster, before_name: &str) -> [String; 3] {
 }
 
 /// The files of all backups in a folder whose names end like this.
-fn files(target: impl AsRef<Path>, ending: &str) -> Vec<PathBuf> {
+pub(super) fn files(target: impl AsRef<Path>, ending: &str) -> Vec<PathBuf> {
     let inside = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
     inside(target.as_ref().into()).flat_map(inside).filter(|path| path.to_str().unwrap().ends_with(ending)).collect()
 }
 
-fn wait_until(what: &str, holds: impl Fn() -> bool) {
+pub(super) fn wait_until(what: &str, holds: impl Fn() -> bool) {
     let look = |_| {
         std::thread::sleep(Duration::from_millis(20));
         holds()
@@ -48,19 +48,19 @@ fn wait_until(what: &str, holds: impl Fn() -> bool) {
     assert!((0..1_500).any(look), "in vain: {what}");
 }
 
-fn refuses(cluster: &Cluster, line: &str, code: i32, words: &str) {
+pub(super) fn refuses(cluster: &Cluster, line: &str, code: i32, words: &str) {
     let (got, stderr) = cluster.error(line);
     assert!(got == code && stderr.contains(words), "{line}: exit code {got}: {stderr}");
 }
 
-fn command(cluster: &Cluster, line: &str) -> Command {
+pub(super) fn command(cluster: &Cluster, line: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_meridian"));
     command.args(line.split(' ')).env_clear().env("MERIDIAN_ENDPOINTS", &cluster.endpoints).stdout(Stdio::null());
     command
 }
 
 /// A process that gets SIGKILL when this is dropped.
-struct Running(Child);
+pub(super) struct Running(pub(super) Child);
 
 impl Drop for Running {
     fn drop(&mut self) {
@@ -237,9 +237,14 @@ fn a_backup_to_s3_continues_after_the_store_has_failed() {
     assert_eq!(slow.0.wait().unwrap().code(), Some(1));
     let _store = serve();
     cluster.ok("kv del 5 --keyspace hashed");
-    for line in ["create", "create", "verify", "restore --as new-{}", "create --full --keep 1ms", "list --max-age 1h"] {
-        assert!(with_s3(line).status().unwrap().success(), "{line}");
-    }
+    let ok = |line: &str| assert!(with_s3(line).status().unwrap().success(), "{line}");
+    ["create", "create"].into_iter().for_each(ok);
+    cluster.ok("kv del 6 --keyspace hashed");
+    let follower = Running(with_s3("follow --every 100ms").spawn().unwrap());
+    wait_until("changes are stored", || files(&folder, ".changes").len() >= 2);
+    drop(follower);
+    ["verify", "restore --as new-{}", "create --full --keep 1ms", "list --max-age 1h"].into_iter().for_each(ok);
+    assert_eq!(files(&folder, ".changes").len(), 0);
     assert!(dumps(&cluster, "new-") == dumps(&cluster, ""));
     assert_eq!(files(&folder, "manifest.json").len(), 1);
 }

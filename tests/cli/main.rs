@@ -9,6 +9,7 @@ mod certificates;
 mod commands;
 mod ends;
 mod files;
+mod follow;
 mod leases;
 mod settings;
 mod shell;

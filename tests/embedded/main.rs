@@ -20,6 +20,7 @@ mod health;
 mod leases;
 mod locks;
 mod operator;
+mod ordered;
 mod overload;
 mod past;
 mod pki;

@@ -1,8 +1,10 @@
 //! The options and the output that several commands about backups share.
 
-use crate::{failure::Failure, load::patience, options::Options, past, remote::Remote, row_end::utc_text};
+use crate::{
+    failure::Failure, load::patience, options::Options, output::print_message, past, remote::Remote, row_end::utc_text,
+};
 use clap::Args;
-use meridian_backup::{BackupError, Connected, Key, Manifest, Series, Summary, Target};
+use meridian_backup::{BackupError, Connected, Key, Manifest, Summary, Target, Timeline};
 use meridian_client::Time;
 use meridian_node::config::units;
 use serde_json::{Value, json};
@@ -24,28 +26,29 @@ impl Place {
     }
 }
 
-/// One of the backups in a target.
+/// One of the moments in a target.
 #[derive(Args, Debug)]
 pub struct Choice {
     #[command(flatten)]
     place: Place,
-    /// The last backup up to this time, such as 2026-12-23T06:00:00Z or -2h; by default the newest
+    /// The last moment up to this time that was backed up or followed: 2026-12-23T06:00:00Z, -2h, or a version; by default the newest
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = past::time)]
     at: Option<Time>,
-    /// The backup with this id, as `meridian backup list` prints it
-    #[arg(long, conflicts_with = "at")]
+    /// The backup with this id, as `meridian backup list` prints it; without later changes, unless --at is given
+    #[arg(long)]
     id: Option<String>,
 }
 
 impl Choice {
     pub(super) async fn open(&self) -> Result<(Target, Manifest, Option<Key>), BackupError> {
         let (key, target) = (self.place.key()?, Target::open(&self.place.target, false)?);
-        let series = Series::read(&target).await?;
-        let id = match &self.id {
-            Some(id) => id,
-            None => &series.newest(self.at.map(Time::unix_ms))?.id,
-        };
-        let manifest = series.open(&target, id, key.as_ref()).await?;
+        let timeline = Timeline::read(&target).await?;
+        let manifest = timeline.open(&target, (self.id.as_deref(), self.at), key.as_ref()).await?;
+        let moment = manifest.moment();
+        if let Some(at) = self.at.filter(|at| moment.time_ms < at.unix_ms() && moment.version < at.version()) {
+            let (asked, found) = (utc_text(at.unix_ms()), utc_text(moment.time_ms));
+            print_message(&format!("the changes up to {asked} were not followed; the last moment before is {found}"));
+        }
         Ok((target, manifest, key))
     }
 }
@@ -86,6 +89,11 @@ pub(super) fn keyspaces(options: &Options) -> Vec<String> {
 
 pub(super) fn kind_of(backup: &Summary) -> &'static str {
     if backup.full == backup.id { "full" } else { "incremental" }
+}
+
+/// Says where the rows come from.
+pub(super) fn source_of(manifest: &Manifest) -> String {
+    format!("backup {}{}", manifest.summary.id, if manifest.followed.is_some() { " with later changes" } else { "" })
 }
 
 pub(super) fn json_of(backup: &Summary) -> Value {

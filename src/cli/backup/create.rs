@@ -14,7 +14,7 @@ use crate::{
 use anyhow::Context as _;
 use clap::Args;
 use indicatif::{HumanBytes, HumanCount};
-use meridian_backup::{BackupError, CreateOptions, Progress, Series, Target};
+use meridian_backup::{BackupError, CreateOptions, Progress, Target, Timeline};
 use meridian_client::Time;
 use meridian_telemetry::BACKUP_NEWEST_SECONDS;
 use serde_json::json;
@@ -34,7 +34,7 @@ pub struct Create {
     /// Make a full backup now
     #[arg(long)]
     full: bool,
-    /// Afterwards remove the backups that are older than this, such as 30d, unless a younger one builds on them
+    /// Afterwards remove the backups and changes that are older than this, such as 30d, unless a younger one builds on them
     #[arg(long, value_name = "DURATION", value_parser = keep)]
     keep: Option<u64>,
     /// Copy the rows as they were at this time, such as -5m; the history must reach back to it
@@ -50,7 +50,7 @@ pub struct Create {
     effort: Effort,
 }
 
-fn keep(text: &str) -> Result<u64, String> {
+pub(super) fn keep(text: &str) -> Result<u64, String> {
     Some(past::duration_ms(text)?)
         .filter(|ms| *ms > 0)
         .ok_or_else(|| "to keep all backups, leave out --keep".to_owned())
@@ -97,8 +97,8 @@ pub(super) async fn create(args: &Create, options: &Options, output: &mut Output
             .with_context(|| format!("cannot write {}", path.display()))?;
     }
     if let Some(keep_ms) = args.keep {
-        let series = Series::read(&target).await?;
-        let removing = series.remove_outdated(&target, keep_ms);
+        let timeline = Timeline::read(&target).await?;
+        let removing = timeline.remove_outdated(&target, keep_ms);
         for id in running::show(&Progress::default(), "", removing).await? {
             crate::output::print_message(&format!("removed {id}"));
         }
@@ -106,7 +106,7 @@ pub(super) async fn create(args: &Create, options: &Options, output: &mut Output
     Ok(())
 }
 
-fn write_metric(path: &Path, target: &str, time_ms: u64) -> io::Result<()> {
+pub(super) fn write_metric(path: &Path, target: &str, time_ms: u64) -> io::Result<()> {
     let target = target.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
     let mut file = OutputFile::open(path)?;
     file.line(&format!("# TYPE {BACKUP_NEWEST_SECONDS} gauge"))?;

@@ -1,16 +1,16 @@
 //! `meridian backup list` and `verify`, which need no cluster.
 
 use super::{
-    common::{Choice, json_of, kind_of},
+    common::{Choice, json_of, kind_of, source_of},
     running,
 };
 use crate::{failure::Failure, options::Format, output::Output, past, row_end::utc_text};
 use clap::Args;
 use indicatif::{HumanBytes, HumanCount, HumanDuration};
-use meridian_backup::{Progress, Rows, Series, Target};
+use meridian_backup::{Progress, Rows, Target, Timeline};
 use meridian_base::key::Span;
 use meridian_env::{Clock as _, SystemClock};
-use serde_json::json;
+use serde_json::{Value, json};
 use std::{collections::BTreeMap, time::Duration};
 
 /// List backups.
@@ -18,14 +18,14 @@ use std::{collections::BTreeMap, time::Duration};
 pub struct List {
     /// A folder, or s3://BUCKET/PATH
     target: String,
-    /// Exit with code 3 if there is no backup that is younger than this, such as 26h
+    /// Exit with code 3 if no backup and no followed change is younger than this, such as 26h
     #[arg(long, value_name = "DURATION", value_parser = past::duration_ms)]
     max_age: Option<u64>,
 }
 
 pub(super) async fn list(args: &List, output: &mut Output) -> Result<(), Failure> {
-    let series = Series::read(&Target::open(&args.target, false)?).await?;
-    let mut lines = BTreeMap::new();
+    let timeline = Timeline::read(&Target::open(&args.target, false)?).await?;
+    let (series, mut lines) = (&timeline.series, BTreeMap::new());
     for backup in &series.complete {
         let (rows, bytes) = (HumanCount(backup.rows).to_string(), HumanBytes(backup.bytes).to_string());
         let kind = format!("{}{}", kind_of(backup), if backup.key.is_some() { ", encrypted" } else { "" });
@@ -42,20 +42,42 @@ pub(super) async fn list(args: &List, output: &mut Output) -> Result<(), Failure
     for (id, kind) in others {
         lines.insert(id, (json!({ "id": id, "kind": kind }), [id, kind, "", "", ""].map(str::to_owned).to_vec()));
     }
+    let lines: Vec<_> = lines.into_values().chain(period_lines(&timeline)).collect();
     match output.format {
-        Format::Json => lines.values().try_for_each(|(object, _)| output.json(object))?,
+        Format::Json => lines.iter().try_for_each(|(object, _)| output.json(object))?,
         Format::Plain => series.complete.iter().try_for_each(|backup| output.line(&backup.id))?,
-        Format::Table => output
-            .table(&["ID", "KIND", "TIME", "ROWS", "SIZE"], lines.into_values().map(|(_, line)| line).collect())?,
+        Format::Table => {
+            output.table(&["ID", "KIND", "TIME", "ROWS", "SIZE"], lines.into_iter().map(|(_, line)| line).collect())?
+        }
     }
     let Some(max_age_ms) = args.max_age else { return Ok(()) };
-    match SystemClock.wall_ms().saturating_sub(series.newest(None)?.time_ms) {
+    match SystemClock.wall_ms().saturating_sub(timeline.newest()?.time_ms) {
         age_ms if age_ms <= max_age_ms => Ok(()),
         age_ms => Err(Failure::NotFound(format!(
             "too old: the newest backup was made {} ago",
             HumanDuration(Duration::from_millis(age_ms))
         ))),
     }
+}
+
+/// The times that were followed and the gaps between them, as JSON and as lines of the table.
+fn period_lines(timeline: &Timeline) -> Vec<(Value, Vec<String>)> {
+    let (mut lines, mut before) = (Vec::new(), None);
+    for period in timeline.periods() {
+        let (from, to) = (utc_text(period.from.time_ms), utc_text(period.to.time_ms));
+        if let Some(before) = before.replace(to.clone()) {
+            let line = ["", "gap", &format!("{before} to {from}"), "", ""].map(str::to_owned).to_vec();
+            lines.push((json!({ "kind": "gap", "from": before, "time": from }), line));
+        }
+        let size = HumanBytes(period.bytes).to_string();
+        let line = ["", "changes", &format!("{from} to {to}"), "", &size].map(str::to_owned).to_vec();
+        let version = period.to.version.to_string();
+        lines.push((
+            json!({ "kind": "changes", "from": from, "time": to, "version": version, "bytes": period.bytes }),
+            line,
+        ));
+    }
+    lines
 }
 
 pub(super) async fn verify(choice: &Choice, output: &mut Output) -> Result<(), Failure> {
@@ -73,14 +95,14 @@ pub(super) async fn verify(choice: &Choice, output: &mut Output) -> Result<(), F
         Ok(counts)
     };
     let counts = running::show(&progress, "the rest was not checked", read).await?;
-    let (id, time) = (&manifest.summary.id, utc_text(manifest.summary.time_ms));
+    let (id, time) = (&manifest.summary.id, utc_text(manifest.moment().time_ms));
     match output.format {
         Format::Json => output.json(&json!({ "id": id, "time": time, "rows": counts })),
         Format::Plain => output.line(id),
         Format::Table => {
             let lines = counts.into_iter().map(|(name, rows)| vec![name.clone(), HumanCount(rows).to_string()]);
             output.table(&["KEYSPACE", "ROWS"], lines.collect())?;
-            output.line(&format!("backup {id} is whole, and has the rows of {time}"))
+            output.line(&format!("{} is whole, and has the rows of {time}", source_of(&manifest)))
         }
     }
 }

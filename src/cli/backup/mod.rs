@@ -1,7 +1,8 @@
-//! `meridian backup`: makes, lists, checks and restores backups. [`meridian_backup`] does the work.
+//! `meridian backup`: makes, lists, checks and restores backups, and follows changes. [`meridian_backup`] does the work.
 
 mod common;
 mod create;
+mod follow;
 mod list;
 mod restore;
 mod running;
@@ -16,9 +17,14 @@ pub enum Command {
     ///
     /// It copies all keyspaces, or those of --keyspace A,B. After an interruption, the same command continues.
     Create(create::Create),
-    /// List the backups, and check the age of the newest
+    /// Copy every change until it is stopped, so that any second can be restored
+    ///
+    /// It follows all keyspaces, or those of --keyspace A,B, and makes the backups that it needs. After an interruption, the
+    /// same command continues.
+    Follow(follow::Follow),
+    /// List the backups and the times that were followed, and check the age of the newest
     List(list::List),
-    /// Read every file of a backup, and compare checksums and numbers of rows; needs no cluster
+    /// Read every file of a backup and of the changes after it, and compare checksums and numbers of rows; needs no cluster
     Verify(common::Choice),
     /// Write the rows of a backup to new or empty keyspaces; never replaces a row
     ///
@@ -33,6 +39,7 @@ pub enum Command {
 pub async fn run(command: &Command, options: &Options, output: &mut Output) -> Result<(), Failure> {
     match command {
         Command::Create(args) => create::create(args, options, output).await,
+        Command::Follow(args) => follow::follow(args, options, output).await,
         Command::List(args) => list::list(args, output).await,
         Command::Verify(choice) => list::verify(choice, output).await,
         Command::Restore(args) => restore::restore(args, options, output).await,

@@ -1,7 +1,7 @@
 //! `meridian backup restore`.
 
 use super::{
-    common::{Choice, Effort, keyspaces},
+    common::{Choice, Effort, keyspaces, source_of},
     running,
 };
 use crate::{
@@ -60,12 +60,13 @@ pub(super) async fn restore(args: &Restore, options: &Options, output: &mut Outp
         rate: args.effort.rate,
     };
     let (cluster, progress) = (args.effort.connect(options).await?, Progress::default());
-    let (id, time) = (&manifest.summary.id, utc_text(manifest.summary.time_ms));
+    let (id, time) = (&manifest.summary.id, utc_text(manifest.moment().time_ms));
+    let at = manifest.followed.map_or_else(String::new, |moment| format!(" --at {}", moment.version));
     let work = async {
         let restored = meridian_backup::restore(&cluster, &target, &manifest, &asked, &progress).await?;
         Ok((restored, if args.users { restore_users(&cluster, &manifest).await? } else { Vec::new() }))
     };
-    let (restored, users) = running::show(&progress, &format!("continue with --missing --id {id}"), work).await?;
+    let (restored, users) = running::show(&progress, &format!("continue with --missing --id {id}{at}"), work).await?;
     match output.format {
         Format::Json => output.json(&json!({ "id": id, "time": time, "keyspaces": restored, "users": users })),
         Format::Plain => restored.iter().try_for_each(|done| output.line(&done.keyspace)),
@@ -83,7 +84,7 @@ pub(super) async fn restore(args: &Restore, options: &Options, output: &mut Outp
             if !users.is_empty() {
                 output.line(&format!("added users: {}", users.join(", ")))?;
             }
-            output.line(&format!("restored the rows of {time} from backup {id}"))
+            output.line(&format!("restored the rows of {time} from {}", source_of(&manifest)))
         }
     }
 }

@@ -1,0 +1,129 @@
+//! `meridian backup follow`, and `meridian watch --ordered`.
+
+use super::{
+    Cluster,
+    backups::{Running, command, files, refuses},
+};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use std::{
+    fs,
+    io::{BufRead as _, BufReader, Lines},
+    process::{ChildStdout, Stdio},
+};
+
+/// A running `backup follow`, and what it prints.
+struct Follower(Running, Lines<BufReader<ChildStdout>>);
+
+impl Follower {
+    fn start(cluster: &Cluster, arguments: &str) -> Self {
+        let line = format!("backup follow {arguments} --every 50ms -o json");
+        let mut child = command(cluster, &line).stdout(Stdio::piped()).spawn().unwrap();
+        let lines = BufReader::new(child.stdout.take().unwrap()).lines();
+        Self(Running(child), lines)
+    }
+
+    /// The next line of this kind, among a few hundred.
+    fn next(&mut self, kind: &str) -> Value {
+        let mut lines = self.1.by_ref().take(300).map(|line| serde_json::from_str::<Value>(&line.unwrap()).unwrap());
+        lines.find(|line| line["kind"] == kind).unwrap_or_else(|| panic!("no line of the kind {kind}"))
+    }
+
+    /// Waits until the write with this version is stored.
+    fn stored(&mut self, version: u64) {
+        assert!((0..100).any(|_| version_of(&self.next("changes")) >= version));
+    }
+}
+
+fn version_of(object: &Value) -> u64 {
+    object["version"].as_str().unwrap().parse().unwrap()
+}
+
+fn kinds(cluster: &Cluster, target: &str) -> Vec<String> {
+    let kind = |line| serde_json::from_str::<Value>(line).unwrap()["kind"].as_str().unwrap().to_owned();
+    cluster.ok(&format!("backup list {target} -o json")).lines().map(kind).collect()
+}
+
+#[test]
+fn every_followed_moment_is_restored_also_after_a_kill_and_before_a_gap() {
+    let (cluster, dir) = (Cluster::start(), tempfile::tempdir().unwrap());
+    let dir = dir.path().to_str().unwrap();
+    fs::write(format!("{dir}/key"), [b'7'; 64]).unwrap();
+    let target = format!("{dir}/b --key {dir}/key");
+    let write = |line: &str| version_of(&cluster.json(&format!("kv {line} --keyspace shop")));
+    cluster.ok("keyspace create shop --layout hashed --partitions 3");
+    write("put kept 0");
+    write("put gone 0");
+    let mut follower = Follower::start(&cluster, &format!("{target} --metrics-file {dir}/m.prom"));
+    follower.next("full");
+    let first = write("put secret 1");
+    write("del gone");
+    follower.stored(write("put code 4711 --ttl 1h"));
+    drop(follower);
+    assert!(fs::read_to_string(format!("{dir}/m.prom")).unwrap().contains("meridian_backup_newest_timestamp_seconds{"));
+    let second = write("put secret 2");
+    let mut follower = Follower::start(&cluster, &target);
+    follower.stored(write("put secret 3"));
+    // The time of this file lies after the write.
+    follower.next("changes");
+    assert_eq!(kinds(&cluster, &format!("{dir}/b")), ["full", "changes"], "the history has closed the gap");
+    assert_eq!(cluster.json(&format!("backup verify {target}"))["rows"]["shop"], 3);
+    cluster.ok("keyspace drop shop");
+    let gap = follower.next("gap");
+    follower.stored(version_of(&cluster.json("kv put later 1")));
+    drop(follower);
+    assert_eq!(kinds(&cluster, &format!("{dir}/b")), ["full", "incremental", "changes", "gap", "changes"]);
+
+    let restored = |name: &str, at: &str| {
+        cluster.ok(&format!("backup restore {target} --keyspace shop --as {name} --at {at}"));
+        cluster.ok(&format!("kv scan --keyspace {name} -o plain"))
+    };
+    assert_eq!(restored("before", &(first - 1).to_string()), "gone\t0\nkept\t0\n");
+    assert_eq!(restored("first", &first.to_string()), "gone\t0\nkept\t0\nsecret\t1\n");
+    assert_eq!(restored("second", &second.to_string()), "code\t4711\nkept\t0\nsecret\t2\n");
+    assert!(cluster.json("kv get code --keyspace second")["expires"].is_string(), "the row keeps its end");
+    assert_eq!(restored("last", gap["from"].as_str().unwrap()), "code\t4711\nkept\t0\nsecret\t3\n");
+    assert_eq!(cluster.json(&format!("backup verify {target}"))["rows"]["default"], 1);
+
+    let mut changes = files(format!("{dir}/b"), ".changes");
+    changes.sort();
+    assert!(changes.iter().all(|file| !String::from_utf8_lossy(&fs::read(file).unwrap()).contains("secret")));
+    changes.iter().for_each(|file| fs::write(file, "cut").unwrap());
+    refuses(&cluster, &format!("backup verify {target}"), 1, ".changes is damaged: its checksum is wrong");
+    fs::remove_file(&changes[0]).unwrap();
+    refuses(&cluster, &format!("backup verify {target} --at {second}"), 1, "the file before it is missing");
+}
+
+#[test]
+fn follow_makes_and_removes_backups_and_ends_when_it_is_too_far_behind() {
+    let (cluster, dir) = (Cluster::start(), tempfile::tempdir().unwrap());
+    let target = dir.path().to_str().unwrap();
+    refuses(&cluster, &format!("backup follow {target} --behind-max 15s"), 2, "twice as long");
+    let mut follower = Follower::start(&cluster, &format!("{target} --backup-every 200ms --full-every 0 --keep 1ms"));
+    assert_eq!(follower.next("full")["id"], follower.next("removed")["id"]);
+    drop(follower);
+    let other = Cluster::start();
+    refuses(&other, &format!("backup follow {target}"), 2, "of another cluster");
+    let mut follower = Follower::start(&other, &format!("{target}/other --behind-max 1s"));
+    follower.next("full");
+    drop(other);
+    assert_eq!(follower.0.0.wait().unwrap().code(), Some(5));
+}
+
+#[test]
+fn an_ordered_watch_marks_the_last_change_of_each_transaction() {
+    let cluster = Cluster::start();
+    cluster.ok("keyspace create two --split-at m");
+    let watch = "watch --keyspace two --ordered";
+    let mut first = Running(command(&cluster, &format!("{watch} -o table")).stderr(Stdio::piped()).spawn().unwrap());
+    let mut messages = BufReader::new(first.0.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(messages.next().unwrap().starts_with("watching"));
+    kill_process(Pid::from_child(&first.0), Signal::INT).unwrap();
+    let token = messages.next().unwrap();
+    cluster.ok("kv transact --put y=1 --put z=1 --keyspace two");
+    cluster.ok("kv put a 2 --keyspace two");
+    let events = cluster.ok(&format!("{watch} --limit 3 -o json {}", token.strip_prefix("to continue: ").unwrap()));
+    let events = events.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    let events: Vec<String> = events.map(|event| format!("{} {}", event["key"], event["last"])).collect();
+    assert_eq!(events, [r#""y" false"#, r#""z" true"#, r#""a" true"#]);
+}
