@@ -114,7 +114,12 @@ impl Handle {
         self.0.upgrade().ok_or_else(errors::client_is_closed)
     }
 
-    /// The same for operations that may take long: they end when the task that waits for them is cancelled.
+    /// Fails if the client was closed.
+    pub(crate) fn check_open(&self) -> PyResult<()> {
+        self.connection().map(drop)
+    }
+
+    /// The same as [`Self::run`] for operations that may take long: they end when the task that waits for them is cancelled.
     pub(crate) fn run_until_cancelled<T, F>(
         &self,
         py: Python<'_>,

@@ -7,7 +7,7 @@
 //! | [`engine`] | runs the futures of a client: in the thread that waits, or in one of its own |
 //! | [`mailbox`] | brings answers to event loops |
 //! | [`client`] | connects, and runs operations |
-//! | [`keyspace`], [`scan`], [`batch`], [`transaction`], [`watch`], [`lease`], [`lock`], [`admin`] | the operations |
+//! | [`keyspace`], [`scan`], [`batch`], [`transaction`], [`watch`], [`mirror`], [`lease`], [`lock`], [`admin`] | the operations |
 //! | [`arguments`], [`output`], [`messages`], [`errors`] | convert between Python and Rust |
 //!
 //! To add an operation, add a method to `keyspace` or a class of its own, and call it in `python/meridian_kv/_async.py`.
@@ -23,6 +23,7 @@ mod lease;
 mod lock;
 mod mailbox;
 mod messages;
+mod mirror;
 mod output;
 mod process;
 mod scan;
@@ -42,6 +43,7 @@ mod _core {
         keyspace::Rows,
         lease::Lease,
         lock::Lock,
+        mirror::Mirror,
         output::{Row, Written},
         scan::Pages,
         session::Session,

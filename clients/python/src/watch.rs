@@ -21,15 +21,16 @@ use std::{
 };
 
 /// What a watch follows: a range or a prefix; then a token to continue from, whether the row before each change is wanted,
-/// and whether only keys are.
-pub(crate) type WatchOptions<'py> = (Range<'py>, Option<Bound<'py, PyAny>>, Option<Bound<'py, PyAny>>, bool, bool);
+/// whether only keys are, and whether the changes are ordered.
+pub(crate) type WatchOptions<'py> =
+    (Range<'py>, Option<Bound<'py, PyAny>>, Option<Bound<'py, PyAny>>, bool, bool, bool);
 
 /// Returns the function that makes the watch.
 pub(crate) fn prepare(
     kind: KeyKind,
     watch: WatchOptions<'_>,
 ) -> PyResult<impl FnOnce(&Keyspace) -> Watch + Send + use<>> {
-    let (range, prefix, token, previous, keys_only) = watch;
+    let (range, prefix, token, previous, keys_only, ordered) = watch;
     let range = kind.range(&range)?;
     let prefix = prefix.map(|prefix| to_bytes(&prefix)).transpose()?;
     let token = token.map(|token| to_bytes(&token)).transpose()?;
@@ -43,6 +44,9 @@ pub(crate) fn prepare(
         }
         if previous {
             watch = watch.previous();
+        }
+        if ordered {
+            watch = watch.ordered();
         }
         if keys_only { watch.keys_only() } else { watch }
     })
@@ -101,6 +105,12 @@ impl Changes {
         self.state.get().ok_or_else(errors::is_of_parent)
     }
 
+    fn to_python<'py>(&self, py: Python<'py>, change: Event) -> PyResult<Change<'py>> {
+        let Event { key, version, value, previous, .. } = change;
+        let previous = previous.map(|row| ReadRow(self.kind, row).into_python(py)).transpose()?;
+        Ok((self.kind.to_python(py, &key)?, version, value.map(|value| PyBytes::new(py, &value)), previous))
+    }
+
     /// Waits, for at most `timeout`. Returns false if that was not enough.
     fn wait(&self, py: Python<'_>, timeout: Option<Seconds>, until: PollUntil) -> PyResult<Py<PyAny>> {
         let shared = Arc::clone(self.shared()?);
@@ -132,9 +142,14 @@ impl Changes {
     fn take<'py>(&self, py: Python<'py>) -> PyResult<Option<Change<'py>>> {
         let change = self.shared()?.stream.lock().events.as_mut().and_then(Events::next_ready);
         let Some(change) = change else { return Ok(None) };
-        let Event { key, version, value, previous, .. } = change.map_err(|error| errors::to_python(py, &error))?;
-        let previous = previous.map(|row| ReadRow(self.kind, row).into_python(py)).transpose()?;
-        Ok(Some((self.kind.to_python(py, &key)?, version, value.map(|value| PyBytes::new(py, &value)), previous)))
+        self.to_python(py, change.map_err(|error| errors::to_python(py, &error))?).map(Some)
+    }
+
+    /// The same for the next change and those behind it with the same version.
+    fn take_group<'py>(&self, py: Python<'py>) -> PyResult<Vec<Change<'py>>> {
+        let group = self.shared()?.stream.lock().events.as_mut().map_or(Ok(Vec::new()), Events::next_ready_group);
+        let group = group.map_err(|error| errors::to_python(py, &error))?;
+        group.into_iter().map(|change| self.to_python(py, change)).collect()
     }
 
     /// Where to continue after the last change that was taken. `None` before the watch has begun.

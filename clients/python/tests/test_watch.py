@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from meridian_kv import AsyncKeyspace, Client, Event, HistoryCompactedError, Keyspace, MeridianError, _errors
+from meridian_kv import AsyncClient, AsyncKeyspace, Client, Event, HistoryCompactedError, Keyspace, MeridianError, _errors
 from meridian_kv.testing import Cluster
 
 
@@ -115,3 +115,39 @@ async def test_a_cancelled_wait_loses_no_event(async_rows: AsyncKeyspace[bytes])
         if len(seen) == 50:
             break
     assert [event.key for event in seen] == [f"{n:03}".encode() for n in range(50)]
+
+
+def test_an_ordered_watch_returns_a_transaction_together(rows: Keyspace[bytes]) -> None:
+    watch = rows.watch_prefix("a", ordered=True)
+    watch.begin()
+    assert watch.next_group(timeout=0) == []
+    assert rows.batch().put("a1", "1").put("a2", "1").put("b", "1").write(atomic=True).applied
+    rows.delete("a1")
+    assert [[event.key for event in watch.next_group()] for _ in range(2)] == [[b"a1", b"a2"], [b"a1"]]
+    with pytest.raises(MeridianError, match="is ordered"):
+        rows.watch_prefix("a", token=watch.token).begin()
+
+
+def test_a_mirror_follows_its_rows_until_it_is_closed(meridian_client: Client, numbers: Keyspace[int]) -> None:
+    numbers.put(1, "old")
+    numbers.put(20, "outside")
+    mirror = meridian_client.mirror(numbers.watch(0, 10))
+    assert mirror.rows() == [numbers.get(1)] and not mirror.changed(timeout=0)
+    numbers.delete(1)
+    version = numbers.put(2, "new").version
+    mirror.wait_for(version)
+    assert (mirror.get(1), mirror.get(2), len(mirror), mirror.error) == (None, numbers.get(2), 1, None)
+    assert mirror.version >= version and mirror.changed() and not mirror.changed(timeout=0)
+    mirror.close()
+    with pytest.raises(RuntimeError, match="mirror is closed"):
+        mirror.get(2)
+
+
+async def test_a_mirror_wakes_an_event_loop(async_client: AsyncClient, async_rows: AsyncKeyspace[bytes]) -> None:
+    mirror = await async_client.mirror(async_rows.watch())
+    changed = asyncio.ensure_future(mirror.changed())
+    await async_rows.put("a", "1")
+    assert await changed and [row.key for row in mirror.rows()] == [b"a"]
+    await async_client.close()
+    with pytest.raises(RuntimeError, match="client is closed"):
+        mirror.rows()

@@ -18,6 +18,7 @@ from ._async import (
     AsyncKeyspace,
     AsyncLease,
     AsyncLock,
+    AsyncMirror,
     AsyncScan,
     AsyncTransaction,
     AsyncWatch,
@@ -73,7 +74,7 @@ from ._errors import (
     WrongPartitionError,
 )
 from ._results import BatchWritten, Event, Expiry, Page
-from ._sync import Admin, Batch, Client, Keyspace, Lease, Lock, Scan, Transaction, Watch
+from ._sync import Admin, Batch, Client, Keyspace, Lease, Lock, Mirror, Scan, Transaction, Watch
 
 __all__ = [
     "AccessError",
@@ -84,6 +85,7 @@ __all__ = [
     "AsyncKeyspace",
     "AsyncLease",
     "AsyncLock",
+    "AsyncMirror",
     "AsyncScan",
     "AsyncTransaction",
     "AsyncWatch",
@@ -111,6 +113,7 @@ __all__ = [
     "Lock",
     "MemoryFullError",
     "MeridianError",
+    "Mirror",
     "NameInvalidError",
     "NoQuorumError",
     "NodeError",

@@ -13,6 +13,7 @@ from ._core import Batch as _Batch
 from ._core import Core as _Core
 from ._core import Lease as _Lease
 from ._core import Lock as _Lock
+from ._core import Mirror as _Mirror
 from ._core import Row, Rows, Run, Runs, Session, Written
 from ._core import admin as _admin
 from ._errors import MeridianError, waiting_for_changes
@@ -122,6 +123,15 @@ class Client:
         It has every write that was acknowledged before, and each transaction whole or not at all.
         """
         return self._core.snapshot([keyspace, *more])
+
+    def mirror(self, watch: Watch[K]) -> Mirror[K]:
+        """Reads the rows of a watch into memory, and keeps them up to date. Of its options, only `keys_only` counts.
+
+        >>> config = client.mirror(rows.watch_prefix("config/"))
+        >>> config.get("config/colour")
+        """
+        with waiting_for_changes():
+            return Mirror(_Mirror.open(watch._rows, watch._options), watch._rows)
 
     def session(self) -> Session:
         """Begins a session, so that reads see earlier writes. See `Session`."""
@@ -498,6 +508,7 @@ class Keyspace(Generic[K]):
         token: bytes | None = None,
         previous: bool = False,
         keys_only: bool = False,
+        ordered: bool = False,
     ) -> Watch[K]:
         """Follows the rows from `start` up to `end`: returns each change as it happens. Without them, follows all rows.
 
@@ -512,16 +523,24 @@ class Keyspace(Generic[K]):
             token: Continues after the events of an earlier watch of this range, from its `token`.
             previous: Returns the row before each change, too.
             keys_only: Returns keys and versions without values.
+            ordered: Returns the changes of all partitions in the order of their versions. `next_group` then returns those of
+                a transaction together. No event comes while one of the partitions has no quorum.
         """
         range_ = (start, end, include_start, include_end)
-        return Watch(self._rows, (range_, None, token, previous, keys_only))
+        return Watch(self._rows, (range_, None, token, previous, keys_only, ordered))
 
     def watch_prefix(
-        self, prefix: Value, *, token: bytes | None = None, previous: bool = False, keys_only: bool = False
+        self,
+        prefix: Value,
+        *,
+        token: bytes | None = None,
+        previous: bool = False,
+        keys_only: bool = False,
+        ordered: bool = False,
     ) -> Watch[K]:
         """Follows the rows whose keys begin with `prefix`. The arguments are those of `watch`."""
         range_ = (None, None, True, False)
-        return Watch(self._rows, (range_, prefix, token, previous, keys_only))
+        return Watch(self._rows, (range_, prefix, token, previous, keys_only, ordered))
 
     def lock(
         self, key: Key, lease: Lease, *, holder: Value = "", within: Seconds | None = None
@@ -571,13 +590,12 @@ class Watch(Generic[K]):
 
     def __init__(self, rows: Rows, watch: tuple[Any, ...]) -> None:
         self._changes = rows.watch(watch)
-        self._rows = rows
+        self._rows, self._options = rows, watch
 
     def begin(self) -> None:
         """Begins now, and waits until the watch misses no more change. Otherwise the first event begins it.
 
-        To keep a copy of some rows, begin the watch, then read the rows, and then apply the events whose version is above
-        that of the row in the copy.
+        To keep a copy of some rows, use `client.mirror`.
         """
         with waiting_for_changes():
             self._changes.begin()
@@ -599,6 +617,18 @@ class Watch(Generic[K]):
             event = self._changes.take()
         return event and Event(*event)
 
+    def next_group(self, timeout: Seconds | None = None) -> list[Event[K]]:
+        """Returns the next event and those behind it with the same version; an empty list if there was none in this time.
+
+        With `ordered=True`, these are all changes that a transaction has made to the watched rows; rarely, those of several
+        transactions.
+        """
+        if not (group := self._changes.take_group()):
+            with waiting_for_changes():
+                self._changes.ready(timeout)
+            group = self._changes.take_group()
+        return [Event(*event) for event in group]
+
     @property
     def token(self) -> bytes | None:
         """Where to continue after the last event, for the argument `token` of `watch`. `None` until the watch has begun.
@@ -606,6 +636,56 @@ class Watch(Generic[K]):
         Store it together with the effect of the events. Then each takes effect once, also if the program is stopped.
         """
         return self._changes.token
+
+
+class Mirror(Generic[K]):
+    """A copy of some rows in memory that stays up to date. `client.mirror()` makes it. To read it sends no request.
+
+    It always has the rows of one moment, with each transaction whole or not at all, and this moment only moves on. While the
+    cluster does not answer, it keeps the rows that it has. It ends with `close`, with its client, or when nobody refers to it.
+    """
+
+    def __init__(self, mirror: _Mirror, rows: Rows) -> None:
+        self._mirror, self._rows = mirror, rows
+
+    def get(self, key: Key) -> Row[K] | None:
+        """Returns the row with this key, or `None`."""
+        return self._mirror.get(key)
+
+    def rows(self) -> list[Row[K]]:
+        """Returns all rows as they were at one moment, in the order of their keys."""
+        return self._mirror.rows()
+
+    def __len__(self) -> int:
+        return self._mirror.count()
+
+    @property
+    def version(self) -> int:
+        """A moment at which the rows were as in the copy. It stands still while they do not change."""
+        return self._mirror.version
+
+    @property
+    def error(self) -> MeridianError | None:
+        """Why the copy is not up to date, or `None`. The mirror goes on trying."""
+        return self._mirror.error
+
+    def changed(self, timeout: Seconds | None = None) -> bool:
+        """Waits until rows have changed or were read again, since the last call. False if the time has passed first."""
+        with waiting_for_changes():
+            return self._mirror.changed(timeout)
+
+    def wait_for(self, version: int) -> None:
+        """Waits until the copy has the write with this version, which must have changed one of its rows.
+
+        Raises:
+            DeadlineExceededError: After the deadline of the client.
+        """
+        with waiting_for_changes():
+            self._mirror.wait_for(version)
+
+    def close(self) -> None:
+        """Stops following the rows, and frees their memory."""
+        self._mirror.close()
 
 
 class Lease:
