@@ -30,12 +30,23 @@ pub(crate) fn code_of(source: &str) -> String {
     let mut out = String::with_capacity(source.len());
     let mut at = 0;
     while at < bytes.len() {
+        // Most bytes begin neither a comment nor a literal. These tests are not optimized, so skipping them saves a minute.
+        let plain = at;
+        while at + 2 < bytes.len()
+            && !matches!(
+                (bytes[at], bytes[at + 1]),
+                (b'/' | b'"' | b'\'' | 0x80.., _) | (b'r', b'"' | b'#') | (b'b', b'r')
+            )
+        {
+            at += 1;
+        }
+        out.push_str(&source[plain..at]);
         let rest = &source[at..];
         let taken = if rest.starts_with("//") {
             rest.find('\n').unwrap_or(rest.len())
         } else if rest.starts_with("/*") {
             rest.find("*/").map_or(rest.len(), |end| end + 2)
-        } else if let Some(len) = raw_string(rest, out.chars().last()) {
+        } else if let Some(len) = raw_string(rest, out.chars().next_back()) {
             len
         } else if rest.starts_with('"') {
             quoted(rest, b'"')
@@ -127,7 +138,7 @@ fn end_of_item(code: &str, at: usize) -> usize {
 #[must_use]
 pub(crate) fn paths(code: &str) -> Vec<(usize, String)> {
     let (mut found, rest) = split_uses(code);
-    for (number, line) in rest.lines().enumerate() {
+    for (number, line) in rest.lines().enumerate().filter(|(_, line)| line.contains("::")) {
         let words = line.split(|c: char| !(c.is_alphanumeric() || c == '_' || c == ':'));
         let named = words.map(|word| word.trim_matches(':')).filter(|word| word.contains("::"));
         found.extend(named.map(|word| (number + 1, word.to_owned())));
@@ -147,6 +158,9 @@ fn split_uses(code: &str) -> (Vec<(usize, String)>, String) {
     let mut others = String::with_capacity(code.len());
     let mut at = 0;
     while at < code.len() {
+        let next = code[at..].find("use ").map_or(code.len(), |found| at + found);
+        others.push_str(&code[at..next]);
+        at = next;
         let rest = &code[at..];
         let word_starts = at == 0 || !code[..at].ends_with(|c: char| c.is_alphanumeric() || c == '_');
         if word_starts && rest.starts_with("use ") {
@@ -155,8 +169,7 @@ fn split_uses(code: &str) -> (Vec<(usize, String)>, String) {
             expand("", &rest[4..end], &mut |path| found.push((line, path)));
             others.extend(rest[..end].chars().map(|c| if c == '\n' { '\n' } else { ' ' }));
             at += end;
-        } else {
-            let c = rest.chars().next().expect("not at the end");
+        } else if let Some(c) = rest.chars().next() {
             others.push(c);
             at += c.len_utf8();
         }
