@@ -18,6 +18,8 @@
 //! | epoch | two counters of a partition: one for changes of its bounds, one for changes of its members |
 //! | time | a version, as the moment at which rows are read |
 //! | history | the rows that a partition has replaced lately, for watches and reads at a time |
+//! | anchor | of the partitions of a transaction, the one with the first written key. Its leader coordinates, and its log decides |
+//! | record | the locks and new values of a transaction in one partition, until it ends |
 //! | session | what a client has seen, so that its reads do not go back |
 //! | write session | numbers the writes of a client, so that each is applied once |
 //! | version | the time of a row's last write, as a number that only goes up for each key |
@@ -75,6 +77,7 @@
 //! 6. Replicas that have applied the same log index have equal rows.
 //! 7. A read never reports less staleness than it may have.
 //! 8. The id of a replica is never used twice.
+//! 9. A transaction is applied in all its partitions or in none, with one version.
 
 // Layer 0: basic types and what the outside world provides.
 pub use meridian_base::{error, feature, key, plant, version};

@@ -681,9 +681,9 @@ pub struct BatchRequest {
     /// The writes: by default 1 to 1,000, with up to 2 MiB of keys and values together. Each one must have another key.
     #[prost(message, repeated, tag = "2")]
     pub items: ::prost::alloc::vec::Vec<BatchItem>,
-    /// True: either all writes are applied or none. All keys must lie in one partition; otherwise the request fails with
-    /// CROSS_PARTITION. If one condition does not hold, nothing is applied. False: each write is applied or fails on its
-    /// own.
+    /// True: either all writes are applied or none. If one condition does not hold, nothing is applied. Below feature
+    /// level 3, all keys must lie in one partition; otherwise the request fails with CROSS_PARTITION. False: each write is
+    /// applied or fails on its own.
     #[prost(bool, tag = "3")]
     pub atomic: bool,
     /// Makes it safe to repeat an atomic batch. A batch that is not atomic is divided by the server, which sends the parts
@@ -745,9 +745,9 @@ pub struct TransactRequest {
     /// `ScanReply.checks`.
     #[prost(message, repeated, tag = "2")]
     pub ranges: ::prost::alloc::vec::Vec<RangeCheck>,
-    /// The writes, up to 1,000, with up to 2 MiB of keys and values together. Each one must have another key. If there are
-    /// any, all rows and ranges of the transaction must lie in one partition; otherwise the request fails with
-    /// CROSS_PARTITION. Without writes, they can lie in any number of partitions.
+    /// The writes, up to 1,000, with up to 2 MiB of keys and values together. Each one must have another key. Rows and ranges
+    /// can lie in any partitions and keyspaces. Below feature level 3, a transaction that writes must lie in one partition;
+    /// otherwise the request fails with CROSS_PARTITION.
     #[prost(message, repeated, tag = "3")]
     pub writes: ::prost::alloc::vec::Vec<KeyedItem>,
     /// Makes it safe to repeat the request.
@@ -810,7 +810,8 @@ pub struct TransactReply {
     /// One answer for each write, in the order of the request. None if the transaction was not applied.
     #[prost(message, repeated, tag = "3")]
     pub writes: ::prost::alloc::vec::Vec<WriteReply>,
-    /// If it was not applied: positions in `TransactRequest.checks` of the rows that are not as expected.
+    /// If it was not applied: positions in `TransactRequest.checks` of the rows that are not as expected. If the
+    /// rows lie in several partitions, this and the next two lists may name only those of some partitions.
     #[prost(uint32, repeated, tag = "4")]
     pub changed_rows: ::prost::alloc::vec::Vec<u32>,
     /// The same for `TransactRequest.ranges`.
@@ -1576,7 +1577,7 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("meridian.v1.Kv", "Increment"));
             self.inner.unary(req, path, codec).await
         }
-        /// Makes many writes: all or none of them within one partition, or each on its own.
+        /// Makes many writes: all or none of them, or each on its own.
         pub async fn write(
             &mut self,
             request: impl tonic::IntoRequest<super::BatchRequest>,
@@ -1858,7 +1859,7 @@ pub mod kv_server {
             &self,
             request: tonic::Request<super::IncrementRequest>,
         ) -> std::result::Result<tonic::Response<super::WriteReply>, tonic::Status>;
-        /// Makes many writes: all or none of them within one partition, or each on its own.
+        /// Makes many writes: all or none of them, or each on its own.
         async fn write(
             &self,
             request: tonic::Request<super::BatchRequest>,
@@ -2996,6 +2997,9 @@ pub struct TopologyUpdate {
     /// With `WatchRequest.parts`: the next message continues this update. Append its lists to those of this message.
     #[prost(bool, tag = "10")]
     pub more: bool,
+    /// The feature level of the cluster, in every update that changes the map. 0: the node is of a release before 0.3.
+    #[prost(uint32, tag = "11")]
+    pub feature_level: u32,
 }
 /// The kind of keys that a keyspace has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

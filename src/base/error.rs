@@ -194,7 +194,7 @@ catalogue! {
         InvalidField = "INVALID_FIELD", InvalidArgument, false;
         /// The page token is damaged or belongs to another query.
         PageTokenInvalid = "PAGE_TOKEN_INVALID", InvalidArgument, false;
-        /// The keys of an atomic batch are in more than one partition.
+        /// The rows of an atomic batch or a transaction are in several partitions, and the feature level is below 3.
         CrossPartition = "CROSS_PARTITION", FailedPrecondition, false;
         /// A session used the same sequence number for two different requests.
         SequenceReused = "SEQUENCE_REUSED", InvalidArgument, false;
@@ -245,6 +245,8 @@ catalogue! {
         RequirementFailed = "REQUIREMENT_FAILED", 9, NotFound;
         /// The changes after this token are no longer known. The error has the oldest token that still works.
         HistoryCompacted = "HISTORY_COMPACTED", 11, SessionExpired;
+        /// A transaction over several partitions locks a row, and has not ended in time.
+        RowLocked = "ROW_LOCKED", 14, LeaderUnknown;
     }
 }
 

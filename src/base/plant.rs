@@ -194,6 +194,31 @@ bugs! {
     /// The changes of a page are sent in the reverse order.
     EventOutOfOrder = "event-out-of-order", "events of one key that arrive in another order", "watch (order)";
 
+    // Transactions over several partitions.
+
+    /// A coordinator commits a transaction although a participant has not answered.
+    CommitBeforeAllPrepared = "commit-before-all-prepared", "a timeout that counts as a vote", "bank, cycles";
+    /// A row that a transaction has only read can be written before the transaction ends.
+    SharedLockIgnored = "shared-lock-ignored", "write skew under snapshot isolation", "the model (both commit)";
+    /// A read does not wait for the transaction that writes its row.
+    LockedRowRead = "locked-row-read", "reads that pass write intents", "cycles, register (stale read)";
+    /// A participant prepares a part again, or after it was cancelled.
+    LatePrepareAccepted = "late-prepare-accepted", "a prewrite after its rollback", "the model (applied twice)";
+    /// The anchor forgets a committed transaction before all participants have confirmed.
+    RecordRemovedEarly = "record-removed-early", "a transaction record that is collected too soon", "bank, cycles";
+    /// The new partition of a split gets the new values of all open transactions.
+    SplitCopiesRecords = "split-copies-records", "intents that do not go with their rows", "the model (rows of another partition)";
+    /// A coordinator answers "not applied" before the anchor's log says so.
+    ToldBeforeLogged = "told-before-logged", "an abort that only its coordinator knows", "the model (told not applied)";
+    /// The anchor says that a transaction is aborted, and still accepts its `Prepare` afterwards.
+    AbortedWithoutRefusal = "aborted-without-refusal", "a status check that leaves no tombstone", "the model (half a commit)";
+    /// Nobody ends a transaction whose coordinator is gone.
+    LostCoordinatorIgnored = "lost-coordinator-ignored", "two-phase commit without recovery", "locks that stay";
+    /// Watchers are told that changes are final although an open transaction can commit below that time.
+    ChangesUntilTooHigh = "changes-until-too-high", "a resolved time that passes an intent", "watch (lost event)";
+    /// A snapshot of a partition lacks the records of open transactions.
+    SnapshotWithoutRecords = "snapshot-without-records", "locks outside of the replicated state", "equal replicas";
+
     // Splits, merges and replaced replicas.
 
     /// Reads of single rows do not check whether the partition still owns the key.

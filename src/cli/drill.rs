@@ -57,7 +57,7 @@ pub struct Drill {
     /// --beside there is swap, too
     #[arg(long, value_name = "LIST", value_parser = faults)]
     faults: Option<Faults>,
-    /// Workloads to run at the same time: all, or some of register, levels, counter, rows, bank, transactions, leases,
+    /// Workloads to run at the same time: all, or some of register, levels, counter, rows, bank, transfers, transactions, leases,
     /// watch, history, separated by commas; the last four not with --beside
     #[arg(long, default_value = "all", value_name = "LIST", value_parser = workloads)]
     workload: Workloads,

@@ -121,7 +121,7 @@ pub fn advice(error: &Error) -> Option<&'static str> {
         Reason::KeyspaceExists => "see `meridian keyspace show`; choose another name or the same settings",
         Reason::RangeInverted => "swap --from and --to; for descending order use --reverse",
         Reason::NotANumber => "`kv incr` works on decimal numbers only; see the value with `kv get`",
-        Reason::CrossPartition => "write the keys one by one, or in batches within one partition",
+        Reason::CrossPartition => "finish the upgrade with `meridian cluster upgrade`, or write within one partition",
         Reason::SessionExpired => "run the command again: it opens a new session",
         Reason::SessionAhead => "ask through another node, and set the clock of this one right",
         Reason::Corrupt => "see the log of the node that answered; other replicas can still serve",

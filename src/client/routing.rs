@@ -217,7 +217,7 @@ fn delta_of(update: v1::TopologyUpdate, from_version: u64) -> MapDelta {
         partitions: update.partitions.into_iter().map(partition_of).collect(),
         keyspaces_removed: update.keyspaces_removed.into_iter().map(KeyspaceId).collect(),
         partitions_removed: update.partitions_removed.into_iter().map(PartitionId).collect(),
-        feature_level: Level::default(),
+        feature_level: Level::from_number(update.feature_level),
         users: None,
         requires_tls: false,
     }

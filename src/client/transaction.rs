@@ -1,7 +1,7 @@
 //! Transactions: code that reads and writes several rows as if nobody else used the cluster meanwhile.
 //!
 //! While the code runs, nothing is locked. Reads go to the leaders of the partitions, and writes stay here. At the end the
-//! partition compares all that was read with its rows, and makes the writes if nothing has changed. Otherwise the code
+//! partitions compare all that was read with their rows, and make the writes if nothing has changed. Otherwise the code
 //! runs again.
 //!
 //! [`Reads`] decides without any request whether all rows read so far belong together. If it cannot tell, the
@@ -96,12 +96,11 @@ impl Client {
     /// # }
     /// ```
     ///
-    /// A transaction that writes must lie in one partition, with all that it reads: use one ordered keyspace, and keys
-    /// that sort together. A transaction that only reads can use any rows.
+    /// The rows can lie in any partitions and keyspaces.
     ///
     /// # Errors
-    /// Those of `body`; `TRANSACTION_CONFLICT` if rows kept changing until the deadline; `CROSS_PARTITION`. See
-    /// [`Error::outcome`].
+    /// Those of `body`; `TRANSACTION_CONFLICT` if rows kept changing until the deadline; `ROW_LOCKED` if another
+    /// transaction kept one locked; `CROSS_PARTITION` below feature level 3. See [`Error::outcome`].
     pub async fn transaction<T, F>(&self, body: impl FnMut(Transaction) -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<T, Error>>,

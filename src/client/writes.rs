@@ -298,7 +298,7 @@ impl<K: KeyType> Batch<K> {
 
     /// Applies all items or none. If one condition is not met, nothing is written.
     ///
-    /// All keys must lie in one partition, otherwise the batch fails with `CROSS_PARTITION`.
+    /// Below feature level 3, all keys must lie in one partition. Otherwise the batch fails with `CROSS_PARTITION`.
     pub fn atomic(mut self) -> Self {
         self.request.atomic = true;
         self

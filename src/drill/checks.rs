@@ -161,6 +161,7 @@ const fn operations(workload: Workload) -> &'static [&'static str] {
         Workload::Counter => &["read", "incr"],
         Workload::Rows => &["write", "delete", "scan"],
         Workload::Bank => &["scan", "batch"],
+        Workload::Transfers => &["read", "batch", "snapshot"],
         Workload::Transactions => &["txn"],
         Workload::Leases => &["lease", "write", "read"],
         Workload::History => &["write", "delete", "snapshot", "backup"],

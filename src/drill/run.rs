@@ -55,6 +55,8 @@ pub const RECOVERY_MAX: Duration = Duration::from_secs(45);
 const FINAL_MAX: Duration = Duration::from_secs(60);
 /// How long it may take to connect, and to write initial values.
 const PREPARE_MAX: Duration = Duration::from_secs(30);
+/// The share of single writes that are sent as parts of transactions over several partitions.
+const ACROSS: f64 = 0.15;
 /// Number of partitions of each keyspace, except for the bank.
 const PARTITIONS: u32 = 3;
 /// Number of gateways that use the client library. There is also one gateway to each node. Clients whose request goes
@@ -232,6 +234,8 @@ impl Run<'_> {
         workload_settings.clients = settings.clients;
         workload_settings.deadline = DEADLINE;
         workload_settings.page_rows = PAGE_ROWS;
+        // Nodes of older releases refuse such writes.
+        workload_settings.across = if settings.beside.is_none() && !cluster.nodes.is_empty() { ACROSS } else { 0.0 };
         workload_settings.backups = export::folder(settings, workload).join("backups").to_str().map(str::to_owned);
         let levels = settings.levels.iter().filter(|level| workload != Workload::Register || level.mode.is_strong());
         let levels: Vec<_> = levels.copied().collect();

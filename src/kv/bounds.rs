@@ -118,6 +118,11 @@ impl Bounds {
         if self.owns(key) { Ok(()) } else { Err(self.not_owned(Some(key))) }
     }
 
+    /// Checks that the partition owns a position.
+    pub(super) fn check_position(&self, position: &Bytes) -> Result<(), NotOwned> {
+        if self.sealed.is_none() && self.span.contains(position) { Ok(()) } else { Err(self.not_owned(None)) }
+    }
+
     /// Checks that the partition is not sealed.
     pub(super) fn check_serving(&self) -> Result<(), NotOwned> {
         if self.sealed.is_none() { Ok(()) } else { Err(self.not_owned(None)) }

@@ -9,7 +9,7 @@
 //! Without writes, nothing is logged: [`Store::verify`](super::Store::verify) evaluates the same checks on the replica.
 
 use super::bounds::{Bounds, NotOwned};
-use super::codec::{DecodeError, Reader, put_bytes, put_span, put_tokens, put_u64, put_varint};
+use super::codec::{DecodeError, Reader, index, list, put_bytes, put_span, put_tokens, put_u64, put_varint};
 use super::condition::Condition;
 use super::table::{PackedRow, Table};
 use bytes::Bytes;
@@ -80,16 +80,7 @@ impl Failed {
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let mut positions = || -> Result<Vec<u32>, DecodeError> {
-            let count = reader.count()?;
-            let mut positions = Vec::new();
-            for _ in 0..count {
-                let Ok(at) = u32::try_from(reader.varint()?) else { return reader.fail("a position is too large") };
-                positions.push(at);
-            }
-            Ok(positions)
-        };
-        Ok(Self { rows: positions()?, ranges: positions()?, items: positions()? })
+        Ok(Self { rows: list(reader, index)?, ranges: list(reader, index)?, items: list(reader, index)? })
     }
 }
 

@@ -1,6 +1,7 @@
 //! Encodes what entries, snapshots and session tables are made of: integers, length-prefixed bytes, spans. [`Reader`]
 //! decodes them, and describes the bytes.
 
+use bytes::Bytes;
 use crc32fast::Hasher;
 use meridian_base::key::{Span, Tokens};
 use std::sync::LazyLock;
@@ -66,6 +67,49 @@ pub(super) fn put_tokens(out: &mut Vec<u8>, tokens: Option<Tokens>) {
             put_u64(out, last);
         }
     }
+}
+
+/// Encodes the number of elements, then each of them.
+pub(super) fn put_list<T>(out: &mut Vec<u8>, all: &[T], put: impl Fn(&T, &mut Vec<u8>)) {
+    put_varint(out, all.len() as u64);
+    all.iter().for_each(|one| put(one, out));
+}
+
+/// Reads what [`put_list`] has written.
+pub(super) fn list<'a, T>(
+    reader: &mut Reader<'a>,
+    mut read: impl FnMut(&mut Reader<'a>) -> Result<T, DecodeError>,
+) -> Result<Vec<T>, DecodeError> {
+    (0..reader.count()?).map(|_| read(reader)).collect()
+}
+
+/// Encodes whether there is a value, then the value.
+pub(super) fn put_option<T>(out: &mut Vec<u8>, value: Option<&T>, put: impl Fn(&T, &mut Vec<u8>)) {
+    out.push(u8::from(value.is_some()));
+    value.into_iter().for_each(|value| put(value, out));
+}
+
+/// Reads what [`put_option`] has written.
+pub(super) fn option<'a, T>(
+    reader: &mut Reader<'a>,
+    read: impl FnOnce(&mut Reader<'a>) -> Result<T, DecodeError>,
+) -> Result<Option<T>, DecodeError> {
+    reader.flag()?.then(|| read(reader)).transpose()
+}
+
+/// Reads a position in a list.
+pub(super) fn index(reader: &mut Reader<'_>) -> Result<u32, DecodeError> {
+    u32::try_from(reader.varint()?).or_else(|_| reader.fail("a position is too large"))
+}
+
+/// Reads bytes, and copies them out of the buffer.
+pub(super) fn copy(reader: &mut Reader<'_>) -> Result<Bytes, DecodeError> {
+    Ok(Bytes::copy_from_slice(reader.bytes()?))
+}
+
+/// A span that keeps no received buffer in memory.
+pub(super) fn copy_span(span: &Span) -> Span {
+    Span { start: Bytes::copy_from_slice(&span.start), end: span.end.as_deref().map(Bytes::copy_from_slice) }
 }
 
 /// CRC-32. The hasher is cloned because a new one first detects which instructions the processor has, which takes as

@@ -9,9 +9,12 @@
 
 use super::checks::Checks;
 use super::codec::{DecodeError, Reader, VARINT_BYTES_MAX};
-use super::codec::{crc, put_bytes, put_span, put_tokens, put_u64, put_varint};
+use super::codec::{crc, list, put_list, put_span, put_tokens, put_u64, put_varint};
 use super::condition::Condition;
 use super::extra::Hold;
+use super::item::{Action, ITEM_HEAD_MAX, Item, WriteId, decode_items, encode_items};
+use super::lock::TransactionId;
+use super::step::{Phase, Step};
 use bytes::Bytes;
 use meridian_base::key::{Span, Tokens, Version};
 
@@ -45,22 +48,6 @@ pub struct Write {
     pub session: Option<WriteId>,
     /// What to do.
     pub op: Op,
-}
-
-/// Identity of a write: the same `(client, sequence)` is applied once.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct WriteId {
-    /// The client's 16 random bytes, big-endian.
-    pub client: u128,
-    /// When the session was opened.
-    pub opened: Version,
-    /// 1, 2, 3, …; never used for two writes.
-    pub sequence: u64,
-    /// The client has received the replies to all sequences below this and will not repeat them.
-    pub acknowledged_below: u64,
-    /// The write is a part of the deletion of a range. The other parts go to other partitions and have the same sequence,
-    /// so the answer to each part is remembered. Needs feature level 3.
-    pub is_part: bool,
 }
 
 /// What a write does.
@@ -100,6 +87,10 @@ pub enum Op {
     },
     /// Checks what a transaction has read, then writes all of its rows or none. From feature level 2 on.
     Transaction(Box<Transaction>),
+    /// One step of a transaction over several partitions. Needs feature level 3.
+    Step(Box<Step>),
+    /// Forgets committed transactions whose participants have all confirmed. Needs feature level 3.
+    Forget(Vec<TransactionId>),
 }
 
 impl Op {
@@ -112,7 +103,8 @@ impl Op {
             Self::Batch(items) => items.first().map_or(&EMPTY, |item| &item.key),
             Self::DeleteRange { span, .. } => &span.start,
             Self::Transaction(transaction) => transaction.items.first().map_or(&EMPTY, |item| &item.key),
-            Self::Hold { .. } | Self::Release { .. } | Self::Close { .. } => &EMPTY,
+            Self::Step(step) => self.items().first().map_or(&step.position, |item| &item.key),
+            Self::Hold { .. } | Self::Release { .. } | Self::Close { .. } | Self::Forget(_) => &EMPTY,
         }
     }
 
@@ -122,7 +114,15 @@ impl Op {
         match self {
             Self::Single(item) => std::slice::from_ref(item),
             Self::Batch(items) => items,
-            Self::DeleteRange { .. } | Self::Hold { .. } | Self::Release { .. } | Self::Close { .. } => &[],
+            Self::DeleteRange { .. }
+            | Self::Hold { .. }
+            | Self::Release { .. }
+            | Self::Close { .. }
+            | Self::Forget(_) => &[],
+            Self::Step(step) => match &step.phase {
+                Phase::Prepare(prepare) => &prepare.items,
+                Phase::Cancel { .. } | Phase::Decide(_) | Phase::Finish { .. } => &[],
+            },
             Self::Transaction(transaction) => &transaction.items,
         }
     }
@@ -138,8 +138,19 @@ impl Op {
             Self::Single(item) => is_new(item),
             Self::Batch(items) => items.iter().any(is_new),
             Self::DeleteRange { versioned, .. } => *versioned,
-            Self::Transaction(_) | Self::Hold { .. } | Self::Release { .. } | Self::Close { .. } => true,
+            Self::Transaction(_) | Self::Hold { .. } | Self::Release { .. } => true,
+            Self::Close { .. } | Self::Step(_) | Self::Forget(_) => true,
         }
+    }
+
+    /// The fingerprint under which a session remembers the answer to this operation.
+    pub(super) fn fingerprint(&self) -> u64 {
+        if let Self::Transaction(transaction) = self {
+            return transaction.fingerprint;
+        }
+        let mut encoded = Vec::new();
+        self.encode(&mut encoded);
+        fingerprint(&encoded)
     }
 
     /// Whether the operation gives a row a time to live.
@@ -168,63 +179,6 @@ pub struct Transaction {
     pub items: Vec<Item>,
 }
 
-/// A write to one row.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Item {
-    /// The row's key.
-    pub key: Bytes,
-    /// The write is done only if this holds.
-    pub condition: Condition,
-    /// What to do if the condition holds.
-    pub action: Action,
-    /// Whether the reply contains the row as it was before.
-    pub return_previous: bool,
-}
-
-/// How long a row stays. It is counted from the stamp of the log entry.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Lifetime {
-    /// Milliseconds; 0 stands for 1.
-    pub ms: u64,
-    /// The lease that the row is tied to; 0 if there is none.
-    pub lease: u64,
-}
-
-/// What happens to a row.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Action {
-    /// Creates the row or replaces its value.
-    Put {
-        /// New value.
-        value: Bytes,
-    },
-    /// As `Put`. The row ends by itself.
-    PutFor {
-        /// New value.
-        value: Bytes,
-        /// How long the row stays.
-        lifetime: Lifetime,
-    },
-    /// Changes how long an existing row stays. Its value and version stay as they are.
-    Touch {
-        /// How long the row stays from now on.
-        lifetime: Lifetime,
-    },
-    /// Deletes the row.
-    Delete {
-        /// Refuse with [`super::Refusal::NotFound`] if the row does not exist.
-        must_exist: bool,
-    },
-    /// Adds `delta` to the row's value, which must be a decimal number. A row that does not exist counts as 0.
-    Increment {
-        /// The number to add.
-        delta: i64,
-    },
-}
-
-const WITH_SESSION: u8 = 1;
-const WITH_SESSION_OF_PARTS: u8 = 2;
-
 const OP_SINGLE: u8 = 1;
 const OP_BATCH: u8 = 2;
 const OP_DELETE_RANGE: u8 = 3;
@@ -233,16 +187,8 @@ const OP_DELETE_RANGE_AT: u8 = 5;
 const OP_HOLD: u8 = 6;
 const OP_RELEASE: u8 = 7;
 const OP_CLOSE: u8 = 8;
-
-const ACTION_PUT: u8 = 1;
-const ACTION_DELETE: u8 = 2;
-const ACTION_INCREMENT: u8 = 3;
-const ACTION_TOUCH: u8 = 4;
-
-const RETURN_PREVIOUS: u8 = 1;
-const MUST_EXIST: u8 = 2;
-/// The item has a lifetime: milliseconds and a lease.
-const WITH_LIFETIME: u8 = 4;
+const OP_STEP: u8 = 9;
+const OP_FORGET: u8 = 10;
 
 /// Most writes for which memory is reserved before they are decoded. The entry may be damaged and announce more writes
 /// than it has.
@@ -252,8 +198,6 @@ const WRITES_RESERVED_MAX: usize = 1024;
 const COMMAND_HEAD_MAX: usize = 2 + 8 + VARINT_BYTES_MAX;
 /// Most bytes of a write besides its items or span: flags, session, tag, count.
 const WRITE_HEAD_MAX: usize = 1 + 16 + 8 + 2 * VARINT_BYTES_MAX + 1 + VARINT_BYTES_MAX;
-/// Most bytes of an item besides its key, its value and the value of its condition.
-const ITEM_HEAD_MAX: usize = 3 + 3 * VARINT_BYTES_MAX + 16 + VARINT_BYTES_MAX + 8;
 /// Most bytes of a span and tokens besides the keys.
 const RANGE_HEAD_MAX: usize = 2 * VARINT_BYTES_MAX + 2 + 16;
 /// Most bytes of a hold.
@@ -327,48 +271,30 @@ impl Write {
                 Op::DeleteRange { span, .. } => {
                     RANGE_HEAD_MAX + span.start.len() + span.end.as_ref().map_or(0, Bytes::len)
                 }
-                Op::Transaction(transaction) => {
-                    let Transaction { fingerprint: _, checks, items } = &**transaction;
-                    8 + 3 * VARINT_BYTES_MAX
-                        + checks.rows.len() * ITEM_HEAD_MAX
-                        + checks.ranges.len() * (RANGE_HEAD_MAX + VARINT_BYTES_MAX + 8)
-                        + checks.bytes()
-                        + items.iter().map(Item::bytes_max).sum::<usize>()
-                }
+                Op::Transaction(transaction) => 8 + bytes_max_of(&transaction.checks, &transaction.items),
+                Op::Step(step) => match &step.phase {
+                    Phase::Prepare(prepare) => step.head_bytes_max() + bytes_max_of(&prepare.checks, &prepare.items),
+                    _ => step.head_bytes_max(),
+                },
+                Op::Forget(ids) => ids.len() * TransactionId::BYTES_MAX,
                 Op::Hold { .. } => HOLD_BYTES_MAX,
                 Op::Release { .. } | Op::Close { .. } => size_of::<u64>(),
             }
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
-        match &self.session {
-            None => out.extend_from_slice(&[0]),
-            Some(session) => {
-                out.extend_from_slice(&[if session.is_part { WITH_SESSION_OF_PARTS } else { WITH_SESSION }]);
-                out.extend_from_slice(&session.client.to_be_bytes());
-                put_u64(out, session.opened);
-                put_varint(out, session.sequence);
-                put_varint(out, session.acknowledged_below);
-            }
-        }
+        WriteId::encode(self.session.as_ref(), out);
         self.op.encode(out);
     }
 }
 
-impl WriteId {
-    fn decode(reader: &mut Reader<'_>) -> Result<Option<Self>, DecodeError> {
-        Ok(match reader.u8()? {
-            0 => None,
-            flag @ (WITH_SESSION | WITH_SESSION_OF_PARTS) => Some(Self {
-                client: u128::from_be_bytes(reader.array()?),
-                opened: reader.u64()?,
-                sequence: reader.varint()?,
-                acknowledged_below: reader.varint()?,
-                is_part: flag == WITH_SESSION_OF_PARTS,
-            }),
-            _ => return reader.fail("a write with unknown flags"),
-        })
-    }
+/// Most bytes of the checks and items of a transaction.
+fn bytes_max_of(checks: &Checks, items: &[Item]) -> usize {
+    3 * VARINT_BYTES_MAX
+        + checks.rows.len() * ITEM_HEAD_MAX
+        + checks.ranges.len() * (RANGE_HEAD_MAX + VARINT_BYTES_MAX + 8)
+        + checks.bytes()
+        + items.iter().map(Item::bytes_max).sum::<usize>()
 }
 
 /// A number that differs between different operations: the length and the CRC-32 of the encoded operation. Two
@@ -418,6 +344,14 @@ impl Op {
                 out.extend_from_slice(&[OP_CLOSE]);
                 put_u64(out, *until);
             }
+            Self::Step(step) => {
+                out.push(OP_STEP);
+                step.encode_to(out);
+            }
+            Self::Forget(ids) => {
+                out.push(OP_FORGET);
+                put_list(out, ids, TransactionId::encode);
+            }
             Self::Release { id } => {
                 out.extend_from_slice(&[OP_RELEASE]);
                 put_u64(out, *id);
@@ -441,87 +375,10 @@ impl Op {
             },
             OP_HOLD => Self::Hold { id: reader.u64()?, hold: Hold { window_ms: reader.varint()? } },
             OP_CLOSE => Self::Close { until: reader.u64()? },
+            OP_STEP => Self::Step(Box::new(Step::read(reader, buffer)?)),
+            OP_FORGET => Self::Forget(list(reader, TransactionId::decode)?),
             OP_RELEASE => Self::Release { id: reader.u64()? },
             _ => return reader.fail("an unknown operation"),
         })
-    }
-}
-
-fn encode_items(items: &[Item], out: &mut Vec<u8>) {
-    put_varint(out, items.len() as u64);
-    items.iter().for_each(|item| item.encode(out));
-}
-
-fn decode_items(reader: &mut Reader<'_>, buffer: &Bytes) -> Result<Vec<Item>, DecodeError> {
-    let count = reader.count()?;
-    let mut items = Vec::new();
-    for _ in 0..count {
-        items.push(Item::decode(reader, buffer)?);
-    }
-    Ok(items)
-}
-
-impl Item {
-    fn bytes_max(&self) -> usize {
-        let action =
-            if let Action::Put { value } | Action::PutFor { value, .. } = &self.action { value.len() } else { 0 };
-        ITEM_HEAD_MAX + self.key.len() + self.condition.bytes() + action
-    }
-
-    fn encode(&self, out: &mut Vec<u8>) {
-        let (action, must_exist) = match self.action {
-            Action::Put { .. } | Action::PutFor { .. } => (ACTION_PUT, false),
-            Action::Touch { .. } => (ACTION_TOUCH, false),
-            Action::Delete { must_exist } => (ACTION_DELETE, must_exist),
-            Action::Increment { .. } => (ACTION_INCREMENT, false),
-        };
-        let lifetime = match self.action {
-            Action::PutFor { lifetime, .. } | Action::Touch { lifetime } => Some(lifetime),
-            Action::Put { .. } | Action::Delete { .. } | Action::Increment { .. } => None,
-        };
-        let flag = |set: bool, bit: u8| if set { bit } else { 0 };
-        let flags = flag(self.return_previous, RETURN_PREVIOUS)
-            | flag(must_exist, MUST_EXIST)
-            | flag(lifetime.is_some(), WITH_LIFETIME);
-        out.extend_from_slice(&[action, self.condition.tag(), flags]);
-        put_bytes(out, &self.key);
-        self.condition.encode_content(out);
-        match &self.action {
-            Action::Put { value } | Action::PutFor { value, .. } => put_bytes(out, value),
-            Action::Delete { .. } | Action::Touch { .. } => {}
-            Action::Increment { delta } => put_u64(out, delta.cast_unsigned()),
-        }
-        if let Some(Lifetime { ms, lease }) = lifetime {
-            put_varint(out, ms);
-            put_u64(out, lease);
-        }
-    }
-
-    fn decode(reader: &mut Reader<'_>, buffer: &Bytes) -> Result<Self, DecodeError> {
-        let [action, condition, flags] = reader.array()?;
-        let flags_known = match action {
-            ACTION_DELETE => RETURN_PREVIOUS | MUST_EXIST,
-            ACTION_PUT | ACTION_TOUCH => RETURN_PREVIOUS | WITH_LIFETIME,
-            _ => RETURN_PREVIOUS,
-        };
-        if flags & !flags_known != 0 {
-            return reader.fail("an item with unknown flags");
-        }
-        let key = buffer.slice_ref(reader.bytes()?);
-        let condition = Condition::decode(condition, reader, buffer)?;
-        let lifetime = |reader: &mut Reader<'_>| -> Result<Lifetime, DecodeError> {
-            Ok(Lifetime { ms: reader.varint()?, lease: reader.u64()? })
-        };
-        let action = match action {
-            ACTION_PUT if flags & WITH_LIFETIME != 0 => {
-                Action::PutFor { value: buffer.slice_ref(reader.bytes()?), lifetime: lifetime(reader)? }
-            }
-            ACTION_PUT => Action::Put { value: buffer.slice_ref(reader.bytes()?) },
-            ACTION_TOUCH if flags & WITH_LIFETIME != 0 => Action::Touch { lifetime: lifetime(reader)? },
-            ACTION_DELETE => Action::Delete { must_exist: flags & MUST_EXIST != 0 },
-            ACTION_INCREMENT => Action::Increment { delta: reader.u64()?.cast_signed() },
-            _ => return reader.fail("an unknown action"),
-        };
-        Ok(Self { key, condition, action, return_previous: flags & RETURN_PREVIOUS != 0 })
     }
 }

@@ -15,9 +15,14 @@
 //! | `bounds` | which keys the partition owns |
 //! | `condition` | what must hold for a row |
 //! | `checks` | whether what a transaction has read is unchanged |
+//! | `item` | a write to one row |
+//! | `lock` | the id of a transaction over several partitions, and a lock that it holds |
+//! | `reply`, `vote` | what comes out: the result of each write |
+//! | `step` | the steps of a transaction over several partitions, **and the protocol that they follow** |
 //! | `command` | what goes in: the writes of one entry of the log |
 //! | `reshape` | what goes in: a split, merge or other change of what the partition owns, as one entry of the log |
-//! | `reply` | what comes out: the result of each write |
+//! | `plan` | divides a transaction among partitions, and decides its outcome from their votes |
+//! | `records` | the locks and new values of the transactions that have not ended |
 //! | `session` | remembers the answers to each client's writes |
 //! | `extra` | replicated state that few partitions have, such as holds on replaced rows |
 //! | `state` | all of the above that is replicated, in one struct |
@@ -56,8 +61,9 @@
 //! # Invariants
 //!
 //! * Every row lies within the partition's bounds. Apply checks this for each write, and [`Restore`] for each row.
-//! * No two writes have the same version, and versions go up along the log. So the versions of a key only go up. (The
-//!   rows of an [`Op::Batch`] share one version.)
+//! * The versions of a key only go up. Versions also go up along the log, and no two writes have the same one, with one
+//!   exception: a transaction over several partitions gets its version from the participant with the latest time.
+//!   [`Store::changes_until`] says up to which version the changes of some keys are final.
 //! * A write of a session is applied at most once, even if it is repeated, delayed or reordered. If the partition has
 //!   forgotten the session, it refuses the write.
 //! * Everything that [`Store::apply`] depends on is part of the replicated state: layout, span, limits of sessions. If
@@ -70,27 +76,38 @@ mod codec;
 mod command;
 mod condition;
 mod extra;
+mod item;
+mod lock;
+mod plan;
+mod records;
 mod reply;
 mod reshape;
 mod session;
 mod snapshot;
 mod state;
+mod step;
 mod store;
 mod table;
 #[cfg(test)]
 mod tests;
+mod vote;
 
 pub use bounds::NotOwned;
 pub use checks::{Checks, Failed, RangeCheck, RowCheck};
-pub use command::{Action, Command, Entry, Item, Lifetime, Op, Transaction, Write, WriteId, fingerprint};
+pub use command::{Command, Entry, Op, Transaction, Write, fingerprint};
 pub use condition::Condition;
 pub use extra::Hold;
-pub use reply::{Answer, Committed, Effect, ItemResult, RangeDeletion, Refusal, Reply};
+pub use item::{Action, Item, Lifetime, WriteId};
+pub use lock::{Keys, Lock, TransactionId};
+pub use plan::{Conclusion, Home, Homes, Plan};
+pub use records::Coordination;
+pub use reply::{Answer, Committed, Effect, ItemResult, Preview, RangeDeletion, Refusal, Reply, Vote};
 pub use reshape::{Change, Reshape, Split};
 pub use session::{SESSION_AHEAD_MAX_MS, SessionLimits};
 pub use snapshot::{FREEZE_EXAMINED_MAX, Restore, SnapshotError};
+pub use step::{Anchor, Outline, Part, Phase, Prepare, Step, Verdict};
 pub use store::{
-    Changes, ChangesSpec, Child, NoChanges, NoRows, Page, PastPage, SCAN_EXAMINED_MAX, ScanSpec, ScannedRow, Store,
-    StoreConfig,
+    Changes, ChangesSpec, Child, NoChanges, NoRows, OpenTransaction, Page, PastPage, SCAN_EXAMINED_MAX, ScanSpec,
+    ScannedRow, Store, StoreConfig,
 };
 pub use table::{Change as RowChange, Expiry, PREFETCH_ROWS_MAX, Position, Row, RowRef};

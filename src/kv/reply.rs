@@ -2,7 +2,8 @@
 
 use super::bounds::NotOwned;
 use super::checks::Failed;
-use super::codec::{DecodeError, Reader, put_bytes, put_span, put_tokens, put_u64, put_varint};
+use super::codec::{DecodeError, Reader, copy, put_bytes, put_span, put_tokens, put_u64, put_varint};
+use super::lock::Lock;
 use super::table::{Expiry, Row};
 use bytes::Bytes;
 use meridian_base::error::{Error, Outcome, Reason};
@@ -25,7 +26,7 @@ impl Reply {
             Ok(Effect::Single(result)) => result.version,
             Ok(Effect::Batch { items, .. }) => items.iter().map(|result| result.version).max().unwrap_or_default(),
             Ok(Effect::Transaction(result)) => result.as_ref().as_ref().map_or(0, |committed| committed.version),
-            Ok(Effect::DeleteRange(_) | Effect::Done) | Err(_) => 0,
+            Ok(Effect::DeleteRange(_) | Effect::Done | Effect::Step(_)) | Err(_) => 0,
         }
     }
 }
@@ -49,8 +50,62 @@ pub enum Effect {
     DeleteRange(Box<RangeDeletion>),
     /// To [`super::Op::Transaction`]: what it has written, or the checks and conditions that do not hold.
     Transaction(Box<Result<Committed, Failed>>),
-    /// To [`super::Op::Hold`] and [`super::Op::Release`].
+    /// To [`super::Op::Step`]. Sessions never remember it.
+    Step(Box<Vote>),
+    /// To the other operations.
     Done,
+}
+
+/// What a partition answers to a [`Step`](super::Step) of a transaction.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Vote {
+    /// The part is prepared: its rows are locked until the transaction ends.
+    Prepared {
+        /// The time at which it was prepared.
+        at: Version,
+        /// One for each item of the part.
+        previews: Vec<Preview>,
+    },
+    /// A check or a condition does not hold, or an item was refused. Nothing is locked.
+    Unmet {
+        /// What does not hold, by positions in the part.
+        failed: Failed,
+        /// The first refusal of an item.
+        refusal: Option<Refusal>,
+        /// One for each item of the part.
+        previews: Vec<Preview>,
+    },
+    /// Another transaction locks one of the rows.
+    Locked(Lock),
+    /// A read or a write waits for one of the rows, and goes first. The leader answers this without a log entry.
+    Wanted,
+    /// The partition has as many open transactions as it may have.
+    Full,
+    /// The part has no record here, and will never get one.
+    Over {
+        /// Sessions that were opened at or before this are refused here.
+        horizon: Version,
+    },
+    /// The anchor remembers this answer under the caller's session.
+    Answered(Answer),
+    /// The anchor's log says that the transaction is committed, with this version.
+    Committed(Version),
+    /// This entry of the anchor's log has aborted the transaction.
+    Aborted,
+    /// The partition has no record of the transaction any more.
+    Finished {
+        /// Where its positions end.
+        end: Option<Bytes>,
+    },
+}
+
+/// The row that an item of a transaction over several partitions has found, and what the item would do.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Preview {
+    /// The result if the transaction is not applied, with the number that an increment would give.
+    pub(super) found: ItemResult,
+    /// Whether the item only changes when the row ends.
+    pub(super) keeps_version: bool,
 }
 
 /// The result of a transaction that was applied.
@@ -128,6 +183,9 @@ pub enum Refusal {
         /// Its key.
         key: Bytes,
     },
+    /// A transaction over several partitions locks one of the rows. Sessions do not remember this refusal: the leader
+    /// proposes the write again when the lock has ended.
+    Locked(Box<Lock>),
     /// A batch names a key twice.
     KeyRepeated {
         /// The key.
@@ -149,6 +207,7 @@ impl From<Refusal> for Error {
         let outcome = match &refusal {
             Refusal::SessionExpired { .. } => Outcome::Unknown,
             Refusal::NotOwned(_)
+            | Refusal::Locked(_)
             | Refusal::SessionAhead { .. }
             | Refusal::SequenceReused { .. }
             | Refusal::NotFound { .. }
@@ -164,6 +223,7 @@ impl Refusal {
     fn into_plain_error(self) -> Error {
         match self {
             Self::NotOwned(refusal) => (*refusal).into(),
+            Self::Locked(lock) => (*lock).into(),
             Self::SessionExpired { horizon } => Error::new(
                 Reason::SessionExpired,
                 "the partition no longer remembers this session's answers; open a new session, and repeat the write \
@@ -209,6 +269,7 @@ impl Refusal {
             | Self::NumberOverflow { .. }
             | Self::KeyRepeated { .. } => true,
             Self::NotOwned(_)
+            | Self::Locked(_)
             | Self::SessionExpired { .. }
             | Self::SessionAhead { .. }
             | Self::SequenceReused { .. } => false,
@@ -258,7 +319,7 @@ pub(super) fn heap_bytes(answer: &Answer) -> u64 {
         Ok(Effect::DeleteRange(deleted)) => {
             RANGE_DELETION_BYTES + deleted.covered.start.len() + deleted.covered.end.as_ref().map_or(0, Bytes::len)
         }
-        Ok(Effect::Done) => 0,
+        Ok(Effect::Done | Effect::Step(_)) => 0,
         Err(
             Refusal::NotFound { key }
             | Refusal::NotANumber { key }
@@ -267,6 +328,7 @@ pub(super) fn heap_bytes(answer: &Answer) -> u64 {
         ) => key.len(),
         Err(
             Refusal::NotOwned(_)
+            | Refusal::Locked(_)
             | Refusal::SessionExpired { .. }
             | Refusal::SessionAhead { .. }
             | Refusal::SequenceReused { .. },
@@ -319,8 +381,11 @@ pub(super) fn encode(answer: &Answer, out: &mut Vec<u8>) {
             out.extend_from_slice(&[SESSION_EXPIRED]);
             put_u64(out, *horizon);
         }
-        Err(refusal @ (Refusal::NotOwned(_) | Refusal::SessionAhead { .. } | Refusal::SequenceReused { .. })) => {
-            unreachable!("{refusal:?} is never remembered")
+        Ok(Effect::Step(_))
+        | Err(
+            Refusal::NotOwned(_) | Refusal::Locked(_) | Refusal::SessionAhead { .. } | Refusal::SequenceReused { .. },
+        ) => {
+            unreachable!("{answer:?} is never remembered")
         }
     }
 }
@@ -354,10 +419,6 @@ pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Answer, DecodeError> {
     })
 }
 
-fn copy(reader: &mut Reader<'_>) -> Result<Bytes, DecodeError> {
-    Ok(Bytes::copy_from_slice(reader.bytes()?))
-}
-
 fn encode_items(items: &[ItemResult], out: &mut Vec<u8>) {
     put_varint(out, items.len() as u64);
     items.iter().for_each(|result| encode_item(result, out));
@@ -372,7 +433,7 @@ fn decode_items(reader: &mut Reader<'_>) -> Result<Vec<ItemResult>, DecodeError>
     Ok(items)
 }
 
-fn encode_item(result: &ItemResult, out: &mut Vec<u8>) {
+pub(super) fn encode_item(result: &ItemResult, out: &mut Vec<u8>) {
     let flag = |set: bool, bit: u8| if set { bit } else { 0 };
     out.extend_from_slice(&[flag(result.applied, APPLIED)
         | flag(result.existed, EXISTED)
@@ -393,7 +454,7 @@ fn encode_item(result: &ItemResult, out: &mut Vec<u8>) {
     }
 }
 
-fn decode_item(reader: &mut Reader<'_>) -> Result<ItemResult, DecodeError> {
+pub(super) fn decode_item(reader: &mut Reader<'_>) -> Result<ItemResult, DecodeError> {
     let flags = reader.u8()?;
     if flags & !(APPLIED | EXISTED | PREVIOUS | NUMBER | ENDS) != 0 || flags & (PREVIOUS | ENDS) == ENDS {
         return reader.fail("an answer with unknown flags");

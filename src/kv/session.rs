@@ -25,7 +25,7 @@
 //! file may only change together with the command format.
 
 use super::codec::{DecodeError, Reader, mix, put_u64, put_varint};
-use super::command::WriteId;
+use super::item::WriteId;
 use super::reply::{self, Answer, Effect, Refusal};
 use meridian_base::key::{Version, version_at};
 use meridian_base::plant::{Bug, planted};

@@ -13,7 +13,7 @@
 //!
 //! ```text
 //! frame: length of the body u32 · body · CRC-32 of length and body, begun with the CRC of the frame before
-//! order: one header · extra? · sessions* · rows in ascending order* · changes* · horizons? · one end, with the number of
+//! order: one header · extra? · records* · sessions* · rows in ascending order* · changes* · horizons? · one end, with the number of
 //!        rows and the digest of the state
 //! ```
 //!
@@ -23,6 +23,7 @@
 //! | 2 | partitions whose state the first release can read |
 //! | 3 | partitions with rows that end by themselves or [`Extra`] state. That is in a frame of its own behind the header |
 //! | 4 | partitions whose changes are remembered for watchers, from feature level 3 on. The changes are in frames of their own, and so are the [`Horizons`] |
+//! | 5 | partitions with [`Records`] of transactions over several partitions, each in a frame of its own |
 //!
 //! Each checksum depends on all frames before it. So [`Restore`] notices if a frame was changed, lost, repeated or
 //! moved. It takes the bytes in pieces of any length.
@@ -30,6 +31,8 @@
 use super::bounds::Bounds;
 use super::codec::{DecodeError, Reader, put_bytes, put_span, put_u64, put_varint};
 use super::extra::{Extra, put_change, read_change};
+use super::lock::Keys;
+use super::records::Records;
 use super::session::{Clients, SessionLimits, Sessions};
 use super::state::State;
 use super::table::{History, Horizons, PackedRow, Position, Recorded, Table, decode_row};
@@ -47,6 +50,8 @@ const SNAPSHOT_FORMAT: u8 = 2;
 const SNAPSHOT_FORMAT_EXTRA: u8 = 3;
 /// The format of a state with remembered changes.
 const SNAPSHOT_FORMAT_CHANGES: u8 = 4;
+/// The format of a state with records of transactions.
+const SNAPSHOT_FORMAT_RECORDS: u8 = 5;
 
 const HEADER: u8 = 1;
 const SESSIONS: u8 = 2;
@@ -55,6 +60,7 @@ const END: u8 = 4;
 const EXTRA: u8 = 5;
 const CHANGES: u8 = 6;
 const HORIZONS: u8 = 7;
+const RECORD: u8 = 8;
 
 const LENGTH_BYTES: usize = 4;
 const CRC_BYTES: usize = 4;
@@ -66,8 +72,13 @@ const CHUNK_BYTES_MAX: usize = 64 << 20;
 
 /// Planted bugs that make wrong snapshots. While one of them is planted, the digest is not checked, because the check
 /// would find the bug at once.
-const BUGS_WITHOUT_DIGEST_CHECK: [Bug; 4] =
-    [Bug::SnapshotWithoutSessions, Bug::SnapshotWithoutLastRow, Bug::SnapshotAhead, Bug::ChecksumIgnored];
+const BUGS_WITHOUT_DIGEST_CHECK: [Bug; 5] = [
+    Bug::SnapshotWithoutRecords,
+    Bug::SnapshotWithoutSessions,
+    Bug::SnapshotWithoutLastRow,
+    Bug::SnapshotAhead,
+    Bug::ChecksumIgnored,
+];
 
 /// Most rows that are looked at for one chunk. Rows that were added after the snapshot began are not part of it, but
 /// looking at them takes time.
@@ -114,6 +125,8 @@ pub(super) struct RunningSnapshot {
     header: Vec<u8>,
     /// Empty if there is none.
     extra: Vec<u8>,
+    /// The encoded records that the snapshot does not contain yet.
+    records: std::vec::IntoIter<Vec<u8>>,
     clients: Clients,
     /// Rows encoded so far.
     rows: u64,
@@ -131,6 +144,7 @@ impl RunningSnapshot {
         header.extend_from_slice(MAGIC);
         let changes_until = state.table.history().filter(|_| with_changes).map(|_| state.last_version);
         let format = match changes_until {
+            _ if !state.records.is_empty() => SNAPSHOT_FORMAT_RECORDS,
             Some(_) => SNAPSHOT_FORMAT_CHANGES,
             None if state.table.ending() > 0 || state.extra.is_some() => SNAPSHOT_FORMAT_EXTRA,
             None => SNAPSHOT_FORMAT,
@@ -153,8 +167,9 @@ impl RunningSnapshot {
             state.encode(&mut extra);
         }
         let (clients, digest) = (sessions.clients().clone(), state.digest());
+        let records = state.records.encode().into_iter();
         state.table.freeze();
-        Self { stage: Stage::Header, crc: 0, header, extra, clients, rows: 0, digest, changes_until }
+        Self { stage: Stage::Header, crc: 0, header, extra, records, clients, rows: 0, digest, changes_until }
     }
 
     /// The next frame, of about `bytes_max` bytes; `None` after the last. `table` is the table that [`Self::begin`] has
@@ -174,6 +189,9 @@ impl RunningSnapshot {
                 frame.append(&mut self.extra);
                 return Some(self.end_frame(frame));
             }
+        }
+        if let Some(record) = self.records.next() {
+            return Some(self.end_frame([begin_frame(RECORD), record].concat()));
         }
         if let Stage::Sessions(after) = self.stage {
             if let Some(frame) = self.next_sessions(after, bytes_max) {
@@ -285,6 +303,7 @@ pub struct Restore {
     kind: u8,
     header: Option<Header>,
     extra: Option<Box<Extra>>,
+    records: Records,
     rows: Vec<PackedRow>,
     changes: Vec<Recorded>,
     horizons: Option<Horizons>,
@@ -343,6 +362,10 @@ impl Restore {
         if planted(Bug::SnapshotWithoutSessions) {
             header.sessions = Sessions::new(*header.sessions.limits(), header.sessions.horizon());
         }
+        // A transaction that ended while the snapshot was taken can have a version below the time of the snapshot. The log
+        // makes its changes again.
+        self.changes.retain(|(version, key, _)| self.records.writer(Keys::One(key), *version).is_none());
+        let records = if planted(Bug::SnapshotWithoutRecords) { Records::default() } else { self.records };
         let Header { bounds, applied, last_version, sessions, .. } = header;
         let (mut table, mut extra) = (Table::from_ascending(self.rows), self.extra);
         table.forget_removals(last_version);
@@ -356,7 +379,7 @@ impl Restore {
             };
             table.set_history(Some(History::restored(extra.last_change, horizons, changes)));
         }
-        let state = State { bounds, table, sessions, applied, last_version, extra };
+        let state = State { bounds, table, sessions, applied, last_version, extra, records };
         if state.digest() != digest && !BUGS_WITHOUT_DIGEST_CHECK.iter().any(|bug| planted(*bug)) {
             return fail(format!("the digest is {:016x} and should be {digest:016x}", state.digest()));
         }
@@ -390,8 +413,9 @@ impl Restore {
         let in_order = match (self.kind, kind) {
             (before, HEADER) => before == 0,
             (before, EXTRA) => before == HEADER && has_format(SNAPSHOT_FORMAT_EXTRA),
-            (before, SESSIONS) => matches!(before, HEADER | EXTRA | SESSIONS),
-            (before, ROWS) => matches!(before, HEADER | EXTRA | SESSIONS | ROWS),
+            (before, RECORD) => matches!(before, HEADER | EXTRA | RECORD) && has_format(SNAPSHOT_FORMAT_RECORDS),
+            (before, SESSIONS) => matches!(before, HEADER | EXTRA | RECORD | SESSIONS),
+            (before, ROWS) => matches!(before, HEADER | EXTRA | RECORD | SESSIONS | ROWS),
             (before, CHANGES | HORIZONS) => {
                 !matches!(before, 0 | HORIZONS | END) && has_format(SNAPSHOT_FORMAT_CHANGES)
             }
@@ -433,6 +457,7 @@ impl Restore {
                 self.horizons = Some(horizons);
             }
             (EXTRA, _) => self.extra = Some(Box::new(Extra::decode(reader)?)),
+            (RECORD, _) => self.records.restore(reader)?,
             (END, _) => self.end = Some((reader.varint()?, reader.u64()?)),
             (_, header) => *header = Some(Header::decode(reader)?),
         }
@@ -450,7 +475,7 @@ impl Header {
             return reader.fail("this is not a snapshot of a partition");
         }
         let format = reader.u8()?;
-        if !(1..=SNAPSHOT_FORMAT_CHANGES).contains(&format) {
+        if !(1..=SNAPSHOT_FORMAT_RECORDS).contains(&format) {
             return reader.fail("a snapshot of an unknown format");
         }
         if reader.u8()? != 0 {

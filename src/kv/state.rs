@@ -3,6 +3,7 @@
 use super::bounds::Bounds;
 use super::codec::mix;
 use super::extra::Extra;
+use super::records::Records;
 use super::session::Sessions;
 use super::table::Table;
 use meridian_base::key::Version;
@@ -20,6 +21,8 @@ pub(super) struct State {
     pub(super) last_version: Version,
     /// State that few partitions have; `None` if all of it is empty.
     pub(super) extra: Option<Box<Extra>>,
+    /// The transactions over several partitions that have not ended here.
+    pub(super) records: Records,
 }
 
 impl State {
@@ -30,7 +33,8 @@ impl State {
         let changes = self.bounds.epoch() - 1;
         let common = mix(self.table.digest() ^ mix(self.last_version ^ mix(self.sessions.digest() ^ changes)));
         // Without extra state the digest is that of the first release.
-        self.extra.as_ref().map_or(common, |extra| mix(common ^ extra.digest()))
+        let digest = self.extra.as_ref().map_or(common, |extra| mix(common ^ extra.digest()));
+        digest ^ self.records.digest()
     }
 
     /// A copy whose table is not frozen.
@@ -42,6 +46,7 @@ impl State {
             applied: self.applied,
             last_version: self.last_version,
             extra: self.extra.clone(),
+            records: self.records.clone(),
         }
     }
 

@@ -61,13 +61,13 @@ pub async fn hold(node: &Node, partition: &Partition, deadline: Instant) -> Resu
     write(partition, kv::Op::Hold { id: WATCH_HOLD, hold }, deadline).await
 }
 
-/// Makes the changes of a partition final up to a time, so that it can be read at that time.
+/// Raises the time of a partition. Afterwards only the transactions that are open can change rows at that time or before.
 ///
 /// # Errors
 /// As a write. `NOT_LEADER` if this replica has not reached the time and does not lead. `TOO_STALE` if the time has not come:
 /// a read must not push a partition into the future.
 pub async fn close(node: &Node, partition: &Partition, until: Version, deadline: Instant) -> Result<(), Error> {
-    let is_closed = || partition.group().read(|machine, _| machine.store().changes_until()) >= until;
+    let is_closed = || partition.group().read(|machine, _| machine.store().last_version()) >= until;
     if is_closed() || planted(Bug::TimeNotClosed) {
         return Ok(());
     }

@@ -26,6 +26,7 @@
 //! | Who moves a leadership to the node that the map prefers? | `preferred_leader` |
 //! | How do other nodes learn who leads a partition? | `leaders` |
 //! | How does a write reach the log? | [`partition`] |
+//! | Where do requests wait for locked rows? | `lock_waits` |
 //! | What time is it? | `time`, which gives log entries their stamps |
 //! | Who removes rows whose time to live has ended? | each log entry; if none comes, `expiry` writes one |
 //! | Who refuses requests when a node is overloaded or full? | `admission` for writes, `response_budget` for answers |
@@ -63,6 +64,7 @@ mod leaders;
 mod levels;
 mod liveness;
 mod load_reports;
+mod lock_waits;
 mod machines;
 mod map_copies;
 mod merge;
@@ -91,6 +93,7 @@ pub use health::{Lag, check_serving, diagnose, facts, lag, voters_here};
 pub use history::{close as close_time, hold as hold_history};
 pub use liveness::{CONTACT_LOST_AFTER, Liveness};
 pub use load_reports::{decisions_since, query_driver};
+pub use lock_waits::{LockWaiter, LockWaits, lock_deadline};
 pub use machines::{DriverMachine, PartitionMachine};
 pub use map_copies::nodes_behind;
 pub use merge::merge_partitions;

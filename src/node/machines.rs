@@ -1,6 +1,6 @@
 //! The state machines that Raft replicates: the rows of a partition, and the state of the placement driver.
 
-use super::watchers::Watchers;
+use super::{lock_waits::LockWaits, watchers::Watchers};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use meridian_base::{
@@ -85,13 +85,15 @@ pub struct PartitionMachine {
     claims: Arc<watch::Sender<()>>,
     /// The requests that wait for changes of these rows. A machine that is restored from a snapshot gets the same ones.
     watchers: Arc<Watchers>,
+    /// The requests that wait for locks. A restored machine gets the same ones, too.
+    lock_waits: Arc<LockWaits>,
 }
 
 impl PartitionMachine {
     /// Replicates `store`. Splits add their children to `new_children`.
     #[must_use]
     pub fn new(store: kv::Store, new_children: Arc<NewChildren>) -> Self {
-        Self { store, new_children, claims: Arc::default(), watchers: Arc::default() }
+        Self { store, new_children, claims: Arc::default(), watchers: Arc::default(), lock_waits: Arc::default() }
     }
 
     /// The requests that wait for changes of its rows.
@@ -100,12 +102,21 @@ impl PartitionMachine {
         &self.watchers
     }
 
-    /// Applies writes, and wakes those who wait for changes of the same keys.
+    /// The requests that wait for locks on its rows.
+    pub(super) const fn lock_waits(&self) -> &Arc<LockWaits> {
+        &self.lock_waits
+    }
+
+    /// Applies writes, and wakes those who wait for changes or locks of the same keys.
     fn apply_writes(&mut self, index: u64, entry: &kv::Entry) -> Vec<kv::Reply> {
-        let before = self.store.changes_until();
+        let before = self.store.last_version();
         let replies = self.store.apply(index, entry);
         if !self.watchers.is_empty() {
-            self.watchers.changed(self.store.changed_after(before));
+            // A transaction can commit below `before`. And its end makes the changes final that came after its lock.
+            self.watchers.changed(self.store.changed_after(before).chain(self.store.released().into_iter().flatten()));
+        }
+        if self.store.released().is_some() {
+            self.lock_waits.wake();
         }
         self.store.shrink_history(self.watchers.history_bytes_max());
         replies
@@ -128,7 +139,12 @@ impl PartitionMachine {
             self.new_children.added.notify_one();
         }
         self.new_children.bounds_changed.notify_one();
+        self.wake_all();
+    }
+
+    fn wake_all(&self) {
         self.watchers.wake_all();
+        self.lock_waits.wake();
     }
 }
 
@@ -185,11 +201,11 @@ impl Machine for PartitionMachine {
 
     fn restorer(&self) -> Box<dyn Restorer<Self>> {
         let (children, watchers) = (Arc::clone(&self.new_children), Arc::clone(&self.watchers));
-        Box::new(PartitionRestorer(kv::Restore::new(), children, watchers))
+        Box::new(PartitionRestorer(kv::Restore::new(), children, watchers, Arc::clone(&self.lock_waits)))
     }
 
     fn installed(&self) {
-        self.watchers.wake_all();
+        self.wake_all();
     }
 
     fn bytes(&self) -> u64 {
@@ -197,7 +213,7 @@ impl Machine for PartitionMachine {
     }
 }
 
-struct PartitionRestorer(kv::Restore, Arc<NewChildren>, Arc<Watchers>);
+struct PartitionRestorer(kv::Restore, Arc<NewChildren>, Arc<Watchers>, Arc<LockWaits>);
 
 impl Restorer<PartitionMachine> for PartitionRestorer {
     fn feed(&mut self, chunk: Bytes) -> Result<(), String> {
@@ -206,7 +222,7 @@ impl Restorer<PartitionMachine> for PartitionRestorer {
 
     fn finish(self: Box<Self>) -> Result<PartitionMachine, String> {
         let store = self.0.finish().map_err(|error| error.to_string())?;
-        Ok(PartitionMachine { watchers: self.2, ..PartitionMachine::new(store, self.1) })
+        Ok(PartitionMachine { watchers: self.2, lock_waits: self.3, ..PartitionMachine::new(store, self.1) })
     }
 }
 

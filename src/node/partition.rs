@@ -19,6 +19,7 @@
 use super::{
     admission::{Admission, PartitionAdmission, QUEUE_MAX, WritePermit},
     liveness::Liveness,
+    lock_waits::{LockWaits, lock_deadline},
     machines::PartitionMachine,
     time::NodeTime,
     traffic::TrafficCounters,
@@ -63,8 +64,18 @@ pub struct CommittedWrite {
     pub reply: kv::Reply,
 }
 
-/// The result of a proposal: one reply per write.
-type ProposalResult = Result<(LogPosition, Vec<kv::Reply>), Error>;
+/// The result of a log entry: one reply per write.
+type EntryResult = Result<(LogPosition, Vec<kv::Reply>), Error>;
+/// The same for a proposal, with those of its writes that have met a lock.
+type ProposalResult = Result<(LogPosition, Vec<kv::Reply>, Vec<kv::Write>), Error>;
+
+/// One result for each write.
+type Results = Vec<Result<CommittedWrite, Error>>;
+
+/// The lock that a write has met.
+fn lock_of(reply: &kv::Reply) -> Option<&kv::Lock> {
+    if let Err(kv::Refusal::Locked(lock)) = &reply.answer { Some(lock) } else { None }
+}
 
 /// Writes that go into one entry, perhaps together with other proposals.
 struct Proposal {
@@ -143,6 +154,24 @@ impl Partition {
         self.group.read(|machine, _| Arc::clone(machine.watchers()))
     }
 
+    /// The requests that wait for locks on its rows.
+    #[must_use]
+    pub fn lock_waits(&self) -> Arc<LockWaits> {
+        self.group.read(|machine, _| Arc::clone(machine.lock_waits()))
+    }
+
+    /// Bytes of the previous rows that a write would return if it were applied now.
+    #[inline]
+    #[must_use]
+    pub fn previous_bytes(&self, op: &kv::Op) -> u64 {
+        let items = op.items();
+        if !items.iter().any(|item| item.return_previous) {
+            return 0;
+        }
+        let returned = items.iter().filter(|item| item.return_previous);
+        self.group.read(|machine, _| returned.map(|item| machine.store().row_bytes(&item.key)).sum())
+    }
+
     /// A permit for writes that must be answered by `deadline`. Each write must be [admitted](WritePermit::admit) to
     /// it.
     #[must_use]
@@ -152,15 +181,57 @@ impl Partition {
     }
 
     /// Writes everything in as few entries as possible, and waits until they are applied. Returns one result per write,
-    /// in order. The writes are independent: one may succeed while another fails.
+    /// in order. The writes are independent: one may succeed while another fails. A write whose row is locked waits for a
+    /// while, and is proposed again.
     ///
     /// An error contains the outcome: "not applied" if the write was refused before it was proposed, else "unknown".
     pub async fn write_all(&self, writes: Vec<kv::Write>, permit: WritePermit) -> Vec<Result<CommittedWrite, Error>> {
-        let (deadline, permit) = (permit.deadline(), Arc::new(permit));
-        let mut results = Vec::with_capacity(writes.len());
+        let permit = Arc::new(permit);
+        let (mut results, locked) = self.write_once(writes, &permit).await;
+        if !locked.is_empty() {
+            Box::pin(self.write_when_free(locked, &mut results, &permit)).await;
+        }
+        results
+    }
+
+    /// Proposes each write that has met a lock again when its rows are free, and replaces its result.
+    async fn write_when_free(
+        &self,
+        mut locked: Vec<(usize, kv::Write)>,
+        results: &mut Results,
+        permit: &Arc<WritePermit>,
+    ) {
+        let mut waiter = self.lock_waits().waiter("write", lock_deadline(permit.deadline(), results.len() == 1));
+        let is_free =
+            |write: &kv::Write| self.group.read(|machine, _| machine.store().lock_against(&write.op).is_none());
+        let mut wanted = 0;
+        while !locked.is_empty() {
+            for (at, _) in &locked[wanted..] {
+                let lock = results[*at].as_ref().ok().and_then(|written| lock_of(&written.reply));
+                lock.into_iter().for_each(|lock| waiter.want(&lock.wanted, true));
+            }
+            if !waiter.wait(|| locked.iter().any(|(_, write)| is_free(write))).await {
+                return;
+            }
+            let (places, writes): (Vec<usize>, _) = locked.extract_if(.., |(_, write)| is_free(write)).unzip();
+            let (written, again) = self.write_once(writes, permit).await;
+            places.iter().zip(written).for_each(|(at, result)| results[*at] = result);
+            wanted = locked.len();
+            locked.extend(again.into_iter().map(|(at, write)| (places[at], write)));
+        }
+    }
+
+    /// Proposes writes. Also returns those that have met a lock, with their positions.
+    async fn write_once(
+        &self,
+        writes: Vec<kv::Write>,
+        permit: &Arc<WritePermit>,
+    ) -> (Results, Vec<(usize, kv::Write)>) {
+        let deadline = permit.deadline();
+        let (mut results, mut locked) = (Vec::with_capacity(writes.len()), Vec::new());
         let mut parts = Vec::with_capacity(1);
         for (writes, bytes) in divide_into_entries(writes) {
-            parts.push((writes.len(), self.enqueue(writes, bytes, deadline, &permit)));
+            parts.push((writes.len(), self.enqueue(writes, bytes, deadline, permit)));
         }
         for (count, enqueued) in parts {
             let result = match enqueued {
@@ -168,14 +239,18 @@ impl Partition {
                 Err(error) => Err(error),
             };
             match result {
-                Ok((at, replies)) => {
+                Ok((at, replies, writes)) => {
+                    if !writes.is_empty() {
+                        let places = (results.len()..).zip(&replies).filter(|(_, reply)| lock_of(reply).is_some());
+                        locked.extend(places.map(|(place, _)| place).zip(writes));
+                    }
                     let newest = replies.iter().map(kv::Reply::version).max().unwrap_or_default();
                     results.extend(replies.into_iter().map(|reply| Ok(CommittedWrite { at, newest, reply })));
                 }
                 Err(error) => results.extend(std::iter::repeat_n(error, count).map(Err)),
             }
         }
-        results
+        (results, locked)
     }
 
     fn enqueue(
@@ -296,9 +371,14 @@ impl Batcher {
                 metrics::histogram!(telemetry::RAFT_PROPOSE_TO_APPLY_SECONDS).record(now.elapsed().as_secs_f64());
                 let count: usize = callers.iter().map(|(count, _)| count).sum();
                 assert_eq!(replies.len(), count, "kv replies to every write of a command");
-                let mut replies = replies.into_iter();
+                let (mut replies, mut first) = (replies.into_iter(), 0);
                 for (count, caller) in callers {
-                    answer(caller, Ok((at, replies.by_ref().take(count).collect())));
+                    let replies: Vec<kv::Reply> = replies.by_ref().take(count).collect();
+                    let locked =
+                        command.writes[first..].iter().zip(&replies).filter(|(_, reply)| lock_of(reply).is_some());
+                    let locked = locked.map(|(write, _)| write.clone()).collect();
+                    answer(caller, Ok((at, replies, locked)));
+                    first += count;
                 }
             }
             Err(error) => {
@@ -310,7 +390,7 @@ impl Batcher {
     }
 
     /// Writes an entry and waits until it is applied. Stops waiting early if the group has lost its quorum.
-    async fn write(&self, command: bytes::Bytes, deadline: Instant) -> ProposalResult {
+    async fn write(&self, command: bytes::Bytes, deadline: Instant) -> EntryResult {
         self.unless_quorum_lost(Outcome::NotApplied, self.group.wake(deadline)).await?;
         if Instant::now() >= deadline {
             let message = "the deadline passed before the write was proposed";

@@ -85,11 +85,11 @@ impl Watcher {
     }
 
     /// Returns a version up to which the keys have not changed since the last call. `None` if it is not known, and for the
-    /// first call. To be called while no entry can be applied; `last` is the version of the last one.
+    /// first call. To be called while no entry can be applied; `last` is the time up to which their changes are final.
     #[must_use]
     pub fn unchanged_until(&self, last: Version) -> Option<Version> {
         let first = self.signal.first.swap(Version::MAX, Ordering::AcqRel);
-        if first == Version::MAX { Some(last) } else { first.checked_sub(1) }
+        first.checked_sub(1).map(|before| before.min(last))
     }
 }
 

@@ -188,6 +188,15 @@ impl Sender {
             Rights::Unknown | Rights::Refused(_) => false,
         }
     }
+
+    /// Whether the sender may read all rows of this keyspace.
+    pub(super) fn reads_all(&self, keyspace: &str) -> bool {
+        match &self.rights {
+            Rights::Everything => true,
+            Rights::Of(account) => account.user.may(Right::Read, keyspace, &Keys::Range(Span::all())),
+            Rights::Unknown | Rights::Refused(_) => false,
+        }
+    }
 }
 
 impl Process {

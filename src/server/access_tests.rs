@@ -168,6 +168,8 @@ fn a_transaction_gives_no_right_on_other_keys_and_keyspaces() {
     };
     assert_eq!((lacks(&shop, &transact("x"), true), lacks(&shop, &transact(""), false)), (None, None));
     assert_eq!(lacks(&shop, &transact("y"), true), Some((Right::Write, "y")), "the partition belongs to y");
+    let other = account(vec![Grant::new(Right::Write, "y")]);
+    assert_eq!(lacks(&other, &transact("y"), true), Some((Right::Write, "x")), "the row belongs to x");
     let reader = account(vec![Grant::new(Right::Read, ALL)]);
     assert_eq!(lacks(&reader, &transact(""), false), Some((Right::Write, "x")));
     for keyspace in ["y", "_leases"] {

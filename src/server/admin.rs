@@ -512,7 +512,7 @@ impl AdminService {
         self.0.check_sees(&sender, &self.keyspace_of(id.0)).map_err(|error| status_of(&error))?;
         let explanation = async {
             let node = self.node()?;
-            explain::partition(&node, id).await
+            explain::partition(&node, id, sender.reads_all(&self.keyspace_of(id.0))).await
         };
         respond(explanation.await)
     }

@@ -5,7 +5,7 @@
 //! * an answer has no more bytes than its client accepts. A read with a larger answer fails. A write has been applied
 //!   already, so its answer loses details instead.
 
-use super::{executor::is_write, reads::ROUTED_BYTES_MAX};
+use super::{convert::ROUTED_BYTES_MAX, executor::is_write};
 use meridian_base::error::{Error, Outcome, Reason};
 use meridian_client::query;
 use meridian_proto::{

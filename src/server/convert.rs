@@ -14,6 +14,10 @@ use meridian_node::config::Limits;
 use meridian_placement::Keyspace;
 use meridian_proto::{op::Op, v1};
 
+/// Most bytes of rows in the answer to a request that names its partition. Such requests come from the client library
+/// and from other nodes. These accept messages of 16 MiB, and the message can have other answers as well.
+pub(super) const ROUTED_BYTES_MAX: u64 = 14 << 20;
+
 /// The rules that requests for one keyspace are checked against.
 #[derive(Clone, Copy)]
 pub(crate) struct Rules<'a> {

@@ -7,12 +7,14 @@
 //!   rows, under a lock that keeps log entries from being applied meanwhile. Whether the keys belong to the partition
 //!   is checked under the same lock, so a split cannot come between the check and the read. Reads by key are in
 //!   `reads`, scans and counts in `scans`.
-//! * A write goes to the queue of the partition's leader (`writes`).
+//! * A write goes to the queue of the partition's leader (`writes`). If its rows lie in several partitions, this node
+//!   coordinates it (`across`).
 //!
 //! Requests that are [`alike`] are executed together. They wait once for the state that they need, and each gets its
 //! own answer.
 
 use super::{
+    commits::Carrier,
     convert::{self, Rules},
     pages::Pages,
     read_point::{self, Freshness},
@@ -44,6 +46,7 @@ pub(crate) struct Executor {
     pub(crate) limits: Arc<Limits>,
     pub(crate) pages: Arc<Pages>,
     pub(crate) reads: Arc<ReadStats>,
+    pub(crate) carrier: Arc<Carrier>,
 }
 
 /// What the execution of requests to one partition needs.
@@ -51,6 +54,7 @@ pub(super) struct Call<'a> {
     pub(super) node: &'a Node,
     pub(super) answers: &'a Arc<ResponseBudget>,
     pub(super) pages: &'a Pages,
+    pub(super) carrier: &'a Arc<Carrier>,
     pub(super) partition: Arc<Partition>,
     pub(super) rules: Rules<'a>,
     began: Instant,
@@ -127,7 +131,17 @@ impl Executor {
         }
         let rules = Rules::new(keyspace, &self.limits);
         let (node, answers, pages) = (&*self.node, self.node.response_budget(), &*self.pages);
-        Ok(Some(Call { node, answers, pages, partition, rules, began, deadline, reads: &self.reads }))
+        Ok(Some(Call {
+            node,
+            answers,
+            pages,
+            carrier: &self.carrier,
+            partition,
+            rules,
+            began,
+            deadline,
+            reads: &self.reads,
+        }))
     }
 
     /// A new write session: a random id, and the time of this node.
@@ -172,6 +186,9 @@ impl Call<'_> {
         if let Some(Op::Get(_)) = first {
             return self.gets(requests).await;
         }
+        if matches!(requests.as_slice(), [alone] if self.is_across(alone)) {
+            return vec![Box::pin(self.write_across(requests.remove(0))).await];
+        }
         if is_write(first) {
             return self.writes(requests).await;
         }
@@ -206,7 +223,7 @@ impl Call<'_> {
     pub(super) fn read_store<T>(&self, point: &Freshness, read: impl FnOnce(&kv::Store) -> T) -> (T, v1::ReadInfo) {
         let group = self.partition.group();
         let (value, version, index) =
-            group.read(|machine, applied| (read(machine.store()), machine.store().changes_until(), applied.index));
+            group.read(|machine, applied| (read(machine.store()), machine.store().last_version(), applied.index));
         let map = self.node.routing().map();
         let epoch = map.partition(self.partition.id).map(|partition| partition.epoch).unwrap_or_default();
         let info = v1::ReadInfo {
@@ -237,8 +254,10 @@ impl Call<'_> {
     /// The error for rows that this replica cannot read.
     pub(super) fn no_rows(&self, none: kv::NoRows) -> Error {
         let id = self.partition.id;
-        if let kv::NoRows::NotOwned(refusal) = none {
-            return Error::from(refusal).hint(self.node.hint(id));
+        match none {
+            kv::NoRows::NotOwned(refusal) => return Error::from(refusal).hint(self.node.hint(id)),
+            kv::NoRows::Locked(lock) => return self.locked(Error::from(*lock)),
+            kv::NoRows::Forgotten => {}
         }
         let known = match self.partition.group().read(|machine, _| machine.store().history_horizon()) {
             Some(horizon) => format!(
@@ -254,6 +273,11 @@ impl Call<'_> {
             format!("rows may have changed since that time, and partition {id} {known}"),
         )
         .with("next", next)
+    }
+
+    /// Adds to the error for a locked row how to learn more.
+    pub(super) fn locked(&self, error: Error) -> Error {
+        error.with("next", format!("try again; `meridian partition why {}` says what it waits for", self.partition.id))
     }
 
     /// Counts reads that were answered together.

@@ -1,6 +1,6 @@
 //! Explains the state of partitions, and what would be lost if nodes failed, for the `Admin` service.
 
-use super::{topology::partition_to_pb, upgrade};
+use super::{commits, topology::partition_to_pb, upgrade};
 use meridian_base::{
     error::{Error, Reason},
     key::{KeyspaceId, NodeId, PartitionId},
@@ -41,14 +41,20 @@ pub(super) async fn statuses(node: &Node, keyspace: KeyspaceId) -> Vec<v1::Parti
     map.partitions_of(keyspace).map(|partition| status(&view, partition, loads.get(&partition.id).copied())).collect()
 }
 
-/// The state of one partition, the reasons for it, and what was decided about the partition lately.
-pub(super) async fn partition(node: &Node, id: PartitionId) -> Result<v1::ExplainPartitionReply, Error> {
+/// The state of one partition, the reasons for it, and what was decided about the partition lately. `shows_keys`:
+/// the user may read all keys.
+pub(super) async fn partition(
+    node: &Node,
+    id: PartitionId,
+    shows_keys: bool,
+) -> Result<v1::ExplainPartitionReply, Error> {
     let map = node.routing().map();
     let partition = map.partition(id).ok_or_else(|| {
         let message = format!("there is no partition {id}; `meridian partition list --all` shows all");
         Error::new(Reason::WrongPartition, message)
     })?;
     let reply = query_driver(node, &ExplainQuery { loads_of: vec![id], decisions_of: Some(id) }).await;
+    let locks = commits::findings(node, id, shows_keys).await;
     let driver_answered = reply.is_some();
     let reply = reply.unwrap_or_default();
     let (facts, nobody) = (node::facts(node, &map), BTreeSet::new());
@@ -62,7 +68,7 @@ pub(super) async fn partition(node: &Node, id: PartitionId) -> Result<v1::Explai
         partition: Some(shown),
         keyspace: map.keyspaces().get(&partition.keyspace).map(|keyspace| keyspace.name.clone()).unwrap_or_default(),
         status: Some(status(&view, partition, reply.loads.first().map(|(_, load)| *load))),
-        findings: diagnosis::explain(&view, partition),
+        findings: [diagnosis::explain(&view, partition), locks].concat(),
         decisions: reply.decisions.into_iter().map(entry_to_pb).collect(),
         driver_answered,
     })

@@ -8,6 +8,7 @@
 //! | to learn about | read |
 //! |---|---|
 //! | requests that read and write rows, from the connection to the answer | `responder`, which has an overview |
+//! | transactions over several partitions | `across` takes the request, `commits` carries it out, `read_locks` lets reads wait |
 //! | leases, and the rows that end with them | `leases`, `lease_keeper` |
 //! | watching rows | `polls` answers for one partition, `row_watch` joins partitions for plain gRPC |
 //! | forming, joining and coming back to a cluster | `forming`, `founder`, `join`, `resume`, `waiting` |
@@ -29,6 +30,7 @@
 
 mod accept;
 mod access;
+mod across;
 mod admin;
 mod alter;
 mod answer_rules;
@@ -36,6 +38,7 @@ mod audit;
 mod calls;
 mod catch_up;
 mod changes;
+mod commits;
 mod console;
 mod convert;
 pub mod dev;
@@ -68,6 +71,7 @@ mod partitions;
 mod pipeline;
 mod polls;
 mod process;
+mod read_locks;
 mod read_point;
 mod read_stats;
 mod reads;

@@ -21,6 +21,7 @@
 use super::{
     Process,
     access::Sender,
+    across::is_across,
     executor::{alike, is_write},
     forwarding::reply_of,
     lifecycle::{Stage, refusal},
@@ -31,6 +32,7 @@ use meridian_base::{
     error::{Error, Reason},
     key::NodeId,
 };
+use meridian_placement::Map;
 use meridian_proto::{
     self as proto,
     batch::{Items, Replies, Requests},
@@ -157,11 +159,12 @@ async fn read(
             }
             quiet_at = Instant::now() + QUIET;
         }
-        if let Some(running) = &*process.running.load() {
+        let map = process.running.load().as_ref().map(|running| {
             running.responder.node().see(message.seen());
-        }
+            running.responder.node().routing().map()
+        });
         let sender = Arc::new(sender.now(&process));
-        for bundle in bundles(message, bundle_max).map_err(unreadable)? {
+        for bundle in bundles(message, bundle_max, map.as_deref()).map_err(unreadable)? {
             if sender.is_anonymous() {
                 process.audit.count_anonymous(bundle.len());
             }
@@ -211,17 +214,22 @@ fn unreadable(error: DecodeError) -> Error {
     Error::field("requests", format!("a message of the pipeline cannot be read: {error}"))
 }
 
-/// Divides the requests of a message into bundles of at most `bundle_max`, in the order of the first request of each.
+/// Divides the requests of a message into bundles of at most `bundle_max`, in the order of the first request of each. A
+/// write to several partitions of the map stays alone, because it can wait for long.
 ///
 /// # Errors
 /// When a request cannot be read.
-fn bundles(message: Requests, bundle_max: usize) -> Result<Vec<Vec<op::Request>>, DecodeError> {
+fn bundles(message: Requests, bundle_max: usize, map: Option<&Map>) -> Result<Vec<Vec<op::Request>>, DecodeError> {
     let mut bundles: Vec<Vec<op::Request>> = Vec::new();
-    let all_bytes = message.encoded_len();
+    let (all_bytes, mut alone) = (message.encoded_len(), Vec::new());
     for part in message.parts() {
         let part = part?;
         let bytes = part.remaining();
         let request = plain::read_request(part)?;
+        if map.is_some_and(|map| is_across(map, &request)) {
+            alone.push(vec![request]);
+            continue;
+        }
         let mut open = bundles.iter_mut().rev().take(BUNDLES_LOOKED_AT_MAX);
         match open.find(|bundle| bundle.len() < bundle_max && alike(&bundle[0], &request)) {
             Some(bundle) => bundle.push(request),
@@ -235,6 +243,7 @@ fn bundles(message: Requests, bundle_max: usize) -> Result<Vec<Vec<op::Request>>
             }
         }
     }
+    bundles.append(&mut alone);
     Ok(bundles)
 }
 
@@ -386,7 +395,7 @@ mod tests {
             op::Request { route: None, ..request(10, 1, put()) },
             op::Request { route: None, ..request(11, 1, put()) },
         ];
-        let ids: Vec<Vec<u64>> = bundles(Requests::of_pieces(Batch::of(&requests).into_pieces()), BUNDLE_MAX)
+        let ids: Vec<Vec<u64>> = bundles(Requests::of_pieces(Batch::of(&requests).into_pieces()), BUNDLE_MAX, None)
             .unwrap()
             .iter()
             .map(|bundle| bundle.iter().map(|request| request.id).collect())
@@ -398,7 +407,7 @@ mod tests {
     #[test]
     fn bundles_are_bounded() {
         let requests: Vec<_> = (0..BUNDLE_MAX as u64 + 1).map(|id| request(id, 1, get(Consistency::Lease))).collect();
-        let sizes: Vec<usize> = bundles(Requests::of_pieces(Batch::of(&requests).into_pieces()), BUNDLE_MAX)
+        let sizes: Vec<usize> = bundles(Requests::of_pieces(Batch::of(&requests).into_pieces()), BUNDLE_MAX, None)
             .unwrap()
             .iter()
             .map(Vec::len)

@@ -14,7 +14,7 @@ use meridian_base::{
     feature::Level,
     key::Tokens,
 };
-use meridian_kv::{Changes, ChangesSpec, NoChanges, Position, RowChange, RowRef};
+use meridian_kv::{Changes, ChangesSpec, Keys, NoChanges, Position, RowChange, RowRef};
 use meridian_node::{SMALL_RESPONSE_BYTES, Watcher, hold_history};
 use meridian_proto::{op, v1};
 use meridian_telemetry as telemetry;
@@ -61,7 +61,7 @@ impl Call<'_> {
                 if error.hint.is_none() { error.hint(self.node.hint(self.partition.id)) } else { error }
             })?;
             if begins {
-                return self.first_position(&point, &query, &spec);
+                return Box::pin(self.first_position(&point, &query, &spec)).await;
             }
             if let Some(answer) = self.look(&point, &query, &mut spec, &watcher, (bytes_max, until))? {
                 return Ok(answer);
@@ -93,7 +93,7 @@ impl Call<'_> {
         let mut changes = Vec::new();
         let (page, read) = self.read_store(point, |store| {
             // Otherwise each look would go through all changes of other keys since the last one.
-            if let Some(unchanged_until) = watcher.unchanged_until(store.changes_until())
+            if let Some(unchanged_until) = watcher.unchanged_until(store.changes_until(&spec.span))
                 && unchanged_until > spec.after.version
             {
                 spec.after = Position::after(unchanged_until);
@@ -124,15 +124,22 @@ impl Call<'_> {
     }
 
     /// The position from which a new watcher goes on: it has everything that was applied here until now.
-    fn first_position(
+    async fn first_position(
         &self,
         point: &Freshness,
         query: &v1::ChangesQuery,
         spec: &ChangesSpec,
     ) -> Result<v1::ScanReply, Error> {
-        let (page, read) = self.read_store(point, |store| {
-            store.changes(&ChangesSpec { after: Position::after(store.changes_until()), ..spec.clone() }, |_| {})
-        });
+        let mut locks = self.read_locks(point, true);
+        let (page, read) = loop {
+            let (page, read) = self.read_store(point, |store| {
+                locks.check(store, Keys::Range(&spec.span))?;
+                Ok(store.changes(&ChangesSpec { after: Position::after(store.last_version()), ..spec.clone() }, |_| {}))
+            });
+            if !locks.wait_if_locked(&page).await {
+                break (page.map_err(|none| self.no_rows(none))?, read);
+            }
+        };
         Ok(reply(page.map_err(|none| self.explain(none))?, Vec::new(), query, read))
     }
 

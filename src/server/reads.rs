@@ -3,7 +3,12 @@
 //! Invariant: no more bytes are copied at once than fit into one message, and than the node has memory for
 //! ([`meridian_node::ResponseBudget`]).
 
-use super::{convert, executor::Call};
+use super::{
+    convert::{self, ROUTED_BYTES_MAX},
+    executor::Call,
+    read_locks::ReadLocks,
+    read_point::Freshness,
+};
 use bytes::Bytes;
 use meridian_base::{error::Error, key::Version};
 use meridian_client::query;
@@ -13,13 +18,11 @@ use meridian_proto::{
     op::{self, Answer, Op},
     v1,
 };
+use std::collections::BTreeMap;
 
 /// The requests of a bundle are answered together until their rows have this many bytes. The others are answered with
 /// the next messages.
 pub(super) const SLICE_BYTES: u64 = 1 << 20;
-/// Most bytes of rows in the answer to a request that names its partition. Such requests come from the client library
-/// and from other nodes. These accept messages of 16 MiB, and the message can have other answers as well.
-pub(super) const ROUTED_BYTES_MAX: u64 = 14 << 20;
 
 /// What a replica has under a key. `None`: this cannot be a key, so it was not looked up.
 type Found = Option<Result<Option<kv::Row>, kv::NoRows>>;
@@ -29,7 +32,7 @@ type Rows = Vec<Result<Option<kv::Row>, u64>>;
 
 impl Call<'_> {
     /// Answers the first of these reads of single rows, removes them, and returns one answer for each, in order. It
-    /// answers at least one. All rows are read at the same moment.
+    /// answers at least one. All rows are read at the same moment, except those that are locked then.
     pub(super) async fn gets(&self, requests: &mut Vec<op::Request>) -> Vec<Result<Answer, Error>> {
         let key = |request: &op::Request| match &request.op {
             Some(Op::Get(get)) => self.rules.key(get.key.clone()),
@@ -47,9 +50,11 @@ impl Call<'_> {
                 return keys.into_iter().map(|key| Err(key.err().unwrap_or_else(|| error.clone()))).collect();
             }
         };
-        let (rows, info) = loop {
+        let mut locks = self.read_locks(&point, keys.len() == 1);
+        let (mut rows, info) = loop {
             let row_bytes_max = if self.answers.has_room() { u64::MAX } else { SMALL_RESPONSE_BYTES };
-            let (rows, info) = self.read_store(&point, |store| look_up(store, point.at, &keys, row_bytes_max));
+            let (rows, info) =
+                self.read_store(&point, |store| look_up(store, point.at, &mut locks, &keys, row_bytes_max));
             if !rows.is_empty() {
                 break (rows, info);
             }
@@ -59,17 +64,43 @@ impl Call<'_> {
             }
         };
         requests.drain(..rows.len());
+        let mut later = match rows.iter().any(|row| matches!(row, Some(Err(kv::NoRows::Locked(_))))) {
+            true => Box::pin(self.read_again(&point, &mut locks, &keys, &mut rows)).await,
+            false => BTreeMap::new(),
+        };
         let mut served = 0;
-        let answer = |(key, row): (Result<Bytes, Error>, Found)| {
+        let answer = |(at, (key, row)): (usize, (Result<Bytes, Error>, Found))| {
             let (key, Some(row)) = (key?, row) else { unreachable!("every valid key was looked up") };
             let row = row.map_err(|none| self.no_rows(none))?;
             self.partition.counters().read(&key, row.as_ref().map_or(0, value_bytes));
             served += 1;
-            Ok(Answer::Get(get_reply(key, row, info.clone())))
+            Ok(Answer::Get(get_reply(key, row, later.remove(&at).unwrap_or_else(|| info.clone()))))
         };
-        let answers = keys.into_iter().zip(rows).map(answer).collect();
+        let answers = keys.into_iter().zip(rows).enumerate().map(answer).collect();
         self.count_reads(&point, served);
         answers
+    }
+
+    /// Reads each row that was locked again, when its lock has ended. Returns the state of the replica for each of them, by
+    /// its position. Rows for which the message has no room stay locked: their requests come again.
+    async fn read_again(
+        &self,
+        point: &Freshness,
+        locks: &mut ReadLocks<'_>,
+        keys: &[Result<Bytes, Error>],
+        rows: &mut [Found],
+    ) -> BTreeMap<usize, v1::ReadInfo> {
+        let (mut infos, mut bytes) = (BTreeMap::new(), 0);
+        for (at, (key, row)) in keys.iter().zip(rows).enumerate() {
+            let (Ok(key), Some(row)) = (key, row) else { continue };
+            while bytes < SLICE_BYTES && locks.wait_if_locked(row).await {
+                let (found, info) = self.read_store(point, |store| look_up_one(store, point.at, locks, key, u64::MAX));
+                *row = found.map(|found| found.expect("no row is too large"));
+                bytes += row.iter().flatten().map(value_bytes).sum::<u64>();
+                infos.insert(at, info);
+            }
+        }
+        infos
     }
 
     /// Reads many rows. If they do not all fit into the answer, the request fails, or the answer has some of them
@@ -82,10 +113,14 @@ impl Call<'_> {
             asked => asked.min(ROUTED_BYTES_MAX),
         };
         let point = self.wait_until_fresh(get.options).await?;
+        let mut locks = self.read_locks(&point, true);
         let (rows, read) = loop {
             let has_room = self.answers.has_room();
             let most = if has_room { bytes_max } else { bytes_max.min(SMALL_RESPONSE_BYTES) };
-            let (rows, read) = self.read_store(&point, |store| look_up_all(store, point.at, &keys, most));
+            let (rows, read) = self.read_store(&point, |store| look_up_all(store, point.at, &mut locks, &keys, most));
+            if locks.wait_if_locked(&rows).await {
+                continue;
+            }
             let rows = self.finish_read(&point, rows)?;
             if most == bytes_max || rows.iter().all(Result::is_ok) {
                 break (rows, read);
@@ -114,9 +149,27 @@ impl Call<'_> {
     }
 }
 
+/// Looks up a key, unless the read has to wait for it. For a row with more than `bytes_max`, returns its size.
+fn look_up_one(
+    store: &kv::Store,
+    at: Option<Version>,
+    locks: &mut ReadLocks<'_>,
+    key: &Bytes,
+    bytes_max: u64,
+) -> Result<Result<Option<kv::Row>, u64>, kv::NoRows> {
+    locks.check(store, kv::Keys::One(key))?;
+    store.get_within(key, at, bytes_max)
+}
+
 /// Looks up the first of these keys. Stops when their rows have [`SLICE_BYTES`], and before a row with more than
 /// `row_bytes_max`.
-fn look_up(store: &kv::Store, at: Option<Version>, keys: &[Result<Bytes, Error>], row_bytes_max: u64) -> Vec<Found> {
+fn look_up(
+    store: &kv::Store,
+    at: Option<Version>,
+    locks: &mut ReadLocks<'_>,
+    keys: &[Result<Bytes, Error>],
+    row_bytes_max: u64,
+) -> Vec<Found> {
     let (mut rows, mut bytes) = (Vec::with_capacity(keys.len()), 0);
     for keys in keys.chunks(kv::PREFETCH_ROWS_MAX) {
         store.prefetch(keys.iter().flatten());
@@ -124,7 +177,7 @@ fn look_up(store: &kv::Store, at: Option<Version>, keys: &[Result<Bytes, Error>]
             if bytes >= SLICE_BYTES {
                 return rows;
             }
-            rows.push(match key.as_ref().ok().map(|key| (key, store.get_within(key, at, row_bytes_max))) {
+            rows.push(match key.as_ref().ok().map(|key| (key, look_up_one(store, at, locks, key, row_bytes_max))) {
                 None => None,
                 Some((_, Ok(Err(_too_large)))) => return rows,
                 Some((key, Ok(Ok(row)))) => {
@@ -139,10 +192,16 @@ fn look_up(store: &kv::Store, at: Option<Version>, keys: &[Result<Bytes, Error>]
 }
 
 /// Looks up all of these keys, and copies the rows that fit into `bytes_max`.
-fn look_up_all(store: &kv::Store, at: Option<Version>, keys: &[Bytes], bytes_max: u64) -> Result<Rows, kv::NoRows> {
+fn look_up_all(
+    store: &kv::Store,
+    at: Option<Version>,
+    locks: &mut ReadLocks<'_>,
+    keys: &[Bytes],
+    bytes_max: u64,
+) -> Result<Rows, kv::NoRows> {
     let mut room = bytes_max;
     let look_up = |key: &Bytes| {
-        let row = store.get_within(key, at, room)?;
+        let row = look_up_one(store, at, locks, key, room)?;
         if let Ok(Some(row)) = &row {
             room -= key.len() as u64 + value_bytes(row);
         }

@@ -27,6 +27,7 @@
 
 use super::{
     answer_rules::AnswerRules,
+    commits,
     executor::{Executor, keyspace_unknown},
     forwarding::{self, Forwarder, reply_of},
     lease_keeper::{self, EndedLeases},
@@ -86,7 +87,8 @@ impl Responder {
     /// Answers for `node`, also the requests that other nodes pass on, for as long as a clone of this exists.
     #[must_use]
     pub fn start(node: Arc<Node>, limits: Arc<Limits>, deadline_default: Duration) -> Self {
-        let executor = Executor { node, limits, pages: Arc::new(Pages::new()), reads: Arc::default() };
+        let carrier = commits::start(Arc::clone(&node));
+        let executor = Executor { node, limits, pages: Arc::new(Pages::new()), reads: Arc::default(), carrier };
         let router = Router::new(Forwarder { executor: executor.clone() });
         let leases = Arc::new(Leases { node: Arc::clone(&executor.node), router: router.clone() });
         let responder = Self(Arc::new(Inner { executor, router, leases, deadline_default }));

@@ -10,7 +10,7 @@ use meridian_base::{
     key::{Tokens, Version},
 };
 use meridian_client::query;
-use meridian_kv::{self as kv, NoRows, PastPage, ScanSpec};
+use meridian_kv::{self as kv, Keys, NoRows, PastPage, ScanSpec};
 use meridian_node::SMALL_RESPONSE_BYTES;
 use meridian_placement::load::ROW_LOOKED_BYTES;
 use meridian_proto::{rows, v1};
@@ -30,14 +30,22 @@ impl Call<'_> {
         let reverse = scan.order() == v1::Order::Descending;
         self.pages.few_wait().await;
         let point = self.wait_until_fresh(scan.options).await?;
-        let (mut turn, page_bytes_max) = self.turn().await?;
-        let bytes_max = if scan.page_bytes == 0 { page_bytes_max } else { page_bytes_max.min(scan.page_bytes.into()) };
         let (rows_max, keys_only) = (limit, scan.keys_only);
-        let spec = ScanSpec { span, tokens, reverse, rows_max, bytes_max, keys_only, count_only: false };
-        let (page, mut read) =
-            self.read_store(&point, |store| pack(store, &spec, point.at, scan.since, &mut turn.memory));
-        let page = page.map(|(page, packed)| (page, self.answers.count(packed)));
-        drop(turn);
+        let mut spec = ScanSpec { span, tokens, reverse, rows_max, bytes_max: 0, keys_only, count_only: false };
+        let mut locks = self.read_locks(&point, true);
+        let (page, mut read) = loop {
+            let (mut turn, most) = self.turn().await?;
+            spec.bytes_max = if scan.page_bytes == 0 { most } else { most.min(scan.page_bytes.into()) };
+            let (page, read) = self.read_store(&point, |store| {
+                let (past, packed) = pack(store, &spec, point.at, scan.since, &mut turn.memory)?;
+                locks.check(store, Keys::Range(&past.page.covered)).map(|()| (past, packed))
+            });
+            let page = page.map(|(page, packed)| (page, self.answers.count(packed)));
+            drop(turn);
+            if !locks.wait_if_locked(&page).await {
+                break (page, read);
+            }
+        };
         let (PastPage { page, at, listed }, packed) = self.finish_read(&point, page)?;
         read.at = at;
         let listed = listed.iter().map(|span| convert::covered_to_pb(span, page.covered_tokens)).collect();
@@ -85,7 +93,16 @@ impl Call<'_> {
             keys_only: true,
             count_only: true,
         };
-        let (page, read) = self.read_store(&point, |store| read_page(store, &spec, point.at, None, |_| {}));
+        let mut locks = self.read_locks(&point, true);
+        let (page, read) = loop {
+            let (page, read) = self.read_store(&point, |store| {
+                let past = read_page(store, &spec, point.at, None, |_| {})?;
+                locks.check(store, Keys::Range(&past.page.covered)).map(|()| past)
+            });
+            if !locks.wait_if_locked(&page).await {
+                break (page, read);
+            }
+        };
         let page = self.finish_read(&point, page)?.page;
         self.partition.counters().read(&spec.span.start, page.examined * ROW_LOOKED_BYTES);
         let covered = convert::covered_to_pb(&page.covered, page.covered_tokens);

@@ -159,6 +159,7 @@ impl Watcher {
         v1::TopologyUpdate {
             map_version: map.version(),
             full: true,
+            feature_level: map.feature_level().number(),
             cluster_id: map.cluster_id().to_owned(),
             nodes: map.nodes().values().map(|node| node_to_pb(node, &self.node)).collect(),
             keyspaces: visible_keyspaces(map, &self.sender).map(|keyspace| keyspace_to_pb(keyspace, map)).collect(),
@@ -216,6 +217,7 @@ impl Watcher {
             keyspaces_removed: old.keyspaces().keys().filter(gone_keyspace).map(|id| id.0).collect(),
             leaders,
             more: false,
+            feature_level: new.feature_level().number(),
         })
     }
 }

@@ -55,19 +55,20 @@ impl Rules<'_> {
     }
 }
 
-/// The result of a transaction with writes, as a message. `keys` has the key of each write.
+/// The result of a transaction with writes, as a message. `keys` has the key of each write, and `info_of` says
+/// where the write with a position was made.
 pub(super) fn reply_of(
     keys: &[Bytes],
     result: Result<kv::Committed, kv::Failed>,
-    info: v1::WriteInfo,
+    info_of: impl Fn(usize) -> v1::WriteInfo,
 ) -> v1::TransactReply {
     match result {
         Ok(kv::Committed { version, items }) => {
-            let write = |(key, item): (&Bytes, kv::ItemResult)| convert::written_to_pb(Some(key), item, info.clone());
-            let writes = keys.iter().zip(items).map(write).collect();
-            v1::TransactReply { applied: true, version, writes, info: Some(info), ..Default::default() }
+            let write = |(at, (key, item))| convert::written_to_pb(Some(key), item, info_of(at));
+            let writes = keys.iter().zip(items).enumerate().map(write).collect();
+            v1::TransactReply { applied: true, version, writes, info: Some(info_of(0)), ..Default::default() }
         }
-        Err(failed) => v1::TransactReply { info: Some(info), ..not_applied(failed) },
+        Err(failed) => v1::TransactReply { info: Some(info_of(0)), ..not_applied(failed) },
     }
 }
 
@@ -89,7 +90,17 @@ impl Call<'_> {
         query::check_transaction(&checks, self.rules.limits.batch_items_max, self.rules.limits.batch_bytes_max)?;
         let checks = self.rules.checks(checks)?;
         let point = self.wait_until_fresh(options).await?;
-        let (failed, read) = self.read_store(&point, |store| store.verify(&checks));
+        let mut locks = self.read_locks(&point, true);
+        let (failed, read) = loop {
+            let (failed, read) =
+                self.read_store(&point, |store| match store.writer_of_checks(&checks, locks.until(store)) {
+                    Some(lock) => Err(kv::NoRows::Locked(Box::new(lock))),
+                    None => Ok(store.verify(&checks)?),
+                });
+            if !locks.wait_if_locked(&failed).await {
+                break (failed, read);
+            }
+        };
         let failed = self.finish_read(&point, failed)?;
         let applied = failed.is_empty();
         Ok(v1::TransactReply { applied, reads: vec![read], ..not_applied(failed) })

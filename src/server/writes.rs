@@ -6,14 +6,14 @@
 //! holds its keys is decided when the entry is applied.
 
 use super::{
-    convert,
+    convert::{self, ROUTED_BYTES_MAX},
     executor::Call,
-    reads::{ROUTED_BYTES_MAX, SLICE_BYTES},
+    reads::SLICE_BYTES,
     transactions,
 };
 use bytes::Bytes;
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind, Reason},
     feature::Level,
     key::Version,
     plant::{Bug, planted},
@@ -80,11 +80,12 @@ impl Call<'_> {
         permit: &mut WritePermit,
     ) -> Result<(AskedWrite, kv::Write, u64), Error> {
         let op = request.op.ok_or_else(op::unknown)?;
-        let answer_bytes_max = match op.answer_bytes_max() {
-            0 => ROUTED_BYTES_MAX,
-            asked => asked.min(ROUTED_BYTES_MAX),
-        };
-        let is_batch = op.key().is_none();
+        let (answer_bytes_max, is_batch) = (answer_bytes_max(&op), op.key().is_none());
+        // Rights were checked for the keyspaces that the rows name. Such a request comes here only if this node's map has
+        // changed since it was put into its bundle.
+        if matches!(op, op::Op::Transact(_)) && op.find_touch(true, |touch| touch.keyspace != op.keyspace()).is_some() {
+            return Err(Error::new(Reason::WrongPartition, "the transaction has rows of other keyspaces"));
+        }
         let tokens = convert::tokens_of(request.route.and_then(|route| route.tokens));
         let mut write = self.rules.write(op, tokens)?.ok_or_else(op::unknown)?;
         if write.op.is_new() {
@@ -97,23 +98,13 @@ impl Call<'_> {
             *versioned = level.is_at_least(Level::SECOND);
             write.session.iter_mut().for_each(|session| session.is_part = level.is_at_least(Level::THIRD));
         }
-        let previous_bytes = self.previous_bytes(&write.op);
+        let previous_bytes = self.partition.previous_bytes(&write.op);
         if is_batch && previous_bytes > answer_bytes_max {
             return Err(convert::previous_too_large(previous_bytes, answer_bytes_max));
         }
         permit.admit(&write, previous_bytes)?;
         let keys = convert::keys_of(&write.op);
-        Ok((AskedWrite { is_batch, keys }, write, previous_bytes))
-    }
-
-    /// Bytes of the previous rows that a write would return if it were applied now.
-    fn previous_bytes(&self, op: &kv::Op) -> u64 {
-        let items = op.items();
-        if !items.iter().any(|item| item.return_previous) {
-            return 0;
-        }
-        let returned = items.iter().filter(|item| item.return_previous);
-        self.partition.group().read(|machine, _| returned.map(|item| machine.store().row_bytes(&item.key)).sum())
+        Ok((AskedWrite { keys }, write, previous_bytes))
     }
 
     /// The answer to one write.
@@ -134,40 +125,57 @@ impl Call<'_> {
         }
         let done = reply.answer.map_err(|refusal| {
             let error = Error::from(refusal);
-            if error.reason == Reason::WrongPartition { error.hint(self.node.hint(self.partition.id)) } else { error }
+            match error.kind() {
+                ErrorKind::WrongPartition => error.hint(self.node.hint(self.partition.id)),
+                ErrorKind::RowLocked => self.locked(error),
+                _ => error,
+            }
         })?;
         let info = infos.of(at, newest, reply.replayed);
         Ok(match done {
-            kv::Effect::Single(single) if !asked.is_batch => {
-                Answer::Write(convert::written_to_pb(asked.keys.first(), single, info))
-            }
-            kv::Effect::Single(_) => unreachable!("a batch is answered as a batch"),
-            kv::Effect::Batch { applied, items } => {
-                let item = |(key, written): (&Bytes, kv::ItemResult)| {
-                    let write = convert::written_to_pb(Some(key), written, info.clone());
-                    v1::BatchItemReply { result: Some(v1::batch_item_reply::Result::Write(write)) }
-                };
-                let items = asked.keys.iter().zip(items).map(item).collect();
-                Answer::Batch(v1::BatchReply { applied, items, transaction: None })
-            }
-            kv::Effect::Transaction(result) => {
-                Answer::Transact(Box::new(transactions::reply_of(&asked.keys, *result, info)))
-            }
-            kv::Effect::Done => unreachable!("clients hold no rows themselves"),
-            kv::Effect::DeleteRange(deleted) => Answer::DeleteRange(v1::DeleteRangeReply {
-                deleted: deleted.count,
-                infos: vec![info],
-                covered: Some(convert::covered_to_pb(&deleted.covered, deleted.covered_tokens)),
-            }),
+            kv::Effect::Single(single) => Answer::Write(convert::written_to_pb(asked.keys.first(), single, info)),
+            done => answer_of(asked, done, |_| info.clone()),
         })
     }
 }
 
+/// The most bytes of previous rows that the answer to a write may have.
+pub(super) fn answer_bytes_max(op: &op::Op) -> u64 {
+    match op.answer_bytes_max() {
+        0 => ROUTED_BYTES_MAX,
+        asked => asked.min(ROUTED_BYTES_MAX),
+    }
+}
+
+/// The answer to a write of several rows. `info_of` says where the item with a position was written.
+pub(super) fn answer_of(asked: &AskedWrite, done: kv::Effect, info_of: impl Fn(usize) -> v1::WriteInfo) -> Answer {
+    match done {
+        kv::Effect::Batch { applied, items } => {
+            let item = |(at, (key, written))| {
+                let write = convert::written_to_pb(Some(key), written, info_of(at));
+                v1::BatchItemReply { result: Some(v1::batch_item_reply::Result::Write(write)) }
+            };
+            let items = asked.keys.iter().zip(items).enumerate().map(item).collect();
+            Answer::Batch(v1::BatchReply { applied, items, transaction: None })
+        }
+        kv::Effect::Transaction(result) => {
+            Answer::Transact(Box::new(transactions::reply_of(&asked.keys, *result, info_of)))
+        }
+        kv::Effect::DeleteRange(deleted) => Answer::DeleteRange(v1::DeleteRangeReply {
+            deleted: deleted.count,
+            infos: vec![info_of(0)],
+            covered: Some(convert::covered_to_pb(&deleted.covered, deleted.covered_tokens)),
+        }),
+        kv::Effect::Single(_) | kv::Effect::Step(_) | kv::Effect::Done => {
+            unreachable!("no write of several rows has this effect")
+        }
+    }
+}
+
 /// What the answer to a write needs from its request.
-struct AskedWrite {
-    is_batch: bool,
+pub(super) struct AskedWrite {
     /// The keys of the rows in the answer.
-    keys: Vec<Bytes>,
+    pub(super) keys: Vec<Bytes>,
 }
 
 /// Makes the [`v1::WriteInfo`] of each answer.

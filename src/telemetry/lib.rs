@@ -42,6 +42,17 @@ pub const SCAN_ROWS_RETURNED_TOTAL: &str = "meridian_scan_rows_returned_total";
 pub const WATCHERS: &str = "meridian_watchers";
 /// How far back the shortest history of this node's replicas reaches. 0 if none keeps one.
 pub const HISTORY_REACH_SECONDS: &str = "meridian_history_reach_seconds";
+/// Attempts at transactions over several partitions that this node has coordinated. Label `outcome`: `committed`;
+/// `declined` if a check or a condition did not hold; `aborted` if it met a lock or a fault.
+pub const TRANSACTIONS_TOTAL: &str = "meridian_transactions_total";
+/// Transactions that this node has ended for a lost coordinator.
+pub const TRANSACTIONS_TAKEN_OVER_TOTAL: &str = "meridian_transactions_taken_over_total";
+/// Parts of transactions that lock rows in the partitions that this node leads.
+pub const TRANSACTIONS_OPEN: &str = "meridian_transactions_open";
+/// For how long this node has seen the oldest of them.
+pub const TRANSACTION_OLDEST_SECONDS: &str = "meridian_transaction_oldest_seconds";
+/// Requests that had to wait for a lock. Label `kind`: `read`, `write` or `transaction`.
+pub const LOCK_WAITS_TOTAL: &str = "meridian_lock_waits_total";
 /// When the newest backup was made, in seconds since 1970. Label `target`. Nodes do not have it: `meridian backup create`
 /// writes it to a file for the node exporter.
 pub const BACKUP_NEWEST_SECONDS: &str = "meridian_backup_newest_timestamp_seconds";
@@ -129,6 +140,11 @@ fn describe() {
     describe_histogram!(RPC_DURATION_SECONDS, "Time from the arrival of a request to its answer.");
     describe_gauge!(RAFT_GROUPS, "Replicas on this node by state.");
     describe_gauge!(HISTORY_REACH_SECONDS, "How far back the shortest history of the replicas reaches.");
+    describe_counter!(TRANSACTIONS_TOTAL, "Attempts at transactions over several partitions, by outcome.");
+    describe_counter!(TRANSACTIONS_TAKEN_OVER_TOTAL, "Transactions that were ended for a lost coordinator.");
+    describe_gauge!(TRANSACTIONS_OPEN, "Parts of transactions that lock rows in the partitions that this node leads.");
+    describe_gauge!(TRANSACTION_OLDEST_SECONDS, "Age of the oldest transaction that locks rows there.");
+    describe_counter!(LOCK_WAITS_TOTAL, "Requests that had to wait for a locked row.");
     describe_gauge!(WATCHERS, "Requests that wait for changes of rows.");
     describe_counter!(WATCH_CHANGES_TOTAL, "Changes sent to watchers.");
     describe_counter!(RAFT_LEADER_CHANGES_TOTAL, "Elections won by replicas of this node.");

@@ -89,11 +89,13 @@ pub enum Kind {
     NodeReport = 21,
     /// Asks a member of the placement driver for what the nodes have reported. From feature level 2 on.
     HistoryQuery = 22,
+    /// A step of a transaction over several partitions, for the leader of one of them. From feature level 3 on.
+    Step = 23,
 }
 
 impl Kind {
     /// Every kind.
-    pub const ALL: [Self; 22] = [
+    pub const ALL: [Self; 23] = [
         Self::Ping,
         Self::RaftAppend,
         Self::RaftVote,
@@ -116,6 +118,7 @@ impl Kind {
         Self::LeasesEnded,
         Self::NodeReport,
         Self::HistoryQuery,
+        Self::Step,
     ];
 
     /// Whether frames of this kind may be long. They have a connection of their own, so that they delay no heartbeat.
@@ -128,7 +131,7 @@ impl Kind {
     /// left to the messages that nodes need themselves.
     #[must_use]
     pub const fn is_client_traffic(self) -> bool {
-        matches!(self, Self::ClientRequest)
+        matches!(self, Self::ClientRequest | Self::Step)
     }
 
     /// The kind with this number on the wire.

@@ -89,6 +89,7 @@ const fn is_order_independent(frame: &Frame) -> bool {
         | Kind::MergeState
         | Kind::Survey
         | Kind::LeasesEnded
+        | Kind::Step
         | Kind::HistoryQuery => true,
         Kind::RaftAppend | Kind::RaftTransfer | Kind::MapChange | Kind::LeaderNotice => false,
         Kind::LoadReport | Kind::NodeReport | Kind::Clock => false,

@@ -364,9 +364,11 @@ fn batch(keyspace: &str, keys: &[&str], atomic: bool) -> v1::BatchRequest {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_atomic_batch_over_two_partitions_is_refused_with_the_split_and_applies_nothing() {
+async fn below_feature_level_3_an_atomic_batch_over_two_partitions_is_refused_and_applies_nothing() {
     let _turn = shared().await;
-    let (cluster, mut kv, _) = three().await;
+    let config = meridian::server::dev::DevConfig { feature_level: 2, ..Default::default() };
+    let cluster = Cluster::of(config, None).await;
+    let mut kv = cluster.kv(0).await;
     cluster.create_split("two", &["m"], 3).await;
     let refused = refusal(kv.write(batch("two", &["a", "b", "z"], true)).await);
     assert_not_applied(&refused, Reason::CrossPartition);

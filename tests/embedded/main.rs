@@ -7,6 +7,7 @@
 
 mod acceptance;
 mod access;
+mod across;
 mod answers;
 mod balance;
 mod console;

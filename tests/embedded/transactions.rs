@@ -142,9 +142,8 @@ async fn the_writes_of_a_transaction_are_seen_by_its_scans() {
 async fn a_transaction_that_cannot_end_says_why_and_writes_nothing() {
     let _turn = shared().await;
     let cluster = Cluster::start(3, 3).await;
-    cluster.create_split("wide", &["m"], 3).await;
     let client = client(&cluster).await;
-    let (rows, wide) = (client.keyspace("default"), client.keyspace("wide"));
+    let rows = client.keyspace("default");
     let failed = |result: Result<(), Error>| {
         let error = result.unwrap_err();
         (error.kind(), error.outcome(), error.message().to_owned())
@@ -155,13 +154,6 @@ async fn a_transaction_that_cannot_end_says_why_and_writes_nothing() {
         rows.delete("missing").must_exist().await.map(|_| ())
     });
     assert_eq!(failed(own.await).0, ErrorKind::NotFound);
-
-    let across = client.transaction(async |t| {
-        t.put(&wide, "a", "1");
-        t.put(&wide, "z", "1");
-        Ok(())
-    });
-    assert_eq!(failed(across.await).0, ErrorKind::CrossPartition);
 
     let required = client.transaction(async |t| {
         t.require(&rows, "lock", Expected::Version(7));

@@ -125,6 +125,9 @@ pub(crate) struct Work {
     pub(crate) page_rows: (u32, u32),
     /// Share of answers that clients ignore, so that they repeat the request.
     pub(crate) drop_replies: f64,
+    /// Share of single writes that are parts of transactions over several partitions.
+    #[serde(default)]
+    pub(crate) across: f64,
     /// Number of routers of the client library, each with its own map. The other clients use one node each.
     pub(crate) routers: u32,
     pub(crate) seed: u64,
@@ -146,6 +149,7 @@ impl Work {
             deadline: ms(self.deadline_ms),
             page_rows: self.page_rows.0..=self.page_rows.1,
             drop_replies: self.drop_replies,
+            across: self.across,
             ..Settings::new(self.workload, self.keyspace(), self.seed)
         }
     }
@@ -317,12 +321,15 @@ fn workloads(seed: u64) -> Vec<Work> {
         let workload = first.remove(rng.random_range(0..first.len()));
         chosen.push(work(rng, workload));
     }
-    for workload in [Workload::Transactions, Workload::Leases, Workload::Watch, Workload::History] {
+    for workload in [Workload::Transfers, Workload::Transactions, Workload::Leases, Workload::Watch, Workload::History]
+    {
         let newer = &mut stream(seed, workload.name());
         if chance(newer, 0.3) {
             chosen.push(work(newer, workload));
         }
     }
+    let across = &mut stream(seed, "across");
+    chosen.iter_mut().for_each(|work| work.across = [0.0, 0.0, 0.2, 0.7][across.random_range(0..4)]);
     chosen
 }
 
@@ -339,6 +346,7 @@ fn work(rng: &mut StdRng, workload: Workload) -> Work {
         deadline_ms: [500, 1_000, 3_000][rng.random_range(0..3)],
         page_rows: (1, rng.random_range(2..=30)),
         drop_replies: if rng.random_bool(0.5) { rng.random_range(0.0..0.2) } else { 0.0 },
+        across: 0.0,
         routers: rng.random_range(0..=2),
         seed: rng.random_range(0..1 << 48),
     }

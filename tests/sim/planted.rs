@@ -15,7 +15,7 @@ use crate::{
     verdict::signature,
     world::expect_panics,
 };
-use Workload::{Bank, Counter, Leases, Levels, Register, Rows, Transactions, Watch};
+use Workload::{Bank, Counter, Leases, Levels, Register, Rows, Transactions, Transfers, Watch};
 use libtest_mimic::{Failed, Trial};
 use meridian::{
     plant::{self, Bug},
@@ -58,9 +58,20 @@ const TWICE: &[&str] = &["applied-twice", "not-linearizable"];
 const LOST: &[&str] = &["lost-", "stale-", "not-linearizable", "missing-row", "logs-differ", "replicas-differ"];
 const APART: &[&str] =
     &["replicas-differ", "panic: replicas of", "lost-", "stale-", "not-linearizable", "applied-twice"];
+const HALF: &[&str] = &["broken-sum", "not-linearizable"];
 const EARLY: &[&str] = &["lease-ended-early", "row-ended-early"];
 /// An assertion of openraft, which detects that a follower lost entries that it had confirmed.
 const REVERSION: &str = "panic: follower log reversion";
+
+/// These bugs need orders of messages that a whole cluster produces too rarely. The model of transactions in
+/// `src/kv/tests/protocol.rs` detects them.
+const IN_MODEL: [Bug; 5] = [
+    Bug::SharedLockIgnored,
+    Bug::LatePrepareAccepted,
+    Bug::SplitCopiesRecords,
+    Bug::ToldBeforeLogged,
+    Bug::AbortedWithoutRefusal,
+];
 
 const CUTS: &[&str] = &["isolate", "isolate", "split", "pause", "one-way"];
 const DEATHS: &[&str] = &["crash", "power-loss"];
@@ -154,6 +165,19 @@ fn provocation(bug: Bug) -> Provocation {
         Bug::ReadsOfTransactionIgnored => {
             new(5, &[Transactions], &[], nothing, &["forked-list", "lost-append", "cycle"])
         }
+        Bug::CommitBeforeAllPrepared => new(10, &[Transfers], CUTS, across, HALF),
+        Bug::LockedRowRead => new(5, &[Register], &[], across, STALE),
+        Bug::RecordRemovedEarly => new(10, &[Transfers], DEATHS, across, HALF),
+        Bug::LostCoordinatorIgnored => new(5, &[Transfers], DEATHS, across, &["liveness: "]),
+        Bug::ChangesUntilTooHigh => new(5, &[Watch], &[], across, &["lost-event"]),
+        Bug::SnapshotWithoutRecords => new(10, &[Transfers], DEATHS, across_with_snapshots, APART),
+        bug @ (Bug::SharedLockIgnored
+        | Bug::LatePrepareAccepted
+        | Bug::SplitCopiesRecords
+        | Bug::ToldBeforeLogged
+        | Bug::AbortedWithoutRefusal) => {
+            unreachable!("{bug:?} is in the list of the model")
+        }
         Bug::BatchHalfApplied => new(5, &[Bank], &[], nothing, &["broken-sum"]),
         Bug::FullBatchLosesEntry => new(5, &[Register, Counter], DEATHS, no_snapshots, APART),
         Bug::VersionsGoBack => new(5, &[Register], &["isolate", "transfer", "transfer"], wrong_clocks, &["version"]),
@@ -190,6 +214,22 @@ fn provocation(bug: Bug) -> Provocation {
         Bug::ReplacedReplicaKept => new(10, &[Register], &["absent"], repairs, &["liveness: "]),
         Bug::ScanOutOfOrder => new(20, &[Rows], &[], nothing, &["out-of-order", "duplicate-row", "missing-row"]),
     }
+}
+
+/// Most writes are transactions over several partitions, and stay open for some time.
+fn across(plan: &mut Plan) {
+    plan.links = Links { delay_min_us: 1_000, delay_max_us: 10_000, loss: 0.0, duplicate: 0.0, reorder: 0.0 };
+    plan.workloads.iter_mut().for_each(|work| (work.across, work.partitions) = (0.7, 4));
+}
+
+fn across_with_snapshots(plan: &mut Plan) {
+    across(plan);
+    snapshots_all_the_time(plan);
+}
+
+/// The bugs that the simulation has to detect, with their positions in [`Bug::ALL`].
+fn simulated() -> impl Iterator<Item = (usize, &'static Bug)> {
+    Bug::ALL.iter().enumerate().filter(|(_, bug)| !IN_MODEL.contains(bug))
 }
 
 /// Syncs are slow, so at any moment much data is not synced.
@@ -371,6 +411,7 @@ fn work(workload: Workload, rng: &mut StdRng) -> Work {
         deadline_ms: 1_500,
         page_rows: (1, 8),
         drop_replies: 0.05,
+        across: 0.0,
         routers: 1,
         seed: rng.random_range(0..1 << 48),
     }
@@ -481,16 +522,14 @@ fn detection(n: usize) -> &'static Result<Detection, String> {
 }
 
 fn table() -> Result<(), Failed> {
-    let lines: Vec<String> = Bug::ALL.iter().enumerate().map(|(n, bug)| line(*bug, detection(n))).collect();
+    let lines: Vec<String> = simulated().map(|(n, bug)| line(*bug, detection(n))).collect();
     println!("{}", lines.join("\n"));
     Ok(())
 }
 
 pub(crate) fn trials() -> Vec<Trial> {
     let seeds: Option<u64> = std::env::var("SIM_PLANTED").ok().map(|seeds| seeds.parse().expect("a number of seeds"));
-    let mut trials: Vec<Trial> = Bug::ALL
-        .iter()
-        .enumerate()
+    let mut trials: Vec<Trial> = simulated()
         .map(|(n, bug)| {
             Trial::test(format!("planted::{}", bug.name()), move || match seeds {
                 Some(seeds) => {

@@ -6,6 +6,7 @@ use crate::{
 };
 use meridian::{
     key::{DRIVER, NodeId, PartitionId},
+    kv::Store,
     node::{Node, diagnose},
     placement::{Map, Partition},
 };
@@ -115,6 +116,10 @@ impl World {
         };
         if let Some((owned, named)) = nodes.iter().find_map(|node| shape(node)) {
             return Err(format!("{id} owns {owned:?}, and the map says {named:?}"));
+        }
+        let is_open = |store: &Store| store.has_locks() || store.coordinations().next().is_some();
+        if nodes.iter().filter_map(|node| node.partition(id)).any(|here| here.group().read(|m, _| is_open(m.store()))) {
+            return Err(format!("{id} has a transaction that has not ended"));
         }
         let mut states = Vec::new();
         for node in nodes {

@@ -63,7 +63,8 @@ const WIRE: &[&str] =
     &["proto/", "server/", "client/", "cli/", "backup/", "proof/", "drill/", "transport/tcp/", "fuzz.rs"];
 
 /// The labels of metrics. Everybody may read `/metrics`, so no label has a key, a keyspace or a user as its value.
-const LABELS: &[&str] = &["budget", "by", "code", "consistency", "kind", "method", "role", "state", "version"];
+const LABELS: &[&str] =
+    &["budget", "by", "code", "consistency", "kind", "method", "outcome", "role", "state", "version"];
 
 /// Words that have another name here, with that name. One word per idea.
 const OTHER_WORDS: &[(&str, &str)] = &[

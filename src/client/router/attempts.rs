@@ -39,6 +39,12 @@ pub(super) const HOPELESS_MAX: Duration = Duration::from_secs(1);
 const NO_QUORUM_MAX: Duration = Duration::from_millis(500);
 /// A request follows this many changes of the map at once. After that it pauses before it follows the next one.
 const MAP_CHANGES_MAX: u32 = 3;
+/// A request that has met a lock is not sent again with less time than this. Its answer could come too late to say that
+/// nothing was applied.
+const LOCKED_LEFT_MIN: Duration = Duration::from_millis(400);
+
+/// The fact in an error of a coordinator which says that the cause lies in a partition of the transaction, not in the node.
+pub const PARTICIPANT_FACT: &str = "participant";
 
 /// The attempts at one request.
 pub(super) struct Attempts {
@@ -147,8 +153,13 @@ impl Attempts {
         tracing::debug!(%node, error = error.kind().as_str(), attempt = self.count, "an attempt failed");
         self.errors.insert(node, error.clone());
         self.round.asked.insert(node);
-        let is_late = Instant::now() >= request.deadline;
+        let mut is_late = Instant::now() >= request.deadline;
         match error.reason {
+            _ if is_same_everywhere(&error) => {
+                self.round.is_over = true;
+                self.round.is_hopeless = error.reason == Reason::NoQuorum;
+                is_late |= Instant::now() + LOCKED_LEFT_MIN >= request.deadline;
+            }
             Reason::NoQuorum | Reason::TooStale => {}
             // Another replica may remember more.
             _ if error.kind() == ErrorKind::HistoryCompacted => {}
@@ -215,7 +226,8 @@ impl Attempts {
         let asked = asked.join(", ");
         // An answer of a node tells more than a connection that failed.
         let telling = self.errors.values().find(|error| !is_contact_lost(error.reason)).or(self.last.as_ref());
-        let error = match (telling, self.no_quorum()) {
+        let error = match (self.last.as_ref().filter(|last| is_same_everywhere(last)).or(telling), self.no_quorum()) {
+            (Some(last), _) if is_same_everywhere(last) => last.clone(),
             (None, _) => Error::new(Reason::LeaderUnknown, "no node is known that holds this part of the keyspace"),
             (_, Some(error)) if all_lost => error.clone().with("still_possible", "EVENTUAL reads"),
             (Some(last), _) if all_lost && last.reason != Reason::NotInitialized => {
@@ -272,6 +284,13 @@ pub(super) fn attempt_deadline(
         Serve::Leader | Serve::LeaderFirst => left / 4,
     };
     Some((now + share.max(ATTEMPT_MIN)).min(request.deadline))
+}
+
+/// Whether a request has failed because of a transaction over several partitions, so that another replica cannot help.
+fn is_same_everywhere(error: &Error) -> bool {
+    let is_of_participant = || error.metadata.iter().any(|(name, _)| name == PARTICIPANT_FACT);
+    error.kind() == ErrorKind::RowLocked
+        || matches!(error.reason, Reason::NoQuorum | Reason::LeaderUnknown) && is_of_participant()
 }
 
 /// The final error of a write of which an attempt may have been applied.

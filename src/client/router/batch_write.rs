@@ -1,4 +1,4 @@
-//! Writes many rows: all or none in one partition, or each row on its own.
+//! Writes many rows: all or none, or each row on its own.
 //!
 //! Items can ask for the row as it was before the write (`return_previous`), and an answer has a limited size.
 //!
@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use meridian_base::{
     error::{Error, Outcome, Reason},
+    feature::Level,
     key::{PartitionId, position, printable},
 };
 use meridian_placement::Map;
@@ -144,7 +145,9 @@ impl<C: Caller> Router<C> {
         let positions: Result<Vec<Bytes>, Error> =
             batch.items.iter().map(|item| Ok(position(keyspace.layout, query::key_of_item(item)?))).collect();
         let positions = positions?;
-        let locate = |map: &Map, _: &Op| one_partition(map, keyspace, positions.iter());
+        // From feature level 3 on, the leader for the first key coordinates the batch.
+        let located = |map: &Map| if map.feature_level() >= Level::THIRD { 1 } else { positions.len() };
+        let locate = |map: &Map, _: &Op| one_partition(map, keyspace, positions.iter().take(located(map)));
         match self.partitions().write(&locate, &mut Op::Write(batch), None, deadline).await?.result {
             Answer::Batch(reply) => Ok(reply),
             _ => Err(outcome_unknown(mismatched())),
@@ -214,8 +217,8 @@ pub(super) fn one_partition<'a>(
         return Err(Error::new(
             Reason::CrossPartition,
             format!(
-                "an atomic batch must lie in one partition; its keys lie in {} ({}); send atomic=false, or choose keys \
-                 that sort together",
+                "the keys of the atomic batch lie in {} partitions ({}), which needs feature level 3: install a newer \
+                 release on every node, then run `meridian cluster upgrade`; or send atomic=false",
                 keys.len(),
                 keys.join(", ")
             ),

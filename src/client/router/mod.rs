@@ -47,9 +47,13 @@ mod watch;
 mod write_sessions;
 
 #[doc(hidden)]
+pub use attempts::PARTICIPANT_FACT;
+#[doc(hidden)]
 pub use caller::Outgoing;
 pub use caller::{Caller, Question};
 pub(crate) use fields::newest_version;
+#[doc(hidden)]
+pub use transact::positions_of_range;
 #[doc(hidden)]
 pub use watch::{OLDEST_TOKEN_FACT, RowWatch, WatchBatch};
 

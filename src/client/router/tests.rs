@@ -431,7 +431,7 @@ fn item(key: &'static str) -> v1::BatchItem {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_atomic_batch_must_lie_in_one_partition() {
+async fn below_feature_level_3_an_atomic_batch_must_lie_in_one_partition() {
     let (router, fake) = ordered(&["m"]);
     let batch = |keys: &[&'static str], atomic| {
         request::Op::Write(v1::BatchRequest {

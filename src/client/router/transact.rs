@@ -1,8 +1,10 @@
 //! Ends transactions: checks what they have read, and makes their writes.
 //!
-//! A transaction with writes is one log entry of one partition. One without writes logs nothing: its checks are sent to
-//! all partitions that it has read, at the same time. Then all its rows were valid together when the first of these
-//! requests was sent.
+//! A transaction with writes goes to the partition of the first key that it writes. If all its rows lie there, it is one
+//! log entry. Otherwise the leader of that partition coordinates it.
+//!
+//! A transaction without writes logs nothing: its checks are sent to all partitions that it has read, at the same time.
+//! Then all its rows were valid together when the first of these requests was sent.
 
 use super::{KeyspaceInfo, Router, caller::Caller, mismatched, or_not_applied, outcome_unknown};
 use crate::{query, range_progress::Coverage};
@@ -10,6 +12,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use meridian_base::{
     error::{Error, Reason},
+    feature::Level,
     key::{KeyspaceId, Layout, PartitionId, Span, position, position_of_token, printable, successor},
 };
 use meridian_placement::Map;
@@ -34,19 +37,7 @@ impl Place {
     }
 
     fn of_range(keyspace: KeyspaceInfo, part: Option<&v1::Covered>) -> Result<Self, Error> {
-        let Coverage { span, tokens } = query::coverage_of_pb(part).map_err(|_| {
-            Error::field(
-                "ranges",
-                "a range has no `part`: copy the range from the `checks` of the scan that has read it",
-            )
-        })?;
-        let span = match keyspace.layout {
-            Layout::Ordered => span,
-            Layout::Hashed => {
-                Span::new(position_of_token(tokens.first), tokens.last.checked_add(1).map(position_of_token))
-            }
-        };
-        Ok(Self { keyspace: keyspace.id, span })
+        Ok(Self { keyspace: keyspace.id, span: positions_of_range(keyspace.layout, part)? })
     }
 
     /// The partition that holds it.
@@ -57,6 +48,20 @@ impl Place {
             Some(_) => Located::Several,
         }
     }
+}
+
+/// The positions of a range that a transaction has read.
+///
+/// # Errors
+/// `INVALID_FIELD` if the range is missing.
+pub fn positions_of_range(layout: Layout, part: Option<&v1::Covered>) -> Result<Span, Error> {
+    let Coverage { span, tokens } = query::coverage_of_pb(part).map_err(|_| {
+        Error::field("ranges", "a range has no `part`: copy the range from the `checks` of the scan that has read it")
+    })?;
+    Ok(match layout {
+        Layout::Ordered => span,
+        Layout::Hashed => Span::new(position_of_token(tokens.first), tokens.last.checked_add(1).map(position_of_token)),
+    })
 }
 
 enum Located {
@@ -75,8 +80,8 @@ fn one_partition<'a>(map: &Map, places: impl Iterator<Item = &'a Place>) -> Resu
             Located::Unknown => return Ok(None),
             Located::In(partition) if found.is_none_or(|found| found == partition) => found = Some(partition),
             Located::In(_) | Located::Several => {
-                let message = "a transaction that writes must lie in one partition, with all that it has read: use one \
-                               ordered keyspace, and keys that sort together";
+                let message = "the rows of the transaction lie in several partitions, which needs feature level 3: install \
+                               a newer release on every node, then run `meridian cluster upgrade`";
                 return Err(Error::new(Reason::CrossPartition, message));
             }
         }
@@ -144,17 +149,20 @@ impl<C: Caller> Router<C> {
             of_key(&write.keyspace, key)
         });
         let writes = writes.collect::<Result<Vec<Place>, Error>>()?;
-        self.commit(request, &[rows, ranges, writes].concat(), deadline).await
+        self.commit(request, &[writes, rows, ranges].concat(), deadline).await
     }
 
-    /// Makes the writes of a transaction, if all that it has read is unchanged.
+    /// Makes the writes of a transaction, if all that it has read is unchanged. `places` begins with its first write.
     async fn commit(
         &self,
         request: v1::TransactRequest,
         places: &[Place],
         deadline: Instant,
     ) -> Result<v1::TransactReply, Error> {
-        let locate = |map: &Map, _: &Op| one_partition(map, places.iter());
+        let locate = |map: &Map, _: &Op| match map.feature_level() >= Level::THIRD {
+            true => one_partition(map, places.iter().take(1)),
+            false => one_partition(map, places.iter()),
+        };
         let keyspace = request.writes[0].keyspace.clone();
         let mut op = Op::Transact(op::Transact { keyspace, request, answer_bytes_max: 0 });
         match self.partitions().write(&locate, &mut op, None, deadline).await?.result {

@@ -6,7 +6,8 @@
 //!    nothing.
 //! 2. `Store::check_owned` refuses the write if another partition owns its key. `Sessions::admit` refuses it if it may
 //!    have been applied already, and the answer is forgotten.
-//! 3. `Store::execute` checks the condition and changes the table of rows.
+//! 3. `Store::execute` refuses the write if a transaction locks one of its rows. Otherwise it checks the condition and changes
+//!    the table of rows.
 //! 4. `Sessions::record` remembers the answer.
 //!
 //! All this is decided when the entry is applied, and not when it is proposed. All replicas apply the same entries in
@@ -15,8 +16,10 @@
 use super::Store;
 use crate::bounds::NotOwned;
 use crate::checks::Failed;
-use crate::command::{Action, Entry, Item, Lifetime, Op, Transaction, Write};
+use crate::codec::copy_span;
+use crate::command::{Entry, Op, Transaction, Write};
 use crate::condition::Condition;
+use crate::item::{Action, Item, Lifetime};
 use crate::reply::{Answer, Committed, Effect, ItemResult, RangeDeletion, Refusal, Reply};
 use crate::state::State;
 use crate::table::{Expiry, PREFETCH_ROWS_MAX, PackedRow, RowRef};
@@ -28,7 +31,7 @@ use meridian_base::plant::{Bug, planted};
 const CLOSE_MAX: Version = Version::MAX - (1 << 48);
 
 /// What an item will do to its row. Decided before anything changes.
-enum Step<'a> {
+pub(super) enum Edit<'a> {
     Put(&'a [u8], Expiry),
     Delete,
     /// The row keeps its expiry.
@@ -38,11 +41,11 @@ enum Step<'a> {
 }
 
 /// What several items will do together.
-struct Decision<'a> {
-    /// A step for each item, or the first refusal. Incomplete if a condition does not hold.
-    steps: Result<Vec<Step<'a>>, Refusal>,
+pub(super) struct Decision<'a> {
+    /// An edit for each item, or the first refusal. Incomplete if a condition does not hold.
+    pub(super) edits: Result<Vec<Edit<'a>>, Refusal>,
     /// Positions of the items whose condition does not hold.
-    unmet: Vec<u32>,
+    pub(super) unmet: Vec<u32>,
 }
 
 impl Store {
@@ -82,6 +85,7 @@ impl Store {
         let applied = self.state.applied;
         assert!(index > applied, "entry {index} after {applied} was applied: entries are applied once");
         self.state.applied = index;
+        self.released = None;
     }
 
     fn apply_write(&mut self, write: &Write, fingerprint: u64) -> Reply {
@@ -135,20 +139,29 @@ impl Store {
                 transaction.items.iter().try_for_each(|item| bounds.check(&item.key))?;
                 transaction.checks.check_owned(bounds)?;
             }
-            Op::Hold { .. } | Op::Release { .. } | Op::Close { .. } => bounds.check_serving()?,
+            Op::Step(step) => bounds.check_position(&step.position)?,
+            Op::Hold { .. } | Op::Release { .. } | Op::Close { .. } | Op::Forget(_) => bounds.check_serving()?,
         }
         Ok(())
     }
 
     /// Executes an operation that is new and whose keys are owned.
     fn execute(&mut self, op: &Op) -> Answer {
+        if let Some(lock) = self.lock_against(op) {
+            return Err(Refusal::Locked(Box::new(lock)));
+        }
         match op {
+            Op::Step(step) => self.execute_step(step).map(Box::new).map(Effect::Step),
+            Op::Forget(ids) => {
+                ids.iter().for_each(|id| self.state.records.forget(id));
+                Ok(Effect::Done)
+            }
             Op::Single(item) => {
                 let result = match self.decide(item)? {
-                    Some(step @ Step::Touch(version, _)) => self.execute_step(item, step, version),
-                    Some(step) => {
+                    Some(edit @ Edit::Touch(version, _)) => self.execute_edit(item, edit, version),
+                    Some(edit) => {
                         let version = self.next_version();
-                        self.execute_step(item, step, version)
+                        self.execute_edit(item, edit, version)
                     }
                     None => self.not_applied(item),
                 };
@@ -176,7 +189,7 @@ impl Store {
     /// not hold, the answer is "not applied", even if another item would be refused. Of several refusals the first is
     /// returned.
     fn execute_batch(&mut self, items: &[Item]) -> Answer {
-        let Decision { steps, unmet } = self.decide_all(items)?;
+        let Decision { edits, unmet } = self.decide_all(items)?;
         if !unmet.is_empty() {
             if planted(Bug::BatchHalfApplied) {
                 self.execute_first(items);
@@ -184,11 +197,11 @@ impl Store {
             let items = items.iter().map(|item| self.not_applied(item)).collect();
             return Ok(Effect::Batch { applied: false, items });
         }
-        let steps = steps?;
+        let edits = edits?;
         // A touched row keeps its version.
-        let only_touches = !steps.is_empty() && steps.iter().all(|step| matches!(step, Step::Touch(..)));
+        let only_touches = !edits.is_empty() && edits.iter().all(|edit| matches!(edit, Edit::Touch(..)));
         let version = if only_touches { self.state.last_version } else { self.next_version() };
-        Ok(Effect::Batch { applied: true, items: self.execute_steps(items, steps, version) })
+        Ok(Effect::Batch { applied: true, items: self.execute_edits(items, edits, version) })
     }
 
     /// As [`Self::execute_batch`], if what the transaction has read has not changed.
@@ -198,53 +211,53 @@ impl Store {
             true => Failed::default(),
             false => transaction.checks.failed(bounds, table),
         };
-        let Decision { steps, unmet } = self.decide_all(&transaction.items)?;
+        let Decision { edits, unmet } = self.decide_all(&transaction.items)?;
         failed.items = unmet;
         if !failed.is_empty() {
             return Ok(Effect::Transaction(Box::new(Err(failed))));
         }
-        let steps = steps?;
+        let edits = edits?;
         let version = self.next_version();
-        let items = self.execute_steps(&transaction.items, steps, version);
+        let items = self.execute_edits(&transaction.items, edits, version);
         Ok(Effect::Transaction(Box::new(Ok(Committed { version, items }))))
     }
 
     /// Decides what all items will do.
-    fn decide_all<'a>(&self, items: &'a [Item]) -> Result<Decision<'a>, Refusal> {
+    pub(super) fn decide_all<'a>(&self, items: &'a [Item]) -> Result<Decision<'a>, Refusal> {
         let mut keys: Vec<&Bytes> = items.iter().map(|item| &item.key).collect();
         keys.sort_unstable();
         if let Some(pair) = keys.windows(2).find(|pair| pair[0] == pair[1]) {
             return Err(Refusal::KeyRepeated { key: Bytes::copy_from_slice(pair[0]) });
         }
-        let mut steps = Ok(Vec::with_capacity(items.len()));
+        let mut edits = Ok(Vec::with_capacity(items.len()));
         let mut unmet = Vec::new();
         for (at, item) in (0..).zip(items) {
-            match (self.decide(item), &mut steps) {
+            match (self.decide(item), &mut edits) {
                 (Ok(None), _) => unmet.push(at),
-                (Ok(Some(step)), Ok(steps)) => steps.push(step),
-                (Err(refusal), Ok(_)) => steps = Err(refusal),
+                (Ok(Some(edit)), Ok(edits)) => edits.push(edit),
+                (Err(refusal), Ok(_)) => edits = Err(refusal),
                 (_, Err(_)) => {}
             }
         }
-        Ok(Decision { steps, unmet })
+        Ok(Decision { edits, unmet })
     }
 
-    fn execute_steps(&mut self, items: &[Item], steps: Vec<Step<'_>>, version: Version) -> Vec<ItemResult> {
-        items.iter().zip(steps).map(|(item, step)| self.execute_step(item, step, version)).collect()
+    fn execute_edits(&mut self, items: &[Item], edits: Vec<Edit<'_>>, version: Version) -> Vec<ItemResult> {
+        items.iter().zip(edits).map(|(item, edit)| self.execute_edit(item, edit, version)).collect()
     }
 
     /// Executes the items before the first one that cannot be applied: a planted bug.
     fn execute_first(&mut self, items: &[Item]) {
         for item in items {
-            let Ok(Some(step)) = self.decide(item) else { return };
+            let Ok(Some(edit)) = self.decide(item) else { return };
             let version = self.next_version();
-            self.execute_step(item, step, version);
+            self.execute_edit(item, edit, version);
         }
     }
 
     /// Checks the condition of an item. Returns what the item will do to its row; `None` if the condition does not
     /// hold.
-    fn decide<'a>(&self, item: &'a Item) -> Result<Option<Step<'a>>, Refusal> {
+    fn decide<'a>(&self, item: &'a Item) -> Result<Option<Edit<'a>>, Refusal> {
         // Finding the row is most of the cost of a plain write, and storing it finds it again. So a write that does not
         // depend on the row skips this.
         let needs_row = item.condition != Condition::Any
@@ -263,35 +276,35 @@ impl Store {
         // Copied, because sessions remember refusals: a slice would keep the whole log entry in memory.
         let key = || Bytes::copy_from_slice(&item.key);
         Ok(Some(match &item.action {
-            Action::Put { value } => Step::Put(value, Expiry::NEVER),
-            Action::PutFor { value, lifetime } => Step::Put(value, expiry(lifetime)),
+            Action::Put { value } => Edit::Put(value, Expiry::NEVER),
+            Action::PutFor { value, lifetime } => Edit::Put(value, expiry(lifetime)),
             Action::Touch { lifetime } => match row {
-                Some(row) => Step::Touch(row.version, expiry(lifetime)),
+                Some(row) => Edit::Touch(row.version, expiry(lifetime)),
                 None => return Ok(None),
             },
             Action::Delete { must_exist: true } if row.is_none() => return Err(Refusal::NotFound { key: key() }),
-            Action::Delete { .. } => Step::Delete,
+            Action::Delete { .. } => Edit::Delete,
             Action::Increment { delta } => {
                 let number = match row {
                     None => 0,
                     Some(row) => parse_number(row.value).ok_or_else(|| Refusal::NotANumber { key: key() })?,
                 };
                 let sum = number.checked_add(*delta).ok_or_else(|| Refusal::NumberOverflow { key: key() })?;
-                Step::Increment(sum, row.map_or(Expiry::NEVER, |row| row.expiry))
+                Edit::Increment(sum, row.map_or(Expiry::NEVER, |row| row.expiry))
             }
         }))
     }
 
-    fn execute_step(&mut self, item: &Item, step: Step<'_>, version: Version) -> ItemResult {
+    fn execute_edit(&mut self, item: &Item, edit: Edit<'_>, version: Version) -> ItemResult {
         let table = &mut self.state.table;
         let previous = if item.return_previous { table.get(&item.key).as_ref().map(RowRef::to_row) } else { None };
-        let (existed, number) = match step {
-            Step::Put(value, expiry) => (table.put(&item.key, value, version, expiry), None),
-            Step::Delete => (table.remove(&item.key, version), None),
-            Step::Increment(number, expiry) => {
+        let (existed, number) = match edit {
+            Edit::Put(value, expiry) => (table.put(&item.key, value, version, expiry), None),
+            Edit::Delete => (table.remove(&item.key, version), None),
+            Edit::Increment(number, expiry) => {
                 (table.put(&item.key, number.to_string().as_bytes(), version, expiry), Some(number))
             }
-            Step::Touch(version, expiry) => {
+            Edit::Touch(version, expiry) => {
                 table.touch(&item.key, expiry);
                 return ItemResult { applied: true, version, existed: true, previous, number: None };
             }
@@ -300,7 +313,7 @@ impl Store {
     }
 
     /// The result of an item that changes nothing because a condition does not hold.
-    fn not_applied(&self, item: &Item) -> ItemResult {
+    pub(super) fn not_applied(&self, item: &Item) -> ItemResult {
         let row = self.state.table.get(&item.key);
         ItemResult {
             applied: false,
@@ -328,10 +341,7 @@ impl Store {
             table.remove(key, version);
         }
         // Copied, because sessions remember answers: a slice would keep the whole log entry in memory.
-        let covered = Span {
-            start: Bytes::copy_from_slice(&part.span.start),
-            end: part.span.end.as_deref().map(Bytes::copy_from_slice),
-        };
+        let covered = copy_span(&part.span);
         let count = keys.len() as u64;
         Ok(Effect::DeleteRange(Box::new(RangeDeletion { count, covered, covered_tokens: part.tokens, is_part: false })))
     }

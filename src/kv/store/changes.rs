@@ -72,6 +72,8 @@ impl Store {
         let mut more = false;
         let table = &self.state.table;
         let changes = table.history().into_iter().flat_map(|history| history.after(&spec.after));
+        let until = self.changes_until(&part.span);
+        let changes = changes.take_while(|(version, ..)| *version <= until);
         for (examined, (version, key, before)) in changes.enumerate() {
             if is_wanted(key) {
                 let (row, before) = (table.row_after(key, version), before.map(PackedRow::row));
@@ -97,8 +99,8 @@ impl Store {
         let position = match last.filter(|_| more) {
             Some((version, key)) => Position { version, key: Some(Bytes::copy_from_slice(key)) },
             // A replica that lags behind has not come to the requested position yet.
-            None if spec.after.version > self.changes_until() => spec.after.clone(),
-            None => Position::after(self.changes_until()),
+            None if spec.after.version > until => spec.after.clone(),
+            None => Position::after(until),
         };
         Ok(Changes { covered: part.span, covered_tokens: part.tokens, count, position, more })
     }

@@ -7,10 +7,12 @@
 //! Rows that are tied to a lease are not removed here. Their leader removes them with an ordinary deletion, once it knows
 //! that the lease has ended (`server::leases`).
 //!
-//! Invariant: a sealed partition removes nothing, because its rows must not change until it is unsealed.
+//! Invariants:
+//! * a sealed partition removes nothing, because its rows must not change until it is unsealed;
+//! * a row that a transaction locks stays. The first entry after the lock removes it.
 
 use super::Store;
-use crate::table::Expiry;
+use crate::{lock::Keys, state::State, table::Expiry};
 use bytes::Bytes;
 
 /// Most rows that one entry removes because their time has come. The next entry removes more. This number is part of the
@@ -25,7 +27,8 @@ impl Store {
         if next_ms == 0 || self.entry_ms < next_ms || self.state.bounds.sealed().is_some() {
             return;
         }
-        let keys = self.state.table.ended(self.entry_ms, ENDED_ROWS_MAX);
+        let State { table, records, .. } = &mut self.state;
+        let keys = table.ended(self.entry_ms, ENDED_ROWS_MAX, |key| records.holder(Keys::One(key)).is_some());
         if keys.is_empty() {
             return;
         }

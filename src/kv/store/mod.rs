@@ -3,6 +3,8 @@
 //! | file | what the store does there |
 //! |---|---|
 //! | `apply` | applies a batch of writes |
+//! | `steps` | applies the steps of transactions over several partitions |
+//! | `locks` | says which rows these transactions lock |
 //! | `expiry` | removes rows whose time to live has ended, and tells leaders which rows are due |
 //! | `reshape` | applies a split, a merge or another change of what the partition owns |
 //! | `scan` | reads a page of a range |
@@ -12,19 +14,23 @@
 mod apply;
 mod changes;
 mod expiry;
+mod locks;
 mod past;
 mod reshape;
 mod scan;
+mod steps;
 
 pub use changes::{Changes, ChangesSpec, NoChanges};
 #[cfg(test)]
 pub(crate) use expiry::ENDED_ROWS_MAX;
+pub use locks::OpenTransaction;
 pub use past::{NoRows, PastPage};
 pub use reshape::Child;
 pub use scan::{Page, SCAN_EXAMINED_MAX, ScanSpec, ScannedRow};
 
 use super::bounds::{Bounds, NotOwned};
 use super::checks::{Checks, Failed};
+use super::records::Records;
 use super::session::{SessionLimits, Sessions};
 use super::snapshot::{Restore, RunningSnapshot, SnapshotError};
 use super::state::State;
@@ -55,11 +61,13 @@ pub struct Store {
     snapshot: Option<RunningSnapshot>,
     /// The time in the stamp of the entry that is being applied.
     entry_ms: u64,
+    /// The locks that the last entry has ended. `None`: no record has ended.
+    released: Option<Vec<(Version, Bytes)>>,
 }
 
 impl From<State> for Store {
     fn from(state: State) -> Self {
-        Self { state, snapshot: None, entry_ms: 0 }
+        Self { state, snapshot: None, entry_ms: 0, released: None }
     }
 }
 
@@ -69,7 +77,8 @@ impl Store {
     pub fn new(config: StoreConfig) -> Self {
         let StoreConfig { layout, span, limits } = config;
         let (bounds, sessions) = (Bounds::new(layout, span), Sessions::new(limits, 0));
-        State { bounds, table: Table::default(), sessions, applied: 0, last_version: 0, extra: None }.into()
+        let (table, records) = (Table::default(), Records::default());
+        State { bounds, table, sessions, applied: 0, last_version: 0, extra: None, records }.into()
     }
 
     /// Reads one row.

@@ -7,7 +7,8 @@
 //! A *difference* since V needs no history, so V can be months old. It has the rows that are newer than V. Removed rows
 //! leave no trace of their own. So where a row may have been removed since V, the difference *lists* all keys that are left.
 //!
-//! The caller makes sure that [`Store::changes_until`] has reached T.
+//! The caller makes sure that [`Store::changes_until`] is above T, or that the partition has reached T and no
+//! transaction is about to write the keys.
 
 use super::{
     Store,
@@ -15,6 +16,7 @@ use super::{
 };
 use crate::{
     bounds::{NotOwned, Part},
+    lock::Lock,
     table::{Expiry, History, PREFETCH_LINES, PackedRow, RowRef, prefetch_ahead},
 };
 use bytes::Bytes;
@@ -34,6 +36,8 @@ pub enum NoRows {
     NotOwned(NotOwned),
     /// They may have changed since, and this replica does not remember how.
     Forgotten,
+    /// A transaction over several partitions may have changed them, and has not ended here yet.
+    Locked(Box<Lock>),
 }
 
 impl From<NotOwned> for NoRows {
@@ -57,13 +61,6 @@ pub struct PastPage {
 type Slot<'a> = (&'a [u8], Option<&'a PackedRow>);
 
 impl Store {
-    /// The time up to which all changes are final: every later write gets a higher version.
-    #[inline]
-    #[must_use]
-    pub const fn changes_until(&self) -> Version {
-        self.state.last_version
-    }
-
     /// The earliest time at which all rows can be read. `None`: no history is kept.
     #[must_use]
     pub fn history_horizon(&self) -> Option<Version> {
@@ -132,7 +129,8 @@ impl Store {
         let listed = listed.iter().map(|span| span.intersect(&page.covered)).filter(|span| !span.is_empty()).collect();
         let is_exact =
             history.is_some() || newest <= at && !table.may_have_lost(&page.covered, at, |key| part.contains(key));
-        Ok(PastPage { page, at: if is_exact { at } else { self.changes_until() }, listed })
+        let at = if is_exact { at } else { self.changes_until(&page.covered) };
+        Ok(PastPage { page, at, listed })
     }
 }
 

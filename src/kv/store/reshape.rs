@@ -5,6 +5,7 @@
 //! * together the two sides of a split own what the partition owned before, and no position belongs to both;
 //! * a sealed partition owns nothing: it refuses all reads and writes, and its rows do not change until it is unsealed;
 //! * a seal can be renewed or ended only by an entry from a newer map than the one that asked for it;
+//! * a split divides the locks and the new values of open transactions by key, and a merge joins them;
 //! * after a split both sides remember every answer given before it; after a merge a write counts as new only if
 //!   neither side can have applied it.
 
@@ -72,14 +73,17 @@ impl Store {
         let right = Span { start: split.at.clone(), end: whole.end };
         let layout = self.layout();
         self.thaw();
-        let State { bounds, table, sessions, last_version, extra, .. } = &mut self.state;
+        let State { bounds, table, sessions, last_version, extra, records, .. } = &mut self.state;
         let table = table.split_off(&split.at, layout);
         bounds.change_span(left);
+        let all = std::mem::take(records);
+        *records = all.within(bounds);
         let sessions =
             if planted(Bug::ChildWithoutSessions) { Sessions::new(*sessions.limits(), 0) } else { sessions.clone() };
         let bounds = Bounds::at(layout, right, bounds.epoch(), None);
         let (last_version, extra) = (*last_version, extra.clone());
-        let state = State { bounds, table, sessions, applied: SEED_INDEX, last_version, extra };
+        let records = if planted(Bug::SplitCopiesRecords) { all } else { all.within(&bounds) };
+        let state = State { bounds, table, sessions, applied: SEED_INDEX, last_version, extra, records };
         Some(Child { split: split.clone(), store: state.into() })
     }
 
@@ -97,6 +101,7 @@ impl Store {
         let right_history = right.table.take_history();
         self.state.table.extend(right.table);
         self.state.sessions.merge(right.sessions);
+        self.state.records.merge(right.records);
         if right.extra.is_some() || self.state.extra.is_some() {
             self.state.change_extra(|left| left.merge(right.extra.map(|extra| *extra).unwrap_or_default()));
             if let Some(history) = self.state.table.history_mut() {
@@ -122,6 +127,7 @@ impl Store {
             table.split_off(end, layout);
         }
         self.state.bounds = Bounds::at(layout, span, epoch, None);
+        self.state.records = self.state.records.within(&self.state.bounds);
     }
 
     /// Where a split leaves about half of the bytes on either side: the position of the first row that has at least half of

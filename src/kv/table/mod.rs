@@ -220,9 +220,10 @@ impl Table {
         self.ends.next_ms
     }
 
-    /// The first rows, in key order, whose time to live has ended at `now_ms`. The caller must remove them.
-    pub(super) fn ended(&mut self, now_ms: u64, rows_max: usize) -> Vec<Box<[u8]>> {
-        let (keys, next_ms) = self.rows.ended(now_ms, rows_max);
+    /// The first rows, in key order, whose time to live has ended at `now_ms` and that are not locked. The caller must remove
+    /// them.
+    pub(super) fn ended(&mut self, now_ms: u64, rows_max: usize, is_locked: impl Fn(&[u8]) -> bool) -> Vec<Box<[u8]>> {
+        let (keys, next_ms) = self.rows.ended(now_ms, rows_max, is_locked);
         self.ends.next_ms = next_ms;
         keys
     }

@@ -18,8 +18,10 @@ pub(super) struct Removals {
 }
 
 impl Removals {
-    /// Adds a removal. Its version is at least that of the one before.
+    /// Adds a removal. A transaction over several partitions can have a lower version than the removal before. It then
+    /// counts with the higher one, so that the list stays in order.
     pub(super) fn add(&mut self, key: &[u8], version: Version) {
+        let version = self.latest.back().map_or(version, |(last, _)| version.max(*last));
         if self.latest.len() == REMOVALS_MAX
             && let Some((oldest, _)) = self.latest.pop_front()
         {

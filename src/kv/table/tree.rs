@@ -278,7 +278,7 @@ impl Tree {
         let at = leaf.find(probe)?;
         leaf.tags.remove(at);
         let row = leaf.rows.remove(at);
-        leaf.last_removal = version;
+        leaf.last_removal = leaf.last_removal.max(version);
         self.len -= 1;
         if leaf.rows.len() <= MERGED_ROWS_MAX / 2 {
             self.merge_into_previous(slot);
@@ -313,15 +313,22 @@ impl Tree {
     }
 
     /// The first rows, in key order, whose time to live has ended at `now_ms`, and when the next one ends. Reads only
-    /// leaves in which a row may be due. The caller must remove the rows.
-    pub(super) fn ended(&mut self, now_ms: u64, rows_max: usize) -> (Vec<Box<[u8]>>, u64) {
+    /// leaves in which a row may be due. Rows that are locked stay due. The caller must remove the others.
+    pub(super) fn ended(
+        &mut self,
+        now_ms: u64,
+        rows_max: usize,
+        is_locked: impl Fn(&[u8]) -> bool,
+    ) -> (Vec<Box<[u8]>>, u64) {
         let (mut keys, mut next) = (Vec::new(), 0);
         for leaf in self.leaves.leaves_mut() {
             if (1..=now_ms).contains(&leaf.next_end_ms) && keys.len() < rows_max {
                 let mut next_in_leaf = 0;
                 for row in &leaf.rows {
                     match end_ms(row.row().expiry) {
-                        at_ms @ 1.. if at_ms <= now_ms && keys.len() < rows_max => keys.push(row.key().into()),
+                        at_ms @ 1.. if at_ms <= now_ms && keys.len() < rows_max && !is_locked(row.key()) => {
+                            keys.push(row.key().into())
+                        }
                         at_ms => next_in_leaf = earlier(next_in_leaf, at_ms),
                     }
                 }

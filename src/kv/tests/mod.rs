@@ -6,9 +6,11 @@ mod history;
 mod model;
 mod parts;
 mod past;
+mod protocol;
 mod scan;
 mod session;
 mod snapshot;
+mod steps;
 mod store;
 mod transaction;
 

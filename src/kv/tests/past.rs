@@ -41,7 +41,7 @@ fn states(log: &mut Log, ops: Vec<Op>, hold_at: usize) -> Vec<(Version, Rows)> {
             *versioned = true;
         }
         let _maybe_refused = log.op(op);
-        (log.store.changes_until(), rows(&log.store).into_iter().collect())
+        (log.store.last_version(), rows(&log.store).into_iter().collect())
     };
     ops.into_iter().enumerate().map(apply).collect()
 }
@@ -92,10 +92,10 @@ proptest! {
 fn a_difference_has_only_the_surroundings_of_a_removal() {
     let mut log = Log::all();
     (0..1_000).for_each(|n| drop(log.single(put(format!("{n:04}"), "v"))));
-    let since = log.store.changes_until();
+    let since = log.store.last_version();
     log.single(delete("0500"));
     log.single(put("0900", "new"));
-    let (rows, listed, _) = read(&log.store, (log.store.changes_until(), since), 100, false);
+    let (rows, listed, _) = read(&log.store, (log.store.last_version(), since), 100, false);
     assert_eq!((rows.len(), listed.len()), (4, 1), "{rows:?}");
 }
 

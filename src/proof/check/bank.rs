@@ -3,7 +3,7 @@
 //!
 //! There are two checks:
 //! * in every scan with a single page, at any consistency level, the balances must add up to the initial sum. Scans
-//!   with several pages are not checked, because each page shows a different moment;
+//!   with several pages are not checked, because each page shows a different moment. Snapshots are checked like scans;
 //! * there must be a linearization of all batches, strong scans and strong reads.
 //!
 //! The accounts are the keys that were written in the load phase. A balance is `AMOUNT` or `AMOUNT#TEXT`. The text can
@@ -37,11 +37,21 @@ fn amount(balance: &str) -> Option<i64> {
 /// Checks the sum of each scan, and searches for a linearization.
 #[must_use]
 pub fn check(history: &History<'_>) -> CheckResult {
+    judge(history).result("bank", &["scans of one moment"])
+}
+
+/// The same for accounts in several partitions. While clocks are wrong, no snapshot may succeed.
+#[must_use]
+pub fn check_spread(history: &History<'_>) -> CheckResult {
+    judge(history).result("bank", &["attempts at snapshots"])
+}
+
+fn judge(history: &History<'_>) -> Findings {
     let mut findings = Findings::default();
     let (accounts, loaded_ns) = accounts(history);
     if accounts.is_empty() {
         findings.unknown("nothing-to-judge", None, "no account was written in the load phase".to_owned());
-        return findings.result("bank", &[]);
+        return findings;
     }
     let total: i64 = accounts.values().sum();
     findings.count("accounts", accounts.len() as u64);
@@ -49,10 +59,21 @@ pub fn check(history: &History<'_>) -> CheckResult {
     for scan in &scans {
         check_scan(scan, &accounts, total, loaded_ns, &mut findings);
     }
+    for snapshot in history.ops.iter().filter(|op| op.f() == "snapshot") {
+        findings.count("attempts at snapshots", 1);
+        let done = snapshot.completion.filter(|_| snapshot.outcome() == Outcome::Ok);
+        let Some(rows) = done.and_then(|done| done.value["rows"].as_array()) else { continue };
+        findings.count("snapshots", 1);
+        let sum: i64 = rows.iter().filter_map(|row| amount(row[1].as_str()?)).sum();
+        if sum != total || rows.len() != accounts.len() {
+            let what = format!("the {} accounts of a snapshot add up to {sum} and not to {total}", rows.len());
+            findings.violation("broken-sum", None, what, &snapshot.events());
+        }
+    }
     let batches = history.ops.iter().filter(|op| op.f() == "batch" && op.outcome() == Outcome::Ok).count();
     findings.count("batches", batches as u64);
     check_order(history, &scans, &accounts, &mut findings);
-    findings.result("bank", &["scans of one moment"])
+    findings
 }
 
 /// Returns the initial balances, and the time at which the last one was acknowledged.

@@ -98,7 +98,7 @@ pub type Checker = (&'static str, fn(&History<'_>) -> CheckResult);
 
 /// Names of the workloads that have checkers.
 pub const WORKLOADS: &[&str] =
-    &["register", "levels", "counter", "rows", "bank", "transactions", "leases", "watch", "history"];
+    &["register", "levels", "counter", "rows", "bank", "transfers", "transactions", "leases", "watch", "history"];
 
 /// Returns the checkers that apply to a history of a workload. For an unknown workload, that is only
 /// [`format`](mod@format).
@@ -123,6 +123,7 @@ pub fn checkers(workload: &str, events: &[Event]) -> Vec<Checker> {
         }
         "rows" => checkers.push(("rows", rows::check)),
         "bank" => checkers.push(("bank", bank::check)),
+        "transfers" => checkers.push(("bank", bank::check_spread)),
         "transactions" => checkers.push(("cycles", cycles::check)),
         "leases" => checkers.push(("leases", leases::check)),
         "history" => checkers.extend([
@@ -135,7 +136,7 @@ pub fn checkers(workload: &str, events: &[Event]) -> Vec<Checker> {
         _ => return checkers,
     }
     // The first two look at the final reads themselves, and rows with leases go away.
-    let is_kept = !matches!(workload, "bank" | "transactions" | "leases");
+    let is_kept = !matches!(workload, "bank" | "transfers" | "transactions" | "leases");
     if is_kept && events.iter().any(|event| event.phase == Phase::Final && event.process != Process::Nemesis) {
         checkers.push(("durable", durable::check));
     }

@@ -1,16 +1,16 @@
-//! Accounts in one partition. Clients transfer money between them with atomic batches, and scan all of them. The sum of
-//! all balances must be the same in every scan.
+//! Clients transfer money between accounts with atomic batches, and read all of them. The sum of all balances must be the
+//! same each time.
 //!
-//! A scan requests all accounts in one page. The page shows a single state of the partition, at every consistency
-//! level.
+//! If the accounts lie in one partition, a scan requests all of them in one page. The page shows a single state of the
+//! partition, at every consistency level. If they are spread over partitions, clients read snapshots.
 
-use super::client::Client;
+use super::{client::Client, past};
 use crate::{
     history::Kind,
     operation::{Op, Scan, Swap},
 };
 use parking_lot::Mutex;
-use rand::RngExt as _;
+use rand::{RngExt as _, seq::IteratorRandom as _};
 use std::collections::BTreeMap;
 
 /// The balance of every account at the start.
@@ -19,11 +19,15 @@ pub(super) const INITIAL_BALANCE: i64 = 100;
 const ACCOUNTS_MAX: u32 = 40;
 /// The share of operations that are scans. The others are transfers.
 const SCAN_SHARE: f64 = 0.5;
+/// The share of operations that read a snapshot, if the accounts are spread.
+const SNAPSHOT_SHARE: f64 = 0.15;
 
 /// The accounts.
 #[derive(Debug)]
 pub(super) struct Bank {
     accounts: Vec<String>,
+    /// Whether they lie in several partitions.
+    is_spread: bool,
     /// The last known balances. A transfer expects them as the old values.
     known: Mutex<BTreeMap<String, i64>>,
 }
@@ -36,7 +40,13 @@ pub(super) fn range() -> (String, String) {
 impl Bank {
     pub(super) fn new(accounts: u32) -> Self {
         let accounts = (0..accounts.clamp(2, ACCOUNTS_MAX)).map(|n| format!("bank/{n:02}")).collect();
-        Self { accounts, known: Mutex::default() }
+        Self { accounts, is_spread: false, known: Mutex::default() }
+    }
+
+    pub(super) fn spread(accounts: u32) -> Self {
+        let count = accounts.clamp(2, ACCOUNTS_MAX);
+        let accounts = (0..count).map(|n| format!("{:02x}/account", n * 256 / count)).collect();
+        Self { accounts, is_spread: true, known: Mutex::default() }
     }
 
     pub(super) fn accounts(&self) -> &[String] {
@@ -44,11 +54,24 @@ impl Bank {
     }
 
     pub(super) async fn step(&self, client: &mut Client) {
-        if client.rng.random_bool(SCAN_SHARE) || self.known.lock().len() < self.accounts.len() {
+        if self.is_spread {
+            let unknown = self.accounts.iter().filter(|account| !self.known.lock().contains_key(*account));
+            match unknown.choose(&mut client.rng) {
+                _ if client.rng.random_bool(SNAPSHOT_SHARE) => past::read_snapshot(client).await,
+                Some(account) if client.rng.random_bool(SCAN_SHARE) => self.read(client, account).await,
+                _ => self.transfer(client).await,
+            }
+        } else if client.rng.random_bool(SCAN_SHARE) || self.known.lock().len() < self.accounts.len() {
             self.scan(client).await;
         } else {
             self.transfer(client).await;
         }
+    }
+
+    async fn read(&self, client: &mut Client, account: &str) {
+        let read = Op::Read { key: account.to_owned(), mode: client.draw_level() };
+        let balance = client.invoke(&read).await.value.as_str().and_then(|text| text.parse().ok());
+        self.known.lock().extend(balance.map(|balance| (account.to_owned(), balance)));
     }
 
     async fn scan(&self, client: &mut Client) {
@@ -87,8 +110,8 @@ impl Bank {
         if event.kind == Kind::Ok {
             known.extend([(from.clone(), from_balance - amount), (to.clone(), to_balance + amount)]);
         } else {
-            // Another transfer may have changed the balances. The next operation scans them again.
-            known.clear();
+            // Another transfer may have changed the balances. Later operations read them again.
+            known.retain(|account, _| self.is_spread && account != from && account != to);
         }
     }
 }

@@ -289,8 +289,11 @@ impl Client {
         event: &mut Event,
     ) {
         let can_retry = session.is_some();
-        let request = op.request(&self.settings.keyspace, session, Bytes::new(), Bytes::new());
-        let attempts = self.send(&request, can_retry, gateway, deadline).await;
+        let mut request = op.request(&self.settings.keyspace, session, Bytes::new(), Bytes::new());
+        let is_across = self.settings.across > 0.0 && self.rng.random_bool(self.settings.across);
+        let place = request.op.as_mut().filter(|_| is_across).and_then(|op| across::widen(op, &mut self.rng));
+        let mut attempts = self.send(&request, can_retry, gateway, deadline).await;
+        attempts.reply = attempts.reply.map(|answer| across::narrow(answer, place));
         event.node = self.gateways[attempts.gateway].node();
         event.attempts = (attempts.count > 1).then_some(attempts.count);
         match attempts.reply.and_then(|reply| WriteResult::from_reply(reply).ok_or_else(wrong_reply)) {
@@ -455,6 +458,7 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
+mod across;
 mod transaction;
 
 #[cfg(test)]

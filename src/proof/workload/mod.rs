@@ -81,7 +81,9 @@ pub enum Workload {
     Rows,
     /// Atomic transfers between accounts in one partition.
     Bank,
-    /// Transactions that read lists and append to them, in one partition.
+    /// The same between accounts in many partitions. Clients add up the balances in snapshots.
+    Transfers,
+    /// Transactions that read lists in many partitions, and append to them.
     Transactions,
     /// Rows that are tied to leases. Some leases are renewed, and others given up.
     Leases,
@@ -93,12 +95,13 @@ pub enum Workload {
 
 impl Workload {
     /// Every workload.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Register,
         Self::Levels,
         Self::Counter,
         Self::Rows,
         Self::Bank,
+        Self::Transfers,
         Self::Transactions,
         Self::Leases,
         Self::Watch,
@@ -108,13 +111,13 @@ impl Workload {
     /// Whether it does nothing before nodes of the first release have left the cluster, and the upgrade is final.
     #[must_use]
     pub const fn needs_upgrade(self) -> bool {
-        matches!(self, Self::Transactions | Self::Leases | Self::Watch | Self::History)
+        matches!(self, Self::Transfers | Self::Transactions | Self::Leases | Self::Watch | Self::History)
     }
 
     /// Whether all keys have to stay in one partition, which must not be split.
     #[must_use]
     pub const fn needs_one_partition(self) -> bool {
-        matches!(self, Self::Bank | Self::Transactions)
+        matches!(self, Self::Bank)
     }
 
     /// The name on the command line and in histories. The checkers are chosen by it.
@@ -126,6 +129,7 @@ impl Workload {
             Self::Counter => "counter",
             Self::Rows => "rows",
             Self::Bank => "bank",
+            Self::Transfers => "transfers",
             Self::Transactions => "transactions",
             Self::Leases => "leases",
             Self::Watch => "watch",
@@ -152,7 +156,7 @@ impl Workload {
             ],
             Self::Counter => vec![of(Mode::Linearizable)],
             Self::Rows => vec![of(Mode::Linearizable), of(Mode::Linearizable), bounded(500), of(Mode::Eventual)],
-            Self::Bank | Self::Transactions | Self::Leases | Self::Watch | Self::History => {
+            Self::Bank | Self::Transfers | Self::Transactions | Self::Leases | Self::Watch | Self::History => {
                 vec![of(Mode::Linearizable)]
             }
         }
@@ -202,6 +206,9 @@ pub struct Settings {
     /// The probability that a client ignores the reply to a write and repeats the write. The cluster must then
     /// recognize it.
     pub drop_replies: f64,
+    /// The probability that a write of one row is sent as a part of an atomic batch over several partitions. Needs feature
+    /// level 3.
+    pub across: f64,
     /// The seed of all random choices.
     pub seed: u64,
     /// The folder for the backups of the workload `history`. `None`: they stay in memory.
@@ -220,7 +227,7 @@ impl Settings {
                 Workload::Register | Workload::Levels => 12,
                 Workload::Counter => 4,
                 Workload::Rows => 400,
-                Workload::Bank | Workload::Transactions | Workload::Watch => 6,
+                Workload::Bank | Workload::Transfers | Workload::Transactions | Workload::Watch => 6,
                 Workload::Leases => 20,
                 Workload::History => 48,
             },
@@ -230,6 +237,7 @@ impl Settings {
             levels: workload.levels(),
             page_rows: 1..=50,
             drop_replies: if workload == Workload::Counter { 0.2 } else { 0.02 },
+            across: 0.0,
             seed,
             backups: None,
         }
@@ -260,6 +268,7 @@ impl Shared {
             Workload::Register | Workload::Levels | Workload::Counter => Self::Registers(Registers::new(settings)),
             Workload::Rows => Self::Rows(Rows::default()),
             Workload::Bank => Self::Bank(Bank::new(settings.keys)),
+            Workload::Transfers => Self::Bank(Bank::spread(settings.keys)),
             Workload::Transactions => Self::Transactions(Lists::new(settings.keys)),
             Workload::Leases => Self::Leases(Leases::default()),
             Workload::Watch => Self::Watched(Watched::new(settings)),
@@ -290,7 +299,7 @@ pub struct Running {
     recorder: Arc<Recorder>,
 }
 
-/// Writes the initial values of a workload, in [`Phase::Load`]. Only the bank has some: the balances of its accounts.
+/// Writes the initial values of a workload, in [`Phase::Load`]. Only the banks have some: the balances of their accounts.
 ///
 /// # Errors
 /// When a write did not succeed before `until`.
@@ -414,7 +423,7 @@ fn plan_final_reads(settings: &Settings, gateways: usize, recorder: &Recorder) -
         Workload::Rows => rows::split_range(FINAL_SCANS),
         Workload::Bank => vec![bank::range()],
         Workload::Register | Workload::Levels | Workload::Counter | Workload::History => Vec::new(),
-        Workload::Transactions | Workload::Leases | Workload::Watch => Vec::new(),
+        Workload::Transfers | Workload::Transactions | Workload::Leases | Workload::Watch => Vec::new(),
     };
     for (from, to) in ranges {
         let page_rows = FINAL_PAGE_ROWS;

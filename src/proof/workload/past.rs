@@ -97,6 +97,14 @@ impl Past {
     }
 }
 
+/// Lets a client read a snapshot of its keyspace.
+pub(super) async fn read_snapshot(client: &mut Client) {
+    let Settings { keyspace, deadline, .. } = client.settings().clone();
+    let through = Through { gateway: client.any_gateway(), keyspace, deadline, until_newer: AtomicI32::new(-1) };
+    let (page_rows, reverse) = (client.rng.random_range(2..10), client.rng.random_bool(0.5));
+    client.observe("snapshot", Box::pin(through.read_snapshot(Duration::from_millis(5), page_rows, reverse))).await;
+}
+
 fn state(at: u64, rows: &[v1::Row]) -> Json {
     let row = |row: &v1::Row| {
         json!([String::from_utf8_lossy(&row.key), String::from_utf8_lossy(&row.value), row.version.to_string()])

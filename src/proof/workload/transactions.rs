@@ -1,4 +1,4 @@
-//! Lists in one partition. A transaction reads some of them, and appends an element to others. Each element is written once,
+//! Lists in many partitions. A transaction reads some of them, and appends an element to others. Each element is written once,
 //! so a list shows the order of all transactions that have appended to it.
 
 use super::client::Client;
@@ -23,7 +23,7 @@ pub(super) struct Lists(Mutex<Vec<(u32, u32)>>);
 
 impl Lists {
     pub(super) fn new(count: u32) -> Self {
-        Self(Mutex::new(vec![(0, 0); count.max(2) as usize]))
+        Self(Mutex::new(vec![(0, 0); count.clamp(2, 256) as usize]))
     }
 
     pub(super) async fn step(&self, client: &mut Client) {
@@ -40,13 +40,14 @@ impl Lists {
         let slots: Vec<usize> = (0..lists.len()).collect();
         let count = rng.random_range(1..=LISTS_MAX.min(lists.len()));
         let chosen: Vec<usize> = slots.sample(rng, count).copied().collect();
+        let all = lists.len();
         let key = |slot: usize| {
             let (appends, generation) = &mut lists[slot];
             if *appends == APPENDS_MAX {
                 (*appends, *generation) = (0, *generation + 1);
             }
             *appends += 1;
-            format!("txn/{slot}.{generation}")
+            format!("{:02x}/txn.{generation}", slot * 256 / all)
         };
         chosen.into_iter().map(key).collect()
     }

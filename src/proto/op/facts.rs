@@ -126,8 +126,8 @@ impl Op {
 
     /// The first keys that the operation touches and for which `is_wanted` is true.
     ///
-    /// `is_routed`: the request names its partition. The replica then ignores prefixes and the keyspaces that the rows of a
-    /// transaction name, and so does this function. Empty items touch nothing: the replica refuses them.
+    /// `is_routed`: the request names its partition. The replica then ignores prefixes, and the keyspaces that the rows of a
+    /// transaction without writes name. So does this function. Empty items touch nothing: the replica refuses them.
     pub fn find_touch(&self, is_routed: bool, is_wanted: impl Fn(&Touch<'_>) -> bool) -> Option<Touch<'_>> {
         let (Facts { keyspace, rows, .. }, is_write) = (self.facts(), self.is_write());
         let wanted = |keyspace, keys, is_write| Some(Touch { keyspace, keys, is_write }).filter(&is_wanted);
@@ -151,7 +151,7 @@ impl Op {
                     .iter()
                     .filter_map(|write| Some((&write.keyspace, Keys::One(key_of_item(write.item.as_ref()?)?), true)));
                 checks.chain(ranges).chain(writes).find_map(|(named, keys, is_write)| {
-                    wanted(if is_routed { keyspace } else { keyspace_name(named) }, keys, is_write)
+                    wanted(if is_routed && !self.is_write() { keyspace } else { keyspace_name(named) }, keys, is_write)
                 })
             }
         }

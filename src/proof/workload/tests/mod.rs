@@ -106,7 +106,7 @@ async fn every_workload_has_many_successful_operations_of_its_kind() {
             Workload::Register | Workload::Levels => "cas",
             Workload::Counter => "incr",
             Workload::Rows => "scan",
-            Workload::Bank => "batch",
+            Workload::Bank | Workload::Transfers => "batch",
             Workload::Transactions => "txn",
             Workload::Leases => "lease",
             Workload::Watch => "watch",
@@ -237,5 +237,5 @@ async fn every_defect_is_found_by_every_workload_that_can_notice_it() {
 
 /// The model has no past. Planted bugs of the simulation test the workload `history` and its checkers.
 fn modelled() -> impl Iterator<Item = Workload> {
-    Workload::ALL.into_iter().filter(|workload| *workload != Workload::History)
+    Workload::ALL.into_iter().filter(|workload| *workload != Workload::History && *workload != Workload::Transfers)
 }

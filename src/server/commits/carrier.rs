@@ -1,0 +1,175 @@
+//! Brings a step to the leader of the partition that owns its position, and repeats it until that leader has answered.
+//!
+//! All steps are safe to repeat. Partitions may be split, merged or moved between two attempts.
+
+use super::{
+    messages::{StepRequest, unanswered},
+    participant::{self, Voted},
+    running::Running,
+};
+use futures_util::future::join_all;
+use meridian_base::{
+    error::{Error, Outcome, Reason},
+    key::{KeyspaceId, NodeId, PartitionId, Span, Version},
+};
+use meridian_kv::{self as kv, Phase, Step, TransactionId, Vote};
+use meridian_node::Node;
+use meridian_raft::LogPosition;
+use std::{sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep};
+
+/// How long one node has to answer.
+const ATTEMPT_MAX: Duration = Duration::from_secs(1);
+/// The pause after an attempt doubles from the first of these to the second.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(40));
+/// How long a node tries to bring an outcome to the anchor or to the participants. Then the keeper begins again.
+pub(super) const ENDING_MAX: Duration = Duration::from_secs(3);
+
+/// Sends steps on behalf of one node.
+pub(crate) struct Carrier {
+    pub(super) node: Arc<Node>,
+    pub(super) running: Arc<Running>,
+}
+
+/// The keyspace of a step.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Destination<'a> {
+    pub(super) keyspace: KeyspaceId,
+    /// As [`kv::Anchor::map_version`].
+    pub(super) map_version: u64,
+    /// Positions that must all lie in the partition.
+    pub(super) within: Option<&'a Span>,
+}
+
+impl Destination<'_> {
+    pub(super) const fn of(keyspace: KeyspaceId, map_version: u64) -> Self {
+        Self { keyspace, map_version, within: None }
+    }
+}
+
+impl Carrier {
+    /// Sends a step until it is answered. A keyspace that was dropped answers [`Vote::Over`].
+    ///
+    /// # Errors
+    /// The last error, when the deadline passes or waiting is of no use. The step may have been applied.
+    pub(super) async fn send(&self, to: Destination<'_>, step: Step, deadline: Instant) -> Result<Voted, Error> {
+        let (mut failed, mut pause) = (None, PAUSES.0);
+        for attempt in 0_usize.. {
+            let map = self.node.routing().map();
+            let error = match map.locate(to.keyspace, &step.position) {
+                None if map.version() >= to.map_version && !map.keyspaces().contains_key(&to.keyspace) => {
+                    return Ok(Voted::at_once(Vote::Over { horizon: 0 }, PartitionId(0), &self.node));
+                }
+                None => Error::new(Reason::LeaderUnknown, "the map of this node does not have the keyspace yet"),
+                Some(partition) if to.within.is_some_and(|span| !partition.span.contains_span(span)) => {
+                    return Err(Error::new(Reason::WrongPartition, format!("partition {} was split", partition.id)));
+                }
+                Some(partition) if self.node.liveness().quorum_lost(&partition.members) => {
+                    return Err(self.node.liveness().no_leader(partition.id, &partition.members, None));
+                }
+                Some(partition) => {
+                    let leader = self.node.routing().leader(partition.id).map(|leader| leader.node);
+                    let member = || partition.members[attempt / 2 % partition.members.len()].node;
+                    let node = leader.filter(|leader| failed != Some(*leader)).unwrap_or_else(member);
+                    failed = Some(node);
+                    match self.ask(node, partition.id, &step, deadline.min(Instant::now() + ATTEMPT_MAX)).await {
+                        Ok(voted) => return Ok(voted),
+                        Err(error) => error,
+                    }
+                }
+            };
+            if let Some(hint) = &error.hint {
+                self.node.routing().learn(hint);
+            }
+            if !is_passing(error.reason) || Instant::now() + pause >= deadline {
+                return Err(error);
+            }
+            sleep(pause).await;
+            pause = (pause * 2).min(PAUSES.1);
+        }
+        unreachable!("the deadline ends the attempts")
+    }
+
+    async fn ask(&self, node: NodeId, partition: PartitionId, step: &Step, deadline: Instant) -> Result<Voted, Error> {
+        if node == self.node.id() {
+            return self.execute(partition, step.clone(), deadline).await;
+        }
+        if !self.node.liveness().is_alive(node) {
+            return Err(unanswered(node, &"no contact"));
+        }
+        let request = StepRequest { partition: partition.0, step: step.encode(), ..Default::default() };
+        let reply = request.send(&self.node, node, deadline).await?;
+        let vote = Vote::decode(&reply.vote).map_err(|error| unanswered(node, &error))?;
+        Ok(Voted { vote, partition, node, at: LogPosition { term: reply.term, index: reply.index } })
+    }
+
+    /// Executes a step that this node or another one has sent to a replica here.
+    pub(super) async fn execute(&self, id: PartitionId, step: Step, deadline: Instant) -> Result<Voted, Error> {
+        let Some(partition) = self.node.partition(id) else {
+            let error =
+                Error::new(Reason::WrongPartition, format!("{} has no replica of partition {id}", self.node.id()));
+            return Err(error.hint(self.node.hint(id)).outcome(Outcome::NotApplied));
+        };
+        // A participant asks for the outcome. The question would abort a transaction that is about to be prepared.
+        if step.phase == (Phase::Cancel { part: 0 }) && partition.group().is_leader() && self.running.has(step.id) {
+            return Ok(Voted::at_once(Vote::Wanted, id, &self.node));
+        }
+        participant::propose(&self.node, &partition, step, deadline).await
+    }
+
+    /// Logs a verdict at the anchor, and returns its answer.
+    pub(super) async fn decide(
+        &self,
+        transaction: Transaction<'_>,
+        verdict: kv::Verdict,
+        deadline: Instant,
+    ) -> Result<Voted, Error> {
+        let Transaction { id, outline, map_version } = transaction;
+        let step = Step { id, position: outline.parts[0].head.clone(), phase: Phase::Decide(verdict) };
+        self.send(Destination::of(outline.parts[0].keyspace, map_version), step, deadline).await
+    }
+
+    /// Ends the records of these parts. Returns for each the answers of all partitions that have its rows now.
+    pub(super) async fn finish(
+        &self,
+        transaction: Transaction<'_>,
+        parts: impl Iterator<Item = usize>,
+        commit: Option<Version>,
+        deadline: Instant,
+    ) -> Result<Vec<Vec<Voted>>, Error> {
+        let finish = async |part: &kv::Part| {
+            let (to, mut answers) = (Destination::of(part.keyspace, transaction.map_version), Vec::new());
+            let mut next = Some(part.span.start.clone());
+            while let Some(position) = next.take().filter(|position| part.span.contains(position)) {
+                let voted = self
+                    .send(to, Step { id: transaction.id, position, phase: Phase::Finish { commit } }, deadline)
+                    .await?;
+                if let Vote::Finished { end } = &voted.vote {
+                    next.clone_from(end);
+                }
+                answers.push(voted);
+            }
+            Ok(answers)
+        };
+        let all: Vec<_> = parts.map(|part| finish(&transaction.outline.parts[part])).collect();
+        join_all(all).await.into_iter().collect()
+    }
+}
+
+/// A transaction whose outcome is being carried out.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Transaction<'a> {
+    pub(super) id: TransactionId,
+    pub(super) outline: &'a kv::Outline,
+    /// As [`kv::Anchor::map_version`].
+    pub(super) map_version: u64,
+}
+
+/// Whether another attempt, perhaps at another node, can succeed soon.
+const fn is_passing(reason: Reason) -> bool {
+    use Reason::{DeadlineExceeded, LeaderUnknown, NotLeader, OutcomeUnknown, Stopping, Unreachable, WrongPartition};
+    matches!(
+        reason,
+        NotLeader | LeaderUnknown | WrongPartition | Unreachable | Stopping | OutcomeUnknown | DeadlineExceeded
+    )
+}

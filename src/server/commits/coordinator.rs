@@ -1,0 +1,354 @@
+//! Takes a transaction from its first step to its last, on the leader of its anchor.
+//!
+//! An attempt that meets a lock is aborted, and another one follows after a random pause. So nobody waits while holding a
+//! lock, and there is no deadlock.
+//!
+//! Invariants:
+//! * the coordinator is a task of its own. It goes on if its client leaves;
+//! * an error says "not applied" only if no attempt of this coordinator can be committed any more.
+
+use super::{
+    carrier::{Carrier, Destination, ENDING_MAX, Transaction},
+    participant::{self, Voted},
+    running::{Listed, RETRY_MS},
+};
+use crate::convert;
+use futures_util::future::{join, join_all};
+use meridian_base::{
+    error::{Error, ErrorKind, Outcome, Reason},
+    key::{NodeId, PartitionId, Version},
+};
+use meridian_client::router::PARTICIPANT_FACT;
+use meridian_env as env;
+use meridian_kv::{self as kv, Conclusion, Plan, Vote};
+use meridian_node::{Partition, lock_deadline};
+use meridian_raft::LogPosition;
+use meridian_telemetry as telemetry;
+use std::{sync::Arc, time::Duration};
+use tokio::{
+    sync::oneshot,
+    time::{Instant, sleep},
+};
+
+/// Longest wait for the votes. Rows stay locked meanwhile. It is enough for a participant to elect a leader.
+const VOTES_MAX: Duration = Duration::from_secs(3);
+/// The longest pause after an attempt doubles from 1 ms this often.
+const PAUSE_DOUBLINGS: u32 = 6;
+
+/// A batch or a transaction, as its client has sent it.
+pub(crate) struct Request {
+    pub(crate) write: kv::Write,
+    pub(crate) homes: kv::Homes,
+    /// Most bytes of previous rows in the answer.
+    pub(crate) answer_bytes_max: u64,
+    pub(crate) deadline: Instant,
+}
+
+/// A log entry of a participant. A replica that has applied it knows the transaction.
+pub(crate) type Entry = (PartitionId, NodeId, LogPosition);
+
+/// What the client of a transaction is told.
+pub(crate) struct Concluded {
+    pub(crate) answer: kv::Answer,
+    /// Whether it is the answer to an earlier attempt.
+    pub(crate) replayed: bool,
+    /// For each part that has answered: the positions of its items in the request, and its log entries. The anchor is the
+    /// first.
+    pub(crate) parts: Vec<(Vec<u32>, Vec<Entry>)>,
+    /// The version of the map by which the participants were found.
+    pub(crate) map_version: u64,
+}
+
+/// Coordinates one request.
+pub(crate) struct Coordinator {
+    carrier: Arc<Carrier>,
+    anchor: Arc<Partition>,
+    request: Request,
+    client: Option<oneshot::Sender<Result<Concluded, Error>>>,
+}
+
+/// One attempt, after the votes.
+struct Attempt {
+    plan: Plan,
+    listed: Listed,
+    map_version: u64,
+    /// One for each part that was asked. These are the first parts.
+    answers: Vec<Result<Voted, Error>>,
+}
+
+impl Attempt {
+    fn transaction(&self) -> Transaction<'_> {
+        Transaction { id: self.listed.id(), outline: &self.plan.outline, map_version: self.map_version }
+    }
+
+    /// The parts that may have a record.
+    fn maybe_prepared(&self) -> Vec<usize> {
+        let may_be = |answer: &Result<Voted, Error>| {
+            answer.as_ref().ok().is_none_or(|voted| matches!(voted.vote, Vote::Prepared { .. }))
+        };
+        (0..self.answers.len()).filter(|part| may_be(&self.answers[*part])).collect()
+    }
+}
+
+impl Coordinator {
+    /// Commits a transaction whose first written key lies in `anchor`. Returns as soon as the client can be told.
+    ///
+    /// # Errors
+    /// As for any write, with its outcome.
+    pub(crate) async fn commit(
+        carrier: Arc<Carrier>,
+        anchor: Arc<Partition>,
+        request: Request,
+    ) -> Result<Concluded, Error> {
+        let (client, told) = oneshot::channel();
+        env::spawn(Self { carrier, anchor, request, client: Some(client) }.run());
+        told.await.map_err(|_| Error::new(Reason::Stopping, "the coordinator has stopped").outcome(Outcome::Unknown))?
+    }
+
+    async fn run(mut self) {
+        let until = lock_deadline(self.request.deadline, true);
+        for attempts in 0_u32.. {
+            let Err(error) = self.attempt(until).await else { return };
+            let longest_us = 1_000 << attempts.min(PAUSE_DOUBLINGS);
+            let pause = Duration::from_micros(env::fast_random_u64() % longest_us);
+            let may_succeed = error.reason == Reason::LeaderUnknown && error.outcome == Some(Outcome::NotApplied);
+            if !may_succeed || Instant::now() + pause >= until {
+                return self.tell(Err(error));
+            }
+            sleep(pause).await;
+        }
+    }
+
+    fn tell(&mut self, told: Result<Concluded, Error>) {
+        let _left = self.client.take().map(|client| client.send(told));
+    }
+
+    /// Makes one attempt. Unless it returns an error, the client has been told.
+    async fn attempt(&mut self, until: Instant) -> Result<(), Error> {
+        let attempt = self.prepare(until).await.map_err(|error| error.outcome(Outcome::NotApplied))?;
+        let mut votes = vec![None; attempt.plan.outline.parts.len()];
+        for (vote, answer) in votes.iter_mut().zip(&attempt.answers) {
+            *vote = answer.as_ref().ok().map(|voted| voted.vote.clone());
+        }
+        let refused = attempt.answers.first().and_then(|answer| answer.as_ref().err());
+        // A forgotten session says nothing of earlier attempts, but this one was refused.
+        if let Some(error) =
+            refused.filter(|error| error.outcome == Some(Outcome::NotApplied) || error.reason == Reason::SessionExpired)
+        {
+            self.release(&attempt).await;
+            return Err(error.clone());
+        }
+        let previous_bytes = previous_bytes(&votes);
+        match attempt.plan.conclude(&votes) {
+            Conclusion::Replay(answer) => self.replay(&attempt, answer).await,
+            _ if previous_bytes > self.request.answer_bytes_max => {
+                self.abort(&attempt, true).await?;
+                Err(convert::previous_too_large(previous_bytes, self.request.answer_bytes_max))
+            }
+            Conclusion::Commit(verdict, answer) => {
+                let entries = attempt.answers.iter().flatten().map(|voted| vec![entry_of(voted)]).collect();
+                self.tell(Ok(concluded(&attempt, answer, false, entries)));
+                count("committed");
+                self.complete(attempt, verdict).await;
+                Ok(())
+            }
+            Conclusion::Decline(verdict, answer) => self.decline(&attempt, verdict, answer).await,
+            Conclusion::Abort { needs_verdict } => {
+                self.abort(&attempt, needs_verdict).await?;
+                Err(self.why_aborted(&attempt).outcome(Outcome::NotApplied))
+            }
+        }
+    }
+
+    /// Divides the transaction by the current map, and asks the participants for their votes.
+    async fn prepare(&self, until: Instant) -> Result<Attempt, Error> {
+        let (node, group) = (&self.carrier.node, self.anchor.group());
+        let map = node.routing().map();
+        let locate = |keyspace, span: &_| {
+            let span: &meridian_base::key::Span = span;
+            map.locate(keyspace, &span.start).filter(|found| found.span.contains_span(span)).map(|found| found.id)
+        };
+        let plan = Plan::new(&self.request.write, &self.request.homes, map.version(), locate);
+        let plan =
+            plan.ok_or_else(|| Error::new(Reason::KeyspaceUnknown, "a keyspace of the transaction was dropped"))?;
+        let (listed, lowest) = self.carrier.running.begin(plan.outline.parts.len(), node.stamp())?;
+        let first = plan.prepare(listed.id(), 0, lowest);
+        let lock = || group.read(|machine, _| machine.store().lock_against_step(&first));
+        if let Some(met) = lock().filter(|_| group.is_leader())
+            && !self.anchor.lock_waits().waiter("transaction", until).wait(|| lock().is_none()).await
+        {
+            return Err(met.into());
+        }
+        // If the anchor will probably refuse, it is asked first. So a transaction that has lost a race locks nothing.
+        let is_doomed = !group.is_leader() || group.read(|machine, _| machine.store().is_outdated(&first));
+        let now = Instant::now();
+        let deadline = now + VOTES_MAX.min(self.request.deadline.saturating_duration_since(now) * 2 / 3);
+        let anchor = participant::propose(node, &self.anchor, first, deadline);
+        let others = async {
+            let ask = |(number, part): (usize, &kv::Part)| {
+                let (step, span) = (plan.prepare(listed.id(), number, lowest), part.span.clone());
+                let to = Destination::of(part.keyspace, map.version());
+                async move { self.carrier.send(Destination { within: Some(&span), ..to }, step, deadline).await }
+            };
+            let all: Vec<_> = plan.outline.parts.iter().enumerate().skip(1).map(ask).collect();
+            join_all(all).await
+        };
+        let answers = if plan.is_torn() {
+            drop((anchor, others));
+            Vec::new()
+        } else if is_doomed {
+            let first = anchor.await;
+            let is_prepared = matches!(first, Ok(Voted { vote: Vote::Prepared { .. }, .. }));
+            let others = if is_prepared {
+                others.await
+            } else {
+                drop(others);
+                Vec::new()
+            };
+            [first].into_iter().chain(others).collect()
+        } else {
+            let (first, others) = join(anchor, others).await;
+            [first].into_iter().chain(others).collect()
+        };
+        Ok(Attempt { plan, listed, map_version: map.version(), answers })
+    }
+
+    /// Logs the commit, and brings it to the participants. If that fails, the keeper goes on.
+    async fn complete(&self, attempt: Attempt, verdict: kv::Verdict) {
+        let (transaction, deadline) = (attempt.transaction(), Instant::now() + ENDING_MAX);
+        let Ok(Voted { vote: Vote::Committed(version), .. }) =
+            self.carrier.decide(transaction, verdict, deadline).await
+        else {
+            return;
+        };
+        let parts = self.first_unfinished(transaction, Some(version))..transaction.outline.parts.len();
+        if self.carrier.finish(transaction, parts, Some(version), Instant::now() + ENDING_MAX).await.is_ok() {
+            attempt.listed.confirmed();
+        }
+    }
+
+    /// 1 if the verdict has ended all of part 0, which is so unless the anchor was split meanwhile. Otherwise 0.
+    fn first_unfinished(&self, transaction: Transaction<'_>, commit: Option<Version>) -> usize {
+        let has_ended = |store: &kv::Store| store.has_ended(transaction.id, &transaction.outline.parts[0].span, commit);
+        usize::from(self.anchor.group().read(|machine, _| has_ended(machine.store())))
+    }
+
+    /// Ends the records of an attempt that is aborted. If that fails, their partitions ask for the outcome.
+    async fn release(&self, attempt: &Attempt) {
+        let first = self.first_unfinished(attempt.transaction(), None);
+        let parts = attempt.maybe_prepared().into_iter().filter(|part| *part >= first);
+        let deadline = lock_deadline(self.request.deadline, false);
+        let _failed = self.carrier.finish(attempt.transaction(), parts, None, deadline).await;
+    }
+
+    /// Aborts an attempt.
+    ///
+    /// # Errors
+    /// `OUTCOME_UNKNOWN` if the anchor has not logged that, or if a successor has decided first.
+    async fn abort(&self, attempt: &Attempt, needs_verdict: bool) -> Result<(), Error> {
+        if needs_verdict {
+            let decided =
+                self.carrier.decide(attempt.transaction(), kv::Verdict::default(), self.request.deadline).await;
+            if decided.map_err(undecided)?.vote != Vote::Aborted {
+                return Err(undecided(Error::new(Reason::LeaderUnknown, "another leader has ended it")));
+            }
+        }
+        count("aborted");
+        self.release(attempt).await;
+        Ok(())
+    }
+
+    /// Lets the anchor remember that a check or a condition does not hold, and then tells the client.
+    async fn decline(&mut self, attempt: &Attempt, verdict: kv::Verdict, answer: kv::Answer) -> Result<(), Error> {
+        let voted =
+            self.carrier.decide(attempt.transaction(), verdict, self.request.deadline).await.map_err(|error| {
+                let is_refused =
+                    matches!(error.reason, Reason::SessionExpired | Reason::SessionAhead | Reason::SequenceReused);
+                if is_refused { error } else { undecided(error) }
+            })?;
+        let entries = vec![vec![entry_of(&voted)]];
+        let told = match voted.vote {
+            Vote::Answered(earlier) => return self.replay(attempt, earlier).await,
+            Vote::Locked(lock) => Err(Error::from(lock).outcome(Outcome::NotApplied)),
+            _ => {
+                count("declined");
+                self.tell(Ok(concluded(attempt, answer, false, entries)));
+                Ok(())
+            }
+        };
+        self.release(attempt).await;
+        told
+    }
+
+    /// Tells the client the answer to an earlier attempt. Its session needs a log entry of each participant that comes after
+    /// that attempt, and ending this attempt gives one.
+    async fn replay(&mut self, attempt: &Attempt, answer: kv::Answer) -> Result<(), Error> {
+        let (transaction, deadline) = (attempt.transaction(), self.request.deadline);
+        let finished = self.carrier.finish(transaction, 0..transaction.outline.parts.len(), None, deadline).await;
+        let entries =
+            finished.map_err(undecided)?.iter().map(|of_part| of_part.iter().map(entry_of).collect()).collect();
+        self.tell(Ok(concluded(attempt, answer, true, entries)));
+        Ok(())
+    }
+
+    /// Why the votes of an attempt did not suffice. Errors that another attempt will meet again come first.
+    fn why_aborted(&self, attempt: &Attempt) -> Error {
+        let again = |why: &dyn std::fmt::Display| {
+            Error::new(Reason::LeaderUnknown, format!("a partition of the transaction did not prepare it: {why}"))
+        };
+        let error_of = |answer: &Result<Voted, Error>| match answer.as_ref().map(|voted| &voted.vote) {
+            Ok(Vote::Locked(lock)) => Some(Error::from(lock.clone())),
+            Ok(Vote::Wanted) => {
+                Some(Error::of_kind(ErrorKind::RowLocked, "other requests wait for rows of the transaction"))
+            }
+            Ok(Vote::Full) => {
+                let message = "a partition has as many open transactions as it can hold; slow down";
+                Some(Error::new(Reason::Overloaded, message).retry_after(RETRY_MS))
+            }
+            Ok(Vote::Over { horizon }) => {
+                if *horizon >= attempt.listed.id().opened {
+                    self.carrier.running.abandon_session(attempt.listed.id());
+                }
+                Some(again(&"it has forgotten the coordinator's session, or was too late"))
+            }
+            Ok(_) => None,
+            Err(error) => Some(match error.reason {
+                Reason::NoQuorum | Reason::Overloaded | Reason::MemoryFull | Reason::BatchTooLarge => {
+                    Error { hint: None, ..error.clone() }
+                }
+                _ => again(&error.message),
+            }),
+        };
+        let errors: Vec<Error> = attempt.answers.iter().filter_map(error_of).collect();
+        let lasting = errors.iter().find(|error| error.reason != Reason::LeaderUnknown).or_else(|| errors.first());
+        lasting.cloned().unwrap_or_else(|| again(&"it gave no vote")).with(PARTICIPANT_FACT, true)
+    }
+}
+
+fn entry_of(voted: &Voted) -> Entry {
+    (voted.partition, voted.node, voted.at)
+}
+
+fn concluded(attempt: &Attempt, answer: kv::Answer, replayed: bool, entries: Vec<Vec<Entry>>) -> Concluded {
+    let parts = attempt.plan.outline.parts.iter().map(|part| part.items.clone()).zip(entries).collect();
+    Concluded { answer, replayed, parts, map_version: attempt.map_version }
+}
+
+/// Bytes of the previous rows in the votes.
+fn previous_bytes(votes: &[Option<Vote>]) -> u64 {
+    let previews = votes.iter().flatten().flat_map(|vote| match vote {
+        Vote::Prepared { previews, .. } | Vote::Unmet { previews, .. } => previews.as_slice(),
+        _ => &[],
+    });
+    previews.map(kv::Preview::previous_bytes).sum()
+}
+
+/// The error for a transaction whose outcome the coordinator has not learned. The router sends it again.
+fn undecided(why: Error) -> Error {
+    let message = format!("the coordinator of the transaction does not know its outcome: {}", why.message);
+    Error::new(Reason::OutcomeUnknown, message).outcome(Outcome::Unknown)
+}
+
+fn count(outcome: &'static str) {
+    metrics::counter!(telemetry::TRANSACTIONS_TOTAL, "outcome" => outcome).increment(1);
+}

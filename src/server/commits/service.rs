@@ -1,0 +1,47 @@
+//! Answers the steps and questions that other nodes send.
+
+use super::{
+    carrier::Carrier,
+    findings,
+    messages::{StepReply, StepRequest},
+};
+use bytes::Bytes;
+use meridian_base::{
+    error::Error,
+    key::{NodeId, PartitionId},
+};
+use meridian_env as env;
+use meridian_kv::Step;
+use meridian_transport::endpoint::{Reply, Service};
+use prost::Message as _;
+use std::{sync::Weak, time::Duration};
+use tokio::time::Instant;
+
+/// The endpoint of the node holds this, so it must not keep the node alive.
+pub(super) struct Steps(pub(super) Weak<Carrier>);
+
+impl Service for Steps {
+    fn handle(&self, from: NodeId, body: Bytes, reply: Reply) {
+        let Some(carrier) = self.0.upgrade() else { return };
+        let Ok(request) = StepRequest::decode(body) else {
+            return tracing::error!(%from, "an unreadable step came; dropped");
+        };
+        env::spawn(async move {
+            let answer = answer(&carrier, request).await;
+            let answer =
+                answer.unwrap_or_else(|error| StepReply { error: Some((&error).into()), ..Default::default() });
+            reply.send(answer.encode_to_vec().into());
+        });
+    }
+}
+
+async fn answer(carrier: &Carrier, request: StepRequest) -> Result<StepReply, Error> {
+    let partition = PartitionId(request.partition);
+    if request.step.is_empty() {
+        let findings = findings::of_replica(&carrier.node, partition, request.shows_keys);
+        return Ok(StepReply { findings, ..Default::default() });
+    }
+    let deadline = Instant::now() + Duration::from_millis(request.patience_ms.into());
+    let voted = carrier.execute(partition, Step::decode(&request.step)?, deadline).await?;
+    Ok(StepReply { vote: voted.vote.encode().into(), term: voted.at.term, index: voted.at.index, ..Default::default() })
+}
