@@ -196,25 +196,30 @@ impl Unary {
         Ok(!found.kvs.is_empty())
     }
 
-    async fn end(&mut self, compare: Vec<Compare>, key: Bytes, value: Bytes) -> anyhow::Result<bool> {
-        let request = TxnRequest { compare, success: vec![RequestOp { put: Some(PutRequest { key, value }) }] };
+    async fn end(&mut self, compare: Vec<Compare>, keys: &[Bytes], value: &Bytes) -> anyhow::Result<bool> {
+        let put = |key: &Bytes| RequestOp { put: Some(PutRequest { key: key.clone(), value: value.clone() }) };
+        let request = TxnRequest { compare, success: keys.iter().map(put).collect() };
         let done: TxnResponse = self.node(Level::Linearizable).call("/etcdserverpb.KV/Txn", &request).await?;
         Ok(done.succeeded)
     }
 
     pub(crate) async fn transact(&mut self, keys: [Bytes; 2], value: Bytes) -> anyhow::Result<()> {
         let exists = |key: &Bytes| Compare { result: 1, target: 2, key: key.clone(), mod_revision: Some(0) };
-        ensure!(self.end(keys.iter().map(exists).collect(), keys[0].clone(), value).await?, "a row is missing");
+        ensure!(self.end(keys.iter().map(exists).collect(), &keys[..1], &value).await?, "a row is missing");
         Ok(())
     }
 
-    pub(crate) async fn update(&mut self, key: Bytes, value: Bytes) -> anyhow::Result<()> {
+    pub(crate) async fn update(&mut self, keys: &[Bytes], value: Bytes) -> anyhow::Result<()> {
         loop {
-            let request = RangeRequest { key: key.clone(), ..Default::default() };
-            let found: RangeResponse = self.node(Level::Linearizable).call("/etcdserverpb.KV/Range", &request).await?;
-            let revision = found.kvs.first().context("a row is missing")?.mod_revision;
-            let same = Compare { result: 0, target: 2, key: key.clone(), mod_revision: Some(revision) };
-            if self.end(vec![same], key.clone(), value.clone()).await? {
+            let mut same = Vec::new();
+            for key in keys {
+                let request = RangeRequest { key: key.clone(), ..Default::default() };
+                let found: RangeResponse =
+                    self.node(Level::Linearizable).call("/etcdserverpb.KV/Range", &request).await?;
+                let revision = found.kvs.first().context("a row is missing")?.mod_revision;
+                same.push(Compare { result: 0, target: 2, key: key.clone(), mod_revision: Some(revision) });
+            }
+            if self.end(same, keys, &value).await? {
                 return Ok(());
             }
         }

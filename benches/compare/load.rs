@@ -90,6 +90,9 @@ impl Data {
                 Box::pin(caller.update(key_of(number), self.value(rng))).await?;
                 Ok(1)
             }
+            Operation::Transfer(numbers) => {
+                Box::pin(caller.transfer(numbers.map(key_of), self.value(rng))).await.map(|()| 1)
+            }
             Operation::Insert => {
                 let number = self.rows + self.inserted.fetch_add(1, Ordering::Relaxed);
                 caller.put(key_of(number), self.value(rng)).await.map(|()| 1)

@@ -194,6 +194,18 @@ pub(crate) async fn update(rows: &Rows, key: Bytes, value: Bytes) -> anyhow::Res
     Ok(rows.client.transaction(run).await?)
 }
 
+pub(crate) async fn transfer(rows: &Rows, keys: [Bytes; 2], value: Bytes) -> anyhow::Result<()> {
+    let run = async |t: Transaction| {
+        for key in &keys {
+            t.get(&rows.keyspace, key).await?;
+            t.put(&rows.keyspace, key, &value);
+        }
+        Ok(())
+    };
+    // On hot rows, some clients lose many races in a row.
+    Ok(rows.client.transaction_within(std::time::Duration::from_secs(60), run).await?)
+}
+
 pub(crate) async fn put_many(keyspace: &Keyspace, rows: Vec<(Bytes, Bytes)>) -> anyhow::Result<()> {
     let batch = rows.into_iter().fold(keyspace.batch(), |batch, (key, value)| batch.put(key, value));
     for item in batch.await?.items {

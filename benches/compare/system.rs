@@ -288,8 +288,19 @@ impl Caller {
         match self {
             Self::Meridian(rows, _) => meridian::update(rows, key, value).await,
             Self::MeridianUnary(unary) => unary.update(key, value).await,
-            Self::Etcd(unary) => unary.update(key, value).await,
+            Self::Etcd(unary) => unary.update(&[key], value).await,
             Self::Redis(_) | Self::Nats(_) => anyhow::bail!("it has no such transactions"),
+        }
+    }
+
+    /// Reads two rows and writes both, until nobody else has changed one meanwhile.
+    pub(crate) async fn transfer(&mut self, keys: [Bytes; 2], value: Bytes) -> anyhow::Result<()> {
+        match self {
+            Self::Meridian(rows, _) => meridian::transfer(rows, keys, value).await,
+            Self::Etcd(unary) => unary.update(&keys, value).await,
+            Self::MeridianUnary(_) | Self::Redis(_) | Self::Nats(_) => {
+                anyhow::bail!("it is not measured with transfers")
+            }
         }
     }
 

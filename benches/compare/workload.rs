@@ -62,6 +62,10 @@ pub(crate) enum Mix {
     /// Transactions that read one of [`HOT_ROWS`] rows and write it, again and again until nobody else has changed it
     /// meanwhile.
     Update,
+    /// As [`Mix::Transact`], with one row in each half of the keys.
+    TransactApart,
+    /// Transactions that read one row in each half of the keys, and write both. `true`: of [`HOT_ROWS`] rows.
+    Transfer(bool),
 }
 
 /// One operation. Keys are given by number.
@@ -77,6 +81,7 @@ pub(crate) enum Operation {
     ReadModifyWrite(u64),
     Transact([u64; 2]),
     Update(u64),
+    Transfer([u64; 2]),
     Insert,
 }
 
@@ -100,6 +105,8 @@ pub(crate) const ALL: &[Workload] = &[
     of("ycsb-f", "YCSB F (50 % reads, 50 % read-modify-writes)", Mix::ReadModifyWrite, Clients::Many),
     of("transact", "transaction: compare two rows, put one", Mix::Transact, Clients::Many),
     of("update", "transactions of 100 clients on 10 rows", Mix::Update, Clients::Hundred),
+    of("transfer", "transaction: read two distant rows, write both", Mix::Transfer(false), Clients::Many),
+    of("transfer-hot", "the same, 100 clients on 10 rows", Mix::Transfer(true), Clients::Hundred),
     of("scan-10", "scan of 10 rows", Mix::Scan(ScanKind::Rows, 10), Clients::Many),
     of("scan-1000", "scan of 1,000 rows, 16 clients", Mix::Scan(ScanKind::Rows, 1_000), Clients::Few),
     of("scan-100000", "scan of 100,000 rows, one client", Mix::LongScan(100_000), Clients::One),
@@ -109,6 +116,7 @@ pub(crate) const ALL: &[Workload] = &[
     of("one-put", "put, one client", Mix::Put, Clients::One),
     of("one-get", "get, linearizable, one client", Mix::Get(Level::Linearizable), Clients::One),
     of("one-transact", "transaction, one client", Mix::Transact, Clients::One),
+    of("one-apart", "transaction on two distant rows, one client", Mix::TransactApart, Clients::One),
     of("one-eventual", "get, eventual, one client", Mix::Get(Level::Eventual), Clients::One),
     of("paced-put", "put, at a fixed rate", Mix::Put, Clients::Paced),
     of("paced-get", "get, linearizable, at a fixed rate", Mix::Get(Level::Linearizable), Clients::Paced),
@@ -136,7 +144,8 @@ impl Workload {
         match self.mix {
             Mix::Get(level) => way.can_read(level),
             Mix::Scan(..) | Mix::LongScan(_) | Mix::ShortScans => way.can_scan(),
-            Mix::Transact | Mix::Update => way.can_transact(),
+            Mix::Transact | Mix::TransactApart | Mix::Update => way.can_transact(),
+            Mix::Transfer(_) => matches!(way, Way::Meridian | Way::Etcd),
             _ => true,
         }
     }
@@ -152,7 +161,14 @@ impl Mix {
     pub(crate) fn next(self, rng: &mut StdRng, zipf: &Zipf, rows: u64) -> Operation {
         let dice = rng.random_range(0..100);
         let skewed = |rng: &mut StdRng| scramble(zipf.rank(rng.random())) % rows;
+        // With `--partitions 2`, they lie in different partitions.
+        let apart = |rng: &mut StdRng, of_half: u64| {
+            let [left, right] = [0, rows / 2].map(|first| first + rng.random_range(0..of_half));
+            if dice < 50 { [left, right] } else { [right, left] }
+        };
         match self {
+            Self::TransactApart => Operation::Transact(apart(rng, rows / 2)),
+            Self::Transfer(is_hot) => Operation::Transfer(apart(rng, if is_hot { HOT_ROWS / 2 } else { rows / 2 })),
             Self::Put => Operation::Put(rng.random_range(0..rows)),
             Self::Get(level) => Operation::Get(rng.random_range(0..rows), level),
             Self::Scan(form, count) => {
