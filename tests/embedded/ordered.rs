@@ -195,3 +195,35 @@ async fn followed_changes_restore_each_version_and_forgotten_ones_are_a_gap() {
     let [Report::Backup(backup), Report::Gap { from, to, .. }] = &reports[..] else { panic!("{reports:?}") };
     assert_eq!((*from, *to), (timeline.newest().unwrap(), backup.moment()));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn transactions_over_several_partitions_are_whole_in_watches_and_mirrors() {
+    const ROUNDS: usize = 40;
+    let _turn = shared().await;
+    let cluster = Cluster::start(3, 3).await;
+    cluster.create_split("three", &["m", "t"], 3).await;
+    let client = cluster.client().await;
+    let rows = client.keyspace("three");
+    let (mut events, mut mirror) = (rows.watch(..).ordered().events(), client.mirror(rows.watch(..)).await.unwrap());
+    events.started().await.unwrap();
+    let write = async |keys: [&'static str; 2]| {
+        for round in (0..ROUNDS).map(|round| round.to_string()) {
+            rows.batch().atomic().put(keys[0], &round).put(keys[1], &round).deadline(PATIENCE).await.unwrap();
+        }
+    };
+    let look = async {
+        let mut values = [None, None, None, None];
+        while values.iter().any(|value| *value != Some((ROUNDS - 1).to_string())) {
+            timeout(PATIENCE, mirror.changed()).await.expect("a change in time");
+            values = mirror.read(|rows| ["a", "n", "o", "z"].map(|key| Some(text(&rows.get(key.as_bytes())?.value))));
+            assert!(values[0] == values[1] && values[2] == values[3], "{values:?}");
+        }
+    };
+    tokio::join!(write(["a", "n"]), write(["o", "z"]), look);
+    let mut count = 0;
+    while count < 4 * ROUNDS {
+        let keys: String = group(&mut events).await.iter().map(|event| text(&event.key)).collect();
+        assert!(["an", "oz", "anoz"].contains(&&*keys), "{keys}");
+        count += keys.len();
+    }
+}
