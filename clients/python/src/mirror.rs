@@ -9,11 +9,12 @@ use crate::{
     process::OfProcess,
     watch::{self, WatchOptions},
 };
+use futures_util::future::{Either, select};
 use meridian::client;
 use parking_lot::Mutex;
 use pyo3::{IntoPyObjectExt as _, exceptions::PyRuntimeError, prelude::*};
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
-use tokio::time::timeout;
+use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
+use tokio::{sync::Semaphore, time::timeout};
 
 /// A mirror of the Rust library.
 #[pyclass(frozen)]
@@ -28,6 +29,8 @@ struct Open {
     reading: client::Mirror,
     /// Remembers which changes `changed` has reported.
     waiting: tokio::sync::Mutex<client::Mirror>,
+    /// Has no permits. Closing it wakes those who wait.
+    closed: Semaphore,
 }
 
 impl Output for Mirror {
@@ -53,7 +56,7 @@ impl Mirror {
         let handle = rows.core.get().handle()?;
         handle.clone().run_until_cancelled(py, move |client| async move {
             let reading = client.mirror(watch(&keyspace(&client)?)).await?;
-            let open = Open { waiting: reading.clone().into(), reading };
+            let open = Open { waiting: reading.clone().into(), reading, closed: Semaphore::new(0) };
             Ok(Self { handle, kind, open: OfProcess::new(Mutex::new(Some(Arc::new(open)))) })
         })
     }
@@ -80,11 +83,12 @@ impl Mirror {
         Ok(self.opened()?.reading.error().map(|error| errors::to_python(py, &error)))
     }
 
-    /// Returns false if the time has passed without a change.
+    /// Returns false if the time has passed without a change, or the mirror was closed meanwhile.
     fn changed(&self, py: Python<'_>, within: Option<Seconds>) -> PyResult<Py<PyAny>> {
         let (open, within) = (self.opened()?, within.map_or(Duration::MAX, |within| within.0));
         self.handle.run_until_cancelled(py, move |_client| async move {
-            Ok(timeout(within, async { open.waiting.lock().await.changed().await }).await.is_ok())
+            let changed = pin!(timeout(within, async { open.waiting.lock().await.changed().await }));
+            Ok(matches!(select(changed, pin!(open.closed.acquire())).await, Either::Left((Ok(_), _))))
         })
     }
 
@@ -94,6 +98,8 @@ impl Mirror {
     }
 
     fn close(&self) {
-        drop(self.open.get().and_then(|open| open.lock().take()));
+        if let Some(open) = self.open.get().and_then(|open| open.lock().take()) {
+            open.closed.close();
+        }
     }
 }

@@ -143,6 +143,14 @@ def test_a_mirror_follows_its_rows_until_it_is_closed(meridian_client: Client, n
         mirror.get(2)
 
 
+async def test_closing_a_mirror_ends_a_wait(async_client: AsyncClient, async_rows: AsyncKeyspace[bytes]) -> None:
+    mirror = await async_client.mirror(async_rows.watch())
+    changed = asyncio.ensure_future(mirror.changed())
+    await asyncio.sleep(0)
+    mirror.close()
+    assert not await asyncio.wait_for(changed, 30)
+
+
 async def test_a_mirror_wakes_an_event_loop(async_client: AsyncClient, async_rows: AsyncKeyspace[bytes]) -> None:
     mirror = await async_client.mirror(async_rows.watch())
     changed = asyncio.ensure_future(mirror.changed())

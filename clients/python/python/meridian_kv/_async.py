@@ -670,7 +670,10 @@ class AsyncMirror(Generic[K]):
         return self._mirror.error
 
     async def changed(self, timeout: Seconds | None = None) -> bool:
-        """Waits until rows have changed or were read again, since the last call. False if the time has passed first."""
+        """Waits until rows have changed or were read again, since the last call.
+
+        Returns False if the time has passed first, or if the mirror was closed meanwhile.
+        """
         with waiting_for_changes():
             return await self._mirror.changed(timeout)
 
