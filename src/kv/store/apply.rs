@@ -27,8 +27,8 @@ use bytes::Bytes;
 use meridian_base::key::{Span, Tokens, VERSION_COUNTER_BITS, Version};
 use meridian_base::plant::{Bug, planted};
 
-/// No entry closes a later time, so that versions are left for writes. Part of the format.
-const CLOSE_MAX: Version = Version::MAX - (1 << 48);
+/// No entry raises the time of a partition further, so that versions are left for writes. Part of the format.
+pub(super) const CLOSE_MAX: Version = Version::MAX - (1 << 48);
 
 /// What an item will do to its row. Decided before anything changes.
 pub(super) enum Edit<'a> {

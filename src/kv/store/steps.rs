@@ -9,7 +9,7 @@
 
 use super::{
     Store,
-    apply::{Decision, Edit},
+    apply::{CLOSE_MAX, Decision, Edit},
 };
 use crate::{
     codec::copy_span,
@@ -72,7 +72,8 @@ impl Store {
     fn use_sequence(&mut self, part: &WriteId) -> bool {
         let State { sessions, last_version, .. } = &mut self.state;
         // The session table would refuse the session now and accept it later. A commit would raise the time even further.
-        *last_version = (*last_version).max(part.opened.saturating_sub(version_at(SESSION_AHEAD_MAX_MS)));
+        *last_version =
+            (*last_version).max(part.opened.saturating_sub(version_at(SESSION_AHEAD_MAX_MS)).min(CLOSE_MAX));
         let is_new = sessions.recall(part, 0, *last_version).is_none() && sessions.admit(part, *last_version).is_ok();
         if is_new {
             sessions.record(part, 0, Ok(Effect::Done), *last_version);
@@ -195,6 +196,7 @@ impl Store {
     /// Ends the records of a transaction. If it is committed, their new values become rows.
     fn finish(&mut self, id: TransactionId, commit: Option<Version>) {
         let State { records, table, last_version, .. } = &mut self.state;
+        let commit = commit.map(|version| version.min(CLOSE_MAX));
         for record in records.remove(id) {
             *last_version = (*last_version).max(commit.unwrap_or(0));
             let released = self.released.get_or_insert_default();

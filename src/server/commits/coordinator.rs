@@ -13,10 +13,10 @@ use super::{
     running::{Listed, RETRY_MS},
 };
 use crate::convert;
-use futures_util::future::{join, join_all};
+use futures_util::future::{FutureExt as _, join, join_all};
 use meridian_base::{
     error::{Error, ErrorKind, Outcome, Reason},
-    key::{NodeId, PartitionId, Version},
+    key::{NodeId, PartitionId, Span, Version},
 };
 use meridian_client::router::PARTICIPANT_FACT;
 use meridian_env as env;
@@ -120,7 +120,9 @@ impl Coordinator {
     }
 
     fn tell(&mut self, told: Result<Concluded, Error>) {
-        let _left = self.client.take().map(|client| client.send(told));
+        if let Some(client) = self.client.take() {
+            let _left = client.send(told);
+        }
     }
 
     /// Makes one attempt. Unless it returns an error, the client has been told.
@@ -142,7 +144,7 @@ impl Coordinator {
         match attempt.plan.conclude(&votes) {
             Conclusion::Replay(answer) => self.replay(&attempt, answer).await,
             _ if previous_bytes > self.request.answer_bytes_max => {
-                self.abort(&attempt, true).await?;
+                self.abort(&attempt, attempt.maybe_prepared().contains(&0)).await?;
                 Err(convert::previous_too_large(previous_bytes, self.request.answer_bytes_max))
             }
             Conclusion::Commit(verdict, answer) => {
@@ -164,8 +166,7 @@ impl Coordinator {
     async fn prepare(&self, until: Instant) -> Result<Attempt, Error> {
         let (node, group) = (&self.carrier.node, self.anchor.group());
         let map = node.routing().map();
-        let locate = |keyspace, span: &_| {
-            let span: &meridian_base::key::Span = span;
+        let locate = |keyspace, span: &Span| {
             map.locate(keyspace, &span.start).filter(|found| found.span.contains_span(span)).map(|found| found.id)
         };
         let plan = Plan::new(&self.request.write, &self.request.homes, map.version(), locate);
@@ -184,32 +185,23 @@ impl Coordinator {
         let now = Instant::now();
         let deadline = now + VOTES_MAX.min(self.request.deadline.saturating_duration_since(now) * 2 / 3);
         let anchor = participant::propose(node, &self.anchor, first, deadline);
-        let others = async {
+        let others = || {
             let ask = |(number, part): (usize, &kv::Part)| {
                 let (step, span) = (plan.prepare(listed.id(), number, lowest), part.span.clone());
                 let to = Destination::of(part.keyspace, map.version());
                 async move { self.carrier.send(Destination { within: Some(&span), ..to }, step, deadline).await }
             };
-            let all: Vec<_> = plan.outline.parts.iter().enumerate().skip(1).map(ask).collect();
-            join_all(all).await
+            join_all(plan.outline.parts.iter().enumerate().skip(1).map(ask).collect::<Vec<_>>())
         };
-        let answers = if plan.is_torn() {
-            drop((anchor, others));
-            Vec::new()
-        } else if is_doomed {
-            let first = anchor.await;
-            let is_prepared = matches!(first, Ok(Voted { vote: Vote::Prepared { .. }, .. }));
-            let others = if is_prepared {
-                others.await
-            } else {
-                drop(others);
-                Vec::new()
-            };
-            [first].into_iter().chain(others).collect()
-        } else {
-            let (first, others) = join(anchor, others).await;
-            [first].into_iter().chain(others).collect()
+        let (first, others) = match (plan.is_torn(), is_doomed) {
+            (true, _) => (None, Vec::new()),
+            (false, true) => match anchor.await {
+                first @ Ok(Voted { vote: Vote::Prepared { .. }, .. }) => (Some(first), others().await),
+                first => (Some(first), Vec::new()),
+            },
+            (false, false) => join(anchor.map(Some), others()).await,
         };
+        let answers = first.into_iter().chain(others).collect();
         Ok(Attempt { plan, listed, map_version: map.version(), answers })
     }
 
@@ -237,7 +229,7 @@ impl Coordinator {
     async fn release(&self, attempt: &Attempt) {
         let first = self.first_unfinished(attempt.transaction(), None);
         let parts = attempt.maybe_prepared().into_iter().filter(|part| *part >= first);
-        let deadline = lock_deadline(self.request.deadline, false);
+        let deadline = lock_deadline(self.request.deadline, true);
         let _failed = self.carrier.finish(attempt.transaction(), parts, None, deadline).await;
     }
 
