@@ -94,6 +94,19 @@ fn every_followed_moment_is_restored_also_after_a_kill_and_before_a_gap() {
     refuses(&cluster, &format!("backup verify {target} --at {second}"), 1, "the file before it is missing");
 }
 
+/// The folder has a backup and followed changes, as the first release with `follow` wrote them. Never change it.
+#[test]
+fn changes_of_format_1_are_restored() {
+    let (cluster, here) = (Cluster::start(), format!("{}/tests/cli", env!("CARGO_MANIFEST_DIR")));
+    let (folder, key) = (format!("{here}/followed-format-1"), format!("{here}/backup-format-1/key"));
+    for (at, value) in [("1885578497206779904", 1), ("1885578497245577216", 2)] {
+        let restored =
+            cluster.run(&["backup", "restore", &folder, "--key", &key, "--at", at, "--as", &format!("at-{at}")]);
+        assert!(restored.status.success(), "{restored:?}");
+        assert_eq!(cluster.ok(&format!("kv dump --keyspace at-{at}")), format!("changed\t{value}\nkept\t1\n"));
+    }
+}
+
 #[test]
 fn follow_makes_and_removes_backups_and_ends_when_it_is_too_far_behind() {
     let (cluster, dir) = (Cluster::start(), tempfile::tempdir().unwrap());
