@@ -150,11 +150,11 @@ class AsyncClient:
         If a row that `body` has read changes before the end, the writes are dropped and `body` is called again, until
         the deadline. So it must not have other effects. If it raises an exception, nothing is written.
 
-        A transaction that writes must lie in one partition, with all that it reads.
+        The rows can lie in any partitions and keyspaces.
 
         Raises:
             TransactionConflictError: Rows kept changing until the deadline.
-            CrossPartitionError: The rows lie in several partitions.
+            RowLockedError: Another transaction kept a row locked until the deadline.
         """
         runs = Runs(self._core, deadline)
         run = await runs.next(False)
@@ -828,7 +828,7 @@ class AsyncBatch(Generic[K]):
         """Sends the items. The batch is empty afterwards.
 
         Each row is written on its own, and can fail on its own: see `BatchWritten.items`. With `atomic`, all items are
-        applied or none. All keys must lie in one partition then.
+        applied or none.
         """
         return BatchWritten(*(await self._batch.write(atomic, (session, deadline))))
 

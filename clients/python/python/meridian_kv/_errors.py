@@ -134,6 +134,10 @@ class TransactionConflictError(UnavailableError, kind="TRANSACTION_CONFLICT"):
     """Rows that a transaction had read kept changing until the deadline."""
 
 
+class RowLockedError(UnavailableError, kind="ROW_LOCKED"):
+    """A transaction over several partitions locks the row, and has not ended in time."""
+
+
 class TooStaleError(UnavailableError, kind="TOO_STALE"):
     """No replica is fresh enough for `max_staleness` or the session."""
 
@@ -183,7 +187,7 @@ class BatchTooLargeError(RequestError, kind="BATCH_TOO_LARGE"):
 
 
 class CrossPartitionError(RequestError, kind="CROSS_PARTITION"):
-    """The keys of an atomic batch are in several partitions."""
+    """The rows of a transaction are in several partitions, and the cluster has a feature level below 3."""
 
 
 class RangeInvertedError(RequestError, kind="RANGE_INVERTED"):
