@@ -74,6 +74,10 @@ pub struct ReadInfo {
     /// For a read with `ReadOptions.at`: the time of the rows. If it is 0, the node runs a release that ignores the option.
     #[prost(fixed64, tag = "12")]
     pub at: u64,
+    /// Whether transactions over several partitions had locked rows of this partition. They can still change other rows, with
+    /// versions below the time in `session_token`.
+    #[prost(bool, tag = "13")]
+    pub has_locks: bool,
 }
 /// What reading one partition cost, for one page of a scan.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -7,6 +7,9 @@
 //! A row that does not exist has no version, and neither has a range. They are only known to be valid when they were
 //! read.
 //!
+//! A transaction over several partitions can get a version below the time of an earlier read, at which it was still open.
+//! So versions prove nothing after a read at which the partition had locks.
+//!
 //! Clocks of different partitions are compared too. They can differ, so this never decides how a transaction ends, but
 //! only whether its code goes on.
 
@@ -30,12 +33,16 @@ pub struct Reads {
     earliest_read: Version,
     /// The partitions that were read, each with the epoch of its bounds: a merge brings rows of another clock.
     partitions: BTreeSet<(u64, u64)>,
+    /// Whether a partition had locks at one of the reads.
+    had_locks: bool,
+    /// Whether another read has followed such a read.
+    is_unproven: bool,
 }
 
 impl Default for Reads {
     fn default() -> Self {
-        let (rows, ranges) = (Vec::new(), Vec::new());
-        Self { rows, ranges, latest_change: 0, earliest_read: Version::MAX, partitions: BTreeSet::new() }
+        let (rows, ranges, partitions, had_locks, is_unproven) = Default::default();
+        Self { rows, ranges, latest_change: 0, earliest_read: Version::MAX, partitions, had_locks, is_unproven }
     }
 }
 
@@ -66,6 +73,8 @@ impl Reads {
     fn add_read(&mut self, read: &v1::ReadInfo) -> Result<Version, Error> {
         let time = time_of(read)?;
         self.earliest_read = self.earliest_read.min(time);
+        self.is_unproven = self.had_locks;
+        self.had_locks |= read.has_locks;
         self.partitions.insert((read.partition, read.epoch.as_ref().map_or(0, |epoch| epoch.bounds)));
         Ok(time)
     }
@@ -78,13 +87,14 @@ impl Reads {
     /// Whether all rows are known to have been valid at one moment of the transaction, so that nothing has to be checked
     /// at its end if it writes nothing. Only the clock of a single partition proves that.
     pub fn are_of_one_moment(&self) -> bool {
-        self.partitions.len() <= 1 && !self.may_be_torn()
+        self.partitions.len() <= 1 && !self.may_be_torn() && !self.is_unproven
     }
 
     /// Notes that everything was found unchanged by these reads.
     pub fn confirm(&mut self, reads: &[v1::ReadInfo]) -> Result<(), Error> {
         let times = reads.iter().map(time_of).collect::<Result<Vec<Version>, Error>>()?;
         self.earliest_read = times.into_iter().min().unwrap_or(self.earliest_read);
+        self.had_locks |= reads.iter().any(|read| read.has_locks);
         Ok(())
     }
 
@@ -98,4 +108,28 @@ impl Reads {
 fn time_of(read: &v1::ReadInfo) -> Result<Version, Error> {
     let seen = SessionToken::decode(read.session_token.clone())?.seen(PartitionId(read.partition));
     Ok(seen.ok_or_else(mismatched)?.version)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::token::Seen;
+
+    /// Reads rows of version 5 at the partition time 9.
+    fn are_of_one_moment(locks: &[bool]) -> bool {
+        let mut reads = Reads::default();
+        for has_locks in locks.iter().copied() {
+            let session_token = SessionToken::of(PartitionId(1), Seen { index: 1, version: 9 }).encode();
+            let read = Some(v1::ReadInfo { partition: 1, session_token, has_locks, ..Default::default() });
+            let row = Some(v1::Row { version: 5, ..Default::default() });
+            reads.add_row("k", &Bytes::new(), &v1::GetReply { found: true, row, read }).unwrap();
+        }
+        reads.are_of_one_moment()
+    }
+
+    #[test]
+    fn a_row_that_is_read_after_a_read_beside_locks_may_be_newer_than_its_version_says() {
+        assert!(are_of_one_moment(&[false, false]) && are_of_one_moment(&[true]) && are_of_one_moment(&[false, true]));
+        assert!(!are_of_one_moment(&[true, false]) && !are_of_one_moment(&[true, false, false]));
+    }
 }

@@ -222,8 +222,10 @@ impl Call<'_> {
     /// Reads rows, and describes the replica that they were read from.
     pub(super) fn read_store<T>(&self, point: &Freshness, read: impl FnOnce(&kv::Store) -> T) -> (T, v1::ReadInfo) {
         let group = self.partition.group();
-        let (value, version, index) =
-            group.read(|machine, applied| (read(machine.store()), machine.store().last_version(), applied.index));
+        let (value, version, has_locks, index) = group.read(|machine, applied| {
+            let store = machine.store();
+            (read(store), store.last_version(), store.has_locks(), applied.index)
+        });
         let map = self.node.routing().map();
         let epoch = map.partition(self.partition.id).map(|partition| partition.epoch).unwrap_or_default();
         let info = v1::ReadInfo {
@@ -237,6 +239,7 @@ impl Call<'_> {
             staleness: Some(point.staleness_to_pb()),
             session_token: SessionToken::of(self.partition.id, Seen { index, version }).encode(),
             degraded: false,
+            has_locks,
             scan: None,
             at: point.at.unwrap_or(0),
         };

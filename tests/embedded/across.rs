@@ -207,6 +207,7 @@ async fn a_lock_waits_for_a_lost_anchor_says_so_and_ends_when_the_anchor_is_back
     assert!(rows.get("locked").deadline(patience).await.is_err() && rows.count(..).deadline(patience).await.is_err());
     assert_eq!(number(rows.get("locked").consistency(Consistency::Eventual).await.unwrap()), 1);
     rows.put("free", "1").await.unwrap();
+    assert!(rows.get("free").with_info().await.unwrap().1.has_locks);
     assert_eq!(rows.scan(..).limit(1).await.unwrap().len(), 1, "the page ends before the lock");
 
     let findings = client.admin().explain_partition(cluster.led("default").await.id).await.unwrap().findings.join("\n");

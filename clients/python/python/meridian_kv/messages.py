@@ -643,6 +643,9 @@ class ReadInfo:
     #: For a read with `ReadOptions.at`: the time of the rows. If it is 0, the node runs a release
     #: that ignores the option.
     at: int
+    #: Whether transactions over several partitions had locked rows of this partition. They can
+    #: still change other rows, with versions below the time in `session_token`.
+    has_locks: bool
 
 
 @dataclass(frozen=True)
