@@ -189,14 +189,14 @@ async fn prepare(cluster: &Cluster, keyspaces: [&str; 2], key: &'static str, par
 async fn a_lock_waits_for_a_lost_anchor_says_so_and_ends_when_the_anchor_is_back() {
     let _turn = shared().await;
     let mut cluster = Cluster::on_disk(3, 3).await;
-    cluster.create_split("alone", &[], 1).await;
-    let lost = cluster.led("alone").await;
+    cluster.create_split("single", &[], 1).await;
+    let lost = cluster.led("single").await;
     let index = cluster.index_of(lost.leader);
     cluster.dev.stop_node(index).await;
     let client = client(&cluster).await;
     let rows = client.keyspace("default");
     rows.put("locked", "1").await.unwrap();
-    eventually("a lock", async || prepare(&cluster, ["alone", "default"], "locked", &[1]).await.then_some(())).await;
+    eventually("a lock", async || prepare(&cluster, ["single", "default"], "locked", &[1]).await.then_some(())).await;
 
     let patience = Duration::from_millis(1_500);
     let write = eventually("an answer in time", async || {
@@ -217,7 +217,7 @@ async fn a_lock_waits_for_a_lost_anchor_says_so_and_ends_when_the_anchor_is_back
     );
     let both = async |t: Transaction| {
         t.put(&rows, "never", "1");
-        t.put(&client.keyspace("alone"), "never", "1");
+        t.put(&client.keyspace("single"), "never", "1");
         Ok(())
     };
     let refused = client.transaction(both).await.unwrap_err();
