@@ -65,6 +65,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses {{ $value | humanize }} requests per second ({{ $labels.budget }})"
           description: It is overloaded, or its memory is full.
+      - alert: MeridianRowsLocked
+        expr: meridian_transaction_oldest_seconds > 30
+        labels: { severity: critical }
+        annotations:
+          summary: "A transaction has locked rows on {{ $labels.instance }} for {{ $value | humanizeDuration }}"
+          description: It waits for a partition without a quorum. `meridian cluster doctor` names the nodes to start.
       - alert: MeridianDiskAlmostFull
         expr: meridian_disk_free_bytes / meridian_disk_size_bytes < 0.1
         for: 5m
