@@ -39,6 +39,9 @@ const WAIT: Duration = Duration::from_secs(5);
 const QUESTION_DEADLINE: Duration = Duration::from_secs(12);
 /// Pause before a partition is asked again after an error.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
+/// Pause before a question that does not wait, after an answer without changes. While the map does not know of a split,
+/// each answer divides a cell, and the halves are joined to a new one, which is asked for again.
+const CATCH_UP_AFTER: Duration = Duration::from_millis(10);
 /// The watcher learns of the errors of a partition when it has not answered for this long.
 const FAILING_MAX: Duration = Duration::from_secs(30);
 /// A watcher gets a new token at least this often, also if there are no changes.
@@ -82,6 +85,8 @@ pub struct RowWatch<C: Caller> {
     current: BTreeSet<u64>,
     /// The cells that are being asked without waiting.
     catching_up: BTreeSet<u64>,
+    /// Whether the last answer was for a cell that had a position, and brought no changes.
+    was_quiet: bool,
     /// For an ordered watch, as soon as all cells have a position.
     order: Option<Order>,
     /// When the order may want a later version.
@@ -143,6 +148,7 @@ impl<C: Caller> Router<C> {
             failing,
             current,
             catching_up,
+            was_quiet: false,
             order,
             want_at: Instant::now(),
             waiting,
@@ -301,6 +307,7 @@ impl<C: Caller> RowWatch<C> {
         };
         self.failing.remove(&cell);
         self.current.insert(cell);
+        self.was_quiet = before.is_some() && changes.is_empty();
         let is_due = self.returned_at.is_some_and(|at| has_caught_up || at.elapsed() >= TOKEN_EVERY);
         let Some(order) = &mut self.order else {
             return Ok((!changes.is_empty() || is_due).then(|| self.batch(changes, index, before)));
@@ -357,7 +364,13 @@ impl<C: Caller> RowWatch<C> {
     fn send(&self, part: Part, after: Option<ChangesPosition>, (until, wait): (Version, Duration), is_second: bool) {
         let v1::WatchRowsRequest { previous, keys_only, .. } = self.request;
         let question = v1::ChangesQuery { after, previous, keys_only, wait_ms: wait.as_millis() as u32, until };
-        let pause = if self.failing.contains_key(&part.cell) { RETRY_AFTER } else { Duration::ZERO };
+        let pause = if self.failing.contains_key(&part.cell) {
+            RETRY_AFTER
+        } else if self.was_quiet && wait.is_zero() {
+            CATCH_UP_AFTER
+        } else {
+            Duration::ZERO
+        };
         let (router, keyspace, name) = (self.router.clone(), self.keyspace, self.request.keyspace.clone());
         self.questions.push(Box::pin(async move {
             if !pause.is_zero() {
