@@ -152,7 +152,8 @@ async fn a_node_that_lost_its_disk_is_replaced_at_its_address() {
         fleet.start_node(index);
         eventually(PATIENCE, "a process that waits", || async {
             let log = fleet.log_of(index);
-            if log.contains("meridian node replace") { Ok(()) } else { Err(log) }
+            // The log also has the lines of the killed process, which name the node that was replaced before.
+            if log.contains(&format!("meridian node replace {}", words[2])) { Ok(()) } else { Err(log) }
         })
         .await;
         fleet.ok(&words);
