@@ -104,7 +104,7 @@ fn watch_others(node: &Node, others: &[NodeId], followers: &mut Followers) {
         followers.note(group.id(), status.as_ref(), |id| node.liveness.is_alive(id));
         status.and_then(|status| status.lag.into_values().max()).unwrap_or(0)
     }
-    followers.retain(|id| id == DRIVER || node.partition(id).is_some());
+    followers.retain(|id| if id == DRIVER { node.driver_group().is_some() } else { node.partition(id).is_some() });
     let lags = node.partitions().into_iter().map(|partition| note(node, followers, partition.group()));
     metrics::gauge!(telemetry::RAFT_LOG_LAG_ENTRIES).set(lags.max().unwrap_or(0) as f64);
     if let Some(driver) = node.driver_group() {
