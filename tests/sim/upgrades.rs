@@ -84,8 +84,13 @@ pub(crate) async fn raise_after(world: World, after: Duration) {
 }
 
 impl World {
-    /// Checks that all running nodes have the latest feature level.
+    /// Checks that all running nodes have the latest feature level, unless a lost node is still a member: that rightly
+    /// prevents an upgrade.
     pub(crate) fn check_level(&self) -> Result<(), String> {
+        let map = self.map().ok_or("no node runs")?;
+        if self.lost().into_iter().any(|n| map.node(NodeId(n)).is_some_and(|node| node.standing.is_present())) {
+            return Ok(());
+        }
         let level = |n: &u64| self.node(*n).feature_level().get();
         match self.running().iter().find(|n| level(n) < Level::LATEST) {
             Some(n) => Err(format!("{} has feature level {}", NodeId(*n), level(n))),
