@@ -3978,6 +3978,19 @@ pub struct ListKeyspacesReply {
     /// The keyspaces, ordered by name.
     #[prost(message, repeated, tag = "1")]
     pub keyspaces: ::prost::alloc::vec::Vec<Keyspace>,
+    /// The dropped keyspaces that can be restored, the oldest first.
+    #[prost(message, repeated, tag = "2")]
+    pub dropped: ::prost::alloc::vec::Vec<DroppedKeyspace>,
+}
+/// A keyspace that was dropped and can be restored.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DroppedKeyspace {
+    /// The keyspace, with the name that it had.
+    #[prost(message, optional, tag = "1")]
+    pub keyspace: ::core::option::Option<Keyspace>,
+    /// When its rows are deleted at the latest, in milliseconds since 1970. A node that needs their room does it earlier.
+    #[prost(uint64, tag = "2")]
+    pub kept_until_unix_ms: u64,
 }
 /// Asks for one keyspace.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4141,6 +4154,9 @@ pub struct DropKeyspaceRequest {
     /// Name of the keyspace. `default` cannot be dropped.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
+    /// Delete its rows at once, and those of keyspaces with this name that were dropped before. This cannot be undone.
+    #[prost(bool, tag = "2")]
+    pub now: bool,
 }
 /// The result of dropping a keyspace.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4148,6 +4164,26 @@ pub struct DropKeyspaceReply {
     /// Whether the keyspace was dropped. False if there was none with this name.
     #[prost(bool, tag = "1")]
     pub dropped: bool,
+    /// As `DroppedKeyspace.kept_until_unix_ms`. 0: it cannot be restored.
+    #[prost(uint64, tag = "2")]
+    pub kept_until_unix_ms: u64,
+}
+/// Brings back a dropped keyspace.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RestoreKeyspaceRequest {
+    /// The name that it had.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The name that it gets. Empty: the same.
+    #[prost(string, tag = "2")]
+    pub new_name: ::prost::alloc::string::String,
+}
+/// The restored keyspace.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RestoreKeyspaceReply {
+    /// The keyspace.
+    #[prost(message, optional, tag = "1")]
+    pub keyspace: ::core::option::Option<Keyspace>,
 }
 /// A user.
 ///
@@ -4246,6 +4282,118 @@ pub struct AlterKeyspaceReply {
     /// The keyspace.
     #[prost(message, optional, tag = "1")]
     pub keyspace: ::core::option::Option<Keyspace>,
+}
+/// Changes the quota of a keyspace or of a user. Limits that are left out stay, and 0 removes one.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetQuotaRequest {
+    /// Name of the keyspace. Set either this or `user`.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// Name of the user.
+    #[prost(string, tag = "2")]
+    pub user: ::prost::alloc::string::String,
+    /// Most bytes of keys and values. For a user, those of all keyspaces in which it may write count.
+    #[prost(uint64, optional, tag = "3")]
+    pub bytes_max: ::core::option::Option<u64>,
+    /// Most rows, counted in the same way.
+    #[prost(uint64, optional, tag = "4")]
+    pub rows_max: ::core::option::Option<u64>,
+    /// Most requests per second, on all nodes together. A batch or a transaction counts once for each row or range.
+    #[prost(uint64, optional, tag = "5")]
+    pub requests_per_s_max: ::core::option::Option<u64>,
+}
+/// The changed quota.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetQuotaReply {
+    /// The quota.
+    #[prost(message, optional, tag = "1")]
+    pub quota: ::core::option::Option<Quota>,
+}
+/// Asks for the quotas.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListQuotasRequest {}
+/// The quotas.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListQuotasReply {
+    /// Those of keyspaces, then those of users, each ordered by name.
+    #[prost(message, repeated, tag = "1")]
+    pub quotas: ::prost::alloc::vec::Vec<Quota>,
+}
+/// The limits of a keyspace or of a user, and how much of them is used. A limit of 0 is none.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Quota {
+    /// Name of the keyspace; empty in the quota of a user.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// Name of the user; empty in the quota of a keyspace.
+    #[prost(string, tag = "2")]
+    pub user: ::prost::alloc::string::String,
+    /// Most bytes of keys and values.
+    #[prost(uint64, tag = "3")]
+    pub bytes_max: u64,
+    /// Most rows.
+    #[prost(uint64, tag = "4")]
+    pub rows_max: u64,
+    /// Most requests per second.
+    #[prost(uint64, tag = "5")]
+    pub requests_per_s_max: u64,
+    /// Bytes of keys and values now.
+    #[prost(uint64, tag = "6")]
+    pub bytes: u64,
+    /// Rows now.
+    #[prost(uint64, tag = "7")]
+    pub rows: u64,
+    /// Requests per second that were accepted in the last seconds.
+    #[prost(uint64, tag = "8")]
+    pub requests_per_s: u64,
+}
+/// Lets the cluster continue from the only node that is left.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecoverClusterRequest {
+    /// Recover the cluster. Otherwise the answer only describes what that would do.
+    #[prost(bool, tag = "1")]
+    pub accept_data_loss: bool,
+    /// With `accept_data_loss`: the `map_version` of the answer without it. By this, a node recognizes a repetition.
+    #[prost(uint64, tag = "2")]
+    pub map_version: u64,
+}
+/// What a recovery of the cluster keeps and loses.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RecoverClusterReply {
+    /// Whether the cluster was recovered, and the node runs again.
+    #[prost(bool, tag = "1")]
+    pub recovered: bool,
+    /// Id of the node from which the cluster continues.
+    #[prost(uint64, tag = "2")]
+    pub survivor: u64,
+    /// Its address.
+    #[prost(string, tag = "3")]
+    pub address: ::prost::alloc::string::String,
+    /// The keyspaces.
+    #[prost(message, repeated, tag = "4")]
+    pub keyspaces: ::prost::alloc::vec::Vec<KeptKeyspace>,
+    /// Number of users, all of which are kept.
+    #[prost(uint64, tag = "5")]
+    pub users: u64,
+    /// What is lost or may be lost, a sentence each.
+    #[prost(string, repeated, tag = "6")]
+    pub losses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Version of the survivor's map.
+    #[prost(uint64, tag = "7")]
+    pub map_version: u64,
+}
+/// What a node has of a keyspace.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeptKeyspace {
+    /// Name of the keyspace.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Rows that are kept.
+    #[prost(uint64, tag = "2")]
+    pub rows: u64,
+    /// Whether the node has a replica of every partition.
+    #[prost(bool, tag = "3")]
+    pub is_whole: bool,
 }
 /// What a grant allows. Each right includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -4799,7 +4947,7 @@ pub mod admin_client {
             req.extensions_mut().insert(GrpcMethod::new("meridian.v1.Admin", "SetUser"));
             self.inner.unary(req, path, codec).await
         }
-        /// Drops a keyspace with all its rows.
+        /// Drops a keyspace with all its rows. From feature level 3 on, RestoreKeyspace can undo this for a day.
         pub async fn drop_keyspace(
             &mut self,
             request: impl tonic::IntoRequest<super::DropKeyspaceRequest>,
@@ -4822,6 +4970,31 @@ pub mod admin_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("meridian.v1.Admin", "DropKeyspace"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Brings back the keyspace of this name that was dropped last.
+        pub async fn restore_keyspace(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RestoreKeyspaceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RestoreKeyspaceReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/meridian.v1.Admin/RestoreKeyspace",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("meridian.v1.Admin", "RestoreKeyspace"));
             self.inner.unary(req, path, codec).await
         }
         /// Changes the settings of a keyspace.
@@ -4847,6 +5020,80 @@ pub mod admin_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("meridian.v1.Admin", "AlterKeyspace"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Changes the quota of a keyspace or of a user. Needs the right admin on everything. Can be repeated safely.
+        pub async fn set_quota(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetQuotaRequest>,
+        ) -> std::result::Result<tonic::Response<super::SetQuotaReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/meridian.v1.Admin/SetQuota",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("meridian.v1.Admin", "SetQuota"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists the quotas that the caller may know of, with their use.
+        pub async fn list_quotas(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListQuotasRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListQuotasReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/meridian.v1.Admin/ListQuotas",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("meridian.v1.Admin", "ListQuotas"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lets the cluster continue from the node that gets the request, after all others are lost for good. Acknowledged
+        /// writes that this node does not have are lost. Without `accept_data_loss` it changes nothing and describes what would
+        /// be lost. The node does not answer while it recovers: repeat the request until `recovered` is true.
+        pub async fn recover_cluster(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RecoverClusterRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RecoverClusterReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/meridian.v1.Admin/RecoverCluster",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("meridian.v1.Admin", "RecoverCluster"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -4994,12 +5241,20 @@ pub mod admin_server {
             &self,
             request: tonic::Request<super::SetUserRequest>,
         ) -> std::result::Result<tonic::Response<super::SetUserReply>, tonic::Status>;
-        /// Drops a keyspace with all its rows.
+        /// Drops a keyspace with all its rows. From feature level 3 on, RestoreKeyspace can undo this for a day.
         async fn drop_keyspace(
             &self,
             request: tonic::Request<super::DropKeyspaceRequest>,
         ) -> std::result::Result<
             tonic::Response<super::DropKeyspaceReply>,
+            tonic::Status,
+        >;
+        /// Brings back the keyspace of this name that was dropped last.
+        async fn restore_keyspace(
+            &self,
+            request: tonic::Request<super::RestoreKeyspaceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RestoreKeyspaceReply>,
             tonic::Status,
         >;
         /// Changes the settings of a keyspace.
@@ -5008,6 +5263,26 @@ pub mod admin_server {
             request: tonic::Request<super::AlterKeyspaceRequest>,
         ) -> std::result::Result<
             tonic::Response<super::AlterKeyspaceReply>,
+            tonic::Status,
+        >;
+        /// Changes the quota of a keyspace or of a user. Needs the right admin on everything. Can be repeated safely.
+        async fn set_quota(
+            &self,
+            request: tonic::Request<super::SetQuotaRequest>,
+        ) -> std::result::Result<tonic::Response<super::SetQuotaReply>, tonic::Status>;
+        /// Lists the quotas that the caller may know of, with their use.
+        async fn list_quotas(
+            &self,
+            request: tonic::Request<super::ListQuotasRequest>,
+        ) -> std::result::Result<tonic::Response<super::ListQuotasReply>, tonic::Status>;
+        /// Lets the cluster continue from the node that gets the request, after all others are lost for good. Acknowledged
+        /// writes that this node does not have are lost. Without `accept_data_loss` it changes nothing and describes what would
+        /// be lost. The node does not answer while it recovers: repeat the request until `recovered` is true.
+        async fn recover_cluster(
+            &self,
+            request: tonic::Request<super::RecoverClusterRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RecoverClusterReply>,
             tonic::Status,
         >;
     }
@@ -5887,6 +6162,51 @@ pub mod admin_server {
                     };
                     Box::pin(fut)
                 }
+                "/meridian.v1.Admin/RestoreKeyspace" => {
+                    #[allow(non_camel_case_types)]
+                    struct RestoreKeyspaceSvc<T: Admin>(pub Arc<T>);
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::RestoreKeyspaceRequest>
+                    for RestoreKeyspaceSvc<T> {
+                        type Response = super::RestoreKeyspaceReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RestoreKeyspaceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::restore_keyspace(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RestoreKeyspaceSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/meridian.v1.Admin/AlterKeyspace" => {
                     #[allow(non_camel_case_types)]
                     struct AlterKeyspaceSvc<T: Admin>(pub Arc<T>);
@@ -5917,6 +6237,137 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AlterKeyspaceSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/meridian.v1.Admin/SetQuota" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetQuotaSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::SetQuotaRequest>
+                    for SetQuotaSvc<T> {
+                        type Response = super::SetQuotaReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetQuotaRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::set_quota(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetQuotaSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/meridian.v1.Admin/ListQuotas" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListQuotasSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::ListQuotasRequest>
+                    for ListQuotasSvc<T> {
+                        type Response = super::ListQuotasReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListQuotasRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::list_quotas(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListQuotasSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/meridian.v1.Admin/RecoverCluster" => {
+                    #[allow(non_camel_case_types)]
+                    struct RecoverClusterSvc<T: Admin>(pub Arc<T>);
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::RecoverClusterRequest>
+                    for RecoverClusterSvc<T> {
+                        type Response = super::RecoverClusterReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RecoverClusterRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::recover_cluster(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RecoverClusterSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

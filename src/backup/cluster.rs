@@ -4,9 +4,10 @@ use super::manifest::{Binary, Shape};
 use futures_util::future::BoxFuture;
 use meridian_base::{
     error::{Error, ErrorKind, Outcome, Reason},
-    key::VERSION_COUNTER_BITS,
+    key::{KeyspaceId, VERSION_COUNTER_BITS},
 };
 use meridian_client::Client;
+use meridian_placement::Map;
 use meridian_proto::{
     op::{Answer, Op},
     v1,
@@ -17,13 +18,30 @@ use tokio::time::{Instant, sleep};
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// A cluster whose rows are copied. The simulation has its own.
+/// A cluster whose rows are copied. The simulation has its own, and so have the data directories of stopped nodes.
 pub trait Cluster: Send + Sync {
     /// Executes an operation.
     fn execute(&self, op: Op) -> BoxFuture<'_, Result<Answer, Error>>;
 
     /// The id of the cluster, and the keyspaces that the user sees.
     fn describe(&self) -> BoxFuture<'_, Result<(String, Vec<Shape>), Error>>;
+}
+
+impl Shape {
+    /// The shape of a keyspace, with the partitions that it has in this map.
+    #[must_use]
+    pub fn of(keyspace: v1::Keyspace, map: &Map) -> Self {
+        let partitions = map.partitions_of(KeyspaceId(keyspace.id));
+        Self {
+            id: keyspace.id,
+            integers_below: (keyspace.keys() == v1::KeyKind::Integer).then_some(keyspace.max),
+            is_hashed: keyspace.layout() == v1::Layout::Hashed,
+            replicas: keyspace.replicas,
+            history_ms: keyspace.history_ms,
+            split_at: partitions.skip(1).map(|partition| Binary(partition.span.start.clone())).collect(),
+            name: keyspace.name,
+        }
+    }
 }
 
 /// The time of the cluster in milliseconds since 1970. The clock of this machine may be wrong.
@@ -87,20 +105,7 @@ impl Cluster for Connected {
             let admin = self.client.admin();
             let keyspaces = self.insist(|| admin.keyspaces()).await?;
             let map = self.client.router().routing().map();
-            let shape = |keyspace: v1::Keyspace| Shape {
-                id: keyspace.id,
-                integers_below: (keyspace.keys() == v1::KeyKind::Integer).then_some(keyspace.max),
-                is_hashed: keyspace.layout() == v1::Layout::Hashed,
-                replicas: keyspace.replicas,
-                history_ms: keyspace.history_ms,
-                split_at: map
-                    .partitions_of(meridian_base::key::KeyspaceId(keyspace.id))
-                    .skip(1)
-                    .map(|partition| Binary(partition.span.start.clone()))
-                    .collect(),
-                name: keyspace.name,
-            };
-            Ok((map.cluster_id().to_owned(), keyspaces.into_iter().map(shape).collect()))
+            Ok((map.cluster_id().to_owned(), keyspaces.into_iter().map(|keyspace| Shape::of(keyspace, &map)).collect()))
         })
     }
 }

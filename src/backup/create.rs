@@ -291,7 +291,8 @@ pub(crate) async fn chosen_shapes(cluster: &dyn Cluster, chosen: &[String]) -> R
 /// Checks that a new backup may lie beside an old one.
 pub(crate) fn check_same_series(old: &Summary, new: &Summary) -> Result<(), BackupError> {
     let advice = if old.cluster != new.cluster {
-        "of another cluster: use another target for this one".to_owned()
+        "of another cluster, or only one of them comes from data directories: use another target for this one"
+            .to_owned()
     } else if old.chosen != new.chosen {
         let chosen = if old.chosen.is_empty() { "all keyspaces".to_owned() } else { old.chosen.join(",") };
         format!("of {chosen}: use another target for other keyspaces")

@@ -247,6 +247,12 @@ catalogue! {
         HistoryCompacted = "HISTORY_COMPACTED", 11, SessionExpired;
         /// A transaction over several partitions locks a row, and has not ended in time.
         RowLocked = "ROW_LOCKED", 14, LeaderUnknown;
+        /// The disk of a node is full. Its partitions accept only reads and deletes.
+        DiskFull = "DISK_FULL", 8, MemoryFull;
+        /// A keyspace or a user has all the bytes or rows that its quota allows. Reads and deletes are accepted.
+        QuotaExceeded = "QUOTA_EXCEEDED", 8, MemoryFull;
+        /// A keyspace or a user has more requests per second than its quota allows.
+        RateLimited = "RATE_LIMITED", 8, Overloaded;
     }
 }
 

@@ -6,6 +6,7 @@ use super::{
     options::{Format, Options},
     output::Output,
     remote::Remote,
+    survivor,
     upgrade::{self, Upgrade},
     views::node_json,
 };
@@ -35,6 +36,8 @@ pub enum Command {
     Upgrade(Upgrade),
     /// Refuse connections without TLS from now on; this cannot be undone
     Encrypt(Encrypt),
+    /// Continue from the only node that is left, after all others are lost for good; first says what may be lost
+    Recover(survivor::Recover),
 }
 
 /// Refuse connections without TLS from now on.
@@ -79,6 +82,7 @@ pub async fn run(command: &Command, options: &Options, output: &mut Output) -> R
         Command::Doctor(args) => doctor(args, &remote, output).await,
         Command::Upgrade(args) => upgrade::run(args, &remote, output).await,
         Command::Encrypt(args) => encrypt(args, &remote, output).await,
+        Command::Recover(args) => survivor::run(args, &remote, output).await,
     }
 }
 

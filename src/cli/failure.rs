@@ -98,10 +98,13 @@ pub fn advice(error: &Error) -> Option<&'static str> {
              use conditions (--if-absent, --if-version)",
         );
     }
-    if error.kind() == ErrorKind::HistoryCompacted {
-        return Some("read the rows again, and watch them without --from");
-    }
+    let is = |kind| error.kind() == kind;
     Some(match error.reason {
+        _ if is(ErrorKind::HistoryCompacted) => "read the rows again, and watch them without --from",
+        _ if is(ErrorKind::DiskFull) => "see `meridian cluster doctor`, and \"Full disk\" in docs/operations.md",
+        _ if is(ErrorKind::QuotaExceeded) || is(ErrorKind::RateLimited) => {
+            "`meridian keyspace quota` and `meridian user quota` show and change quotas"
+        }
         Reason::NoQuorum | Reason::LeaderUnknown => {
             "see `meridian cluster status`; reads still work with --consistency eventual"
         }

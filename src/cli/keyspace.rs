@@ -1,4 +1,4 @@
-//! `meridian keyspace`: creates, lists, shows and drops keyspaces.
+//! `meridian keyspace`: creates, lists, shows, drops and restores keyspaces.
 
 use super::{
     confirm::{can_ask, confirm, count_rows, rows_text},
@@ -7,8 +7,9 @@ use super::{
     options::{Format, Options},
     output::{Output, print_message},
     partition_table::print_partitions,
-    past,
+    past, quota,
     remote::Remote,
+    row_end::utc_text,
     text::KeyText,
 };
 use bytes::Bytes;
@@ -31,8 +32,12 @@ pub enum Command {
     /// Create a keyspace; it is no error if it exists with the same settings
     Create(Create),
     /// List the keyspaces by name
-    List,
-    /// Show a keyspace, its partitions, and how many failures it survives
+    List {
+        /// List the dropped keyspaces that can be restored instead, the oldest first
+        #[arg(long)]
+        dropped: bool,
+    },
+    /// Show a keyspace, its size and quota, its partitions, and how many failures it survives
     Show {
         /// Name of the keyspace; by default that of --keyspace
         #[arg(value_name = "KEYSPACE")]
@@ -47,7 +52,9 @@ pub enum Command {
         #[arg(long, value_name = "DURATION", value_parser = past::duration_ms)]
         history: u64,
     },
-    /// Drop a keyspace with all its rows
+    /// Show or limit the bytes, the rows and the requests per second of a keyspace
+    Quota(quota::Quota),
+    /// Drop a keyspace with all its rows; `keyspace restore` undoes this for a day
     Drop {
         /// Name of the keyspace
         #[arg(value_name = "KEYSPACE")]
@@ -55,6 +62,18 @@ pub enum Command {
         /// Do not ask; only on a terminal there is a question
         #[arg(short, long)]
         yes: bool,
+        /// Delete the rows at once, also those of earlier drops of this name; this cannot be undone
+        #[arg(long)]
+        now: bool,
+    },
+    /// Bring back the keyspace of this name that was dropped last
+    Restore {
+        /// The name that the keyspace had
+        #[arg(value_name = "KEYSPACE")]
+        name: String,
+        /// Give it this name, for example because there is a new keyspace with the old one
+        #[arg(long = "as", value_name = "NAME")]
+        new_name: Option<String>,
     },
 }
 
@@ -153,33 +172,85 @@ pub async fn run(command: Command, options: &Options, output: &mut Output) -> Re
     match command {
         Command::Create(args) => create(&args, options, output).await,
         Command::Alter { name, history } => alter(name, history, options, output).await,
-        Command::List => list(options, output).await,
+        Command::List { dropped: false } => list(options, output).await,
+        Command::List { dropped: true } => list_dropped(options, output).await,
         Command::Show { name } => show(name.unwrap_or_else(|| options.keyspace.clone()), options, output).await,
-        Command::Drop { name, yes } => {
-            let remote = Remote::connect(options).await?;
-            if !yes && can_ask() {
-                confirm_drop(&name, &remote, options).await?;
+        Command::Quota(args) => quota::run(&args, false, &Remote::connect(options).await?, output).await,
+        Command::Drop { name, yes, now } => drop(v1::DropKeyspaceRequest { name, now }, yes, options, output).await,
+        Command::Restore { name, new_name } => restore(&name, &new_name.unwrap_or_default(), options, output).await,
+    }
+}
+
+async fn drop(
+    request: v1::DropKeyspaceRequest,
+    yes: bool,
+    options: &Options,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let (remote, name, now) = (Remote::connect(options).await?, request.name.clone(), request.now);
+    if !yes && can_ask() {
+        confirm_drop(&request, &remote, options).await?;
+    }
+    let v1::DropKeyspaceReply { dropped, kept_until_unix_ms } = remote.drop_keyspace(request).await?;
+    let kept_until = (kept_until_unix_ms > 0).then(|| utc_text(kept_until_unix_ms));
+    match output.format {
+        Format::Json => output.json(&json!({ "dropped": dropped, "keyspace": name, "kept_until": kept_until }))?,
+        Format::Table if dropped => {
+            output.line(&format!("dropped {name}"))?;
+            output.flush()?;
+            match kept_until {
+                Some(time) => print_message(&format!(
+                    "`meridian keyspace restore {name}` undoes this until {time}, or until a node needs the room"
+                )),
+                None if now => {}
+                None => print_message("this cannot be undone, because the upgrade of the cluster is not finished"),
             }
-            let dropped = remote.drop_keyspace(&name).await?;
-            match output.format {
-                Format::Json => output.json(&json!({ "dropped": dropped, "keyspace": name }))?,
-                Format::Table if dropped => output.line(&format!("dropped {name}"))?,
-                Format::Table | Format::Plain => {}
-            }
-            if dropped { Ok(()) } else { Err(Failure::NotFound(format!("not found: keyspace {name}"))) }
+        }
+        Format::Table | Format::Plain => {}
+    }
+    if dropped { Ok(()) } else { Err(Failure::NotFound(format!("not found: keyspace {name}"))) }
+}
+
+async fn restore(name: &str, new_name: &str, options: &Options, output: &mut Output) -> Result<(), Failure> {
+    let keyspace = Remote::connect(options).await?.client().admin().restore_keyspace(name, new_name).await?;
+    match output.format {
+        Format::Json => output.json(&keyspace_json(&keyspace)),
+        Format::Plain => output.line(&keyspace.name),
+        Format::Table => output.line(&format!("restored {}: {}", keyspace.name, described(&keyspace))),
+    }
+}
+
+async fn list_dropped(options: &Options, output: &mut Output) -> Result<(), Failure> {
+    let all = Remote::connect(options).await?.client().admin().dropped_keyspaces().await?;
+    let mut all = all.into_iter().map(|one| (one.keyspace.unwrap_or_default(), utc_text(one.kept_until_unix_ms)));
+    match output.format {
+        Format::Json => all.try_for_each(|(keyspace, kept_until)| {
+            let mut object = keyspace_json(&keyspace);
+            object["kept_until"] = kept_until.into();
+            output.json(&object)
+        }),
+        Format::Plain => all.try_for_each(|(keyspace, _)| output.line(&keyspace.name)),
+        Format::Table => {
+            let row =
+                |(keyspace, until): (v1::Keyspace, _)| vec![keyspace.name, keyspace.partitions.to_string(), until];
+            output.table(&["KEYSPACE", "PARTITIONS", "KEPT UNTIL"], all.map(row).collect())
         }
     }
 }
 
 /// Says how many rows the keyspace has, and asks whether to drop it.
-async fn confirm_drop(name: &str, remote: &Remote, options: &Options) -> Result<(), Failure> {
+async fn confirm_drop(request: &v1::DropKeyspaceRequest, remote: &Remote, options: &Options) -> Result<(), Failure> {
+    let name = &request.name;
     let rows = match count_rows(remote, name, None, options).await {
         Ok(rows) => format!("with {}", rows_text(rows)),
+        Err(error) if error.reason == Reason::KeyspaceUnknown && request.now => {
+            "if it can still be restored".to_owned()
+        }
         Err(error) if error.reason == Reason::KeyspaceUnknown => return Ok(()),
         // A keyspace that has lost its quorum can be dropped, too.
         Err(error) => format!("with all its rows, which cannot be counted now ({})", error.kind().as_str()),
     };
-    confirm(&format!("this drops keyspace {name} {rows}")).await
+    confirm(&format!("this drops keyspace {name} {rows}{}", if request.now { ", for good" } else { "" })).await
 }
 
 async fn create(args: &Create, options: &Options, output: &mut Output) -> Result<(), Failure> {
@@ -240,23 +311,29 @@ async fn list(options: &Options, output: &mut Output) -> Result<(), Failure> {
 }
 
 async fn show(name: String, options: &Options, output: &mut Output) -> Result<(), Failure> {
-    let reply = Remote::connect(options).await?.keyspace(&name).await?;
-    let keyspace = reply.keyspace.clone().unwrap_or_default();
+    let remote = Remote::connect(options).await?;
+    let reply = remote.keyspace(&name).await?;
+    let (keyspace, used) = (reply.keyspace.clone().unwrap_or_default(), quota::of_keyspace(&remote, &reply).await?);
     match output.format {
         Format::Json => {
             let mut object = keyspace_json(&keyspace);
             object["failures_tolerated_strong"] = reply.failures_tolerated_strong.into();
             object["failures_tolerated_eventual"] = reply.failures_tolerated_eventual.into();
+            object["use"] = json!(used.as_ref().map(quota::json_of));
             output.json(&object)
         }
         Format::Plain => output.line(&keyspace.name),
         Format::Table => {
+            let [bytes, rows, requests] = used.as_ref().map_or_else(|| ["-"; 3].map(str::to_owned), quota::texts);
             output.pairs(&[
                 ("keyspace", keyspace.name.clone()),
                 ("keys", keys_name(&keyspace)),
                 ("layout", layout_name(&keyspace).to_owned()),
                 ("replicas", keyspace.replicas.to_string()),
                 ("history", history(&keyspace)),
+                ("bytes", bytes),
+                ("rows", rows),
+                ("requests per second", requests),
                 ("failures tolerated", failures_tolerated(&reply)),
             ])?;
             print_partitions(&keyspace, &reply.partitions, (&reply.statuses, &Names::default()), output)

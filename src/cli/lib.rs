@@ -42,6 +42,7 @@ mod output_file;
 pub mod partition;
 pub mod partition_table;
 pub mod past;
+pub mod quota;
 pub mod records;
 pub mod recover;
 pub mod remote;
@@ -52,6 +53,7 @@ pub mod scan;
 pub mod shell;
 mod signals;
 pub mod start;
+pub mod survivor;
 pub mod text;
 pub mod text_file;
 mod transact;
@@ -91,7 +93,7 @@ enum Command {
     Start(Box<start::Start>),
     /// Form a new cluster from nodes that have been started; it is no error if the cluster exists
     Init(cluster::Init),
-    /// Create, list, show, alter and drop keyspaces
+    /// Create, list, show, alter, limit, drop and restore keyspaces
     #[command(subcommand)]
     Keyspace(keyspace::Command),
     /// Read and write rows
@@ -106,7 +108,7 @@ enum Command {
     /// Make, list, check and restore backups
     #[command(subcommand)]
     Backup(Box<backup::Command>),
-    /// Show the state of the cluster and its problems
+    /// Show the state of the cluster and its problems; upgrade, encrypt or recover it
     #[command(subcommand)]
     Cluster(cluster::Command),
     /// List, drain, remove and replace nodes

@@ -292,13 +292,13 @@ impl Remote {
         admin.create_keyspace(request).await.map_err(|error| with_keyspace_advice(error.into()))
     }
 
-    /// Drops a keyspace. Returns false if there was none.
+    /// Drops a keyspace.
     ///
     /// # Errors
     /// When the cluster refuses or gives no answer.
-    pub async fn drop_keyspace(&self, name: &str) -> Result<bool, Error> {
+    pub async fn drop_keyspace(&self, request: v1::DropKeyspaceRequest) -> Result<v1::DropKeyspaceReply, Error> {
         let admin = self.client.admin().within(self.deadline);
-        admin.drop_keyspace(name).await.map_err(|error| with_keyspace_advice(error.into()))
+        admin.drop_keyspace_with(request).await.map_err(|error| with_keyspace_advice(error.into()))
     }
 
     /// Ends a call at the deadline of requests.

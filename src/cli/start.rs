@@ -161,6 +161,7 @@ pub async fn run(args: &Start, output: &mut Output) -> Result<(), Failure> {
     if let Some(warning) = open_warning(node.address(), node.accepts_plain()).filter(|_| is_warning_wanted) {
         tracing::warn!("{warning}");
     }
+    let mut recovery_asked = node.recovery_asked();
     loop {
         tokio::select! {
             biased;
@@ -170,6 +171,10 @@ pub async fn run(args: &Start, output: &mut Output) -> Result<(), Failure> {
                 tracing::info!("SIGHUP changes nothing: logs go to standard error, settings need a restart");
             }
             fault = node.failed() => return Err(fault.into()),
+            () = &mut recovery_asked => {
+                node = node.continue_alone().await?;
+                recovery_asked = node.recovery_asked();
+            }
         }
     }
     // Does not wait if nobody reads standard error.
@@ -192,7 +197,7 @@ fn open_warning(address: SocketAddr, accepts_plain: bool) -> Option<String> {
     (accepts_plain && !address.ip().is_loopback()).then(|| {
         format!(
             "everybody who can connect to {address} can read and change all rows, because this node accepts plain connections; \
-             docs/operations.md says how to encrypt them, and --insecure silences this warning"
+             docs/security.md says how to encrypt them, and --insecure silences this warning"
         )
     })
 }

@@ -12,6 +12,7 @@ use super::{
     options::{Format, Options},
     output::{Output, print_message},
     output_file::OutputFile,
+    quota,
     remote::Remote,
     text::{bytes_of_argument, to_json, visible},
 };
@@ -60,6 +61,8 @@ pub enum Command {
         #[command(flatten)]
         token: TokenArgs,
     },
+    /// Show or limit the requests per second of a user, and the size of all keyspaces in which it may write
+    Quota(quota::Quota),
     /// Remove a user with all tokens, or only one token; without `anonymous`, every request needs a token
     Revoke {
         /// Name of the user
@@ -160,11 +163,13 @@ fn find<'a>(users: &'a [v1::User], name: &str) -> Result<&'a v1::User, Failure> 
 /// When the command is refused or the cluster gives no answer.
 pub async fn run(command: &Command, options: &Options, output: &mut Output) -> Result<(), Failure> {
     let remote = Remote::connect(options).await?;
-    let users = remote.users().await?;
+    // A user may look at its own quota, but not at the users.
+    let users = if matches!(command, Command::Quota(_)) { Vec::new() } else { remote.users().await? };
     // The nodes have just shown certificates of this CA.
     let pin = || options.client().connector()?.pin();
     match command {
         Command::List => list(&users, output),
+        Command::Quota(args) => quota::run(args, true, &remote, output).await,
         Command::Add { name, grants, token } => {
             if users.iter().any(|user| user.name == *name) {
                 let message = format!(

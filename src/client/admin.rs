@@ -247,17 +247,80 @@ impl Admin {
         self.call(|channel| async move { admin(channel).diagnose(request.clone()).await }).await
     }
 
-    /// Drops a keyspace with all its rows. Returns false if there was none.
+    /// Drops a keyspace with all its rows. Returns false if there was none. [`Self::restore_keyspace`] can undo this for a
+    /// day.
     ///
     /// # Errors
     /// `NAME_INVALID` for a keyspace that cannot be dropped; `OUTCOME_UNKNOWN` if the connection was lost during the
     /// call.
     pub async fn drop_keyspace(&self, name: &str) -> Result<bool, Error> {
-        let request = v1::DropKeyspaceRequest { name: name.to_owned() };
+        Ok(self.drop_keyspace_with(v1::DropKeyspaceRequest { name: name.to_owned(), now: false }).await?.dropped)
+    }
+
+    /// Drops a keyspace, and deletes its rows at once. Also deletes those of keyspaces with this name that were dropped
+    /// before. Returns false if there was none.
+    ///
+    /// # Errors
+    /// As [`Self::drop_keyspace`].
+    pub async fn drop_keyspace_now(&self, name: &str) -> Result<bool, Error> {
+        Ok(self.drop_keyspace_with(v1::DropKeyspaceRequest { name: name.to_owned(), now: true }).await?.dropped)
+    }
+
+    /// Drops a keyspace as the request says.
+    #[doc(hidden)]
+    pub async fn drop_keyspace_with(&self, request: v1::DropKeyspaceRequest) -> Result<v1::DropKeyspaceReply, Error> {
         let (request, until) = (&request, Instant::now() + self.deadline);
         // A second execution could drop a new keyspace that somebody has created under the same name in the meantime.
         let drop = |channel| async move { admin(channel).drop_keyspace(limited(request.clone(), until)).await };
-        Ok(self.call_with(Repeat::IfNotExecuted, drop).await?.dropped)
+        self.call_with(Repeat::IfNotExecuted, drop).await
+    }
+
+    /// Lists the dropped keyspaces that can be restored, the oldest first.
+    ///
+    /// # Errors
+    /// `UNREACHABLE`; `NOT_INITIALIZED`.
+    pub async fn dropped_keyspaces(&self) -> Result<Vec<v1::DroppedKeyspace>, Error> {
+        let request = v1::ListKeyspacesRequest {};
+        Ok(self.call(|channel| async move { admin(channel).list_keyspaces(request).await }).await?.dropped)
+    }
+
+    /// Brings back the keyspace of this name that was dropped last, and waits until this client can use it. It gets
+    /// `new_name`, or its old name if that is empty.
+    ///
+    /// # Errors
+    /// `KEYSPACE_UNKNOWN` if its rows were deleted; `KEYSPACE_EXISTS` if another keyspace has the name.
+    pub async fn restore_keyspace(&self, name: &str, new_name: &str) -> Result<v1::Keyspace, Error> {
+        let request = v1::RestoreKeyspaceRequest { name: name.to_owned(), new_name: new_name.to_owned() };
+        let (request, until) = (&request, Instant::now() + self.deadline);
+        let restore = |channel| async move { admin(channel).restore_keyspace(limited(request.clone(), until)).await };
+        let keyspace = self.call_with(Repeat::IfNotExecuted, restore).await?.keyspace.unwrap_or_default();
+        self.wait_until_in_map(&keyspace.name, until).await;
+        Ok(keyspace)
+    }
+
+    /// Changes the quota of a keyspace or a user, and waits until every node in contact has the change.
+    ///
+    /// # Errors
+    /// `PERMISSION_DENIED` unless this client may do everything; `KEYSPACE_UNKNOWN`, `INVALID_FIELD`; `VERSION_MISMATCH`
+    /// before `meridian cluster upgrade`.
+    pub async fn set_quota(&self, request: v1::SetQuotaRequest) -> Result<v1::Quota, Error> {
+        let (request, until) = (&request, Instant::now() + self.deadline);
+        let set = |channel| async move { admin(channel).set_quota(limited(request.clone(), until)).await };
+        Ok(self.call(set).await?.quota.unwrap_or_default())
+    }
+
+    /// Lists the quotas that this client may know of, with their use.
+    ///
+    /// # Errors
+    /// `UNREACHABLE`; `VERSION_MISMATCH` if the node runs an older release.
+    pub async fn quotas(&self) -> Result<Vec<v1::Quota>, Error> {
+        Ok(self.call(|channel| async move { admin(channel).list_quotas(v1::ListQuotasRequest {}).await }).await?.quotas)
+    }
+
+    /// One request of `meridian cluster recover`.
+    #[doc(hidden)]
+    pub async fn recover_cluster(&self, request: v1::RecoverClusterRequest) -> Result<v1::RecoverClusterReply, Error> {
+        self.call(|channel| async move { admin(channel).recover_cluster(request).await }).await
     }
 
     /// Changes the settings of a keyspace: how long it remembers replaced rows.

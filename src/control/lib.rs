@@ -43,6 +43,8 @@ pub enum Disk {
     Good,
     /// The disk is full: syncs fail.
     Full,
+    /// The disk works, but tells the node that it has no room left.
+    NearlyFull,
     /// Syncs do not end until the state changes.
     Stalled,
 }
@@ -147,7 +149,7 @@ impl Control {
         }
         match faults.disk {
             Disk::Full => Err(io::Error::new(io::ErrorKind::StorageFull, "no space left on device (by the drill)")),
-            Disk::Good | Disk::Stalled => Ok(()),
+            Disk::Good | Disk::NearlyFull | Disk::Stalled => Ok(()),
         }
     }
 }

@@ -31,7 +31,7 @@ pub(super) struct Effect {
     pub(super) nodes: Vec<usize>,
     /// A description for people.
     pub(super) what: String,
-    /// Whether all nodes are hit, so that none can answer.
+    /// Whether all nodes are hit, so that none can answer or accept writes.
     pub(super) outage: bool,
 }
 
@@ -72,6 +72,14 @@ pub(super) async fn install(
         Fault::Clock => Ok(change_clocks(cluster, rng)?),
         Fault::Split | Fault::Merge | Fault::Drain | Fault::Replace => {
             Err("this has to be requested from the cluster".to_owned())
+        }
+        Fault::DiskNearlyFull if cluster.nodes[victims[0]].command.runs_beside => {
+            Err("the other release may not know this fault".to_owned())
+        }
+        Fault::DiskNearlyFull => {
+            cluster.nodes[victims[0]].change_orders(|orders| orders.disk = Disk::NearlyFull)?;
+            // Its partitions accept no puts on any node.
+            Ok(Effect { outage: true, ..effect(cluster, vec![victims[0]], "disk nearly full:") })
         }
         Fault::DiskFull => {
             let victim = victims[0];

@@ -301,6 +301,9 @@ impl Nemesis {
         if over.fault == Fault::DiskFull {
             self.check_full_disks(cluster, &over.effect).await;
         }
+        if over.fault == Fault::DiskNearlyFull {
+            self.check_nearly_full_disk(cluster, over.effect.nodes[0]).await;
+        }
         cluster.heal(over.fault.areas())?;
         if let Some(destroyed) = over.destroyed {
             let address = cluster.addresses()[over.effect.nodes[0]].clone();
@@ -342,6 +345,23 @@ impl Nemesis {
     fn record(&self, fault: Fault, value: Json) {
         for recorder in &self.recorders {
             recorder.nemesis(fault.name(), value.clone());
+        }
+    }
+
+    /// Checks that a node says that its disk is full. The cluster notices by itself if the node has ended.
+    async fn check_nearly_full_disk(&mut self, cluster: &Cluster, index: usize) {
+        let (node, until) = (&cluster.nodes[index], Instant::now() + SETTLE_MAX);
+        let last_word = || {
+            node.last_lines(2_000)
+                .lines()
+                .rfind(|line| line.contains("the disk is full") || line.contains("the disk has room"))
+                .map(str::to_owned)
+        };
+        while !last_word().is_some_and(|line| line.contains("full")) {
+            if Instant::now() >= until {
+                return self.violations.push(format!("{} does not say that its disk is nearly full", node.name));
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 

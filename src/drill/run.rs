@@ -276,7 +276,7 @@ impl Run<'_> {
             |error: meridian_client::Error| Error::NotReady(format!("dropping the drill's keyspaces: {error}"));
         let admin = connect(cluster, &cluster.access).await?.admin();
         for track in &self.tracks {
-            admin.drop_keyspace(&track.settings.keyspace).await.map_err(failed)?;
+            admin.drop_keyspace_now(&track.settings.keyspace).await.map_err(failed)?;
         }
         Ok(())
     }

@@ -38,6 +38,8 @@ pub enum Fault {
     Clock,
     /// Fills the disk of one node.
     DiskFull,
+    /// Tells one node that its disk has no room left, although it still works.
+    DiskNearlyFull,
     /// One node, several or all lose all data that they have not synced.
     PowerLoss,
     /// Kills all nodes at the same time with `kill -9`.
@@ -73,7 +75,7 @@ impl Area {
 
 impl Fault {
     /// All kinds of faults, except [`Self::Swap`], which needs a second program.
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 18] = [
         Self::Kill,
         Self::Pause,
         Self::Partition,
@@ -85,6 +87,7 @@ impl Fault {
         Self::Stall,
         Self::Clock,
         Self::DiskFull,
+        Self::DiskNearlyFull,
         Self::PowerLoss,
         Self::RestartAll,
         Self::Split,
@@ -108,6 +111,7 @@ impl Fault {
             Self::Stall => "stall",
             Self::Clock => "clock",
             Self::DiskFull => "disk-full",
+            Self::DiskNearlyFull => "disk-nearly-full",
             Self::PowerLoss => "power-loss",
             Self::RestartAll => "restart-all",
             Self::Split => "divide",
@@ -142,6 +146,8 @@ impl Fault {
             // The network is included because a disconnected node writes nothing, and so does not notice that its disk
             // is full.
             Self::DiskFull => &[Area::Processes, Area::Internals, Area::Network],
+            // The node must run, so that it can say that its disk is full.
+            Self::DiskNearlyFull => &[Area::Processes, Area::Internals],
             Self::PowerLoss => &[Area::Processes, Area::Internals],
             Self::Split | Self::Merge | Self::Drain => &[],
         }

@@ -108,6 +108,6 @@ pub use snapshot::{FREEZE_EXAMINED_MAX, Restore, SnapshotError};
 pub use step::{Anchor, Outline, Part, Phase, Prepare, Step, Verdict};
 pub use store::{
     Changes, ChangesSpec, Child, NoChanges, NoRows, OpenTransaction, Page, PastPage, SCAN_EXAMINED_MAX, ScanSpec,
-    ScannedRow, Store, StoreConfig,
+    ScannedRow, Store, StoreConfig, end_transactions,
 };
 pub use table::{Change as RowChange, Expiry, PREFETCH_ROWS_MAX, Position, Row, RowRef};

@@ -11,6 +11,7 @@
 //! | [`segments`] | the log on disk |
 //! | [`memory`] | the log in memory, also as the simulated disk of tests |
 //! | [`snapshots`] | the snapshots, on disk and in memory |
+//! | [`reserve`] | holds room for the time when the disk is full |
 //! | `pacing` | makes background writes pause, so that the log has the disk for most of the time |
 //!
 //! Invariants:
@@ -23,6 +24,7 @@
 mod extent;
 pub mod memory;
 mod pacing;
+pub mod reserve;
 pub mod segments;
 pub mod snapshots;
 #[cfg(test)]
@@ -146,6 +148,9 @@ pub trait LogEngine: Send + Sync + 'static {
     /// # Errors
     /// When the stored bytes are damaged or cannot be read. The error names the place.
     fn recover(&self) -> io::Result<BTreeMap<(PartitionId, ReplicaId), Recovered>>;
+
+    /// Says whether room on the disk is scarce. The log then gives up all files that it can do without.
+    fn set_scarce(&self, _is_scarce: bool) {}
 }
 
 /// Stores a few values of the node itself, such as its id and that of its cluster, as durably as the log.

@@ -1,5 +1,5 @@
-//! Limits the writes that a node accepts: their number, their bytes, their waiting time, and the memory of rows and
-//! logs. Answers that clients have not read yet have a budget of their own ([`ResponseBudget`]).
+//! Limits the writes that a node accepts: their number, their bytes, their waiting time, the memory of rows and logs,
+//! and the room on the disk. Answers that clients have not read yet have a budget of their own ([`ResponseBudget`]).
 //!
 //! Without limits, an overloaded node would queue more and more writes, and answer all of them too late. So a write
 //! that exceeds a limit is refused at once, which costs little. The accepted ones are answered in time.
@@ -14,9 +14,9 @@
 //! * a refused write was never queued, so its outcome is "not applied";
 //! * only writes of clients are limited, never messages between nodes.
 
-use super::response_budget::ResponseBudget;
+use super::{liveness::Full, response_budget::ResponseBudget};
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     key::{NodeId, PartitionId},
 };
 use meridian_kv as kv;
@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -44,9 +44,9 @@ const LOW_LOAD: Amount = Amount { writes: 256, bytes: 4 << 20 };
 const LOW_LOAD_PARTITION_WRITES: u64 = 16;
 /// Shortest and longest time after which a client should repeat a refused write.
 const RETRY_MS: (u64, u64) = (10, 2_000);
-/// Time after which a client should repeat a write that was refused because memory is full. It is long, because rows
-/// must be deleted first.
-const RETRY_MEMORY_MS: u32 = 2_000;
+/// Time after which a client should repeat a write that was refused because a node or a quota is full. It is long,
+/// because rows must be deleted first.
+pub(super) const RETRY_FULL_MS: u32 = 2_000;
 /// The weight of a new value in a smoothed average is one eighth.
 const SMOOTHING: u64 = 8;
 /// About how many bytes of memory a row takes besides its key and value.
@@ -105,6 +105,9 @@ pub struct Admission {
     used: Mutex<Amount>,
     /// Bytes of rows and logs.
     memory: AtomicU64,
+    /// Bytes that the node needs on its disk, and its limit. 0 if it has no disk.
+    disk: Mutex<(u64, u64)>,
+    is_disk_full: AtomicBool,
     responses: Arc<ResponseBudget>,
 }
 
@@ -154,8 +157,8 @@ pub(super) struct PartitionAdmission {
 #[derive(Debug)]
 pub struct WritePermit {
     partition: PartitionAdmission,
-    /// A member of the partition whose memory is full.
-    full_member: Option<NodeId>,
+    /// A member of the partition whose memory or disk is full.
+    full_member: Option<(NodeId, Full)>,
     admitted: Amount,
     /// The backlog of the partition after the last write was admitted.
     length: u64,
@@ -177,7 +180,8 @@ impl Admission {
     #[must_use]
     pub fn new(budgets: Budgets) -> Arc<Self> {
         let responses = ResponseBudget::new(budgets.bytes_max);
-        Arc::new(Self { budgets, used: Mutex::default(), memory: AtomicU64::new(0), responses })
+        let (used, memory, disk, is_disk_full) = Default::default();
+        Arc::new(Self { budgets, used, memory, disk, is_disk_full, responses })
     }
 
     /// The budget of answers that clients have not read yet. It has as many bytes as the one of writes.
@@ -194,17 +198,25 @@ impl Admission {
         }
     }
 
+    /// Sets what the node needs on its disk, and its limit.
+    pub(super) fn set_disk(&self, used: u64, limit: u64) {
+        *self.disk.lock() = (used, limit);
+        self.is_disk_full.store(used >= limit, Ordering::Relaxed);
+    }
+
     /// Each budget with its name in the metrics, the part that is used, and its limit. 0 means no limit.
-    pub(super) fn used(&self) -> [(&'static str, u64, u64); 4] {
+    pub(super) fn used(&self) -> [(&'static str, u64, u64); 5] {
         let Amount { writes, bytes } = *self.used.lock();
         let Budgets { writes_max, bytes_max, memory_bytes_max, .. } = self.budgets;
         let (answer_bytes, answer_bytes_max) = self.responses.used();
         let memory = self.memory.load(Ordering::Relaxed);
+        let (disk, disk_max) = *self.disk.lock();
         [
             ("node_writes", writes, writes_max),
             ("node_bytes", bytes, bytes_max),
             ("memory", memory, memory_bytes_max.unwrap_or(0)),
             ("answer_bytes", answer_bytes, answer_bytes_max),
+            ("disk", disk, disk_max),
         ]
     }
 
@@ -233,6 +245,16 @@ impl Admission {
         self.budgets.memory_bytes_max.is_some_and(|most| self.memory.load(Ordering::Relaxed) >= most)
     }
 
+    /// Whether less than a sixteenth of the memory is left.
+    pub(super) fn is_almost_full(&self) -> bool {
+        self.budgets.memory_bytes_max.is_some_and(|most| self.memory.load(Ordering::Relaxed) >= most - most / 16)
+    }
+
+    /// Whether the limit of the disk is reached.
+    pub(super) fn is_disk_full(&self) -> bool {
+        self.is_disk_full.load(Ordering::Relaxed)
+    }
+
     /// Admits the writes of a partition.
     pub(super) fn for_partition(self: &Arc<Self>, id: PartitionId) -> PartitionAdmission {
         let backlog = Backlog { used: Amount::default(), wait_us: 0, length: 0, progress_at: Instant::now() };
@@ -247,7 +269,7 @@ const fn memory_bytes(rows: u64, row_bytes: u64, log_bytes: u64) -> u64 {
 
 impl PartitionAdmission {
     /// An empty permit, for writes that must be answered by `deadline`.
-    pub(super) fn permit(&self, deadline: Instant, full_member: Option<NodeId>) -> WritePermit {
+    pub(super) fn permit(&self, deadline: Instant, full_member: Option<(NodeId, Full)>) -> WritePermit {
         let (partition, admitted) = (self.clone(), Amount::default());
         WritePermit { partition, full_member, admitted, length: 0, began: Instant::now(), deadline }
     }
@@ -305,10 +327,11 @@ impl WritePermit {
     /// Admits one more write. `previous_bytes` is the size of the previous rows that it returns.
     ///
     /// # Errors
-    /// `MEMORY_FULL` or `OVERLOADED`: the write must not be queued. Never for deletes that return no rows.
+    /// `MEMORY_FULL`, `DISK_FULL` or `OVERLOADED`: the write must not be queued. Never for deletes that return no rows.
     pub fn admit(&mut self, write: &kv::Write, previous_bytes: u64) -> Result<(), Error> {
         if write.op.adds() {
             self.check_memory()?;
+            self.check_disk()?;
         }
         let more = Amount { writes: 1, bytes: write.bytes_max() as u64 + previous_bytes };
         let mut node = self.partition.node.used.lock();
@@ -320,7 +343,7 @@ impl WritePermit {
                 drop((backlog, node));
                 let advice = "send less at once or spread it over more nodes; deletes and reads go on";
                 let message = format!("{}; try again in {retry_ms} ms, {advice}", refused.message);
-                return Err(refused.error(Reason::Overloaded, message).retry_after(retry_ms));
+                return Err(refused.error(ErrorKind::Overloaded, message).retry_after(retry_ms));
             }
         }
         node.add(more);
@@ -339,13 +362,29 @@ impl WritePermit {
             _ if used >= limit => {
                 format!("this node holds {used} bytes of rows and logs, and {limit} is its limit: {advice}")
             }
-            Some(member) => {
+            Some((member, Full::Memory)) => {
                 format!("{member} has a replica of {}, and its memory is full: {advice}", self.partition.id)
             }
-            None => return Ok(()),
+            _ => return Ok(()),
         };
         let refused = Refused { budget: "memory", message: String::new(), limit, used };
-        Err(refused.error(Reason::MemoryFull, message).retry_after(RETRY_MEMORY_MS))
+        Err(refused.error(ErrorKind::MemoryFull, message).retry_after(RETRY_FULL_MS))
+    }
+
+    fn check_disk(&self) -> Result<(), Error> {
+        let node = &self.partition.node;
+        let member = self.full_member.filter(|(_, full)| *full == Full::Disk);
+        if member.is_none() && !node.is_disk_full() {
+            return Ok(());
+        }
+        let (used, limit) = *node.disk.lock();
+        let what = match member {
+            Some((member, _)) => format!("{member} has a replica of {}, and its disk is full", self.partition.id),
+            None => format!("this node needs {used} bytes on its disk, and {limit} is its limit"),
+        };
+        let message = format!("{what}: delete rows, make room on the disk or add nodes; deletes and reads go on");
+        let error = refusal("disk", ErrorKind::DiskFull, message).retry_after(RETRY_FULL_MS);
+        Err(if member.is_some() { error } else { error.with("limit", limit).with("used", used) })
     }
 }
 
@@ -359,11 +398,15 @@ impl Drop for WritePermit {
 }
 
 impl Refused {
-    fn error(self, reason: Reason, message: String) -> Error {
-        metrics::counter!(telemetry::ADMISSION_REJECTED_TOTAL, "budget" => self.budget).increment(1);
-        let error = Error::new(reason, message).outcome(Outcome::NotApplied);
-        error.with("budget", self.budget).with("limit", self.limit).with("used", self.used)
+    fn error(self, kind: ErrorKind, message: String) -> Error {
+        refusal(self.budget, kind, message).with("limit", self.limit).with("used", self.used)
     }
+}
+
+/// Counts a write that a budget refuses, and returns its error.
+pub(super) fn refusal(budget: &'static str, kind: ErrorKind, message: String) -> Error {
+    metrics::counter!(telemetry::ADMISSION_REJECTED_TOTAL, "budget" => budget).increment(1);
+    Error::of_kind(kind, message).outcome(Outcome::NotApplied).with("budget", budget)
 }
 
 #[cfg(test)]
@@ -371,6 +414,7 @@ mod tests {
     use super::*;
     use bytes::Bytes;
     use kv::{Action, Condition, Item, Op};
+    use meridian_base::error::Reason;
 
     fn item(action: Action) -> Item {
         Item { key: "a".into(), condition: Condition::Any, action, return_previous: false }
@@ -441,7 +485,7 @@ mod tests {
         assert_eq!(used(&admission), 4, "deletes are counted");
         admission.set_memory(5, 679, 0);
         permit.admit(&put(1), 0).unwrap();
-        let refused = partition.permit(soon(), Some(NodeId(3))).admit(&put(1), 0).unwrap_err();
+        let refused = partition.permit(soon(), Some((NodeId(3), Full::Memory))).admit(&put(1), 0).unwrap_err();
         assert!(
             refused.reason == Reason::MemoryFull && refused.message.starts_with("n3 has a replica of p1"),
             "{refused}"

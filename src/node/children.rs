@@ -84,7 +84,7 @@ async fn begin(node: &Node, map: &Map, new: &NewChild) -> io::Result<Option<(Rep
         }
     }
     let seed = raft::Seed::new(&split.members, split.leader, raft::SEED_AT)?;
-    Ok(Some((here, raft::seed_log(&replicas.raft, id, here.id, &seed).await?)))
+    Ok(Some((here, raft::seed_log(&replicas.raft.storage, id, here.id, &seed).await?)))
 }
 
 async fn open(node: &Arc<Node>, here: Replica, found: Recovered, new: NewChild) -> io::Result<()> {
@@ -137,7 +137,7 @@ pub(super) fn parent_of(map: &Map, child: PartitionId) -> Option<PartitionId> {
 
 /// Whether the map wants this replica of a new child. True if the map is older than the split, because it cannot
 /// contain the child.
-fn is_expected(map: &Map, split: &kv::Split, here: Replica) -> bool {
+pub(super) fn is_expected(map: &Map, split: &kv::Split, here: Replica) -> bool {
     let contains = |partition: &placement::Partition| partition.replica_on(here.node) == Some(here);
     map.version() < split.map_version
         || map.partition(split.child).is_some_and(contains)

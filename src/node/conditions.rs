@@ -2,7 +2,7 @@
 //!
 //! The condition follows the clocks in a message of [`Kind::Clock`](meridian_transport::Kind::Clock). It is a protobuf
 //! message, so later releases may add fields. Never change the number or the type of a field. Release 0.2 sends only the
-//! clocks, and ignores what follows them.
+//! clocks, and ignores what follows them. The fields from 10 on belong to `quotas`.
 
 use meridian_base::key::{NodeId, PartitionId};
 use meridian_placement::diagnosis::NodeFacts;
@@ -35,7 +35,7 @@ pub(super) struct Condition {
     /// The mean time of its latest syncs, if it is long.
     #[prost(uint32, optional, tag = "4")]
     pub(super) slow_sync_ms: Option<u32>,
-    /// The free part of its disk, if that is little.
+    /// The free part of its disk or of its limit, if that is little.
     #[prost(uint32, optional, tag = "5")]
     pub(super) disk_left_percent: Option<u32>,
 }

@@ -245,6 +245,12 @@ define_settings! {
         #[setting("memory.bytes_max", allowed = bounds::MEMORY_BYTES_MIN..=u64::MAX)]
         memory_bytes_max: Option<u64> = None,
 
+        /// Most bytes in the data directory, including room for the next snapshot. A node that needs more accepts only
+        /// reads and deletes. `auto` is 90 % of what the node has and could still get on its disk; 0 is all of that but
+        /// 32MiB.
+        #[setting("disk.bytes_max", allowed = bounds::DISK_BYTES_MIN..=u64::MAX)]
+        disk_bytes_max: Option<u64> = None,
+
         /// Most bytes of replaced rows that the node remembers for those who watch keys. `auto` is a sixteenth of the
         /// memory, between 64MiB and 1GiB. While memory is scarce, it remembers less.
         #[setting("history.bytes_max")]

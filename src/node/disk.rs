@@ -1,32 +1,34 @@
 //! Watches the disk of this node: how long the log waits for it, and how much room is left.
 
-use super::conditions::Conditions;
-use meridian_log::segments::SyncTimes;
-use meridian_telemetry as telemetry;
-use std::{
-    path::PathBuf,
-    sync::{Arc, Weak},
-    time::Duration,
+use super::{
+    Node,
+    disk_budget::{DiskBudget, Measured},
+    parts::Disk,
 };
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use meridian_kv::Store;
+use meridian_log::{reserve::RESERVE_FILE, segments::SPARE_FILE, snapshots::UNFINISHED};
+use meridian_raft::Room;
+use meridian_telemetry as telemetry;
+use std::{fs, io, sync::Weak, time::Duration};
+use tokio::time::{Instant, sleep};
 
-/// Pause between two looks.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// The node looks again before writes at this rate could have filled the disk.
+const FILLED_BYTES_PER_S: f64 = 2e9;
+/// Shortest and longest pause between two looks.
+const LOOK_EVERY_MIN: Duration = Duration::from_millis(100);
+const LOOK_EVERY_MAX: Duration = Duration::from_secs(1);
+/// The pause is also at least this long for each replica, because a look examines the file of each.
+const LOOK_PER_REPLICA: Duration = Duration::from_micros(200);
+/// About how many bytes a row takes in a snapshot besides its key and value.
+const SNAPSHOT_ROW_BYTES: u64 = 16;
+/// The time over which syncs are averaged.
+const SYNCS_EVERY: Duration = Duration::from_secs(5);
 /// A disk is slow if its syncs take this long on average.
 const SLOW: Duration = Duration::from_millis(400);
 /// Without writes, a slow disk counts as slow for this long.
 const SLOW_FOR: Duration = Duration::from_secs(20);
 /// The disk is almost full if less than this part of it is free.
 const LEFT_PERCENT_MIN: u64 = 10;
-
-/// The disk of a node.
-#[derive(Clone, Debug)]
-pub struct Disk {
-    /// How long the log waits for it.
-    pub syncs: Arc<SyncTimes>,
-    /// A directory on it.
-    pub directory: PathBuf,
-}
 
 /// Whether syncs are slow.
 #[derive(Default)]
@@ -49,34 +51,88 @@ impl Slowness {
     }
 }
 
-/// Watches the disk for as long as the node runs, and notes what it finds in the condition of the node.
-pub(super) async fn run(conditions: Weak<Conditions>, disk: Disk) {
-    let (mut slowness, mut was_slow) = (Slowness::default(), false);
-    let mut ticks = interval(LOOK_EVERY);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+/// Watches the disk for as long as the node runs: keeps its reserve, limits writes, and notes what it finds in the
+/// condition of the node.
+pub(super) async fn run(node: Weak<Node>, disk: Disk) {
+    let (mut slowness, mut slow, mut syncs_at) = (Slowness::default(), None, Instant::now());
+    let mut room = Room::Enough;
     loop {
-        ticks.tick().await;
-        let slow = slowness.look(disk.syncs.totals());
-        if let Some(ms) = slow.filter(|_| !was_slow) {
-            tracing::warn!(sync_ms = ms, "the disk is slow; a write waits until most replicas have it on disk");
+        if syncs_at.elapsed() >= SYNCS_EVERY {
+            syncs_at = Instant::now();
+            let was_slow = std::mem::replace(&mut slow, slowness.look(disk.syncs.totals())).is_some();
+            if let Some(ms) = slow.filter(|_| !was_slow) {
+                tracing::warn!(sync_ms = ms, "the disk is slow; a write waits until most replicas have it on disk");
+            }
         }
-        was_slow = slow.is_some();
-        let directory = disk.directory.clone();
-        let room = tokio::task::spawn_blocking(move || rustix::fs::statvfs(&directory)).await;
-        let left = room.ok().and_then(Result::ok).and_then(|room| {
-            // As `df` does. The whole file system can be larger than what this user may fill.
-            let used = room.f_blocks.saturating_sub(room.f_bfree);
-            let [free, size] = [room.f_bavail, used + room.f_bavail].map(|blocks| blocks.saturating_mul(room.f_frsize));
-            metrics::gauge!(telemetry::DISK_FREE_BYTES).set(free as f64);
-            metrics::gauge!(telemetry::DISK_SIZE_BYTES).set(size as f64);
-            free.saturating_mul(100).checked_div(size)
-        });
-        let Some(conditions) = conditions.upgrade() else { return };
-        conditions.update(|own| {
-            own.slow_sync_ms = slow;
-            own.disk_left_percent = left.filter(|left| *left < LEFT_PERCENT_MIN).map(|left| left as u32);
-        });
+        let measuring = disk.clone();
+        let found = tokio::task::spawn_blocking(move || measure(&measuring)).await;
+        let Some(this) = node.upgrade() else { return };
+        this.conditions.update(|own| own.slow_sync_ms = slow);
+        let mut pause = LOOK_EVERY_MAX;
+        if let Ok(Ok((found, free_percent))) = found {
+            let (budget, replicas) =
+                (DiskBudget::of(&found, largest_snapshot(&this), disk.bytes_max), this.partitions().len());
+            let left = budget.limit.saturating_sub(budget.used);
+            let left_percent = free_percent.min(left.saturating_mul(100) / budget.limit);
+            this.conditions
+                .update(|own| own.disk_left_percent = (left_percent < LEFT_PERCENT_MIN).then_some(left_percent as u32));
+            this.admission.set_disk(budget.used, budget.limit);
+            this.replicas.raft.set_room(budget.room);
+            report(std::mem::replace(&mut room, budget.room), &budget);
+            let until_full = if disk.control.is_some() { 0.0 } else { left as f64 / FILLED_BYTES_PER_S };
+            let least = LOOK_EVERY_MIN.max(LOOK_PER_REPLICA * replicas as u32);
+            pause = Duration::from_secs_f64(until_full).min(LOOK_EVERY_MAX).max(least);
+        }
+        drop(this);
+        sleep(pause).await;
     }
+}
+
+/// Writes a line to the log when the disk becomes full, and when it has room again.
+fn report(before: Room, &DiskBudget { used, limit, room }: &DiskBudget) {
+    match (before == Room::Full, room == Room::Full) {
+        (false, true) => tracing::warn!(used, limit, "the disk is full; partitions here accept only reads and deletes"),
+        (true, false) => tracing::info!(used, limit, "the disk has room again"),
+        _ => {}
+    }
+}
+
+/// About how large the largest snapshot would be that this node could write now.
+fn largest_snapshot(node: &Node) -> u64 {
+    let size = |store: &Store| {
+        store.bytes() + store.rows() * SNAPSHOT_ROW_BYTES + store.session_bytes() + store.history_bytes()
+    };
+    let sizes = node.partitions().into_iter().map(|here| here.group().read(|machine, _| size(machine.store())));
+    sizes.max().unwrap_or(0)
+}
+
+/// Measures the files of the node and the disk, and maintains the reserve. Also returns the free percent of the disk.
+fn measure(disk: &Disk) -> io::Result<(Measured, u64)> {
+    let (dir, mut found) = (disk.reserve.dir(), Measured::default());
+    for folder in [dir.to_owned(), dir.join("log"), dir.join("snapshots")] {
+        for file in fs::read_dir(folder)?.flatten() {
+            // A file may be removed meanwhile.
+            let bytes = file.metadata().ok().filter(fs::Metadata::is_file).map_or(0, |file| file.len());
+            *match file.file_name().to_string_lossy() {
+                name if name.starts_with(SPARE_FILE) => &mut found.spare,
+                name if name == RESERVE_FILE || name.ends_with(UNFINISHED) => &mut found.others,
+                _ => &mut found.kept,
+            } += bytes;
+        }
+    }
+    let room = rustix::fs::statvfs(dir)?;
+    // As `df` does. The whole file system can be larger than what this user may fill.
+    let used = room.f_blocks.saturating_sub(room.f_bfree);
+    let [free, size] = [room.f_bavail, used + room.f_bavail].map(|blocks| blocks.saturating_mul(room.f_frsize));
+    let is_simulated_full =
+        disk.control.as_ref().is_some_and(|control| control.disk() == meridian_control::Disk::NearlyFull);
+    found.free = if is_simulated_full { 0 } else { free };
+    found.reserve = disk.reserve.maintain(found.kept)?;
+    metrics::gauge!(telemetry::DISK_FREE_BYTES).set(found.free as f64);
+    metrics::gauge!(telemetry::DISK_SIZE_BYTES).set(size as f64);
+    // A file system that tells no size has no known limit.
+    let unknown = (Measured { free: u64::MAX / 256, ..found }, 100);
+    Ok(found.free.saturating_mul(100).checked_div(size).map_or(unknown, |percent| (found, percent)))
 }
 
 #[cfg(test)]

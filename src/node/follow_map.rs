@@ -70,7 +70,12 @@ pub fn apply(node: &Node, delta: MapDelta) -> DeltaResult {
         if standing() == Some(Standing::Removed) && before != standing() {
             tracing::warn!(node = %node.id(), "this node was removed from the cluster; its process can be stopped");
         }
-        inform_transport(&node.endpoint, &node.routing.map());
+        let map = node.routing.map();
+        inform_transport(&node.endpoint, &map);
+        node.quotas.follow(&map);
+        // Those who watch a dropped keyspace learn of that at once.
+        let dropped = map.policies().dropped().into_iter().flat_map(|(keyspace, _)| map.partitions_of(keyspace));
+        dropped.filter_map(|partition| node.partition(partition.id)).for_each(|here| here.watchers().wake_all());
         node.follow_map.notify_one();
         node.reconcile.notify_one();
     }

@@ -2,7 +2,7 @@
 //!
 //! [`placement::diagnosis`] judges. This module gives it what the node knows.
 
-use super::{Node, PartitionMachine};
+use super::{Node, PartitionMachine, liveness::Full};
 use meridian_base::key::{DRIVER, NodeId, PartitionId};
 use meridian_placement::{
     self as placement, Map, Standing,
@@ -22,13 +22,15 @@ pub fn facts(node: &Node, map: &Map) -> Facts {
             return NodeFacts {
                 runs_ms,
                 is_full: node.admission.is_full(),
+                is_disk_full: node.admission.is_disk_full(),
                 clock_ms: Some(0),
                 ..node.conditions.own()
             };
         }
         let contact = node.liveness.contact_of(id);
-        let (is_full, clock_ms) = (node.liveness.is_full(id), clocks.get(&id).copied());
-        NodeFacts { contact, is_full, clock_ms, ..node.conditions.of(id, contact == Contact::Heard) }
+        let [is_full, is_disk_full] = [Full::Memory, Full::Disk].map(|what| node.liveness.full(id) == Some(what));
+        let clock_ms = clocks.get(&id).copied();
+        NodeFacts { contact, is_full, is_disk_full, clock_ms, ..node.conditions.of(id, contact == Contact::Heard) }
     };
     let present = map.nodes().values().filter(|other| other.standing.is_present() || other.id == node.id());
     Facts {

@@ -1,7 +1,14 @@
 //! The node's heartbeat: every 250 ms it pings the other nodes, tells them its clocks and its condition, and measures
 //! what it stores.
 
-use super::{Node, followers::Followers, health, history, leaders, liveness::PING_EVERY};
+use super::{
+    Node,
+    dropped::Purger,
+    followers::Followers,
+    health, history, leaders,
+    liveness::{Full, PING_EVERY},
+    quotas::Size,
+};
 use bytes::Bytes;
 use meridian_base::{
     feature::Level,
@@ -30,6 +37,7 @@ impl Service for NoticeService {
         let Some(node) = self.0.upgrade() else { return };
         let condition = node.time.receive(from, &body);
         node.conditions.receive(from, condition);
+        node.quotas.receive(from, condition);
     }
 }
 
@@ -40,6 +48,7 @@ pub(super) async fn run(node: Weak<Node>) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut pings: u64 = 0;
     let (mut followers, mut was_full, mut was_wrong) = (Followers::default(), false, false);
+    let mut purger = Purger::default();
     loop {
         ticks.tick().await;
         let Some(this) = node.upgrade() else { return };
@@ -51,9 +60,12 @@ pub(super) async fn run(node: Weak<Node>) {
         let is_full = this.admission.is_full();
         warn_once(&mut was_full, is_full, "the memory is full; partitions here accept only reads and deletes");
         watch_others(&this, &others, &mut followers);
-        this.liveness.ping(others.iter().copied(), is_full);
+        purger.look(&this, &map);
+        let full = if this.admission.is_disk_full() { Some(Full::Disk) } else { is_full.then_some(Full::Memory) };
+        this.liveness.ping(others.iter().copied(), full);
         if this.feature_level().is_at_least(Level::SECOND) {
-            let notice = Bytes::from([&*this.time.notice(), &*this.conditions.encode()].concat());
+            let notice =
+                Bytes::from([&*this.time.notice(), &*this.conditions.encode(), &*measure_quotas(&this, &map)].concat());
             for to in &others {
                 // The next one comes soon.
                 let _lost = this.endpoint.cast(*to, Kind::Clock, notice.clone());
@@ -140,6 +152,18 @@ fn measure_memory(node: &Node) {
     history::limit_memory(&partitions, node.admission.history_bytes_max(rows, row_bytes, log_bytes));
     history::release_unused(&partitions);
     history::follow_settings(&node.routing.map(), &partitions);
+}
+
+/// Counts the use of all quotas anew. Returns what to tell the other nodes.
+fn measure_quotas(node: &Node, map: &placement::Map) -> Vec<u8> {
+    let led = || {
+        let led = node.partitions().into_iter().filter(|here| here.group().is_leader());
+        led.filter_map(|here| {
+            let (bytes, rows) = here.group().read(|machine, _| (machine.store().bytes(), machine.store().rows()));
+            Some((map.partition(here.id)?.keyspace, Size { bytes, rows }))
+        })
+    };
+    node.quotas.measure(map, led, |other| node.liveness.is_alive(other))
 }
 
 fn publish_metrics(node: &Node) {

@@ -7,6 +7,7 @@
 //! | `start.json` | number and id of the node's latest start ([`Start`]) |
 //! | `starts-seen.json` | the latest start of every other node, as far as this one knows |
 //! | `map.bin` | the latest map |
+//! | `log/`, `snapshots/`, `RESERVE` | see [`meridian_log`] |
 //!
 //! Invariants:
 //! * two processes never use one directory at the same time: it is locked for as long as the [`DataDir`] exists;
@@ -112,11 +113,34 @@ impl DataDir {
         let lock_path = path.join(LOCK_FILE);
         let lock =
             File::options().create(true).write(true).truncate(false).open(&lock_path).map_err(io_at(&lock_path))?;
+        Self::lock(path, lock)
+    }
+
+    /// Locks a directory that must exist. Changes nothing in it, so it may be on a disk that can only be read.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub fn open_existing(path: &Path) -> Result<Self, DataDirError> {
+        // A copy may lack the lock file, and then no node runs in it.
+        let lock = File::open(path.join(LOCK_FILE)).or_else(|error| match error.kind() {
+            io::ErrorKind::NotFound => File::open(path),
+            _ => Err(error),
+        });
+        Self::lock(path, lock.map_err(io_at(path))?)
+    }
+
+    fn lock(path: &Path, lock: File) -> Result<Self, DataDirError> {
         match lock.try_lock() {
             Ok(()) => Ok(Self { path: path.to_owned(), _lock: lock }),
             Err(fs::TryLockError::WouldBlock) => Err(DataDirError::InUse(path.to_owned())),
-            Err(fs::TryLockError::Error(source)) => Err(DataDirError::Io { path: lock_path, source }),
+            Err(fs::TryLockError::Error(source)) => Err(DataDirError::Io { path: path.join(LOCK_FILE), source }),
         }
+    }
+
+    /// The directory.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
     }
 
     /// The path of a file or folder in the directory.

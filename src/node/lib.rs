@@ -30,6 +30,10 @@
 //! | What time is it? | `time`, which gives log entries their stamps |
 //! | Who removes rows whose time to live has ended? | each log entry; if none comes, `expiry` writes one |
 //! | Who refuses requests when a node is overloaded or full? | `admission` for writes, `response_budget` for answers |
+//! | When is the disk full? | `disk_budget`, with what `disk` measures |
+//! | Who limits a keyspace or a user? | `quotas` |
+//! | When are the rows of a dropped keyspace deleted? | `dropped` |
+//! | How are the rows of a stopped node read, and how does a cluster continue from it? | [`stopped`] |
 //! | What does a log entry do? | `machines`, which passes it to [`meridian_kv`] or [`meridian_placement`] |
 //! | Which nodes are alive? Is the cluster healthy? | `liveness`, `health`; [`meridian_placement::diagnosis`] judges |
 //! | What do nodes tell each other of their health? | `conditions`, with what `followers` and `disk` find out |
@@ -49,8 +53,10 @@ mod conditions;
 pub mod config;
 mod cpu;
 mod disk;
+mod disk_budget;
 pub mod driver_client;
 mod driver_leader;
+mod dropped;
 mod expiry;
 mod follow_map;
 mod followers;
@@ -71,12 +77,14 @@ mod merge;
 pub mod partition;
 mod parts;
 mod preferred_leader;
+mod quotas;
 mod reconcile;
 mod recovery;
 mod replicas;
 mod response_budget;
 mod soft_state;
 mod split;
+pub mod stopped;
 #[cfg(test)]
 mod testing;
 mod time;
@@ -85,20 +93,20 @@ mod upgrade;
 mod watchers;
 
 pub use admission::{Admission, Budgets, ROW_BYTES, WritePermit};
-pub use disk::Disk;
 pub use expiry::write_empty_entry;
 pub use follow_map::apply as apply_map;
 pub use hand_over::hand_over_all;
 pub use health::{Lag, check_serving, diagnose, facts, lag, voters_here};
 pub use history::{close as close_time, hold as hold_history};
-pub use liveness::{CONTACT_LOST_AFTER, Liveness};
+pub use liveness::{CONTACT_LOST_AFTER, Full, Liveness};
 pub use load_reports::{decisions_since, query_driver};
 pub use lock_waits::{LockWaiter, LockWaits, lock_deadline};
 pub use machines::{DriverMachine, PartitionMachine};
 pub use map_copies::nodes_behind;
 pub use merge::merge_partitions;
 pub use partition::{CommittedWrite, Partition};
-pub use parts::{Node, Parts, SaveMap};
+pub use parts::{Disk, Node, Parts, SaveMap};
+pub use quotas::{Demand, QuotaUse, Quotas, Size};
 pub use recovery::{Survey, recover_partition, survey_partition};
 pub use response_budget::{ResponseBudget, SMALL_RESPONSE_BYTES};
 pub use soft_state::PlannerSettings;
@@ -144,7 +152,7 @@ impl Node {
         env::spawn(reconcile::run(Weak::clone(&weak)));
         env::spawn(expiry::run(Weak::clone(&weak)));
         if let Some(disk) = disk {
-            env::spawn(disk::run(Arc::downgrade(&node.conditions), disk));
+            env::spawn(disk::run(Weak::clone(&weak), disk));
         }
         env::spawn(heartbeat::run(weak));
         node

@@ -1,6 +1,6 @@
 //! Which nodes this one is in contact with, and whether a group may have a quorum.
 //!
-//! Every node pings every other node four times a second, and says whether its memory is full. Any message counts as
+//! Every node pings every other node four times a second, and says whether its memory or its disk is full. Any message counts as
 //! contact.
 //!
 //! This only decides how long a request waits and which error it gets: `NO_QUORUM` at once, or `LEADER_UNKNOWN` while
@@ -17,7 +17,7 @@ use meridian_transport::{
     endpoint::{Endpoint, Reply, Service},
 };
 use parking_lot::Mutex;
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 /// Pause between two pings.
@@ -31,16 +31,28 @@ const PAUSED_AFTER: Duration = PING_EVERY.saturating_mul(2);
 /// A node that has just started may need this long until it has heard from all others.
 const CONNECTING: Duration = Duration::from_secs(3);
 
-/// Body of a ping from a node whose memory is full.
+/// Body of a ping from a node whose memory or disk is full.
 const FULL: &[u8] = &[1];
+/// Body of a ping that comes right before that one if it is the disk. Older releases take it for an empty one, and then
+/// learn from the second ping that they must refuse writes.
+const DISK_FULL: &[u8] = &[2];
+
+/// What is full on a node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Full {
+    /// Its memory.
+    Memory,
+    /// Its disk, and perhaps its memory.
+    Disk,
+}
 
 /// What this node knows about the others.
 #[derive(Clone)]
 pub struct Liveness {
     endpoint: Arc<Endpoint>,
     started: Instant,
-    /// Nodes whose memory is full.
-    full: Arc<Mutex<BTreeSet<NodeId>>>,
+    /// Nodes that are full, each with the time at which it last said that its disk is.
+    full: Arc<Mutex<BTreeMap<NodeId, Option<Instant>>>>,
     own_pings: Arc<Mutex<OwnPings>>,
 }
 
@@ -134,27 +146,31 @@ impl Liveness {
         alive < members.len() / 2 + 1
     }
 
-    /// One of the members whose memory is full, other than this node. Calls `members` only if any node is full.
-    pub(super) fn full_among(&self, members: impl FnOnce() -> Vec<Replica>) -> Option<NodeId> {
+    /// One of the members that is full, other than this node. Calls `members` only if any node is full.
+    pub(super) fn full_among(&self, members: impl FnOnce() -> Vec<Replica>) -> Option<(NodeId, Full)> {
         let full = self.full.lock();
         if full.is_empty() {
             return None;
         }
-        members().iter().map(|member| member.node).find(|node| full.contains(node) && self.is_alive(*node))
+        let mut alive = members().into_iter().map(|member| member.node).filter(|node| self.is_alive(*node));
+        alive.find_map(|node| Some((node, what_is_full(*full.get(&node)?))))
     }
 
-    /// Whether the memory of another node is full.
-    pub(super) fn is_full(&self, node: NodeId) -> bool {
-        self.full.lock().contains(&node)
+    /// What is full on another node.
+    pub(super) fn full(&self, node: NodeId) -> Option<Full> {
+        self.full.lock().get(&node).copied().map(what_is_full)
     }
 
-    /// Pings `nodes` once. `full` says whether this node's memory is full. Must be called every `PING_EVERY`.
-    pub fn ping(&self, nodes: impl IntoIterator<Item = NodeId>, full: bool) {
+    /// Pings `nodes` once. `full` says what is full on this node. Must be called every `PING_EVERY`.
+    pub fn ping(&self, nodes: impl IntoIterator<Item = NodeId>, full: Option<Full>) {
         self.own_pings.lock().record();
-        let body = Bytes::from_static(if full { FULL } else { &[] });
+        let body = Bytes::from_static(if full.is_some() { FULL } else { &[] });
         for node in nodes {
             if node != self.endpoint.me() {
                 // If the ping is lost, the other node notices the silence.
+                if full == Some(Full::Disk) {
+                    let _lost = self.endpoint.cast(node, Kind::Ping, Bytes::from_static(DISK_FULL));
+                }
                 let _lost = self.endpoint.cast(node, Kind::Ping, body.clone());
             }
         }
@@ -198,16 +214,20 @@ impl Liveness {
     }
 }
 
-/// Receives pings. The endpoint records the contact; the body says whether the sender's memory is full.
+fn what_is_full(disk_full_at: Option<Instant>) -> Full {
+    if disk_full_at.is_some_and(|at| at.elapsed() < 2 * CONTACT_LOST_AFTER) { Full::Disk } else { Full::Memory }
+}
+
+/// Receives pings. The endpoint records the contact; the body says whether the sender is full.
 pub(super) struct PingService(pub(super) Liveness);
 
 impl Service for PingService {
     fn handle(&self, from: NodeId, body: Bytes, _reply: Reply) {
         let mut full = self.0.full.lock();
-        if body == FULL {
-            full.insert(from);
-        } else {
-            full.remove(&from);
+        match &*body {
+            FULL => drop(full.entry(from).or_default()),
+            DISK_FULL => drop(full.insert(from, Some(Instant::now()))),
+            _ => drop(full.remove(&from)),
         }
     }
 }
@@ -232,7 +252,7 @@ mod tests {
         let run = async |pings| {
             for _ in 0..pings {
                 tokio::time::sleep(PING_EVERY).await;
-                liveness.ping([], false);
+                liveness.ping([], None);
             }
         };
         run(3).await;
@@ -241,7 +261,7 @@ mod tests {
         assert!(liveness.quorum_lost(&members));
         tokio::time::sleep(CONTACT_LOST_AFTER * 2).await;
         assert!(!liveness.quorum_lost(&members), "it was paused and has not even pinged");
-        liveness.ping([], false);
+        liveness.ping([], None);
         assert!(!liveness.quorum_lost(&members), "it has just continued");
         run(4).await;
         assert!(liveness.quorum_lost(&members));

@@ -128,6 +128,10 @@ impl PartitionMachine {
         &self.store
     }
 
+    pub(super) fn into_store(self) -> kv::Store {
+        self.store
+    }
+
     /// See [`kv::Store::reset_bounds`].
     pub(super) fn reset_bounds(&mut self, index: u64, span: Span, epoch: u64) {
         self.store.reset_bounds(index, span, epoch);
@@ -238,6 +242,10 @@ pub struct DriverMachine {
 }
 
 impl DriverMachine {
+    pub(super) fn of(state: placement::State) -> Self {
+        Self { state, ..Self::default() }
+    }
+
     /// The state.
     #[must_use]
     pub const fn state(&self) -> &placement::State {

@@ -7,11 +7,11 @@ use super::{
     admission::{Admission, Budgets},
     conditions::Conditions,
     cpu::CpuUsage,
-    disk::Disk,
     driver_client::DriverClient,
     liveness::Liveness,
     machines::{DriverMachine, NewChildren},
     partition::{Partition, PartitionContext},
+    quotas::Quotas,
     replicas::Replicas,
     response_budget::ResponseBudget,
     soft_state::{PlannerSettings, SoftState},
@@ -25,8 +25,10 @@ use meridian_base::{
     plant::{Bug, planted},
 };
 use meridian_client::routing::Routing;
+use meridian_control::Control;
 use meridian_env::Clock;
 use meridian_log::Recovered;
+use meridian_log::{reserve::Reserve, segments::SyncTimes};
 use meridian_placement::Map;
 use meridian_raft::{Group, RaftHub};
 use meridian_transport::endpoint::Endpoint;
@@ -83,6 +85,7 @@ pub struct Node {
     pub(super) admission: Arc<Admission>,
     /// The condition of this node and of the others.
     pub(super) conditions: Arc<Conditions>,
+    pub(super) quotas: Quotas,
     pub(super) replicas: Arc<Replicas>,
     pub(super) saved_map: SavedMap,
     pub(super) cpu: CpuUsage,
@@ -109,6 +112,8 @@ impl Node {
         let (follow_map, reconcile) = <(Arc<Notify>, Arc<Notify>)>::default();
         let liveness = Liveness::new(Arc::clone(&endpoint));
         let saved_map = SavedMap { version: AtomicU64::new(map.version()), save: save_map };
+        let quotas = Quotas::default();
+        quotas.follow(&map);
         let routing = Arc::new(Routing::of(map));
         let (time, admission) = (NodeTime::new(Arc::clone(&clock)), Admission::new(budgets));
         let context =
@@ -124,6 +129,7 @@ impl Node {
             liveness,
             admission,
             conditions: Arc::default(),
+            quotas,
             replicas,
             saved_map,
             cpu: CpuUsage::new(busy_cores),
@@ -266,8 +272,15 @@ impl Node {
 
     /// The budgets of this node, each with its name in the metrics, the part that is used, and its limit (0: none).
     #[must_use]
-    pub fn budgets(&self) -> [(&'static str, u64, u64); 4] {
+    pub fn budgets(&self) -> [(&'static str, u64, u64); 5] {
         self.admission.used()
+    }
+
+    /// Limits what keyspaces and users may use.
+    #[inline]
+    #[must_use]
+    pub const fn quotas(&self) -> &Quotas {
+        &self.quotas
     }
 
     /// Limits the memory of answers that clients have not read yet.
@@ -324,4 +337,17 @@ impl SavedMap {
         }
         Ok(())
     }
+}
+
+/// The disk of a node.
+#[derive(Clone, Debug)]
+pub struct Disk {
+    /// How long the log waits for it.
+    pub syncs: Arc<SyncTimes>,
+    /// The reserve in the data directory.
+    pub reserve: Arc<Reserve>,
+    /// The setting `disk.bytes_max`.
+    pub bytes_max: Option<u64>,
+    /// Lets a drill pretend that it is full.
+    pub control: Option<Arc<Control>>,
 }

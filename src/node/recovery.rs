@@ -118,7 +118,7 @@ pub async fn survey_partition(node: &Node, id: PartitionId, from: Option<NodeId>
     if answered <= driver.len() / 2 {
         let message = format!(
             "{answered} of the {} members of the placement driver answer, which is no quorum, and without it nothing can be \
-             recovered; start their nodes again: {}",
+             recovered; start their nodes again: {}; if they are lost for good, see `meridian cluster recover`",
             driver.len(),
             driver.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
         );
@@ -190,7 +190,8 @@ pub(super) async fn rebuild_replica(
     if !replicas.has_voted(id, replica.id) {
         let found = replicas.recovered(id, from).unwrap_or_default();
         let machine = PartitionMachine::new(kv::Store::new(config), Arc::clone(&replicas.new_children));
-        let (mut machine, last) = raft::recover_machine(&replicas.raft, id, from, &found, machine).await.map_err(io)?;
+        let (mut machine, last) =
+            raft::recover_machine(&replicas.raft.storage.snapshots, id, from, &found, machine).await.map_err(io)?;
         // The old replica's log is removed below. It may be the only place from which its children can be created
         // again.
         let durable = children::open_new(node, map).await
@@ -205,11 +206,11 @@ pub(super) async fn rebuild_replica(
         machine.reset_bounds(at.index, partition.span.clone(), partition.epoch.bounds);
         let rows = machine.store().rows();
         let seed = raft::Seed::new(&[replica], replica.id, at).map_err(io)?;
-        let seeded = raft::seed(&replicas.raft, id, replica.id, &seed, &mut machine).await;
+        let seeded = raft::seed(&replicas.raft.storage, id, replica.id, &seed, &mut machine).await;
         replicas.set_recovered(id, replica.id, seeded.map_err(io)?);
         tracing::warn!(partition = %id, %from, ?last, rows, map = map.version(), "the partition continues from this node");
     }
-    raft::destroy_stored(&replicas.raft, id, from).await.map_err(io)?;
+    raft::destroy_stored(&replicas.raft.storage, id, from).await.map_err(io)?;
     replicas.forget_recovered(id, from);
     Ok(())
 }
@@ -313,15 +314,16 @@ mod tests {
                 };
                 let (raft, children) = (&node.replicas.raft, Arc::clone(&node.replicas.new_children));
                 let machine = PartitionMachine::new(kv::Store::new(config), children);
-                let (mut machine, _) = raft::recover_machine(raft, id, from, &found, machine).await.unwrap();
+                let (mut machine, _) =
+                    raft::recover_machine(&raft.storage.snapshots, id, from, &found, machine).await.unwrap();
                 machine.reset_bounds(now.epoch.members, now.span.clone(), now.epoch.bounds);
                 let at = LogPosition { index: now.epoch.members, term };
                 if killed_after >= 1 {
                     let seed = raft::Seed::new(&[new], new.id, at).unwrap();
-                    raft::seed(raft, id, new.id, &seed, &mut machine).await.unwrap();
+                    raft::seed(&raft.storage, id, new.id, &seed, &mut machine).await.unwrap();
                 }
                 if killed_after >= 2 {
-                    raft::destroy_stored(raft, id, from).await.unwrap();
+                    raft::destroy_stored(&raft.storage, id, from).await.unwrap();
                 }
             })
             .await;

@@ -165,3 +165,28 @@ pub(super) async fn put_value(node: &Node, key: &'static str, value: Bytes) {
     let write = kv::Write { session: None, op: kv::Op::Single(item) };
     here.write_all(vec![write], here.write_permit(deadline)).await.remove(0).unwrap();
 }
+
+/// The state of the placement driver in a new cluster of feature level 3.
+pub(super) fn formed_state() -> meridian_placement::State {
+    let node = RegisterNode {
+        cluster_id: String::new(),
+        uuid: "00000000-0000-4000-8000-000000000001".into(),
+        address: "h1:7170".into(),
+        zone: String::new(),
+        weight_milli: 0,
+        previous: None,
+        ephemeral: false,
+    };
+    let (mut state, cluster_id, feature_level) =
+        (meridian_placement::State::new(), "c1".to_owned(), meridian_base::feature::Level::THIRD);
+    let form = meridian_placement::Command::Bootstrap {
+        cluster_id,
+        node,
+        replicas_default: 0,
+        feature_level,
+        is_closed: false,
+        requires_tls: false,
+    };
+    state.apply(form).unwrap();
+    state
+}

@@ -15,11 +15,14 @@
 //! (see `placement::codec`). A new command or a new field is marked with `serde(skip)`, and stored in format 4 (see
 //! `placement::messages`). It needs a higher [feature level](meridian_base::feature) than the first.
 
+mod encoding;
+
+pub use encoding::{decode_answer, encode_answer};
+
 use super::{
     access::SetUser,
-    codec::{self, DecodeError},
     map::{Keyspace, Standing},
-    messages::{self, CommandMessage, NewCommand},
+    policies::{Dropped, SetQuota},
 };
 use bytes::Bytes;
 use meridian_base::{
@@ -57,7 +60,7 @@ pub enum Command {
     RegisterNode(RegisterNode),
     /// Creates a keyspace.
     CreateKeyspace(CreateKeyspace),
-    /// Drops a keyspace and its partitions.
+    /// Drops a keyspace and its partitions for good.
     DropKeyspace {
         /// Its name.
         name: String,
@@ -144,6 +147,23 @@ pub enum Command {
         /// 0: not at all.
         history_ms: u64,
     },
+    /// Changes the quota of a keyspace or a user.
+    #[serde(skip)]
+    SetQuota(SetQuota),
+    /// Drops a keyspace, and keeps its partitions so that it can be restored.
+    #[serde(skip)]
+    DropAndKeep(Dropped),
+    /// Brings back a dropped keyspace. If it was purged meanwhile, the answer is [`Reply::KeyspaceDropped`].
+    #[serde(skip)]
+    RestoreKeyspace {
+        /// The keyspace.
+        keyspace: KeyspaceId,
+        /// The name that it gets.
+        name: String,
+    },
+    /// Removes a dropped keyspace and its partitions for good.
+    #[serde(skip)]
+    PurgeKeyspace(KeyspaceId),
 }
 
 /// Recovers a partition from a single replica, the survivor.
@@ -487,94 +507,6 @@ impl Field {
             Self::Was => "was",
         }
     }
-}
-
-impl Command {
-    /// The command as bytes, for the log.
-    #[must_use]
-    pub fn encode(&self) -> Bytes {
-        match self {
-            Self::Bootstrap { feature_level, is_closed, requires_tls, .. } if *feature_level > Level::FIRST => {
-                let (format3, feature_level) = (codec::encode(self), feature_level.number());
-                let (is_closed, requires_tls) = (*is_closed, *requires_tls);
-                codec::encode_message(&CommandMessage { format3, feature_level, is_closed, new: None, requires_tls })
-            }
-            Self::RequireTls => {
-                let new = Some(NewCommand::RequireTls(messages::RequireTls {}));
-                codec::encode_message(&CommandMessage { new, ..CommandMessage::default() })
-            }
-            Self::RaiseFeatureLevel(to) => {
-                let raise = messages::RaiseFeatureLevel { to: to.number() };
-                let new = Some(NewCommand::RaiseFeatureLevel(raise));
-                codec::encode_message(&CommandMessage { new, ..CommandMessage::default() })
-            }
-            &Self::SetHistory { keyspace, history_ms } => {
-                let new = Some(NewCommand::SetHistory(messages::SetHistory { keyspace: keyspace.0, history_ms }));
-                codec::encode_message(&CommandMessage { new, ..CommandMessage::default() })
-            }
-            Self::SetUser(asked) => {
-                let new = Some(NewCommand::SetUser(asked.clone()));
-                codec::encode_message(&CommandMessage { new, ..CommandMessage::default() })
-            }
-            _ => codec::encode(self),
-        }
-    }
-
-    /// The feature level that a node has to know to read this command.
-    #[must_use]
-    pub fn feature_level(&self) -> Level {
-        match self {
-            Self::Bootstrap { feature_level: level, .. } | Self::RaiseFeatureLevel(level) => *level,
-            Self::RequireTls | Self::SetUser(_) => Level::SECOND,
-            Self::SetHistory { .. } => Level::THIRD,
-            _ => Level::FIRST,
-        }
-    }
-
-    /// Reads what [`Command::encode`] wrote.
-    ///
-    /// # Errors
-    /// When the bytes are damaged or have another format.
-    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        const WHAT: &str = "driver command";
-        let Some(message) = codec::decode_message::<CommandMessage>(WHAT, bytes)? else {
-            return codec::decode(WHAT, bytes);
-        };
-        match message.new {
-            Some(NewCommand::RaiseFeatureLevel(raise)) => {
-                return Ok(Self::RaiseFeatureLevel(Level::from_number(raise.to)));
-            }
-            Some(NewCommand::SetUser(asked)) => return Ok(Self::SetUser(asked)),
-            Some(NewCommand::SetHistory(set)) => {
-                return Ok(Self::SetHistory { keyspace: KeyspaceId(set.keyspace), history_ms: set.history_ms });
-            }
-            Some(NewCommand::RequireTls(_)) => return Ok(Self::RequireTls),
-            None => {}
-        }
-        if message.format3.is_empty() {
-            return Err(DecodeError { what: WHAT, why: "only a newer release knows it".to_owned() });
-        }
-        let mut command = codec::decode(WHAT, &message.format3)?;
-        if let Self::Bootstrap { feature_level, is_closed, requires_tls, .. } = &mut command {
-            *feature_level = Level::from_number(message.feature_level);
-            (*is_closed, *requires_tls) = (message.is_closed, message.requires_tls);
-        }
-        Ok(command)
-    }
-}
-
-/// An answer as bytes, for the node that forwarded the command.
-#[must_use]
-pub fn encode_answer(answer: &Answer) -> Bytes {
-    codec::encode(answer)
-}
-
-/// Reads what [`encode_answer`] wrote.
-///
-/// # Errors
-/// When the bytes are damaged or have another format.
-pub fn decode_answer(bytes: &[u8]) -> Result<Answer, DecodeError> {
-    codec::decode("driver answer", bytes)
 }
 
 #[cfg(test)]

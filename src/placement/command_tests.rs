@@ -127,7 +127,7 @@ fn commands_that_the_first_release_cannot_read_have_another_format() {
     let encrypted = Command::Bootstrap { cluster_id, node, replicas_default, feature_level, is_closed, requires_tls };
     assert_eq!(Command::decode(&encrypted.encode()), Ok(encrypted));
     assert!(commands().iter().all(|command| command.feature_level() == Level::FIRST && command.encode()[0] == 3));
-    let newer = Command::decode(&[4, 0x7a, 0]).unwrap_err();
+    let newer = Command::decode(&[4, 0xfa, 0x7f, 0]).unwrap_err();
     assert_eq!(newer.why, "only a newer release knows it");
 }
 

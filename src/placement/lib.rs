@@ -49,6 +49,7 @@ pub mod map;
 mod messages;
 pub mod partition;
 pub mod planner;
+pub mod policies;
 pub mod recovery;
 mod refusals;
 pub mod ring;

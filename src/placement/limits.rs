@@ -43,6 +43,8 @@ pub const MERGE_BYTES_MAX: u64 = 8 << 20;
 pub const USERS_MAX: usize = 1_000;
 /// Most grants of a user.
 pub const GRANTS_MAX: usize = 100;
+/// Most quotas of keyspaces and users together.
+pub const QUOTAS_MAX: usize = 2_048;
 /// Most tokens of a user.
 pub const TOKENS_MAX: usize = 100;
 /// Most bytes of the id of a token.
@@ -62,7 +64,7 @@ pub fn check_name(name: &str) -> Result<(), Refusal> {
     check_word("keyspace", name)
 }
 
-fn check_word(what: &str, name: &str) -> Result<(), Refusal> {
+pub(super) fn check_word(what: &str, name: &str) -> Result<(), Refusal> {
     let allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"._-".contains(&byte);
     let refuse = |why: &str| Err(Refusal::NameInvalid(format!("{what} name {}: {why}", printable(name.as_bytes()))));
     if name.starts_with('_') {

@@ -8,7 +8,8 @@
 //! * [`Map::check`] succeeds for every map that the driver makes. Above all, the partitions of a keyspace cover it
 //!   without gap or overlap;
 //! * the version only goes up, and two maps of one cluster with the same version are equal;
-//! * a partition that is missing in a newer map never comes back.
+//! * a partition that is missing in a newer map never comes back, except in the copies of clients: they do not get the
+//!   partitions of a dropped keyspace, which can be restored.
 
 mod check;
 
@@ -17,6 +18,7 @@ use super::{
     codec::{self, DecodeError},
     messages::DeltaMessage,
     partition::Partition,
+    policies::Policies,
 };
 use bytes::Bytes;
 use meridian_base::{
@@ -165,6 +167,9 @@ pub struct MapDelta {
     /// [`Map::history_ms`] of all keyspaces that have a history, by their ids.
     #[serde(skip)]
     pub history_ms: BTreeMap<u64, u64>,
+    /// All quotas and dropped keyspaces.
+    #[serde(skip)]
+    pub policies: Policies,
 }
 
 impl MapDelta {
@@ -182,6 +187,7 @@ impl MapDelta {
             users,
             requires_tls,
             history_ms: self.history_ms.clone(),
+            policies: self.policies.unless_empty(),
         })
     }
 
@@ -197,7 +203,8 @@ impl MapDelta {
         let delta = codec::decode(WHAT, &message.format3)?;
         let users = message.users.map(|users| Arc::new(Users::of_message(users)));
         let feature_level = Level::from_number(message.feature_level);
-        Ok(Self { feature_level, users, requires_tls: message.requires_tls, history_ms: message.history_ms, ..delta })
+        let DeltaMessage { requires_tls, history_ms, policies, .. } = message;
+        Ok(Self { feature_level, users, requires_tls, history_ms, policies: policies.unwrap_or_default(), ..delta })
     }
 }
 
@@ -221,6 +228,7 @@ pub struct Map {
     cluster_id: String,
     version: u64,
     pub(super) history_ms: BTreeMap<u64, u64>,
+    pub(super) policies: Policies,
     feature_level: Level,
     users: Arc<Users>,
     requires_tls: bool,
@@ -238,6 +246,12 @@ impl Map {
     #[must_use]
     pub fn history_ms(&self, keyspace: KeyspaceId) -> u64 {
         self.history_ms.get(&keyspace.0).copied().unwrap_or(0)
+    }
+
+    /// The quotas and the dropped keyspaces. Clients are not told them.
+    #[must_use]
+    pub const fn policies(&self) -> &Policies {
+        &self.policies
     }
 
     /// Id of the cluster; empty before the cluster is formed.
@@ -371,6 +385,7 @@ impl Map {
             users: (self.users.version() != 0).then(|| Arc::clone(&self.users)),
             requires_tls: self.requires_tls,
             history_ms: self.history_ms.clone(),
+            policies: self.policies.clone(),
         }
     }
 
@@ -406,7 +421,7 @@ impl Map {
         }
         self.cluster_id = delta.cluster_id;
         (self.feature_level, self.requires_tls) = (delta.feature_level, delta.requires_tls);
-        self.history_ms = delta.history_ms;
+        (self.history_ms, self.policies) = (delta.history_ms, delta.policies);
         self.version = delta.to_version;
         DeltaResult::Applied
     }
@@ -463,14 +478,20 @@ impl Map {
     }
 
     pub(super) fn put_keyspace(&mut self, keyspace: Keyspace) {
-        self.remove_keyspace(keyspace.id);
+        self.forget_name(keyspace.id);
         self.by_name.insert(keyspace.name.clone(), keyspace.id);
         self.keyspaces.insert(keyspace.id, keyspace);
     }
 
     pub(super) fn remove_keyspace(&mut self, id: KeyspaceId) {
         self.history_ms.remove(&id.0);
-        if let Some(old) = self.keyspaces.remove(&id) {
+        self.forget_name(id);
+        self.keyspaces.remove(&id);
+    }
+
+    /// Takes a keyspace out of the index of names, unless the same change has given its name to another one.
+    fn forget_name(&mut self, id: KeyspaceId) {
+        if let Some(old) = self.keyspaces.get(&id).filter(|old| self.by_name.get(&old.name) == Some(&id)) {
             self.by_name.remove(&old.name);
         }
     }

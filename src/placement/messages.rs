@@ -8,7 +8,10 @@
 //!
 //! Never change the number or the type of a field.
 
-use super::access::{SetUser, UsersMessage};
+use super::{
+    access::{SetUser, UsersMessage},
+    policies::{Dropped, Policies, SetQuota},
+};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
@@ -26,6 +29,9 @@ pub(super) struct StateMessage {
     /// How long keyspaces remember replaced rows, by their ids. From feature level 3 on.
     #[prost(btree_map = "uint64, uint64", tag = "11")]
     pub(super) history_ms: BTreeMap<u64, u64>,
+    /// From feature level 3 on.
+    #[prost(message, optional, tag = "12")]
+    pub(super) policies: Option<Policies>,
 }
 
 /// A change of the map, or the whole map.
@@ -43,6 +49,9 @@ pub(super) struct DeltaMessage {
     /// How long keyspaces remember replaced rows, by their ids. From feature level 3 on.
     #[prost(btree_map = "uint64, uint64", tag = "11")]
     pub(super) history_ms: BTreeMap<u64, u64>,
+    /// From feature level 3 on.
+    #[prost(message, optional, tag = "12")]
+    pub(super) policies: Option<Policies>,
 }
 
 /// A command.
@@ -57,7 +66,7 @@ pub(super) struct CommandMessage {
     /// Of `Bootstrap`: whether every request needs a token.
     #[prost(bool, tag = "11")]
     pub(super) is_closed: bool,
-    #[prost(oneof = "NewCommand", tags = "3, 4, 10, 12")]
+    #[prost(oneof = "NewCommand", tags = "3, 4, 10, 12, 13, 14, 15, 16")]
     pub(super) new: Option<NewCommand>,
     /// Of `Bootstrap`: whether the new cluster accepts only encrypted connections.
     #[prost(bool, tag = "5")]
@@ -75,6 +84,14 @@ pub(super) enum NewCommand {
     SetUser(SetUser),
     #[prost(message, tag = "12")]
     SetHistory(SetHistory),
+    #[prost(message, tag = "13")]
+    SetQuota(SetQuota),
+    #[prost(message, tag = "14")]
+    DropAndKeep(Dropped),
+    #[prost(message, tag = "15")]
+    RestoreKeyspace(RestoreKeyspace),
+    #[prost(uint64, tag = "16")]
+    PurgeKeyspace(u64),
 }
 
 /// Lets the cluster accept only encrypted connections.
@@ -95,4 +112,13 @@ pub(super) struct SetHistory {
     pub(super) keyspace: u64,
     #[prost(uint64, tag = "2")]
     pub(super) history_ms: u64,
+}
+
+/// Brings back a dropped keyspace.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct RestoreKeyspace {
+    #[prost(uint64, tag = "1")]
+    pub(super) keyspace: u64,
+    #[prost(string, tag = "2")]
+    pub(super) name: String,
 }

@@ -32,7 +32,7 @@ use std::{cmp::Reverse, collections::BTreeMap};
 /// many.
 pub const INDEX_GAP: u64 = 1 << 32;
 /// The term of the new log is this much above the latest term that any surveyed replica has seen, for the same reason.
-pub(super) const TERM_GAP: u64 = 1 << 20;
+pub const TERM_GAP: u64 = 1 << 20;
 /// Most recoveries that are recorded. The oldest are dropped first.
 pub const RECOVERIES_MAX: usize = 1_024;
 /// A node counts as out of contact if no node in the survey has heard from it for this long.
@@ -139,7 +139,7 @@ pub fn choose_survivor(
         )),
         (None, _) => impossible(format!(
             "no replica of it is left that runs, and nothing else holds its rows; start one of {} again, with its data \
-             directory, or drop the keyspace",
+             directory, or drop the keyspace with --now",
             shown(&nodes)
         )),
     }
@@ -158,7 +158,7 @@ pub fn silence_ms(replies: &BTreeMap<NodeId, SurveyReply>, node: NodeId) -> Opti
 /// Why this partition cannot be recovered, whatever its members report. Empty if it can.
 pub(super) const fn obstacle(partition: &Partition) -> &'static str {
     if partition.id.0 == DRIVER.0 {
-        return "it is the placement driver's own, which alone could decide about that; bring its nodes back";
+        return "it is the placement driver's own, which alone could decide about that; bring its nodes back, or see `meridian cluster recover`";
     }
     if partition.split.is_some() {
         return "it is being split, which cannot be cancelled; bring one of its nodes back";

@@ -52,13 +52,14 @@ pub use group::{
 };
 pub use reads::leadership_check::{LeadershipCheck, ReadIndexError};
 pub use replica::{
-    hub::RaftHub,
-    recover::{destroy_stored, recover_machine, stored_progress},
+    hub::{RaftHub, Room},
+    recover::{destroy_stored, recover_machine, stored_progress, voted_term},
     running::OpenError,
     seed::{SEED_AT, Seed, lacks_first_snapshot, seed, seed_log},
 };
 pub use storage::{
     machine::{LogPosition, Machine, Restorer},
     snapshots::Claim,
+    stored::Storage,
 };
 pub use types::{Leadership, watch};

@@ -189,6 +189,15 @@ impl Sender {
         }
     }
 
+    /// Whether the sender administers a keyspace, or everything ([`ALL`]).
+    pub(super) fn administers(&self, keyspace: &str) -> bool {
+        match &self.rights {
+            Rights::Everything => true,
+            Rights::Of(account) => account.user.administers(keyspace),
+            Rights::Unknown | Rights::Refused(_) => false,
+        }
+    }
+
     /// Whether the sender may read all rows of this keyspace.
     pub(super) fn reads_all(&self, keyspace: &str) -> bool {
         match &self.rights {
@@ -359,7 +368,7 @@ impl Process {
     ///
     /// # Errors
     /// `UNAUTHENTICATED`, `PERMISSION_DENIED`.
-    fn check_admin(&self, sender: &Sender, keyspace: &str) -> Result<(), Error> {
+    pub(super) fn check_admin(&self, sender: &Sender, keyspace: &str) -> Result<(), Error> {
         let needed = || if keyspace == ALL { "everything" } else { keyspace };
         self.check_keyspace(sender, |account| match account.user.administers(keyspace) {
             true => Ok(()),

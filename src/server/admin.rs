@@ -6,24 +6,23 @@
 use super::{
     Process,
     access::Sender,
-    alter, explain, kv,
+    alter, dropped, explain, kv,
     methods::methods,
     partitions::check_whole,
-    recover,
+    quotas, recover,
     releases::OWN_RELEASE,
     reshape, respond,
-    topology::{keyspace_to_pb, node_to_pb, partition_to_pb, standing_to_pb, visible, visible_keyspaces},
+    topology::{keyspace_to_pb, node_to_pb, partition_to_pb, visible, visible_keyspaces},
     upgrade, users,
 };
 use meridian_base::{
-    error::{Error, Outcome, Reason},
-    key::{DRIVER, KeyKind, Layout, NodeId, PartitionId, reasons},
+    error::{Error, Reason},
+    key::{DRIVER, KeyKind, Layout, NodeId, PartitionId},
 };
 use meridian_client::query;
 use meridian_node::{self as node, Node, Upgrade};
 use meridian_placement::{
-    self as placement, Assessment, Blocker, Command, CreateKeyspace, Partition, Refusal, Reply, SplitPoints, Standing,
-    access::ALL, assess, diagnosis::Diagnosis,
+    self as placement, Command, CreateKeyspace, Reply, SplitPoints, access::ALL, diagnosis::Diagnosis,
 };
 use meridian_proto::{status_of, v1};
 use std::{
@@ -31,7 +30,7 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Response, Status};
 use v1::admin_server::Admin;
 
@@ -39,11 +38,6 @@ use v1::admin_server::Admin;
 const DRIVER_DEADLINE: Duration = Duration::from_secs(10);
 /// How long an answer waits until this node's own map shows the change.
 const MAP_DEADLINE: Duration = Duration::from_secs(5);
-/// How long a request to drain or remove a node waits for a newer map that allows it, before it is refused.
-const REFUSED_AFTER: Duration = Duration::from_secs(2);
-/// Most partitions that an answer about a node names.
-const BLOCKERS_MAX: usize = 1_000;
-
 /// The service.
 #[derive(Clone)]
 pub(crate) struct AdminService(pub(crate) Arc<Process>);
@@ -83,76 +77,6 @@ impl AdminService {
                 let map = node.routing().map();
                 let keyspace = keyspace_to_pb(&keyspace, &map);
                 Ok(v1::CreateKeyspaceReply { keyspace: Some(keyspace), created, warnings })
-            }
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    async fn set_standing(&self, request: v1::SetNodeStandingRequest) -> Result<v1::SetNodeStandingReply, Error> {
-        let node = self.node()?;
-        let (id, asked) = (NodeId(request.node), standing_of(request.standing)?);
-        // Read before the rest of the map, so the answer is at least as new as this version says.
-        let map_version = node.routing().map().version();
-        let (mut now, mut found) = assessed(&node, id, asked)?;
-        let is_refused = !request.dry_run && now != asked && !found.refused.is_empty();
-        // A node that cannot leave may be dead, and a new process may be waiting for its place.
-        if is_refused && asked == Standing::Leaving && Box::pin(self.0.replace_by_waiting(id)).await? {
-            let standing = standing_to_pb(Standing::Gone).into();
-            return Ok(v1::SetNodeStandingReply { standing, changed: true, ..Default::default() });
-        }
-        if is_refused {
-            // This node's map may be old: another node may be active again, and allow the change.
-            let allowed = async {
-                while !found.refused.is_empty() {
-                    node.routing().newer_than(node.routing().map().version()).await;
-                    (now, found) = assessed(&node, id, asked)?;
-                }
-                Ok::<(), Error>(())
-            };
-            timeout(REFUSED_AFTER, allowed).await.unwrap_or(Ok(()))?;
-        }
-        if request.dry_run {
-            return Ok(v1::SetNodeStandingReply {
-                refused: blockers(&found.refused),
-                ..standing_reply(now, &found, map_version)
-            });
-        }
-        // If the node has this standing already, the change was allowed before.
-        if now != asked && !found.refused.is_empty() {
-            let error = needed(id, asked, &found.refused);
-            return Err(if node.liveness().is_alive(id) {
-                error
-            } else {
-                super::replace::with_replace_hint(error, id)
-            });
-        }
-        let command = Command::SetStanding { node: id, standing: asked };
-        match node.driver().execute(&command, Instant::now() + DRIVER_DEADLINE).await? {
-            Reply::StandingSet { standing, changed } => {
-                // Waits until this node's map shows the change, because the caller may ask here next how far it has
-                // come.
-                let version = timeout(MAP_DEADLINE, wait_for_standing(&node, id, standing)).await.unwrap_or(0);
-                let (_, found) = assessed(&node, id, asked)?;
-                Ok(v1::SetNodeStandingReply { changed, ..standing_reply(standing, &found, version) })
-            }
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    async fn drop(&self, name: String, deadline: Instant) -> Result<v1::DropKeyspaceReply, Error> {
-        let node = self.node()?;
-        let command = Command::DropKeyspace { name: name.clone() };
-        match node.driver().execute(&command, deadline).await? {
-            Reply::KeyspaceDropped { dropped } => {
-                let gone = async {
-                    let mut version = node.routing().map().version();
-                    while node.routing().map().keyspace_by_name(&name).is_some() {
-                        node.routing().newer_than(version).await;
-                        version = node.routing().map().version();
-                    }
-                };
-                let _late = timeout_at(deadline.min(Instant::now() + MAP_DEADLINE), gone).await;
-                Ok(v1::DropKeyspaceReply { dropped })
             }
             other => Err(unexpected(&other)),
         }
@@ -234,7 +158,7 @@ impl AdminService {
         let mut keyspaces: Vec<_> =
             visible_keyspaces(&map, sender).map(|keyspace| keyspace_to_pb(keyspace, &map)).collect();
         keyspaces.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(v1::ListKeyspacesReply { keyspaces })
+        Ok(v1::ListKeyspacesReply { keyspaces, dropped: dropped::list(&map, sender) })
     }
 
     async fn keyspace(&self, name: &str) -> Result<v1::GetKeyspaceReply, Error> {
@@ -257,72 +181,6 @@ impl AdminService {
 fn deadline_of<T>(request: &Request<T>) -> Instant {
     let patience = kv::grpc_timeout(request.metadata().as_ref());
     Instant::now() + patience.map_or(DRIVER_DEADLINE, |patience| DRIVER_DEADLINE.min(patience - patience / 8))
-}
-
-/// Waits until this node's map shows that a node has this standing, or has left the cluster since. Returns the map's
-/// version.
-async fn wait_for_standing(node: &Node, id: NodeId, standing: Standing) -> u64 {
-    loop {
-        let map = node.routing().map();
-        let now = map.node(id).map_or(Standing::Gone, |node| node.standing);
-        if now == standing || !now.is_present() {
-            return map.version();
-        }
-        node.routing().newer_than(map.version()).await;
-    }
-}
-
-fn standing_reply(standing: Standing, found: &Assessment, map_version: u64) -> v1::SetNodeStandingReply {
-    v1::SetNodeStandingReply {
-        standing: standing_to_pb(standing).into(),
-        changed: false,
-        replicas: found.replicas,
-        leaders: found.leaders,
-        refused: Vec::new(),
-        waiting: blockers(&found.waiting),
-        map_version,
-    }
-}
-
-/// The standing of a node, and what prevents the standing `asked`, as this node sees it now.
-pub(super) fn assessed(node: &Node, id: NodeId, asked: Standing) -> Result<(Standing, Assessment), Error> {
-    let map = node.routing().map();
-    let now = map.node(id).ok_or(Refusal::NodeUnknown(id))?.standing;
-    let leads = |partition| node.routing().leader(partition).is_some_and(|leader| leader.node == id);
-    let liveness = node.liveness().known(map.nodes().keys().copied());
-    let mut found = assess(&map, id, asked, &liveness, leads);
-    if asked == Standing::Draining {
-        // The node may lead the partitions whose leader is not known here, so these are not reported as handed over.
-        let held = map.partitions().values().filter(|partition| partition.replica_on(id).is_some());
-        let unknown = held.filter(|partition| node.routing().leader(partition.id).is_none());
-        let blocker =
-            |partition: &Partition| Blocker { partition: partition.id, why: "its leader is not known yet".into() };
-        found.waiting.extend(unknown.map(blocker));
-    }
-    Ok((now, found))
-}
-
-fn standing_of(standing: i32) -> Result<Standing, Error> {
-    match v1::NodeStanding::try_from(standing) {
-        Ok(v1::NodeStanding::Active) => Ok(Standing::Active),
-        Ok(v1::NodeStanding::Draining) => Ok(Standing::Draining),
-        Ok(v1::NodeStanding::Leaving) => Ok(Standing::Leaving),
-        _ => Err(Error::field("standing", "can be set to ACTIVE, DRAINING or LEAVING only")),
-    }
-}
-
-fn blockers(blockers: &[Blocker]) -> Vec<v1::NodeBlocker> {
-    let blocker = |blocker: &Blocker| v1::NodeBlocker { partition: blocker.partition.0, why: blocker.why.clone() };
-    blockers.iter().take(BLOCKERS_MAX).map(blocker).collect()
-}
-
-/// The error for a node that cannot be drained or removed, with the partitions that need it.
-fn needed(node: NodeId, asked: Standing, refused: &[Blocker]) -> Error {
-    let what = if asked == Standing::Draining { "be drained" } else { "leave" };
-    let reasons = reasons(refused.iter().map(|blocker| (blocker.partition, blocker.why.as_str())));
-    Error::new(Reason::NodeNeeded, format!("{node} cannot {what}: {}", reasons.join("; ")))
-        .with("node", node)
-        .outcome(Outcome::NotApplied)
 }
 
 /// Whether this node knows a leader for every partition of a keyspace.
@@ -400,7 +258,7 @@ impl AdminService {
         let standing = request.standing().as_str_name().trim_start_matches("NODE_STANDING_").to_lowercase();
         let what = format!("make node n{} {standing}", request.node);
         let what = if request.dry_run { "" } else { &what };
-        self.0.change(&sender, ALL, what, Box::pin(self.set_standing(request))).await
+        self.0.change(&sender, ALL, what, Box::pin(self.0.set_standing(request))).await
     }
 
     async fn replace_node(
@@ -529,7 +387,7 @@ impl AdminService {
         &self,
         _request: Request<v1::ListUsersRequest>,
     ) -> Result<Response<v1::ListUsersReply>, Status> {
-        respond(self.node().map(|node| users::list(&node)))
+        respond(self.node().map(|node| users::list(&node.routing().map())))
     }
 
     async fn set_user(&self, request: Request<v1::SetUserRequest>) -> Result<Response<v1::SetUserReply>, Status> {
@@ -554,9 +412,49 @@ impl AdminService {
         &self,
         request: Request<v1::DropKeyspaceRequest>,
     ) -> Result<Response<v1::DropKeyspaceReply>, Status> {
-        let (sender, deadline, name) = (Sender::of(&request), deadline_of(&request), request.into_inner().name);
-        let what = format!("drop keyspace {name:?}");
-        self.0.change(&sender, &name, &what, self.drop(name.clone(), deadline)).await
+        let (sender, deadline, request) = (Sender::of(&request), deadline_of(&request), request.into_inner());
+        let name = request.name.clone();
+        let what = format!("drop keyspace {name:?}{}", if request.now { " for good" } else { "" });
+        self.0.change(&sender, &name, &what, async { dropped::drop(&*self.node()?, request, deadline).await }).await
+    }
+
+    async fn restore_keyspace(
+        &self,
+        request: Request<v1::RestoreKeyspaceRequest>,
+    ) -> Result<Response<v1::RestoreKeyspaceReply>, Status> {
+        let (sender, deadline) = (Sender::of(&request), deadline_of(&request));
+        let v1::RestoreKeyspaceRequest { name, new_name } = request.get_ref();
+        let new_name = if new_name.is_empty() { name } else { new_name };
+        self.0.check_admin(&sender, new_name).map_err(|error| status_of(&error))?;
+        let restore = async { dropped::restore(&*self.node()?, name, new_name, deadline).await };
+        self.0.change(&sender, name, &format!("restore keyspace {name:?} as {new_name:?}"), restore).await
+    }
+
+    async fn set_quota(&self, request: Request<v1::SetQuotaRequest>) -> Result<Response<v1::SetQuotaReply>, Status> {
+        let (sender, deadline, request) = (Sender::of(&request), deadline_of(&request), request.into_inner());
+        let what = match request.user.is_empty() {
+            true => format!("set the quota of keyspace {:?}", request.keyspace),
+            false => format!("set the quota of user {:?}", request.user),
+        };
+        self.0
+            .change(&sender, ALL, &what, async { Box::pin(quotas::set(&*self.node()?, request, deadline)).await })
+            .await
+    }
+
+    async fn list_quotas(
+        &self,
+        request: Request<v1::ListQuotasRequest>,
+    ) -> Result<Response<v1::ListQuotasReply>, Status> {
+        respond(self.node().map(|node| quotas::list(&node, &Sender::of(&request))))
+    }
+
+    async fn recover_cluster(
+        &self,
+        request: Request<v1::RecoverClusterRequest>,
+    ) -> Result<Response<v1::RecoverClusterReply>, Status> {
+        let (sender, request) = (Sender::of(&request), request.into_inner());
+        let what = if request.accept_data_loss { "recover the cluster from this node" } else { "" };
+        self.0.change(&sender, ALL, what, Box::pin(self.0.recover_cluster(request))).await
     }
 }
 
@@ -581,5 +479,9 @@ impl Admin for AdminService {
         list_users(v1::ListUsersRequest) -> v1::ListUsersReply,
         set_user(v1::SetUserRequest) -> v1::SetUserReply,
         drop_keyspace(v1::DropKeyspaceRequest) -> v1::DropKeyspaceReply,
+        restore_keyspace(v1::RestoreKeyspaceRequest) -> v1::RestoreKeyspaceReply,
+        set_quota(v1::SetQuotaRequest) -> v1::SetQuotaReply,
+        list_quotas(v1::ListQuotasRequest) -> v1::ListQuotasReply,
+        recover_cluster(v1::RecoverClusterRequest) -> v1::RecoverClusterReply,
     }
 }

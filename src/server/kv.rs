@@ -9,7 +9,7 @@ use super::{
     Process,
     access::Sender,
     kv_methods::{Method, damaged, refused, unreadable},
-    message, pipeline,
+    message, pipeline, quotas,
     responder::{patience, refuse_internal},
     response::{self, ResponseBody},
     row_watch,
@@ -94,7 +94,11 @@ impl KvService {
     /// Answers an operation. `op` is empty afterwards.
     pub(super) async fn answer(&self, sender: &Sender, deadline: Instant, op: &mut Op) -> Result<Answer, Status> {
         let (admitted, is_write) = (self.0.admit(Some(op), false), op.is_write());
-        let answer = match admitted.and_then(|running| self.0.check_rows(sender, Some(op), false).map(|()| running)) {
+        let checked = admitted.and_then(|running| {
+            self.0.check_rows(sender, Some(op), false)?;
+            quotas::admit(running.responder.node(), sender, op).map(|()| running)
+        });
+        let answer = match checked {
             Ok(running) => {
                 let answer = running.responder.answer_op(op, deadline).await;
                 let node = running.responder.node();
@@ -146,6 +150,7 @@ impl KvService {
         let v1::ScanRequest { keyspace, range, prefix, .. } = scan.clone();
         let read = Op::Scan(v1::ScanRequest { keyspace, range, prefix, ..Default::default() });
         let is_allowed = refuse_internal(&read).and_then(|()| self.0.check_rows(&sender, Some(&read), false));
+        let is_allowed = is_allowed.and_then(|()| quotas::admit(running.responder.node(), &sender, &read));
         is_allowed.map_err(|error| status_of(&error))?;
         let page_deadline = deadline.saturating_duration_since(Instant::now());
         let pages = running.responder.scan_pages(scan, page_deadline);

@@ -14,7 +14,8 @@
 //! | forming, joining and coming back to a cluster | `forming`, `founder`, `join`, `resume`, `waiting` |
 //! | the state that all services share, and how the node is started | `process` |
 //! | starting and stopping without failing requests | `lifecycle` |
-//! | the `Admin` service | `admin`; its larger methods are in `reshape`, `recover`, `replace`, `explain`, `upgrade` and `users` |
+//! | the `Admin` service | `admin`; its larger methods are in `standing`, `reshape`, `recover`, `replace`, `explain`, `upgrade`, `users`, `dropped` and `quotas` |
+//! | continuing from one node; reading the directories of stopped nodes | `survivor`, [`stopped`] |
 //! | the `Topology` service | `topology` |
 //! | certificates, and who accepts plain connections | `encryption`; `listen` tells connections apart |
 //! | limits for strangers, until the node recognizes them | `newcomers` |
@@ -42,6 +43,7 @@ mod commits;
 mod console;
 mod convert;
 pub mod dev;
+mod dropped;
 mod encryption;
 mod executor;
 mod explain;
@@ -71,6 +73,7 @@ mod partitions;
 mod pipeline;
 mod polls;
 mod process;
+mod quotas;
 mod read_locks;
 mod read_point;
 mod read_stats;
@@ -84,6 +87,9 @@ mod response;
 mod resume;
 mod row_watch;
 mod scans;
+mod standing;
+pub mod stopped;
+mod survivor;
 mod topology;
 mod transactions;
 mod upgrade;
@@ -102,6 +108,7 @@ use meridian_base::error::Error;
 use meridian_client::query::MESSAGE_BYTES_MAX;
 use meridian_control::Control;
 use meridian_env::{self as env, Scope};
+use meridian_log::reserve::{RESERVE_FILE, Reserve};
 use meridian_node::{
     Node,
     config::{NodeConfig, SettingError, Storage},
@@ -248,6 +255,32 @@ impl ServerHandle {
         }
     }
 
+    /// Waits until an operator asks that the cluster continues from this node alone. The caller must then call
+    /// [`Self::continue_alone`]. Unless such a future exists, the request is refused.
+    pub fn recovery_asked(&self) -> BoxFuture<'static, ()> {
+        let mut asked = self.process.recovery_asked.subscribe();
+        Box::pin(async move {
+            if asked.wait_for(|is_asked| *is_asked).await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        })
+    }
+
+    /// Stops the node, makes it the only one of its cluster, and starts it again. If the recovery fails, it starts as it
+    /// was, and tells the operator why.
+    ///
+    /// # Errors
+    /// When the node does not start again.
+    #[inline(never)]
+    pub fn continue_alone(self) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(async move {
+            let config = NodeConfig { listen: self.address, http: self.http, ..self.process.config.clone() };
+            self.stop().await;
+            let result = survivor::recover_directory(&config.data).await;
+            start_process(config, Some(result)).await
+        })
+    }
+
     /// Prepares a stop that clients do not notice. Hands the leadership of each partition to another node, if there is
     /// one that takes it at once. Then sends the clients to other nodes. All requests that arrive in the meantime are
     /// answered. Takes up to 9 s.
@@ -301,14 +334,15 @@ impl std::fmt::Debug for ServerHandle {
 #[inline(never)]
 pub fn start(config: NodeConfig) -> BoxFuture<'static, Result<ServerHandle, StartError>> {
     // An `async fn` is compiled in each crate that awaits it, with all that it awaits or spawns: here, the whole server.
-    Box::pin(start_process(config))
+    Box::pin(start_process(config, None))
 }
 
-async fn start_process(config: NodeConfig) -> Result<ServerHandle, StartError> {
+async fn start_process(config: NodeConfig, recovery: Option<survivor::Recovery>) -> Result<ServerHandle, StartError> {
     config.validate().map_err(StartError::Config)?;
     telemetry::install_metrics();
     let control = config.drill_control.as_deref().map(Control::open).transpose().map_err(StartError::Control)?;
     let data = (config.storage == Storage::Disk).then(|| DataDir::open(&config.data)).transpose()?;
+    let disk_reserve = data.as_ref().map(open_reserve).transpose()?;
     let identity = known_identity(data.as_ref())?;
     let security = encryption::open(&config, process::clock(control.as_ref()), data.as_ref())?;
     let (start, starts) = known_starts(data.as_ref())?;
@@ -328,7 +362,10 @@ async fn start_process(config: NodeConfig) -> Result<ServerHandle, StartError> {
         names: Arc::new(names::Names::open(data.as_ref())),
         releases: Arc::default(),
         data,
+        reserve: disk_reserve,
         control,
+        recovery_asked: watch::Sender::default(),
+        recovery: recovery.into(),
         running: ArcSwapOption::empty(),
         forming: FormingState::new(&identity.uuid),
         waiting: waiting::Waiting::default(),
@@ -353,13 +390,21 @@ async fn start_process(config: NodeConfig) -> Result<ServerHandle, StartError> {
         env::spawn(openness::publish(Arc::clone(&process)));
         env::spawn(Arc::clone(&process).keep_starts());
     });
-    let resumed = scope.run(Arc::clone(&process).resume()).await;
+    let handle = ServerHandle { process, address, http, switch, failed: failures };
+    serve(handle, socket).await
+}
+
+/// Runs as the node that the data directory names, if it names one, and begins to accept connections.
+async fn serve(handle: ServerHandle, socket: TcpSocket) -> Result<ServerHandle, StartError> {
+    let ServerHandle { process, address, switch, .. } = &handle;
+    let (scope, address) = (&process.scope, *address);
+    let resumed = scope.run(Arc::clone(process).resume()).await;
     match resumed.and_then(|()| listen_on("listen", socket, address)) {
         Ok(listener) => {
             process.lifecycle.begin(Stage::Serving);
             scope.enter(|| {
-                env::spawn(serve_grpc(Arc::clone(&process), listener, switch.clone()));
-                env::spawn(join::run(Arc::clone(&process)));
+                env::spawn(serve_grpc(Arc::clone(process), listener, switch.clone()));
+                env::spawn(join::run(Arc::clone(process)));
                 env::spawn(encryption::follow_files(Arc::clone(&process.security)));
             });
         }
@@ -371,7 +416,14 @@ async fn start_process(config: NodeConfig) -> Result<ServerHandle, StartError> {
             return Err(error);
         }
     }
-    Ok(ServerHandle { process, address, http, switch, failed: failures })
+    Ok(handle)
+}
+
+/// Gives up the reserve before anything is written, so that the node also starts on a full disk.
+fn open_reserve(data: &DataDir) -> Result<Arc<Reserve>, DataDirError> {
+    Reserve::open(data.path())
+        .map(Arc::new)
+        .map_err(|source| DataDirError::Io { path: data.join(RESERVE_FILE), source })
 }
 
 /// The identity in the data directory. If there is none, makes one and saves it.

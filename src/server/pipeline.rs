@@ -25,6 +25,7 @@ use super::{
     executor::{alike, is_write},
     forwarding::reply_of,
     lifecycle::{Stage, refusal},
+    quotas,
 };
 use bytes::{Buf as _, Bytes};
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
@@ -344,14 +345,20 @@ const fn is_error(reply: &op::Reply) -> bool {
     matches!(reply.result, Some(Answer::Error(_)))
 }
 
-/// Removes the requests that their sender may not make. Returns the answers to them.
+/// Removes the requests that their sender may not make, or that exceed a quota. Returns the answers to them.
 fn refuse_some(process: &Process, sender: &Sender, requests: &mut Vec<op::Request>) -> Vec<Bytes> {
-    if sender.may_everything() {
+    let running = process.running.load();
+    let node = running.as_ref().map(|running| running.responder.node()).filter(|node| node.quotas().has_any());
+    if sender.may_everything() && node.is_none() {
         return Vec::new();
     }
+    let check = |request: &op::Request| {
+        process.check_rows(sender, request.op.as_ref(), request.route.is_some())?;
+        node.zip(request.op.as_ref()).map_or(Ok(()), |(node, op)| quotas::admit(node, sender, op))
+    };
     let mut items = Items::default();
     let count = requests.len();
-    requests.retain(|request| match process.check_rows(sender, request.op.as_ref(), request.route.is_some()) {
+    requests.retain(|request| match check(request) {
         Ok(()) => true,
         Err(error) => {
             items.push(reply_of(request.id, Err(error)));

@@ -7,7 +7,12 @@
 //! Waiting requests do not keep a partition awake: they only read what this replica has applied. An ordered watch must also
 //! learn that a quiet partition has no change up to some version (`until`). Only then the leader writes to its log.
 
-use super::{convert, executor::Call, lifecycle, read_point::Freshness};
+use super::{
+    convert,
+    executor::{Call, keyspace_unknown},
+    lifecycle,
+    read_point::Freshness,
+};
 use bytes::Bytes;
 use meridian_base::{
     error::{Error, ErrorKind, Reason},
@@ -56,6 +61,7 @@ impl Call<'_> {
         let mut must_close = query.until > 0;
         loop {
             self.check_reachable()?;
+            self.check_not_dropped(&watch.keyspace)?;
             // Boxed, because thousands of these requests wait below.
             Box::pin(hold_history(self.node, &self.partition, self.deadline)).await.map_err(|error| {
                 if error.hint.is_none() { error.hint(self.node.hint(self.partition.id)) } else { error }
@@ -119,6 +125,17 @@ impl Call<'_> {
         let voters = self.partition.group().status().voters;
         if self.node.liveness().quorum_lost(&voters) {
             return Err(self.node.liveness().no_leader(self.partition.id, &voters, None));
+        }
+        Ok(())
+    }
+
+    /// Refuses to go on if the keyspace of this partition was dropped, or was restored under another name.
+    fn check_not_dropped(&self, name: &str) -> Result<(), Error> {
+        let (map, name) = (self.node.routing().look(), op::keyspace_name(name));
+        let keyspace = map.keyspace_by_name(name).ok_or_else(|| keyspace_unknown(name))?;
+        if map.partition(self.partition.id).is_some_and(|partition| partition.keyspace != keyspace.id) {
+            let error = Error::new(Reason::WrongPartition, format!("{} is no partition of {name}", self.partition.id));
+            return Err(error.hint(self.node.hint(self.partition.id)));
         }
         Ok(())
     }

@@ -24,10 +24,10 @@ use meridian_base::{
 use meridian_control::{Control, ControlledClock};
 use meridian_env::{self as env, Clock, Scope, SystemClock};
 use meridian_log::{
-    LogEngine,
     memory::MemoryLog,
+    reserve::Reserve,
     segments::{SegmentLog, SegmentOptions, SyncTimes},
-    snapshots::{FileSnapshots, MemorySnapshots, SnapshotStore},
+    snapshots::{FileSnapshots, MemorySnapshots},
 };
 use meridian_node::{
     self as node, Budgets, Node, Parts, PlannerSettings,
@@ -35,8 +35,8 @@ use meridian_node::{
     identity::{DataDir, Identity},
 };
 use meridian_placement::Map;
-use meridian_proto::op::Op;
-use meridian_raft::{RaftConfig, RaftHub};
+use meridian_proto::{op::Op, v1};
+use meridian_raft::{self as raft, RaftConfig, RaftHub};
 use meridian_transport::{
     endpoint::Endpoint,
     security::Security,
@@ -70,8 +70,25 @@ pub(super) fn clock(control: Option<&Arc<Control>>) -> Arc<dyn Clock> {
     }
 }
 
-/// The log and the snapshots of a node. If they are on disk, also how long the log waits for it.
-type Storages = (Arc<dyn LogEngine>, Arc<dyn SnapshotStore>, Option<Arc<SyncTimes>>);
+/// Opens the log and the snapshots in a data directory. Also returns how long the log waits for the disk.
+pub(super) fn open_storage(
+    data: &DataDir,
+    reserve: Option<Arc<Reserve>>,
+    control: Option<Arc<Control>>,
+) -> Result<(raft::Storage, Arc<SyncTimes>), StartError> {
+    let (log, snapshots) = (data.join("log"), data.join("snapshots"));
+    let at = |path: &Path| {
+        let path = path.display().to_string();
+        |source| StartError::Log { path, source }
+    };
+    // First, because it removes unfinished snapshots, whose room the log may need.
+    let store = FileSnapshots::open(&snapshots).map_err(at(&snapshots))?;
+    let snapshots = Arc::new(store.controlled(control.clone()).with_reserve(reserve.clone()));
+    let engine =
+        SegmentLog::open(&log, SegmentOptions { control, reserve, ..SegmentOptions::default() }).map_err(at(&log))?;
+    let syncs = Arc::clone(engine.sync_times());
+    Ok((raft::Storage { engine: Arc::new(engine), snapshots }, syncs))
+}
 
 /// The state of one server process, shared by all services.
 pub(crate) struct Process {
@@ -84,6 +101,8 @@ pub(crate) struct Process {
     pub(super) budgets: Budgets,
     pub(super) scope: Arc<Scope>,
     pub(super) data: Option<DataDir>,
+    /// The reserve in that directory.
+    pub(super) reserve: Option<Arc<Reserve>>,
     pub(super) control: Option<Arc<Control>>,
     pub(super) running: ArcSwapOption<Running>,
     /// The process belongs to a cluster, even if it does not run as a node at the moment.
@@ -107,6 +126,10 @@ pub(crate) struct Process {
     pub(super) changes: changes::PastChanges,
     pub(super) audit: Audit,
     pub(super) newcomers: Newcomers,
+    /// Set when the cluster is to continue from this node alone. Has a receiver if the process can do that.
+    pub(super) recovery_asked: watch::Sender<bool>,
+    /// The result, if it did that right before this start.
+    pub(super) recovery: parking_lot::Mutex<Option<Result<v1::RecoverClusterReply, Error>>>,
 }
 
 /// What exists once the process runs as a node.
@@ -179,7 +202,7 @@ impl Process {
         self.names.learn(id, &self.config.name);
         let endpoint = Endpoint::new(id, transport.clone());
         let clock = clock(self.control.as_ref());
-        let (log, snapshots, syncs) = self.open_storage()?;
+        let (raft::Storage { engine: log, snapshots }, syncs) = self.open_storage()?;
         let damaged = |source| StartError::Log { path: self.config.data.display().to_string(), source };
         let recovered = log.recover().map_err(damaged)?;
         let raft = RaftHub::new(Arc::clone(&endpoint), log, snapshots, Arc::clone(&clock), self.raft_config())
@@ -208,7 +231,7 @@ impl Process {
             budgets: self.budgets,
             busy_cores: (cores() / 2.0).min(BUSY_CORES_MAX),
             planner: PlannerSettings { down_after, split_bytes, merge_after },
-            disk: syncs.clone().map(|syncs| node::Disk { syncs, directory: self.config.data.clone() }),
+            disk: syncs.clone().zip(self.reserve.clone()).map(|(syncs, reserve)| self.disk(syncs, reserve)),
         };
         let node = Node::start(parts);
         let responder = Responder::start(Arc::clone(&node), Arc::clone(&self.limits), self.deadline_default);
@@ -261,19 +284,15 @@ impl Process {
         }
     }
 
-    fn open_storage(&self) -> Result<Storages, StartError> {
+    fn open_storage(&self) -> Result<(raft::Storage, Option<Arc<SyncTimes>>), StartError> {
         let Some(data) = &self.data else {
-            return Ok((Arc::new(MemoryLog::immediate()), Arc::new(MemorySnapshots::default()), None));
+            let (engine, snapshots) = (Arc::new(MemoryLog::immediate()), Arc::new(MemorySnapshots::default()));
+            return Ok((raft::Storage { engine, snapshots }, None));
         };
-        let (log, snapshots) = (data.join("log"), data.join("snapshots"));
-        let at = |path: &Path| {
-            let path = path.display().to_string();
-            |source| StartError::Log { path, source }
-        };
-        let options = SegmentOptions { control: self.control.clone(), ..SegmentOptions::default() };
-        let engine = SegmentLog::open(&log, options).map_err(at(&log))?;
-        let store = FileSnapshots::open(&snapshots).map_err(at(&snapshots))?;
-        let syncs = Arc::clone(engine.sync_times());
-        Ok((Arc::new(engine), Arc::new(store.controlled(self.control.clone())), Some(syncs)))
+        open_storage(data, self.reserve.clone(), self.control.clone()).map(|(storage, syncs)| (storage, Some(syncs)))
+    }
+
+    fn disk(&self, syncs: Arc<SyncTimes>, reserve: Arc<Reserve>) -> node::Disk {
+        node::Disk { syncs, reserve, bytes_max: self.config.budgets.disk_bytes_max, control: self.control.clone() }
     }
 }

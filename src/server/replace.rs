@@ -173,7 +173,7 @@ fn blockers(map: &Map, id: NodeId, is_alive: impl Fn(NodeId) -> bool) -> Vec<v1:
         }
         let next = match (partition.id, members.len()) {
             (DRIVER, _) => "start the other nodes again first".to_owned(),
-            (_, 1) => format!("its only replica is on {id}; if that is lost, drop the keyspace first"),
+            (_, 1) => format!("its only replica is on {id}; if that is lost, drop the keyspace with --now first"),
             (partition, _) => format!(
                 "start its other nodes again first; if they are lost, `meridian partition recover {partition}` says what can be saved"
             ),

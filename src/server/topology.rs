@@ -203,9 +203,15 @@ impl Watcher {
         let changed_partitions = new
             .partitions()
             .values()
-            .filter(|partition| self.shows(new, partition) && old.partition(partition.id) != Some(partition));
-        let gone = |id: &&key::PartitionId| new.partition(**id).is_none();
-        let gone_keyspace = |id: &&KeyspaceId| !new.keyspaces().contains_key(id);
+            .filter(|partition| self.shows(new, partition))
+            .filter(|partition| old.partition(partition.id) != Some(partition) || !self.shows(old, partition));
+        // A dropped keyspace stays in the map under an internal name, and may be restored under any name.
+        let is_seen = |map: &Map, id: &KeyspaceId| {
+            map.keyspaces().get(id).is_some_and(|found| !found.is_internal() && self.sender.sees(&found.name))
+        };
+        let gone_keyspace =
+            |id: &&KeyspaceId| !new.keyspaces().contains_key(id) || is_seen(old, id) && !is_seen(new, id);
+        let gone = |id: &&key::PartitionId| new.partition(**id).is_none_or(|now| gone_keyspace(&&now.keyspace));
         Some(v1::TopologyUpdate {
             map_version: new.version(),
             full: false,

@@ -24,8 +24,7 @@ const EVERYWHERE_MAX: Duration = Duration::from_secs(5);
 const ASK_MAX: Duration = Duration::from_secs(2);
 
 /// All users. The user `anonymous` is among them, also if it has no record.
-pub(super) fn list(node: &Node) -> v1::ListUsersReply {
-    let map = node.routing().map();
+pub(super) fn list(map: &Map) -> v1::ListUsersReply {
     let accounts = map.users().accounts().map(|account| user_to_pb(&account.name, &account.user));
     let mut users: Vec<v1::User> = accounts.collect();
     if map.users().account(ANONYMOUS).is_none() {

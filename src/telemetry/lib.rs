@@ -59,10 +59,10 @@ pub const BACKUP_NEWEST_SECONDS: &str = "meridian_backup_newest_timestamp_second
 /// Changes sent to watchers.
 pub const WATCH_CHANGES_TOTAL: &str = "meridian_watch_changes_total";
 /// Requests refused because a budget was used up. Label `budget`: `node_writes`, `node_bytes`, `partition_writes`,
-/// `partition_bytes`, `queue_time`, `deadline` and `memory`, which never refuse deletes; `partition_queue` and
-/// `proposed_bytes`, which do; `answer_bytes`, which refuses requests whose answers are large.
+/// `partition_bytes`, `queue_time`, `deadline`, `memory`, `disk` and `quota`, which never refuse deletes; `partition_queue`,
+/// `proposed_bytes` and `rate`, which do; `answer_bytes`, which refuses requests whose answers are large.
 pub const ADMISSION_REJECTED_TOTAL: &str = "meridian_admission_rejected_total";
-/// The used part of a budget. Label `budget`: `node_writes`, `node_bytes`, `answer_bytes`, `memory` (bytes).
+/// The used part of a budget. Label `budget`: `node_writes`, `node_bytes`, `answer_bytes`, `memory` and `disk` (bytes).
 pub const ADMISSION_USED: &str = "meridian_admission_used";
 /// The limit of a budget, with the labels of [`ADMISSION_USED`]. 0 means no limit.
 pub const ADMISSION_LIMIT: &str = "meridian_admission_limit";
@@ -158,7 +158,7 @@ fn describe() {
     describe_counter!(ADMISSION_REJECTED_TOTAL, "Requests refused because a budget was used up.");
     describe_gauge!(
         ADMISSION_USED,
-        "Used part of a budget: writes that wait for an answer, their bytes, bytes in memory."
+        "Used part of a budget: writes that wait for an answer, their bytes, bytes in memory and on disk."
     );
     describe_gauge!(ADMISSION_LIMIT, "Limit of a budget; 0 means no limit.");
     describe_counter!(DEDUPE_HITS_TOTAL, "Repeated writes answered with the result of the first attempt.");

@@ -160,7 +160,7 @@ fn lease_reads_are_correct_when_leaders_are_paused_and_isolated() {
 #[test]
 fn acknowledged_writes_and_users_survive_power_losses() {
     let runner = Runner::new();
-    let faults = "power-loss,disk-full,stall";
+    let faults = "power-loss,disk-full,disk-nearly-full,stall";
     let what = ["--seconds", "40", "--nodes", "3", "--faults", faults, "--workload", "register,counter,rows,history"];
     let results = runner.pass(&[what.as_slice(), &["--tls"]].concat());
     restores_the_last_backup(&runner);
@@ -168,7 +168,7 @@ fn acknowledged_writes_and_users_survive_power_losses() {
     assert_eq!(results["gates"].as_array().unwrap().iter().filter(refused).count(), 5);
     let (run, events) = runner.history("counter");
     assert_eq!(run.config["tls"], true);
-    assert!(installed(&events, "power-loss") >= 1 && installed(&events, "disk-full") >= 1);
+    assert!(["power-loss", "disk-full", "disk-nearly-full"].iter().all(|fault| installed(&events, fault) >= 1));
     let at_the_end = |event: &&Event| event.phase == history::Phase::Final && event.kind == Kind::Ok;
     assert!(events.iter().filter(at_the_end).count() > 10);
 }

@@ -195,10 +195,10 @@ async fn unknown_keyspaces_and_reserved_names_are_refused_by_name() {
         assert_eq!(reason(admin.create_keyspace(create).await), Reason::NameInvalid, "{name:?}");
     }
     for name in ["default", "_driver"] {
-        let drop = v1::DropKeyspaceRequest { name: name.into() };
+        let drop = v1::DropKeyspaceRequest { name: name.into(), now: false };
         assert_eq!(reason(admin.drop_keyspace(drop).await), Reason::NameInvalid, "{name}");
     }
-    let drop = |name: &str| v1::DropKeyspaceRequest { name: name.into() };
+    let drop = |name: &str| v1::DropKeyspaceRequest { name: name.into(), now: false };
     assert!(!admin.drop_keyspace(drop("nobody")).await.unwrap().into_inner().dropped);
     let create = v1::CreateKeyspaceRequest { name: "brief".into(), ..Default::default() };
     assert!(admin.create_keyspace(create.clone()).await.unwrap().into_inner().created);

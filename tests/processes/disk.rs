@@ -1,7 +1,8 @@
-//! Disk usage while the same rows are overwritten again and again.
+//! Disk usage while the same rows are overwritten again and again, and when they fill the disk.
 
 use crate::fleet::{Fleet, PATIENCE, eventually};
 use futures_util::{StreamExt as _, stream};
+use meridian::client::ErrorKind;
 use std::{fs, path::Path};
 
 const KEYS: usize = 64;
@@ -43,4 +44,44 @@ async fn the_log_stays_bounded_under_endless_overwrites() {
         Ok(())
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_disk_refuses_writes_until_rows_are_deleted() {
+    const LIMIT: u64 = 192 << 20;
+    let mut fleet = Fleet::start(1, &["--set", &format!("disk.bytes_max={LIMIT}")]).await;
+    let rows = fleet.client().await.keyspace("default");
+    let put = async |n: u64| rows.put(format!("k{n:05}"), vec![7; VALUE_BYTES]).deadline(PATIENCE).await;
+    for _ in 0..2 * LIMIT / VALUE_BYTES as u64 {
+        eventually(PATIENCE, "logs that shrink", || async { put(0).await.map_err(|error| error.to_string()) }).await;
+    }
+    let mut written = 0;
+    let refused = loop {
+        match put(written).await {
+            Ok(_) => written += 1,
+            Err(error) => break error,
+        }
+        assert!(written * (VALUE_BYTES as u64) < LIMIT, "nothing was refused");
+    };
+    assert_eq!((refused.kind(), refused.maybe_applied()), (ErrorKind::DiskFull, false), "{refused}");
+    // Shrinking logs make some room again.
+    let more = std::cell::Cell::new(written);
+    eventually(PATIENCE, "a diagnosis", || async {
+        while put(more.get()).await.is_ok() {
+            more.set(more.get() + 1);
+        }
+        let said = String::from_utf8(fleet.ok(&["cluster", "doctor", "-o", "plain"])).unwrap();
+        if said.contains("the disk of n1 is full") { Ok(()) } else { Err(said) }
+    })
+    .await;
+
+    fleet.kill_all();
+    fleet.start_all();
+    assert_eq!(rows.count(..).deadline(PATIENCE).await.unwrap(), more.get());
+    for n in 0..more.get() {
+        rows.delete(format!("k{n:05}")).deadline(PATIENCE).await.unwrap();
+    }
+    for n in 0..written / 2 {
+        eventually(PATIENCE, "room after deletes", || async { put(n).await.map_err(|error| error.to_string()) }).await;
+    }
 }

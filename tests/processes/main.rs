@@ -5,7 +5,7 @@
 //! | `fleet` | none: starts and stops the processes |
 //! | `crash` | acknowledged writes survive kill -9 |
 //! | `data` | a file of rows is the same after it was loaded and dumped |
-//! | `disk` | the log does not grow without limit |
+//! | `disk` | the log does not grow without limit; a full disk refuses writes |
 //! | `durable` | files are private, and a node works although its output cannot be written |
 //! | `events` | a watch continues after each kind of end |
 //! | `forming` | a cluster is formed only where there is none |
@@ -14,6 +14,7 @@
 //! | `network` | encrypted clusters and their users; tokens do not leak |
 //! | `operator` | commands that change nodes and partitions |
 //! | `reach` | clients avoid nodes that hang |
+//! | `rescue` | a cluster continues from one node; a data directory becomes a backup |
 //! | `script` | `deploy/cluster.sh` |
 //! | `start` | how a process starts and stops |
 //! | `traces` | a collector gets the spans of requests |
@@ -33,6 +34,7 @@ mod network;
 mod operator;
 mod reach;
 mod replace;
+mod rescue;
 mod script;
 mod start;
 mod traces;

@@ -146,6 +146,43 @@ async fn a_user_needs_only_the_token() {
 }
 
 #[tokio::test]
+async fn tokens_stay_valid_while_the_ca_is_replaced_again_and_again() {
+    let mut cluster = Encrypted::start(1, &[]).await;
+    let mut tokens = vec![cluster.admin(&["user", "add", "shop", "--write", "default"])];
+    // The node reads the folder that `cert renew` reads, too. So the steps go to a copy.
+    let own = cluster.certs.path().join("own");
+    let copy = |from: &Path, to: &Path| {
+        fs::create_dir_all(to).unwrap();
+        for file in ["tls.crt", "tls.key", "ca.crt"] {
+            fs::copy(from.join(file), to.join(file)).unwrap();
+        }
+    };
+    copy(&cluster.folder(), &own.join("node"));
+    fs::copy(cluster.certs.path().join("certs/ca.key"), own.join("ca.key")).unwrap();
+    let renew = |flags: &[&str]| {
+        assert!(meridian().args(["cert", "renew"]).arg(&own).args(flags).output().unwrap().status.success())
+    };
+    for _ in 0..2 {
+        renew(&[]);
+        for step in ["1-trust-both", "2-new-certificate", "3-trust-new"] {
+            // A running node would read the files only after a minute.
+            cluster.fleet.kill_all();
+            copy(&own.join("renewal").join(step), &cluster.folder());
+            cluster.fleet.start_all();
+            for token in &tokens {
+                let client = cluster.builder().token(token).connect().await.unwrap();
+                client.keyspace("default").put("k", step).await.unwrap();
+            }
+            tokens.push(cluster.admin(&["user", "token", "shop", "-o", "plain"]));
+        }
+        renew(&["--finish"]);
+        renew(&["--keep-ca"]);
+    }
+    let named: std::collections::BTreeSet<_> = tokens.iter().map(|token| token.split('.').nth(3).unwrap()).collect();
+    assert_eq!(named.len(), 3, "new tokens name the new CA");
+}
+
+#[tokio::test]
 async fn strangers_cannot_form_the_cluster_of_nodes_with_certificates() {
     let cluster = Encrypted::unformed(1, &[]).await;
     let stranger = cluster.builder().ca_file(cluster.folder().join("ca.crt")).connect().await.unwrap();

@@ -79,6 +79,23 @@ pub(crate) fn answer_as_before(release: &Path, endpoints: &str) {
     }
 }
 
+/// Checks that a cluster has the keys and values that the recorded scans have found. The versions may differ.
+pub(crate) fn rows_are_as_before(release: &Path, endpoints: &str) {
+    let rows = |text: &str| -> Vec<[Value; 2]> {
+        let rows = text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+        // These rows have ended by now.
+        let rows = rows.filter(|row| ["hour", "leased", "touched"].iter().all(|key| row["key"] != *key));
+        rows.map(|row| ["key", "value"].map(|name| row[name].clone())).collect()
+    };
+    let is_scan = |one: &RecordedCommand| one.command.starts_with("kv scan") && one.command.ends_with("-o json");
+    let scans: Vec<_> = recorded(&release.join("commands.jsonl")).into_iter().filter(is_scan).collect();
+    assert!(scans.len() >= 3);
+    for RecordedCommand { command, stdout, .. } in scans {
+        let now = meridian().args(command.split(' ')).args(["--endpoints", endpoints]).output().unwrap();
+        assert_eq!(rows(&String::from_utf8(now.stdout).unwrap()), rows(&stdout), "{command}");
+    }
+}
+
 /// A running node without data. It is killed when the test ends.
 struct Node(Child);
 

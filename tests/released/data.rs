@@ -3,7 +3,7 @@
 
 use crate::{
     commands,
-    fleet::{Ports, meridian},
+    fleet::{Fleet, Ports, meridian},
     release,
 };
 use bytes::Bytes;
@@ -150,6 +150,20 @@ async fn data_of_the_first_release_is_read_completely() {
 #[tokio::test]
 async fn data_of_the_second_release_is_read_completely() {
     is_read_completely("0.2").await;
+}
+
+#[tokio::test]
+async fn data_directories_of_both_releases_become_backups() {
+    for name in ["0.1", "0.2"] {
+        let (dir, recorded) = (tempfile::tempdir().unwrap(), release(name));
+        copy(&recorded.join("data"), dir.path());
+        let create = "backup create backup --data node1 --data node2 --data node3";
+        let made = meridian().args(create.split(' ')).current_dir(dir.path()).output().unwrap();
+        assert!(made.status.success(), "{name}: {}", String::from_utf8_lossy(&made.stderr));
+        let fleet = Fleet::start(1, &[]).await;
+        fleet.ok(&["backup", "restore", dir.path().join("backup").to_str().unwrap()]);
+        commands::rows_are_as_before(&recorded, &fleet.address(0));
+    }
 }
 
 async fn is_read_completely(name: &str) {

@@ -9,7 +9,7 @@
 mod commands;
 mod data;
 #[path = "../processes/fleet.rs"]
-#[allow(dead_code, reason = "only its ports and its command are needed here")]
+#[allow(dead_code, reason = "only a part of it is needed here")]
 mod fleet;
 #[allow(dead_code, unused_qualifications, clippy::all, clippy::large_futures, reason = "they only have to compile")]
 mod programs;

@@ -79,9 +79,19 @@ pub(crate) fn admin(core: &Bound<'_, Core>, name: &str, fields: &Bound<'_, PyDic
             command!(core, py, |admin| admin.alter_keyspace(request) => "AlterKeyspaceReply")
         }
         "drop_keyspace" => {
-            let v1::DropKeyspaceRequest { name } = message("DropKeyspaceRequest", fields)?;
-            command!(core, py, |admin| admin.drop_keyspace(&name))
+            let request = message("DropKeyspaceRequest", fields)?;
+            command!(core, py, |admin| async { admin.drop_keyspace_with(request).await.map(|reply| reply.dropped) })
         }
+        "restore_keyspace" => {
+            let v1::RestoreKeyspaceRequest { name, new_name } = message("RestoreKeyspaceRequest", fields)?;
+            command!(core, py, |admin| admin.restore_keyspace(&name, &new_name) => "Keyspace")
+        }
+        "dropped_keyspaces" => command!(core, py, |admin| admin.dropped_keyspaces() => ["DroppedKeyspace"]),
+        "set_quota" => {
+            let request = message("SetQuotaRequest", fields)?;
+            command!(core, py, |admin| admin.set_quota(request) => "Quota")
+        }
+        "quotas" => command!(core, py, |admin| admin.quotas() => ["Quota"]),
         _ => partition_command(core, py, name, fields),
     }
 }

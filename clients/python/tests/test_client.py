@@ -197,3 +197,20 @@ def test_commands_for_operators(meridian_client: Client) -> None:
         admin.create_keyspace("more", keys="float")  # type: ignore[arg-type]
     assert admin.drop_keyspace("fruits") and not admin.drop_keyspace("fruits")
     assert [user.name for user in admin.users()] == ["anonymous"]
+
+
+def test_a_drop_is_undone_and_a_quota_refuses(meridian_client: Client) -> None:
+    admin, rows = meridian_client.admin, meridian_client.keyspace("kept")
+    admin.create_keyspace("mistake")
+    meridian_client.keyspace("mistake").put("k", "v")
+    admin.drop_keyspace("mistake")
+    assert "mistake" in [one.keyspace.name for one in admin.dropped_keyspaces() if one.keyspace]
+    assert admin.restore_keyspace("mistake", new_name="kept").name == "kept"
+    assert rows.count() == 1
+    assert admin.set_quota(keyspace="kept", rows_max=1).rows_max == 1
+    assert [quota.keyspace for quota in admin.quotas()] == ["kept"]
+    with pytest.raises(meridian_kv.QuotaExceededError, match="its quota is 1"):
+        for _ in range(100_000):
+            rows.put("k", "v")
+    admin.set_quota(keyspace="kept", rows_max=0)
+    assert admin.drop_keyspace("kept", now=True)

@@ -3,6 +3,7 @@
 use super::{
     common::{Effort, Place, json_of, keyspaces, kind_of},
     running,
+    stopped::Directories,
 };
 use crate::{
     failure::Failure,
@@ -14,8 +15,9 @@ use crate::{
 use anyhow::Context as _;
 use clap::Args;
 use indicatif::{HumanBytes, HumanCount};
-use meridian_backup::{BackupError, CreateOptions, Progress, Target, Timeline};
+use meridian_backup::{BackupError, Cluster, CreateOptions, Progress, Target, Timeline};
 use meridian_client::Time;
+use meridian_proto::v1;
 use meridian_telemetry::BACKUP_NEWEST_SECONDS;
 use serde_json::json;
 use std::{
@@ -46,8 +48,29 @@ pub struct Create {
     /// Write the time of the backup to this file, for the textfile collector of Prometheus' node exporter
     #[arg(long, value_name = "FILE")]
     metrics_file: Option<PathBuf>,
+    /// Read the data directory of a stopped node instead of a cluster, and make a full backup; can be repeated
+    #[arg(long, value_name = "DIR", conflicts_with = "at")]
+    data: Vec<PathBuf>,
+    /// With --data: copy what is there, although partitions are missing or damaged
+    #[arg(long, requires = "data")]
+    skip_unavailable: bool,
     #[command(flatten)]
     effort: Effort,
+}
+
+impl Create {
+    /// Where the rows come from, and the users if they are asked for.
+    async fn source(&self, options: &Options) -> Result<(Box<dyn Cluster>, Option<Vec<v1::User>>), Failure> {
+        if !self.data.is_empty() {
+            let stopped = Directories::read(&self.data, &keyspaces(options), self.skip_unavailable).await?;
+            let users = self.users.then(|| stopped.0.users());
+            return Ok((Box::new(stopped), users));
+        }
+        let cluster = self.effort.connect(options).await?;
+        let users =
+            if self.users { Some(cluster.client.admin().users().await.map_err(BackupError::from)?) } else { None };
+        Ok((Box::new(cluster), users))
+    }
 }
 
 pub(super) fn keep(text: &str) -> Result<u64, String> {
@@ -57,9 +80,8 @@ pub(super) fn keep(text: &str) -> Result<u64, String> {
 }
 
 pub(super) async fn create(args: &Create, options: &Options, output: &mut Output) -> Result<(), Failure> {
-    let (key, cluster) = (args.place.key()?, args.effort.connect(options).await?);
-    let users = if args.users { Some(cluster.client.admin().users().await.map_err(BackupError::from)?) } else { None };
-    let full_every_ms = if args.full { 0 } else { args.full_every };
+    let (key, (cluster, users)) = (args.place.key()?, args.source(options).await?);
+    let full_every_ms = if args.full || !args.data.is_empty() { 0 } else { args.full_every };
     let asked = CreateOptions {
         keyspaces: keyspaces(options),
         full_every_ms,
@@ -70,7 +92,7 @@ pub(super) async fn create(args: &Create, options: &Options, output: &mut Output
         ..CreateOptions::default()
     };
     let (target, progress) = (Target::open(&args.place.target, true)?, Progress::default());
-    let work = meridian_backup::create(&cluster, &target, &asked, &progress);
+    let work = meridian_backup::create(&*cluster, &target, &asked, &progress);
     let manifest = running::show(&progress, "the same command continues", work).await?;
     let backup = &manifest.summary;
     let names: Vec<&str> = manifest.keyspaces().iter().map(|saved| &*saved.shape.name).collect();

@@ -6,6 +6,7 @@ mod follow;
 mod list;
 mod restore;
 mod running;
+mod stopped;
 
 use super::{failure::Failure, options::Options, output::Output};
 use clap::Subcommand;
@@ -15,7 +16,8 @@ use clap::Subcommand;
 pub enum Command {
     /// Copy all rows as they are at one moment; only the changes if there is a recent full backup
     ///
-    /// It copies all keyspaces, or those of --keyspace A,B. After an interruption, the same command continues.
+    /// It copies all keyspaces, or those of --keyspace A,B. After an interruption, the same command continues. With
+    /// --data it needs no cluster.
     Create(create::Create),
     /// Copy every change until it is stopped, so that any second can be restored
     ///

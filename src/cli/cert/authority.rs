@@ -71,6 +71,17 @@ impl Authority {
         self.key.serialize_pem()
     }
 
+    /// Certifies the key of the CA that replaces this one. Clients that know only this CA accept the certificates of the new
+    /// one if nodes send this link along. Returns it in PEM.
+    pub(super) fn link_to(&self, new: &Self, now: Duration) -> anyhow::Result<String> {
+        let mut params = params(&new.key);
+        // Later links follow it.
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.use_authority_key_identifier_extension = true;
+        set_validity(&mut params, now, CA_VALID_FOR, new.until);
+        Ok(params.signed_by(&new.key, &Issuer::from_params(&self.params, &self.key))?.pem())
+    }
+
     /// Issues a certificate to a node with these names. Returns it and its private key, both in PEM.
     pub(super) fn issue(&self, names: &[String], now: Duration) -> anyhow::Result<(String, String)> {
         ensure!(
@@ -114,6 +125,12 @@ fn set_validity(params: &mut CertificateParams, now: Duration, valid_for: Durati
     let end = (begin + valid_for).min(latest);
     (params.not_before, params.not_after) = (date(begin), date(end));
     end
+}
+
+/// Divides a text into its certificates, each in PEM.
+pub(super) fn each_certificate(pem: &str) -> impl Iterator<Item = String> {
+    const END: &str = "-----END CERTIFICATE-----";
+    pem.split_inclusive(END).filter(|one| one.ends_with(END)).map(|one| format!("{}\n", one.trim()))
 }
 
 fn parse(pem: &str) -> anyhow::Result<Vec<Certificate>> {

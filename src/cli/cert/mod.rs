@@ -15,13 +15,16 @@
 //!
 //! The CA is replaced in three steps. Nodes with the files of one step accept those with the files of the step
 //! before and after it, so the files can be copied to one node after the other while the cluster runs.
+//!
+//! A token names the CA that the cluster had when it was made. So the old CA certifies the new one, and `tls.crt` has these
+//! *links* after the certificate of the node, the newest first. They lead a client from the CA of its token to the node.
 
 mod authority;
 mod files;
 
 use super::{failure::Failure, options::Format, output::Output};
 use anyhow::{Context as _, bail};
-use authority::{Authority, Content, NODE, host_name};
+use authority::{Authority, Content, NODE, each_certificate, host_name};
 use clap::{Args, Subcommand};
 use files::{AUTHORITIES, CERTIFICATE, KEY, OF_NODE};
 use meridian_env::{Clock as _, SystemClock};
@@ -40,6 +43,9 @@ const RENEWAL: &str = "renewal";
 /// Folders for the steps of a renewal: nodes first accept certificates of both CAs, then get certificates of the new CA,
 /// and at last accept no others.
 const STEPS: [&str; 3] = ["1-trust-both", "2-new-certificate", "3-trust-new"];
+
+/// Most certificates after that of a node. Clients follow chains with up to six CAs between a node and their own.
+const LINKS_MAX: usize = 6;
 
 /// Commands that make certificates.
 #[derive(Subcommand, Debug)]
@@ -120,7 +126,7 @@ fn node(args: &Names, now: Duration, output: &mut Output) -> Result<(), Failure>
     let is_new = !has_certificate(&folder, None, &args.names)?;
     if is_new {
         let (authority, certificates) = read_authority(&args.dir)?;
-        let issued = authority.issue(&with_node(&args.names), now)?;
+        let issued = with_links(authority.issue(&with_node(&args.names), now)?, &links(&args.dir)?);
         files::write(&files::of_node(&folder, &issued, &certificates))?;
     }
     print(slice::from_ref(&folder), is_new, output)?;
@@ -130,9 +136,9 @@ fn node(args: &Names, now: Duration, output: &mut Output) -> Result<(), Failure>
 /// Replaces the certificates that the CA has issued by new ones with the same names.
 fn reissue(dir: &Path, now: Duration, output: &mut Output) -> Result<(), Failure> {
     let (authority, _) = read_authority(dir)?;
-    let folders = folders_with_certificates(dir)?;
+    let (folders, links) = (folders_with_certificates(dir)?, links(dir)?);
     for folder in &folders {
-        let (certificate, key) = authority.issue(&with_node(&content(folder)?.names), now)?;
+        let (certificate, key) = with_links(authority.issue(&with_node(&content(folder)?.names), now)?, &links);
         files::rewrite(&folder.join(KEY), &key)?;
         files::rewrite(&folder.join(CERTIFICATE), &certificate)?;
     }
@@ -147,10 +153,18 @@ fn renew(dir: &Path, now: Duration, output: &mut Output) -> Result<(), Failure> 
     if is_new {
         let (old, old_certificates) = read_authority(dir)?;
         let (new, new_certificate) = Authority::new(now)?;
-        let both = [old_certificates.as_str(), &new_certificate].concat();
+        // A node names the first CA that leads to its certificate in new tokens.
+        let both = [new_certificate.as_str(), &old_certificates].concat();
         // All nodes get the same folder, so its certificate needs the names of those that were added later, too.
         let names = names_of_all(dir)?;
-        let (first, second) = (old.issue(&names, now)?, new.issue(&names, now)?);
+        let mut links = links(dir)?;
+        let first = with_links(old.issue(&names, now)?, &links);
+        if links.is_empty() {
+            // A client finds the key that its token names only in a certificate.
+            links.extend(each_certificate(&old_certificates));
+        }
+        links.insert(0, old.link_to(&new, now)?);
+        let second = with_links(new.issue(&names, now)?, &links);
         let steps = [(&first, &both), (&second, &both), (&second, &new_certificate)];
         let mut files = vec![(renewal.join(CA_KEY), new.key())];
         for (folder, (issued, authorities)) in folders.iter().zip(steps) {
@@ -161,6 +175,10 @@ fn renew(dir: &Path, now: Duration, output: &mut Output) -> Result<(), Failure> 
     print(&folders, is_new, output)?;
     advise(output, "next: copy the first folder to every node, then the second, then the third")?;
     advise(output, "begin with the next folder only when every node uses the one before")?;
+    advise(
+        output,
+        "tokens stay valid; clients that name a CA file need the ca.crt of the first folder before the second",
+    )?;
     advise(output, &format!("at the end: meridian cert renew {} --finish", dir.display()))
 }
 
@@ -237,6 +255,15 @@ fn read_authority(dir: &Path) -> anyhow::Result<(Authority, String)> {
     let authority = Authority::read(&files::read(&key)?, &text)
         .with_context(|| format!("cannot use {} with {}", key.display(), certificates.display()))?;
     Ok((authority, text))
+}
+
+/// The links from earlier CAs to that of this folder.
+fn links(dir: &Path) -> anyhow::Result<Vec<String>> {
+    Ok(each_certificate(&files::read(&dir.join(NODES).join(CERTIFICATE))?).skip(1).collect())
+}
+
+fn with_links((certificate, key): (String, String), links: &[String]) -> (String, String) {
+    (certificate + &links[..links.len().min(LINKS_MAX)].concat(), key)
 }
 
 fn content(folder: &Path) -> anyhow::Result<Content> {

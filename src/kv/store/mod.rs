@@ -9,6 +9,7 @@
 //! | `reshape` | applies a split, a merge or another change of what the partition owns |
 //! | `scan` | reads a page of a range |
 //! | `changes` | reads what has changed lately |
+//! | `stopped` | prepares the rows of a cluster that does not run for a backup |
 //! | this one | reads single rows, takes and restores snapshots |
 
 mod apply;
@@ -19,6 +20,7 @@ mod past;
 mod reshape;
 mod scan;
 mod steps;
+mod stopped;
 
 pub use changes::{Changes, ChangesSpec, NoChanges};
 #[cfg(test)]
@@ -27,6 +29,7 @@ pub use locks::OpenTransaction;
 pub use past::{NoRows, PastPage};
 pub use reshape::Child;
 pub use scan::{Page, SCAN_EXAMINED_MAX, ScanSpec, ScannedRow};
+pub use stopped::end_transactions;
 
 use super::bounds::{Bounds, NotOwned};
 use super::checks::{Checks, Failed};

@@ -51,7 +51,7 @@ impl Store {
     }
 
     /// The vote of a part that is prepared, or of an anchor that has committed.
-    fn vote_of(&self, id: TransactionId, part: u32) -> Option<Vote> {
+    pub(super) fn vote_of(&self, id: TransactionId, part: u32) -> Option<Vote> {
         let records = &self.state.records;
         match records.coordinations().get(&id).filter(|_| part == 0).and_then(|found| found.committed) {
             Some(version) => Some(Vote::Committed(version)),
@@ -194,7 +194,7 @@ impl Store {
     }
 
     /// Ends the records of a transaction. If it is committed, their new values become rows.
-    fn finish(&mut self, id: TransactionId, commit: Option<Version>) {
+    pub(super) fn finish(&mut self, id: TransactionId, commit: Option<Version>) {
         let State { records, table, last_version, .. } = &mut self.state;
         let commit = commit.map(|version| version.min(CLOSE_MAX));
         for record in records.remove(id) {

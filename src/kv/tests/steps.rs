@@ -187,6 +187,24 @@ fn the_answers_are_those_of_one_partition() {
 }
 
 #[test]
+fn the_transactions_of_stopped_stores_end_whole_or_not_at_all() {
+    let plan = plan(None, Op::Batch(vec![put("z", "new"), put("a", "new")]));
+    for (prepared, expected) in [(&[0, 1][..], Some("new")), (&[0], None), (&[1], None)] {
+        let mut logs = [span("m", None), span("", Some("m"))].map(|span| Log::new(Layout::Ordered, span));
+        for part in prepared {
+            assert!(matches!(logs[*part].step(plan.prepare(ID, *part, 0)), Vote::Prepared { .. }));
+        }
+        end_transactions(&mut logs.each_mut().map(|log| (KeyspaceId(1), &mut log.store)));
+        assert_eq!(
+            [logs[0].value("z"), logs[1].value("a")],
+            [(); 2].map(|()| expected.map(Bytes::from)),
+            "{prepared:?}"
+        );
+        assert!(logs.iter().all(|log| !log.store.has_locks()));
+    }
+}
+
+#[test]
 fn a_range_whose_partition_was_split_counts_as_changed() {
     let plan = plan(None, transaction(reads_range(span("k", Some("p"))), vec![put("a", "1")]));
     let changed = Ok(Effect::Transaction(Box::new(Err(Failed { ranges: vec![0], ..Failed::default() }))));

@@ -15,7 +15,7 @@
 //! * segments are removed in order, oldest first, and only after a frame on the disk says that they are not needed.
 
 use super::{
-    super::pacing,
+    super::{pacing, reserve::Reserve},
     closed,
     frame::{self, HEAD_BYTES, SegmentHead},
     index::Location,
@@ -43,7 +43,7 @@ static ZEROS: [u8; GROWTH_BYTES] = [0; GROWTH_BYTES];
 const LOCK_FILE: &str = "LOCK";
 const LOCK_CONTENT: &[u8] = b"a log was begun here\n";
 /// Names of spare files, and of segments that are being created, begin with this.
-const SPARE_FILE: &str = "spare";
+pub const SPARE_FILE: &str = "spare";
 /// Most spare files: 512 MiB. A partition that is written to all the time frees several segments at once when it has
 /// taken a snapshot, and needs as many again until the next snapshot. By default that is up to 512 MiB
 /// (`raft.log_node_bytes`).
@@ -55,6 +55,9 @@ const SPARES_FROM_BYTES: u64 = 8 << 20;
 /// the partition may use half of `raft.log_node_bytes`, and the placement driver's group the other half. After the
 /// snapshot, old segments are overwritten.
 const SPARES_SEGMENTS_MAX: usize = 9;
+/// A write that finds no room is repeated this often, with a pause. Meanwhile snapshots notice it too, and are removed.
+const NO_ROOM_ATTEMPTS: u32 = 150;
+const NO_ROOM_PAUSE: Duration = Duration::from_millis(20);
 /// Directory in which older builds, with another engine, kept their log.
 const OLDER_DIR: &str = "db";
 
@@ -78,8 +81,11 @@ pub(super) struct Files {
     spares: Vec<PathBuf>,
     /// The spare file that is being made, and its size so far.
     growing: Option<(PathBuf, u64)>,
-    /// Set when a spare file could not be made, until a segment is freed.
+    /// Set when a spare file could not be made or was given up, until a segment is freed.
     spare_failed: bool,
+    /// While room on the disk is scarce, there are no spare files.
+    pub(super) is_scarce: bool,
+    pub(super) reserve: Option<Arc<Reserve>>,
     /// How long the last writes took.
     pub(super) syncs: Arc<SyncTimes>,
     #[cfg(test)]
@@ -107,7 +113,8 @@ impl Files {
         let is_new = segments.is_empty() && !begun;
         if is_new {
             let head = SegmentHead { id: env::random_u64(), segment: 1, first: 1 };
-            create_segment(dir, &dir_handle, head, &dir.join(SPARE_FILE))?;
+            let spare = dir.join(SPARE_FILE);
+            name_segment(dir, &dir_handle, head, (&write_head(head, &spare)?, &spare))?;
             if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
                 File::open(parent)?.sync_all()?;
             }
@@ -147,6 +154,8 @@ impl Files {
             spares: Vec::new(),
             growing: None,
             spare_failed: false,
+            is_scarce: false,
+            reserve: None,
             syncs: Arc::default(),
             #[cfg(test)]
             trace: super::tests::crash::Trace { ops: None },
@@ -175,12 +184,12 @@ impl Files {
         #[cfg(test)]
         self.trace.write(&path_of(&self.dir, self.last()), self.offset, frame);
         let began = Instant::now();
-        self.current.write_all_at(frame, self.offset)?;
+        self.with_room(frame.len(), |files| files.current.write_all_at(frame, files.offset))?;
         let end = self.offset + frame.len() as u64;
         if end > self.size {
             #[cfg(test)]
             self.trace.write(&path_of(&self.dir, self.last()), end, &ZEROS);
-            self.current.write_all_at(&ZEROS, end)?;
+            self.with_room(GROWTH_BYTES, |files| files.current.write_all_at(&ZEROS, end))?;
             self.size = end + GROWTH_BYTES as u64;
         }
         self.current.sync_data()?;
@@ -191,6 +200,34 @@ impl Files {
         Ok(())
     }
 
+    /// Calls `write`, which writes this many bytes and syncs nothing. If the disk is full, makes room and calls it again.
+    /// Unlike a sync, a write that has failed can be repeated: the kernel has lost nothing.
+    fn with_room<T>(&mut self, bytes: usize, write: impl Fn(&Self) -> io::Result<T>) -> io::Result<T> {
+        let is_full =
+            |error: &io::Error| matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
+        for attempt in 0..NO_ROOM_ATTEMPTS {
+            match write(self) {
+                Err(error) if is_full(&error) => {}
+                written => return written,
+            }
+            if attempt > 0 {
+                std::thread::sleep(NO_ROOM_PAUSE);
+            }
+            self.give_up_spares();
+            self.reserve.as_ref().map_or(Ok(()), |reserve| reserve.release_for_log(bytes as u64))?;
+        }
+        write(self)
+    }
+
+    /// Removes the spare files.
+    pub(super) fn give_up_spares(&mut self) {
+        for path in self.spares.drain(..).chain(self.growing.take().map(|(path, _)| path)) {
+            // If this fails, it is removed when the log is closed or opened.
+            let _ = fs::remove_file(path);
+        }
+        self.spare_failed = true;
+    }
+
     /// Ends the current segment with an end frame, which gets this `number`, and begins the next one.
     pub(super) fn begin_segment(&mut self, number: u64) -> io::Result<()> {
         let head = SegmentHead { id: self.id, segment: self.last() + 1, first: number + 1 };
@@ -198,7 +235,8 @@ impl Files {
         let spare = self.spares.pop().or_else(growing).unwrap_or_else(|| self.dir.join(SPARE_FILE));
         #[cfg(test)]
         self.trace.write(&spare, 0, &head.encode());
-        let next = create_segment(&self.dir, &self.dir_handle, head, &spare)?;
+        let next = self.with_room(HEAD_BYTES, |_| write_head(head, &spare))?;
+        name_segment(&self.dir, &self.dir_handle, head, (&next, &spare))?;
         #[cfg(test)]
         self.trace.rename(&spare, &path_of(&self.dir, head.segment));
         let mut end = Vec::new();
@@ -213,7 +251,7 @@ impl Files {
     /// Whether the log should make a spare file while nobody writes. `segment_bytes` is the size of a full segment.
     pub(super) fn wants_spare(&self, segment_bytes: u64) -> bool {
         let segments = self.segments.len();
-        let grows = segments > 1 || self.offset >= SPARES_FROM_BYTES.min(segment_bytes);
+        let grows = !self.is_scarce && (segments > 1 || self.offset >= SPARES_FROM_BYTES.min(segment_bytes));
         // A log with few segments gets few spare files, because most logs never become long.
         grows && !self.spare_failed && self.spares.len() < segments.min(SPARES_SEGMENTS_MAX.saturating_sub(segments))
     }
@@ -259,6 +297,9 @@ impl Files {
             self.spares.push(spare);
             oldest.remove();
             self.spare_failed = false;
+            if self.is_scarce {
+                self.give_up_spares();
+            }
         }
         Ok(())
     }
@@ -302,14 +343,17 @@ fn grow(path: &Path, size: u64) -> io::Result<u64> {
     Ok(size + GROWTH_BYTES as u64)
 }
 
-/// Turns the file `spare`, which need not exist, into an empty segment.
-fn create_segment(dir: &Path, dir_handle: &File, head: SegmentHead, spare: &Path) -> io::Result<File> {
+/// Writes the head of a segment to the file `spare`, which need not exist.
+fn write_head(head: SegmentHead, spare: &Path) -> io::Result<File> {
     let file = File::options().create(true).write(true).truncate(false).open(spare)?;
-    file.write_all_at(&head.encode(), 0)?;
+    file.write_all_at(&head.encode(), 0).map(|()| file)
+}
+
+/// Turns a spare file with a head into an empty segment.
+fn name_segment(dir: &Path, dir_handle: &File, head: SegmentHead, (file, spare): (&File, &Path)) -> io::Result<()> {
     file.sync_all()?;
     fs::rename(spare, path_of(dir, head.segment))?;
-    dir_handle.sync_all()?;
-    Ok(file)
+    dir_handle.sync_all()
 }
 
 #[cfg(test)]

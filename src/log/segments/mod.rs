@@ -56,10 +56,11 @@ mod writer;
 #[cfg(test)]
 mod tests;
 
+pub use files::SPARE_FILE;
 pub use queue::{QUEUE_BYTES_MAX, SYNC_BYTES_MAX};
 pub use writer::SEGMENTS_KEPT;
 
-use super::{LogEngine, NodeMeta, OnDurable, OnRead, Record, Recovered, ReplicaKey};
+use super::{LogEngine, NodeMeta, OnDurable, OnRead, Record, Recovered, ReplicaKey, reserve::Reserve};
 use bytes::Bytes;
 use files::Files;
 use meridian_base::key::{PartitionId, ReplicaId};
@@ -102,6 +103,8 @@ pub struct SegmentOptions {
     pub on_fatal: fn(&io::Error),
     /// Lets a drill inject faults into the disk.
     pub control: Option<Arc<Control>>,
+    /// Where a write gets room if the disk is full.
+    pub reserve: Option<Arc<Reserve>>,
 }
 
 impl Default for SegmentOptions {
@@ -111,8 +114,17 @@ impl Default for SegmentOptions {
             write_stall_max: WRITE_STALL_MAX,
             on_fatal: |_| telemetry::abort(),
             control: None,
+            reserve: None,
         }
     }
+}
+
+/// Reads the log in `dir`, and changes no file. Of a damaged log, returns what comes before the damage, and the error.
+#[must_use]
+pub fn read_stopped(dir: &std::path::Path) -> (BTreeMap<(PartitionId, ReplicaId), Recovered>, Option<io::Error>) {
+    let mut found = LogOnDisk::default();
+    let damage = read::segments(dir).and_then(|segments| found.read(dir, &segments)).err();
+    (found.all_recovered(), damage)
 }
 
 /// The log on disk.
@@ -136,8 +148,9 @@ impl SegmentLog {
         Self::start(dir, options, files, found)
     }
 
-    fn start(dir: PathBuf, options: SegmentOptions, files: Files, mut found: LogOnDisk) -> io::Result<Self> {
-        let SegmentOptions { segment_bytes, write_stall_max, on_fatal, control } = options;
+    fn start(dir: PathBuf, options: SegmentOptions, mut files: Files, mut found: LogOnDisk) -> io::Result<Self> {
+        let SegmentOptions { segment_bytes, write_stall_max, on_fatal, control, reserve } = options;
+        files.reserve = reserve;
         let on_stall = {
             let dir = dir.clone();
             move || {
@@ -196,6 +209,10 @@ impl LogEngine for SegmentLog {
 
     fn recover(&self) -> io::Result<BTreeMap<ReplicaKey, Recovered>> {
         self.queue.take_recovered().map_or_else(|| self.push_and_wait(Job::Recover), Ok)
+    }
+
+    fn set_scarce(&self, is_scarce: bool) {
+        self.push(Job::Scarce(is_scarce));
     }
 }
 

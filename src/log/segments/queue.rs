@@ -36,6 +36,8 @@ pub(super) enum Job {
     Read { key: ReplicaKey, indexes: Range<u64>, bytes_max: usize, done: OnRead },
     /// Reads the whole log, including all jobs before this one.
     Recover(SyncSender<io::Result<AllRecovered>>),
+    /// Says whether room on the disk is scarce.
+    Scarce(bool),
 }
 
 impl Job {
@@ -53,7 +55,7 @@ impl Job {
                 Record::Truncate { .. } | Record::Tombstone => 0,
             },
             Self::Meta { value, .. } => value.len(),
-            Self::Read { .. } | Self::Recover(_) => 0,
+            Self::Read { .. } | Self::Recover(_) | Self::Scarce(_) => 0,
         };
         payload + JOB_BYTES
     }

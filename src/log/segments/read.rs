@@ -43,6 +43,7 @@ pub(super) struct ReplicaOnDisk {
 }
 
 /// A log as it is found on the disk.
+#[derive(Default)]
 pub(super) struct LogOnDisk {
     pub(super) id: u64,
     pub(super) replicas: BTreeMap<ReplicaKey, ReplicaOnDisk>,
@@ -101,43 +102,8 @@ pub(super) fn segments(dir: &Path) -> io::Result<Vec<u64>> {
 /// # Errors
 /// When they cannot be read, or bytes that were synced have changed. The error names the place.
 pub(super) fn load(dir: &Path, segments: &[u64]) -> io::Result<LogOnDisk> {
-    let mut found = LogOnDisk {
-        id: 0,
-        replicas: BTreeMap::new(),
-        meta: BTreeMap::new(),
-        segments: BTreeMap::new(),
-        surplus: Vec::new(),
-        end: 0,
-        next: 0,
-        oldest: 0,
-        maybe_unsynced: Vec::new(),
-    };
-    let mut before = None;
-    for (i, segment) in segments.iter().enumerate() {
-        let path = path_of(dir, *segment);
-        let bytes = read(&path)?;
-        let head = SegmentHead::decode(&bytes).map_err(|why| corrupt(dir, format!("{}: {why}", path.display())))?;
-        if i == 0 {
-            (found.id, found.next) = (head.id, head.first);
-        }
-        if head != (SegmentHead { id: found.id, segment: *segment, first: found.next }) {
-            let why =
-                format!("{} does not continue the log: its first frame should be frame {}", path.display(), found.next);
-            return Err(corrupt(dir, why));
-        }
-        found.segments.insert(*segment, head.first);
-        if !found.take_segment(dir, &path, &bytes)? {
-            found.check_end(dir, (&path, &bytes), &segments[i + 1..])?;
-            found.maybe_unsynced = maybe_unsynced(before, SegmentBytes { number: *segment, bytes }, found.end);
-            return found.checked(dir);
-        }
-        before = Some(SegmentBytes { number: *segment, bytes });
-    }
-    let why = match segments.last() {
-        Some(last) => format!("{} is missing: the log continues in it", path_of(dir, last + 1).display()),
-        None => "its segments are missing".into(),
-    };
-    Err(corrupt(dir, why))
+    let mut found = LogOnDisk::default();
+    found.read(dir, segments).map(|()| found)
 }
 
 /// The segments that may hold frames of a failed sync. Only frames of the last sync can be affected, since the next
@@ -150,6 +116,39 @@ fn maybe_unsynced(before: Option<SegmentBytes>, mut last: SegmentBytes, end: u64
 }
 
 impl LogOnDisk {
+    /// Applies all frames of `segments`. After an error, those before the damage are applied.
+    pub(super) fn read(&mut self, dir: &Path, segments: &[u64]) -> io::Result<()> {
+        let mut before = None;
+        for (i, segment) in segments.iter().enumerate() {
+            let path = path_of(dir, *segment);
+            let bytes = read(&path)?;
+            let head = SegmentHead::decode(&bytes).map_err(|why| corrupt(dir, format!("{}: {why}", path.display())))?;
+            if i == 0 {
+                (self.id, self.next) = (head.id, head.first);
+            }
+            if head != (SegmentHead { id: self.id, segment: *segment, first: self.next }) {
+                let why = format!(
+                    "{} does not continue the log: its first frame should be frame {}",
+                    path.display(),
+                    self.next
+                );
+                return Err(corrupt(dir, why));
+            }
+            self.segments.insert(*segment, head.first);
+            if !self.take_segment(dir, &path, &bytes)? {
+                self.check_end(dir, (&path, &bytes), &segments[i + 1..])?;
+                self.maybe_unsynced = maybe_unsynced(before, SegmentBytes { number: *segment, bytes }, self.end);
+                return self.check_whole(dir);
+            }
+            before = Some(SegmentBytes { number: *segment, bytes });
+        }
+        let why = match segments.last() {
+            Some(last) => format!("{} is missing: the log continues in it", path_of(dir, last + 1).display()),
+            None => "its segments are missing".into(),
+        };
+        Err(corrupt(dir, why))
+    }
+
     /// What the log has of each replica. Leaves out replicas of which it has nothing any more.
     pub(super) fn all_recovered(&self) -> AllRecovered {
         let replicas = self.replicas.iter().map(|(key, replica)| (*key, replica.recovered()));
@@ -214,8 +213,8 @@ impl LogOnDisk {
                 dir,
                 format!(
                     "{} at offset {end}: frame {} cannot be read, yet there is frame {frame} in {}: bytes have changed on \
-                     the disk. This node cannot be trusted to remember what it acknowledged: remove its data directory \
-                     and let it join anew",
+                     the disk. This node cannot be trusted to remember what it acknowledged: keep its data directory, \
+                     and replace the node (docs/replace-a-node.md); `meridian backup create --data` reads what is left",
                     path.display(),
                     self.next,
                     holds.display(),
@@ -239,7 +238,7 @@ impl LogOnDisk {
     }
 
     /// Fails if a segment or an entry is missing.
-    fn checked(self, dir: &Path) -> io::Result<Self> {
+    fn check_whole(&self, dir: &Path) -> io::Result<()> {
         if let Some((first, _)) = self.segments.first_key_value().filter(|(first, _)| **first > self.oldest.max(1)) {
             return Err(corrupt(dir, format!("{} is missing", path_of(dir, first - 1).display())));
         }
@@ -252,7 +251,7 @@ impl LogOnDisk {
                 before = Some(*index);
             }
         }
-        Ok(self)
+        Ok(())
     }
 }
 

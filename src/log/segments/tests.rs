@@ -25,6 +25,7 @@ const TINY: SegmentOptions = SegmentOptions {
     write_stall_max: WRITE_STALL_MAX,
     on_fatal: |error| panic!("{error}"),
     control: None,
+    reserve: None,
 };
 
 fn open(dir: &Path) -> SegmentLog {
@@ -195,6 +196,26 @@ fn disk_use_is_bounded_while_some_groups_write_all_the_time_and_others_never_aga
     let log = SegmentLog::open(dir.path().join("log"), options).unwrap();
     assert_eq!(log.recover().unwrap(), model.recover().unwrap());
     assert_eq!(log.get_meta("name").unwrap(), Some("value".into()));
+}
+
+#[test]
+fn while_room_is_scarce_a_purge_frees_it_without_further_writes() {
+    const SEGMENT: u64 = 256 << 10;
+    let dir = tempfile::tempdir().unwrap();
+    let open = || SegmentLog::open(dir.path().join("log"), SegmentOptions { segment_bytes: SEGMENT, ..TINY }).unwrap();
+    let (log, entry) = (open(), EntryBytes { head: vec![7; 64 << 10].into(), body: Bytes::new() });
+    put(&log, B, append(0, 3)).unwrap();
+    (0..80).for_each(|first| put(&log, A, Record::Append { first, entries: vec![entry.clone()] }).unwrap());
+    assert!(disk_bytes(dir.path()) >= 20 * SEGMENT);
+    log.set_scarce(true);
+    put(&log, A, Record::Purge { upto: 78, marker: "m".into() }).unwrap();
+    let (before, until) = (log.recover().unwrap(), Instant::now() + Duration::from_secs(30));
+    while disk_bytes(dir.path()) > 4 * SEGMENT {
+        assert!(Instant::now() < until, "{} bytes are left", disk_bytes(dir.path()));
+        thread::sleep(Duration::from_millis(10));
+    }
+    drop(log);
+    assert_eq!(open().recover().unwrap(), before);
 }
 
 #[test]

@@ -15,7 +15,7 @@
 //! over the last one, and syncs the directory before it returns.
 
 use super::{Content, SnapshotHandle, SnapshotStore, SnapshotWriter};
-use crate::pacing::sync_and_pause;
+use crate::{pacing::sync_and_pause, reserve::Reserve};
 use bytes::{Bytes, BytesMut};
 use meridian_base::{
     key::{PartitionId, ReplicaId},
@@ -46,13 +46,15 @@ const FORMAT: u32 = 1;
 const HEADER_BYTES: usize = 36;
 const CRC_BYTES: usize = 4;
 const SUFFIX: &str = ".snapshot";
-const UNFINISHED: &str = ".unfinished";
+/// The name of a snapshot that is being written ends with this.
+pub const UNFINISHED: &str = ".unfinished";
 
 /// Snapshots as files of one directory.
 #[derive(Debug)]
 pub struct FileSnapshots {
     dir: PathBuf,
     control: Option<Arc<Control>>,
+    reserve: Option<Arc<Reserve>>,
 }
 
 impl FileSnapshots {
@@ -74,7 +76,19 @@ impl FileSnapshots {
         if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
             File::open(parent)?.sync_all()?;
         }
-        Ok(Self { dir, control: None })
+        Ok(Self::for_reading(dir))
+    }
+
+    /// The snapshots in a directory, which is not changed and need not exist.
+    #[must_use]
+    pub const fn for_reading(dir: PathBuf) -> Self {
+        Self { dir, control: None, reserve: None }
+    }
+
+    /// Lets snapshots fail before they fill the disk.
+    #[must_use]
+    pub fn with_reserve(self, reserve: Option<Arc<Reserve>>) -> Self {
+        Self { reserve, ..self }
     }
 
     /// Lets a drill inject faults into the disk.
@@ -95,9 +109,20 @@ impl SnapshotStore for FileSnapshots {
         let unfinished = self.dir.join(format!("{}-{}-{id:016x}{UNFINISHED}", group.0, replica.0));
         let mut file = File::options().read(true).write(true).create_new(true).open(&unfinished)?;
         file.write_all(&[0; HEADER_BYTES])?;
-        let control = self.control.clone();
+        let (control, reserve) = (self.control.clone(), self.reserve.clone());
         let (file, pending) = (Some(file), BytesMut::new());
-        Ok(Box::new(FileWriter { file, control, unfinished, path, id, pending, chunks: 0, len: 0 }))
+        Ok(Box::new(FileWriter {
+            file,
+            control,
+            reserve,
+            is_own: false,
+            unfinished,
+            path,
+            id,
+            pending,
+            chunks: 0,
+            len: 0,
+        }))
     }
 
     fn latest(&self, group: PartitionId, replica: ReplicaId) -> io::Result<Option<SnapshotHandle>> {
@@ -139,6 +164,9 @@ struct FileWriter {
     /// Taken by `finish`.
     file: Option<File>,
     control: Option<Arc<Control>>,
+    reserve: Option<Arc<Reserve>>,
+    /// Whether it may take room from the reserve.
+    is_own: bool,
     unfinished: PathBuf,
     path: PathBuf,
     id: u64,
@@ -149,6 +177,7 @@ struct FileWriter {
 
 impl FileWriter {
     fn write_chunk(&mut self, chunk: &[u8]) -> io::Result<()> {
+        self.reserve.as_ref().map_or(Ok(()), |reserve| reserve.admit_snapshot(self.is_own))?;
         let crc = chunk_crc(self.id, self.chunks, chunk);
         let file = self.file.as_mut().ok_or_else(|| io::Error::other("snapshot already finished"))?;
         file.write_all(chunk)?;
@@ -171,6 +200,10 @@ impl SnapshotWriter for FileWriter {
             self.write_chunk(&chunk)?;
         }
         Ok(())
+    }
+
+    fn allow_reserve(&mut self) {
+        self.is_own = true;
     }
 
     fn finish(mut self: Box<Self>, meta: Bytes) -> io::Result<SnapshotHandle> {

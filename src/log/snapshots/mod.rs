@@ -10,7 +10,7 @@
 mod files;
 mod memory;
 
-pub use files::{CHUNK_BYTES, FileSnapshots, META_BYTES_MAX};
+pub use files::{CHUNK_BYTES, FileSnapshots, META_BYTES_MAX, UNFINISHED};
 pub use memory::MemorySnapshots;
 
 use bytes::Bytes;
@@ -62,6 +62,9 @@ pub trait SnapshotWriter: Send {
     /// # Errors
     /// When it cannot be written.
     fn write(&mut self, content: Bytes) -> io::Result<()>;
+
+    /// Lets the snapshot take room from the [reserve](crate::reserve), because it frees more when it is done.
+    fn allow_reserve(&mut self) {}
 
     /// Makes the snapshot durable. It replaces the replica's last one. `meta` is stored with it.
     ///

@@ -22,6 +22,8 @@ pub const ITEM_BYTES: u64 = 64;
 pub const WRITES_MIN: u64 = 2;
 /// Least memory for rows and logs.
 pub const MEMORY_BYTES_MIN: u64 = 1 << 20;
+/// Least room on the disk: for the reserve, and for two segments of the log with some rows.
+pub const DISK_BYTES_MIN: u64 = 192 << 20;
 /// Lowest rate for sending snapshots. With less, moving a partition takes minutes.
 pub const SNAPSHOT_BYTES_PER_S_MIN: u64 = 1 << 20;
 /// Largest weight of a node. With more, the ring would hold too many tokens of the node.

@@ -48,9 +48,11 @@ pub struct NodeFacts {
     pub behind: BTreeMap<PartitionId, BTreeSet<NodeId>>,
     /// Whether its memory is full.
     pub is_full: bool,
+    /// Whether its disk is full.
+    pub is_disk_full: bool,
     /// The mean time of its latest syncs, in milliseconds, if it is long enough to slow writes down.
     pub slow_sync_ms: Option<u32>,
-    /// The free part of its disk in percent, if that is little.
+    /// The free part of its disk or of its limit for the disk, in percent, if that is little.
     pub disk_left_percent: Option<u32>,
     /// How far its wall clock is ahead of the one of the node that looks, in milliseconds.
     pub clock_ms: Option<i64>,
@@ -64,6 +66,7 @@ impl Default for NodeFacts {
             unheard: None,
             behind: BTreeMap::new(),
             is_full: false,
+            is_disk_full: false,
             slow_sync_ms: None,
             disk_left_percent: None,
             clock_ms: None,

@@ -73,6 +73,7 @@ pub(super) fn all(view: &View<'_>, figures: &Figures) -> Vec<Finding> {
         driver_stopped(view, figures),
         no_leader(view, figures),
         memory_full(view),
+        disk_full(view),
         not_heard_yet(view),
         out_of_contact(view, figures),
         disconnected(view),
@@ -132,13 +133,22 @@ fn no_quorum(view: &View<'_>, figures: &Figures) -> Option<Finding> {
         dead if dead == count => "No reads either".to_owned(),
         _ => format!("EVENTUAL reads only, and none from {}", words::partitions(dead)),
     };
-    let lost = if figures.driver.has_quorum {
-        "`meridian partition recover ID` says what can be saved"
-    } else {
-        "see \"Lost majority\" in docs/operations.md"
+    let details = format!("{reads}: {}", words::partitions(&stopped));
+    let details = match figures.driver.has_quorum {
+        true => {
+            format!("{details}. If the nodes never come back, `meridian partition recover ID` says what can be saved")
+        }
+        false => format!("{}. {details}", without_driver(view)),
     };
-    let details = format!("{reads}: {}. If the nodes never come back, {lost}", words::partitions(&stopped));
     (count > 0).then(|| finding(Level::Outage, what, repair(view, &partitions), details))
+}
+
+/// The way out if the placement driver has lost its quorum for good.
+fn without_driver(view: &View<'_>) -> String {
+    match Vec::from_iter(&view.alive).as_slice() {
+        [only] => format!("If the nodes never come back, `meridian cluster recover` continues from {only} alone"),
+        _ => "If the nodes never come back, see \"Lost majority\" in docs/operations.md".to_owned(),
+    }
 }
 
 fn driver_stopped(view: &View<'_>, figures: &Figures) -> Option<Finding> {
@@ -148,7 +158,8 @@ fn driver_stopped(view: &View<'_>, figures: &Figures) -> Option<Finding> {
     let effect = "nothing is repaired, moved or created, and no node can join";
     if !figures.driver.has_quorum {
         let what = format!("the placement driver has no quorum: {effect}");
-        return Some(finding(Level::Outage, what, repair(view, &[driver]), ""));
+        let details = if figures.without_quorum().is_empty() { without_driver(view) } else { String::new() };
+        return Some(finding(Level::Outage, what, repair(view, &[driver]), details));
     }
     let level = if view.facts.is_starting() { Level::Starting } else { Level::Outage };
     let what = format!("the placement driver has no leader: {effect}");
@@ -182,6 +193,16 @@ fn memory_full(view: &View<'_>) -> Option<Finding> {
     let what =
         format!("the memory of {} is full: partitions there accept only reads and deletes", words::all_of(&full));
     (!full.is_empty()).then(|| finding(Level::Outage, what, "Delete rows, or add nodes", ""))
+}
+
+fn disk_full(view: &View<'_>) -> Option<Finding> {
+    let full = alive_with(view, |known| known.is_disk_full);
+    let (disk, is) = (verb(full.len(), "disk", "disks"), verb(full.len(), "is", "are"));
+    let what =
+        format!("the {disk} of {} {is} full: partitions there accept only reads and deletes", words::all_of(&full));
+    let details = "Delete no file of a node; see \"Full disk\" in docs/operations.md";
+    (!full.is_empty())
+        .then(|| finding(Level::Outage, what, "Delete rows, make room on the disk, or add nodes", details))
 }
 
 fn not_heard_yet(view: &View<'_>) -> Option<Finding> {
@@ -371,7 +392,7 @@ fn clocks(facts: &Facts) -> Vec<Finding> {
 }
 
 fn disks_almost_full(facts: &Facts) -> Option<Finding> {
-    let full = facts.nodes.iter().filter(|(_, known)| known.contact == Contact::Heard);
+    let full = facts.nodes.iter().filter(|(_, known)| known.contact == Contact::Heard && !known.is_disk_full);
     let full = full.filter_map(|(id, known)| Some((*id, known.disk_left_percent?)));
     let (nodes, left): (Vec<NodeId>, Vec<u32>) = full.unzip();
     let least = left.iter().min()?;
@@ -381,7 +402,7 @@ fn disks_almost_full(facts: &Facts) -> Option<Finding> {
         words::all_of(&nodes),
         verb(nodes.len(), "is", "are")
     );
-    Some(finding(Level::Warning, what, "Make room there", "A node with a full disk stops"))
+    Some(finding(Level::Warning, what, "Make room there", "Partitions on a full disk accept only reads and deletes"))
 }
 
 fn in_one_zone(figures: &Figures) -> Option<Finding> {

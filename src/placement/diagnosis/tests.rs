@@ -102,7 +102,11 @@ fn a_lost_quorum_comes_first_and_names_the_nodes_to_start() {
         let headline = "5 of 5 partitions have no quorum: no writes. Start n2 or n3.";
         assert_eq!(found.headline(), (Some(Level::Outage), headline.to_owned()));
         let problems = found.problems();
-        assert!(problems[0].contains("EVENTUAL reads only") && problems[0].contains("Lost majority"), "{problems:?}");
+        assert!(
+            problems[0].contains("EVENTUAL reads only")
+                && problems[0].contains("`meridian cluster recover` continues from n1"),
+            "{problems:?}"
+        );
         assert!(
             problems[1].starts_with("the placement driver has no quorum") && problems[1].contains("Start n2 or n3")
         );
@@ -113,6 +117,16 @@ fn a_lost_quorum_comes_first_and_names_the_nodes_to_start() {
     let gone = found(&five, &without(&five, &[2, 3, 4, 5], 10_000));
     let driver = gone.problems().into_iter().find(|problem| problem.contains("driver")).expect("it has no quorum");
     assert!(driver.contains("Start 2 of n2, n3, n4, n5"), "{driver}");
+}
+
+#[test]
+fn a_full_disk_is_an_outage_and_no_warning() {
+    let state = cluster_of(3);
+    let mut facts = facts(&state);
+    (on(&mut facts, 2).is_disk_full, on(&mut facts, 2).disk_left_percent) = (true, Some(0));
+    let found = found(&state, &facts);
+    assert_eq!((found.headline().0, found.findings.len()), (Some(Level::Outage), 1));
+    assert!(found.problems()[0].starts_with("the disk of n2 is full"), "{found:?}");
 }
 
 #[test]

@@ -141,19 +141,26 @@ impl State {
     }
 
     pub(super) fn drop_keyspace(&mut self, name: &str, change: &mut ChangedIds) -> Answer {
+        let found = self.droppable(name)?.map(|keyspace| keyspace.id);
+        found.into_iter().for_each(|keyspace| self.remove_keyspace(keyspace, change));
+        Ok(Reply::KeyspaceDropped { dropped: found.is_some() })
+    }
+
+    /// The keyspace with this name, if there is one.
+    pub(super) fn droppable(&self, name: &str) -> Result<Option<&Keyspace>, Refusal> {
         limits::check_name(name)?;
         if name == limits::DEFAULT_KEYSPACE {
             return Err(Refusal::NameInvalid(format!("keyspace \"{name}\" cannot be dropped")));
         }
-        let Some(keyspace) = self.map.keyspace_by_name(name).map(|keyspace| keyspace.id) else {
-            return Ok(Reply::KeyspaceDropped { dropped: false });
-        };
+        Ok(self.map.keyspace_by_name(name))
+    }
+
+    pub(super) fn remove_keyspace(&mut self, keyspace: KeyspaceId, change: &mut ChangedIds) {
         change.keyspaces.insert(keyspace);
         change.partitions.extend(self.map.partitions_of(keyspace).map(|partition| partition.id));
         for partition in &change.partitions {
             self.map.remove_partition(*partition);
         }
         self.map.remove_keyspace(keyspace);
-        Ok(Reply::KeyspaceDropped { dropped: true })
     }
 }

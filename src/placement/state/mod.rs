@@ -2,7 +2,8 @@
 //!
 //! [`State::apply`] executes the commands of the log. This file has the state, its encoding, and the first command,
 //! which forms the cluster. The other commands are in the files below, by subject: nodes, keyspaces, members of
-//! partitions, splits, merges and recoveries.
+//! partitions, splits, merges, recoveries, users and policies. `survivor` makes a new state for a cluster of which one
+//! node is left.
 //!
 //! Invariants:
 //! * a refused command changes nothing. An accepted command raises the version of the map by one if it changes the map;
@@ -18,9 +19,13 @@ mod keyspaces;
 mod members;
 mod merges;
 mod nodes;
+mod policies;
 mod recoveries;
 mod splits;
+mod survivor;
 mod users;
+
+pub use survivor::{KeptPartition, Survival, is_recovered_since};
 
 use super::{
     access::Users,
@@ -61,7 +66,7 @@ struct Counters {
 }
 
 /// What one command has changed in the map: the ids, whether it has changed a user, and whether it has changed a setting:
-/// the feature level, or whether the cluster requires TLS.
+/// the feature level, a quota, or whether the cluster requires TLS.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ChangedIds {
     version: u64,
@@ -193,6 +198,10 @@ impl State {
             }
             Command::SetHistory { keyspace, history_ms } => Ok(self.set_history(keyspace, history_ms, &mut change)),
             Command::SetUser(asked) => self.set_user(asked, &mut change),
+            Command::SetQuota(asked) => self.set_quota(&asked, &mut change),
+            Command::DropAndKeep(dropped) => self.drop_and_keep(dropped, &mut change),
+            Command::RestoreKeyspace { keyspace, name } => self.restore_keyspace(keyspace, name, &mut change),
+            Command::PurgeKeyspace(keyspace) => Ok(self.purge_keyspace(keyspace, &mut change)),
         };
         assert!(answer.is_ok() || change.len() == 0, "a refused command changes nothing");
         if change.len() > 0 {
@@ -229,6 +238,7 @@ impl State {
             users: all.users.then(|| Arc::clone(self.map.users())),
             requires_tls: self.map.requires_tls(),
             history_ms: self.map.history_ms.clone(),
+            policies: self.map.policies.clone(),
         })
     }
 
@@ -251,6 +261,7 @@ impl State {
             requires_tls,
             users,
             history_ms: self.map.history_ms.clone(),
+            policies: self.map.policies.unless_empty(),
         })
     }
 
@@ -268,6 +279,7 @@ impl State {
             full.feature_level = Level::from_number(message.feature_level);
             full.requires_tls = message.requires_tls;
             full.history_ms = message.history_ms;
+            full.policies = message.policies.unwrap_or_default();
             full.users = message.users.map(|users| Arc::new(Users::of_message(users)));
         }
         let wrong = |why: String| DecodeError { what: WHAT, why };

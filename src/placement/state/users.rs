@@ -5,6 +5,7 @@ use crate::{
     access::{ANONYMOUS, SetUser, User},
     command::{Answer, Field, Refusal, Reply},
     limits,
+    policies::{Owner, Quota},
 };
 
 impl State {
@@ -34,7 +35,10 @@ impl State {
                 return Err(Refusal::FieldInvalid { field: Field::User, why });
             }
         }
-        let users = users.with(name, user, self.map.version() + 1);
+        let (is_removed, users) = (user.is_none(), users.with(name.clone(), user, self.map.version() + 1));
+        if is_removed {
+            self.map.policies.set_quota(Owner::User(&name), Quota::default());
+        }
         self.map.set_users(users);
         change.users = true;
         Ok(Reply::Reported { changed: true })

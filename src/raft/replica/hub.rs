@@ -13,13 +13,13 @@ use crate::{
         messages::{self, Address, Status},
         rate_limit::RateLimit,
     },
-    storage::log::Log,
+    storage::{log::Log, stored::Storage},
     types::codec::RaftDecoder,
 };
 use bytes::Bytes;
 use meridian_base::key::{NodeId, PartitionId, ReplicaId};
 use meridian_env::{self as env, Clock};
-use meridian_log::{LogEngine, Record, Recovered, snapshots::SnapshotStore};
+use meridian_log::{LogEngine, Recovered, snapshots::SnapshotStore};
 use meridian_transport::{
     Kind,
     endpoint::{Endpoint, Reply, Service},
@@ -31,7 +31,7 @@ use std::{
     io,
     sync::{Arc, atomic::AtomicU64},
 };
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{Notify, Semaphore, mpsc};
 
 /// A request from another replica of the group.
 pub(crate) struct Request {
@@ -65,11 +65,26 @@ pub(crate) struct Voter {
     pub(crate) sleeper: Arc<Sleeper>,
 }
 
+/// How much room the disk of a node has left.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub enum Room {
+    /// Logs may grow as the settings say.
+    #[default]
+    Enough,
+    /// Replicas take snapshots early and one at a time, and keep little of their logs.
+    Scarce,
+    /// Writes of clients are refused. Replicas keep even less.
+    Full,
+}
+
 /// What the replicas of a node share. There is one per node.
 pub struct RaftHub {
     pub(crate) endpoint: Arc<Endpoint>,
-    pub(crate) engine: Arc<dyn LogEngine>,
-    pub(crate) snapshots: Arc<dyn SnapshotStore>,
+    /// The log and the snapshots.
+    pub storage: Storage,
+    room: parking_lot::Mutex<Room>,
+    /// Wakes the replicas again and again while room on the disk is scarce.
+    pub(crate) room_wanted: Notify,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) config: RaftConfig,
     /// openraft's settings. The first are for new replicas, the second for those that must wait for a lease to end
@@ -121,8 +136,9 @@ impl RaftHub {
         let idle = IdleGroups::start(&endpoint, &config);
         Ok(Arc::new(Self {
             endpoint,
-            engine,
-            snapshots,
+            storage: Storage { engine, snapshots },
+            room: Default::default(),
+            room_wanted: Notify::new(),
             clock,
             openraft,
             snapshot_rate: Arc::new(RateLimit::new(config.snapshot_bytes_per_s)),
@@ -153,6 +169,22 @@ impl RaftHub {
         self.routes.read().iter().map(|(group, route)| (*group, route.replica)).collect()
     }
 
+    /// Says how much room the disk has left. Unless it is enough, each call lets all replicas check whether they can make
+    /// some.
+    pub fn set_room(&self, room: Room) {
+        let before = std::mem::replace(&mut *self.room.lock(), room);
+        if (before == Room::Enough) != (room == Room::Enough) {
+            self.storage.engine.set_scarce(room != Room::Enough);
+        }
+        if room != Room::Enough {
+            self.room_wanted.notify_waiters();
+        }
+    }
+
+    pub(crate) fn room(&self) -> Room {
+        *self.room.lock()
+    }
+
     /// Each replica's equal share of `log_node_bytes`: a log that has grown by less needs no snapshot.
     pub(crate) fn log_share(&self) -> u64 {
         self.config.log_node_bytes / self.routes.read().len().max(1) as u64
@@ -164,15 +196,7 @@ impl RaftHub {
     /// # Errors
     /// When the stored bytes are damaged or cannot be read.
     pub fn recover(&self, group: PartitionId, replica: ReplicaId) -> io::Result<Recovered> {
-        Ok(self.engine.recover()?.remove(&(group, replica)).unwrap_or_default())
-    }
-
-    /// Writes a record of a replica. Returns when it is durable, and with it everything that was submitted for the
-    /// replica before.
-    pub(crate) async fn write_durable(&self, group: PartitionId, replica: ReplicaId, record: Record) -> io::Result<()> {
-        let (done, durable) = oneshot::channel();
-        self.engine.submit(group, replica, record, Some(Box::new(move |result| drop(done.send(result)))));
-        durable.await.unwrap_or_else(|_| Err(io::Error::other("the log engine has stopped")))
+        Ok(self.storage.engine.recover()?.remove(&(group, replica)).unwrap_or_default())
     }
 
     /// Delivers the messages for a replica to `queue` from now on. Returns false if the group already has a running

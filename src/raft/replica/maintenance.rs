@@ -24,11 +24,14 @@
 //!
 //! Once nothing is written any more, a quarter is enough ([`IDLE_PART`]). Otherwise the log would stay long until the
 //! next write.
+//!
+//! While [room](Room) on the disk is scarce, a quarter is always enough, and a sixteenth if the disk is full. Then a
+//! snapshot is also due when an eighth of the rows was deleted, because only a new snapshot frees their room.
 
 use crate::{
     replica::{
         campaign::PlannedCampaign,
-        hub::{RaftHub, Voter},
+        hub::{RaftHub, Room, Voter},
         running::{OpenError, RunningReplica},
         server,
     },
@@ -93,7 +96,7 @@ impl RunningReplica {
         if !hub.add(group, replica, requests) {
             return Err(OpenError::AlreadyOpen);
         }
-        let snapshots = Arc::new(ReplicaSnapshots::new(group, replica, Arc::clone(&hub.snapshots)));
+        let snapshots = Arc::new(ReplicaSnapshots::new(group, replica, Arc::clone(&hub.storage.snapshots)));
         let meta = begun.as_ref().map(|(meta, _)| meta.clone()).unwrap_or_default();
         // This snapshot must hold the state as it is now, before any entry is applied to it.
         let first = begun.and_then(|(meta, claim)| SnapshotTaker::first(&cell, &snapshots, meta, claim));
@@ -136,6 +139,7 @@ impl RunningReplica {
                     }
                 }
                 () = self.snapshots.due.notified() => self.consider_snapshot(false),
+                () = self.hub.room_wanted.notified() => self.make_room().await,
                 () = sleep_until(campaign_at), if campaigns_from.is_some() => {
                     campaigns_from = None;
                     self.raft.runtime_config().elect(true);
@@ -202,7 +206,29 @@ impl RunningReplica {
         }
         let take_at_bytes = self.snapshots.take_at_bytes.load(Ordering::Acquire);
         let mark = if writes_stopped { least.max(self.snapshot_size() / IDLE_PART) } else { take_at_bytes };
-        if since < mark || self.snapshotting.swap(true, Ordering::AcqRel) {
+        if since >= mark {
+            self.begin_snapshot();
+        }
+    }
+
+    /// Takes a snapshot or purges the log, if that frees room on the disk.
+    async fn make_room(self: &Arc<Self>) {
+        if self.snapshotting.load(Ordering::Acquire) || self.snapshots.has_failed_lately() {
+            return;
+        }
+        let (since, bytes) = (self.snapshots.bytes_since.load(Ordering::Acquire), self.cell.bytes());
+        let (least, part) = if self.hub.room() == Room::Full { (256 << 10, 16) } else { (1 << 20, IDLE_PART) };
+        let before = self.snapshots.state_bytes.load(Ordering::Acquire);
+        let are_rows_deleted = before.saturating_sub(bytes) >= least.max(before / 8);
+        if are_rows_deleted || since >= least.max(self.snapshot_size() / part) {
+            self.begin_snapshot();
+        } else {
+            self.purge_log().await;
+        }
+    }
+
+    fn begin_snapshot(self: &Arc<Self>) {
+        if self.snapshotting.swap(true, Ordering::AcqRel) {
             return;
         }
         let running = Arc::clone(self);
@@ -217,7 +243,9 @@ impl RunningReplica {
         if timeout(SNAPSHOT_DEADLINE, self.cell.freezable()).await.is_err() {
             return;
         }
-        let Ok(_slot) = self.hub.snapshot_slots.acquire().await else { return };
+        // The disk is sure to have room for only one.
+        let slots = if self.hub.room() == Room::Enough { 1 } else { self.hub.config.snapshots_at_a_time.max(1) };
+        let Ok(_slots) = self.hub.snapshot_slots.acquire_many(slots as u32).await else { return };
         let deadline = Instant::now() + SNAPSHOT_DEADLINE;
         if self.take_snapshot(deadline).await.is_some() {
             self.purge_log().await;

@@ -13,11 +13,12 @@ use crate::{
     storage::{
         machine::{AnyMachine as _, EntryToApply, LogPosition, Machine, MachineCell, position},
         snapshots::ReplicaSnapshots,
+        stored::Storage,
     },
     types::{Entry, Payload, codec},
 };
 use meridian_base::key::{PartitionId, ReplicaId};
-use meridian_log::{Record, Recovered};
+use meridian_log::{Record, Recovered, snapshots::SnapshotStore};
 use std::{io, sync::Arc};
 
 /// Number of entries applied before other tasks get their turn.
@@ -29,7 +30,7 @@ const APPLY_ENTRIES: usize = 64;
 /// # Errors
 /// When the snapshot or the log cannot be read, when there is a gap between them, or when the replica was destroyed.
 pub async fn recover_machine<M: Machine>(
-    hub: &Arc<RaftHub>,
+    snapshots: &Arc<dyn SnapshotStore>,
     group: PartitionId,
     replica: ReplicaId,
     found: &Recovered,
@@ -40,7 +41,7 @@ pub async fn recover_machine<M: Machine>(
         return damaged("the replica was destroyed".to_owned());
     }
     let cell = MachineCell::new(machine, LogPosition::default());
-    let snapshots = ReplicaSnapshots::new(group, replica, Arc::clone(&hub.snapshots));
+    let snapshots = ReplicaSnapshots::new(group, replica, Arc::clone(snapshots));
     let mut last = None;
     if let Some(snapshot) = snapshots.latest().await? {
         last = snapshot.meta.last_log_id;
@@ -53,6 +54,10 @@ pub async fn recover_machine<M: Machine>(
     let mut items = Vec::new();
     for (index, bytes) in found.entries.range(last.map_or(0, |last| last.index + 1)..) {
         let Entry { log_id, payload } = codec::decode_entry(bytes)?;
+        // A snapshot from a later leader has replaced these entries. The node stopped before it truncated them.
+        if last.is_some_and(|last| log_id.leader_id.term < last.leader_id.term) {
+            break;
+        }
         // The first leader decides where the log of a group begins, so any index can be the first.
         let next = last.map_or(*index, |last| last.index + 1);
         if log_id.index != *index || *index != next {
@@ -81,19 +86,26 @@ pub async fn stored_progress(
     replica: ReplicaId,
     found: &Recovered,
 ) -> io::Result<(u64, u64)> {
-    let vote = found.vote.as_ref().map(codec::decode_vote).transpose()?;
-    let snapshot = ReplicaSnapshots::new(group, replica, Arc::clone(&hub.snapshots)).latest().await?;
+    let snapshot = ReplicaSnapshots::new(group, replica, Arc::clone(&hub.storage.snapshots)).latest().await?;
     let snapshot = snapshot.and_then(|snapshot| snapshot.meta.last_log_id).map(|at| at.index);
     let entry = found.entries.keys().next_back().copied();
     let index = entry.max(found.purged_upto()).max(snapshot).unwrap_or(0);
-    Ok((vote.map_or(0, |vote| vote.leader_id.term), index))
+    Ok((voted_term(found)?, index))
+}
+
+/// The latest term in which a stopped replica has voted or followed.
+///
+/// # Errors
+/// When its vote cannot be read.
+pub fn voted_term(found: &Recovered) -> io::Result<u64> {
+    Ok(found.vote.as_ref().map(codec::decode_vote).transpose()?.map_or(0, |vote| vote.leader_id.term))
 }
 
 /// Removes everything that a stopped replica has stored, and makes sure that its id is never opened again.
 ///
 /// # Errors
 /// When this could not be made durable.
-pub async fn destroy_stored(hub: &RaftHub, group: PartitionId, replica: ReplicaId) -> io::Result<()> {
-    hub.write_durable(group, replica, Record::Tombstone).await?;
-    ReplicaSnapshots::new(group, replica, Arc::clone(&hub.snapshots)).remove().await
+pub async fn destroy_stored(storage: &Storage, group: PartitionId, replica: ReplicaId) -> io::Result<()> {
+    storage.write_durable(group, replica, Record::Tombstone).await?;
+    ReplicaSnapshots::new(group, replica, Arc::clone(&storage.snapshots)).remove().await
 }

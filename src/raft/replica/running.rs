@@ -13,7 +13,11 @@ use crate::{
         leadership_check::{Leader, LeadershipCheck},
         read_index::ReadIndexes,
     },
-    replica::{hub::RaftHub, recover, seed, server::Server},
+    replica::{
+        hub::{RaftHub, Room},
+        recover, seed,
+        server::Server,
+    },
     storage::{
         log::Log,
         machine::AnyMachine,
@@ -45,6 +49,11 @@ const KNOWN_DEADLINE: Duration = Duration::from_secs(5);
 
 /// How long openraft may take to drop the machine once its core has stopped.
 const RELEASE_DEADLINE: Duration = Duration::from_secs(10);
+
+/// While room on the disk is scarce, a log keeps at most this many bytes after a snapshot.
+const SCARCE_KEEP_BYTES: u64 = 64 << 10;
+/// While the disk is full, a log keeps at most this many bytes for replicas that are behind.
+const FULL_LOG_BYTES_MAX: u64 = 16 << 20;
 
 /// Why a replica could not be opened.
 #[derive(Debug, thiserror::Error)]
@@ -94,7 +103,8 @@ impl RunningReplica {
         begun: SnapshotMeta,
     ) -> Result<Arc<Self>, OpenError> {
         let me = Replica { id: replica, node: hub.node() };
-        let log = Log::open(&hub.engine, (group, replica), found, hub.config.log_keep_bytes).map_err(OpenError::Log)?;
+        let log = Log::open(&hub.storage.engine, (group, replica), found, hub.config.log_keep_bytes)
+            .map_err(OpenError::Log)?;
         snapshots.take_at_bytes.store(hub.config.snapshot_bytes, Ordering::Release);
         let (machine, released) = StateMachine::new(Arc::clone(&cell), Arc::clone(&snapshots), log.clone(), begun);
         let pauses = LeaderPauses::new(hub.config.lease(), hub.config.pause_period());
@@ -215,8 +225,9 @@ impl RunningReplica {
     /// or than the snapshot. To send a larger snapshot would take longer than to send these entries. And while a
     /// snapshot is sent, its receiver must not lose the entries after it, or it would need another snapshot.
     pub(crate) async fn purge_log(&self) {
-        let config = &self.hub.config;
-        let Some(keep_from) = self.log.index_before_last(config.log_keep_bytes) else { return };
+        let (config, room) = (&self.hub.config, self.hub.room());
+        let keep_bytes = config.log_keep_bytes.min(if room == Room::Enough { u64::MAX } else { SCARCE_KEEP_BYTES });
+        let Some(keep_from) = self.log.index_before_last(keep_bytes) else { return };
         let (snapshot, purged, slowest) = self.metrics(|metrics| {
             let slowest = metrics.replication.as_ref().and_then(|replication| {
                 replication
@@ -227,8 +238,13 @@ impl RunningReplica {
             });
             (metrics.snapshot.map(|at| at.index), metrics.purged.map(|at| at.index), slowest)
         });
-        let most = config.log_bytes_max.max(self.snapshot_size());
-        let needed_by_none = slowest.filter(|_| self.log.bytes() < most).unwrap_or(u64::MAX);
+        let needed_by_none = match slowest {
+            Some(slowest) if room == Room::Full => {
+                slowest.max(self.log.index_before_last(FULL_LOG_BYTES_MAX).unwrap_or(0))
+            }
+            Some(slowest) if self.log.bytes() < config.log_bytes_max.max(self.snapshot_size()) => slowest,
+            _ => u64::MAX,
+        };
         let Some(upto) = snapshot.map(|snapshot| snapshot.min(keep_from).min(needed_by_none)) else { return };
         if purged < Some(upto) {
             // Fails if the replica has stopped; then there is nothing to purge.
@@ -263,7 +279,7 @@ impl RunningReplica {
     /// Stops the replica, removes everything that it has stored, and makes sure that its id is never opened again.
     pub(crate) async fn destroy(self: &Arc<Self>) -> io::Result<()> {
         self.shutdown().await;
-        recover::destroy_stored(&self.hub, self.group, self.me.id).await?;
+        recover::destroy_stored(&self.hub.storage, self.group, self.me.id).await?;
         self.snapshots.drop_claims();
         Ok(())
     }

@@ -24,6 +24,7 @@ use crate::{
     storage::{
         machine::{LogPosition, Machine},
         snapshots::{FREEZE_BYTES, ReplicaSnapshots},
+        stored::Storage,
     },
     types::{Entry, Membership, Payload, SnapshotMeta, StoredMembership, Vote, codec, log_id},
 };
@@ -68,18 +69,18 @@ impl Seed {
 /// # Errors
 /// When it could not be made durable. It can be tried again.
 pub async fn seed<M: Machine>(
-    hub: &Arc<RaftHub>,
+    storage: &Storage,
     group: PartitionId,
     replica: ReplicaId,
     seed: &Seed,
     machine: &mut M,
 ) -> io::Result<Recovered> {
-    let snapshots = ReplicaSnapshots::new(group, replica, Arc::clone(&hub.snapshots));
+    let snapshots = ReplicaSnapshots::new(group, replica, Arc::clone(&storage.snapshots));
     machine.freeze();
     let stored = snapshots.store(std::iter::from_fn(|| machine.freeze_next(FREEZE_BYTES)), &seed.0).await;
     machine.thaw();
     stored?;
-    seed_log(hub, group, replica, seed).await
+    seed_log(storage, group, replica, seed).await
 }
 
 /// Stores where the log of a replica begins, but not its state. Until the state is durable, something else must be able
@@ -89,7 +90,7 @@ pub async fn seed<M: Machine>(
 /// # Errors
 /// When it could not be made durable. It can be tried again.
 pub async fn seed_log(
-    hub: &Arc<RaftHub>,
+    storage: &Storage,
     group: PartitionId,
     replica: ReplicaId,
     Seed(meta): &Seed,
@@ -97,8 +98,8 @@ pub async fn seed_log(
     let at = meta.last_log_id.expect("a seed has a position");
     let vote = codec::encode_vote(&Vote::new_committed(at.leader_id.term, at.leader_id.node_id));
     let marker = codec::encode_log_id(&at);
-    hub.engine.submit(group, replica, Record::Purge { upto: at.index, marker: marker.clone() }, None);
-    hub.write_durable(group, replica, Record::Vote(vote.clone())).await?;
+    storage.engine.submit(group, replica, Record::Purge { upto: at.index, marker: marker.clone() }, None);
+    storage.write_durable(group, replica, Record::Vote(vote.clone())).await?;
     Ok(Recovered { vote: Some(vote), purged: Some((at.index, marker)), ..Recovered::default() })
 }
 
@@ -117,7 +118,7 @@ pub async fn lacks_first_snapshot(
     if purged != Some(SEED_INDEX) {
         return Ok(false);
     }
-    match ReplicaSnapshots::new(group, replica, Arc::clone(&hub.snapshots)).latest().await {
+    match ReplicaSnapshots::new(group, replica, Arc::clone(&hub.storage.snapshots)).latest().await {
         Err(error) if error.kind() == io::ErrorKind::InvalidData => Ok(false),
         latest => Ok(latest?.is_none()),
     }
@@ -139,7 +140,9 @@ pub(crate) async fn write_first_entry(
     members: &[Replica],
 ) -> io::Result<()> {
     let entry: Entry = RaftEntry::new(log_id(SEED_TERM, replica.0, 0), Payload::Membership(membership(members)?));
-    hub.write_durable(group, replica, Record::Append { first: 0, entries: vec![codec::encode_entry(&entry)] }).await
+    hub.storage
+        .write_durable(group, replica, Record::Append { first: 0, entries: vec![codec::encode_entry(&entry)] })
+        .await
 }
 
 fn membership(members: &[Replica]) -> io::Result<Membership> {

@@ -7,3 +7,4 @@ pub(crate) mod log;
 pub(crate) mod machine;
 pub(crate) mod snapshots;
 pub(crate) mod state_machine;
+pub(crate) mod stored;

@@ -30,8 +30,15 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
+    time::Duration,
 };
-use tokio::sync::{Mutex, Notify};
+use tokio::{
+    sync::{Mutex, Notify},
+    time::Instant,
+};
+
+/// See [`ReplicaSnapshots::has_failed_lately`].
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(2);
 
 /// Size of the chunks that a machine is asked for. The machine is locked while it makes one.
 pub(crate) const FREEZE_BYTES: usize = 128 << 10;
@@ -80,6 +87,10 @@ pub(crate) struct ReplicaSnapshots {
     taking: AtomicBool,
     /// Size of the stored snapshot; 0 if there is none.
     stored_bytes: AtomicU64,
+    /// How large the state was that the stored snapshot has.
+    pub state_bytes: AtomicU64,
+    /// When a snapshot last failed.
+    failed_at: parking_lot::Mutex<Option<Instant>>,
     /// Size of the entries that were applied since the last snapshot began.
     pub bytes_since: AtomicU64,
     /// When `bytes_since` reaches this size, `replica::maintenance` considers a snapshot. It first sets this limit
@@ -102,6 +113,8 @@ impl ReplicaSnapshots {
             closed: AtomicBool::new(false),
             taking: AtomicBool::new(false),
             stored_bytes: AtomicU64::new(0),
+            state_bytes: AtomicU64::new(0),
+            failed_at: parking_lot::Mutex::default(),
             bytes_since: AtomicU64::new(0),
             take_at_bytes: AtomicU64::new(u64::MAX),
             due: Notify::new(),
@@ -148,6 +161,11 @@ impl ReplicaSnapshots {
     /// Size of the stored snapshot, in bytes; 0 if there is none.
     pub(crate) fn stored_bytes(&self) -> u64 {
         self.stored_bytes.load(Ordering::Acquire)
+    }
+
+    /// Whether a snapshot has failed in the last seconds. Another one would probably only fill the disk again.
+    pub(crate) fn has_failed_lately(&self) -> bool {
+        self.failed_at.lock().is_some_and(|at| at.elapsed() < PAUSE_AFTER_FAILURE)
     }
 
     /// Whether the state that the replica began with is durable.
@@ -270,6 +288,7 @@ impl ReplicaSnapshots {
             }
             Content::Nothing => return Err(io::Error::other("there is no snapshot to install")),
         }
+        self.state_bytes.store(cell.bytes(), Ordering::Release);
         self.bytes_since.store(0, Ordering::Release);
         self.finished.notify_waiters();
         Ok(())
@@ -338,7 +357,9 @@ impl SnapshotTaker {
     }
 
     async fn take(&mut self) -> io::Result<Snapshot> {
+        let state_bytes = self.cell.bytes();
         let mut writer = self.snapshots.create().await?;
+        writer.allow_reserve();
         loop {
             match self.cell.freeze_next(self.generation, FREEZE_BYTES) {
                 SnapshotStep::Chunk(chunk) => writer = self.snapshots.write(writer, with_length(chunk)).await?,
@@ -352,6 +373,7 @@ impl SnapshotTaker {
             return self.previous().await;
         }
         let handle = self.snapshots.finish(writer, &self.meta).await?;
+        self.snapshots.state_bytes.store(state_bytes, Ordering::Release);
         Ok(Snapshot { meta: self.meta.clone(), snapshot: Content::Stored(handle) })
     }
 
@@ -392,6 +414,7 @@ impl RaftSnapshotBuilder<Types> for SnapshotTaker {
         Ok(self.take().await.unwrap_or_else(|error| {
             let (group, replica) = (self.snapshots.group, self.snapshots.replica);
             tracing::error!(%group, %replica, %error, "no snapshot could be taken; the log grows until one can");
+            *self.snapshots.failed_at.lock() = Some(Instant::now());
             self.retry_soon();
             nothing()
         }))

@@ -19,7 +19,7 @@ async fn seed_on(world: &World, n: u64) -> Recovered {
     world
         .on(n, async move {
             let begun = Seed::new(&members, replica(1).id, SEED_AT)?;
-            seed(&hub, GROUP, replica(n).id, &begun, &mut machine).await
+            seed(&hub.storage, GROUP, replica(n).id, &begun, &mut machine).await
         })
         .await
         .unwrap()
@@ -94,12 +94,13 @@ async fn a_group_without_a_quorum_is_recovered_from_all_entries_of_one_replica()
         let found = world.found(old);
         let hub = Arc::clone(&world.nodes[&leader].process.as_ref().unwrap().hub);
         let recovered = world.on(leader, async move {
-            let (mut machine, upto) = recover_machine(&hub, GROUP, old.id, &found, Pairs::default()).await.unwrap();
+            let (mut machine, upto) =
+                recover_machine(&hub.storage.snapshots, GROUP, old.id, &found, Pairs::default()).await.unwrap();
             if attempt == 2 {
-                seed(&hub, GROUP, fresh.id, &Seed::new(&[fresh], fresh.id, begins).unwrap(), &mut machine)
+                seed(&hub.storage, GROUP, fresh.id, &Seed::new(&[fresh], fresh.id, begins).unwrap(), &mut machine)
                     .await
                     .unwrap();
-                destroy_stored(&hub, GROUP, old.id).await.unwrap();
+                destroy_stored(&hub.storage, GROUP, old.id).await.unwrap();
             }
             (machine.pairs, upto)
         });
@@ -139,7 +140,7 @@ async fn a_group_whose_first_member_is_lost_after_the_votes_is_initialized_by_an
         world.start(n);
         let hub = Arc::clone(&world.nodes[&n].process.as_ref().unwrap().hub);
         let voted = Record::Vote(codec::encode_vote(&Vote::new(2, 1)));
-        world.on(n, async move { hub.write_durable(GROUP, replica(n).id, voted).await }).await.unwrap();
+        world.on(n, async move { hub.storage.write_durable(GROUP, replica(n).id, voted).await }).await.unwrap();
         world.open(replica(n)).await;
     }
     // The replica stops after it has written the first entry, and is opened again.

@@ -4,12 +4,7 @@
 //! what `SetNodeStanding` with `dry_run` would: it looks only at this node's map, and cannot change anything.
 
 use super::{
-    super::{
-        Process,
-        access::Sender,
-        admin::{self, AdminService},
-        kv::KvService,
-    },
+    super::{Process, access::Sender, admin::AdminService, kv::KvService, standing},
     text,
 };
 use bytes::Bytes;
@@ -126,7 +121,7 @@ impl Asked<'_> {
     fn drain(&self) -> Result<Value, Error> {
         let running = self.process.running()?;
         let node = running.responder.node();
-        let (standing, found) = admin::assessed(node, NodeId(self.number("node")?), Standing::Draining)?;
+        let (standing, found) = standing::assessed(node, NodeId(self.number("node")?), Standing::Draining)?;
         let map = node.routing().map();
         let is_seen = |id: PartitionId| {
             let keyspace = map.partition(id).and_then(|partition| map.keyspaces().get(&partition.keyspace));

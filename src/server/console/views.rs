@@ -17,6 +17,7 @@ use meridian_node::{self as node, Node};
 use meridian_placement::{
     self as placement, Map,
     diagnosis::{Diagnosis, Level},
+    policies::{Owner, Quota},
 };
 use serde_json::{Value, json};
 use std::{
@@ -257,7 +258,7 @@ fn overview<'a>(
         let partitions = map.partitions_of(keyspace.id).count();
         json!({
             "id": keyspace.id.0, "name": keyspace.name, "keys": kind, "layout": layout, "replicas": keyspace.replicas,
-            "partitions": partitions,
+            "partitions": partitions, "quota": quota_json(node, map, &keyspace.name),
         })
     });
     json!({
@@ -265,6 +266,16 @@ fn overview<'a>(
         "driver_leader": node.routing().leader(DRIVER).map(|leader| leader.node.0),
         "nodes": nodes.collect::<Vec<_>>(), "keyspaces": keyspaces.collect::<Vec<_>>(),
     })
+}
+
+/// The limits of a keyspace, each with its use. `null` if it has none.
+fn quota_json(node: &Node, map: &Map, name: &str) -> Value {
+    let (quota, used) = (map.policies().quota(Owner::Keyspace(name)), node.quotas().used(Owner::Keyspace(name)));
+    let limit = |used: u64, limit: u64| (limit > 0).then(|| json!({ "used": rounded(used), "limit": limit }));
+    json!((quota != Quota::default()).then(|| json!({
+        "bytes": limit(used.size.bytes, quota.bytes_max), "rows": limit(used.size.rows, quota.rows_max),
+        "requests": limit(used.requests_per_s, quota.requests_per_s_max),
+    })))
 }
 
 /// The state of the cluster in one sentence, with the details.

@@ -974,9 +974,35 @@ class AsyncAdmin:
         seconds = history.total_seconds() if isinstance(history, timedelta) else history
         return await _admin(self._core, "alter_keyspace", {"name": name, "history_ms": round(seconds * 1000)})
 
-    async def drop_keyspace(self, name: str) -> bool:
-        """Drops a keyspace with all its rows. Returns false if there was none."""
-        return await _admin(self._core, "drop_keyspace", {"name": name})
+    async def drop_keyspace(self, name: str, *, now: bool = False) -> bool:
+        """Drops a keyspace. Returns false if there was none. Unless `now`, it can be restored for a day."""
+        return await _admin(self._core, "drop_keyspace", {"name": name, "now": now})
+
+    async def dropped_keyspaces(self) -> list[messages.DroppedKeyspace]:
+        """Lists the dropped keyspaces that can be restored, the oldest first."""
+        return await _admin(self._core, "dropped_keyspaces", {})
+
+    async def restore_keyspace(self, name: str, *, new_name: str = "") -> messages.Keyspace:
+        """Brings back the keyspace of this name that was dropped last, under its old name or as `new_name`."""
+        return await _admin(self._core, "restore_keyspace", {"name": name, "new_name": new_name})
+
+    async def set_quota(
+        self,
+        *,
+        keyspace: str = "",
+        user: str = "",
+        bytes_max: int | None = None,
+        rows_max: int | None = None,
+        requests_per_s_max: int | None = None,
+    ) -> messages.Quota:
+        """Changes the quota of a keyspace or a user. Limits that are left out stay, and 0 removes one."""
+        limits = {"bytes_max": bytes_max, "rows_max": rows_max, "requests_per_s_max": requests_per_s_max}
+        given = {name: limit for name, limit in limits.items() if limit is not None}
+        return await _admin(self._core, "set_quota", {"keyspace": keyspace, "user": user, **given})
+
+    async def quotas(self) -> list[messages.Quota]:
+        """Lists the quotas that this client may know of, with their use."""
+        return await _admin(self._core, "quotas", {})
 
     async def partitions(self, keyspace: str = "") -> messages.ListPartitionsReply:
         """Lists the partitions of a keyspace in key order. An empty name means all keyspaces."""

@@ -150,6 +150,18 @@ class MemoryFullError(UnavailableError, kind="MEMORY_FULL"):
     """Rows and logs fill the memory of a node. Deletes and reads still work."""
 
 
+class DiskFullError(MemoryFullError, kind="DISK_FULL"):
+    """The disk of a node is full. Deletes and reads still work."""
+
+
+class QuotaExceededError(MemoryFullError, kind="QUOTA_EXCEEDED"):
+    """A keyspace or a user has all the bytes or rows that its quota allows. Deletes and reads still work."""
+
+
+class RateLimitedError(OverloadedError, kind="RATE_LIMITED"):
+    """A keyspace or a user has more requests than its quota allows. Wait for `retry_after` seconds."""
+
+
 class NotLeaderError(UnavailableError, kind="NOT_LEADER"):
     """The request went to a node that does not lead the partition."""
 

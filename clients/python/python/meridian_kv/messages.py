@@ -276,6 +276,19 @@ class ListKeyspacesReply:
 
     #: The keyspaces, ordered by name.
     keyspaces: list[Keyspace]
+    #: The dropped keyspaces that can be restored, the oldest first.
+    dropped: list[DroppedKeyspace]
+
+
+@dataclass(frozen=True)
+class DroppedKeyspace:
+    """A keyspace that was dropped and can be restored."""
+
+    #: The keyspace, with the name that it had.
+    keyspace: Keyspace | None
+    #: When its rows are deleted at the latest, in milliseconds since 1970. A node that needs their
+    #: room does it earlier.
+    kept_until_unix_ms: int
 
 
 @dataclass(frozen=True)
@@ -396,6 +409,16 @@ class DropKeyspaceReply:
 
     #: Whether the keyspace was dropped. False if there was none with this name.
     dropped: bool
+    #: As `DroppedKeyspace.kept_until_unix_ms`. 0: it cannot be restored.
+    kept_until_unix_ms: int
+
+
+@dataclass(frozen=True)
+class RestoreKeyspaceReply:
+    """The restored keyspace."""
+
+    #: The keyspace.
+    keyspace: Keyspace | None
 
 
 @dataclass(frozen=True)
@@ -465,6 +488,76 @@ class AlterKeyspaceReply:
 
     #: The keyspace.
     keyspace: Keyspace | None
+
+
+@dataclass(frozen=True)
+class SetQuotaReply:
+    """The changed quota."""
+
+    #: The quota.
+    quota: Quota | None
+
+
+@dataclass(frozen=True)
+class ListQuotasReply:
+    """The quotas."""
+
+    #: Those of keyspaces, then those of users, each ordered by name.
+    quotas: list[Quota]
+
+
+@dataclass(frozen=True)
+class Quota:
+    """The limits of a keyspace or of a user, and how much of them is used. A limit of 0 is none."""
+
+    #: Name of the keyspace; empty in the quota of a user.
+    keyspace: str
+    #: Name of the user; empty in the quota of a keyspace.
+    user: str
+    #: Most bytes of keys and values.
+    bytes_max: int
+    #: Most rows.
+    rows_max: int
+    #: Most requests per second.
+    requests_per_s_max: int
+    #: Bytes of keys and values now.
+    bytes: int
+    #: Rows now.
+    rows: int
+    #: Requests per second that were accepted in the last seconds.
+    requests_per_s: int
+
+
+@dataclass(frozen=True)
+class RecoverClusterReply:
+    """What a recovery of the cluster keeps and loses."""
+
+    #: Whether the cluster was recovered, and the node runs again.
+    recovered: bool
+    #: Id of the node from which the cluster continues.
+    survivor: int
+    #: Its address.
+    address: str
+    #: The keyspaces.
+    keyspaces: list[KeptKeyspace]
+    #: Number of users, all of which are kept.
+    users: int
+    #: What is lost or may be lost, a sentence each.
+    losses: list[str]
+    #: Version of the survivor's map.
+    map_version: int
+
+
+@dataclass(frozen=True)
+class KeptKeyspace:
+    """What a node has of a keyspace."""
+
+    #: Name of the keyspace.
+    name: str
+    #: Rows that are kept.
+    rows: int
+    #: Whether the node has a replica of every partition.
+    is_whole: bool
 
 
 @dataclass(frozen=True)

@@ -40,4 +40,4 @@ def meridian_keyspace(meridian_client: Client) -> Iterator[Keyspace[bytes]]:
     name = f"test-{next(_numbers)}"
     meridian_client.admin.create_keyspace(name)
     yield meridian_client.keyspace(name)
-    meridian_client.admin.drop_keyspace(name)
+    meridian_client.admin.drop_keyspace(name, now=True)

@@ -8,6 +8,9 @@
 //! Votes, markers and other small values are written again as soon as they are the only reason to keep the oldest
 //! segment.
 //!
+//! This begins when a segment is full. While room on the disk is scarce, it also begins after each purge, keeps one
+//! segment fewer, and goes on when nobody writes.
+//!
 //! Invariants:
 //! * a value or entry is copied only while it is live, so the copy is the newest one when the log is read;
 //! * the frame that declares a segment unneeded holds the last copy, or comes after it.
@@ -47,6 +50,8 @@ pub(super) struct Compaction {
     /// Whether to check if a segment can be removed or has to be copied.
     requested: bool,
     copying: Option<Copying>,
+    /// The segments before this one are compacted also if nobody writes. Copies lie in later ones, so this ends.
+    idle_below: u64,
 }
 
 /// The segment whose live entries are being copied.
@@ -66,6 +71,20 @@ impl Compaction {
 }
 
 impl Writer {
+    /// Begins to give up all files that the log can do without, if room is scarce.
+    pub(super) fn shrink_if_scarce(&mut self) {
+        if self.files.is_scarce {
+            self.files.give_up_spares();
+            (self.compaction.requested, self.compaction.idle_below) = (true, self.files.last());
+        }
+    }
+
+    /// Whether frames should be written for the compaction alone.
+    pub(super) const fn is_shrinking(&self) -> bool {
+        let Compaction { requested, copying, idle_below } = &self.compaction;
+        (*requested || copying.is_some()) && self.files.oldest < *idle_below
+    }
+
     /// Adds copies to the frame that is about to be written, and updates which segments are needed once it is on the
     /// disk.
     pub(super) fn compact(&mut self) -> io::Result<()> {
@@ -106,7 +125,7 @@ impl Writer {
                 frames.entry(location.frame).or_insert((location.offset, BTreeSet::new())).1.insert(*key);
             }
         }
-        let over = last - oldest + 1 > segments_max(live_bytes, self.segment_bytes);
+        let over = last - oldest + 1 > segments_max(live_bytes, self.segment_bytes) - u64::from(self.files.is_scarce);
         if over || frames.is_empty() {
             self.copy_small_values(limit);
             let path = path_of(&self.files.dir, oldest);

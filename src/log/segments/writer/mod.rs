@@ -92,9 +92,18 @@ impl Writer {
     pub(super) fn run(mut self, queue: &Queue) {
         let mut patience = IDLE;
         loop {
-            let has_time = !self.failed && self.files.wants_spare(self.segment_bytes);
+            let shrinks = self.is_shrinking();
+            let has_time = !self.failed && (shrinks || self.files.wants_spare(self.segment_bytes));
             match queue.take(has_time.then_some(patience)) {
                 None => return self.close(),
+                Some(jobs) if jobs.is_empty() && shrinks => {
+                    // Compaction goes on with each frame, and a node with a full disk gets few writes.
+                    if self.commit().is_ok() {
+                        let cleaned = self.clean_up();
+                        let _ = self.or_fatal(cleaned);
+                    }
+                    patience = IDLE;
+                }
                 Some(jobs) if jobs.is_empty() => patience = self.files.grow_spare(self.segment_bytes),
                 Some(jobs) => {
                     self.write(jobs);
@@ -160,6 +169,9 @@ impl Writer {
                 if record == Record::Tombstone {
                     self.hints.remove(&key);
                 }
+                if matches!(record, Record::Tombstone | Record::Purge { .. }) {
+                    self.shrink_if_scarce();
+                }
                 (FollowUp::Record(key, Ok(()), done), sync)
             }
             Job::Meta { name, value, done } => {
@@ -169,6 +181,11 @@ impl Writer {
             }
             Job::Read { key, indexes, bytes_max, done } => (FollowUp::Read { key, indexes, bytes_max, done }, false),
             Job::Recover(to) => (FollowUp::Recover(to), false),
+            Job::Scarce(is_scarce) => {
+                self.files.is_scarce = is_scarce;
+                self.shrink_if_scarce();
+                (FollowUp::Record(ReplicaKey::default(), Ok(()), None), false)
+            }
         }
     }
 

@@ -1,15 +1,9 @@
 // Each node: disk, memory, budgets, version, certificate, and what a drain would need.
 import { html, useEffect, useState } from './lib/preact.js';
 import { call } from './net.js';
-import { bytes, Dialog, many, Message, micros, nodeName, Table } from './parts.js';
+import { bytes, Dialog, many, Message, micros, nodeName, Table, Used } from './parts.js';
 
 const BUDGETS = { node_writes: 'writes that wait', node_bytes: 'their bytes', answer_bytes: 'unread answers' };
-
-function Used({ used, limit, text }) {
-  const part = limit ? Math.min(used / limit, 1) : 0;
-  return html`<span class="whole">${limit > 0 && html`<span class="meter" aria-hidden="true"><i style=${{ width: `${part * 100}%` }}></i></span>`}
-    ${text(used)}${limit ? ` of ${text(limit)}` : ''}</span>`;
-}
 
 function certificate(seconds) {
   if (seconds === null || seconds === undefined) return html`<span class="dim">none</span>`;
@@ -45,8 +39,9 @@ export function Nodes({ overview }) {
       ['Node', (node) => html`<strong>${nodeName(overview, node.id)}</strong><br /><span class="dim">${node.address}${node.zone && `, zone ${node.zone}`}</span>`],
       ['State', (node) => (node.is_alive ? html`<span class="good">in contact</span>${node.standing !== 'active' ? `, ${node.standing}` : ''}`
         : html`<span class="bad">out of contact${node.silent_s ? ` for ${many(node.silent_s, 'second')}` : ''}</span>`)],
-      ['Disk sync', shown(({ syncs }) => (!syncs ? html`<span class="dim">in memory</span>`
-        : syncs.count ? html`${micros(syncs.mean_us)}<br /><span class="dim whole">longest ${micros(syncs.longest_us)}</span>` : html`<span class="dim">no writes</span>`))],
+      ['Disk', shown(({ syncs }, node) => (!syncs ? html`<span class="dim">in memory</span>`
+        : html`${budget(node, 'disk') && html`<${Used} ...${budget(node, 'disk')} text=${bytes} /><br />`}
+          <span class="dim whole">${syncs.count ? `sync ${micros(syncs.mean_us)}, longest ${micros(syncs.longest_us)}` : 'no writes'}</span>`))],
       ['Memory', shown((_, node) => html`<${Used} ...${budget(node, 'memory')} text=${bytes} />`)],
       // Those that nothing uses take no room.
       ['Budgets', shown(({ budgets }) => budgets.filter(({ name, used }) => BUDGETS[name] && used).map((one) => html`<div>

@@ -1,7 +1,7 @@
 // Health in one sentence, where the partitions are, and what the loss of a node would do.
 import { html, useEffect, useMemo, useState } from './lib/preact.js';
 import { call } from './net.js';
-import { bytes, Choice, colour, many, Message, nodeName, PartitionDialog, Picture, Table } from './parts.js';
+import { bytes, Choice, colour, many, Message, nodeName, PartitionDialog, Picture, Table, Used } from './parts.js';
 
 /** Keeps the partitions by id, and their order by keyspace and key. */
 export const overviewEvents = {
@@ -166,12 +166,31 @@ function Loss({ overview, shown, lost, onChoose }) {
   </section>`;
 }
 
+/** What each keyspace holds, and how much of its quota that is. */
+function Keyspaces({ overview, shown }) {
+  const sums = new Map();
+  for (const one of (shown.order ?? []).map((id) => shown.partitions.get(id)).filter(Boolean)) {
+    const sum = sums.get(one.keyspace) ?? { bytes: 0, rows: 0 };
+    sums.set(one.keyspace, { bytes: sum.bytes + one.bytes, rows: sum.rows + one.rows });
+  }
+  const count = (number) => Math.round(number).toLocaleString('en');
+  const used = (name, text) => ({ id, quota }) => html`<${Used} ...${quota?.[name] ?? { used: sums.get(id)?.[name] ?? 0 }} text=${text} />`;
+  return html`<section class="card"><h2>Keyspaces</h2>
+    <${Table} caption="Their rows, and how much of their quotas they use" rows=${overview.keyspaces} empty="There is no keyspace that you may see." columns=${[
+      ['Keyspace', ({ name }) => name],
+      ['Size', used('bytes', bytes)],
+      ['Rows', used('rows', count)],
+      ['Requests per second', ({ quota }) => (quota?.requests ? html`<${Used} ...${quota.requests} text=${count} />` : html`<span class="dim">no limit</span>`)],
+    ]} /></section>`;
+}
+
 export function Overview({ overview, shown }) {
   const [lost, setLost] = useState(), [picked, setPicked] = useState();
   return html`
     <${Health} overview=${overview} />
     <section class="card"><h2>Partitions on nodes</h2>
       <${PartitionMap} overview=${overview} shown=${shown} lost=${lost} onPick=${setPicked} /></section>
+    <${Keyspaces} overview=${overview} shown=${shown} />
     <${Loss} overview=${overview} shown=${shown} lost=${lost} onChoose=${setLost} />
     ${picked && html`<${PartitionDialog} id=${picked} overview=${overview} onClose=${() => setPicked()} />`}`;
 }

@@ -171,3 +171,10 @@ export const decisionColumns = [
   ['Why', (one) => one.why, 'text'],
   ['Result', (one) => `${one.result}${one.times > 1 ? ` (${one.times} times)` : ''}`],
 ];
+
+/** How much of a limit is used. */
+export function Used({ used, limit, text }) {
+  const part = limit ? Math.min(used / limit, 1) : 0;
+  return html`<span class="whole">${limit > 0 && html`<span class="meter" aria-hidden="true"><i style=${{ width: `${part * 100}%` }}></i></span>`}
+    ${text(used)}${limit ? ` of ${text(limit)}` : ''}</span>`;
+}

@@ -1,0 +1,53 @@
+//! The source of `meridian backup create --data`: the data directories of stopped nodes.
+
+use crate::{failure::Failure, output::print_message};
+use futures_util::future::{BoxFuture, ready};
+use meridian_backup::{Cluster, Shape};
+use meridian_base::error::{Error, Reason};
+use meridian_proto::op::{Answer, Op};
+use meridian_server::stopped::StoppedRows;
+use std::path::PathBuf;
+
+/// Data directories, which answer as a cluster would.
+pub(super) struct Directories(pub(super) StoppedRows);
+
+impl Directories {
+    /// Reads the directories, and checks that they have all rows of these keyspaces, unless the user skips the others.
+    pub(super) async fn read(paths: &[PathBuf], keyspaces: &[String], skips: bool) -> Result<Self, Failure> {
+        let rows = StoppedRows::read(paths).await.map_err(|error| match error.reason {
+            Reason::InvalidField => Failure::Usage(format!("error: --data: {}", error.message)),
+            _ => Failure::Other(anyhow::Error::msg(error.message)),
+        })?;
+        let missing = rows.missing(keyspaces);
+        if !missing.is_empty() && !skips {
+            let next = "add --data for the directories of other nodes, or --skip-unavailable to copy what is there";
+            return Err(anyhow::anyhow!(
+                "no backup was made, because rows are missing:\n  {}\n  next: {next}",
+                missing.join("\n  ")
+            )
+            .into());
+        }
+        missing.iter().for_each(|line| print_message(&format!("warning: {line}")));
+        let nodes = rows.map().nodes().values().filter(|node| node.standing.is_present()).count();
+        if paths.len() < nodes {
+            let read = paths.len();
+            print_message(&format!(
+                "note: {read} of {nodes} data directories were read; the others may have later writes"
+            ));
+        }
+        Ok(Self(rows))
+    }
+}
+
+impl Cluster for Directories {
+    fn execute(&self, op: Op) -> BoxFuture<'_, Result<Answer, Error>> {
+        Box::pin(ready(self.0.execute(&op)))
+    }
+
+    /// The id differs from that of the running cluster. Its incremental backups must not build on this one, whose partitions
+    /// may each lack their last writes.
+    fn describe(&self) -> BoxFuture<'_, Result<(String, Vec<Shape>), Error>> {
+        let shapes = self.0.keyspaces().into_iter().map(|keyspace| Shape::of(keyspace, self.0.map())).collect();
+        Box::pin(ready(Ok((format!("{} (data directories)", self.0.map().cluster_id()), shapes))))
+    }
+}

@@ -1,0 +1,102 @@
+//! Commands and answers as bytes.
+
+use super::{Answer, Command};
+use crate::{
+    codec::{self, DecodeError},
+    messages::{self, CommandMessage, NewCommand},
+};
+use bytes::Bytes;
+use meridian_base::{feature::Level, key::KeyspaceId};
+
+impl Command {
+    /// The command as bytes, for the log.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let new = match self {
+            Self::Bootstrap { feature_level, is_closed, requires_tls, .. } if *feature_level > Level::FIRST => {
+                let (format3, feature_level) = (codec::encode(self), feature_level.number());
+                let (is_closed, requires_tls) = (*is_closed, *requires_tls);
+                let message = CommandMessage { format3, feature_level, is_closed, new: None, requires_tls };
+                return codec::encode_message(&message);
+            }
+            Self::RequireTls => NewCommand::RequireTls(messages::RequireTls {}),
+            Self::RaiseFeatureLevel(to) => {
+                NewCommand::RaiseFeatureLevel(messages::RaiseFeatureLevel { to: to.number() })
+            }
+            &Self::SetHistory { keyspace, history_ms } => {
+                NewCommand::SetHistory(messages::SetHistory { keyspace: keyspace.0, history_ms })
+            }
+            Self::SetUser(asked) => NewCommand::SetUser(asked.clone()),
+            Self::SetQuota(asked) => NewCommand::SetQuota(asked.clone()),
+            Self::DropAndKeep(dropped) => NewCommand::DropAndKeep(dropped.clone()),
+            Self::RestoreKeyspace { keyspace, name } => {
+                NewCommand::RestoreKeyspace(messages::RestoreKeyspace { keyspace: keyspace.0, name: name.clone() })
+            }
+            Self::PurgeKeyspace(keyspace) => NewCommand::PurgeKeyspace(keyspace.0),
+            _ => return codec::encode(self),
+        };
+        codec::encode_message(&CommandMessage { new: Some(new), ..CommandMessage::default() })
+    }
+
+    /// The feature level that a node has to know to read this command.
+    #[must_use]
+    pub fn feature_level(&self) -> Level {
+        match self {
+            Self::Bootstrap { feature_level: level, .. } | Self::RaiseFeatureLevel(level) => *level,
+            Self::RequireTls | Self::SetUser(_) => Level::SECOND,
+            Self::SetHistory { .. } | Self::SetQuota(_) => Level::THIRD,
+            Self::DropAndKeep(_) | Self::RestoreKeyspace { .. } | Self::PurgeKeyspace(_) => Level::THIRD,
+            _ => Level::FIRST,
+        }
+    }
+
+    /// Reads what [`Command::encode`] wrote.
+    ///
+    /// # Errors
+    /// When the bytes are damaged or have another format.
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        const WHAT: &str = "driver command";
+        let Some(message) = codec::decode_message::<CommandMessage>(WHAT, bytes)? else {
+            return codec::decode(WHAT, bytes);
+        };
+        if let Some(new) = message.new {
+            return Ok(match new {
+                NewCommand::RaiseFeatureLevel(raise) => Self::RaiseFeatureLevel(Level::from_number(raise.to)),
+                NewCommand::SetUser(asked) => Self::SetUser(asked),
+                NewCommand::SetHistory(set) => {
+                    Self::SetHistory { keyspace: KeyspaceId(set.keyspace), history_ms: set.history_ms }
+                }
+                NewCommand::RequireTls(_) => Self::RequireTls,
+                NewCommand::SetQuota(asked) => Self::SetQuota(asked),
+                NewCommand::DropAndKeep(dropped) => Self::DropAndKeep(dropped),
+                NewCommand::RestoreKeyspace(restore) => {
+                    Self::RestoreKeyspace { keyspace: KeyspaceId(restore.keyspace), name: restore.name }
+                }
+                NewCommand::PurgeKeyspace(keyspace) => Self::PurgeKeyspace(KeyspaceId(keyspace)),
+            });
+        }
+        if message.format3.is_empty() {
+            return Err(DecodeError { what: WHAT, why: "only a newer release knows it".to_owned() });
+        }
+        let mut command = codec::decode(WHAT, &message.format3)?;
+        if let Self::Bootstrap { feature_level, is_closed, requires_tls, .. } = &mut command {
+            *feature_level = Level::from_number(message.feature_level);
+            (*is_closed, *requires_tls) = (message.is_closed, message.requires_tls);
+        }
+        Ok(command)
+    }
+}
+
+/// An answer as bytes, for the node that forwarded the command.
+#[must_use]
+pub fn encode_answer(answer: &Answer) -> Bytes {
+    codec::encode(answer)
+}
+
+/// Reads what [`encode_answer`] wrote.
+///
+/// # Errors
+/// When the bytes are damaged or have another format.
+pub fn decode_answer(bytes: &[u8]) -> Result<Answer, DecodeError> {
+    codec::decode("driver answer", bytes)
+}

@@ -1,0 +1,160 @@
+//! Commands about quotas, and about keyspaces that are dropped and can be restored.
+
+use super::{ChangedIds, State, check_room};
+use crate::{
+    command::{Answer, Refusal, Reply},
+    limits,
+    map::Keyspace,
+    policies::{Dropped, SetQuota, dropped_name},
+};
+use meridian_base::key::KeyspaceId;
+
+impl State {
+    pub(super) fn set_quota(&mut self, asked: &SetQuota, change: &mut ChangedIds) -> Answer {
+        limits::check_word(if asked.is_user { "user" } else { "keyspace" }, &asked.name)?;
+        let old = self.map.policies().quota(asked.owner());
+        let new = asked.applied_to(old);
+        let has_room = old != Default::default() || self.map.policies().quotas().count() < limits::QUOTAS_MAX;
+        check_room("quotas", has_room, limits::QUOTAS_MAX)?;
+        change.settings = new != old;
+        self.map.policies.set_quota(asked.owner(), new);
+        Ok(Reply::Reported { changed: new != old })
+    }
+
+    /// Hides a keyspace from clients, and keeps its partitions.
+    pub(super) fn drop_and_keep(&mut self, dropped: Dropped, change: &mut ChangedIds) -> Answer {
+        // The command was sent twice. Meanwhile there may be a new keyspace of this name.
+        if self.map.policies.dropped.values().any(|known| *known == dropped) {
+            return Ok(Reply::KeyspaceDropped { dropped: true });
+        }
+        let Some(keyspace) = self.droppable(&dropped.name)?.cloned() else {
+            return Ok(Reply::KeyspaceDropped { dropped: false });
+        };
+        let id = keyspace.id;
+        self.put_keyspace(Keyspace { name: dropped_name(id), ..keyspace }, change);
+        self.map.policies.dropped.insert(id.0, dropped);
+        Ok(Reply::KeyspaceDropped { dropped: true })
+    }
+
+    pub(super) fn restore_keyspace(&mut self, id: KeyspaceId, name: String, change: &mut ChangedIds) -> Answer {
+        limits::check_name(&name)?;
+        match self.map.keyspace_by_name(&name) {
+            Some(restored) if restored.id == id => return Ok(Reply::Reported { changed: false }),
+            Some(_) => {
+                let differs = "it is not the dropped one; restore that under another name".to_owned();
+                return Err(Refusal::KeyspaceExists { name, differs });
+            }
+            None => {}
+        }
+        if self.map.policies.dropped.remove(&id.0).is_none() {
+            return Ok(Reply::KeyspaceDropped { dropped: true });
+        }
+        self.put_keyspace(Keyspace { name, ..self.map.keyspaces()[&id].clone() }, change);
+        Ok(Reply::Reported { changed: true })
+    }
+
+    /// Removes a dropped keyspace for good. A keyspace that was restored meanwhile stays.
+    pub(super) fn purge_keyspace(&mut self, id: KeyspaceId, change: &mut ChangedIds) -> Reply {
+        let dropped = self.map.policies.dropped.remove(&id.0).is_some();
+        if dropped {
+            self.remove_keyspace(id, change);
+        }
+        Reply::KeyspaceDropped { dropped }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        Command, Map, MapDelta,
+        codec::hex,
+        policies::{Owner, Quota},
+        state::tests::{changes_nothing, cluster, create},
+    };
+    use meridian_base::feature::Level;
+
+    fn with_rows() -> (State, KeyspaceId) {
+        let mut state = cluster(3);
+        state.apply(Command::RaiseFeatureLevel(Level::THIRD)).unwrap();
+        state.apply(create("rows", 3, 2)).unwrap();
+        let id = state.map().keyspace_by_name("rows").unwrap().id;
+        state.apply(Command::SetHistory { keyspace: id, history_ms: 9 }).unwrap();
+        (state, id)
+    }
+
+    fn drop_rows(kept_until_ms: u64) -> Command {
+        Command::DropAndKeep(Dropped { name: "rows".into(), kept_until_ms })
+    }
+
+    fn restore(keyspace: KeyspaceId, name: &str) -> Command {
+        Command::RestoreKeyspace { keyspace, name: name.into() }
+    }
+
+    fn quota(bytes_max: Option<u64>, rows_max: Option<u64>) -> Command {
+        Command::SetQuota(SetQuota { name: "rows".into(), bytes_max, rows_max, ..SetQuota::default() })
+    }
+
+    /// Checks that a copy of the map, and the state, come through their encodings.
+    fn follow(copy: &mut Map, state: &State) {
+        let delta = state.delta_since(copy.version()).unwrap().encode();
+        let _applied = copy.apply(MapDelta::decode(&delta).unwrap());
+        assert_eq!(copy, state.map());
+        assert_eq!(State::decode(&state.encode()).unwrap().map(), state.map());
+    }
+
+    #[test]
+    fn a_dropped_keyspace_frees_its_name_and_comes_back_whole() {
+        let (mut state, old) = with_rows();
+        let mut copy = state.map().clone();
+        state.apply(drop_rows(1)).unwrap();
+        assert!(state.map().keyspace_by_name("rows").is_none() && state.map().keyspaces()[&old].is_internal());
+        state.apply(create("rows", 3, 1)).unwrap();
+        changes_nothing(&mut state, drop_rows(1)).unwrap();
+        assert!(matches!(changes_nothing(&mut state, restore(old, "rows")), Err(Refusal::KeyspaceExists { .. })));
+        follow(&mut copy, &state);
+        // One change of the map gives the name from the newer keyspace to the older one.
+        state.apply(drop_rows(2)).unwrap();
+        state.apply(restore(old, "rows")).unwrap();
+        follow(&mut copy, &state);
+        assert_eq!(copy.keyspace_by_name("rows").map(|keyspace| keyspace.id), Some(old));
+        assert_eq!((copy.partitions_of(old).count(), copy.history_ms(old)), (2, 9));
+        assert_eq!(changes_nothing(&mut state, restore(old, "rows")), Ok(Reply::Reported { changed: false }));
+    }
+
+    #[test]
+    fn only_a_dropped_keyspace_is_purged() {
+        let (mut state, id) = with_rows();
+        changes_nothing(&mut state, Command::PurgeKeyspace(id)).unwrap();
+        state.apply(drop_rows(1)).unwrap();
+        state.apply(Command::PurgeKeyspace(id)).unwrap();
+        assert!(state.map().partitions_of(id).next().is_none() && state.map().policies().dropped().is_empty());
+        assert_eq!(changes_nothing(&mut state, restore(id, "rows")), Ok(Reply::KeyspaceDropped { dropped: true }));
+    }
+
+    #[test]
+    fn limits_of_a_quota_change_one_by_one() {
+        let (mut state, _) = with_rows();
+        let mut copy = state.map().clone();
+        state.apply(quota(Some(5), None)).unwrap();
+        state.apply(quota(None, Some(7))).unwrap();
+        follow(&mut copy, &state);
+        let expected = Quota { bytes_max: 5, rows_max: 7, requests_per_s_max: 0 };
+        assert_eq!(copy.policies().quotas().collect::<Vec<_>>(), [(Owner::Keyspace("rows"), expected)]);
+        state.apply(quota(Some(0), Some(0))).unwrap();
+        assert_eq!(state.map().policies().quotas().count(), 0);
+    }
+
+    #[test]
+    fn the_commands_keep_their_bytes() {
+        for (command, bytes) in [
+            (quota(Some(5), None), "046a080a04726f77731805"),
+            (drop_rows(1), "0472080a04726f77731001"),
+            (restore(KeyspaceId(2), "rows"), "047a0808021204726f7773"),
+            (Command::PurgeKeyspace(KeyspaceId(2)), "04800102"),
+        ] {
+            assert_eq!((hex(&command.encode()), command.feature_level()), (bytes.to_owned(), Level::THIRD));
+            assert_eq!(Command::decode(&command.encode()), Ok(command));
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! Drops keyspaces, and restores them. [`meridian_placement::policies`] says what a dropped keyspace is.
+
+use super::{access::Sender, topology::keyspace_to_pb};
+use meridian_base::{
+    error::{Error, Reason},
+    feature::Level,
+    key::KeyspaceId,
+};
+use meridian_node::Node;
+use meridian_placement::{
+    Command, Map, Reply,
+    policies::{DROPPED_KEPT_MS, Dropped},
+};
+use meridian_proto::v1;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+
+/// How long an answer waits until the map of this node shows a change.
+const SHOWN_WITHIN: Duration = Duration::from_secs(2);
+
+/// Waits until `holds` is true for the map of this node, but not for long. Returns the map.
+pub(super) async fn map_where(node: &Node, deadline: Instant, holds: impl Fn(&Map) -> bool) -> std::sync::Arc<Map> {
+    let shown = async {
+        while let map = node.routing().map()
+            && !holds(&map)
+        {
+            node.routing().newer_than(map.version()).await;
+        }
+    };
+    let _late = timeout_at(deadline.min(Instant::now() + SHOWN_WITHIN), shown).await;
+    node.routing().map()
+}
+
+/// The dropped keyspaces that had this name, the oldest first.
+fn named(map: &Map, name: &str) -> Vec<KeyspaceId> {
+    map.policies().dropped().into_iter().filter(|(_, dropped)| dropped.name == name).map(|(id, _)| id).collect()
+}
+
+pub(super) async fn drop(
+    node: &Node,
+    request: v1::DropKeyspaceRequest,
+    deadline: Instant,
+) -> Result<v1::DropKeyspaceReply, Error> {
+    let v1::DropKeyspaceRequest { name, now } = request;
+    let keeps = !now && node.feature_level().is_at_least(Level::THIRD);
+    // The clock of the node does not go back, so this also tells two commands apart.
+    let kept_until_ms = if keeps { node.now_ms() + DROPPED_KEPT_MS } else { 0 };
+    let mut commands = vec![match keeps {
+        true => Command::DropAndKeep(Dropped { name: name.clone(), kept_until_ms }),
+        false => Command::DropKeyspace { name: name.clone() },
+    }];
+    commands.extend(named(&node.routing().map(), &name).into_iter().filter(|_| now).map(Command::PurgeKeyspace));
+    let mut dropped = false;
+    for command in &commands {
+        dropped |= node.driver().execute(command, deadline).await? == Reply::KeyspaceDropped { dropped: true };
+    }
+    map_where(node, deadline, |map| map.keyspace_by_name(&name).is_none() && (!now || named(map, &name).is_empty()))
+        .await;
+    Ok(v1::DropKeyspaceReply { dropped, kept_until_unix_ms: if dropped { kept_until_ms } else { 0 } })
+}
+
+/// Brings back the keyspace that was dropped last under `name`, as `new_name`.
+pub(super) async fn restore(
+    node: &Node,
+    name: &str,
+    new_name: &str,
+    deadline: Instant,
+) -> Result<v1::RestoreKeyspaceReply, Error> {
+    node.feature_level().require(Level::THIRD, "restoring a keyspace")?;
+    let gone = || {
+        let message = format!(
+            "there is no dropped keyspace {name:?}: its rows are deleted after a day, with --now, or when a node needs their room"
+        );
+        let next =
+            "`meridian keyspace list --dropped` shows the others; `meridian backup restore` brings back a backup";
+        Error::new(Reason::KeyspaceUnknown, message).with("keyspace", name).with("next", next)
+    };
+    // Another node may have dropped it a moment ago.
+    let map = map_where(node, deadline, |map| !named(map, name).is_empty()).await;
+    let keyspace = named(&map, name).pop().ok_or_else(gone)?;
+    let reply =
+        node.driver().execute(&Command::RestoreKeyspace { keyspace, name: new_name.to_owned() }, deadline).await;
+    let reply = reply.map_err(|error| match error.reason {
+        Reason::KeyspaceExists => Error {
+            message: format!("there is another keyspace {new_name:?} now").into(),
+            ..error.with("next", "restore the dropped one under another name, with --as NAME")
+        },
+        _ => error,
+    })?;
+    if let Reply::KeyspaceDropped { .. } = reply {
+        return Err(gone());
+    }
+    let restored = v1::Keyspace { name: new_name.to_owned(), ..keyspace_to_pb(&map.keyspaces()[&keyspace], &map) };
+    map_where(node, deadline, |map| map.keyspace_by_name(new_name).is_some()).await;
+    Ok(v1::RestoreKeyspaceReply { keyspace: Some(restored) })
+}
+
+/// The dropped keyspaces that a sender may know of.
+pub(super) fn list(map: &Map, sender: &Sender) -> Vec<v1::DroppedKeyspace> {
+    let seen = map.policies().dropped().into_iter().filter(|(_, dropped)| sender.sees(&dropped.name));
+    let listed = seen.filter_map(|(id, dropped)| {
+        let keyspace = v1::Keyspace { name: dropped.name.clone(), ..keyspace_to_pb(map.keyspaces().get(&id)?, map) };
+        Some(v1::DroppedKeyspace { keyspace: Some(keyspace), kept_until_unix_ms: dropped.kept_until_ms })
+    });
+    listed.collect()
+}

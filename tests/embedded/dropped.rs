@@ -1,0 +1,107 @@
+//! A dropped keyspace can be restored, until a node needs its room.
+
+use crate::{
+    access::Closed,
+    support::{Cluster, PATIENCE, eventually, shared},
+};
+use futures_util::TryStreamExt as _;
+use meridian::{
+    client::{Client, ErrorKind},
+    node::config::{BudgetSettings, NodeConfig, bounds},
+    proto::v1::{self, Right},
+};
+use tokio::time::timeout;
+
+async fn dropped(client: &Client) -> Vec<String> {
+    client.admin().dropped_keyspaces().await.unwrap().into_iter().map(|one| one.keyspace.unwrap().name).collect()
+}
+
+async fn create(client: &Client, name: &str) {
+    let split_at = vec!["m".into()];
+    let request = v1::CreateKeyspaceRequest { name: name.into(), split_at, ..Default::default() };
+    client.admin().create_keyspace(request).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_drop_is_undone_with_all_rows_also_after_a_restart() {
+    let _turn = shared().await;
+    let mut cluster = Cluster::on_disk(3, 3).await;
+    let client = cluster.client().await;
+    create(&client, "orders").await;
+    let orders = client.keyspace("orders");
+    let version = orders.put("a", "first").await.unwrap().version;
+    orders.put("z", "last").await.unwrap();
+    let mut watch = orders.watch(..).events();
+    watch.started().await.unwrap();
+    assert!(client.admin().drop_keyspace("orders").await.unwrap());
+    let ended = timeout(PATIENCE, async {
+        while watch.try_next().await?.is_some() {}
+        Ok::<_, meridian::client::Error>(())
+    });
+    assert_eq!(ended.await.unwrap().unwrap_err().kind(), ErrorKind::KeyspaceUnknown);
+    eventually("no rows", async || orders.get("a").await.err().filter(|e| e.kind() == ErrorKind::KeyspaceUnknown))
+        .await;
+    assert_eq!(dropped(&client).await, ["orders"]);
+    assert!(client.admin().keyspaces().await.unwrap().iter().all(|keyspace| keyspace.name == "default"));
+
+    (0..3).for_each(|index| cluster.dev.kill(index));
+    for index in 0..3 {
+        cluster.dev.restart(index).await.unwrap();
+    }
+    let client = Client::builder(cluster.dev.addresses()).deadline(PATIENCE).connect().await.unwrap();
+    let (admin, orders) = (client.admin().within(PATIENCE), client.keyspace("orders"));
+    create(&client, "orders").await;
+    assert_eq!(orders.count(..).await.unwrap(), 0, "a new keyspace with the name is empty");
+    assert_eq!(admin.restore_keyspace("orders", "").await.unwrap_err().kind(), ErrorKind::KeyspaceExists);
+    admin.restore_keyspace("orders", "before").await.unwrap();
+    let before = client.keyspace("before");
+    assert_eq!(before.get("a").await.unwrap().unwrap().version, version);
+    before.put("b", "it takes writes").await.unwrap();
+    assert_eq!(before.count(..).await.unwrap(), 3);
+
+    assert!(admin.drop_keyspace("before").await.unwrap() && admin.drop_keyspace_now("orders").await.unwrap());
+    assert!(admin.drop_keyspace_now("before").await.unwrap(), "it also deletes what was dropped before");
+    for name in ["orders", "before", "never"] {
+        assert_eq!(admin.restore_keyspace(name, "").await.unwrap_err().kind(), ErrorKind::KeyspaceUnknown);
+    }
+}
+
+#[tokio::test]
+async fn a_node_makes_room_in_the_oldest_dropped_keyspace_first() {
+    let _turn = shared().await;
+    let budgets = BudgetSettings { memory_bytes_max: Some(4 * bounds::MEMORY_BYTES_MIN), ..BudgetSettings::default() };
+    let cluster = Cluster::on_disk_with(1, 1, NodeConfig { budgets, ..NodeConfig::default() }).await;
+    let client = cluster.client().await;
+    let fill = async |name: &str, rows: usize| {
+        create(&client, name).await;
+        for key in 0..rows {
+            let put = async || client.keyspace(name).put(key.to_string(), vec![1; 100_000]).await.ok();
+            eventually("room for a row", put).await;
+        }
+    };
+    for (name, rows) in [("older", 25), ("newer", 1)] {
+        fill(name, rows).await;
+        client.admin().drop_keyspace(name).await.unwrap();
+    }
+    assert_eq!(dropped(&client).await, ["older", "newer"]);
+    fill("live", 20).await;
+    eventually("a purge", async || (dropped(&client).await == ["newer"]).then_some(())).await;
+}
+
+#[tokio::test]
+async fn a_restore_needs_the_right_to_both_names() {
+    let _turn = shared().await;
+    let closed = Closed::start(1).await;
+    let token = closed.add("shop", &[(Right::Admin, "mine", "")]).await;
+    let shop = closed.client().token(token).connect().await.unwrap();
+    for name in ["mine", "secret"] {
+        create(&closed.admin, name).await;
+        closed.admin.admin().drop_keyspace(name).await.unwrap();
+    }
+    assert_eq!(dropped(&shop).await, ["mine"]);
+    for (name, new_name) in [("secret", ""), ("secret", "mine"), ("mine", "other")] {
+        let refused = shop.admin().restore_keyspace(name, new_name).await.unwrap_err();
+        assert_eq!(refused.kind(), ErrorKind::PermissionDenied, "{name} as {new_name}");
+    }
+    shop.admin().restore_keyspace("mine", "").await.unwrap();
+}

@@ -1,0 +1,125 @@
+//! Ways out when a cluster cannot go on: `meridian cluster recover`, and `meridian backup create --data`.
+
+use crate::fleet::{Fleet, PATIENCE, eventually, meridian};
+use meridian::{
+    client::{Client, ErrorKind},
+    proto::{
+        internal::{DigestsRequest, internode_client::InternodeClient},
+        v1,
+    },
+};
+use serde_json::Value;
+use std::{collections::BTreeSet, fs, process::Output, time::Duration};
+
+const ROWS: u64 = 200;
+
+fn text(output: &Output) -> String {
+    String::from_utf8_lossy(&[output.stdout.as_slice(), &output.stderr].concat()).into_owned()
+}
+
+/// Three nodes with a hashed keyspace, a split one, a row that ends, and a user. Returns the user's token.
+async fn filled() -> (Fleet, String) {
+    let fleet = Fleet::start(3, &[]).await;
+    fleet.ok(&["keyspace", "create", "hashed", "--layout", "hashed", "--partitions", "4"]);
+    let client = fleet.client().await;
+    for keyspace in ["default", "hashed"].map(|name| client.keyspace(name)) {
+        let puts = (0..ROWS).map(|n| keyspace.put(format!("{n:03}"), n.to_string()).deadline(PATIENCE).into_future());
+        futures_util::future::try_join_all(puts).await.unwrap();
+    }
+    fleet.ok(&["partition", "split", "p1"]);
+    client.keyspace("default").put("000", "ends").ttl(Duration::from_secs(3_600)).await.unwrap();
+    let token = fleet.ok(&["user", "add", "shop", "--read", "hashed"]);
+    (fleet, String::from_utf8(token).unwrap().trim().to_owned())
+}
+
+/// Waits until every replica has applied what its leader has.
+async fn replicated(fleet: &Fleet) {
+    fleet.healthy().await;
+    eventually(PATIENCE, "equal replicas", || async {
+        let mut all = Vec::new();
+        for address in fleet.addresses() {
+            let mut node = InternodeClient::connect(format!("http://{address}")).await.unwrap();
+            let found = node.digests(DigestsRequest {}).await.unwrap().into_inner().replicas;
+            all.push(found.iter().map(|one| (one.partition, one.digest)).collect::<BTreeSet<_>>());
+        }
+        if all.iter().all(|one| *one == all[0]) { Ok(()) } else { Err(format!("{all:?}")) }
+    })
+    .await;
+}
+
+async fn has_all_rows(fleet: &Fleet) {
+    let client = fleet.client().await;
+    for keyspace in ["default", "hashed"].map(|name| client.keyspace(name)) {
+        assert_eq!(keyspace.count(..).deadline(PATIENCE).await.unwrap(), ROWS);
+        assert_eq!(keyspace.get("199").await.unwrap().unwrap().value, "199");
+    }
+    let ends: Value = serde_json::from_slice(&fleet.ok(&["kv", "get", "000", "-o", "json"])).unwrap();
+    assert!(ends["expires"].is_string(), "{ends}");
+}
+
+#[tokio::test]
+async fn a_cluster_continues_from_the_one_node_that_is_left() {
+    let (mut fleet, token) = filled().await;
+    replicated(&fleet).await;
+    let refused = fleet.run(&["cluster", "recover", "--accept-data-loss"]);
+    assert!(!refused.status.success(), "{}", text(&refused));
+    fleet.kill([0, 2]);
+    fs::remove_dir_all(fleet.data(0)).unwrap();
+    eventually(PATIENCE, "advice that leads out", || async {
+        let said = text(&fleet.run(&["cluster", "doctor", "-o", "plain"]));
+        if said.lines().next().unwrap_or_default().contains("meridian cluster recover") { Ok(()) } else { Err(said) }
+    })
+    .await;
+    let plan: Value = serde_json::from_slice(&fleet.ok(&["cluster", "recover", "--dry-run", "-o", "json"])).unwrap();
+    assert_eq!(
+        (&plan["recovered"], &plan["users"], &plan["keyspaces"][1]["rows"]),
+        (&false.into(), &1.into(), &ROWS.into())
+    );
+    assert_eq!(fleet.run(&["cluster", "recover"]).status.code(), Some(2), "nothing happens without the flag");
+    assert!(!fleet.run(&["kv", "put", "k", "v"]).status.success());
+
+    let done = String::from_utf8(fleet.ok(&["cluster", "recover", "--accept-data-loss"])).unwrap();
+    assert!(done.contains("the cluster runs again"), "{done}");
+    let client = fleet.client().await;
+    has_all_rows(&fleet).await;
+    client.keyspace("hashed").put("001", "after").await.unwrap();
+    let shop = Client::builder(fleet.addresses()).token(token).connect().await.unwrap();
+    assert_eq!(shop.keyspace("hashed").get("001").await.unwrap().unwrap().value, "after");
+    assert_eq!(shop.keyspace("hashed").delete("001").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+
+    // A lost node that comes back with its data must not disturb the others.
+    let (code, said) = crate::fleet::refused(fleet.command(2)).await;
+    assert!(code == Some(1) && said.contains("removed"), "{code:?}: {said}");
+    fs::remove_dir_all(fleet.data(2)).unwrap();
+    fleet.start_all();
+    replicated(&fleet).await;
+    fleet.kill([1]);
+    let client = fleet.client().await;
+    has_all_rows(&fleet).await;
+    assert_eq!(client.keyspace("hashed").get("001").await.unwrap().unwrap().value, "after");
+    let create = v1::CreateKeyspaceRequest { name: "new".into(), replicas: 1, ..Default::default() };
+    client.admin().within(PATIENCE).create_keyspace(create).await.unwrap();
+}
+
+#[tokio::test]
+async fn the_directory_of_a_killed_node_becomes_a_backup() {
+    let (mut fleet, token) = filled().await;
+    replicated(&fleet).await;
+    let target = tempfile::tempdir().unwrap();
+    let (folder, data) = (target.path().to_str().unwrap(), fleet.data(1));
+    let create = || meridian().args(["backup", "create", folder, "--users", "--data"]).arg(&data).output().unwrap();
+    let refused = create();
+    assert!(!refused.status.success() && text(&refused).contains("in use"), "{}", text(&refused));
+    fleet.kill_all();
+    let made = create();
+    assert!(made.status.success() && text(&made).contains("1 of 3 data directories"), "{}", text(&made));
+    fleet.start_all();
+    fleet.healthy().await;
+    drop(fleet);
+
+    let fleet = Fleet::start(1, &[]).await;
+    fleet.ok(&["backup", "restore", folder, "--users"]);
+    has_all_rows(&fleet).await;
+    let shop = Client::builder(fleet.addresses()).token(token).connect().await.unwrap();
+    assert!(shop.keyspace("hashed").get("001").await.unwrap().is_some());
+}
