@@ -64,7 +64,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} refuses {{ $value | humanize }} requests per second ({{ $labels.budget }})"
-          description: It is overloaded, or its memory is full.
+          description: It is overloaded, its memory or its disk is full, or a program is at its quota.
       - alert: MeridianRowsLocked
         expr: meridian_transaction_oldest_seconds > 30
         labels: { severity: critical }
@@ -72,12 +72,20 @@ groups:
           summary: "A transaction has locked rows on {{ $labels.instance }} for {{ $value | humanizeDuration }}"
           description: It waits for a partition without a quorum. `meridian cluster doctor` names the nodes to start.
       - alert: MeridianDiskAlmostFull
-        expr: meridian_disk_free_bytes / meridian_disk_size_bytes < 0.1
+        expr: >
+          meridian_admission_used{budget="disk"} / (meridian_admission_limit{budget="disk"} > 0) > 0.85
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "The disk of {{ $labels.instance }} has only {{ $value | humanizePercentage }} left"
-          description: A node with a full disk stops. Make room, or replace the node by one with a larger disk.
+          summary: "{{ $labels.instance }} needs {{ $value | humanizePercentage }} of the disk that it may use"
+          description: Make room, or add nodes. At the limit, only reads and deletes are accepted.
+      - alert: MeridianDiskFull
+        expr: meridian_admission_used{budget="disk"} >= (meridian_admission_limit{budget="disk"} > 0)
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is full: its partitions accept only reads and deletes"
+          description: Delete no file of the node. See "Full disk" in docs/operations.md.
       - alert: MeridianClockWrong
         expr: abs(meridian_clock_ahead_seconds) > 60
         for: 5m
