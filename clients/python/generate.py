@@ -25,6 +25,7 @@ TO_BLOCKING = [
     (r"\bAsync(Client|Keyspace|Scan|Watch|Mirror|Lease|Lock|Batch|Transaction|Admin|Iterator)\b", r"\1"),
     (r"\basync (def|for|with)\b", r"\1"),
     (r"\bawait ", ""),
+    (r"    @enterable\n|from \._entering import enterable\n", ""),
     (r"\bAwaitable\[(\w+)\]", r"\1"),
     (r"\bAwaitable, ", ""),
     (r"__a(enter|exit|iter|next)__", r"__\1__"),

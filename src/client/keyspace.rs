@@ -65,6 +65,12 @@ impl<K: KeyType> Keyspace<K> {
         self.put_bytes(key.into_key(), value.into_bytes())
     }
 
+    /// Gives a row a new end, and keeps its value and version. Add [`Put::ttl`] or [`Put::lease`]. If there is no such row,
+    /// the write is not applied.
+    pub fn touch(&self, key: impl IntoKey<K>) -> Put<K> {
+        self.write(v1::PutRequest { key: key.into_key(), touch: true, ..Default::default() })
+    }
+
     /// As [`Self::put`], with a key as it is stored.
     pub(super) fn put_bytes(&self, key: Bytes, value: Bytes) -> Put<K> {
         self.write(v1::PutRequest { key, value, ..Default::default() })

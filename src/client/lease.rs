@@ -7,6 +7,7 @@ use super::{
     keys::{KeyType, Row},
     reads::Get,
     remote::Repeat,
+    writes::millis,
 };
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use meridian_base::error::{self, Reason};
@@ -79,11 +80,6 @@ impl<K: KeyType> Put<K> {
         (self.write.ttl_ms, self.write.lease) = (millis(lease.ttl()), lease.id());
         self
     }
-}
-
-/// At least 1, because 0 stands for "no time to live".
-fn millis(ttl: Duration) -> u64 {
-    u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1)
 }
 
 /// Rows that are written with a lease are removed when the lease ends.

@@ -57,8 +57,8 @@ struct State {
     reads: Reads,
     /// Values of rows that were read; `None` for those that do not exist. A row is read once.
     rows: BTreeMap<Place, Option<v1::Row>>,
-    /// New values; `None` for rows that are deleted.
-    writes: BTreeMap<Place, Option<Bytes>>,
+    /// New values, each with its time to live in milliseconds or 0; `None` for rows that are deleted.
+    writes: BTreeMap<Place, Option<(Bytes, u64)>>,
     /// Conditions of the caller. If one does not hold, running again does not help.
     required: Vec<v1::RowCheck>,
     /// What has changed, so that this run is in vain.
@@ -181,7 +181,7 @@ impl Transaction {
     pub async fn get<K: KeyType>(&self, keyspace: &Keyspace<K>, key: impl IntoKey<K>) -> Result<Option<Row<K>>, Error> {
         let place = (keyspace.name(), key.into_key());
         if let Some(written) = self.shared.state.lock().writes.get(&place) {
-            return written.clone().map(|value| written_row(place.1.clone(), value)).transpose();
+            return written.clone().map(|(value, _)| written_row(place.1.clone(), value)).transpose();
         }
         if let Some(row) = self.shared.state.lock().rows.get(&place) {
             return row.clone().map(Row::of_pb).transpose();
@@ -245,7 +245,7 @@ impl Transaction {
             let state = self.shared.state.lock();
             let of_keyspace =
                 state.writes.iter().filter(|((keyspace, key), _)| *keyspace == name && span.contains(key));
-            of_keyspace.map(|((_, key), value)| (key.clone(), value.clone())).collect()
+            of_keyspace.map(|((_, key), value)| (key.clone(), value.clone().map(|(value, _)| value))).collect()
         };
         // Deleted rows do not count, so as many more are needed.
         let deleted = written.iter().filter(|(_, value)| value.is_none()).count();
@@ -285,7 +285,18 @@ impl Transaction {
 
     /// Sets the value of a row when the transaction ends, and creates the row if there is none.
     pub fn put<K: KeyType>(&self, keyspace: &Keyspace<K>, key: impl IntoKey<K>, value: impl IntoBytes) {
-        self.write((keyspace.name(), key.into_key()), Some(value.into_bytes()));
+        self.write((keyspace.name(), key.into_key()), Some((value.into_bytes(), 0)));
+    }
+
+    /// As [`Self::put`], for a row that is removed after `ttl`.
+    pub fn put_for<K: KeyType>(
+        &self,
+        keyspace: &Keyspace<K>,
+        key: impl IntoKey<K>,
+        value: impl IntoBytes,
+        ttl: Duration,
+    ) {
+        self.write((keyspace.name(), key.into_key()), Some((value.into_bytes(), super::writes::millis(ttl))));
     }
 
     /// Deletes a row when the transaction ends, if there is one.
@@ -293,7 +304,7 @@ impl Transaction {
         self.write((keyspace.name(), key.into_key()), None);
     }
 
-    fn write(&self, place: Place, value: Option<Bytes>) {
+    fn write(&self, place: Place, value: Option<(Bytes, u64)>) {
         self.shared.state.lock().writes.insert(place, value);
     }
 
@@ -375,9 +386,9 @@ fn written_row<K: KeyType>(key: Bytes, value: Bytes) -> Result<Row<K>, Error> {
     Row::of_pb(v1::Row { key, value, ..Default::default() })
 }
 
-fn keyed_item(((keyspace, key), value): (Place, Option<Bytes>)) -> v1::KeyedItem {
+fn keyed_item(((keyspace, key), value): (Place, Option<(Bytes, u64)>)) -> v1::KeyedItem {
     let op = match value {
-        Some(value) => batch_item::Op::Put(v1::PutRequest { key, value, ..Default::default() }),
+        Some((value, ttl_ms)) => batch_item::Op::Put(v1::PutRequest { key, value, ttl_ms, ..Default::default() }),
         None => batch_item::Op::Delete(v1::DeleteRequest { key, ..Default::default() }),
     };
     v1::KeyedItem { keyspace, item: Some(v1::BatchItem { op: Some(op) }) }

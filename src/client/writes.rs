@@ -279,6 +279,19 @@ impl<K: KeyType> Batch<K> {
         self.item(batch_item::Op::Put(v1::PutRequest { key, value, condition, ..Default::default() }))
     }
 
+    /// Adds an item that sets the value of a row, if the row is as expected. The row is removed after `ttl`.
+    pub fn put_for(
+        self,
+        key: impl IntoKey<K>,
+        expected: Option<Expected>,
+        value: impl IntoBytes,
+        ttl: Duration,
+    ) -> Self {
+        let (key, value, ttl_ms) = (key.into_key(), value.into_bytes(), millis(ttl));
+        let condition = expected.and_then(Expected::into_pb);
+        self.item(batch_item::Op::Put(v1::PutRequest { key, value, condition, ttl_ms, ..Default::default() }))
+    }
+
     /// Adds an item that deletes a row.
     pub fn delete(self, key: impl IntoKey<K>) -> Self {
         self.item(batch_item::Op::Delete(v1::DeleteRequest { key: key.into_key(), ..Default::default() }))
@@ -401,3 +414,8 @@ impl<K: KeyType> DeleteRange<K> {
 }
 
 into_future!(DeleteRange, u64);
+
+/// A time to live in milliseconds. At least 1, because 0 stands for "no time to live".
+pub(super) fn millis(ttl: Duration) -> u64 {
+    u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1)
+}

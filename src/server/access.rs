@@ -493,8 +493,7 @@ fn denied(account: &Account, what: &str) -> Error {
 }
 
 fn needs_token() -> Error {
-    let message =
-        "this cluster needs a token: name its file in MERIDIAN_TOKEN_FILE, or send it in the header `authorization`";
+    let message = "this cluster needs a token: name its file in MERIDIAN_TOKEN_FILE (in programs: token_file), or send it in the header `authorization`";
     Error::of_kind(ErrorKind::Unauthenticated, message)
 }
 

@@ -10,7 +10,7 @@ use pyo3::{
     IntoPyObjectExt as _,
     exceptions::PyTypeError,
     prelude::*,
-    types::{PyByteArray, PyBytes, PyInt, PyMemoryView, PyString},
+    types::{PyByteArray, PyBytes, PyMemoryView, PyString},
 };
 use std::{ops::Bound as End, time::Duration};
 
@@ -25,7 +25,7 @@ impl KeyKind {
     /// The stored bytes of a key.
     pub(crate) fn key(self, key: &Bound<'_, PyAny>) -> PyResult<Bytes> {
         match self {
-            Self::Bytes if key.is_instance_of::<PyInt>() => Err(PyTypeError::new_err(
+            Self::Bytes if !is_single(key) && key.hasattr("__index__")? => Err(PyTypeError::new_err(
                 "the keys of this keyspace are bytes or str, not int; client.integer_keyspace() opens one with integers",
             )),
             Self::Bytes => to_bytes(key),
@@ -217,6 +217,16 @@ pub(crate) enum Expiry {
     Never,
     After(Duration),
     With(client::Lease),
+}
+
+impl Expiry {
+    pub(crate) fn applied_to(&self, put: client::Put<client::RawKeys>) -> client::Put<client::RawKeys> {
+        match self {
+            Self::Never => put,
+            Self::After(ttl) => put.ttl(*ttl),
+            Self::With(lease) => put.lease(lease),
+        }
+    }
 }
 
 impl FromPyObject<'_, '_> for Expiry {

@@ -1,7 +1,7 @@
 //! Batches of writes.
 
 use crate::{
-    arguments::{Condition, KeyKind, WriteOptions, to_bytes, write_with},
+    arguments::{Condition, KeyKind, Seconds, WriteOptions, to_bytes, write_with},
     keyspace::Rows,
     output::WrittenBatch,
 };
@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use pyo3::prelude::*;
 
 enum Item {
-    Put(Bytes, Bytes, Option<Expected>),
+    Put(Bytes, Bytes, Option<Expected>, Option<Seconds>),
     Delete(Bytes, Option<Expected>),
     Increment(Bytes, i64),
 }
@@ -19,8 +19,9 @@ enum Item {
 impl Item {
     fn add_to(self, batch: client::Batch<RawKeys>) -> client::Batch<RawKeys> {
         match self {
-            Self::Put(key, value, None) => batch.put(key, value),
-            Self::Put(key, value, Some(expected)) => batch.put_when(key, expected, value),
+            Self::Put(key, value, expected, Some(Seconds(ttl))) => batch.put_for(key, expected, value, ttl),
+            Self::Put(key, value, None, None) => batch.put(key, value),
+            Self::Put(key, value, Some(expected), None) => batch.put_when(key, expected, value),
             Self::Delete(key, None) => batch.delete(key),
             Self::Delete(key, Some(expected)) => batch.delete_when(key, expected),
             Self::Increment(key, delta) => batch.increment(key, delta),
@@ -44,8 +45,14 @@ impl Batch {
         Self { rows, kind, items: Mutex::default() }
     }
 
-    fn put(&self, key: &Bound<'_, PyAny>, value: &Bound<'_, PyAny>, condition: Condition) -> PyResult<()> {
-        let item = Item::Put(self.kind.key(key)?, to_bytes(value)?, condition.0);
+    fn put(
+        &self,
+        key: &Bound<'_, PyAny>,
+        value: &Bound<'_, PyAny>,
+        condition: Condition,
+        ttl: Option<Seconds>,
+    ) -> PyResult<()> {
+        let item = Item::Put(self.kind.key(key)?, to_bytes(value)?, condition.0, ttl);
         self.items.lock().push(item);
         Ok(())
     }

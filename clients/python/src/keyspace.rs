@@ -16,7 +16,7 @@ use crate::{
 };
 use meridian::{
     client::{Client, Error, Expected, Keyspace, Reason},
-    error,
+    error, key,
 };
 use pyo3::{exceptions::PyTypeError, prelude::*};
 
@@ -131,14 +131,38 @@ impl Rows {
         self.core.get().run(py, move |client| async move {
             let put = write_with!(open(&client)?.put(key, value), options);
             let put = if let Some(condition) = condition.0 { put.when(condition) } else { put };
-            let put = match &expiry {
-                Expiry::Never => put,
-                Expiry::After(ttl) => put.ttl(*ttl),
-                Expiry::With(lease) => put.lease(lease),
-            };
+            let put = expiry.applied_to(put);
             let put = if return_previous { put.return_previous() } else { put };
             Ok(WrittenRow(kind, put.await?))
         })
+    }
+
+    fn touch(
+        &self,
+        py: Python<'_>,
+        key: &Bound<'_, PyAny>,
+        condition: Condition,
+        expiry: Expiry,
+        options: WriteOptions,
+    ) -> PyResult<Py<PyAny>> {
+        let (open, kind, key) = (self.opener(), self.kind, self.kind.key(key)?);
+        if matches!(expiry, Expiry::Never) {
+            return Err(value_error("give ttl or lease; a put without them makes a row stay"));
+        }
+        self.core.get().run(py, move |client| async move {
+            let touch = expiry.applied_to(write_with!(open(&client)?.touch(key), options));
+            let touch = if let Some(condition) = condition.0 { touch.when(condition) } else { touch };
+            Ok(WrittenRow(kind, touch.await?))
+        })
+    }
+
+    /// The start and the end of the keys that begin with a prefix.
+    fn range_of_prefix(&self, prefix: &Bound<'_, PyAny>) -> PyResult<(Vec<u8>, Option<Vec<u8>>)> {
+        if self.kind == KeyKind::Integers {
+            return Err(PyTypeError::new_err("integer keys have no prefix; give a start and an end"));
+        }
+        let prefix = to_bytes(prefix)?;
+        Ok((prefix.to_vec(), key::prefix_end(&prefix).map(Vec::from)))
     }
 
     fn delete(

@@ -161,9 +161,19 @@ impl Run {
         })
     }
 
-    fn put(&self, rows: &Bound<'_, Rows>, key: &Bound<'_, PyAny>, value: &Bound<'_, PyAny>) -> PyResult<()> {
+    fn put(
+        &self,
+        rows: &Bound<'_, Rows>,
+        key: &Bound<'_, PyAny>,
+        value: &Bound<'_, PyAny>,
+        ttl: Option<Seconds>,
+    ) -> PyResult<()> {
         let (rows, transaction) = (rows.get(), &self.parts()?.0);
-        transaction.put(&self.open(key.py(), rows)?, rows.kind.key(key)?, to_bytes(value)?);
+        let (keyspace, key, value) = (self.open(key.py(), rows)?, rows.kind.key(key)?, to_bytes(value)?);
+        match ttl {
+            Some(Seconds(ttl)) => transaction.put_for(&keyspace, key, value, ttl),
+            None => transaction.put(&keyspace, key, value),
+        }
         Ok(())
     }
 

@@ -5,6 +5,7 @@ Each kind of error has a class. The classes above them group the kinds as `docs/
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, ClassVar, Literal, TypeAlias
@@ -13,6 +14,12 @@ from typing import Any, ClassVar, Literal, TypeAlias
 Outcome: TypeAlias = Literal["applied", "not applied", "unknown"]
 
 _BY_KIND: dict[str, type[MeridianError]] = {}
+#: The arguments that fields of the API with milliseconds come from.
+_ARGUMENTS = {"ttl_ms": "ttl", "options.max_staleness_ms": "max_staleness"}
+
+
+class LeaseDroppedWarning(RuntimeWarning):
+    """A lease with rows has ended because nothing refers to it. Python would hide a `ResourceWarning` by default."""
 
 
 class MeridianError(Exception):
@@ -78,8 +85,23 @@ class MeridianError(Exception):
         return make, (dict(self.__dict__),)
 
 
+def _in_seconds(facts: dict[str, Any]) -> dict[str, Any]:
+    """Turns an error about milliseconds in the API into one about the argument in Python, which has seconds."""
+    name = _ARGUMENTS.get(facts["field"])
+    if name is None:
+        return facts
+    message = re.sub(r"\b\d+\b(?: ms\b| milliseconds\b)?", lambda ms: _seconds(ms[0]), facts["message"])
+    return {**facts, "field": name, "message": message}
+
+
+def _seconds(ms: str) -> str:
+    whole, rest = divmod(int(ms.split()[0]), 1000)
+    return f"{whole}.{rest:03}".rstrip("0").rstrip(".") + " s"
+
+
 def make(facts: dict[str, Any]) -> MeridianError:
     """The exception with these attributes, of the class for its kind."""
+    facts = _in_seconds(facts)
     # A kind that is newer than this module has the class of its reason.
     known = _BY_KIND.get(facts["kind"]) or _BY_KIND.get(facts["reason"]) or MeridianError
     return known(**facts)

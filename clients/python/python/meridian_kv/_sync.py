@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import sys
+import warnings
 from collections.abc import Iterator, Callable, Iterable
 from datetime import timedelta
 from os import PathLike
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Literal, SupportsIndex, TypeAlias, TypeVar
 
 from . import messages
 from ._core import Batch as _Batch
@@ -16,7 +18,7 @@ from ._core import Lock as _Lock
 from ._core import Mirror as _Mirror
 from ._core import Row, Rows, Run, Runs, Session, Written
 from ._core import admin as _admin
-from ._errors import MeridianError, waiting_for_changes
+from ._errors import LeaseDroppedWarning, MeridianError, waiting_for_changes
 from ._results import BatchWritten, Event, Expiry, Page
 from ._time import Moment, version_of
 
@@ -28,8 +30,8 @@ K = TypeVar("K", bytes, int)
 T = TypeVar("T")
 #: What can be given as a value. Text is encoded as UTF-8.
 Value: TypeAlias = "bytes | bytearray | memoryview | str"
-#: What can be given as a key: an `int` in a keyspace of integers, else bytes or text.
-Key: TypeAlias = "Value | int"
+#: What can be given as a key: an integer, also one of numpy, in a keyspace of integers; else bytes or text.
+Key: TypeAlias = "Value | SupportsIndex"
 #: A time in seconds.
 Seconds: TypeAlias = "float | timedelta"
 #: How fresh a read must be.
@@ -332,8 +334,28 @@ class Keyspace(Generic[K]):
         With `ttl`, the row is removed after this time, and with `lease`, when the lease ends. A later put without them
         makes the row stay.
         """
-        condition, expiry = (if_absent, if_present, if_version, if_value), (ttl, lease and lease._lease)
+        condition, expiry = (if_absent, if_present, if_version, if_value), (ttl, lease and lease._used())
         return self._rows.put(key, value, condition, expiry, return_previous, (session, deadline))
+
+    def touch(
+        self,
+        key: Key,
+        *,
+        ttl: Seconds | None = None,
+        lease: Lease | None = None,
+        if_version: int | None = None,
+        if_value: Value | None = None,
+        session: Session | None = None,
+        deadline: Seconds | None = None,
+    ) -> Written[K]:
+        """Gives a row a new end: after `ttl`, or with `lease`. Its value and version stay, and watches see no change.
+
+        >>> written = sessions.touch("anna", ttl=1800)
+        >>> written.applied  # False: there is no such row
+        True
+        """
+        condition, expiry = (False, False, if_version, if_value), (ttl, lease and lease._used())
+        return self._rows.touch(key, condition, expiry, (session, deadline))
 
     def delete(
         self,
@@ -418,6 +440,31 @@ class Keyspace(Generic[K]):
         """
         range_ = (start, end, include_start, include_end)
         return self._rows.delete_range(range_, (session, deadline))
+
+    def delete_prefix(self, prefix: Value, *, session: Session | None = None, deadline: Seconds | None = None) -> int:
+        """Deletes all rows whose keys begin with `prefix`, and returns their number.
+
+        An empty prefix is refused, because it is often a mistake. `delete_range(None, None)` deletes all rows.
+        """
+        start, end = self._rows.range_of_prefix(prefix)
+        if not start:
+            raise ValueError("prefix is empty; to delete all rows, use delete_range(None, None)")
+        return self.delete_range(start, end, session=session, deadline=deadline)
+
+    def count_prefix(
+        self,
+        prefix: Value,
+        *,
+        consistency: Consistency | None = None,
+        max_staleness: Seconds | None = None,
+        session: Session | None = None,
+        at: Moment | None = None,
+        or_degrade: bool = False,
+        deadline: Seconds | None = None,
+    ) -> int:
+        """Counts the rows whose keys begin with `prefix`."""
+        options = (consistency, max_staleness, session, or_degrade, deadline, version_of(at))
+        return self._rows.count((*self._rows.range_of_prefix(prefix), True, False), options)
 
     def count(
         self,
@@ -700,6 +747,20 @@ class Lease:
 
     def __init__(self, lease: _Lease, core: _Core) -> None:
         self._lease, self._core = lease, core
+        self._has_rows = False
+
+    def _used(self) -> _Lease:
+        self._has_rows = True
+        return self._lease
+
+    def __del__(self) -> None:
+        try:
+            is_lost = self._has_rows and self._lease.is_valid and not sys.is_finalizing()
+        except RuntimeError:  # it belongs to the process that was forked
+            return
+        if is_lost:
+            message = "nothing keeps this lease, so it ends and its rows are removed; keep it in a variable, or use `with`"
+            warnings.warn(message, LeaseDroppedWarning, stacklevel=2)
 
     @property
     def id(self) -> int:
@@ -722,6 +783,7 @@ class Lease:
 
     def revoke(self) -> None:
         """Ends the lease now, and removes its rows."""
+        self._has_rows = False
         self._lease.revoke()
 
     def __enter__(self) -> Self:
@@ -793,9 +855,10 @@ class Batch(Generic[K]):
         if_present: bool = False,
         if_version: int | None = None,
         if_value: Value | None = None,
+        ttl: Seconds | None = None,
     ) -> Self:
-        """Adds an item that sets the value of a row."""
-        self._batch.put(key, value, (if_absent, if_present, if_version, if_value))
+        """Adds an item that sets the value of a row. With `ttl`, the row is removed after this time."""
+        self._batch.put(key, value, (if_absent, if_present, if_version, if_value), ttl)
         return self
 
     def delete(
@@ -863,9 +926,16 @@ class Transaction:
         range_ = (start, end, include_start, include_end)
         return self._run.scan(keyspace._rows, range_, limit)
 
-    def put(self, keyspace: Keyspace[K], key: Key, value: Value) -> None:
-        """Sets the value of a row when the transaction ends, and creates the row if there is none."""
-        self._run.put(keyspace._rows, key, value)
+    def scan_prefix(self, keyspace: Keyspace[K], prefix: Value, *, limit: int | None = None) -> list[Row[K]]:
+        """Reads the rows whose keys begin with `prefix`, as `scan` does."""
+        return self.scan(keyspace, *keyspace._rows.range_of_prefix(prefix), limit=limit)
+
+    def put(self, keyspace: Keyspace[K], key: Key, value: Value, *, ttl: Seconds | None = None) -> None:
+        """Sets the value of a row when the transaction ends, and creates the row if there is none.
+
+        With `ttl`, the row is removed after this time.
+        """
+        self._run.put(keyspace._rows, key, value, ttl)
 
     def delete(self, keyspace: Keyspace[K], key: Key) -> None:
         """Deletes a row when the transaction ends, if there is one."""
@@ -891,8 +961,7 @@ class Transaction:
     def require_lock(self, lock: Lock) -> None:
         """Lets the transaction write only if the lock is still held. Otherwise it raises `RequirementFailedError`.
 
-        So a program that has lost the lock without knowing it changes nothing. The lock has to lie in the partition of the
-        rows.
+        So a program that has lost the lock without knowing it changes nothing.
         """
         self._run.require_lock(lock._rows, lock._lock)
 
