@@ -9,7 +9,6 @@ import subprocess
 from pathlib import Path
 
 NAMES = ("licen", "copying", "notice", "unlicense")
-PAGES = Path("src/server/console/page/lib")  # libraries of the web console
 
 
 def cargo(*arguments: str) -> str:
@@ -47,9 +46,6 @@ def main() -> None:
         for file in sorted(Path(package["manifest_path"]).parent.iterdir()):
             if file.is_file() and file.name.lower().startswith(NAMES) and file.suffix.lower() in ("", ".md", ".txt"):
                 texts.setdefault(file.read_text("utf-8", "replace").strip(), []).append(name)
-    for file in sorted(PAGES.glob("*.LICENSE")):
-        print(f"{file.stem} (web console): see its text")
-        texts.setdefault(file.read_text("utf-8").strip(), []).append(file.stem)
     for text, covered in texts.items():
         print(f"\n{'=' * 80}\n{', '.join(dict.fromkeys(covered))}\n{'=' * 80}\n\n{text}")
 

@@ -42,6 +42,7 @@
 //! | 0 | [`key`], [`error`], [`mod@env`] | basic types; errors; clocks, random numbers and tasks |
 //! | | [`feature`] | which formats the nodes may write during an upgrade |
 //! | | [`proto`], [`telemetry`] | messages of the API, and operations; metrics and log lines |
+//! | | `page` | the script that the web console and the report of a drill share |
 //! | | [`tls`] | encrypted connections, and certificates |
 //! | | [`control`], [`plant`] | simulated faults, and deliberate bugs, for tests |
 //!

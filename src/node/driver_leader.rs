@@ -12,7 +12,7 @@ use super::{Node, machines::DriverMachine, merge, soft_state::SoftState, split};
 use bytes::Buf as _;
 use futures_util::{StreamExt as _, stream};
 use meridian_base::key::NodeId;
-use meridian_placement::{self as placement, Balancer, Command, Decision, Health, MapDelta, Standing};
+use meridian_placement::{self as placement, Balancer, Command, Decision, Health, Map, MapDelta, Standing};
 use meridian_raft::{Group, Role};
 use meridian_transport::Kind;
 use std::{collections::BTreeMap, sync::Weak, time::Duration};
@@ -63,6 +63,8 @@ pub(super) async fn run(node: Weak<Node>, group: Group<DriverMachine>) {
 async fn write_decisions(node: &Node, group: &Group<DriverMachine>, decisions: Vec<Decision>) {
     for decision in decisions {
         tracing::info!(step = ?decision.step, why = %decision.why, "placement");
+        let target = |map: &Map| Some(map.partition(decision.partition())?.target.iter().map(|one| one.node).collect());
+        let before: Vec<NodeId> = group.read(|machine, _| target(machine.state().map())).unwrap_or_default();
         let command = Command::Step(decision.step.clone()).encode();
         let written = group.write(command, Instant::now() + COMMAND_DEADLINE).await;
         let result = match &written {
@@ -71,7 +73,7 @@ async fn write_decisions(node: &Node, group: &Group<DriverMachine>, decisions: V
             Ok((_at, Err(refusal))) => format!("refused: {refusal}"),
             Err(error) => format!("not performed: {error}"),
         };
-        node.soft_state.lock().decision_log.note_step(node.clock.wall_ms(), &decision, result);
+        node.soft_state.lock().decision_log.note_step(node.clock.wall_ms(), &decision, &before, result);
         if written.is_err() {
             return;
         }

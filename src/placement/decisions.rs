@@ -9,7 +9,7 @@ use super::{
     load::PartitionLoad,
 };
 use bytes::Bytes;
-use meridian_base::key::PartitionId;
+use meridian_base::key::{DRIVER, NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
@@ -25,6 +25,16 @@ pub struct Decision {
     pub step: Step,
     /// The reason, as text for users.
     pub why: String,
+}
+
+impl Decision {
+    /// The partition that it is about.
+    #[must_use]
+    pub const fn partition(&self) -> PartitionId {
+        match self.step {
+            Step::SetTarget { partition, .. } | Step::SetInitializer { partition, .. } => partition,
+        }
+    }
 }
 
 /// A decision and its result, as text for users.
@@ -51,9 +61,9 @@ pub struct DecisionLog {
 }
 
 impl DecisionLog {
-    /// Adds a step of a planner and its result.
-    pub fn note_step(&mut self, wall_ms: u64, decision: &Decision, result: String) {
-        let (partition, what) = describe(&decision.step);
+    /// Adds a step of a planner and its result. `before` are the nodes that its partition was to have, the leader first.
+    pub fn note_step(&mut self, wall_ms: u64, decision: &Decision, before: &[NodeId], result: String) {
+        let (partition, what) = (decision.partition(), describe(decision, before));
         self.note(wall_ms, partition, what, &decision.why, result);
     }
 
@@ -105,16 +115,26 @@ impl DecisionLog {
     }
 }
 
-/// The partition of a step, and the step as text.
-fn describe(step: &Step) -> (PartitionId, String) {
-    match step {
-        Step::SetTarget { partition, nodes, .. } => {
-            let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
-            (*partition, format!("members become {}, the first of them preferred as leader", nodes.join(", ")))
-        }
-        Step::SetInitializer { partition, from, to } => {
-            (*partition, format!("{to} initializes the group instead of {from}"))
-        }
+/// What a step changes, as a sentence.
+fn describe(decision: &Decision, before: &[NodeId]) -> String {
+    let id = decision.partition();
+    let id = if id == DRIVER { "the placement driver".to_owned() } else { id.to_string() };
+    let nodes = match &decision.step {
+        Step::SetTarget { nodes, .. } => nodes,
+        Step::SetInitializer { from, to, .. } => return format!("{to} starts {id} instead of {from}"),
+    };
+    let without = |all: &[NodeId], others: &[NodeId]| -> Vec<String> {
+        all.iter().filter(|node| !others.contains(node)).map(ToString::to_string).collect()
+    };
+    let (added, removed) = (without(nodes, before), without(before, nodes));
+    let (replicas, move_) =
+        if added.len().max(removed.len()) > 1 { ("replicas", "move") } else { ("a replica", "moves") };
+    match (&*added.join(", "), &*removed.join(", "), before.first().zip(nodes.first())) {
+        ("", "", Some((from, to))) if from != to => format!("the leader of {id} moves from {from} to {to}"),
+        ("", "", _) => format!("{id} stays on {}", without(nodes, &[]).join(", ")),
+        (to, "", _) => format!("{id} gets {replicas} on {to}"),
+        ("", from, _) => format!("{id} gives up {replicas} on {from}"),
+        (to, from, _) => format!("{replicas} of {id} {move_} from {from} to {to}"),
     }
 }
 
@@ -171,7 +191,7 @@ impl ExplainReply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use meridian_base::key::{Epoch, NodeId};
+    use meridian_base::key::Epoch;
 
     fn decision(partition: u64, node: u64) -> Decision {
         let nodes = vec![NodeId(node), NodeId(9)];
@@ -180,21 +200,34 @@ mod tests {
     }
 
     #[test]
+    fn a_step_is_described_by_what_it_changes() {
+        for (before, expected) in [
+            (&[9, 2][..], "the leader of p3 moves from n9 to n2"),
+            (&[5, 9], "a replica of p3 moves from n5 to n2"),
+            (&[9], "p3 gets a replica on n2"),
+            (&[2, 9, 4], "p3 gives up a replica on n4"),
+            (&[2, 9], "p3 stays on n2, n9"),
+        ] {
+            assert_eq!(describe(&decision(3, 2), &before.iter().copied().map(NodeId).collect::<Vec<_>>()), expected);
+        }
+    }
+
+    #[test]
     fn repeated_decisions_are_counted_and_the_oldest_are_dropped() {
         let mut decision_log = DecisionLog::default();
         for wall_ms in 1..=3 {
-            decision_log.note_step(wall_ms, &decision(1, 2), "refused".to_owned());
+            decision_log.note_step(wall_ms, &decision(1, 2), &[], "refused".to_owned());
         }
-        decision_log.note_step(4, &decision(2, 2), "done".to_owned());
-        decision_log.note_step(5, &decision(1, 2), "done".to_owned());
+        decision_log.note_step(4, &decision(2, 2), &[], "done".to_owned());
+        decision_log.note_step(5, &decision(1, 2), &[], "done".to_owned());
         let of_one = decision_log.of(PartitionId(1));
         let shown: Vec<_> = of_one.iter().map(|entry| (entry.wall_ms, entry.times, entry.result.as_str())).collect();
         assert_eq!(shown, [(3, 3, "refused"), (5, 1, "done")]);
-        assert_eq!(of_one[0].what, "members become n2, n9, the first of them preferred as leader");
+        assert_eq!(of_one[0].what, "p1 gets replicas on n2, n9");
         let since: Vec<u64> = decision_log.since(4).iter().map(|entry| entry.wall_ms).collect();
         assert_eq!(since, [4, 5]);
         for i in 0..ENTRIES_MAX as u64 {
-            decision_log.note_step(i, &decision(3, i), "done".to_owned());
+            decision_log.note_step(i, &decision(3, i), &[], "done".to_owned());
         }
         assert_eq!(decision_log.of(PartitionId(1)), []);
         assert_eq!(decision_log.of(PartitionId(3)).len(), ENTRIES_PER_ANSWER_MAX);
@@ -206,7 +239,7 @@ mod tests {
         let question = ExplainQuery { loads_of: vec![PartitionId(4)], decisions_of: Some(PartitionId(7)) };
         assert_eq!(ExplainQuery::decode(&question.encode()), Ok(question));
         let mut decision_log = DecisionLog::default();
-        decision_log.note_step(1, &decision(1, 2), "done".to_owned());
+        decision_log.note_step(1, &decision(1, 2), &[], "done".to_owned());
         let loads = vec![(PartitionId(4), PartitionLoad { bytes: 9, ..PartitionLoad::default() })];
         let reply = ExplainReply { loads, decisions: decision_log.of(PartitionId(1)) };
         assert_eq!(ExplainReply::decode(&reply.encode()), Ok(reply));

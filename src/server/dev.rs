@@ -1,6 +1,8 @@
 //! A whole cluster in one process, for development, demonstrations and tests. Each node is the server that runs in
 //! production, on loopback ports of its own.
 
+pub use super::process::Switch;
+
 use super::{ServerHandle, StartError, start};
 use meridian_base::error::{Error, Reason};
 use meridian_node::{
@@ -15,7 +17,10 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
-use tokio::time::{Instant, sleep};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep},
+};
 
 /// Largest number of nodes.
 pub const LOCAL_NODES_MAX: usize = 15;
@@ -189,6 +194,13 @@ impl DevCluster {
             }
         }
         problems
+    }
+
+    /// Lets the consoles of the running nodes send requests to kill or restart a node.
+    pub fn offer_switches(&self, to: &mpsc::Sender<Switch>) {
+        for handle in self.nodes.iter().flatten() {
+            handle.process.switches.get_or_init(|| to.clone());
+        }
     }
 
     /// Ends a node without warning, as a crash would.

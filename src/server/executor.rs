@@ -283,6 +283,11 @@ impl Call<'_> {
         error.with("next", format!("try again; `meridian partition why {}` says what it waits for", self.partition.id))
     }
 
+    /// Counts writes that were answered together.
+    pub(super) fn count_writes(&self, writes: u64) {
+        self.reads.count_writes(self.began.elapsed(), writes);
+    }
+
     /// Counts reads that were answered together.
     pub(super) fn count_reads(&self, point: &Freshness, reads: u64) {
         telemetry::observe_reads(point.level_name(), point.role_name(), reads);

@@ -35,6 +35,11 @@ pub(super) fn ttl_ms_of(value: &[u8]) -> u64 {
     if value.len() < TTL_BYTES { TTL_MS_MIN } else { first_u64(value) }
 }
 
+/// The name of the user to whom a lease was granted, from the value of its row.
+pub(super) fn user_of(value: &[u8]) -> &[u8] {
+    value.get(TTL_BYTES..).unwrap_or_default()
+}
+
 fn key_of(lease: u64) -> Bytes {
     Bytes::copy_from_slice(&lease.to_be_bytes())
 }

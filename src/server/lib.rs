@@ -376,6 +376,7 @@ async fn start_process(config: NodeConfig, recovery: Option<survivor::Recovery>)
         starts,
         changes: changes::PastChanges::default(),
         audit: audit::Audit::default(),
+        switches: std::sync::OnceLock::new(),
         newcomers: newcomers::Newcomers::default(),
         identity: tokio::sync::Mutex::new(identity),
         failed,

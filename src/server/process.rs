@@ -128,8 +128,19 @@ pub(crate) struct Process {
     pub(super) newcomers: Newcomers,
     /// Set when the cluster is to continue from this node alone. Has a receiver if the process can do that.
     pub(super) recovery_asked: watch::Sender<bool>,
+    /// Takes the requests of the console to kill or restart a node. Only `meridian dev` sets it.
+    pub(super) switches: std::sync::OnceLock<tokio::sync::mpsc::Sender<Switch>>,
     /// The result, if it did that right before this start.
     pub(super) recovery: parking_lot::Mutex<Option<Result<v1::RecoverClusterReply, Error>>>,
+}
+
+/// Asks to kill or to restart a node of a cluster for development.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Switch {
+    /// The address of the node.
+    pub address: String,
+    /// Whether it should run.
+    pub runs: bool,
 }
 
 /// What exists once the process runs as a node.

@@ -1,4 +1,4 @@
-//! Counts the reads that this node's replicas answer, and their times, for the web console.
+//! Counts the reads that this node's replicas answer, and their times and those of writes, for the web console.
 //!
 //! The metrics have counts, too, but they are those of the whole process, and have no times by level.
 
@@ -14,9 +14,12 @@ pub(super) const LEVELS: [&str; 5] = ["linearizable", "lease", "bounded", "sessi
 /// Classes of times: four for each doubling, from one microsecond to more than four seconds.
 const CLASSES: usize = 88;
 
-/// The reads since the last look.
+/// The reads since the last look, and the times of the writes.
 #[derive(Debug)]
-pub(crate) struct ReadStats([OfLevel; LEVELS.len()]);
+pub(crate) struct ReadStats {
+    levels: [OfLevel; LEVELS.len()],
+    write_times: [AtomicU64; CLASSES],
+}
 
 #[derive(Debug)]
 struct OfLevel {
@@ -41,18 +44,19 @@ pub(super) struct LevelReads {
 
 impl Default for ReadStats {
     fn default() -> Self {
-        Self(LEVELS.map(|_| OfLevel {
+        let levels = LEVELS.map(|_| OfLevel {
             by: std::array::from_fn(|_| AtomicU64::new(0)),
             times: std::array::from_fn(|_| AtomicU64::new(0)),
             staleness_us: AtomicU64::new(0),
-        }))
+        });
+        Self { levels, write_times: std::array::from_fn(|_| AtomicU64::new(0)) }
     }
 }
 
 impl ReadStats {
     /// Counts reads that were answered together.
     pub(super) fn count(&self, point: &Freshness, took: Duration, reads: u64) {
-        let Some(level) = (point.level as usize).checked_sub(1).and_then(|at| self.0.get(at)) else { return };
+        let Some(level) = (point.level as usize).checked_sub(1).and_then(|at| self.levels.get(at)) else { return };
         let role = match point.role {
             v1::Role::Leader => 0,
             v1::Role::Follower | v1::Role::Unspecified => 1,
@@ -65,6 +69,16 @@ impl ReadStats {
         }
     }
 
+    /// Counts writes that were answered together.
+    pub(super) fn count_writes(&self, took: Duration, writes: u64) {
+        self.write_times[class_of(took.as_micros() as u64)].fetch_add(writes, Ordering::Relaxed);
+    }
+
+    /// How many writes since the last call belong to each class of times.
+    pub(super) fn take_writes(&self) -> Vec<u64> {
+        take_times(&self.write_times)
+    }
+
     /// The reads since the last call, without the levels that had none.
     pub(super) fn take(&self) -> Vec<LevelReads> {
         let take = |counter: &AtomicU64| counter.swap(0, Ordering::Relaxed);
@@ -73,12 +87,18 @@ impl ReadStats {
             if by == [0; 3] {
                 return None;
             }
-            let mut times: Vec<u64> = level.times.iter().map(take).collect();
-            times.truncate(times.iter().rposition(|count| *count > 0).map_or(0, |last| last + 1));
+            let times = take_times(&level.times);
             Some(LevelReads { level: at as u32 + 1, by, times, staleness_us: take(&level.staleness_us) })
         };
-        self.0.iter().enumerate().filter_map(level).collect()
+        self.levels.iter().enumerate().filter_map(level).collect()
     }
+}
+
+/// Empties the classes, and returns them without the empty ones at the end.
+fn take_times(classes: &[AtomicU64]) -> Vec<u64> {
+    let mut times: Vec<u64> = classes.iter().map(|count| count.swap(0, Ordering::Relaxed)).collect();
+    times.truncate(times.iter().rposition(|count| *count > 0).map_or(0, |last| last + 1));
+    times
 }
 
 fn class_of(us: u64) -> usize {

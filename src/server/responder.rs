@@ -131,6 +131,11 @@ impl Responder {
         &self.0.executor.reads
     }
 
+    /// The leases of the cluster.
+    pub(super) fn leases(&self) -> &Leases {
+        &self.0.leases
+    }
+
     /// Answers one request, at most until `deadline`.
     ///
     /// # Errors

@@ -9,10 +9,10 @@
 #![expect(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 use meridian::{
-    client::{Client, Consistency},
+    client::{Client, Consistency, Guard},
     node::config::NodeConfig,
     proto::v1::{self, Right},
-    server::dev::{DevCluster, DevConfig},
+    server::dev::{DevCluster, DevConfig, Switch},
 };
 use sha2::{Digest as _, Sha256};
 use std::{
@@ -21,6 +21,7 @@ use std::{
     path::{Path, PathBuf},
     process::{Command, Stdio},
     thread,
+    time::Duration,
 };
 use tempfile::TempDir;
 use tokio::sync::mpsc;
@@ -65,7 +66,8 @@ fn packages() -> PathBuf {
 /// Rows with keys and values that would do harm if a page took them for HTML.
 const HARMFUL: &[&str] = &["<img src=x onerror=hacked=1>", "\"'><script>hacked=1</script>", "\u{202e}txt.exe\0"];
 
-async fn fill(cluster: &DevCluster) {
+/// Returns the lock that it has taken.
+async fn fill(cluster: &DevCluster) -> Guard {
     let client = Client::connect(cluster.addresses()).await.unwrap();
     let rows = client.keyspace("default");
     for text in HARMFUL {
@@ -81,6 +83,10 @@ async fn fill(cluster: &DevCluster) {
     for row in 0..120 {
         rows.get(format!("user/{row:03}")).consistency(levels[row % levels.len()]).await.unwrap();
     }
+    let json = format!(r#"{{"id":12345678901234567890,"tags":[],"text":"{}, the end"}}"#, "long ".repeat(20_000));
+    rows.put("json", json).ttl(Duration::from_secs(3_600)).await.unwrap();
+    let lease = client.lease(Duration::from_secs(600)).await.unwrap();
+    client.lock("zzz/nightly", &lease).holder("cron on h2").await.unwrap()
 }
 
 /// A second cluster, of one node, which accepts only encrypted connections and users with a token.
@@ -110,20 +116,31 @@ async fn every_page_works_in_a_browser() {
     let (mut cluster, data) = (DevCluster::start(DevConfig::default()).await.unwrap(), TempDir::new().unwrap());
     let (closed, closed_url) = start_closed(data.path()).await;
     let url = format!("http://{}/console/", cluster.http_addresses()[0]);
+    let report = data.path().join("drill");
+    let drill = ["drill", "--seconds", "1", "--workload", "register", "--endpoints", &closed.addresses()[0], "--out"];
+    let mut run = Command::new(env!("CARGO_BIN_EXE_meridian"));
+    run.args(drill).arg(&report).arg("--tls").arg(data.path().join("certs/node")).output().unwrap();
+    let report = format!("file://{}/report.html", report.display());
     let mut script = Command::new("node");
-    script.arg("tests/console/pages.mjs").args([&url, &closed_url]).env("PACKAGES", packages);
+    script.arg("tests/console/pages.mjs").args([&url, &closed_url, &report]).env("PACKAGES", packages);
     let mut script = script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let (lines, mut asked) = mpsc::unbounded_channel();
     let (output, mut input) = (script.stdout.take().unwrap(), script.stdin.take().unwrap());
     thread::spawn(move || BufReader::new(output).lines().map_while(Result::ok).try_for_each(|line| lines.send(line)));
+    let (mut locks, (switches, mut switched)) = (Vec::new(), mpsc::channel(1));
+    cluster.offer_switches(&switches);
     while let Some(line) = asked.recv().await {
         match line.strip_prefix("do: ") {
             None => println!("{line}"),
             Some(what) => {
                 match what {
-                    "fill" => fill(&cluster).await,
-                    "kill a node" => cluster.kill(2),
-                    "kill another node" => cluster.kill(1),
+                    "fill" => locks.push(fill(&cluster).await),
+                    "kill the chosen node" => {
+                        let Switch { address, runs } = switched.recv().await.unwrap();
+                        assert!(!runs);
+                        cluster.kill(cluster.addresses().iter().position(|known| *known == address).unwrap());
+                    }
+                    "kill another node" => (1..3).for_each(|index| cluster.kill(index)),
                     "kill the node of the page" => cluster.kill(0),
                     other => panic!("the script asks for {other}"),
                 }

@@ -1,5 +1,5 @@
-// Looks at every page of the console in headless Chromium. Arguments: the address of an open cluster, and of one that
-// needs a token. `main.rs` starts it.
+// Looks at every page of the console in headless Chromium. Arguments: the address of an open cluster, of one that
+// needs a token, and of the report of a drill. `main.rs` starts it.
 import assert from 'node:assert/strict';
 import { existsSync, readFileSync } from 'node:fs';
 import { createRequire } from 'node:module';
@@ -8,7 +8,7 @@ import { createInterface } from 'node:readline';
 const require = createRequire(`${process.env.PACKAGES}/`);
 const { chromium } = require('playwright-core');
 const axe = readFileSync(require.resolve('axe-core/axe.min.js'), 'utf8');
-const [url, closedUrl] = process.argv.slice(2);
+const [url, closedUrl, reportUrl] = process.argv.slice(2);
 const PAGES = ['overview', 'heat', 'reads', 'data', 'nodes', 'decisions'];
 
 const answers = createInterface({ input: process.stdin })[Symbol.asyncIterator]();
@@ -27,10 +27,10 @@ const browser = await chromium.launch({
 
 const faults = [];
 async function open(settings = {}) {
-  const context = await browser.newContext({ viewport: { width: 1280, height: 900 }, ignoreHTTPSErrors: true, ...settings });
+  const context = await browser.newContext({ viewport: { width: 1280, height: 900 }, ignoreHTTPSErrors: true, permissions: ['clipboard-read', 'clipboard-write'], ...settings });
   context.setDefaultTimeout(60000);
   const page = await context.newPage();
-  const ours = [url, closedUrl].map((one) => new URL(one).host);
+  const ours = [url, closedUrl, reportUrl].map((one) => new URL(one).host);
   page.on('request', (request) => {
     if (!ours.includes(new URL(request.url()).host)) faults.push(`another host was asked: ${request.url()}`);
   });
@@ -66,6 +66,12 @@ async function check(page, what) {
 /** Waits until the page shows what the last key changed. */
 const drawn = (page) => page.evaluate(() => new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(() => setTimeout(done)))));
 
+/** What the last button has copied. */
+async function copied(page) {
+  await page.getByRole('button', { name: 'Copied' }).waitFor();
+  return page.evaluate(() => navigator.clipboard.readText());
+}
+
 async function step(name, body) {
   const began = Date.now();
   await body();
@@ -85,9 +91,14 @@ try {
   await step('overview', async () => {
     await go(page, 'overview');
     await page.getByRole('heading', { name: 'All is well' }).waitFor();
+    await page.locator('.figures').getByText('125', { exact: true }).waitFor();
+    await page.getByText('The figures').click();
+    await page.getByRole('region', { name: 'Per second' }).locator('td:nth-child(3)').filter({ hasText: /[1-9]/ }).first().waitFor();
+    await page.getByRole('button', { name: 'Copy the line for a terminal' }).click();
+    assert.match(await copied(page), /^meridian shell --endpoints 127.0.0.1:\d+,/);
     await page.getByText('As a table').click();
-    await page.locator('tbody tr').nth(2).waitFor();
-    await page.getByRole('combobox').selectOption({ index: 1 });
+    await page.getByRole('button', { name: /^p\d+$/ }).nth(2).waitFor();
+    await page.getByRole('combobox', { name: 'Node' }).selectOption({ index: 1 });
     await page.getByText('All rows could still be read and written.').waitFor();
     await check(page, 'overview');
     await page.getByRole('button', { name: /^p\d+$/ }).first().click();
@@ -100,7 +111,7 @@ try {
   await step('data shows rows as text', async () => {
     await go(page, 'data');
     await page.getByRole('button', { name: 'bad/<img src=x onerror=hacked=1>' }).click();
-    await page.getByRole('dialog').getByLabel('Value').getByText('<img src=x onerror=hacked=1>').waitFor();
+    await page.getByRole('dialog').getByLabel('Value', { exact: true }).getByText('<img src=x onerror=hacked=1>').waitFor();
     await page.getByRole('button', { name: 'Close' }).click();
     await page.getByText('\\u{202e}txt.exe␀').first().waitFor();
     assert.equal(await page.evaluate(() => globalThis.hacked), undefined);
@@ -112,6 +123,41 @@ try {
     await page.keyboard.press('Enter');
     await page.getByRole('button', { name: 'user/110' }).waitFor();
     assert.equal(await page.locator('tbody tr').count(), 10);
+  });
+
+  await step('data shows whole values, and locks', async () => {
+    await go(page, 'data?begin=json');
+    await page.getByRole('button', { name: 'json' }).click();
+    const value = page.getByRole('dialog').getByLabel('Value', { exact: true });
+    assert.match(await value.textContent(), /^{\n {2}"id": 12345678901234567890,\n {2}"tags": \[\],\n.*, the end"\n}$/);
+    await page.getByRole('button', { name: 'Copy the value' }).click();
+    assert.match(await copied(page), /^{"id":12345678901234567890,.{100000,}the end"}$/);
+    await check(page, 'row');
+    await page.keyboard.press('Escape');
+    await page.getByLabel('Keys that begin with').fill('');
+    await page.getByRole('combobox', { name: 'Rows' }).selectOption('held');
+    await page.getByText('lock of cron on h2').waitFor();
+    await page.getByText('of the user anonymous, 600 seconds').waitFor();
+    assert.equal(await page.locator('tbody tr').count(), 1);
+    await check(page, 'locks');
+  });
+
+  await step('news keeps the focus and typed text', async () => {
+    await go(page, 'reads');
+    const key = page.getByLabel('Key', { exact: true });
+    await key.fill('half typed');
+    // The chart begins with the first news, and is drawn again with the next.
+    await page.getByRole('img').evaluate((canvas) => new Promise((done) => { new MutationObserver(done).observe(canvas, { attributes: true }); }));
+    assert.deepEqual(await key.evaluate((field) => [field.value, field === document.activeElement]), ['half typed', true]);
+  });
+
+  await step('the report of a drill', async () => {
+    const report = await open();
+    await report.goto(reportUrl);
+    await report.getByRole('heading', { name: 'Latency of answered operations' }).waitFor();
+    await report.locator('.plots canvas').first().waitFor();
+    await keep(report, 'report');
+    await report.context().close();
   });
 
   await step('reads at all levels', async () => {
@@ -130,7 +176,9 @@ try {
     await page.keyboard.press('Escape');
     await page.getByText('in memory').nth(2).waitFor();
     await check(page, 'nodes');
+    assert.ok(await page.getByRole('region').evaluate((table) => table.scrollWidth <= table.clientWidth), 'the table fits');
     await go(page, 'decisions');
+    await page.getByText(/p1 gets (a replica|replicas) on n\d/).first().waitFor();
     await page.getByText('split', { exact: true }).nth(1).waitFor();
     await check(page, 'decisions');
     await page.getByLabel('Only partition').fill('p1');
@@ -189,7 +237,9 @@ try {
 
   await step('a node is down', async () => {
     await go(page, 'overview');
-    await please('kill a node');
+    await page.getByRole('button', { name: 'Kill n3' }).click();
+    await please('kill the chosen node');
+    await page.getByRole('button', { name: 'Restart n3' }).waitFor();
     await page.getByRole('heading', { name: /n\d is out of contact. All rows can still be read and written/ }).waitFor();
     await keep(page, 'down overview');
     for (const name of PAGES.slice(1)) {

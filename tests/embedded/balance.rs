@@ -81,7 +81,7 @@ async fn a_new_node_gets_its_share_and_then_nothing_moves() {
             let request = v1::ExplainPartitionRequest { partition: partition.id };
             let told = cluster.admin(first).await.explain_partition(request).await.unwrap().into_inner();
             assert_eq!(told.keyspace, "wide");
-            found = told.decisions.into_iter().find(|decision| decision.why.contains("moves to")).or(found);
+            found = told.decisions.into_iter().find(|decision| decision.what.starts_with("a replica of")).or(found);
         }
         found
     })

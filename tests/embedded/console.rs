@@ -169,7 +169,7 @@ async fn requests_of_other_pages_and_all_that_write_are_refused() {
     let writes =
         ["Put", "Delete", "CompareAndSet", "Increment", "Write", "DeleteRange", "OpenSession", "Init", "Nothing"];
     let admin = ["SetNodeStanding", "ReplaceNode", "RaiseFeatureLevel", "RequireTls", "CreateKeyspace", "DropKeyspace"];
-    let more = ["SplitPartition", "MergePartition", "RecoverPartition", "SetUser", "ListUsers", "../Put"];
+    let more = ["SplitPartition", "MergePartition", "RecoverPartition", "SetUser", "ListUsers", "../Put", "Switch"];
     for name in writes.iter().chain(&admin).chain(&more) {
         assert_eq!(code(&format!("POST /console/call/{name}"), &[]).await, 403, "{name}");
     }

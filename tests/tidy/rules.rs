@@ -43,6 +43,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("telemetry", "key plant error env"),
     ("tls", "key plant error env"),
     ("proto", "key plant error telemetry"),
+    ("page", ""),
     ("control", "key plant error env telemetry"),
     ("kv", "key plant error"),
     ("placement", "key plant error feature"),
@@ -51,9 +52,12 @@ const LAYERS: &[(&str, &str)] = &[
     ("raft", "key plant error feature env telemetry control log transport"),
     ("client", "key plant error feature env telemetry proto tls placement transport"),
     ("node", "key plant error feature env telemetry control tls kv placement log transport raft client"),
-    ("server", "key plant error feature env telemetry control proto tls kv placement log transport raft client node"),
+    (
+        "server",
+        "key plant error feature env telemetry control proto tls kv placement log transport raft client node page",
+    ),
     ("backup", "key plant error proto tls placement client"),
-    ("proof", "key plant error feature env telemetry control proto client backup"),
+    ("proof", "key plant error feature env telemetry control proto client backup page"),
     ("drill", "key plant error feature env telemetry control proto client proof"),
     ("cli", "key plant error feature env telemetry control proto tls client node server backup proof drill"),
 ];

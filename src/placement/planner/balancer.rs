@@ -106,9 +106,9 @@ impl Measure {
 
     const fn what(self) -> &'static str {
         match self {
-            Self::Bytes => "bytes",
+            Self::Bytes => "data",
             Self::Work => "work",
-            Self::Leaders => "leaders' work",
+            Self::Leaders => "work as a leader",
         }
     }
 }
@@ -470,7 +470,8 @@ impl Pass<'_, '_> {
                 .min_by(|a, b| node_loads.ratio(*a).total_cmp(&node_loads.ratio(*b)));
             if let Some(to) = to {
                 let (id, giver, taker) = (this.partition.id, self.cluster.node(from), self.cluster.node(to));
-                let why = format!("{id} has {crowd_from} replicas in the zone of {giver}: one moves to {taker}");
+                let why =
+                    format!("{id} had {crowd_from} replicas in the zone of {giver}, and fewer in that of {taker}");
                 self.decide(item, from, to, why);
             }
         }
@@ -484,7 +485,7 @@ impl Pass<'_, '_> {
                 let partners = self.partners(from, false);
                 let found = partners.into_iter().find_map(|to| Some((self.cluster.best(from, to, self.measure)?, to)));
                 let Some((item, to)) = found else { break };
-                self.decide(item, from, to, self.why(item, from, to));
+                self.decide(item, from, to, self.why(from, to));
             }
         }
     }
@@ -498,7 +499,7 @@ impl Pass<'_, '_> {
                 let found =
                     partners.into_iter().find_map(|from| Some((self.cluster.best(from, to, self.measure)?, from)));
                 let Some((item, from)) = found else { break };
-                self.decide(item, from, to, self.why(item, from, to));
+                self.decide(item, from, to, self.why(from, to));
             }
         }
     }
@@ -539,13 +540,11 @@ impl Pass<'_, '_> {
         partners
     }
 
-    fn why(&self, item: usize, from: usize, to: usize) -> String {
+    fn why(&self, from: usize, to: usize) -> String {
         let node_loads = &self.cluster.node_loads[self.measure as usize];
-        let (giver, taker, id) =
-            (self.cluster.node(from), self.cluster.node(to), self.cluster.items[item].partition.id);
+        let (giver, taker) = (self.cluster.node(from), self.cluster.node(to));
         let (held, lacking, what) = (node_loads.ratio(from), node_loads.ratio(to), self.measure.what());
-        let how = if self.measure == Measure::Leaders { "is to be led by" } else { "moves to" };
-        format!("{giver} has {held:.2} of its share of {what} and {taker} {lacking:.2}: {id} {how} {taker}")
+        format!("{giver} had more {what}: {:.0} % of its share, and {taker} {:.0} %", held * 100.0, lacking * 100.0)
     }
 
     fn decide(&mut self, item: usize, from: usize, to: usize, why: String) {

@@ -62,7 +62,7 @@ fn run_until_idle(
 
 /// The number of replicas that were moved to another node.
 fn moves(decisions: &[Decision]) -> usize {
-    decisions.iter().filter(|decision| decision.why.contains(" moves to ")).count()
+    decisions.iter().filter(|decision| !decision.why.contains("as a leader")).count()
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn nothing_is_moved_while_a_member_is_dead_or_because_of_a_short_imbalance() {
     assert_eq!(moves(&first), 0, "it may be a short peak: {first:?}");
     let decisions = balancer.plan(&state, &four, &loads, 4 * HOLD_MS);
     assert_eq!(moves(&decisions), MOVES_PER_NODE_MAX, "{decisions:?}");
-    assert!(decisions[0].why.contains("of its share of bytes and n4 0.00"), "{}", decisions[0].why);
+    assert!(decisions[0].why.ends_with("% of its share, and n4 0 %"), "{}", decisions[0].why);
 }
 
 #[test]

@@ -92,7 +92,7 @@ fn grow_driver(state: &State, liveness: &Liveness) -> Option<Decision> {
         return (all_live && has_quorum(driver, liveness)).then_some(Decision { step, why });
     }
     fill_up(state, driver, &mut nodes, liveness);
-    let why = format!("the placement driver has {} voters that stay, {voters} are possible", kept.len());
+    let why = format!("it had {} of {voters} members on nodes that stay", kept.len());
     differs_from_target(driver, &nodes).then(|| set_target(driver, nodes, liveness, why)).flatten()
 }
 
@@ -164,8 +164,10 @@ fn repair(state: &State, liveness: &Liveness, steps_max: usize) -> Vec<Decision>
         fill_up(state, partition, &mut nodes, liveness);
         let wanted = map.keyspaces()[&partition.keyspace].replicas;
         nodes.truncate(wanted as usize);
-        let why =
-            format!("{} has {} of {wanted} replicas that stay, {replicas} are possible", partition.id, kept.len());
+        let why = format!(
+            "it had {} of {wanted} replicas on nodes that stay, and there are nodes for {replicas}",
+            kept.len()
+        );
         if !differs_from_target(partition, &nodes) {
             continue;
         }

@@ -159,7 +159,7 @@ fn all_missing_members_are_added_in_one_step() {
         Step::SetTarget { .. } | Step::SetInitializer { .. } => None,
     });
     assert_eq!(grown, Some(3));
-    assert!(decisions.iter().any(|decision| decision.why.contains("has 1 of 3 replicas that stay, 3 are possible")));
+    assert!(decisions.iter().any(|decision| decision.why.contains("had 1 of 3 replicas on nodes that stay")));
 }
 
 #[test]

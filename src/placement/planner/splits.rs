@@ -163,7 +163,7 @@ impl SplitPlanner {
         }
         let since_ms = *self.busy_since_ms.entry(id).or_insert(now_ms);
         let why = format!(
-            "leading it is the work of {work:.0} requests a second; leaders' work is uneven, and it is split above {work_max:.0}"
+            "it gets about {work:.0} requests a second, and moving leaders cannot spread that; it is split above {work_max:.0}"
         );
         let proposal = SplitProposal { partition: id, by: SplitBy::Work, why };
         (now_ms - since_ms >= BUSY_MS && may(SplitBy::Work)).then_some((work / work_max, proposal))

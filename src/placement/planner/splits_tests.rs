@@ -62,7 +62,7 @@ fn a_partition_that_stays_busy_is_split_if_there_is_another_node() {
     assert_eq!(partitions(&proposals), [(ids[0], SplitBy::Work)], "the other was idle in between");
     assert_eq!(
         proposals[0].why,
-        "leading it is the work of 30010 requests a second; leaders' work is uneven, and it is split above 5000"
+        "it gets about 30010 requests a second, and moving leaders cannot spread that; it is split above 5000"
     );
     planner.split_done(ids[0], ids[3], BUSY_MS);
     let later = planner.plan(state.map(), &three, &reported, BUSY_MS + AGAIN_MS - 1);

@@ -5,11 +5,8 @@ const data = JSON.parse(document.getElementById("data").textContent);
 /** Creates an element: `make("td.n", "12")`, `make("p", [child, "text"], { title: "…" })`. */
 function make(what, content = [], more = {}) {
   const [tag, ...classes] = what.split(".");
-  const element = document.createElement(tag);
-  if (classes.length) element.className = classes.join(" ");
-  for (const part of [content].flat()) if (part !== null) element.append(part instanceof Node ? part : show(part));
-  Object.assign(element, more);
-  return element;
+  const parts = [content].flat().filter(part => part !== null).map(part => part instanceof Node ? part : show(part));
+  return element(tag, { class: classes.join(" ") || null, ...more }, parts);
 }
 const row = (...cells) => make("tr", cells.map(cell => cell instanceof Node && cell.tagName === "TD" ? cell : make("td", [cell])));
 const table = (heads, rows) => make("div.scroll", make("table", [
@@ -22,7 +19,7 @@ const page = document.getElementById("page");
 const order = ["false", "unknown", "true"];
 const verdicts = data.workloads.flatMap(w => w.verdicts.map(v => ({ ...v, workload: w.name })))
   .sort((a, b) => order.indexOf(a.valid) - order.indexOf(b.valid));
-const violations = verdicts.flatMap(v => v.violations.map(x => ({ ...x, checker: v.checker, workload: v.workload })));
+const violations = verdicts.filter(v => v.valid === "false").flatMap(v => v.violations.map(x => ({ ...x, checker: v.checker, workload: v.workload })));
 const many = data.workloads.length > 1;
 const installed = data.faults.filter(f => !f.skipped), skipped = data.faults.length - installed.length;
 const asked = data.asked, clients = sum(data.workloads, w => w.lanes);
@@ -229,7 +226,7 @@ page.append(make("details", [make("summary", "How to read this"), make("ul", [
   "Reads have levels. Linearizable and lease reads see every write acknowledged before they began; bounded reads may be stale up to a stated bound; session reads see at least what their session has seen; eventual reads see some past state.",
   "Latency is that of answered operations. Each client waits for its answer before it asks again: during an outage few operations are asked, so look at the gaps above, not only at percentiles.",
   ...promises,
-].map(text => make("li", text)))]), make("details", [make("summary", "Settings of the run"), make("pre", [], { textContent: JSON.stringify(data.run, null, 2) })]));
+].map(text => make("li", text)))]), make("details", [make("summary", "Settings of the run"), element("pre", {}, [JSON.stringify(data.run, null, 2)])]));
 // For printing, the page switches to light colours, and redraws the plots in the width of the paper.
 let before = null;
 addEventListener("beforeprint", () => { before = document.documentElement.dataset.theme ?? ""; document.documentElement.dataset.theme = "light"; timeline.restyle(); });

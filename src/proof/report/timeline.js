@@ -40,21 +40,13 @@ function opLine(ops, i) {
   return show(`${f}${key === null ? "" : " " + key}${arg === null ? "" : " " + arg}${answer}`);
 }
 
-function ticks(from, to, pixels) {
-  const rough = (to - from) / Math.max(2, pixels / 110), decade = 10 ** Math.floor(Math.log10(rough));
-  const step = Math.max(1, [1, 2, 5, 10].find(m => m * decade >= rough) * decade);
-  const found = [];
-  for (let t = Math.ceil(from / step) * step; t <= to; t += step) found.push(t);
-  return { step, found };
-}
-
 function Timeline(data, host, tip, onSelect) {
   const ops = decode(data.ops);
   const full = [0, Math.max(1, data.duration_us)];
   let view = [...full], filter = null, selected = -1, colours = {}, queued = false;
   const laneOps = [], broken = new Uint8Array(ops.length), windows = [];
   for (let i = 0; i < ops.length; i++) (laneOps[ops.lane[i]] ??= []).push(i);
-  for (const w of data.workloads) for (const v of w.results) for (const x of v.violations) {
+  for (const w of data.workloads) for (const v of w.verdicts.filter(v => v.valid === "false")) for (const x of v.violations) {
     windows.push([x.from_us, x.to_us]);
     for (const i of x.ops) broken[i] = 1;
   }
@@ -85,14 +77,12 @@ function Timeline(data, host, tip, onSelect) {
   const T = (p, x, v = p.whole ? full : view) => v[0] + (x - GUTTER) / plotWidth(p) * (v[1] - v[0]);
 
   function paint(p) {
-    const ratio = window.devicePixelRatio || 1, w = p.canvas.clientWidth;
+    const w = p.canvas.clientWidth;
     if (!w) return;
     // Kept in a variable, because reading the layout for every operation is too slow.
     p.plotWidth = Math.max(50, w - GUTTER - RIGHT);
-    p.canvas.width = Math.round(w * ratio); p.canvas.height = Math.round(p.height * ratio);
-    const g = p.canvas.getContext("2d");
-    g.scale(ratio, ratio); g.font = FONT; g.textBaseline = "middle";
-    g.clearRect(0, 0, w, p.height);
+    const g = sharpContext(p.canvas, w, p.height);
+    g.font = FONT; g.textBaseline = "middle";
     if (!p.bare) backdrop(g, p);
     p.draw(g, p);
   }

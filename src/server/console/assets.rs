@@ -1,7 +1,4 @@
 //! The files of the page. They are part of the program, so that every build has them and a build needs no other tool.
-//!
-//! `page/lib` has libraries as their authors publish them, each with its licence. `page/lib/README.md` names their
-//! versions.
 
 /// Lists files below `page/` with their types.
 macro_rules! files {
@@ -24,13 +21,15 @@ const FILES: &[(&str, &str, &[u8])] = files! {
     "data.js": "text/javascript; charset=utf-8",
     "nodes.js": "text/javascript; charset=utf-8",
     "decisions.js": "text/javascript; charset=utf-8",
-    "lib/preact.js": "text/javascript; charset=utf-8",
-    "lib/uplot.js": "text/javascript; charset=utf-8",
-    "lib/uplot.css": "text/css; charset=utf-8",
+    "figures.js": "text/javascript; charset=utf-8",
+    "chart.js": "text/javascript; charset=utf-8",
+    "html.js": "text/javascript; charset=utf-8",
+    "view.js": "text/javascript; charset=utf-8",
 };
 
 /// The type and the content of a file of the page.
 pub(super) fn find(path: &str) -> Option<(&'static str, &'static [u8])> {
     let path = if path == "/" { "/index.html" } else { path };
-    FILES.iter().find(|(known, ..)| *known == path).map(|(_, kind, content)| (*kind, *content))
+    let shared = ("/elements.js", "text/javascript; charset=utf-8", meridian_page::ELEMENTS_JS.as_bytes());
+    FILES.iter().chain([&shared]).find(|(known, ..)| *known == path).map(|(_, kind, content)| (*kind, *content))
 }

@@ -1,18 +1,19 @@
-//! The questions that the page asks when somebody clicks. All of them read.
+//! The questions that the page asks when somebody clicks. All of them read, except `Switch` of `meridian dev`.
 //!
 //! Each question belongs to a method of the gRPC API, and passes the same checks as a call of that method. `Drain` says
 //! what `SetNodeStanding` with `dry_run` would: it looks only at this node's map, and cannot change anything.
 
 use super::{
-    super::{Process, access::Sender, admin::AdminService, kv::KvService, standing},
+    super::{Process, access::Sender, admin::AdminService, kv::KvService, leases, process::Switch, standing},
     text,
 };
 use bytes::Bytes;
+use futures_util::future::join_all;
 use meridian_base::{
     error::{Error, ErrorKind, Reason},
     key::{KeyKind, Layout, NodeId, PartitionId, VERSION_COUNTER_BITS},
 };
-use meridian_client::query;
+use meridian_client::{holder_of, query};
 use meridian_placement::Standing;
 use meridian_proto::{
     error_of,
@@ -20,7 +21,11 @@ use meridian_proto::{
     rows, v1,
 };
 use serde_json::{Value, json};
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use v1::admin_server::Admin as _;
@@ -28,21 +33,25 @@ use v1::admin_server::Admin as _;
 /// Rows in one page of the data browser, and the bytes of a value that it shows there.
 const ROWS_MAX: u32 = 50;
 const VALUE_SHOWN_MAX: usize = 160;
-/// Bytes of a value that are shown when its row is opened.
-const VALUE_OPENED_MAX: usize = 64 << 10;
+/// Rows of one request, and most requests, with which a page looks for the rows of locks and leases.
+const HELD_PAGE_ROWS: u32 = 1_000;
+const HELD_PAGES_MAX: usize = 50;
 /// Most time for an answer.
 const DEADLINE: Duration = Duration::from_secs(5);
+/// Most time to find the holders of leases. Rows are shown also without them.
+const LEASES_WITHIN: Duration = Duration::from_secs(1);
 /// Staleness that a BOUNDED read accepts.
 const STALENESS_MS: u64 = 1_000;
 /// Most partitions that are named in an answer.
 const NAMED_MAX: usize = 100;
 
 /// The questions, each with the method whose rights it needs.
-const CALLS: [(&str, &str); 5] = [
+const CALLS: [(&str, &str); 6] = [
     ("Diagnose", "/meridian.v1.Admin/Diagnose"),
     ("Drain", "/meridian.v1.Admin/ListNodes"),
     ("ExplainPartition", "/meridian.v1.Admin/ExplainPartition"),
     ("Get", "/meridian.v1.Kv/Get"),
+    ("Held", "/meridian.v1.Kv/Scan"),
     ("Scan", "/meridian.v1.Kv/Scan"),
 ];
 
@@ -53,6 +62,11 @@ pub(super) async fn answer(
     name: &str,
     arguments: &Value,
 ) -> Result<Value, Error> {
+    if let Some(switches) = process.switches.get().filter(|_| name == "Switch") {
+        let address = arguments["address"].as_str().unwrap_or_default().to_owned();
+        let sent = switches.try_send(Switch { address, runs: arguments["runs"] == true });
+        return sent.map(|()| json!({})).map_err(|_| Error::new(Reason::Overloaded, "another node is being restarted"));
+    }
     let Some((_, path)) = CALLS.iter().find(|(known, _)| *known == name) else {
         let known = CALLS.map(|(known, _)| known).join(", ");
         let message = format!("the console only reads, and has no call {name:?}; it has {known}");
@@ -65,6 +79,7 @@ pub(super) async fn answer(
         "Drain" => asked.drain(),
         "ExplainPartition" => asked.explain().await,
         "Get" => asked.get().await,
+        "Held" => asked.held().await,
         _ => asked.scan().await,
     }
 }
@@ -193,31 +208,66 @@ impl Asked<'_> {
             return Err(unexpected());
         };
         let took_us = began.elapsed().as_micros() as u64;
-        let row = found.row.map(|row| row_json(self.kind(), &row, VALUE_OPENED_MAX));
-        Ok(json!({ "row": row, "read": found.read.as_ref().map(read_json), "took_us": took_us }))
+        let exact = found.row.as_ref().map(|row| {
+            let key = text::key(self.kind(), &row.key);
+            let key = if key["form"] == "number" { key["text"].clone() } else { text::exact(&row.key).into() };
+            json!({ "key": key, "value": text::exact(&row.value) })
+        });
+        let row = self.rows_json(found.row.as_slice(), usize::MAX).await.pop();
+        Ok(json!({ "row": row, "exact": exact, "read": found.read.as_ref().map(read_json), "took_us": took_us }))
     }
 
-    async fn scan(&self) -> Result<Value, Error> {
+    /// Reads a page of the rows that the arguments name. All rows are in its field `rows`.
+    async fn page(&self, page_token: Bytes, page_rows: u32) -> Result<v1::ScanReply, Error> {
         let from = self.bytes("from")?;
         let lower = (!from.is_empty()).then_some(v1::Bound { key: from, inclusive: true });
         let scan = v1::ScanRequest {
             keyspace: self.text("keyspace").to_owned(),
             range: lower.map(|lower| v1::KeyRange { lower: Some(lower), upper: None }),
             prefix: self.bytes("prefix")?,
-            page_rows: ROWS_MAX,
-            page_token: self.bytes("page_token")?,
+            page_rows,
+            page_token,
             options: self.options()?,
             packed: true,
             ..Default::default()
         };
-        let Found::Scan(page) = self.read(Op::Scan(scan)).await? else { return Err(unexpected()) };
-        let packed = rows::unpack(&page.packed_rows).map_err(|_damaged| unexpected())?;
-        let kind = self.kind();
-        let rows = packed.iter().chain(&page.rows).map(|row| row_json(kind, row, VALUE_SHOWN_MAX));
+        let Found::Scan(mut page) = self.read(Op::Scan(scan)).await? else { return Err(unexpected()) };
+        page.rows.splice(..0, rows::unpack(&page.packed_rows).map_err(|_damaged| unexpected())?);
+        Ok(page)
+    }
+
+    async fn scan(&self) -> Result<Value, Error> {
+        let page = self.page(self.bytes("page_token")?, ROWS_MAX).await?;
         Ok(json!({
-            "rows": rows.collect::<Vec<_>>(), "next": text::hex(&page.next_page_token),
+            "rows": self.rows_json(&page.rows, VALUE_SHOWN_MAX).await, "next": text::hex(&page.next_page_token),
             "reads": page.reads.iter().map(read_json).collect::<Vec<_>>(),
         }))
+    }
+
+    /// The rows of locks and leases. They lie among the others, so a page looks at a limited number of rows.
+    async fn held(&self) -> Result<Value, Error> {
+        let (mut held, mut next, until) = (Vec::new(), self.bytes("page_token")?, Instant::now() + DEADLINE);
+        for _ in 0..HELD_PAGES_MAX {
+            let page = self.page(next, HELD_PAGE_ROWS).await?;
+            held.extend(page.rows.into_iter().filter(|row| row.lease != 0));
+            next = page.next_page_token;
+            if next.is_empty() || held.len() >= ROWS_MAX as usize || Instant::now() >= until {
+                break;
+            }
+        }
+        Ok(json!({ "rows": self.rows_json(&held, VALUE_SHOWN_MAX).await, "next": text::hex(&next) }))
+    }
+
+    /// Rows for the page, with the first `most` bytes of their values, and with the users who hold their leases.
+    async fn rows_json(&self, rows: &[v1::Row], most: usize) -> Vec<Value> {
+        let (kind, until, running) = (self.kind(), Instant::now() + LEASES_WITHIN, self.process.running().ok());
+        let ids: BTreeSet<u64> = rows.iter().map(|row| row.lease).filter(|id| *id != 0).collect();
+        let find = async |id: u64| {
+            let found = running.as_ref()?.responder.leases().find(id, until).await.ok()??;
+            Some((id, found.value))
+        };
+        let found: BTreeMap<u64, Bytes> = join_all(ids.into_iter().map(find)).await.into_iter().flatten().collect();
+        rows.iter().map(|row| row_json(kind, row, most, found.get(&row.lease))).collect()
     }
 }
 
@@ -229,14 +279,19 @@ fn reply<T>(answer: Result<Response<T>, Status>) -> Result<T, Error> {
     answer.map(Response::into_inner).map_err(|status| error_of(&status))
 }
 
-/// A row, for the page.
-fn row_json(kind: KeyKind, row: &v1::Row, most: usize) -> Value {
+/// A row, for the page. `lease` is the value of the row of its lease, if that is known.
+fn row_json(kind: KeyKind, row: &v1::Row, most: usize, lease: Option<&Bytes>) -> Value {
+    let (user, ttl_ms) =
+        lease.map(|value| (String::from_utf8_lossy(leases::user_of(value)), leases::ttl_ms_of(value))).unzip();
+    let holder = Some(holder_of(&row.value)).filter(|holder| row.lease != 0 && holder.len() < row.value.len());
     json!({
         "key": text::key(kind, &row.key), "value": text::bytes(&row.value, most),
         // A version has more digits than a number in JavaScript.
         "version": row.version.to_string(), "written_ms": row.version >> VERSION_COUNTER_BITS,
         // Null if the row stays, and if it ends with its lease.
-        "expires_ms": (row.lease == 0 && row.expires > 0).then_some(row.expires), "has_lease": row.lease != 0,
+        "expires_ms": (row.lease == 0 && row.expires > 0).then_some(row.expires),
+        "lease": (row.lease != 0).then(|| json!({ "id": row.lease.to_string(), "user": user, "ttl_ms": ttl_ms })),
+        "holder": holder.map(|holder| text::bytes(holder, VALUE_SHOWN_MAX)),
     })
 }
 

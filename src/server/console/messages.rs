@@ -35,6 +35,9 @@ pub(super) struct NodeFigures {
     pub(super) certificate_s: Option<i64>,
     #[prost(message, repeated, tag = "6")]
     pub(super) reads: Vec<ReadFigures>,
+    /// How many writes took how long, see `read_stats`.
+    #[prost(uint64, repeated, tag = "7")]
+    pub(super) write_times: Vec<u64>,
 }
 
 /// Syncs of the log.

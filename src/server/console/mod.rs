@@ -1,7 +1,7 @@
 //! The web console: pages below `/console` on the HTTP port, for people who look at the cluster.
 //!
 //! A browser loads the page and its scripts from this node (`assets`), and makes calls to this node only. The calls
-//! read, and never change anything:
+//! read, and never change anything, except that `meridian dev` lets them kill and restart its nodes:
 //!
 //! | path | method | answer | module |
 //! |---|---|---|---|
@@ -23,6 +23,7 @@
 mod assets;
 mod calls;
 mod events;
+mod figures;
 mod guard;
 mod heat;
 mod history;

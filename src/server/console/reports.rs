@@ -160,6 +160,7 @@ fn figures(process: &Process, elapsed: Duration) -> Option<NodeFigures> {
         budgets: running.responder.node().budgets().into_iter().map(budget).collect(),
         certificate_s: process.security.certificates().and_then(|certificates| certificates.expires_in()),
         reads: reads.collect(),
+        write_times: running.responder.read_stats().take_writes(),
     })
 }
 

@@ -42,11 +42,18 @@ pub(super) fn bytes(all: &[u8], most: usize) -> Value {
     json!({ "text": text, "form": form, "bytes": all.len(), "is_cut": begin.len() < all.len() })
 }
 
+/// All bytes as they are if they are text, and else in hexadecimal: what the page copies.
+pub(super) fn exact(all: &[u8]) -> String {
+    std::str::from_utf8(all).map_or_else(|_| hex(all), str::to_owned)
+}
+
 /// Replaces the characters that nobody can see, or that make others appear in another order.
 fn visible(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
         match c {
+            // It joins emoji, and letters of some scripts.
+            '\u{200d}' if out.ends_with(|last: char| !last.is_ascii()) => out.push(c),
             '\n' | '\t' => out.push(c),
             // Unicode has a picture for each of these, such as ␀.
             '\0'..='\x1f' => out.extend(char::from_u32(0x2400 + u32::from(c))),

@@ -4,11 +4,11 @@
 //! with 10,000 partitions.
 
 use super::{
-    super::{Process, access::Sender, read_stats},
+    super::{Process, access::Sender},
+    figures::{pulse, reads, traffic},
     heat::{Band, TIERS},
     history::History,
-    messages::{ChangeMessage, NodeFigures, ReadFigures},
-    reports::REPORT_EVERY,
+    messages::{ChangeMessage, NodeFigures},
     text,
 };
 use meridian_base::key::{DRIVER, Epoch, KeyKind, Layout, NodeId, PartitionId};
@@ -40,7 +40,7 @@ pub(super) struct View {
     show: String,
     /// Name of the keyspace on the heat map. Empty: the first one.
     keyspace: String,
-    /// The range of time on the heat map, as a place in [`TIERS`].
+    /// The range of time on the heat map or the chart, as a place in [`TIERS`].
     tier: usize,
     overview: u64,
     /// A hash of each partition as it was sent.
@@ -52,6 +52,8 @@ pub(super) struct View {
     bands: HashMap<Arc<Band>, usize>,
     /// The last column of the heat map that was sent, and the last one of the detailed tier then.
     columns: Option<(u64, u64)>,
+    /// The last detailed column when the chart of the traffic was sent.
+    traffic: Option<u64>,
 }
 
 impl View {
@@ -89,6 +91,11 @@ impl View {
                 let leaderless: BTreeSet<PartitionId> = found.figures.leaderless.into_iter().collect();
                 let leader = |id| node.routing().leader(id).filter(|_| !leaderless.contains(&id));
                 events.extend(self.partitions(leader, &map, &seen, history));
+                events.push(("pulse", pulse(history, &map, &seen.keyspaces, node.clock().wall_ms())));
+                let last_ms = history.heat.tiers[0].last_ms();
+                if self.traffic.replace(last_ms) != Some(last_ms) {
+                    events.push(("traffic", traffic(history, self.tier, &seen.keyspaces)));
+                }
             }
             "heat" => events.extend(self.heat(&seen, history)),
             "reads" => events.push(("reads", reads(history, node.clock().wall_ms()))),
@@ -261,8 +268,10 @@ fn overview<'a>(
             "partitions": partitions, "quota": quota_json(node, map, &keyspace.name),
         })
     });
+    let needs_token = map.users().account(placement::access::ANONYMOUS).is_some_and(|one| one.user.grants.is_empty());
     json!({
         "cluster": map.cluster_id(), "node": node.id().0, "health": health(found),
+        "has_switches": process.switches.get().is_some(), "needs_token": needs_token,
         "driver_leader": node.routing().leader(DRIVER).map(|leader| leader.node.0),
         "nodes": nodes.collect::<Vec<_>>(), "keyspaces": keyspaces.collect::<Vec<_>>(),
     })
@@ -303,53 +312,16 @@ fn figures_json(figures: &NodeFigures) -> Value {
     })
 }
 
-/// The reads of all nodes together, by level.
-fn reads(history: &History, now_ms: u64) -> Value {
-    let late_ms = 3 * REPORT_EVERY.as_millis() as u64;
-    let mut levels: BTreeMap<u32, (ReadFigures, [f64; 3])> = BTreeMap::new();
-    for (_, figures) in history.nodes.values().filter(|(at, _)| at + late_ms > now_ms) {
-        let seconds = figures.elapsed_ms.max(1) as f64 / 1_000.0;
-        for reads in &figures.reads {
-            let (sum, per_s) = levels.entry(reads.level).or_default();
-            let by = [reads.by_leaders, reads.by_followers, reads.by_learners];
-            per_s.iter_mut().zip(by).for_each(|(sum, count)| *sum += count as f64 / seconds);
-            sum.times.resize(sum.times.len().max(reads.times.len()), 0);
-            sum.times.iter_mut().zip(&reads.times).for_each(|(sum, count)| *sum += count);
-            sum.staleness_us = sum.staleness_us.max(reads.staleness_us);
-        }
-    }
-    let level = |(at, name): (usize, &&str)| {
-        let Some((sum, [leaders, followers, learners])) = levels.get(&(at as u32 + 1)) else {
-            return json!({ "level": name, "leaders_per_s": 0, "followers_per_s": 0, "learners_per_s": 0 });
-        };
-        json!({
-            "level": name, "leaders_per_s": leaders, "followers_per_s": followers, "learners_per_s": learners,
-            "half_us": time_of(&sum.times, 0.5), "most_us": time_of(&sum.times, 0.99),
-            "staleness_us": (*name == "bounded").then_some(sum.staleness_us),
-        })
-    };
-    json!({ "ms": now_ms, "levels": read_stats::LEVELS.iter().enumerate().map(level).collect::<Vec<_>>() })
-}
-
-/// The time within which this part of the reads was answered.
-fn time_of(times: &[u64], part: f64) -> u64 {
-    let wanted = (times.iter().sum::<u64>() as f64 * part).ceil() as u64;
-    let mut sum = 0;
-    let class = times.iter().position(|count| {
-        sum += count;
-        sum >= wanted.max(1)
-    });
-    read_stats::time_of_class(class.unwrap_or(0) + 1)
-}
-
 /// The first key of a partition, for people. In a hashed keyspace it is a position among the hashes.
 fn position(keyspace: &placement::Keyspace, start: &[u8]) -> String {
     if start.is_empty() {
         return String::new();
     }
-    let kind = if keyspace.layout == Layout::Hashed { KeyKind::Bytes } else { keyspace.kind };
-    let shown = match kind {
-        KeyKind::Integer { .. } => text::key(kind, start),
+    if keyspace.layout == Layout::Hashed {
+        return format!("0x{}", text::hex(&start[..start.len().min(8)]));
+    }
+    let shown = match keyspace.kind {
+        KeyKind::Integer { .. } => text::key(keyspace.kind, start),
         KeyKind::Bytes => text::bytes(start, KEY_SHOWN_MAX),
     };
     let prefix = if shown["form"] == "hex" { "0x" } else { "" };

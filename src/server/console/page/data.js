@@ -1,54 +1,75 @@
 // Browses the rows of a keyspace, in pages.
-import { html, useEffect, useState } from './lib/preact.js';
+import { html, useEffect, useMemo, useState } from './view.js';
 import { call } from './net.js';
-import { Choice, choose, Data, Dialog, hexOf, hexOfNumber, many, Message, moment, nodeName, Table } from './parts.js';
+import { Choice, choose, Copy, Data, Dialog, hexOf, hexOfNumber, many, Message, moment, nodeName, Table } from './parts.js';
 
 /** When a row ends by itself; empty if it stays. */
 function end(row) {
-  if (row.has_lease) return 'with its lease';
+  if (row.lease) return 'with its lease';
   return row.expires_ms === null ? '' : moment(row.expires_ms);
+}
+
+/** Who holds the lock or the lease of a row. */
+function holder({ lease, holder: named }) {
+  if (!lease) return '';
+  const by = lease.user === null ? '' : ` of the user ${lease.user}, ${many(lease.ttl_ms / 1000, 'second')}`;
+  return html`${named && html`lock of <${Data} of=${named} /><br />`}<span class="dim">lease ${lease.id}${by}</span>`;
+}
+
+/** JSON with one field on each line, or nothing if the text is no array or object. Its numbers keep all their digits. */
+function indented(text) {
+  try { if (typeof JSON.parse(text) !== 'object') return undefined; } catch { return undefined; }
+  let depth = 0;
+  const line = () => `\n${'  '.repeat(Math.min(depth, 40))}`;
+  return text.replace(/"[^"\\]*(?:\\.[^"\\]*)*"|\{\s*\}|\[\s*\]|[[\]{},:]|\s+/g, (token) => {
+    if (token === '{' || token === '[') { depth += 1; return token + line(); }
+    if (token === '}' || token === ']') { depth -= 1; return line() + token; }
+    return token === ',' ? token + line() : token === ':' ? ': ' : token.trim();
+  });
 }
 
 /** One row, as the leader of its partition has it now. */
 function Row({ keyspace, id, overview, onClose }) {
   const [found, setFound] = useState(), [error, setError] = useState();
   useEffect(() => { call('Get', { keyspace, key: id }).then(setFound, setError); }, [keyspace, id]);
-  const row = found?.row;
+  const row = found?.row, json = useMemo(() => row?.value.form === 'text' && indented(row.value.text), [row]);
   return html`<${Dialog} title="Row" onClose=${onClose}>
     ${error && html`<${Message}>${error.message}<//>`}
     ${found && !row && html`<p>The row does not exist any more.</p>`}
     ${row && html`<dl>
-      <dt>Key</dt><dd><${Data} of=${row.key} /></dd>
+      <dt>Key</dt><dd><${Data} of=${row.key} /> <${Copy} text=${found.exact.key} what="the key" /></dd>
       <dt>Written</dt><dd>${moment(row.written_ms)}</dd>
       <dt>Ends</dt><dd>${end(row) || 'never'}</dd>
+      ${row.lease && html`<dt>Held by</dt><dd>${holder(row)}</dd>`}
       <dt>Version</dt><dd>${row.version}</dd>
       <dt>Partition</dt><dd>p${found.read.partition}, read on ${nodeName(overview, found.read.node)}</dd>
-      <dt>Value</dt><dd>${many(row.value.bytes, 'byte')}${row.value.form === 'hex' ? ', shown in hexadecimal' : ''}${row.value.is_cut ? '; this is the beginning' : ''}</dd>
+      <dt>Value</dt><dd>${many(row.value.bytes, 'byte')}${row.value.form === 'hex' ? ', shown in hexadecimal' : ''}${json ? ' of JSON, shown indented' : ''}${' '}
+        <${Copy} text=${found.exact.value} what="the value" /></dd>
     </dl>
-    <pre class="data" tabindex="0" aria-label="Value">${row.value.text}</pre>`}
+    <pre class="data" tabindex="0" aria-label="Value">${json || row.value.text}</pre>`}
   <//>`;
 }
 
 export function Browse({ overview, choices }) {
   const keyspace = overview.keyspaces.find(({ name }) => name === choices.keyspace) ?? overview.keyspaces[0];
-  const isNumbers = keyspace?.keys === 'integers', begin = choices.begin ?? '';
+  const isNumbers = keyspace?.keys === 'integers', begin = choices.begin ?? '', isHeld = choices.rows === 'held';
   // The tokens of the pages up to this one.
   const [tokens, setTokens] = useState(['']), [page, setPage] = useState(), [error, setError] = useState(), [opened, setOpened] = useState();
-  useEffect(() => { setTokens(['']); }, [keyspace?.name, begin]);
+  useEffect(() => { setTokens(['']); }, [keyspace?.name, begin, isHeld]);
   useEffect(() => {
     if (!keyspace) return undefined;
     let isOld = false;
     setError();
     const keys = isNumbers ? { from: begin ? hexOfNumber(begin) : '' } : { prefix: hexOf(begin) };
-    call('Scan', { keyspace: keyspace.name, ...keys, page_token: tokens.at(-1) })
+    call(isHeld ? 'Held' : 'Scan', { keyspace: keyspace.name, ...keys, page_token: tokens.at(-1) })
       .then((found) => isOld || setPage(found), (refused) => { if (!isOld) { setPage(); setError(refused); } });
     return () => { isOld = true; };
-  }, [keyspace?.name, begin, tokens]);
+  }, [keyspace?.name, begin, isHeld, tokens]);
   if (!keyspace) return html`<p class="card">There is no keyspace that you may see.</p>`;
   const submit = (event) => {
     event.preventDefault();
-    const { keyspace: { value }, begin: field } = event.target.elements;
-    choose('data', { keyspace: value, begin: value === keyspace.name ? field.value : '' });
+    const { keyspace: { value }, begin: field, rows } = event.target.elements;
+    choose('data', { keyspace: value, begin: value === keyspace.name ? field.value : '', rows: rows.value });
   };
   return html`<section class="card">
     <h1>Data</h1>
@@ -57,17 +78,20 @@ export function Browse({ overview, choices }) {
         onChange=${(event) => event.target.form.requestSubmit()} />
       <label>${isNumbers ? 'From number' : 'Keys that begin with'}<input type="text" name="begin" key=${keyspace.name + begin} defaultValue=${begin}
         inputmode=${isNumbers ? 'numeric' : 'text'} pattern=${isNumbers ? '[0-9]{0,19}' : undefined} placeholder=${isNumbers ? '0' : 'user/ or 0x00ff'} /></label>
+      <${Choice} label="Rows" name="rows" options=${[['', 'all'], ['held', 'of locks and leases']]} value=${choices.rows ?? ''}
+        onChange=${(event) => event.target.form.requestSubmit()} />
       <button>Show</button>
     </form>
     ${error && html`<${Message}>${error.message}<//>`}
     ${!page && !error && html`<p>Asking …</p>`}
     ${page && html`
-      <${Table} caption=${`Rows of ${keyspace.name}`} rows=${page.rows} empty=${begin ? 'No key begins like this.' : 'This keyspace has no rows yet.'} columns=${[
-        ['Key', (row) => html`<button class="plain" onClick=${() => setOpened(row.key.id)}><${Data} of=${row.key} /></button>`],
-        ['Value', (row) => html`<${Data} of=${row.value} />`],
+      <${Table} caption=${`Rows of ${keyspace.name}`} rows=${page.rows} empty=${isHeld ? `There is no lock and no row of a lease${page.next ? ' among the rows of this page' : ''}.` : begin ? 'No key begins like this.' : 'This keyspace has no rows yet.'} columns=${[
+        ['Key', (row) => html`<button class="plain" onClick=${() => setOpened(row.key.id)}><${Data} of=${row.key} /></button>`, 'key'],
+        ['Value', (row) => html`<${Data} of=${row.value} />`, 'text'],
         ['Bytes', (row) => row.value.bytes.toLocaleString('en'), 'number'],
         ['Written', (row) => moment(row.written_ms), 'time'],
         ['Ends', end, 'time'],
+        ...(page.rows.some((row) => row.lease) ? [['Held by', holder, 'text']] : []),
       ]} />
       <div class="tools">
         <button disabled=${tokens.length === 1} onClick=${() => setTokens(tokens.slice(0, -1))}>Previous page</button>

@@ -1,5 +1,5 @@
 // What the placement driver did, why, and with which result.
-import { html, useState } from './lib/preact.js';
+import { html, useState } from './view.js';
 import { choose, decisionColumns, moment, PartitionDialog, Table } from './parts.js';
 
 /** Most lines that the page keeps. */
@@ -37,15 +37,15 @@ export function Decisions({ overview, shown, choices }) {
         <button>Show</button>
       </form>
       <${Table} caption="Decisions, the latest first" rows=${(shown.decisions ?? []).filter(isWanted)}
-        columns=${decisionColumns.map((column) => (column[0] === 'Partition' ? partition : column))}
+        columns=${[...decisionColumns, partition]}
         empty=${shown.decisions ? 'The driver has decided nothing lately: everything is where it should be.' : 'Asking …'} />
     </section>
     <section class="card">
       <h2>What has changed</h2>
       <${Table} caption="Changes, also by operators, the latest first" rows=${(shown.changes ?? []).filter(isWanted)} columns=${[
         ['Time', (one) => moment(one.ms), 'time'], partition, ['Keyspace', (one) => one.keyspace],
-        ['Change', (one) => KINDS[one.kind] ?? one.kind], ['What', (one) => one.what],
-        ['First key', (one) => html`<span class="data">${one.at || 'first key'}</span>`],
+        ['Change', (one) => KINDS[one.kind] ?? one.kind, 'time'], ['What', (one) => one.what, 'text'],
+        ['First key', (one) => html`<span class="data">${one.at || 'first key'}</span>`, 'text'],
       ]} empty="Nothing has changed since the members of the placement driver started." />
     </section>
     ${picked && html`<${PartitionDialog} id=${picked} overview=${overview} onClose=${() => setPicked()} />`}`;

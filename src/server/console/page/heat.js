@@ -1,5 +1,5 @@
 // Requests by keys and time, with the changes of the map.
-import { html, useMemo, useState } from './lib/preact.js';
+import { html, useMemo, useState } from './view.js';
 import { Choice, choose, clock, colour, many, moment, PartitionDialog, Picture, rate, Table } from './parts.js';
 
 /** Most columns that a range has, see `heat.rs`. */
@@ -154,6 +154,7 @@ export function Heat({ overview, shown, choices }) {
       </form>
       ${!shown.columns && html`<p>The first requests appear here after some seconds.</p>`}
       ${shown.columns && !map.cells.length && html`<p class="dim">There were no ${what} in this time.</p>`}
+      ${map.cells.length > 0 && map.keys.length === 1 && html`<p class="dim">This keyspace is one partition, so all its keys share a row. It gets more rows when it is split.</p>`}
       ${map.cells.length > 0 && html`
         <${Picture} height=${HEIGHT} data=${[map, shown.changes, cursor]} at=${tip} onKey=${key}
           label=${`Heat map of ${many(map.keys.length, 'range')} of keys. Arrow keys move, Enter opens the partition. The table below has the sums.`}

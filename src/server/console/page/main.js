@@ -1,5 +1,5 @@
 // The frame around all pages: the links between them, the login, and the state of the connection.
-import { html, render, useEffect, useErrorBoundary, useMemo, useRef, useState } from './lib/preact.js';
+import { html, render, useEffect, useErrorBoundary, useMemo, useRef, useState } from './view.js';
 import { logIn, logOut, useStream } from './net.js';
 import { many, Message } from './parts.js';
 import { Overview, overviewEvents } from './overview.js';
@@ -87,7 +87,7 @@ function App() {
     return () => removeEventListener('hashchange', go);
   }, []);
   useEffect(() => { document.title = `${title} – Meridian`; }, [title]);
-  const { keyspace, range } = name === 'heat' ? choices : {};
+  const { keyspace, range } = name === 'heat' || name === 'overview' ? choices : {};
   const query = Object.fromEntries(Object.entries({ show: name, keyspace, range, tries }).filter(([, value]) => value));
   // Each page keeps what its events have told, in `shown`.
   const handlers = () => ({
@@ -121,6 +121,4 @@ function App() {
       : html`<p class="card">${link.state === 'waiting' ? link.text : 'Waiting for the node …'}</p>`}</main>`;
 }
 
-const root = document.getElementById('app');
-root.textContent = '';
-render(html`<${App} />`, root);
+render(html`<${App} />`, document.getElementById('app'));

@@ -1,5 +1,5 @@
 // Everything that the page asks of its node: calls, and one stream of events.
-import { useEffect, useState } from './lib/preact.js';
+import { useEffect, useState } from './view.js';
 
 /** An answer that says why a call was refused. */
 export class Refused extends Error {

@@ -1,9 +1,11 @@
 // Each node: disk, memory, budgets, version, certificate, and what a drain would need.
-import { html, useEffect, useState } from './lib/preact.js';
+import { html, useEffect, useState } from './view.js';
 import { call } from './net.js';
 import { bytes, Dialog, many, Message, micros, nodeName, Table, Used } from './parts.js';
 
-const BUDGETS = { node_writes: 'writes that wait', node_bytes: 'their bytes', answer_bytes: 'unread answers' };
+const BUDGETS = { node_writes: 'writes that wait', node_bytes: 'of waiting writes', answer_bytes: 'of unread answers' };
+/** A budget is shown when a quarter of it is used. */
+const matters = ({ name, used, limit }) => BUDGETS[name] && limit > 0 && used >= limit / 4;
 
 function certificate(seconds) {
   if (seconds === null || seconds === undefined) return html`<span class="dim">none</span>`;
@@ -42,13 +44,11 @@ export function Nodes({ overview }) {
       ['Disk', shown(({ syncs }, node) => (!syncs ? html`<span class="dim">in memory</span>`
         : html`${budget(node, 'disk') && html`<${Used} ...${budget(node, 'disk')} text=${bytes} /><br />`}
           <span class="dim whole">${syncs.count ? `sync ${micros(syncs.mean_us)}, longest ${micros(syncs.longest_us)}` : 'no writes'}</span>`))],
-      ['Memory', shown((_, node) => html`<${Used} ...${budget(node, 'memory')} text=${bytes} />`)],
-      // Those that nothing uses take no room.
-      ['Budgets', shown(({ budgets }) => budgets.filter(({ name, used }) => BUDGETS[name] && used).map((one) => html`<div>
-        <${Used} ...${one} text=${one.name === 'node_writes' ? (count) => count.toLocaleString('en') : bytes} /> <span class="dim">${BUDGETS[one.name]}</span></div>`))],
+      ['Memory', shown((_, node) => html`<${Used} ...${budget(node, 'memory')} text=${bytes} />${node.figures.budgets.filter(matters).map((one) => html`<div class="warn">
+        <${Used} ...${one} text=${one.name === 'node_writes' ? (count) => count.toLocaleString('en') : bytes} /> ${BUDGETS[one.name]}</div>`)}`)],
       ['Leads', (node) => node.leaders, 'number'],
       ['Replicas', (node) => node.replicas, 'number'],
-      ['Version', shown(({ version }) => version)],
+      ['Version', shown(({ version }) => version), 'breaks'],
       ['Certificate', shown(({ certificate_s: seconds }) => certificate(seconds))],
       ['Drain', (node) => html`<button onClick=${() => setDrained(node.id)} aria-label=${`Check what a drain of n${node.id} needs`}>Check</button>`],
     ]} />

@@ -1,10 +1,12 @@
-// Health in one sentence, where the partitions are, and what the loss of a node would do.
-import { html, useEffect, useMemo, useState } from './lib/preact.js';
+// Health in one sentence, the figures of the cluster, where the partitions are, and what the loss of a node would do.
+import { html, useEffect, useMemo, useState } from './view.js';
+import { Connect, Figures, figuresEvents, Switches, Traffic } from './figures.js';
 import { call } from './net.js';
 import { bytes, Choice, colour, many, Message, nodeName, PartitionDialog, Picture, Table, Used } from './parts.js';
 
 /** Keeps the partitions by id, and their order by keyspace and key. */
 export const overviewEvents = {
+  ...figuresEvents,
   partitions: (before, { order, set }) => {
     const partitions = new Map(before.partitions);
     for (const [id, keyspace, leader, nodes, size, rows, start, isStable] of set) {
@@ -105,7 +107,7 @@ function drawMap(context, width, { list, nodes, keyspaces, lost }) {
 
 function PartitionMap({ overview, shown, lost, onPick }) {
   const { keyspaces, nodes } = overview;
-  const list = useMemo(() => (shown.order ?? []).map((id) => shown.partitions.get(id)).filter(Boolean), [shown]);
+  const list = useMemo(() => (shown.order ?? []).map((id) => shown.partitions.get(id)).filter(Boolean), [shown.order, shown.partitions]);
   if (!list.length) return html`<p class="dim">${shown.order ? 'There are no partitions that you may see.' : 'Asking …'}</p>`;
   const find = (x, y, width) => {
     const at = layOut(list, width).findIndex(([from, to]) => x >= from && x < to);
@@ -184,13 +186,17 @@ function Keyspaces({ overview, shown }) {
     ]} /></section>`;
 }
 
-export function Overview({ overview, shown }) {
+export function Overview({ overview, shown, choices }) {
   const [lost, setLost] = useState(), [picked, setPicked] = useState();
   return html`
     <${Health} overview=${overview} />
+    <${Figures} pulse=${shown.pulse} />
+    <${Traffic} traffic=${shown.traffic} range=${choices.range} />
     <section class="card"><h2>Partitions on nodes</h2>
       <${PartitionMap} overview=${overview} shown=${shown} lost=${lost} onPick=${setPicked} /></section>
+    ${overview.has_switches && html`<${Switches} overview=${overview} />`}
     <${Keyspaces} overview=${overview} shown=${shown} />
+    <${Connect} overview=${overview} />
     <${Loss} overview=${overview} shown=${shown} lost=${lost} onChoose=${setLost} />
     ${picked && html`<${PartitionDialog} id=${picked} overview=${overview} onClose=${() => setPicked()} />`}`;
 }

@@ -1,5 +1,6 @@
 // What several pages use: numbers as text, tables, pictures, and the details of a partition.
-import { html, useEffect, useRef, useState } from './lib/preact.js';
+import { html, useEffect, useRef, useState } from './view.js';
+import { sharpContext } from './elements.js';
 import { call } from './net.js';
 
 export function bytes(count) {
@@ -58,6 +59,16 @@ export const hexOfNumber = (text) => BigInt(text || 0).toString(16).padStart(16,
 
 export const Message = ({ children }) => html`<p class="message" role="alert">${children}</p>`;
 
+/** A button that puts a text into the clipboard. */
+export function Copy({ text, what }) {
+  const [said, say] = useState();
+  const copy = async () => {
+    try { await navigator.clipboard.writeText(text); say('Copied'); } catch { say('Not allowed by the browser'); }
+    setTimeout(say, 2000);
+  };
+  return html`<button class="small" aria-label=${said ?? `Copy ${what}`} onClick=${copy}>${said ?? 'Copy'}</button>`;
+}
+
 /** A list of choices. `options`: names, or pairs of value and text. */
 export function Choice({ label, options, value, onChange, name }) {
   return html`<label>${label}<select name=${name} onChange=${onChange}>${options.map((option) => {
@@ -101,10 +112,7 @@ export function Picture({ height, label, draw, at, onPick, onKey, data }) {
   }, []);
   useEffect(() => {
     if (!size) return;
-    const scale = devicePixelRatio || 1, width = Math.floor(size), context = canvas.current.getContext('2d');
-    canvas.current.width = width * scale;
-    canvas.current.height = height * scale;
-    context.scale(scale, scale);
+    const width = Math.floor(size), context = sharpContext(canvas.current, width, height);
     context.font = '12px system-ui, sans-serif';
     draw(context, width, height);
   }, [size, height, ...data]);
@@ -160,16 +168,14 @@ export function PartitionDialog({ id, overview, onClose }) {
       <ul>${found.findings.map((line) => html`<li>${line}</li>`)}</ul>
       ${!found.driver_answered && html`<${Message}>The leader of the placement driver did not answer, so its decisions are missing.<//>`}
       <${Table} caption="What the placement driver decided" rows=${found.decisions} most=${20}
-        empty="The placement driver has decided nothing about this partition lately." columns=${decisionColumns.filter(([title]) => title !== 'Partition')} />`}
+        empty="The placement driver has decided nothing about this partition lately." columns=${decisionColumns} />`}
   <//>`;
 }
 
 export const decisionColumns = [
   ['Time', (one) => moment(one.ms), 'time'],
-  ['Partition', (one) => (one.partition ? `p${one.partition}` : 'driver')],
-  ['What', (one) => one.what, 'text'],
-  ['Why', (one) => one.why, 'text'],
-  ['Result', (one) => `${one.result}${one.times > 1 ? ` (${one.times} times)` : ''}`],
+  ['Decision', (one) => html`<strong>${one.what.replace(/^[a-z](?=[a-z ])/, (first) => first.toUpperCase())}</strong>: ${one.why}
+    ${(one.result !== 'done' || one.times > 1) && html`<br /><span class=${one.result === 'done' ? 'dim' : 'warn'}>${one.result}${one.times > 1 ? ` (${one.times} times)` : ''}</span>`}`],
 ];
 
 /** How much of a limit is used. */

@@ -1,37 +1,17 @@
 // How reads are answered, for each consistency level.
-import { html, useEffect, useRef, useState } from './lib/preact.js';
-import uPlot from './lib/uplot.js';
+import { html, useState } from './view.js';
+import { Chart } from './chart.js';
 import { call } from './net.js';
-import { Choice, clock, colour, Data, hexOf, hexOfNumber, Message, micros, nodeName, rate, Table } from './parts.js';
+import { Choice, Data, hexOf, hexOfNumber, Message, micros, nodeName, rate, Table } from './parts.js';
 
 /** Most moments on the chart: ten minutes. */
 const KEPT = 300;
 const LEVELS = ['linearizable', 'lease', 'bounded', 'session', 'eventual'];
-const COLOURS = ['#3b78d8', '#c2571a', '#2c8f57', '#9a5bc7', '#a88400'];
 const all = (one) => one.leaders_per_s + one.followers_per_s + one.learners_per_s;
 
 export const readsEvents = {
-  reads: (before, now) => ({ reads: now, past: [...(before.past ?? []), [now.ms / 1000, ...now.levels.map(all)]].slice(-KEPT) }),
+  reads: (before, now) => ({ reads: now, past: [...(before.past ?? []), [now.ms, ...now.levels.map(all)]].slice(-KEPT) }),
 };
-
-function Chart({ past }) {
-  const place = useRef(), chart = useRef();
-  useEffect(() => {
-    const axis = { stroke: colour('dim'), grid: { stroke: colour('line'), width: 1 }, ticks: { stroke: colour('line'), width: 1 } };
-    const width = () => place.current.clientWidth;
-    const series = LEVELS.map((label, at) => ({ label, stroke: COLOURS[at], width: 2, points: { show: false } }));
-    chart.current = new uPlot({
-      width: width(), height: 220, legend: { live: false }, cursor: { show: false }, axes: [{ ...axis, values: (_, times) => times.map((time) => clock(time * 1000)) }, { ...axis, label: 'reads per second', size: 60, values: (_, values) => values.map((value) => value.toLocaleString('en')) }],
-      scales: { x: { range: (_, first, last) => (last ? [Math.min(first, last - 60), last] : [0, 60]) }, y: { range: (_, least, most) => [0, Math.max(most * 1.1, 1)] } },
-      series: [{}, ...series],
-    }, [[], ...LEVELS.map(() => [])], place.current);
-    const resized = new ResizeObserver(() => chart.current.setSize({ width: width(), height: 220 }));
-    resized.observe(place.current);
-    return () => { resized.disconnect(); chart.current.destroy(); };
-  }, []);
-  useEffect(() => { chart.current.setData([0, 1, 2, 3, 4, 5].map((at) => past.map((moment) => moment[at]))); }, [past]);
-  return html`<div ref=${place} aria-hidden="true"></div>`;
-}
 
 function staleness(of) {
   if (of === 'none') return 'none: the latest row';
@@ -79,7 +59,7 @@ export function Reads({ overview, shown }) {
   return html`
     <section class="card">
       <h1>Reads of all nodes</h1>
-      ${shown.past && html`<${Chart} past=${shown.past} />`}
+      <${Chart} points=${shown.past} lines=${LEVELS} leastMs=${60000} label="Reads per second by level, since this page was opened" />
       <${Table} caption="The last two seconds, by consistency level. Times are those of the node that answers." rows=${levels} empty="Asking …" columns=${[
         ['Level', (one) => one.level],
         ['Per second', (one) => rate(all(one)), 'number'],

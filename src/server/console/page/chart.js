@@ -1,0 +1,55 @@
+// Lines over time.
+import { ticks } from './elements.js';
+import { html } from './view.js';
+import { clock, colour, Picture, rate } from './parts.js';
+
+const HEIGHT = 200, LEFT = 58, RIGHT = 8, TOP = 8, BOTTOM = 22;
+/** The seconds between two times on the axis. */
+const STEPS = [10, 30, 60, 120, 300, 600, 1800, 3600, 7200, 10800, 21600];
+
+function geometry(points, leastMs, width) {
+  const last = points.at(-1)[0], first = Math.min(points[0][0], last - leastMs);
+  const most = Math.max(1, ...points.flatMap((point) => point.slice(1))) * 1.1;
+  return {
+    first, last, most,
+    x: (ms) => LEFT + ((ms - first) / (last - first)) * (width - LEFT - RIGHT),
+    y: (value) => HEIGHT - BOTTOM - (value / most) * (HEIGHT - BOTTOM - TOP),
+  };
+}
+
+function draw(context, width, points, lines, leastMs) {
+  const { first, last, most, x, y } = geometry(points, leastMs, width), [dim, grid] = ['dim', 'line'].map(colour);
+  context.textAlign = 'right';
+  for (const value of ticks(0, most, HEIGHT, 45).found) {
+    context.fillStyle = grid;
+    context.fillRect(LEFT, Math.round(y(value)), width - LEFT - RIGHT, 1);
+    context.fillStyle = dim;
+    context.fillText(value.toLocaleString('en'), LEFT - 6, y(value) + 4);
+  }
+  context.textAlign = 'center';
+  const step = 1000 * (STEPS.find((seconds) => x(first + seconds * 1000) - LEFT >= 80) ?? STEPS.at(-1));
+  for (let ms = Math.ceil(first / step) * step; ms <= last; ms += step) {
+    if (x(ms) < width - 28) context.fillText(clock(ms, step < 60000), x(ms), HEIGHT - 5);
+  }
+  [context.lineWidth, context.lineJoin, context.lineCap] = [2, 'round', 'round'];
+  lines.forEach((_, at) => {
+    context.strokeStyle = colour(`series-${at}`);
+    context.beginPath();
+    // The first point comes twice, so that a single one is drawn, too.
+    for (const point of [points[0], ...points]) context.lineTo(x(point[0]), y(point[at + 1]));
+    context.stroke();
+  });
+}
+
+/** `points`: a time in milliseconds, and a number per second for each of `lines`. The axis has at least `leastMs`. */
+export function Chart({ points, lines, label, leastMs }) {
+  if (!points?.length) return html`<p class="dim">The first figures appear here after some seconds.</p>`;
+  const tip = (left, _, width) => {
+    const { x } = geometry(points, leastMs, width), distance = ([ms]) => Math.abs(x(ms) - left);
+    const [ms, ...values] = points.reduce((best, point) => (distance(point) < distance(best) ? point : best));
+    return [clock(ms), ...lines.map((name, at) => `${name}: ${rate(values[at])} per second`)].join('\n');
+  };
+  return html`
+    <${Picture} height=${HEIGHT} label=${label} at=${tip} data=${[points]} draw=${(context, width) => draw(context, width, points, lines, leastMs)} />
+    <p class="legend">${lines.map((name, at) => html`<span><i style=${{ background: `var(--series-${at})` }}></i>${name}</span>`)}<span>per second</span></p>`;
+}

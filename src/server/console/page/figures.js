@@ -1,0 +1,63 @@
+// How the cluster is doing: its figures at this moment, its requests over time, and how to connect to it.
+import { html, useState } from './view.js';
+import { Chart } from './chart.js';
+import { call } from './net.js';
+import { bytes, Choice, choose, clock, Copy, Message, micros, nodeName, rate, Table } from './parts.js';
+
+export const figuresEvents = {
+  pulse: (_, pulse) => ({ pulse }),
+  traffic: (_, traffic) => ({ traffic }),
+};
+
+const Figure = ({ name, value, note }) => html`<div class="card"><dt>${name}</dt><dd><strong>${value}</strong><span class="dim">${note}</span></dd></div>`;
+
+export function Figures({ pulse }) {
+  if (!pulse) return undefined;
+  const { reads, writes, memory } = pulse;
+  const time = (name, of) => html`<${Figure} name=${name} value=${micros(of.half_us)} note=${of.most_us ? `99 % within ${micros(of.most_us)}` : 'none just now'} />`;
+  return html`<dl class="figures">
+    <${Figure} name="Requests per second" value=${rate(reads.per_s + writes.per_s)} note=${`${rate(reads.per_s)} reads, ${rate(writes.per_s)} writes`} />
+    ${time('Time of a read', reads)}${time('Time of a write', writes)}
+    <${Figure} name="Rows" value=${pulse.rows.toLocaleString('en')} note="each counted once" />
+    <${Figure} name="Size" value=${bytes(pulse.bytes)} note="keys and values" />
+    <${Figure} name="Memory" value=${bytes(memory.used)} note=${memory.limit ? `of ${bytes(memory.limit)} on all nodes` : 'on all nodes'} />
+  </dl>`;
+}
+
+export function Traffic({ traffic, range }) {
+  const rows = (traffic ?? []).map(([id, reads, writes]) => ({ id, reads, writes })).reverse();
+  return html`<section class="card">
+    <div class="top"><h2>Reads and writes</h2>
+      <${Choice} label="Time" options=${[['short', 'last 30 minutes'], ['long', 'last 12 hours']]} value=${range ?? 'short'}
+        onChange=${(event) => choose('overview', { range: event.target.value })} /></div>
+    <${Chart} points=${traffic} lines=${['reads', 'writes']} leastMs=${range === 'long' ? 3600000 : 120000}
+      label="Reads and writes per second over time; the table below has the same" />
+    ${rows.length > 0 && html`<details><summary>The figures</summary><${Table} caption="Per second, the latest first" rows=${rows} most=${20} columns=${[
+      ['Time', (one) => clock(one.id), 'time'], ['Reads', (one) => rate(one.reads), 'number'], ['Writes', (one) => rate(one.writes), 'number'],
+    ]} /></details>`}
+  </section>`;
+}
+
+export function Connect({ overview }) {
+  const addresses = overview.nodes.slice(0, 3).map((node) => node.address).join(',');
+  // A node chooses its address itself, so it may have characters that mean something to a shell.
+  const word = /^[\w.,:-]*$/.test(addresses) ? addresses : `'${addresses.replaceAll("'", "'\\''")}'`;
+  const [option, argument] = overview.needs_token ? [' --token-file my.token', ', token_file="my.token"'] : ['', ''];
+  const line = (name, text) => html`<dt>${name}</dt><dd><code>${text}</code> <${Copy} text=${text} what=${`the line for ${name}`} /></dd>`;
+  return html`<section class="card"><h2>Connect</h2><dl>
+    ${line('a terminal', `meridian shell --endpoints ${word}${option}`)}
+    ${line('Python', `meridian_kv.Client(${JSON.stringify(addresses)}${argument})`)}
+  </dl></section>`;
+}
+
+/** Only `meridian dev` offers this. */
+export function Switches({ overview }) {
+  const [error, setError] = useState();
+  const flip = (node) => call('Switch', { address: node.address, runs: !node.is_alive }).then(() => setError(), setError);
+  return html`<section class="card"><h2>Try a failure</h2>
+    <p class="dim">This cluster is for trying. A node ends as in a crash; the one that shows this page stays.</p>
+    <div class="tools">${overview.nodes.filter((node) => node.id !== overview.node).map((node) => html`
+      <button key=${node.address} onClick=${() => flip(node)}>${node.is_alive ? 'Kill' : 'Restart'} ${nodeName(overview, node.id)}</button>`)}</div>
+    ${error && html`<${Message}>${error.message}<//>`}
+  </section>`;
+}
