@@ -20,7 +20,7 @@ timed() {
 every() { head -c $((rows / $1 * 96)) /dev/urandom | base64 -w 128 | awk -v n="$1" '{ printf "row/%010d\t%s\n", NR * n, $0 }'; }
 # Notes the p99 of 2,000 puts per second, while a command runs again and again.
 puts_beside() {
-    "$MERIDIAN_BIN" bench put --rate 2000 --seconds 2 --warmup 0 --keys 1000 -o json >"$dir/puts" 2>/dev/null &
+    "$MERIDIAN_BIN" bench put --keyspace default --rate 2000 --seconds 2 --warmup 0 --keys 1000 -o json >"$dir/puts" 2>/dev/null &
     while kill -0 $! 2>/dev/null; do "${@:2}"; done
     grep -om 1 '"p99":[0-9]*' "$dir/puts" | cut -d : -f 2 >>"$dir/beside $1"
 }

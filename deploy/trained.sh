@@ -49,7 +49,7 @@ cargo_with() { # DIRECTORY FLAG CARGO-ARGUMENT...
 
 # Runs `meridian bench` with one thread, because the nodes need the other cores.
 load() { # SECONDS ARGUMENT...
-  TOKIO_WORKER_THREADS=1 "$MERIDIAN_BIN" --endpoints "$ENDPOINTS" bench "${@:2}" --seconds "$1" \
+  TOKIO_WORKER_THREADS=1 "$MERIDIAN_BIN" --endpoints "$ENDPOINTS" bench "${@:2}" --keyspace default --seconds "$1" \
     --keys "$KEYS" --value-bytes "$VALUE_BYTES" >&2
 }
 

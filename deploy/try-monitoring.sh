@@ -49,8 +49,8 @@ prometheus --config.file="$DIR/prometheus.yml" --storage.tsdb.path="$DIR/data" -
   2>"$DIR/log" &
 PID=$!
 
-"$BIN" bench mixed --clients 4 --seconds "$SECONDS_OF_LOAD" >/dev/null
-"$BIN" bench scan --clients 1 --seconds 5 >/dev/null
+"$BIN" bench mixed --keyspace default --clients 4 --seconds "$SECONDS_OF_LOAD" >/dev/null
+"$BIN" bench scan --keyspace default --clients 1 --seconds 5 >/dev/null
 kill -0 "$PID" || { cat "$DIR/log" >&2; die "Prometheus did not start"; }
 
 sed -n 's/.*"expr": "\(.*\)", "legendFormat".*/\1/p; s/^ *"expr": "\(.*\)",$/\1/p' "$ROOT/deploy/monitoring/grafana.json" |

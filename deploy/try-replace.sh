@@ -42,7 +42,7 @@ cluster up --nodes 3 --replicas 3
 MERIDIAN_ENDPOINTS=$(sed -n 's/.*--endpoints \([0-9.:,]*\) kv put.*/\1/p' "$DIR/log" | head -n 1)
 export MERIDIAN_ENDPOINTS
 say "loading $ROWS rows with values of $VALUE_BYTES bytes"
-"$BIN" bench get --keys "$ROWS" --value-bytes "$VALUE_BYTES" --warmup 0 --seconds 1 >/dev/null
+"$BIN" bench get --keyspace default --keys "$ROWS" --value-bytes "$VALUE_BYTES" --warmup 0 --seconds 1 >/dev/null
 before=$("$BIN" kv count -o plain)
 ADDRESS=$(cut -d, -f "$VICTIM" <<<"$MERIDIAN_ENDPOINTS")
 

@@ -9,11 +9,12 @@
 //!   requests. Requests that this machine could not send in time are counted as `NOT_SENT`.
 //!
 //! Percentiles are those of answered requests. Errors are counted by reason. With `--unary` the clients are spread over
-//! the endpoints, and each makes plain gRPC calls to its node. The rows stay in the keyspace, so use one of your own
-//! and drop it afterwards.
+//! the endpoints, and each makes plain gRPC calls to its node. Unless a keyspace is named, the command works in one of
+//! its own, and drops it at the end.
 
 use super::{
     bench_client::BenchClient,
+    bench_keyspace,
     failure::Failure,
     load::CONCURRENCY_DEFAULT,
     loader::{Input, LoadOptions, Loader, StopReason},
@@ -79,6 +80,17 @@ pub enum Command {
     Mixed(MixedLoad),
 }
 
+impl Command {
+    /// Whether the command makes a keyspace for itself.
+    pub(super) fn has_own_keyspace(&self, options: &Options) -> bool {
+        let (Command::Put(load)
+        | Command::Get(load)
+        | Command::Scan(ScanLoad { load, .. })
+        | Command::Mixed(MixedLoad { load, .. })) = self;
+        !load.prepared && !bench_keyspace::is_named(options)
+    }
+}
+
 /// The requests to send, and for how long.
 #[derive(Args, Debug, Clone)]
 pub struct Load {
@@ -106,7 +118,7 @@ pub struct Load {
     /// Use plain gRPC calls, as clients in other languages do, instead of the client library
     #[arg(long)]
     unary: bool,
-    /// Do not write the keys before the measurement, because they exist already
+    /// Do not write the keys before the measurement, because an earlier run with --keyspace has written them
     #[arg(long)]
     prepared: bool,
 }
@@ -191,7 +203,7 @@ impl Measured {
                 self.latency_us.entry(kind).or_insert_with(histogram).saturating_record(us);
                 self.rows += rows;
             }
-            Err(error) => *self.errors.entry(error.reason.as_str()).or_insert(0) += 1,
+            Err(error) => *self.errors.entry(error.kind().as_str()).or_insert(0) += 1,
         }
     }
 
@@ -418,6 +430,13 @@ fn due_after(elapsed: Duration, rate: u32) -> u64 {
 /// # Errors
 /// When the keys cannot be written before the measurement, or no request was answered.
 pub async fn run(command: Command, options: &Options, output: &mut Output) -> Result<(), Failure> {
+    if !command.has_own_keyspace(options) {
+        return measure(command, options, output).await;
+    }
+    Box::pin(bench_keyspace::in_own(options, async |options| measure(command, options, output).await)).await
+}
+
+async fn measure(command: Command, options: &Options, output: &mut Output) -> Result<(), Failure> {
     let remote = Remote::connect(options).await?;
     let keys = remote.key_text(options).await?;
     let workload = Arc::new(Workload::new(command, keys, options)?);

@@ -3,7 +3,7 @@
 //! Invariant: the cluster runs until it is told to stop, also if nobody can read its output.
 
 use super::{
-    demo,
+    demo, dev_switches,
     failure::Failure,
     options::{Format, Options},
     output::{Output, announce},
@@ -77,6 +77,7 @@ pub async fn run(args: Dev, options: &Options, output: &mut Output) -> Result<()
     let (down_after_ms, split_bytes) = (args.down_after, args.split_bytes);
     let (tls_dir, tls_name) = (options.tls_dir.as_ref().map(PathBuf::from), options.tls_name.clone());
     let template = NodeConfig { down_after_ms, split_bytes, tls_dir, tls_name, ..NodeConfig::default() };
+    let has_disk = args.data.is_some();
     let (nodes, replicas) = (args.nodes.into(), args.nodes.min(REPLICAS_MAX).into());
     let config = DevConfig { nodes, base_port, http_port, replicas, data: args.data, template, ..DevConfig::default() };
     let mut cluster = tokio::select! {
@@ -92,7 +93,10 @@ pub async fn run(args: Dev, options: &Options, output: &mut Output) -> Result<()
             shown = demo::run(&mut cluster, options, output) => shown,
         }
     } else {
-        stopped.await;
+        tokio::select! {
+            () = stopped => {}
+            () = dev_switches::serve(&mut cluster, options.tls_dir.is_none(), has_disk) => {}
+        }
         Ok(())
     };
     cluster.stop().await;
@@ -149,6 +153,9 @@ fn greeting(cluster: &DevCluster, began: Instant, is_demo: bool, options: &Optio
             text += &format!("  export MERIDIAN_TLS_DIR={folder}\n");
         }
         text += &format!("  {program} kv put hello world && {program} kv get hello\n");
+        if dev_switches::has_keyboard() {
+            text += "to kill or restart a node, type its number here, and Enter\n";
+        }
     }
     text
 }

@@ -13,6 +13,7 @@
 pub mod backup;
 pub mod bench;
 mod bench_client;
+mod bench_keyspace;
 pub mod cert;
 pub mod check;
 mod child;
@@ -21,10 +22,12 @@ pub mod config;
 mod confirm;
 pub mod demo;
 pub mod dev;
+mod dev_switches;
 pub mod drill;
 pub mod dump;
 pub mod failure;
 mod family;
+mod help;
 mod keeper;
 pub mod kept;
 pub mod keyspace;
@@ -91,12 +94,12 @@ enum Command {
     /// Run a whole cluster in this process, to try Meridian
     Dev(dev::Dev),
     Start(Box<start::Start>),
-    /// Form a new cluster from nodes that have been started; it is no error if the cluster exists
+    /// Form a new cluster from nodes that have been started, unless it exists
     Init(cluster::Init),
     /// Create, list, show, alter, limit, drop and restore keyspaces
     #[command(subcommand)]
     Keyspace(keyspace::Command),
-    /// Read and write rows
+    /// Read and write rows: get, put, del, scan, load, dump and more
     #[command(subcommand)]
     Kv(kv::Command),
     Lock(lock::Lock),
@@ -123,7 +126,7 @@ enum Command {
     /// Make the certificates with which nodes prove who they are
     #[command(subcommand)]
     Cert(cert::Command),
-    /// Measure throughput and latency
+    /// Measure throughput and latency, in a keyspace of its own unless --keyspace names one
     #[command(subcommand)]
     Bench(bench::Command),
     /// Check recorded histories for broken promises
@@ -138,7 +141,9 @@ enum Command {
 /// Runs the command line of this process.
 #[must_use]
 pub fn main() -> ExitCode {
-    let matches = without_empty_variables(Cli::command()).get_matches();
+    let (commands, words) =
+        (help::shortened(without_empty_variables(Cli::command())), Vec::from_iter(std::env::args_os()));
+    let matches = help::parse(&commands, &words).unwrap_or_else(|error| error.exit());
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     cli.options.complete(&matches);
     if !matches!(cli.command, Command::Start(_)) && !keeper::is_this_process() {
@@ -223,6 +228,50 @@ mod tests {
     #[test]
     fn the_commands_are_well_formed() {
         Cli::command().debug_assert();
+    }
+
+    fn parse_loosely(line: &str) -> Result<String, clap::Error> {
+        let words: Vec<_> = std::iter::once("meridian").chain(line.split(' ')).map(Into::into).collect();
+        let matches = help::parse(&help::shortened(Cli::command()), &words)?;
+        let path = std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand());
+        Ok(path.map(|(name, _)| name).collect::<Vec<_>>().join(" "))
+    }
+
+    #[test]
+    fn common_words_lead_to_their_commands() {
+        for (line, command) in [
+            ("get k", "kv get"),
+            ("GET k", "kv get"),
+            ("--keyspace set set k v", "kv put"),
+            ("kv set k v", "kv put"),
+            ("rm k", "kv del"),
+            ("kv delete k", "kv del"),
+            ("ls --prefix a", "kv scan"),
+            ("keyspace ls", "keyspace list"),
+            ("status -o json", "cluster status"),
+            ("load rows.csv", "kv load"),
+        ] {
+            assert_eq!(parse_loosely(line).unwrap(), command, "{line}");
+        }
+        for line in ["keyspace rm orders", "node delete n1", "upgrade", "nonsense"] {
+            assert_eq!(parse_loosely(line).unwrap_err().exit_code(), 2, "{line}");
+        }
+        assert!(parse_loosely("get").unwrap_err().to_string().contains("meridian kv get"));
+    }
+
+    #[test]
+    fn the_help_is_short_and_ends_with_the_options_of_every_command() {
+        for (line, lines_max) in [("help", 35), ("-h", 35), ("kv get -h", 24), ("kv load -h", 34), ("start -h", 50)] {
+            let help = parse_loosely(line).unwrap_err().to_string();
+            assert!(help.lines().count() <= lines_max, "{line}: {help}");
+            assert!(
+                help.matches("--ca-file").count() == 1 && help.trim_end().ends_with("--token-file"),
+                "{line}: {help}"
+            );
+        }
+        for line in ["help options", "options", "options --hex"] {
+            assert!(parse_loosely(line).unwrap_err().to_string().contains("MERIDIAN_CA_FILE"), "{line}");
+        }
     }
 
     #[test]

@@ -6,6 +6,11 @@ use clap::Args;
 use clap_complete::Shell;
 use std::{fs, io, path::PathBuf};
 
+/// Stands for the names of the keyspaces until the script is complete.
+const KEYSPACES: &str = "ALL_KEYSPACES";
+/// Lists them when somebody presses Tab. The variables `MERIDIAN_*` say where the cluster is.
+const LIST: &str = "meridian keyspace list -o plain --deadline 500ms 2>/dev/null";
+
 /// Print the completions for a shell
 ///
 /// For example, put `source <(meridian completions bash)` into ~/.bashrc.
@@ -28,10 +33,30 @@ pub struct Man {
 ///
 /// # Errors
 /// When stdout cannot be written.
-pub fn completions(args: &Completions, mut commands: clap::Command, output: &mut Output) -> Result<(), Failure> {
+pub fn completions(args: &Completions, commands: clap::Command, output: &mut Output) -> Result<(), Failure> {
     let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut commands, "meridian", &mut script);
-    output.raw(&script)
+    clap_complete::generate(args.shell, &mut with_values(commands), "meridian", &mut script);
+    let script = String::from_utf8_lossy(&script);
+    let script = match args.shell {
+        Shell::Bash => script.replace(KEYSPACES, &format!("$({LIST})")),
+        Shell::Zsh => script.replace(&format!("({KEYSPACES})"), &format!("{{compadd -- $({LIST})}}")),
+        Shell::Fish => script.replace(&format!("{KEYSPACES}\\t''"), &format!("({LIST})")),
+        _ => script.into_owned(),
+    };
+    output.raw(script.as_bytes())
+}
+
+/// Tells the generator the values of consistency levels and keyspaces.
+fn with_values(command: clap::Command) -> clap::Command {
+    let command = command.mut_args(|option| {
+        let is_keyspace = option.get_value_names().is_some_and(|names| names == ["KEYSPACE"]);
+        match option.get_id().as_str() {
+            "consistency" => option.value_parser(["linearizable", "lease", "bounded=200ms", "eventual"]),
+            id if id == "keyspace" || is_keyspace => option.value_parser([KEYSPACES]).default_value(None),
+            _ => option,
+        }
+    });
+    command.mut_subcommands(with_values)
 }
 
 /// Runs `meridian man`.

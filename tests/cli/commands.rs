@@ -119,3 +119,36 @@ fn dev_runs_with_one_node_and_refuses_flags_that_do_not_go_together() {
         assert_eq!(dev().args(wrong).output().unwrap().status.code(), Some(2), "{wrong:?}");
     }
 }
+
+#[test]
+fn bench_leaves_nothing_behind_unless_it_is_given_a_keyspace() {
+    let cluster = Cluster::start();
+    let bench = "bench get --seconds 1 --warmup 0 --keys 50 --clients 2";
+    assert!(cluster.json(bench)["keyspace"].as_str().unwrap().starts_with("bench-"));
+    let left = ["keyspace list -o plain", "keyspace list --dropped -o plain", "kv count"].map(|line| cluster.ok(line));
+    assert_eq!(left, ["default\n", "", "0\n"]);
+    cluster.ok(&format!("{bench} --keyspace default"));
+    assert_eq!(cluster.ok("kv count"), "50\n");
+}
+
+#[test]
+fn bash_completes_keyspaces_and_consistency_levels() {
+    let cluster = Cluster::start();
+    cluster.ok("keyspace create orders");
+    for (line, expected) in
+        [("kv get k --keyspace or", "orders"), ("kv scan --consistency ev", "eventual"), ("keyspace drop o", "orders")]
+    {
+        let command = format!(
+            "source <(meridian completions bash); COMP_WORDS=(meridian {line}); COMP_CWORD=$((${{#COMP_WORDS[@]}} - 1)); \
+             _meridian meridian ${{COMP_WORDS[-1]}} ${{COMP_WORDS[-2]}}; echo ${{COMPREPLY[@]}}"
+        );
+        // A completion does not wait for a busy machine.
+        let mut found =
+            (0..20).map(|_| run(&cluster, &Example { command: command.clone(), code: 0 }, Path::new(".")).1);
+        assert!(found.any(|words| words.trim() == expected), "{line}");
+    }
+    for shell in ["zsh", "fish"] {
+        let script = cluster.ok(&format!("completions {shell}"));
+        assert!(script.contains("(meridian keyspace list") && !script.contains("ALL_KEYSPACES"), "{shell}");
+    }
+}

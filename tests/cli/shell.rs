@@ -80,10 +80,14 @@ struct Terminal {
 
 impl Terminal {
     fn open(endpoints: &str, state: &Path) -> Self {
+        Self::of("shell", endpoints, state)
+    }
+
+    fn of(command: &str, endpoints: &str, state: &Path) -> Self {
         let mut child = Command::new("script")
             .args(["--quiet", "--flush", "--return", "--command"])
             // Without `exec`, Ctrl-C also ends the `sh` in between, whose exit code would be 130.
-            .arg(format!("exec {} shell", env!("CARGO_BIN_EXE_meridian")))
+            .arg(format!("exec {} {command}", env!("CARGO_BIN_EXE_meridian")))
             .arg("/dev/null")
             .env("MERIDIAN_ENDPOINTS", endpoints)
             .env("XDG_STATE_HOME", state)
@@ -126,6 +130,51 @@ impl Terminal {
     fn exit_code(mut self) -> Option<i32> {
         self.child.wait().unwrap().code()
     }
+}
+
+#[test]
+fn pasted_lines_run_one_by_one() {
+    let (cluster, state) = (Cluster::start(), tempfile::tempdir().unwrap());
+    let mut terminal = Terminal::open(&cluster.endpoints, state.path());
+    terminal.shows("default> ");
+    terminal.types("put a 1\rSET b 2\rget missing\r");
+    terminal.shows("not found");
+    terminal.shows("default> ");
+    terminal.types("\u{1b}[200~put c 'two\rlines'\rput d \\\r4\ruse nowhere\rrm a\r\u{1b}[201~\r");
+    terminal.shows("pasted lines that are not run: 1");
+    assert_eq!(cluster.ok("kv dump"), "a\t1\nb\t2\nc\ttwo\\nlines\nd\t4\n");
+    terminal.shows("default> ");
+    terminal.types("exit\r");
+    assert_eq!(terminal.exit_code(), Some(0));
+}
+
+#[test]
+fn a_node_of_dev_is_killed_and_restarted_on_the_keyboard() {
+    let state = tempfile::tempdir().unwrap();
+    let mut terminal = Terminal::of("dev --base-port 0", "", state.path());
+    terminal.shows("MERIDIAN_ENDPOINTS=");
+    let endpoints = terminal.shows("\r").trim().to_owned();
+    terminal.shows("type its number here");
+    let becomes = |expected: &str| {
+        let doctor = ["cluster", "doctor", "-o", "plain", "--endpoints", &endpoints];
+        let says = || Command::new(env!("CARGO_BIN_EXE_meridian")).args(doctor).output().unwrap().stdout;
+        let mut answers = (0..600).map(|_| String::from_utf8(says()).unwrap());
+        assert!(
+            answers.any(|said| said.contains(expected) || {
+                std::thread::sleep(Duration::from_millis(100));
+                false
+            }),
+            "{expected}"
+        );
+    };
+    terminal.types("2\r");
+    terminal.shows("killed n2");
+    becomes("n2 is out of contact");
+    terminal.types("2\r");
+    terminal.shows("restarted n2");
+    becomes("no problems");
+    terminal.types("\u{3}");
+    assert_eq!(terminal.exit_code(), Some(0));
 }
 
 #[test]

@@ -21,6 +21,7 @@ mod words;
 use super::{
     Command,
     failure::{self, Failure},
+    help,
     kept::Kept,
     kv,
     options::Options,
@@ -44,7 +45,7 @@ const LINE_BYTES_MAX: u64 = 16 << 20;
 /// Commands that cannot run within a shell, because they use signals and logs of the whole process.
 const ALONE: [&str; 4] = ["dev", "start", "drill", "shell"];
 /// Commands that nobody needs in a shell. They work, but the help leaves them out.
-const HIDDEN: [&str; 2] = ["completions", "man"];
+const HIDDEN: [&str; 5] = ["completions", "man", "check", "cert", "init"];
 
 /// Type commands at a prompt, or run those of a script
 ///
@@ -82,6 +83,9 @@ enum Typed {
         /// Name of the keyspace
         keyspace: String,
     },
+    /// Clear the screen
+    #[command(hide = true)]
+    Clear,
     /// End the shell
     #[command(alias = "quit")]
     Exit,
@@ -94,7 +98,10 @@ fn commands() -> clap::Command {
 }
 
 /// Whether a command ends by itself after Ctrl-C, in an orderly way.
-fn handles_signals(command: &Command) -> bool {
+fn handles_signals(command: &Command, options: &Options) -> bool {
+    if let Command::Bench(bench) = command {
+        return bench.has_own_keyspace(options);
+    }
     matches!(command, Command::Watch(_) | Command::Lock(_) | Command::Lease(_) | Command::Kv(kv::Command::Load(_)))
 }
 
@@ -138,7 +145,14 @@ impl Session {
             let Some(line) = self.signals.while_waiting(|| block_in_place(|| prompt.read(options)))? else {
                 return Ok(());
             };
-            match self.run_line(line.as_bytes()).await {
+            let result = self.run_line(line.as_bytes()).await;
+            if result
+                .as_ref()
+                .is_err_and(|failure| is_use(line.as_bytes()) || failure.exit_code() == signals::INTERRUPTED)
+            {
+                prompt.forget_pasted();
+            }
+            match result {
                 Ok(Next::Line) => {}
                 Ok(Next::End) => return Ok(()),
                 Err(failure) if self.ends_shell(&failure) => return Err(failure),
@@ -169,8 +183,7 @@ impl Session {
             if first.is_ok() {
                 first = Err(Failure::Command(failure.exit_code()));
             }
-            // The lines behind a wrong `use` are meant for another keyspace than the one before it.
-            if stop_on_error || words::split(&line).words.first().is_some_and(|word| word.text == b"use") {
+            if stop_on_error || is_use(&line) {
                 break;
             }
         }
@@ -208,6 +221,11 @@ impl Session {
                 Remote::connect(&options).await?.keyspace(&keyspace).await?;
                 self.options.keyspace = keyspace;
             }
+            Typed::Clear if io::stdout().is_terminal() => {
+                let mut output = Output::stdout(options.output);
+                output.raw(b"\x1b[H\x1b[2J").and_then(|()| output.flush())?;
+            }
+            Typed::Clear => {}
             Typed::Exit => return Ok(Next::End),
         }
         Ok(Next::Line)
@@ -218,7 +236,7 @@ impl Session {
             let message = format!("error: {} do not run within a shell; use another terminal", ALONE.join(", "));
             return Err(Failure::Usage(message));
         }
-        let handles_signals = handles_signals(&command);
+        let handles_signals = handles_signals(&command, &options);
         let mut output = Output::stdout(options.output);
         let cli = super::Cli { options, command };
         // The command may start tasks, which end with it.
@@ -237,9 +255,14 @@ impl Session {
     }
 }
 
+/// Whether a line changes the keyspace. If it fails, the lines behind it are meant for another keyspace than the present one.
+fn is_use(line: &[u8]) -> bool {
+    words::split(line).words.first().is_some_and(|word| word.text.eq_ignore_ascii_case(b"use"))
+}
+
 /// Turns the words of a line into a command. Options that the line does not give are those of the shell.
 fn parse(words: Vec<OsString>, shell: &Options) -> Result<Line, clap::Error> {
-    let matches = commands().try_get_matches_from(words)?;
+    let matches = help::parse(&help::shortened(commands()), &words)?;
     let mut line = Line::from_arg_matches(&matches)?;
     line.options.complete(&matches);
     line.options.inherit(shell, &matches);

@@ -30,6 +30,7 @@ use rustyline::{
     validate::Validator,
 };
 use std::{
+    collections::VecDeque,
     io::{self, IsTerminal as _},
     path::{Path, PathBuf},
     time::Duration,
@@ -48,6 +49,8 @@ pub(super) struct Prompt {
     editor: Editor<Helper, FileHistory>,
     /// File with the history. `None` if it cannot be used.
     history: Option<PathBuf>,
+    /// Lines that were pasted together with an earlier one.
+    pasted: VecDeque<String>,
 }
 
 impl Prompt {
@@ -63,7 +66,7 @@ impl Prompt {
         if let Some(file) = history.take_if(|file| load(&mut editor, file).is_err()) {
             print_message(&format!("warning: {} cannot be used, so your lines are not kept", file.display()));
         }
-        Ok(Self { editor, history })
+        Ok(Self { editor, history, pasted: VecDeque::new() })
     }
 
     /// Reads the next line. `None`: the user leaves.
@@ -71,12 +74,15 @@ impl Prompt {
         if let Some(helper) = self.editor.helper_mut() {
             helper.options.keyspace.clone_from(&options.keyspace);
         }
-        let line = match self.editor.readline(&format!("{}> ", options.keyspace)) {
-            Ok(line) => line,
-            Err(ReadlineError::Interrupted) => String::new(),
-            Err(ReadlineError::Eof) => return Ok(None),
-            Err(error) => return Err(failure(error)),
-        };
+        if self.pasted.is_empty() {
+            self.pasted = match self.editor.readline(&format!("{}> ", options.keyspace)) {
+                Ok(text) => lines_of(&text),
+                Err(ReadlineError::Interrupted) => VecDeque::new(),
+                Err(ReadlineError::Eof) => return Ok(None),
+                Err(error) => return Err(failure(error)),
+            };
+        }
+        let line = self.pasted.pop_front().unwrap_or_default();
         if history::may_keep(&line) && self.editor.add_history_entry(&line).map_err(failure)? {
             // Another shell finds the line even if this one is killed.
             if let Some(Err(error)) = self.history.as_ref().map(|file| self.editor.append_history(file)) {
@@ -86,6 +92,29 @@ impl Prompt {
         }
         Ok(Some(line))
     }
+
+    /// Leaves out the pasted lines that have not run yet, and says so.
+    pub(super) fn forget_pasted(&mut self) {
+        if let count @ 1.. = std::mem::take(&mut self.pasted).len() {
+            print_message(&format!("pasted lines that are not run: {count}"));
+        }
+    }
+}
+
+/// Divides pasted text into lines. A line break in quotes belongs to its word, and one after a backslash is left out.
+fn lines_of(text: &str) -> VecDeque<String> {
+    let mut lines = VecDeque::<String>::new();
+    for line in text.lines() {
+        match lines.back_mut().filter(|last| split(last.as_bytes()).missing.is_some()) {
+            Some(open) if split(format!("{open} ").as_bytes()).missing.is_none() => {
+                open.pop();
+                *open += line;
+            }
+            Some(open) => *open += &format!("\n{line}"),
+            None => lines.push_back(line.to_owned()),
+        }
+    }
+    lines
 }
 
 fn load(editor: &mut Editor<Helper, FileHistory>, file: &Path) -> Result<(), ReadlineError> {

@@ -20,7 +20,7 @@ use std::{
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Exit code after Ctrl-C: 128 and the number of the signal, as in shells.
-const INTERRUPTED: u8 = 130;
+pub(super) const INTERRUPTED: u8 = 130;
 /// Exit code after SIGTERM.
 const TERMINATED: u8 = 143;
 
