@@ -5,9 +5,8 @@
 
 use crate::{
     cli::{
-        records::{RecordFormat, RowForm},
+        rows::{ReadOptions, RecordFormat, RowReader},
         text::{self, KeyText},
-        text_file::Lines,
     },
     client::{fuzz as client, token::SessionToken},
     key::{KeyKind, Layout, NodeId, Span, Version},
@@ -129,16 +128,13 @@ fn tokens(data: &[u8]) {
 /// Text files with rows, and keys as text. The first byte of the input chooses the format.
 fn text_rows(data: &[u8]) {
     let Some((form, text)) = data.split_first() else { return };
-    let format = if form & 1 == 0 { RecordFormat::Tsv } else { RecordFormat::Jsonl };
+    let format = [None, Some(RecordFormat::Jsonl), Some(RecordFormat::Csv), Some(RecordFormat::Json)];
+    let format = format[usize::from(form & 1 | form >> 3 & 2)];
     let kind = if form & 2 == 0 { KeyKind::Bytes } else { KeyKind::Integer { max: u64::MAX } };
-    let form = RowForm { raw: form & 4 != 0, quoted: form & 8 != 0, ..RowForm::dumped(format) };
+    let options = ReadOptions { format, raw: form & 4 != 0, quoted: form & 8 != 0, ..ReadOptions::default() };
     let keys = KeyText::new(kind);
-    let owned = std::io::Cursor::new(text.to_vec());
-    if let Ok(mut lines) = Lines::of(owned, |row| matches!(form.parse(keys, row), Ok(Some(_)))) {
-        let mut line = Vec::new();
-        while matches!(lines.next(&mut line), Ok(true)) {
-            let _row = form.parse(keys, &line);
-        }
+    if let Ok(mut reader) = RowReader::open(std::io::Cursor::new(text.to_vec()), keys, &options) {
+        while matches!(reader.next_row(), Ok(Some(_))) {}
     }
     let _ = (keys.parse(text), keys.parse_end(text, false));
     assert_eq!(text::from_tsv(text::to_tsv(text).as_bytes()).as_deref(), Ok(text));

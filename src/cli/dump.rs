@@ -2,19 +2,19 @@
 //!
 //! Invariants:
 //! * a file has the whole dump or its old content, never a part of the dump; see `output_file`;
-//! * JSON lines have the end of each row that ends by itself. TSV has no place for it, so a note counts such rows.
+//! * a file has the end of each row that ends by itself. If its form has no place for that, a note counts such rows.
 
 use super::{
     failure::Failure,
-    load::{format_of, patience, signals},
+    load::{patience, signals},
     loader::is_temporary,
     options::Options,
     output::{Output, print_message},
     output_file::OutputFile,
     past::PastArgs,
-    records::{RecordFormat, write_line},
     remote::Remote,
     row_end::LostEnds,
+    rows::{RecordFormat, RowWriter},
     scan::RangeArgs,
     text::KeyText,
 };
@@ -25,7 +25,12 @@ use indicatif::HumanCount;
 use meridian_base::error::{Error, Reason};
 use meridian_env as env;
 use meridian_proto::v1;
-use std::{future::Future, path::PathBuf, time::Duration};
+use std::{
+    future::Future,
+    os::unix::fs::FileTypeExt as _,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 use tokio::time::Instant;
 
 /// Rows of one page.
@@ -44,8 +49,8 @@ pub struct Dump {
     /// File to write; `-` is standard output
     #[arg(default_value = "-")]
     file: PathBuf,
-    /// Form of the rows; by default the extension decides (.tsv .txt .jsonl .ndjson; standard output and pipes: tsv)
-    #[arg(long, value_enum)]
+    /// Form of the rows; by default the extension decides (.csv .json .jsonl .tsv; standard output and pipes: tsv)
+    #[arg(long, value_enum, ignore_case = true)]
     format: Option<RecordFormat>,
     #[command(flatten)]
     range: RangeArgs,
@@ -116,6 +121,15 @@ pub async fn dump(
     }
 }
 
+/// The form of a file: as `--format` says, or by its extension. Pipes and devices are TSV.
+fn format_of(path: &Path, format: Option<RecordFormat>) -> Result<RecordFormat, Failure> {
+    let kind = std::fs::metadata(path).map(|file| file.file_type());
+    let is_stream = kind.is_ok_and(|kind| kind.is_fifo() || kind.is_char_device() || kind.is_socket());
+    let found = format.or_else(|| RecordFormat::of_path(path)).or_else(|| is_stream.then_some(RecordFormat::Tsv));
+    let unknown = || format!("error: {} has no known extension; add --format csv, json, jsonl or tsv", path.display());
+    found.ok_or_else(|| Failure::Usage(unknown()))
+}
+
 /// Reads all rows and passes each line to `print`. Returns the number of rows.
 async fn dump_rows(
     args: &Dump,
@@ -135,19 +149,22 @@ async fn dump_rows(
     args.past.apply(request.options.get_or_insert_default(), remote, options).await?;
     let patience = Patience::of(args.patience, options);
     let (mut rows, mut lost_ends) = (0, LostEnds::default());
+    let mut writer = RowWriter::new(format, keys);
+    writer.first_line().iter().try_for_each(|line| print(line))?;
     loop {
         let page = retry(patience, || remote.scan(request.clone())).await?;
         for row in &page.rows {
-            print(&write_line(format, keys, row))?;
+            writer.line(row).map_err(anyhow::Error::msg)?.iter().try_for_each(|line| print(line))?;
         }
         rows += page.rows.len() as u64;
-        if format == RecordFormat::Tsv {
+        if !format.has_ends() {
             lost_ends.add(&page.rows);
         }
         if page.next_page_token.is_empty() {
             if let Some(note) = lost_ends.note("--format jsonl") {
                 print_message(&note);
             }
+            writer.last_lines().try_for_each(|line| print(&line))?;
             return Ok(rows);
         }
         request.page_token = page.next_page_token;

@@ -50,7 +50,7 @@ pub enum Command {
     Scan(scan::Scan),
     /// Count the rows of a range
     Count(scan::Count),
-    /// Write all rows of a file
+    /// Write all rows of a CSV, TSV or JSON file, or of an export of etcd or Consul
     Load(load::Load),
     /// Print all rows in the form that `kv load` reads
     Dump(dump::Dump),

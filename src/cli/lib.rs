@@ -51,7 +51,7 @@ pub mod recover;
 pub mod remote;
 pub mod replace;
 pub mod row_end;
-pub mod row_warning;
+pub mod rows;
 pub mod scan;
 pub mod shell;
 mod signals;

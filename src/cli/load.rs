@@ -9,15 +9,14 @@
 
 use super::{
     failure::Failure,
-    loader::{Input, LineError, LoadOptions, Loader, Skipped, StopReason, Totals},
+    loader::{Input, LoadOptions, Loader, Skipped, StopReason, Totals},
     options::{Format, Options},
     output::{Output, print_message},
-    records::{Batch, RecordFormat, Row, RowForm, shown},
+    records::{Batch, Row},
     remote::Remote,
     row_end::{RowEnd, utc_text},
-    row_warning::RowWarnings,
+    rows::{LineError, ReadOptions, RecordFormat, RowReader},
     text::KeyText,
-    text_file::{LineEnd, Lines},
 };
 use anyhow::Context as _;
 use clap::Args;
@@ -28,7 +27,6 @@ use meridian_node::config::units;
 use std::{
     fs::File,
     io,
-    os::unix::fs::FileTypeExt as _,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -45,24 +43,37 @@ const CLOCK_OFF_MS: u64 = 10_000;
 /// Batches that are read before they can be sent.
 const READ_AHEAD: usize = 4;
 
-/// Write all rows of a file.
+/// Write all rows of a CSV, TSV or JSON file, or of an export of etcd or Consul
 #[derive(Args, Debug)]
 pub struct Load {
     /// File with rows; `-` is standard input
     file: PathBuf,
-    /// Form of the rows; by default the extension decides (.tsv .txt .jsonl .ndjson; standard input and pipes: tsv)
-    #[arg(long, value_enum)]
+    /// Form of the file; by default its extension or its content decides
+    #[arg(long, value_enum, ignore_case = true)]
     format: Option<RecordFormat>,
+    /// Column or field with the key, by name or number; by default the first
+    #[arg(long, value_name = "NAME")]
+    key_column: Option<String>,
+    /// Column or field with the value; by default the only other one, or else '*': the whole row as a JSON object
+    #[arg(long, value_name = "NAME")]
+    value_column: Option<String>,
+    /// The first line, or this one, names the columns; by default the content decides
+    #[arg(long, value_name = "LINE", num_args = 0..=1, require_equals = true, default_missing_value = "1")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+    header: Option<u64>,
+    /// No line names the columns
+    #[arg(long, conflicts_with = "header")]
+    no_header: bool,
     /// TSV: read backslashes as they are, not as the start of an escape such as \t
     #[arg(long)]
     raw: bool,
     /// TSV: fields may be in double quotes, as spreadsheets write them
     #[arg(long)]
     quoted: bool,
-    /// TSV: the character between key and value, instead of a tab
+    /// The character between the columns; by default the content decides
     #[arg(long, value_name = "CHARACTER", value_parser = separator)]
     separator: Option<u8>,
-    /// First line to load, to skip the names of columns or to continue a load that ended early
+    /// First line to load, to continue a load that ended early
     #[arg(long, value_name = "LINE", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     from_line: u64,
     /// Most batches to send at the same time; while the cluster is busy, there are fewer
@@ -71,6 +82,23 @@ pub struct Load {
     /// How long to try while the cluster accepts no row at all
     #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = patience)]
     patience: Duration,
+}
+
+impl Load {
+    fn read_options(&self) -> Result<ReadOptions, Failure> {
+        let Self { raw, quoted, separator, from_line, .. } = *self;
+        // People also call files `.tsv` or `.txt` that have commas.
+        let by_name = || RecordFormat::of_path(&self.file).filter(|format| *format != RecordFormat::Tsv);
+        let (format, header) = (self.format.or_else(by_name), self.header.or_else(|| self.no_header.then_some(0)));
+        let is_json = format.is_some_and(|format| !matches!(format, RecordFormat::Tsv | RecordFormat::Csv));
+        if is_json && (quoted || separator.is_some() || header.is_some()) {
+            return Err(Failure::Usage(
+                "error: --quoted, --separator and --header are for tables, not for JSON".to_owned(),
+            ));
+        }
+        let (key_column, value_column) = (self.key_column.clone(), self.value_column.clone());
+        Ok(ReadOptions { format, raw, quoted, separator, header, key_column, value_column, from_line })
+    }
 }
 
 fn separator(text: &str) -> Result<u8, String> {
@@ -86,27 +114,11 @@ pub(super) fn patience(text: &str) -> Result<Duration, String> {
     units::duration_ms(text).map(Duration::from_millis)
 }
 
-/// The form of a file: as `--format` says, or by its extension. Pipes and devices are TSV.
-pub(super) fn format_of(path: &Path, format: Option<RecordFormat>) -> Result<RecordFormat, Failure> {
-    let is_stream = || {
-        let kind = std::fs::metadata(path).map(|file| file.file_type());
-        kind.is_ok_and(|kind| kind.is_fifo() || kind.is_char_device() || kind.is_socket())
-    };
-    let found = format.or_else(|| RecordFormat::of_path(path)).or_else(|| is_stream().then_some(RecordFormat::Tsv));
-    let is_csv = path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("csv"));
-    let hint = if is_csv { "; for a table with commas: --format tsv --separator , --quoted" } else { "" };
-    found.ok_or_else(|| {
-        let path = path.display();
-        Failure::Usage(format!("error: {path} has no known extension; add --format tsv or jsonl{hint}"))
-    })
-}
-
 /// Reads rows from a file and gathers them into batches. It has a thread of its own, because reading from a terminal or
 /// a pipe can block for ever.
 struct RowBatcher {
-    form: RowForm,
+    options: ReadOptions,
     keys: KeyText,
-    from_line: u64,
     /// Name of the file, for messages.
     file: String,
     progress: ProgressBar,
@@ -126,55 +138,23 @@ impl RowBatcher {
 
     /// Sends all rows to the loader. If a line cannot be read, the rows before it are sent first.
     fn run(&self, file: impl io::Read + Send + 'static, to: &mpsc::Sender<Input>) -> Result<(), LineError> {
-        let is_row = |line: &[u8]| match self.form.format {
-            RecordFormat::Tsv => line.contains(&self.form.separator),
-            RecordFormat::Jsonl => line.starts_with(b"{"),
-        };
-        let file_error = |error: io::Error| LineError { line: 0, message: error.to_string() };
-        let mut lines = Lines::of(self.progress.wrap_read(file), is_row).map_err(file_error)?;
-        let mut unsent = Unsent { next_line: 1, ..Unsent::default() };
-        let result = self.read(&mut lines, &mut unsent, to);
-        let line = result.as_ref().map_or_else(|error| error.line, |()| unsent.next_line);
+        let mut reader = RowReader::open(self.progress.wrap_read(file), self.keys, &self.options)?;
+        let mut unsent = Unsent::default();
+        let result = self.read(&mut reader, &mut unsent, to);
+        let line = result.as_ref().map_or_else(|error| error.line, |()| reader.next_line());
         unsent.send(line, to);
         result
     }
 
     /// Reads the file to its end. The last rows stay in `unsent`.
-    fn read(&self, lines: &mut Lines, unsent: &mut Unsent, to: &mpsc::Sender<Input>) -> Result<(), LineError> {
-        let (mut text, mut warnings) = (Vec::new(), RowWarnings::default());
+    fn read(&self, reader: &mut RowReader, unsent: &mut Unsent, to: &mpsc::Sender<Input>) -> Result<(), LineError> {
         loop {
-            let line = unsent.next_line;
-            let line_error = |message: String| LineError { line, message };
-            // A line that is too long has been read in part, which shows its key.
-            let read_error = |error: io::Error, text: &[u8]| match text {
-                [] => line_error(error.to_string()),
-                text => line_error(format!("{error}, in {}", shown(text))),
-            };
-            if !lines.next(&mut text).map_err(|error| read_error(error, &text))? {
-                return Ok(());
+            let next = reader.next_row();
+            for (line, note) in reader.notes() {
+                let place = if line == 0 { String::new() } else { format!(", line {line}") };
+                self.progress.suspend(|| print_message(&format!("note: {}{place}: {note}", self.file)));
             }
-            unsent.next_line += 1;
-            if line < self.from_line {
-                continue;
-            }
-            // A field in quotes may continue on further lines.
-            let mut is_in_quotes = self.form.toggles_quotes(&text);
-            while is_in_quotes {
-                text.push(b'\n');
-                let end = text.len();
-                if !lines.append_next(&mut text).map_err(|error| read_error(error, &text))? {
-                    return Err(line_error("a quote is opened here and never closed".to_owned()));
-                }
-                unsent.next_line += 1;
-                is_in_quotes ^= self.form.toggles_quotes(&text[end..]);
-            }
-            let row = strip_return(&text, self.form, lines.end());
-            let Some(parsed) = self.form.parse(self.keys, row).map_err(line_error)? else { continue };
-            for warning in &parsed.warnings {
-                if let Some(message) = warnings.first_of_kind(warning, &self.keys.shown(&parsed.key), line) {
-                    self.progress.suspend(|| print_message(&format!("note: {}, line {line}: {message}", self.file)));
-                }
-            }
+            let Some((line, parsed)) = next? else { return Ok(()) };
             let expires = match parsed.end {
                 RowEnd::Never => None,
                 RowEnd::WithLease(_) => {
@@ -200,8 +180,6 @@ impl RowBatcher {
 struct Unsent {
     rows: Batch,
     skipped: Skipped,
-    /// The next line of the file.
-    next_line: u64,
 }
 
 impl Unsent {
@@ -212,11 +190,6 @@ impl Unsent {
         let rows = (!rows.is_empty()).then(|| Input::Rows(rows.into_rows(), line));
         [skipped, rows].into_iter().flatten().all(|input| to.blocking_send(input).is_ok())
     }
-}
-
-/// The line without the `\r` at its end. With `--raw` the `\r` belongs to the value, unless all lines end in `\r\n`.
-fn strip_return(line: &[u8], form: RowForm, end: LineEnd) -> &[u8] {
-    if form.raw && !form.quoted && end != LineEnd::CrLf { line } else { line.strip_suffix(b"\r").unwrap_or(line) }
 }
 
 /// Writes all rows of a file.
@@ -230,17 +203,12 @@ pub async fn load(
     options: &Options,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    let Load { raw, quoted, from_line, .. } = *args;
-    let format = format_of(&args.file, args.format)?;
-    if format == RecordFormat::Jsonl && (quoted || args.separator.is_some()) {
-        return Err(Failure::Usage("error: --quoted and --separator are for TSV files".to_owned()));
-    }
-    let form = RowForm { format, raw, quoted, separator: args.separator.unwrap_or(b'\t') };
+    let (read_options, from_line) = (args.read_options()?, args.from_line);
     let file = if args.file.as_os_str() == "-" { "stdin".to_owned() } else { args.file.display().to_string() };
     let (input, size) = open(&args.file)?;
     let progress = progress_bar(size);
     let began = Instant::now();
-    let reader = RowBatcher { form, keys, from_line, file: file.clone(), progress: progress.clone() };
+    let reader = RowBatcher { options: read_options, keys, file: file.clone(), progress: progress.clone() };
     let mut rows = reader.start(input)?;
     let load_options = LoadOptions {
         keyspace: options.keyspace.clone(),
@@ -301,8 +269,9 @@ fn ended_early(reason: StopReason, line: u64, file: &str, totals: Totals, keys: 
     let next =
         format!("repeat the command with --from-line {line}; rows that others have changed since then are overwritten");
     let correct = |wrong: u64| {
-        // Some rows before the wrong one may be missing, too.
-        let skip = (wrong == line).then(|| format!(", or skip it with --from-line {}", wrong + 1));
+        // Some rows before the wrong one may be missing, too. And all rows of a JSON file may be in its first line.
+        let skip = (wrong == line && (wrong > 1 || totals.rows == 0 && !file.ends_with(".json")))
+            .then(|| format!(", or skip it with --from-line {}", wrong + 1));
         let skip = skip.unwrap_or_default();
         format!("correct line {wrong} and repeat the command with --from-line {line}{skip}")
     };
@@ -389,65 +358,10 @@ mod tests {
         key::{KeyKind, integer_key},
     };
 
-    const TSV: RowForm = RowForm::dumped(RecordFormat::Tsv);
-
-    /// The rows of a file, and the error at which reading ends.
-    fn read(form: RowForm, from_line: u64, file: &[u8]) -> (Vec<(u64, String, String)>, Option<LineError>) {
-        let keys = KeyText::new(KeyKind::Bytes);
-        let reader = RowBatcher { form, keys, from_line, file: "f".to_owned(), progress: ProgressBar::hidden() };
-        let mut rows = reader.start(io::Cursor::new(file.to_vec())).unwrap();
-        let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
-        let mut all = Vec::new();
-        loop {
-            match rows.blocking_recv().unwrap() {
-                Input::Rows(rows, _) => all.extend(rows.iter().map(|row| (row.line, text(&row.key), text(&row.value)))),
-                Input::Skipped(_) => {}
-                Input::Error(error) => return (all, Some(error)),
-                Input::End => return (all, None),
-            }
-        }
-    }
-
-    fn rows(rows: &[(u64, &str, &str)]) -> Vec<(u64, String, String)> {
-        rows.iter().map(|(line, key, value)| (*line, (*key).to_owned(), (*value).to_owned())).collect()
-    }
-
-    #[test]
-    fn line_ends_and_byte_order_marks_do_not_change_the_rows() {
-        let expected = rows(&[(1, "a", "1"), (3, "b", "2")]);
-        for file in ["a\t1\n\nb\t2", "\u{feff}a\t1\r\n\r\nb\t2\r\n", "a\t1\r\rb\t2\r", "a\t1\n  \nb\t2\r\n\n\n"] {
-            assert_eq!(read(TSV, 1, file.as_bytes()), (expected.clone(), None), "{file:?}");
-        }
-        let raw = RowForm { raw: true, ..TSV };
-        assert_eq!(read(raw, 1, b"a\t1\r\n\r\nb\t2\r\n").0, expected);
-        assert_eq!(
-            read(raw, 1, b"a\t1\r\n\nb\t2\n").0,
-            rows(&[(1, "a", "1\r"), (3, "b", "2")]),
-            "as in the first release"
-        );
-    }
-
-    #[test]
-    fn a_wrong_line_is_reported_after_the_rows_before_it() {
-        let (read_rows, error) = read(TSV, 2, b"A title\na\t1\nno tab\nb\t2\n");
-        assert_eq!(read_rows, rows(&[(2, "a", "1")]));
-        let error = error.unwrap();
-        assert!(error.line == 3 && error.message.contains("no tab"), "{error:?}");
-    }
-
-    #[test]
-    fn quoted_fields_may_hold_line_breaks() {
-        let quoted = RowForm { quoted: true, ..TSV };
-        let file = b"\"a\"\t\"one\ntwo \"\"2\"\"\"\nb\t2\n";
-        assert_eq!(read(quoted, 1, file).0, rows(&[(1, "a", "one\ntwo \"2\""), (3, "b", "2")]));
-        let error = read(quoted, 1, b"a\t1\nb\t\"2\nc\t3\n").1.unwrap();
-        assert!(error.line == 2 && error.message.contains("never closed"), "{error:?}");
-    }
-
     /// What the reader sends, with the ends of the rows.
     fn inputs(file: &[u8]) -> (Vec<(u64, Option<u64>)>, Skipped) {
-        let (keys, form) = (KeyText::new(KeyKind::Bytes), RowForm::dumped(RecordFormat::Jsonl));
-        let reader = RowBatcher { form, keys, from_line: 1, file: "f".to_owned(), progress: ProgressBar::hidden() };
+        let (keys, options) = (KeyText::new(KeyKind::Bytes), ReadOptions::default());
+        let reader = RowBatcher { options, keys, file: "f".to_owned(), progress: ProgressBar::hidden() };
         let mut inputs = reader.start(io::Cursor::new(file.to_vec())).unwrap();
         let (mut all, mut skipped) = (Vec::new(), Skipped::default());
         loop {
@@ -492,14 +406,6 @@ mod tests {
         assert_eq!((clock_note(9_999), clock_note(-9_999)), (None, None));
         assert!(clock_note(60_000).unwrap().contains("60 s ahead of") && clock_note(60_000).unwrap().contains("early"));
         assert!(clock_note(-60_000).unwrap().contains("60 s behind"));
-    }
-
-    #[test]
-    fn a_line_that_is_too_long_is_reported_with_its_key() {
-        let file = format!("a\t1\nlarge\t{}\n", "v".repeat(17 << 20));
-        let (_, error) = read(TSV, 1, file.as_bytes());
-        let error = error.unwrap();
-        assert!(error.line == 2 && error.message.contains("`large\\tvvv"), "{error:?}");
     }
 
     #[test]

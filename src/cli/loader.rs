@@ -12,7 +12,7 @@
 //! * a load that ends early names a line. All rows before it are written, or were replaced by a later row with the same
 //!   key. A second load that begins at that line gives the same rows as one whole load.
 
-use super::{output::print_message, records::Row, remote::Remote};
+use super::{output::print_message, records::Row, remote::Remote, rows::LineError};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream::FuturesUnordered};
 use indicatif::{HumanCount, ProgressBar};
@@ -59,14 +59,6 @@ type WriteBatch = Box<dyn Fn(v1::BatchRequest) -> BatchAnswer + Send + Sync>;
 type BatchAnswer = Pin<Box<dyn Future<Output = Result<v1::BatchReply, Error>> + Send>>;
 /// Number of the batch, step of the [`Pace`] when it was sent, its rows and the answer.
 type Sent = Pin<Box<dyn Future<Output = (u64, u64, Vec<Row>, Result<v1::BatchReply, Error>)> + Send>>;
-
-/// What is wrong with a line of the file.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct LineError {
-    /// Number of the line, from 1; 0 if the error concerns the whole file.
-    pub(super) line: u64,
-    pub(super) message: String,
-}
 
 /// Why a load ended before the end of its file.
 #[derive(Clone, PartialEq, Debug)]

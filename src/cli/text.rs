@@ -49,6 +49,12 @@ impl KeyText {
         Self { kind, hex: false }
     }
 
+    /// Whether the keys are integers.
+    #[must_use]
+    pub const fn is_integer(&self) -> bool {
+        matches!(self.kind, KeyKind::Integer { .. })
+    }
+
     /// The stored key for an argument.
     ///
     /// # Errors

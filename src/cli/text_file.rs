@@ -11,9 +11,9 @@ use std::{
 };
 
 /// Bytes at the start of a file from which its encoding and its line ends are detected.
-const HEAD_BYTES: usize = 64 << 10;
+pub(super) const HEAD_BYTES: usize = 64 << 10;
 /// Longest line. It has room for a value of the largest size with every byte escaped.
-const LINE_BYTES_MAX: u64 = 16 << 20;
+pub(super) const LINE_BYTES_MAX: u64 = 16 << 20;
 
 /// How the lines of a file end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -24,6 +24,14 @@ pub enum LineEnd {
     CrLf,
     /// `\r` alone, as on old Macs.
     Cr,
+}
+
+impl LineEnd {
+    /// The last byte of a line.
+    #[must_use]
+    pub const fn byte(self) -> u8 {
+        if matches!(self, Self::Cr) { b'\r' } else { b'\n' }
+    }
 }
 
 /// Reads a text line by line.
@@ -39,15 +47,14 @@ impl std::fmt::Debug for Lines {
 }
 
 impl Lines {
-    /// Detects the encoding and the line ends of a file. `is_row` says whether a piece of text can be a line. It
-    /// decides about a text with `\r` and without `\n`: if every piece between two `\r` can be a line, the lines end in
-    /// `\r`.
+    /// Detects the encoding and the line ends of a file. If its beginning has `\r` and no `\n`, `has_lines` says whether
+    /// these end lines.
     ///
     /// # Errors
     /// When the file cannot be read, or is no text.
-    pub fn of(file: impl Read + Send + 'static, is_row: impl Fn(&[u8]) -> bool) -> io::Result<Self> {
+    pub fn of(file: impl Read + Send + 'static, has_lines: impl Fn(&[u8]) -> bool) -> io::Result<Self> {
         let mut text = BufReader::with_capacity(2 * HEAD_BYTES, decoded(file)?);
-        let end = line_end(text.fill_buf()?, is_row);
+        let end = line_end(text.fill_buf()?, has_lines);
         Ok(Self { text: Box::new(text), end })
     }
 
@@ -55,6 +62,20 @@ impl Lines {
     #[must_use]
     pub const fn end(&self) -> LineEnd {
         self.end
+    }
+
+    /// The beginning of the text, before a line is read: all of it, or at least half of 64 KiB.
+    ///
+    /// # Errors
+    /// When the file cannot be read.
+    pub fn head(&mut self) -> io::Result<&[u8]> {
+        self.text.fill_buf()
+    }
+
+    /// The rest of the text.
+    #[must_use]
+    pub fn into_text(self) -> Box<dyn BufRead + Send> {
+        self.text
     }
 
     /// Reads the next line into `line`, without its `\n`. Returns false at the end of the text.
@@ -71,7 +92,7 @@ impl Lines {
     /// # Errors
     /// As [`Self::next`].
     pub fn append_next(&mut self, line: &mut Vec<u8>) -> io::Result<bool> {
-        let end = if self.end == LineEnd::Cr { b'\r' } else { b'\n' };
+        let end = self.end.byte();
         let room = LINE_BYTES_MAX.saturating_sub(line.len() as u64);
         let read = (&mut self.text).take(room).read_until(end, line)? as u64;
         if line.last() == Some(&end) && read > 0 {
@@ -83,17 +104,13 @@ impl Lines {
     }
 }
 
-fn line_end(head: &[u8], is_row: impl Fn(&[u8]) -> bool) -> LineEnd {
+fn line_end(head: &[u8], has_lines: impl Fn(&[u8]) -> bool) -> LineEnd {
     let mut ends = memchr::memchr_iter(b'\n', head).peekable();
     if ends.peek().is_some() {
         let windows = ends.all(|end| end > 0 && head[end - 1] == b'\r');
         return if windows { LineEnd::CrLf } else { LineEnd::Lf };
     }
-    let mut rows: Vec<&[u8]> = head.split(|byte| *byte == b'\r').filter(|row| !row.is_empty()).collect();
-    if head.len() >= HEAD_BYTES / 2 {
-        rows.pop(); // the last row may continue after the head
-    }
-    if rows.len() > 1 && rows.into_iter().all(is_row) { LineEnd::Cr } else { LineEnd::Lf }
+    if head.contains(&b'\r') && has_lines(head) { LineEnd::Cr } else { LineEnd::Lf }
 }
 
 /// Reads the whole text of a file, and converts it to UTF-8 if it has a byte-order mark.
@@ -120,9 +137,7 @@ fn decoded(mut file: impl Read + Send + 'static) -> io::Result<Box<dyn Read + Se
         }
         [0x1F, 0x8B, ..] => return Err(no_text("is compressed; unpack it: zcat FILE | meridian kv load -")),
         [b'P', b'K', 3, 4, ..] => {
-            return Err(no_text(
-                "is a workbook or a zip archive; save the sheet as text with tabs between its columns",
-            ));
+            return Err(no_text("is a workbook or a zip archive; save the sheet as CSV"));
         }
         _ if is_unmarked_utf16(&head) => {
             return Err(no_text("is in UTF-16 and does not say so with a byte-order mark; save it as UTF-8"));
@@ -195,8 +210,8 @@ impl<R: Read> Read for Utf16<R> {
 mod tests {
     use super::*;
 
-    fn has_tab(piece: &[u8]) -> bool {
-        piece.contains(&b'\t')
+    fn has_tab(head: &[u8]) -> bool {
+        memchr::memchr_iter(b'\t', head).count() > 1
     }
 
     fn lines(bytes: &[u8]) -> io::Result<(LineEnd, Vec<String>)> {

@@ -43,6 +43,27 @@ fn files_in_common_encodings_load_and_wrong_rows_are_reported() {
 }
 
 #[test]
+fn a_table_loads_without_options_and_comes_back_in_every_form() {
+    let cluster = Cluster::start();
+    let dir = tempfile::tempdir().unwrap();
+    let at = |name: &str| dir.path().join(name);
+    fs::write(at("customers.CSV"), "\u{feff}Customers;;\r\nid;name;city\r\n1;Anna;Köln\r\n2;\"Bo; jr.\";=Ulm\r\n")
+        .unwrap();
+    let (code, notes) = load(&cluster, &at("customers.CSV"), "");
+    assert!(code == 0 && notes.contains("line 2: this line names the columns"), "{notes}");
+    assert_eq!(cluster.ok("get 1 -o plain"), "{\"id\":\"1\",\"name\":\"Anna\",\"city\":\"Köln\"}\n");
+    assert_eq!(load(&cluster, &at("customers.CSV"), "--key-column name --value-column city").0, 0);
+    let rows = cluster.ok("kv dump");
+    assert!(rows.ends_with("Anna\tKöln\nBo; jr.\t=Ulm\n"), "{rows}");
+    for format in ["csv", "json", "jsonl", "tsv", "etcd", "consul"] {
+        cluster.ok(&format!("kv dump {} --format {format}", at("dump").display()));
+        cluster.ok("kv del --all");
+        assert_eq!(load(&cluster, &at("dump"), ""), (0, String::new()), "{format}");
+        assert_eq!(cluster.ok("kv dump"), rows, "{format}");
+    }
+}
+
+#[test]
 fn an_interrupted_load_names_the_line_to_continue_from() {
     let cluster = Cluster::start();
     let rows: Vec<String> = (1..=20_000).map(|n| format!("key {n:05}\t{n}\n")).collect();

@@ -1,0 +1,129 @@
+//! Writes rows in every form that `kv load` reads.
+
+use super::{RecordFormat, head::is_sure_header};
+use crate::{
+    row_end::RowEnd,
+    text::{BASE64_PREFIX, JsonKey, KeyText, to_json, to_tsv},
+};
+use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
+use meridian_proto::v1;
+use serde::Serialize;
+use serde_json::json;
+
+/// The header of a CSV file. Only below exactly this header do [`TEXT_MARK`] and `b64:` have a meaning.
+pub(super) const CSV_COLUMNS: [&str; 4] = ["key", "value", "expires", "lease"];
+/// Stands before a cell that a spreadsheet would run as a formula.
+pub(super) const TEXT_MARK: char = '\'';
+
+#[derive(Serialize)]
+struct Record {
+    key: JsonKey,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_exact: Option<String>,
+    value: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lease: Option<String>,
+}
+
+/// Turns rows into the lines of a file.
+#[derive(Debug)]
+pub struct RowWriter {
+    format: RecordFormat,
+    keys: KeyText,
+    rows: u64,
+    /// The last row of an array. It gets a comma if another follows.
+    held: Option<String>,
+}
+
+impl RowWriter {
+    /// A writer that has written nothing.
+    #[must_use]
+    pub const fn new(format: RecordFormat, keys: KeyText) -> Self {
+        Self { format, keys, rows: 0, held: None }
+    }
+
+    /// The line before all rows.
+    #[must_use]
+    pub fn first_line(&self) -> Option<String> {
+        match self.format {
+            RecordFormat::Tsv | RecordFormat::Jsonl => None,
+            RecordFormat::Csv => Some(CSV_COLUMNS.join(",")),
+            RecordFormat::Json | RecordFormat::Consul => Some("[".to_owned()),
+            RecordFormat::Etcd => Some(r#"{"header":{"revision":1},"kvs":["#.to_owned()),
+        }
+    }
+
+    /// Takes a row, and returns the next line if one is complete.
+    ///
+    /// # Errors
+    /// When the form cannot hold the key.
+    pub fn line(&mut self, row: &v1::Row) -> Result<Option<String>, String> {
+        let (keys, end) = (self.keys, RowEnd::of(row));
+        let key = if keys.is_integer() { keys.tsv(&row.key).into() } else { row.key.clone() };
+        let value = || BASE64.encode(&row.value);
+        self.rows += 1;
+        let line = match self.format {
+            RecordFormat::Tsv => return Ok(Some(self.tsv(row))),
+            RecordFormat::Csv => {
+                let [expires, lease] = [end.expires(), end.lease()].map(Option::unwrap_or_default);
+                // A line of empty cells would be no row.
+                let key = if key.is_empty() { BASE64_PREFIX.to_owned() } else { cell(&key) };
+                return Ok(Some(format!("{key},{},{expires},{lease}", cell(&row.value))));
+            }
+            RecordFormat::Jsonl | RecordFormat::Json => {
+                let (key, key_exact, value) = (keys.json(&row.key), keys.json_exact(&row.key), to_json(&row.value));
+                let record = Record { key, key_exact, value, expires: end.expires(), lease: end.lease() };
+                serde_json::to_string(&record).expect("a record is plain data")
+            }
+            RecordFormat::Etcd => json!({ "key": BASE64.encode(key), "mod_revision": 1, "value": value() }).to_string(),
+            RecordFormat::Consul => {
+                let no_text = |_| format!("the key {} is no text, which Consul needs", keys.shown(&row.key));
+                json!({ "key": std::str::from_utf8(&key).map_err(no_text)?, "flags": 0, "value": value() }).to_string()
+            }
+        };
+        Ok(if self.format == RecordFormat::Jsonl { Some(line) } else { self.held.replace(line).map(|held| held + ",") })
+    }
+
+    /// The lines after the last row.
+    pub fn last_lines(self) -> impl Iterator<Item = String> {
+        let last = match self.format {
+            RecordFormat::Tsv | RecordFormat::Jsonl | RecordFormat::Csv => None,
+            RecordFormat::Json | RecordFormat::Consul => Some("]".to_owned()),
+            RecordFormat::Etcd => Some(format!(r#"],"count":{}}}"#, self.rows)),
+        };
+        self.held.into_iter().chain(last)
+    }
+
+    /// A first row that would be taken for a header begins with an escape.
+    fn tsv(&self, row: &v1::Row) -> String {
+        let line = format!("{}\t{}", self.keys.tsv(&row.key), to_tsv(&row.value));
+        match line.chars().next().filter(|_| self.rows == 1 && is_sure_header(line.as_bytes())) {
+            Some(first) => line
+                .bytes()
+                .take(first.len_utf8())
+                .map(|byte| format!("\\x{byte:02x}"))
+                .chain([line[first.len_utf8()..].to_owned()])
+                .collect(),
+            None => line,
+        }
+    }
+}
+
+/// Bytes as a cell of a CSV file.
+fn cell(bytes: &[u8]) -> String {
+    let mut text = to_json(bytes);
+    if text.contains(|c: char| c.is_control() && c != '\n' && c != '\t') || !text.is_empty() && text.trim().is_empty() {
+        text = format!("{BASE64_PREFIX}{}", BASE64.encode(bytes));
+    }
+    let is_number = text.parse::<f64>().is_ok_and(f64::is_finite);
+    if text.trim_start().starts_with(['=', '+', '-', '@', TEXT_MARK]) && !is_number {
+        text.insert(0, TEXT_MARK);
+    }
+    if text.contains([',', ';', '"', '\n', '\t', '|']) || text.starts_with(' ') {
+        format!("\"{}\"", text.replace('"', "\"\""))
+    } else {
+        text
+    }
+}
