@@ -54,7 +54,7 @@ def test_a_keyspace_has_a_name(meridian_client: Client) -> None:
 
 
 def test_integers_of_other_libraries_are_keys(numbers: Keyspace[int]) -> None:
-    numbers.put(Number(7), "a")  # type: ignore[arg-type]
+    numbers.put(Number(7), "a")
     assert [row.key for row in numbers.scan()] == [7]
     for wrong in ("7", 7.0, None):
         with pytest.raises(TypeError, match="are integers, not"):

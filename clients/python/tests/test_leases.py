@@ -16,6 +16,7 @@ from meridian_kv import (
     DeadlineExceededError,
     InvalidFieldError,
     Keyspace,
+    LeaseDroppedWarning,
     RequirementFailedError,
     Transaction,
 )
@@ -61,7 +62,8 @@ def test_a_lease_is_renewed_while_the_program_does_something_else(rows: Keyspace
     time.sleep(5)
     assert lease.is_valid and rows.get("node") is not None
     # Nobody refers to it any more.
-    del lease
+    with pytest.warns(LeaseDroppedWarning):
+        del lease
     gc.collect()
     wait_until_gone(rows, "node")
 

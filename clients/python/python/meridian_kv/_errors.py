@@ -87,7 +87,7 @@ class MeridianError(Exception):
 
 def _in_seconds(facts: dict[str, Any]) -> dict[str, Any]:
     """Turns an error about milliseconds in the API into one about the argument in Python, which has seconds."""
-    name = _ARGUMENTS.get(facts["field"])
+    name = _ARGUMENTS.get(facts.get("field", ""))
     if name is None:
         return facts
     message = re.sub(r"\b\d+\b(?: ms\b| milliseconds\b)?", lambda ms: _seconds(ms[0]), facts["message"])
