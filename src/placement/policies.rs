@@ -1,6 +1,6 @@
 //! What the map says about keyspaces and users from feature level 3 on: quotas, and dropped keyspaces.
 //!
-//! A dropped keyspace keeps its partitions, and gets an internal name ([`dropped_name`]). So clients do not see it, and
+//! A dropped keyspace keeps its partitions, and gets an internal name (`dropped_name`). So clients do not see it, and
 //! its old name is free. It is *purged* when its time is over, or when a node needs its room.
 //!
 //! All types here are stored as protobuf messages. Never change the number or the type of a field.
