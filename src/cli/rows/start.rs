@@ -93,9 +93,7 @@ impl Start {
             );
             self.notes.push((head.rows[0].line, titles));
         }
-        if let Some(roles) =
-            roles.filter(|_| options.header.is_none() && options.key_column.is_none() && options.from_line <= line)
-        {
+        if let Some(roles) = roles.filter(|_| options.header.is_none() && options.key_column.is_none()) {
             self.notes.push((line, format!("this line names the columns (if it is a row, add --no-header): {roles}")));
         }
     }

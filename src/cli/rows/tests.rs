@@ -182,6 +182,7 @@ fn tsv_is_read_as_earlier_releases_have_read_it() {
         (&raw, "a\t1\r\n\nb\tC:\\dir\n", "a=1\r|b=C:\\dir", "carriage return"),
         (&semicolon, "k;a;b\\n\n", "k=a;b\n", "separator"),
         (&later, "Title, one\nTitle, two\na\t1\n", "a=1", ""),
+        (&later, "id\tname\tcity\n\n1\ta\tb\n", r#"1={"id":"1","name":"a","city":"b"}"#, "--no-header"),
     ] {
         let read = read_with(BYTES, options, file);
         assert!(read.rows == rows && read.notes.contains(note) && read.notes.is_empty() == note.is_empty(), "{read:?}");
