@@ -20,6 +20,8 @@
 //! | history | the rows that a partition has replaced lately, for watches and reads at a time |
 //! | anchor | of the partitions of a transaction, the one with the first written key. Its leader coordinates, and its log decides |
 //! | record | the locks and new values of a transaction in one partition, until it ends |
+//! | store | in [`kv`], the state of any partition. In [`etcd`], the one partition that etcd's API uses |
+//! | revision | etcd's number of a transaction that changes keys |
 //! | session | what a client has seen, so that its reads do not go back |
 //! | write session | numbers the writes of a client, so that each is applied once |
 //! | version | the time of a row's last write, as a number that only goes up for each key |
@@ -42,6 +44,7 @@
 //! | 0 | [`key`], [`error`], [`mod@env`] | basic types; errors; clocks, random numbers and tasks |
 //! | | [`feature`] | which formats the nodes may write during an upgrade |
 //! | | [`proto`], [`telemetry`] | messages of the API, and operations; metrics and log lines |
+//! | | [`etcd`] | messages and errors of etcd's API |
 //! | | `page` | the script that the web console and the report of a drill share |
 //! | | [`tls`] | encrypted connections, and certificates |
 //! | | [`control`], [`plant`] | simulated faults, and deliberate bugs, for tests |
@@ -85,6 +88,8 @@ pub use meridian_base::{error, feature, key, plant, version};
 #[cfg(feature = "server")]
 pub use meridian_control as control;
 pub use meridian_env as env;
+#[cfg(feature = "server")]
+pub use meridian_etcd as etcd;
 pub use meridian_proto as proto;
 #[cfg(feature = "server")]
 pub use meridian_telemetry as telemetry;

@@ -188,7 +188,7 @@ fn chosen(options: &Options) -> anyhow::Result<(Vec<Workload>, Vec<&'static str>
 
 /// The ways whose systems are installed, and the facts about this run.
 fn installed(options: &Options) -> anyhow::Result<(Vec<Way>, Facts)> {
-    let all = [Way::Meridian, Way::MeridianUnary, Way::Etcd, Way::Redis, Way::Nats];
+    let all = [Way::Meridian, Way::MeridianUnary, Way::MeridianEtcd, Way::Etcd, Way::Redis, Way::Nats];
     let wanted: Vec<Way> =
         all.into_iter().filter(|way| options.only.is_empty() || options.only.contains(way)).collect();
     let mut versions = BTreeMap::new();

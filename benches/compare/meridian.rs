@@ -51,11 +51,13 @@ pub(crate) fn certificates() -> Option<Arc<Certificates>> {
 /// ms.
 const A_SECOND: [&str; 3] = ["raft.heartbeat_ms=100ms", "raft.election_min_ms=450ms", "raft.election_max_ms=550ms"];
 
+/// Starts the nodes. With `etcd_addresses`, they speak etcd's API there.
 pub(crate) async fn start(
     program: &Path,
     dir: &Path,
     (partitions, rows): (u64, u64),
     elections: Elections,
+    etcd_addresses: &[String],
 ) -> anyhow::Result<Nodes> {
     let addresses = free_addresses(REPLICAS)?;
     let mut servers = Servers::default();
@@ -71,6 +73,9 @@ pub(crate) async fn start(
         command.env("TOKIO_WORKER_THREADS", (cores / REPLICAS).max(1).to_string());
         command.args(["start", "--listen", address, "--http", "127.0.0.1:0", "--join", &others.join(",")]);
         command.arg("--data").arg(dir.join(format!("n{index}")));
+        if let Some(address) = etcd_addresses.get(index) {
+            command.args(["--etcd-listen", address]);
+        }
         if let Some((folder, _)) = TLS.get() {
             command.arg("--tls").arg(folder);
         }

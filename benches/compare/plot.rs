@@ -82,6 +82,7 @@ fn draw_bar(svg: &mut String, y: usize, bar: &Bar, longest: f64) {
     let color = match bar.way {
         Way::Meridian => "#1b6ca8",
         Way::MeridianUnary => "#6fb1de",
+        Way::MeridianEtcd => "#7a5fb0",
         Way::Etcd => "#e08a2b",
         Way::Redis => "#9a9a9a",
         Way::Nats => "#5aa469",

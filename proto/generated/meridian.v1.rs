@@ -4395,6 +4395,20 @@ pub struct KeptKeyspace {
     #[prost(bool, tag = "3")]
     pub is_whole: bool,
 }
+/// Raises the revision of the store behind etcd's API.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AdvanceEtcdRequest {
+    /// The lowest revision that the store is to have. Below 2^53, because some clients keep revisions as floating-point numbers.
+    #[prost(uint64, tag = "1")]
+    pub revision: u64,
+}
+/// The store behind etcd's API after its revision was raised.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AdvanceEtcdReply {
+    /// Its revision.
+    #[prost(uint64, tag = "1")]
+    pub revision: u64,
+}
 /// What a grant allows. Each right includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -5069,6 +5083,32 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("meridian.v1.Admin", "ListQuotas"));
             self.inner.unary(req, path, codec).await
         }
+        /// Raises the revision of the store behind etcd's API, and forgets its earlier revisions. Changes nothing if the revision is
+        /// that high already, so it can be repeated safely. Needs the right admin on the keyspace `_etcd`.
+        pub async fn advance_etcd(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AdvanceEtcdRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AdvanceEtcdReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/meridian.v1.Admin/AdvanceEtcd",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("meridian.v1.Admin", "AdvanceEtcd"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Lets the cluster continue from the node that gets the request, after all others are lost for good. Acknowledged
         /// writes that this node does not have are lost. Without `accept_data_loss` it changes nothing and describes what would
         /// be lost. The node does not answer while it recovers: repeat the request until `recovered` is true.
@@ -5275,6 +5315,15 @@ pub mod admin_server {
             &self,
             request: tonic::Request<super::ListQuotasRequest>,
         ) -> std::result::Result<tonic::Response<super::ListQuotasReply>, tonic::Status>;
+        /// Raises the revision of the store behind etcd's API, and forgets its earlier revisions. Changes nothing if the revision is
+        /// that high already, so it can be repeated safely. Needs the right admin on the keyspace `_etcd`.
+        async fn advance_etcd(
+            &self,
+            request: tonic::Request<super::AdvanceEtcdRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AdvanceEtcdReply>,
+            tonic::Status,
+        >;
         /// Lets the cluster continue from the node that gets the request, after all others are lost for good. Acknowledged
         /// writes that this node does not have are lost. Without `accept_data_loss` it changes nothing and describes what would
         /// be lost. The node does not answer while it recovers: repeat the request until `recovered` is true.
@@ -6323,6 +6372,49 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListQuotasSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/meridian.v1.Admin/AdvanceEtcd" => {
+                    #[allow(non_camel_case_types)]
+                    struct AdvanceEtcdSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::AdvanceEtcdRequest>
+                    for AdvanceEtcdSvc<T> {
+                        type Response = super::AdvanceEtcdReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AdvanceEtcdRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::advance_etcd(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AdvanceEtcdSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -19,9 +19,11 @@ use futures_util::{
 };
 use meridian_base::{
     error::{Error, Reason},
+    feature::Level,
     key::Span,
 };
 use meridian_placement::{
+    ETCD_KEYSPACE,
     access::ANONYMOUS,
     limits::{self, PARTITIONS_PER_CREATE_MAX, SPLIT_POINT_BYTES_MAX},
 };
@@ -157,7 +159,10 @@ fn choose<'a>(
             )));
         }
         let name = pattern.replace("{}", old);
-        limits::check_name(&name).map_err(|refusal| BackupError::Usage(refusal.to_string()))?;
+        limits::check_name(&name, Level::THIRD).map_err(|refusal| BackupError::Usage(refusal.to_string()))?;
+        if name == ETCD_KEYSPACE && name != *old {
+            return Err(BackupError::Usage(format!("only a backup of {name} can be restored as {name}")));
+        }
         chosen.push((saved, name));
     }
     Ok(chosen)

@@ -233,6 +233,17 @@ bugs! {
     SealIgnoredAtRead = "seal-ignored-at-read", "P7; TiKV test_merge (a source that still serves)", "register (stale read)";
     /// A node that comes back keeps a replica that was replaced meanwhile.
     ReplacedReplicaKept = "replaced-replica-kept", "P13; TiKV test_stale_peer_destroy_after_peer_removed", "recovery after the faults (a replica too many)";
+
+    // etcd's API.
+
+    /// A stream of watches reports its progress before all watches have their events up to there.
+    ProgressBeforeEvents = "progress-before-events", "etcd #15220, kine #577", "the events of etcd's API";
+    /// A compaction forgets one revision more than was asked for.
+    CompactedTooFar = "compacted-too-far", "etcd #18089 (a watch at the compacted revision lost a deletion)", "the reads of etcd's API";
+    /// A range at an old revision counts the keys beyond its limit as they are now.
+    CountOfLatestRevision = "count-of-latest-revision", "no other system", "the reads of etcd's API";
+    /// The renewal of a lease of etcd's API is confirmed, but does not move its end.
+    RenewedLeaseEnds = "renewed-lease-ends", "etcd #15247 (a stuck leader revoked renewed leases)", "the leases of etcd's API";
 }
 
 /// Whether this bug is planted: never, in a build without debug assertions.

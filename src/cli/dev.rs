@@ -16,7 +16,7 @@ use meridian_server::{
 };
 use meridian_telemetry as telemetry;
 use serde_json::json;
-use std::{path::PathBuf, pin::pin};
+use std::{net::Ipv4Addr, path::PathBuf, pin::pin};
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::Instant,
@@ -38,6 +38,9 @@ pub struct Dev {
     /// --base-port]
     #[arg(long, value_name = "PORT")]
     http_port: Option<u16>,
+    /// Speak etcd's API at this port of the first node, such as 2379; the other nodes use the next ports; 0 uses any free ports
+    #[arg(long, value_name = "PORT")]
+    etcd_port: Option<u16>,
     /// Keep the data in this directory; without it, all data is in memory and lost at the end
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
@@ -76,7 +79,8 @@ pub async fn run(args: Dev, options: &Options, output: &mut Output) -> Result<()
     telemetry::install_logs(&args.log, LogFormat::Text);
     let (down_after_ms, split_bytes) = (args.down_after, args.split_bytes);
     let (tls_dir, tls_name) = (options.tls_dir.as_ref().map(PathBuf::from), options.tls_name.clone());
-    let template = NodeConfig { down_after_ms, split_bytes, tls_dir, tls_name, ..NodeConfig::default() };
+    let etcd_listen = args.etcd_port.map(|port| (Ipv4Addr::LOCALHOST, port).into());
+    let template = NodeConfig { down_after_ms, split_bytes, tls_dir, tls_name, etcd_listen, ..NodeConfig::default() };
     let has_disk = args.data.is_some();
     let (nodes, replicas) = (args.nodes.into(), args.nodes.min(REPLICAS_MAX).into());
     let config = DevConfig { nodes, base_port, http_port, replicas, data: args.data, template, ..DevConfig::default() };
@@ -131,10 +135,13 @@ fn explain(error: StartError) -> Failure {
 
 /// The first lines: where the nodes listen, and a command to try.
 fn greeting(cluster: &DevCluster, began: Instant, is_demo: bool, options: &Options) -> String {
-    let (addresses, http) = (cluster.addresses(), cluster.http_addresses());
+    let (addresses, http, etcd) = (cluster.addresses(), cluster.http_addresses(), cluster.etcd_addresses());
     let seconds = began.elapsed().as_secs_f64();
     if options.output == Format::Json {
-        return format!("{}\n", json!({ "ready": true, "seconds": seconds, "endpoints": addresses, "http": http }));
+        return format!(
+            "{}\n",
+            json!({ "ready": true, "seconds": seconds, "endpoints": addresses, "http": http, "etcd": etcd })
+        );
     }
     let mut text = format!("{} nodes ready after {seconds:.2} s:\n", addresses.len());
     for (address, http) in addresses.iter().zip(http) {
@@ -153,6 +160,12 @@ fn greeting(cluster: &DevCluster, began: Instant, is_demo: bool, options: &Optio
             text += &format!("  export MERIDIAN_TLS_DIR={folder}\n");
         }
         text += &format!("  {program} kv put hello world && {program} kv get hello\n");
+        if !etcd.is_empty() {
+            let endpoints: Vec<String> = etcd.iter().map(ToString::to_string).collect();
+            let authorities =
+                options.tls_dir.as_ref().map_or_else(String::new, |folder| format!(" --cacert {folder}/ca.crt"));
+            text += &format!("  etcdctl --endpoints {}{authorities} put hello world\n", endpoints.join(","));
+        }
         if dev_switches::has_keyboard() {
             text += "to kill or restart a node, type its number here, and Enter\n";
         }

@@ -25,6 +25,7 @@ pub mod dev;
 mod dev_switches;
 pub mod drill;
 pub mod dump;
+pub mod etcd;
 pub mod failure;
 mod family;
 mod help;
@@ -126,6 +127,9 @@ enum Command {
     /// Make the certificates with which nodes prove who they are
     #[command(subcommand)]
     Cert(cert::Command),
+    /// Prepare the store that programs reach with etcd's API
+    #[command(subcommand)]
+    Etcd(etcd::Command),
     /// Measure throughput and latency, in a keyspace of its own unless --keyspace names one
     #[command(subcommand)]
     Bench(bench::Command),
@@ -205,6 +209,7 @@ async fn run(cli: Cli, output: &mut Output) -> Result<(), Failure> {
         Command::Partition(command) => partition::run(&command, &options, output).await,
         Command::User(command) => user::run(&command, &options, output).await,
         Command::Cert(command) => cert::run(&command, output),
+        Command::Etcd(command) => etcd::run(&command, &options, output).await,
         Command::Bench(command) => bench::run(command, &options, output).await,
         Command::Check(args) => check::run(&args, output),
         Command::Drill(args) => Box::pin(drill::run(*args, &options, output)).await,
@@ -353,6 +358,8 @@ mod tests {
             "kv get k --ca-file ca.crt --token-file shop.token",
             "cert new certs n1 n2 *.example.com 10.0.0.1 -o json",
             "cert node certs n4",
+            "cert user certs kube-apiserver",
+            "etcd advance --revision 80000000",
             "cert renew certs",
             "cert renew certs --finish",
             "cert renew certs --keep-ca",

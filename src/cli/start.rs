@@ -157,7 +157,8 @@ pub async fn run(args: &Start, output: &mut Output) -> Result<(), Failure> {
             .map_err(|error| Failure::Usage(format!("error: otlp.endpoint: {error}")))?;
     }
     let mut node = server::start(config).await?;
-    announce(&format!("listening on {}, http on {}\n", node.address(), node.http_address()));
+    let etcd = node.etcd_address().map_or_else(String::new, |address| format!(", etcd's API on {address}"));
+    announce(&format!("listening on {}, http on {}{etcd}\n", node.address(), node.http_address()));
     if let Some(warning) = open_warning(node.address(), node.accepts_plain()).filter(|_| is_warning_wanted) {
         tracing::warn!("{warning}");
     }

@@ -309,6 +309,20 @@ impl Admin {
         Ok(self.call(set).await?.quota.unwrap_or_default())
     }
 
+    /// Raises the revision of the store behind etcd's API to `revision` if it is lower, and then forgets all earlier revisions.
+    /// Returns the revision afterwards.
+    ///
+    /// # Errors
+    /// `PERMISSION_DENIED` unless this client administers the keyspace `_etcd`; `INVALID_FIELD` from 2^53 on; `VERSION_MISMATCH`
+    /// before `meridian cluster upgrade`.
+    pub async fn advance_etcd(&self, revision: u64) -> Result<u64, Error> {
+        let (request, until) = (v1::AdvanceEtcdRequest { revision }, Instant::now() + self.deadline);
+        Ok(self
+            .call(|channel| async move { admin(channel).advance_etcd(limited(request, until)).await })
+            .await?
+            .revision)
+    }
+
     /// Lists the quotas that this client may know of, with their use.
     ///
     /// # Errors

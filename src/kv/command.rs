@@ -17,6 +17,7 @@ use super::lock::TransactionId;
 use super::step::{Phase, Step};
 use bytes::Bytes;
 use meridian_base::key::{Span, Tokens, Version};
+use prost::Message as _;
 
 /// The format that [`Command::encode`] writes.
 const COMMAND_FORMAT: u8 = 1;
@@ -91,6 +92,8 @@ pub enum Op {
     Step(Box<Step>),
     /// Forgets committed transactions whose participants have all confirmed. Needs feature level 3.
     Forget(Vec<TransactionId>),
+    /// A write of etcd's API. The first one makes the partition the store of that API. Needs feature level 3.
+    Etcd(Box<meridian_etcd::Command>),
 }
 
 impl Op {
@@ -104,6 +107,7 @@ impl Op {
             Self::DeleteRange { span, .. } => &span.start,
             Self::Transaction(transaction) => transaction.items.first().map_or(&EMPTY, |item| &item.key),
             Self::Step(step) => self.items().first().map_or(&step.position, |item| &item.key),
+            Self::Etcd(command) => command.first_key().unwrap_or(&EMPTY),
             Self::Hold { .. } | Self::Release { .. } | Self::Close { .. } | Self::Forget(_) => &EMPTY,
         }
     }
@@ -118,7 +122,8 @@ impl Op {
             | Self::Hold { .. }
             | Self::Release { .. }
             | Self::Close { .. }
-            | Self::Forget(_) => &[],
+            | Self::Forget(_)
+            | Self::Etcd(_) => &[],
             Self::Step(step) => match &step.phase {
                 Phase::Prepare(prepare) => &prepare.items,
                 Phase::Cancel { .. } | Phase::Decide(_) | Phase::Finish { .. } => &[],
@@ -139,7 +144,7 @@ impl Op {
             Self::Batch(items) => items.iter().any(is_new),
             Self::DeleteRange { versioned, .. } => *versioned,
             Self::Transaction(_) | Self::Hold { .. } | Self::Release { .. } => true,
-            Self::Close { .. } | Self::Step(_) | Self::Forget(_) => true,
+            Self::Close { .. } | Self::Step(_) | Self::Forget(_) | Self::Etcd(_) => true,
         }
     }
 
@@ -164,7 +169,7 @@ impl Op {
     #[must_use]
     pub fn adds(&self) -> bool {
         let adds = |item: &Item| !matches!(item.action, Action::Delete { .. } | Action::Touch { .. });
-        self.items().iter().any(adds)
+        self.items().iter().any(adds) || matches!(self, Self::Etcd(command) if command.adds())
     }
 }
 
@@ -189,6 +194,7 @@ const OP_RELEASE: u8 = 7;
 const OP_CLOSE: u8 = 8;
 const OP_STEP: u8 = 9;
 const OP_FORGET: u8 = 10;
+const OP_ETCD: u8 = 11;
 
 /// Most writes for which memory is reserved before they are decoded. The entry may be damaged and announce more writes
 /// than it has.
@@ -251,6 +257,7 @@ impl Entry {
             fingerprints.push(match (session, &op) {
                 (None, _) => 0,
                 (Some(_), Op::Transaction(transaction)) => transaction.fingerprint,
+                (Some(_), Op::Etcd(_)) => return reader.fail("a write of etcd's API with a session"),
                 (Some(_), _) => fingerprint(&bytes[op_at..reader.at()]),
             });
             writes.push(Write { session, op });
@@ -277,6 +284,7 @@ impl Write {
                     _ => step.head_bytes_max(),
                 },
                 Op::Forget(ids) => ids.len() * TransactionId::BYTES_MAX,
+                Op::Etcd(command) => command.encoded_len(),
                 Op::Hold { .. } => HOLD_BYTES_MAX,
                 Op::Release { .. } | Op::Close { .. } => size_of::<u64>(),
             }
@@ -352,6 +360,11 @@ impl Op {
                 out.push(OP_FORGET);
                 put_list(out, ids, TransactionId::encode);
             }
+            Self::Etcd(command) => {
+                out.push(OP_ETCD);
+                put_varint(out, command.encoded_len() as u64);
+                command.encode_raw(out);
+            }
             Self::Release { id } => {
                 out.extend_from_slice(&[OP_RELEASE]);
                 put_u64(out, *id);
@@ -377,6 +390,10 @@ impl Op {
             OP_CLOSE => Self::Close { until: reader.u64()? },
             OP_STEP => Self::Step(Box::new(Step::read(reader, buffer)?)),
             OP_FORGET => Self::Forget(list(reader, TransactionId::decode)?),
+            OP_ETCD => match meridian_etcd::Command::decode(buffer.slice_ref(reader.bytes()?)) {
+                Ok(command) if command.action.is_some() => Self::Etcd(Box::new(command)),
+                _ => return reader.fail("an unknown write of etcd's API"),
+            },
             OP_RELEASE => Self::Release { id: reader.u64()? },
             _ => return reader.fail("an unknown operation"),
         })

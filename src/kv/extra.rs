@@ -4,6 +4,7 @@
 //! that older releases read.
 
 use super::codec::{DecodeError, Reader, mix, put_bytes, put_u64, put_varint};
+use super::etcd::Etcd;
 use super::table::{Expiry, Exported, PackedRow, Recorded};
 use meridian_base::key::{Version, version_at};
 use std::collections::BTreeMap;
@@ -26,19 +27,24 @@ pub(super) struct Extra {
     /// The changes that are remembered. Only in the encoded state of a partition that is merged into its neighbour below
     /// feature level 3. Otherwise snapshots have them in frames of their own.
     pub(super) history: Option<Exported>,
+    /// Set in the store of etcd's API. It keeps replaced rows without a hold, until they are compacted.
+    pub(super) etcd: Option<Etcd>,
 }
 
 /// The tag of the section with the holds. A newer feature gets the next free tag.
 const HOLDS: u8 = 1;
 /// The tag of the section with the history.
 const HISTORY: u8 = 2;
+/// The tag of the section with the state of etcd's API.
+const ETCD: u8 = 3;
 
 /// The kind of a hold in its section. Others may follow.
 const WINDOW: u8 = 1;
 
 impl Extra {
+    /// Whether it has no state. Otherwise the partition keeps replaced rows.
     pub(super) fn is_empty(&self) -> bool {
-        self.holds.is_empty()
+        self.holds.is_empty() && self.etcd.is_none()
     }
 
     pub(super) fn hold(&mut self, id: u64, hold: Hold) {
@@ -72,7 +78,7 @@ impl Extra {
     /// A number that almost surely differs between different states.
     pub(super) fn digest(&self) -> u64 {
         let hold = |(id, hold): (&u64, &Hold)| mix(mix(*id) ^ hold.window_ms);
-        self.holds.iter().map(hold).fold(0, u64::wrapping_add)
+        self.holds.iter().map(hold).fold(self.etcd.as_ref().map_or(0, Etcd::digest), u64::wrapping_add)
     }
 
     /// Appends one section for each kind of state that there is: its tag, its length, its content.
@@ -91,6 +97,12 @@ impl Extra {
         if let Some(history) = &self.history {
             out.extend_from_slice(&[HISTORY]);
             put_bytes(out, &encode_history(history));
+        }
+        if let Some(etcd) = &self.etcd {
+            let mut section = self.last_change.to_le_bytes().to_vec();
+            etcd.encode(&mut section);
+            out.push(ETCD);
+            put_bytes(out, &section);
         }
     }
 
@@ -118,6 +130,10 @@ impl Extra {
                     }
                 }
                 HISTORY => extra.history = Some(decode_history(&mut section)?),
+                ETCD => {
+                    (extra.last_change, extra.etcd) = (section.u64()?, Some(Etcd::decode(&mut section)?));
+                    section.end()?;
+                }
                 _ => return reader.fail("a section of an unknown kind"),
             }
         }

@@ -24,6 +24,7 @@
 //! | `plan` | divides a transaction among partitions, and decides its outcome from their votes |
 //! | `records` | the locks and new values of the transactions that have not ended |
 //! | `session` | remembers the answers to each client's writes |
+//! | `etcd/` | the revision and the leases of the partition that etcd's API uses |
 //! | `extra` | replicated state that few partitions have, such as holds on replaced rows |
 //! | `state` | all of the above that is replicated, in one struct |
 //! | `snapshot` | encodes the state in chunks while writes go on, and restores it |
@@ -75,6 +76,7 @@ mod checks;
 mod codec;
 mod command;
 mod condition;
+mod etcd;
 mod extra;
 mod item;
 mod lock;
@@ -96,6 +98,10 @@ pub use bounds::NotOwned;
 pub use checks::{Checks, Failed, RangeCheck, RowCheck};
 pub use command::{Command, Entry, Op, Transaction, Write, fingerprint};
 pub use condition::Condition;
+pub use etcd::{
+    EtcdLease,
+    value::{ETCD_REVISION_MAX, is_etcd_value},
+};
 pub use extra::Hold;
 pub use item::{Action, Item, Lifetime, WriteId};
 pub use lock::{Keys, Lock, TransactionId};
@@ -107,7 +113,7 @@ pub use session::{SESSION_AHEAD_MAX_MS, SessionLimits};
 pub use snapshot::{FREEZE_EXAMINED_MAX, Restore, SnapshotError};
 pub use step::{Anchor, Outline, Part, Phase, Prepare, Step, Verdict};
 pub use store::{
-    Changes, ChangesSpec, Child, NoChanges, NoRows, OpenTransaction, Page, PastPage, SCAN_EXAMINED_MAX, ScanSpec,
-    ScannedRow, Store, StoreConfig, end_transactions,
+    Changes, ChangesSpec, Child, EtcdRead, EtcdView, EventBudget, EventFilter, NoChanges, NoRows, OpenTransaction,
+    Page, PastPage, SCAN_EXAMINED_MAX, ScanSpec, ScannedRow, Store, StoreConfig, end_transactions,
 };
 pub use table::{Change as RowChange, Expiry, PREFETCH_ROWS_MAX, Position, Row, RowRef};

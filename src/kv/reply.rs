@@ -26,7 +26,7 @@ impl Reply {
             Ok(Effect::Single(result)) => result.version,
             Ok(Effect::Batch { items, .. }) => items.iter().map(|result| result.version).max().unwrap_or_default(),
             Ok(Effect::Transaction(result)) => result.as_ref().as_ref().map_or(0, |committed| committed.version),
-            Ok(Effect::DeleteRange(_) | Effect::Done | Effect::Step(_)) | Err(_) => 0,
+            Ok(Effect::DeleteRange(_) | Effect::Done | Effect::Step(_) | Effect::Etcd(_)) | Err(_) => 0,
         }
     }
 }
@@ -52,6 +52,8 @@ pub enum Effect {
     Transaction(Box<Result<Committed, Failed>>),
     /// To [`super::Op::Step`]. Sessions never remember it.
     Step(Box<Vote>),
+    /// To [`super::Op::Etcd`], which has no session.
+    Etcd(Box<Result<meridian_etcd::Reply, meridian_etcd::Fault>>),
     /// To the other operations.
     Done,
 }
@@ -319,7 +321,7 @@ pub(super) fn heap_bytes(answer: &Answer) -> u64 {
         Ok(Effect::DeleteRange(deleted)) => {
             RANGE_DELETION_BYTES + deleted.covered.start.len() + deleted.covered.end.as_ref().map_or(0, Bytes::len)
         }
-        Ok(Effect::Done | Effect::Step(_)) => 0,
+        Ok(Effect::Done | Effect::Step(_) | Effect::Etcd(_)) => 0,
         Err(
             Refusal::NotFound { key }
             | Refusal::NotANumber { key }
@@ -381,7 +383,7 @@ pub(super) fn encode(answer: &Answer, out: &mut Vec<u8>) {
             out.extend_from_slice(&[SESSION_EXPIRED]);
             put_u64(out, *horizon);
         }
-        Ok(Effect::Step(_))
+        Ok(Effect::Step(_) | Effect::Etcd(_))
         | Err(
             Refusal::NotOwned(_) | Refusal::Locked(_) | Refusal::SessionAhead { .. } | Refusal::SequenceReused { .. },
         ) => {

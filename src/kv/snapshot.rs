@@ -369,7 +369,7 @@ impl Restore {
         let Header { bounds, applied, last_version, sessions, .. } = header;
         let (mut table, mut extra) = (Table::from_ascending(self.rows), self.extra);
         table.forget_removals(last_version);
-        if let Some(extra) = extra.as_mut().filter(|extra| !extra.holds().is_empty()) {
+        if let Some(extra) = extra.as_mut().filter(|extra| !extra.is_empty()) {
             let all_from = |horizon| Horizons::from([(Bytes::new(), horizon)]);
             let (horizons, changes) = match (self.horizons, extra.history.take()) {
                 (Some(horizons), _) => (horizons, self.changes),

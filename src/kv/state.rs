@@ -8,6 +8,9 @@ use super::session::Sessions;
 use super::table::Table;
 use meridian_base::key::Version;
 
+/// Most changes that the store of etcd's API forgets for each entry. A compaction can make millions needless at once.
+const FORGOTTEN_MAX: usize = if cfg!(test) { 5 } else { 10_000 };
+
 /// Replicas that have applied the same entries have equal states.
 #[derive(Debug)]
 pub(super) struct State {
@@ -50,11 +53,11 @@ impl State {
         }
     }
 
-    /// Changes the extra state. While there are holds afterwards, the table remembers what changes.
+    /// Changes the extra state. While there is some afterwards, the table remembers what changes.
     pub(super) fn change_extra(&mut self, change: impl FnOnce(&mut Extra)) {
         let mut extra = self.extra.take().unwrap_or_default();
         change(&mut extra);
-        if extra.holds().is_empty() {
+        if extra.is_empty() {
             self.table.end_history();
         } else {
             self.table.begin_history(self.last_version);
@@ -63,13 +66,17 @@ impl State {
         self.trim_history();
     }
 
-    /// Forgets the changes that no hold needs any more. To be called after each entry.
+    /// Forgets the changes that are not needed any more. To be called after each entry.
     pub(super) fn trim_history(&mut self) {
         if let Some(extra) = &mut self.extra
             && let Some(history) = self.table.history_mut()
         {
             extra.last_change = history.last_change();
-            if let Some(until) = extra.held_after(self.last_version) {
+            let held_after = extra.held_after(self.last_version);
+            if let Some(etcd) = &mut extra.etcd {
+                history.forget_some(etcd.needless_until().min(held_after.unwrap_or(Version::MAX)), FORGOTTEN_MAX);
+                etcd.revisions.forget(history.horizon(&[], None));
+            } else if let Some(until) = held_after {
                 history.forget_until(until);
             }
         }

@@ -174,6 +174,15 @@ define_settings! {
         #[setting("console.hosts")]
         console_hosts: Vec<String> = Vec::new(),
 
+        /// Address at which the node speaks etcd's API, such as `0.0.0.0:2379`. Without it, the node does not.
+        #[setting("etcd.listen", flag = "etcd-listen", value = "IP:PORT")]
+        etcd_listen: Option<SocketAddr> = None,
+
+        /// Time between two messages of progress to a quiet watch of etcd's API that has asked for them.
+        // As in etcd.
+        #[setting("etcd.progress_ms", allowed = 100..=86_400_000)]
+        etcd_progress_ms: u64 = 600_000,
+
         /// Form of log lines: `text` or `json`.
         #[setting("log.format")]
         log_format: LogFormat = LogFormat::Text,

@@ -61,12 +61,14 @@ struct Signal {
     /// Version of the first change since the request last looked; `u64::MAX` if there was none, 0 if it is not known.
     first: AtomicU64,
     woken: Notify,
+    /// Notified instead, if several watchers share it.
+    shared: Option<Arc<Notify>>,
 }
 
 impl Signal {
     fn wake(&self, version: Version) {
         self.first.fetch_min(version, Ordering::AcqRel);
-        self.woken.notify_one();
+        self.shared.as_deref().unwrap_or(&self.woken).notify_one();
     }
 }
 
@@ -117,8 +119,18 @@ impl Watchers {
     /// Registers a request that waits for changes of these keys.
     #[must_use]
     pub fn watch(self: &Arc<Self>, span: Span) -> Watcher {
+        self.register(span, None)
+    }
+
+    /// As [`Self::watch`], for one of many watchers that one task serves. Changes notify `woken`, not [`Watcher::changed`].
+    #[must_use]
+    pub fn watch_with(self: &Arc<Self>, span: Span, woken: Arc<Notify>) -> Watcher {
+        self.register(span, Some(woken))
+    }
+
+    fn register(self: &Arc<Self>, span: Span, shared: Option<Arc<Notify>>) -> Watcher {
         let prefix = common_prefix(&span);
-        let signal = Arc::new(Signal { span, first: AtomicU64::new(0), woken: Notify::new() });
+        let signal = Arc::new(Signal { span, first: AtomicU64::new(0), woken: Notify::new(), shared });
         let mut waiting = self.waiting.lock();
         let signals = waiting.by_prefix.entry(prefix.clone()).or_default();
         let is_first = signals.is_empty();

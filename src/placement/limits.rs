@@ -5,8 +5,9 @@
 
 use super::access::{ALL, ANONYMOUS, Right, User};
 use super::command::{Field, Refusal, RegisterNode, SplitPoints};
-use super::map::{Node, Standing, WEIGHT_MILLI_DEFAULT};
+use super::map::{ETCD_KEYSPACE, Node, Standing, WEIGHT_MILLI_DEFAULT};
 use bytes::Bytes;
+use meridian_base::feature::Level;
 use meridian_base::key::{KeyKind, Layout, NodeId, Span, integer_key, position_of_token, printable};
 use std::ops::RangeInclusive;
 
@@ -56,12 +57,12 @@ fn field(field: Field, why: String) -> Refusal {
     Refusal::FieldInvalid { field, why }
 }
 
-/// Checks a keyspace's name.
+/// Checks a keyspace's name, in a cluster with this feature level.
 ///
 /// # Errors
 /// [`Refusal::NameInvalid`].
-pub fn check_name(name: &str) -> Result<(), Refusal> {
-    check_word("keyspace", name)
+pub fn check_name(name: &str, level: Level) -> Result<(), Refusal> {
+    if name == ETCD_KEYSPACE && level >= Level::THIRD { Ok(()) } else { check_word("keyspace", name) }
 }
 
 pub(super) fn check_word(what: &str, name: &str) -> Result<(), Refusal> {
@@ -83,7 +84,7 @@ pub(super) fn check_word(what: &str, name: &str) -> Result<(), Refusal> {
 ///
 /// # Errors
 /// [`Refusal::NameInvalid`], [`Refusal::FieldInvalid`].
-pub fn check_user(name: &str, user: &User) -> Result<(), Refusal> {
+pub fn check_user(name: &str, user: &User, level: Level) -> Result<(), Refusal> {
     check_word("user", name)?;
     let refuse = |why: String| Err(field(Field::User, why));
     if user.grants.len() > GRANTS_MAX || user.tokens.len() > TOKENS_MAX {
@@ -94,7 +95,7 @@ pub fn check_user(name: &str, user: &User) -> Result<(), Refusal> {
     }
     for grant in &user.grants {
         if grant.keyspace != ALL {
-            check_name(&grant.keyspace)?;
+            check_name(&grant.keyspace, level)?;
         }
         if grant.right() == Right::Nothing {
             return refuse("a grant has one of the rights read, write and admin".to_owned());

@@ -3,10 +3,10 @@ use super::*;
 #[test]
 fn names_are_as_documented() {
     for good in ["a", "default", "a.b_c-9", &"x".repeat(NAME_BYTES_MAX)] {
-        assert_eq!(check_name(good), Ok(()), "{good}");
+        assert_eq!(check_name(good, Level::THIRD), Ok(()), "{good}");
     }
     for bad in ["", "_driver", "A", "9a", ".a", "a b", "a/b", "é", "aé", &"x".repeat(NAME_BYTES_MAX + 1)] {
-        assert!(matches!(check_name(bad), Err(Refusal::NameInvalid(_))), "{bad}");
+        assert!(matches!(check_name(bad, Level::THIRD), Err(Refusal::NameInvalid(_))), "{bad}");
     }
 }
 

@@ -34,6 +34,15 @@ pub const DRIVER_KEYSPACE: KeyspaceId = KeyspaceId(0);
 pub const DRIVER_KEYSPACE_NAME: &str = "_driver";
 /// The internal keyspace of leases. The first lease creates it.
 pub const LEASES_KEYSPACE: &str = "_leases";
+/// The keyspace of etcd's API, from feature level 3 on. It has one partition. Users see it, so that grants, quotas and backups
+/// cover it.
+pub const ETCD_KEYSPACE: &str = "_etcd";
+
+/// Whether the keyspace of this name is internal: clients do not see it, and no grant includes it.
+#[must_use]
+pub fn is_internal(keyspace: &str) -> bool {
+    keyspace.starts_with('_') && keyspace != ETCD_KEYSPACE
+}
 /// Weight of a node that is registered without one, in thousandths.
 pub const WEIGHT_MILLI_DEFAULT: u32 = 1_000;
 
@@ -132,7 +141,7 @@ impl Keyspace {
     /// Whether the keyspace is internal and not shown to users.
     #[must_use]
     pub fn is_internal(&self) -> bool {
-        self.name.starts_with('_')
+        is_internal(&self.name)
     }
 }
 
@@ -333,6 +342,13 @@ impl Map {
     #[must_use]
     pub fn keyspace_by_name(&self, name: &str) -> Option<&Keyspace> {
         self.keyspaces.get(self.by_name.get(name)?)
+    }
+
+    /// Whether this is the keyspace of etcd's API, or was until it was dropped. Its partition is never split.
+    #[must_use]
+    pub fn is_for_etcd(&self, id: KeyspaceId) -> bool {
+        let dropped = self.policies.dropped.get(&id.0).map(|dropped| &dropped.name);
+        dropped.or_else(|| self.keyspaces().get(&id).map(|found| &found.name)).is_some_and(|name| name == ETCD_KEYSPACE)
     }
 
     /// The partition that holds `position`.

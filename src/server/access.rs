@@ -39,7 +39,11 @@ use meridian_base::{
 };
 use meridian_client::{query, user_token};
 use meridian_node::Node;
-use meridian_placement::access::{ALL, ANONYMOUS, Account, Grant, Keys, Right, TokenFault, User};
+use meridian_placement::{
+    ETCD_KEYSPACE,
+    access::{ALL, ANONYMOUS, Account, Grant, Keys, Right, TokenFault, User},
+    is_internal,
+};
 use meridian_proto::{
     op::{self, Op, Rows, Touch},
     status_of,
@@ -77,6 +81,8 @@ pub(super) enum Proof {
     Nothing,
     /// A node certificate.
     Certificate,
+    /// At etcd's port: a certificate with this common name.
+    User(Arc<str>),
     /// A token, by its id and the SHA-256 of its secret.
     Token(Arc<str>, [u8; 32]),
     /// A text that should be a token and is none.
@@ -146,7 +152,7 @@ impl Sender {
             (Proof::Certificate, _) => "(node certificate)",
             (_, Rights::Of(account)) => &account.name,
             (Proof::Nothing, _) => ANONYMOUS,
-            (Proof::Token(..) | Proof::Damaged, _) => "(unknown)",
+            (Proof::Token(..) | Proof::User(_) | Proof::Damaged, _) => "(unknown)",
         };
         Who { user, from: self.from }
     }
@@ -157,6 +163,11 @@ impl Sender {
             (Proof::Token(id, _), Rights::Of(_)) => Some(id),
             _ => None,
         }
+    }
+
+    /// The name of the user, if the sender is known as one.
+    pub(super) fn user(&self) -> Option<&String> {
+        if let Rights::Of(account) = &self.rights { Some(&account.name) } else { None }
     }
 
     /// Whether no request of the sender needs a check.
@@ -221,12 +232,7 @@ impl Process {
             Ok(None) => Proof::Nothing,
             Err(user_token::Damaged) => Proof::Damaged,
         };
-        let sender = Sender::look_up(self, proof, origin.from);
-        origin.recognize(&sender.rights);
-        let is_encrypted = origin.caller == Caller::Encrypted;
-        if sender.is_anonymous() {
-            self.audit.count_anonymous(1);
-        }
+        let (sender, is_encrypted) = (self.sender_of(origin, proof), origin.caller == Caller::Encrypted);
         if !is_encrypted && matches!(sender.rights, Rights::Everything) {
             return Ok(sender);
         }
@@ -246,15 +252,20 @@ impl Process {
                 if is_allowed { Ok(()) } else { Err(denied(account, &format!("needs the right admin on {scope}"))) }
             }
         };
-        match allowed {
-            Ok(()) => {
-                if let Some(id) = sender.known_token() {
-                    self.audit.token(sender.who(), id);
-                }
-                Ok(sender)
-            }
-            Err(error) => Err(self.refuse(&sender, error, false)),
+        allowed.map_err(|error| self.refuse(&sender, error, false)).map(|()| sender)
+    }
+
+    /// Looks up the sender of a call on this connection, and notes them for the audit log.
+    pub(super) fn sender_of(&self, origin: &Origin, proof: Proof) -> Sender {
+        let sender = Sender::look_up(self, proof, origin.from);
+        origin.recognize(&sender.rights);
+        if sender.is_anonymous() {
+            self.audit.count_anonymous(1);
         }
+        if let Some(id) = sender.known_token() {
+            self.audit.token(sender.who(), id);
+        }
+        sender
     }
 
     /// Somebody who uses the web console: a sender who may read what their grants allow, and change nothing.
@@ -387,6 +398,26 @@ impl Process {
         })
     }
 
+    /// Checks that the sender has a right on these keys of a keyspace. `None`: on any of its keys.
+    ///
+    /// # Errors
+    /// `UNAUTHENTICATED`, `PERMISSION_DENIED`.
+    pub(super) fn check_keys(
+        &self,
+        sender: &Sender,
+        right: Right,
+        keyspace: &str,
+        keys: Option<&Span>,
+    ) -> Result<(), Error> {
+        // Every grant covers an empty range.
+        let keys =
+            Keys::Range(keys.cloned().unwrap_or_else(|| Span::new(bytes::Bytes::new(), Some(bytes::Bytes::new()))));
+        self.check_keyspace(sender, |account| match account.user.may(right, keyspace, &keys) {
+            true => Ok(()),
+            false => Err(denied(account, &format!("needs the right {right} on all these keys of {keyspace}"))),
+        })
+    }
+
     /// Checks that the sender may write any rows. A lease is for such users only.
     ///
     /// # Errors
@@ -438,6 +469,14 @@ fn rights_on(node: &Node, proof: &Proof) -> (Rights, Validity) {
         Proof::Certificate => return (Rights::Everything, valid),
         Proof::Token(id, sha256) => users.authenticate(id, sha256, node.clock().wall_ms()),
         Proof::Damaged => return (Rights::Refused(Box::new(damaged_token())), valid),
+        Proof::User(name) if users.account(name).is_some() || !users.is_open() => match users.account(name) {
+            Some(account) => Ok((account, 0)),
+            None => {
+                let error = Error::of_kind(ErrorKind::PermissionDenied, format!("there is no user {name:?}"));
+                return (Rights::Refused(Box::new(error)), valid);
+            }
+        },
+        Proof::User(_) => return (Rights::Everything, valid),
         Proof::Nothing if users.is_open() => return (Rights::Everything, valid),
         Proof::Nothing => match users.account(ANONYMOUS).filter(|anonymous| !anonymous.user.grants.is_empty()) {
             Some(anonymous) => Ok((anonymous, 0)),
@@ -450,13 +489,12 @@ fn rights_on(node: &Node, proof: &Proof) -> (Rights, Validity) {
     }
 }
 
-/// Whether a keyspace is internal. A grant on all keyspaces does not include it.
-fn is_internal(keyspace: &str) -> bool {
-    keyspace.starts_with('_')
-}
-
 /// The first right that the user lacks for an operation, with the keyspace in which it is needed.
 fn lacks<'a>(account: &Account, op: &'a Op, is_routed: bool) -> Option<(Right, &'a str)> {
+    // Writes to the store of etcd's API restore a backup, and end all its watches.
+    if op.is_write() && op.keyspace() == ETCD_KEYSPACE && !account.user.administers(ETCD_KEYSPACE) {
+        return Some((Right::Admin, ETCD_KEYSPACE));
+    }
     let right = |is_write| if is_write { Right::Write } else { Right::Read };
     let sees = |keyspace: &str| !is_internal(keyspace) && account.user.sees(keyspace);
     let is_denied = |touch: &Touch<'_>| {

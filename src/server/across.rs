@@ -67,6 +67,9 @@ fn names_other_keyspace(op: &Op) -> bool {
 fn keyspaces<'a>(map: &'a Map, op: &Op) -> Result<[Vec<&'a Keyspace>; 3], Error> {
     let find = |name: &str| {
         let name = keyspace_name(name);
+        if name == meridian_placement::ETCD_KEYSPACE {
+            return Err(super::executor::only_for_etcd());
+        }
         map.keyspace_by_name(name).filter(|keyspace| !keyspace.is_internal()).ok_or_else(|| keyspace_unknown(name))
     };
     match op {

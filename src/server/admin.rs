@@ -17,6 +17,7 @@ use super::{
 };
 use meridian_base::{
     error::{Error, Reason},
+    feature::Level,
     key::{DRIVER, KeyKind, Layout, NodeId, PartitionId},
 };
 use meridian_client::query;
@@ -220,7 +221,10 @@ fn create_of(request: v1::CreateKeyspaceRequest, node: &Node) -> Result<CreateKe
         SplitPoints::At(request.split_at)
     };
     // Internal keyspaces are not created by users.
-    placement::limits::check_name(&request.name)?;
+    placement::limits::check_name(&request.name, Level::THIRD)?;
+    if request.name == placement::ETCD_KEYSPACE {
+        node.feature_level().require(Level::THIRD, "etcd's API")?;
+    }
     let map = node.routing().map();
     let avoid = map.nodes().keys().copied().filter(|id| !node.liveness().is_alive(*id)).collect();
     Ok(CreateKeyspace { name: request.name, kind, layout, replicas: request.replicas, split_points, avoid })
@@ -441,6 +445,18 @@ impl AdminService {
             .await
     }
 
+    async fn advance_etcd(
+        &self,
+        request: Request<v1::AdvanceEtcdRequest>,
+    ) -> Result<Response<v1::AdvanceEtcdReply>, Status> {
+        let (sender, deadline, revision) = (Sender::of(&request), deadline_of(&request), request.get_ref().revision);
+        let advance = async {
+            let revision = Box::pin(self.0.running()?.responder.etcd().advance(revision, deadline)).await?;
+            Ok(v1::AdvanceEtcdReply { revision })
+        };
+        self.0.change(&sender, placement::ETCD_KEYSPACE, &format!("etcd.Advance to revision {revision}"), advance).await
+    }
+
     async fn list_quotas(
         &self,
         request: Request<v1::ListQuotasRequest>,
@@ -481,6 +497,7 @@ impl Admin for AdminService {
         drop_keyspace(v1::DropKeyspaceRequest) -> v1::DropKeyspaceReply,
         restore_keyspace(v1::RestoreKeyspaceRequest) -> v1::RestoreKeyspaceReply,
         set_quota(v1::SetQuotaRequest) -> v1::SetQuotaReply,
+        advance_etcd(v1::AdvanceEtcdRequest) -> v1::AdvanceEtcdReply,
         list_quotas(v1::ListQuotasRequest) -> v1::ListQuotasReply,
         recover_cluster(v1::RecoverClusterRequest) -> v1::RecoverClusterReply,
     }

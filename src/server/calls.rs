@@ -8,7 +8,7 @@
 //! * a connection has the limits in `newcomers` until its client is recognized.
 
 use super::{
-    KEEPALIVE_EVERY,
+    KEEPALIVE_EVERY, Process,
     access::Origin,
     internode,
     kv::{self, KvService},
@@ -26,12 +26,19 @@ use meridian_env as env;
 use meridian_proto::{HTTP2_FRAME_BYTES, status_of};
 use meridian_telemetry::traces::Span;
 use meridian_tls::Stream;
-use std::{convert::Infallible, io, pin::pin, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible,
+    fmt::Display,
+    io,
+    pin::{Pin, pin},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::{net::TcpStream, time::timeout};
 use tonic::{Status, body::Body, codegen::Service as _, service::Routes};
 
 /// Bytes that a client can send before they are read: on one stream, and on a whole connection.
-const WINDOW_BYTES: (u32, u32) = (1 << 20, 8 << 20);
+pub(super) const WINDOW_BYTES: (u32, u32) = (1 << 20, 8 << 20);
 /// Most calls on a connection that its client gives up before the node has looked at them. With one more, the node closes
 /// the connection, and all other calls on it fail.
 ///
@@ -39,7 +46,7 @@ const WINDOW_BYTES: (u32, u32) = (1 << 20, 8 << 20);
 /// their deadlines have passed. So this is a pause of 16 s for a client with 1,000 calls a second. Each of them takes about
 /// 1 KiB until then. The default of the library, 20, is for servers that limit how many calls a client has open, which a
 /// client could exceed with calls that it gives up at once. This node has no such limit.
-const GIVEN_UP_MAX: usize = 16_384;
+pub(super) const GIVEN_UP_MAX: usize = 16_384;
 /// How long a connection lasts after the node has told its client to leave. Some answers are streams that would never
 /// end.
 const LAST_ANSWERS_MAX: Duration = Duration::from_secs(1);
@@ -80,13 +87,12 @@ async fn serve_connection(
 ) {
     let lifecycle = kv.0.lifecycle.clone();
     let open = lifecycle.open();
-    let mut closing = pin!(lifecycle.reached(Stage::Closing));
     let (from, newcomer) = (connection.peer(), kv.0.newcomers.admit());
     let opened = tokio::select! {
         biased;
         opened = Box::pin(connection.open(&kv.0.security, Arc::clone(&newcomer))) => opened,
         _ = newcomer.expired() => None,
-        () = &mut closing => None,
+        () = lifecycle.reached(Stage::Closing) => None,
     };
     let (connection, origin) = match opened {
         None => return,
@@ -106,16 +112,25 @@ async fn serve_connection(
     if origin.caller == Caller::Node {
         newcomer.recognize();
     }
-    let security = Arc::clone(&kv.0.security);
-    let is_plain = origin.caller == Caller::Plain;
-    let _counted = is_plain.then(|| security.count_plain_client(from.map(|from| from.ip().to_canonical())));
     let origin = Arc::new(origin);
-    let service = service_fn(move |request: Request<Incoming>| {
+    let service = service_fn(|request: Request<Incoming>| {
         let client = Span::of_client(|name| request.headers().get(name)?.to_str().ok());
         client.run(answer(kv.clone(), routes.clone(), Arc::clone(&origin), request))
     });
-    let mut served = pin!(http.serve_connection(TokioIo::new(connection), service));
-    let report = |ended: hyper::Result<()>| {
+    let served = http.serve_connection(TokioIo::new(connection), service);
+    until_closed(&kv.0, &origin, served, http2::Connection::graceful_shutdown).await;
+}
+
+/// Runs a connection until its client leaves, or has to leave. `say_goodbye` tells the client to begin no more calls.
+pub(super) async fn until_closed<C: Future<Output = Result<(), E>>, E: Display>(
+    process: &Process,
+    Origin { caller, from, newcomer }: &Origin,
+    served: C,
+    say_goodbye: fn(Pin<&mut C>),
+) {
+    let (security, is_plain, mut served) = (&process.security, *caller == Caller::Plain, pin!(served));
+    let _counted = is_plain.then(|| security.count_plain_client(from.map(|from| from.ip().to_canonical())));
+    let report = |ended: Result<(), E>| {
         if let Err(error) = ended {
             tracing::debug!(%error, "a connection ended");
         }
@@ -123,7 +138,7 @@ async fn serve_connection(
     let patience = tokio::select! {
         biased;
         ended = &mut served => return report(ended),
-        () = closing => Duration::MAX,
+        () = process.lifecycle.reached(Stage::Closing) => Duration::MAX,
         () = security.tls_required(), if is_plain => LAST_ANSWERS_MAX,
         expired = newcomer.expired() => match expired {
             Expired::Late => LAST_ANSWERS_MAX,
@@ -131,7 +146,7 @@ async fn serve_connection(
             Expired::Displaced => return,
         },
     };
-    served.as_mut().graceful_shutdown();
+    say_goodbye(served.as_mut());
     if let Ok(ended) = timeout(patience, served).await {
         report(ended);
     }

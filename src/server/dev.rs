@@ -51,7 +51,8 @@ pub struct DevConfig {
     pub replicas: u32,
     /// Feature level with which the cluster begins. 0 means the newest.
     pub feature_level: u32,
-    /// All other settings of the nodes: everything but addresses, data directory and storage.
+    /// All other settings of the nodes: everything but addresses, data directory and storage. `etcd_listen` is the
+    /// address of the first node, and the others use the next ports.
     pub template: NodeConfig,
 }
 
@@ -95,7 +96,8 @@ impl DevCluster {
             let handle = start(settings.clone()).await?;
             self.addresses.push(handle.address());
             self.http_addresses.push(handle.http_address());
-            self.configs.push(NodeConfig { listen: handle.address(), http: handle.http_address(), ..settings });
+            let (listen, http, etcd_listen) = (handle.address(), handle.http_address(), handle.etcd_address());
+            self.configs.push(NodeConfig { listen, http, etcd_listen, ..settings });
             self.nodes.push(Some(handle));
             if let Some(first) = self.node(0).filter(|_| index == 0) {
                 if let Some(fault) = too_few(nodes, config, first) {
@@ -119,6 +121,10 @@ impl DevCluster {
             storage: if config.data.is_some() { Storage::Disk } else { Storage::Memory },
             listen: loopback(port),
             http: loopback(http_port),
+            etcd_listen: config.template.etcd_listen.map(|first| match first.port() {
+                0 => first,
+                port => SocketAddr::new(first.ip(), port.saturating_add(index as u16)),
+            }),
             join: self.addresses.iter().map(ToString::to_string).collect(),
             ..config.template.clone()
         }
@@ -128,6 +134,12 @@ impl DevCluster {
     #[must_use]
     pub fn addresses(&self) -> Vec<String> {
         self.addresses.iter().map(ToString::to_string).collect()
+    }
+
+    /// Addresses of etcd's API on all nodes, in order. None unless the template has one.
+    #[must_use]
+    pub fn etcd_addresses(&self) -> Vec<SocketAddr> {
+        self.configs.iter().filter_map(|config| config.etcd_listen).collect()
     }
 
     /// HTTP addresses of all nodes, in order.

@@ -31,6 +31,7 @@ use meridian_client::{
 };
 use meridian_kv as kv;
 use meridian_node::{Node, Partition, ResponseBudget, config::Limits};
+use meridian_placement::ETCD_KEYSPACE;
 use meridian_proto::{
     op::{self, Answer, Op},
     v1,
@@ -57,6 +58,8 @@ pub(super) struct Call<'a> {
     pub(super) carrier: &'a Arc<Carrier>,
     pub(super) partition: Arc<Partition>,
     pub(super) rules: Rules<'a>,
+    /// Whether the partition is the store of etcd's API.
+    pub(super) is_etcd: bool,
     began: Instant,
     pub(super) deadline: Instant,
     reads: &'a ReadStats,
@@ -138,6 +141,7 @@ impl Executor {
             carrier: &self.carrier,
             partition,
             rules,
+            is_etcd: keyspace.name == ETCD_KEYSPACE,
             began,
             deadline,
             reads: &self.reads,
@@ -177,6 +181,14 @@ pub(crate) fn is_write(op: Option<&Op>) -> bool {
 pub(crate) fn keyspace_unknown(name: &str) -> Error {
     let message = format!("there is no keyspace {name:?}; `meridian keyspace list` shows those that exist");
     Error::new(Reason::KeyspaceUnknown, message).with("keyspace", name).in_field("keyspace")
+}
+
+/// The error of an ordinary write to the store of etcd's API.
+pub(crate) fn only_for_etcd() -> Error {
+    let message = format!(
+        "{ETCD_KEYSPACE} is written only by clients of etcd, such as etcdctl, and by `meridian backup restore`"
+    );
+    Error::field("keyspace", message)
 }
 
 impl Call<'_> {

@@ -11,24 +11,19 @@
 //! So no row ends before its lease. The entry in the log names the end of the row as the leader has seen it, and does
 //! nothing if the row was renewed meanwhile. So a leader that was replaced or stood still removes nothing that is alive.
 //!
-//! Nobody can renew a lease while its partition has no leader. So a new leader gives each lease the time since the last
-//! entry of the log in addition, until it has been renewed for the first time. Holders have at least [`FIND_LEADER_MS`]
-//! to find the new leader. A leader that stood still for long counts as a new one, and so does one that had lost its
-//! quorum.
-//!
-//! Whatever stood still before, and however shortly: renewals that were sent in time may wait in sockets when a lease is
-//! due. So the partition first has to work for another [`LAST_CALLS`] × [`LAST_CALL_EVERY`]. Only then the leader removes
-//! the leases that nobody has renewed by then. Nobody holds a lease that is due, so only its rows stay this much longer.
+//! `lease_time` says how long a lease lasts after its partition had no leader.
 
-use super::leases::{Leases, ttl_ms_of};
+use super::{
+    lease_time::{Leadership, last_calls},
+    leases::{Leases, ttl_ms_of},
+};
 use bytes::Bytes;
 use futures_util::future::join_all;
-use meridian_base::key::{NodeId, PartitionId, VERSION_COUNTER_BITS, first_u64};
+use meridian_base::key::{NodeId, PartitionId, first_u64};
 use meridian_env as env;
 use meridian_kv as kv;
-use meridian_node::{Node, Partition, write_empty_entry};
+use meridian_node::{Node, Partition};
 use meridian_placement::LEASES_KEYSPACE;
-use meridian_raft::LeadershipCheck;
 use meridian_transport::endpoint::{Reply, Service};
 use parking_lot::Mutex;
 use std::{
@@ -47,15 +42,6 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 /// Pause before a leader asks again for a lease that is due and not removed yet.
 const ASK_AGAIN: Duration = Duration::from_millis(250);
-/// A leader that looks this much later than planned stood still for long.
-const STOOD_STILL_MS: u64 = 1_000;
-/// How often the leader of a lease that is due must confirm that it has a quorum before it removes the lease. The time in
-/// which the leader or the quorum stands still does not count, as that only delays the next of these steps.
-const LAST_CALLS: u32 = 8;
-/// Pause before each of them.
-const LAST_CALL_EVERY: Duration = Duration::from_millis(50);
-/// How long holders of leases may need to find a new leader.
-const FIND_LEADER_MS: u64 = 2_000;
 /// Limit of one question or write.
 const DEADLINE: Duration = Duration::from_secs(2);
 /// Most rows of a partition that one look handles. The next look follows at once.
@@ -102,29 +88,6 @@ struct Due {
     is_full: bool,
 }
 
-/// What a node remembers of a partition of leases.
-#[derive(Clone, Copy, Debug, Default)]
-struct Leadership {
-    term: u64,
-    /// Since when this node leads without a break; 0 if it does not.
-    since_ms: u64,
-    /// For how long there was perhaps no leader before.
-    gap_ms: u64,
-}
-
-impl Leadership {
-    /// Until when a lease lasts that ends at `at_ms` if it is not renewed.
-    fn end_of(&self, at_ms: u64, ttl_ms: u64) -> u64 {
-        let renewed_ms = at_ms.saturating_sub(ttl_ms);
-        if renewed_ms > self.since_ms {
-            return at_ms;
-        }
-        // There was a leader when the lease was renewed, even if that entry was not applied when this leadership was noted.
-        let gap_ms = self.gap_ms.min(self.since_ms - renewed_ms);
-        (at_ms + gap_ms).max(self.since_ms + FIND_LEADER_MS.min(ttl_ms))
-    }
-}
-
 /// Decides about the rows with leases whose partitions this node leads.
 #[derive(Default)]
 struct Keeper {
@@ -159,13 +122,9 @@ pub(super) async fn run(leases: Weak<Leases>, ended: Arc<EndedLeases>) {
 }
 
 impl Keeper {
-    /// Notes that it is `now_ms` when it should be `planned_ms` at the latest. If that is much later, this node stood still.
+    /// Notes that it is `now_ms` when it should be `planned_ms` at the latest.
     fn note_delay(&mut self, now_ms: u64, planned_ms: u64) {
-        if now_ms.saturating_sub(planned_ms) > STOOD_STILL_MS {
-            for leadership in self.leaderships.values_mut().filter(|leadership| leadership.since_ms > 0) {
-                (leadership.since_ms, leadership.gap_ms) = (now_ms, now_ms - planned_ms);
-            }
-        }
+        self.leaderships.values_mut().for_each(|leadership| leadership.note_delay(now_ms, planned_ms));
     }
 
     /// Looks at all partitions once. Returns the pause until the next look, and whether some partition had too many rows
@@ -182,7 +141,7 @@ impl Keeper {
         for partition in node.partitions() {
             let has_leases = map.partition(partition.id).is_some_and(|partition| partition.keyspace == keyspace);
             let leadership = has_leases.then(|| self.note_leader(node, &partition, now_ms));
-            if !partition.group().is_leader() || leadership.is_some_and(|leadership| leadership.since_ms == 0) {
+            if !partition.group().is_leader() || leadership.is_some_and(|leadership| !leadership.leads()) {
                 continue;
             }
             let due = partition.group().read(|machine, _| due_rows(machine.store(), now_ms, ended, leadership));
@@ -220,15 +179,7 @@ impl Keeper {
     /// Notes who leads a partition of leases.
     fn note_leader(&mut self, node: &Node, partition: &Arc<Partition>, now_ms: u64) -> Leadership {
         let known = self.leaderships.entry(partition.id).or_default();
-        let (group, term) = (partition.group(), partition.group().leadership().term);
-        if !group.is_leader() || node.liveness().quorum_lost(&group.status().voters) {
-            known.since_ms = 0;
-        } else if known.since_ms == 0 || known.term != term {
-            // Renewals and this entry are in the log, so there was a leader then.
-            let last_ms = group.read(|machine, _| machine.store().last_version() >> VERSION_COUNTER_BITS);
-            *known = Leadership { term, since_ms: now_ms, gap_ms: now_ms.saturating_sub(last_ms) };
-            write_empty_entry(node, partition);
-        }
+        known.note(node, partition, now_ms);
         *known
     }
 }
@@ -252,7 +203,8 @@ fn due_rows(store: &kv::Store, now_ms: u64, ended: &BTreeSet<u64>, leadership: O
             break;
         }
     }
-    if leadership.is_none() {
+    // The leases of etcd's API have ids of their own.
+    if leadership.is_none() && store.etcd().is_none() {
         let told = ended.iter().flat_map(|lease| store.of_lease(*lease)).filter(|(_, expiry)| expiry.at_ms > now_ms);
         due.rows.extend(told.take(ROWS_MAX - due.rows.len()).map(|(key, expiry)| row(key, expiry)));
     }
@@ -268,14 +220,10 @@ fn lease_ttl_ms(store: &kv::Store, key: &[u8]) -> u64 {
 /// other nodes.
 async fn end_leases(leases: &Leases, partition: &Partition, leadership: Leadership, now_ms: u64) {
     let group = partition.group();
-    for _ in 0..LAST_CALLS {
-        sleep(LAST_CALL_EVERY).await;
-        // A leader without a quorum must not remove them: the entry could take effect much later.
-        if group.read_index(LeadershipCheck::Quorum, Instant::now() + DEADLINE).await.is_err() {
-            return;
-        }
+    if !last_calls(partition).await {
+        return;
     }
-    while group.leadership().term == leadership.term {
+    while leadership.is_in_term_of(partition) {
         let due = group.read(|machine, _| due_rows(machine.store(), now_ms, &BTreeSet::new(), Some(leadership)));
         let deletes = due.rows.iter().map(|row| write_of(row, kv::Action::Delete { must_exist: false }));
         let removed = write(partition, deletes.collect()).await;
@@ -354,20 +302,5 @@ mod tests {
         ended.add([u64::MAX - 1, u64::MAX]);
         ended.add([7_000_000]);
         assert_eq!(ended.leases.lock().len(), ENDED_MAX);
-    }
-
-    #[test]
-    fn a_new_leader_adds_the_time_since_the_last_entry_until_the_lease_is_renewed() {
-        let leadership = Leadership { term: 2, since_ms: 20_000, gap_ms: 8_000 };
-        assert_eq!(leadership.end_of(15_000, 5_000), 23_000);
-        assert_eq!(leadership.end_of(9_000, 5_000), 22_000, "there is time to find the new leader");
-        assert_eq!(leadership.end_of(9_000, 1_000), 21_000);
-        assert_eq!(leadership.end_of(25_001, 5_000), 25_001, "it was renewed under this leader");
-    }
-
-    #[test]
-    fn a_lease_ends_in_time_if_it_is_the_first_entry_of_its_partition() {
-        let leadership = Leadership { term: 1, since_ms: 20_000, gap_ms: 20_000 };
-        assert_eq!(leadership.end_of(29_990, 10_000), 30_000);
     }
 }

@@ -9,7 +9,7 @@
 //! |---|---|
 //! | requests that read and write rows, from the connection to the answer | `responder`, which has an overview |
 //! | transactions over several partitions | `across` takes the request, `commits` carries it out, `read_locks` lets reads wait |
-//! | leases, and the rows that end with them | `leases`, `lease_keeper` |
+//! | leases, and the rows that end with them | `leases`, `lease_keeper`, `lease_time` |
 //! | watching rows | `polls` answers for one partition, `row_watch` joins partitions for plain gRPC |
 //! | forming, joining and coming back to a cluster | `forming`, `founder`, `join`, `resume`, `waiting` |
 //! | the state that all services share, and how the node is started | `process` |
@@ -21,6 +21,7 @@
 //! | limits for strangers, until the node recognizes them | `newcomers` |
 //! | who sends a request, and whether they may | `access`, with the table in `needs`; `audit` logs it, `openness` warns of open clusters |
 //! | health checks and metrics | `health`, `http` |
+//! | etcd's API | `etcd` |
 //! | the web console | `console` |
 //! | a whole cluster in one process | [`dev`] |
 //!
@@ -45,6 +46,7 @@ mod convert;
 pub mod dev;
 mod dropped;
 mod encryption;
+mod etcd;
 mod executor;
 mod explain;
 mod forming;
@@ -58,6 +60,7 @@ mod join;
 mod kv;
 mod kv_methods;
 mod lease_keeper;
+mod lease_time;
 mod leases;
 mod lifecycle;
 mod listen;
@@ -97,6 +100,7 @@ mod users;
 mod waiting;
 mod writes;
 
+pub use etcd::{Etcd, WatchOptions};
 pub use responder::Responder;
 
 use arc_swap::ArcSwapOption;
@@ -214,6 +218,12 @@ impl ServerHandle {
     #[must_use]
     pub const fn http_address(&self) -> SocketAddr {
         self.http
+    }
+
+    /// Address of etcd's API, if the setting `etcd.listen` turns it on.
+    #[must_use]
+    pub fn etcd_address(&self) -> Option<SocketAddr> {
+        self.process.config.etcd_listen
     }
 
     /// Whether everybody who can reach the node can use it, because it accepts plain connections.
@@ -337,7 +347,10 @@ pub fn start(config: NodeConfig) -> BoxFuture<'static, Result<ServerHandle, Star
     Box::pin(start_process(config, None))
 }
 
-async fn start_process(config: NodeConfig, recovery: Option<survivor::Recovery>) -> Result<ServerHandle, StartError> {
+async fn start_process(
+    mut config: NodeConfig,
+    recovery: Option<survivor::Recovery>,
+) -> Result<ServerHandle, StartError> {
     config.validate().map_err(StartError::Config)?;
     telemetry::install_metrics();
     let control = config.drill_control.as_deref().map(Control::open).transpose().map_err(StartError::Control)?;
@@ -349,6 +362,8 @@ async fn start_process(config: NodeConfig, recovery: Option<survivor::Recovery>)
     let (socket, address) = reserve("listen", config.listen)?;
     let (http_socket, http) = reserve("http", config.http)?;
     let http_listener = listen_on("http", http_socket, http)?;
+    let etcd = config.etcd_listen.map(|address| reserve("etcd.listen", address)).transpose()?;
+    config.etcd_listen = etcd.as_ref().map(|(_, address)| *address);
     let advertised = config.advertised_at(address);
     let (failed, failures) = watch::channel(None);
     let scope = Scope::random();
@@ -392,19 +407,27 @@ async fn start_process(config: NodeConfig, recovery: Option<survivor::Recovery>)
         env::spawn(Arc::clone(&process).keep_starts());
     });
     let handle = ServerHandle { process, address, http, switch, failed: failures };
-    serve(handle, socket).await
+    serve(handle, socket, etcd).await
 }
 
 /// Runs as the node that the data directory names, if it names one, and begins to accept connections.
-async fn serve(handle: ServerHandle, socket: TcpSocket) -> Result<ServerHandle, StartError> {
+async fn serve(
+    handle: ServerHandle,
+    socket: TcpSocket,
+    etcd: Option<(TcpSocket, SocketAddr)>,
+) -> Result<ServerHandle, StartError> {
     let ServerHandle { process, address, switch, .. } = &handle;
     let (scope, address) = (&process.scope, *address);
     let resumed = scope.run(Arc::clone(process).resume()).await;
-    match resumed.and_then(|()| listen_on("listen", socket, address)) {
-        Ok(listener) => {
+    let listen_for_etcd = || etcd.map(|(socket, address)| listen_on("etcd.listen", socket, address)).transpose();
+    match resumed.and_then(|()| Ok((listen_on("listen", socket, address)?, listen_for_etcd()?))) {
+        Ok((listener, for_etcd)) => {
             process.lifecycle.begin(Stage::Serving);
             scope.enter(|| {
                 env::spawn(serve_grpc(Arc::clone(process), listener, switch.clone()));
+                if let Some(listener) = for_etcd {
+                    env::spawn(etcd::port::serve(Arc::clone(process), listener, switch.clone()));
+                }
                 env::spawn(join::run(Arc::clone(process)));
                 env::spawn(encryption::follow_files(Arc::clone(&process.security)));
             });

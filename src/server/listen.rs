@@ -137,6 +137,41 @@ impl Connection<TcpStream> {
         }
     }
 
+    /// As [`Self::open`], for the port of etcd's API. Also returns the certificate that the client has shown.
+    pub(super) async fn open_for_etcd(
+        mut self,
+        security: &Security,
+        newcomer: Arc<Newcomer>,
+    ) -> Option<(Connection<Stream>, Caller, Option<Vec<u8>>)> {
+        let first = self.first_byte().await?;
+        let Self { stream, killed, dead, .. } = self;
+        let stream = stream.into_inner();
+        let (stream, caller, certificate) = if first == tls::FIRST_BYTE {
+            let accepted = security.certificates()?.accept_etcd(stream).await;
+            let tls::EtcdAccepted { stream, certificate, is_node } =
+                accepted.inspect_err(|error| tracing::debug!(%error, "an encrypted connection was refused")).ok()?;
+            (stream, if is_node { Caller::Node } else { Caller::Encrypted }, certificate)
+        } else if security.requires_tls() {
+            // HTTP/2 begins with "PRI", and a request with JSON with "POST".
+            let mut two = [0; 2];
+            let is_http2 = stream.peek(&mut two).await.is_ok() && two == *b"PR";
+            let answer = if is_http2 {
+                goaway(tls::NEEDS_TLS)
+            } else {
+                bad_request(&format!("This port {}.\n", tls::NEEDS_TLS))
+            };
+            refuse_with(stream, &answer).await;
+            return None;
+        } else {
+            (Stream::Plain(stream), Caller::Plain, None)
+        };
+        Some((
+            Connection { stream: CoalescedStream::new(stream), killed, dead, newcomer: Some(newcomer) },
+            caller,
+            certificate,
+        ))
+    }
+
     /// The address of the other end.
     pub(crate) fn peer(&self) -> Option<SocketAddr> {
         self.stream.get_ref().peer_addr().ok()
@@ -209,15 +244,21 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Connection<S> {
 
 /// Tells a client or a node that this cluster accepts only encrypted connections, and closes the connection. Nothing
 /// that comes on it is looked at but the `first` byte.
-async fn refuse_plain(mut stream: TcpStream, first: u8) {
+async fn refuse_plain(stream: TcpStream, first: u8) {
     if first == GREETING[0] {
         let error = Error::of_kind(ErrorKind::Unauthenticated, format!("this cluster {}", tls::NEEDS_TLS));
         return refuse(stream, &error).await;
     }
     // HTTP/2 begins with "PRI". A browser begins with "GET".
-    let answer = if first == b'P' { goaway(tls::NEEDS_TLS) } else { bad_request() };
+    let console = "The web console is on the port that the setting `http` names: use https:// there.";
+    let for_browser = || bad_request(&format!("This port is for gRPC, and {}. {console}\n", tls::NEEDS_TLS));
+    refuse_with(stream, &if first == b'P' { goaway(tls::NEEDS_TLS) } else { for_browser() }).await;
+}
+
+/// Sends an answer, and closes the connection.
+async fn refuse_with(mut stream: TcpStream, answer: &[u8]) {
     let told = async {
-        stream.write_all(&answer).await?;
+        stream.write_all(answer).await?;
         stream.shutdown().await?;
         // If a socket is closed before it was read to the end, the operating system drops what was written to it.
         while stream.read(&mut [0; 1 << 10]).await? > 0 {}
@@ -227,16 +268,12 @@ async fn refuse_plain(mut stream: TcpStream, first: u8) {
 }
 
 /// The answer to a browser or another program that speaks HTTP/1.
-fn bad_request() -> Vec<u8> {
-    let reason = format!(
-        "This port is for gRPC, and {}. The web console is on the port that the setting `http` names: use https:// there.\n",
-        tls::NEEDS_TLS
-    );
+fn bad_request(reason: &str) -> Vec<u8> {
     let head = format!(
         "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\ncontent-length: {}\r\nconnection: close\r\n\r\n",
         reason.len()
     );
-    [head, reason].concat().into()
+    (head + reason).into()
 }
 
 /// An HTTP/2 frame that ends a connection, with a reason (RFC 9113, 6.8). A server normally sends its settings first. This

@@ -1,9 +1,10 @@
-//! Reads the one message of a gRPC call from the body of its request.
+//! Reads the messages of a gRPC call from the body of its request.
 //!
 //! Invariant: a message above the limit is refused by its prefix. Below it, memory is taken only for bytes that have
 //! arrived.
 
 use bytes::{Buf as _, Bytes, BytesMut};
+use futures_util::stream::{self, Stream};
 use http_body_util::BodyExt as _;
 use hyper::body::Body;
 use meridian_proto::frame::PREFIX_BYTES;
@@ -36,6 +37,27 @@ pub(super) async fn read(body: &mut (impl Body<Data = Bytes> + Unpin), bytes_max
     // HTTP/2 resets a stream that is answered before its request has ended.
     while next_piece(body).await.is_some() {}
     Ok(message)
+}
+
+/// The messages of a body, each as soon as it has arrived.
+pub(super) fn read_all(
+    body: impl Body<Data = Bytes> + Unpin,
+    bytes_max: usize,
+) -> impl Stream<Item = Result<Bytes, Unreadable>> {
+    stream::try_unfold((body, BytesMut::new()), move |(mut body, mut collected)| async move {
+        loop {
+            if let Some(end) = end_of_message(&collected, bytes_max)? {
+                // Copied, because a watch keeps its keys for long, and they would keep the whole buffer.
+                let message = Bytes::copy_from_slice(&collected.split_to(end)[PREFIX_BYTES..]);
+                return Ok(Some((message, (body, collected))));
+            }
+            match next_piece(&mut body).await {
+                Some(piece) => collected.extend_from_slice(&piece),
+                None if collected.is_empty() => return Ok(None),
+                None => return Err(Unreadable::Incomplete),
+            }
+        }
+    })
 }
 
 /// Where the first message in `bytes` ends. `None`: more bytes are needed.

@@ -35,7 +35,7 @@ pub(super) fn need_of(path: &str) -> Option<Need> {
         ("meridian.v1.Admin", method) => match method {
             "ClusterStatus" | "ListNodes" | "Diagnose" => Need::User,
             "ListKeyspaces" | "GetKeyspace" | "ExplainPartition" | "ListQuotas" => Need::User,
-            "CreateKeyspace" | "AlterKeyspace" | "DropKeyspace" | "RestoreKeyspace" => Need::SomeAdmin,
+            "CreateKeyspace" | "AlterKeyspace" | "DropKeyspace" | "RestoreKeyspace" | "AdvanceEtcd" => Need::SomeAdmin,
             "SplitPartition" | "MergePartition" | "RecoverPartition" => Need::SomeAdmin,
             "SetNodeStanding" | "ReplaceNode" | "RaiseFeatureLevel" => Need::Everything,
             "RequireTls" | "ListUsers" | "SetUser" | "SetQuota" | "RecoverCluster" => Need::Everything,

@@ -29,7 +29,8 @@ impl Process {
 
     /// Says that others in the network can use the cluster, for people. Nothing if only this machine reaches the node.
     pub(super) fn openness_warnings(&self) -> Vec<String> {
-        warnings(self.config.listen.ip(), self.accepts_plain(), self.accepts_anonymous())
+        let for_etcd = self.config.etcd_listen.filter(|address| !address.ip().is_loopback());
+        warnings(for_etcd.unwrap_or(self.config.listen).ip(), self.accepts_plain(), self.accepts_anonymous())
     }
 }
 

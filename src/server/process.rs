@@ -246,6 +246,7 @@ impl Process {
         };
         let node = Node::start(parts);
         let responder = Responder::start(Arc::clone(&node), Arc::clone(&self.limits), self.deadline_default);
+        responder.etcd().describe(&self.config.name, self.etcd_url());
         let (names, releases) = (Arc::clone(&self.names), Arc::clone(&self.releases));
         let frames =
             FrameServer::new(cluster_id.clone(), id, endpoint, transport).with_known_starts(Arc::clone(&self.starts));
@@ -258,6 +259,17 @@ impl Process {
         self.is_member.store(true, Ordering::Release);
         self.running.store(Some(Arc::new(Running { cluster_id, responder, frames, catch_up, syncs })));
         Ok(node)
+    }
+
+    /// The address at which clients reach etcd's API on this node.
+    fn etcd_url(&self) -> Option<String> {
+        let address = self.config.etcd_listen?;
+        let scheme = if self.security.certificates().is_some() { "https" } else { "http" };
+        let has_same_host = address.ip().is_unspecified() || address.ip() == self.config.listen.ip();
+        Some(match self.advertised.rsplit_once(':').filter(|_| has_same_host) {
+            Some((host, _)) => format!("{scheme}://{host}:{}", address.port()),
+            None => format!("{scheme}://{address}"),
+        })
     }
 
     fn raft_config(&self) -> RaftConfig {

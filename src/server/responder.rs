@@ -28,6 +28,7 @@
 use super::{
     answer_rules::AnswerRules,
     commits,
+    etcd::Etcd,
     executor::{Executor, keyspace_unknown},
     forwarding::{self, Forwarder, reply_of},
     lease_keeper::{self, EndedLeases},
@@ -80,6 +81,7 @@ struct Inner {
     executor: Executor,
     router: Router<Forwarder>,
     leases: Arc<Leases>,
+    etcd: Arc<Etcd>,
     deadline_default: Duration,
 }
 
@@ -91,7 +93,8 @@ impl Responder {
         let executor = Executor { node, limits, pages: Arc::new(Pages::new()), reads: Arc::default(), carrier };
         let router = Router::new(Forwarder { executor: executor.clone() });
         let leases = Arc::new(Leases { node: Arc::clone(&executor.node), router: router.clone() });
-        let responder = Self(Arc::new(Inner { executor, router, leases, deadline_default }));
+        let etcd = Etcd::start(Arc::clone(&executor.node));
+        let responder = Self(Arc::new(Inner { executor, router, leases, etcd, deadline_default }));
         let passed_on = ForwardedRequests(WeakResponder(Arc::downgrade(&responder.0)));
         let endpoint = responder.node().endpoint();
         endpoint.register(Kind::ClientRequest, Arc::new(passed_on));
@@ -105,6 +108,12 @@ impl Responder {
     #[must_use]
     pub fn node(&self) -> &Arc<Node> {
         &self.0.executor.node
+    }
+
+    /// Answers the requests of etcd's API.
+    #[must_use]
+    pub fn etcd(&self) -> &Arc<Etcd> {
+        &self.0.etcd
     }
 
     /// Grants, renews or revokes a lease for a user.
@@ -292,7 +301,7 @@ impl Responder {
 
 /// Refuses a request of a client for an internal keyspace.
 pub(super) fn refuse_internal(op: &Op) -> Result<(), Error> {
-    let is_internal = |keyspace: &&str| keyspace.starts_with('_');
+    let is_internal = |keyspace: &&str| meridian_placement::is_internal(keyspace);
     let touched = op.find_touch(false, |touch| is_internal(&touch.keyspace));
     match touched.map(|touch| touch.keyspace).or_else(|| Some(op.keyspace()).filter(is_internal)) {
         None => Ok(()),

@@ -7,7 +7,7 @@
 
 use super::{
     convert::{self, ROUTED_BYTES_MAX},
-    executor::Call,
+    executor::{Call, only_for_etcd},
     reads::SLICE_BYTES,
     transactions,
 };
@@ -89,6 +89,9 @@ impl Call<'_> {
         }
         let tokens = convert::tokens_of(request.route.and_then(|route| route.tokens));
         let mut write = self.rules.write(op, tokens)?.ok_or_else(op::unknown)?;
+        if self.is_etcd {
+            check_restores(&write.op)?;
+        }
         if write.op.is_new() {
             let is_transaction = matches!(write.op, kv::Op::Transaction(_));
             let what = if is_transaction { "a transaction" } else { "a time to live or a lease" };
@@ -140,6 +143,17 @@ impl Call<'_> {
     }
 }
 
+/// Checks that a write to the store of etcd's API only adds rows of a backup. Any other would have no revision.
+fn check_restores(op: &kv::Op) -> Result<(), Error> {
+    let restores = |item: &kv::Item| {
+        item.condition == kv::Condition::Absent
+            && !item.key.is_empty()
+            && matches!(&item.action, kv::Action::Put { value } if kv::is_etcd_value(value))
+    };
+    let is_restore = matches!(op, kv::Op::Single(_) | kv::Op::Batch(_)) && op.items().iter().all(restores);
+    if is_restore { Ok(()) } else { Err(only_for_etcd()) }
+}
+
 /// The most bytes of previous rows that the answer to a write may have.
 pub(super) fn answer_bytes_max(op: &op::Op) -> u64 {
     match op.answer_bytes_max() {
@@ -167,7 +181,7 @@ pub(super) fn answer_of(asked: &AskedWrite, done: kv::Effect, info_of: impl Fn(u
             infos: vec![info_of(0)],
             covered: Some(convert::covered_to_pb(&deleted.covered, deleted.covered_tokens)),
         }),
-        kv::Effect::Single(_) | kv::Effect::Step(_) | kv::Effect::Done => {
+        kv::Effect::Single(_) | kv::Effect::Step(_) | kv::Effect::Etcd(_) | kv::Effect::Done => {
             unreachable!("no write of several rows has this effect")
         }
     }

@@ -42,6 +42,11 @@ impl NodeCheck {
         Ok(Self { names, roots, provider, callers })
     }
 
+    /// A check of clients that accepts any certificate of a trusted CA, and none.
+    pub(super) fn of_any_caller(&self) -> Arc<dyn ClientCertVerifier> {
+        Arc::clone(&self.callers)
+    }
+
     /// Checks whether the chain can be used by both ends at this moment.
     pub(super) fn check_own(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Result<(), Error> {
         let (first, others) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
@@ -65,6 +70,11 @@ impl NodeCheck {
         }
         None
     }
+}
+
+/// Whether a certificate that was checked already is that of a node.
+pub(super) fn has_name(certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> bool {
+    ParsedCertificate::try_from(certificate).and_then(|parsed| verify_server_name(&parsed, name)).is_ok()
 }
 
 /// Checks a certificate that the accepting end shows, together with the certificates that follow it. The CA must be among

@@ -18,7 +18,7 @@ use tokio_rustls::{
             CertificateDer, PrivateKeyDer, UnixTime,
             pem::{self, PemObject as _},
         },
-        server::NoServerSessionStorage,
+        server::{NoServerSessionStorage, danger::ClientCertVerifier},
         time_provider::TimeProvider,
         version::{TLS12, TLS13},
     },
@@ -86,6 +86,8 @@ pub(super) struct Loaded {
     pub(super) acceptor: Option<TlsAcceptor>,
     /// Accepts browsers, which have no certificate.
     pub(super) web_acceptor: Option<TlsAcceptor>,
+    /// Accepts clients of etcd's API, whose certificates may be those of users.
+    pub(super) etcd_acceptor: Option<TlsAcceptor>,
     pub(super) valid_until: Option<UnixTime>,
     /// The CA of the nodes. `None`: the files have several, and do not tell which one it is.
     pub(super) pin: Option<Pin>,
@@ -98,7 +100,15 @@ impl Loaded {
         let check = PinCheck { pin, names: names.clone(), provider: Arc::clone(&provider) };
         let config = client_config(provider, &Arc::new(Time(Arc::clone(clock))), Arc::new(check))?;
         let connector = connector(config.with_no_client_auth());
-        Ok(Self { files: None, connector, acceptor: None, web_acceptor: None, valid_until: None, pin: Some(pin) })
+        Ok(Self {
+            files: None,
+            connector,
+            acceptor: None,
+            web_acceptor: None,
+            etcd_acceptor: None,
+            valid_until: None,
+            pin: Some(pin),
+        })
     }
 }
 
@@ -128,7 +138,15 @@ impl Files {
             let connector = connector(config.with_no_client_auth());
             let pin = if let [only] = authorities.as_slice() { Pin::of(only) } else { None };
             let (files, valid_until) = (Some(self), None);
-            return Ok(Loaded { files, connector, acceptor: None, web_acceptor: None, valid_until, pin });
+            return Ok(Loaded {
+                files,
+                connector,
+                acceptor: None,
+                web_acceptor: None,
+                etcd_acceptor: None,
+                valid_until,
+                pin,
+            });
         };
         let chain = certificate.certificates()?;
         let invalid = |error| format!("{}: the certificate {}", certificate.path, fault(&error, &names.node));
@@ -145,9 +163,21 @@ impl Files {
         let pin = ca.and_then(Pin::of);
         // Clients that know only the key of the CA need its certificate, too.
         sent.extend(ca.filter(|ca| !sent.contains(ca)).cloned());
-        let acceptor = acceptor(provider, &time, &check, (sent, key_der)).map_err(unfit)?;
+        let acceptor = |check, protocols| {
+            acceptor(Arc::clone(&provider), &time, check, protocols, (sent.clone(), key_der.clone_key()))
+        };
+        let etcd_acceptor = Some(acceptor(check.of_any_caller(), [Protocol::Grpc.name(), WEB]).map_err(unfit)?);
+        let acceptor = acceptor(Arc::clone(&check) as _, Protocol::ALL.map(Protocol::name)).map_err(unfit)?;
         let (acceptor, web_acceptor) = (Some(acceptor), Some(web_acceptor));
-        Ok(Loaded { files: Some(self), connector: connector(config), acceptor, web_acceptor, valid_until, pin })
+        Ok(Loaded {
+            files: Some(self),
+            connector: connector(config),
+            acceptor,
+            web_acceptor,
+            etcd_acceptor,
+            valid_until,
+            pin,
+        })
     }
 }
 
@@ -187,13 +217,14 @@ fn connector(mut config: ClientConfig) -> TlsConnector {
 fn acceptor(
     provider: Arc<CryptoProvider>,
     time: &Arc<Time>,
-    check: &Arc<NodeCheck>,
+    check: Arc<dyn ClientCertVerifier>,
+    protocols: [&[u8]; 2],
     (chain, key): (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>),
 ) -> Result<TlsAcceptor, rustls::Error> {
     let config = ServerConfig::builder_with_details(provider, Arc::clone(time) as _);
-    let config = config.with_protocol_versions(ACCEPTED)?.with_client_cert_verifier(Arc::clone(check) as _);
+    let config = config.with_protocol_versions(ACCEPTED)?.with_client_cert_verifier(check);
     let mut config = config.with_single_cert(chain, key)?;
-    config.alpn_protocols = Protocol::ALL.map(|protocol| protocol.name().to_vec()).into();
+    config.alpn_protocols = protocols.map(<[u8]>::to_vec).into();
     // A resumed connection would skip the certificates.
     (config.send_tls13_tickets, config.session_storage) = (0, Arc::new(NoServerSessionStorage {}));
     Ok(TlsAcceptor::from(Arc::new(config)))

@@ -90,6 +90,17 @@ pub struct Accepted {
     pub is_node: bool,
 }
 
+/// A connection that a node has accepted at the port of etcd's API.
+#[derive(Debug)]
+pub struct EtcdAccepted {
+    /// The connection.
+    pub stream: Stream,
+    /// The certificate that the client has shown, in DER. A trusted CA has issued it.
+    pub certificate: Option<Vec<u8>>,
+    /// Whether that is a node certificate.
+    pub is_node: bool,
+}
+
 /// Where the files of a process are.
 #[derive(Clone, Default, Debug)]
 pub struct Paths {
@@ -258,6 +269,23 @@ impl Certificates {
         let acceptor = acceptor.ok_or_else(|| io::Error::other("this process has no certificate"))?;
         let stream = Box::pin(acceptor.accept(ReadAhead::new(stream))).await.map_err(|error| self.explain(error))?;
         Ok(Stream::Tls(Box::new(stream.into())))
+    }
+
+    /// Accepts an encrypted connection at the port of etcd's API, for gRPC or HTTP/1.1.
+    ///
+    /// # Errors
+    /// Why the connection is refused.
+    pub async fn accept_etcd(&self, stream: TcpStream) -> io::Result<EtcdAccepted> {
+        let acceptor = self.current.load().etcd_acceptor.clone();
+        let acceptor = acceptor.ok_or_else(|| io::Error::other("this process has no certificate"))?;
+        let mut stream =
+            Box::pin(acceptor.accept(ReadAhead::new(stream))).await.map_err(|error| self.explain(error))?;
+        let session = stream.get_mut().1;
+        session.set_buffer_limit(Some(BUFFER_BYTES));
+        let shown = session.peer_certificates().and_then(<[_]>::first);
+        let is_node = shown.is_some_and(|shown| check::has_name(shown, &self.names.node));
+        let certificate = shown.map(|shown| shown.to_vec());
+        Ok(EtcdAccepted { stream: Stream::Tls(Box::new(stream.into())), certificate, is_node })
     }
 
     /// Says in plain words why a handshake has failed.

@@ -91,11 +91,13 @@ pub enum Kind {
     HistoryQuery = 22,
     /// A step of a transaction over several partitions, for the leader of one of them. From feature level 3 on.
     Step = 23,
+    /// A request of etcd's API that a node forwards. From feature level 3 on.
+    EtcdCall = 24,
 }
 
 impl Kind {
     /// Every kind.
-    pub const ALL: [Self; 23] = [
+    pub const ALL: [Self; 24] = [
         Self::Ping,
         Self::RaftAppend,
         Self::RaftVote,
@@ -119,6 +121,7 @@ impl Kind {
         Self::NodeReport,
         Self::HistoryQuery,
         Self::Step,
+        Self::EtcdCall,
     ];
 
     /// Whether frames of this kind may be long. They have a connection of their own, so that they delay no heartbeat.
@@ -131,7 +134,7 @@ impl Kind {
     /// left to the messages that nodes need themselves.
     #[must_use]
     pub const fn is_client_traffic(self) -> bool {
-        matches!(self, Self::ClientRequest | Self::Step)
+        matches!(self, Self::ClientRequest | Self::Step | Self::EtcdCall)
     }
 
     /// The kind with this number on the wire.

@@ -90,6 +90,7 @@ const fn is_order_independent(frame: &Frame) -> bool {
         | Kind::Survey
         | Kind::LeasesEnded
         | Kind::Step
+        | Kind::EtcdCall
         | Kind::HistoryQuery => true,
         Kind::RaftAppend | Kind::RaftTransfer | Kind::MapChange | Kind::LeaderNotice => false,
         Kind::LoadReport | Kind::NodeReport | Kind::Clock => false,
@@ -99,7 +100,7 @@ const fn is_order_independent(frame: &Frame) -> bool {
 /// Whether a frame may be delivered twice. A client's request may not: if it is answered "not applied", the client
 /// relies on that, but a second copy could still be applied.
 const fn may_be_duplicated(frame: &Frame) -> bool {
-    is_order_independent(frame) && (frame.reply || !matches!(frame.kind, Kind::ClientRequest))
+    is_order_independent(frame) && (frame.reply || !matches!(frame.kind, Kind::ClientRequest | Kind::EtcdCall))
 }
 
 type Link = (NodeId, NodeId);

@@ -8,6 +8,7 @@ mod backups;
 mod certificates;
 mod commands;
 mod ends;
+mod etcd;
 mod files;
 mod follow;
 mod leases;

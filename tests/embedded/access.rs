@@ -115,7 +115,7 @@ impl Closed {
     }
 }
 
-async fn add(admin: &Client, name: &str, grants: &[(Right, &str, &'static str)]) -> String {
+pub(crate) async fn add(admin: &Client, name: &str, grants: &[(Right, &str, &'static str)]) -> String {
     let grant = |(right, keyspace, prefix): &(Right, &str, &'static str)| v1::Grant {
         right: *right as i32,
         keyspace: (*keyspace).to_owned(),

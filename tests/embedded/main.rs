@@ -15,6 +15,7 @@ mod detours;
 mod dropped;
 mod edges;
 mod encryption;
+mod etcd;
 mod examples;
 mod failures;
 mod healing;

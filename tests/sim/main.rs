@@ -14,6 +14,7 @@
 //! | `shrink`, `artifacts` | make a failing plan smaller, and store it |
 //! | `suite`, `command`, `coverage` | the tests of `cargo test`, the commands below, and what the runs have covered |
 //! | `planted` | checks that deliberate bugs are detected |
+//! | `etcd`, `etcd_model` | random requests of etcd's API with faults, and the model that checks the replies |
 //! | the other files | scenarios written by hand, and their clients |
 //!
 //! `cargo test --test sim` runs the scenarios, some seeds twice, all plans that once found a bug, and new seeds. `cargo
@@ -28,6 +29,8 @@ mod client;
 mod command;
 mod coverage;
 mod disconnects;
+mod etcd;
+mod etcd_model;
 mod everywhere;
 mod faults;
 mod forming;

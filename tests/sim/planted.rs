@@ -73,6 +73,14 @@ const IN_MODEL: [Bug; 5] = [
     Bug::AbortedWithoutRefusal,
 ];
 
+/// The scenarios in `etcd` detect these bugs, each by this kind of failure.
+pub(crate) const OF_ETCD: [(Bug, &str); 4] = [
+    (Bug::ProgressBeforeEvents, "event-after-progress"),
+    (Bug::CompactedTooFar, "revision-missing"),
+    (Bug::CountOfLatestRevision, "wrong-count"),
+    (Bug::RenewedLeaseEnds, "lease-ended-early"),
+];
+
 const CUTS: &[&str] = &["isolate", "isolate", "split", "pause", "one-way"];
 const DEATHS: &[&str] = &["crash", "power-loss"];
 
@@ -171,6 +179,9 @@ fn provocation(bug: Bug) -> Provocation {
         Bug::LostCoordinatorIgnored => new(5, &[Transfers], DEATHS, across, &["liveness: "]),
         Bug::ChangesUntilTooHigh => new(5, &[Watch], &[], across, &["lost-event"]),
         Bug::SnapshotWithoutRecords => new(10, &[Transfers], DEATHS, across_with_snapshots, APART),
+        Bug::ProgressBeforeEvents | Bug::CompactedTooFar | Bug::CountOfLatestRevision | Bug::RenewedLeaseEnds => {
+            unreachable!("the scenarios of etcd's API detect {bug:?}")
+        }
         bug @ (Bug::SharedLockIgnored
         | Bug::LatePrepareAccepted
         | Bug::SplitCopiesRecords
@@ -229,7 +240,10 @@ fn across_with_snapshots(plan: &mut Plan) {
 
 /// The bugs that the simulation has to detect, with their positions in [`Bug::ALL`].
 fn simulated() -> impl Iterator<Item = (usize, &'static Bug)> {
-    Bug::ALL.iter().enumerate().filter(|(_, bug)| !IN_MODEL.contains(bug))
+    Bug::ALL
+        .iter()
+        .enumerate()
+        .filter(|(_, bug)| !IN_MODEL.contains(bug) && OF_ETCD.iter().all(|(other, _)| other != *bug))
 }
 
 /// Syncs are slow, so at any moment much data is not synced.

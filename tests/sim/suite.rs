@@ -4,7 +4,7 @@
 use crate::{
     command,
     coverage::Coverage,
-    disconnects, everywhere, forming, keyspaces, leases,
+    disconnects, etcd, everywhere, forming, keyspaces, leases,
     plan::{KINDS, Plan},
     recoveries, restarts,
     run::run,
@@ -31,6 +31,7 @@ const LINES_MIN: usize = 2_000;
 pub(crate) fn trials() -> Vec<Trial> {
     let directed = [
         disconnects::SCENARIOS,
+        etcd::SCENARIOS,
         everywhere::SCENARIOS,
         splits::SCENARIOS,
         forming::SCENARIOS,

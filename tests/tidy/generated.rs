@@ -14,5 +14,5 @@ fn the_generated_code_belongs_to_the_proto_files() {
         let now = format!("{:x}", Sha256::digest(fs::read(proto.join(path)).unwrap()));
         assert_eq!(now, fingerprint, "{path} has changed: cargo run --manifest-path proto/generate/Cargo.toml");
     }
-    assert_eq!(fingerprints.lines().count(), 8, "five .proto files, and what is made of them");
+    assert_eq!(fingerprints.lines().count(), 11, "six .proto files, and what is made of them");
 }

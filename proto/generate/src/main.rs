@@ -15,7 +15,10 @@ const FILES: [&str; 5] = [
     "meridian/internal/v1/node.proto",
 ];
 
-const GENERATED: [&str; 3] = ["meridian.v1.rs", "meridian.internal.v1.rs", "meridian_v1.bin"];
+const ETCD: &str = "etcd/etcd.proto";
+
+const GENERATED: [&str; 5] =
+    ["meridian.v1.rs", "meridian.internal.v1.rs", "meridian_v1.bin", "etcdserverpb.rs", "etcd.bin"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     let proto = Path::new(env!("CARGO_MANIFEST_DIR")).parent().ok_or("no parent")?;
@@ -37,9 +40,15 @@ fn main() -> Result<(), Box<dyn Error>> {
         .extern_path(".meridian.v1.PipelineReply", "crate::batch::Replies")
         .compile_fds(descriptors)?;
 
+    // Nodes answer these services without tonic, so only the messages are generated.
+    let mut etcd = protox::compile([ETCD], [proto])?;
+    etcd.file.iter_mut().for_each(|file| file.source_code_info = None);
+    fs::write(out.join("etcd.bin"), etcd.encode_to_vec())?;
+    tonic_prost_build::configure().out_dir(&out).bytes(".").build_client(false).build_server(false).compile_fds(etcd)?;
+
     let generated = GENERATED.map(|name| format!("generated/{name}"));
     let mut fingerprints = String::new();
-    for path in FILES.iter().copied().chain(generated.iter().map(String::as_str)) {
+    for path in FILES.iter().copied().chain([ETCD]).chain(generated.iter().map(String::as_str)) {
         writeln!(fingerprints, "{:x}  {path}", Sha256::digest(fs::read(proto.join(path))?))?;
     }
     fs::write(out.join("sha256"), fingerprints)?;

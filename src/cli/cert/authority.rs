@@ -84,17 +84,29 @@ impl Authority {
 
     /// Issues a certificate to a node with these names. Returns it and its private key, both in PEM.
     pub(super) fn issue(&self, names: &[String], now: Duration) -> anyhow::Result<(String, String)> {
+        let mut params = CertificateParams::new(names)?;
+        params.distinguished_name.push(DnType::CommonName, NODE);
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        self.sign(params, now)
+    }
+
+    /// The same for a user at etcd's port. It has no host name, so no node accepts it as that of a node.
+    pub(super) fn issue_to_user(&self, user: &str, now: Duration) -> anyhow::Result<(String, String)> {
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, user);
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        self.sign(params, now)
+    }
+
+    fn sign(&self, mut params: CertificateParams, now: Duration) -> anyhow::Result<(String, String)> {
         ensure!(
             now < self.until,
             "the CA certificate has expired, so nodes no longer accept what the CA issues: make a new CA in another \
              folder with `meridian cert new`, and copy its certificates to all nodes"
         );
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-        let mut params = CertificateParams::new(names)?;
-        params.distinguished_name.push(DnType::CommonName, NODE);
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.use_authority_key_identifier_extension = true;
         set_validity(&mut params, now, VALID_FOR, self.until);
         let certificate = params.signed_by(&key, &Issuer::from_params(&self.params, &self.key))?;
@@ -163,6 +175,15 @@ impl Content {
         let until = certificate.validity().not_after.to_string();
         Ok(Self { names: names.iter().filter_map(name).collect(), until })
     }
+}
+
+/// Checks the name of a user, which is also that of a folder.
+pub(super) fn user_name(text: &str) -> Result<String, String> {
+    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"._-".contains(&byte);
+    let is_name =
+        text.len() <= 64 && text.starts_with(|first: char| first.is_ascii_lowercase()) && text.bytes().all(is_allowed);
+    let rule = "must begin with a letter, and have at most 64 of a-z, 0-9, \".\", \"_\" and \"-\"";
+    if is_name { Ok(text.to_owned()) } else { Err(rule.to_owned()) }
 }
 
 /// Checks a name that a certificate is to have. Returns it in the form that [`Content::read`] returns.

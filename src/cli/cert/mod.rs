@@ -8,6 +8,7 @@
 //! | `certs/ca.key` | the key of the CA. It belongs on no node: whoever has it can issue certificates |
 //! | `certs/node/` | `tls.crt`, `tls.key` and `ca.crt`, which every node needs |
 //! | `certs/n4/` | the same for a node that was added later |
+//! | `certs/users/NAME/` | the same files for a user who connects to etcd's port |
 //! | `certs/renewal/` | while the CA is replaced: the new CA key, and a folder for each step |
 //!
 //! The certificates of nodes are valid for 27 months, and the CA for ten years. `cert renew --keep-ca` makes new certificates of
@@ -24,7 +25,7 @@ mod files;
 
 use super::{failure::Failure, options::Format, output::Output};
 use anyhow::{Context as _, bail};
-use authority::{Authority, Content, NODE, each_certificate, host_name};
+use authority::{Authority, Content, NODE, each_certificate, host_name, user_name};
 use clap::{Args, Subcommand};
 use files::{AUTHORITIES, CERTIFICATE, KEY, OF_NODE};
 use meridian_env::{Clock as _, SystemClock};
@@ -40,6 +41,8 @@ const CA_KEY: &str = "ca.key";
 /// Folder with the certificate that all nodes can share.
 const NODES: &str = "node";
 const RENEWAL: &str = "renewal";
+/// Folder with a folder for each user. A renewal must not take these for folders of nodes.
+const USERS: &str = "users";
 /// Folders for the steps of a renewal: nodes first accept certificates of both CAs, then get certificates of the new CA,
 /// and at last accept no others.
 const STEPS: [&str; 3] = ["1-trust-both", "2-new-certificate", "3-trust-new"];
@@ -54,6 +57,8 @@ pub enum Command {
     New(Names),
     /// Make a certificate for another node, with the CA of `cert new`
     Node(Names),
+    /// Make or renew a certificate with which a user connects to etcd's API, as Kubernetes does
+    User(User),
     /// Make new certificates, with --keep-ca or with a new CA, for changing to them without stopping the cluster
     Renew(Renew),
 }
@@ -66,6 +71,16 @@ pub struct Names {
     /// Host names and IP addresses at which clients reach the nodes, such as n1, *.example.com or 10.0.0.1
     #[arg(required = true, value_name = "NAME", value_parser = host_name)]
     names: Vec<String>,
+}
+
+/// A folder, and the name of a user.
+#[derive(Args, Debug)]
+pub struct User {
+    /// Folder of the CA
+    dir: PathBuf,
+    /// Name of the user, as in `meridian user add`
+    #[arg(value_parser = user_name)]
+    name: String,
 }
 
 /// Which CA to replace.
@@ -90,6 +105,7 @@ pub fn run(command: &Command, output: &mut Output) -> Result<(), Failure> {
     match command {
         Command::New(args) => new(args, now, output),
         Command::Node(args) => node(args, now, output),
+        Command::User(args) => user(args, now, output),
         Command::Renew(Renew { dir, finish: true, .. }) => finish(dir, output),
         Command::Renew(Renew { dir, keep_ca: true, .. }) => reissue(dir, now, output),
         Command::Renew(Renew { dir, .. }) => renew(dir, now, output),
@@ -117,7 +133,7 @@ fn node(args: &Names, now: Duration, output: &mut Output) -> Result<(), Failure>
     // A shell would take `*` for a pattern, and Docker `:` for the end of a path.
     let name = args.names[0].replace('*', "_").replace(':', "-");
     let folder = args.dir.join(&name);
-    if name == NODES || name == RENEWAL {
+    if [NODES, RENEWAL, USERS].contains(&name.as_str()) {
         return Err(Failure::Usage(format!(
             "error: {} has another use; begin with another name of the node, such as its IP address",
             folder.display()
@@ -131,6 +147,25 @@ fn node(args: &Names, now: Duration, output: &mut Output) -> Result<(), Failure>
     }
     print(slice::from_ref(&folder), is_new, output)?;
     advise(output, &format!("next: copy {} to the new node", folder.display()))
+}
+
+fn user(User { dir, name }: &User, now: Duration, output: &mut Output) -> Result<(), Failure> {
+    let (folder, renewal) = (dir.join(USERS).join(name), dir.join(RENEWAL));
+    // From the first step of a renewal on, nodes accept both CAs, and from the last one on only the new one.
+    let (authority, certificates) = if files::exist(&files_of_renewal(&renewal))? {
+        let both = files::read(&renewal.join(STEPS[0]).join(AUTHORITIES))?;
+        (Authority::read(&files::read(&renewal.join(CA_KEY))?, &both)?, both)
+    } else {
+        read_authority(dir)?
+    };
+    let new = files::of_node(&folder, &authority.issue_to_user(name, now)?, &certificates);
+    if files::exist(&OF_NODE.map(|file| folder.join(file)))? {
+        new.iter().try_for_each(|(path, content)| files::rewrite(path, content))?;
+    } else {
+        files::write(&new)?;
+    }
+    print_for(slice::from_ref(&folder), Content { names: vec![name.clone()], ..content(&folder)? }, true, output)?;
+    advise(output, &format!("next: meridian user add {name} --write _etcd"))
 }
 
 /// Replaces the certificates that the CA has issued by new ones with the same names.
@@ -179,6 +214,9 @@ fn renew(dir: &Path, now: Duration, output: &mut Output) -> Result<(), Failure> 
         output,
         "tokens stay valid; clients that name a CA file need the ca.crt of the first folder before the second",
     )?;
+    if dir.join(USERS).exists() {
+        advise(output, "users with certificates need new ones before the second folder: meridian cert user")?;
+    }
     advise(output, &format!("at the end: meridian cert renew {} --finish", dir.display()))
 }
 
@@ -201,7 +239,15 @@ fn finish(dir: &Path, output: &mut Output) -> Result<(), Failure> {
 
 /// Prints which folders have certificates, and for what. All of them have the same names.
 fn print(folders: &[PathBuf], changed: bool, output: &mut Output) -> Result<(), Failure> {
-    let Content { names, until } = content(&folders[0])?;
+    print_for(folders, content(&folders[0])?, changed, output)
+}
+
+fn print_for(
+    folders: &[PathBuf],
+    Content { names, until }: Content,
+    changed: bool,
+    output: &mut Output,
+) -> Result<(), Failure> {
     let folders: Vec<String> = folders.iter().map(|folder| folder.display().to_string()).collect();
     match output.format {
         Format::Json => {

@@ -30,6 +30,10 @@ use meridian_base::plant::{Bug, planted};
 /// No entry raises the time of a partition further, so that versions are left for writes. Part of the format.
 pub(super) const CLOSE_MAX: Version = Version::MAX - (1 << 48);
 
+/// Most bytes that are copied for the replies to the writes of etcd's API in one entry. Beyond that, writes are applied without
+/// their replies.
+const ETCD_REPLY_BYTES_MAX: u64 = if cfg!(test) { 1 << 20 } else { 256 << 20 };
+
 /// What an item will do to its row. Decided before anything changes.
 pub(super) enum Edit<'a> {
     Put(&'a [u8], Expiry),
@@ -64,12 +68,14 @@ impl Store {
             if planted(Bug::VersionsGoBack) { before_stamp } else { last_version.max(before_stamp) };
         self.state.sessions.expire(self.state.last_version);
         self.entry_ms = command.stamp >> VERSION_COUNTER_BITS;
+        self.reply_room = ETCD_REPLY_BYTES_MAX;
         self.remove_ended();
         let mut replies = Vec::with_capacity(command.writes.len());
         let chunks = command.writes.chunks(PREFETCH_ROWS_MAX).zip(fingerprints.chunks(PREFETCH_ROWS_MAX));
         for (writes, fingerprints) in chunks {
             self.prefetch(writes.iter().filter_map(|write| match &write.op {
                 Op::Single(item) => Some(&item.key),
+                Op::Etcd(command) => command.first_key(),
                 _ => None,
             }));
             replies.extend(
@@ -140,7 +146,9 @@ impl Store {
                 transaction.checks.check_owned(bounds)?;
             }
             Op::Step(step) => bounds.check_position(&step.position)?,
-            Op::Hold { .. } | Op::Release { .. } | Op::Close { .. } | Op::Forget(_) => bounds.check_serving()?,
+            Op::Hold { .. } | Op::Release { .. } | Op::Close { .. } | Op::Forget(_) | Op::Etcd(_) => {
+                bounds.check_serving()?
+            }
         }
         Ok(())
     }
@@ -150,7 +158,17 @@ impl Store {
         if let Some(lock) = self.lock_against(op) {
             return Err(Refusal::Locked(Box::new(lock)));
         }
+        let before = self.state.last_version;
+        let answer = self.execute_unlocked(op);
+        if self.state.extra.is_some() && self.state.last_version > before && !op.items().is_empty() {
+            self.note_restored(op.items());
+        }
+        answer
+    }
+
+    fn execute_unlocked(&mut self, op: &Op) -> Answer {
         match op {
+            Op::Etcd(command) => Ok(Effect::Etcd(Box::new(self.execute_etcd(command)))),
             Op::Step(step) => self.execute_step(step).map(Box::new).map(Effect::Step),
             Op::Forget(ids) => {
                 ids.iter().for_each(|id| self.state.records.forget(id));

@@ -67,7 +67,7 @@ impl Store {
                 locked.or_else(|| self.writer_of_checks(&transaction.checks, Version::MAX))
             }
             Op::DeleteRange { span, .. } => self.state.records.holder(Keys::Range(span)),
-            Op::Step(_) | Op::Forget(_) | Op::Hold { .. } | Op::Release { .. } | Op::Close { .. } => None,
+            Op::Step(_) | Op::Forget(_) | Op::Hold { .. } | Op::Release { .. } | Op::Close { .. } | Op::Etcd(_) => None,
         }
     }
 

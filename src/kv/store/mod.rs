@@ -9,11 +9,13 @@
 //! | `reshape` | applies a split, a merge or another change of what the partition owns |
 //! | `scan` | reads a page of a range |
 //! | `changes` | reads what has changed lately |
+//! | `etcd/` | answers and applies the requests of etcd's API |
 //! | `stopped` | prepares the rows of a cluster that does not run for a backup |
 //! | this one | reads single rows, takes and restores snapshots |
 
 mod apply;
 mod changes;
+mod etcd;
 mod expiry;
 mod locks;
 mod past;
@@ -23,6 +25,7 @@ mod steps;
 mod stopped;
 
 pub use changes::{Changes, ChangesSpec, NoChanges};
+pub use etcd::{EtcdRead, EtcdView, EventBudget, EventFilter};
 #[cfg(test)]
 pub(crate) use expiry::ENDED_ROWS_MAX;
 pub use locks::OpenTransaction;
@@ -64,13 +67,15 @@ pub struct Store {
     snapshot: Option<RunningSnapshot>,
     /// The time in the stamp of the entry that is being applied.
     entry_ms: u64,
+    /// Bytes that may still be copied for its replies to writes of etcd's API.
+    reply_room: u64,
     /// The locks that the last entry has ended. `None`: no record has ended.
     released: Option<Vec<(Version, Bytes)>>,
 }
 
 impl From<State> for Store {
     fn from(state: State) -> Self {
-        Self { state, snapshot: None, entry_ms: 0, released: None }
+        Self { state, snapshot: None, entry_ms: 0, reply_room: 0, released: None }
     }
 }
 

@@ -136,7 +136,7 @@ impl Store {
 
 /// The keys that have a row now or are in the history, each with the row that it had. `changed` is
 /// [`History::keys_at`].
-fn merged<'a>(
+pub(super) fn merged<'a>(
     current: impl Iterator<Item = &'a PackedRow>,
     changed: impl Iterator<Item = (&'a [u8], Option<Option<&'a PackedRow>>)>,
     reverse: bool,

@@ -11,6 +11,7 @@
 
 use super::Store;
 use crate::bounds::Bounds;
+use crate::etcd::REVISION_JUMP;
 use crate::reshape::{Change, Reshape, Split};
 use crate::session::Sessions;
 use crate::snapshot::Restore;
@@ -128,15 +129,19 @@ impl Store {
         }
         self.state.bounds = Bounds::at(layout, span, epoch, None);
         self.state.records = self.state.records.within(&self.state.bounds);
+        self.advance_etcd(|now| now + REVISION_JUMP);
     }
 
     /// Where a split leaves about half of the bytes on either side: the position of the first row that has at least half of
     /// all bytes before it. If the last row is larger than all others together, it is the position of that row. `None` if
-    /// there are no two rows to split between.
+    /// there are no two rows to split between, and in the store of etcd's API.
     ///
     /// Writes wait meanwhile, so with more than 65,536 rows only a sample of them is read.
     #[must_use]
     pub fn split_point(&self) -> Option<Bytes> {
+        if self.etcd().is_some() {
+            return None;
+        }
         let (table, all) = (&self.state.table, Span::all());
         let rows: Vec<(&[u8], u64)> = if table.len() > SPLIT_ROWS_READ_MAX {
             table.sample().collect()

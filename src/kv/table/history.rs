@@ -141,7 +141,15 @@ impl History {
         if planted(Bug::HistoryDroppedEarly) {
             version = self.last_change.saturating_sub(1);
         }
-        while self.changes.first_key_value().is_some_and(|((first, _), _)| *first <= version) {
+        self.forget_some(version, usize::MAX);
+    }
+
+    /// Forgets the changes up to this version, but at most `count_max` of them.
+    pub(crate) fn forget_some(&mut self, version: Version, count_max: usize) {
+        for _ in 0..count_max {
+            if self.changes.first_key_value().is_none_or(|((first, _), _)| *first > version) {
+                return;
+            }
             self.forget_first();
         }
     }

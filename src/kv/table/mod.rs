@@ -159,6 +159,11 @@ impl Table {
         self.rows.range(span.bounds())
     }
 
+    /// Number of rows in a span, which must not be empty. Reads only the rows at its two ends.
+    pub(super) fn count(&self, span: &Span) -> u64 {
+        self.rows.count(span.bounds()) as u64
+    }
+
     /// The keys of about a hundredth of the rows, in order, each with the estimated bytes of the rows from there to the
     /// next one.
     pub(super) fn sample(&self) -> impl Iterator<Item = (&[u8], u64)> {

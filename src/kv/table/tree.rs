@@ -347,6 +347,14 @@ impl Tree {
         self.leaves_within(start, end).flat_map(move |(lower, leaf)| leaf.range(lower, start, end))
     }
 
+    /// Number of rows within two bounds. The start must not lie above the end.
+    pub(super) fn count(&self, (start, end): (Bound<&[u8]>, Bound<&[u8]>)) -> usize {
+        let mut leaves = self.leaves_within(start, end);
+        let ends = [leaves.next(), leaves.next_back()].into_iter().flatten();
+        let at_ends: usize = ends.map(|(lower, leaf)| leaf.range(lower, start, end).len()).sum();
+        at_ends + leaves.map(|(_, leaf)| leaf.rows.len()).sum::<usize>()
+    }
+
     /// The leaves that cover the keys within two bounds, each with its lower bound.
     fn leaves_within<'a>(
         &'a self,

@@ -1,6 +1,7 @@
 //! Tests of the whole module through its public functions: a log that applies commands, compared with a simple model.
 
 mod command;
+mod etcd;
 mod expiry;
 mod history;
 mod model;

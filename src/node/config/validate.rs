@@ -95,6 +95,11 @@ impl NodeConfig {
         }
         let is_same = self.listen.port() != 0 && self.http == self.listen;
         errors.require_with("http", &["listen"], !is_same, || format!("{} is the address of `listen` too", self.http));
+        let taken =
+            self.etcd_listen.filter(|address| address.port() != 0 && [self.listen, self.http].contains(address));
+        errors.require_with("etcd.listen", &["listen", "http"], taken.is_none(), || {
+            "needs a port of its own, besides those of `listen` and `http`".to_owned()
+        });
     }
 
     /// Checks the sizes that depend on each other, and those that must not be 0.

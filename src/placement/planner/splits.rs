@@ -113,6 +113,9 @@ impl SplitPlanner {
         let cluster = ClusterSize::new(map, loads, nodes);
         let mut proposals: Vec<(f64, SplitProposal)> = Vec::new();
         for (partition, load) in all {
+            if map.is_for_etcd(partition.keyspace) {
+                continue;
+            }
             let size_limit = self.split_bytes.map_or_else(|| cluster.limit(partition), |bytes| (bytes, ""));
             let proposal = self.propose(partition.id, load, size_limit, work_max, now_ms);
             proposals.extend(proposal.filter(|_| partition.is_stable()));

@@ -4,7 +4,7 @@ use super::{ChangedIds, State, check_room};
 use crate::{
     command::{Answer, CreateKeyspace, Refusal, Reply},
     limits,
-    map::{Keyspace, LEASES_KEYSPACE},
+    map::{ETCD_KEYSPACE, Keyspace, LEASES_KEYSPACE},
     partition::{Partition, Phase},
     ring::{Placer, Ring},
 };
@@ -19,10 +19,15 @@ impl State {
         let CreateKeyspace { name, kind, layout, replicas, split_points, avoid } = request;
         // The first release would refuse this name, so its replicas must not get such a command.
         if name != LEASES_KEYSPACE || self.map.feature_level() < Level::SECOND {
-            limits::check_name(&name)?;
+            limits::check_name(&name, self.map.feature_level())?;
         }
         let replicas = limits::replicas(replicas, self.replicas_default)?;
         let spans = limits::spans(kind, layout, &split_points)?;
+        if name == ETCD_KEYSPACE && (kind, layout, spans.len()) != (KeyKind::Bytes, Layout::Ordered, 1) {
+            return Err(Refusal::NameInvalid(format!(
+                "{name} is for etcd's API: it has one ordered partition with byte keys"
+            )));
+        }
         if let Some(existing) = self.map.keyspace_by_name(&name) {
             return self.existing_keyspace(existing, (kind, layout, replicas), spans.len());
         }
@@ -148,7 +153,7 @@ impl State {
 
     /// The keyspace with this name, if there is one.
     pub(super) fn droppable(&self, name: &str) -> Result<Option<&Keyspace>, Refusal> {
-        limits::check_name(name)?;
+        limits::check_name(name, self.map.feature_level())?;
         if name == limits::DEFAULT_KEYSPACE {
             return Err(Refusal::NameInvalid(format!("keyspace \"{name}\" cannot be dropped")));
         }

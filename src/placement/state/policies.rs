@@ -4,14 +4,17 @@ use super::{ChangedIds, State, check_room};
 use crate::{
     command::{Answer, Refusal, Reply},
     limits,
-    map::Keyspace,
+    map::{ETCD_KEYSPACE, Keyspace},
     policies::{Dropped, SetQuota, dropped_name},
 };
 use meridian_base::key::KeyspaceId;
 
 impl State {
     pub(super) fn set_quota(&mut self, asked: &SetQuota, change: &mut ChangedIds) -> Answer {
-        limits::check_word(if asked.is_user { "user" } else { "keyspace" }, &asked.name)?;
+        match asked.is_user {
+            true => limits::check_word("user", &asked.name)?,
+            false => limits::check_name(&asked.name, self.map.feature_level())?,
+        }
         let old = self.map.policies().quota(asked.owner());
         let new = asked.applied_to(old);
         let has_room = old != Default::default() || self.map.policies().quotas().count() < limits::QUOTAS_MAX;
@@ -37,7 +40,13 @@ impl State {
     }
 
     pub(super) fn restore_keyspace(&mut self, id: KeyspaceId, name: String, change: &mut ChangedIds) -> Answer {
-        limits::check_name(&name)?;
+        limits::check_name(&name, self.map.feature_level())?;
+        if self.map.policies.dropped.contains_key(&id.0) && self.map.is_for_etcd(id) != (name == ETCD_KEYSPACE) {
+            let why = format!(
+                "{ETCD_KEYSPACE} can only be restored under its own name, and no other keyspace under that name"
+            );
+            return Err(Refusal::NameInvalid(why));
+        }
         match self.map.keyspace_by_name(&name) {
             Some(restored) if restored.id == id => return Ok(Reply::Reported { changed: false }),
             Some(_) => {

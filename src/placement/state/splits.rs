@@ -37,6 +37,9 @@ impl State {
         if id == DRIVER {
             return impossible("it is the placement driver's own");
         }
+        if self.map().is_for_etcd(known.keyspace) {
+            return impossible("etcd's API needs all its keys in one partition");
+        }
         if at <= known.span.start || !known.span.contains(&at) {
             return impossible("that does not lie between its first and its last position");
         }

@@ -15,7 +15,7 @@ impl State {
         let SetUser { name, was, user } = asked;
         // Without a record, this user may do everything. So the record stays, without grants.
         let user = if name == ANONYMOUS { Some(user.unwrap_or_default()) } else { user };
-        limits::check_user(&name, &user.clone().unwrap_or_default())?;
+        limits::check_user(&name, &user.clone().unwrap_or_default(), self.map.feature_level())?;
         let users = self.map.users();
         let now = users.account(&name).map(|account| &account.user);
         let content = |user: &User| User { version: 0, ..user.clone() };

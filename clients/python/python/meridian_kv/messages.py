@@ -561,6 +561,14 @@ class KeptKeyspace:
 
 
 @dataclass(frozen=True)
+class AdvanceEtcdReply:
+    """The store behind etcd's API after its revision was raised."""
+
+    #: Its revision.
+    revision: int
+
+
+@dataclass(frozen=True)
 class WriteInfo:
     """Where a write was applied."""
 

@@ -1,0 +1,209 @@
+// Measures etcd's API with etcd's own client: on three nodes of Meridian, and on three of the `etcd` on the path.
+//
+//	go -C benches/etcd run . -meridian ../../target/release/meridian
+package main
+
+import (
+	"context"
+	"flag"
+	"fmt"
+	"log"
+	"math/rand/v2"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	etcd "go.etcd.io/etcd/client/v3"
+)
+
+const keys = 100_000
+
+var (
+	program  = flag.String("meridian", "../../target/release/meridian", "the program of Meridian")
+	rounds   = flag.Int("rounds", 3, "rounds of each workload")
+	length   = flag.Duration("round", 3*time.Second, "length of a round")
+	clients  = flag.Int("clients", 256, "requests in flight")
+	longKeys = flag.Int("long-keys", 0, "also list this many keys of 4,000 bytes on Meridian, beside writes")
+	value    = strings.Repeat("v", 256)
+	ctx      = context.Background()
+)
+
+func must[T any](result T, err error) T {
+	if err != nil {
+		log.Panic(err)
+	}
+	return result
+}
+
+func key(number int) string { return fmt.Sprintf("k%08d", number) }
+
+func percentile[T time.Duration | float64](all []T, share float64) T {
+	slices.Sort(all)
+	return all[min(len(all)-1, int(share*float64(len(all))))]
+}
+
+// fill writes keys with a prefix, a hundred in each transaction. Returns the revision afterwards.
+func fill(client *etcd.Client, prefix string, count int, value string) (revision int64) {
+	for first := 0; first < count; first += 100 {
+		var puts []etcd.Op
+		for number := first; number < first+100; number++ {
+			puts = append(puts, etcd.OpPut(prefix+key(number), value))
+		}
+		revision = must(client.Txn(ctx).Then(puts...).Commit()).Header.Revision
+	}
+	return revision
+}
+
+// rate lets each client repeat what `prepare` returns for one round. Returns the requests per second.
+func rate(clients int, prepare func(client int) func()) float64 {
+	var done atomic.Int64
+	var all sync.WaitGroup
+	began := time.Now()
+	for client := range clients {
+		all.Go(func() {
+			for request := prepare(client); time.Since(began) < *length; done.Add(1) {
+				request()
+			}
+		})
+	}
+	all.Wait()
+	return float64(done.Load()) / time.Since(began).Seconds()
+}
+
+func puts(store *store) float64 {
+	return rate(*clients, func(int) func() { return func() { must(store.Put(ctx, key(rand.N(keys)), value)) } })
+}
+
+// swaps sends the transaction with which Kubernetes changes an object.
+func swaps(store *store) float64 {
+	return rate(*clients, func(client int) func() {
+		own, revision := key(client), int64(0)
+		return func() {
+			same := etcd.Compare(etcd.ModRevision(own), "=", revision)
+			reply := must(store.Txn(ctx).If(same).Then(etcd.OpPut(own, value)).Else(etcd.OpGet(own)).Commit())
+			if revision = reply.Header.Revision; !reply.Succeeded {
+				revision = reply.Responses[0].GetResponseRange().Kvs[0].ModRevision
+			}
+		}
+	})
+}
+
+func gets(store *store) float64 {
+	return rate(*clients, func(int) func() { return func() { must(store.Get(ctx, key(rand.N(keys)))) } })
+}
+
+// pages reads at a revision after which a thousand keys have changed.
+func pages(store *store) float64 {
+	revision := must(store.Put(ctx, key(0), value)).Header.Revision
+	fill(store.Client, "", 1000, value)
+	page := []etcd.OpOption{etcd.WithRange("l"), etcd.WithLimit(500), etcd.WithRev(revision)}
+	return rate(16, func(int) func() { return func() { must(store.Get(ctx, key(rand.N(keys-500)), page...)) } })
+}
+
+// watches puts 5,000 keys a second under 1,000 watches, and asks for progress ten times a second.
+func watches(store *store) string {
+	const watches, perSecond, seconds = 1000, 5000, 4
+	watching, stop := context.WithCancel(ctx)
+	defer stop()
+	began, delays, progress := time.Now(), make(chan time.Duration, perSecond*seconds), make(chan bool, 100)
+	for number := range watches {
+		replies := store.Watch(watching, key(number), etcd.WithCreatedNotify())
+		<-replies
+		go func() {
+			for reply := range replies {
+				for _, event := range reply.Events {
+					delays <- time.Since(began) - must(time.ParseDuration(string(event.Kv.Value)))
+				}
+			}
+		}()
+	}
+	// Kubernetes has a stream for each watch on which it asks for progress. Options of the context choose the stream.
+	asking := etcd.WithRequireLeader(watching)
+	go func(replies etcd.WatchChan) {
+		for reply := range replies {
+			if reply.IsProgressNotify() {
+				progress <- true
+			}
+		}
+	}(store.Watch(asking, key(0), etcd.WithRange(key(10))))
+	go func(first time.Time) {
+		for number := range perSecond * seconds {
+			time.Sleep(time.Until(first.Add(time.Duration(number) * time.Second / perSecond)))
+			go func() { must(store.Put(ctx, key(number%watches), time.Since(began).String())) }()
+		}
+	}(time.Now())
+	var answers, events []time.Duration
+	for range 10 * seconds {
+		time.Sleep(100 * time.Millisecond)
+		asked := time.Now()
+		must(0, store.RequestProgress(asking))
+		select {
+		case <-progress:
+		case <-time.After(time.Second):
+		}
+		answers = append(answers, time.Since(asked))
+	}
+	for len(events) < cap(delays) {
+		select {
+		case delay := <-delays:
+			events = append(events, delay)
+		case <-time.After(time.Minute):
+			log.Panicf("only %d events have come", len(events))
+		}
+	}
+	return fmt.Sprintf("from put to event p50 %v, p99 %v; progress p50 %v, longest %v",
+		percentile(events, 0.5), percentile(events, 0.99), percentile(answers, 0.5), percentile(answers, 1))
+}
+
+// longList lists all keys in pages, while one client writes.
+func longList(store *store) string {
+	revision := fill(store.Client, "long/", *longKeys, strings.Repeat("v", 4000))
+	// A snapshot follows so many writes.
+	time.Sleep(time.Duration(*longKeys) * 50 * time.Microsecond)
+	var isListed atomic.Bool
+	began := time.Now()
+	go func() {
+		defer isListed.Store(true)
+		for first := 0; first < *longKeys; first += 10_000 {
+			must(store.Get(ctx, "long/"+key(first), etcd.WithRange("long0"), etcd.WithLimit(10_000), etcd.WithRev(revision)))
+		}
+	}()
+	var waits []time.Duration
+	for !isListed.Load() {
+		sent := time.Now()
+		must(store.Put(ctx, key(0), value))
+		waits = append(waits, time.Since(sent))
+	}
+	return fmt.Sprintf("%d keys listed in %v; puts meanwhile p99 %v, longest %v",
+		*longKeys, time.Since(began), percentile(waits, 0.99), percentile(waits, 1))
+}
+
+func main() {
+	flag.Parse()
+	must(0, os.MkdirAll("../../target", 0o755))
+	dir := must(os.MkdirTemp("../../target", "etcd-bench-"))
+	defer os.RemoveAll(dir)
+	ours := startMeridian(dir)
+	defer ours.stop()
+	theirs := startEtcd(dir)
+	defer theirs.stop()
+	fill(ours.Client, "", keys, value)
+	fill(theirs.Client, "", keys, value)
+	names := []string{"puts", "transactions", "linearizable gets", "pages of 500"}
+	for index, workload := range []func(*store) float64{puts, swaps, gets, pages} {
+		var onOurs, onTheirs []float64
+		for range *rounds {
+			onOurs, onTheirs = append(onOurs, workload(ours)), append(onTheirs, workload(theirs))
+		}
+		one, other := percentile(onOurs, 0.5), percentile(onTheirs, 0.5)
+		fmt.Printf("%s per second: Meridian %.0f, etcd %.0f: %.1f times\n", names[index], one, other, one/other)
+	}
+	fmt.Println("watches on Meridian:", watches(ours))
+	fmt.Println("watches on etcd:", watches(theirs))
+	if *longKeys > 0 {
+		fmt.Println("Meridian:", longList(ours))
+	}
+}

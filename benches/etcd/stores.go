@@ -1,0 +1,78 @@
+// Starts the two stores on loopback.
+
+package main
+
+import (
+	"fmt"
+	"log"
+	"net"
+	"os"
+	"os/exec"
+	"runtime"
+	"strings"
+	"time"
+
+	etcd "go.etcd.io/etcd/client/v3"
+)
+
+// store is a client that sends its requests to three nodes in turns.
+type store struct {
+	*etcd.Client
+	nodes []*exec.Cmd
+}
+
+func freeAddresses() (addresses []string) {
+	for range 3 {
+		listener := must(net.Listen("tcp", "127.0.0.1:0"))
+		defer listener.Close()
+		addresses = append(addresses, listener.Addr().String())
+	}
+	return addresses
+}
+
+func (store *store) start(program, flags string) {
+	node := exec.Command(program, strings.Fields(flags)...)
+	// The nodes share the cores, as with deploy/cluster.sh.
+	node.Env = append(os.Environ(), fmt.Sprintf("TOKIO_WORKER_THREADS=%d", max(1, runtime.NumCPU()/3)))
+	must(0, node.Start())
+	store.nodes = append(store.nodes, node)
+}
+
+func (store *store) connect(addresses []string) *store {
+	store.Client = must(etcd.New(etcd.Config{Endpoints: addresses, DialTimeout: time.Minute}))
+	must(store.Get(ctx, "ready"))
+	return store
+}
+
+func (store *store) stop() {
+	for _, node := range store.nodes {
+		if err := node.Process.Kill(); err != nil {
+			log.Print(err)
+		}
+		_ = node.Wait()
+	}
+}
+
+func startMeridian(dir string) *store {
+	store, addresses, ports := &store{}, freeAddresses(), freeAddresses()
+	all := strings.Join(addresses, ",")
+	for index, address := range addresses {
+		store.start(*program, fmt.Sprintf("start --data %s/m%d --listen %s --etcd-listen %s --http 127.0.0.1:0 --join %s",
+			dir, index, address, ports[index], all))
+	}
+	must(exec.Command(*program, "init", "--endpoints", all).Output())
+	// The store is created on the nodes that have joined by then.
+	time.Sleep(3 * time.Second)
+	return store.connect(ports)
+}
+
+func startEtcd(dir string) *store {
+	store, peers, ports := &store{}, freeAddresses(), freeAddresses()
+	all := fmt.Sprintf("e0=http://%s,e1=http://%s,e2=http://%s", peers[0], peers[1], peers[2])
+	for index, port := range ports {
+		store.start("etcd", fmt.Sprintf(`--name e%[1]d --data-dir %[2]s/e%[1]d --initial-cluster %[5]s
+			--listen-client-urls http://%[3]s --advertise-client-urls http://%[3]s
+			--listen-peer-urls http://%[4]s --initial-advertise-peer-urls http://%[4]s`, index, dir, port, peers[index], all))
+	}
+	return store.connect(ports)
+}

@@ -1,0 +1,41 @@
+//! The messages and errors of etcd's v3 API, which nodes speak at a port of its own.
+//!
+//! Programs that speak etcd share one *store*: the single partition of the keyspace `_etcd`. The store counts its
+//! *revision*: 1 while it is new, and one more for each transaction that changes a key.
+//!
+//! | to learn about | read |
+//! |---|---|
+//! | which requests are valid, and which keys they name | `request`, `shape` |
+//! | what a log entry holds | `command` |
+//! | errors | `fault` |
+//! | what requests do to the store | `kv::store::etcd` |
+//! | the port, forwarding, watches and the end of leases | `server::etcd` |
+
+/// The messages, from `proto/etcd/etcd.proto`.
+#[allow(missing_docs, clippy::all, unreachable_pub, unused_qualifications, reason = "generated; named as in etcd")]
+pub mod pb {
+    include!("../../proto/generated/etcdserverpb.rs");
+}
+
+mod command;
+mod fault;
+mod keys;
+mod method;
+mod request;
+mod shape;
+
+pub use command::{Action, Command, Reply, Revoke, header_at};
+pub use fault::Fault;
+pub use keys::span_of;
+pub use method::Method;
+pub use request::{Request, Touch};
+pub use shape::REQUEST_BYTES_MAX;
+
+/// Descriptors of the services, from which their JSON form follows.
+pub const DESCRIPTORS: &[u8] = include_bytes!("../../proto/generated/etcd.bin");
+
+/// The version of etcd that nodes report. Clients choose features by it: Kubernetes asks for the progress of its watches
+/// from 3.5.13 on, and for streamed ranges from 3.7 on.
+pub const VERSION: &str = "3.6.5";
+/// The version of the cluster and of its storage that nodes report.
+pub const CLUSTER_VERSION: &str = "3.6.0";

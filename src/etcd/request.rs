@@ -1,0 +1,144 @@
+//! The requests that have one answer, and the keys that they name.
+
+use super::{
+    command::{Action, Revoke},
+    fault::Fault,
+    keys::span_of,
+    method::Method,
+    pb::{self, request_op::Request as Op},
+    shape,
+};
+use bytes::Bytes;
+use meridian_base::key::Span;
+use prost::Message;
+
+/// A request to the store that has one answer.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Request {
+    /// Reads keys.
+    Range(pb::RangeRequest),
+    /// A transaction that only reads.
+    Read(pb::TxnRequest),
+    /// Needs a log entry.
+    Write(Action),
+    /// Asks how long a lease lasts.
+    TimeToLive(pb::LeaseTimeToLiveRequest),
+    /// Lists the leases.
+    Leases,
+    /// Lists the nodes that have a replica.
+    Members,
+    /// Describes a replica.
+    Status,
+    /// Asks for the digest of a replica at a revision. 0: now.
+    Hash(i64),
+    /// Has nothing to do here: there are no alarms, and no files to defragment.
+    Nothing,
+}
+
+/// Keys that a request names.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Touch {
+    /// The keys.
+    pub span: Span,
+    /// Whether it may change them.
+    pub is_write: bool,
+}
+
+impl Request {
+    /// Decodes the message of a call, and checks what can be checked without the store.
+    ///
+    /// # Errors
+    /// When the message is damaged or not valid, or the method is not for the store.
+    pub fn decode(method: Method, message: Bytes) -> Result<Self, Fault> {
+        fn read<M: Message + Default>(message: Bytes) -> Result<M, Fault> {
+            M::decode(message).map_err(Fault::invalid)
+        }
+        let request = match method {
+            Method::Range => Self::Range(read(message)?),
+            Method::Put => Self::Write(Action::Put(read(message)?)),
+            Method::DeleteRange => Self::Write(Action::Delete(read(message)?)),
+            Method::Txn => match read::<pb::TxnRequest>(message)? {
+                txn if txn.is_read_only() => Self::Read(txn),
+                txn => Self::Write(Action::Txn(txn)),
+            },
+            Method::Compact => Self::Write(Action::Compact(read::<pb::CompactionRequest>(message)?.revision)),
+            Method::LeaseGrant => Self::Write(Action::Grant(read(message)?)),
+            Method::LeaseRevoke => {
+                Self::Write(Action::Revoke(Revoke { id: read::<pb::LeaseId>(message)?.id, ends_ms: 0 }))
+            }
+            Method::LeaseKeepAlive => Self::Write(Action::Renew(read::<pb::LeaseId>(message)?.id)),
+            Method::LeaseTimeToLive => Self::TimeToLive(read(message)?),
+            Method::LeaseLeases => Self::Leases,
+            Method::MemberList => Self::Members,
+            Method::Status => Self::Status,
+            Method::Hash => Self::Hash(0),
+            Method::HashKV => Self::Hash(read::<pb::HashKvRequest>(message)?.revision),
+            Method::Alarm | Method::Defragment => Self::Nothing,
+            Method::Watch | Method::AuthStatus | Method::Authenticate => {
+                return Err(Fault::invalid(format_args!("{} is no request to the store", method.label())));
+            }
+        };
+        match &request {
+            Self::Range(range) => shape::check_range(range)?,
+            Self::Read(txn) => shape::check_txn(txn)?,
+            Self::Write(action) => shape::check_action(action)?,
+            _ => {}
+        }
+        Ok(request)
+    }
+
+    /// Whether the answer must have all writes that were acknowledged before the request.
+    #[must_use]
+    pub fn is_linearizable(&self) -> bool {
+        match self {
+            Self::Range(range) => !range.serializable,
+            Self::Read(txn) => {
+                txn.operations().next().is_none()
+                    || txn.any(|op| matches!(op, Op::RequestRange(range) if !range.serializable))
+            }
+            Self::Write(_) | Self::TimeToLive(_) | Self::Leases => true,
+            Self::Members | Self::Status | Self::Hash(_) | Self::Nothing => false,
+        }
+    }
+
+    /// Whether it can add keys.
+    #[must_use]
+    pub fn adds(&self) -> bool {
+        matches!(self, Self::Write(Action::Put(_))) || matches!(self, Self::Write(Action::Txn(txn)) if txn.has_put())
+    }
+
+    /// The keys that it names, in whichever branch. Those of a lease are not among them.
+    #[must_use]
+    pub fn touches(&self) -> Vec<Touch> {
+        let mut touches = Vec::new();
+        match self {
+            Self::Range(range) => touches.push(touch(&range.key, &range.range_end, false)),
+            Self::Write(Action::Put(put)) => touches.push(touch(&put.key, &Bytes::new(), true)),
+            Self::Write(Action::Delete(delete)) => touches.push(touch(&delete.key, &delete.range_end, true)),
+            Self::Read(txn) | Self::Write(Action::Txn(txn)) => add_touches(txn, &mut touches),
+            Self::Write(Action::Compact(_) | Action::Advance(_)) => {
+                touches.push(Touch { span: Span::all(), is_write: true });
+            }
+            Self::Hash(_) => touches.push(Touch { span: Span::all(), is_write: false }),
+            Self::Write(Action::Grant(_) | Action::Renew(_) | Action::Revoke(_)) => {}
+            Self::TimeToLive(_) | Self::Leases | Self::Members | Self::Status | Self::Nothing => {}
+        }
+        touches
+    }
+}
+
+fn touch(key: &Bytes, range_end: &Bytes, is_write: bool) -> Touch {
+    Touch { span: span_of(key, range_end), is_write }
+}
+
+fn add_touches(txn: &pb::TxnRequest, touches: &mut Vec<Touch>) {
+    touches.extend(txn.compare.iter().map(|compare| touch(&compare.key, &compare.range_end, false)));
+    for op in txn.operations() {
+        match op {
+            Op::RequestRange(range) => touches.push(touch(&range.key, &range.range_end, false)),
+            Op::RequestPut(put) => touches.push(touch(&put.key, &Bytes::new(), true)),
+            Op::RequestDeleteRange(delete) => touches.push(touch(&delete.key, &delete.range_end, true)),
+            Op::RequestTxn(txn) => add_touches(txn, touches),
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! Checks a request before the store sees it: limits, empty keys, and keys that a transaction writes twice.
+//!
+//! Invariant: a transaction that passes changes each key at most once. The store's history relies on that.
+
+use super::{
+    command::Action,
+    fault::Fault,
+    keys::span_of,
+    pb::{self, range_request, request_op::Request as Op},
+};
+use meridian_base::key::Span;
+use std::collections::BTreeSet;
+
+/// Most bytes of a request, as in etcd.
+pub const REQUEST_BYTES_MAX: usize = 3 << 19;
+/// Most bytes of a key that is written.
+const KEY_BYTES_MAX: usize = 64 << 10;
+/// Most compares, and most operations of a branch, as in etcd. A nested transaction may have what its parents leave.
+const OPS_MAX: usize = 128;
+/// Most levels of transactions. prost decodes messages to a depth of 100, and each level takes two.
+const DEPTH_MAX: usize = 32;
+/// Most compares and operations of all levels together. Other writes wait while they are applied.
+const ALL_OPS_MAX: usize = 10_000;
+/// Longest duration of a lease in seconds, as in etcd.
+const TTL_S_MAX: i64 = 9_000_000_000;
+
+pub(crate) fn check_action(action: &Action) -> Result<(), Fault> {
+    match action {
+        Action::Put(put) => check_put(put),
+        Action::Delete(delete) => check_key(&delete.key),
+        Action::Txn(txn) => check_txn(txn),
+        Action::Grant(grant) if grant.ttl > TTL_S_MAX => Err(Fault::TTL_TOO_LARGE),
+        _ => Ok(()),
+    }
+}
+
+const fn check_key(key: &[u8]) -> Result<(), Fault> {
+    if key.is_empty() { Err(Fault::EMPTY_KEY) } else { Ok(()) }
+}
+
+pub(crate) fn check_range(range: &pb::RangeRequest) -> Result<(), Fault> {
+    check_key(&range.key)?;
+    let is_known = range_request::SortOrder::try_from(range.sort_order).is_ok()
+        && range_request::SortTarget::try_from(range.sort_target).is_ok();
+    if is_known { Ok(()) } else { Err(Fault::INVALID_SORT) }
+}
+
+fn check_put(put: &pb::PutRequest) -> Result<(), Fault> {
+    check_key(&put.key)?;
+    match put {
+        _ if put.ignore_value && !put.value.is_empty() => Err(Fault::VALUE_PROVIDED),
+        _ if put.ignore_lease && put.lease != 0 => Err(Fault::LEASE_PROVIDED),
+        _ if put.key.len() > KEY_BYTES_MAX => Err(Fault::TOO_LARGE),
+        _ => Ok(()),
+    }
+}
+
+pub(crate) fn check_txn(txn: &pb::TxnRequest) -> Result<(), Fault> {
+    check_level(txn, OPS_MAX, DEPTH_MAX, &mut 0)?;
+    let is_simple = |branch: &[pb::RequestOp]| {
+        matches!(branch, [] | [pb::RequestOp { request: Some(Op::RequestPut(_) | Op::RequestRange(_)) }])
+    };
+    if is_simple(&txn.success) && is_simple(&txn.failure) { Ok(()) } else { Writes::of_txn(txn).map(drop) }
+}
+
+fn check_level(txn: &pb::TxnRequest, ops_max: usize, depth_max: usize, all: &mut usize) -> Result<(), Fault> {
+    let counts = [txn.compare.len(), txn.success.len(), txn.failure.len()];
+    *all += counts.iter().sum::<usize>();
+    let left = ops_max.checked_sub(counts.into_iter().max().unwrap_or(0));
+    let left = left.filter(|_| depth_max > 0 && *all <= ALL_OPS_MAX).ok_or(Fault::TOO_MANY_OPS)?;
+    txn.compare.iter().try_for_each(|compare| check_key(&compare.key))?;
+    txn.success.iter().chain(&txn.failure).try_for_each(|op| match &op.request {
+        Some(Op::RequestRange(range)) => check_range(range),
+        Some(Op::RequestPut(put)) => check_put(put),
+        Some(Op::RequestDeleteRange(delete)) => check_key(&delete.key),
+        Some(Op::RequestTxn(txn)) => check_level(txn, left, depth_max - 1, all),
+        None => Err(Fault::KEY_NOT_FOUND),
+    })
+}
+
+/// What some operations may write.
+#[derive(Default)]
+struct Writes<'a> {
+    puts: BTreeSet<&'a [u8]>,
+    deletions: Vec<Span>,
+}
+
+impl<'a> Writes<'a> {
+    /// The two branches may write the same key, because only one of them is executed.
+    fn of_txn(txn: &'a pb::TxnRequest) -> Result<Self, Fault> {
+        let mut writes = Self::of_branch(&txn.success)?;
+        writes.add(Self::of_branch(&txn.failure)?);
+        Ok(writes)
+    }
+
+    fn of_branch(branch: &'a [pb::RequestOp]) -> Result<Self, Fault> {
+        let mut all = Self::default();
+        for op in branch.iter().filter_map(|op| op.request.as_ref()) {
+            let mut own = Self::default();
+            match op {
+                Op::RequestRange(_) => {}
+                Op::RequestPut(put) => _ = own.puts.insert(&put.key),
+                Op::RequestDeleteRange(delete) => own.deletions.push(span_of(&delete.key, &delete.range_end)),
+                Op::RequestTxn(txn) => own = Self::of_txn(txn)?,
+            }
+            if !own.puts.is_disjoint(&all.puts) || own.deletes_put_of(&all) || all.deletes_put_of(&own) {
+                return Err(Fault::DUPLICATE_KEY);
+            }
+            all.add(own);
+        }
+        Ok(all)
+    }
+
+    fn deletes_put_of(&self, other: &Self) -> bool {
+        self.deletions.iter().any(|span| other.puts.range::<[u8], _>(span.bounds()).next().is_some())
+    }
+
+    fn add(&mut self, other: Self) {
+        self.puts.extend(other.puts);
+        self.deletions.extend(other.deletions);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use prost::Message as _;
+
+    fn put(key: &'static str) -> Op {
+        Op::RequestPut(pb::PutRequest { key: key.into(), ..Default::default() })
+    }
+
+    fn delete(key: &'static str, end: &'static str) -> Op {
+        Op::RequestDeleteRange(pb::DeleteRangeRequest { key: key.into(), range_end: end.into(), prev_kv: false })
+    }
+
+    fn txn(success: Vec<Op>, failure: Vec<Op>) -> pb::TxnRequest {
+        let ops = |ops: Vec<Op>| ops.into_iter().map(|op| pb::RequestOp { request: Some(op) }).collect();
+        pb::TxnRequest { compare: Vec::new(), success: ops(success), failure: ops(failure) }
+    }
+
+    fn nested(success: Op) -> Op {
+        Op::RequestTxn(txn(vec![success], Vec::new()))
+    }
+
+    #[test]
+    fn a_branch_changes_each_key_once() {
+        for twice in [
+            vec![put("b"), put("b")],
+            vec![put("b"), delete("a", "c")],
+            vec![delete("a", "\0"), put("b")],
+            vec![nested(put("b")), nested(delete("b", ""))],
+        ] {
+            assert_eq!(check_txn(&txn(Vec::new(), twice)), Err(Fault::DUPLICATE_KEY));
+        }
+        let either = Op::RequestTxn(txn(vec![put("b")], vec![delete("b", "")]));
+        let once = vec![either, put("c"), delete("d", "a"), delete("d", "f"), delete("e", "")];
+        assert_eq!(check_txn(&txn(once, vec![put("c")])), Ok(()));
+    }
+
+    #[test]
+    fn the_deepest_transaction_can_be_read_from_the_log() {
+        let of_depth = |depth| txn(vec![(1..depth).fold(put("a"), |op, _| nested(op))], Vec::new());
+        assert_eq!(check_txn(&of_depth(DEPTH_MAX + 1)), Err(Fault::TOO_MANY_OPS));
+        assert_eq!(check_txn(&of_depth(DEPTH_MAX)), Ok(()));
+        let command = crate::Command::from(Action::Txn(of_depth(DEPTH_MAX)));
+        assert_eq!(crate::Command::decode(command.encode_to_vec().as_slice()), Ok(command));
+    }
+
+    #[test]
+    fn nested_transactions_share_the_limits() {
+        let reads = |count| vec![Op::RequestRange(pb::RangeRequest { key: "a".into(), ..Default::default() }); count];
+        let wide = |outer, inner| txn(vec![Op::RequestTxn(txn(reads(inner), reads(inner))); outer], Vec::new());
+        assert_eq!(check_txn(&wide(1, OPS_MAX - 1)), Ok(()));
+        assert_eq!(check_txn(&wide(1, OPS_MAX)), Err(Fault::TOO_MANY_OPS));
+        let (success, failure) = (wide(64, 64).success, wide(64, 64).success);
+        assert_eq!(check_txn(&pb::TxnRequest { compare: Vec::new(), success, failure }), Err(Fault::TOO_MANY_OPS));
+    }
+}

@@ -1,0 +1,280 @@
+//! Applies a write of etcd's API.
+//!
+//! A transaction first chooses its operations, then checks everything that can fail, and only then changes keys. All its changes
+//! have one revision, and each operation sees those before it.
+//!
+//! Invariant: only the replicated state decides what is changed. How far back a replica remembers can only spoil its reply.
+
+use super::{branches, range::RangeRead, view::EtcdView};
+use crate::{
+    etcd::{
+        Etcd, EtcdLease, REVISION_JUMP,
+        value::{Copier, Value},
+    },
+    item::{Action as RowAction, Item},
+    store::Store,
+};
+use meridian_base::{
+    key::{Span, Version},
+    plant::{Bug, planted},
+};
+use meridian_etcd::{
+    Action, Command, Fault, Reply, Revoke, header_at,
+    pb::{self, request_op::Request, response_op::Response},
+    span_of,
+};
+
+/// Most keys that the ranges of a transaction with writes may have to read. Other writes wait meanwhile. Part of the format.
+const KEYS_READ_MAX: u64 = 65_536;
+
+const IS_OPEN: &str = "the store is opened before its first write";
+
+impl Store {
+    /// The store of etcd's API. `None`: this partition has not applied a write of that API.
+    #[must_use]
+    pub fn etcd(&self) -> Option<EtcdView<'_>> {
+        EtcdView::of(&self.state)
+    }
+
+    pub(in crate::store) fn execute_etcd(&mut self, command: &Command) -> Result<Reply, Fault> {
+        if self.etcd().is_none() {
+            self.open_etcd();
+        }
+        let mut writer = Writer { store: self, version: None, lost: None };
+        let reply = match command.action.as_ref().expect("commands without an action are not decoded") {
+            Action::Put(put) => writer.check_put(put).map(|()| Reply::Put(writer.put(put))),
+            Action::Delete(delete) => Ok(Reply::Delete(writer.delete(delete))),
+            Action::Txn(txn) => writer.transact(txn).map(Reply::Txn),
+            Action::Compact(revision) => writer.compact(*revision),
+            Action::Grant(grant) if writer.etcd().leases().contains_key(&grant.id) => Err(Fault::LEASE_EXISTS),
+            Action::Grant(grant) => Ok(writer.extend(grant.id, Some(grant.ttl.unsigned_abs()))),
+            Action::Renew(id) => {
+                let ttl_s = writer.etcd().leases().get(id).map(|lease| lease.ttl_s);
+                Ok(writer.extend(*id, ttl_s))
+            }
+            Action::Revoke(revoke) => writer.revoke(*revoke),
+            Action::Advance(revision) => {
+                writer.store.advance_etcd(|_| *revision);
+                Ok(Reply::done(writer.view().revision()))
+            }
+        };
+        writer.lost.map_or(reply, Err)
+    }
+
+    /// Makes this partition the store. Rows that it has already come from a backup.
+    fn open_etcd(&mut self) {
+        let all = Span::all();
+        let newest = self.state.table.range(&all).map(|row| Value::of(row.row()).modified).max();
+        let etcd = Etcd::new(self.state.last_version);
+        self.state.change_extra(|extra| extra.etcd = Some(etcd));
+        newest.into_iter().for_each(|newest| self.advance_etcd(|_| newest + REVISION_JUMP));
+    }
+
+    /// Notes that an ordinary write was applied. In the store, it has restored rows from a backup. They have no events, so all
+    /// watches of them must begin again.
+    pub(in crate::store) fn note_restored(&mut self, items: &[Item]) {
+        let modified = |item: &Item| match &item.action {
+            RowAction::Put { value } => Value::read(value).map(|value| value.modified),
+            _ => None,
+        };
+        self.advance_etcd(|now| (now + 1).max(items.iter().filter_map(modified).max().unwrap_or(0) + REVISION_JUMP));
+    }
+
+    /// Raises the revision of the store, if this partition is the store. `to` gets the current one.
+    pub(in crate::store) fn advance_etcd(&mut self, to: impl FnOnce(i64) -> i64) {
+        if let Some(etcd) = self.state.extra.as_mut().and_then(|extra| extra.etcd.as_mut()) {
+            etcd.advance(to(etcd.revisions.last()), self.state.last_version);
+        }
+    }
+}
+
+/// Executes one command.
+struct Writer<'a> {
+    store: &'a mut Store,
+    /// The version of the command's revision, from its first change on.
+    version: Option<Version>,
+    /// Why the reply is incomplete.
+    lost: Option<Fault>,
+}
+
+impl Writer<'_> {
+    fn view(&self) -> EtcdView<'_> {
+        self.store.etcd().expect(IS_OPEN)
+    }
+
+    fn etcd(&mut self) -> &mut Etcd {
+        self.store.state.extra.as_mut().and_then(|extra| extra.etcd.as_mut()).expect(IS_OPEN)
+    }
+
+    /// The version for a change. The first change begins a new revision.
+    fn change(&mut self) -> Version {
+        self.version.unwrap_or_else(|| {
+            let version = self.store.next_version();
+            self.etcd().revisions.push(version);
+            *self.version.insert(version)
+        })
+    }
+
+    fn transact(&mut self, txn: &pb::TxnRequest) -> Result<pb::TxnResponse, Fault> {
+        let mut ops = Vec::new();
+        let mut reply = branches::choose(self.view(), txn, &mut ops);
+        self.check(&ops)?;
+        let mut replies = ops.into_iter().map(|op| match op {
+            Request::RequestRange(range) => Response::ResponseRange(self.range(range)),
+            Request::RequestPut(put) => Response::ResponsePut(self.put(put)),
+            Request::RequestDeleteRange(delete) => Response::ResponseDeleteRange(self.delete(delete)),
+            Request::RequestTxn(_) => unreachable!("`choose` returns the operations of nested transactions"),
+        });
+        branches::fill(&mut reply, &mut replies);
+        Ok(pb::TxnResponse { header: header_at(self.view().revision()), ..reply })
+    }
+
+    fn check(&self, ops: &[&Request]) -> Result<(), Fault> {
+        let mut keys = 0;
+        for op in ops {
+            match op {
+                Request::RequestPut(put) => self.check_put(put)?,
+                Request::RequestRange(range) => {
+                    self.view().check_revision(range.revision)?;
+                    keys += self.keys_to_read(range);
+                }
+                Request::RequestDeleteRange(_) | Request::RequestTxn(_) => {}
+            }
+            if keys > KEYS_READ_MAX {
+                let advice = "read them in a request of their own";
+                return Err(Fault::exhausted(format_args!(
+                    "a transaction that writes may read at most {KEYS_READ_MAX} keys; {advice}"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// How many keys a range has to read, by those that exist now.
+    fn keys_to_read(&self, range: &pb::RangeRequest) -> u64 {
+        if range.range_end.is_empty() || range.count_only {
+            return 1;
+        }
+        let span = span_of(&range.key, &range.range_end);
+        let all = if span.is_empty() { 0 } else { self.store.state.table.count(&span) };
+        let filters =
+            range.min_mod_revision | range.max_mod_revision | range.min_create_revision | range.max_create_revision;
+        let stops_early = range.limit > 0
+            && filters == 0
+            && range.sort_target() == pb::range_request::SortTarget::Key
+            && range.sort_order() != pb::range_request::SortOrder::Descend;
+        if stops_early { all.min(range.limit.unsigned_abs()) } else { all }
+    }
+
+    fn check_put(&self, put: &pb::PutRequest) -> Result<(), Fault> {
+        let view = self.view();
+        if put.lease != 0 && !view.etcd.leases().contains_key(&put.lease) {
+            return Err(Fault::LEASE_NOT_FOUND);
+        }
+        if (put.ignore_value || put.ignore_lease) && view.get(&put.key).is_none() {
+            return Err(Fault::KEY_NOT_FOUND);
+        }
+        Ok(())
+    }
+
+    fn range(&mut self, range: &pb::RangeRequest) -> pb::RangeResponse {
+        let (view, room) = (self.view(), self.store.reply_room);
+        let read = RangeRead::new(view, range).and_then(|mut read| {
+            while read.bytes() <= room && !read.step(view)? {}
+            Ok(read)
+        });
+        let Ok(read) = read else {
+            // Clients take this for an unknown outcome. After `compacted` they would think that nothing was written.
+            self.lost = Some(Fault::TIMED_OUT);
+            return pb::RangeResponse::default();
+        };
+        if self.take_room(read.bytes()) { read.finish() } else { pb::RangeResponse::default() }
+    }
+
+    /// Counts bytes of a reply. Returns whether there is room for them.
+    fn take_room(&mut self, bytes: u64) -> bool {
+        let left = self.store.reply_room.checked_sub(bytes);
+        self.store.reply_room = left.unwrap_or(0);
+        if left.is_none() {
+            self.lost = Some(Fault::exhausted("the request was applied, but its reply is too large"));
+        }
+        left.is_some()
+    }
+
+    fn put(&mut self, put: &pb::PutRequest) -> pb::PutResponse {
+        let version = self.change();
+        let view = self.view();
+        let (before, revision, mut copier) = (view.get(&put.key), view.revision(), Copier::default());
+        let prev_kv = before.filter(|_| put.prev_kv && self.lost.is_none()).map(|before| copier.copy(&put.key, before));
+        let before = before.unwrap_or(Value { created: revision, ..Value::default() });
+        let value = Value {
+            created: before.created,
+            modified: revision,
+            version: before.version + 1,
+            lease: if put.ignore_lease { before.lease } else { put.lease },
+            bytes: if put.ignore_value { before.bytes } else { &put.value },
+        };
+        let (stored, expiry) = value.to_row();
+        self.store.state.table.put(&put.key, &stored, version, expiry);
+        self.take_room(copier.bytes);
+        pb::PutResponse { header: header_at(revision), prev_kv }
+    }
+
+    fn delete(&mut self, delete: &pb::DeleteRangeRequest) -> pb::DeleteRangeResponse {
+        let span = span_of(&delete.key, &delete.range_end);
+        let (mut keys, mut prev_kvs, mut copier) = (Vec::new(), Vec::new(), Copier::default());
+        for row in (!span.is_empty()).then(|| self.store.state.table.range(&span)).into_iter().flatten() {
+            keys.push(row.key().into());
+            if delete.prev_kv && copier.bytes <= self.store.reply_room {
+                prev_kvs.push(copier.copy(row.key(), Value::of(row.row())));
+            }
+        }
+        self.take_room(copier.bytes);
+        self.remove(&keys);
+        pb::DeleteRangeResponse { header: header_at(self.view().revision()), deleted: keys.len() as i64, prev_kvs }
+    }
+
+    fn remove(&mut self, keys: &[Box<[u8]>]) {
+        for key in keys {
+            let version = self.change();
+            self.store.state.table.remove(key, version);
+        }
+    }
+
+    fn compact(&mut self, revision: i64) -> Result<Reply, Fault> {
+        let etcd = self.etcd();
+        let now = etcd.revisions.last();
+        if revision <= etcd.compacted {
+            return Err(Fault::COMPACTED);
+        }
+        if revision > now {
+            return Err(Fault::FUTURE_REVISION);
+        }
+        etcd.compacted = if planted(Bug::CompactedTooFar) { now.min(revision + 1) } else { revision };
+        Ok(Reply::done(now))
+    }
+
+    /// Lets a lease last for `ttl_s` from the stamp of the entry. Without a duration, the reply says that it has ended.
+    fn extend(&mut self, id: i64, ttl_s: Option<u64>) -> Reply {
+        let now_ms = self.store.entry_ms;
+        let etcd = self.etcd();
+        if let Some(ttl_s) = ttl_s {
+            let before_ms = etcd.leases().get(&id).map_or(0, |lease| lease.ends_ms);
+            let ends_ms = now_ms.saturating_add(ttl_s.saturating_mul(1_000)).max(before_ms + 1);
+            let ends_ms = if before_ms > 0 && planted(Bug::RenewedLeaseEnds) { before_ms } else { ends_ms };
+            etcd.set_lease(id, EtcdLease { ttl_s, ends_ms });
+        }
+        let ttl = ttl_s.unwrap_or(0).cast_signed();
+        Reply::Lease(pb::LeaseResponse { header: header_at(etcd.revisions.last()), id, ttl })
+    }
+
+    fn revoke(&mut self, Revoke { id, ends_ms }: Revoke) -> Result<Reply, Fault> {
+        let lease = self.etcd().leases().get(&id).ok_or(Fault::LEASE_NOT_FOUND)?;
+        if ends_ms == 0 || ends_ms == lease.ends_ms {
+            self.etcd().remove_lease(id);
+            let keys: Vec<_> = self.store.state.table.of_lease(id.cast_unsigned()).map(|(key, _)| key.into()).collect();
+            self.remove(&keys);
+        }
+        Ok(Reply::done(self.view().revision()))
+    }
+}

@@ -1,0 +1,82 @@
+//! Evaluates the compares of a transaction, and so chooses its operations.
+//!
+//! All compares see the state before the transaction, also those of nested transactions.
+
+use super::view::EtcdView;
+use crate::etcd::value::Value;
+use meridian_etcd::{
+    pb::{
+        self,
+        compare::{CompareResult, CompareTarget, TargetUnion},
+        request_op::Request,
+        response_op::Response,
+    },
+    span_of,
+};
+use std::cmp::Ordering;
+
+/// Adds the operations that a transaction executes to `ops`, in order. None of them is a transaction. Returns the reply, with
+/// an empty place for each of them.
+pub(super) fn choose<'a>(view: EtcdView<'_>, txn: &'a pb::TxnRequest, ops: &mut Vec<&'a Request>) -> pb::TxnResponse {
+    let succeeded = txn.compare.iter().all(|compare| holds(view, compare));
+    let branch = if succeeded { &txn.success } else { &txn.failure };
+    let responses = branch.iter().filter_map(|op| op.request.as_ref()).map(|op| {
+        let response = match op {
+            Request::RequestTxn(nested) => Some(Response::ResponseTxn(choose(view, nested, ops))),
+            _ => {
+                ops.push(op);
+                None
+            }
+        };
+        pb::ResponseOp { response }
+    });
+    pb::TxnResponse { header: Some(pb::ResponseHeader::default()), succeeded, responses: responses.collect() }
+}
+
+/// Puts the replies to the operations into the places that [`choose`] has left.
+pub(super) fn fill(reply: &mut pb::TxnResponse, replies: &mut impl Iterator<Item = Response>) {
+    for place in &mut reply.responses {
+        match &mut place.response {
+            Some(Response::ResponseTxn(nested)) => fill(nested, replies),
+            empty => *empty = replies.next(),
+        }
+    }
+}
+
+/// A compare must hold for all keys of its range. If there is none, it sees zeros, and no value.
+fn holds(view: EtcdView<'_>, compare: &pb::Compare) -> bool {
+    let without_key = || compare.target != CompareTarget::Value as i32 && holds_for(compare, Value::default());
+    if compare.range_end.is_empty() {
+        return view.get(&compare.key).map_or_else(without_key, |value| holds_for(compare, value));
+    }
+    let span = span_of(&compare.key, &compare.range_end);
+    if span.is_empty() || view.table.range(&span).next().is_none() {
+        return without_key();
+    }
+    view.table.range(&span).all(|row| holds_for(compare, Value::of(row.row())))
+}
+
+fn holds_for(compare: &pb::Compare, value: Value<'_>) -> bool {
+    use CompareTarget as Target;
+    // An operand of another kind than the target counts as zero, as in etcd.
+    let order = match (Target::try_from(compare.target), &compare.target_union) {
+        (Ok(Target::Version), Some(TargetUnion::Version(operand))) => value.version.cmp(operand),
+        (Ok(Target::Version), _) => value.version.cmp(&0),
+        (Ok(Target::Create), Some(TargetUnion::CreateRevision(operand))) => value.created.cmp(operand),
+        (Ok(Target::Create), _) => value.created.cmp(&0),
+        (Ok(Target::Mod), Some(TargetUnion::ModRevision(operand))) => value.modified.cmp(operand),
+        (Ok(Target::Mod), _) => value.modified.cmp(&0),
+        (Ok(Target::Lease), Some(TargetUnion::Lease(operand))) => value.lease.cmp(operand),
+        (Ok(Target::Lease), _) => value.lease.cmp(&0),
+        (Ok(Target::Value), Some(TargetUnion::Value(operand))) => value.bytes.cmp(operand),
+        (Ok(Target::Value), _) => value.bytes.len().cmp(&0),
+        (Err(_), _) => Ordering::Equal,
+    };
+    match CompareResult::try_from(compare.result) {
+        Ok(CompareResult::Equal) => order.is_eq(),
+        Ok(CompareResult::Greater) => order.is_gt(),
+        Ok(CompareResult::Less) => order.is_lt(),
+        Ok(CompareResult::NotEqual) => order.is_ne(),
+        Err(_) => true,
+    }
+}

@@ -1,0 +1,21 @@
+//! What the requests of etcd's API do to a partition. `crate::etcd` has the state that they need.
+//!
+//! | file | what it does |
+//! |---|---|
+//! | `view` | knows which revisions can be read; answers questions about leases |
+//! | `range` | reads a range at a revision, in steps |
+//! | `branches` | evaluates the compares of a transaction |
+//! | `read` | answers a range, or a transaction that only reads |
+//! | `events` | reads changes for a watch |
+//! | `apply` | applies a write |
+
+mod apply;
+mod branches;
+mod events;
+mod range;
+mod read;
+mod view;
+
+pub use events::{EventBudget, EventFilter};
+pub use read::EtcdRead;
+pub use view::EtcdView;

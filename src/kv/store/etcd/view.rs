@@ -1,0 +1,106 @@
+//! The store of etcd's API as one replica has it at one moment.
+
+use crate::{
+    etcd::{Etcd, EtcdLease, value::Value},
+    state::State,
+    table::{History, Table},
+};
+use bytes::Bytes;
+use meridian_base::key::Version;
+use meridian_etcd::{Fault, header_at, pb};
+
+/// The store of etcd's API, for reading.
+#[derive(Clone, Copy, Debug)]
+pub struct EtcdView<'a> {
+    pub(super) etcd: &'a Etcd,
+    pub(super) table: &'a Table,
+    pub(super) history: &'a History,
+}
+
+impl<'a> EtcdView<'a> {
+    pub(super) fn of(state: &'a State) -> Option<Self> {
+        Some(Self { etcd: state.extra.as_ref()?.etcd.as_ref()?, table: &state.table, history: state.table.history()? })
+    }
+
+    /// The current revision.
+    #[must_use]
+    pub const fn revision(self) -> i64 {
+        self.etcd.revisions.last()
+    }
+
+    /// Reads below this revision fail on all replicas.
+    #[must_use]
+    pub const fn compacted(self) -> i64 {
+        self.etcd.compacted
+    }
+
+    /// This replica remembers all changes after this revision.
+    pub(super) fn remembered_after(self) -> i64 {
+        self.etcd.revisions.first_readable(self.history.horizon(&[], None))
+    }
+
+    /// The first revision at which a watch can begin on this replica.
+    #[must_use]
+    pub fn first_watchable(self) -> i64 {
+        // Revision 1 has no changes.
+        let remembered = Some(self.remembered_after()).filter(|after| *after > 1).map_or(1, |after| after + 1);
+        remembered.max(self.etcd.compacted)
+    }
+
+    /// The revision that the store had at a version of its partition. `None`: this replica does not know it any more.
+    #[must_use]
+    pub fn revision_at(self, version: Version) -> Option<i64> {
+        self.etcd.revisions.at(version)
+    }
+
+    /// Checks a revision of a request, with the same result on all replicas. Returns the revision that it means.
+    ///
+    /// # Errors
+    /// When it is compacted, or lies in the future.
+    pub const fn check_revision(self, revision: i64) -> Result<i64, Fault> {
+        match revision {
+            ..=0 => Ok(self.revision()),
+            _ if revision > self.revision() => Err(Fault::FUTURE_REVISION),
+            _ if revision < self.etcd.compacted => Err(Fault::COMPACTED),
+            _ => Ok(revision),
+        }
+    }
+
+    pub(super) fn get(self, key: &[u8]) -> Option<Value<'a>> {
+        self.table.get(key).map(Value::of)
+    }
+
+    /// The leases with their ids, those that end first before the others.
+    pub fn leases(self) -> impl Iterator<Item = (i64, EtcdLease)> {
+        self.etcd.leases_by_end()
+    }
+
+    /// How long a lease lasts.
+    #[must_use]
+    pub fn time_to_live(self, request: &pb::LeaseTimeToLiveRequest, now_ms: u64) -> pb::LeaseTimeToLiveResponse {
+        let (header, id) = (header_at(self.revision()), request.id);
+        let Some(lease) = self.etcd.leases().get(&id) else {
+            return pb::LeaseTimeToLiveResponse { header, id, ttl: -1, granted_ttl: 0, keys: Vec::new() };
+        };
+        let keys = self.table.of_lease(id.cast_unsigned()).take_while(|_| request.keys);
+        pb::LeaseTimeToLiveResponse {
+            header,
+            id,
+            ttl: (lease.ends_ms.saturating_sub(now_ms) / 1_000).min(lease.ttl_s).cast_signed(),
+            granted_ttl: lease.ttl_s.cast_signed(),
+            keys: keys.map(|(key, _)| Bytes::copy_from_slice(key)).collect(),
+        }
+    }
+
+    /// A checksum of the keys and values. Equal replicas have the same one at the same revision.
+    #[must_use]
+    pub fn digest(self) -> u64 {
+        self.table.digest()
+    }
+
+    /// Bytes of the keys and values, and of the remembered changes.
+    #[must_use]
+    pub fn bytes(self) -> u64 {
+        self.table.bytes() + self.history.bytes()
+    }
+}

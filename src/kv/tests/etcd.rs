@@ -1,0 +1,180 @@
+//! The store of etcd's API: what depends on steps, limits and snapshots. `tests/embedded/etcd` compares its replies with etcd's.
+
+use super::*;
+use crate::{EventBudget, EventFilter};
+use meridian_base::key::hex;
+use meridian_etcd::{
+    Action as Etcd, Fault, Reply as EtcdReply, Revoke,
+    pb::{self, request_op::Request},
+};
+
+fn op_of(action: Etcd) -> Op {
+    Op::Etcd(Box::new(action.into()))
+}
+
+fn put_of(key: impl Into<Bytes>, value: impl Into<Bytes>) -> pb::PutRequest {
+    pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() }
+}
+
+fn all_keys(revision: i64, limit: i64) -> pb::RangeRequest {
+    pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), revision, limit, ..Default::default() }
+}
+
+fn txn_of(ops: impl IntoIterator<Item = Request>) -> Etcd {
+    let success = ops.into_iter().map(|op| pb::RequestOp { request: Some(op) }).collect();
+    Etcd::Txn(pb::TxnRequest { success, ..Default::default() })
+}
+
+impl Log {
+    fn etcd(&mut self, action: Etcd) -> Result<EtcdReply, Fault> {
+        let Ok(Effect::Etcd(reply)) = self.op(op_of(action)) else { panic!("no reply of etcd's API") };
+        *reply
+    }
+
+    /// Puts the key with this number, or deletes it and its successors.
+    fn change(&mut self, (key, is_put): (u8, bool)) {
+        let delete = pb::DeleteRangeRequest { key: vec![key].into(), range_end: vec![key + 3].into(), prev_kv: false };
+        self.etcd(if is_put { Etcd::Put(put_of(vec![key], "v")) } else { Etcd::Delete(delete) }).unwrap();
+    }
+
+    fn revision(&self) -> i64 {
+        self.store.etcd().unwrap().revision()
+    }
+
+    /// Reads a range, and calls `between` after each step.
+    fn list(
+        &mut self,
+        range: &pb::RangeRequest,
+        mut between: impl FnMut(&mut Self),
+    ) -> Result<pb::RangeResponse, Fault> {
+        let mut read = self.store.etcd().unwrap().range(range)?;
+        while !read.step(self.store.etcd().unwrap())? {
+            between(self);
+        }
+        let EtcdReply::Range(reply) = read.finish() else { panic!("no range") };
+        Ok(reply)
+    }
+}
+
+proptest! {
+    #[test]
+    fn a_list_shows_its_revision_whatever_is_written_between_its_steps(
+        changes in prop::collection::vec((1..40_u8, prop::bool::weighted(0.8)), 40..120),
+        limit in 0..12_i64,
+        sort_order in 0..3,
+    ) {
+        let (mut log, mut changes) = (Log::all(), changes.into_iter());
+        changes.by_ref().take(30).for_each(|change| log.change(change));
+        let (revision, mut all) = (log.revision(), log.list(&all_keys(0, 0), |_| {}).unwrap().kvs);
+        prop_assert_eq!(all.len() as u64, log.store.rows());
+        changes.by_ref().take(10).for_each(|change| log.change(change));
+        let range = pb::RangeRequest { sort_order, ..all_keys(revision, limit) };
+        let listed = log.list(&range, |log| changes.next().into_iter().for_each(|change| log.change(change))).unwrap();
+        prop_assert_eq!((listed.count, listed.more), (all.len() as i64, limit > 0 && all.len() as i64 > limit));
+        if sort_order == 2 {
+            all.reverse();
+        }
+        all.truncate(if limit > 0 { limit as usize } else { usize::MAX });
+        prop_assert_eq!(listed.kvs, all);
+    }
+}
+
+#[test]
+fn a_compaction_frees_its_changes_entry_by_entry_and_keeps_the_events_of_its_revision() {
+    let mut log = Log::all();
+    (0..20).for_each(|_| log.change((1, true)));
+    log.etcd(Etcd::Compact(21)).unwrap();
+    let at_once = log.store.history_bytes();
+    (0..4).for_each(|_| drop(log.command(Vec::new())));
+    assert!(log.store.history_bytes() * 10 < at_once);
+    let (view, mut budget) = (log.store.etcd().unwrap(), EventBudget { changes: 1, bytes: 1 });
+    let filter = EventFilter { span: Span::all(), puts: true, deletions: true, with_previous: true };
+    let (events, next) = view.events(&filter, view.first_watchable(), &mut budget);
+    assert_eq!((events[0].prev_kv.as_ref().unwrap().mod_revision, next), (20, 22));
+}
+
+#[test]
+fn replicas_that_remember_less_apply_the_same_writes() {
+    let (mut whole, mut short) = (Log::all(), Log::all());
+    for log in [&mut whole, &mut short] {
+        (1..5).for_each(|key| log.change((key, true)));
+    }
+    short.store.shrink_history(0);
+    assert_eq!(short.list(&all_keys(2, 0), |_| {}), Err(Fault::COMPACTED));
+    assert_eq!(short.store.etcd().unwrap().first_watchable(), 6);
+    let txn = txn_of([Request::RequestPut(put_of("a", "")), Request::RequestRange(all_keys(2, 0))]);
+    let Etcd::Txn(request) = &txn else { unreachable!() };
+    assert_eq!(short.store.etcd().unwrap().check_remembered(request), Err(Fault::COMPACTED));
+    assert!(whole.etcd(txn.clone()).is_ok());
+    assert_eq!(short.etcd(txn), Err(Fault::TIMED_OUT), "the outcome is unknown to the client");
+    assert_eq!(whole.store.digest(), short.store.digest());
+}
+
+#[test]
+fn the_replies_of_a_transaction_are_limited() {
+    let mut log = Log::all();
+    log.etcd(Etcd::Put(put_of("large", vec![0; 600 << 10]))).unwrap();
+    let reads = |count| {
+        txn_of(
+            std::iter::repeat_n(Request::RequestRange(all_keys(0, 0)), count)
+                .chain([Request::RequestPut(put_of("a", ""))]),
+        )
+    };
+    assert!(log.etcd(reads(2)).unwrap_err().message.contains("was applied"));
+    (0..600).for_each(|key| drop(log.etcd(Etcd::Put(put_of(key.to_string(), "")))));
+    let before = log.revision();
+    assert!(log.etcd(reads(127)).unwrap_err().message.contains("at most 65536 keys"));
+    assert_eq!((before, log.revision()), (603, 603));
+}
+
+#[test]
+fn the_end_of_a_lease_does_nothing_if_it_was_renewed_meanwhile() {
+    let mut log = Log::all();
+    log.etcd(Etcd::Grant(pb::LeaseGrantRequest { ttl: 5, id: 7 })).unwrap();
+    log.etcd(Etcd::Put(pb::PutRequest { lease: 7, ..put_of("a", "") })).unwrap();
+    let end = |log: &Log| {
+        Etcd::Revoke(Revoke { id: 7, ends_ms: log.store.etcd().unwrap().leases().next().unwrap().1.ends_ms })
+    };
+    let outdated = end(&log);
+    log.etcd(Etcd::Renew(7)).unwrap();
+    assert_eq!(log.etcd(outdated), Ok(EtcdReply::done(2)));
+    assert_eq!((log.etcd(end(&log)), log.store.rows()), (Ok(EtcdReply::done(3)), 0));
+}
+
+#[test]
+fn a_recovered_store_jumps_over_the_revisions_that_may_be_lost() {
+    let mut log = Log::all();
+    log.change((1, true));
+    log.store.reset_bounds(100, Span::all(), 2);
+    assert_eq!((log.revision(), log.store.split_point()), (1_000_000_002, None));
+    assert_eq!(log.list(&all_keys(2, 0), |_| {}), Err(Fault::COMPACTED));
+    assert_eq!(log.list(&all_keys(0, 0), |_| {}).unwrap().kvs[0].mod_revision, 2);
+}
+
+/// An entry with each kind of write, and the snapshot after it, as feature level 3 has first written them.
+#[test]
+fn the_formats_stay() {
+    let grant = |id| Etcd::Grant(pb::LeaseGrantRequest { ttl: 60, id });
+    let actions = [
+        Etcd::Advance(10),
+        grant(-7),
+        grant(8),
+        Etcd::Put(pb::PutRequest { lease: -7, ..put_of("a", "1") }),
+        txn_of([Request::RequestPut(put_of("b", "2")), Request::RequestPut(put_of("c", "3"))]),
+        Etcd::Delete(pb::DeleteRangeRequest { key: "c".into(), ..Default::default() }),
+        Etcd::Compact(12),
+        Etcd::Renew(-7),
+        Etcd::Revoke(Revoke { id: 8, ends_ms: 0 }),
+    ];
+    let command =
+        Command { stamp: 1 << 40, writes: actions.map(|action| Write { session: None, op: op_of(action) }).into() };
+    let mut store = Log::all().store;
+    store.apply(1, &entry(&command));
+    store.freeze_with_history();
+    let snapshot = chunks(&mut store, 1 << 20).concat();
+    let recorded: Vec<&str> = include_str!("etcd.hex").lines().collect();
+    assert_eq!([hex(&command.encode()), hex(&snapshot)], recorded[..]);
+    let mut restored = Log { store: restore(&[snapshot.into()]).unwrap(), ..Log::all() };
+    let listed = restored.list(&all_keys(12, 0), |_| {}).unwrap();
+    assert_eq!((listed.count, listed.kvs[0].lease, restored.revision()), (3, -7, 13));
+}

@@ -1,0 +1,51 @@
+//! Calls of etcd's API in gRPC.
+
+use super::{calls::Admitted, rights::Client};
+use crate::{
+    Process,
+    message::{self, Unreadable},
+    response::{self, ResponseBody},
+};
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use http::{Request, Response};
+use hyper::body::Incoming;
+use meridian_etcd::{Fault, Method, REQUEST_BYTES_MAX};
+use meridian_proto::stream;
+use std::sync::Arc;
+use tokio::time::timeout;
+use tonic::{Code, Status};
+
+pub(super) async fn answer(
+    process: Arc<Process>,
+    client: Arc<Client>,
+    request: Request<Incoming>,
+) -> Response<ResponseBody> {
+    let (head, mut body) = request.into_parts();
+    let answered = async {
+        let method = Method::at(head.uri.path()).ok_or_else(|| Method::missing(head.uri.path()))?;
+        let call = Admitted::new(process, client, method, &head.headers)?;
+        if Admitted::is_stream(method) {
+            let requests = message::read_all(body, REQUEST_BYTES_MAX).map_err(unreadable).boxed();
+            let replies = Box::pin(call.stream(requests)).await?.map_ok(|reply| vec![reply]).map_err(status_of);
+            return Ok(stream::response_of(replies).map(|body| ResponseBody::Stream(body, None)));
+        }
+        let message = timeout(call.patience, message::read(&mut body, REQUEST_BYTES_MAX)).await;
+        let message = message.map_err(|_late| Fault::TIMED_OUT)?.map_err(unreadable)?;
+        call.answer(message).await.map(response::of_message)
+    };
+    answered.await.unwrap_or_else(|fault| status_of(fault).into_http())
+}
+
+fn status_of(fault: Fault) -> Status {
+    Status::new(Code::from(i32::from(fault.code)), fault.message)
+}
+
+fn unreadable(why: Unreadable) -> Fault {
+    match why {
+        Unreadable::TooLarge(_) => Fault::TOO_LARGE,
+        Unreadable::Compressed => {
+            Fault::unimplemented("messages cannot be compressed; turn compression off in the client")
+        }
+        Unreadable::Incomplete => Fault::invalid("the request ends within its message"),
+    }
+}

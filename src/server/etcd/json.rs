@@ -1,0 +1,235 @@
+//! Calls of etcd's API as JSON over HTTP, and the pages `/version`, `/health`, `/readyz` and `/livez`.
+//!
+//! Messages have the JSON form of protobuf: 64-bit numbers are texts, bytes are in base64, and default values are left out. Each
+//! message of a stream is a line `{"result": …}`.
+
+use super::{
+    calls::{Admitted, Messages},
+    rights::Client,
+};
+use crate::{Process, response::ResponseBody};
+use bytes::{Bytes, BytesMut};
+use futures_util::{StreamExt as _, stream};
+use http::{Request, Response, StatusCode, header};
+use http_body::Frame;
+use http_body_util::{BodyExt as _, Full, StreamBody};
+use hyper::body::Incoming;
+use meridian_etcd::{self as etcd, Fault, Method, REQUEST_BYTES_MAX, pb};
+use meridian_proto::frame::PREFIX_BYTES;
+use prost::Message as _;
+use prost_reflect::{
+    DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions,
+};
+use serde_json::{Value, json};
+use std::{
+    convert::Infallible,
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
+use tokio::time::{Instant, timeout};
+use tonic::body::Body;
+
+/// Most bytes of a request. base64 takes a third more than the bytes, and the names of the fields take some.
+const TEXT_BYTES_MAX: usize = 2 * REQUEST_BYTES_MAX;
+/// Limit of the read with which `/health` finds out whether the store works.
+const HEALTH_MAX: Duration = Duration::from_secs(3);
+
+pub(super) async fn answer(
+    process: Arc<Process>,
+    client: Arc<Client>,
+    request: Request<Incoming>,
+) -> Response<ResponseBody> {
+    let answered = match request.uri().path() {
+        "/version" => {
+            let (server, cluster) = (etcd::VERSION, etcd::CLUSTER_VERSION);
+            Ok(page(StatusCode::OK, &json!({ "etcdserver": server, "etcdcluster": cluster, "storage": cluster })))
+        }
+        "/livez" => Ok(page(StatusCode::OK, &json!({ "health": "true", "reason": "" }))),
+        "/health" | "/readyz" => Ok(match health(&process).await {
+            Ok(()) => page(StatusCode::OK, &json!({ "health": "true", "reason": "" })),
+            Err(fault) => page(StatusCode::SERVICE_UNAVAILABLE, &json!({ "health": "false", "reason": fault.message })),
+        }),
+        _ => call(process, client, request).await,
+    };
+    answered.unwrap_or_else(|fault| {
+        page(status_of(&fault), &json!({ "error": fault.message, "code": fault.code, "message": fault.message }))
+    })
+}
+
+async fn health(process: &Process) -> Result<(), Fault> {
+    let read = pb::RangeRequest { key: "health".into(), count_only: true, ..Default::default() }.encode_to_vec();
+    process.running()?.responder.etcd().call(Method::Range, read.into(), Instant::now() + HEALTH_MAX).await.map(drop)
+}
+
+async fn call(
+    process: Arc<Process>,
+    client: Arc<Client>,
+    request: Request<Incoming>,
+) -> Result<Response<ResponseBody>, Fault> {
+    let (head, body) = request.into_parts();
+    let path = head.uri.path();
+    let rest = ["/v3/", "/v3beta/", "/v3alpha/"].iter().find_map(|version| path.strip_prefix(version));
+    let method = rest.and_then(Method::at_json).ok_or_else(|| Method::missing(path))?;
+    // Otherwise any page that somebody opens could write to a store on the same machine.
+    if head.method != http::Method::POST || head.headers.contains_key(header::ORIGIN) {
+        return Err(Fault::invalid("send the request with POST, and not from a web page"));
+    }
+    let (call, described) = (Admitted::new(process, client, method, &head.headers)?, descriptor(method));
+    let (input, output) = (described.input(), described.output());
+    let mut requests: Messages = objects(body).map(move |object| from_json(&input, &object?)).boxed();
+    if !Admitted::is_stream(method) {
+        let request = timeout(call.patience, requests.next()).await.map_err(|_late| Fault::TIMED_OUT)?;
+        let reply = call.answer(request.transpose()?.unwrap_or_default()).await?;
+        let text = to_json(&output, reply.slice(PREFIX_BYTES..), Vec::new())?;
+        return Ok(response(StatusCode::OK, Body::new(Full::new(Bytes::from(text)))));
+    }
+    let lines = call.stream(requests).await?.scan(false, move |has_failed, reply| {
+        let text = reply.and_then(|reply| to_json(&output, reply, b"{\"result\":".to_vec()));
+        let is_over = std::mem::replace(has_failed, text.is_err());
+        let line = text.map_or_else(|fault| stream_error(&fault), |text| [text.as_slice(), b"}\n"].concat());
+        std::future::ready((!is_over).then(|| Ok::<_, Infallible>(Frame::data(Bytes::from(line)))))
+    });
+    Ok(response(StatusCode::OK, Body::new(StreamBody::new(lines))))
+}
+
+fn descriptor(method: Method) -> MethodDescriptor {
+    const MADE_BY_BUILD: &str = "the descriptors were made from the file that lists the methods";
+    static POOL: LazyLock<DescriptorPool> =
+        LazyLock::new(|| DescriptorPool::decode(etcd::DESCRIPTORS).expect(MADE_BY_BUILD));
+    let (service, name) = method.names();
+    let service = POOL.services().find(|found| found.name() == service).expect(MADE_BY_BUILD);
+    service.methods().find(|found| found.name() == name).expect(MADE_BY_BUILD)
+}
+
+fn from_json(kind: &MessageDescriptor, text: &[u8]) -> Result<Bytes, Fault> {
+    let (options, mut reader) =
+        (DeserializeOptions::new().deny_unknown_fields(false), serde_json::Deserializer::from_slice(text));
+    let message = DynamicMessage::deserialize_with_options(kind.clone(), &mut reader, &options);
+    let message =
+        message.map_err(|error| Fault::invalid(format_args!("the request is no {}: {error}", kind.name())))?;
+    if message.encoded_len() > REQUEST_BYTES_MAX { Err(Fault::TOO_LARGE) } else { Ok(message.encode_to_vec().into()) }
+}
+
+/// Appends a message to `text`.
+fn to_json(kind: &MessageDescriptor, message: Bytes, text: Vec<u8>) -> Result<Vec<u8>, Fault> {
+    let (options, mut writer) = (SerializeOptions::new().use_proto_field_name(true), serde_json::Serializer::new(text));
+    let message = DynamicMessage::decode(kind.clone(), message).map_err(Fault::unavailable)?;
+    message.serialize_with_options(&mut writer, &options).map_err(Fault::unavailable)?;
+    Ok(writer.into_inner())
+}
+
+/// The JSON objects of a body, each as soon as it is complete. A client of a watch sends more of them later.
+fn objects(body: Incoming) -> Messages {
+    let next = |(mut body, mut text): (Incoming, Objects)| async move {
+        loop {
+            if let Some(object) = text.take()? {
+                return Ok(Some((object, (body, text))));
+            }
+            match body.frame().await {
+                Some(Ok(frame)) => text.bytes.extend_from_slice(frame.data_ref().map_or(&[], |data| data)),
+                _ if text.bytes.trim_ascii().is_empty() => return Ok(None),
+                _ => return Err(Fault::invalid("the request ends within its JSON object")),
+            }
+        }
+    };
+    stream::try_unfold((body, Objects::default()), next).boxed()
+}
+
+/// Finds the ends of JSON objects in a text that arrives in pieces. Looks at each byte once.
+#[derive(Default)]
+struct Objects {
+    bytes: BytesMut,
+    seen: usize,
+    depth: usize,
+    is_in_text: bool,
+    is_escaped: bool,
+}
+
+impl Objects {
+    fn take(&mut self) -> Result<Option<Bytes>, Fault> {
+        while let Some(byte) = self.bytes.get(self.seen) {
+            self.seen += 1;
+            match byte {
+                _ if self.seen > TEXT_BYTES_MAX => return Err(Fault::TOO_LARGE),
+                _ if self.is_escaped => self.is_escaped = false,
+                b'{' if !self.is_in_text => self.depth += 1,
+                _ if self.depth == 0 && !byte.is_ascii_whitespace() => {
+                    return Err(Fault::invalid("the request is no JSON object in UTF-8"));
+                }
+                b'\\' => self.is_escaped = true,
+                b'"' => self.is_in_text = !self.is_in_text,
+                b'}' if !self.is_in_text => {
+                    self.depth -= 1;
+                    if self.depth == 0 {
+                        return Ok(Some(self.bytes.split_to(std::mem::take(&mut self.seen)).freeze()));
+                    }
+                }
+                _ => {}
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// The last line of a stream that fails. It has the fields of both forms that etcd has used.
+fn stream_error(fault: &Fault) -> Vec<u8> {
+    let (code, status) = (fault.code, status_of(fault));
+    let error = json!({
+        "code": code, "message": fault.message,
+        "grpc_code": code, "http_code": status.as_u16(), "http_status": status.canonical_reason(),
+    });
+    format!("{}\n", json!({ "error": error })).into()
+}
+
+/// The status of HTTP for a code of gRPC, as `google/rpc/code.proto` maps them.
+fn status_of(fault: &Fault) -> StatusCode {
+    use tonic::Code;
+    match Code::from(i32::from(fault.code)) {
+        Code::NotFound => StatusCode::NOT_FOUND,
+        Code::PermissionDenied => StatusCode::FORBIDDEN,
+        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+        Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+        _ => StatusCode::BAD_REQUEST,
+    }
+}
+
+fn page(status: StatusCode, content: &Value) -> Response<ResponseBody> {
+    response(status, Body::new(Full::new(Bytes::from(content.to_string()))))
+}
+
+fn response(status: StatusCode, body: Body) -> Response<ResponseBody> {
+    let mut response = Response::new(ResponseBody::Stream(body, None));
+    *response.status_mut() = status;
+    response.headers_mut().insert(header::CONTENT_TYPE, header::HeaderValue::from_static("application/json"));
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn objects_are_found_however_the_text_is_divided() {
+        let text = br#" {"a":"}\"{\\","b":{}}
+            {}"#;
+        for length in 1..text.len() {
+            let (mut objects, mut found) = (Objects::default(), Vec::new());
+            for piece in text.chunks(length) {
+                objects.bytes.extend_from_slice(piece);
+                found.extend(std::iter::from_fn(|| objects.take().unwrap()).map(|object| object.trim_ascii().to_vec()));
+            }
+            assert_eq!(found, [br#"{"a":"}\"{\\","b":{}}"#.as_slice(), b"{}"]);
+        }
+    }
+
+    #[test]
+    fn each_method_has_its_messages() {
+        let methods: Vec<_> = (0..=u8::MAX).filter_map(Method::of_number).map(descriptor).collect();
+        assert_eq!(
+            methods.len(),
+            methods[0].parent_pool().services().map(|service| service.methods().len()).sum::<usize>()
+        );
+    }
+}

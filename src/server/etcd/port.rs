@@ -1,0 +1,95 @@
+//! The port of the setting `etcd.listen`: accepts connections, and tells gRPC from JSON.
+//!
+//! It follows the rules of the other port: it accepts plain connections unless the cluster requires TLS, and a connection has the
+//! limits in `newcomers` until its client is recognized.
+
+use super::{
+    grpc, json,
+    rights::{self, Client},
+};
+use crate::{
+    Process,
+    access::{Origin, Proof},
+    calls::{self, GIVEN_UP_MAX, WINDOW_BYTES},
+    lifecycle::Stage,
+    listen::{self, Caller, Connection, KillSwitch},
+    response::ResponseBody,
+};
+use futures_util::StreamExt as _;
+use http::{Request, Response, header::CONTENT_TYPE};
+use hyper::{body::Incoming, service::service_fn};
+use hyper_util::{
+    rt::{TokioExecutor, TokioIo, TokioTimer},
+    server::conn::auto,
+};
+use meridian_env as env;
+use meridian_proto::HTTP2_FRAME_BYTES;
+use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
+use tokio::net::{TcpListener, TcpStream};
+
+/// How long a client of HTTP/1 may take to send the head of a request. Idle connections end after this time, too.
+const HEAD_MAX: Duration = Duration::from_secs(120);
+
+/// Accepts connections until the node stops.
+pub(crate) async fn serve(process: Arc<Process>, listener: TcpListener, switch: KillSwitch) {
+    let mut http = auto::Builder::new(TokioExecutor::new());
+    http.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_MAX);
+    http.http2()
+        .timer(TokioTimer::new())
+        .keep_alive_interval(crate::KEEPALIVE_EVERY)
+        .max_frame_size(HTTP2_FRAME_BYTES)
+        .initial_stream_window_size(WINDOW_BYTES.0)
+        .initial_connection_window_size(WINDOW_BYTES.1)
+        .max_concurrent_streams(None)
+        .max_pending_accept_reset_streams(GIVEN_UP_MAX)
+        .max_local_error_reset_streams(GIVEN_UP_MAX)
+        .auto_date_header(false);
+    let closing = Box::pin(process.lifecycle.reached(Stage::Closing));
+    let mut connections = pin!(listen::incoming(listener, switch).take_until(closing));
+    while let Some(connection) = connections.next().await {
+        // An error means that the client has left already.
+        let Ok(connection) = connection else { continue };
+        env::spawn(serve_connection(connection, http.clone(), Arc::clone(&process)));
+    }
+}
+
+async fn serve_connection(
+    connection: Connection<TcpStream>,
+    http: auto::Builder<TokioExecutor>,
+    process: Arc<Process>,
+) {
+    let _open = process.lifecycle.open();
+    let (from, newcomer) = (connection.peer(), process.newcomers.admit());
+    let opened = tokio::select! {
+        biased;
+        opened = Box::pin(connection.open_for_etcd(&process.security, Arc::clone(&newcomer))) => opened,
+        _ = newcomer.expired() => None,
+        () = process.lifecycle.reached(Stage::Closing) => None,
+    };
+    let Some((connection, caller, certificate)) = opened else { return };
+    let proof = match caller {
+        Caller::Node => Proof::Certificate,
+        Caller::Plain | Caller::Encrypted => certificate.as_deref().and_then(rights::user_of).unwrap_or_default(),
+    };
+    if certificate.is_some() {
+        newcomer.recognize();
+    }
+    let client = Arc::new(Client { origin: Origin { caller, from, newcomer }, proof });
+    let service = service_fn(|request| answer(Arc::clone(&process), Arc::clone(&client), request));
+    let served = http.serve_connection(TokioIo::new(connection), service);
+    calls::until_closed(&process, &client.origin, served, auto::Connection::graceful_shutdown).await;
+}
+
+async fn answer(
+    process: Arc<Process>,
+    client: Arc<Client>,
+    request: Request<Incoming>,
+) -> Result<Response<ResponseBody>, Infallible> {
+    let _turn = client.origin.newcomer.begin_call().await;
+    let is_grpc =
+        request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
+    Ok(match is_grpc {
+        true => Box::pin(grpc::answer(process, client, request)).await,
+        false => Box::pin(json::answer(process, client, request)).await,
+    })
+}

@@ -1,0 +1,176 @@
+//! A stream of watches: takes the requests of its client, and serves the watches whenever one of their keys has changed.
+//!
+//! The stream has no task of its own. It reads events only when the client has taken the earlier ones, so a slow client costs no
+//! memory: its watches fall behind, and at worst end as compacted.
+
+use super::{
+    replica::{Replica, store_of},
+    service::Etcd,
+    watches::{Watches, keys_of},
+};
+use futures_util::{
+    StreamExt as _,
+    stream::{self, BoxStream},
+};
+use meridian_base::key::Span;
+use meridian_etcd::{
+    Fault,
+    pb::{self, watch_request::RequestUnion},
+};
+use std::{pin::Pin, sync::Arc, time::Duration};
+use tokio::{
+    sync::Notify,
+    time::{Instant, Sleep, sleep},
+};
+
+/// How often a stream checks its replica, even if nothing happens.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// A stream that requires a leader ends when there was none for this long: about two elections.
+const NO_LEADER_MAX: Duration = Duration::from_secs(2);
+
+/// How a stream of watches behaves.
+pub struct WatchOptions {
+    /// End with `no leader` if the replica has none, so that the client turns to another node.
+    pub requires_leader: bool,
+    /// Time between two messages of progress to a quiet watch that wants them.
+    pub progress_every: Duration,
+    /// Whether the client may read these keys.
+    pub may_read: Box<dyn Fn(&Span) -> bool + Send + Sync>,
+}
+
+impl std::fmt::Debug for WatchOptions {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("WatchOptions").field("requires_leader", &self.requires_leader).finish_non_exhaustive()
+    }
+}
+
+struct WatchStream {
+    etcd: Arc<Etcd>,
+    replica: Replica,
+    options: WatchOptions,
+    /// `None`: the client has sent its last request. Its watches go on.
+    requests: Option<BoxStream<'static, Result<pb::WatchRequest, Fault>>>,
+    watches: Watches,
+    woken: Arc<Notify>,
+    check: Pin<Box<Sleep>>,
+    last_leader: Instant,
+    next_progress: Instant,
+}
+
+impl Etcd {
+    /// Opens a stream of watches. The stream ends after its first error.
+    ///
+    /// # Errors
+    /// When this node has no replica of the store, or that has no leader and the options require one.
+    pub async fn watch(
+        self: Arc<Self>,
+        requests: BoxStream<'static, Result<pb::WatchRequest, Fault>>,
+        options: WatchOptions,
+        deadline: Instant,
+    ) -> Result<BoxStream<'static, Result<pb::WatchResponse, Fault>>, Fault> {
+        let (replica, now) = (self.replica(deadline).await?, Instant::now());
+        if options.requires_leader && replica.leader().is_none() {
+            return Err(Fault::NO_LEADER);
+        }
+        let stream = WatchStream {
+            etcd: self,
+            replica,
+            requests: Some(requests),
+            watches: Watches::default(),
+            woken: Arc::default(),
+            check: Box::pin(sleep(CHECK_EVERY.min(options.progress_every))),
+            last_leader: now,
+            next_progress: now + options.progress_every,
+            options,
+        };
+        Ok(stream::try_unfold(stream, |mut stream| async move { Ok(Some((stream.next().await?, stream))) }).boxed())
+    }
+}
+
+impl WatchStream {
+    async fn next(&mut self) -> Result<pb::WatchResponse, Fault> {
+        loop {
+            if let Some(mut message) = self.watches.outbox.pop_front() {
+                let revision = message.header.unwrap_or_default().revision;
+                message.header = Some(pb::ResponseHeader { revision, ..self.replica.header(self.replica.node.id()) });
+                return Ok(message);
+            }
+            let requests = &mut self.requests;
+            let request = async move {
+                match requests {
+                    Some(requests) => requests.next().await,
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                biased;
+                () = &mut self.check => self.check()?,
+                request = request => match request {
+                    Some(request) => self.take(request?).await?,
+                    None => self.requests = None,
+                },
+                () = self.woken.notified() => {}
+            }
+            if !self.serve()? {
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+
+    async fn take(&mut self, request: pb::WatchRequest) -> Result<(), Fault> {
+        let revision = |replica: &Replica| replica.look(|view| view.revision());
+        match request.request_union {
+            Some(RequestUnion::CreateRequest(create)) if !(self.options.may_read)(&keys_of(&create)) => {
+                // The Go client compares this text.
+                let reason = format!("rpc error: code = PermissionDenied desc = {}", Fault::DENIED);
+                self.watches.refuse(reason, revision(&self.replica)?);
+            }
+            Some(RequestUnion::CreateRequest(create)) => {
+                self.etcd.wait_for_own_writes(&self.replica, Instant::now() + CHECK_EVERY).await;
+                let watchers = self.replica.partition.watchers();
+                let register = |span| watchers.watch_with(span, Arc::clone(&self.woken));
+                self.watches.create(&create, revision(&self.replica)?, register);
+            }
+            Some(RequestUnion::CancelRequest(cancel)) => self.watches.cancel(cancel.watch_id, revision(&self.replica)?),
+            Some(RequestUnion::ProgressRequest(_)) => {
+                self.etcd.wait_for_own_writes(&self.replica, Instant::now() + CHECK_EVERY).await;
+                self.watches.ask_progress();
+            }
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// Gives the watches one turn. Returns whether all have caught up.
+    fn serve(&mut self) -> Result<bool, Fault> {
+        let Self { replica, watches, .. } = self;
+        let served = replica.partition.group().read(|machine, _| {
+            let view = machine.store().etcd()?;
+            Some((watches.serve(view, machine.store().last_version()), view.revision()))
+        });
+        let (have_caught_up, revision) = served.ok_or(Fault::STOPPED)?;
+        if Instant::now() >= self.next_progress {
+            self.next_progress = Instant::now() + self.options.progress_every;
+            self.watches.notify_progress(revision);
+        }
+        if !have_caught_up {
+            self.woken.notify_one();
+        }
+        Ok(have_caught_up)
+    }
+
+    /// Ends the stream if its replica will get no more changes.
+    fn check(&mut self) -> Result<(), Fault> {
+        let (Replica { node, partition }, now) = (&self.replica, Instant::now());
+        if partition.group().is_stopping() || node.is_stopping() || store_of(node) != Some(partition.id) {
+            return Err(Fault::STOPPED);
+        }
+        if !self.options.requires_leader || self.replica.leader().is_some() {
+            self.last_leader = now;
+        }
+        let next_progress =
+            if self.next_progress > now { self.next_progress } else { now + self.options.progress_every };
+        self.check.as_mut().reset(next_progress.min(now + CHECK_EVERY));
+        if now - self.last_leader > NO_LEADER_MAX { Err(Fault::NO_LEADER) } else { Ok(()) }
+    }
+}

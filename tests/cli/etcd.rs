@@ -1,0 +1,114 @@
+//! etcd's own command line against a cluster: plain, and with certificates as Kubernetes has them.
+
+use serde_json::Value;
+use std::{
+    io::{BufRead as _, BufReader},
+    path::Path,
+    process::{Child, Command, Stdio},
+};
+
+/// A process that ends when the test ends.
+struct Running(Child);
+
+impl Running {
+    fn start(mut command: Command) -> (Self, impl Iterator<Item = String>) {
+        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+        let lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
+        (Self(child), lines)
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _gone = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
+
+/// A command in which `meridian` stands for the program under test.
+fn command(dir: &Path, line: &str) -> Command {
+    let mut words = line.split_whitespace();
+    let mut command =
+        Command::new(words.next().filter(|name| *name != "meridian").unwrap_or(env!("CARGO_BIN_EXE_meridian")));
+    command.args(words).current_dir(dir).env_remove("MERIDIAN_OUTPUT").stdin(Stdio::null());
+    command
+}
+
+/// Returns the output of a command that succeeds, and the errors of one that fails.
+fn run(dir: &Path, line: &str) -> Result<String, String> {
+    let output = command(dir, line).output().expect("these tests need the program etcdctl (Debian: etcd-client)");
+    let text = |bytes| String::from_utf8(bytes).unwrap();
+    if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
+}
+
+/// Starts three nodes. Returns their addresses for `meridian` and for `etcdctl`.
+fn start(dir: &Path, flags: &str) -> (Running, [String; 2]) {
+    let (cluster, mut lines) =
+        Running::start(command(dir, &format!("meridian dev --base-port 0 --etcd-port 0 -o json {flags}")));
+    let ready: Value = serde_json::from_str(&lines.next().unwrap()).unwrap();
+    let list =
+        |name: &str| ready[name].as_array().unwrap().iter().filter_map(Value::as_str).collect::<Vec<_>>().join(",");
+    (cluster, ["endpoints", "etcd"].map(list))
+}
+
+#[test]
+fn etcdctl_writes_locks_elects_and_mirrors() {
+    let dir = tempfile::tempdir().unwrap();
+    let (dir, (_cluster, [nodes, port])) = (dir.path(), start(dir.path(), ""));
+    let line = |words: &str| format!("etcdctl --command-timeout 20s --endpoints {port} {words}");
+    let ok = |words: &str| run(dir, &line(words)).unwrap();
+    assert_eq!(
+        run(dir, &format!("meridian etcd advance --revision 500 --endpoints {nodes}")).unwrap(),
+        "the store has revision 500\n"
+    );
+    assert_eq!(ok("put from/a 1"), "OK\n");
+    assert!(ok("get from/ --prefix -w fields").contains("\"ModRevision\" : 501"));
+    assert_eq!(ok("member list").matches("started").count(), 3);
+    assert_eq!(ok("endpoint status").lines().filter(|status| status.contains(", true, ")).count(), 1);
+    ok("endpoint health");
+    assert!(ok("lock the-lock echo held").ends_with("held\n"));
+    assert!(run(dir, &line("member remove 1")).unwrap_err().contains("meridian node"));
+
+    let (_leader, mut elected) = Running::start(command(dir, &line("elect the-office first")));
+    assert_eq!(elected.nth(1).unwrap(), "first");
+    let (_watch, mut changes) = Running::start(command(dir, &line("watch to/ --prefix --rev 501")));
+    let first = port.split(',').next().unwrap();
+    let (_mirror, _) =
+        Running::start(command(dir, &line(&format!("make-mirror --prefix from/ --dest-prefix to/ {first}"))));
+    assert_eq!(changes.by_ref().take(3).collect::<Vec<_>>(), ["PUT", "to/a", "1"]);
+    ok("del from/a");
+    assert_eq!(changes.take(2).collect::<Vec<_>>(), ["DELETE", "to/a"]);
+}
+
+#[test]
+fn a_certificate_names_the_user_at_etcds_port_and_nowhere_else() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    for made in [
+        "new certs 127.0.0.1",
+        "user certs kube",
+        "user certs nobody",
+        "renew certs --keep-ca",
+        "new other 127.0.0.1",
+        "user other kube",
+    ] {
+        run(dir, &format!("meridian cert {made}")).unwrap();
+    }
+    assert!(run(dir, "meridian cert user certs ../node").unwrap_err().contains("must begin with a letter"));
+    let (_cluster, [nodes, port]) = start(dir, "--tls certs/node");
+    let token =
+        run(dir, &format!("meridian user add kube --write _etcd -o plain --tls certs/node --endpoints {nodes}"))
+            .unwrap();
+    let first = port.split(',').next().unwrap();
+    let put = |flags: &str| {
+        run(dir, &format!("etcdctl --endpoints https://{first} --cacert certs/node/ca.crt {flags} put a 1"))
+    };
+    let shown = |folder: &str| format!("--cert {folder}/tls.crt --key {folder}/tls.key");
+    for accepted in [shown("certs/users/kube"), shown("certs/node"), format!("--user kube:{token}")] {
+        assert_eq!(put(&accepted).unwrap(), "OK\n");
+    }
+    assert!(put("").unwrap_err().contains("user name is empty"));
+    assert!(put(&shown("certs/users/nobody")).unwrap_err().contains("permission denied"));
+    assert!(put(&format!("--command-timeout 1s {}", shown("other/users/kube"))).is_err());
+    assert!(run(dir, &format!("etcdctl --command-timeout 1s --endpoints http://{first} get a")).is_err());
+    assert!(run(dir, &format!("meridian user list --tls certs/users/kube --endpoints {nodes}")).is_err());
+}

@@ -1,0 +1,6 @@
+//! etcd's API: beside a real etcd, and with the things that only Meridian has.
+
+mod beside;
+mod operations;
+mod requests;
+mod support;

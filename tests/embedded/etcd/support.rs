@@ -1,0 +1,166 @@
+//! A cluster with etcd's port, a real etcd, and a client for both.
+
+use crate::support::{Cluster, PATIENCE, eventually};
+use bytes::Bytes;
+use meridian::{
+    etcd::{Method, pb},
+    node::config::NodeConfig,
+};
+use prost::Message;
+use std::{
+    net::{SocketAddr, TcpListener},
+    process::{Child, Command, Stdio},
+};
+use tempfile::TempDir;
+use tokio::{sync::mpsc, time::timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Status, Streaming, client::Grpc, transport::Channel};
+use tonic_prost::ProstCodec;
+
+/// Settings with the port.
+pub(super) fn with_port() -> NodeConfig {
+    NodeConfig { etcd_listen: Some(([127, 0, 0, 1], 0).into()), etcd_progress_ms: 200, ..NodeConfig::default() }
+}
+
+/// Starts nodes with the port, and connects to each.
+pub(super) async fn start(nodes: usize) -> (Cluster, Vec<Caller>) {
+    let cluster = Cluster::on_disk_with(nodes, nodes.min(3) as u32, with_port()).await;
+    let callers = cluster.dev.etcd_addresses().into_iter().map(Caller::of).collect();
+    (cluster, callers)
+}
+
+/// A process of etcd. It ends when this is dropped.
+pub(super) struct RealEtcd {
+    child: Child,
+    pub(super) address: SocketAddr,
+    _data: TempDir,
+}
+
+impl RealEtcd {
+    pub(super) async fn start() -> Self {
+        // Another test can take a port between the moment at which it is chosen and the start of etcd.
+        eventually("etcd starts", async || {
+            let mut etcd = Self::spawn();
+            let caller = Caller::of(etcd.address);
+            eventually("etcd answers", async || match etcd.child.try_wait().unwrap() {
+                Some(_) => Some(false),
+                None => caller.call::<pb::RangeResponse>(Method::Range, range("a", "")).await.ok().map(|_| true),
+            })
+            .await
+            .then_some(etcd)
+        })
+        .await
+    }
+
+    fn spawn() -> Self {
+        let [address, peer] =
+            [0; 2].map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).map(|port| port.local_addr().unwrap());
+        let data = TempDir::new().unwrap();
+        let urls = format!(
+            "--listen-client-urls http://{address} --advertise-client-urls http://{address} --listen-peer-urls http://{peer} \
+             --initial-advertise-peer-urls http://{peer} --initial-cluster default=http://{peer}"
+        );
+        let mut command = Command::new("etcd");
+        command
+            .args(urls.split_whitespace())
+            .arg("--data-dir")
+            .arg(data.path())
+            .stderr(Stdio::null())
+            .stdout(Stdio::null());
+        Self {
+            child: command.spawn().expect("this test needs the program etcd (Debian: etcd-server)"),
+            address,
+            _data: data,
+        }
+    }
+}
+
+impl Drop for RealEtcd {
+    fn drop(&mut self) {
+        let _gone = self.child.kill().and_then(|()| self.child.wait());
+    }
+}
+
+pub(super) fn range(key: &str, range_end: &str) -> pb::RangeRequest {
+    pb::RangeRequest { key: bytes(key), range_end: bytes(range_end), ..Default::default() }
+}
+
+pub(super) fn bytes(text: &str) -> Bytes {
+    Bytes::copy_from_slice(text.as_bytes())
+}
+
+/// A client of one node.
+#[derive(Clone)]
+pub(super) struct Caller {
+    pub(super) channel: Channel,
+    /// Sent with each call.
+    pub(super) headers: Vec<(&'static str, String)>,
+}
+
+impl Caller {
+    pub(super) fn of(address: SocketAddr) -> Self {
+        Self { channel: Channel::from_shared(format!("http://{address}")).unwrap().connect_lazy(), headers: Vec::new() }
+    }
+
+    async fn prepare<T>(
+        &self,
+        method: Method,
+        message: T,
+    ) -> Result<(Grpc<Channel>, Request<T>, http::uri::PathAndQuery), Status> {
+        let (mut grpc, mut request, (service, name)) =
+            (Grpc::new(self.channel.clone()), Request::new(message), method.names());
+        grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        for (name, value) in &self.headers {
+            request.metadata_mut().insert(*name, value.parse().unwrap());
+        }
+        Ok((
+            grpc.max_decoding_message_size(usize::MAX),
+            request,
+            format!("/etcdserverpb.{service}/{name}").parse().unwrap(),
+        ))
+    }
+
+    pub(super) async fn call<R: Message + Default + 'static>(
+        &self,
+        method: Method,
+        message: impl Message + 'static,
+    ) -> Result<R, Status> {
+        let (mut grpc, request, path) = self.prepare(method, message).await?;
+        Ok(grpc.unary(request, path, ProstCodec::default()).await?.into_inner())
+    }
+
+    /// Returns the revision of the put.
+    pub(super) async fn put(&self, key: &str, value: &str, lease: i64) -> Result<i64, Status> {
+        let put = pb::PutRequest { key: bytes(key), value: bytes(value), lease, ..Default::default() };
+        Ok(self.call::<pb::PutResponse>(Method::Put, put).await?.header.unwrap().revision)
+    }
+
+    pub(super) async fn read(&self, range: pb::RangeRequest) -> Result<pb::RangeResponse, Status> {
+        self.call(Method::Range, range).await
+    }
+
+    /// Opens a stream with a first watch.
+    pub(super) async fn watch(&self, create: pb::WatchCreateRequest) -> Result<Watching, Status> {
+        let (requests, sent) = mpsc::channel(64);
+        let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
+        requests.send(pb::WatchRequest { request_union }).await.unwrap();
+        let (mut grpc, request, path) = self.prepare(Method::Watch, ReceiverStream::new(sent)).await?;
+        Ok(Watching { requests, replies: grpc.streaming(request, path, ProstCodec::default()).await?.into_inner() })
+    }
+}
+
+/// A stream of watches.
+pub(super) struct Watching {
+    requests: mpsc::Sender<pb::WatchRequest>,
+    replies: Streaming<pb::WatchResponse>,
+}
+
+impl Watching {
+    pub(super) async fn send(&self, request: pb::watch_request::RequestUnion) {
+        self.requests.send(pb::WatchRequest { request_union: Some(request) }).await.unwrap();
+    }
+
+    pub(super) async fn next(&mut self) -> Result<pb::WatchResponse, Status> {
+        Ok(timeout(PATIENCE, self.replies.message()).await.expect("a message comes")?.expect("the stream goes on"))
+    }
+}
