@@ -4,11 +4,13 @@
 //! bytes. A label has few possible values: it is never a key, a client or a partition, because Prometheus keeps a time
 //! series for each value.
 
+mod handles;
 mod lines;
 pub mod traces;
 
+use handles::Handles;
 use lines::{LineWriter, Lines};
-use metrics::{counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram};
+use metrics::{Counter, Histogram, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
@@ -181,12 +183,20 @@ fn describe() {
 
 /// Records several requests that were answered at the same time.
 pub fn observe_rpcs(method: &'static str, code: &'static str, elapsed: Duration, count: usize) {
-    histogram!(RPC_DURATION_SECONDS, "method" => method, "code" => code).record_many(elapsed.as_secs_f64(), count);
+    thread_local!(static HANDLES: Handles<Histogram> = const { Handles::new() });
+    let find = || histogram!(RPC_DURATION_SECONDS, "method" => method, "code" => code);
+    if HANDLE.get().is_some() {
+        HANDLES.with(|known| known.with((method, code), find, |times| times.record_many(elapsed.as_secs_f64(), count)));
+    }
 }
 
 /// Records several reads that were served at the same time.
 pub fn observe_reads(consistency: &'static str, role: &'static str, count: u64) {
-    counter!(READ_SERVED_TOTAL, "consistency" => consistency, "role" => role).increment(count);
+    thread_local!(static HANDLES: Handles<Counter> = const { Handles::new() });
+    let find = || counter!(READ_SERVED_TOTAL, "consistency" => consistency, "role" => role);
+    if HANDLE.get().is_some() {
+        HANDLES.with(|known| known.with((consistency, role), find, |reads| reads.increment(count)));
+    }
 }
 
 /// Form of log lines.
