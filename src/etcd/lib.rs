@@ -5,11 +5,12 @@
 //!
 //! | to learn about | read |
 //! |---|---|
-//! | which requests are valid, and which keys they name | `request`, `shape` |
+//! | which requests are valid, and which keys they name | `method`, `request`, `shape`, `keys` |
 //! | what a log entry holds | `command` |
 //! | errors | `fault` |
 //! | what requests do to the store | `kv::store::etcd` |
-//! | the port, forwarding, watches and the end of leases | `server::etcd` |
+//! | forwarding, watches and the end of leases | `server::etcd` |
+//! | the port: gRPC, JSON and users | `server::etcd_port` |
 
 /// The messages, from `proto/etcd/etcd.proto`.
 #[allow(missing_docs, clippy::all, unreachable_pub, unused_qualifications, reason = "generated; named as in etcd")]

@@ -21,7 +21,7 @@
 //! | limits for strangers, until the node recognizes them | `newcomers` |
 //! | who sends a request, and whether they may | `access`, with the table in `needs`; `audit` logs it, `openness` warns of open clusters |
 //! | health checks and metrics | `health`, `http` |
-//! | etcd's API | `etcd` |
+//! | etcd's API | `etcd_port`, `etcd` |
 //! | the web console | `console` |
 //! | a whole cluster in one process | [`dev`] |
 //!
@@ -47,6 +47,7 @@ pub mod dev;
 mod dropped;
 mod encryption;
 mod etcd;
+mod etcd_port;
 mod executor;
 mod explain;
 mod forming;
@@ -426,7 +427,7 @@ async fn serve(
             scope.enter(|| {
                 env::spawn(serve_grpc(Arc::clone(process), listener, switch.clone()));
                 if let Some(listener) = for_etcd {
-                    env::spawn(etcd::port::serve(Arc::clone(process), listener, switch.clone()));
+                    env::spawn(etcd_port::serve(Arc::clone(process), listener, switch.clone()));
                 }
                 env::spawn(join::run(Arc::clone(process)));
                 env::spawn(encryption::follow_files(Arc::clone(&process.security)));

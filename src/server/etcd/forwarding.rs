@@ -38,15 +38,15 @@ pub(super) type Answered = Result<Result<(Bytes, u64), Fault>, Error>;
 
 /// A request, with the form in which it can be passed on.
 #[derive(Debug)]
-pub(super) struct Call {
-    pub(super) request: Request,
+pub(crate) struct Call {
+    pub(crate) request: Request,
     method: u8,
     message: Bytes,
 }
 
 impl Call {
     /// The call of a client.
-    pub(super) fn decode(method: Method, message: Bytes) -> Result<Self, Fault> {
+    pub(crate) fn decode(method: Method, message: Bytes) -> Result<Self, Fault> {
         Ok(Self { request: Request::decode(method, message.clone())?, method: method as u8, message })
     }
 

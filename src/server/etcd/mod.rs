@@ -1,7 +1,6 @@
-//! etcd's API: answers its requests, and serves the port of the setting `etcd.listen`.
+//! Answers the requests of etcd's API. `etcd_port` has the connections and the users, so the simulation can run all of this.
 //!
-//! Each node has the [`Etcd`] service, also without the port, because any node may lead the store. The files below the line know
-//! connections and users. The simulation runs those above it.
+//! Each node has the [`Etcd`] service, also without the port, because any node may lead the store.
 //!
 //! | file | what it does |
 //! |---|---|
@@ -10,23 +9,15 @@
 //! | `service` | decides which node executes a request, and tries again; creates the store |
 //! | `watches`, `watch_stream` | the watches of one stream, and when they are served |
 //! | `lease_ends` | ends leases that were not renewed |
-//! | – | |
-//! | `rights` | who sends a call, and whether they may |
-//! | `calls` | one call, as a message and its answer in protobuf |
-//! | `grpc`, `json` | the two forms in which calls arrive |
-//! | `port` | accepts connections |
 
-mod calls;
 mod forwarding;
-mod grpc;
-mod json;
 mod lease_ends;
-pub(crate) mod port;
 mod replica;
-mod rights;
 mod service;
 mod watch_stream;
 mod watches;
 
+pub(crate) use forwarding::Call;
+pub(crate) use replica::header_of;
 pub use service::Etcd;
 pub use watch_stream::WatchOptions;

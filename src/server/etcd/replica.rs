@@ -39,7 +39,7 @@ pub(super) fn not_open() -> Error {
 }
 
 /// The header of this node's replies, without a revision.
-pub(super) fn header_of(node: &Node, member: NodeId, term: u64) -> pb::ResponseHeader {
+pub(crate) fn header_of(node: &Node, member: NodeId, term: u64) -> pb::ResponseHeader {
     let cluster_id = token(node.routing().look().cluster_id().as_bytes());
     pb::ResponseHeader { cluster_id, member_id: member.0, revision: 0, raft_term: term }
 }
@@ -146,7 +146,8 @@ impl Replica {
             Action::Grant(grant) => {
                 grant.ttl = grant.ttl.max(TTL_S_MIN);
                 if grant.id == 0 {
-                    grant.id = (meridian_env::random_u64() >> 1).max(1).cast_signed();
+                    // Later leases have higher ids, as in etcd.
+                    grant.id = self.node.stamp().cast_signed();
                 }
             }
             Action::Txn(txn) => {

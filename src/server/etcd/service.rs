@@ -46,7 +46,7 @@ const MEMBER_MAX: Duration = Duration::from_millis(500);
 
 /// Answers the requests of etcd's API on behalf of one node.
 pub struct Etcd {
-    pub(super) node: Arc<Node>,
+    pub(crate) node: Arc<Node>,
     /// The highest log index of the writes that this node has passed on.
     passed_on: Mutex<(PartitionId, u64)>,
     /// What each node has last said of itself, also this one.
@@ -98,7 +98,7 @@ impl Etcd {
     }
 
     /// The reply to a call, as a message of gRPC with its prefix.
-    pub(super) async fn answer(&self, call: &Call, deadline: Instant) -> Result<Bytes, Fault> {
+    pub(crate) async fn answer(&self, call: &Call, deadline: Instant) -> Result<Bytes, Fault> {
         let (reply, _) = self.insist(call, deadline).await??;
         if call.request == Request::Members {
             Box::pin(self.members(call, revision_in(&reply))).await
@@ -231,11 +231,17 @@ impl Etcd {
         }
     }
 
-    /// Creates the keyspace of the store if there is none, and then writes the first entry.
+    /// Creates the keyspace of the store if there is none and none was dropped, and then writes the first entry.
     async fn open(&self, deadline: Instant) -> Result<(), Error> {
         let (node, map) = (&self.node, self.node.routing().map());
         if store_of(node).is_some() {
             return self.attempt(&Call::of_action(Action::Advance(0)), true, deadline).await.map(drop);
+        }
+        // Kubernetes would take an empty store for the truth, and the new keyspace would be in the way of the dropped one.
+        if map.policies().dropped().iter().any(|(_, dropped)| dropped.name == ETCD_KEYSPACE) {
+            let next =
+                "run `meridian keyspace restore _etcd`, `meridian backup restore` or `meridian keyspace create _etcd`";
+            return Err(Error::new(Reason::NotInitialized, format!("the store was dropped: {next}")));
         }
         let create = CreateKeyspace {
             name: ETCD_KEYSPACE.to_owned(),

@@ -217,6 +217,20 @@ async fn the_ordinary_api_reads_the_store_but_neither_writes_nor_splits_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_dropped_store_is_not_replaced_by_an_empty_one() {
+    let _shared = shared().await;
+    let (cluster, callers) = start(1).await;
+    callers[0].put("a", "1", 0).await.unwrap();
+    let mut admin = cluster.admin(0).await;
+    admin.drop_keyspace(v1::DropKeyspaceRequest { name: "_etcd".into(), now: false }).await.unwrap();
+    assert!(callers[0].read(range("a", "")).await.unwrap_err().message().contains("keyspace restore _etcd"));
+    let restore = |new_name: &str| v1::RestoreKeyspaceRequest { name: "_etcd".into(), new_name: new_name.into() };
+    assert!(admin.restore_keyspace(restore("other")).await.unwrap_err().message().contains("its own name"));
+    admin.restore_keyspace(restore("_etcd")).await.unwrap();
+    assert_eq!(callers[0].put("a", "2", 0).await.unwrap(), 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_port_waits_for_the_feature_level() {
     let _shared = shared().await;
     let config = DevConfig { nodes: 1, replicas: 1, feature_level: 2, template: with_port(), ..DevConfig::default() };

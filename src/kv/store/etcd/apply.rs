@@ -206,7 +206,7 @@ impl Writer<'_> {
         let view = self.view();
         let (before, revision, mut copier) = (view.get(&put.key), view.revision(), Copier::default());
         let prev_kv = before.filter(|_| put.prev_kv && self.lost.is_none()).map(|before| copier.copy(&put.key, before));
-        let before = before.unwrap_or(Value { created: revision, ..Value::default() });
+        let before = before.unwrap_or_else(|| Value { created: revision, ..Value::default() });
         let value = Value {
             created: before.created,
             modified: revision,

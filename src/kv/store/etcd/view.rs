@@ -86,7 +86,8 @@ impl<'a> EtcdView<'a> {
         pb::LeaseTimeToLiveResponse {
             header,
             id,
-            ttl: (lease.ends_ms.saturating_sub(now_ms) / 1_000).min(lease.ttl_s).cast_signed(),
+            // Some time has passed since the renewal, even if the clock does not show it.
+            ttl: (lease.ends_ms.saturating_sub(now_ms) / 1_000).min(lease.ttl_s.saturating_sub(1)).cast_signed(),
             granted_ttl: lease.ttl_s.cast_signed(),
             keys: keys.map(|(key, _)| Bytes::copy_from_slice(key)).collect(),
         }

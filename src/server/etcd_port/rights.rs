@@ -3,10 +3,10 @@
 //! A client proves who it is with a token in the header `token` or `authorization`. Or it shows a certificate of the cluster's
 //! CA, whose common name is the user.
 
-use super::service::Etcd;
 use crate::{
     Process,
     access::{Origin, Proof, Sender},
+    etcd::Etcd,
 };
 use http::HeaderMap;
 use meridian_base::{

@@ -1,12 +1,13 @@
 //! One call at etcd's port, whether it has come as gRPC or as JSON. All messages here are in protobuf.
 
-use super::{
-    forwarding::Call,
-    replica::header_of,
-    rights::{self, Client},
-    watch_stream::WatchOptions,
+use super::rights::{self, Client};
+use crate::{
+    Process,
+    access::Sender,
+    etcd::{Call, WatchOptions, header_of},
+    kv::grpc_timeout,
+    lifecycle::Stage,
 };
-use crate::{Process, access::Sender, kv::grpc_timeout, lifecycle::Stage};
 use bytes::Bytes;
 use futures_util::{
     StreamExt as _, TryStreamExt as _,

@@ -1,6 +1,6 @@
-//! The port of the setting `etcd.listen`: accepts connections, and tells gRPC from JSON.
+//! Accepts connections, and tells gRPC from JSON.
 //!
-//! It follows the rules of the other port: it accepts plain connections unless the cluster requires TLS, and a connection has the
+//! The port follows the rules of the other port: it accepts plain connections unless the cluster requires TLS, and a connection has the
 //! limits in `newcomers` until its client is recognized.
 
 use super::{
