@@ -30,7 +30,7 @@ pub use fault::Fault;
 pub use keys::span_of;
 pub use method::Method;
 pub use request::{Request, Touch};
-pub use shape::REQUEST_BYTES_MAX;
+pub use shape::{KEY_BYTES_MAX, REQUEST_BYTES_MAX};
 
 /// Descriptors of the services, from which their JSON form follows.
 pub const DESCRIPTORS: &[u8] = include_bytes!("../../proto/generated/etcd.bin");

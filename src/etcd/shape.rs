@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 /// Most bytes of a request, as in etcd.
 pub const REQUEST_BYTES_MAX: usize = 3 << 19;
 /// Most bytes of a key that is written.
-const KEY_BYTES_MAX: usize = 64 << 10;
+pub const KEY_BYTES_MAX: usize = 64 << 10;
 /// Most compares, and most operations of a branch, as in etcd. A nested transaction may have what its parents leave.
 const OPS_MAX: usize = 128;
 /// Most levels of transactions. prost decodes messages to a depth of 100, and each level takes two.

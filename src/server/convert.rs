@@ -27,7 +27,17 @@ pub(crate) struct Rules<'a> {
 
 impl<'a> Rules<'a> {
     pub(crate) fn new(keyspace: &Keyspace, limits: &'a Limits) -> Self {
-        Self { kind: keyspace.kind, limits }
+        /// A backup must be able to copy and restore all that etcd's API has accepted.
+        static OF_ETCD: Limits = Limits {
+            key_bytes_max: meridian_etcd::KEY_BYTES_MAX,
+            value_bytes_max: 2 << 20,
+            batch_items_max: 1_000,
+            batch_bytes_max: 2 << 20,
+        };
+        Self {
+            kind: keyspace.kind,
+            limits: if keyspace.name == meridian_placement::ETCD_KEYSPACE { &OF_ETCD } else { limits },
+        }
     }
 
     /// Checks that a row can have this key.

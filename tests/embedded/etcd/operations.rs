@@ -248,6 +248,8 @@ async fn a_backup_restores_keys_with_their_revisions_and_ends_old_watches() {
     for (key, value, lease) in [("a", "1", 0), ("b", "1", 0), ("a", "2", 0), ("event", "", grant(caller, 600).await)] {
         caller.put(key, value, lease).await.unwrap();
     }
+    // Both are beyond the limits of other keyspaces.
+    caller.put(&"a".repeat(64 << 10), &"v".repeat(1_400 << 10), 0).await.unwrap();
     let saved = caller.read(range("a", "c")).await.unwrap().kvs;
     let connected =
         async |cluster: &Cluster| Connected { client: cluster.client().await, deadline: PATIENCE, patience: PATIENCE };
@@ -257,7 +259,7 @@ async fn a_backup_restores_keys_with_their_revisions_and_ends_old_watches() {
 
     backup::restore(&connected(&fresh).await, &target, &manifest, &RestoreOptions::default(), &progress).await.unwrap();
     let restored = fresh_callers[0].read(range("\0", "\0")).await.unwrap();
-    assert_eq!((restored.kvs, restored.header.unwrap().revision), (saved.clone(), 1_000_000_004));
+    assert_eq!((restored.kvs, restored.header.unwrap().revision), (saved.clone(), 1_000_000_006));
 
     let delete = pb::DeleteRangeRequest { key: bytes("b"), ..Default::default() };
     caller.call::<pb::DeleteRangeResponse>(Method::DeleteRange, delete).await.unwrap();
