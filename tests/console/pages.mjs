@@ -91,7 +91,7 @@ try {
   await step('overview', async () => {
     await go(page, 'overview');
     await page.getByRole('heading', { name: 'All is well' }).waitFor();
-    await page.locator('.figures').getByText('125', { exact: true }).waitFor();
+    await page.locator('.figures').getByRole('definition').filter({ hasText: 'each counted once' }).getByText('125', { exact: true }).waitFor();
     await page.getByText('The figures').click();
     await page.getByRole('region', { name: 'Per second' }).locator('td:nth-child(3)').filter({ hasText: /[1-9]/ }).first().waitFor();
     await page.getByRole('button', { name: 'Copy the line for a terminal' }).click();
