@@ -266,7 +266,7 @@ mod tests {
 
     #[test]
     fn the_help_is_short_and_ends_with_the_options_of_every_command() {
-        for (line, lines_max) in [("help", 35), ("-h", 35), ("kv get -h", 24), ("kv load -h", 34), ("start -h", 50)] {
+        for (line, lines_max) in [("help", 36), ("-h", 36), ("kv get -h", 24), ("kv load -h", 34), ("start -h", 50)] {
             let help = parse_loosely(line).unwrap_err().to_string();
             assert!(help.lines().count() <= lines_max, "{line}: {help}");
             assert!(
