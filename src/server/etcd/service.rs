@@ -109,6 +109,7 @@ impl Etcd {
 
     /// This node's replica of the store. Creates the store if there is none.
     pub(super) async fn replica(&self, deadline: Instant) -> Result<Replica, Fault> {
+        // This call does nothing, but like any other it waits until the store exists.
         self.answer(&Call::decode(Method::Alarm, Bytes::new())?, deadline).await?;
         let replica = store_of(&self.node).and_then(|store| Replica::of(&self.node, store));
         replica.ok_or_else(|| {
@@ -219,7 +220,7 @@ impl Etcd {
             if let Ok(answered) = timeout(LEADER_CHECK_EVERY, &mut sent).await {
                 if let Ok(Ok((_, index))) = answered {
                     let mut passed_on = self.passed_on.lock();
-                    *passed_on = (store, index).max(*passed_on);
+                    *passed_on = later(*passed_on, (store, index));
                 }
                 return answered;
             }
@@ -283,6 +284,11 @@ impl Etcd {
     }
 }
 
+/// The later of two log positions. A store that was dropped and restored may have a lower id than the one before it.
+fn later(known: (PartitionId, u64), new: (PartitionId, u64)) -> (PartitionId, u64) {
+    if known.0 == new.0 { known.max(new) } else { new }
+}
+
 /// The revision in the header of a reply with the prefix of gRPC.
 fn revision_in(reply: &Bytes) -> i64 {
     let reply = pb::HeaderResponse::decode(reply.get(PREFIX_BYTES..).unwrap_or_default()).unwrap_or_default();
@@ -307,5 +313,17 @@ impl endpoint::Service for PassedOn {
             };
             reply.send(forwarding::write_answer(answered.await));
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn own_writes_are_remembered_in_a_restored_store() {
+        let (restored, newer) = (PartitionId(5), PartitionId(9));
+        assert_eq!(later((newer, 70), (restored, 3)), (restored, 3));
+        assert_eq!(later((restored, 8), (restored, 3)), (restored, 8));
     }
 }
