@@ -495,7 +495,8 @@ pub(crate) fn fault(rng: &mut StdRng, kind: &str, nodes: u64, workloads: &[Work]
         }
         "merge" => {
             let (work, partition) = partition(rng, workloads);
-            Fault::MergePartitions { work, partition }
+            // The last partition has no next one to merge with.
+            Fault::MergePartitions { work, partition: partition.min(workloads[work].partitions.saturating_sub(2)) }
         }
         "snapshot" => Fault::Snapshot { target },
         "join" => Fault::Join,

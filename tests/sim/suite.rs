@@ -19,6 +19,9 @@ use std::{path::Path, process::Command, sync::OnceLock};
 const CHUNKS: usize = 4;
 /// New seeds in each of them.
 const CHUNK_SEEDS: usize = 15;
+/// If the chunks leave a gap in the coverage, up to this many more seeds run. The rarest events come in about one seed
+/// of twenty. So 60 seeds miss such an event in one run of 22, and 300 seeds in one of five million.
+const SPARE_SEEDS: usize = 240;
 /// The new seeds are chosen among this many.
 const CANDIDATES: u64 = 1_000;
 /// This many of the chosen plans have a kind of fault, unless fewer candidates have it.
@@ -133,8 +136,8 @@ fn base() -> u64 {
     })
 }
 
-/// The new seeds of all chunks. They are chosen so that their plans together have every kind of fault several times. A
-/// random choice would need twice as many.
+/// The new seeds of all chunks, and then the spare ones. The first are chosen so that their plans together have every
+/// kind of fault several times. A random choice would need twice as many.
 fn chosen() -> &'static [u64] {
     static CHOSEN: OnceLock<Vec<u64>> = OnceLock::new();
     CHOSEN.get_or_init(|| {
@@ -151,7 +154,7 @@ fn chosen() -> &'static [u64] {
         let (mut chosen, others): (Vec<u64>, Vec<u64>) =
             (base()..base() + CANDIDATES).partition(|seed| is_needed(seed));
         chosen.extend(others);
-        chosen.truncate(CHUNKS * CHUNK_SEEDS);
+        chosen.truncate(CHUNKS * CHUNK_SEEDS + SPARE_SEEDS);
         chosen
     })
 }
@@ -160,15 +163,26 @@ fn chosen() -> &'static [u64] {
 fn fresh(chunk: usize) -> &'static (Coverage, Vec<String>) {
     static RAN: [OnceLock<(Coverage, Vec<String>)>; CHUNKS] = [const { OnceLock::new() }; CHUNKS];
     RAN[chunk].get_or_init(|| {
-        let seeds = chosen().iter().skip(chunk).step_by(CHUNKS);
+        let seeds = chosen().iter().take(CHUNKS * CHUNK_SEEDS).skip(chunk).step_by(CHUNKS);
         command::run_seeds(seeds.copied())
     })
 }
 
-/// Checks that all chunks together cover enough. Runs the chunks that no other test has run.
+/// Checks that the new seeds together cover enough. Runs the chunks that no other test has run, and then spare seeds
+/// until there is no gap: the plan says which faults come, but not whether they have an effect.
 fn enough() -> Result<(), Failed> {
     let mut all = Coverage::default();
     (0..CHUNKS).for_each(|chunk| all.join(&fresh(chunk).0));
+    for seed in &chosen()[CHUNKS * CHUNK_SEEDS..] {
+        if all.gaps().is_empty() {
+            break;
+        }
+        let (seen, failed) = command::run_seeds(std::iter::once(*seed));
+        if !failed.is_empty() {
+            return Err(failed.join("\n").into());
+        }
+        all.join(&seen);
+    }
     eprintln!("{all}");
     match all.gaps() {
         gaps if gaps.is_empty() => Ok(()),
