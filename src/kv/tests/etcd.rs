@@ -128,6 +128,25 @@ fn the_replies_of_a_transaction_are_limited() {
 }
 
 #[test]
+fn the_keys_that_compares_cover_are_limited_also_in_nested_and_reading_transactions() {
+    let mut log = Log::all();
+    (0..1_024).for_each(|key| drop(log.etcd(Etcd::Put(put_of(key.to_string(), "")))));
+    let around = |compares, op| pb::TxnRequest {
+        compare: vec![pb::Compare { key: "\0".into(), range_end: "\0".into(), ..Default::default() }; compares],
+        // The compares ask for version 0, which no key has.
+        failure: vec![pb::RequestOp { request: Some(op) }],
+        ..Default::default()
+    };
+    let nested = |inner, op| around(32, Request::RequestTxn(around(inner, op)));
+    let (put, read) = (|| Request::RequestPut(put_of("0", "")), || Request::RequestRange(all_keys(0, 0)));
+    assert!(log.etcd(Etcd::Txn(nested(33, put()))).unwrap_err().message.contains("at most 65536 keys"));
+    assert_eq!(log.revision(), 1_025);
+    assert!(log.etcd(Etcd::Txn(nested(32, put()))).is_ok() && log.revision() == 1_026);
+    let view = log.store.etcd().unwrap();
+    assert!(view.read(&nested(32, read())).is_ok() && view.read(&nested(33, read())).is_err());
+}
+
+#[test]
 fn the_end_of_a_lease_does_nothing_if_it_was_renewed_meanwhile() {
     let mut log = Log::all();
     log.etcd(Etcd::Grant(pb::LeaseGrantRequest { ttl: 5, id: 7 })).unwrap();

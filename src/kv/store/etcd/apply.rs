@@ -5,7 +5,11 @@
 //!
 //! Invariant: only the replicated state decides what is changed. How far back a replica remembers can only spoil its reply.
 
-use super::{branches, range::RangeRead, view::EtcdView};
+use super::{
+    branches::{self, KeysRead},
+    range::RangeRead,
+    view::EtcdView,
+};
 use crate::{
     etcd::{
         Etcd, EtcdLease, REVISION_JUMP,
@@ -23,9 +27,6 @@ use meridian_etcd::{
     pb::{self, request_op::Request, response_op::Response},
     span_of,
 };
-
-/// Most keys that the ranges of a transaction with writes may have to read. Other writes wait meanwhile. Part of the format.
-const KEYS_READ_MAX: u64 = 65_536;
 
 const IS_OPEN: &str = "the store is opened before its first write";
 
@@ -116,9 +117,9 @@ impl Writer<'_> {
     }
 
     fn transact(&mut self, txn: &pb::TxnRequest) -> Result<pb::TxnResponse, Fault> {
-        let mut ops = Vec::new();
-        let mut reply = branches::choose(self.view(), txn, &mut ops);
-        self.check(&ops)?;
+        let (mut ops, mut keys) = (Vec::new(), KeysRead::default());
+        let mut reply = branches::choose(self.view(), txn, &mut ops, &mut keys)?;
+        self.check(&ops, keys)?;
         let mut replies = ops.into_iter().map(|op| match op {
             Request::RequestRange(range) => Response::ResponseRange(self.range(range)),
             Request::RequestPut(put) => Response::ResponsePut(self.put(put)),
@@ -129,22 +130,15 @@ impl Writer<'_> {
         Ok(pb::TxnResponse { header: header_at(self.view().revision()), ..reply })
     }
 
-    fn check(&self, ops: &[&Request]) -> Result<(), Fault> {
-        let mut keys = 0;
+    fn check(&self, ops: &[&Request], mut keys: KeysRead) -> Result<(), Fault> {
         for op in ops {
             match op {
                 Request::RequestPut(put) => self.check_put(put)?,
                 Request::RequestRange(range) => {
                     self.view().check_revision(range.revision)?;
-                    keys += self.keys_to_read(range);
+                    keys.add(self.keys_to_read(range))?;
                 }
                 Request::RequestDeleteRange(_) | Request::RequestTxn(_) => {}
-            }
-            if keys > KEYS_READ_MAX {
-                let advice = "read them in a request of their own";
-                return Err(Fault::exhausted(format_args!(
-                    "a transaction that writes may read at most {KEYS_READ_MAX} keys; {advice}"
-                )));
             }
         }
         Ok(())

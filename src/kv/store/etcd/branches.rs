@@ -5,6 +5,7 @@
 use super::view::EtcdView;
 use crate::etcd::value::Value;
 use meridian_etcd::{
+    Fault,
     pb::{
         self,
         compare::{CompareResult, CompareTarget, TargetUnion},
@@ -15,22 +16,52 @@ use meridian_etcd::{
 };
 use std::cmp::Ordering;
 
+/// Most keys that a transaction may have to read in one step. Writes wait meanwhile. Part of the format.
+const KEYS_READ_MAX: u64 = 65_536;
+
+/// Counts the keys that a transaction reads in one step: those in the ranges of its compares, and if it writes, also those of
+/// its operations.
+#[derive(Default)]
+pub(super) struct KeysRead(u64);
+
+impl KeysRead {
+    pub(super) fn add(&mut self, keys: u64) -> Result<(), Fault> {
+        self.0 += keys;
+        if self.0 <= KEYS_READ_MAX {
+            return Ok(());
+        }
+        Err(Fault::exhausted(format_args!(
+            "a transaction may read at most {KEYS_READ_MAX} keys in its compares and beside its writes; read them in a request of their own"
+        )))
+    }
+}
+
 /// Adds the operations that a transaction executes to `ops`, in order. None of them is a transaction. Returns the reply, with
 /// an empty place for each of them.
-pub(super) fn choose<'a>(view: EtcdView<'_>, txn: &'a pb::TxnRequest, ops: &mut Vec<&'a Request>) -> pb::TxnResponse {
+pub(super) fn choose<'a>(
+    view: EtcdView<'_>,
+    txn: &'a pb::TxnRequest,
+    ops: &mut Vec<&'a Request>,
+    keys: &mut KeysRead,
+) -> Result<pb::TxnResponse, Fault> {
+    for compare in txn.compare.iter().filter(|compare| !compare.range_end.is_empty()) {
+        let span = span_of(&compare.key, &compare.range_end);
+        keys.add(if span.is_empty() { 0 } else { view.table.count(&span) })?;
+    }
     let succeeded = txn.compare.iter().all(|compare| holds(view, compare));
     let branch = if succeeded { &txn.success } else { &txn.failure };
     let responses = branch.iter().filter_map(|op| op.request.as_ref()).map(|op| {
         let response = match op {
-            Request::RequestTxn(nested) => Some(Response::ResponseTxn(choose(view, nested, ops))),
+            Request::RequestTxn(nested) => Some(Response::ResponseTxn(choose(view, nested, ops, keys)?)),
             _ => {
                 ops.push(op);
                 None
             }
         };
-        pb::ResponseOp { response }
+        Ok(pb::ResponseOp { response })
     });
-    pb::TxnResponse { header: Some(pb::ResponseHeader::default()), succeeded, responses: responses.collect() }
+    let responses = responses.collect::<Result<_, Fault>>()?;
+    Ok(pb::TxnResponse { header: Some(pb::ResponseHeader::default()), succeeded, responses })
 }
 
 /// Puts the replies to the operations into the places that [`choose`] has left.

@@ -1,6 +1,10 @@
 //! Answers a range, or a transaction that only reads. Neither needs a log entry.
 
-use super::{branches, range::RangeRead, view::EtcdView};
+use super::{
+    branches::{self, KeysRead},
+    range::RangeRead,
+    view::EtcdView,
+};
 use meridian_etcd::{
     Fault, Reply, header_at,
     pb::{self, request_op::Request, response_op::Response},
@@ -28,10 +32,11 @@ impl EtcdView<'_> {
     /// Begins a transaction that only reads.
     ///
     /// # Errors
-    /// As [`Self::range`].
+    /// As [`Self::range`], and when its compares cover too many keys.
     pub fn read(self, txn: &pb::TxnRequest) -> Result<EtcdRead, Fault> {
         let mut ops = Vec::new();
-        let reply = pb::TxnResponse { header: header_at(self.revision()), ..branches::choose(self, txn, &mut ops) };
+        let chosen = branches::choose(self, txn, &mut ops, &mut KeysRead::default())?;
+        let reply = pb::TxnResponse { header: header_at(self.revision()), ..chosen };
         let ranges = ops.into_iter().filter_map(|op| match op {
             Request::RequestRange(range) => Some(RangeRead::new(self, range)),
             _ => None,
