@@ -113,7 +113,7 @@ pub use soft_state::PlannerSettings;
 pub use split::{SplitAt, split_partition};
 pub use traffic::ReplicaFigures;
 pub use upgrade::{Upgrade, raise_feature_level};
-pub use watchers::{Watcher, Watchers};
+pub use watchers::{Watcher, WatcherSet, Watchers};
 
 use meridian_base::{
     error::{Error, Reason},

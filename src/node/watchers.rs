@@ -13,7 +13,7 @@ use bytes::Bytes;
 use meridian_base::key::{Span, Version, prefix_end, successor};
 use parking_lot::Mutex;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc,
         atomic::{AtomicU64, AtomicUsize, Ordering},
@@ -61,14 +61,37 @@ struct Signal {
     /// Version of the first change since the request last looked; `u64::MAX` if there was none, 0 if it is not known.
     first: AtomicU64,
     woken: Notify,
-    /// Notified instead, if several watchers share it.
-    shared: Option<Arc<Notify>>,
+    /// Notified instead, if the watcher belongs to a set; and its id there.
+    set: Option<(Arc<WatcherSet>, i64)>,
+    /// Its index in the list of its prefix. Changes only under the lock of that list.
+    index: AtomicUsize,
 }
 
 impl Signal {
     fn wake(&self, version: Version) {
-        self.first.fetch_min(version, Ordering::AcqRel);
-        self.shared.as_deref().unwrap_or(&self.woken).notify_one();
+        let is_first = self.first.fetch_min(version, Ordering::AcqRel) == Version::MAX;
+        let Some((set, id)) = &self.set else { return self.woken.notify_one() };
+        if is_first {
+            set.changed.lock().insert(*id);
+        }
+        set.woken.notify_one();
+    }
+}
+
+/// Many watchers that one task serves. The set tells the task which of them have a change, so it need not ask them all.
+#[derive(Debug, Default)]
+pub struct WatcherSet {
+    /// Notified when one of the watchers has a change.
+    pub woken: Notify,
+    changed: Mutex<BTreeSet<i64>>,
+}
+
+impl WatcherSet {
+    /// The ids of the watchers that have had a change since their last [`Watcher::unchanged_until`]. Each is returned once,
+    /// until that is called again.
+    #[must_use]
+    pub fn take_changed(&self) -> BTreeSet<i64> {
+        std::mem::take(&mut self.changed.lock())
     }
 }
 
@@ -99,7 +122,11 @@ impl Drop for Watcher {
     fn drop(&mut self) {
         let mut waiting = self.watchers.waiting.lock();
         let Some(signals) = waiting.by_prefix.get_mut(&self.prefix) else { return };
-        signals.retain(|signal| !Arc::ptr_eq(signal, &self.signal));
+        let index = self.signal.index.load(Ordering::Relaxed);
+        signals.swap_remove(index);
+        if let Some(moved) = signals.get(index) {
+            moved.index.store(index, Ordering::Relaxed);
+        }
         if signals.is_empty() {
             waiting.by_prefix.remove(&self.prefix);
             let length = self.prefix.len();
@@ -122,18 +149,18 @@ impl Watchers {
         self.register(span, None)
     }
 
-    /// As [`Self::watch`], for one of many watchers that one task serves. Changes notify `woken`, not [`Watcher::changed`].
+    /// As [`Self::watch`], for the watcher with this id in a set. Changes notify the set, not [`Watcher::changed`].
     #[must_use]
-    pub fn watch_with(self: &Arc<Self>, span: Span, woken: Arc<Notify>) -> Watcher {
-        self.register(span, Some(woken))
+    pub fn watch_in(self: &Arc<Self>, span: Span, set: Arc<WatcherSet>, id: i64) -> Watcher {
+        self.register(span, Some((set, id)))
     }
 
-    fn register(self: &Arc<Self>, span: Span, shared: Option<Arc<Notify>>) -> Watcher {
+    fn register(self: &Arc<Self>, span: Span, set: Option<(Arc<WatcherSet>, i64)>) -> Watcher {
         let prefix = common_prefix(&span);
-        let signal = Arc::new(Signal { span, first: AtomicU64::new(0), woken: Notify::new(), shared });
         let mut waiting = self.waiting.lock();
         let signals = waiting.by_prefix.entry(prefix.clone()).or_default();
         let is_first = signals.is_empty();
+        let signal = Arc::new(Signal { span, first: 0.into(), woken: Notify::new(), set, index: signals.len().into() });
         signals.push(Arc::clone(&signal));
         if is_first {
             *waiting.lengths.entry(prefix.len()).or_default() += 1;
@@ -240,6 +267,22 @@ mod tests {
             assert!(watchers.is_empty() && watchers.waiting.lock().by_prefix.is_empty());
             assert!(watchers.waiting.lock().lengths.is_empty());
         }
+    }
+
+    #[test]
+    fn a_set_names_the_watchers_that_are_left_and_have_a_new_change() {
+        let (watchers, set) = (Arc::<Watchers>::default(), Arc::<WatcherSet>::default());
+        let watch = |id, start, end| (id, watchers.watch_in(span(start, Some(end)), Arc::clone(&set), id));
+        let mut all: BTreeMap<i64, Watcher> =
+            (0..5).map(|id| watch(id, "a", "b")).chain([watch(5, "b", "c")]).collect();
+        assert!(all.values().all(|watcher| watcher.unchanged_until(1).is_none()));
+        // The last of a list takes the place of the one that is removed.
+        [1, 4, 0].iter().for_each(|id| drop(all.remove(id)));
+        watchers.changed([(7, &b"a"[..])].into_iter());
+        assert_eq!((set.woken.notified().now_or_never(), set.take_changed()), (Some(()), [2, 3].into()));
+        assert_eq!(all[&2].unchanged_until(7), Some(6));
+        watchers.changed([(8, &b"a"[..])].into_iter());
+        assert_eq!((set.take_changed(), all[&3].unchanged_until(8)), ([2].into(), Some(6)));
     }
 
     #[test]

@@ -139,7 +139,11 @@ async fn a_mirror_follows_its_rows_also_after_their_changes_were_forgotten() {
 }
 
 /// Follows changes until a report is the last one. Returns all reports.
-async fn follow_until(cluster: &Connected, target: &Target, is_last: impl Fn(&Report) -> bool) -> Vec<Report> {
+pub(crate) async fn follow_until(
+    cluster: &Connected,
+    target: &Target,
+    is_last: impl Fn(&Report) -> bool,
+) -> Vec<Report> {
     let options = FollowOptions {
         create: CreateOptions { file_bytes: 1 << 20, ..CreateOptions::default() },
         users: false,

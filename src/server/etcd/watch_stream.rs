@@ -17,11 +17,9 @@ use meridian_etcd::{
     Fault,
     pb::{self, watch_request::RequestUnion},
 };
+use meridian_node::WatcherSet;
 use std::{pin::Pin, sync::Arc, time::Duration};
-use tokio::{
-    sync::Notify,
-    time::{Instant, Sleep, sleep},
-};
+use tokio::time::{Instant, Sleep, sleep};
 
 /// How often a stream checks its replica, even if nothing happens.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -51,7 +49,7 @@ struct WatchStream {
     /// `None`: the client has sent its last request. Its watches go on.
     requests: Option<BoxStream<'static, Result<pb::WatchRequest, Fault>>>,
     watches: Watches,
-    woken: Arc<Notify>,
+    watchers: Arc<WatcherSet>,
     check: Pin<Box<Sleep>>,
     last_leader: Instant,
     next_progress: Instant,
@@ -77,7 +75,7 @@ impl Etcd {
             replica,
             requests: Some(requests),
             watches: Watches::default(),
-            woken: Arc::default(),
+            watchers: Arc::default(),
             check: Box::pin(sleep(CHECK_EVERY.min(options.progress_every))),
             last_leader: now,
             next_progress: now + options.progress_every,
@@ -109,7 +107,7 @@ impl WatchStream {
                     Some(request) => self.take(request?).await?,
                     None => self.requests = None,
                 },
-                () = self.woken.notified() => {}
+                () = self.watchers.woken.notified() => {}
             }
             if !self.serve()? {
                 tokio::task::yield_now().await;
@@ -128,7 +126,7 @@ impl WatchStream {
             Some(RequestUnion::CreateRequest(create)) => {
                 self.etcd.wait_for_own_writes(&self.replica, Instant::now() + CHECK_EVERY).await;
                 let watchers = self.replica.partition.watchers();
-                let register = |span| watchers.watch_with(span, Arc::clone(&self.woken));
+                let register = |span, id| watchers.watch_in(span, Arc::clone(&self.watchers), id);
                 self.watches.create(&create, revision(&self.replica)?, register);
             }
             Some(RequestUnion::CancelRequest(cancel)) => self.watches.cancel(cancel.watch_id, revision(&self.replica)?),
@@ -143,10 +141,10 @@ impl WatchStream {
 
     /// Gives the watches one turn. Returns whether all have caught up.
     fn serve(&mut self) -> Result<bool, Fault> {
-        let Self { replica, watches, .. } = self;
+        let Self { replica, watches, watchers, .. } = self;
         let served = replica.partition.group().read(|machine, _| {
             let view = machine.store().etcd()?;
-            Some((watches.serve(view, machine.store().last_version()), view.revision()))
+            Some((watches.serve(view, machine.store().last_version(), watchers.take_changed()), view.revision()))
         });
         let (have_caught_up, revision) = served.ok_or(Fault::STOPPED)?;
         if Instant::now() >= self.next_progress {
@@ -154,7 +152,7 @@ impl WatchStream {
             self.watches.notify_progress(revision);
         }
         if !have_caught_up {
-            self.woken.notify_one();
+            self.watchers.woken.notify_one();
         }
         Ok(have_caught_up)
     }
@@ -168,6 +166,7 @@ impl WatchStream {
         if !self.options.requires_leader || self.replica.leader().is_some() {
             self.last_leader = now;
         }
+        self.watches.refresh();
         let next_progress =
             if self.next_progress > now { self.next_progress } else { now + self.options.progress_every };
         self.check.as_mut().reset(next_progress.min(now + CHECK_EVERY));

@@ -5,6 +5,7 @@
 //!
 //! Invariants:
 //! * a watch has got all its events below `next`, and none from there on;
+//! * a watch has got all its events, unless it is in `due` or its watcher has reported a change. A turn looks only at those;
 //! * a message of progress comes after all events up to its revision, and before all later ones. Kubernetes serves reads from
 //!   its cache by that promise.
 
@@ -21,7 +22,7 @@ use meridian_etcd::{
 use meridian_kv::{EtcdView, EventBudget, EventFilter};
 use meridian_node::Watcher;
 use prost::Message as _;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Stands for no watch in the reply to a request, and for all watches in a message of progress.
 const NO_WATCH: i64 = -1;
@@ -49,6 +50,8 @@ struct Watch {
 #[derive(Default)]
 pub(super) struct Watches {
     watches: BTreeMap<i64, Watch>,
+    /// The watches that the next turn looks at.
+    due: BTreeSet<i64>,
     /// No watch with an id from the server has this or a higher one.
     next_id: i64,
     /// The watch with which the next turn begins, so that one with many events cannot keep the others waiting.
@@ -68,12 +71,12 @@ pub(super) fn keys_of(request: &pb::WatchCreateRequest) -> Span {
 }
 
 impl Watches {
-    /// Adds a watch, or refuses it. `revision` is that of the replica, and `register` makes the watcher for its keys.
+    /// Adds a watch, or refuses it. `revision` is that of the replica, and `register` makes the watcher for its keys and id.
     pub(super) fn create(
         &mut self,
         request: &pb::WatchCreateRequest,
         revision: i64,
-        register: impl FnOnce(Span) -> Watcher,
+        register: impl FnOnce(Span, i64) -> Watcher,
     ) {
         let span = keys_of(request);
         let refusal = match request.watch_id {
@@ -98,7 +101,7 @@ impl Watches {
         let wants = |filter: FilterType| !request.filters.contains(&filter.into());
         let (puts, deletions) = (wants(FilterType::Noput), wants(FilterType::Nodelete));
         let watch = Watch {
-            watcher: register(span.clone()),
+            watcher: register(span.clone(), id),
             filter: EventFilter { span, puts, deletions, with_previous: request.prev_kv },
             next: if request.start_revision == 0 { revision + 1 } else { request.start_revision },
             start: request.start_revision,
@@ -108,6 +111,7 @@ impl Watches {
             is_quiet: true,
         };
         self.watches.insert(id, watch);
+        self.due.insert(id);
         self.outbox.push_back(pb::WatchResponse { created: true, ..message(id, revision) });
     }
 
@@ -128,38 +132,49 @@ impl Watches {
         self.progress_asked = (self.progress_asked + 1).min(WATCHES_MAX);
     }
 
-    /// Gives the watches their next events. `now` is the time of the partition. Returns whether all have caught up.
-    pub(super) fn serve(&mut self, view: EtcdView<'_>, now: Version) -> bool {
+    /// Lets the next turn look at all watches, so that the quiet ones skip the revisions until then. When the partition
+    /// itself changes, watchers no longer know whether their keys have changed, and each watch reads on from `next`.
+    pub(super) fn refresh(&mut self) {
+        self.due.extend(self.watches.keys());
+    }
+
+    /// Gives the watches their next events. `now` is the time of the partition, and `changed` are the watches whose watchers
+    /// have reported a change. Returns whether all have caught up.
+    pub(super) fn serve(&mut self, view: EtcdView<'_>, now: Version, changed: BTreeSet<i64>) -> bool {
         let (mut budget, mut compacted, mut behind) = (BUDGET, Vec::new(), None);
         if planted(Bug::ProgressBeforeEvents) {
             self.answer_progress(view.revision());
         }
-        let (first, first_watchable) = (self.first, view.first_watchable());
-        for ids in [first..=i64::MAX, i64::MIN..=first.saturating_sub(1)] {
-            for (id, watch) in self.watches.range_mut(ids) {
-                watch.skip_unchanged(view, now);
-                if watch.next < first_watchable {
-                    compacted.push(*id);
-                } else if watch.next <= view.revision() && budget.is_spent() {
-                    behind.get_or_insert(*id);
-                } else {
-                    watch.send_events(*id, view, &mut budget, &mut self.outbox);
-                }
-                watch.is_current = watch.next > view.revision();
+        self.due.extend(changed);
+        let (due, first, first_watchable) = (std::mem::take(&mut self.due), self.first, view.first_watchable());
+        for id in due.range(first..).chain(due.range(..first)) {
+            let Some(watch) = self.watches.get_mut(id) else { continue };
+            watch.skip_unchanged(view, now);
+            if watch.next < first_watchable {
+                compacted.push(*id);
+                continue;
+            }
+            if watch.next <= view.revision() && budget.is_spent() {
+                behind.get_or_insert(*id);
+            } else {
+                watch.send_events(*id, view, &mut budget, &mut self.outbox);
+            }
+            watch.is_current = watch.next > view.revision();
+            if !watch.is_current {
+                self.due.insert(*id);
             }
         }
         for id in compacted {
-            if self.watches.remove(&id).is_some() {
-                let compact_revision = first_watchable;
-                self.outbox.push_back(pb::WatchResponse {
-                    canceled: true,
-                    compact_revision,
-                    ..message(id, view.revision())
-                });
-            }
+            self.watches.remove(&id);
+            let compact_revision = first_watchable;
+            self.outbox.push_back(pb::WatchResponse {
+                canceled: true,
+                compact_revision,
+                ..message(id, view.revision())
+            });
         }
         self.first = behind.unwrap_or(first);
-        let have_caught_up = !budget.is_spent() || self.watches.values().all(|watch| watch.is_current);
+        let have_caught_up = self.due.is_empty();
         // A client would go on from this revision after a new connection, and get events from before the start of a watch.
         if have_caught_up
             && self.progress_asked > 0

@@ -6,10 +6,11 @@ use super::{
 };
 use crate::{
     access::add,
+    ordered::follow_until,
     support::{Cluster, PATIENCE, equal_digests, eventually, shared},
 };
 use meridian::{
-    backup::{self, Connected, CreateOptions, Progress, RestoreOptions, Target},
+    backup::{self, Connected, CreateOptions, Progress, Report, RestoreOptions, Target, Timeline},
     etcd::{
         Fault, Method,
         pb::{self, watch_request::RequestUnion},
@@ -269,4 +270,72 @@ async fn a_backup_restores_keys_with_their_revisions_and_ends_old_watches() {
     backup::restore(&connected(&cluster).await, &target, &manifest, &missing, &progress).await.unwrap();
     assert!(watching.next().await.unwrap().compact_revision > 1_000_000_000);
     assert_eq!(caller.read(range("a", "c")).await.unwrap().kvs, saved);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn incremental_backups_and_followed_changes_restore_the_store() {
+    let _shared = shared().await;
+    let ((cluster, callers), target, progress) = (start(1).await, Target::in_memory(), Progress::default());
+    let connected =
+        async |cluster: &Cluster| Connected { client: cluster.client().await, deadline: PATIENCE, patience: PATIENCE };
+    let (caller, source) = (&callers[0], connected(&cluster).await);
+    for key in ["a", "b", "c", "d", "leased1", "leased2"] {
+        caller.put(key, "old", 0).await.unwrap();
+    }
+    backup::create(&source, &target, &CreateOptions::default(), &progress).await.unwrap();
+    // Kubernetes compacts all the time. That must not take the changes from backups.
+    let change = async |put, deleted, leased| {
+        let delete = pb::DeleteRangeRequest { key: bytes(deleted), ..Default::default() };
+        caller.call::<pb::DeleteRangeResponse>(Method::DeleteRange, delete).await.unwrap();
+        caller.put(leased, "new", grant(caller, 600).await).await.unwrap();
+        let compact = pb::CompactionRequest { revision: caller.put(put, "new", 0).await.unwrap() };
+        caller.call::<pb::HeaderResponse>(Method::Compact, compact).await.unwrap();
+        let mut keys = caller.read(range("\0", "\0")).await.unwrap().kvs;
+        keys.retain(|key| key.lease == 0);
+        keys
+    };
+    let restore = async || {
+        let (fresh, callers) = start(1).await;
+        let saved = Timeline::read(&target).await.unwrap().open(&target, (None, None), None).await.unwrap();
+        backup::restore(&connected(&fresh).await, &target, &saved, &RestoreOptions::default(), &progress)
+            .await
+            .unwrap();
+        callers[0].read(range("\0", "\0")).await.unwrap().kvs
+    };
+    let expected = change("a", "b", "leased1").await;
+    let incremental = backup::create(&source, &target, &CreateOptions::default(), &progress).await.unwrap();
+    assert_ne!(incremental.summary.id, incremental.summary.full);
+    assert_eq!(restore().await, expected);
+
+    let expected = change("c", "d", "leased2").await;
+    let last = source.client.keyspace("_etcd").get("c").await.unwrap().unwrap().version;
+    let is_stored = |report: &Report| matches!(report, Report::Changes { to, .. } if to.version >= last);
+    let reports = follow_until(&source, &target, is_stored).await;
+    assert!(reports.iter().all(|report| matches!(report, Report::Changes { .. })), "{reports:?}");
+    assert_eq!((expected.len(), restore().await), (2, expected));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_with_the_most_watches_gives_each_its_events_and_refuses_one_more() {
+    const WATCHES: i64 = 65_536;
+    let _shared = shared().await;
+    let (_cluster, callers) = start(1).await;
+    let of = |id: i64| watch_of(&id.to_string(), "", 0);
+    let mut watching = callers[0].watch(of(0)).await.unwrap();
+    assert!(watching.next().await.unwrap().created);
+    for first in (1..=WATCHES).step_by(32) {
+        for id in first..first + 32 {
+            watching.send(RequestUnion::CreateRequest(of(id))).await;
+        }
+        for id in first..first + 32 {
+            assert_eq!(watching.next().await.unwrap().watch_id, if id < WATCHES { id } else { -1 });
+        }
+    }
+    for id in [0, WATCHES - 1, 7, 7] {
+        let revision = callers[0].put(&id.to_string(), "", 0).await.unwrap();
+        watching.send(RequestUnion::ProgressRequest(pb::Empty {})).await;
+        let (change, progress) = (watching.next().await.unwrap(), watching.next().await.unwrap());
+        assert_eq!((change.watch_id, change.events.len()), (id, 1));
+        assert_eq!((progress.watch_id, progress.header.unwrap().revision), (-1, revision));
+    }
 }
