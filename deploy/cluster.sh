@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs a cluster of several nodes on this machine, on loopback only.
 #
-#   deploy/cluster.sh up [--nodes 5] [--replicas 3] [--dir D] [--base-port P]
+#   deploy/cluster.sh up [--nodes 5] [--replicas 3] [--dir D] [--base-port P] [--etcd-port P]
 #   deploy/cluster.sh status | down | wipe | roll     [--dir D]
 #   deploy/cluster.sh kill N | stop N | start N       [--dir D]
 #
@@ -12,6 +12,7 @@
 # another program in $MERIDIAN_BIN, this is an upgrade, or the way back. If it was interrupted, run it again.
 # After `meridian node decommission`, `up` and `roll` stop the process of the removed node and go on without it. `up --nodes`
 # with a higher number adds new nodes.
+# With --etcd-port, the first node speaks etcd's API at that port, and the others at the next ones. Running nodes need a `roll`.
 # The binary is $MERIDIAN_BIN, else target/release/meridian, which is built if it is missing.
 set -euo pipefail
 
@@ -24,7 +25,7 @@ readonly NODES_MAX=99     # below HTTP_OFFSET, so that the HTTP ports of the fir
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 BIN=${MERIDIAN_BIN:-$ROOT/target/release/meridian}
 DIR=$PWD/meridian-cluster
-NODES='' REPLICAS='' BASE_PORT=''
+NODES='' REPLICAS='' BASE_PORT='' ETCD_PORT='' SAVED_ETCD_PORT=''
 
 say() { printf '%s\n' "$*" >&2; }
 die() { say "error: $*"; exit 1; }
@@ -38,6 +39,7 @@ is_number() { case $1 in '' | *[!0-9]*) return 1 ;; esac; }
 # after its data was deleted.
 node_dir() { printf '%s/n%s' "$DIR" "$1"; }
 port_of() { printf '%s' $((BASE_PORT + $1 - 1)); }
+etcd_port_of() { [ -z "$ETCD_PORT" ] || printf '%s' $((ETCD_PORT + $1 - 1)); }
 address_of() { printf '127.0.0.1:%s' "$(port_of "$1")"; }
 
 # The addresses of all members, separated by commas. With an argument: without the member at this place.
@@ -140,13 +142,14 @@ load_settings() {
       nodes) SAVED_NODES=$value ;;
       replicas) SAVED_REPLICAS=$value ;;
       base_port) SAVED_BASE_PORT=$value ;;
+      etcd_port) SAVED_ETCD_PORT=$value ;;
     esac
   done <"$DIR/settings"
 }
 
 need_cluster() {
   load_settings || die "there is no cluster in $DIR; begin with: $0 up"
-  NODES=$SAVED_NODES REPLICAS=$SAVED_REPLICAS BASE_PORT=$SAVED_BASE_PORT
+  NODES=$SAVED_NODES REPLICAS=$SAVED_REPLICAS BASE_PORT=$SAVED_BASE_PORT ETCD_PORT=$SAVED_ETCD_PORT
 }
 
 need_binary() {
@@ -161,12 +164,32 @@ need_binary() {
 need_ports() {
   local i port
   for i in "$@"; do
-    if [ -n "$(pid_of "$i")" ]; then continue; fi
-    for port in "$(port_of "$i")" "$(($(port_of "$i") + HTTP_OFFSET))"; do
-      if (: <>"/dev/tcp/127.0.0.1/$port") 2>/dev/null; then
-        die "port $port, for $(name_of "$i"), is in use by another process; nothing was started. Choose another --base-port"
-      fi
-    done
+    if [ -z "$(pid_of "$i")" ]; then
+      for port in "$(port_of "$i")" "$(($(port_of "$i") + HTTP_OFFSET))"; do need_port "$port" "$i" --base-port; done
+    elif [ "$ETCD_PORT" = "$SAVED_ETCD_PORT" ]; then
+      continue
+    fi
+    [ -z "$ETCD_PORT" ] || need_port "$(etcd_port_of "$i")" "$i" --etcd-port
+  done
+}
+
+# The same for one port, which the node at a place gets from an option.
+need_port() {
+  if (: <>"/dev/tcp/127.0.0.1/$1") 2>/dev/null; then
+    die "port $1, for $(name_of "$2"), is in use by another process; nothing was started. Choose another $3"
+  fi
+}
+
+# Ends the script unless the ports of etcd's API exist, and differ from the other ports of the nodes.
+check_etcd_port() {
+  local first
+  is_number "$ETCD_PORT" && [ "${#ETCD_PORT}" -le 5 ] || usage
+  ETCD_PORT=$((10#$ETCD_PORT))
+  [ "$ETCD_PORT" -ge 1 ] && [ "$(etcd_port_of "$NODES")" -le 65535 ] || die "--etcd-port must be 1 to $((65536 - NODES))"
+  for first in "$BASE_PORT" $((BASE_PORT + HTTP_OFFSET)); do
+    if [ "$ETCD_PORT" -gt $((first - NODES)) ] && [ "$ETCD_PORT" -lt $((first + NODES)) ]; then
+      die "the nodes use the ports $first to $((first + NODES - 1)) already; choose another --etcd-port"
+    fi
   done
 }
 
@@ -184,11 +207,12 @@ start_node() {
   mkdir -p "$dir"
   # Only the owner may read the rows.
   (umask 077 && mkdir -p "$dir/data")
-  local join=()
+  local flags=()
   # The first node forms the cluster alone. With --join, it would wait for the others, which may have the rows of a cluster.
-  if [ "$NODES" -gt 1 ] && { [ "$node" -gt 1 ] || [ -e "$DIR/formed" ]; }; then join=(--join "$(addresses "$node")"); fi
+  if [ "$NODES" -gt 1 ] && { [ "$node" -gt 1 ] || [ -e "$DIR/formed" ]; }; then flags=(--join "$(addresses "$node")"); fi
+  if [ -n "$ETCD_PORT" ]; then flags+=(--etcd-listen "127.0.0.1:$(etcd_port_of "$node")"); fi
   TOKIO_WORKER_THREADS=${TOKIO_WORKER_THREADS:-$(threads)} nohup "$BIN" start --data "$dir/data" --listen "$(address_of "$node")" \
-    --http "127.0.0.1:$(($(port_of "$node") + HTTP_OFFSET))" ${join[@]+"${join[@]}"} >>"$dir/log" 2>&1 </dev/null &
+    --http "127.0.0.1:$(($(port_of "$node") + HTTP_OFFSET))" ${flags[@]+"${flags[@]}"} >>"$dir/log" 2>&1 </dev/null &
   pid=$!
   printf '%s\n%s\n' "$pid" "$(began "$pid")" >"$dir/pid"
   say "$(name_of "$node"): started, pid $pid, $(address_of "$node"), log $dir/log"
@@ -289,14 +313,15 @@ up() {
     [ "$REPLICAS" = "$SAVED_REPLICAS" ] || die "the cluster in $DIR has --replicas $SAVED_REPLICAS"
     [ "$NODES" -ge "$SAVED_NODES" ] || die "the cluster in $DIR has $SAVED_NODES nodes; it can only grow"
   fi
-  NODES=${NODES:-5} REPLICAS=${REPLICAS:-3} BASE_PORT=${BASE_PORT:-7170}
+  NODES=${NODES:-5} REPLICAS=${REPLICAS:-3} BASE_PORT=${BASE_PORT:-7170} ETCD_PORT=${ETCD_PORT:-$SAVED_ETCD_PORT}
   for i in "$NODES" "$REPLICAS" "$BASE_PORT"; do is_number "$i" || usage; done
   [ "$NODES" -ge 1 ] && [ "$NODES" -le "$NODES_MAX" ] || die "--nodes must be 1 to $NODES_MAX"
+  [ -z "$ETCD_PORT" ] || check_etcd_port
   need_binary
   # shellcheck disable=SC2046 # numbers, one word each
   need_ports $(members)
   mkdir -p "$DIR"
-  printf 'nodes=%s\nreplicas=%s\nbase_port=%s\n' "$NODES" "$REPLICAS" "$BASE_PORT" >"$DIR/settings"
+  printf 'nodes=%s\nreplicas=%s\nbase_port=%s\netcd_port=%s\n' "$NODES" "$REPLICAS" "$BASE_PORT" "$ETCD_PORT" >"$DIR/settings"
   # All members start together, because a majority of them must run before a new node can join.
   for i in $(members); do if [ -n "$(id_at "$i")" ]; then start_node "$i"; fi; done
   form_cluster
@@ -384,6 +409,7 @@ while [ $# -gt 0 ]; do
     --nodes) [ "$COMMAND" = up ] || usage; NODES=$2 ;;
     --replicas) [ "$COMMAND" = up ] || usage; REPLICAS=$2 ;;
     --base-port) [ "$COMMAND" = up ] || usage; BASE_PORT=$2 ;;
+    --etcd-port) [ "$COMMAND" = up ] || usage; ETCD_PORT=$2 ;;
     *) usage ;;
   esac
   shift 2

@@ -85,6 +85,29 @@ fn up_status_kill_start_down_and_up_again_keep_the_data() {
     assert!(!script.cluster().exists());
 }
 
+#[test]
+fn a_running_cluster_gets_etcds_port_by_a_roll_and_keeps_it() {
+    let (script, etcd) = (Script { dir: tempfile::tempdir().unwrap(), ports: Ports::reserve() }, Ports::reserve());
+    assert!(script.up().status.success());
+    let up = |port: u16| script.run(&["up", "--etcd-port", &port.to_string()]);
+    let refusal = |port| String::from_utf8(up(port).stderr).unwrap();
+    assert!(refusal(script.ports.port(0) - 2).contains("already; choose another --etcd-port"));
+    assert!(refusal(65_534).contains("must be 1 to 65533"));
+    let taken = std::net::TcpListener::bind(etcd.address(1)).unwrap();
+    assert!(refusal(etcd.port(0)).contains("is in use by another process"));
+    drop(taken);
+    assert!(up(etcd.port(0)).status.success());
+    script.ok(&["roll"]);
+    let etcdctl = |node, words: &[&str]| {
+        let flags = ["--command-timeout", "20s", "--endpoints", &etcd.address(node)];
+        String::from_utf8(Command::new("etcdctl").args(flags).args(words).output().unwrap().stdout).unwrap()
+    };
+    assert_eq!(etcdctl(0, &["put", "hello", "world"]), "OK\n");
+    script.ok(&["down"]);
+    script.ok(&["up"]);
+    assert_eq!(etcdctl(2, &["get", "hello"]), "hello\nworld\n");
+}
+
 /// The variable with the program of an old release, from which `roll` upgrades. Without it, this is a copy of today's.
 const RELEASED: &str = "RELEASED_PROGRAM";
 
