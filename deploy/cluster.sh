@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs a cluster of several nodes on this machine, on loopback only.
 #
-#   deploy/cluster.sh up [--nodes 5] [--replicas 3] [--dir D] [--base-port P] [--etcd-port P]
+#   deploy/cluster.sh up [--nodes 5] [--replicas 3] [--dir D] [--base-port P] [--etcd-port P|off]
 #   deploy/cluster.sh status | down | wipe | roll     [--dir D]
 #   deploy/cluster.sh kill N | stop N | start N       [--dir D]
 #
@@ -316,6 +316,7 @@ up() {
   NODES=${NODES:-5} REPLICAS=${REPLICAS:-3} BASE_PORT=${BASE_PORT:-7170} ETCD_PORT=${ETCD_PORT:-$SAVED_ETCD_PORT}
   for i in "$NODES" "$REPLICAS" "$BASE_PORT"; do is_number "$i" || usage; done
   [ "$NODES" -ge 1 ] && [ "$NODES" -le "$NODES_MAX" ] || die "--nodes must be 1 to $NODES_MAX"
+  [ "$ETCD_PORT" != off ] || ETCD_PORT=''
   [ -z "$ETCD_PORT" ] || check_etcd_port
   need_binary
   # shellcheck disable=SC2046 # numbers, one word each

@@ -86,7 +86,7 @@ fn up_status_kill_start_down_and_up_again_keep_the_data() {
 }
 
 #[test]
-fn a_running_cluster_gets_etcds_port_by_a_roll_and_keeps_it() {
+fn a_running_cluster_gets_etcds_port_by_a_roll_and_keeps_it_until_it_is_turned_off() {
     let (script, etcd) = (Script { dir: tempfile::tempdir().unwrap(), ports: Ports::reserve() }, Ports::reserve());
     assert!(script.up().status.success());
     let up = |port: u16| script.run(&["up", "--etcd-port", &port.to_string()]);
@@ -106,6 +106,9 @@ fn a_running_cluster_gets_etcds_port_by_a_roll_and_keeps_it() {
     script.ok(&["down"]);
     script.ok(&["up"]);
     assert_eq!(etcdctl(2, &["get", "hello"]), "hello\nworld\n");
+    script.ok(&["down"]);
+    script.ok(&["up", "--etcd-port", "off"]);
+    assert!(std::net::TcpStream::connect(etcd.address(0)).is_err());
 }
 
 /// The variable with the program of an old release, from which `roll` upgrades. Without it, this is a copy of today's.
