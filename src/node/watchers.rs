@@ -87,8 +87,8 @@ pub struct WatcherSet {
 }
 
 impl WatcherSet {
-    /// The ids of the watchers that have had a change since their last [`Watcher::unchanged_until`]. Each is returned once,
-    /// until that is called again.
+    /// Takes the ids of the watchers that have a change. A watcher reports its next change only after the caller has called
+    /// its [`Watcher::unchanged_until`].
     #[must_use]
     pub fn take_changed(&self) -> BTreeSet<i64> {
         std::mem::take(&mut self.changed.lock())
@@ -123,7 +123,8 @@ impl Drop for Watcher {
         let mut waiting = self.watchers.waiting.lock();
         let Some(signals) = waiting.by_prefix.get_mut(&self.prefix) else { return };
         let index = self.signal.index.load(Ordering::Relaxed);
-        signals.swap_remove(index);
+        let removed = signals.swap_remove(index);
+        debug_assert!(Arc::ptr_eq(&removed, &self.signal), "a signal knows its index");
         if let Some(moved) = signals.get(index) {
             moved.index.store(index, Ordering::Relaxed);
         }

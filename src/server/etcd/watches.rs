@@ -132,8 +132,8 @@ impl Watches {
         self.progress_asked = (self.progress_asked + 1).min(WATCHES_MAX);
     }
 
-    /// Lets the next turn look at all watches, so that the quiet ones skip the revisions until then. When the partition
-    /// itself changes, watchers no longer know whether their keys have changed, and each watch reads on from `next`.
+    /// Lets the next turn look at all watches, so that `next` of the quiet ones stays recent. After a snapshot is installed,
+    /// every watch reads on from its `next`, and would end as compacted if that were old.
     pub(super) fn refresh(&mut self) {
         self.due.extend(self.watches.keys());
     }

@@ -34,6 +34,7 @@ const HEAD_MAX: Duration = Duration::from_secs(120);
 pub(crate) async fn serve(process: Arc<Process>, listener: TcpListener, switch: KillSwitch) {
     let mut http = auto::Builder::new(TokioExecutor::new());
     http.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_MAX);
+    // The settings of `calls::serve`, which gives their reasons. The two builders share no type or trait.
     http.http2()
         .timer(TokioTimer::new())
         .keep_alive_interval(crate::KEEPALIVE_EVERY)

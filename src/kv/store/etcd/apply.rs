@@ -149,8 +149,7 @@ impl Writer<'_> {
         if range.range_end.is_empty() || range.count_only {
             return 1;
         }
-        let span = span_of(&range.key, &range.range_end);
-        let all = if span.is_empty() { 0 } else { self.store.state.table.count(&span) };
+        let all = self.view().count(&range.key, &range.range_end);
         let filters =
             range.min_mod_revision | range.max_mod_revision | range.min_create_revision | range.max_create_revision;
         let stops_early = range.limit > 0

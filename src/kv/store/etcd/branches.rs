@@ -31,7 +31,8 @@ impl KeysRead {
             return Ok(());
         }
         Err(Fault::exhausted(format_args!(
-            "a transaction may read at most {KEYS_READ_MAX} keys in its compares and beside its writes; read them in a request of their own"
+            "a transaction may compare at most {KEYS_READ_MAX} keys, and if it writes, the keys that it reads count too; \
+             use smaller ranges, or read them in another request"
         )))
     }
 }
@@ -45,8 +46,7 @@ pub(super) fn choose<'a>(
     keys: &mut KeysRead,
 ) -> Result<pb::TxnResponse, Fault> {
     for compare in txn.compare.iter().filter(|compare| !compare.range_end.is_empty()) {
-        let span = span_of(&compare.key, &compare.range_end);
-        keys.add(if span.is_empty() { 0 } else { view.table.count(&span) })?;
+        keys.add(view.count(&compare.key, &compare.range_end))?;
     }
     let succeeded = txn.compare.iter().all(|compare| holds(view, compare));
     let branch = if succeeded { &txn.success } else { &txn.failure };

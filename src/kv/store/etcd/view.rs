@@ -7,7 +7,7 @@ use crate::{
 };
 use bytes::Bytes;
 use meridian_base::key::Version;
-use meridian_etcd::{Fault, header_at, pb};
+use meridian_etcd::{Fault, header_at, pb, span_of};
 
 /// The store of etcd's API, for reading.
 #[derive(Clone, Copy, Debug)]
@@ -68,6 +68,12 @@ impl<'a> EtcdView<'a> {
 
     pub(super) fn get(self, key: &[u8]) -> Option<Value<'a>> {
         self.table.get(key).map(Value::of)
+    }
+
+    /// How many keys a range has now.
+    pub(super) fn count(self, key: &Bytes, range_end: &Bytes) -> u64 {
+        let span = span_of(key, range_end);
+        if span.is_empty() { 0 } else { self.table.count(&span) }
     }
 
     /// The leases with their ids, those that end first before the others.
