@@ -159,9 +159,8 @@ impl Leader {
 async fn send_map(node: &Node, group: &Group<DriverMachine>, confirmed: &mut BTreeMap<NodeId, u64>) {
     let (version, nodes) = group.read(|machine, _| {
         let map = machine.state().map();
-        // A node that was removed still gets the map while it runs, so that it learns of its removal.
-        let listens = |to: &&placement::Node| to.standing.is_present() || node.liveness.is_alive(to.id);
-        (map.version(), map.nodes().values().filter(listens).map(|to| to.id).collect::<Vec<_>>())
+        let listeners = map.nodes().values().filter(|to| node.liveness.listens(to));
+        (map.version(), listeners.map(|to| to.id).collect::<Vec<_>>())
     });
     let behind: Vec<NodeId> = nodes.into_iter().filter(|to| confirmed.get(to).is_none_or(|at| *at < version)).collect();
     let sends = behind.into_iter().map(|to| {

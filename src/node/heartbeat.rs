@@ -53,20 +53,20 @@ pub(super) async fn run(node: Weak<Node>) {
         ticks.tick().await;
         let Some(this) = node.upgrade() else { return };
         let map = this.routing.map();
-        let others =
-            map.nodes().values().filter(|node| node.id != this.id() && node.standing.is_present()).map(|node| node.id);
-        let others: Vec<_> = others.collect();
+        let known = || map.nodes().values().filter(|node| node.id != this.id());
+        let others: Vec<_> = known().filter(|node| node.standing.is_present()).map(|node| node.id).collect();
+        let listeners: Vec<_> = known().filter(|node| this.liveness.listens(node)).map(|node| node.id).collect();
         measure_memory(&this);
         let is_full = this.admission.is_full();
         warn_once(&mut was_full, is_full, "the memory is full; partitions here accept only reads and deletes");
         watch_others(&this, &others, &mut followers);
         purger.look(&this, &map);
         let full = if this.admission.is_disk_full() { Some(Full::Disk) } else { is_full.then_some(Full::Memory) };
-        this.liveness.ping(others.iter().copied(), full);
+        this.liveness.ping(listeners.iter().copied(), full);
         if this.feature_level().is_at_least(Level::SECOND) {
             let notice =
                 Bytes::from([&*this.time.notice(), &*this.conditions.encode(), &*measure_quotas(&this, &map)].concat());
-            for to in &others {
+            for to in &listeners {
                 // The next one comes soon.
                 let _lost = this.endpoint.cast(*to, Kind::Clock, notice.clone());
             }
@@ -77,7 +77,7 @@ pub(super) async fn run(node: Weak<Node>) {
         } else {
             this.time.follow_wall_clock();
         }
-        let alive_now: BTreeSet<_> = others.into_iter().filter(|id| this.liveness.is_alive(*id)).collect();
+        let alive_now: BTreeSet<_> = listeners.into_iter().filter(|id| this.liveness.is_alive(*id)).collect();
         pings += 1;
         // Usually only the nodes that were out of contact at the last ping.
         let notified: Vec<_> = if pings.is_multiple_of(NOTICE_EVERY_PINGS) {

@@ -105,6 +105,12 @@ impl Liveness {
         self.contact(node).is_some_and(|silence| silence < CONTACT_LOST_AFTER)
     }
 
+    /// Whether a node is to get pings and maps. A removed node gets them for as long as its process runs. It must learn
+    /// of its removal, and it still answers clients: without pings, it would report the other nodes as lost.
+    pub(super) fn listens(&self, node: &placement::Node) -> bool {
+        node.standing.is_present() || self.is_alive(node.id)
+    }
+
     /// How long this node has run.
     #[must_use]
     pub fn runs_for(&self) -> Duration {

@@ -140,6 +140,13 @@ async fn a_node_leaves_under_load_and_is_refused_when_it_comes_back() {
         (empty && standing == meridian::placement::Standing::Removed).then_some(())
     })
     .await;
+    // It still answers clients, so it must go on hearing from the others. They count as lost after a second of silence.
+    tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+    eventually("a removed node that hears all others", async || {
+        let hears = |index| node.liveness().is_alive(NodeId(cluster.id_of(index)));
+        (0..4).all(hears).then_some(())
+    })
+    .await;
     // Three nodes are left for three replicas, so none of them may leave.
     let next = cluster.index_of(cluster.led("rows").await.leader);
     let refused = admin.set_node_standing(cluster.id_of(next), v1::NodeStanding::Leaving, false).await.unwrap_err();
