@@ -16,11 +16,12 @@ use bytes::Bytes;
 use meridian_proto::v1;
 use meridian_server::dev::DevCluster;
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 const KEYSPACE: &str = "fruit";
 /// Longer than an election, so that the lost leader shows as a pause and not as an error.
 const DEADLINE_S: u64 = 10;
+const ASK_AGAIN_AFTER: Duration = Duration::from_millis(10);
 const ROWS: [(&str, &str); 12] = [
     ("apple", "red"),
     ("banana", "yellow"),
@@ -117,9 +118,16 @@ impl Tour<'_> {
             key: Bytes::from_static(key.as_bytes()),
             options: Some(level.read_options()),
         };
-        let began = Instant::now();
-        let reply = self.remote.get(request).await?;
-        let took_ms = began.elapsed().as_secs_f64() * 1_000.0;
+        let until = Instant::now() + Duration::from_secs(DEADLINE_S);
+        let (reply, took_ms) = loop {
+            let began = Instant::now();
+            let reply = self.remote.get(request.clone()).await?;
+            // A replica may answer an eventual read before it has applied the write.
+            if reply.row.is_some() || *level != Level::Eventual || Instant::now() >= until {
+                break (reply, began.elapsed().as_secs_f64() * 1_000.0);
+            }
+            sleep(ASK_AGAIN_AFTER).await;
+        };
         let value = reply.row.map(|row| row.value).unwrap_or_default();
         ensure_that(value == expected.as_bytes(), "the value that was written")?;
         let read = ReadView::from(&reply.read.unwrap_or_default());
