@@ -2,7 +2,8 @@
 
 use serde_json::Value;
 use std::{
-    io::{BufRead as _, BufReader},
+    io::{BufRead as _, BufReader, Write as _},
+    net::TcpStream,
     path::Path,
     process::{Child, Command, Stdio},
 };
@@ -40,20 +41,28 @@ fn run(dir: &Path, line: &str) -> Result<String, String> {
     if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
 }
 
-/// Starts three nodes. Returns their addresses for `meridian` and for `etcdctl`.
-fn start(dir: &Path, flags: &str) -> (Running, [String; 2]) {
+/// Starts three nodes. Returns their addresses for `meridian`, for `etcdctl` and for HTTP.
+fn start(dir: &Path, flags: &str) -> (Running, [String; 3]) {
     let (cluster, mut lines) =
         Running::start(command(dir, &format!("meridian dev --base-port 0 --etcd-port 0 -o json {flags}")));
     let ready: Value = serde_json::from_str(&lines.next().unwrap()).unwrap();
     let list =
         |name: &str| ready[name].as_array().unwrap().iter().filter_map(Value::as_str).collect::<Vec<_>>().join(",");
-    (cluster, ["endpoints", "etcd"].map(list))
+    (cluster, ["endpoints", "etcd", "http"].map(list))
+}
+
+/// A counter of the nodes of `meridian dev`, which share their metrics.
+fn metric(addresses: &str, name: &str) -> u64 {
+    let mut stream = TcpStream::connect(addresses.split(',').next().unwrap()).unwrap();
+    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
+    let mut lines = BufReader::new(stream).lines().map(Result::unwrap);
+    lines.find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap()
 }
 
 #[test]
 fn etcdctl_writes_locks_elects_and_mirrors() {
     let dir = tempfile::tempdir().unwrap();
-    let (dir, (_cluster, [nodes, port])) = (dir.path(), start(dir.path(), ""));
+    let (dir, (_cluster, [nodes, port, http])) = (dir.path(), start(dir.path(), ""));
     let line = |words: &str| format!("etcdctl --command-timeout 20s --endpoints {port} {words}");
     let ok = |words: &str| run(dir, &line(words)).unwrap();
     assert_eq!(
@@ -77,6 +86,7 @@ fn etcdctl_writes_locks_elects_and_mirrors() {
     assert_eq!(changes.by_ref().take(3).collect::<Vec<_>>(), ["PUT", "to/a", "1"]);
     ok("del from/a");
     assert_eq!(changes.take(2).collect::<Vec<_>>(), ["DELETE", "to/a"]);
+    assert!(metric(&http, "meridian_watch_changes_total") >= 2);
 }
 
 #[test]
@@ -94,7 +104,7 @@ fn a_certificate_names_the_user_at_etcds_port_and_nowhere_else() {
         run(dir, &format!("meridian cert {made}")).unwrap();
     }
     assert!(run(dir, "meridian cert user certs ../node").unwrap_err().contains("must begin with a letter"));
-    let (_cluster, [nodes, port]) = start(dir, "--tls certs/node");
+    let (_cluster, [nodes, port, _]) = start(dir, "--tls certs/node");
     let token =
         run(dir, &format!("meridian user add kube --write _etcd -o plain --tls certs/node --endpoints {nodes}"))
             .unwrap();

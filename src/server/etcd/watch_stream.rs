@@ -18,6 +18,7 @@ use meridian_etcd::{
     pb::{self, watch_request::RequestUnion},
 };
 use meridian_node::WatcherSet;
+use meridian_telemetry as telemetry;
 use std::{pin::Pin, sync::Arc, time::Duration};
 use tokio::time::{Instant, Sleep, sleep};
 
@@ -50,6 +51,7 @@ struct WatchStream {
     requests: Option<BoxStream<'static, Result<pb::WatchRequest, Fault>>>,
     watches: Watches,
     watchers: Arc<WatcherSet>,
+    events_sent: metrics::Counter,
     check: Pin<Box<Sleep>>,
     last_leader: Instant,
     next_progress: Instant,
@@ -76,6 +78,7 @@ impl Etcd {
             requests: Some(requests),
             watches: Watches::default(),
             watchers: Arc::default(),
+            events_sent: metrics::counter!(telemetry::WATCH_CHANGES_TOTAL),
             check: Box::pin(sleep(CHECK_EVERY.min(options.progress_every))),
             last_leader: now,
             next_progress: now + options.progress_every,
@@ -91,6 +94,7 @@ impl WatchStream {
             if let Some(mut message) = self.watches.outbox.pop_front() {
                 let revision = message.header.unwrap_or_default().revision;
                 message.header = Some(pb::ResponseHeader { revision, ..self.replica.header(self.replica.node.id()) });
+                self.events_sent.increment(message.events.len() as u64);
                 return Ok(message);
             }
             let requests = &mut self.requests;
