@@ -10,7 +10,7 @@ use crate::{
 use bytes::Bytes;
 use futures_util::{
     StreamExt as _,
-    future::{join_all, join5},
+    future::{join, join_all, join5},
     stream,
 };
 use meridian::{
@@ -34,6 +34,7 @@ use tokio::time::{Instant, sleep, timeout};
 crate::scenarios! {
     every_reply_agrees_with_the_model,
     the_planted_bugs_are_detected,
+    a_quiet_watch_outlives_a_compaction_that_comes_in_a_snapshot,
 }
 
 const CHAOS: Duration = Duration::from_secs(20);
@@ -58,18 +59,69 @@ fn the_planted_bugs_are_detected() {
     }
 }
 
-/// Returns the broken promises.
-fn run(seed: u64) -> Vec<String> {
+/// A snapshot does not say which keys have changed, so the watch reads on from the last revision that it has seen.
+fn a_quiet_watch_outlives_a_compaction_that_comes_in_a_snapshot() {
+    simulate(1, with_short_logs(), async |world| {
+        world.form(3).await;
+        let run = Run::new(world);
+        run.current().await;
+        let (world, store) = (&run.world, run.world.partition_of(ETCD_KEYSPACE));
+        let leader = world.leader_of(store).unwrap();
+        let follower = leader % 3 + 1;
+        let etcd = |n| Arc::clone(world.life(n).unwrap().responder.etcd());
+        let status = |n| world.node(n).partition(store).unwrap().group().status();
+        let call = async |method, message: Vec<u8>| {
+            let reply = world.on(leader, etcd(leader).call(method, message.into(), Instant::now() + DEADLINE)).await;
+            revision_of(pb::HeaderResponse::decode(reply.unwrap()).unwrap().header)
+        };
+        let put = async |key: &'static str| {
+            let put = pb::PutRequest { key: key.into(), value: vec![0; 500].into(), ..Default::default() };
+            call(Method::Put, put.encode_to_vec()).await
+        };
+        let watch = world.on(follower, async {
+            let create = pb::WatchCreateRequest { key: "quiet".into(), ..Default::default() };
+            let requests =
+                stream::iter([Ok(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })]);
+            let options =
+                WatchOptions { requires_leader: false, progress_every: PATIENCE, may_read: Box::new(|_| true) };
+            let replies = etcd(follower).watch(requests.boxed(), options, Instant::now() + DEADLINE).await.unwrap();
+            timeout(PATIENCE, replies.skip(1).next()).await.unwrap().unwrap().unwrap()
+        });
+        let write = async {
+            sleep(DEADLINE).await;
+            put("busy").await;
+            let revision = put("busy").await;
+            sleep(DEADLINE).await;
+            world.isolate(follower, Way::Both);
+            call(Method::Compact, pb::CompactionRequest { revision }.encode_to_vec()).await;
+            for _ in 0..50 {
+                put("busy").await;
+                run.pause(200).await;
+            }
+            assert!(status(leader).purged > status(follower).last_log, "the follower needs a snapshot");
+            world.heal();
+            put("quiet").await
+        };
+        let (reply, revision) = join(watch, write).await;
+        assert_eq!(reply.events.iter().map(|event| row_of(event).mod_revision).collect::<Vec<_>>(), [revision]);
+    });
+}
+
+fn with_short_logs() -> Settings {
     let raft = RaftConfig {
         snapshot_bytes: 4 << 10,
         log_keep_bytes: 1 << 10,
         log_bytes_max: 2 << 10,
         ..RaftConfig::default()
     };
-    simulate(seed, Settings { raft, ..Settings::default() }, async |world| {
+    Settings { raft, ..Settings::default() }
+}
+
+/// Returns the broken promises.
+fn run(seed: u64) -> Vec<String> {
+    simulate(seed, with_short_logs(), async |world| {
         world.form(4).await;
-        let (seen, acknowledged, compacted, values) = Default::default();
-        let run = Run { world, until: Instant::now() + CHAOS, seen, acknowledged, compacted, values };
+        let run = Run::new(world);
         run.current().await;
         run.seen.borrow_mut().log = run.new_watch("\0", 1);
         let (writers, readers) = (join_all((0..3).map(|_| run.write())), join_all((0..2).map(|_| run.read())));
@@ -99,6 +151,11 @@ struct Run {
 }
 
 impl Run {
+    fn new(world: World) -> Self {
+        let (seen, acknowledged, compacted, values) = Default::default();
+        Self { world, until: Instant::now() + CHAOS, seen, acknowledged, compacted, values }
+    }
+
     fn goes_on(&self) -> bool {
         Instant::now() < self.until
     }
