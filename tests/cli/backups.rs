@@ -1,12 +1,11 @@
 //! `meridian backup`, and reads of the past.
 
-use super::Cluster;
+use super::{Cluster, wait_until};
 use std::{
     fs,
     net::{TcpListener, TcpStream},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
-    time::Duration,
 };
 
 /// Rows in each keyspace of [`shop`].
@@ -38,14 +37,6 @@ fn dumps(cluster: &Cluster, before_name: &str) -> [String; 3] {
 pub(super) fn files(target: impl AsRef<Path>, ending: &str) -> Vec<PathBuf> {
     let inside = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
     inside(target.as_ref().into()).flat_map(inside).filter(|path| path.to_str().unwrap().ends_with(ending)).collect()
-}
-
-pub(super) fn wait_until(what: &str, holds: impl Fn() -> bool) {
-    let look = |_| {
-        std::thread::sleep(Duration::from_millis(20));
-        holds()
-    };
-    assert!((0..1_500).any(look), "in vain: {what}");
 }
 
 pub(super) fn refuses(cluster: &Cluster, line: &str, code: i32, words: &str) {
@@ -111,10 +102,12 @@ fn each_backup_restores_its_own_moment_into_another_cluster() {
 #[test]
 fn deleted_rows_come_back_from_the_history_and_no_row_is_replaced() {
     let (cluster, _dir, dir) = shop();
-    let unknown = cluster.json("kv put 10 early --keyspace users")["version"].as_str().unwrap().to_owned();
-    cluster.ok("kv put 10 late --keyspace users");
+    // With more replicas, one that has not applied the second put yet could still answer.
+    cluster.ok("keyspace create single --replicas 1");
+    let unknown = cluster.json("kv put 10 early --keyspace single")["version"].as_str().unwrap().to_owned();
+    cluster.ok("kv put 10 late --keyspace single");
     for line in ["kv get 10", "kv scan", "kv count", &format!("backup create {dir}/lost")] {
-        refuses(&cluster, &format!("{line} --keyspace users --at {unknown}"), 1, "HISTORY_COMPACTED");
+        refuses(&cluster, &format!("{line} --keyspace single --at {unknown}"), 1, "HISTORY_COMPACTED");
     }
     refuses(&cluster, "keyspace alter users --history 2d", 2, "one day");
     cluster.ok("keyspace alter users --history 10m");

@@ -7,6 +7,7 @@ use std::{
     net::TcpListener,
     path::Path,
     process::{Command, Stdio},
+    time::Duration,
 };
 
 /// Pages whose examples run on a cluster of `meridian dev`, in their order.
@@ -16,7 +17,9 @@ const PAGES: &[&str] =
 const NOT_FOR_DEV: &[&str] = &["dev", "start", "init", "drill"];
 
 /// How often an example is tried while the cluster is unavailable.
-const TRIES_MAX: usize = 10;
+const TRIES_MAX: u32 = 10;
+/// The pause between two tries grows by this much.
+const PAUSE: Duration = Duration::from_millis(100);
 
 /// The longest time for an example. Then it has failed with exit code 124.
 const EXAMPLE_SECONDS_MAX: &str = "180";
@@ -73,8 +76,13 @@ fn the_examples_of_the_documents_run_from_top_to_bottom_on_dev() {
         for example in examples {
             // Exit code 5 means that nothing was done and the command can be repeated. It happens while other tests
             // keep the machine busy.
-            let mut tries = (0..TRIES_MAX).map(|_| run(&cluster, &example, dir.path()));
-            let (code, printed) = tries.find(|(code, _)| *code != 5).expect("the cluster answers");
+            // A read of the past finds no row, code 3, on a replica that has not applied the first put of the key yet.
+            let may_pass = |code| code == 5 || code == 3 && example.command.contains(" --at ");
+            let mut tries = (0..TRIES_MAX).map(|tried| {
+                std::thread::sleep(PAUSE * tried);
+                run(&cluster, &example, dir.path())
+            });
+            let (code, printed) = tries.find(|(code, _)| !may_pass(*code)).expect("the cluster answers");
             assert_eq!(code, example.code, "{page}: {}\n{printed}", example.command);
         }
     }

@@ -1,29 +1,13 @@
 //! `kv put --ttl`, `lock` and `lease run`.
 
-use super::Cluster;
-use std::{
-    process::{Command, Stdio},
-    time::Duration,
-};
-
-/// How often a test looks for something that has to happen.
-const TRIES_MAX: u32 = 1_000;
-
-fn until(what: &str, mut look: impl FnMut() -> bool) {
-    for _ in 0..TRIES_MAX {
-        if look() {
-            return;
-        }
-        std::thread::sleep(Duration::from_millis(50));
-    }
-    panic!("this did not happen in time: {what}");
-}
+use super::{Cluster, wait_until};
+use std::process::{Command, Stdio};
 
 #[test]
 fn rows_end_after_their_time_to_live_and_with_their_command() {
     let cluster = Cluster::start();
     cluster.ok("kv put k v --ttl 1s");
-    until("the row ends", || cluster.code("kv get k").0 == 3);
+    wait_until("the row ends", || cluster.code("kv get k").0 == 3);
     cluster.ok("kv put later v --ttl 1h");
     assert!(cluster.ok("kv get later").contains("ends     in "));
     assert!(cluster.json("kv get later")["expires_unix_ms"].as_u64().is_some());
@@ -32,7 +16,7 @@ fn rows_end_after_their_time_to_live_and_with_their_command() {
     let get = format!("{} kv get web/1 -o plain", env!("CARGO_BIN_EXE_meridian"));
     let run = format!("lease run --ttl 10s --put web/1=10.0.0.1:80 -- {get}");
     assert_eq!(cluster.ok(&run), "10.0.0.1:80\n");
-    until("the row ends with the command", || cluster.code("kv get web/1").0 == 3);
+    wait_until("the row ends with the command", || cluster.code("kv get web/1").0 == 3);
     let seven = cluster.run(&["lease", "run", "--put", "a=b", "--", "sh", "-c", "exit 7"]);
     assert_eq!((seven.status.code(), seven.stderr.as_slice()), (Some(7), &b""[..]));
     assert_eq!(cluster.code("lease run --put a -- true").0, 2);
@@ -48,7 +32,7 @@ fn a_lock_is_held_by_one_command_at_a_time() {
         .stdout(Stdio::null())
         .spawn()
         .unwrap();
-    until("the lock is taken", || cluster.code("kv get job").0 == 0);
+    wait_until("the lock is taken", || cluster.code("kv get job").0 == 0);
     let (code, why) = cluster.error("lock job --wait-max 0s -- true");
     assert!(code == 5 && why.contains("still held by") && why.contains(&holder.id().to_string()), "{code}: {why}");
     // `cat` ends when its input does.

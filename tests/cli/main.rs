@@ -20,7 +20,17 @@ use std::{
     fs,
     io::{BufRead as _, BufReader},
     process::{Child, Command, Output, Stdio},
+    time::Duration,
 };
+
+/// Looks until something holds, for at least 50 s.
+fn wait_until(what: &str, holds: impl Fn() -> bool) {
+    let look = |_| {
+        std::thread::sleep(Duration::from_millis(20));
+        holds()
+    };
+    assert!((0..2_500).any(look), "this did not happen in time: {what}");
+}
 
 /// A cluster that ends when the test ends.
 struct Cluster {
@@ -110,10 +120,14 @@ fn rows_are_written_read_and_deleted_with_the_documented_exit_codes() {
     assert_eq!(cluster.code("kv del k --must-exist").0, 3);
     assert_eq!(cluster.ok("kv incr n 5"), "5\n");
     assert_eq!(cluster.ok("kv incr n -7"), "-2\n");
-    for level in ["linearizable", "lease", "bounded=10s", "eventual"] {
-        let got = cluster.json(&format!("kv get n --consistency {level}"));
-        assert_eq!(got["value"], "-2", "{level}");
-        assert_eq!(got["read"]["level"], level.split('=').next().unwrap());
+    for (level, may_lag) in [("linearizable", false), ("lease", false), ("bounded=10s", true), ("eventual", true)] {
+        wait_until(level, || {
+            let (_, printed) = cluster.code(&format!("kv get n --consistency {level} -o json"));
+            let got: Value = serde_json::from_str(&printed).unwrap_or_default();
+            let is_newest = got["value"] == "-2";
+            assert!(is_newest || may_lag, "{level}: {got}");
+            is_newest && got["read"]["level"] == level.split('=').next().unwrap()
+        });
     }
     let token = cluster.json("kv put mine 1")["session_token"].as_str().unwrap().to_owned();
     assert_eq!(cluster.ok(&format!("kv get mine -o plain --consistency session={token}")), "1\n");

@@ -180,7 +180,8 @@ fn a_node_of_dev_is_killed_and_restarted_on_the_keyboard() {
 #[test]
 fn a_terminal_has_a_prompt_that_completes_and_remembers_lines() {
     let cluster = Cluster::start();
-    cluster.ok("keyspace create names");
+    // Completion reads from any replica, and a follower may lack the newest keys.
+    cluster.ok("keyspace create names --replicas 1");
     for (key, value) in [("user/anna", "1"), ("user/bo 2", "2")] {
         assert!(cluster.run(&["kv", "put", key, value, "--keyspace", "names"]).status.success());
     }
