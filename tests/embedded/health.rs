@@ -94,10 +94,11 @@ async fn a_replica_that_cannot_follow_is_named() {
 
     SimulatedFaults { disk: Disk::Stalled, ..SimulatedFaults::default() }.write(&path).unwrap();
     let client = cluster.client().await;
-    client.keyspace("default").put("a", "1").await.unwrap();
     // Every node says so, not only the leader.
     for index in 0..2 {
         let said = eventually("a replica that is behind", async || {
+            // The node reads the file of faults a little later, so the first writes may still reach its disk.
+            client.keyspace("default").put("a", "1").await.unwrap();
             let said = status(&cluster, index).await;
             said.problems.iter().any(|one| one.contains(&format!("n{behind} has not caught up"))).then_some(said)
         })
