@@ -442,13 +442,13 @@ async fn rights_hold_while_the_memory_is_full() {
     let writer = closed.client().token(writer).connect().await.unwrap().keyspace("default");
     let value = "v".repeat(100_000);
     let mut rows = 0;
-    let full = loop {
-        match writer.put(rows.to_string(), value.clone()).await {
-            Ok(_) => rows += 1,
-            Err(error) => break error,
-        }
-        assert!(rows < 100, "too much fits");
-    };
+    // A node measures its memory every 250 ms, so the number of rows that fit depends on the speed of the machine.
+    let full = eventually("a full memory", async || {
+        let refused = writer.put(rows.to_string(), value.clone()).await.err();
+        rows += 1;
+        refused
+    })
+    .await;
     assert_eq!(full.kind(), ErrorKind::MemoryFull, "{full}");
     denied(reader.put("more", value).await);
     denied(reader.delete("0").await);
