@@ -163,6 +163,10 @@ func longList(store *store) string {
 	revision := fill(store.Client, "long/", *longKeys, strings.Repeat("v", 4000))
 	// A snapshot follows so many writes.
 	time.Sleep(time.Duration(*longKeys) * 50 * time.Microsecond)
+	// On the connections of the list, the reply to a put would queue behind the keys.
+	writer := must(etcd.New(etcd.Config{Endpoints: store.Endpoints()}))
+	defer writer.Close()
+	must(writer.Put(ctx, key(0), value))
 	var isListed atomic.Bool
 	began := time.Now()
 	go func() {
@@ -174,7 +178,7 @@ func longList(store *store) string {
 	var waits []time.Duration
 	for !isListed.Load() {
 		sent := time.Now()
-		must(store.Put(ctx, key(0), value))
+		must(writer.Put(ctx, key(0), value))
 		waits = append(waits, time.Since(sent))
 	}
 	return fmt.Sprintf("%d keys listed in %v; puts meanwhile p99 %v, longest %v",

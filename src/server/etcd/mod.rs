@@ -5,11 +5,13 @@
 //! | file | what it does |
 //! |---|---|
 //! | `replica` | finds the store, and executes a request on this node's replica |
+//! | `encoding` | encodes a reply, a long one in steps |
 //! | `forwarding` | has another node execute a request |
 //! | `service` | decides which node executes a request, and tries again; creates the store |
 //! | `watches`, `watch_stream` | the watches of one stream, and when they are served |
 //! | `lease_ends` | ends leases that were not renewed |
 
+mod encoding;
 mod forwarding;
 mod lease_ends;
 mod replica;

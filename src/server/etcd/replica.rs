@@ -1,7 +1,6 @@
 //! Finds the store, and executes a request on this node's replica of it.
 
 use crate::read_point::wait_for_level;
-use bytes::Bytes;
 use meridian_base::{
     error::{Error, Outcome, Reason},
     key::{NodeId, PartitionId, token},
@@ -11,7 +10,6 @@ use meridian_etcd::{self as etcd, Action, Fault, Reply, Request, header_at, pb};
 use meridian_kv::{self as kv, EtcdRead, EtcdView};
 use meridian_node::{Node, Partition};
 use meridian_placement::ETCD_KEYSPACE;
-use meridian_proto::frame::PREFIX_BYTES;
 use meridian_raft::Role;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -42,15 +40,6 @@ pub(super) fn not_open() -> Error {
 pub(crate) fn header_of(node: &Node, member: NodeId, term: u64) -> pb::ResponseHeader {
     let cluster_id = token(node.routing().look().cluster_id().as_bytes());
     pb::ResponseHeader { cluster_id, member_id: member.0, revision: 0, raft_term: term }
-}
-
-/// Completes the header of a reply, and encodes it as a message of gRPC, with its prefix.
-pub(super) fn framed(mut reply: Reply, header: pb::ResponseHeader) -> Bytes {
-    *reply.header() = pb::ResponseHeader { revision: reply.header().revision, ..header };
-    let mut bytes = reply.encode_behind(PREFIX_BYTES);
-    let length = (bytes.len() - PREFIX_BYTES) as u32;
-    bytes[1..PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
-    bytes.into()
 }
 
 /// This node's replica of the store.

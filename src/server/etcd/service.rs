@@ -7,9 +7,10 @@
 //! * a client that stays with one node reads its own writes, also in serializable reads and new watches, as with etcd.
 
 use super::{
+    encoding::framed,
     forwarding::{self, Answered, Call},
     lease_ends,
-    replica::{Replica, framed, header_of, not_open, store_of},
+    replica::{Replica, header_of, not_open, store_of},
 };
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -19,11 +20,11 @@ use meridian_base::{
     key::{KeyKind, Layout, NodeId, PartitionId},
 };
 use meridian_env as env;
-use meridian_etcd::{Action, Fault, Method, Reply, Request, header_at, pb};
+use meridian_etcd::{Action, Fault, Method, Reply, Request, pb};
 use meridian_kv::ETCD_REVISION_MAX;
 use meridian_node::Node;
 use meridian_placement::{Command, CreateKeyspace, ETCD_KEYSPACE, SplitPoints};
-use meridian_proto::frame::PREFIX_BYTES;
+use meridian_proto::frame::{self, PREFIX_BYTES};
 use meridian_transport::{Kind, endpoint};
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -189,14 +190,16 @@ impl Etcd {
 
     /// Executes a request on this node. `member` is the node that the client has asked.
     async fn execute(&self, replica: &Replica, request: &Request, member: NodeId, deadline: Instant) -> Answered {
-        let executed = replica.execute(request, deadline).await?;
-        Ok(executed.map(|(mut reply, index)| {
-            if *request == Request::Members {
-                let members = self.members.lock().get(&self.node.id()).cloned().into_iter().collect();
-                reply = Reply::Members(pb::MemberListResponse { header: Some(*reply.header()), members });
-            }
-            (self.node.response_budget().count(framed(reply, replica.header(member))), index)
-        }))
+        let (mut reply, index) = match replica.execute(request, deadline).await? {
+            Ok(executed) => executed,
+            Err(fault) => return Ok(Err(fault)),
+        };
+        if *request == Request::Members {
+            let members = self.members.lock().get(&self.node.id()).cloned().into_iter().collect();
+            reply = Reply::Members(pb::MemberListResponse { header: Some(*reply.header()), members });
+        }
+        let bytes = framed(reply, replica.header(member)).await;
+        Ok(Ok((self.node.response_budget().count(bytes), index)))
     }
 
     /// For a node without a replica: the leader. If that has failed, any member may know better.
@@ -279,8 +282,8 @@ impl Etcd {
             let peer_ur_ls = map.node(*id).map(|found| format!("meridian://{}", found.address)).into_iter().collect();
             pb::Member { id: id.0, peer_ur_ls, ..known.get(id).cloned().unwrap_or_else(unknown) }
         };
-        let reply = pb::MemberListResponse { header: header_at(revision), members: ids.iter().map(member).collect() };
-        Ok(framed(Reply::Members(reply), header_of(node, node.id(), node.hint(store).term)))
+        let header = Some(pb::ResponseHeader { revision, ..header_of(node, node.id(), node.hint(store).term) });
+        Ok(frame::framed(&pb::MemberListResponse { header, members: ids.iter().map(member).collect() }))
     }
 }
 
