@@ -77,12 +77,12 @@ fn the_examples_of_the_documents_run_from_top_to_bottom_on_dev() {
             // Exit code 5 means that nothing was done and the command can be repeated. It happens while other tests
             // keep the machine busy.
             // A read of the past finds no row, code 3, on a replica that has not applied the first put of the key yet.
-            let may_pass = |code| code == 5 || code == 3 && example.command.contains(" --at ");
+            let is_transient = |code| code == 5 || code == 3 && example.command.contains(" --at ");
             let mut tries = (0..TRIES_MAX).map(|tried| {
                 std::thread::sleep(PAUSE * tried);
                 run(&cluster, &example, dir.path())
             });
-            let (code, printed) = tries.find(|(code, _)| !may_pass(*code)).expect("the cluster answers");
+            let (code, printed) = tries.find(|(code, _)| !is_transient(*code)).expect("the cluster answers");
             assert_eq!(code, example.code, "{page}: {}\n{printed}", example.command);
         }
     }
