@@ -10,6 +10,7 @@
 //! | 1 | the formats of the first release |
 //! | 2 | format 4 of the placement driver, and commands that only this format has, such as the one of `meridian cluster encrypt`; kinds of frames that the first release does not know; new operations on rows, among them those for watching keys; rows that end by themselves, in commands and snapshots; format 3 of the snapshots of partitions |
 //! | 3 | format 4 of the snapshots of partitions, which has the changes for watchers; parts of a deletion with one number in their session; the operation `Close`, for reads at a time; the history of keyspaces in the map |
+//! | 4 | the items of a batch with one number in their session; format 6 of the snapshots of partitions, which has their answers |
 //!
 //! How to add a format that older releases cannot read:
 //!
@@ -37,8 +38,10 @@ impl Level {
     pub const SECOND: Self = Self(2);
     /// The level of release 0.3.
     pub const THIRD: Self = Self(3);
+    /// The level of release 0.4.
+    pub const FOURTH: Self = Self(4);
     /// The highest level that this release knows. It knows all levels below, too.
-    pub const LATEST: Self = Self::THIRD;
+    pub const LATEST: Self = Self::FOURTH;
 
     /// The level with this number, as messages have it. 0 stands for a field that was left out, which means the first
     /// level.
