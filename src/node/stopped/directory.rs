@@ -29,6 +29,8 @@ pub(super) struct Found {
     pub(super) last: LogPosition,
     /// Whether the node was no member of the partition yet.
     pub(super) is_copying: bool,
+    /// The version of the map that asked for the split which made it. 0 if the split is no longer in a log.
+    pub(super) known_from: u64,
     pub(super) store: kv::Store,
 }
 
@@ -52,6 +54,7 @@ struct Wanted {
     replica: ReplicaId,
     keyspace: KeyspaceId,
     is_copying: bool,
+    known_from: u64,
     /// The state before its first entry.
     first: kv::Store,
     /// Whether that state is whole without any entry: it comes from a split, or nothing was written yet.
@@ -93,7 +96,9 @@ impl Directory {
             for kv::Child { split, store } in this.read_partition(id, next).await {
                 let here =
                     split.members.iter().find(|here| here.node == node && is_expected(&this.map, &split, **here));
-                let child = |replica| Wanted { replica, keyspace, is_copying: false, first: store, has_begun: true };
+                let (is_copying, known_from) = (false, split.map_version);
+                let child =
+                    |replica| Wanted { replica, keyspace, is_copying, known_from, first: store, has_begun: true };
                 wanted.extend(here.map(|here| (split.child, child(here.id))));
             }
         }
@@ -134,14 +139,15 @@ impl Directory {
                 limits,
             };
             let (is_copying, has_begun) = (!partition.members.contains(&here), partition.phase == Phase::Creating);
-            Some((partition.id, Wanted { replica, keyspace, is_copying, first: kv::Store::new(config), has_begun }))
+            let first = kv::Store::new(config);
+            Some((partition.id, Wanted { replica, keyspace, is_copying, known_from: 0, first, has_begun }))
         });
         wanted.collect()
     }
 
     /// Reads one replica. Returns the children of the splits in its log.
     async fn read_partition(&mut self, id: PartitionId, wanted: Wanted) -> Vec<kv::Child> {
-        let Wanted { replica, keyspace, is_copying, first, has_begun } = wanted;
+        let Wanted { replica, keyspace, is_copying, known_from, first, has_begun } = wanted;
         let has_snapshot = !matches!(self.snapshots.latest(id, replica), Ok(None));
         let found = self.log.entry((id, replica)).or_default();
         if !has_snapshot && !has_begun && found.entries.is_empty() {
@@ -160,6 +166,7 @@ impl Directory {
             keyspace,
             last,
             is_copying,
+            known_from,
             store: machine.into_store(),
         }));
         children.take().into_iter().map(|new| new.child).collect()

@@ -1,16 +1,20 @@
 //! Chooses the newest replica for each position of a keyspace.
 //!
-//! Replicas of different partitions overlap if one has applied a split or a merge and the other has not. The one that has
-//! got the positions also got the highest version of the one that gave them. So the replica with the higher version is
-//! the newer one.
+//! Replicas of different partitions overlap if one has applied a split or a merge and the other has not. The newest map
+//! decides between them: see [`Age`]. Only between replicas of the same age, the higher version wins, because the partition
+//! that got the positions also got the versions. Versions alone would be wrong: an entry that was never committed raises them, too.
 
 use super::directory::Found;
+use crate::children::parent_of;
 use bytes::Bytes;
-use meridian_base::key::{KeyspaceId, PartitionId, Span};
+use meridian_base::key::{KeyspaceId, PartitionId, SEED_INDEX, Span};
 use meridian_kv as kv;
 use meridian_placement::{Map, map::DRIVER_KEYSPACE};
 use meridian_raft::LogPosition;
-use std::{cmp::Reverse, collections::BTreeMap};
+use std::{
+    cmp::{Ordering, Reverse},
+    collections::BTreeMap,
+};
 
 /// The rows of an interval of a keyspace.
 #[derive(Debug)]
@@ -25,13 +29,38 @@ pub struct Piece {
     pub(super) last: LogPosition,
 }
 
+/// How the bounds of a replica compare with the map, the oldest first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Age {
+    /// A split has made it, and neither the map nor an entry of its own shows that the split was committed. If the newest
+    /// log of its parent lacks the split, the parent has these rows and all later ones.
+    Unconfirmed,
+    /// It lacks a split or a merge that the map has, or it was merged into its neighbour.
+    Outdated,
+    /// It has the bounds that the map has.
+    Current,
+    /// It has a split or a merge that the map lacks.
+    Ahead,
+}
+
+fn age(map: &Map, found: &Found) -> Age {
+    match map.partition(found.id).map(|known| found.store.epoch().cmp(&known.epoch.bounds)) {
+        Some(Ordering::Less) => Age::Outdated,
+        Some(Ordering::Equal) => Age::Current,
+        Some(Ordering::Greater) => Age::Ahead,
+        None if found.store.applied() <= SEED_INDEX => Age::Unconfirmed,
+        None if found.known_from > map.version() || parent_of(map, found.id).is_some() => Age::Ahead,
+        None => Age::Outdated,
+    }
+}
+
 /// Returns pieces that do not overlap, and the positions that no replica has. The logs of the pieces begin at `index`.
 pub(super) fn choose(map: &Map, mut replicas: Vec<Found>, index: u64) -> (Vec<Piece>, Vec<(KeyspaceId, Span)>) {
     let keyspaces = map.keyspaces().keys().filter(|id| **id != DRIVER_KEYSPACE);
     let mut gaps: BTreeMap<(KeyspaceId, Bytes), Span> =
         keyspaces.map(|id| ((*id, Bytes::new()), Span::all())).collect();
-    replicas.sort_by_key(|found| {
-        Reverse((found.store.last_version(), found.store.sealed().is_none(), found.store.epoch()))
+    replicas.sort_by_cached_key(|found| {
+        Reverse((age(map, found), found.store.last_version(), found.store.sealed().is_none(), found.store.epoch()))
     });
     let mut pieces = Vec::new();
     for Found { id, keyspace, last, store, .. } in replicas {
@@ -67,9 +96,45 @@ fn fill(gaps: &mut BTreeMap<(KeyspaceId, Bytes), Span>, keyspace: KeyspaceId, sp
 #[cfg(test)]
 mod tests {
     use super::*;
+    use meridian_base::key::Layout;
 
     fn span(start: &'static str, end: &'static str) -> Span {
         Span::new(start.into(), (!end.is_empty()).then(|| end.into()))
+    }
+
+    /// A replica with one entry, whose stamp is `time`.
+    fn found(id: PartitionId, keyspace: KeyspaceId, (span, epoch): (Span, u64), time: u64) -> Found {
+        let mut store =
+            kv::Store::new(kv::StoreConfig { layout: Layout::Ordered, span: Span::all(), limits: Default::default() });
+        store.reset_bounds(SEED_INDEX, span, epoch);
+        let entry = kv::Entry::decode(&kv::Command { stamp: time, writes: Vec::new() }.encode()).unwrap();
+        store.apply(SEED_INDEX + 1, &entry);
+        Found { id, keyspace, last: LogPosition::default(), is_copying: false, known_from: 0, store }
+    }
+
+    #[test]
+    fn the_map_decides_between_overlapping_replicas_and_not_their_times() {
+        let state = crate::testing::formed_state();
+        let map = state.map();
+        let known = map.partitions().values().find(|partition| partition.keyspace != DRIVER_KEYSPACE).unwrap();
+        let (id, other, epoch) = (known.id, PartitionId(99), known.epoch.bounds);
+        let whole = |epoch, time| found(id, known.keyspace, (Span::all(), epoch), time);
+        let upper = |time| found(other, known.keyspace, (span("m", ""), epoch + 5), time);
+        let owner_of_z = |replicas| {
+            let pieces = choose(map, replicas, 1_000).0;
+            pieces.into_iter().find(|piece| piece.store.span().contains(b"z")).unwrap().id
+        };
+        assert_eq!(owner_of_z(vec![whole(epoch, 10), upper(20)]), Some(id), "the other one was merged into it");
+        assert_eq!(owner_of_z(vec![whole(epoch + 1, 10), upper(20)]), Some(id));
+        let newer_than_map = |found| Found { known_from: map.version() + 1, ..found };
+        assert_eq!(owner_of_z(vec![whole(epoch, 20), newer_than_map(upper(10))]), Some(other), "it lacks the split");
+        let mut unconfirmed = newer_than_map(upper(0));
+        unconfirmed.store = kv::Store::new(kv::StoreConfig {
+            layout: Layout::Ordered,
+            span: span("m", ""),
+            limits: Default::default(),
+        });
+        assert_eq!(owner_of_z(vec![whole(epoch, 0), unconfirmed]), Some(id), "the split was never committed");
     }
 
     #[test]
