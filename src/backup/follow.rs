@@ -34,6 +34,8 @@ use tokio::{
 const QUIET_ROUNDS: u32 = 6;
 /// Longest pause after a regular backup has failed.
 const BACKUP_RETRY_MAX: Duration = Duration::from_secs(60);
+/// The reason for a gap that ends with a backup of another command.
+const NOT_FOLLOWED: &str = "nobody followed the changes";
 
 /// What to follow, and how.
 #[derive(Clone, Debug)]
@@ -116,12 +118,14 @@ struct Place {
     keyspaces: Vec<Shape>,
     /// Rounds that may still pass without a file.
     quiet_rounds: u32,
+    /// A later backup in the target. If the changes up to it cannot be copied, the gap ends there.
+    later: Option<Box<Place>>,
 }
 
 impl Place {
     fn of(manifest: &Manifest) -> Self {
         let keyspaces = manifest.keyspaces().iter().map(|saved| saved.shape.clone()).collect();
-        Self { moment: manifest.moment(), keyspaces, quiet_rounds: 0 }
+        Self { moment: manifest.moment(), keyspaces, quiet_rounds: 0, later: None }
     }
 }
 
@@ -130,21 +134,28 @@ impl Follower<'_> {
         let _nobody_listens = self.reports.send(report).await;
     }
 
-    /// Goes on from the latest moment in the target, or else from a new backup.
+    /// Goes on from the end of the files of changes, or else from the newest backup, or else from a new one.
     async fn begin(&self) -> Result<Place, BackupError> {
         let (timeline, create) = (Timeline::read(self.target).await?, &self.options.create);
         if let Some(last) = timeline.series.complete.last() {
             check_same_series(last, &new_summary(self.cluster, create, String::new()).await?)?;
         }
         let (manifest, why) = match timeline.open(self.target, (None, None), create.key.as_ref()).await {
-            Ok(manifest) => (manifest, "nobody followed the changes"),
+            Ok(manifest) => (manifest, NOT_FOLLOWED),
             Err(error @ BackupError::Store(_)) => return Err(error),
             Err(_) => (self.backup().await?, "the last backup or its changes are damaged, or have another key"),
         };
         let place = Place::of(&manifest);
-        if let Some(from) = timeline.followed_until().filter(|from| !from.reaches(place.moment)) {
-            self.report(Report::Gap { from, to: place.moment, why }).await;
+        let Some(from) = timeline.followed_until().filter(|from| !from.reaches(place.moment)) else { return Ok(place) };
+        // A backup was made after the last file. The nodes may still have the changes in between.
+        if let Some(base) = timeline.followed_from().filter(|_| why == NOT_FOLLOWED) {
+            match timeline.series.open(self.target, &base.id, create.key.as_ref()).await {
+                Ok(base) => return Ok(Place { moment: from, later: Some(Box::new(place)), ..Place::of(&base) }),
+                Err(error @ BackupError::Store(_)) => return Err(error),
+                Err(_damaged) => {}
+            }
         }
+        self.report(Report::Gap { from, to: place.moment, why }).await;
         Ok(place)
     }
 
@@ -250,7 +261,11 @@ impl Follower<'_> {
     }
 
     async fn end_gap(&self, place: &mut Place, why: &'static str) -> Result<(), BackupError> {
-        let from = std::mem::replace(place, Place::of(&self.backup().await?)).moment;
+        let (next, why) = match place.later.take().filter(|later| !place.moment.reaches(later.moment)) {
+            Some(later) => (*later, NOT_FOLLOWED),
+            None => (Place::of(&self.backup().await?), why),
+        };
+        let from = std::mem::replace(place, next).moment;
         self.report(Report::Gap { from, to: place.moment, why }).await;
         Ok(())
     }

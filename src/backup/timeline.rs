@@ -96,6 +96,15 @@ impl Timeline {
         self.files.keys().map(|file| file.to).max()
     }
 
+    /// The latest backup from which the files of changes lead to their end.
+    pub(crate) fn followed_from(&self) -> Option<&Summary> {
+        let until = self.followed_until()?;
+        let before = self.series.complete.iter().filter(|backup| until.reaches(backup.moment()));
+        before
+            .max_by_key(|backup| backup.moment())
+            .filter(|backup| self.walk(backup.moment(), END.version).0.reaches(until))
+    }
+
     /// The backup from which to restore a time.
     fn base(&self, at: Option<Time>) -> Result<&Summary, BackupError> {
         let newest = self.series.newest(at.map(Time::unix_ms))?;

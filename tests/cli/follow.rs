@@ -140,3 +140,27 @@ fn an_ordered_watch_marks_the_last_change_of_each_transaction() {
     let events: Vec<String> = events.map(|event| format!("{} {}", event["key"], event["last"])).collect();
     assert_eq!(events, [r#""y" false"#, r#""z" true"#, r#""a" true"#]);
 }
+
+#[test]
+fn a_restart_leaves_no_gap_before_a_backup_of_another_command() {
+    let (cluster, dir) = (Cluster::start(), tempfile::tempdir().unwrap());
+    let target = dir.path().join("b").display().to_string();
+    let put = |value: &str| version_of(&cluster.json(&format!("kv put a {value}")));
+    let mut follower = Follower::start(&cluster, &target);
+    follower.next("full");
+    follower.stored(put("1"));
+    drop(follower);
+    let between = put("2");
+    put("3");
+    cluster.ok(&format!("backup create {target}"));
+    Follower::start(&cluster, &target).stored(put("4"));
+    assert!(!kinds(&cluster, &target).contains(&"gap".to_owned()));
+    cluster.ok(&format!("backup restore {target} --keyspace default --as then --at {between}"));
+    assert_eq!(cluster.ok("kv scan --keyspace then -o plain"), "a\t2\n");
+
+    // The changes before a new keyspace cannot be followed. Their gap ends with the backup that is there.
+    cluster.ok("keyspace create later");
+    cluster.ok(&format!("backup create {target}"));
+    let mut follower = Follower::start(&cluster, &target);
+    assert_eq!(follower.next("gap")["why"], "nobody followed the changes");
+}
