@@ -154,6 +154,9 @@ bugs! {
     /// Rows end by the wall clock of their leader, even if that clock is set to another time.
     ExpiresByOwnClock = "expires-by-own-clock", "P10; Redis replicas that expired keys by their own clocks", "leases (ended too early)";
 
+    /// A node that has just started keeps the stamps of a wrong wall clock, and writes them to logs.
+    StampBeforeClockCheck = "stamp-before-clock-check", "hybrid clocks that never forget a wrong time", "stamps in the future, leases (ended too early)";
+
     // Snapshots.
 
     /// A snapshot does not have the replies of earlier writes.
@@ -202,6 +205,8 @@ bugs! {
     SharedLockIgnored = "shared-lock-ignored", "write skew under snapshot isolation", "the model (both commit)";
     /// A read does not wait for the transaction that writes its row.
     LockedRowRead = "locked-row-read", "reads that pass write intents", "cycles, register (stale read)";
+    /// The check of a range that was read weakly ignores the transactions that were open then.
+    RangeCheckIgnoresOpen = "range-check-ignores-open", "validation against a time that is not resolved", "cycles (lost update)";
     /// A participant prepares a part again, or after it was cancelled.
     LatePrepareAccepted = "late-prepare-accepted", "a prewrite after its rollback", "the model (applied twice)";
     /// The anchor forgets a committed transaction before all participants have confirmed.

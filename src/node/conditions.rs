@@ -38,6 +38,22 @@ pub(super) struct Condition {
     /// The free part of its disk or of its limit, if that is little.
     #[prost(uint32, optional, tag = "5")]
     pub(super) disk_left_percent: Option<u32>,
+    /// Partitions that it leads and whose versions lie in the future, the latest first.
+    #[prost(message, repeated, tag = "6")]
+    pub(super) ahead: Vec<PartitionAhead>,
+}
+
+/// A partition whose versions lie in the future.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct PartitionAhead {
+    #[prost(uint64, tag = "1")]
+    pub(super) partition: u64,
+    /// Its time, in milliseconds since 1970.
+    #[prost(uint64, tag = "2")]
+    pub(super) time_ms: u64,
+    /// How far that is ahead of the median of the wall clocks.
+    #[prost(uint64, tag = "3")]
+    pub(super) ahead_ms: u64,
 }
 
 /// The members of a group that are behind.
@@ -72,6 +88,7 @@ impl Condition {
             behind: self.behind.iter().map(behind).collect(),
             slow_sync_ms: self.slow_sync_ms,
             disk_left_percent: self.disk_left_percent,
+            versions_ahead_ms: self.ahead.iter().map(|one| (PartitionId(one.partition), one.ahead_ms)).collect(),
             ..NodeFacts::default()
         }
     }
@@ -108,6 +125,13 @@ impl Conditions {
                 others.remove(&from);
             }
         }
+    }
+
+    /// The latest time that a node has reported of a partition, in milliseconds since 1970. 0 if none lies in the future.
+    pub(super) fn latest_partition_ms(&self) -> u64 {
+        let latest = |condition: &Condition| condition.ahead.first().map_or(0, |one| one.time_ms);
+        let own = latest(&self.own.lock());
+        self.others.lock().values().map(|(_, condition)| latest(condition)).fold(own, u64::max)
     }
 
     /// What this node tells of itself.

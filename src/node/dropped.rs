@@ -40,7 +40,8 @@ impl Purger {
             node.admission.is_almost_full() || self.disk_full_since.is_some_and(|at| now - at >= DISK_FULL_FOR);
         let mut purged: Vec<_> =
             dropped.iter().map(|(id, _)| *id).filter(|id| needs_room && is_here(id)).take(1).collect();
-        if node.driver_group().is_some_and(|group| group.is_leader()) && node.is_clock_compared() {
+        let knows_time = node.is_clock_checked() && node.is_clock_compared();
+        if knows_time && node.driver_group().is_some_and(|group| group.is_leader()) {
             purged.extend(due(map, node.now_ms()));
         }
         if purged.is_empty() {

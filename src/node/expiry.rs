@@ -32,7 +32,8 @@ pub(super) async fn run(node: Weak<Node>) {
         let (now_ms, mut pause) = (this.now_ms(), LOOK_EVERY);
         for partition in this.partitions() {
             let next_ms = partition.group().read(|machine, _| machine.store().next_end_ms());
-            let Some(next_ms) = next_ms.filter(|_| partition.group().is_leader()) else { continue };
+            let leads = |_: &u64| partition.group().is_leader() && partition.may_stamp();
+            let Some(next_ms) = next_ms.filter(leads) else { continue };
             pause = pause.min(Duration::from_millis(next_ms.saturating_sub(now_ms)));
             if next_ms <= now_ms && writing.lock().insert(partition.id) {
                 let (stamp, writing) = (this.stamp(), Arc::clone(&writing));
@@ -48,7 +49,8 @@ pub(super) async fn run(node: Weak<Node>) {
     }
 }
 
-/// Writes an entry to the log of a partition that only says what time it is.
+/// Writes an entry to the log of a partition that only says what time it is. Call it only if
+/// [`Partition::may_stamp`].
 pub fn write_empty_entry(node: &Node, partition: &Arc<Partition>) {
     let (partition, stamp) = (Arc::clone(partition), node.stamp());
     env::spawn(async move { write_stamp(&partition, stamp).await });

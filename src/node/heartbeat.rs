@@ -3,9 +3,12 @@
 
 use super::{
     Node,
+    conditions::PartitionAhead,
     dropped::Purger,
     followers::Followers,
-    health, history, leaders,
+    health, history,
+    hlc::AHEAD_MS_MAX,
+    leaders,
     liveness::{Full, PING_EVERY},
     quotas::Size,
 };
@@ -21,13 +24,15 @@ use meridian_transport::{
     Kind,
     endpoint::{Reply, Service},
 };
-use std::{collections::BTreeSet, sync::Weak};
+use std::{cmp::Reverse, collections::BTreeSet, sync::Weak};
 use tokio::time::{MissedTickBehavior, interval};
 
 /// After this many pings (5 s), a node repeats to all others which partitions it leads, in case a notice was lost.
 const NOTICE_EVERY_PINGS: u64 = 20;
 /// After this many pings (1 s), a node examines the cluster for its metrics.
 const DIAGNOSE_EVERY_PINGS: u64 = 4;
+/// Most partitions with versions in the future that a node reports.
+const AHEAD_LISTED_MAX: usize = 16;
 
 /// Receives the clocks and the conditions of other nodes.
 pub(super) struct NoticeService(pub(super) Weak<Node>);
@@ -123,10 +128,28 @@ fn watch_others(node: &Node, others: &[NodeId], followers: &mut Followers) {
         note(node, followers, &driver);
     }
     let unheard = others.iter().copied().filter(|id| !node.liveness.is_alive(*id));
+    let ahead = partitions_ahead(node);
     node.conditions.update(|own| {
+        own.ahead = ahead;
         own.runs_ms = node.liveness.runs_for().as_millis() as u64;
         own.set_others(unheard, &followers.behind());
     });
+}
+
+/// The partitions that this node leads and whose versions lie in the future, the latest first.
+fn partitions_ahead(node: &Node) -> Vec<PartitionAhead> {
+    let wall_ms = node.time.median_wall_ms();
+    let usual_ms = wall_ms.min(node.now_ms()) + AHEAD_MS_MAX / 2;
+    let led = node.partitions().into_iter().filter(|here| here.group().is_leader());
+    let ahead = led.filter_map(|here| {
+        let time_ms = here.group().read(|machine, _| machine.store().last_version()) >> VERSION_COUNTER_BITS;
+        let ahead_ms = time_ms.saturating_sub(wall_ms);
+        (time_ms > usual_ms).then_some(PartitionAhead { partition: here.id.0, time_ms, ahead_ms })
+    });
+    let mut ahead: Vec<PartitionAhead> = ahead.collect();
+    ahead.sort_by_key(|one| Reverse(one.time_ms));
+    ahead.truncate(AHEAD_LISTED_MAX);
+    ahead
 }
 
 /// Measures the rows and logs on this node, and tells [`super::admission`], which limits them. If memory is scarce,

@@ -65,14 +65,17 @@ pub async fn hold(node: &Node, partition: &Partition, deadline: Instant) -> Resu
 ///
 /// # Errors
 /// As a write. `NOT_LEADER` if this replica has not reached the time and does not lead. `TOO_STALE` if the time has not come:
-/// a read must not push a partition into the future.
+/// a read must not push a partition into the future. A time that another partition has reached counts as come, so that
+/// snapshots and backups work after a wrong clock has raised its versions.
 pub async fn close(node: &Node, partition: &Partition, until: Version, deadline: Instant) -> Result<(), Error> {
     let is_closed = || partition.group().read(|machine, _| machine.store().last_version()) >= until;
     if is_closed() || planted(Bug::TimeNotClosed) {
         return Ok(());
     }
-    let ahead_ms = (until >> VERSION_COUNTER_BITS).saturating_sub(node.now_ms());
-    if ahead_ms > AHEAD_MS_MAX {
+    partition.wait_for_clock(deadline).await?;
+    let until_ms = until >> VERSION_COUNTER_BITS;
+    let ahead_ms = until_ms.saturating_sub(node.now_ms());
+    if ahead_ms > AHEAD_MS_MAX && until_ms > node.conditions.latest_partition_ms() {
         let message = format!("the time of the read lies {ahead_ms} ms in the future, by the clock of {}", node.id());
         return Err(
             Error::new(Reason::TooStale, message).with("next", "choose an earlier time, or set the clocks right")

@@ -1,5 +1,5 @@
-//! The node's hybrid logical clock: its time ([`super::time`]) as stamps that never go back. All partitions
-//! that the node leads share it.
+//! The node's hybrid logical clock: its time ([`super::time`]) as stamps that increase. All partitions
+//! that the node leads share it. Stamps go back only when the node corrects a clock that was ahead.
 //!
 //! Correctness does not depend on it: `kv` raises every stamp above the last version of its partition.
 
@@ -13,7 +13,12 @@ const WALL_MS_MAX: u64 = 16_725_225_600_000;
 /// A client can move the time of a partition this far beyond the clock of its leader.
 pub(super) const AHEAD_MS_MAX: u64 = 1_000;
 
-/// Gives stamps that always increase.
+/// The first stamp of a wall time.
+pub(super) fn first_stamp(wall_ms: u64) -> Version {
+    version_at(wall_ms.min(WALL_MS_MAX))
+}
+
+/// Gives stamps that increase.
 #[derive(Debug, Default)]
 pub(super) struct Hlc {
     last: AtomicU64,
@@ -37,12 +42,20 @@ impl Hlc {
 
     /// A stamp for the wall time `wall_ms`, raised above every stamp given before.
     pub(super) fn stamp(&self, wall_ms: u64) -> Version {
-        let at = version_at(wall_ms.min(WALL_MS_MAX));
+        let at = first_stamp(wall_ms);
         let before = self
             .last
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(at.max(last + 1)))
             .expect("the closure always returns a value");
         at.max(before + 1)
+    }
+
+    /// Forgets stamps and versions that lie far beyond `wall_ms`. They come from a clock that has been corrected since.
+    pub(super) fn forget_future(&self, wall_ms: u64) {
+        let limit = first_stamp(wall_ms + 2 * AHEAD_MS_MAX);
+        for stamp in [&self.last, &self.ahead] {
+            let _was_right = stamp.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |at| (at > limit).then_some(0));
+        }
     }
 }
 

@@ -13,6 +13,7 @@
 //! the log entry is applied.
 //!
 //! Invariants:
+//! * no entry has the stamp of a clock that was not checked (`time`);
 //! * a write that was handed to Raft is answered "not applied" only if Raft says so;
 //! * at most [`ENTRIES_IN_FLIGHT_MAX`] entries of a partition are in flight, and at most 16,384 writes wait.
 
@@ -21,7 +22,7 @@ use super::{
     liveness::Liveness,
     lock_waits::{LockWaits, lock_deadline},
     machines::PartitionMachine,
-    time::NodeTime,
+    time::{CLOCK_POLL, NodeTime},
     traffic::TrafficCounters,
     watchers::{HoldUse, Watchers},
 };
@@ -104,7 +105,7 @@ pub struct Partition {
     proposals: mpsc::Sender<Proposal>,
     queue: Arc<Semaphore>,
     admission: PartitionAdmission,
-    liveness: Liveness,
+    context: PartitionContext,
     counters: TrafficCounters,
     pub(super) hold_use: HoldUse,
 }
@@ -117,6 +118,30 @@ pub(super) struct PartitionContext {
     pub(super) admission: Arc<Admission>,
 }
 
+impl PartitionContext {
+    /// A group with one voter may have no other node to hear. It relies on its own clock after some seconds.
+    fn may_stamp(&self, group: &Group<PartitionMachine>) -> bool {
+        self.time.is_checked() || self.time.is_compared() && group.status().voters.len() == 1
+    }
+
+    async fn wait_for_clock(&self, group: &Group<PartitionMachine>, deadline: Instant) -> Result<(), Error> {
+        while !self.may_stamp(group) {
+            let status = group.status();
+            if !group.is_leader() || self.liveness.quorum_lost(&status.voters) || Instant::now() >= deadline {
+                let leader = status.leader.filter(|leader| *leader != group.replica());
+                return Err(explain_write_error(
+                    group.id(),
+                    &WriteError::NotLeader { leader },
+                    &status,
+                    &self.liveness,
+                ));
+            }
+            tokio::time::sleep(CLOCK_POLL).await;
+        }
+        Ok(())
+    }
+}
+
 impl Partition {
     /// Starts to serve a replica that is open. Maps older than `known_from` may not contain the partition.
     pub(super) fn start(
@@ -127,13 +152,27 @@ impl Partition {
     ) -> Arc<Self> {
         context.time.begin_after(group.read(|machine, _| machine.store().last_version()));
         let (proposals, waiting) = mpsc::channel(QUEUE_MAX);
-        let (admission, liveness) = (context.admission.for_partition(id), context.liveness.clone());
-        let batcher = Batcher { id, group: group.clone(), context };
+        let admission = context.admission.for_partition(id);
+        let batcher = Batcher { id, group: group.clone(), context: context.clone() };
         env::spawn(batcher.run(waiting));
         let queue = Arc::new(Semaphore::new(QUEUE_MAX));
         let counters = TrafficCounters::default();
         let hold_use = HoldUse::default();
-        Arc::new(Self { id, known_from, group, proposals, queue, admission, liveness, counters, hold_use })
+        Arc::new(Self { id, known_from, group, proposals, queue, admission, context, counters, hold_use })
+    }
+
+    /// Whether the time of this node may go into the log of the partition, or decide that something in it expires.
+    #[must_use]
+    pub fn may_stamp(&self) -> bool {
+        self.context.may_stamp(&self.group)
+    }
+
+    /// Waits until [`Self::may_stamp`].
+    ///
+    /// # Errors
+    /// As a write that was not proposed because this replica does not lead.
+    pub async fn wait_for_clock(&self, deadline: Instant) -> Result<(), Error> {
+        self.context.wait_for_clock(&self.group, deadline).await
     }
 
     /// Its replica.
@@ -177,7 +216,7 @@ impl Partition {
     #[must_use]
     pub fn write_permit(&self, deadline: Instant) -> WritePermit {
         let members = || self.group.status().voters;
-        self.admission.permit(deadline, self.liveness.full_among(members))
+        self.admission.permit(deadline, self.context.liveness.full_among(members))
     }
 
     /// Writes everything in as few entries as possible, and waits until they are applied. Returns one result per write,
@@ -365,6 +404,11 @@ impl Batcher {
             drop(proposal.queued);
         }
         metrics::histogram!(telemetry::WRITE_BATCH_ITEMS).record(writes.len() as f64);
+        if !self.context.time.is_checked()
+            && let Err(error) = Box::pin(self.context.wait_for_clock(&self.group, deadline)).await
+        {
+            return callers.into_iter().for_each(|(_, caller)| answer(caller, Err(error.clone())));
+        }
         let command = kv::Command { stamp: self.context.time.stamp(), writes };
         match self.write(command.encode(), deadline).await {
             Ok((at, replies)) => {

@@ -15,7 +15,7 @@ use super::{
     replicas::Replicas,
     response_budget::ResponseBudget,
     soft_state::{PlannerSettings, SoftState},
-    time::NodeTime,
+    time::{CLOCK_POLL, NodeTime},
     traffic::ReplicaFigures,
 };
 use meridian_base::{
@@ -44,8 +44,8 @@ use std::{
 };
 use tokio::{sync::Notify, time::Instant};
 
-/// Pause before a write with a time to live looks again whether the clock was compared.
-const CLOCK_CHECK: Duration = Duration::from_millis(20);
+/// Longest wait for the check of the clock, for a request that can do without it.
+const CLOCK_CHECK_MAX: Duration = Duration::from_secs(1);
 
 /// Saves the map for the next start. The map is durable when this returns; it may block.
 pub type SaveMap = Box<dyn Fn(&Map) -> io::Result<()> + Send + Sync>;
@@ -215,7 +215,7 @@ impl Node {
         self.replicas.acknowledged(id, replica, term)
     }
 
-    /// A new hybrid logical time, later than every one that this node has given before.
+    /// A new hybrid logical time. It may go into the log of a partition only if [`Partition::may_stamp`].
     #[must_use]
     pub fn stamp(&self) -> Version {
         self.time.stamp()
@@ -239,6 +239,22 @@ impl Node {
         self.time.now_ms()
     }
 
+    /// Whether this node has heard enough other clocks since its start to rule out that only its own is wrong.
+    #[must_use]
+    pub fn is_clock_checked(&self) -> bool {
+        self.time.is_checked()
+    }
+
+    /// Waits until [`is_clock_checked`](Self::is_clock_checked), for a second and half of the time to the deadline at
+    /// most. For requests that tell the time, and must also work on a node that reaches no other.
+    pub async fn wait_for_clock_check(&self, deadline: Instant) {
+        let now = Instant::now();
+        let until = now + CLOCK_CHECK_MAX.min(deadline.saturating_duration_since(now) / 2);
+        while !self.is_clock_checked() && Instant::now() < until {
+            tokio::time::sleep(CLOCK_POLL).await;
+        }
+    }
+
     /// Whether stamps of this node may decide how long rows live: see `node::time`.
     #[must_use]
     pub fn is_clock_compared(&self) -> bool {
@@ -248,7 +264,7 @@ impl Node {
     /// Waits until [`is_clock_compared`](Self::is_clock_compared), or until the deadline.
     pub async fn wait_for_clock(&self, deadline: Instant) {
         while !self.is_clock_compared() && Instant::now() < deadline {
-            tokio::time::sleep(CLOCK_CHECK).await;
+            tokio::time::sleep(CLOCK_POLL).await;
         }
     }
 

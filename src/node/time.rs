@@ -12,12 +12,15 @@
 //! Nodes tell each other both of their clocks with every ping. So one wrong wall clock among three does not matter at
 //! all, and if most of them are set to another time, all nodes follow together and slowly.
 //!
-//! A time to live is measured from a stamp. So a leader writes none before it has compared its clock with the others.
+//! A stamp that is ahead expires rows, and raises the versions of its partition for good. So a node that has started writes
+//! no stamp to a log before it has *checked* its clock: it has heard the clocks of a majority, or of any node after five
+//! seconds. A leader hears its quorum, so this takes one or two pings. A TTL is measured from a stamp, so a write with a TTL
+//! also waits until the clock is *compared*: it is the median of three.
 //!
 //! No promise about reads and writes depends on this clock: `kv` raises every stamp above the last version of its
 //! partition. If most clocks are wrong when all nodes start, rows with a time to live end too early or too late.
 
-use super::hlc::Hlc;
+use super::hlc::{Hlc, first_stamp};
 use bytes::Bytes;
 use meridian_base::{
     key::{NodeId, VERSION_COUNTER_BITS, Version},
@@ -29,7 +32,7 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc,
-        atomic::{AtomicI64, Ordering},
+        atomic::{AtomicBool, AtomicI64, Ordering},
     },
     time::Duration,
 };
@@ -44,6 +47,8 @@ const CLOCKS_MIN: usize = 3;
 const ALONE_AFTER: Duration = Duration::from_secs(5);
 /// While a node knows too few clocks for a median, it takes the earliest one if its own is ahead by more than this.
 const FAR_AHEAD_MS: i64 = 1_000;
+/// How often a request that waits for the clock looks at it.
+pub(super) const CLOCK_POLL: Duration = Duration::from_millis(20);
 /// The clock gains or loses at most this part of the time that passes.
 const SLEW: u32 = 20;
 
@@ -52,6 +57,8 @@ pub(super) struct NodeTime {
     clock: Arc<dyn Clock>,
     /// What this clock is ahead of [`Clock::elapsed`], in milliseconds.
     offset_ms: AtomicI64,
+    /// Whether the clock was set by those of other nodes, or the cluster has no other way to tell the time.
+    is_checked: AtomicBool,
     steering: Mutex<Steering>,
     pub(super) hlc: Hlc,
 }
@@ -99,7 +106,8 @@ impl NodeTime {
             has_met_others: false,
             others: BTreeMap::new(),
         };
-        Arc::new(Self { clock, offset_ms: AtomicI64::new(begin), steering: Mutex::new(steering), hlc: Hlc::default() })
+        let (offset_ms, is_checked) = (AtomicI64::new(begin), AtomicBool::new(false));
+        Arc::new(Self { clock, offset_ms, is_checked, steering: Mutex::new(steering), hlc: Hlc::default() })
     }
 
     /// The time in milliseconds since 1970.
@@ -110,9 +118,20 @@ impl NodeTime {
         (millis(self.clock.elapsed()) + self.offset_ms.load(Ordering::Relaxed)).max(0).cast_unsigned()
     }
 
-    /// A stamp for a log entry, later than every one before.
+    /// A stamp that is later than every one before. Until the clock is checked, it only tells the time.
     pub(super) fn stamp(&self) -> Version {
-        self.hlc.stamp(self.now_ms())
+        if self.is_checked() { self.hlc.stamp(self.now_ms()) } else { first_stamp(self.now_ms()) }
+    }
+
+    /// Whether stamps may go into logs.
+    pub(super) fn is_checked(&self) -> bool {
+        self.is_checked.load(Ordering::Acquire) || planted(Bug::StampBeforeClockCheck)
+    }
+
+    /// The median of the wall clocks, in milliseconds since 1970. Of two in the middle, the later one.
+    pub(super) fn median_wall_ms(&self) -> u64 {
+        let ahead_ms = median(self.wall_clocks().into_values().chain([0]), i64::MAX);
+        self.clock.wall_ms().saturating_add_signed(ahead_ms)
     }
 
     /// Notes a version that is on the disk. The clock does not begin before it: the wall clock of a machine that has just
@@ -174,6 +193,7 @@ impl NodeTime {
         steering.tells_since = self.clock.elapsed();
         steering.begin = signed(self.clock.wall_ms()) - millis(steering.tells_since);
         self.offset_ms.store(steering.begin, Ordering::Relaxed);
+        self.is_checked.store(true, Ordering::Release);
     }
 
     /// Moves the clock, in a cluster with this many nodes. To be called with every ping.
@@ -211,6 +231,13 @@ impl NodeTime {
         };
         steering.has_met_others |= is_median || is_settled_known;
         self.offset_ms.store(after, Ordering::Relaxed);
+        if !planted(Bug::StampBeforeClockCheck) {
+            self.hlc.forget_future(self.now_ms());
+        }
+        let (clocks, has_waited) = (steering.others.len() + 1, now.saturating_sub(steering.tells_since) >= ALONE_AFTER);
+        if steering.has_met_others || clocks > nodes / 2 || clocks > 1 && has_waited {
+            self.is_checked.store(true, Ordering::Release);
+        }
     }
 }
 
@@ -330,6 +357,25 @@ mod tests {
             time.heard(NodeId(3), (wrong, wrong), false);
             time.steer(3);
             assert_eq!(time.now_ms(), right);
+        }
+    }
+
+    #[test]
+    fn a_stamp_of_a_wrong_clock_does_not_outlast_its_correction() {
+        let right = 100 * HOUR_MS;
+        // At the first feature level, a node stamps by its own wall clock.
+        for was_at_first_level in [false, true] {
+            let (clock, time) = start(right + 24 * HOUR_MS);
+            clock.0.lock().1 += 60_000;
+            time.steer(3);
+            assert!(!time.is_checked(), "it has heard nobody");
+            if was_at_first_level {
+                time.follow_wall_clock();
+            }
+            assert!(time.stamp() >= version_at(right + 24 * HOUR_MS));
+            time.heard(NodeId(2), (right, right), true);
+            time.steer(3);
+            assert_eq!((time.is_checked(), time.stamp()), (true, version_at(right)));
         }
     }
 

@@ -43,6 +43,7 @@ pub(super) async fn drop(
 ) -> Result<v1::DropKeyspaceReply, Error> {
     let v1::DropKeyspaceRequest { name, now } = request;
     let keeps = !now && node.feature_level().is_at_least(Level::THIRD);
+    node.wait_for_clock_check(deadline).await;
     // The clock of the node does not go back, so this also tells two commands apart.
     let kept_until_ms = if keeps { node.now_ms() + DROPPED_KEPT_MS } else { 0 };
     let mut commands = vec![match keeps {

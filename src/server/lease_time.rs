@@ -41,9 +41,9 @@ impl Leadership {
     /// Notes who leads the partition.
     pub(super) fn note(&mut self, node: &Node, partition: &Arc<Partition>, now_ms: u64) {
         let (group, term) = (partition.group(), partition.group().leadership().term);
-        if !group.is_leader() || node.liveness().quorum_lost(&group.status().voters) {
+        if !group.is_leader() || !partition.may_stamp() || node.liveness().quorum_lost(&group.status().voters) {
             self.since_ms = 0;
-        } else if self.since_ms == 0 || self.term != term {
+        } else if self.since_ms == 0 || self.term != term || self.since_ms > now_ms {
             // Renewals and this entry are in the log, so there was a leader then.
             let last_ms = group.read(|machine, _| machine.store().last_version() >> VERSION_COUNTER_BITS);
             *self = Self { term, since_ms: now_ms, gap_ms: now_ms.saturating_sub(last_ms) };

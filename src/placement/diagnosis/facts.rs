@@ -56,6 +56,8 @@ pub struct NodeFacts {
     pub disk_left_percent: Option<u32>,
     /// How far its wall clock is ahead of the one of the node that looks, in milliseconds.
     pub clock_ms: Option<i64>,
+    /// Some partitions that it leads, each with how far its versions are ahead of the median of the wall clocks.
+    pub versions_ahead_ms: BTreeMap<PartitionId, u64>,
 }
 
 impl Default for NodeFacts {
@@ -70,6 +72,7 @@ impl Default for NodeFacts {
             slow_sync_ms: None,
             disk_left_percent: None,
             clock_ms: None,
+            versions_ahead_ms: BTreeMap::new(),
         }
     }
 }
@@ -97,6 +100,13 @@ impl Facts {
         sorted.sort_unstable();
         let Some(median) = sorted.get(sorted.len().saturating_sub(1) / 2).copied() else { return clocks };
         clocks.into_iter().map(|(id, clock)| (id, clock.saturating_sub(median))).collect()
+    }
+
+    /// The partitions whose versions lie far in the future, with how far in milliseconds.
+    #[must_use]
+    pub fn wrong_versions(&self) -> BTreeMap<PartitionId, u64> {
+        let all = self.nodes.values().flat_map(|known| &known.versions_ahead_ms);
+        all.filter(|(_, ahead_ms)| **ahead_ms > CLOCK_MAX_MS).map(|(id, ahead_ms)| (*id, *ahead_ms)).collect()
     }
 
     /// The nodes whose wall clocks are wrong, with how far they are ahead. Of two clocks that differ, nobody can say

@@ -91,6 +91,7 @@ pub(super) fn all(view: &View<'_>, figures: &Figures) -> Vec<Finding> {
     found.extend(behind(view, figures));
     found.extend(fragile(view, figures));
     found.extend(clocks(view.facts));
+    found.extend(versions_ahead(view.facts));
     found.sort_by_key(|finding| finding.level);
     found
 }
@@ -389,6 +390,16 @@ fn clocks(facts: &Facts) -> Vec<Finding> {
         finding(Level::Warning, what, "Set it", details)
     };
     wrong.iter().take(NODES_MAX).map(one).collect()
+}
+
+fn versions_ahead(facts: &Facts) -> Option<Finding> {
+    let wrong = facts.wrong_versions();
+    let (most_ms, ids) = (*wrong.values().max()?, Vec::from_iter(wrong.keys().copied()));
+    let what =
+        format!("the versions of {} are up to {} ahead of the clocks", words::partitions(&ids), words::time(most_ms));
+    let details = "This ends when the clocks get there. Until then, reads and restores at a time of day miss newer writes, \
+                   and rows with a TTL can expire early if all nodes restart at once";
+    Some(finding(Level::Warning, what, "Check the clocks, and restart only one node at a time", details))
 }
 
 fn disks_almost_full(facts: &Facts) -> Option<Finding> {

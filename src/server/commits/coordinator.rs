@@ -165,6 +165,8 @@ impl Coordinator {
     /// Divides the transaction by the current map, and asks the participants for their votes.
     async fn prepare(&self, until: Instant) -> Result<Attempt, Error> {
         let (node, group) = (&self.carrier.node, self.anchor.group());
+        // Participants raise their time to that of the coordinator's session.
+        self.anchor.wait_for_clock(until).await?;
         let map = node.routing().map();
         let locate = |keyspace, span: &Span| {
             map.locate(keyspace, &span.start).filter(|found| found.span.contains_span(span)).map(|found| found.id)

@@ -51,7 +51,9 @@ impl Running {
             return Err(Error::new(Reason::Overloaded, message).outcome(Outcome::NotApplied).retry_after(RETRY_MS));
         }
         let random = || u128::from(env::random_u64()) << 64 | u128::from(env::random_u64());
-        let id = list.next.unwrap_or_else(|| TransactionId { session: random(), opened: now, sequence: 1 });
+        // A session from the future was opened by a clock that has been corrected since.
+        let next = list.next.filter(|next| next.opened <= now);
+        let id = next.unwrap_or_else(|| TransactionId { session: random(), opened: now, sequence: 1 });
         list.next = Some(TransactionId { sequence: id.sequence + parts as u64, ..id });
         list.tasks.insert((id, None), false);
         let lowest = list.tasks.range((TransactionId { sequence: 0, ..id }, None)..).next();

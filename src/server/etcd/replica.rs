@@ -136,6 +136,7 @@ impl Replica {
                 grant.ttl = grant.ttl.max(TTL_S_MIN);
                 if grant.id == 0 {
                     // Later leases have higher ids, as in etcd.
+                    Box::pin(self.partition.wait_for_clock(deadline)).await?;
                     grant.id = self.node.stamp().cast_signed();
                 }
             }
