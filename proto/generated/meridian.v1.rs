@@ -172,14 +172,15 @@ pub struct Error {
     /// The gRPC status code.
     #[prost(int32, tag = "1")]
     pub code: i32,
-    /// The reason as a fixed word for programs, such as NO_QUORUM. In a status: `ErrorInfo.reason`, with the domain
-    /// "meridian".
+    /// The nearest cause that release 0.1 knows, such as SESSION_EXPIRED for HISTORY_COMPACTED. Programs should match
+    /// `metadata\["kind"\]` instead. In a status: `ErrorInfo.reason`, with the domain "meridian".
     #[prost(string, tag = "2")]
     pub reason: ::prost::alloc::string::String,
     /// An explanation for people: what was wrong, with the value and the limit, and what to do. Its text can change.
     #[prost(string, tag = "3")]
     pub message: ::prost::alloc::string::String,
-    /// The facts of the message, for programs. In a status: `ErrorInfo.metadata`.
+    /// The facts of the message, for programs. `kind` is the exact cause, as docs/errors.md names it. Nodes before release 0.4
+    /// leave it out if it equals `reason`. In a status: `ErrorInfo.metadata`.
     #[prost(btree_map = "string, string", tag = "4")]
     pub metadata: ::prost::alloc::collections::BTreeMap<
         ::prost::alloc::string::String,
@@ -521,7 +522,8 @@ pub struct PutRequest {
     /// years. 0: the row stays, also if it had a time to live before.
     #[prost(uint64, tag = "7")]
     pub ttl_ms: u64,
-    /// Ties the row to this lease: it is removed when the lease has ended. Set either this or `ttl_ms`. 0: no lease.
+    /// Ties the row to this lease: it is removed when the lease has ended. If there is no such lease, the request fails with
+    /// LEASE_ENDED. Set either this or `ttl_ms`. 0: no lease.
     #[prost(fixed64, tag = "8")]
     pub lease: u64,
     /// Only gives the row a new `ttl_ms` or `lease`. Its value and version stay, and `value` must be empty. If there is no
@@ -653,13 +655,15 @@ pub struct WriteInfo {
 /// One write of a batch.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BatchItem {
-    /// Set exactly one field. The keyspace and the session in it are ignored: those of the batch are used.
+    /// Set exactly one field. Its session is ignored: that of the batch is used. Its keyspace may be left empty. If the batch or
+    /// the `KeyedItem` names no keyspace, that of the write is used. Two different names are refused with INVALID_FIELD.
     #[prost(oneof = "batch_item::Op", tags = "1, 2, 3, 4")]
     pub op: ::core::option::Option<batch_item::Op>,
 }
 /// Nested message and enum types in `BatchItem`.
 pub mod batch_item {
-    /// Set exactly one field. The keyspace and the session in it are ignored: those of the batch are used.
+    /// Set exactly one field. Its session is ignored: that of the batch is used. Its keyspace may be left empty. If the batch or
+    /// the `KeyedItem` names no keyspace, that of the write is used. Two different names are refused with INVALID_FIELD.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Op {
         /// Writes a row.
@@ -690,8 +694,8 @@ pub struct BatchRequest {
     /// applied or fails on its own.
     #[prost(bool, tag = "3")]
     pub atomic: bool,
-    /// Makes it safe to repeat an atomic batch. A batch that is not atomic is divided by the server, which sends the parts
-    /// under sequences of its own.
+    /// Makes it safe to repeat the request: each write is applied once. A batch that is not atomic needs feature level 4 for
+    /// that. Below it, such a batch is applied again when it is repeated.
     #[prost(message, optional, tag = "4")]
     pub session: ::core::option::Option<WriteSession>,
     /// Largest size of the answer in bytes, up to 8 MiB. 0: 4 MiB. If the previous rows that `return_previous` asks for
@@ -702,6 +706,10 @@ pub struct BatchRequest {
     /// `BatchReply.transaction`. Programs call `Kv.Transact`.
     #[prost(message, optional, tag = "6")]
     pub transaction: ::core::option::Option<TransactRequest>,
+    /// For nodes and the client library, with a `Route`: this is one write of a batch that is not atomic. The other writes have
+    /// the same session and sequence. Needs feature level 4.
+    #[prost(bool, tag = "7")]
+    pub part: bool,
 }
 /// What became of a batch.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -738,8 +746,9 @@ pub mod batch_item_reply {
 }
 /// Ends a transaction: checks what it has read, and makes its writes.
 ///
-/// Read rows first, with the default consistency. Then send a check for each row and range that the writes depend on. If
-/// one of them has changed since, nothing is written: read again, and send a new request.
+/// Read rows first, with any consistency. Then send a check for each row and range that the writes depend on. If one of them
+/// has changed since, nothing is written: read again, and send a new request. Without writes, the request is a read that says
+/// whether all checks hold at one moment.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TransactRequest {
     /// Rows that must be as expected, up to 1,000.
@@ -771,8 +780,8 @@ pub struct RowCheck {
     /// `absent`.
     #[prost(message, optional, tag = "3")]
     pub condition: ::core::option::Option<Condition>,
-    /// For `absent` in a transaction that only reads from several partitions: the partition time when the row was found to
-    /// be absent. Then the check also fails if the row existed in the meantime. 0: that does not matter.
+    /// Optional, for `absent` in a transaction without writes: the partition time when the row was found to be absent. Then the
+    /// check also fails if the row existed in the meantime. The client library sets it, which saves the node a round trip.
     #[prost(fixed64, tag = "4")]
     pub read_at: u64,
 }
@@ -788,7 +797,7 @@ pub struct RangeCheck {
     /// Number of rows that it had.
     #[prost(uint64, tag = "3")]
     pub rows: u64,
-    /// Partition time when it was read: no row had a higher version.
+    /// Each change of the range after the read has a higher version.
     #[prost(fixed64, tag = "4")]
     pub read_at: u64,
 }
@@ -837,12 +846,16 @@ pub struct DeleteRangeRequest {
     /// Name of the keyspace. Empty: `default`.
     #[prost(string, tag = "1")]
     pub keyspace: ::prost::alloc::string::String,
-    /// The range. Without bounds, all rows of the keyspace are deleted.
+    /// The range. Without bounds and without a prefix, all rows of the keyspace are deleted.
     #[prost(message, optional, tag = "2")]
     pub range: ::core::option::Option<KeyRange>,
     /// Makes it safe to repeat the request.
     #[prost(message, optional, tag = "3")]
     pub session: ::core::option::Option<WriteSession>,
+    /// Deletes all keys that begin with these bytes. Set either this or `range`. Empty: no prefix. Nodes before release 0.4
+    /// ignore this field and delete all rows, so finish the upgrade before you use it.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub prefix: ::prost::bytes::Bytes,
 }
 /// How many rows were deleted.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1011,7 +1024,7 @@ pub struct WatchRowsRequest {
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WatchRowsReply {
     /// The changes. There may be none: the first reply is sent when the watch has begun, and from then on it misses no
-    /// change. Later ones without changes bring a newer token.
+    /// change. Later ones without changes bring a newer token, at least every 10 s.
     #[prost(message, repeated, tag = "1")]
     pub changes: ::prost::alloc::vec::Vec<RowChange>,
     /// Set this as `WatchRowsRequest.token` to continue after these changes. Store it together with their effect, and each

@@ -16,7 +16,8 @@
 use crate::key::{NodeId, PartitionId};
 use std::{borrow::Cow, fmt};
 
-/// Name of the entry in [`Error::metadata`] that has the exact kind, for kinds that are not a [`Reason`].
+/// Name of the entry in [`Error::metadata`] that has the exact kind, for kinds that are not a [`Reason`]. Messages and gRPC
+/// statuses have it for all kinds.
 pub const KIND_FACT: &str = "kind";
 
 /// What is known of a failed write.
@@ -253,6 +254,8 @@ catalogue! {
         QuotaExceeded = "QUOTA_EXCEEDED", 8, MemoryFull;
         /// A keyspace or a user has more requests per second than its quota allows.
         RateLimited = "RATE_LIMITED", 8, Overloaded;
+        /// A write ties a row to a lease that has ended, or that was never granted.
+        LeaseEnded = "LEASE_ENDED", 5, NotFound;
     }
 }
 

@@ -412,7 +412,7 @@ async fn delete_range(
              deleted. If that is intended, {instead}"
         )));
     }
-    let request = v1::DeleteRangeRequest { keyspace: keyspace.clone(), range, session: None };
+    let request = v1::DeleteRangeRequest { keyspace: keyspace.clone(), range, ..Default::default() };
     let reply = remote.delete_range(request).await?;
     match output.format {
         Format::Json => {

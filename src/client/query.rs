@@ -394,8 +394,31 @@ pub fn check_op(op: &Op) -> Result<(), Error> {
         Op::Increment(increment) if increment.delta == 0 => {
             Err(Error::field("delta", "an increment by 0 changes nothing; to read the number use get"))
         }
+        Op::Write(batch) => check_batch_keyspace(batch),
+        Op::Transact(transact) => check_written_keyspaces(&transact.request),
         _ => Ok(()),
     }
+}
+
+/// Checks that no item of a batch names another keyspace than the batch.
+pub(crate) fn check_batch_keyspace(batch: &v1::BatchRequest) -> Result<(), Error> {
+    batch.items.iter().try_for_each(|item| check_item_keyspace(&batch.keyspace, item))
+}
+
+/// The same for the writes of a transaction.
+pub(crate) fn check_written_keyspaces(transaction: &v1::TransactRequest) -> Result<(), Error> {
+    let mut writes = transaction.writes.iter().filter_map(|write| Some((&write.keyspace, write.item.as_ref()?)));
+    writes.try_for_each(|(keyspace, item)| check_item_keyspace(keyspace, item))
+}
+
+fn check_item_keyspace(keyspace: &str, item: &v1::BatchItem) -> Result<(), Error> {
+    let keyspace = keyspace_name(keyspace);
+    let Some(named) = op::keyspace_of_item(item).filter(|named| *named != keyspace) else { return Ok(()) };
+    let message = format!(
+        "a write names the keyspace {named:?}, but its batch or KeyedItem is for {keyspace:?}; a batch has one keyspace, and \
+         each KeyedItem of a transaction has its own"
+    );
+    Err(Error::field("keyspace", message))
 }
 
 /// The key of one item of a batch.

@@ -13,12 +13,9 @@
 //! Clocks of different partitions are compared too. They can differ, so this never decides how a transaction ends, but
 //! only whether its code goes on.
 
-use super::{router::mismatched, token::SessionToken};
+use super::router::{mismatched, time_of};
 use bytes::Bytes;
-use meridian_base::{
-    error::Error,
-    key::{PartitionId, Version},
-};
+use meridian_base::{error::Error, key::Version};
 use meridian_proto::v1::{self, condition::Must};
 use std::collections::BTreeSet;
 
@@ -104,16 +101,11 @@ impl Reads {
     }
 }
 
-/// The partition time of a read.
-fn time_of(read: &v1::ReadInfo) -> Result<Version, Error> {
-    let seen = SessionToken::decode(read.session_token.clone())?.seen(PartitionId(read.partition));
-    Ok(seen.ok_or_else(mismatched)?.version)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::token::Seen;
+    use crate::token::{Seen, SessionToken};
+    use meridian_base::key::PartitionId;
 
     /// Reads rows of version 5 at the partition time 9.
     fn are_of_one_moment(locks: &[bool]) -> bool {

@@ -399,7 +399,7 @@ impl<K: KeyType> DeleteRange<K> {
 
     async fn run(self) -> Result<u64, Error> {
         let (keyspace, range) = (self.keyspace.name(), Some(self.range));
-        let delete = v1::DeleteRangeRequest { keyspace, range, session: None };
+        let delete = v1::DeleteRangeRequest { keyspace, range, ..Default::default() };
         match self.keyspace.execute(Op::DeleteRange(delete), self.deadline).await? {
             Answer::DeleteRange(reply) => {
                 if let Some(session) = &self.session {

@@ -31,7 +31,7 @@ pub struct RowCheck {
     pub key: Bytes,
     /// What must hold for it.
     pub condition: Condition,
-    /// For an absent row: the partition time when it was found to be absent, or 0. Not part of log entries; see
+    /// The partition time since which the condition must have held all the time, or 0. Not part of log entries; see
     /// [`Store::verify`](super::Store::verify).
     pub read_at: Version,
 }
@@ -45,7 +45,7 @@ pub struct RangeCheck {
     pub tokens: Option<Tokens>,
     /// Number of rows that the range had.
     pub rows: u64,
-    /// Partition time when it was read.
+    /// Each change of the range after the read has a higher version.
     pub read_at: Version,
 }
 
@@ -113,7 +113,7 @@ impl Checks {
         }
     }
 
-    /// As [`Self::failed`]. Also fails where rows were removed since the transaction has read there; see
+    /// As [`Self::failed`]. Also fails the checks that may not have held at some time since their reads; see
     /// [`Store::verify`](super::Store::verify).
     pub(super) fn failed_since_read(&self, bounds: &Bounds, table: &Table) -> Failed {
         let mut failed = self.failed(bounds, table);
@@ -123,7 +123,13 @@ impl Checks {
         };
         let rows = positions(&self.rows, |row| {
             let at = Span::new(row.key.clone(), Some(successor(&row.key)));
-            row.condition == Condition::Absent && lost(&at, None, row.read_at)
+            match row.condition {
+                Condition::Absent | Condition::Present => lost(&at, None, row.read_at),
+                Condition::Value(_) => {
+                    row.read_at != 0 && table.get(&row.key).is_some_and(|now| now.version > row.read_at)
+                }
+                Condition::Any | Condition::Version(_) | Condition::Ends(_) => false,
+            }
         });
         let ranges =
             positions(&self.ranges, |range| !range.span.is_empty() && lost(&range.span, range.tokens, range.read_at));

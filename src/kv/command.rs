@@ -268,6 +268,21 @@ impl Entry {
 }
 
 impl Write {
+    /// A write that takes the place of this one in its session, and is refused with [`Refusal::KeyRepeated`]. If an earlier
+    /// attempt of this write was applied, it gets that answer instead. So a leader can refuse a write for good, for a reason
+    /// that the store cannot see, and no attempt that is still under way is applied afterwards.
+    ///
+    /// It names the first key twice. So it goes to the same partition, and waits for an attempt that has locked the key.
+    ///
+    /// [`Refusal::KeyRepeated`]: super::Refusal::KeyRepeated
+    #[must_use]
+    pub fn refused(&self) -> Self {
+        let (key, action) = (self.op.first_key().clone(), Action::Delete { must_exist: false });
+        let item = Item { key, condition: Condition::Any, action, return_previous: false };
+        let (fingerprint, checks, items) = (self.op.fingerprint(), Checks::default(), vec![item; 2]);
+        Self { session: self.session, op: Op::Transaction(Box::new(Transaction { fingerprint, checks, items })) }
+    }
+
     /// An upper bound of the bytes that this write takes in an encoded command, close to the real number.
     #[must_use]
     pub fn bytes_max(&self) -> usize {

@@ -16,8 +16,8 @@ pub struct WriteId {
     pub sequence: u64,
     /// The client has received the replies to all sequences below this and will not repeat them.
     pub acknowledged_below: u64,
-    /// The write is a part of the deletion of a range. The other parts go to other partitions and have the same sequence,
-    /// so the answer to each part is remembered. Needs feature level 3.
+    /// The write is a part of a request. The other parts have the same sequence, and the answer to each is remembered. Parts
+    /// of the deletion of a range need feature level 3, and the items of a batch that is not atomic level 4.
     pub is_part: bool,
 }
 

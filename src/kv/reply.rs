@@ -286,6 +286,8 @@ const COMMITTED: u8 = 4;
 const NOT_COMMITTED: u8 = 5;
 const DONE: u8 = 6;
 const DELETED_PART: u8 = 7;
+/// Comes before the answer to an item of a batch that is not atomic.
+const OF_ITEM: u8 = 8;
 const NOT_FOUND: u8 = 16;
 const NOT_A_NUMBER: u8 = 17;
 const NUMBER_OVERFLOW: u8 = 18;
@@ -337,6 +339,25 @@ pub(super) fn heap_bytes(answer: &Answer) -> u64 {
         ) => 0,
     };
     bytes as u64
+}
+
+/// Whether the answer to a batch returns a previous row.
+pub(super) fn has_previous(answer: &Answer) -> bool {
+    matches!(answer, Ok(Effect::Batch { items, .. }) if items.iter().any(|item| item.previous.is_some()))
+}
+
+/// As [`encode`], with whether it answers an item of a batch that is not atomic.
+pub(super) fn encode_remembered(answer: &Answer, is_item: bool, out: &mut Vec<u8>) {
+    out.extend(is_item.then_some(OF_ITEM));
+    encode(answer, out);
+}
+
+/// Reads the bytes of [`encode_remembered`].
+pub(super) fn decode_remembered(reader: &mut Reader<'_>) -> Result<(Answer, bool), DecodeError> {
+    match reader.u8()? {
+        OF_ITEM => Ok((decode(reader)?, true)),
+        tag => Ok((decode_after(tag, reader)?, false)),
+    }
 }
 
 /// Encodes an answer that a session remembers.
@@ -394,7 +415,11 @@ pub(super) fn encode(answer: &Answer, out: &mut Vec<u8>) {
 
 /// Decodes an answer that a session remembers. Keys and values are copied out of the buffer.
 pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Answer, DecodeError> {
-    Ok(match reader.u8()? {
+    decode_after(reader.u8()?, reader)
+}
+
+fn decode_after(tag: u8, reader: &mut Reader<'_>) -> Result<Answer, DecodeError> {
+    Ok(match tag {
         SINGLE => Ok(Effect::Single(decode_item(reader)?)),
         BATCH => {
             let applied = reader.flag()?;

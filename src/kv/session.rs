@@ -9,7 +9,8 @@
 //! * the *horizon* of the table: clients that opened their session at or before it may have been forgotten.
 //!
 //! The parts of a deletion have one sequence in all partitions ([`WriteId::is_part`]). A merge brings several of them
-//! together, so there can be an answer to each part under one sequence. Their fingerprints tell them apart.
+//! together, so there can be an answer to each part under one sequence. Their fingerprints tell them apart. The *items* of a
+//! batch that is not atomic are parts, too. One batch can have thousands, so only their bytes are limited.
 //!
 //! A write below the floor may have been applied already, and so may a write of an unknown client that opened its
 //! session at or before the horizon. Both are refused with [`Refusal::SessionExpired`].
@@ -43,6 +44,9 @@ const LAST_USED_GRAIN_MS: u64 = 1000;
 /// Bytes that an answer counts besides its keys and values. It decides which answers are forgotten, and replicas of
 /// different builds must agree on that. So it is a fixed number, and not the size of a type, which may change.
 const ANSWER_BYTES: u64 = 128;
+
+/// A client with answers to items may have this many times [`SessionLimits::session_bytes_max`]: about 20,000 items.
+const ITEMS_BYTES_FACTOR: u64 = 2;
 
 /// How much one partition remembers of its clients. Part of the replicated state: equal on every replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -106,6 +110,8 @@ pub(super) struct Client {
     floor: u64,
     last_used: Version,
     bytes: u64,
+    /// How many of the answers are those to items.
+    items: u64,
     /// In ascending order of sequences and fingerprints, all at or above `floor`. Only parts share a sequence.
     answers: VecDeque<Remembered>,
 }
@@ -117,6 +123,8 @@ struct Remembered {
     /// Fingerprint of the operation; see [`Entry`](super::Entry).
     fingerprint: u64,
     answer: Answer,
+    /// Whether it answers an item of a batch that is not atomic.
+    is_item: bool,
 }
 
 impl Remembered {
@@ -125,10 +133,10 @@ impl Remembered {
     }
 
     fn is_part(&self) -> bool {
-        matches!(&self.answer, Ok(Effect::DeleteRange(deleted)) if deleted.is_part)
+        self.is_item || matches!(&self.answer, Ok(Effect::DeleteRange(deleted)) if deleted.is_part)
     }
 
-    /// Whether both are parts of one deletion.
+    /// Whether both are parts of one request.
     fn is_beside(&self, other: &Self) -> bool {
         self.is_part() && other.is_part() && self.fingerprint != other.fingerprint
     }
@@ -190,6 +198,11 @@ impl Sessions {
         &self.clients
     }
 
+    /// Whether an answer to an item of a batch is remembered.
+    pub(super) fn has_items(&self) -> bool {
+        self.clients.values().any(|client| client.items > 0)
+    }
+
     /// The answer that an earlier attempt of this write got, or a refusal if its sequence was used for another write.
     /// `None` if no answer is remembered.
     pub(super) fn recall(&mut self, session: &WriteId, fingerprint: u64, now: Version) -> Option<Answer> {
@@ -226,14 +239,18 @@ impl Sessions {
         let client = Arc::make_mut(self.clients.entry(id).or_insert_with(|| {
             self.by_use.insert((now, id));
             let answers = VecDeque::with_capacity(1);
-            Arc::new(Client { opened: session.opened, floor: 1, last_used: now, bytes: 0, answers })
+            Arc::new(Client { opened: session.opened, floor: 1, last_used: now, bytes: 0, items: 0, answers })
         }));
-        let too_large = reply::heap_bytes(&answer) > self.limits.session_bytes_max.min(self.limits.bytes_max);
+        let is_item = session.is_part && !matches!(answer, Ok(Effect::DeleteRange(_)));
+        let (bytes, bytes_max) = (reply::heap_bytes(&answer), self.limits.session_bytes_max.min(self.limits.bytes_max));
+        // Otherwise the previous rows of one batch would push out the answers to batches that are still under way.
+        let too_large =
+            bytes > bytes_max || is_item && reply::has_previous(&answer) && client.bytes + bytes > bytes_max;
         let answer = if too_large { Err(Refusal::SessionExpired { horizon: self.horizon }) } else { answer };
-        client.remember(id, Remembered { sequence: session.sequence, fingerprint, answer }, &mut self.totals);
+        client.remember(id, Remembered { sequence: session.sequence, fingerprint, answer, is_item }, &mut self.totals);
         client.touch(id, now, &mut self.by_use);
         client.raise_floor(id, session.acknowledged_below, &mut self.totals);
-        client.trim(id, &self.limits, &mut self.totals);
+        client.trim(id, &self.limits, is_item.then_some(session.sequence), &mut self.totals);
         self.evict_beyond_limits(id);
     }
 
@@ -275,7 +292,7 @@ impl Sessions {
 
     fn merge_client(&mut self, id: u128, theirs: Client) {
         let Some(mine) = self.clients.get(&id).cloned() else {
-            let mut client = Client { bytes: 0, answers: VecDeque::new(), ..theirs.clone() };
+            let mut client = Client { bytes: 0, items: 0, answers: VecDeque::new(), ..theirs.clone() };
             for remembered in theirs.answers {
                 client.remember(id, remembered, &mut self.totals);
             }
@@ -294,7 +311,9 @@ impl Sessions {
         // If the two sides were one partition before a split, both have the answers from that time.
         let new = |remembered: &Remembered| {
             remembered.sequence >= client.floor
-                && client.answers_to(remembered.sequence).all(|known| known.is_beside(remembered))
+                && client
+                    .answer_like(remembered.sequence, remembered.fingerprint)
+                    .is_none_or(|known| known.is_beside(remembered))
         };
         for remembered in theirs.answers.into_iter().filter(new).collect::<Vec<_>>() {
             client.remember(id, remembered, &mut self.totals);
@@ -304,7 +323,7 @@ impl Sessions {
             self.by_use.insert((theirs.last_used, id));
             client.last_used = theirs.last_used;
         }
-        client.trim(id, &self.limits, &mut self.totals);
+        client.trim(id, &self.limits, None, &mut self.totals);
     }
 
     /// Forgets the least recently used clients until the table is within the limits, but never the client `current`.
@@ -334,10 +353,11 @@ impl Sessions {
         let id = u128::from_be_bytes(reader.array()?);
         let (opened, floor, last_used) = (reader.u64()?, reader.varint()?, reader.u64()?);
         let count = reader.count()?;
-        let mut client = Client { opened, floor, last_used, bytes: 0, answers: VecDeque::new() };
+        let mut client = Client { opened, floor, last_used, bytes: 0, items: 0, answers: VecDeque::new() };
         for _ in 0..count {
             let (sequence, fingerprint) = (reader.varint()?, reader.u64()?);
-            let remembered = Remembered { sequence, fingerprint, answer: reply::decode(reader)? };
+            let (answer, is_item) = reply::decode_remembered(reader)?;
+            let remembered = Remembered { sequence, fingerprint, answer, is_item };
             let follows = |before: &Remembered| {
                 before.sequence < sequence
                     || (before.sequence == sequence
@@ -364,17 +384,16 @@ impl Client {
         if self.opened != session.opened {
             return reused;
         }
-        let mut remembered = self.answers_to(session.sequence).peekable();
-        let other = *remembered.peek()?;
-        match remembered.find(|remembered| remembered.fingerprint == fingerprint) {
-            Some(remembered) => Some(remembered.answer.clone()),
-            None if session.is_part && other.is_part() => None,
-            None => reused,
+        match self.answer_like(session.sequence, fingerprint)? {
+            same if same.fingerprint == fingerprint => Some(same.answer.clone()),
+            other if session.is_part && other.is_part() => None,
+            _ => reused,
         }
     }
 
     fn remember(&mut self, id: u128, remembered: Remembered, totals: &mut Totals) {
         self.bytes += remembered.bytes();
+        self.items += u64::from(remembered.is_item);
         totals.bytes += remembered.bytes();
         totals.digest = totals.digest.wrapping_add(remembered.digest(id));
         let index = self.index_of(remembered.sequence, remembered.fingerprint);
@@ -391,10 +410,11 @@ impl Client {
         }
     }
 
-    /// The answer to a sequence. Several if it is that of a deletion in parts.
-    fn answers_to(&self, sequence: u64) -> impl Iterator<Item = &Remembered> {
-        let all = self.answers.range(self.index_of(sequence, 0)..);
-        all.take_while(move |remembered| remembered.sequence == sequence)
+    /// An answer with this sequence: the one with this fingerprint, if there is one.
+    fn answer_like(&self, sequence: u64, fingerprint: u64) -> Option<&Remembered> {
+        let index = self.index_of(sequence, fingerprint);
+        let at = |index: usize| self.answers.get(index).filter(|remembered| remembered.sequence == sequence);
+        at(index).or_else(|| at(index.checked_sub(1)?))
     }
 
     /// Notes that the client was used at `now`.
@@ -415,6 +435,7 @@ impl Client {
         while self.answers.front().is_some_and(|lowest| lowest.sequence < floor) {
             let lowest = self.answers.pop_front().expect("there is a front");
             self.bytes -= lowest.bytes();
+            self.items -= u64::from(lowest.is_item);
             totals.bytes -= lowest.bytes();
             totals.digest = totals.digest.wrapping_sub(lowest.digest(id));
         }
@@ -424,13 +445,20 @@ impl Client {
         }
     }
 
-    /// Forgets the answers with the lowest sequences until the client is within the limits.
-    fn trim(&mut self, id: u128, limits: &SessionLimits, totals: &mut Totals) {
-        let bytes_max = limits.session_bytes_max.min(limits.bytes_max);
-        while self.answers.len() as u64 > limits.replies_per_session_max.max(1)
-            || (self.bytes > bytes_max && self.answers.len() > 1)
+    /// Forgets the answers with the lowest sequences until the client is within the limits. The batch with the sequence
+    /// `under_way` stays as long as it fits into the table, because its other items would be refused otherwise.
+    fn trim(&mut self, id: u128, limits: &SessionLimits, under_way: Option<u64>, totals: &mut Totals) {
+        let bytes_max = |items| {
+            let factor = if items > 0 { ITEMS_BYTES_FACTOR } else { 1 };
+            limits.session_bytes_max.saturating_mul(factor).min(limits.bytes_max)
+        };
+        while self.answers.len() as u64 - self.items > limits.replies_per_session_max.max(1)
+            || (self.bytes > bytes_max(self.items) && self.answers.len() > 1)
         {
             let lowest = self.answers.front().expect("there are several").sequence;
+            if Some(lowest) == under_way && self.bytes <= limits.bytes_max {
+                return;
+            }
             self.raise_floor(id, lowest + 1, totals);
         }
     }
@@ -444,7 +472,7 @@ impl Client {
         for remembered in &self.answers {
             put_varint(out, remembered.sequence);
             put_u64(out, remembered.fingerprint);
-            reply::encode(&remembered.answer, out);
+            reply::encode_remembered(&remembered.answer, remembered.is_item, out);
         }
     }
 }

@@ -24,6 +24,7 @@
 //! | 3 | partitions with rows that end by themselves or [`Extra`] state. That is in a frame of its own behind the header |
 //! | 4 | partitions whose changes are remembered for watchers, from feature level 3 on. The changes are in frames of their own, and so are the [`Horizons`] |
 //! | 5 | partitions with [`Records`] of transactions over several partitions, each in a frame of its own |
+//! | 6 | partitions whose sessions have answers to the items of a batch that is not atomic, from feature level 4 on |
 //!
 //! Each checksum depends on all frames before it. So [`Restore`] notices if a frame was changed, lost, repeated or
 //! moved. It takes the bytes in pieces of any length.
@@ -52,6 +53,8 @@ const SNAPSHOT_FORMAT_EXTRA: u8 = 3;
 const SNAPSHOT_FORMAT_CHANGES: u8 = 4;
 /// The format of a state with records of transactions.
 const SNAPSHOT_FORMAT_RECORDS: u8 = 5;
+/// The format of a state with answers to the items of a batch.
+const SNAPSHOT_FORMAT_ITEMS: u8 = 6;
 
 const HEADER: u8 = 1;
 const SESSIONS: u8 = 2;
@@ -144,6 +147,7 @@ impl RunningSnapshot {
         header.extend_from_slice(MAGIC);
         let changes_until = state.table.history().filter(|_| with_changes).map(|_| state.last_version);
         let format = match changes_until {
+            _ if sessions.has_items() => SNAPSHOT_FORMAT_ITEMS,
             _ if !state.records.is_empty() => SNAPSHOT_FORMAT_RECORDS,
             Some(_) => SNAPSHOT_FORMAT_CHANGES,
             None if state.table.ending() > 0 || state.extra.is_some() => SNAPSHOT_FORMAT_EXTRA,
@@ -475,7 +479,7 @@ impl Header {
             return reader.fail("this is not a snapshot of a partition");
         }
         let format = reader.u8()?;
-        if !(1..=SNAPSHOT_FORMAT_RECORDS).contains(&format) {
+        if !(1..=SNAPSHOT_FORMAT_ITEMS).contains(&format) {
             return reader.fail("a snapshot of an unknown format");
         }
         if reader.u8()? != 0 {

@@ -28,7 +28,7 @@ pub const DESCRIPTORS: &[u8] = include_bytes!("../../proto/generated/meridian_v1
 pub const HTTP2_FRAME_BYTES: u32 = 256 << 10;
 
 use meridian_base::{
-    error::{Error, Hint, Outcome, Reason},
+    error::{Error, ErrorKind, Hint, KIND_FACT, Outcome, Reason},
     key::{NodeId, PartitionId},
 };
 use std::{borrow::Cow, collections::HashMap};
@@ -37,13 +37,27 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 /// `ErrorInfo.domain` of every error.
 pub const ERROR_DOMAIN: &str = "meridian";
 
+/// The metadata of an error as it is sent: with its kind, also if that equals its reason. A kind of a later release is
+/// passed on.
+fn facts_of(error: &Error) -> impl Iterator<Item = (&str, &str)> {
+    let is_known = |text: &str| ErrorKind::ALL.iter().any(|kind| kind.as_str() == text);
+    let facts = error.metadata.iter().map(|(name, text)| (&**name, text.as_str()));
+    let facts = facts.filter(move |(name, text)| *name != KIND_FACT || !is_known(text));
+    [(KIND_FACT, error.kind().as_str())].into_iter().chain(facts)
+}
+
+/// Whether a received fact only repeats the reason.
+fn repeats_reason(name: &str, text: &str) -> bool {
+    name == KIND_FACT && Reason::parse(text).is_some()
+}
+
 impl From<&Error> for v1::Error {
     fn from(error: &Error) -> Self {
         Self {
             code: error.kind().status(),
             reason: error.reason.as_str().to_owned(),
             message: error.message.clone().into_owned(),
-            metadata: error.metadata.iter().map(|(k, v)| (k.clone().into_owned(), v.clone())).collect(),
+            metadata: facts_of(error).map(|(name, text)| (name.to_owned(), text.to_owned())).collect(),
             outcome: outcome_to_pb(error.outcome) as i32,
             retry_after_ms: error.retry_after_ms,
             field: error.field.clone().into_owned(),
@@ -56,7 +70,8 @@ impl From<v1::Error> for Error {
     fn from(pb: v1::Error) -> Self {
         let outcome = outcome_of_pb(pb.outcome());
         let reason = Reason::parse(&pb.reason).unwrap_or(Reason::Internal);
-        let mut metadata: Vec<_> = pb.metadata.into_iter().map(|(k, v)| (k.into(), v)).collect();
+        let mut metadata: Vec<_> =
+            pb.metadata.into_iter().filter(|(k, v)| !repeats_reason(k, v)).map(|(k, v)| (k.into(), v)).collect();
         metadata.sort();
         Self {
             reason,
@@ -138,14 +153,14 @@ fn shortened(text: &str, bytes_max: usize) -> Cow<'_, str> {
 #[must_use]
 pub fn status_of(error: &Error) -> tonic::Status {
     let message = shortened(&error.message, STATUS_BYTES_MAX.0).into_owned();
-    let fact = |(name, text): &(Cow<'static, str>, String)| {
+    let fact = |(name, text): (&str, &str)| {
         let text = match name.ends_with("_token") {
-            true => text.clone(),
+            true => text.to_owned(),
             false => shortened(text, STATUS_BYTES_MAX.1).into_owned(),
         };
-        (text.len() <= TOKEN_BYTES_MAX).then(|| (name.clone().into_owned(), text))
+        (text.len() <= TOKEN_BYTES_MAX).then(|| (name.to_owned(), text))
     };
-    let mut metadata: HashMap<String, String> = error.metadata.iter().filter_map(fact).collect();
+    let mut metadata: HashMap<String, String> = facts_of(error).filter_map(fact).collect();
     if let Some(outcome) = error.outcome {
         metadata.insert(OUTCOME_KEY.to_owned(), outcome.to_string());
     }
@@ -182,7 +197,7 @@ pub fn error_of(status: &tonic::Status) -> Error {
             error.outcome = [Outcome::Applied, Outcome::NotApplied, Outcome::Unknown]
                 .into_iter()
                 .find(|outcome| outcome.to_string() == *value);
-        } else {
+        } else if !repeats_reason(key, value) {
             error.metadata.push((key.clone().into(), value.clone()));
         }
     }
@@ -197,7 +212,6 @@ pub fn error_of(status: &tonic::Status) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use meridian_base::error::ErrorKind;
 
     #[test]
     fn a_status_fits_into_the_headers_that_clients_take() {
@@ -242,6 +256,18 @@ mod tests {
             assert_eq!(Error::from(v1::Error::from(&error)), error);
             assert_eq!(error_of(&status_of(&error)), error);
         }
+    }
+
+    #[test]
+    fn every_error_is_sent_with_its_exact_kind() {
+        let copied = Error::new(Reason::OutcomeUnknown, "").with(KIND_FACT, "ROW_LOCKED");
+        for error in ErrorKind::ALL.iter().map(|kind| Error::of_kind(*kind, "")).chain([copied]) {
+            let details = status_of(&error).get_error_details();
+            assert_eq!(details.error_info().unwrap().metadata[KIND_FACT], error.kind().as_str());
+            assert_eq!(v1::Error::from(&error).metadata[KIND_FACT], error.kind().as_str());
+        }
+        let later = Error::new(Reason::NotFound, "").with(KIND_FACT, "OF_A_LATER_RELEASE");
+        assert_eq!(v1::Error::from(&later).metadata[KIND_FACT], "OF_A_LATER_RELEASE");
     }
 
     #[test]

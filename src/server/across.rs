@@ -59,8 +59,9 @@ pub(super) fn is_across(map: &Map, request: &op::Request) -> bool {
     }
 }
 
-fn names_other_keyspace(op: &Op) -> bool {
-    op.find_touch(true, |touch| touch.keyspace != op.keyspace()).is_some()
+/// Whether a transaction has rows outside of the keyspace of its partition.
+pub(super) fn names_other_keyspace(op: &Op) -> bool {
+    op.find_touch(false, |touch| touch.keyspace != op.keyspace()).is_some()
 }
 
 /// The keyspace of each row, range and write of the operation.

@@ -79,6 +79,13 @@ impl<'a> Rules<'a> {
         Ok(query::span_of_range(range))
     }
 
+    /// The same, narrowed to the keys with a prefix.
+    pub(crate) fn span_with_prefix(&self, range: Option<&v1::KeyRange>, prefix: &Bytes) -> Result<Span, Error> {
+        let span = self.span(range)?;
+        self.length("prefix", prefix)?;
+        Ok(if prefix.is_empty() { span } else { span.intersect(&Span::prefix(prefix)) })
+    }
+
     fn item(
         &self,
         key: Bytes,
@@ -158,9 +165,9 @@ impl<'a> Rules<'a> {
             Op::Increment(increment) => self.increment(increment).map(kv::Op::Single),
             Op::Transact(transact) => self.transaction(transact.request).map(Box::new).map(kv::Op::Transaction),
             Op::Write(batch) => self.batch(batch.items),
-            Op::DeleteRange(delete) => {
-                self.span(delete.range.as_ref()).map(|span| kv::Op::DeleteRange { span, tokens, versioned: false })
-            }
+            Op::DeleteRange(delete) => self
+                .span_with_prefix(delete.range.as_ref(), &delete.prefix)
+                .map(|span| kv::Op::DeleteRange { span, tokens, versioned: false }),
             // Reads are executed by `Call::gets` and `Call::other`.
             Op::Get(_)
             | Op::BatchGet(_)

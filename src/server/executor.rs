@@ -14,8 +14,11 @@
 //! own answer.
 
 use super::{
+    across::names_other_keyspace,
     commits::Carrier,
     convert::{self, Rules},
+    lease_check::names_leases,
+    leases::Leases,
     pages::Pages,
     read_point::{self, Freshness},
     read_stats::ReadStats,
@@ -37,7 +40,7 @@ use meridian_proto::{
     v1,
 };
 use meridian_telemetry::{self as telemetry, traces::Span};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use tokio::time::Instant;
 
 /// Executes requests on this node's replicas.
@@ -48,6 +51,8 @@ pub(crate) struct Executor {
     pub(crate) pages: Arc<Pages>,
     pub(crate) reads: Arc<ReadStats>,
     pub(crate) carrier: Arc<Carrier>,
+    /// Weak, because the leases use this executor.
+    pub(super) leases: Weak<Leases>,
 }
 
 /// What the execution of requests to one partition needs.
@@ -56,6 +61,7 @@ pub(super) struct Call<'a> {
     pub(super) answers: &'a Arc<ResponseBudget>,
     pub(super) pages: &'a Pages,
     pub(super) carrier: &'a Arc<Carrier>,
+    pub(super) leases: &'a Weak<Leases>,
     pub(super) partition: Arc<Partition>,
     pub(super) rules: Rules<'a>,
     /// Whether the partition is the store of etcd's API.
@@ -85,7 +91,7 @@ impl Executor {
             Ok(Some(call)) => call.answer(requests).await,
             Ok(None) => {
                 requests.clear();
-                vec![Ok(Answer::OpenSession(self.open_session()))]
+                vec![Ok(Answer::OpenSession(Box::pin(self.open_session(deadline)).await))]
             }
             Err(error) => requests.drain(..).map(|_| Err(error.clone())).collect(),
         };
@@ -139,6 +145,7 @@ impl Executor {
             answers,
             pages,
             carrier: &self.carrier,
+            leases: &self.leases,
             partition,
             rules,
             is_etcd: keyspace.name == ETCD_KEYSPACE,
@@ -149,7 +156,8 @@ impl Executor {
     }
 
     /// A new write session: a random id, and the time of this node.
-    pub(crate) fn open_session(&self) -> v1::OpenSessionReply {
+    pub(crate) async fn open_session(&self, deadline: Instant) -> v1::OpenSessionReply {
+        self.node.wait_for_clock_check(deadline).await;
         let id = u128::from(meridian_env::random_u64()) << 64 | u128::from(meridian_env::random_u64());
         v1::OpenSessionReply { client_id: Bytes::copy_from_slice(&id.to_be_bytes()), opened: self.node.stamp() }
     }
@@ -169,7 +177,7 @@ pub(crate) fn alike(one: &op::Request, other: &op::Request) -> bool {
         && op.keyspace() == other_op.keyspace()
         && match (op, other_op) {
             (Op::Get(get), Op::Get(other)) => get.options == other.options,
-            (op, other) => op.is_write() && other.is_write(),
+            (op, other) => op.is_write() && other.is_write() && !names_leases(op) && !names_leases(other),
         }
 }
 
@@ -198,6 +206,12 @@ impl Call<'_> {
         if let Some(Op::Get(_)) = first {
             return self.gets(requests).await;
         }
+        if let Some(op) = first.filter(|op| names_leases(op) && !self.is_etcd)
+            && let Err(error) = self.check_leases(op).await
+        {
+            requests.remove(0);
+            return vec![Err(error)];
+        }
         if matches!(requests.as_slice(), [alone] if self.is_across(alone)) {
             return vec![Box::pin(self.write_across(requests.remove(0))).await];
         }
@@ -213,6 +227,11 @@ impl Call<'_> {
         let tokens = convert::tokens_of(request.route.and_then(|route| route.tokens));
         match request.op.ok_or_else(op::unknown)? {
             Op::Verify(verify) => self.verify(verify.request, verify.options).await.map(Box::new).map(Answer::Verify),
+            // It has no writes.
+            op @ Op::Transact(_) if names_other_keyspace(&op) => {
+                Err(Error::new(Reason::WrongPartition, "the transaction has rows of other keyspaces"))
+            }
+            Op::Transact(transact) => self.verify(transact.request, None).await.map(Box::new).map(Answer::Transact),
             Op::BatchGet(get) => self.batch_get(get).await.map(Answer::BatchGet),
             // Boxed, because it waits for long, and the state of the others would wait with it.
             Op::Watch(watch) => Box::pin(self.changes(watch, tokens)).await.map(Answer::Scan),

@@ -43,7 +43,8 @@ fn empty_op(path: &str) -> Option<Op> {
 
 /// The status of a call that is refused before it is executed.
 pub(super) fn refused(path: &str, error: Error) -> Status {
-    status_of(&Error { outcome: empty_op(path).filter(Op::is_write).map(|_| Outcome::NotApplied), ..error })
+    let may_write = empty_op(path).is_some_and(|op| op.is_write() || matches!(op, Op::Transact(_)));
+    status_of(&Error { outcome: may_write.then_some(Outcome::NotApplied), ..error })
 }
 
 /// The status of a call whose message cannot be read. The node accepts messages of `bytes_max` bytes.

@@ -13,7 +13,7 @@ use meridian_base::{
     feature::Level,
     key::{KeyKind, Layout, first_u64},
 };
-use meridian_client::router::Router;
+use meridian_client::{query, router::Router};
 use meridian_node::Node;
 use meridian_placement::{Command, CreateKeyspace, LEASES_KEYSPACE, SplitPoints};
 use meridian_proto::{
@@ -130,6 +130,29 @@ impl Leases {
         }
     }
 
+    /// The first of these leases that has ended, or was never granted. While the leases have no quorum, none can end, so
+    /// any replica that has a lease confirms it.
+    pub(super) async fn first_ended(&self, ids: BTreeSet<u64>, deadline: Instant) -> Result<Option<u64>, Error> {
+        let options = v1::ReadOptions { on_unavailable: v1::OnUnavailable::Degrade as i32, ..Default::default() };
+        let ids = Vec::from_iter(ids);
+        for ids in ids.chunks(query::BATCH_ITEMS_MAX) {
+            let (keyspace, keys) = (LEASES_KEYSPACE.to_owned(), ids.iter().copied().map(key_of).collect());
+            let get = v1::BatchGetRequest { keyspace, keys, options: Some(options.clone()), ..Default::default() };
+            let items = match self.router.execute_op(&mut Op::BatchGet(get), deadline).await {
+                Ok(Answer::BatchGet(reply)) => reply.items,
+                Ok(_) => return Err(Error::new(Reason::Internal, "the answer to a read is not a list of rows")),
+                // The first lease creates the keyspace.
+                Err(error) if error.reason == Reason::KeyspaceUnknown => return Ok(ids.first().copied()),
+                Err(error) => return Err(unconfirmed(&error.message)),
+            };
+            if let Some((id, item)) = ids.iter().zip(items).find(|(_, item)| !item.found) {
+                let is_sure = item.read.is_some_and(|read| !read.degraded);
+                return if is_sure { Ok(Some(*id)) } else { Err(unconfirmed("its partition has no leader")) };
+            }
+        }
+        Ok(None)
+    }
+
     /// Tells all nodes that these leases have ended, so that they remove the rows without delay. If the message is lost,
     /// they find out when the rows are due.
     pub(super) fn tell_ended(&self, leases: &[u64]) {
@@ -144,6 +167,11 @@ impl Leases {
     async fn write(&self, mut op: Op, deadline: Instant) -> Result<bool, Error> {
         Ok(self.router.write_row(&mut op, deadline).await?.applied)
     }
+}
+
+/// The error for a write whose lease cannot be read now. The router tries again.
+fn unconfirmed(why: &str) -> Error {
+    Error::new(Reason::LeaderUnknown, format!("the lease of the write cannot be confirmed: {why}"))
 }
 
 /// A request that renews a lease.

@@ -60,6 +60,7 @@ mod internode;
 mod join;
 mod kv;
 mod kv_methods;
+mod lease_check;
 mod lease_keeper;
 mod lease_time;
 mod leases;

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use meridian_base::{
     error::{Error, ErrorKind, Reason},
     feature::Level,
-    key::Tokens,
+    key::{Tokens, Version},
 };
 use meridian_kv::{Changes, ChangesSpec, Keys, NoChanges, Position, RowChange, RowRef};
 use meridian_node::{SMALL_RESPONSE_BYTES, Watcher, hold_history};
@@ -41,7 +41,7 @@ impl Call<'_> {
     /// Returns the changes that a watcher asks for, or waits for them.
     pub(super) async fn changes(&self, watch: op::Watch, tokens: Option<Tokens>) -> Result<v1::ScanReply, Error> {
         self.node.feature_level().require(Level::SECOND, "watching keys")?;
-        let span = self.rules.span(watch.range.as_ref())?;
+        let span = self.rules.span_with_prefix(watch.range.as_ref(), &watch.prefix)?;
         let (query, bytes_max) = (watch.query, watch.page_bytes.into());
         if query.until > 0 {
             self.node.feature_level().require(Level::THIRD, "watching keys in order")?;
@@ -66,6 +66,9 @@ impl Call<'_> {
             Box::pin(hold_history(self.node, &self.partition, self.deadline)).await.map_err(|error| {
                 if error.hint.is_none() { error.hint(self.node.hint(self.partition.id)) } else { error }
             })?;
+            if begins && must_close {
+                Box::pin(self.reach(query.until)).await?;
+            }
             if begins {
                 return Box::pin(self.first_position(&point, &query, &spec)).await;
             }
@@ -73,14 +76,17 @@ impl Call<'_> {
                 return Ok(answer);
             }
             if std::mem::take(&mut must_close) {
-                // A read at that time makes the partition reach it.
-                let at = v1::ReadOptions { at: query.until, ..Default::default() };
-                Box::pin(self.wait_until_fresh(Some(at))).await?;
+                Box::pin(self.reach(query.until)).await?;
                 continue;
             }
             let check_at = until.min(Instant::now() + if query.until > 0 { RESOLVED_CHECK_EVERY } else { CHECK_EVERY });
             let _unchanged = timeout_at(check_at, watcher.changed()).await;
         }
+    }
+
+    /// Makes the partition reach a time, as a read at that time does.
+    async fn reach(&self, at: Version) -> Result<(), Error> {
+        self.wait_until_fresh(Some(v1::ReadOptions { at, ..Default::default() })).await.map(drop)
     }
 
     /// Looks for changes once. Without any, it moves the position on, and there is no answer before `until`.

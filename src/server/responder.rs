@@ -90,9 +90,12 @@ impl Responder {
     #[must_use]
     pub fn start(node: Arc<Node>, limits: Arc<Limits>, deadline_default: Duration) -> Self {
         let carrier = commits::start(Arc::clone(&node));
-        let executor = Executor { node, limits, pages: Arc::new(Pages::new()), reads: Arc::default(), carrier };
-        let router = Router::new(Forwarder { executor: executor.clone() });
-        let leases = Arc::new(Leases { node: Arc::clone(&executor.node), router: router.clone() });
+        let leases = Arc::new_cyclic(|leases| {
+            let (pages, reads, leases) = (Arc::new(Pages::new()), Arc::default(), Weak::clone(leases));
+            let executor = Executor { node: Arc::clone(&node), limits, pages, reads, carrier, leases };
+            Leases { node, router: Router::new(Forwarder { executor }) }
+        });
+        let (router, executor) = (leases.router.clone(), leases.router.caller().executor.clone());
         let etcd = Etcd::start(Arc::clone(&executor.node));
         let responder = Self(Arc::new(Inner { executor, router, leases, etcd, deadline_default }));
         let passed_on = ForwardedRequests(WeakResponder(Arc::downgrade(&responder.0)));
@@ -167,7 +170,8 @@ impl Responder {
         let (received, began) = (Received::new(Some(op), false), Instant::now());
         let span = Span::of_request(received.method);
         if let Op::OpenSession(_) = op {
-            return received.finish(began, span, Ok(Answer::OpenSession(self.0.executor.open_session())));
+            let opened = Box::pin(self.0.executor.open_session(deadline)).await;
+            return received.finish(began, span, Ok(Answer::OpenSession(opened)));
         }
         let answer = match refuse_internal(op).and_then(|()| self.apply_limits(op)) {
             Ok(()) => span.run(self.0.router.execute_op(op, deadline)).await,

@@ -7,7 +7,8 @@ use super::{convert, executor::Call, pages::Turn};
 use bytes::{Bytes, BytesMut};
 use meridian_base::{
     error::Error,
-    key::{Tokens, Version},
+    key::{Span, Tokens, Version},
+    plant::{Bug, planted},
 };
 use meridian_client::query;
 use meridian_kv::{self as kv, Keys, NoRows, PastPage, ScanSpec};
@@ -23,7 +24,7 @@ const PAGE_BYTES_MAX: u64 = 1 << 20;
 impl Call<'_> {
     /// Reads one page of rows.
     pub(super) async fn scan(&self, scan: v1::ScanRequest, tokens: Option<Tokens>) -> Result<v1::ScanReply, Error> {
-        let span = self.rules.span(scan.range.as_ref())?;
+        let span = self.rules.span_with_prefix(scan.range.as_ref(), &scan.prefix)?;
         query::check_scan(&scan)?;
         let page_rows = if scan.page_rows == 0 { query::PAGE_ROWS_DEFAULT } else { scan.page_rows } as u64;
         let limit = scan.limit.unwrap_or(page_rows).min(page_rows);
@@ -38,15 +39,17 @@ impl Call<'_> {
             spec.bytes_max = if scan.page_bytes == 0 { most } else { most.min(scan.page_bytes.into()) };
             let (page, read) = self.read_store(&point, |store| {
                 let (past, packed) = pack(store, &spec, point.at, scan.since, &mut turn.memory)?;
-                locks.check(store, Keys::Range(&past.page.covered)).map(|()| (past, packed))
+                locks.check(store, Keys::Range(&past.page.covered))?;
+                let read_at = scan.with_checks.then(|| final_until(store, &past.page.covered));
+                Ok((past, packed, read_at))
             });
-            let page = page.map(|(page, packed)| (page, self.answers.count(packed)));
+            let page = page.map(|(page, packed, read_at)| (page, self.answers.count(packed), read_at));
             drop(turn);
             if !locks.wait_if_locked(&page).await {
                 break (page, read);
             }
         };
-        let (PastPage { page, at, listed }, packed) = self.finish_read(&point, page)?;
+        let (PastPage { page, at, listed }, packed, read_at) = self.finish_read(&point, page)?;
         read.at = at;
         let listed = listed.iter().map(|span| convert::covered_to_pb(span, page.covered_tokens)).collect();
         self.partition.counters().read(&spec.span.start, page.bytes.max(page.examined * ROW_LOOKED_BYTES));
@@ -54,7 +57,9 @@ impl Call<'_> {
         read.scan = Some(v1::ScanCost { rows, rows_scanned, bytes: page.bytes, ..Default::default() });
         metrics::counter!(telemetry::SCAN_ROWS_RETURNED_TOTAL).increment(rows);
         let covered = Some(convert::covered_to_pb(&page.covered, page.covered_tokens));
-        let reply = v1::ScanReply { reads: vec![read], covered, listed, ..Default::default() };
+        let check = |read_at| v1::RangeCheck { keyspace: scan.keyspace, part: covered.clone(), rows, read_at };
+        let checks = Vec::from_iter(read_at.map(check));
+        let reply = v1::ScanReply { reads: vec![read], covered, listed, checks, ..Default::default() };
         if scan.packed {
             return Ok(v1::ScanReply { packed_rows: packed, ..reply });
         }
@@ -82,7 +87,7 @@ impl Call<'_> {
 
     /// Counts rows.
     pub(super) async fn count(&self, count: v1::CountRequest, tokens: Option<Tokens>) -> Result<v1::CountReply, Error> {
-        let span = self.rules.span(count.range.as_ref())?;
+        let span = self.rules.span_with_prefix(count.range.as_ref(), &count.prefix)?;
         let point = self.wait_until_fresh(count.options).await?;
         let spec = ScanSpec {
             span,
@@ -108,6 +113,12 @@ impl Call<'_> {
         let covered = convert::covered_to_pb(&page.covered, page.covered_tokens);
         Ok(v1::CountReply { count: page.count, reads: vec![read], covered: Some(covered) })
     }
+}
+
+/// The time for the check of a range: each later change of it has a higher version. A read below `lease` does not wait for
+/// all open transactions, and these can commit below the time of the partition.
+fn final_until(store: &kv::Store, span: &Span) -> Version {
+    if planted(Bug::RangeCheckIgnoresOpen) { store.last_version() } else { store.changes_until(span) }
 }
 
 /// Reads a page, and packs its rows into the bytes that are sent.

@@ -6,6 +6,7 @@
 //! holds its keys is decided when the entry is applied.
 
 use super::{
+    across::names_other_keyspace,
     convert::{self, ROUTED_BYTES_MAX},
     executor::{Call, only_for_etcd},
     reads::SLICE_BYTES,
@@ -81,14 +82,15 @@ impl Call<'_> {
         permit: &mut WritePermit,
     ) -> Result<(AskedWrite, kv::Write, u64), Error> {
         let op = request.op.ok_or_else(op::unknown)?;
-        let (answer_bytes_max, is_batch) = (answer_bytes_max(&op), op.key().is_none());
+        let (answer_bytes_max, is_batch, is_part) = (answer_bytes_max(&op), op.key().is_none(), self.is_part(&op)?);
         // Rights were checked for the keyspaces that the rows name. Such a request comes here only if this node's map has
         // changed since it was put into its bundle.
-        if matches!(op, op::Op::Transact(_)) && op.find_touch(true, |touch| touch.keyspace != op.keyspace()).is_some() {
+        if matches!(op, op::Op::Transact(_)) && names_other_keyspace(&op) {
             return Err(Error::new(Reason::WrongPartition, "the transaction has rows of other keyspaces"));
         }
         let tokens = convert::tokens_of(request.route.and_then(|route| route.tokens));
         let mut write = self.rules.write(op, tokens)?.ok_or_else(op::unknown)?;
+        write.session.iter_mut().for_each(|session| session.is_part = is_part);
         if self.is_etcd {
             check_restores(&write.op)?;
         }
@@ -111,6 +113,32 @@ impl Call<'_> {
         Ok((AskedWrite { keys }, write, previous_bytes))
     }
 
+    /// Whether a write is one item of a batch that is not atomic.
+    pub(super) fn is_part(&self, op: &op::Op) -> Result<bool, Error> {
+        if !matches!(op, op::Op::Write(batch) if batch.part) {
+            return Ok(false);
+        }
+        // The router has seen the level in its map. It tries again until the map of this node is as new.
+        let allowed = self.node.feature_level().require(Level::FOURTH, "a part of a batch");
+        allowed.map(|()| true).map_err(|error| Error::new(Reason::WrongPartition, error.message))
+    }
+
+    /// Adds a hint to the error of a write that has reached another replica than the leader.
+    pub(super) fn with_leader(&self, error: Error) -> Error {
+        let needs_hint = error.reason == Reason::NotLeader && error.hint.is_none();
+        if needs_hint { error.hint(self.node.hint(self.partition.id)) } else { error }
+    }
+
+    /// The error for a write that the store has refused.
+    pub(super) fn refused(&self, refusal: kv::Refusal) -> Error {
+        let error = Error::from(refusal);
+        match error.kind() {
+            ErrorKind::WrongPartition => error.hint(self.node.hint(self.partition.id)),
+            ErrorKind::RowLocked => self.locked(error),
+            _ => error,
+        }
+    }
+
     /// The answer to one write.
     fn write_answer(
         &self,
@@ -118,23 +146,11 @@ impl Call<'_> {
         written: Result<CommittedWrite, Error>,
         infos: &mut WriteInfos<'_>,
     ) -> Result<Answer, Error> {
-        let CommittedWrite { at, newest, reply } = written.map_err(|error| {
-            if error.reason == Reason::NotLeader && error.hint.is_none() {
-                return error.hint(self.node.hint(self.partition.id));
-            }
-            error
-        })?;
+        let CommittedWrite { at, newest, reply } = written.map_err(|error| self.with_leader(error))?;
         if reply.replayed {
             metrics::counter!(telemetry::DEDUPE_HITS_TOTAL).increment(1);
         }
-        let done = reply.answer.map_err(|refusal| {
-            let error = Error::from(refusal);
-            match error.kind() {
-                ErrorKind::WrongPartition => error.hint(self.node.hint(self.partition.id)),
-                ErrorKind::RowLocked => self.locked(error),
-                _ => error,
-            }
-        })?;
+        let done = reply.answer.map_err(|refusal| self.refused(refusal))?;
         let info = infos.of(at, newest, reply.replayed);
         Ok(match done {
             kv::Effect::Single(single) => Answer::Write(convert::written_to_pb(asked.keys.first(), single, info)),

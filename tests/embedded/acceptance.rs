@@ -298,7 +298,7 @@ pub(crate) async fn every_operation(kv: &mut v1::kv_client::KvClient<tonic::tran
     let count = v1::CountRequest { keyspace: keyspace.into(), ..Default::default() };
     assert_eq!(kv.count(count).await.unwrap().into_inner().count, 6);
     let range = between((b"a", true), (b"j", true));
-    let some = v1::DeleteRangeRequest { keyspace: keyspace.into(), range, session: None };
+    let some = v1::DeleteRangeRequest { keyspace: keyspace.into(), range, ..Default::default() };
     assert_eq!(kv.delete_range(some).await.unwrap().into_inner().deleted, 4);
     let rest = v1::DeleteRangeRequest { keyspace: keyspace.into(), ..Default::default() };
     assert_eq!(kv.delete_range(rest).await.unwrap().into_inner().deleted, 2);

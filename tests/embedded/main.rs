@@ -20,6 +20,7 @@ mod examples;
 mod failures;
 mod healing;
 mod health;
+mod items;
 mod leases;
 mod locks;
 mod operator;

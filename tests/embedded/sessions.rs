@@ -97,7 +97,8 @@ async fn every_kind_of_write_is_answered_again_and_not_applied_again() {
         ..Default::default()
     };
     let range = crate::support::between((b"x", true), (b"z", false));
-    let ranged = v1::DeleteRangeRequest { keyspace: "once".into(), range, session: writer.at(5, 1) };
+    let ranged =
+        v1::DeleteRangeRequest { keyspace: "once".into(), range, session: writer.at(5, 1), ..Default::default() };
     let mut answers = Vec::new();
     for round in 0..3 {
         if round == 2 {

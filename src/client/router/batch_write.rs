@@ -2,6 +2,9 @@
 //!
 //! Items can ask for the row as it was before the write (`return_previous`), and an answer has a limited size.
 //!
+//! In a session of the caller, each item of a batch that is not atomic goes as a *part*: a batch of its own under the caller's
+//! sequence. So its partition recognizes it when the batch is repeated, also after a split or a merge.
+//!
 //! Invariant: an item whose previous row does not fit into the answer is refused before it is written. Otherwise that
 //! row would be lost: overwritten, and not returned.
 
@@ -88,6 +91,7 @@ impl<C: Caller> Router<C> {
     ) -> Result<v1::BatchReply, Error> {
         let keyspace = self.keyspace(&batch.keyspace, deadline).await?;
         query::check_batch(&batch.items, query::BATCH_ITEMS_SET_MAX, query::BATCH_BYTES_SET_MAX)?;
+        query::check_batch_keyspace(&batch)?;
         let mut keys = BTreeSet::new();
         for item in &batch.items {
             let key = query::key_of_item(item)?;
@@ -97,8 +101,10 @@ impl<C: Caller> Router<C> {
             }
         }
         if batch.atomic {
-            return self.batch_atomic(keyspace, batch, deadline).await;
+            return self.batch_atomic(keyspace, v1::BatchRequest { part: false, ..batch }, deadline).await;
         }
+        let has_parts = self.routing().map().feature_level() >= Level::FOURTH;
+        let session = batch.session.as_ref().filter(|session| has_parts && !session.client_id.is_empty());
         let (mut previous, name) = (PreviousRows::new(&batch), &batch.keyspace);
         let mut items = vec![v1::BatchItemReply::default(); batch.items.len()];
         let mut waiting = batch.items.into_iter().enumerate();
@@ -111,9 +117,11 @@ impl<C: Caller> Router<C> {
                 && let Some((index, item)) = waiting.next()
             {
                 flight.push(async move {
-                    let written = match room.filter(|_| returns_previous(&item)) {
-                        Some(room) => Box::pin(self.write_item_within(keyspace, name, item, room, deadline)).await,
-                        None => self.write_item(keyspace, name.clone(), item, deadline).await,
+                    let written = match (room.filter(|_| returns_previous(&item)), session) {
+                        (None, None) => self.write_item(keyspace, name.clone(), item, deadline).await,
+                        (room, _) => {
+                            Box::pin(self.write_alone(keyspace, alone(name, item, room, session), deadline)).await
+                        }
                     };
                     (index, written)
                 });
@@ -176,25 +184,37 @@ impl<C: Caller> Router<C> {
         self.write_in(keyspace, &mut op, deadline).await
     }
 
-    /// Writes an item unless its previous row has more than `room` bytes. It goes as an atomic batch of one item,
-    /// because for such a batch the partition checks the size of the answer before it writes.
-    async fn write_item_within(
+    /// Writes a batch of one item.
+    async fn write_alone(
         &self,
         keyspace: KeyspaceInfo,
-        name: &str,
-        item: v1::BatchItem,
-        room: u64,
+        alone: v1::BatchRequest,
         deadline: Instant,
     ) -> Result<v1::WriteReply, Error> {
-        let (items, answer_bytes_max) = (vec![item], room.max(1));
-        let keyspace_name = name.to_owned();
-        let alone =
-            v1::BatchRequest { keyspace: keyspace_name, items, atomic: true, answer_bytes_max, ..Default::default() };
         let mut reply = self.batch_atomic(keyspace, alone, deadline).await?;
         match reply.items.pop().and_then(|item| item.result) {
             Some(batch_item_reply::Result::Write(reply)) => Ok(reply),
             _ => Err(outcome_unknown(mismatched())),
         }
+    }
+}
+
+/// An item as an atomic batch of its own. Its partition refuses it if the previous row has more than `room` bytes. With a
+/// session it is a part.
+fn alone(
+    keyspace: &str,
+    item: v1::BatchItem,
+    room: Option<u64>,
+    session: Option<&v1::WriteSession>,
+) -> v1::BatchRequest {
+    v1::BatchRequest {
+        keyspace: keyspace.to_owned(),
+        items: vec![item],
+        atomic: true,
+        session: session.cloned(),
+        answer_bytes_max: room.map_or(0, |room| room.max(1)),
+        transaction: None,
+        part: session.is_some(),
     }
 }
 

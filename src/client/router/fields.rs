@@ -1,6 +1,11 @@
 //! Fields that several answers have in common.
 
+use super::mismatched;
 use crate::token::SessionToken;
+use meridian_base::{
+    error::Error,
+    key::{PartitionId, Version},
+};
 use meridian_proto::{
     op::Answer,
     v1::{self, batch_item_reply},
@@ -35,6 +40,12 @@ pub(super) fn for_each_write(result: &mut Answer, change: impl FnMut(&mut v1::Wr
         Answer::DeleteRange(reply) => reply.infos.iter_mut().for_each(change),
         _ => {}
     }
+}
+
+/// The partition time of a read.
+pub(crate) fn time_of(read: &v1::ReadInfo) -> Result<Version, Error> {
+    let seen = SessionToken::decode(read.session_token.clone())?.seen(PartitionId(read.partition));
+    Ok(seen.ok_or_else(mismatched)?.version)
 }
 
 /// A version that is at least that of every change which the answer of a partition shows.

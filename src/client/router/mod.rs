@@ -8,7 +8,7 @@
 //!
 //! | layer | what it does |
 //! |---|---|
-//! | [`Router`] | finds the keyspace, decides which partitions to ask, and puts their answers together: `row.rs`, `batch_get.rs`, `batch_write.rs`, `ranges.rs`, `transact.rs`, `watch.rs` |
+//! | [`Router`] | finds the keyspace, decides which partitions to ask, and puts their answers together: `row.rs`, `batch_get.rs`, `batch_write.rs`, `ranges.rs`, `transact.rs`, `verify.rs`, `watch.rs` |
 //! | `PartitionClient` | reads from one partition, in a weaker way if that was asked for; writes to one partition, in a session |
 //! | `Dispatcher` | sends one request to one partition, and repeats it until a replica answers or none can |
 //! | `Replicas` | chooses the next replica, and remembers which nodes do not answer |
@@ -43,6 +43,7 @@ mod suspects;
 #[cfg(test)]
 mod tests;
 mod transact;
+mod verify;
 mod watch;
 mod write_sessions;
 
@@ -51,7 +52,7 @@ pub use attempts::PARTICIPANT_FACT;
 #[doc(hidden)]
 pub use caller::Outgoing;
 pub use caller::{Caller, Question};
-pub(crate) use fields::newest_version;
+pub(crate) use fields::{newest_version, time_of};
 #[doc(hidden)]
 pub use transact::positions_of_range;
 #[doc(hidden)]

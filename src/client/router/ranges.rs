@@ -5,14 +5,13 @@
 
 use super::{
     KeyspaceInfo, Router, caller::Caller, mismatched, outcome_unknown, partition_request::PartitionReply,
-    replicas::is_unavailable,
+    replicas::is_unavailable, time_of,
 };
 use crate::{
     consistency::ReadLevel,
     page_token::{self, Position, Query},
     query,
     range_progress::{Coverage, PageRows, Part, RangeProgress},
-    token::SessionToken,
 };
 use bytes::Bytes;
 use futures_util::{
@@ -22,7 +21,7 @@ use futures_util::{
 use meridian_base::{
     error::{Error, Outcome, Reason},
     feature::Level,
-    key::{Layout, PartitionId, Span},
+    key::{Layout, Span},
     plant::{Bug, planted},
 };
 use meridian_placement::Map;
@@ -420,7 +419,7 @@ impl<C: Caller> Router<C> {
         deadline: Instant,
     ) -> Result<v1::DeleteRangeReply, Error> {
         let keyspace = self.keyspace(&delete.keyspace, deadline).await?;
-        let whole = query::span_of_query(keyspace.kind, delete.range.as_ref(), &Bytes::new())?;
+        let whole = query::span_of_query(keyspace.kind, delete.range.as_ref(), &delete.prefix)?;
         let is_in_session_of_caller = delete.session.as_ref().is_some_and(|session| !session.client_id.is_empty());
         // In a session of the caller, all partitions get the same sequence, and the caller may repeat the request
         // through another router with another map. Two rules make the repetition harmless:
@@ -434,7 +433,7 @@ impl<C: Caller> Router<C> {
         let ask = |part: Part| async move {
             let span = end.clone().map_or_else(|| part.span.clone(), |end| Span::new(part.span.start.clone(), end));
             let range = Some(query::range_of_span(&span));
-            let mut op = Op::DeleteRange(v1::DeleteRangeRequest { range, ..delete.clone() });
+            let mut op = Op::DeleteRange(v1::DeleteRangeRequest { range, prefix: Bytes::new(), ..delete.clone() });
             let locate = |map: &Map, _: &Op| Ok(query::partition_at(map, keyspace.id, &part.edge).map(|(id, _)| id));
             let tokens = match keyspace.layout {
                 Layout::Ordered => None,
@@ -503,14 +502,15 @@ impl<C: Caller> Router<C> {
 
 /// What a transaction needs to make sure that the range of this answer, which comes from one partition, is unchanged.
 fn range_check(keyspace: &str, answer: &v1::ScanReply) -> Result<v1::RangeCheck, Error> {
+    if let Some(check) = answer.checks.first() {
+        return Ok(check.clone());
+    }
+    // Nodes before release 0.4 make no checks. If a transaction was open, no time is known up to which the range is final.
     let read = answer.reads.first().ok_or_else(mismatched)?;
-    let seen = SessionToken::decode(read.session_token.clone())?.seen(PartitionId(read.partition));
-    Ok(v1::RangeCheck {
-        keyspace: keyspace.to_owned(),
-        part: answer.covered.clone(),
-        rows: answer.rows.len() as u64,
-        read_at: seen.ok_or_else(mismatched)?.version,
-    })
+    let has_waited = matches!(read.consistency(), v1::Consistency::Linearizable | v1::Consistency::Lease);
+    let read_at = if read.has_locks && !has_waited { 0 } else { time_of(read)? };
+    let (keyspace, part, rows) = (keyspace.to_owned(), answer.covered.clone(), answer.rows.len() as u64);
+    Ok(v1::RangeCheck { keyspace, part, rows, read_at })
 }
 
 fn damaged(error: &prost::DecodeError) -> Error {

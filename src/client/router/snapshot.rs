@@ -3,12 +3,15 @@
 //! It asks each partition for its position, as a new watch does. The answer is linearizable, and from then on the partition
 //! remembers the rows that are replaced. So the latest position is a time that has all acknowledged writes, and at which all
 //! partitions can be read.
+//!
+//! Then it makes the other partitions reach that time. Otherwise a write that begins later could still get a lower version.
 
 use super::{Router, caller::Caller, ranges::WINDOW_TOTAL};
 use crate::{query, range_progress::Part};
 use meridian_base::{
     error::Error,
-    key::Span,
+    feature::Level,
+    key::{Span, Version},
     plant::{Bug, planted},
 };
 use meridian_placement::limits::KEYSPACES_MAX;
@@ -25,21 +28,32 @@ impl<C: Caller> Router<C> {
             return Err(Error::field("keyspaces", "a snapshot needs at least one keyspace"));
         }
         query::check_count("keyspaces", request.keyspaces.len(), KEYSPACES_MAX)?;
-        let mut at = 0;
+        let (mut at, mut earliest) = (0, Vec::new());
         for name in &request.keyspaces {
-            let keyspace = self.keyspace(name, deadline).await?;
-            let ask = |part: Part| async move {
-                let position =
-                    self.ask_for_changes(keyspace, name.clone(), &part, v1::ChangesQuery::default(), deadline).await;
-                (part, position)
-            };
-            let add = |changes: v1::Changes| {
-                if at == 0 || !planted(Bug::SnapshotOpenedEarly) {
-                    at = changes.resolved.max(at);
-                }
-            };
-            self.ask_all(keyspace, Span::all(), WINDOW_TOTAL, ask, add).await.map_err(|(error, _)| error)?;
+            let times = self.times_of(name, 0, deadline).await?;
+            let mut counted = times.iter().filter(|time| **time > 0);
+            let latest = if planted(Bug::SnapshotOpenedEarly) { counted.next() } else { counted.max() };
+            at = at.max(latest.copied().unwrap_or(0));
+            earliest.push(times.into_iter().min().unwrap_or(0));
+        }
+        if self.routing().map().feature_level() >= Level::THIRD {
+            for (name, _) in request.keyspaces.iter().zip(earliest).filter(|(_, earliest)| *earliest < at) {
+                self.times_of(name, at, deadline).await?;
+            }
         }
         Ok(v1::SnapshotReply { at })
+    }
+
+    /// The time of each partition of a keyspace, once it has reached `until`.
+    async fn times_of(&self, name: &str, until: Version, deadline: Instant) -> Result<Vec<Version>, Error> {
+        let (keyspace, mut times) = (self.keyspace(name, deadline).await?, Vec::new());
+        let ask = |part: Part| async move {
+            let query = v1::ChangesQuery { until, ..Default::default() };
+            let position = self.ask_for_changes(keyspace, name.to_owned(), &part, query, deadline).await;
+            (part, position)
+        };
+        let add = |changes: v1::Changes| times.push(changes.resolved);
+        self.ask_all(keyspace, Span::all(), WINDOW_TOTAL, ask, add).await.map_err(|(error, _)| error)?;
+        Ok(times)
     }
 }

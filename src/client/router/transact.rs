@@ -3,13 +3,11 @@
 //! A transaction with writes goes to the partition of the first key that it writes. If all its rows lie there, it is one
 //! log entry. Otherwise the leader of that partition coordinates it.
 //!
-//! A transaction without writes logs nothing: its checks are sent to all partitions that it has read, at the same time.
-//! Then all its rows were valid together when the first of these requests was sent.
+//! A transaction without writes logs nothing: see `verify`.
 
 use super::{KeyspaceInfo, Router, caller::Caller, mismatched, or_not_applied, outcome_unknown};
 use crate::{query, range_progress::Coverage};
 use bytes::Bytes;
-use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use meridian_base::{
     error::{Error, Reason},
     feature::Level,
@@ -25,7 +23,7 @@ use tokio::time::Instant;
 
 /// A row or a range of a transaction: its positions in its keyspace.
 #[derive(Clone, Debug)]
-struct Place {
+pub(super) struct Place {
     keyspace: KeyspaceId,
     span: Span,
 }
@@ -41,7 +39,7 @@ impl Place {
     }
 
     /// The partition that holds it.
-    fn locate(&self, map: &Map) -> Located {
+    pub(super) fn locate(&self, map: &Map) -> Located {
         match map.locate(self.keyspace, &self.span.start) {
             None => Located::Unknown,
             Some(partition) if partition.span.contains_span(&self.span) => Located::In(partition.id),
@@ -64,7 +62,7 @@ pub fn positions_of_range(layout: Layout, part: Option<&v1::Covered>) -> Result<
     })
 }
 
-enum Located {
+pub(super) enum Located {
     In(PartitionId),
     /// The range lies in several partitions.
     Several,
@@ -73,7 +71,10 @@ enum Located {
 }
 
 /// The partition that holds all of these places; `None` if the map has no partition for one of them.
-fn one_partition<'a>(map: &Map, places: impl Iterator<Item = &'a Place>) -> Result<Option<PartitionId>, Error> {
+pub(super) fn one_partition<'a>(
+    map: &Map,
+    places: impl Iterator<Item = &'a Place>,
+) -> Result<Option<PartitionId>, Error> {
     let mut found = None;
     for place in places.filter(|place| !place.span.is_empty()) {
         match place.locate(map) {
@@ -87,14 +88,6 @@ fn one_partition<'a>(map: &Map, places: impl Iterator<Item = &'a Place>) -> Resu
         }
     }
     Ok(found)
-}
-
-/// The checks of one partition, with their positions in the request.
-#[derive(Default)]
-struct Group {
-    keyspace: String,
-    rows: Vec<u32>,
-    ranges: Vec<u32>,
 }
 
 impl<C: Caller> Router<C> {
@@ -114,6 +107,7 @@ impl<C: Caller> Router<C> {
 
     async fn transact(&self, request: v1::TransactRequest, deadline: Instant) -> Result<v1::TransactReply, Error> {
         query::check_transaction(&request, query::BATCH_ITEMS_SET_MAX, query::BATCH_BYTES_SET_MAX)?;
+        query::check_written_keyspaces(&request)?;
         let mut keyspaces = BTreeMap::new();
         let names = request.checks.iter().map(|check| &check.keyspace);
         let names = names.chain(request.ranges.iter().map(|range| &range.keyspace));
@@ -168,89 +162,6 @@ impl<C: Caller> Router<C> {
         match self.partitions().write(&locate, &mut op, None, deadline).await?.result {
             Answer::Transact(reply) => Ok(*reply),
             _ => Err(outcome_unknown(mismatched())),
-        }
-    }
-
-    /// Checks that all rows and ranges of a transaction without writes are unchanged.
-    async fn verify(
-        &self,
-        request: v1::TransactRequest,
-        rows: &[Place],
-        ranges: &[Place],
-        deadline: Instant,
-    ) -> Result<v1::TransactReply, Error> {
-        let mut reply = v1::TransactReply::default();
-        let mut groups: BTreeMap<PartitionId, Group> = BTreeMap::new();
-        let map = self.routing().map();
-        for (at, place) in (0..).zip(rows) {
-            // If the map has no partition for a key, the request goes on with a newer map. Partition 0 holds no rows.
-            let partition = if let Located::In(partition) = place.locate(&map) { partition } else { PartitionId(0) };
-            let group = groups.entry(partition).or_default();
-            group.keyspace.clone_from(&request.checks[at as usize].keyspace);
-            group.rows.push(at);
-        }
-        for (at, place) in (0..).zip(ranges) {
-            match place.locate(&map) {
-                Located::In(partition) => {
-                    let group = groups.entry(partition).or_default();
-                    group.keyspace.clone_from(&request.ranges[at as usize].keyspace);
-                    group.ranges.push(at);
-                }
-                // The partition was split since the range was read.
-                Located::Several | Located::Unknown => reply.changed_ranges.push(at),
-            }
-        }
-        let mut flight: FuturesUnordered<_> = groups
-            .into_values()
-            .map(|group| async {
-                let answer = self.verify_group(&request, &group, rows, ranges, deadline).await;
-                (group, answer)
-            })
-            .collect();
-        while let Some((group, answer)) = flight.next().await {
-            match answer {
-                Ok(answer) => {
-                    let of = |all: &[u32], changed: &[u32]| -> Vec<u32> {
-                        changed.iter().filter_map(|at| all.get(*at as usize).copied()).collect()
-                    };
-                    reply.changed_rows.extend(of(&group.rows, &answer.changed_rows));
-                    reply.changed_ranges.extend(of(&group.ranges, &answer.changed_ranges));
-                    reply.reads.extend(answer.reads);
-                }
-                // The partition was split or merged meanwhile. Whoever reads again gets an answer.
-                Err(error) if error.reason == Reason::CrossPartition => {
-                    reply.changed_rows.extend(group.rows);
-                    reply.changed_ranges.extend(group.ranges);
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        reply.changed_rows.sort_unstable();
-        reply.changed_ranges.sort_unstable();
-        reply.applied = reply.changed_rows.is_empty() && reply.changed_ranges.is_empty();
-        Ok(reply)
-    }
-
-    async fn verify_group(
-        &self,
-        request: &v1::TransactRequest,
-        group: &Group,
-        rows: &[Place],
-        ranges: &[Place],
-        deadline: Instant,
-    ) -> Result<v1::TransactReply, Error> {
-        let checks = group.rows.iter().map(|at| request.checks[*at as usize].clone()).collect();
-        let its_ranges = group.ranges.iter().map(|at| request.ranges[*at as usize].clone()).collect();
-        let places = || {
-            let rows = group.rows.iter().map(|at| &rows[*at as usize]);
-            rows.chain(group.ranges.iter().map(|at| &ranges[*at as usize]))
-        };
-        let locate = |map: &Map, _: &Op| one_partition(map, places());
-        let request = v1::TransactRequest { checks, ranges: its_ranges, ..Default::default() };
-        let mut op = Op::Verify(op::Verify { keyspace: group.keyspace.clone(), request, options: None });
-        match self.partitions().read(&locate, &mut op, None, deadline).await?.result {
-            Answer::Verify(reply) => Ok(*reply),
-            _ => Err(mismatched()),
         }
     }
 }

@@ -9,11 +9,18 @@
 //!
 //! Invariants:
 //! * a sealed partition removes nothing, because its rows must not change until it is unsealed;
-//! * a row that a transaction locks stays. The first entry after the lock removes it.
+//! * a row that a transaction locks stays. The first entry after the lock removes it. The leader proposes no further lock on
+//!   it ([`Store::prolongs_expired`]).
 
 use super::Store;
-use crate::{lock::Keys, state::State, table::Expiry};
+use crate::{
+    lock::Keys,
+    state::State,
+    step::{Phase, Step},
+    table::Expiry,
+};
 use bytes::Bytes;
+use meridian_base::key::token;
 
 /// Most rows that one entry removes because their time has come. The next entry removes more. This number is part of the
 /// format: replicas with different numbers would have different rows.
@@ -42,6 +49,29 @@ impl Store {
     #[must_use]
     pub fn next_end_ms(&self) -> Option<u64> {
         Some(self.state.table.next_end_ms()).filter(|at_ms| *at_ms > 0 && self.state.bounds.sealed().is_none())
+    }
+
+    /// Whether this step would lock a row that has expired at `now_ms`, and that stays only because it is locked.
+    /// Transactions that overlap could keep such a row for ever.
+    #[must_use]
+    pub fn prolongs_expired(&self, step: &Step, now_ms: u64) -> bool {
+        let Phase::Prepare(prepare) = &step.phase else { return false };
+        if !self.has_locks() || self.next_end_ms().is_none_or(|next_ms| next_ms > now_ms) {
+            return false;
+        }
+        let State { table, records, .. } = &self.state;
+        let stays = |key: &[u8], Expiry { at_ms, lease }: Expiry| {
+            lease == 0 && (1..=now_ms).contains(&at_ms) && records.holder(Keys::One(key)).is_some()
+        };
+        let mut keys = prepare.checks.rows.iter().map(|row| &row.key).chain(prepare.items.iter().map(|item| &item.key));
+        let mut ranges = prepare.checks.ranges.iter().filter(|range| !range.span.is_empty());
+        keys.any(|key| table.get(key).is_some_and(|row| stays(key, row.expiry)))
+            || ranges.any(|range| {
+                // A range with more rows fails its check, and gets no lock.
+                let rows =
+                    table.range(&range.span).filter(|row| range.tokens.is_none_or(|of| of.contains(token(row.key()))));
+                rows.take(range.rows as usize).any(|row| stays(row.key(), row.row().expiry))
+            })
     }
 
     /// The rows that are tied to leases, those that end first before the others.

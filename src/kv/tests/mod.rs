@@ -4,6 +4,7 @@ mod command;
 mod etcd;
 mod expiry;
 mod history;
+mod items;
 mod model;
 mod parts;
 mod past;

@@ -124,10 +124,23 @@ impl Op {
         if let ModeMut::Write(session) = self.mode_mut() { Some(session) } else { None }
     }
 
+    /// The leases to which it ties rows. One can come several times.
+    pub fn leases(&self) -> impl Iterator<Item = u64> {
+        let (own, items, writes): (_, &[v1::BatchItem], &[v1::KeyedItem]) = match self {
+            Self::Put(put) => (put.lease, &[], &[]),
+            Self::Write(batch) => (0, &batch.items, &[]),
+            Self::Transact(transact) => (0, &[], &transact.request.writes),
+            _ => (0, &[], &[]),
+        };
+        let items = items.iter().chain(writes.iter().filter_map(|write| write.item.as_ref()));
+        let of_items = items.map(|item| if let Some(batch_item::Op::Put(put)) = &item.op { put.lease } else { 0 });
+        [own].into_iter().chain(of_items).filter(|lease| *lease != 0)
+    }
+
     /// The first keys that the operation touches and for which `is_wanted` is true.
     ///
-    /// `is_routed`: the request names its partition. The replica then ignores prefixes, and the keyspaces that the rows of a
-    /// transaction without writes name. So does this function. Empty items touch nothing: the replica refuses them.
+    /// `is_routed`: the request names its partition. The replica then reads the rows of a transaction without writes in its
+    /// own keyspace, and a prefix only narrows the range. So does this function. Empty items touch nothing: the replica refuses them.
     pub fn find_touch(&self, is_routed: bool, is_wanted: impl Fn(&Touch<'_>) -> bool) -> Option<Touch<'_>> {
         let (Facts { keyspace, rows, .. }, is_write) = (self.facts(), self.is_write());
         let wanted = |keyspace, keys, is_write| Some(Touch { keyspace, keys, is_write }).filter(&is_wanted);
@@ -137,7 +150,9 @@ impl Op {
             Rows::One(key) => own(Keys::One(key)),
             Rows::Many(keys) => keys.iter().find_map(|key| own(Keys::One(key))),
             Rows::Items(items) => items.iter().find_map(|item| own(Keys::One(key_of_item(item)?))),
-            Rows::Range(range, prefix) if is_routed || prefix.is_empty() => own(Keys::Range(range.as_ref())),
+            Rows::Range(range, prefix) if prefix.is_empty() || is_routed && range.is_some() => {
+                own(Keys::Range(range.as_ref()))
+            }
             Rows::Range(_, prefix) => own(Keys::Prefix(prefix)),
             Rows::Keyspaces(names) => {
                 names.iter().find_map(|name| wanted(keyspace_name(name), Keys::Range(None), is_write))
@@ -156,6 +171,18 @@ impl Op {
             }
         }
     }
+}
+
+/// The keyspace that one write of a batch or a transaction names itself, if any.
+#[must_use]
+pub fn keyspace_of_item(item: &v1::BatchItem) -> Option<&str> {
+    let name = match item.op.as_ref()? {
+        batch_item::Op::Put(put) => &put.keyspace,
+        batch_item::Op::Delete(delete) => &delete.keyspace,
+        batch_item::Op::CompareAndSet(cas) => &cas.keyspace,
+        batch_item::Op::Increment(increment) => &increment.keyspace,
+    };
+    (!name.is_empty()).then_some(name)
 }
 
 /// The key of one write of a batch or a transaction. `None`: the item is empty.

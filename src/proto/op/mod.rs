@@ -14,7 +14,7 @@ mod table;
 mod tests;
 mod wire;
 
-pub use facts::{Facts, KEYSPACE_DEFAULT, Keys, Mode, Rows, Touch, key_of_item, keyspace_name};
+pub use facts::{Facts, KEYSPACE_DEFAULT, Keys, Mode, Rows, Touch, key_of_item, keyspace_name, keyspace_of_item};
 pub use wire::{Decoder, Reply, Request, is_unknown, unknown};
 
 use crate::v1;
@@ -109,7 +109,7 @@ impl Op {
             Self::CompareAndSet(op) => ("CompareAndSet", &op.keyspace, Write, Rows::One(&op.key)),
             Self::Increment(op) => ("Increment", &op.keyspace, Write, Rows::One(&op.key)),
             Self::Write(op) => ("Write", &op.keyspace, Write, Rows::Items(&op.items)),
-            Self::DeleteRange(op) => ("DeleteRange", &op.keyspace, Write, Rows::Range(&op.range, &[])),
+            Self::DeleteRange(op) => ("DeleteRange", &op.keyspace, Write, Rows::Range(&op.range, &op.prefix)),
             Self::Scan(op) => ("Scan", &op.keyspace, Read(&op.options), Rows::Range(&op.range, &op.prefix)),
             Self::Count(op) => ("Count", &op.keyspace, Read(&op.options), Rows::Range(&op.range, &op.prefix)),
             Self::OpenSession(_) => ("OpenSession", "", Read(&None), Rows::None),
@@ -119,7 +119,10 @@ impl Op {
                 Read(&None),
                 Rows::Keyspaces(&op.keyspaces),
             ),
-            Self::Transact(op) => ("Transact", &op.keyspace, Write, Rows::Transaction(&op.request)),
+            Self::Transact(op) => {
+                let mode = if op.request.writes.is_empty() { Read(&None) } else { Write };
+                ("Transact", &op.keyspace, mode, Rows::Transaction(&op.request))
+            }
             Self::Verify(op) => ("Transact", &op.keyspace, Read(&op.options), Rows::Transaction(&op.request)),
             Self::Watch(op) => ("Scan", &op.keyspace, Read(&None), Rows::Range(&op.range, &op.prefix)),
         };

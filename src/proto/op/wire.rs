@@ -9,10 +9,12 @@
 //! | `Verify` | `BatchGetRequest.verify` | `BatchGetReply.verified` |
 //! | `Watch` | `ScanRequest.changes` | `ScanReply.changes` |
 //!
+//! A batch or a `KeyedItem` without a keyspace gets that of its writes here, so that all layers see the same one.
+//!
 //! Invariant: a request is one operation. Items or keys beside a transaction are dropped here, so no layer can execute
 //! them without a check of rights.
 
-use super::{Answer, Op, Transact, Verify, Watch};
+use super::{Answer, Op, Transact, Verify, Watch, keyspace_of_item};
 use crate::{
     frame,
     v1::{self, reply, request},
@@ -45,14 +47,32 @@ pub fn is_unknown(op: &Op, error: &Error) -> bool {
     error.reason == Reason::InvalidField && error.field == missing
 }
 
+/// Gives a batch the keyspace that all its items name.
+fn with_keyspace(mut batch: v1::BatchRequest) -> v1::BatchRequest {
+    let first = batch.items.first().and_then(keyspace_of_item);
+    if let Some(name) = first.filter(|_| batch.items.iter().all(|item| keyspace_of_item(item) == first)) {
+        batch.keyspace = name.to_owned();
+    }
+    batch
+}
+
+/// Gives each write of a transaction that names no keyspace that of its item.
+fn with_keyspaces(mut request: v1::TransactRequest) -> v1::TransactRequest {
+    for write in request.writes.iter_mut().filter(|write| write.keyspace.is_empty()) {
+        write.keyspace = write.item.as_ref().and_then(keyspace_of_item).unwrap_or_default().to_owned();
+    }
+    request
+}
+
 impl Op {
     /// The decoder for the unary method of `Kv` with this name, if that method is an operation.
     #[must_use]
     pub fn decoder(method: &str) -> Option<Decoder<Self>> {
         match method {
-            "Transact" => {
-                Some(|bytes| Ok(Self::Transact(Transact { request: Message::decode(bytes)?, ..Default::default() })))
-            }
+            "Transact" => Some(|bytes| {
+                let request = with_keyspaces(Message::decode(bytes)?);
+                Ok(Self::Transact(Transact { request, ..Default::default() }))
+            }),
             method => Self::decoder_of_member(method),
         }
     }
@@ -61,7 +81,8 @@ impl Op {
         match self {
             Self::Transact(Transact { keyspace, mut request, answer_bytes_max }) => {
                 let (session, transaction, items) = (request.session.take(), Some(request), Vec::new());
-                Self::Write(v1::BatchRequest { keyspace, items, atomic: true, session, answer_bytes_max, transaction })
+                let (atomic, part) = (true, false);
+                Self::Write(v1::BatchRequest { keyspace, items, atomic, session, answer_bytes_max, transaction, part })
             }
             Self::Verify(Verify { keyspace, request, options }) => {
                 Self::BatchGet(v1::BatchGetRequest { keyspace, options, verify: Some(request), ..Default::default() })
@@ -93,8 +114,9 @@ impl Op {
                 ..
             }) => {
                 request.session = request.session.or(session);
-                Self::Transact(Transact { keyspace, request, answer_bytes_max })
+                Self::Transact(Transact { keyspace, request: with_keyspaces(request), answer_bytes_max })
             }
+            Self::Write(batch) if batch.keyspace.is_empty() => Self::Write(with_keyspace(batch)),
             Self::BatchGet(v1::BatchGetRequest { keyspace, options, verify: Some(request), .. }) => {
                 Self::Verify(Verify { keyspace, request, options })
             }

@@ -35,7 +35,9 @@ pub(super) async fn propose(
     deadline: Instant,
 ) -> Result<Voted, Error> {
     let is_prepare = matches!(step.phase, kv::Phase::Prepare(_));
-    if is_prepare && partition.lock_waits().is_wanted(&step) {
+    let prolongs_expired =
+        || partition.group().read(|machine, _| machine.store().prolongs_expired(&step, node.now_ms()));
+    if is_prepare && (partition.lock_waits().is_wanted(&step) || prolongs_expired()) {
         return Ok(Voted::at_once(Vote::Wanted, partition.id, node));
     }
     let write = kv::Write { session: None, op: kv::Op::Step(Box::new(step)) };

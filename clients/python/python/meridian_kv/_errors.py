@@ -248,6 +248,10 @@ class RequirementFailedError(RequestError, kind="REQUIREMENT_FAILED"):
     """A row is not as a transaction requires it. Nothing was written."""
 
 
+class LeaseEndedError(RequestError, kind="LEASE_ENDED"):
+    """A write ties a row to a lease that has ended. Nothing was written."""
+
+
 class KeyspaceUnknownError(RequestError, kind="KEYSPACE_UNKNOWN"):
     """There is no such keyspace."""
 
