@@ -220,7 +220,7 @@ fn condition(old: Option<String>) -> v1::Condition {
     v1::Condition { must: Some(must) }
 }
 
-fn read_options(read: ReadMode, token: Bytes) -> v1::ReadOptions {
+pub(crate) fn read_options(read: ReadMode, token: Bytes) -> v1::ReadOptions {
     let (consistency, session_token) = match read.mode {
         Mode::Linearizable => (v1::Consistency::Linearizable, Bytes::new()),
         Mode::Lease => (v1::Consistency::Lease, Bytes::new()),

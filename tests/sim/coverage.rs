@@ -59,6 +59,7 @@ impl Coverage {
             want(name, self.seeds);
         }
         for name in [
+            "fault/wrong-start",
             "op/txn/ok",
             "op/lease/ok",
             "op/watch/ok",

@@ -65,6 +65,8 @@ pub(crate) enum Fault {
     BitRot { target: Target },
     /// The wall clock jumps.
     WallClock { target: Target, jump_ms: i64 },
+    /// A node starts again with a wrong wall clock, and gets requests at once. It is disconnected for `alone_ms` first.
+    WrongStart { target: Target, off_ms: i64, alone_ms: u64 },
     /// The clocks of a node run faster or slower by this many millionths.
     ClockRate { target: Target, ppm: i64 },
     /// A node is drained, and resumed at the end of the fault.
@@ -112,6 +114,7 @@ impl Fault {
             Self::DiskFull { .. } => "disk-full",
             Self::BitRot { .. } => "bit-rot",
             Self::WallClock { .. } => "wall-clock",
+            Self::WrongStart { .. } => "wrong-start",
             Self::ClockRate { .. } => "clock-rate",
             Self::Drain { .. } => "drain",
             Self::Decommission { .. } => "decommission",

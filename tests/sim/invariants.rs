@@ -4,15 +4,17 @@
 //! * the log is purged only up to the snapshot, and only entries in the log are committed;
 //! * while a node runs, its terms and applied log indexes do not go back;
 //! * replicas that have applied the same log index have the same state, from the same log entry;
+//! * no version comes from the clock of a node that has started with a wrong one;
 //! * maps with the same version are equal, and cover every keyspace without gap or overlap.
 
 use crate::{
+    plan::WRONG_START_MS,
     trace::fnv,
     verdict::{Failure, Failures},
     world::World,
 };
 use meridian::{
-    key::{DRIVER, NodeId, PartitionId, ReplicaId},
+    key::{DRIVER, NodeId, PartitionId, ReplicaId, VERSION_COUNTER_BITS},
     raft::{Group, Machine, Role, Status},
 };
 use std::{
@@ -37,6 +39,8 @@ struct Seen {
     lives: BTreeMap<Life, Status>,
     /// For each log index, the term of its entry and the digest of the state after it.
     states: BTreeMap<(PartitionId, u64), (u64, u64)>,
+    /// Partitions with versions in the future.
+    ahead: BTreeSet<PartitionId>,
     maps: BTreeMap<u64, u64>,
     map_at: BTreeMap<(u64, u64), u64>,
 }
@@ -65,6 +69,11 @@ fn look(world: &World, seen: &mut Seen, failures: &Failures) {
         for partition in life.node.partitions() {
             let (at, digest) = partition.group().read(|m, at| (at, m.store().digest()));
             seen.look_at_group(world, partition.group(), lives, (at.index, at.term, digest), failures);
+            let time_ms = partition.group().read(|m, _| m.store().last_version()) >> VERSION_COUNTER_BITS;
+            if time_ms > world.wall_ms() + WRONG_START_MS.unsigned_abs() / 2 && seen.ahead.insert(partition.id) {
+                let what = format!("{} is {} ms ahead", partition.id, time_ms - world.wall_ms());
+                failures.add(Failure::new("version-in-the-future", what));
+            }
         }
     }
 }

@@ -25,7 +25,9 @@
 
 mod artifacts;
 mod background;
+mod checks;
 mod client;
+mod clocks;
 mod command;
 mod coverage;
 mod disconnects;

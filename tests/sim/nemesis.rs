@@ -6,18 +6,23 @@
 //! * the histories of all workloads have an entry for each fault, which says whether it had an effect.
 
 use crate::{
+    clocks,
     faults::{Fault, Target, Way},
     operator::Operator,
-    plan::{Plan, Planned},
+    plan::{Plan, Planned, Work},
     world::World,
 };
 use meridian::{
     env::{Scope, spawn},
     error::Reason,
+    feature::Level,
     key::{DRIVER, KeyKind, Layout, NodeId, PartitionId, ReplicaId},
-    log::memory::{FailedSync, Lose, SyncTime},
+    log::{
+        NodeMeta as _,
+        memory::{FailedSync, Lose, SyncTime},
+    },
     node::{SplitAt, merge_partitions, split_partition},
-    placement::{Command, CreateKeyspace, Reply, SplitBy, SplitPoints},
+    placement::{Command, CreateKeyspace, Map, Reply, SplitBy, SplitPoints},
     proof::recorder::Recorder,
     transport::memory::Shape,
 };
@@ -55,6 +60,8 @@ struct Active {
     disks: Vec<u64>,
     full: Vec<u64>,
     rates: Vec<u64>,
+    /// A node that has started with a wrong wall clock.
+    wrong_clock: Option<u64>,
     /// Nodes that may be draining.
     drained: Vec<u64>,
     /// Nodes that are down for long, and the replicas that they had.
@@ -230,6 +237,7 @@ impl Nemesis {
                 world.clock(n).set_wall_off(*jump_ms);
                 hit(n)
             }
+            Fault::WrongStart { target, off_ms, alone_ms } => self.start_wrongly(target, *off_ms, *alone_ms).await?,
             Fault::ClockRate { target, ppm } => {
                 let n = self.find(target)?;
                 world.clock(n).set_rate(*ppm);
@@ -262,6 +270,39 @@ impl Nemesis {
             | Fault::DiskFull { .. }
             | Fault::BitRot { .. } => self.disk(planned).await?,
         })
+    }
+
+    /// Restarts a node with a wrong wall clock, and asks it at once. Nothing is promised if several clocks are that wrong,
+    /// or at the first feature level, at which nodes do not tell their clocks.
+    async fn start_wrongly(&self, target: &Target, off_ms: i64, alone_ms: u64) -> Option<Active> {
+        let world = &self.0.world;
+        let n = self.awake(target)?;
+        let is_other_wrong = self.0.active.lock().unwrap().values().any(|active| active.wrong_clock.is_some());
+        let tell_clocks = |n: &u64| {
+            world
+                .disk(*n)
+                .get_meta("map")
+                .ok()
+                .flatten()
+                .is_some_and(|kept| Map::decode(&kept).is_ok_and(|map| map.feature_level() >= Level::SECOND))
+        };
+        if is_other_wrong || !world.all().iter().all(tell_clocks) {
+            return None;
+        }
+        world.crash(n, Lose::All).await;
+        world.clock(n).set_wall_off(off_ms);
+        let links = world.all().into_iter().filter(|other| *other != n).flat_map(|other| [(n, other), (other, n)]);
+        let links: Vec<(u64, u64)> = links.collect();
+        links.iter().for_each(|(from, to)| world.network().block(NodeId(*from), NodeId(*to)));
+        self.start(n).await;
+        let keyspaces = self.0.plan.workloads.iter().map(Work::keyspace).collect();
+        spawn(clocks::ask_at_once(world.clone(), n, keyspaces));
+        let this = self.clone();
+        spawn(async move {
+            tokio::time::sleep(Duration::from_millis(alone_ms)).await;
+            this.unblock(&links);
+        });
+        Some(Active { wrong_clock: Some(n), down: vec![n], nodes: vec![n], ..Active::default() })
     }
 
     /// Causes faults that take a node out of the cluster, for a while or for good.
@@ -315,6 +356,7 @@ impl Nemesis {
             self.unclog(free, &active.clogged).await;
         }
         active.paused.iter().for_each(|scope| scope.resume());
+        active.wrong_clock.iter().for_each(|n| world.clock(*n).set_wall_off(0));
         active.rates.iter().for_each(|n| world.clock(*n).set_rate(0));
         for n in &active.disks {
             world.disk(*n).stall(Duration::ZERO);

@@ -128,6 +128,9 @@ pub(crate) struct Work {
     /// Share of single writes that are parts of transactions over several partitions.
     #[serde(default)]
     pub(crate) across: f64,
+    /// Share of these that are parts of batches which are not atomic instead.
+    #[serde(default)]
+    pub(crate) separate: f64,
     /// Number of routers of the client library, each with its own map. The other clients use one node each.
     pub(crate) routers: u32,
     pub(crate) seed: u64,
@@ -150,6 +153,7 @@ impl Work {
             page_rows: self.page_rows.0..=self.page_rows.1,
             drop_replies: self.drop_replies,
             across: self.across,
+            separate: self.separate,
             ..Settings::new(self.workload, self.keyspace(), self.seed)
         }
     }
@@ -199,7 +203,11 @@ impl Plan {
         let (nodes, five) = if is_within_a_run(down_after_ms) { (nodes.max(4), 6) } else { (nodes, 5) };
         let replicas = if nodes >= five && chance(&mut shape, 0.3) { 5 } else { 3 };
         let chaos_ms = shape.random_range(8_000..18_000);
-        let workloads = workloads(seed);
+        let upgrade_at_ms = upgrade_at_ms(&mut stream(seed, "upgrade"), chaos_ms);
+        let workloads = workloads(seed, upgrade_at_ms.is_none());
+        let mut faults = timeline(seed, nodes, &workloads, chaos_ms, down_after_ms);
+        faults.extend(wrong_starts(&mut stream(seed, "wrong starts"), nodes, &workloads, chaos_ms));
+        faults.sort_by_key(|planned| planned.at_ms);
         Self {
             form: FORM,
             seed,
@@ -214,8 +222,8 @@ impl Plan {
             clocks: clocks(&mut stream(seed, "clocks"), nodes),
             down_after_ms,
             sizing: sizing(&mut stream(seed, "sizing"), &workloads),
-            upgrade_at_ms: upgrade_at_ms(&mut stream(seed, "upgrade"), chaos_ms),
-            faults: timeline(seed, nodes, &workloads, chaos_ms, down_after_ms),
+            upgrade_at_ms,
+            faults,
             workloads,
             chaos_ms,
         }
@@ -312,7 +320,7 @@ fn upgrade_at_ms(rng: &mut StdRng, chaos_ms: u64) -> Option<u64> {
 
 /// One to three of the first workloads, and in some plans each of the newer ones. These have streams of their own, so
 /// that the plan of a seed otherwise stays the same when a workload is added.
-fn workloads(seed: u64) -> Vec<Work> {
+fn workloads(seed: u64, has_latest_level: bool) -> Vec<Work> {
     let rng = &mut stream(seed, "workloads");
     let mut first = vec![Workload::Register, Workload::Levels, Workload::Counter, Workload::Rows, Workload::Bank];
     let count = rng.random_range(1..=3);
@@ -330,6 +338,10 @@ fn workloads(seed: u64) -> Vec<Work> {
     }
     let across = &mut stream(seed, "across");
     chosen.iter_mut().for_each(|work| work.across = [0.0, 0.0, 0.2, 0.7][across.random_range(0..4)]);
+    let separate = &mut stream(seed, "separate");
+    for work in chosen.iter_mut().filter(|_| has_latest_level) {
+        work.separate = [0.0, 0.5][separate.random_range(0..2)];
+    }
     chosen
 }
 
@@ -347,6 +359,7 @@ fn work(rng: &mut StdRng, workload: Workload) -> Work {
         page_rows: (1, rng.random_range(2..=30)),
         drop_replies: if rng.random_bool(0.5) { rng.random_range(0.0..0.2) } else { 0.0 },
         across: 0.0,
+        separate: 0.0,
         routers: rng.random_range(0..=2),
         seed: rng.random_range(0..1 << 48),
     }
@@ -386,7 +399,25 @@ fn timeline(seed: u64, nodes: u64, workloads: &[Work], chaos_ms: u64, down_after
     faults
 }
 
-/// Kinds of faults, as [`Fault::kind`] names them.
+/// In a third of the plans, nodes start with wrong clocks.
+fn wrong_starts(rng: &mut StdRng, nodes: u64, workloads: &[Work], chaos_ms: u64) -> Vec<Planned> {
+    let count = if chance(rng, 0.33) { rng.random_range(1..=2) } else { 0 };
+    let start = |_| {
+        let (at_ms, for_ms) = (rng.random_range(300..chaos_ms), rng.random_range(2_000..9_000));
+        Planned {
+            at_ms,
+            for_ms,
+            seed: rng.random_range(0..1 << 48),
+            fault: fault(rng, "wrong-start", nodes, workloads),
+        }
+    };
+    (0..count).map(start).collect()
+}
+
+/// How wrong the clock of a [`Fault::WrongStart`] is. No other fault comes near it.
+pub(crate) const WRONG_START_MS: i64 = 86_400_000;
+
+/// Kinds of faults that [`timeline`] draws, as [`Fault::kind`] names them.
 pub(crate) const KINDS: [&str; 28] = [
     "crash",
     "power-loss",
@@ -480,6 +511,11 @@ pub(crate) fn fault(rng: &mut StdRng, kind: &str, nodes: u64, workloads: &[Work]
         "disk-full" => Fault::DiskFull { target },
         "bit-rot" => Fault::BitRot { target },
         "wall-clock" => Fault::WallClock { target, jump_ms: rng.random_range(-4_000_000..600_000) },
+        "wrong-start" => Fault::WrongStart {
+            target,
+            off_ms: if chance(rng, 0.8) { WRONG_START_MS } else { -WRONG_START_MS },
+            alone_ms: [0, 300, 1_500, 6_000][rng.random_range(0..4)],
+        },
         "clock-rate" => Fault::ClockRate { target, ppm: rng.random_range(-100_000..100_000) },
         "drain" => Fault::Drain { target },
         "decommission" => Fault::Decommission { target },

@@ -193,6 +193,10 @@ fn provocation(bug: Bug) -> Provocation {
         Bug::FullBatchLosesEntry => new(5, &[Register, Counter], DEATHS, no_snapshots, APART),
         Bug::VersionsGoBack => new(5, &[Register], &["isolate", "transfer", "transfer"], wrong_clocks, &["version"]),
         Bug::ExpiresByOwnClock => new(15, &[Leases], &["crash", "crash", "isolate"], differing_clocks, EARLY),
+        Bug::StampBeforeClockCheck => {
+            new(5, &[Register], &["wrong-start", "transfer", "transfer"], nothing, &["version-in-the-future"])
+        }
+        Bug::RangeCheckIgnoresOpen => new(10, &[Transactions], &[], across, &["forked-list", "lost-append", "cycle"]),
         Bug::SnapshotWithoutSessions => new(5, &[Counter], DEATHS, snapshots_all_the_time, APART),
         Bug::SnapshotWithoutLastRow => new(5, &[Register], DEATHS, snapshots_all_the_time, APART),
         Bug::SnapshotAhead => new(5, &[Counter], DEATHS, snapshots_all_the_time, APART),
@@ -426,6 +430,7 @@ fn work(workload: Workload, rng: &mut StdRng) -> Work {
         page_rows: (1, 8),
         drop_replies: 0.05,
         across: 0.0,
+        separate: 0.0,
         routers: 1,
         seed: rng.random_range(0..1 << 48),
     }

@@ -2,7 +2,7 @@
 //! and new seeds. The new seeds together must also cover enough ([`Coverage::gaps`]).
 
 use crate::{
-    command,
+    checks, clocks, command,
     coverage::Coverage,
     disconnects, etcd, everywhere, forming, keyspaces, leases,
     plan::{KINDS, Plan},
@@ -33,6 +33,8 @@ const LINES_MIN: usize = 2_000;
 
 pub(crate) fn trials() -> Vec<Trial> {
     let directed = [
+        checks::SCENARIOS,
+        clocks::SCENARIOS,
         disconnects::SCENARIOS,
         etcd::SCENARIOS,
         everywhere::SCENARIOS,

@@ -289,6 +289,11 @@ impl World {
         self.0.trace.note(event);
     }
 
+    /// The correct wall time.
+    pub(crate) fn wall_ms(&self) -> u64 {
+        WALL_BEGAN_MS + self.0.trace.now().as_millis() as u64
+    }
+
     /// A random number below `end`.
     pub(crate) fn draw(&self, end: u64) -> u64 {
         self.0.rng.lock().unwrap().random_range(0..end)

@@ -291,9 +291,11 @@ impl Client {
         let can_retry = session.is_some();
         let mut request = op.request(&self.settings.keyspace, session, Bytes::new(), Bytes::new());
         let is_across = self.settings.across > 0.0 && self.rng.random_bool(self.settings.across);
-        let place = request.op.as_mut().filter(|_| is_across).and_then(|op| across::widen(op, &mut self.rng));
+        let is_atomic = !(is_across && self.settings.separate > 0.0 && self.rng.random_bool(self.settings.separate));
+        let place =
+            request.op.as_mut().filter(|_| is_across).and_then(|op| across::widen(op, is_atomic, &mut self.rng));
         let mut attempts = self.send(&request, can_retry, gateway, deadline).await;
-        attempts.reply = attempts.reply.map(|answer| across::narrow(answer, place));
+        attempts.reply = attempts.reply.and_then(|answer| across::narrow(answer, place));
         event.node = self.gateways[attempts.gateway].node();
         event.attempts = (attempts.count > 1).then_some(attempts.count);
         match attempts.reply.and_then(|reply| WriteResult::from_reply(reply).ok_or_else(wrong_reply)) {

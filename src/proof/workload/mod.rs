@@ -83,7 +83,7 @@ pub enum Workload {
     Bank,
     /// The same between accounts in many partitions. Clients add up the balances in snapshots.
     Transfers,
-    /// Transactions that read lists in many partitions, and append to them.
+    /// Transactions that read lists in many partitions at all levels, by key or as ranges, and append to them.
     Transactions,
     /// Rows that are tied to leases. Some leases are renewed, and others given up.
     Leases,
@@ -156,9 +156,11 @@ impl Workload {
             ],
             Self::Counter => vec![of(Mode::Linearizable)],
             Self::Rows => vec![of(Mode::Linearizable), of(Mode::Linearizable), bounded(500), of(Mode::Eventual)],
-            Self::Bank | Self::Transfers | Self::Transactions | Self::Leases | Self::Watch | Self::History => {
-                vec![of(Mode::Linearizable)]
+            Self::Transactions => {
+                let strong = of(Mode::Linearizable);
+                vec![strong, strong, of(Mode::Lease), bounded(200), of(Mode::Session), of(Mode::Eventual)]
             }
+            Self::Bank | Self::Transfers | Self::Leases | Self::Watch | Self::History => vec![of(Mode::Linearizable)],
         }
     }
 }
@@ -209,6 +211,8 @@ pub struct Settings {
     /// The probability that a write of one row is sent as a part of an atomic batch over several partitions. Needs feature
     /// level 3.
     pub across: f64,
+    /// The probability that such a batch is not atomic. Needs feature level 4.
+    pub separate: f64,
     /// The seed of all random choices.
     pub seed: u64,
     /// The folder for the backups of the workload `history`. `None`: they stay in memory.
@@ -238,6 +242,7 @@ impl Settings {
             page_rows: 1..=50,
             drop_replies: if workload == Workload::Counter { 0.2 } else { 0.02 },
             across: 0.0,
+            separate: 0.0,
             seed,
             backups: None,
         }

@@ -1,8 +1,9 @@
-//! Sends the write of one row as a part of an atomic batch over several partitions.
+//! Sends the write of one row as a part of a batch over several partitions.
 //!
 //! The other items delete rows that never exist. They take locks and votes, and change nothing. So the history has an
 //! ordinary write, and the checkers of single rows, sessions, watches and snapshots all judge such transactions.
 
+use meridian_base::error::Error;
 use meridian_proto::{
     op::{Answer, Op},
     v1::{self, batch_item, batch_item_reply},
@@ -13,7 +14,7 @@ use rand::{RngExt as _, rngs::StdRng, seq::index::sample};
 const OTHER_KEYS: usize = 16;
 
 /// Turns the write of one row into a batch. Returns its position there; `None` for other operations.
-pub(super) fn widen(op: &mut Op, rng: &mut StdRng) -> Option<usize> {
+pub(super) fn widen(op: &mut Op, atomic: bool, rng: &mut StdRng) -> Option<usize> {
     let mut single = op.clone();
     let (keyspace, session) = (op.keyspace().to_owned(), single.session_mut()?.take());
     let own = match single {
@@ -32,15 +33,16 @@ pub(super) fn widen(op: &mut Op, rng: &mut StdRng) -> Option<usize> {
     let place = rng.random_range(0..=count);
     items.insert(place, own);
     let items = items.into_iter().map(|op| v1::BatchItem { op: Some(op) }).collect();
-    *op = Op::Write(v1::BatchRequest { keyspace, items, atomic: true, session, ..Default::default() });
+    *op = Op::Write(v1::BatchRequest { keyspace, items, atomic, session, ..Default::default() });
     Some(place)
 }
 
 /// The answer to the write that [`widen`] has put at this position.
-pub(super) fn narrow(answer: Answer, place: Option<usize>) -> Answer {
-    let (Answer::Batch(batch), Some(place)) = (&answer, place) else { return answer };
+pub(super) fn narrow(answer: Answer, place: Option<usize>) -> Result<Answer, Error> {
+    let (Answer::Batch(batch), Some(place)) = (&answer, place) else { return Ok(answer) };
     match batch.items.get(place).and_then(|item| item.result.clone()) {
-        Some(batch_item_reply::Result::Write(write)) => Answer::Write(write),
-        _ => answer,
+        Some(batch_item_reply::Result::Write(write)) => Ok(Answer::Write(write)),
+        Some(batch_item_reply::Result::Error(error)) => Err(error.into()),
+        None => Ok(answer),
     }
 }

@@ -3,19 +3,30 @@
 
 use super::{ATTEMPTS_MAX, Client, RETRY_PAUSE_MS, failure, is_retryable, text, wrong_reply};
 use crate::{
-    history::{Event, Kind, Served},
-    operation::{Transaction, served, served_all},
+    history::{Event, Kind, Mode, ReadMode, Served},
+    operation::{Transaction, read_options, served, served_all},
 };
 use bytes::Bytes;
-use meridian_base::error::{Error, Outcome, Reason};
-use meridian_client::transaction_reads::Reads;
+use meridian_base::{
+    error::{Error, Outcome, Reason},
+    key::{Span, successor},
+};
+use meridian_client::{query, transaction_reads::Reads};
 use meridian_proto::{
     op::{self, Answer},
-    v1::{self, batch_item},
+    v1::{self, batch_item, condition::Must},
 };
 use rand::RngExt as _;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::{Instant, sleep};
+
+/// The share of lists that are read as ranges.
+const RANGE_SHARE: f64 = 0.4;
+/// The share of runs that check values instead of versions, and give no times of reads.
+const BY_VALUE_SHARE: f64 = 0.25;
+
+/// The row of a list, and the replicas that have answered.
+type ReadList = Result<(Option<v1::Row>, Vec<v1::ReadInfo>), Error>;
 
 /// The lists that a run has read.
 type Lists = BTreeMap<String, Vec<String>>;
@@ -76,26 +87,28 @@ impl Client {
     async fn run_transaction(&mut self, transaction: &Transaction, gateway: usize, deadline: Instant) -> Run {
         let failed = |error| Run::Failed { error, maybe_applied: false };
         let (mut found, mut reads) = (Found::default(), Reads::default());
+        let level = self.draw_level();
         for key in &transaction.read {
-            let get =
-                v1::GetRequest { keyspace: self.settings.keyspace.clone(), key: key.clone().into(), options: None };
-            let request = op::Request { op: Some(op::Op::Get(get)), ..Default::default() };
-            let reply = match self.gateways[gateway].execute(request, deadline).await {
-                Ok(Answer::Get(reply)) => reply,
-                Ok(_) => return failed(wrong_reply()),
+            let read = match self.rng.random_bool(RANGE_SHARE) {
+                true => self.read_as_range(key, level, &mut reads, (gateway, deadline)).await,
+                false => self.read_by_key(key, level, &mut reads, (gateway, deadline)).await,
+            };
+            let (row, replicas) = match read {
+                Ok(read) => read,
                 Err(error) => return failed(error),
             };
-            if let Err(error) = reads.add_row(&self.settings.keyspace, &key.clone().into(), &reply) {
-                return failed(error);
-            }
-            found.served.extend(reply.read.as_ref().map(|read| served(read, None)));
-            let list = reply.row.map(|row| text(&row.value)).unwrap_or_default();
+            found.served.extend(replicas.iter().map(|read| served(read, None)));
+            let list = row.map(|row| text(&row.value)).unwrap_or_default();
             found.lists.insert(key.clone(), list.split_whitespace().map(str::to_owned).collect());
         }
-        if transaction.append.is_empty() && reads.are_of_one_moment() {
+        let is_fresh = matches!(level.mode, Mode::Linearizable | Mode::Lease);
+        if transaction.append.is_empty() && is_fresh && reads.are_of_one_moment() {
             return Run::Done(found);
         }
         let mut end = reads.to_request();
+        if self.rng.random_bool(BY_VALUE_SHARE) {
+            end.checks.iter_mut().for_each(|check| check_by_value(check, &found.lists));
+        }
         end.writes = transaction.append.iter().map(|(key, element)| self.append(key, element, &found.lists)).collect();
         let session = if self.keeps_write_session { self.next_write(gateway).await } else { None };
         let (can_retry, session) = (session.is_some(), session.map(|(_, session)| session));
@@ -116,6 +129,36 @@ impl Client {
         }
     }
 
+    /// Reads a list with a get.
+    async fn read_by_key(&self, key: &str, level: ReadMode, reads: &mut Reads, via: (usize, Instant)) -> ReadList {
+        let (keyspace, key) = (self.settings.keyspace.clone(), Bytes::from(key.to_owned()));
+        let get = v1::GetRequest { keyspace, key: key.clone(), options: Some(read_options(level, self.token())) };
+        let Answer::Get(reply) = self.ask(op::Op::Get(get), via).await? else { return Err(wrong_reply()) };
+        reads.add_row(&self.settings.keyspace, &key, &reply)?;
+        Ok((reply.row, Vec::from_iter(reply.read)))
+    }
+
+    /// Reads a list with a scan of the range that has only its key.
+    async fn read_as_range(&self, key: &str, level: ReadMode, reads: &mut Reads, via: (usize, Instant)) -> ReadList {
+        let key = Bytes::from(key.to_owned());
+        let scan = v1::ScanRequest {
+            keyspace: self.settings.keyspace.clone(),
+            range: Some(query::range_of_span(&Span::new(key.clone(), Some(successor(&key))))),
+            options: Some(read_options(level, self.token())),
+            page_rows: 2,
+            with_checks: true,
+            ..Default::default()
+        };
+        let Answer::Scan(mut page) = self.ask(op::Op::Scan(scan), via).await? else { return Err(wrong_reply()) };
+        assert!(page.next_page_token.is_empty(), "one row does not fill a page of two");
+        reads.add_page(page.checks, &page.reads)?;
+        Ok((page.rows.pop(), page.reads))
+    }
+
+    async fn ask(&self, op: op::Op, (gateway, deadline): (usize, Instant)) -> Result<Answer, Error> {
+        self.gateways[gateway].execute(op::Request { op: Some(op), ..Default::default() }, deadline).await
+    }
+
     /// The write that appends an element to a list.
     fn append(&self, key: &str, element: &str, lists: &Lists) -> v1::KeyedItem {
         let before = lists.get(key).map(Vec::as_slice).unwrap_or_default();
@@ -123,5 +166,13 @@ impl Client {
         let put = v1::PutRequest { key: Bytes::from(key.to_owned()), value: value.into(), ..Default::default() };
         let item = Some(v1::BatchItem { op: Some(batch_item::Op::Put(put)) });
         v1::KeyedItem { keyspace: self.settings.keyspace.clone(), item }
+    }
+}
+
+/// Turns a check into one that a program without the client library could send. Lists only grow, so it means the same.
+fn check_by_value(check: &mut v1::RowCheck, lists: &Lists) {
+    check.read_at = 0;
+    if let Some(v1::Condition { must: must @ Some(Must::Version(_)) }) = &mut check.condition {
+        *must = Some(Must::Value(lists[&text(&check.key)].join(" ").into()));
     }
 }

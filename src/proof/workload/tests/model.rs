@@ -196,6 +196,7 @@ impl Model {
         let (index, read) = self.serve(scan.options.clone(), node);
         let gap = self.fails(Defect::ScanGap, 20);
         let reverse = scan.order() == v1::Order::Descending;
+        let part = Some(v1::Covered { range: scan.range.clone(), tokens: None });
         let range = scan.range.unwrap();
         let (mut from, mut to) = (range.lower.unwrap().key, range.upper.unwrap().key);
         let mut left = scan.limit.unwrap_or(u64::MAX);
@@ -224,7 +225,9 @@ impl Model {
         if gap && rows.len() > 2 {
             rows.remove(1);
         }
-        v1::ScanReply { rows, next_page_token, reads: vec![read], ..Default::default() }
+        let check = v1::RangeCheck { part, rows: rows.len() as u64, read_at: index as u64, ..Default::default() };
+        let checks = Vec::from_iter(scan.with_checks.then_some(check));
+        v1::ScanReply { rows, next_page_token, reads: vec![read], checks, ..Default::default() }
     }
 
     /// Returns the changes since a token, which is the index of the last state that was seen.
@@ -290,7 +293,12 @@ impl Model {
                 let holds = |check: &v1::RowCheck| {
                     put_if(&mut rows.clone(), index, check.key.clone(), check.condition.clone(), None).applied
                 };
-                let applied = transaction.checks.iter().all(holds);
+                let is_unchanged = |check: &v1::RangeCheck| {
+                    let range = check.part.clone().unwrap().range.unwrap();
+                    let keys = range.lower.unwrap().key..range.upper.unwrap().key;
+                    rows.range(keys.clone()).eq(self.states[check.read_at as usize].1.range(keys))
+                };
+                let applied = transaction.checks.iter().all(holds) && transaction.ranges.iter().all(is_unchanged);
                 for (n, write) in transaction.writes.into_iter().enumerate().filter(|_| applied) {
                     let Some(batch_item::Op::Put(put)) = write.item.and_then(|item| item.op) else {
                         panic!("only puts")
