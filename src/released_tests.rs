@@ -89,7 +89,6 @@ fn messages_without_a_codec_have_the_expected_lengths() {
     all(Kind::SplitPoint, true, |body| body.len() >= 9 && body[0] <= 1);
     all(Kind::MergeState, false, |body| body.len() == 16);
     all(Kind::Survey, false, |body| body.len() == 8);
-    all(Kind::Clock, false, |body| body.len() == 17);
     all(Kind::LeasesEnded, false, |body| !body.is_empty() && body.len().is_multiple_of(8));
 }
 

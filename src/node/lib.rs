@@ -79,6 +79,9 @@ mod parts;
 mod preferred_leader;
 mod quotas;
 mod reconcile;
+#[cfg(test)]
+#[path = "../../tests/released/recorded.rs"]
+mod recorded;
 mod recovery;
 mod replicas;
 mod response_budget;

@@ -288,8 +288,22 @@ fn written_by<'a>(map: &'a Map, user: &str) -> BTreeSet<&'a str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::formed_state;
+    use crate::{conditions::Condition, recorded::is_unchanged, testing::formed_state};
     use meridian_placement::{Command, policies::SetQuota};
+    use meridian_transport::Kind;
+
+    #[test]
+    fn conditions_and_reports_of_the_releases_are_unchanged() {
+        const CLOCKS_BYTES: usize = 17;
+        let mut has_sizes = false;
+        is_unchanged(Kind::Clock, false, |body| {
+            let (clocks, told) = body.split_at(CLOCKS_BYTES);
+            let (condition, report) = (Condition::decode(told).unwrap(), Report::decode(told).unwrap());
+            has_sizes |= !report.sizes.is_empty();
+            [clocks, &condition.encode_to_vec(), &report.encode_to_vec()].concat().into()
+        });
+        assert!(has_sizes);
+    }
 
     /// A map in which the keyspace `default` has this rate.
     fn map_with(requests_per_s_max: u64) -> Map {

@@ -83,6 +83,9 @@ mod read_locks;
 mod read_point;
 mod read_stats;
 mod reads;
+#[cfg(test)]
+#[path = "../../tests/released/recorded.rs"]
+mod recorded;
 mod recover;
 mod releases;
 mod replace;

@@ -15,6 +15,7 @@ use std::{
     thread::sleep,
     time::Duration,
 };
+use tempfile::TempDir;
 use tokio::time::Instant;
 
 /// A recorded command and its result.
@@ -83,7 +84,7 @@ pub(crate) fn answer_as_before(release: &Path, endpoints: &str) {
 pub(crate) fn rows_are_as_before(release: &Path, endpoints: &str) {
     let rows = |text: &str| -> Vec<[Value; 2]> {
         let rows = text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
-        // These rows have ended by now.
+        // These rows end a day after the recording.
         let rows = rows.filter(|row| ["hour", "leased", "touched"].iter().all(|key| row["key"] != *key));
         rows.map(|row| ["key", "value"].map(|name| row[name].clone())).collect()
     };
@@ -96,34 +97,93 @@ pub(crate) fn rows_are_as_before(release: &Path, endpoints: &str) {
     }
 }
 
-/// A running node without data. It is killed when the test ends.
-struct Node(Child);
+/// The standard output of a command that must succeed.
+fn succeeds(command: &mut Command) -> String {
+    let output = command.env("MERIDIAN_DEADLINE", "30s").output().unwrap();
+    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
+}
 
-impl Drop for Node {
-    fn drop(&mut self) {
-        let _ended_already = self.0.kill();
-        let _ended_already = self.0.wait();
+/// The same for the arguments of `meridian`.
+pub(crate) fn stdout_of(words: &str, endpoints: &str) -> String {
+    succeeds(meridian().args(words.split(' ')).args(["--endpoints", endpoints]))
+}
+
+pub(crate) fn json_lines(text: &str) -> Vec<Value> {
+    text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+}
+
+/// A cluster of one node that began without data. It is killed when the test ends.
+pub(crate) struct NewNode {
+    process: Child,
+    dir: TempDir,
+    ports: Ports,
+}
+
+impl NewNode {
+    pub(crate) fn start(speaks_etcd: bool) -> Self {
+        let (dir, ports) = (tempfile::tempdir().unwrap(), Ports::reserve());
+        let mut start = meridian();
+        start.args(["start", "--listen", &ports.address(0), "--http", &ports.address(1), "--data", "data"]);
+        if speaks_etcd {
+            start.args(["--etcd-listen", &ports.address(2)]);
+        }
+        let process = start.current_dir(dir.path()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+        let (node, deadline) = (Self { process, dir, ports }, Instant::now() + Duration::from_secs(30));
+        while !node.command("init --replicas 1").output().unwrap().status.success() {
+            assert!(Instant::now() < deadline, "the node does not start");
+            sleep(Duration::from_millis(50));
+        }
+        node
+    }
+
+    pub(crate) fn address(&self) -> String {
+        self.ports.address(0)
+    }
+
+    pub(crate) fn etcd_address(&self) -> String {
+        self.ports.address(2)
+    }
+
+    /// The folder in which its commands run.
+    pub(crate) fn folder(&self) -> &Path {
+        self.dir.path()
+    }
+
+    fn command(&self, words: &str) -> Command {
+        let mut command = meridian();
+        command.args(["--endpoints", &self.address()]).args(words.split(' ')).current_dir(self.folder());
+        command
+    }
+
+    /// The standard output of a command that must succeed.
+    pub(crate) fn ok(&self, words: &str) -> String {
+        succeeds(&mut self.command(words))
     }
 }
 
-/// Runs commands of every kind against a new node, in the recorded order. `record.py` explains `&`.
+impl Drop for NewNode {
+    fn drop(&mut self) {
+        let _ended_already = self.process.kill();
+        let _ended_already = self.process.wait();
+    }
+}
+
 #[test]
 fn commands_of_the_second_release_answer_as_before() {
-    let (dir, ports) = (tempfile::tempdir().unwrap(), Ports::reserve());
-    let mut start = meridian();
-    start.args(["start", "--listen", &ports.address(0), "--http", &ports.address(1), "--data"]).arg(dir.path());
-    let _node = Node(start.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
-    let command = |words: &str| -> Command {
-        let mut command = meridian();
-        command.args(["--endpoints", &ports.address(0)]).args(words.split(' '));
-        command
-    };
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while !command("init --replicas 1").output().unwrap().status.success() {
-        assert!(Instant::now() < deadline, "the node does not start");
-        sleep(Duration::from_millis(50));
-    }
-    for recorded in recorded(&release("0.2").join("tour.jsonl")) {
+    tour("0.2");
+}
+
+#[test]
+fn commands_of_the_third_release_answer_as_before() {
+    tour("0.3");
+}
+
+/// Runs commands of every kind against a new node, in the recorded order. `record.py` explains `&`.
+fn tour(name: &str) {
+    let node = NewNode::start(false);
+    let command = |words: &str| node.command(words);
+    for recorded in recorded(&release(name).join("tour.jsonl")) {
         let words = recorded.command.trim_start_matches("& ");
         let mut running = command(words).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         // It waits for these rows.
@@ -140,8 +200,8 @@ fn commands_of_the_second_release_answer_as_before() {
 fn every_option_of_a_release_is_accepted() {
     let mut all = Cli::command();
     all.build();
-    let lines = fs::read_to_string(release("0.2").join("flags.txt")).unwrap();
-    assert!(lines.lines().count() > 50, "the list is read");
+    let lines = ["0.2", "0.3"].map(|name| fs::read_to_string(release(name).join("flags.txt")).unwrap()).concat();
+    assert!(lines.lines().count() > 100, "the list is read");
     for line in lines.lines() {
         let (path, flags) = line.split_at(line.find(" --").expect("every command has options"));
         let command = path.split(' ').skip(1).fold(&all, |command, name| {

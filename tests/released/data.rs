@@ -2,9 +2,9 @@
 //! before.
 
 use crate::{
-    commands,
+    commands, copy,
     fleet::{Fleet, Ports, meridian},
-    release,
+    release, third,
 };
 use bytes::Bytes;
 use meridian::{
@@ -45,23 +45,11 @@ struct Summary {
     token: Option<String>,
 }
 
-/// Copies a folder with all that is in it.
-fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
-        let target = to.join(entry.file_name());
-        if entry.file_type().unwrap().is_dir() {
-            copy(&entry.path(), &target);
-        } else {
-            fs::copy(entry.path(), target).unwrap();
-        }
-    }
-}
-
 /// Running nodes. They are killed when the test ends.
 struct Nodes {
     running: Vec<Child>,
     ports: Ports,
+    etcd_ports: Ports,
 }
 
 impl Drop for Nodes {
@@ -75,14 +63,14 @@ impl Drop for Nodes {
 
 impl Nodes {
     /// Starts nodes on recorded data, at new addresses.
-    fn start(dir: &Path, summary: &Summary) -> Self {
-        // Set the clocks back to the time of the recording, as sessions are forgotten after an hour.
+    fn start(dir: &Path, summary: &Summary, has_store: bool) -> Self {
+        // Set the clocks back to the time of the recording, as sessions, rows, histories and dropped keyspaces expire.
         let now = SystemClock.wall_ms() as i64;
         let faults = dir.join("faults.toml");
         SimulatedFaults { wall_offset_ms: summary.wall_ms as i64 - now, ..SimulatedFaults::default() }
             .write(&faults)
             .unwrap();
-        let mut nodes = Self { running: Vec::new(), ports: Ports::reserve() };
+        let mut nodes = Self { running: Vec::new(), ports: Ports::reserve(), etcd_ports: Ports::reserve() };
         let moved: Vec<String> =
             summary.addresses.iter().cloned().zip(nodes.addresses()).map(|(was, is)| was + "=" + &is).collect();
         for (index, address) in nodes.addresses().iter().enumerate() {
@@ -96,6 +84,9 @@ impl Nodes {
                 "--dial",
                 &moved.join(","),
             ]);
+            if has_store {
+                start.args(["--etcd-listen", &nodes.etcd_ports.address(index)]);
+            }
             start.arg("--data").arg(dir.join(format!("node{}", index + 1))).env("MERIDIAN_DRILL_CONTROL", &faults);
             nodes.running.push(start.stdout(Stdio::null()).spawn().unwrap());
         }
@@ -153,8 +144,13 @@ async fn data_of_the_second_release_is_read_completely() {
 }
 
 #[tokio::test]
-async fn data_directories_of_both_releases_become_backups() {
-    for name in ["0.1", "0.2"] {
+async fn data_of_the_third_release_is_read_completely() {
+    is_read_completely("0.3").await;
+}
+
+#[tokio::test]
+async fn data_directories_of_all_releases_become_backups() {
+    for name in ["0.1", "0.2", "0.3"] {
         let (dir, recorded) = (tempfile::tempdir().unwrap(), release(name));
         copy(&recorded.join("data"), dir.path());
         let create = "backup create backup --data node1 --data node2 --data node3";
@@ -163,14 +159,22 @@ async fn data_directories_of_both_releases_become_backups() {
         let fleet = Fleet::start(1, &[]).await;
         fleet.ok(&["backup", "restore", dir.path().join("backup").to_str().unwrap()]);
         commands::rows_are_as_before(&recorded, &fleet.address(0));
+        if name == "0.3" {
+            // A write without an answer may be in such a backup, or not.
+            let mut applied = third::applied_transactions(&fleet.address(0));
+            applied.retain(|name| name != "prepared");
+            assert_eq!(applied, ["acknowledged", "finished"]);
+        }
     }
 }
 
 async fn is_read_completely(name: &str) {
     let (dir, recorded) = (tempfile::tempdir().unwrap(), release(name));
     copy(&recorded.join("data"), dir.path());
-    let summary: Summary = serde_json::from_str(&fs::read_to_string(recorded.join("summary.json")).unwrap()).unwrap();
-    let nodes = Nodes::start(dir.path(), &summary);
+    let text = fs::read_to_string(recorded.join("summary.json")).unwrap();
+    let summary: Summary = serde_json::from_str(&text).unwrap();
+    let facts: Option<third::Facts> = (name == "0.3").then(|| serde_json::from_str(&text).unwrap());
+    let nodes = Nodes::start(dir.path(), &summary, facts.is_some());
     nodes.are_as_before(&summary).await;
     commands::answer_as_before(&recorded, &nodes.addresses().join(","));
     let client = Client::builder(nodes.addresses()).deadline(PATIENCE).connect().await.unwrap();
@@ -187,6 +191,9 @@ async fn is_read_completely(name: &str) {
         let names = user.keyspace("names");
         assert!(names.get("harry").await.unwrap().is_some());
         assert_eq!(names.get("olga").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+    }
+    if let Some(facts) = &facts {
+        third::is_as_before(facts, &client, &nodes.addresses().join(","), &nodes.etcd_ports.address(0)).await;
     }
 }
 

@@ -1,4 +1,5 @@
 //! Programs that were written for the releases: their examples, and programs that use all of `meridian::client`.
+//! An example that a release left unchanged is only in the folder of the earlier one.
 
 #[path = "0.1/examples/basics.rs"]
 mod basics_1;
@@ -6,12 +7,16 @@ mod basics_1;
 mod basics_2;
 #[path = "0.2/examples/live_config.rs"]
 mod live_config;
+#[path = "0.3/examples/live_config.rs"]
+mod live_config_3;
 #[path = "0.2/examples/one_worker.rs"]
 mod one_worker;
 #[path = "0.1/program.rs"]
 mod program_1;
 #[path = "0.2/program.rs"]
 mod program_2;
+#[path = "0.3/program.rs"]
+mod program_3;
 #[path = "0.1/examples/ranges.rs"]
 mod ranges_1;
 #[path = "0.2/examples/ranges.rs"]

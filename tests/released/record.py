@@ -2,19 +2,24 @@
 """Makes the files of a release again, from its binary:
 
     pip install grpcio grpcio-tools
-    tests/released/record.py path/to/meridian tests/released/0.2
+    tests/released/record.py path/to/meridian tests/released/0.3
 
 Three nodes talk to each other through taps that keep every frame (the hidden flag --dial). The cluster goes through
 splits, merges, snapshots, elections and a recovery. Then it is stopped, and its data directories are kept. What a release
 has written never changes, so this runs once per release.
 
-The first release has neither leases nor watches, transactions or users, so these steps are left out for it.
+The first release has neither leases nor watches, transactions or users, so these steps are left out for it. `third.py`
+has the steps for what the third release has added.
 """
-import json, os, pathlib, shutil, signal, socket, struct, subprocess, sys, tempfile, threading, time
+import contextlib, json, os, pathlib, shutil, signal, socket, struct, subprocess, sys, tempfile, threading, time
+
+sys.dont_write_bytecode = True
+import third  # noqa: E402
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 NODES = 3
 FIRST_PORT = 17171  # The addresses stand in the recorded data.
+FIRST_ETCD_PORT = 17181
 PATIENCE_S = 60
 # Small, so that a few rows are enough for snapshots, and for followers that need one.
 SETTINGS = ["raft.snapshot_bytes=16KiB", "raft.log_node_bytes=0", "raft.log_keep_bytes=0", "raft.log_bytes_max=16KiB",
@@ -143,9 +148,27 @@ from meridian.internal.v1 import node_pb2, node_pb2_grpc  # noqa: E402
 from meridian.v1 import kv_pb2, kv_pb2_grpc  # noqa: E402
 
 
+def pieces(heard, at):
+    """The whole frames from a place on: kind, whether it is an answer, start and end. The greeting has the kind `None`."""
+    if at == 0:
+        at = 12 + int.from_bytes(heard[8:12], "big")
+        if at > len(heard):
+            return
+        yield None, False, 0, at
+    while at + HEAD.size <= len(heard):
+        length, kind, is_reply, _call = HEAD.unpack_from(heard, at)
+        end = at + HEAD.size + length
+        if end > len(heard):
+            return
+        yield kind, is_reply, at, end
+        at = end
+
+
 class Tap:
     """A way to a node that keeps what the caller sends."""
     all = []
+    # Whether a frame is lost, by its kind, whether it is an answer, and its body.
+    loses = staticmethod(lambda kind, is_reply, body: False)
 
     def __init__(self, target):
         self.listener, self.target = socket.create_server(("127.0.0.1", 0)), target
@@ -167,11 +190,18 @@ class Tap:
 
     @staticmethod
     def carry(source, to, heard):
+        sent = 0
         try:
             while data := source.recv(1 << 16):
                 if heard is not None:
                     heard += data
-                to.sendall(data)
+                if heard is None or not heard.startswith(GREETING):
+                    to.sendall(data)
+                    continue
+                for kind, is_reply, start, end in pieces(heard, sent):
+                    if not Tap.loses(kind, is_reply, heard[start + HEAD.size:end]):
+                        to.sendall(heard[start:end])
+                    sent = end
         except OSError:
             pass
         for end in (source, to):
@@ -185,6 +215,8 @@ class Cluster:
     def __init__(self, binary):
         commands = subprocess.run([binary, "help"], capture_output=True, text=True).stdout
         self.has_leases = "lease" in commands  # as every release after the first one
+        self.has_backups = "backup" in commands  # as every release after the second one
+        self.unlisted = 0  # replicas of dropped keyspaces
         self.binary, self.dir = binary, pathlib.Path(tempfile.mkdtemp())
         self.nodes = [None] * NODES
         pairs = [(a, b) for a in range(NODES) for b in range(NODES) if a != b]
@@ -194,14 +226,25 @@ class Cluster:
     def address(index):
         return f"127.0.0.1:{FIRST_PORT + index}"
 
+    @staticmethod
+    def etcd_addresses():
+        return [f"127.0.0.1:{FIRST_ETCD_PORT + index}" for index in range(NODES)]
+
     def start(self, index):
         others = [other for other in range(NODES) if other != index]
         words = [self.binary, "start", "--data", self.dir / f"node{index + 1}", "--listen", self.address(index),
-                 "--http", "127.0.0.1:0", "--join", ",".join(map(self.address, others))]
+                 "--http", "127.0.0.1:0"]
+        # The first node forms the cluster alone.
+        if index > 0 or (self.dir / "node1").exists():
+            words += ["--join", ",".join(map(self.address, others))]
         for other in others:
             words += ["--dial", f"{self.address(other)}={self.taps[index, other]}"]
-        for setting in SETTINGS:
+        # The placement driver of the third release writes a snapshot, too. The first node keeps its whole log.
+        keeps_logs = self.has_backups and index == 0
+        for setting in (one for one in SETTINGS if not (keeps_logs and one.startswith("raft.log_"))):
             words += ["--set", setting]
+        if self.has_backups:
+            words += ["--etcd-listen", self.etcd_addresses()[index]]
         log = open(self.dir / f"node{index + 1}.log", "a")
         self.nodes[index] = subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=log)
 
@@ -254,12 +297,14 @@ class Cluster:
                 held.setdefault(replica.partition, []).append((replica.applied, replica.digest))
         listed = self.ok(running[0], "keyspace list -o json").splitlines()
         spaces = [json.loads(line) for line in listed]
-        wanted = sum(space["partitions"] * space["replicas"] for space in spaces)
+        wanted = self.unlisted + sum(space["partitions"] * space["replicas"] for space in spaces)
         # The keyspace of leases is not listed. It has one partition as soon as there was a lease. A new leader prolongs
         # the leases, so its digest changes.
         if sum(map(len, held.values())) not in (wanted, wanted + NODES) or any(len(set(all)) > 1 for all in held.values()):
             return f"{wanted} replicas wanted: {held}"
-        known = {partition["partition"] for space in spaces for partition in self.partitions(space["keyspace"])}
+        # The open transactions of `accounts` end when the nodes start again.
+        names = [space["keyspace"] for space in spaces if space["keyspace"] != "accounts"]
+        known = {partition["partition"] for name in names for partition in self.partitions(name)}
         return {partition: all[0][1] for partition, all in held.items() if partition in known}
 
 
@@ -438,14 +483,11 @@ def write_frames(to):
     for heard in map(bytes, Tap.all):
         if not heard.startswith(GREETING):
             continue
-        length = int.from_bytes(heard[8:12], "big")
-        hello, at = hello or heard[12:12 + length], 12 + length
-        while at + HEAD.size <= len(heard):
-            length, kind, reply, _call = HEAD.unpack_from(heard, at)
-            end = at + HEAD.size + length
-            if kind != 0 and length <= BODY_BYTES_MAX and end <= len(heard):
-                kinds.setdefault((kind, reply), {})[length] = heard[at:end]
-            at = end
+        for kind, reply, start, end in pieces(heard, 0):
+            if kind is None:
+                hello = hello or heard[12:end]
+            elif kind != 0 and end - start - HEAD.size <= BODY_BYTES_MAX:
+                kinds.setdefault((kind, reply), {})[end - start] = heard[start:end]
     frames = b""
     for key, by_length in sorted(kinds.items()):
         kept = [by_length[length] for length in sorted(by_length)][::-(-len(by_length) // FRAMES_PER_KIND)]
@@ -456,8 +498,8 @@ def write_frames(to):
 
 
 def keep(source, to):
-    """Copies a data directory, without the zeros by which a log file grows ahead of what is written."""
-    shutil.copytree(source, to)
+    """Copies a data directory, without its reserve of room, and the zeros by which a log file grows ahead."""
+    shutil.copytree(source, to, ignore=shutil.ignore_patterns("RESERVE"))
     for file in (to / "log").glob("*.segment"):
         written = file.read_bytes()
         # The last bytes of an entry may be zeros, too.
@@ -479,47 +521,62 @@ def flags(binary):
     return "".join(sorted(lines))
 
 
-def launch(binary, words, address):
+def launch(binary, words, address, folder):
     """Starts a command. What follows `--` belongs to another program."""
     command = [binary, "--endpoints", address, *words.split(" ")]
-    return subprocess.Popen(command, text=True, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+    pipes = dict(stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+    return subprocess.Popen(command, text=True, cwd=folder, **pipes)
 
 
-def tour(binary):
-    """Runs the commands of TOUR. -> what they printed"""
+@contextlib.contextmanager
+def new_node(binary, *options):
+    """Runs one node without data. -> its address, and a folder for files"""
     folder = pathlib.Path(tempfile.mkdtemp())
     address = f"127.0.0.1:{FIRST_PORT + NODES}"
-    start = [binary, "start", "--data", folder / "data", "--listen", address, "--http", "127.0.0.1:0"]
+    start = [binary, "start", "--data", folder / "data", "--listen", address, "--http", "127.0.0.1:0", *options]
     node = subprocess.Popen(start, stdout=subprocess.DEVNULL, stderr=open(folder / "log", "w"))
-    kept = []
     try:
         time.sleep(1)
-        for line in TOUR:
-            command = launch(binary, line.removeprefix("& "), address)
+        yield address, folder
+    finally:
+        node.kill()
+        node.wait()
+
+
+def tour(binary, lines):
+    """Runs commands against a new node. -> what they printed"""
+    kept = []
+    with new_node(binary) as (address, folder):
+        for line in lines:
+            command = launch(binary, line.removeprefix("& "), address, folder)
             while line.startswith("&") and command.poll() is None:
                 for key in ("w1", "w2"):
-                    launch(binary, f"kv put {key} 1", address).communicate(timeout=PATIENCE_S)
+                    launch(binary, f"kv put {key} 1", address, folder).communicate(timeout=PATIENCE_S)
             stdout, stderr = command.communicate(timeout=PATIENCE_S)
             print(f"{line}: {command.returncode} {stderr.strip()[:200]}")
             kept.append({"command": line, "code": command.returncode, "stdout": stdout})
-    finally:
-        node.kill()
     return kept
 
 
 def save(cluster, answers, to):
     """Stops the cluster and keeps what it has written, said and sent."""
     to.mkdir(exist_ok=True)
-    commands = [cluster.run(0, words) for words in COMMANDS]
+    more_commands, facts = third.fill(cluster) if cluster.has_backups else ([], {})
+    cluster.healthy()
+    commands = [cluster.run(0, words) for words in COMMANDS + more_commands]
     token = cluster.ok(0, "user add shop --read names/h --expires 3650d").strip() if cluster.has_leases else None
-    digests, wall_ms = cluster.healthy(), int(time.time() * 1_000)
-    # Two are told to stop, one is not.
-    cluster.end({0: signal.SIGTERM, 1: signal.SIGTERM, 2: signal.SIGKILL})
+    digests = cluster.healthy()
+    if cluster.has_backups:
+        third.leave_transactions_open(cluster, Client(cluster.address(0)), Tap)
+    else:
+        # Two are told to stop, one is not.
+        cluster.end({0: signal.SIGTERM, 1: signal.SIGTERM, 2: signal.SIGKILL})
+    wall_ms = int(time.time() * 1_000)
     addresses = [cluster.address(index) for index in range(NODES)]
     summary = dict(wall_ms=wall_ms, addresses=addresses, digests={str(key): digests[key] for key in sorted(digests)})
     if token:
         summary["token"] = token
-    (to / "summary.json").write_text(json.dumps(summary, indent=2) + "\n")
+    (to / "summary.json").write_text(json.dumps(summary | facts, indent=2) + "\n")
     (to / "commands.jsonl").write_text("".join(json.dumps(ran) + "\n" for ran in commands))
     with open(to / "answers.bin", "wb") as file:
         for message in (message for answer in answers for message in answer):
@@ -573,12 +630,17 @@ def record(cluster, to):
 
 
 def main():
-    cluster, to = Cluster(sys.argv[1]), pathlib.Path(sys.argv[2]).resolve()
+    cluster, to = Cluster(os.path.abspath(sys.argv[1])), pathlib.Path(sys.argv[2]).resolve()
     try:
         record(cluster, to)
         if cluster.has_leases:
             (to / "flags.txt").write_text(flags(cluster.binary))
-            (to / "tour.jsonl").write_text("".join(json.dumps(ran) + "\n" for ran in tour(cluster.binary)))
+            toured = tour(cluster.binary, TOUR + third.TOUR if cluster.has_backups else TOUR)
+            (to / "tour.jsonl").write_text("".join(json.dumps(ran) + "\n" for ran in toured))
+        if cluster.has_backups:
+            etcd_address = cluster.etcd_addresses()[0]
+            with new_node(cluster.binary, "--etcd-listen", etcd_address) as (address, _folder):
+                third.backups(cluster.binary, address, etcd_address, to / "backups")
     finally:
         for node in filter(None, cluster.nodes):
             node.kill()

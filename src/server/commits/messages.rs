@@ -60,3 +60,28 @@ impl StepRequest {
 pub(super) fn unanswered(to: NodeId, why: &dyn std::fmt::Display) -> Error {
     Error::new(Reason::Unreachable, format!("node {to}: {why}")).outcome(Outcome::Unknown)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::recorded::is_unchanged;
+    use meridian_kv::{Step, Vote};
+
+    #[test]
+    fn steps_and_votes_of_the_releases_are_unchanged() {
+        is_unchanged(Kind::Step, false, |body| {
+            let mut request = StepRequest::decode(body).unwrap();
+            if !request.step.is_empty() {
+                request.step = Step::decode(&request.step).unwrap().encode();
+            }
+            request.encode_to_vec().into()
+        });
+        is_unchanged(Kind::Step, true, |body| {
+            let mut reply = StepReply::decode(body).unwrap();
+            if !reply.vote.is_empty() {
+                reply.vote = Vote::decode(&reply.vote).unwrap().encode().into();
+            }
+            reply.encode_to_vec().into()
+        });
+    }
+}

@@ -28,6 +28,8 @@ mod guard;
 mod heat;
 mod history;
 mod messages;
+#[cfg(test)]
+mod released_tests;
 mod reports;
 mod sessions;
 mod text;

@@ -194,8 +194,8 @@ mod tests {
 
     #[test]
     fn frames_of_the_releases_are_unchanged() {
-        // 0.2 also knows `HistoryQuery`, which is only sent for the web console.
-        for (release, known) in [("0.1", 18), ("0.2", 21)] {
+        // From 0.2 on there is also `HistoryQuery`, which is only sent for the web console.
+        for (release, known) in [("0.1", 18), ("0.2", 21), ("0.3", 23)] {
             let releases = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/released");
             let recorded = std::fs::read(releases.join(release).join("frames.bin")).unwrap();
             let (mut buffer, mut frames) = (BytesMut::from(recorded.as_slice()), Vec::new());

@@ -1,0 +1,73 @@
+//! Today's code restores the backups of the releases: full and incremental ones, and followed changes; plain and
+//! encrypted. The first two releases made none.
+
+use crate::{commands::NewNode, copy, etcd_json, release};
+use meridian::{
+    client::{Client, ErrorKind},
+    env::{Clock as _, SystemClock},
+};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::{collections::BTreeMap, fs};
+
+/// What the node had of which the backups were made.
+#[derive(Deserialize)]
+struct Expected {
+    points: Vec<Point>,
+    /// The token of a user who may only read `names`.
+    token: String,
+    /// The row of the keyspace `ending`, which has a time to live of ten years.
+    ending: Value,
+    /// The keys of etcd's store at the end.
+    etcd: Value,
+}
+
+/// A moment that can be restored.
+#[derive(Deserialize)]
+struct Point {
+    /// The arguments of `backup restore` that name it.
+    restore: String,
+    /// What `kv scan -o plain` has printed for each keyspace.
+    rows: BTreeMap<String, String>,
+}
+
+#[tokio::test]
+async fn backups_of_the_third_release_are_restored() {
+    is_restored("0.3", "plain").await;
+}
+
+#[tokio::test]
+async fn encrypted_backups_of_the_third_release_are_restored() {
+    is_restored("0.3", "encrypted --key key").await;
+}
+
+async fn is_restored(name: &str, target: &str) {
+    let (node, recorded) = (NewNode::start(true), release(name).join("backups"));
+    copy(&recorded, node.folder());
+    let expected: Expected = serde_json::from_slice(&fs::read(recorded.join("expected.json")).unwrap()).unwrap();
+    node.ok(&format!("backup verify {target}"));
+    let points: Vec<&Point> = expected.points.iter().filter(|point| point.restore.starts_with(target)).collect();
+    assert_eq!(points.len(), 4, "a full backup, an incremental one, and two moments that were followed");
+    for (number, Point { restore, rows }) in points.iter().enumerate() {
+        let keyspaces = rows.keys().map(String::as_str).collect::<Vec<_>>().join(",");
+        node.ok(&format!("backup restore {restore} --keyspace {keyspaces} --as at{number}-{{}}"));
+        for (keyspace, rows) in rows {
+            assert_eq!(node.ok(&format!("kv scan --keyspace at{number}-{keyspace} -o plain")), *rows, "{restore}");
+        }
+    }
+
+    node.ok(&format!("backup restore {target} --users"));
+    for (keyspace, rows) in &points[3].rows {
+        assert_eq!(node.ok(&format!("kv scan --keyspace {keyspace} -o plain")), *rows, "the latest moment");
+    }
+    let every_key = json!({ "key": "AA==", "range_end": "AA==" });
+    assert_eq!(etcd_json::call(&node.etcd_address(), "kv/range", &every_key)["kvs"], expected.etcd);
+    let user = Client::builder([node.address()]).token(&expected.token).connect().await.unwrap();
+    assert!(user.keyspace("names").get("a").await.unwrap().is_some());
+    assert_eq!(user.keyspace("events").get("7").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+    let ends = expected.ending["expires_unix_ms"].as_u64().unwrap();
+    match Client::connect([node.address()]).await.unwrap().keyspace("ending").get("row").with_expiry().await.unwrap() {
+        Some((_, expiry)) => assert!(expiry.at_unix_ms.unwrap().abs_diff(ends) < 60_000, "{expiry:?}, not {ends}"),
+        None => assert!(SystemClock.wall_ms() >= ends, "the row is lost before its end"),
+    }
+}
