@@ -1,8 +1,14 @@
-//! Tells the program which commit it is built from.
+//! Tells the program which commit it is built from, and warns other programs that depend on its features.
 use std::{env, error::Error, fs, process::Command};
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=build.rs");
+    if env::var_os("CARGO_FEATURE_PROGRAM").is_some() && option_env!("CARGO_PRIMARY_PACKAGE").is_none() {
+        println!(
+            "cargo:warning=the default features of meridian are for its own program: they compile the server, and remove \
+             your `debug!` and `trace!` lines from release builds. Add `default-features = false` to the dependency"
+        );
+    }
     // `deploy/trained.sh` builds a faster program from the same sources; its version says so, for people who measure it.
     let trained = env::var("CARGO_ENCODED_RUSTFLAGS").is_ok_and(|flags| flags.contains("profile-use"));
     let build = [commit(), if trained { "trained".to_owned() } else { String::new() }];

@@ -9,6 +9,7 @@ mod circles;
 mod containers;
 mod deploy;
 mod documents;
+mod features;
 mod generated;
 mod monitoring;
 mod promises;
