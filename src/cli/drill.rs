@@ -45,7 +45,7 @@ const VIOLATIONS_SHOWN: usize = 3;
 /// Exit code 0: the cluster kept every promise. 1: it broke one. 7: the drill could not find out.
 #[derive(Args, Debug)]
 pub struct Drill {
-    /// How long faults are injected
+    /// How long faults are injected; longer if not each of them has come by then
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: u64,
     /// Repeat with new seeds for this long, or until a promise is broken
@@ -198,6 +198,12 @@ pub async fn run(args: Drill, options: &Options, output: &mut Output) -> Result<
             let seed = args.seed.unwrap_or_else(|| u64::from(rand::random::<u32>()));
             let out = args.out.clone().unwrap_or_else(|| PathBuf::from(format!("meridian-drill-{seed}")));
             let settings = args.settings(options, seed, out)?;
+            if !drill::schedule::fits(settings.faults.len(), settings.duration) {
+                let seconds = args.seconds;
+                print_message(&format!(
+                    "{seconds} s are too short for these faults: the drill runs until each has come"
+                ));
+            }
             let report = run_with_progress(&settings).await?;
             show(&report, &settings.out, output)?;
             ending(&report, &settings.out)

@@ -92,6 +92,12 @@ impl Nemesis {
         }
     }
 
+    /// Whether a fault was never installed, although it is possible with these settings.
+    #[must_use]
+    pub fn is_missing(&self, fault: Fault) -> bool {
+        !self.installed.contains_key(&fault) && !self.skipped.contains_key(&fault)
+    }
+
     /// Installs and heals the faults of a round, each at its time. Then waits for the cluster to recover. `show` is
     /// called with the descriptions of the active faults whenever they change.
     ///

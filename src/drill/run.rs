@@ -298,13 +298,16 @@ impl Run<'_> {
             let mut schedule = Schedule::new(&self.settings.faults, self.settings.seed);
             loop {
                 let left = self.settings.duration.saturating_sub(began.elapsed());
-                if left.is_zero() {
-                    return Ok(());
-                }
-                let round = schedule.next(left);
+                let round = match left.is_zero() {
+                    false => schedule.next(left),
+                    true => schedule.next_late(|fault| nemesis.is_missing(fault)),
+                };
                 if round.is_empty() {
                     sleep(left).await;
                     return Ok(());
+                }
+                if left.is_zero() {
+                    self.show("running until each fault has come");
                 }
                 let show = |active: &[&str]| self.progress.send_modify(|progress| progress.fault = active.join(" + "));
                 nemesis.round(cluster, &round, show).await?;

@@ -1,7 +1,9 @@
 //! Decides which fault comes when. The same seed gives the same schedule.
 //!
-//! Every requested fault comes once, in random order, before any of them comes again. So a short run has all of them,
-//! too. Faults come in rounds of one or two. In a round of two, the second begins while the first is installed.
+//! Every requested fault comes once, in random order, before any of them comes again. If the time is over before all of
+//! them were installed, the run goes on with the missing ones. So a short run has all of them, too.
+//!
+//! Faults come in rounds of one or two. In a round of two, the second begins while the first is installed.
 
 use super::settings::Fault;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
@@ -13,6 +15,10 @@ pub const DURATION_MIN: Duration = Duration::from_millis(1_200);
 pub const DURATION_MAX: Duration = Duration::from_secs(9);
 /// The usual time for a fault, including the time for the cluster to recover.
 const SLOT: Duration = Duration::from_secs(6);
+/// The least time for a fault, including the time for the cluster to recover.
+const SLOT_MIN: Duration = Duration::from_millis(2_400);
+/// After the end of the run's time, a missing fault is planned at most this often. The cluster may refuse it each time.
+const LATE_ATTEMPTS_MAX: usize = 3;
 /// The duration of a fault, as a share of its slot: a random value in this range.
 const DURATION_SHARE: (f64, f64) = (0.3, 0.7);
 /// The share of faults that last twice as long.
@@ -45,13 +51,22 @@ pub struct Schedule {
     remaining: Vec<Fault>,
     /// The number of faults so far.
     planned: usize,
+    /// The faults that were planned after the end of the run's time.
+    late: Vec<Fault>,
+}
+
+/// Whether this many faults can be expected to come within a time.
+#[must_use]
+pub fn fits(faults: usize, duration: Duration) -> bool {
+    SLOT_MIN * faults as u32 <= duration
 }
 
 impl Schedule {
     /// A schedule of these faults.
     #[must_use]
     pub fn new(faults: &[Fault], seed: u64) -> Self {
-        Self { rng: StdRng::seed_from_u64(seed), faults: faults.to_vec(), remaining: Vec::new(), planned: 0 }
+        let (rng, faults) = (StdRng::seed_from_u64(seed), faults.to_vec());
+        Self { rng, faults, remaining: Vec::new(), planned: 0, late: Vec::new() }
     }
 
     /// Returns the next round. `left` is the time until the end of the run. Returns nothing if no faults were
@@ -71,6 +86,23 @@ impl Schedule {
             self.plan(fault, after, time_per_fault)
         });
         [Some(first), second].into_iter().flatten().collect()
+    }
+
+    /// Returns a round for after the end of the run's time, with faults that are still missing. Returns nothing
+    /// if none is missing, or if each was tried too often.
+    pub fn next_late(&mut self, is_missing: impl Fn(Fault) -> bool) -> Vec<PlannedFault> {
+        let attempts = |fault: &Fault| self.late.iter().filter(|late| *late == fault).count();
+        let is_due = |fault: &Fault| is_missing(*fault) && attempts(fault) < LATE_ATTEMPTS_MAX;
+        self.remaining.retain(is_due);
+        if self.remaining.is_empty() {
+            self.remaining = self.faults.iter().copied().filter(is_due).collect();
+        }
+        if self.remaining.is_empty() {
+            return Vec::new();
+        }
+        let round = self.next(Duration::ZERO);
+        self.late.extend(round.iter().map(|planned| planned.fault));
+        round
     }
 
     /// Chooses the duration of a fault. Slots are shorter than usual if there is not enough time for every fault to
@@ -139,6 +171,22 @@ mod tests {
             left = left.saturating_sub(duration + Duration::from_millis(1_200));
         }
         assert!(left > Duration::ZERO);
+    }
+
+    #[test]
+    fn after_the_time_only_missing_faults_come_and_a_refused_one_is_given_up() {
+        let mut schedule = Schedule::new(&Fault::ALL, 1);
+        let mut came: Vec<Fault> = schedule.next(Duration::from_secs(1)).iter().map(|planned| planned.fault).collect();
+        let refused = Fault::ALL.into_iter().find(|fault| !came.contains(fault)).unwrap();
+        for _ in 0..100 {
+            let round = schedule.next_late(|fault| fault == refused || !came.contains(&fault));
+            came.extend(round.iter().map(|planned| planned.fault));
+        }
+        for fault in Fault::ALL {
+            let expected = if fault == refused { LATE_ATTEMPTS_MAX } else { 1 };
+            assert_eq!(came.iter().filter(|one| **one == fault).count(), expected, "{fault}");
+        }
+        assert!(fits(Fault::ALL.len(), MINUTE) && !fits(Fault::ALL.len(), Duration::from_secs(20)));
     }
 
     #[test]

@@ -224,7 +224,7 @@ pub struct Settings {
     pub faults: Vec<Fault>,
     /// The workloads, which all run at the same time.
     pub workloads: Vec<Workload>,
-    /// How long faults are installed.
+    /// How long faults are installed. The drill goes on for longer until each fault has come.
     pub duration: Duration,
     /// Number of nodes.
     pub nodes: usize,

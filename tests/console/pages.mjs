@@ -4,6 +4,7 @@ import assert from 'node:assert/strict';
 import { existsSync, readFileSync } from 'node:fs';
 import { createRequire } from 'node:module';
 import { createInterface } from 'node:readline';
+import { checkCrowdedReport } from './report.mjs';
 
 const require = createRequire(`${process.env.PACKAGES}/`);
 const { chromium } = require('playwright-core');
@@ -19,7 +20,7 @@ async function please(what) {
 
 const path = process.env.PATH.split(':').map((folder) => `${folder}/chromium`);
 const browser = await chromium.launch({
-  executablePath: path.find(existsSync),
+  executablePath: path.find(existsSync) ?? assert.fail('this test needs the program chromium'),
   // Chromium itself asks its makers for news. No name but our own address can be looked up.
   args: ['--disable-background-networking', '--disable-component-update', '--disable-sync', '--disable-quic', '--no-first-run',
     '--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1'],
@@ -157,6 +158,8 @@ try {
     await report.getByRole('heading', { name: 'Latency of answered operations' }).waitFor();
     await report.locator('.plots canvas').first().waitFor();
     await keep(report, 'report');
+    await checkCrowdedReport(report, reportUrl);
+    await keep(report, 'crowded report');
     await report.context().close();
   });
 

@@ -1,4 +1,4 @@
-//! Tests of `meridian drill` with real processes: three drills that must pass, and drills that must fail.
+//! Tests of `meridian drill` with real processes: four drills that must pass, and drills that must fail.
 //!
 //! Only one drill runs at a time. Otherwise the machine would be too busy, and the cluster could seem unavailable.
 
@@ -171,6 +171,15 @@ fn acknowledged_writes_and_users_survive_power_losses() {
     assert!(["power-loss", "disk-full", "disk-nearly-full"].iter().all(|fault| installed(&events, fault) >= 1));
     let at_the_end = |event: &&Event| event.phase == history::Phase::Final && event.kind == Kind::Ok;
     assert!(events.iter().filter(at_the_end).count() > 10);
+}
+
+#[test]
+fn a_drill_that_is_too_short_for_its_faults_runs_until_each_has_come() {
+    let runner = Runner::new();
+    // A round has at most two faults, and lasts longer than a second.
+    runner.pass(&["--seconds", "1", "--nodes", "3", "--faults", "clock,ring,divide", "--workload", "counter"]);
+    let (_, events) = runner.history("");
+    assert!(["clock", "ring", "divide"].iter().all(|fault| installed(&events, fault) >= 1));
 }
 
 #[test]

@@ -103,17 +103,16 @@ function showViolation(x) {
 
 // ---- checkers and requirements ----------------------------------------------------------------------------------
 const looked = v => Object.entries(v.looked_at).map(([name, many]) => `${count(many)} ${name.replace(/_/g, " ")}`).join(" · ") || "nothing was looked at";
-/** One row per workload, one column per checker. Results other than "true" also get a card with all details. */
+/** One row per workload, with the results of its checkers. Results other than "true" also get a card with all details. */
 function checkers() {
   const state = { true: "✓", false: "✗ broken", unknown: "? unknown" }, tone = { true: "yes", false: "no", unknown: "unsure" };
-  const names = [...new Set(data.workloads.flatMap(w => w.verdicts.map(v => v.checker)))];
-  const cell = v => v ? make(`td.${tone[v.valid]}`, state[v.valid], { title: looked(v) }) : make("td", "");
-  const rows = data.workloads.map(w => row(make("td", make("b", w.name)), ...names.map(name => cell(w.verdicts.find(v => v.checker === name)))));
+  const result = v => make(`span.${tone[v.valid]}`, `${v.checker} ${state[v.valid]}`, { title: looked(v) });
+  const rows = data.workloads.map(w => row(make("td", make("b", w.name)), make("td", make("div.results", w.verdicts.map(result)))));
   const cards = verdicts.filter(v => v.valid !== "true").map(v => make(`div.card.${v.valid}`, [
     make("span.state", state[v.valid]), make("h3", `${v.checker}${many ? " · " + v.workload : ""}`), make("div.counts", looked(v)),
     v.violations.length ? make("div.counts", v.valid === "false" ? plural(v.violations.length, "violation") : v.violations.map(x => x.what).join("; ")) : null,
   ]));
-  return make("div", [cards.length ? make("div.cards", cards) : null, table(["", ...names], rows),
+  return make("div", [cards.length ? make("div.cards", cards) : null, table(["workload", "checkers"], rows),
     make("details", [make("summary", "What each looked at"), table(["workload", "checker", "looked at"],
       data.workloads.flatMap(w => w.verdicts.map(v => row(w.name, v.checker, make("td.text", looked(v))))))])]);
 }
@@ -143,7 +142,7 @@ function outageTable() {
   const rows = [line(null, [make("td", "—"), make("td", make("b", "no fault")), make("td", "to compare with"), make("td", "")])];
   data.faults.forEach((f, at) => {
     const from = f.from_ns / 1e3, to = f.to_ns === null ? data.duration_us : f.to_ns / 1e3;
-    const cells = [n(moment(from, 1e5)), make("td", make("b", f.f)), make("td.text", [f.nodes.join(", "), f.what ? make("div.muted", f.what) : null])];
+    const cells = [n(moment(from, 1e5)), make("td", make("b", f.f)), make("td.text.fault", [f.nodes.join(", "), f.what ? make("div.muted", f.what) : null])];
     const r = f.skipped ? row(...cells, make("td.muted", "skipped")) : line(at, [...cells, n(to > from ? span(to - from) + (f.to_ns === null ? ", not healed" : "") : "at once")]);
     r.className = "link"; r.title = "Show in the timeline";
     r.onclick = () => { const m = Math.max(5e5, (to - from) * .3); timeline.look(from - m, to + m); plots.scrollIntoView({ behavior: "smooth" }); };

@@ -142,23 +142,25 @@ function Timeline(data, host, tip, onSelect) {
   }, { sticky: true, bare: true });
   panels[0].box.append(panels[1].canvas); panels[1].box.remove();
 
-  // ---- faults: one lane per node ------------------------------------------------------------------------------
-  const hit = f => f.nodes.length ? f.nodes : data.nodes.length ? data.nodes : ["all nodes"];
-  // Faults that overlap on a node share its row. The first one is above.
-  const beside = (b, node) => bands.findIndex(o => o !== b && hit(o).includes(node) && o.from < b.to && b.from < o.to);
-  const shared = bands.some(b => hit(b).some(node => beside(b, node) >= 0)), FAULT_ROW = shared ? 34 : 20;
-  const faultRows = [...new Set([...data.nodes, ...bands.flatMap(hit)])];
-  if (bands.length) panel("Faults", "by node; grey through all plots", faultRows.length * FAULT_ROW + 4, (g, p) => {
-    faultRows.forEach((node, row) => label(g, show(node), row * FAULT_ROW + FAULT_ROW / 2));
-    clipped(g, p, () => bands.forEach(b => hit(b).forEach(node => {
-      const x = X(p, b.from), w = Math.max(3, X(p, b.to) - x), other = beside(b, node);
-      const high = other < 0 ? FAULT_ROW - 4 : FAULT_ROW / 2 - 3, below = other >= 0 && other < bands.indexOf(b);
-      const y = faultRows.indexOf(node) * FAULT_ROW + 2 + (below ? high + 2 : 0);
-      g.fillStyle = colours.fault; g.fillRect(x, y, w, high);
-      const left = Math.max(x, GUTTER);
-      g.fillStyle = colours["fault-text"]; g.textAlign = "left";
-      g.fillText(fit(g, show(b.f), x + w - left - 8), left + 4, y + high / 2 + .5);
-    })));
+  // ---- faults: one lane per kind, because most bars are too narrow for a name ---------------------------------
+  const FAULT_ROW = 17, kinds = [...new Set(bands.map(b => b.f))];
+  if (bands.length) panel("Faults", "by kind, with the nodes that were hit; grey through all plots", kinds.length * FAULT_ROW + 4, (g, p) => {
+    kinds.forEach((kind, row) => {
+      const y = row * FAULT_ROW + 2, middle = y + FAULT_ROW / 2 - 1;
+      label(g, show(kind), middle);
+      g.fillStyle = colours.faint; g.fillRect(GUTTER, y + FAULT_ROW - 2, plotWidth(p), 1);
+      const lane = bands.filter(b => b.f === kind && b.to >= view[0] && b.from <= view[1]);
+      lane.forEach((b, at) => {
+        clipped(g, p, () => box(g, p, b.from, b.to, colours.fault, 3, y, FAULT_ROW - 3));
+        const left = Math.max(GUTTER, X(p, b.from)), right = Math.min(GUTTER + plotWidth(p), Math.max(left + 3, X(p, b.to)));
+        const nodes = b.nodes.length > 1 && b.nodes.length === data.nodes.length ? "all" : show(b.nodes.join(", "));
+        // The nodes stand in the bar if it has room, and else between it and the next one.
+        const inside = g.measureText(nodes).width + 8 <= right - left;
+        const next = at + 1 < lane.length ? X(p, lane[at + 1].from) : GUTTER + plotWidth(p) + RIGHT;
+        g.fillStyle = inside ? colours["fault-text"] : colours.fg;
+        g.fillText(inside ? nodes : fit(g, nodes, next - right - 8), (inside ? left : right) + 4, middle);
+      });
+    });
   }, {
     says: (x, y, t) => bands.filter(b => b.from <= t && t <= Math.max(b.to, b.from + (view[1] - view[0]) / 300))
       .map(b => `${b.f} ${b.nodes.join(", ")}: ${show(b.what)}\n${moment(b.from)} – ${b.to_ns === null ? "end" : moment(b.to)}, ${span(b.to - b.from)}`).join("\n"),
