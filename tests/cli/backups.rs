@@ -193,7 +193,7 @@ fn format_1_is_restored() {
 }
 
 #[test]
-#[ignore = "needs rclone 1.65 or newer; .ci/run runs it"]
+#[ignore = "needs rclone 1.65 or newer"]
 fn a_backup_to_s3_continues_after_the_store_has_failed() {
     let (cluster, _dir, dir) = shop();
     fs::create_dir_all(format!("{dir}/s3/bucket")).unwrap();

@@ -1,4 +1,4 @@
-//! `meridian cert`: files as another program sees them. The program `openssl` checks the certificates.
+//! `meridian cert`: files as another program sees them. rustls checks the certificates, and in one test `openssl`.
 
 use serde_json::Value;
 use std::{
@@ -6,6 +6,14 @@ use std::{
     os::unix::fs::PermissionsExt as _,
     path::Path,
     process::{Command, Output},
+    sync::Arc,
+};
+use tokio_rustls::rustls::{
+    RootCertStore,
+    client::{WebPkiServerVerifier, danger::ServerCertVerifier as _},
+    crypto::ring,
+    pki_types::{CertificateDer, UnixTime, pem::PemObject as _},
+    server::WebPkiClientVerifier,
 };
 
 /// Runs `meridian cert` in a folder.
@@ -31,37 +39,68 @@ fn error(dir: &Path, line: &str) -> (i32, String) {
     (output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap())
 }
 
-/// Whether a certificate is accepted by a machine that trusts the CAs in a file.
-fn is_accepted(dir: &Path, certificate: &str, authorities: &str, options: &str) -> bool {
-    let mut openssl = Command::new("openssl");
-    openssl.args(["verify", "-x509_strict", "-no-CApath", "-no-CAstore", "-CAfile", authorities]);
-    openssl.args(options.split_whitespace()).arg(certificate).current_dir(dir);
-    openssl.output().expect("these tests need the program openssl").status.success()
+/// Whether a machine that trusts the CAs in a file accepts a certificate for a name, from a server and from a client.
+type Judge = fn(certificate: &Path, authorities: &Path, name: &str) -> bool;
+
+fn rustls_accepts(certificate: &Path, authorities: &Path, name: &str) -> bool {
+    let mut roots = RootCertStore::empty();
+    CertificateDer::pem_file_iter(authorities).unwrap().for_each(|authority| roots.add(authority.unwrap()).unwrap());
+    #[expect(deprecated, reason = "it has no post-quantum key exchange; Cargo.toml says why we use it")]
+    let (roots, provider) = (Arc::new(roots), Arc::new(ring::default_provider()));
+    let servers = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone()).build().unwrap();
+    let clients = WebPkiClientVerifier::builder_with_provider(roots, provider).build().unwrap();
+    let (certificate, now) = (CertificateDer::from_pem_file(certificate).unwrap(), UnixTime::now());
+    servers.verify_server_cert(&certificate, &[], &name.try_into().unwrap(), &[], now).is_ok()
+        && clients.verify_client_cert(&certificate, &[], now).is_ok()
+}
+
+fn openssl_accepts(certificate: &Path, authorities: &Path, name: &str) -> bool {
+    let option = if name.parse::<std::net::IpAddr>().is_ok() { "-verify_ip" } else { "-verify_hostname" };
+    ["sslserver", "sslclient"].into_iter().all(|purpose| {
+        let mut openssl = Command::new("openssl");
+        openssl.args(["verify", "-x509_strict", "-no-CApath", "-no-CAstore", option, name, "-purpose", purpose]);
+        openssl.arg("-CAfile").args([authorities, certificate]);
+        openssl.output().expect("this test needs the program openssl").status.success()
+    })
+}
+
+/// Asks about the certificate in one folder, with the CAs in another.
+fn is_accepted(judge: Judge, dir: &Path, folder: &str, trusting: &str, name: &str) -> bool {
+    judge(&dir.join(folder).join("tls.crt"), &dir.join(trusting).join("ca.crt"), name)
+}
+
+#[test]
+#[ignore = "needs openssl"]
+fn openssl_judges_the_certificates_as_rustls_does() {
+    names_are_valid(openssl_accepts);
+    renewal_keeps_the_ca(openssl_accepts);
+    steps_accept_each_other(openssl_accepts);
 }
 
 #[test]
 fn certificates_are_valid_for_their_names_as_servers_and_as_clients() {
+    names_are_valid(rustls_accepts);
+}
+
+fn names_are_valid(judge: Judge) {
     let dir = tempfile::tempdir().unwrap();
     let made = json(dir.path(), "new certs n1 *.example.com 10.0.0.1");
     assert_eq!(made["names"], serde_json::json!(["node.meridian", "n1", "*.example.com", "10.0.0.1"]));
     assert_eq!((&made["changed"], &made["folders"][0]), (&true.into(), &"certs/node".into()));
     assert_eq!(ok(dir.path(), "node certs n4 ::1 -o plain"), "certs/n4\n");
     for (folder, name, is_valid) in [
-        ("node", "-verify_hostname node.meridian", true),
-        ("node", "-verify_hostname n1", true),
-        ("node", "-verify_hostname db.example.com", true),
-        ("node", "-verify_ip 10.0.0.1", true),
-        ("node", "-verify_hostname n4", false),
-        ("n4", "-verify_hostname node.meridian", true),
-        ("n4", "-verify_hostname n4", true),
-        ("n4", "-verify_ip ::1", true),
-        ("n4", "-verify_hostname n1", false),
+        ("node", "node.meridian", true),
+        ("node", "n1", true),
+        ("node", "db.example.com", true),
+        ("node", "10.0.0.1", true),
+        ("node", "n4", false),
+        ("n4", "node.meridian", true),
+        ("n4", "n4", true),
+        ("n4", "::1", true),
+        ("n4", "n1", false),
     ] {
-        for purpose in ["sslserver", "sslclient"] {
-            let options = format!("{name} -purpose {purpose}");
-            let accepted = is_accepted(dir.path(), &format!("certs/{folder}/tls.crt"), "certs/node/ca.crt", &options);
-            assert_eq!(accepted, is_valid, "{folder}: {options}");
-        }
+        let accepted = is_accepted(judge, dir.path(), &format!("certs/{folder}"), "certs/node", name);
+        assert_eq!(accepted, is_valid, "{folder}: {name}");
     }
     for (file, mode) in [("ca.key", 0o600), ("node/tls.key", 0o600), ("n4/tls.key", 0o600), ("node/tls.crt", 0o644)] {
         let found = fs::metadata(dir.path().join("certs").join(file)).unwrap().permissions().mode() & 0o777;
@@ -90,6 +129,10 @@ fn existing_certificates_are_kept() {
 
 #[test]
 fn certificates_are_renewed_without_another_ca() {
+    renewal_keeps_the_ca(rustls_accepts);
+}
+
+fn renewal_keeps_the_ca(judge: Judge) {
     let dir = tempfile::tempdir().unwrap();
     ok(dir.path(), "new certs n1");
     ok(dir.path(), "node certs n4");
@@ -106,13 +149,17 @@ fn certificates_are_renewed_without_another_ca() {
         .collect();
     assert_eq!(changed, files[2..], "only the certificates and their keys");
     for folder in ["node", "n4"] {
-        assert!(is_accepted(dir.path(), &format!("certs/{folder}/tls.crt"), "certs/node/ca.crt", "-purpose sslserver"));
+        assert!(is_accepted(judge, dir.path(), &format!("certs/{folder}"), "certs/node", "node.meridian"));
     }
     assert_eq!(error(dir.path(), "renew certs --keep-ca --finish").0, 2);
 }
 
 #[test]
 fn a_ca_is_replaced_in_steps_that_accept_each_other() {
+    steps_accept_each_other(rustls_accepts);
+}
+
+fn steps_accept_each_other(judge: Judge) {
     let dir = tempfile::tempdir().unwrap();
     ok(dir.path(), "new certs n1");
     ok(dir.path(), "node certs n4");
@@ -126,7 +173,7 @@ fn a_ca_is_replaced_in_steps_that_accept_each_other() {
     assert_eq!(steps.len(), 4);
     for (at, folder) in steps.iter().enumerate() {
         for (other, of_other) in steps.iter().enumerate() {
-            let accepted = is_accepted(dir.path(), &format!("{folder}/tls.crt"), &format!("{of_other}/ca.crt"), "");
+            let accepted = is_accepted(judge, dir.path(), folder, of_other, "node.meridian");
             // The certificate is one of the new CA from the second step on. The first folder knows only the old CA, and
             // the last one only the new.
             let expected = if at < 2 { other < 3 } else { other > 0 };
@@ -143,7 +190,7 @@ fn a_ca_is_replaced_in_steps_that_accept_each_other() {
     let key = fs::metadata(dir.path().join("certs/ca.key")).unwrap();
     assert_eq!(key.permissions().mode() & 0o777, 0o600);
     ok(dir.path(), "node certs n5");
-    assert!(is_accepted(dir.path(), "certs/n5/tls.crt", "certs/node/ca.crt", ""));
+    assert!(is_accepted(judge, dir.path(), "certs/n5", "certs/node", "n5"));
     assert_eq!(error(dir.path(), "renew certs --finish").0, 1);
 }
 

@@ -1,6 +1,7 @@
 //! Commands other than those about rows, and the examples in the documents.
 
 use super::Cluster;
+use rustix::process::{Pid, Signal, kill_process};
 use std::{
     fs,
     io::{BufRead as _, BufReader},
@@ -106,7 +107,7 @@ fn dev_goes_on_if_its_output_cannot_be_written() {
         .unwrap();
     let mut cluster = Cluster { child, endpoints: format!("127.0.0.1:{port}") };
     assert!((0..TRIES_MAX).any(|_| cluster.code("kv put k v").0 == 0), "the cluster answers");
-    assert!(Command::new("kill").args(["-INT", &cluster.child.id().to_string()]).status().unwrap().success());
+    kill_process(Pid::from_child(&cluster.child), Signal::INT).unwrap();
     assert!(cluster.child.wait().unwrap().success(), "Ctrl-C is the normal end");
 }
 

@@ -60,6 +60,7 @@ fn metric(addresses: &str, name: &str) -> u64 {
 }
 
 #[test]
+#[ignore = "needs etcdctl"]
 fn etcdctl_writes_locks_elects_and_mirrors() {
     let dir = tempfile::tempdir().unwrap();
     let (dir, (_cluster, [nodes, port, http])) = (dir.path(), start(dir.path(), ""));
@@ -90,6 +91,7 @@ fn etcdctl_writes_locks_elects_and_mirrors() {
 }
 
 #[test]
+#[ignore = "needs etcdctl"]
 fn a_certificate_names_the_user_at_etcds_port_and_nowhere_else() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();

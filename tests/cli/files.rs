@@ -1,6 +1,7 @@
 //! `kv load` and `kv dump`, with files as people have them.
 
 use super::Cluster;
+use rustix::process::{Pid, Signal, kill_process};
 use std::{
     fs,
     io::Write as _,
@@ -84,7 +85,7 @@ fn an_interrupted_load_names_the_line_to_continue_from() {
         }
     });
     assert!(has_begun);
-    assert!(Command::new("kill").args(["-INT", &load.id().to_string()]).status().unwrap().success());
+    kill_process(Pid::from_child(&load), Signal::INT).unwrap();
     let ended = load.wait_with_output().unwrap();
     drop(stdin);
     let stderr = String::from_utf8(ended.stderr).unwrap();

@@ -133,6 +133,7 @@ impl Terminal {
 }
 
 #[test]
+#[ignore = "needs script, of util-linux"]
 fn pasted_lines_run_one_by_one() {
     let (cluster, state) = (Cluster::start(), tempfile::tempdir().unwrap());
     let mut terminal = Terminal::open(&cluster.endpoints, state.path());
@@ -149,6 +150,7 @@ fn pasted_lines_run_one_by_one() {
 }
 
 #[test]
+#[ignore = "needs script, of util-linux"]
 fn a_node_of_dev_is_killed_and_restarted_on_the_keyboard() {
     let state = tempfile::tempdir().unwrap();
     let mut terminal = Terminal::of("dev --base-port 0", "", state.path());
@@ -178,6 +180,7 @@ fn a_node_of_dev_is_killed_and_restarted_on_the_keyboard() {
 }
 
 #[test]
+#[ignore = "needs script, of util-linux"]
 fn a_terminal_has_a_prompt_that_completes_and_remembers_lines() {
     let cluster = Cluster::start();
     // Completion reads from any replica, and a follower may lack the newest keys.
@@ -229,6 +232,7 @@ fn a_terminal_has_a_prompt_that_completes_and_remembers_lines() {
 }
 
 #[test]
+#[ignore = "needs script, of util-linux"]
 fn on_a_terminal_there_is_a_question_before_many_rows_are_deleted() {
     let cluster = Cluster::start();
     cluster.ok("keyspace create old");
@@ -269,6 +273,7 @@ fn on_a_terminal_there_is_a_question_before_many_rows_are_deleted() {
 }
 
 #[test]
+#[ignore = "needs script, of util-linux"]
 fn ctrl_c_ends_a_command_and_not_the_shell() {
     let cluster = Cluster::start();
     let state = tempfile::tempdir().unwrap();
@@ -285,6 +290,7 @@ fn ctrl_c_ends_a_command_and_not_the_shell() {
 }
 
 #[test]
+#[ignore = "needs script, of util-linux"]
 fn without_a_cluster_the_shell_says_so_and_goes_on() {
     let state = tempfile::tempdir().unwrap();
     let mut terminal = Terminal::open("127.0.0.1:1", state.path());

@@ -3,8 +3,8 @@
 //! The cluster runs in this process, as in `meridian dev`. The script asks for what the browser cannot do itself, such as
 //! writing rows or killing a node, by a line `do: WHAT`, and goes on when it has read a line.
 //!
-//! The test needs the programs `chromium`, `node` and `npm`. Without them it is left out, except in CI. It installs the two
-//! packages in `package.json` into the build folder. `SHOTS=FOLDER cargo test --test console` keeps a picture of every page.
+//! The test needs the programs `chromium`, `node` and `npm`. It installs the two packages in `package.json` into the build
+//! folder. `SHOTS=FOLDER cargo test --test console -- --ignored` keeps a picture of every page.
 
 #![expect(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
@@ -26,24 +26,6 @@ use std::{
 use tempfile::TempDir;
 use tokio::sync::mpsc;
 
-/// Finds the programs. Returns whether they are there, or says how to install them. In CI they must be there.
-fn has_programs() -> bool {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let is_there = |name: &&str| std::env::split_paths(&path).any(|folder| folder.join(name).is_file());
-    let missing: Vec<&str> = ["chromium", "node", "npm"].into_iter().filter(|name| !is_there(name)).collect();
-    if missing.is_empty() {
-        return true;
-    }
-    let advice = format!(
-        "the web console was not tested in a browser, which needs {}: on Debian and Ubuntu, run `apt-get install chromium \
-         nodejs npm`; other systems need Chromium as `chromium` on the PATH, and Node.js 20 or newer",
-        missing.join(" and ")
-    );
-    assert!(std::env::var_os("CI").is_none(), "{advice}");
-    eprintln!("{advice}");
-    false
-}
-
 /// Installs the packages of the test, unless they are there from an earlier run. Returns their folder.
 fn packages() -> PathBuf {
     let (here, folder) = (Path::new("tests/console"), Path::new(env!("CARGO_TARGET_TMPDIR")).join("console"));
@@ -57,7 +39,7 @@ fn packages() -> PathBuf {
         fs::copy(here.join(file), folder.join(file)).unwrap();
     }
     let arguments = ["ci", "--ignore-scripts", "--no-audit", "--no-fund"];
-    let output = Command::new("npm").args(arguments).current_dir(&folder).output().unwrap();
+    let output = Command::new("npm").args(arguments).current_dir(&folder).output().expect("this test needs npm");
     assert!(output.status.success(), "npm ci: {}", String::from_utf8_lossy(&output.stderr));
     fs::write(installed, lock).unwrap();
     folder
@@ -108,10 +90,8 @@ async fn start_closed(data: &Path) -> (DevCluster, String) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs chromium, node and npm"]
 async fn every_page_works_in_a_browser() {
-    if !has_programs() {
-        return;
-    }
     let packages = packages();
     let (mut cluster, data) = (DevCluster::start(DevConfig::default()).await.unwrap(), TempDir::new().unwrap());
     let (closed, closed_url) = start_closed(data.path()).await;

@@ -25,6 +25,7 @@ mod crash;
 mod data;
 mod disk;
 mod durable;
+mod etcd_json;
 mod events;
 mod fleet;
 mod forming;

@@ -1,7 +1,11 @@
 //! `deploy/cluster.sh`, with this binary.
 
-use crate::fleet::{PATIENCE, Ports};
+use crate::{
+    etcd_json,
+    fleet::{PATIENCE, Ports},
+};
 use meridian::client::Client;
+use serde_json::json;
 use std::{
     fs,
     os::unix::fs::PermissionsExt as _,
@@ -98,14 +102,12 @@ fn a_running_cluster_gets_etcds_port_by_a_roll_and_keeps_it_until_it_is_turned_o
     drop(taken);
     assert!(up(etcd.port(0)).status.success());
     script.ok(&["roll"]);
-    let etcdctl = |node, words: &[&str]| {
-        let flags = ["--command-timeout", "20s", "--endpoints", &etcd.address(node)];
-        String::from_utf8(Command::new("etcdctl").args(flags).args(words).output().unwrap().stdout).unwrap()
-    };
-    assert_eq!(etcdctl(0, &["put", "hello", "world"]), "OK\n");
+    // "hello" and "world" in base64.
+    etcd_json::call(&etcd.address(0), "kv/put", &json!({ "key": "aGVsbG8=", "value": "d29ybGQ=" }));
     script.ok(&["down"]);
     script.ok(&["up"]);
-    assert_eq!(etcdctl(2, &["get", "hello"]), "hello\nworld\n");
+    let found = etcd_json::call(&etcd.address(2), "kv/range", &json!({ "key": "aGVsbG8=" }));
+    assert_eq!(found["kvs"][0]["value"], "d29ybGQ=");
     script.ok(&["down"]);
     script.ok(&["up", "--etcd-port", "off"]);
     assert!(std::net::TcpStream::connect(etcd.address(0)).is_err());

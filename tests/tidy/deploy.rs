@@ -13,6 +13,7 @@ use meridian::{
     },
     node::config::NodeConfig,
 };
+use rustix::process::{Pid, Signal, kill_process};
 use std::{
     fs,
     io::{BufRead as _, BufReader, Write as _},
@@ -165,9 +166,9 @@ fn the_command_of_the_systemd_unit_starts_a_node_and_sigterm_ends_it() {
         .unwrap();
     let mut line = String::new();
     BufReader::new(node.stdout.take().unwrap()).read_line(&mut line).unwrap();
-    let killed = Command::new("kill").arg(node.id().to_string()).status().unwrap();
+    kill_process(Pid::from_child(&node), Signal::TERM).unwrap();
     let ended = node.wait().unwrap();
-    assert!(line.starts_with("listening on 127.0.0.1:") && killed.success() && ended.success(), "{line} {ended}");
+    assert!(line.starts_with("listening on 127.0.0.1:") && ended.success(), "{line} {ended}");
     assert!(dir.path().join("data/identity.json").exists());
 }
 

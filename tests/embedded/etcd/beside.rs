@@ -146,6 +146,7 @@ async fn events_of(watching: &mut Watching) -> Vec<pb::Event> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
 async fn random_requests_get_the_replies_of_etcd() {
     let _shared = shared().await;
     let number = |name, default| std::env::var(name).map_or(default, |text: String| text.parse().unwrap());
@@ -183,6 +184,7 @@ async fn random_requests_get_the_replies_of_etcd() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
 async fn watches_begin_and_end_as_in_etcd() {
     let _shared = shared().await;
     let (real, (_cluster, nodes)) = (RealEtcd::start().await, start(1).await);
@@ -247,6 +249,7 @@ pub(super) async fn post(address: SocketAddr, path: &str, more_head: &str, body:
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
 async fn json_has_the_form_of_etcd() {
     let _shared = shared().await;
     let (real, (cluster, _)) = (RealEtcd::start().await, start(1).await);
