@@ -132,7 +132,7 @@ fn cluster() -> State {
 }
 
 fn all_alive(state: &State) -> Liveness {
-    Liveness(state.map().nodes().keys().map(|id| (*id, Health::Alive { for_ms: 60_000 })).collect())
+    state.map().nodes().keys().map(|id| (*id, Health::Alive { for_ms: 60_000 })).collect()
 }
 
 /// Lets every group reach its target and report it.

@@ -19,6 +19,8 @@ const LISTED_MAX: usize = 1_000;
 /// What a leader said of its followers still counts for this long after it has fallen silent. Its successor needs some
 /// seconds to notice the same.
 const REMEMBERED: Duration = Duration::from_secs(10);
+/// A refused watch is reported for this long. Its client tries again much sooner.
+const REFUSED_WATCH_MS: u64 = 60_000;
 
 /// What a node tells of itself.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -41,6 +43,12 @@ pub(super) struct Condition {
     /// Partitions that it leads and whose versions lie in the future, the latest first.
     #[prost(message, repeated, tag = "6")]
     pub(super) ahead: Vec<PartitionAhead>,
+    /// Whether it has the port of etcd's API.
+    #[prost(bool, optional, tag = "8")]
+    pub(super) has_etcd_port: Option<bool>,
+    /// Its `runs_ms` when it last refused a watch of etcd's API.
+    #[prost(uint64, optional, tag = "9")]
+    pub(super) watch_refused_ms: Option<u64>,
 }
 
 /// A partition whose versions lie in the future.
@@ -80,6 +88,11 @@ impl Condition {
         self.behind = behind.iter().take(LISTED_MAX).map(group).collect();
     }
 
+    /// Whether it has lately refused a watch of etcd's API.
+    pub(super) fn refuses_watches(&self) -> bool {
+        self.watch_refused_ms.is_some_and(|at| self.runs_ms.saturating_sub(at) < REFUSED_WATCH_MS)
+    }
+
     fn facts(&self) -> NodeFacts {
         let behind = |one: &GroupBehind| (PartitionId(one.group), one.nodes.iter().copied().map(NodeId).collect());
         NodeFacts {
@@ -89,6 +102,8 @@ impl Condition {
             slow_sync_ms: self.slow_sync_ms,
             disk_left_percent: self.disk_left_percent,
             versions_ahead_ms: self.ahead.iter().map(|one| (PartitionId(one.partition), one.ahead_ms)).collect(),
+            has_etcd_port: self.has_etcd_port,
+            refuses_watches: self.refuses_watches(),
             ..NodeFacts::default()
         }
     }
@@ -137,6 +152,13 @@ impl Conditions {
     /// What this node tells of itself.
     pub(super) fn own(&self) -> NodeFacts {
         NodeFacts { unheard: None, ..self.own.lock().facts() }
+    }
+
+    /// The nodes that have the port of etcd's API. `me` is this node.
+    pub(super) fn etcd_ports(&self, me: NodeId) -> BTreeSet<NodeId> {
+        let with_port = |id: NodeId, condition: &Condition| (condition.has_etcd_port == Some(true)).then_some(id);
+        let own = with_port(me, &self.own.lock());
+        self.others.lock().iter().filter_map(|(id, (_, condition))| with_port(*id, condition)).chain(own).collect()
     }
 
     /// What another node has told, if it `is_heard` or has fallen silent only lately.

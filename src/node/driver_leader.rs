@@ -151,7 +151,8 @@ impl Leader {
             let since = *self.alive_since.entry(id).or_insert(now);
             Health::Alive { for_ms: now.duration_since(since).as_millis() as u64 }
         };
-        placement::Liveness(nodes.into_iter().map(|id| (id, health(id))).collect())
+        let health = nodes.into_iter().map(|id| (id, health(id))).collect();
+        placement::Liveness { health, etcd_ports: node.conditions.etcd_ports(node.id()) }
     }
 }
 

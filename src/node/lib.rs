@@ -57,6 +57,7 @@ mod disk_budget;
 pub mod driver_client;
 mod driver_leader;
 mod dropped;
+mod etcd_port;
 mod expiry;
 mod follow_map;
 mod followers;

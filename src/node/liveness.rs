@@ -138,7 +138,7 @@ impl Liveness {
             true => Health::Alive { for_ms: placement::liveness::ALIVE_AFTER_MS },
             false => Health::Silent { for_ms: self.silence(id).as_millis() as u64 },
         };
-        placement::Liveness(nodes.into_iter().map(|id| (id, health(id))).collect())
+        nodes.into_iter().map(|id| (id, health(id))).collect()
     }
 
     /// Whether too few of `members` are in contact for a quorum. False if `members` is empty, because they are not

@@ -34,19 +34,30 @@ pub enum Health {
 /// The health of all nodes, including the planning one. A node that is missing here is neither alive nor dead: it gets
 /// no replicas and keeps those that it has.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Liveness(pub BTreeMap<NodeId, Health>);
+pub struct Liveness {
+    /// The health of each node.
+    pub health: BTreeMap<NodeId, Health>,
+    /// The nodes that are known to have the port of etcd's API.
+    pub etcd_ports: BTreeSet<NodeId>,
+}
+
+impl FromIterator<(NodeId, Health)> for Liveness {
+    fn from_iter<I: IntoIterator<Item = (NodeId, Health)>>(health: I) -> Self {
+        Self { health: health.into_iter().collect(), etcd_ports: BTreeSet::new() }
+    }
+}
 
 impl Liveness {
     /// Whether the node has been alive for at least [`ALIVE_AFTER_MS`].
     #[must_use]
     pub fn is_alive(&self, node: NodeId) -> bool {
-        matches!(self.0.get(&node), Some(Health::Alive { for_ms }) if *for_ms >= ALIVE_AFTER_MS)
+        matches!(self.health.get(&node), Some(Health::Alive { for_ms }) if *for_ms >= ALIVE_AFTER_MS)
     }
 
     /// Whether the node has been silent for at least [`DEAD_AFTER_MS`].
     #[must_use]
     pub fn is_dead(&self, node: NodeId) -> bool {
-        match self.0.get(&node) {
+        match self.health.get(&node) {
             Some(Health::Silent { for_ms }) => *for_ms >= DEAD_AFTER_MS,
             Some(Health::Down) => true,
             Some(Health::Alive { .. }) | None => false,
@@ -56,20 +67,20 @@ impl Liveness {
     /// Whether the node's replicas should be replaced.
     #[must_use]
     pub fn is_down(&self, node: NodeId) -> bool {
-        self.0.get(&node) == Some(&Health::Down)
+        self.health.get(&node) == Some(&Health::Down)
     }
 
-    /// For each node, whether it is alive, dead and down. [`super::planner::plan_members`] uses nothing else of the
-    /// health, so it need not run again while this and the state are unchanged.
+    /// For each node, whether it is alive, dead and down. Nothing else of the health decides whether
+    /// [`super::planner::plan_members`] has work, so it need not run again while this and the state are unchanged.
     #[must_use]
     pub fn summary(&self) -> BTreeMap<NodeId, [bool; 3]> {
         let judge = |node: &NodeId| (*node, [self.is_alive(*node), self.is_dead(*node), self.is_down(*node)]);
-        self.0.keys().map(judge).collect()
+        self.health.keys().map(judge).collect()
     }
 
     /// The dead nodes, for [`super::CreateKeyspace::avoid`].
     #[must_use]
     pub fn dead(&self) -> BTreeSet<NodeId> {
-        self.0.keys().copied().filter(|node| self.is_dead(*node)).collect()
+        self.health.keys().copied().filter(|node| self.is_dead(*node)).collect()
     }
 }

@@ -37,6 +37,8 @@ pub const LEASES_KEYSPACE: &str = "_leases";
 /// The keyspace of etcd's API, from feature level 3 on. It has one partition. Users see it, so that grants, quotas and backups
 /// cover it.
 pub const ETCD_KEYSPACE: &str = "_etcd";
+/// A keyspace whose name ends like this, such as `check-_etcd`, accepts keys and values as large as those of etcd's API.
+pub const ETCD_COPY_SUFFIX: &str = "-_etcd";
 
 /// Whether the keyspace of this name is internal: clients do not see it, and no grant includes it.
 #[must_use]
@@ -342,6 +344,12 @@ impl Map {
     #[must_use]
     pub fn keyspace_by_name(&self, name: &str) -> Option<&Keyspace> {
         self.keyspaces.get(self.by_name.get(name)?)
+    }
+
+    /// The partition that etcd's API uses, if there is one.
+    #[must_use]
+    pub fn etcd_store(&self) -> Option<&Partition> {
+        self.partitions_of(self.keyspace_by_name(ETCD_KEYSPACE)?.id).next()
     }
 
     /// Whether this is the keyspace of etcd's API, or was until it was dropped. Its partition is never split.

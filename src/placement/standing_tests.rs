@@ -4,7 +4,7 @@ use super::super::{Answer, Command, Refusal, Reply, State, Step};
 use super::*;
 
 fn alive(ids: &[u64]) -> Liveness {
-    Liveness(ids.iter().map(|id| (NodeId(*id), Health::Alive { for_ms: ALIVE_AFTER_MS })).collect())
+    ids.iter().map(|id| (NodeId(*id), Health::Alive { for_ms: ALIVE_AFTER_MS })).collect()
 }
 
 fn set(state: &mut State, node: u64, standing: Standing) -> Answer {

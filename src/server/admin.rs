@@ -222,11 +222,12 @@ fn create_of(request: v1::CreateKeyspaceRequest, node: &Node) -> Result<CreateKe
     };
     // Internal keyspaces are not created by users.
     placement::limits::check_name(&request.name, Level::THIRD)?;
-    if request.name == placement::ETCD_KEYSPACE {
+    let avoid = if request.name == placement::ETCD_KEYSPACE {
         node.feature_level().require(Level::THIRD, "etcd's API")?;
-    }
-    let map = node.routing().map();
-    let avoid = map.nodes().keys().copied().filter(|id| !node.liveness().is_alive(*id)).collect();
+        node.avoided_by_etcd(request.replicas)
+    } else {
+        node.routing().map().nodes().keys().copied().filter(|id| !node.liveness().is_alive(*id)).collect()
+    };
     Ok(CreateKeyspace { name: request.name, kind, layout, replicas: request.replicas, split_points, avoid })
 }
 

@@ -54,6 +54,10 @@ pub struct NodeFacts {
     pub slow_sync_ms: Option<u32>,
     /// The free part of its disk or of its limit for the disk, in percent, if that is little.
     pub disk_left_percent: Option<u32>,
+    /// Whether it has the port of etcd's API. `None`: it does not tell, because its release is older.
+    pub has_etcd_port: Option<bool>,
+    /// Whether it has lately refused a watch of etcd's API, for lack of a replica.
+    pub refuses_watches: bool,
     /// How far its wall clock is ahead of the one of the node that looks, in milliseconds.
     pub clock_ms: Option<i64>,
     /// Some partitions that it leads, each with how far its versions are ahead of the median of the wall clocks.
@@ -71,6 +75,8 @@ impl Default for NodeFacts {
             is_disk_full: false,
             slow_sync_ms: None,
             disk_left_percent: None,
+            has_etcd_port: None,
+            refuses_watches: false,
             clock_ms: None,
             versions_ahead_ms: BTreeMap::new(),
         }

@@ -66,7 +66,7 @@ fn finding(level: Level, what: impl Into<String>, action: impl Into<String>, det
     Finding { level, what: what.into(), action: action.into(), details: details.into() }
 }
 
-/// All findings, the worst first.
+/// The findings about nodes and partitions.
 pub(super) fn all(view: &View<'_>, figures: &Figures) -> Vec<Finding> {
     let mut found: Vec<Finding> = [
         no_quorum(view, figures),
@@ -92,7 +92,6 @@ pub(super) fn all(view: &View<'_>, figures: &Figures) -> Vec<Finding> {
     found.extend(fragile(view, figures));
     found.extend(clocks(view.facts));
     found.extend(versions_ahead(view.facts));
-    found.sort_by_key(|finding| finding.level);
     found
 }
 

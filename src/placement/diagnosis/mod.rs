@@ -12,8 +12,10 @@
 //! | [`view`] | which nodes and replicas can do their work |
 //! | [`figures`] | the partitions by what holds for them |
 //! | [`findings`] | the sentences for users |
+//! | `etcd` | the findings about the port of etcd's API |
 //! | `partition` | the state of one partition, and its reasons |
 
+mod etcd;
 pub mod facts;
 pub mod figures;
 pub mod findings;
@@ -49,7 +51,9 @@ pub struct Diagnosis {
 pub fn diagnose(map: &Map, facts: &Facts, lost: &BTreeSet<NodeId>) -> Diagnosis {
     let view = View::new(map, facts, lost);
     let figures = Figures::of(&view);
-    let findings = findings::all(&view, &figures);
+    let mut findings = findings::all(&view, &figures);
+    findings.extend(etcd::watches(&view));
+    findings.sort_by_key(|finding| finding.level);
     let alive = view.alive.into_iter().filter(|node| facts.contact(*node) != Contact::NotYet).collect();
     Diagnosis { figures, findings, alive }
 }

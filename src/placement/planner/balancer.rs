@@ -15,6 +15,7 @@
 //! Invariants:
 //! * it changes a partition only if no other change of it is under way and all its members are alive. So no step lowers
 //!   the number of live members above the quorum (`set_target`);
+//! * it never changes the store of etcd's API ([`super::etcd`]);
 //! * a step never leaves a partition in fewer zones;
 //! * after a step for the load, the receiving node has less than the giving node had before, by at least [`GAIN_MIN`]
 //!   of a share ([`WORK_GAIN_MIN`] for work). So the sum of the squared loads falls;
@@ -316,7 +317,8 @@ impl<'a> ClusterLoad<'a> {
             }
             let wanted = map.keyspaces()[&partition.keyspace].replicas;
             let sound = at_rest && on.len() >= (wanted as usize).min(ring.len()) && on.iter().all(|slot| usable[*slot]);
-            let movable = [false, true].map(|leader| sound && !moved_ms.contains_key(&(partition.id, leader)));
+            let may_move = sound && !map.is_for_etcd(partition.keyspace);
+            let movable = [false, true].map(|leader| may_move && !moved_ms.contains_key(&(partition.id, leader)));
             on.iter().for_each(|slot| of_slot[*slot].push(items.len()));
             let load = loads.of(partition.id);
             items.push(Item {

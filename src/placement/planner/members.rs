@@ -7,7 +7,7 @@
 //! 3. It cancels member changes that cannot be completed because the new node is down or leaving.
 //! 4. It replaces replicas on nodes that are down or leaving, and adds missing ones.
 //!
-//! The result depends only on the state and on which nodes are alive. Nothing is remembered, so a new leader of group 0
+//! The result depends only on the state and on [`Liveness`]. Nothing is remembered, so a new leader of group 0
 //! continues where the old one stopped.
 //!
 //! Invariants:
@@ -18,6 +18,7 @@
 //! * a node gets replicas only after it has been alive for
 //!   [`ALIVE_AFTER_MS`](crate::liveness::ALIVE_AFTER_MS).
 
+use super::etcd::needless_for_etcd;
 use crate::{
     command::Step,
     decisions::Decision,
@@ -155,7 +156,12 @@ fn repair(state: &State, liveness: &Liveness, steps_max: usize) -> Vec<Decision>
         if decisions.len() >= steps_max || deferred >= DEFERRED_MAX {
             break;
         }
-        let placer = placer.get_or_insert_with(|| state.placer(&not_alive(state, liveness), None));
+        let mut for_etcd = map.is_for_etcd(partition.keyspace).then(|| {
+            state.placer(&(&not_alive(state, liveness) | &needless_for_etcd(map, liveness, &kept, replicas)), None)
+        });
+        let placer = for_etcd
+            .as_mut()
+            .unwrap_or_else(|| placer.get_or_insert_with(|| state.placer(&not_alive(state, liveness), None)));
         // The placer has counted this partition on all nodes of its target, the first one as leader. Count it on the
         // kept nodes.
         placer.vacate(partition.target.iter().map(|replica| replica.node));

@@ -22,9 +22,13 @@ pub(crate) fn process(id: u64, zone: &str) -> RegisterNode {
 
 /// A cluster whose nodes, n1 first, are in these zones, and whose groups have all reported.
 pub(crate) fn cluster(zones: &[&str]) -> State {
+    cluster_at(Level::FIRST, zones)
+}
+
+/// The same at another feature level.
+pub(crate) fn cluster_at(feature_level: Level, zones: &[&str]) -> State {
     let mut state = State::new();
-    let node = process(1, zones[0]);
-    let (cluster_id, feature_level) = ("c".to_owned(), Level::FIRST);
+    let (cluster_id, node) = ("c".to_owned(), process(1, zones[0]));
     state
         .apply(Command::Bootstrap {
             cluster_id,
@@ -70,7 +74,7 @@ pub(crate) fn arrive(state: &mut State) {
 pub(crate) fn liveness(alive: impl IntoIterator<Item = u64>, dead: &[u64]) -> Liveness {
     let alive = alive.into_iter().map(|id| (NodeId(id), Health::Alive { for_ms: ALIVE_AFTER_MS }));
     let dead = dead.iter().map(|id| (NodeId(*id), Health::Silent { for_ms: DEAD_AFTER_MS }));
-    Liveness(alive.chain(dead).collect())
+    alive.chain(dead).collect()
 }
 
 pub(crate) fn perform(state: &mut State, decisions: &[Decision]) {
@@ -168,10 +172,10 @@ fn new_nodes_get_no_replicas_before_they_have_been_alive_for_a_while() {
     let mut liveness = liveness([1], &[]);
     assert_eq!(plan_members(&state, &liveness), [], "unknown nodes get nothing");
     for id in [2, 3] {
-        liveness.0.insert(NodeId(id), Health::Alive { for_ms: ALIVE_AFTER_MS - 1 });
+        liveness.health.insert(NodeId(id), Health::Alive { for_ms: ALIVE_AFTER_MS - 1 });
     }
     assert_eq!(plan_members(&state, &liveness), []);
-    liveness.0.insert(NodeId(2), Health::Alive { for_ms: ALIVE_AFTER_MS });
+    liveness.health.insert(NodeId(2), Health::Alive { for_ms: ALIVE_AFTER_MS });
     assert_eq!(plan_members(&state, &liveness).len(), 1, "`default` grows to n2; the driver waits for a third");
 }
 
@@ -187,7 +191,7 @@ fn dead_initializers_are_replaced() {
     };
     assert!(!dead_ones(&state).is_empty() && dead_ones(&state).len() < 9);
     let mut silent = liveness([1, 3], &[]);
-    silent.0.insert(NodeId(2), Health::Silent { for_ms: DEAD_AFTER_MS - 1 });
+    silent.health.insert(NodeId(2), Health::Silent { for_ms: DEAD_AFTER_MS - 1 });
     assert_eq!(plan_members(&state, &silent), []);
     let decisions = plan_members(&state, &liveness([1, 3], &[2]));
     assert_eq!(decisions.len(), dead_ones(&state).len());

@@ -17,12 +17,14 @@
 //! state refuses the step, so a late or repeated step does no harm.
 
 pub mod balancer;
+pub mod etcd;
 pub mod members;
 pub mod merges;
 pub mod split_size;
 pub mod splits;
 
 pub use balancer::{Balancer, MoveLimits};
+pub use etcd::needless_for_etcd;
 pub use members::{driver_replicas, plan_members};
 pub use merges::{MERGE_AFTER_MS_DEFAULT, MergePlanner, MergeProposal};
 pub use splits::{SplitBy, SplitPlanner, SplitProposal, split_point_by_work};

@@ -13,7 +13,7 @@ use proptest::prelude::*;
 /// The health of nodes 1 to `count`. Those in `down` are down, the others are alive.
 fn health(count: u64, down: &[u64]) -> Liveness {
     let health = |id| if down.contains(&id) { Health::Down } else { Health::Alive { for_ms: ALIVE_AFTER_MS } };
-    Liveness((1..=count).map(|id| (NodeId(id), health(id))).collect())
+    (1..=count).map(|id| (NodeId(id), health(id))).collect()
 }
 
 fn stand(state: &mut State, node: u64, standing: Standing) {
@@ -45,7 +45,7 @@ fn a_node_that_is_down_is_replaced_and_one_that_is_silent_is_not() {
     let mut state = settled(5, 12);
     let before = placed(&state);
     let mut silent = health(5, &[]);
-    silent.0.insert(NodeId(2), Health::Silent { for_ms: 10 * DEAD_AFTER_MS });
+    silent.health.insert(NodeId(2), Health::Silent { for_ms: 10 * DEAD_AFTER_MS });
     assert_eq!(plan_members(&state, &silent), []);
     settle(&mut state, &health(5, &[2]));
     for (before, after) in before.iter().zip(placed(&state)).skip(1) {
@@ -111,7 +111,7 @@ fn the_most_endangered_partitions_come_first_and_no_node_receives_too_much() {
         members.iter().filter(|member| [4, 5].contains(&member.node.0)).count()
     };
     let mut silent = health(5, &[5]);
-    silent.0.insert(NodeId(4), Health::Silent { for_ms: DEAD_AFTER_MS });
+    silent.health.insert(NodeId(4), Health::Silent { for_ms: DEAD_AFTER_MS });
     let order: Vec<usize> = plan_members(&state, &silent)
         .iter()
         .filter_map(|decision| match decision.step {
@@ -157,7 +157,7 @@ fn a_leaving_node_loses_its_replicas_and_is_removed_for_good() {
 fn a_dead_node_that_leaves_is_replaced_at_once() {
     let mut state = settled(4, 6);
     let mut silent = health(4, &[]);
-    silent.0.insert(NodeId(3), Health::Silent { for_ms: DEAD_AFTER_MS });
+    silent.health.insert(NodeId(3), Health::Silent { for_ms: DEAD_AFTER_MS });
     assert_eq!(plan_members(&state, &silent), []);
     stand(&mut state, 3, Standing::Leaving);
     settle(&mut state, &silent);

@@ -1,0 +1,37 @@
+//! What a node tells the others about its port of etcd's API, and where a new store should be.
+
+use super::Node;
+use meridian_base::key::NodeId;
+use meridian_placement::{Liveness, limits::REPLICAS_DEFAULT, planner::needless_for_etcd};
+use std::collections::BTreeSet;
+
+impl Node {
+    /// Notes whether this node has the port.
+    pub fn set_etcd_port(&self, has_port: bool) {
+        self.conditions.update(|own| own.has_etcd_port = Some(has_port));
+    }
+
+    /// Notes that this node has refused a watch because it has no replica of the store.
+    pub fn note_refused_watch(&self) {
+        self.conditions.update(|own| {
+            if !own.refuses_watches() {
+                tracing::warn!(
+                    "this node has no replica of the store of etcd's API, and refuses watches; give the clients the \
+                     addresses from `etcdctl member list`"
+                );
+            }
+            own.watch_refused_ms = Some(own.runs_ms);
+        });
+    }
+
+    /// The nodes that a new store with this number of replicas should avoid. 0 stands for the default of the cluster.
+    #[must_use]
+    pub fn avoided_by_etcd(&self, replicas: u32) -> BTreeSet<NodeId> {
+        let map = self.routing.map();
+        // The map does not have the default, but `default` was created with it. Missing replicas would be added later.
+        let default = || map.keyspace_by_name("default").map_or(REPLICAS_DEFAULT, |keyspace| keyspace.replicas);
+        let (replicas, all) = (if replicas == 0 { default() } else { replicas }, map.nodes().keys().copied());
+        let known = Liveness { etcd_ports: self.conditions.etcd_ports(self.id()), ..self.liveness.known(all.clone()) };
+        all.filter(|id| !known.is_alive(*id)).chain(needless_for_etcd(&map, &known, &[], replicas as usize)).collect()
+    }
+}
