@@ -16,6 +16,7 @@
 //! | `follow` | copies every change |
 //! | `merge`, `replay` | read the layers of a keyspace together, apply the changes, and return its rows |
 //! | `restore` | writes these rows to a cluster |
+//! | `revisions`, `too_large` | for a restore: raise the revision of etcd's API; name the rows above the cluster's limits |
 //!
 //! Invariants:
 //! * a backup counts only when it has its manifest, which is written after all its files and never replaced;
@@ -36,9 +37,11 @@ mod merge;
 mod progress;
 mod replay;
 mod restore;
+mod revisions;
 mod series;
 mod target;
 mod timeline;
+mod too_large;
 
 pub use changes::Moment;
 pub use cluster::{Cluster, Connected};

@@ -10,6 +10,8 @@ use super::{
     BackupError, Cluster as _, Connected, Key, Manifest, Progress, Rows, SavedKeyspace, Shape, Target,
     cluster::{mismatched, now_ms},
     progress::Pace,
+    revisions::Revisions,
+    too_large::TooLarge,
 };
 use bytes::Bytes;
 use futures_util::{
@@ -32,6 +34,7 @@ use meridian_proto::{
     v1::{self, batch_item, batch_item_reply},
 };
 use prost::Message as _;
+use std::cell::RefCell;
 use tokio::time::Instant;
 
 const BATCH_ROWS: usize = 1_000;
@@ -73,6 +76,13 @@ pub struct Restored {
     pub leased: u64,
 }
 
+impl Restored {
+    const fn add(&mut self, other: &Self) {
+        (self.written, self.existed) = (self.written + other.written, self.existed + other.existed);
+        (self.ended, self.leased) = (self.ended + other.ended, self.leased + other.leased);
+    }
+}
+
 /// Restores keyspaces. After an interruption, the same call with `missing` completes them.
 ///
 /// # Errors
@@ -94,12 +104,24 @@ pub fn restore<'a>(
             }
             progress.expect(if options.prefix.is_empty() { saved.rows_estimate() } else { 0 });
         }
-        let mut all = Vec::new();
+        let (mut all, too_large) = (Vec::new(), RefCell::new(TooLarge::default()));
         for (saved, name) in chosen {
             if found(&name).is_none() {
                 create_keyspace(cluster, &saved.shape, &name, options).await?;
             }
-            let writer = Writer { cluster, keyspace: &name, clock: (now_ms(cluster).await?, Instant::now()), progress };
+            let writer = Writer {
+                cluster,
+                saved: &saved.shape.name,
+                keyspace: &name,
+                clock: (now_ms(cluster).await?, Instant::now()),
+                progress,
+                revisions: (name == ETCD_KEYSPACE).then(|| Revisions::new(cluster, manifest.moment().time_ms)),
+                too_large: &too_large,
+            };
+            // The store begins anew even if the backup has no row for it.
+            if let Some(revisions) = writer.revisions.as_ref().filter(|_| found(&name).is_none() || !options.missing) {
+                revisions.raise(0, writer.now_ms()).await?;
+            }
             let rows = Rows::new(target, options.key.as_ref(), saved, Span::prefix(&options.prefix));
             all.push(writer.write_all(rows, Pace::new(options.rate)).await?);
             // Only now: the history would have to remember each restored row.
@@ -111,6 +133,7 @@ pub fn restore<'a>(
                 cluster.insist(|| admin.alter_keyspace(request.clone())).await?;
             }
         }
+        too_large.take().check()?;
         Ok(all)
     })
 }
@@ -231,13 +254,22 @@ async fn create_keyspace(
 /// Writes rows to one keyspace.
 struct Writer<'a> {
     cluster: &'a Connected,
+    /// The name of the keyspace in the backup.
+    saved: &'a str,
     keyspace: &'a str,
     /// The time of the cluster in milliseconds since 1970, and when it was that.
     clock: (u64, Instant),
     progress: &'a Progress,
+    /// Set for the store of etcd's API.
+    revisions: Option<Revisions<'a>>,
+    too_large: &'a RefCell<TooLarge>,
 }
 
 impl Writer<'_> {
+    fn now_ms(&self) -> u64 {
+        self.clock.0 + self.clock.1.elapsed().as_millis() as u64
+    }
+
     async fn write_all(&self, rows: Rows<'_>, pace: Pace) -> Result<Restored, BackupError> {
         let batches = stream::try_unfold((rows, pace), |(mut rows, mut pace)| async move {
             let Some(next) = rows.next().await? else { return Ok::<_, BackupError>(None) };
@@ -248,20 +280,36 @@ impl Writer<'_> {
             Box::pin(batches.try_flatten().map_ok(|batch| self.write(batch)).try_buffer_unordered(BATCHES_AT_ONCE));
         let mut all = Restored { keyspace: self.keyspace.to_owned(), ..Restored::default() };
         while let Some(batch) = results.try_next().await? {
-            (all.written, all.existed) = (all.written + batch.written, all.existed + batch.existed);
-            (all.ended, all.leased) = (all.ended + batch.ended, all.leased + batch.leased);
+            all.add(&batch);
+        }
+        if let Some(revisions) = &self.revisions {
+            revisions.finish(self.now_ms()).await?;
         }
         Ok(all)
     }
 
+    /// Writes one batch. If the cluster's limits are too low for it, writes its halves.
     async fn write(&self, rows: Vec<v1::Row>) -> Result<Restored, BackupError> {
-        let restored = self.cluster.insist(|| self.attempt(&rows)).await?;
-        self.progress.add(rows.len(), rows.iter().map(bytes_of).sum());
-        Ok(restored)
+        if let Some(revisions) = &self.revisions {
+            revisions.prepare(&rows, self.now_ms()).await?;
+        }
+        let (mut all, mut parts) = (Restored::default(), vec![rows.as_slice()]);
+        while let Some(part) = parts.pop() {
+            match (self.cluster.insist(|| self.attempt(part)).await, part) {
+                (Ok(restored), _) => {
+                    all.add(&restored);
+                    self.progress.add(part.len(), part.iter().map(bytes_of).sum());
+                }
+                (Err(error), _) if !TooLarge::is_cause_of(&error) => return Err(error.into()),
+                (Err(error), [row]) => self.too_large.borrow_mut().add((self.saved, self.keyspace), row, error),
+                (Err(_), _) => parts.extend(part.chunks(part.len().div_ceil(2)).rev()),
+            }
+        }
+        Ok(all)
     }
 
     async fn attempt(&self, rows: &[v1::Row]) -> Result<Restored, Error> {
-        let now_ms = self.clock.0 + self.clock.1.elapsed().as_millis() as u64;
+        let now_ms = self.now_ms();
         let live = || rows.iter().filter(|row| row.lease == 0 && (row.expires == 0 || row.expires > now_ms));
         let (count, leased) = (live().count() as u64, rows.iter().filter(|row| row.lease != 0).count() as u64);
         let left_out = Restored { leased, ended: rows.len() as u64 - count - leased, ..Restored::default() };

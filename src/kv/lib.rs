@@ -99,8 +99,8 @@ pub use checks::{Checks, Failed, RangeCheck, RowCheck};
 pub use command::{Command, Entry, Op, Transaction, Write, fingerprint};
 pub use condition::Condition;
 pub use etcd::{
-    EtcdLease,
-    value::{ETCD_REVISION_MAX, is_etcd_value},
+    EtcdLease, etcd_revision_after_copy,
+    value::{ETCD_REVISION_MAX, etcd_revision_of, is_etcd_value},
 };
 pub use extra::Hold;
 pub use item::{Action, Item, Lifetime, WriteId};

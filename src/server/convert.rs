@@ -11,7 +11,7 @@ use meridian_base::{
 use meridian_client::query;
 use meridian_kv as kv;
 use meridian_node::config::Limits;
-use meridian_placement::Keyspace;
+use meridian_placement::{ETCD_COPY_SUFFIX, ETCD_KEYSPACE, Keyspace};
 use meridian_proto::{op::Op, v1};
 
 /// Most bytes of rows in the answer to a request that names its partition. Such requests come from the client library
@@ -27,17 +27,17 @@ pub(crate) struct Rules<'a> {
 
 impl<'a> Rules<'a> {
     pub(crate) fn new(keyspace: &Keyspace, limits: &'a Limits) -> Self {
-        /// A backup must be able to copy and restore all that etcd's API has accepted.
+        /// A backup must be able to copy and restore all that etcd's API has accepted, also beside the store.
         static OF_ETCD: Limits = Limits {
             key_bytes_max: meridian_etcd::KEY_BYTES_MAX,
             value_bytes_max: 2 << 20,
             batch_items_max: 1_000,
             batch_bytes_max: 2 << 20,
         };
-        Self {
-            kind: keyspace.kind,
-            limits: if keyspace.name == meridian_placement::ETCD_KEYSPACE { &OF_ETCD } else { limits },
-        }
+        let suffices =
+            limits.key_bytes_max >= OF_ETCD.key_bytes_max && limits.value_bytes_max >= OF_ETCD.value_bytes_max;
+        let is_for_etcd = keyspace.name == ETCD_KEYSPACE || !suffices && keyspace.name.ends_with(ETCD_COPY_SUFFIX);
+        Self { kind: keyspace.kind, limits: if is_for_etcd { &OF_ETCD } else { limits } }
     }
 
     /// Checks that a row can have this key.

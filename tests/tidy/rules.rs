@@ -57,7 +57,7 @@ const LAYERS: &[(&str, &str)] = &[
         "server",
         "key plant error feature env telemetry control proto etcd tls kv placement log transport raft client node page",
     ),
-    ("backup", "key plant error feature proto tls placement client"),
+    ("backup", "key plant error feature proto tls kv placement client"),
     ("proof", "key plant error feature env telemetry control proto client backup page"),
     ("drill", "key plant error feature env telemetry control proto client proof"),
     ("cli", "key plant error feature env telemetry control proto tls client node server backup proof drill"),

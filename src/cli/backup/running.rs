@@ -4,6 +4,7 @@ use crate::{failure::Failure, load::signals, output::print_message};
 use futures_util::StreamExt as _;
 use indicatif::{HumanBytes, HumanCount, HumanDuration, ProgressBar, ProgressFinish, ProgressStyle};
 use meridian_backup::{BackupError, Progress};
+use meridian_base::error::{Error, Reason};
 use std::{pin::pin, time::Duration};
 use tokio::time::{Instant, interval_at};
 
@@ -44,7 +45,13 @@ pub(super) async fn show<T>(
     };
     drop(bar);
     if result.is_err() && progress.get().0 > 0 {
-        print_message(&format!("stopped after {} rows; {to_continue}", HumanCount(progress.get().0)));
+        let is_too_large = |error: &Error| matches!(error.reason, Reason::KeyTooLarge | Reason::ValueTooLarge);
+        let first = if matches!(&result, Err(Failure::Api(error)) if is_too_large(error)) {
+            "raise the limit, then "
+        } else {
+            ""
+        };
+        print_message(&format!("stopped after {} rows; {first}{to_continue}", HumanCount(progress.get().0)));
     }
     result
 }

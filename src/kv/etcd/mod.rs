@@ -21,6 +21,21 @@ use std::collections::{BTreeMap, BTreeSet};
 /// and must not take new ones for them. Part of the format.
 pub(crate) const REVISION_JUMP: i64 = 1_000_000_000;
 
+/// The beginning of the year 2020, in milliseconds since 1970.
+const REVISION_EPOCH_MS: u64 = 1_577_836_800_000;
+
+/// The revision with which a store goes on at `now_ms` from a copy, which was made at `copied_ms` and has revisions up to
+/// `newest`. The same copy may have been used before, and clients may remember the revisions that followed then.
+///
+/// So the result grows by one each microsecond, which is faster than any store writes. It is the number of microseconds since
+/// 2020, unless `REVISION_JUMP` leads beyond that. That number stays below [`value::ETCD_REVISION_MAX`] until the year 2305.
+#[must_use]
+pub fn etcd_revision_after_copy(newest: i64, copied_ms: u64, now_ms: u64) -> u64 {
+    let micros_since = |ms: u64| now_ms.saturating_sub(ms).saturating_mul(1_000);
+    let jumped = (newest + REVISION_JUMP).unsigned_abs().saturating_add(micros_since(copied_ms));
+    jumped.max(micros_since(REVISION_EPOCH_MS)).min(value::ETCD_REVISION_MAX - 1)
+}
+
 /// A lease of etcd's API.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct EtcdLease {

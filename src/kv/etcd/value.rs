@@ -34,6 +34,12 @@ pub fn is_etcd_value(value: &[u8]) -> bool {
     Value::read(value).is_some()
 }
 
+/// The `mod_revision` in such a value.
+#[must_use]
+pub fn etcd_revision_of(value: &[u8]) -> Option<i64> {
+    Value::read(value).map(|value| value.modified)
+}
+
 impl<'a> Value<'a> {
     /// Nodes let no other rows into the store. If there is one anyway, it counts as written at revision 1.
     pub(crate) fn of(row: RowRef<'a>) -> Self {

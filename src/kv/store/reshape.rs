@@ -129,7 +129,11 @@ impl Store {
         }
         self.state.bounds = Bounds::at(layout, span, epoch, None);
         self.state.records = self.state.records.within(&self.state.bounds);
-        self.advance_etcd(|now| now + REVISION_JUMP);
+        if self.etcd().is_some() {
+            // With a version of its own, the new revision has no changes, and watches can begin there.
+            self.next_version();
+            self.advance_etcd(|now| now + REVISION_JUMP);
+        }
     }
 
     /// Where a split leaves about half of the bytes on either side: the position of the first row that has at least half of

@@ -166,8 +166,55 @@ fn a_recovered_store_jumps_over_the_revisions_that_may_be_lost() {
     log.change((1, true));
     log.store.reset_bounds(100, Span::all(), 2);
     assert_eq!((log.revision(), log.store.split_point()), (1_000_000_002, None));
+    assert_eq!(log.store.etcd().unwrap().first_watchable(), 1_000_000_002);
     assert_eq!(log.list(&all_keys(2, 0), |_| {}), Err(Fault::COMPACTED));
     assert_eq!(log.list(&all_keys(0, 0), |_| {}).unwrap().kvs[0].mod_revision, 2);
+}
+
+#[test]
+fn a_store_that_goes_on_from_one_copy_twice_gives_out_no_revision_twice() {
+    const YEAR_2030_MS: u64 = 1_893_456_000_000;
+    let resumed = |is_lost: bool, now_ms| {
+        let mut log = Log::all();
+        if !is_lost {
+            log.change((1, true));
+        }
+        log.store.reset_bounds(100, Span::all(), 2);
+        log.store.resume_etcd(now_ms);
+        assert_eq!(log.store.etcd().unwrap().first_watchable(), log.revision());
+        log.revision()
+    };
+    for is_lost in [false, true] {
+        assert_eq!(resumed(is_lost, YEAR_2030_MS + 1) - resumed(is_lost, YEAR_2030_MS), 1_000);
+    }
+    let after = |newest, later_ms| etcd_revision_after_copy(newest, YEAR_2030_MS, YEAR_2030_MS + later_ms);
+    assert_eq!([after(7, 0), after(7, 2)], [315_619_200_000_000, 315_619_200_002_000]);
+    // A copy of a store that was just restored is ahead of the clock after its jump.
+    assert_eq!([0, 2].map(|ms| after(315_619_200_000_000, ms)), [315_620_200_000_000, 315_620_200_002_000]);
+    assert_eq!(after(7, u64::MAX / 2), ETCD_REVISION_MAX - 1);
+}
+
+#[test]
+fn a_watch_can_begin_at_a_jump_but_not_at_restored_rows() {
+    let mut log = Log::all();
+    log.change((1, true));
+    log.op(Op::Close { until: log.store.last_version() + 1 }).unwrap();
+    log.etcd(Etcd::Advance(1 << 40)).unwrap();
+    log.change((2, true));
+    let filter = EventFilter { span: Span::all(), puts: true, deletions: true, with_previous: false };
+    let (view, mut budget) = (log.store.etcd().unwrap(), EventBudget { changes: 9, bytes: 999 });
+    let (events, _) = view.events(&filter, 1 << 40, &mut budget);
+    assert_eq!((view.first_watchable(), events.len()), (1 << 40, 1));
+    assert_eq!(events[0].kv.as_ref().unwrap().mod_revision, (1 << 40) + 1);
+    // More changes than one entry forgets, so the history has the restored row at first.
+    (0..12).for_each(|_| log.change((2, true)));
+    let action = Action::Put { value: Bytes::from_static(b"\xfe\x02\x00\x01v") };
+    log.op(Op::Single(Item { key: "restored".into(), condition: Condition::Absent, action, return_previous: false }))
+        .unwrap();
+    for _ in 0..4 {
+        assert_eq!(log.store.etcd().unwrap().first_watchable(), log.revision() + 1);
+        log.command(Vec::new());
+    }
 }
 
 /// An entry with each kind of write, and the snapshot after it, as feature level 3 has first written them.

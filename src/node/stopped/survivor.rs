@@ -45,6 +45,9 @@ pub async fn continue_alone(
         store.reset_bounds(beyond.index, span, 1);
         Piece { keyspace, store, id: None, last: LogPosition::default() }
     }));
+    for piece in pieces.iter_mut().filter(|piece| map.is_for_etcd(piece.keyspace)) {
+        piece.store.resume_etcd(wall_ms);
+    }
     let kept = |Piece { keyspace, store, id, last }: &Piece| {
         let (span, bounds) = (store.span().clone(), store.epoch());
         KeptPartition { id: *id, keyspace: *keyspace, span, bounds, last: (last.term, last.index) }

@@ -12,14 +12,14 @@ use super::{
 };
 use crate::{
     etcd::{
-        Etcd, EtcdLease, REVISION_JUMP,
+        Etcd, EtcdLease, REVISION_JUMP, etcd_revision_after_copy,
         value::{Copier, Value},
     },
     item::{Action as RowAction, Item},
     store::Store,
 };
 use meridian_base::{
-    key::{Span, Version},
+    key::{Span, VERSION_COUNTER_BITS, Version},
     plant::{Bug, planted},
 };
 use meridian_etcd::{
@@ -69,6 +69,19 @@ impl Store {
         let etcd = Etcd::new(self.state.last_version);
         self.state.change_extra(|extra| extra.etcd = Some(etcd));
         newest.into_iter().for_each(|newest| self.advance_etcd(|_| newest + REVISION_JUMP));
+    }
+
+    /// Lets the store go on at `now_ms` from a data directory, of which there may be other copies. A partition that is not
+    /// the store yet becomes it. This is no log entry, so it is only for the first replica of a new group.
+    pub fn resume_etcd(&mut self, now_ms: u64) {
+        let mut copied_ms = self.state.last_version >> VERSION_COUNTER_BITS;
+        if self.etcd().is_none() {
+            self.open_etcd();
+            copied_ms = now_ms;
+        }
+        self.next_version();
+        // `reset_bounds` has made the jump already.
+        self.advance_etcd(|now| etcd_revision_after_copy(now - REVISION_JUMP, copied_ms, now_ms).cast_signed());
     }
 
     /// Notes that an ordinary write was applied. In the store, it has restored rows from a backup. They have no events, so all

@@ -47,8 +47,8 @@ impl EtcdView<'_> {
             return (Vec::new(), from);
         }
         let revisions = &self.etcd.revisions;
-        // Revision 1 has no changes.
-        let mut revision = (from - 1).max(1);
+        // A watch can begin at the first known revision only if that has no changes.
+        let mut revision = (from - 1).max(revisions.first());
         let mut last = revisions.version_of(revision);
         let (mut events, mut copier) = (Vec::new(), Copier::default());
         for (version, key, before) in self.history.after(&Position::after(last)) {

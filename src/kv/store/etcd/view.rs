@@ -3,7 +3,7 @@
 use crate::{
     etcd::{Etcd, EtcdLease, value::Value},
     state::State,
-    table::{History, Table},
+    table::{History, Position, Table},
 };
 use bytes::Bytes;
 use meridian_base::key::Version;
@@ -42,9 +42,16 @@ impl<'a> EtcdView<'a> {
     /// The first revision at which a watch can begin on this replica.
     #[must_use]
     pub fn first_watchable(self) -> i64 {
-        // Revision 1 has no changes.
-        let remembered = Some(self.remembered_after()).filter(|after| *after > 1).map_or(1, |after| after + 1);
-        remembered.max(self.etcd.compacted)
+        let after = self.remembered_after();
+        (if self.has_no_changes(after) { after } else { after + 1 }).max(self.etcd.compacted)
+    }
+
+    /// Whether a known revision certainly has changed no key: the first one, or one to which the store was advanced. The
+    /// revision of restored rows does not count. They have no events, so a watch that began there would miss them.
+    fn has_no_changes(self, revision: i64) -> bool {
+        let version = self.etcd.revisions.version_of(revision);
+        let next_change = || self.history.after(&Position::after(version - 1)).next().map(|(version, ..)| version);
+        revision == 1 || self.history.horizon(&[], None) < version && next_change() != Some(version)
     }
 
     /// The revision that the store had at a version of its partition. `None`: this replica does not know it any more.
