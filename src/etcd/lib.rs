@@ -36,7 +36,7 @@ pub use shape::{KEY_BYTES_MAX, REQUEST_BYTES_MAX};
 pub const DESCRIPTORS: &[u8] = include_bytes!("../../proto/generated/etcd.bin");
 
 /// The version of etcd that nodes report. Clients choose features by it: Kubernetes asks for the progress of its watches
-/// from 3.5.13 on, and for streamed ranges from 3.7 on.
+/// from 3.5.13 on. It tries `RangeStream` whatever the version, and uses `Range` when that is unimplemented.
 pub const VERSION: &str = "3.6.5";
 /// The version of the cluster and of its storage that nodes report.
 pub const CLUSTER_VERSION: &str = "3.6.0";

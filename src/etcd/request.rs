@@ -11,6 +11,7 @@ use super::{
 use bytes::Bytes;
 use meridian_base::key::Span;
 use prost::Message;
+use std::collections::BTreeSet;
 
 /// A request to the store that has one answer.
 #[derive(Clone, PartialEq, Debug)]
@@ -31,7 +32,9 @@ pub enum Request {
     Status,
     /// Asks for the digest of a replica at a revision. 0: now.
     Hash(i64),
-    /// Has nothing to do here: there are no alarms, and no files to defragment.
+    /// Lists the alarms. They begin and end by themselves, so a request to change one only lists them, too.
+    Alarms,
+    /// Has nothing to do here: there are no files to defragment.
     Nothing,
 }
 
@@ -73,7 +76,8 @@ impl Request {
             Method::Status => Self::Status,
             Method::Hash => Self::Hash(0),
             Method::HashKV => Self::Hash(read::<pb::HashKvRequest>(message)?.revision),
-            Method::Alarm | Method::Defragment => Self::Nothing,
+            Method::Alarm => Self::Alarms,
+            Method::Defragment => Self::Nothing,
             Method::Watch | Method::AuthStatus | Method::Authenticate => {
                 return Err(Fault::invalid(format_args!("{} is no request to the store", method.label())));
             }
@@ -97,7 +101,7 @@ impl Request {
                     || txn.any(|op| matches!(op, Op::RequestRange(range) if !range.serializable))
             }
             Self::Write(_) | Self::TimeToLive(_) | Self::Leases => true,
-            Self::Members | Self::Status | Self::Hash(_) | Self::Nothing => false,
+            Self::Members | Self::Status | Self::Hash(_) | Self::Alarms | Self::Nothing => false,
         }
     }
 
@@ -105,6 +109,30 @@ impl Request {
     #[must_use]
     pub fn adds(&self) -> bool {
         matches!(self, Self::Write(Action::Put(_))) || matches!(self, Self::Write(Action::Txn(txn)) if txn.has_put())
+    }
+
+    /// Whether it is a call of the service `Lease`.
+    #[must_use]
+    pub const fn is_about_leases(&self) -> bool {
+        matches!(
+            self,
+            Self::Write(Action::Grant(_) | Action::Renew(_) | Action::Revoke(_)) | Self::TimeToLive(_) | Self::Leases
+        )
+    }
+
+    /// The leases whose keys it reads, keeps alive, deletes or adds to, in whichever branch.
+    #[must_use]
+    pub fn leases(&self) -> BTreeSet<i64> {
+        let mut leases = BTreeSet::new();
+        match self {
+            Self::Write(Action::Put(pb::PutRequest { lease: id, .. }) | Action::Renew(id)) => leases.extend([*id]),
+            Self::Write(Action::Revoke(revoke)) => leases.extend([revoke.id]),
+            Self::Write(Action::Txn(txn)) => add_leases(txn, &mut leases),
+            Self::TimeToLive(asked) if asked.keys => leases.extend([asked.id]),
+            _ => {}
+        }
+        leases.remove(&0);
+        leases
     }
 
     /// The keys that it names, in whichever branch. Those of a lease are not among them.
@@ -121,7 +149,7 @@ impl Request {
             }
             Self::Hash(_) => touches.push(Touch { span: Span::all(), is_write: false }),
             Self::Write(Action::Grant(_) | Action::Renew(_) | Action::Revoke(_)) => {}
-            Self::TimeToLive(_) | Self::Leases | Self::Members | Self::Status | Self::Nothing => {}
+            Self::TimeToLive(_) | Self::Leases | Self::Members | Self::Status | Self::Alarms | Self::Nothing => {}
         }
         touches
     }
@@ -139,6 +167,16 @@ fn add_touches(txn: &pb::TxnRequest, touches: &mut Vec<Touch>) {
             Op::RequestPut(put) => touches.push(touch(&put.key, &Bytes::new(), true)),
             Op::RequestDeleteRange(delete) => touches.push(touch(&delete.key, &delete.range_end, true)),
             Op::RequestTxn(txn) => add_touches(txn, touches),
+        }
+    }
+}
+
+fn add_leases(txn: &pb::TxnRequest, leases: &mut BTreeSet<i64>) {
+    for op in txn.operations() {
+        match op {
+            Op::RequestPut(put) => leases.extend([put.lease]),
+            Op::RequestTxn(txn) => add_leases(txn, leases),
+            Op::RequestRange(_) | Op::RequestDeleteRange(_) => {}
         }
     }
 }

@@ -178,6 +178,11 @@ define_settings! {
         #[setting("etcd.listen", flag = "etcd-listen", value = "IP:PORT")]
         etcd_listen: Option<SocketAddr> = None,
 
+        /// Address of this node in etcd's list of members, such as `https://n1.example.com:2379`. Some clients switch to
+        /// it. Without it, the node names its own host, with `https` if it has certificates.
+        #[setting("etcd.advertise", flag = "etcd-advertise", value = "URL")]
+        etcd_advertise: Option<String> = None,
+
         /// Time between two messages of progress to a quiet watch of etcd's API that has asked for them.
         // As in etcd.
         #[setting("etcd.progress_ms", allowed = 100..=86_400_000)]

@@ -211,9 +211,14 @@ impl Sender {
 
     /// Whether the sender may read all rows of this keyspace.
     pub(super) fn reads_all(&self, keyspace: &str) -> bool {
+        self.has_on_all(Right::Read, keyspace)
+    }
+
+    /// Whether the sender has a right on all rows of this keyspace.
+    pub(super) fn has_on_all(&self, right: Right, keyspace: &str) -> bool {
         match &self.rights {
             Rights::Everything => true,
-            Rights::Of(account) => account.user.may(Right::Read, keyspace, &Keys::Range(Span::all())),
+            Rights::Of(account) => account.user.may(right, keyspace, &Keys::Range(Span::all())),
             Rights::Unknown | Rights::Refused(_) => false,
         }
     }

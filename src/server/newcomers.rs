@@ -102,6 +102,8 @@ pub(super) struct Newcomer {
     /// It is closed when the client is recognized.
     calls: Arc<Semaphore>,
     read: AtomicUsize,
+    /// The client is recognized when this many bytes were read.
+    enough: AtomicUsize,
     /// The task that reads from the connection, if it waits until the client is recognized.
     reader: AtomicWaker,
 }
@@ -109,7 +111,14 @@ pub(super) struct Newcomer {
 impl Newcomer {
     fn new(until: Instant) -> Self {
         let (displaced, calls) = (Notify::new(), Arc::new(Semaphore::new(CALLS_MAX)));
-        Self { until, displaced, calls, read: AtomicUsize::new(0), reader: AtomicWaker::new() }
+        Self {
+            until,
+            displaced,
+            calls,
+            read: AtomicUsize::new(0),
+            enough: AtomicUsize::new(usize::MAX),
+            reader: AtomicWaker::new(),
+        }
     }
 
     pub(super) fn is_recognized(&self) -> bool {
@@ -122,6 +131,11 @@ impl Newcomer {
             self.calls.close();
             self.reader.wake();
         }
+    }
+
+    /// Recognizes the client without a call, once it has sent this many bytes.
+    pub(super) fn recognize_after(&self, bytes: usize) {
+        self.enough.store(bytes, Ordering::Relaxed);
     }
 
     /// Returns when the connection has to be closed. Waits for ever if the client is recognized in time.
@@ -140,7 +154,9 @@ impl Newcomer {
 
     /// Counts bytes that were read from the connection.
     pub(super) fn count_read(&self, bytes: usize) {
-        self.read.fetch_add(bytes, Ordering::Relaxed);
+        if self.read.fetch_add(bytes, Ordering::Relaxed) + bytes >= self.enough.load(Ordering::Relaxed) {
+            self.recognize();
+        }
     }
 
     /// Waits until more may be read from the connection.

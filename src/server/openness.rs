@@ -20,7 +20,7 @@ impl Process {
     }
 
     /// Whether requests without a token can do anything.
-    fn accepts_anonymous(&self) -> bool {
+    pub(super) fn accepts_anonymous(&self) -> bool {
         self.running.load().as_ref().is_some_and(|running| {
             let map = running.responder.node().routing().look();
             map.users().account(ANONYMOUS).is_none_or(|anonymous| !anonymous.user.grants.is_empty())

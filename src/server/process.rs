@@ -264,6 +264,9 @@ impl Process {
     /// The address at which clients reach etcd's API on this node.
     fn etcd_url(&self) -> Option<String> {
         let address = self.config.etcd_listen?;
+        if self.config.etcd_advertise.is_some() {
+            return self.config.etcd_advertise.clone();
+        }
         let scheme = if self.security.certificates().is_some() { "https" } else { "http" };
         let has_same_host = address.ip().is_unspecified() || address.ip() == self.config.listen.ip();
         Some(match self.advertised.rsplit_once(':').filter(|_| has_same_host) {

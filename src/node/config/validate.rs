@@ -100,6 +100,12 @@ impl NodeConfig {
         errors.require_with("etcd.listen", &["listen", "http"], taken.is_none(), || {
             "needs a port of its own, besides those of `listen` and `http`".to_owned()
         });
+        if let Some(url) = &self.etcd_advertise {
+            let address = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
+            errors.require("etcd.advertise", address.is_some_and(is_host_port), || {
+                format!("{url:?} is not http://host:port or https://host:port")
+            });
+        }
     }
 
     /// Checks the sizes that depend on each other, and those that must not be 0.

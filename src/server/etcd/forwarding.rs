@@ -16,7 +16,7 @@ use meridian_base::{
     error::{Error, Outcome, Reason},
     key::NodeId,
 };
-use meridian_etcd::{Action, Command, Fault, Method, Request};
+use meridian_etcd::{Action, Command, Fault, Method, Request, pb};
 use meridian_node::Node;
 use meridian_proto::v1;
 use meridian_transport::Kind;
@@ -40,6 +40,8 @@ pub(super) type Answered = Result<Result<(Bytes, u64), Fault>, Error>;
 #[derive(Debug)]
 pub(crate) struct Call {
     pub(crate) request: Request,
+    /// Whether the store is created for it if there is none.
+    pub(super) creates_store: bool,
     method: u8,
     message: Bytes,
 }
@@ -47,13 +49,30 @@ pub(crate) struct Call {
 impl Call {
     /// The call of a client.
     pub(crate) fn decode(method: Method, message: Bytes) -> Result<Self, Fault> {
-        Ok(Self { request: Request::decode(method, message.clone())?, method: method as u8, message })
+        Ok(Self {
+            request: Request::decode(method, message.clone())?,
+            creates_store: true,
+            method: method as u8,
+            message,
+        })
     }
 
     /// A write for which etcd has no method.
     pub(super) fn of_action(action: Action) -> Self {
         let message = Command::from(action.clone()).encode_to_vec().into();
-        Self { request: Request::Write(action), method: COMMAND, message }
+        Self { request: Request::Write(action), creates_store: true, method: COMMAND, message }
+    }
+
+    /// Does nothing, but like any other call it waits until the store exists.
+    pub(super) const fn nothing() -> Self {
+        Self { request: Request::Nothing, creates_store: true, method: Method::Defragment as u8, message: Bytes::new() }
+    }
+
+    /// A linearizable read that creates no store.
+    pub(super) fn probe() -> Self {
+        let read = pb::RangeRequest { key: "health".into(), count_only: true, ..Default::default() };
+        let message = read.encode_to_vec().into();
+        Self { request: Request::Range(read), creates_store: false, method: Method::Range as u8, message }
     }
 
     /// Reads what another node has sent. Also returns the deadline.

@@ -8,11 +8,13 @@
 //! | `encoding` | encodes a reply, a long one in steps |
 //! | `forwarding` | has another node execute a request |
 //! | `service` | decides which node executes a request, and tries again; creates the store |
+//! | `health` | answers probes, and knows the alarms |
 //! | `watches`, `watch_stream` | the watches of one stream, and when they are served |
 //! | `lease_ends` | ends leases that were not renewed |
 
 mod encoding;
 mod forwarding;
+mod health;
 mod lease_ends;
 mod replica;
 mod service;
@@ -20,6 +22,7 @@ mod watch_stream;
 mod watches;
 
 pub(crate) use forwarding::Call;
+pub(crate) use health::Probe;
 pub(crate) use replica::header_of;
 pub use service::Etcd;
 pub use watch_stream::WatchOptions;

@@ -9,7 +9,11 @@ use meridian_client::consistency::ReadLevel;
 use meridian_etcd::{self as etcd, Action, Fault, Reply, Request, header_at, pb};
 use meridian_kv::{self as kv, EtcdRead, EtcdView};
 use meridian_node::{Node, Partition};
-use meridian_placement::ETCD_KEYSPACE;
+use meridian_placement::{
+    ETCD_KEYSPACE,
+    diagnosis::{Contact, NodeFacts},
+    policies::Owner,
+};
 use meridian_raft::Role;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -27,8 +31,25 @@ pub(super) type Executed = Result<Result<(Reply, u64), Fault>, Error>;
 
 /// The partition of the store, if the map has it.
 pub(super) fn store_of(node: &Node) -> Option<PartitionId> {
+    node.routing().look().etcd_store().map(|partition| partition.id)
+}
+
+/// The nodes that have a replica of the store.
+pub(super) fn members_of(node: &Node) -> Vec<NodeId> {
     let map = node.routing().look();
-    map.partitions_of(map.keyspace_by_name(ETCD_KEYSPACE)?.id).next().map(|partition| partition.id)
+    map.etcd_store().iter().flat_map(|partition| &partition.members).map(|member| member.node).collect()
+}
+
+/// The members that keep the store from growing, because their memory or disk is full. Above a quota, these are all.
+pub(super) fn full_members(node: &Node) -> Vec<NodeId> {
+    let (map, owner, mut members) = (node.routing().map(), Owner::Keyspace(ETCD_KEYSPACE), members_of(node));
+    let (quota, used) = (map.policies().quota(owner), node.quotas().used(owner).size);
+    if [(used.bytes, quota.bytes_max), (used.rows, quota.rows_max)].iter().all(|(used, max)| *max == 0 || used < max) {
+        let facts = meridian_node::facts(node, &map);
+        let is_full = |known: &NodeFacts| known.contact == Contact::Heard && (known.is_full || known.is_disk_full);
+        members.retain(|member| facts.nodes.get(member).is_some_and(is_full));
+    }
+    members
 }
 
 /// The error of a store that does not exist yet, or whose first write this replica has not applied.
@@ -69,7 +90,7 @@ impl Replica {
         status.leader.filter(|_| !self.node.liveness().quorum_lost(&status.voters)).map(|leader| leader.node)
     }
 
-    /// Executes a request. To [`Request::Members`], it answers with no member.
+    /// Executes a request. To [`Request::Members`] and [`Request::Alarms`], it answers with empty lists.
     pub(super) async fn execute(&self, request: &Request, deadline: Instant) -> Executed {
         if let Request::Write(action) = request {
             return self.write(action.clone(), deadline).await;
@@ -90,7 +111,7 @@ impl Replica {
             })?)),
             Request::Status => Ok(Reply::Status(self.status()?)),
             Request::Hash(revision) => self.look(|view| hash(view, *revision))?,
-            Request::Members | Request::Nothing | Request::Write(_) => {
+            Request::Members | Request::Alarms | Request::Nothing | Request::Write(_) => {
                 Ok(Reply::done(self.look(|view| view.revision())?))
             }
         };
@@ -165,6 +186,7 @@ impl Replica {
     fn status(&self) -> Result<pb::StatusResponse, Error> {
         let (revision, bytes) = self.look(|view| (view.revision(), view.bytes().cast_signed()))?;
         let (status, leader) = (self.partition.group().status(), self.leader());
+        let alarms = full_members(&self.node).into_iter().map(|member| format!("memberID:{} alarm:NOSPACE ", member.0));
         // etcdctl divides by the size.
         let bytes = bytes.max(1);
         Ok(pb::StatusResponse {
@@ -175,7 +197,7 @@ impl Replica {
             raft_index: status.committed,
             raft_term: status.term,
             raft_applied_index: status.applied.index,
-            errors: leader.is_none().then(|| Fault::NO_LEADER.to_string()).into_iter().collect(),
+            errors: leader.is_none().then(|| Fault::NO_LEADER.to_string()).into_iter().chain(alarms).collect(),
             db_size_in_use: bytes,
             is_learner: status.role == Role::Learner,
             storage_version: etcd::CLUSTER_VERSION.to_owned(),

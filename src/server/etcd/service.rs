@@ -10,7 +10,7 @@ use super::{
     encoding::framed,
     forwarding::{self, Answered, Call},
     lease_ends,
-    replica::{Replica, header_of, not_open, store_of},
+    replica::{Replica, full_members, header_of, members_of, not_open, store_of},
 };
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -23,7 +23,7 @@ use meridian_env as env;
 use meridian_etcd::{Action, Fault, Method, Reply, Request, pb};
 use meridian_kv::ETCD_REVISION_MAX;
 use meridian_node::Node;
-use meridian_placement::{Command, CreateKeyspace, ETCD_KEYSPACE, SplitPoints};
+use meridian_placement::{Command, CreateKeyspace, ETCD_KEYSPACE, Map, SplitPoints};
 use meridian_proto::frame::{self, PREFIX_BYTES};
 use meridian_transport::{Kind, endpoint};
 use parking_lot::Mutex;
@@ -44,6 +44,8 @@ const LEADER_CHECK_EVERY: Duration = Duration::from_millis(400);
 const OWN_WRITES_MAX: Duration = Duration::from_millis(500);
 /// Longest wait for the name and the address of another member.
 const MEMBER_MAX: Duration = Duration::from_millis(500);
+/// After this time, the stamps of a node belong to a later millisecond.
+const NEXT_STAMP: Duration = Duration::from_millis(2);
 
 /// Answers the requests of etcd's API on behalf of one node.
 pub struct Etcd {
@@ -71,6 +73,7 @@ impl Etcd {
 
     /// Notes the name of this node and the address of its port, for the list of members.
     pub(crate) fn describe(&self, name: &str, url: Option<String>) {
+        self.node.set_etcd_port(url.is_some());
         let (id, client_ur_ls) = (self.node.id(), url.into_iter().collect());
         let name = if name.is_empty() { id.to_string() } else { name.to_owned() };
         self.members.lock().insert(id, pb::Member { name, client_ur_ls, ..Default::default() });
@@ -93,33 +96,48 @@ impl Etcd {
             let message = format!("is {revision}; some clients of etcd can only count to {}", ETCD_REVISION_MAX - 1);
             return Err(Error::field("revision", message));
         }
+        // A watch can begin at the new revision only if its version is above that of the store's creation and last change.
+        let _reply = self.insist(&Call::nothing(), deadline).await?;
+        sleep(NEXT_STAMP).await;
         let advanced = self.insist(&Call::of_action(Action::Advance(revision.cast_signed())), deadline).await?;
         let (reply, _) = advanced.map_err(|fault| Error::new(Reason::Internal, fault.message))?;
-        Ok(revision_in(&reply).unsigned_abs())
+        Ok(header_in(&reply).revision.unsigned_abs())
     }
 
     /// The reply to a call, as a message of gRPC with its prefix.
     pub(crate) async fn answer(&self, call: &Call, deadline: Instant) -> Result<Bytes, Fault> {
         let (reply, _) = self.insist(call, deadline).await??;
-        if call.request == Request::Members {
-            Box::pin(self.members(call, revision_in(&reply))).await
-        } else {
-            Ok(reply)
+        match call.request {
+            Request::Members => Box::pin(self.members(call, header_in(&reply).revision)).await,
+            Request::Alarms => {
+                let alarm = |id: NodeId| pb::AlarmMember { member_id: id.0, alarm: pb::AlarmType::Nospace.into() };
+                let alarms = full_members(&self.node).into_iter().map(alarm).collect();
+                Ok(frame::framed(&pb::AlarmResponse { header: Some(header_in(&reply)), alarms }))
+            }
+            _ => Ok(reply),
         }
     }
 
     /// This node's replica of the store. Creates the store if there is none.
     pub(super) async fn replica(&self, deadline: Instant) -> Result<Replica, Fault> {
-        // This call does nothing, but like any other it waits until the store exists.
-        self.answer(&Call::decode(Method::Alarm, Bytes::new())?, deadline).await?;
-        let replica = store_of(&self.node).and_then(|store| Replica::of(&self.node, store));
-        replica.ok_or_else(|| {
+        self.answer(&Call::nothing(), deadline).await?;
+        let replica = self.own_replica();
+        // A member may only be opening its replica.
+        if replica.is_err() && !members_of(&self.node).contains(&self.node.id()) {
+            self.node.note_refused_watch();
+        }
+        replica
+    }
+
+    /// This node's replica of the store, which watches need.
+    pub(super) fn own_replica(&self) -> Result<Replica, Fault> {
+        store_of(&self.node).and_then(|store| Replica::of(&self.node, store)).ok_or_else(|| {
             Fault::unavailable("this node has no replica of the store; watch on one from the list of members")
         })
     }
 
-    /// Tries until the store answers. Creates it if there is none.
-    async fn insist(&self, call: &Call, deadline: Instant) -> Answered {
+    /// Tries until the store answers. Creates it if there is none, unless the call forbids that.
+    pub(super) async fn insist(&self, call: &Call, deadline: Instant) -> Answered {
         self.node.feature_level().require(Level::THIRD, "etcd's API")?;
         let may_repeat = !matches!(
             &call.request,
@@ -132,6 +150,9 @@ impl Etcd {
                 Err(error) => error,
             };
             if error.kind() == ErrorKind::KeyspaceUnknown {
+                if !call.creates_store {
+                    return Err(error);
+                }
                 error = Box::pin(self.open(deadline)).await.err().unwrap_or(error);
                 // The call itself was not executed.
                 error.outcome = None;
@@ -205,14 +226,9 @@ impl Etcd {
     /// For a node without a replica: the leader. If that has failed, any member may know better.
     fn guess_node(&self, store: PartitionId, is_repeated: bool) -> Result<NodeId, Error> {
         let (routing, random) = (self.node.routing(), if is_repeated { env::random_u64() as usize } else { 0 });
-        let members: Vec<NodeId> = self.members_of(store);
+        let members = members_of(&self.node);
         let leader = routing.leader(store).map(|leader| leader.node).filter(|_| random.is_multiple_of(2));
         leader.or_else(|| members.get(random / 2 % members.len().max(1)).copied()).ok_or_else(not_open)
-    }
-
-    fn members_of(&self, store: PartitionId) -> Vec<NodeId> {
-        let map = self.node.routing().look();
-        map.partition(store).iter().flat_map(|partition| &partition.members).map(|member| member.node).collect()
     }
 
     /// Has another node execute a call. Does not wait long for a leader that was replaced.
@@ -241,19 +257,14 @@ impl Etcd {
         if store_of(node).is_some() {
             return self.attempt(&Call::of_action(Action::Advance(0)), true, deadline).await.map(drop);
         }
-        // Kubernetes would take an empty store for the truth, and the new keyspace would be in the way of the dropped one.
-        if map.policies().dropped().iter().any(|(_, dropped)| dropped.name == ETCD_KEYSPACE) {
-            let next =
-                "run `meridian keyspace restore _etcd`, `meridian backup restore` or `meridian keyspace create _etcd`";
-            return Err(Error::new(Reason::NotInitialized, format!("the store was dropped: {next}")));
-        }
+        check_not_dropped(&map)?;
         let create = CreateKeyspace {
             name: ETCD_KEYSPACE.to_owned(),
             kind: KeyKind::Bytes,
             layout: Layout::Ordered,
             replicas: 0,
             split_points: SplitPoints::Even(1),
-            avoid: map.nodes().keys().copied().filter(|id| !node.liveness().is_alive(*id)).collect(),
+            avoid: node.avoided_by_etcd(0),
         };
         match node.driver().execute(&Command::CreateKeyspace(create), deadline).await {
             // An operator has created it with another number of replicas, and this node does not know that yet.
@@ -267,7 +278,7 @@ impl Etcd {
     /// Lists the nodes that have a replica. Each is asked for its name and the address of its port.
     async fn members(&self, call: &Call, revision: i64) -> Result<Bytes, Fault> {
         let (node, store) = (&self.node, store_of(&self.node).ok_or_else(not_open)?);
-        let ids = self.members_of(store);
+        let ids = members_of(node);
         let deadline = Instant::now() + MEMBER_MAX;
         let ask = |id: NodeId| async move {
             let (reply, _) = call.send(node, id, deadline).await.ok()?.ok()?;
@@ -287,15 +298,26 @@ impl Etcd {
     }
 }
 
+/// Checks that a missing store may be created. Kubernetes would take an empty store for the truth, and the new keyspace would
+/// be in the way of a dropped one.
+pub(super) fn check_not_dropped(map: &Map) -> Result<(), Error> {
+    if map.policies().dropped().iter().any(|(_, dropped)| dropped.name == ETCD_KEYSPACE) {
+        let next =
+            "run `meridian keyspace restore _etcd`, `meridian backup restore` or `meridian keyspace create _etcd`";
+        return Err(Error::new(Reason::NotInitialized, format!("the store was dropped: {next}")));
+    }
+    Ok(())
+}
+
 /// The later of two log positions. A store that was dropped and restored may have a lower id than the one before it.
 fn later(known: (PartitionId, u64), new: (PartitionId, u64)) -> (PartitionId, u64) {
     if known.0 == new.0 { known.max(new) } else { new }
 }
 
-/// The revision in the header of a reply with the prefix of gRPC.
-fn revision_in(reply: &Bytes) -> i64 {
+/// The header of a reply with the prefix of gRPC.
+fn header_in(reply: &Bytes) -> pb::ResponseHeader {
     let reply = pb::HeaderResponse::decode(reply.get(PREFIX_BYTES..).unwrap_or_default()).unwrap_or_default();
-    reply.header.unwrap_or_default().revision
+    reply.header.unwrap_or_default()
 }
 
 /// Executes the requests that other nodes pass on to this one.

@@ -4,6 +4,7 @@
 //! memory: its watches fall behind, and at worst end as compacted.
 
 use super::{
+    health::NO_LEADER_MAX,
     replica::{Replica, store_of},
     service::Etcd,
     watches::{Watches, keys_of},
@@ -24,8 +25,6 @@ use tokio::time::{Instant, Sleep, sleep};
 
 /// How often a stream checks its replica, even if nothing happens.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// A stream that requires a leader ends when there was none for this long: about two elections.
-const NO_LEADER_MAX: Duration = Duration::from_secs(2);
 
 /// How a stream of watches behaves.
 pub struct WatchOptions {

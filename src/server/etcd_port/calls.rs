@@ -52,10 +52,9 @@ impl Admitted {
             _ => rights::admit(&process, &client, headers)?,
         };
         let patience = grpc_timeout(headers).map_or(PATIENCE_MAX, |asked| asked.min(PATIENCE_MAX));
-        let requires_leader = Self::is_stream(method)
-            && ["hasleader", "grpc-metadata-hasleader"]
-                .iter()
-                .any(|name| headers.get(*name).is_some_and(|value| value == "true"));
+        let requires_leader = ["hasleader", "grpc-metadata-hasleader"]
+            .iter()
+            .any(|name| headers.get(*name).is_some_and(|value| value == "true"));
         Ok(Self { process, client, method, sender, patience, requires_leader })
     }
 
@@ -83,6 +82,10 @@ impl Admitted {
     async fn ask_store(&self, message: Bytes, deadline: Instant) -> Result<Bytes, Fault> {
         let (running, call) = (self.process.running()?, Call::decode(self.method, message)?);
         let etcd = running.responder.etcd();
+        // All other requests find out themselves. A renewal that waits for an election may still save its lease.
+        if self.requires_leader && !call.request.is_linearizable() {
+            Box::pin(etcd.check_leader(deadline)).await?;
+        }
         rights::check(&self.process, etcd, &self.sender, &call.request, deadline).await?;
         let reply = etcd.answer(&call, deadline).await?;
         self.check_still(matches!(call.request, Request::Write(_))).map(|()| reply)

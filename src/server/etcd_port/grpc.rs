@@ -3,6 +3,7 @@
 use super::{calls::Admitted, rights::Client};
 use crate::{
     Process,
+    health::HealthService,
     message::{self, Unreadable},
     response::{self, ResponseBody},
 };
@@ -13,7 +14,8 @@ use meridian_etcd::{Fault, Method, REQUEST_BYTES_MAX};
 use meridian_proto::stream;
 use std::sync::Arc;
 use tokio::time::timeout;
-use tonic::{Code, Status};
+use tonic::{Code, Status, body::Body, codegen::Service as _};
+use tonic_health::pb::health_server::HealthServer;
 
 pub(super) async fn answer(
     process: Arc<Process>,
@@ -34,6 +36,13 @@ pub(super) async fn answer(
         call.answer(message).await.map(response::of_message)
     };
     answered.await.unwrap_or_else(|fault| status_of(fault).into_http())
+}
+
+/// Answers a call of `grpc.health.v1.Health`, as the other port does.
+pub(super) async fn health(process: Arc<Process>, request: Request<Incoming>) -> Response<Body> {
+    let (uri, mut service) = (request.uri().clone(), HealthServer::new(HealthService(Arc::clone(&process))));
+    let answer = service.call(request.map(Body::new)).await.unwrap_or_else(|never| match never {});
+    process.lifecycle.end_when_closing(uri.path(), answer)
 }
 
 fn status_of(fault: Fault) -> Status {

@@ -1,10 +1,11 @@
-//! Calls of etcd's API as JSON over HTTP, and the pages `/version`, `/health`, `/readyz` and `/livez`.
+//! Calls of etcd's API as JSON over HTTP, the page `/version`, and the answers to probes.
 //!
 //! Messages have the JSON form of protobuf: 64-bit numbers are texts, bytes are in base64, and default values are left out. Each
 //! message of a stream is a line `{"result": …}`.
 
 use super::{
     calls::{Admitted, Messages},
+    probes,
     rights::Client,
 };
 use crate::{Process, response::ResponseBody};
@@ -14,7 +15,7 @@ use http::{Request, Response, StatusCode, header};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, Full, StreamBody};
 use hyper::body::Incoming;
-use meridian_etcd::{self as etcd, Fault, Method, REQUEST_BYTES_MAX, pb};
+use meridian_etcd::{self as etcd, Fault, Method, REQUEST_BYTES_MAX};
 use meridian_proto::frame::PREFIX_BYTES;
 use prost::Message as _;
 use prost_reflect::{
@@ -24,41 +25,33 @@ use serde_json::{Value, json};
 use std::{
     convert::Infallible,
     sync::{Arc, LazyLock},
-    time::Duration,
 };
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tonic::body::Body;
 
 /// Most bytes of a request. base64 takes a third more than the bytes, and the names of the fields take some.
 const TEXT_BYTES_MAX: usize = 2 * REQUEST_BYTES_MAX;
-/// Limit of the read with which `/health` finds out whether the store works.
-const HEALTH_MAX: Duration = Duration::from_secs(3);
 
 pub(super) async fn answer(
     process: Arc<Process>,
     client: Arc<Client>,
     request: Request<Incoming>,
 ) -> Response<ResponseBody> {
-    let answered = match request.uri().path() {
+    let uri = request.uri().clone();
+    let answered = match uri.path() {
         "/version" => {
             let (server, cluster) = (etcd::VERSION, etcd::CLUSTER_VERSION);
             Ok(page(StatusCode::OK, &json!({ "etcdserver": server, "etcdcluster": cluster, "storage": cluster })))
         }
-        "/livez" => Ok(page(StatusCode::OK, &json!({ "health": "true", "reason": "" }))),
-        "/health" | "/readyz" => Ok(match health(&process).await {
-            Ok(()) => page(StatusCode::OK, &json!({ "health": "true", "reason": "" })),
-            Err(fault) => page(StatusCode::SERVICE_UNAVAILABLE, &json!({ "health": "false", "reason": fault.message })),
-        }),
-        _ => call(process, client, request).await,
+        _ => match probes::answer(&process, &uri).await {
+            Some(Ok(())) => Ok(page(StatusCode::OK, &json!({ "health": "true", "reason": "" }))),
+            Some(Err(why)) => Ok(page(StatusCode::SERVICE_UNAVAILABLE, &json!({ "health": "false", "reason": why }))),
+            None => call(process, client, request).await,
+        },
     };
     answered.unwrap_or_else(|fault| {
         page(status_of(&fault), &json!({ "error": fault.message, "code": fault.code, "message": fault.message }))
     })
-}
-
-async fn health(process: &Process) -> Result<(), Fault> {
-    let read = pb::RangeRequest { key: "health".into(), count_only: true, ..Default::default() }.encode_to_vec();
-    process.running()?.responder.etcd().call(Method::Range, read.into(), Instant::now() + HEALTH_MAX).await.map(drop)
 }
 
 async fn call(

@@ -29,6 +29,8 @@ use tokio::net::{TcpListener, TcpStream};
 
 /// How long a client of HTTP/1 may take to send the head of a request. Idle connections end after this time, too.
 const HEAD_MAX: Duration = Duration::from_secs(120);
+/// Bytes with which a client begins HTTP/2. Afterwards pings find out whether it is still there, or [`HEAD_MAX`] applies.
+const PREFACE_BYTES: usize = 24;
 
 /// Accepts connections until the node stops.
 pub(crate) async fn serve(process: Arc<Process>, listener: TcpListener, switch: KillSwitch) {
@@ -74,6 +76,9 @@ async fn serve_connection(
     };
     if certificate.is_some() {
         newcomer.recognize();
+    } else if caller == Caller::Plain || process.accepts_anonymous() {
+        // Any call would do here. But etcd's clients keep a connection to each address, and may make no call on it for days.
+        newcomer.recognize_after(PREFACE_BYTES);
     }
     let client = Arc::new(Client { origin: Origin { caller, from, newcomer }, proof });
     let service = service_fn(|request| answer(Arc::clone(&process), Arc::clone(&client), request));
@@ -86,10 +91,13 @@ async fn answer(
     client: Arc<Client>,
     request: Request<Incoming>,
 ) -> Result<Response<ResponseBody>, Infallible> {
-    let _turn = client.origin.newcomer.begin_call().await;
+    let turn = client.origin.newcomer.begin_call().await;
     let is_grpc =
         request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
     Ok(match is_grpc {
+        true if request.uri().path().starts_with("/grpc.health.v1.Health/") => {
+            Box::pin(grpc::health(process, request)).await.map(|body| ResponseBody::Stream(body, turn))
+        }
         true => Box::pin(grpc::answer(process, client, request)).await,
         false => Box::pin(json::answer(process, client, request)).await,
     })

@@ -8,17 +8,22 @@ use crate::{
     access::{Origin, Proof, Sender},
     etcd::Etcd,
 };
-use http::HeaderMap;
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use http::{HeaderMap, HeaderValue};
 use meridian_base::{
     error::{Error, ErrorKind},
     key::Span,
 };
-use meridian_etcd::{Action, Fault, Method, Request, Touch, pb, span_of};
+use meridian_etcd::{Fault, Method, Request, pb, span_of};
 use meridian_node::Demand;
 use meridian_placement::{ETCD_KEYSPACE, access::Right};
 use prost::Message as _;
 use tokio::time::Instant;
 use x509_cert::{Certificate, der::Decode as _};
+
+/// Most leases of one request whose keys are read at the same time.
+const LEASES_AT_ONCE: usize = 32;
 
 /// A connection to the port.
 #[derive(Debug)]
@@ -37,7 +42,9 @@ pub(super) fn user_of(certificate: &[u8]) -> Option<Proof> {
 
 /// Finds out who sends a call, and checks that they have any right on the store.
 pub(super) fn admit(process: &Process, client: &Client, headers: &HeaderMap) -> Result<Sender, Fault> {
-    let proof = match headers.get("token").or_else(|| headers.get("authorization")) {
+    // Clients that got no token send an empty one.
+    let is_token = |value: &&HeaderValue| !matches!(value.as_bytes().trim_ascii(), b"" | b"Bearer");
+    let proof = match ["token", "authorization"].into_iter().filter_map(|name| headers.get(name)).find(is_token) {
         Some(token) => {
             let token = token.to_str().unwrap_or_default();
             Proof::of_token(token.strip_prefix("Bearer ").unwrap_or(token)).unwrap_or(Proof::Damaged)
@@ -95,28 +102,28 @@ pub(super) async fn check(
             process.check_keys(sender, right, ETCD_KEYSPACE, span).map_err(|error| refusal(sender, error))
         };
         let right = |is_write| if is_write { Right::Write } else { Right::Read };
-        check(right(matches!(request, Request::Write(_))), None)?;
-        let mut touches = request.touches();
-        let lease = match request {
-            Request::Write(Action::Revoke(revoke)) => Some((revoke.id, true)),
-            Request::TimeToLive(asked) if asked.keys => Some((asked.id, false)),
-            _ => None,
-        };
-        if let Some((id, is_write)) = lease {
-            touches = Box::pin(keys_of_lease(etcd, id, is_write, deadline)).await?;
+        let needed = right(matches!(request, Request::Write(_)));
+        check(needed, None)?;
+        request.touches().iter().try_for_each(|touch| check(right(touch.is_write), Some(&touch.span)))?;
+        // Kubernetes puts many keys on one lease. It may write all keys, so they need not be read.
+        let leases: Vec<i64> = request.leases().into_iter().collect();
+        if !leases.is_empty() && !sender.has_on_all(needed, ETCD_KEYSPACE) {
+            for some in leases.chunks(LEASES_AT_ONCE) {
+                let keys = Box::pin(try_join_all(some.iter().map(|id| keys_of_lease(etcd, *id, deadline)))).await?;
+                keys.iter().flatten().try_for_each(|key| check(needed, Some(&span_of(key, &Bytes::new()))))?;
+            }
         }
-        touches.iter().try_for_each(|touch| check(right(touch.is_write), Some(&touch.span)))?;
     }
     let quotas = etcd.node.quotas();
-    if quotas.has_any() {
+    // A refused renewal would end a lease, and so a lock.
+    if quotas.has_any() && !request.is_about_leases() {
         quotas.admit(sender.who().user, &[Demand { keyspace: ETCD_KEYSPACE, requests: 1, adds: request.adds() }])?;
     }
     Ok(())
 }
 
-async fn keys_of_lease(etcd: &Etcd, id: i64, is_write: bool, deadline: Instant) -> Result<Vec<Touch>, Fault> {
+async fn keys_of_lease(etcd: &Etcd, id: i64, deadline: Instant) -> Result<Vec<Bytes>, Fault> {
     let asked = pb::LeaseTimeToLiveRequest { id, keys: true }.encode_to_vec();
     let reply = etcd.call(Method::LeaseTimeToLive, asked.into(), deadline).await?;
-    let keys = pb::LeaseTimeToLiveResponse::decode(reply).map_err(Fault::unavailable)?.keys;
-    Ok(keys.iter().map(|key| Touch { span: span_of(key, &bytes::Bytes::new()), is_write }).collect())
+    Ok(pb::LeaseTimeToLiveResponse::decode(reply).map_err(Fault::unavailable)?.keys)
 }

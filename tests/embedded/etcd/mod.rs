@@ -2,5 +2,7 @@
 
 mod beside;
 mod operations;
+mod port;
 mod requests;
+mod restores;
 mod support;

@@ -21,16 +21,16 @@ use meridian::{
 use tempfile::TempDir;
 use tonic::{Code, Status};
 
-fn is<T: std::fmt::Debug>(result: Result<T, Status>, fault: &Fault) {
+pub(super) fn is<T: std::fmt::Debug>(result: Result<T, Status>, fault: &Fault) {
     let status = result.unwrap_err();
     assert_eq!((status.code() as u8, status.message()), (fault.code, &*fault.message));
 }
 
-fn watch_of(key: &str, range_end: &str, start_revision: i64) -> pb::WatchCreateRequest {
+pub(super) fn watch_of(key: &str, range_end: &str, start_revision: i64) -> pb::WatchCreateRequest {
     pb::WatchCreateRequest { key: bytes(key), range_end: bytes(range_end), start_revision, ..Default::default() }
 }
 
-async fn grant(caller: &Caller, ttl: i64) -> i64 {
+pub(super) async fn grant(caller: &Caller, ttl: i64) -> i64 {
     caller.call::<pb::LeaseResponse>(Method::LeaseGrant, pb::LeaseGrantRequest { ttl, id: 0 }).await.unwrap().id
 }
 
@@ -57,6 +57,17 @@ async fn a_node_without_a_replica_passes_requests_on_and_names_the_members() {
             }
             (member, _) => panic!("only members have watches: {member:?}"),
         }
+        let is_member = members.iter().any(|member| member.id == cluster.id_of(index));
+        assert_eq!(post(address, "/readyz", "", "").await.0, if is_member { 200 } else { 503 });
+        assert_eq!(post(address, "/health", "", "").await.0, 200);
+    }
+    for index in 0..4 {
+        eventually("each node names the refused watch", async || {
+            let node = cluster.dev.node(index)?.node()?;
+            let warnings = meridian::node::diagnose(&node, &Default::default()).warnings();
+            warnings.iter().any(|warning| warning.contains("has refused watches")).then_some(())
+        })
+        .await;
     }
 }
 
@@ -95,7 +106,7 @@ async fn revisions_history_and_leases_outlive_a_restart_of_all_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_quorum_watches_that_require_a_leader_end() {
+async fn without_a_quorum_calls_that_require_a_leader_fail() {
     let _shared = shared().await;
     let (mut cluster, mut callers) = start(3).await;
     callers[0].put("a", "1", 0).await.unwrap();
@@ -105,9 +116,15 @@ async fn without_a_quorum_watches_that_require_a_leader_end() {
     (1..3).for_each(|index| cluster.dev.kill(index));
     is(watching.next().await, &Fault::NO_LEADER);
     is(callers[0].put("a", "2", 0).await, &Fault::NO_LEADER);
-    assert_eq!(callers[0].read(pb::RangeRequest { serializable: true, ..range("a", "") }).await.unwrap().count, 1);
+    let stale = pb::RangeRequest { serializable: true, ..range("a", "") };
+    is(callers[0].read(stale.clone()).await, &Fault::NO_LEADER);
+    callers[0].headers.clear();
+    assert_eq!(callers[0].read(stale).await.unwrap().count, 1);
     let (status, health) = post(cluster.dev.etcd_addresses()[0], "/health", "", "").await;
     assert_eq!((status, health["health"].as_str()), (503, Some("false")));
+    for (path, status) in [("/readyz", 503), ("/health?serializable=true", 200), ("/livez", 200)] {
+        assert_eq!(post(cluster.dev.etcd_addresses()[0], path, "", "").await.0, status, "{path}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -260,7 +277,7 @@ async fn a_backup_restores_keys_with_their_revisions_and_ends_old_watches() {
 
     backup::restore(&connected(&fresh).await, &target, &manifest, &RestoreOptions::default(), &progress).await.unwrap();
     let restored = fresh_callers[0].read(range("\0", "\0")).await.unwrap();
-    assert_eq!((restored.kvs, restored.header.unwrap().revision), (saved.clone(), 1_000_000_006));
+    assert!(restored.kvs == saved && restored.header.unwrap().revision > 1_000_000_006);
 
     let delete = pb::DeleteRangeRequest { key: bytes("b"), ..Default::default() };
     caller.call::<pb::DeleteRangeResponse>(Method::DeleteRange, delete).await.unwrap();

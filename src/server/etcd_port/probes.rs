@@ -1,0 +1,23 @@
+//! What the pages `/health`, `/readyz` and `/livez` check. They need no token.
+
+use crate::{Process, etcd::Probe};
+use http::Uri;
+
+/// Answers the probe at this address, if it is one. The error is the reason for its failure.
+pub(super) async fn answer(process: &Process, uri: &Uri) -> Option<Result<(), String>> {
+    let has = |wanted: &str| uri.query().unwrap_or_default().split('&').any(|pair| pair == wanted);
+    let probe = match uri.path() {
+        "/livez" | "/livez/serializable_read" => return Some(Ok(())),
+        "/health" => Probe { space: !has("exclude=NOSPACE"), quorum: !has("serializable=true"), replica: false },
+        // A full store is ready, as in etcd: clients must reach it to delete keys.
+        "/readyz" => Probe { space: false, quorum: !has("exclude=linearizable_read"), replica: true },
+        "/readyz/linearizable_read" => Probe { quorum: true, ..Probe::default() },
+        "/readyz/serializable_read" | "/readyz/non_learner" => Probe { replica: true, ..Probe::default() },
+        "/readyz/data_corruption" => Probe::default(),
+        _ => return None,
+    };
+    Some(match process.running() {
+        Ok(running) => Box::pin(running.responder.etcd().probe(probe)).await,
+        Err(error) => Err(meridian_etcd::Fault::from(error).to_string()),
+    })
+}

@@ -1,0 +1,112 @@
+//! Restores of the store of etcd's API: its revisions afterwards, and rows above the limits of other keyspaces.
+
+use super::{
+    operations::watch_of,
+    support::{Caller, range, start},
+};
+use crate::support::{Cluster, PATIENCE, eventually, shared};
+use meridian::{
+    backup::{self, BackupError, Connected, CreateOptions, Manifest, Progress, RestoreOptions, Restored, Target},
+    error::Reason,
+    node::config::{Limits, NodeConfig},
+};
+
+async fn connected(cluster: &Cluster) -> Connected {
+    Connected { client: cluster.client().await, deadline: PATIENCE, patience: PATIENCE }
+}
+
+struct Saved(Target, Manifest);
+
+impl Saved {
+    async fn of(cluster: &Cluster) -> Self {
+        let (target, progress) = (Target::in_memory(), Progress::default());
+        let manifest = backup::create(&connected(cluster).await, &target, &CreateOptions::default(), &progress).await;
+        Self(target, manifest.unwrap())
+    }
+
+    /// Restores `_etcd` under this name.
+    async fn restore(&self, cluster: &Cluster, name: &str, missing: bool) -> Result<Restored, BackupError> {
+        let (keyspaces, rename) = (vec!["_etcd".into()], Some(name.into()));
+        let options = RestoreOptions { keyspaces, rename, missing, ..RestoreOptions::default() };
+        Ok(backup::restore(&connected(cluster).await, &self.0, &self.1, &options, &Progress::default())
+            .await?
+            .remove(0))
+    }
+}
+
+async fn revision(caller: &Caller) -> i64 {
+    caller.read(range("k", "")).await.unwrap().header.unwrap().revision
+}
+
+/// Checks that a watch can begin at the current revision. Returns the revision of the put that it has seen.
+async fn watch_from_now(caller: &Caller) -> i64 {
+    let mut watching = caller.watch(watch_of("k", "", revision(caller).await)).await.unwrap();
+    assert!(watching.next().await.unwrap().created);
+    let put = caller.put("k", "new", 0).await.unwrap();
+    let seen = watching.next().await.unwrap();
+    assert_eq!(seen.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision).collect::<Vec<_>>(), [put]);
+    put
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_restore_of_one_backup_has_higher_revisions_and_watches_begin_at_once() {
+    let _shared = shared().await;
+    let (cluster, callers) = start(1).await;
+    let (caller, client) = (&callers[0], cluster.client().await);
+    assert_eq!(client.admin().advance_etcd(500).await.unwrap(), 500);
+    let without_rows = Saved::of(&cluster).await;
+    let mut seen = watch_from_now(caller).await;
+    let first = Saved::of(&cluster).await;
+    let mut go_back = async |saved: &Saved, missing: bool| {
+        client.admin().drop_keyspace_now("_etcd").await.unwrap();
+        if missing {
+            // As after an interruption, or when a client was faster than the restore.
+            cluster.create_split("_etcd", &[], 1).await;
+            eventually("an empty store", async || caller.put("other", "", 0).await.ok()).await;
+        }
+        saved.restore(&cluster, "_etcd", missing).await.unwrap();
+        let mut stale = caller.watch(watch_of("k", "", seen + 1)).await.unwrap();
+        assert!(stale.next().await.unwrap().created);
+        let now = revision(caller).await;
+        assert!(now > seen, "{now} after {seen}");
+        assert_eq!(stale.next().await.unwrap().compact_revision, now);
+        seen = watch_from_now(caller).await;
+    };
+    for (saved, missing) in [(&first, false), (&first, true), (&without_rows, false), (&first, false)] {
+        go_back(saved, missing).await;
+    }
+    // The keys of this backup are so new that the jump above them leads beyond the clock.
+    let second = Saved::of(&cluster).await;
+    for missing in [false, true, false] {
+        go_back(&second, missing).await;
+    }
+    assert_eq!(second.restore(&cluster, "_etcd", true).await.unwrap().written, 0);
+    assert_eq!(revision(caller).await, seen, "a restore that writes nothing ends no watch");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_has_the_large_rows_of_the_store_or_names_them() {
+    let _shared = shared().await;
+    let (cluster, callers) = start(1).await;
+    let long_key = "z".repeat(5_000);
+    for (key, bytes) in [("a", 1), ("large", 1_200_000), ("m", 1), ("n", 1), ("o", 1), (&long_key, 1)] {
+        callers[0].put(key, &"v".repeat(bytes), 0).await.unwrap();
+    }
+    let saved = Saved::of(&cluster).await;
+    let limits = Limits { batch_items_max: 2, ..Limits::default() };
+    let small = Cluster::on_disk_with(1, 1, NodeConfig { limits, ..NodeConfig::default() }).await;
+    assert_eq!(saved.restore(&small, "check-{}", false).await.unwrap().written, 6);
+    // The copy can be backed up, too.
+    Saved::of(&small).await;
+
+    let Err(BackupError::Cluster(error)) = saved.restore(&small, "copy", false).await else { panic!("no refusal") };
+    assert!(matches!(error.reason, Reason::KeyTooLarge | Reason::ValueTooLarge), "{error}");
+    for part in ["of copy and 1 more", "limits.key_bytes_max to 5000 and limits.value_bytes_max to 1200004", "-_etcd"] {
+        assert!(error.message.contains(part), "{error}");
+    }
+    assert!(error.message.contains("large\" of") || error.message.contains("zzz"), "{error}");
+    let copy = small.client().await.keyspace("copy");
+    for key in ["a", "m", "n", "o"] {
+        assert!(copy.get(key).await.unwrap().is_some(), "{key}");
+    }
+}
