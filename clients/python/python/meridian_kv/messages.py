@@ -807,13 +807,16 @@ class Error:
 
     #: The gRPC status code.
     code: int
-    #: The reason as a fixed word for programs, such as NO_QUORUM. In a status: `ErrorInfo.reason`,
-    #: with the domain "meridian".
+    #: The nearest cause that release 0.1 knows, such as SESSION_EXPIRED for HISTORY_COMPACTED.
+    #: Programs should match `metadata["kind"]` instead. In a status: `ErrorInfo.reason`, with the
+    #: domain "meridian".
     reason: str
     #: An explanation for people: what was wrong, with the value and the limit, and what to do. Its
     #: text can change.
     message: str
-    #: The facts of the message, for programs. In a status: `ErrorInfo.metadata`.
+    #: The facts of the message, for programs. `kind` is the exact cause, as docs/errors.md names
+    #: it. Nodes before release 0.4 leave it out if it equals `reason`. In a status:
+    #: `ErrorInfo.metadata`.
     metadata: dict[str, str]
     #: For writes: whether the write was applied.
     outcome: Outcome
