@@ -4,7 +4,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
     KeyUsagePurpose, date_time_ymd,
 };
-use std::{fs, path::PathBuf};
+use std::{fs, os::unix::fs::PermissionsExt as _, path::PathBuf};
 use tempfile::TempDir;
 
 /// A CA in a folder of its own. All files vanish with it.
@@ -60,6 +60,7 @@ impl Pki {
         let (key, folder) = (KeyPair::generate().unwrap(), self.path(folder));
         fs::create_dir_all(&folder).unwrap();
         fs::write(folder.join("tls.key"), key.serialize_pem()).unwrap();
+        fs::set_permissions(folder.join("tls.key"), fs::Permissions::from_mode(0o600)).unwrap();
         fs::write(folder.join("tls.crt"), params.signed_by(&key, &self.authority).unwrap().pem()).unwrap();
         fs::write(folder.join("ca.crt"), self.authority.pem()).unwrap();
         folder

@@ -64,7 +64,7 @@ async fn is_restored(name: &str, target: &str) {
     assert_eq!(etcd_json::call(&node.etcd_address(), "kv/range", &every_key)["kvs"], expected.etcd);
     let user = Client::builder([node.address()]).token(&expected.token).connect().await.unwrap();
     assert!(user.keyspace("names").get("a").await.unwrap().is_some());
-    assert_eq!(user.keyspace("events").get("7").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+    assert_eq!(user.keyspace("names").put("a", "1").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
     let ends = expected.ending["expires_unix_ms"].as_u64().unwrap();
     match Client::connect([node.address()]).await.unwrap().keyspace("ending").get("row").with_expiry().await.unwrap() {
         Some((_, expiry)) => assert!(expiry.at_unix_ms.unwrap().abs_diff(ends) < 60_000, "{expiry:?}, not {ends}"),

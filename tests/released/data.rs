@@ -39,7 +39,8 @@ struct Summary {
     wall_ms: u64,
     /// Addresses of the nodes. The stored map has these addresses.
     addresses: Vec<String>,
-    /// Digest of each partition, the same on all its replicas. Without that of the leases, which a new leader prolongs.
+    /// Digest of each partition, the same on all its replicas. Without those that a start changes: a new leader
+    /// prolongs leases, and ends open transactions.
     digests: BTreeMap<u64, u64>,
     /// The token of a user who may only read rows whose keys begin with `h`, if the release had users.
     token: Option<String>,

@@ -302,8 +302,8 @@ class Cluster:
         # the leases, so its digest changes.
         if sum(map(len, held.values())) not in (wanted, wanted + NODES) or any(len(set(all)) > 1 for all in held.values()):
             return f"{wanted} replicas wanted: {held}"
-        # The open transactions of `accounts` end when the nodes start again.
-        names = [space["keyspace"] for space in spaces if space["keyspace"] != "accounts"]
+        # The open transactions of `accounts` end when the nodes start again, and the leases of `_etcd` are prolonged.
+        names = [space["keyspace"] for space in spaces if space["keyspace"] not in ("accounts", "_etcd")]
         known = {partition["partition"] for name in names for partition in self.partitions(name)}
         return {partition: all[0][1] for partition, all in held.items() if partition in known}
 
