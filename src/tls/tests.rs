@@ -7,7 +7,15 @@ use tokio::{
 
 #[path = "../../tests/embedded/pki.rs"]
 mod pki;
-use pki::{NODE, Pki, Wanted, run_openssl};
+use pki::{NODE, Pki, Wanted};
+
+/// Runs `openssl` in a folder. Returns what it prints.
+fn run_openssl(folder: &Path, arguments: &str) -> String {
+    let output = std::process::Command::new("openssl").args(arguments.split_whitespace()).current_dir(folder).output();
+    let output = output.expect("this test needs the program openssl");
+    assert!(output.status.success(), "openssl {arguments}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
 
 /// A clock that stands still.
 struct At(u64);
@@ -93,16 +101,10 @@ fn wrong_files_are_refused_with_their_paths() {
         (Wanted { until: "20010101", ..NODE }, "tls.crt: the certificate has expired"),
         (Wanted { uses: "serverAuth", ..NODE }, "tls.crt: the certificate must allow both uses"),
         (Wanted { uses: "clientAuth", ..NODE }, "tls.crt: the certificate must allow both uses"),
-        (
-            Wanted { curve: "P-521", ..NODE },
-            "tls.key is a kind of key that cannot be used: it must be ECDSA with P-256",
-        ),
     ] {
         let error = node(pki.issue("wrong", wanted)).unwrap_err();
         assert!(error.contains(fault), "{error}");
     }
-    let error = node(Pki::with_curve("P-521").issue("node", NODE)).unwrap_err();
-    assert!(error.contains("the key of the CA must be ECDSA with P-256"), "{error}");
     let (good, other) = (pki.issue("node", NODE), Pki::new().issue("node", NODE));
     assert!(node(other).unwrap_err().contains("No such file"), "its files have vanished");
     let with = |change: &dyn Fn(&Path)| {
@@ -117,6 +119,24 @@ fn wrong_files_are_refused_with_their_paths() {
     let elsewhere = Pki::new();
     let error = with(&|folder| copy(&elsewhere.path("ca.crt"), &folder.join("ca.crt")));
     assert!(error.contains("was not issued by a CA in ca.crt"), "{error}");
+}
+
+#[test]
+#[ignore = "needs openssl"]
+fn keys_on_a_curve_that_ring_lacks_are_refused() {
+    for (of_ca, of_node, fault) in [
+        ("P-256", "P-521", "tls.key is a kind of key that cannot be used: it must be ECDSA with P-256"),
+        ("P-521", "P-256", "the key of the CA must be ECDSA with P-256"),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let new = |curve| format!("req -x509 -newkey ec -pkeyopt ec_paramgen_curve:{curve} -nodes -subj /CN={curve}");
+        run_openssl(dir.path(), &format!("{} -keyout ca.key -out ca.crt", new(of_ca)));
+        let issued = "-CA ca.crt -CAkey ca.key -addext basicConstraints=CA:FALSE \
+                      -addext subjectAltName=DNS:node.meridian -keyout tls.key -out tls.crt";
+        run_openssl(dir.path(), &format!("{} {issued}", new(of_node)));
+        let error = node(dir.path().to_owned()).unwrap_err();
+        assert!(error.contains(fault), "{error}");
+    }
 }
 
 #[test]
@@ -255,6 +275,7 @@ async fn new_files_are_used_if_they_are_valid_together() {
 }
 
 #[tokio::test]
+#[ignore = "needs openssl"]
 async fn openssl_gets_tls_1_3_or_1_2_and_no_ticket() {
     let pki = Pki::new();
     let own = node(pki.issue("node", NODE)).unwrap();
