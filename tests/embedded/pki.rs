@@ -29,7 +29,7 @@ pub(crate) const NODE: Wanted = Wanted { name: "node.meridian", uses: "serverAut
 impl Pki {
     pub(crate) fn new() -> Self {
         let mut params = CertificateParams::default();
-        params.distinguished_name.push(DnType::CommonName, "test");
+        params.distinguished_name.push(DnType::CommonName, "test CA");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         params.not_after = date_time_ymd(2049, 12, 31);
