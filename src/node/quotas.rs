@@ -25,7 +25,7 @@ use std::{
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 /// Most debt of a bucket, in seconds.
 const DEBT_S_MAX: f64 = 30.0;
@@ -33,6 +33,8 @@ const DEBT_S_MAX: f64 = 30.0;
 const RETRY_MS_MIN: u32 = 10;
 /// The rate that is shown is the mean over this time.
 const RATE_OVER: Duration = Duration::from_secs(2);
+/// Pause between two looks at whether the use has been counted.
+const COUNTED_POLL_EVERY: Duration = Duration::from_millis(20);
 
 /// What a node tells the others. It follows its [condition](super::conditions) in the same protobuf message.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -145,6 +147,10 @@ struct Meters {
     map_version: u64,
     /// The sizes that the other nodes have reported last.
     sizes: BTreeMap<NodeId, BTreeMap<u64, Size>>,
+    /// How many reports each other node has sent.
+    reports: BTreeMap<NodeId, u64>,
+    /// How often this node has counted the use.
+    counts: u64,
 }
 
 impl Meters {
@@ -195,6 +201,25 @@ impl Quotas {
         self.meters.lock().of(owner).map(|meter| meter.used).unwrap_or_default()
     }
 
+    /// Waits until [`Self::used`] includes the rows that these other nodes lead now, or until the deadline. Nodes report
+    /// nothing while there is no quota, and a new quota begins with a use of zero.
+    pub async fn wait_until_counted(&self, others: &[NodeId], deadline: Instant) {
+        let before = self.meters.lock().reports.clone();
+        // The first report may have been on its way already.
+        let needed = |id: &NodeId| before.get(id).copied().unwrap_or(0) + 2;
+        let have_reported =
+            |meters: &Meters| others.iter().all(|id| meters.reports.get(id).is_some_and(|count| *count >= needed(id)));
+        self.wait_until(have_reported, deadline).await;
+        let counts = self.meters.lock().counts;
+        self.wait_until(|meters| meters.counts > counts, deadline).await;
+    }
+
+    async fn wait_until(&self, holds: impl Fn(&Meters) -> bool, deadline: Instant) {
+        while !holds(&self.meters.lock()) && Instant::now() < deadline {
+            sleep(COUNTED_POLL_EVERY).await;
+        }
+    }
+
     /// Takes the quotas of a map.
     pub(super) fn follow(&self, map: &Map) {
         let (mut meters, now) = (self.meters.lock(), Instant::now());
@@ -229,6 +254,7 @@ impl Quotas {
             meters.of(owner).into_iter().for_each(|meter| meter.take(*count, now));
         }
         meters.sizes.insert(from, report.sizes);
+        *meters.reports.entry(from).or_default() += 1;
     }
 
     /// Counts the use of all quotas anew, and returns the report for the other nodes. `led` returns the size of each
@@ -249,6 +275,7 @@ impl Quotas {
         let sizes = led().map(|(id, size)| (id.0, size)).fold(BTreeMap::new(), add);
         let (mut meters, now) = (self.meters.lock(), Instant::now());
         meters.sizes.retain(|node, _| is_alive(*node));
+        meters.counts += 1;
         let all = meters.sizes.values().flatten().map(|(id, size)| (*id, *size)).fold(sizes.clone(), add);
         let size_of = |name: &str| map.keyspace_by_name(name).and_then(|found| all.get(&found.id.0).copied());
         let update = |meters: &mut BTreeMap<String, Meter>, counted: &dyn Fn(&str) -> Size| {

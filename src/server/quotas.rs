@@ -48,7 +48,7 @@ fn count(node: &Node, sender: &Sender, op: &Op) -> Result<(), Error> {
     admitted.map_err(|error| Error { outcome: error.outcome.filter(|_| op.is_write()), ..error })
 }
 
-/// Changes a quota, and waits until the nodes in contact have the change.
+/// Changes a quota, and waits until the nodes in contact have the change. The answer has the use, also of a new quota.
 pub(super) async fn set(
     node: &Node,
     request: v1::SetQuotaRequest,
@@ -75,13 +75,21 @@ pub(super) async fn set(
     } else if !is_known(&map) {
         visible(&map, name)?;
     }
+    let is_new = map.policies().quota(owner) == Quota::default();
     node.driver().execute(&Command::SetQuota(asked.clone()), deadline).await?;
     let map = map_where(node, deadline, |map| {
         let now = map.policies().quota(owner);
         asked.applied_to(now) == now
     });
     let map = map.await;
-    nodes_behind(node, map.version(), deadline).await;
+    let behind = nodes_behind(node, map.version(), deadline).await;
+    if is_new && map.policies().quota(owner) != Quota::default() {
+        let present = map.nodes().values().filter(|other| other.standing.is_present()).map(|other| other.id);
+        let others: Vec<_> = present.filter(|id| *id != node.id() && !behind.contains(id)).collect();
+        // The quota is set, so the answer must not come too late for the sake of its figures.
+        let now = Instant::now();
+        node.quotas().wait_until_counted(&others, now + deadline.saturating_duration_since(now) / 2).await;
+    }
     Ok(v1::SetQuotaReply { quota: Some(quota_to_pb(node, owner, asked.applied_to(map.policies().quota(owner)))) })
 }
 
