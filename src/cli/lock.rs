@@ -11,7 +11,10 @@ use meridian_client::{Client, ErrorKind, Expiry, Guard, Keyspace, Lease, Reason,
 use meridian_env::{Clock as _, SystemClock};
 use meridian_node::config::units::duration_ms;
 use std::{convert::Infallible, ffi::OsString, os::unix::ffi::OsStrExt as _, time::Duration};
-use tokio::time::{Instant, sleep};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
 
 /// A wait that is shorter than this needs no message.
 const SHORT_WAIT: Duration = Duration::from_millis(500);
@@ -125,9 +128,10 @@ impl Wanted {
             if let Some(deadline) = self.deadline {
                 lock = lock.within(deadline.saturating_duration_since(Instant::now()));
             }
+            let errors = lock.errors();
             let taken = tokio::select! {
                 taken = lock.into_future() => taken,
-                never = self.report() => match never {},
+                never = self.report(errors) => match never {},
             };
             match taken {
                 Ok(guard) => return Ok(guard),
@@ -139,8 +143,8 @@ impl Wanted {
         }
     }
 
-    /// Says for whom the lock waits, and again when that changes.
-    async fn report(&self) -> Infallible {
+    /// Says for whom or what the lock waits, and again when that changes. `errors` has the error of the last attempt.
+    async fn report(&self, errors: watch::Receiver<Option<meridian_client::Error>>) -> Infallible {
         let mut last = None;
         sleep(SHORT_WAIT).await;
         loop {
@@ -150,8 +154,11 @@ impl Wanted {
                     let message = reason_to_wait(&row.value, expiry, Duration::from_millis(age));
                     (row.version.to_string(), message)
                 }
-                // The lock has just become free.
-                Ok(None) => (String::new(), String::new()),
+                // Without an error, the lock has just become free.
+                Ok(None) => errors.borrow().as_ref().map_or_else(Default::default, |error| {
+                    let kind = error.kind().as_str();
+                    (kind.to_owned(), format!("its row cannot be written: {kind}: {}", error.message()))
+                }),
                 Err(error) => {
                     let message = format!("the cluster does not say who holds it: {}", error.message());
                     (error.kind().as_str().to_owned(), message)

@@ -34,6 +34,8 @@ pub struct Lock<K: KeyType = RawKeys> {
     lease: Lease,
     holder: Bytes,
     within: Option<Duration>,
+    /// Gets the error of the last attempt, if it had one.
+    errors: watch::Sender<Option<Error>>,
 }
 
 /// Holds a lock. The lock is released when this is dropped, and when its lease ends. It is lost if somebody deletes or
@@ -106,7 +108,8 @@ impl Client {
 impl<K: KeyType> Keyspace<K> {
     /// Takes a lock: writes a row with this key, tied to the lease, as soon as there is none. See [`Client::lock`].
     pub fn lock(&self, key: impl IntoKey<K>, lease: &Lease) -> Lock<K> {
-        Lock { keyspace: self.clone(), key: key.into_key(), lease: lease.clone(), holder: Bytes::new(), within: None }
+        let (keyspace, key, errors) = (self.clone(), key.into_key(), watch::Sender::new(None));
+        Lock { keyspace, key, lease: lease.clone(), holder: Bytes::new(), within: None, errors }
     }
 }
 
@@ -117,14 +120,22 @@ impl<K: KeyType> Lock<K> {
         self
     }
 
-    /// Gives up after this time, with the error `DEADLINE_EXCEEDED`. Without it, the wait lasts as long as the lease.
+    /// Gives up after this time, with the error `DEADLINE_EXCEEDED`. Without it, the wait lasts as long as the lease,
+    /// also while a quota refuses the row of the lock.
     pub fn within(mut self, time: Duration) -> Self {
         self.within = Some(time);
         self
     }
 
+    /// The error of the last attempt to take the lock, such as `QUOTA_EXCEEDED`, while the attempts go on.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn errors(&self) -> watch::Receiver<Option<Error>> {
+        self.errors.subscribe()
+    }
+
     async fn run(self) -> Result<Guard<K>, Error> {
-        let Self { keyspace, key, lease, holder, within } = self;
+        let Self { keyspace, key, lease, holder, within, errors } = self;
         let deadline = within.map(|time| Instant::now() + time);
         // Tells this attempt from others with the same lease, also if the answer to the write is lost.
         let value = Bytes::from([&holder[..], format!(" {:016x}", env::random_u64()).as_bytes()].concat());
@@ -136,6 +147,7 @@ impl<K: KeyType> Lock<K> {
             let might_hold = std::mem::replace(&mut attempt.may_hold, true);
             let taken = keyspace.take(&key, &attempt.value, &lease).await;
             attempt.may_hold = might_hold;
+            report(&errors, taken.as_ref().err());
             let (error, is_held) = match taken {
                 Ok(Ok(version)) => {
                     attempt.may_hold = false;
@@ -178,6 +190,15 @@ impl<K: KeyType> Lock<K> {
         let why = last_error.map(|error| format!("; {}", error.message)).unwrap_or_default();
         let message = format!("the lease has ended, or could not be renewed, before the lock was taken{why}");
         Err(error::Error::new(Reason::DeadlineExceeded, message).outcome(Outcome::NotApplied).into())
+    }
+}
+
+/// Publishes the error of an attempt. A quota can keep a lock waiting for ever, so the first such refusal is logged.
+fn report(errors: &watch::Sender<Option<Error>>, error: Option<&Error>) {
+    let is_quota = |error: &Error| error.kind() == ErrorKind::QuotaExceeded;
+    let before = errors.send_replace(error.cloned());
+    if let Some(error) = error.filter(|error| is_quota(error) && !before.as_ref().is_some_and(is_quota)) {
+        tracing::warn!(%error, "waiting for a lock whose row cannot be written");
     }
 }
 
