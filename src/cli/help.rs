@@ -4,7 +4,10 @@ use clap::{
     Command,
     error::{ContextKind, ErrorKind},
 };
-use std::ffi::OsString;
+use std::{
+    ffi::OsString,
+    os::unix::ffi::{OsStrExt as _, OsStringExt as _},
+};
 
 /// What a word may stand for, if it is no command. The first that exists at its place is taken. Commands that remove more
 /// than rows have no other names.
@@ -20,6 +23,17 @@ const MEANINGS: [(&str, &[&str]); 10] = [
     ("nodes members", &["node list"]),
     ("keyspaces", &["keyspace list"]),
 ];
+
+/// Words of other stores that do something else than any command here, and what to do instead.
+const TIPS: [(&str, &str); 5] = [
+    ("exists", "`get KEY` says whether a row exists; if there is none, its exit code is 3"),
+    ("expire pexpire setex psetex", "`put KEY VALUE --ttl 30s` writes a row that expires"),
+    ("ttl pttl", "`get KEY` shows when a row expires"),
+    ("persist", "`put KEY VALUE` without --ttl writes a row that stays"),
+    ("dbsize", "`count` counts the rows"),
+];
+/// Words that list rows, and take the beginning of their keys as an argument.
+const WITH_PATTERN: [&str; 3] = ["keys", "ls", "list"];
 
 /// Replaces the options of every command by their names, at the end of each help. `help options` explains them, and
 /// the exit codes.
@@ -80,10 +94,53 @@ pub(super) fn parse(commands: &Command, words: &[OsString]) -> Result<clap::ArgM
     for at in (0..words.len()).filter(|at| words[*at] == *word) {
         for meaning in &meanings {
             let meant: Vec<OsString> = meaning.split(' ').map(OsString::from).collect();
-            match try_line(&[&words[..at], &meant, &words[at + 1..]].concat()) {
+            let line = [&words[..at], &meant, &words[at + 1..]].concat();
+            match try_line(&line) {
                 Err(error) if is_unknown(&error) => {}
+                Err(error) if WITH_PATTERN.contains(&&*small) && meaning.contains("scan") => {
+                    return with_pattern(commands, &line, error);
+                }
                 other => return other,
             }
+        }
+        let is_about_rows = |command: &&[&str]| {
+            let line = words[..at].iter().cloned().chain(command.iter().map(OsString::from));
+            try_line(&Vec::from_iter(line)).is_ok()
+        };
+        if let Some((_, tip)) = TIPS.iter().find(|(words, _)| words.split(' ').any(|known| known == small))
+            && [&["count"][..], &["kv", "count"]].iter().any(is_about_rows)
+        {
+            let message = format!("unrecognized subcommand '{word}'\n\n  tip: {tip}\n");
+            return Err(clap::Error::raw(ErrorKind::InvalidSubcommand, message));
+        }
+    }
+    Err(error)
+}
+
+/// Parses a scan again, if `error` is about an argument such as `*`, `co*` or `code/`. That is its prefix.
+fn with_pattern(
+    commands: &Command,
+    words: &[OsString],
+    mut error: clap::Error,
+) -> Result<clap::ArgMatches, clap::Error> {
+    let stray = error.get(ContextKind::InvalidArg).map(ToString::to_string);
+    let Some(stray) = stray.filter(|word| error.kind() == ErrorKind::UnknownArgument && !word.starts_with('-')) else {
+        return Err(error);
+    };
+    if stray.trim_end_matches('*').contains(['*', '?', '[']) {
+        let message = "a pattern can only have `*` at its end; for keys that have these characters, use --prefix\n";
+        return Err(clap::Error::raw(ErrorKind::InvalidValue, message));
+    }
+    // The same word can be the value of an option, or the command.
+    for at in (0..words.len()).filter(|at| words[*at].to_string_lossy() == stray) {
+        let mut prefix = words[at].as_bytes();
+        while let [rest @ .., b'*'] = prefix {
+            prefix = rest;
+        }
+        let option = (!prefix.is_empty()).then(|| OsString::from_vec([b"--prefix=", prefix].concat()));
+        match commands.clone().try_get_matches_from([&words[..at], option.as_slice(), &words[at + 1..]].concat()) {
+            Ok(matches) => return Ok(matches),
+            Err(other) => error = other,
         }
     }
     Err(error)

@@ -62,6 +62,27 @@ fn the_exit_code_of_a_script_is_that_of_the_first_line_that_fails() {
     assert_eq!(script(&cluster, &[], "dev\n").0, 2);
 }
 
+#[test]
+fn keys_and_ls_take_a_prefix_and_words_of_redis_get_a_tip() {
+    let cluster = Cluster::start();
+    let printed = |lines| script(&cluster, &["-o", "plain"], lines);
+    assert_eq!(printed("put code/1 a\nput cow b\nput default c\n").0, 0);
+    for (line, rows) in [
+        ("keys *", "code/1\ncow\ndefault\n"),
+        ("KEYS co* --reverse", "cow\ncode/1\n"),
+        ("ls code/", "code/1\ta\n"),
+        ("kv ls --keyspace default default", "default\tc\n"),
+    ] {
+        assert_eq!(printed(line), (0, rows.to_owned(), String::new()), "{line}");
+    }
+    assert_eq!(cluster.ok("keys co* -o plain"), "code/1\ncow\n");
+    for (line, tip) in [("keys c*1", "only have `*` at its end"), ("exists k", "`get KEY`"), ("EXPIRE k 5", "--ttl")] {
+        let (code, _, stderr) = printed(line);
+        assert!(code == 2 && stderr.contains(tip) && !stderr.contains("'exit'"), "{line}: {stderr}");
+    }
+    assert!(!printed("keyspace exists k").2.contains("`get KEY`"));
+}
+
 /// What a terminal shows.
 #[derive(Default)]
 struct Screen {
