@@ -13,6 +13,7 @@
 //! its own, and drops it at the end.
 
 use super::{
+    amounts,
     bench_client::BenchClient,
     bench_keyspace,
     failure::Failure,
@@ -101,10 +102,10 @@ pub struct Load {
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     rate: Option<u32>,
     /// Length of the measurement
-    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=86_400))]
+    #[arg(long, default_value_t = 10, value_parser = amounts::run_seconds::<u32>)]
     seconds: u32,
     /// Time before the measurement in which requests are sent but not counted
-    #[arg(long, default_value_t = 1, value_name = "SECONDS")]
+    #[arg(long, default_value_t = 1, value_name = "SECONDS", value_parser = amounts::seconds)]
     warmup: u32,
     /// Number of different keys
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]
@@ -113,7 +114,7 @@ pub struct Load {
     #[arg(long, value_enum, default_value_t = Choice::Uniform)]
     choose: Choice,
     /// Length of the values
-    #[arg(long, default_value_t = 128, value_parser = clap::value_parser!(u32).range(0..=1 << 20))]
+    #[arg(long, default_value_t = 128, value_parser = amounts::value_bytes)]
     value_bytes: u32,
     /// Use plain gRPC calls, as clients in other languages do, instead of the client library
     #[arg(long)]

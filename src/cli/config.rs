@@ -281,7 +281,7 @@ mod tests {
         let text: Vec<String> = errors.iter().map(ToString::to_string).collect();
         let expected = [
             "limits.key_byte_max: there is no such setting; the nearest is `limits.key_bytes_max` (from node.toml)",
-            "raft.heartbeat_ms: \"soon\" is not a duration such as 200ms, 5s, 2m or 1h (from node.toml)",
+            "raft.heartbeat_ms: \"soon\" is not a duration such as 200ms, 5s, 2m, 1h or 30d (from node.toml)",
             "weight: \"true\" is not a number (from node.toml)",
             "zonne: there is no such setting; the nearest is `zone` (from node.toml)",
             "storage: \"tape\" is neither disk nor memory (from MERIDIAN_STORAGE)",

@@ -3,6 +3,7 @@
 //! Invariant: the exit code is 1 only if the cluster broke a promise. If the drill could not find out, it is 7.
 
 use super::{
+    amounts,
     failure::Failure,
     options::{Format, Level, Options},
     output::{Output, print_message},
@@ -46,10 +47,10 @@ const VIOLATIONS_SHOWN: usize = 3;
 #[derive(Args, Debug)]
 pub struct Drill {
     /// How long faults are injected; longer if not each of them has come by then
-    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    #[arg(long, default_value_t = 60, value_parser = amounts::run_seconds::<u64>)]
     seconds: u64,
     /// Repeat with new seeds for this long, or until a promise is broken
-    #[arg(long, value_name = "HOURS", conflicts_with = "seed")]
+    #[arg(long, value_name = "HOURS", conflicts_with = "seed", value_parser = amounts::hours)]
     hours: Option<f64>,
     /// Faults to inject: all, none, or some of kill, pause, partition, one-way, ring, isolate-leader, isolate-driver,
     /// slow, stall, clock, disk-full, disk-nearly-full, power-loss, restart-all, divide, merge, drain, replace, separated by commas

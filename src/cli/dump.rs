@@ -5,8 +5,9 @@
 //! * a file has the end of each row that ends by itself. If its form has no place for that, a note counts such rows.
 
 use super::{
+    amounts::patience,
     failure::Failure,
-    load::{patience, signals},
+    load::signals,
     loader::is_temporary,
     options::Options,
     output::{Output, print_message},

@@ -7,7 +7,7 @@ use super::{
     options::{Format, Options},
     output::{Output, print_message},
     partition_table::print_partitions,
-    past, quota,
+    quota,
     remote::Remote,
     row_end::utc_text,
     text::KeyText,
@@ -49,7 +49,7 @@ pub enum Command {
         #[arg(value_name = "KEYSPACE")]
         name: String,
         /// How far back, such as 10m; at most 1d, and 0 for not at all
-        #[arg(long, value_name = "DURATION", value_parser = past::duration_ms)]
+        #[arg(long, value_name = "DURATION", value_parser = units::duration_ms)]
         history: u64,
     },
     /// Show or limit the bytes, the rows and the requests per second of a keyspace

@@ -10,6 +10,7 @@
 //!    JSON.
 //! 4. An error goes to standard error, and [`failure`] turns it into an exit code.
 
+mod amounts;
 pub mod backup;
 pub mod bench;
 mod bench_client;

@@ -8,6 +8,7 @@
 //!   leases: nobody would renew these. A note counts them.
 
 use super::{
+    amounts::patience,
     failure::Failure,
     loader::{Input, LoadOptions, Loader, Skipped, StopReason, Totals},
     options::{Format, Options},
@@ -23,7 +24,6 @@ use clap::Args;
 use futures_util::{Stream, StreamExt as _, stream};
 use indicatif::{HumanBytes, HumanCount, ProgressBar, ProgressStyle};
 use meridian_env::{Clock as _, SystemClock};
-use meridian_node::config::units;
 use std::{
     fs::File,
     io,
@@ -107,11 +107,6 @@ fn separator(text: &str) -> Result<u8, String> {
         b"\\t" => Ok(b'\t'),
         _ => Err("must be one character such as , or ;".to_owned()),
     }
-}
-
-/// Reads the value of `--patience`.
-pub(super) fn patience(text: &str) -> Result<Duration, String> {
-    units::duration_ms(text).map(Duration::from_millis)
 }
 
 /// Reads rows from a file and gathers them into batches. It has a thread of its own, because reading from a terminal or

@@ -19,6 +19,7 @@ use super::{
 use clap::{Args, Subcommand};
 use meridian_client::user_token::NewToken;
 use meridian_env::{Clock as _, SystemClock};
+use meridian_node::config::units;
 use meridian_proto::v1::{self, Right};
 use meridian_tls::Pin;
 use serde_json::{Value, json};
@@ -145,10 +146,9 @@ impl Grants {
 
 /// Reads how long a token is valid, in milliseconds.
 fn lifetime(text: &str) -> Result<u64, String> {
-    match super::past::duration_ms(text) {
-        Ok(0) => Err("a token is valid for some time at least".to_owned()),
-        Ok(ms) => Ok(ms),
-        Err(_) => Err(format!("{text:?} is not a duration such as 90d, 12h or 30m")),
+    match units::duration_ms(text)? {
+        0 => Err("a token is valid for some time at least".to_owned()),
+        ms => Ok(ms),
     }
 }
 

@@ -12,6 +12,7 @@ mod etcd;
 mod files;
 mod follow;
 mod leases;
+mod quotas;
 mod settings;
 mod shell;
 

@@ -1,7 +1,8 @@
 //! The options and the output that several commands about backups share.
 
 use crate::{
-    failure::Failure, load::patience, options::Options, output::print_message, past, remote::Remote, row_end::utc_text,
+    amounts::patience, failure::Failure, options::Options, output::print_message, past, remote::Remote,
+    row_end::utc_text,
 };
 use clap::Args;
 use meridian_backup::{BackupError, Connected, Key, Manifest, Summary, Target, Timeline};
@@ -72,12 +73,7 @@ impl Effort {
 }
 
 fn rate(text: &str) -> Result<u64, String> {
-    let size = text.trim().trim_end_matches("/s").to_ascii_uppercase();
-    let decimal = [("KB", 1_000), ("MB", 1_000_000), ("GB", 1_000_000_000)];
-    let decimal = decimal
-        .iter()
-        .find_map(|(unit, factor)| size.strip_suffix(unit)?.trim().parse::<u64>().ok()?.checked_mul(*factor));
-    let rate = decimal.or_else(|| units::bytes(&size).ok()).filter(|rate| *rate >= 1_000);
+    let rate = units::bytes(text.trim().trim_end_matches("/s")).ok().filter(|rate| *rate >= 1_000);
     rate.ok_or_else(|| "write a rate such as 100MB/s, and at least 1KB/s".to_owned())
 }
 

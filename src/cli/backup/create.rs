@@ -17,6 +17,7 @@ use clap::Args;
 use indicatif::{HumanBytes, HumanCount};
 use meridian_backup::{BackupError, Cluster, CreateOptions, Progress, Target, Timeline};
 use meridian_client::Time;
+use meridian_node::config::units;
 use meridian_proto::v1;
 use meridian_telemetry::BACKUP_NEWEST_SECONDS;
 use serde_json::json;
@@ -31,7 +32,7 @@ pub struct Create {
     #[command(flatten)]
     place: Place,
     /// Make a full backup if the last one is older than this
-    #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = past::duration_ms)]
+    #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = units::duration_ms)]
     full_every: u64,
     /// Make a full backup now
     #[arg(long)]
@@ -74,7 +75,7 @@ impl Create {
 }
 
 pub(super) fn keep(text: &str) -> Result<u64, String> {
-    Some(past::duration_ms(text)?)
+    Some(units::duration_ms(text)?)
         .filter(|ms| *ms > 0)
         .ok_or_else(|| "to keep all backups, leave out --keep".to_owned())
 }

@@ -9,13 +9,13 @@ use crate::{
     load::signals,
     options::{Format, Options},
     output::{Output, print_message},
-    past,
     row_end::utc_text,
 };
 use clap::Args;
 use futures_util::StreamExt as _;
 use indicatif::{HumanBytes, HumanCount};
 use meridian_backup::{CreateOptions, FollowOptions, Report, Target};
+use meridian_node::config::units;
 use serde_json::json;
 use std::{path::PathBuf, time::Duration};
 use tokio::{sync::mpsc, time::Instant};
@@ -38,7 +38,7 @@ pub struct Follow {
     #[arg(long, value_name = "DURATION", default_value = "6h", value_parser = period)]
     backup_every: Duration,
     /// Let that be a full backup if the last one is older than this
-    #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = past::duration_ms)]
+    #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = units::duration_ms)]
     full_every: u64,
     /// After each backup, remove the backups and changes that are not needed to go back this far, such as 30d
     #[arg(long, value_name = "DURATION", value_parser = keep)]
@@ -55,7 +55,7 @@ pub struct Follow {
 
 fn period(text: &str) -> Result<Duration, String> {
     const YEAR_MS: u64 = 365 * 86_400_000;
-    let ms = Some(past::duration_ms(text)?).filter(|ms| (10..=YEAR_MS).contains(ms));
+    let ms = Some(units::duration_ms(text)?).filter(|ms| (10..=YEAR_MS).contains(ms));
     ms.map(Duration::from_millis).ok_or_else(|| "write a time from 10ms to 365d".to_owned())
 }
 

@@ -4,12 +4,13 @@ use super::{
     common::{Choice, json_of, kind_of, source_of},
     running,
 };
-use crate::{failure::Failure, options::Format, output::Output, past, row_end::utc_text};
+use crate::{failure::Failure, options::Format, output::Output, row_end::utc_text};
 use clap::Args;
 use indicatif::{HumanBytes, HumanCount, HumanDuration};
 use meridian_backup::{Progress, Rows, Target, Timeline};
 use meridian_base::key::Span;
 use meridian_env::{Clock as _, SystemClock};
+use meridian_node::config::units;
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, time::Duration};
 
@@ -19,7 +20,7 @@ pub struct List {
     /// A folder, or s3://BUCKET/PATH
     target: String,
     /// Exit with code 3 if no backup and no followed change is younger than this, such as 26h
-    #[arg(long, value_name = "DURATION", value_parser = past::duration_ms)]
+    #[arg(long, value_name = "DURATION", value_parser = units::duration_ms)]
     max_age: Option<u64>,
 }
 
