@@ -26,6 +26,7 @@ use indicatif::HumanCount;
 use meridian_base::error::{Error, Reason};
 use meridian_env as env;
 use meridian_proto::v1;
+use meridian_server::ETCD_KEYSPACE;
 use std::{
     future::Future,
     os::unix::fs::FileTypeExt as _,
@@ -41,6 +42,7 @@ const RETRY_PAUSE_MIN: Duration = Duration::from_millis(50);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// How long a page is requested again while the cluster is busy, without `--patience`.
 const BUSY_MAX: Duration = Duration::from_secs(60);
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 /// Paths that lead to standard output, which is not replaced as a file.
 const STDOUT_PATHS: [&str; 4] = ["-", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"];
 
@@ -98,7 +100,15 @@ pub async fn dump(
     let format = format_of(&args.file, args.format)?;
     let cannot_write = || format!("cannot write {}", args.file.display());
     let mut file = OutputFile::open(&args.file).with_context(cannot_write)?;
-    let mut print = |line: &str| Ok(file.line(line).with_context(cannot_write)?);
+    // Without the mark, Excel garbles other letters than those of ASCII. Other programs dislike it, so it comes only with them.
+    let mut may_need_mark = format == RecordFormat::Csv;
+    let mut print = |line: &str| {
+        if may_need_mark && !line.is_ascii() {
+            may_need_mark = false;
+            file.prepend(BYTE_ORDER_MARK).with_context(cannot_write)?;
+        }
+        Ok(file.line(line).with_context(cannot_write)?)
+    };
     let rows = {
         let mut signals = signals()?;
         tokio::select! {
@@ -150,7 +160,8 @@ async fn dump_rows(
     args.past.apply(request.options.get_or_insert_default(), remote, options).await?;
     let patience = Patience::of(args.patience, options);
     let (mut rows, mut lost_ends) = (0, LostEnds::default());
-    let mut writer = RowWriter::new(format, keys);
+    let is_store = options.keyspace == ETCD_KEYSPACE;
+    let mut writer = if is_store { RowWriter::of_store(format, keys) } else { RowWriter::new(format, keys) };
     writer.first_line().iter().try_for_each(|line| print(line))?;
     loop {
         let page = retry(patience, || remote.scan(request.clone())).await?;
@@ -158,7 +169,7 @@ async fn dump_rows(
             writer.line(row).map_err(anyhow::Error::msg)?.iter().try_for_each(|line| print(line))?;
         }
         rows += page.rows.len() as u64;
-        if !format.has_ends() {
+        if !writer.has_ends() {
             lost_ends.add(&page.rows);
         }
         if page.next_page_token.is_empty() {

@@ -137,7 +137,14 @@ impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Api(error) => {
-                write!(f, "error: {}: {}", error.kind().as_str(), error.message)?;
+                write!(f, "error: {}: ", error.kind().as_str())?;
+                // Such a message continues the name of its field.
+                let has_no_subject =
+                    ["is ", "must ", "needs ", "names "].iter().any(|verb| error.message.starts_with(verb));
+                if has_no_subject && !error.field.is_empty() {
+                    write!(f, "`{}` ", error.field)?;
+                }
+                f.write_str(&error.message)?;
                 for (name, value) in error.metadata.iter().filter(|(name, _)| name != KIND_FACT) {
                     write!(f, "\n  {name}: {value}")?;
                 }

@@ -240,7 +240,10 @@ fn notes_about(skipped: Skipped, now_ms: u64) -> Vec<String> {
     });
     let leased = (skipped.leased > 0).then(|| {
         let rows = rows(skipped.leased);
-        format!("note: {rows} belongs to a lease or a lock, whose program writes the row again when it runs")
+        format!(
+            "note: {rows} belongs to a lease or a lock, whose program writes the row again when it runs; \
+             if `lease` means something else in this file, add --value-column"
+        )
     });
     ended.into_iter().chain(leased).collect()
 }
@@ -276,7 +279,15 @@ fn ended_early(reason: StopReason, line: u64, file: &str, totals: Totals, keys: 
             "{file}, line {wrong}: {message}\n  written: {written}\n  next: {}",
             correct(wrong)
         )),
-        StopReason::Refused(error, Some(row)) => {
+        StopReason::Refused(mut error, Some(row)) => {
+            // The node speaks of the time to live that the loader has computed.
+            if let Some(at_ms) = row.expires.filter(|_| error.field == "ttl_ms") {
+                error.field = "expires".into();
+                let at = utc_text(at_ms);
+                error.message =
+                    format!("`expires` is {at}, more than ten years from now; leave it out if the row is to stay")
+                        .into();
+            }
             let error = error.with("file", file).with("line", row.line).with("key", keys.shown(&row.key));
             Failure::Api(error.with("written", written).with("next", correct(row.line)))
         }

@@ -9,13 +9,15 @@
 use std::{
     ffi::OsString,
     fs::{self, File, OpenOptions},
-    io::{self, BufWriter, Write as _},
-    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown},
+    io::{self, BufWriter, Seek as _, SeekFrom, Write as _},
+    os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _, fchown},
     path::{Path, PathBuf},
 };
 
 /// Most symbolic links to follow, as on Linux.
 const LINKS_MAX: usize = 40;
+/// Bytes that are moved at once.
+const MOVED_BYTES_MAX: u64 = 64 << 10;
 
 /// A file while it is written.
 #[derive(Debug)]
@@ -66,7 +68,7 @@ impl OutputFile {
         name.push(format!(".{}.partial", std::process::id()));
         let temporary = to.with_file_name(name);
         let mode = if old.is_some() || is_private { 0o600 } else { 0o666 };
-        let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
+        let file = OpenOptions::new().read(true).write(true).create_new(true).mode(mode).open(&temporary)?;
         let rename = Some((TemporaryFile(temporary), to));
         if let Some(old) = old {
             let new = file.metadata()?;
@@ -85,6 +87,25 @@ impl OutputFile {
     pub(super) fn line(&mut self, text: &str) -> io::Result<()> {
         self.file.write_all(text.as_bytes())?;
         self.file.write_all(b"\n")
+    }
+
+    /// Puts bytes before all that was written. Does nothing in a pipe or a device.
+    pub(super) fn prepend(&mut self, bytes: &[u8]) -> io::Result<()> {
+        if self.rename.is_none() {
+            return Ok(());
+        }
+        let mut end = self.file.stream_position()?;
+        // The next line goes behind the moved text.
+        self.file.seek(SeekFrom::Start(end + bytes.len() as u64))?;
+        let (file, mut moved) = (self.file.get_ref(), Vec::new());
+        while end > 0 {
+            let start = end.saturating_sub(MOVED_BYTES_MAX);
+            moved.resize((end - start) as usize, 0);
+            file.read_exact_at(&mut moved, start)?;
+            file.write_all_at(&moved, start + bytes.len() as u64)?;
+            end = start;
+        }
+        file.write_all_at(bytes, 0)
     }
 
     /// Replaces the old file, after the new one is on disk.
@@ -129,6 +150,18 @@ mod tests {
             fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
         names.sort();
         names
+    }
+
+    #[test]
+    fn bytes_can_be_put_before_a_long_text() {
+        let folder = tempfile::tempdir().unwrap();
+        let (path, long) = (folder.path().join("rows"), (0..40_000).map(|n| n.to_string()).collect::<String>());
+        let mut file = OutputFile::open(&path).unwrap();
+        file.line(&long).unwrap();
+        file.prepend(b"mark").unwrap();
+        file.line("last").unwrap();
+        file.finish().unwrap();
+        assert!(fs::read_to_string(path).unwrap() == format!("mark{long}\nlast\n"));
     }
 
     #[test]

@@ -5,13 +5,14 @@
 //! * a file without a byte-order mark is read byte for byte, because rows may contain bytes that are not text;
 //! * a file that cannot be text is refused, with the cause and advice.
 
+use bytes::Bytes;
 use std::{
     io::{self, BufRead, BufReader, Cursor, Read},
     path::Path,
 };
 
-/// Bytes at the start of a file from which its encoding and its line ends are detected.
-pub(super) const HEAD_BYTES: usize = 64 << 10;
+/// Fewest bytes at the start of a file from which its form is chosen.
+const HEAD_BYTES: usize = 64 << 10;
 /// Longest line. It has room for a value of the largest size with every byte escaped.
 pub(super) const LINE_BYTES_MAX: u64 = 16 << 20;
 
@@ -20,7 +21,7 @@ pub(super) const LINE_BYTES_MAX: u64 = 16 << 20;
 pub enum LineEnd {
     /// `\n`; some lines may end in `\r\n`.
     Lf,
-    /// `\r\n` in every line of the first 64 KiB.
+    /// `\r\n` in every line of the beginning.
     CrLf,
     /// `\r` alone, as on old Macs.
     Cr,
@@ -32,6 +33,17 @@ impl LineEnd {
     pub const fn byte(self) -> u8 {
         if matches!(self, Self::Cr) { b'\r' } else { b'\n' }
     }
+}
+
+/// The start of a text, from which its form is chosen.
+#[derive(Debug)]
+pub struct Beginning {
+    /// At least 64 KiB, or the whole text.
+    pub text: Bytes,
+    /// Whether nothing follows.
+    pub is_whole: bool,
+    /// Whether the file has a byte-order mark.
+    pub has_mark: bool,
 }
 
 /// Reads a text line by line.
@@ -47,29 +59,34 @@ impl std::fmt::Debug for Lines {
 }
 
 impl Lines {
-    /// Detects the encoding and the line ends of a file. If its beginning has `\r` and no `\n`, `has_lines` says whether
-    /// these end lines.
+    /// Reads the beginning of a file, and detects its encoding and its line ends. The beginning grows until it `is_enough`,
+    /// or longer than the longest line. If it has `\r` and no `\n` outside of quotes, `has_lines` says whether these end lines.
     ///
     /// # Errors
     /// When the file cannot be read, or is no text.
-    pub fn of(file: impl Read + Send + 'static, has_lines: impl Fn(&[u8]) -> bool) -> io::Result<Self> {
-        let mut text = BufReader::with_capacity(2 * HEAD_BYTES, decoded(file)?);
-        let end = line_end(text.fill_buf()?, has_lines);
-        Ok(Self { text: Box::new(text), end })
+    pub fn of(
+        file: impl Read + Send + 'static,
+        is_enough: impl Fn(&[u8]) -> bool,
+        has_lines: impl Fn(&[u8]) -> bool,
+    ) -> io::Result<(Self, Beginning)> {
+        let (mut rest, has_mark) = decoded(file)?;
+        let (mut head, mut more) = (Vec::new(), HEAD_BYTES as u64);
+        let is_whole = loop {
+            let is_whole = ((&mut rest).take(more).read_to_end(&mut head)? as u64) < more;
+            more = (head.len() as u64).min((LINE_BYTES_MAX + 1).saturating_sub(head.len() as u64));
+            if is_whole || more == 0 || is_enough(&head) {
+                break is_whole;
+            }
+        };
+        let (end, head) = (line_end(&head, has_lines), Bytes::from(head));
+        let text = Box::new(BufReader::with_capacity(2 * HEAD_BYTES, Cursor::new(head.clone()).chain(rest)));
+        Ok((Self { text, end }, Beginning { text: head, is_whole, has_mark }))
     }
 
     /// The line ends of the file.
     #[must_use]
     pub const fn end(&self) -> LineEnd {
         self.end
-    }
-
-    /// The beginning of the text, before a line is read: all of it, or at least half of 64 KiB.
-    ///
-    /// # Errors
-    /// When the file cannot be read.
-    pub fn head(&mut self) -> io::Result<&[u8]> {
-        self.text.fill_buf()
     }
 
     /// The rest of the text.
@@ -104,13 +121,28 @@ impl Lines {
     }
 }
 
+/// The places of `\n` and `\r` outside of quotes. As the separator is not known yet, a quote opens a cell behind any.
+pub(super) fn unquoted_ends(text: &[u8]) -> impl Iterator<Item = usize> {
+    let (mut is_open, mut closed_at) = (false, None);
+    memchr::memchr3_iter(b'"', b'\n', b'\r', text).filter(move |&at| {
+        if text[at] != b'"' {
+            return !is_open;
+        }
+        let may_open = at == 0 || b"\t,;| \r\n".contains(&text[at - 1]) || closed_at == Some(at - 1);
+        (is_open, closed_at) = (!is_open && may_open, is_open.then_some(at));
+        false
+    })
+}
+
 fn line_end(head: &[u8], has_lines: impl Fn(&[u8]) -> bool) -> LineEnd {
-    let mut ends = memchr::memchr_iter(b'\n', head).peekable();
-    if ends.peek().is_some() {
-        let windows = ends.all(|end| end > 0 && head[end - 1] == b'\r');
-        return if windows { LineEnd::CrLf } else { LineEnd::Lf };
+    let is_unquoted = |end: u8| unquoted_ends(head).any(|at| head[at] == end);
+    let has_returns = head.contains(&b'\r') && (!head.contains(&b'\n') || !is_unquoted(b'\n') && is_unquoted(b'\r'));
+    if has_returns && has_lines(head) {
+        return LineEnd::Cr;
     }
-    if head.contains(&b'\r') && has_lines(head) { LineEnd::Cr } else { LineEnd::Lf }
+    let mut ends = memchr::memchr_iter(b'\n', head).peekable();
+    let is_windows = ends.peek().is_some() && ends.all(|end| end > 0 && head[end - 1] == b'\r');
+    if is_windows { LineEnd::CrLf } else { LineEnd::Lf }
 }
 
 /// Reads the whole text of a file, and converts it to UTF-8 if it has a byte-order mark.
@@ -119,12 +151,12 @@ fn line_end(head: &[u8], has_lines: impl Fn(&[u8]) -> bool) -> LineEnd {
 /// When the file cannot be read, or is no text.
 pub fn read(path: &Path) -> io::Result<Vec<u8>> {
     let mut text = Vec::new();
-    decoded(std::fs::File::open(path)?)?.read_to_end(&mut text)?;
+    decoded(std::fs::File::open(path)?)?.0.read_to_end(&mut text)?;
     Ok(text)
 }
 
-/// The text of a file without its byte-order mark, converted to UTF-8 if there was one.
-fn decoded(mut file: impl Read + Send + 'static) -> io::Result<Box<dyn Read + Send>> {
+/// The text of a file without its byte-order mark, converted to UTF-8 if there was one. Also returns whether there was.
+fn decoded(mut file: impl Read + Send + 'static) -> io::Result<(Box<dyn Read + Send>, bool)> {
     let mut head = Vec::new();
     (&mut file).take(HEAD_BYTES as u64).read_to_end(&mut head)?;
     let mark = match head.as_slice() {
@@ -133,7 +165,7 @@ fn decoded(mut file: impl Read + Send + 'static) -> io::Result<Box<dyn Read + Se
         [0xFF, 0xFE, ..] | [0xFE, 0xFF, ..] => {
             let big_endian = head[0] == 0xFE;
             let rest = Cursor::new(head.split_off(2)).chain(file);
-            return Ok(Box::new(Utf16 { file: rest, big_endian, units: Vec::new(), text: Cursor::default() }));
+            return Ok((Box::new(Utf16 { file: rest, big_endian, units: Vec::new(), text: Cursor::default() }), true));
         }
         [0x1F, 0x8B, ..] => return Err(no_text("is compressed; unpack it: zcat FILE | meridian kv load -")),
         [b'P', b'K', 3, 4, ..] => {
@@ -144,7 +176,7 @@ fn decoded(mut file: impl Read + Send + 'static) -> io::Result<Box<dyn Read + Se
         }
         _ => 0,
     };
-    Ok(Box::new(Cursor::new(head.split_off(mark)).chain(file)))
+    Ok((Box::new(Cursor::new(head.split_off(mark)).chain(file)), mark > 0))
 }
 
 fn no_text(why: &str) -> io::Error {
@@ -215,7 +247,7 @@ mod tests {
     }
 
     fn lines(bytes: &[u8]) -> io::Result<(LineEnd, Vec<String>)> {
-        let mut lines = Lines::of(Cursor::new(bytes.to_vec()), has_tab)?;
+        let (mut lines, _) = Lines::of(Cursor::new(bytes.to_vec()), |_| true, has_tab)?;
         let (mut all, mut line) = (Vec::new(), Vec::new());
         while lines.next(&mut line)? {
             all.push(String::from_utf8(line.clone()).unwrap());
@@ -273,13 +305,15 @@ mod tests {
             (LineEnd::Lf, vec!["a\tone\rtwo".to_owned()]),
             "one row with a value of two lines"
         );
+        assert_eq!(of("a\t\"x\"\"\ny\"\rb\t2\r").0, LineEnd::Cr, "a line break within quotes");
+        assert_eq!(of("a\t3\"\nb\t2\rc\t3").0, LineEnd::Lf, "a quote within a cell");
         assert_eq!(of("\n\na\t1"), (LineEnd::Lf, vec![String::new(), String::new(), "a\t1".to_owned()]));
     }
 
     #[test]
     fn a_line_that_does_not_end_is_refused() {
         let endless = io::repeat(b'a');
-        let mut lines = Lines::of(endless, has_tab).unwrap();
+        let (mut lines, _) = Lines::of(endless, |_| false, has_tab).unwrap();
         assert!(lines.next(&mut Vec::new()).unwrap_err().to_string().contains("longer than"));
     }
 }

@@ -100,7 +100,7 @@ pub use command::{Command, Entry, Op, Transaction, Write, fingerprint};
 pub use condition::Condition;
 pub use etcd::{
     EtcdLease, etcd_revision_after_copy,
-    value::{ETCD_REVISION_MAX, etcd_revision_of, is_etcd_value},
+    value::{ETCD_REVISION_MAX, etcd_key_value, etcd_revision_of, is_etcd_value},
 };
 pub use extra::Hold;
 pub use item::{Action, Item, Lifetime, WriteId};

@@ -106,6 +106,8 @@ mod waiting;
 mod writes;
 
 pub use etcd::{Etcd, WatchOptions};
+pub use meridian_kv::etcd_key_value;
+pub use meridian_placement::ETCD_KEYSPACE;
 pub use responder::Responder;
 
 use arc_swap::ArcSwapOption;

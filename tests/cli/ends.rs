@@ -70,3 +70,16 @@ fn a_time_to_live_of_zero_does_not_make_a_row_stay() {
     assert!(code == 2 && stderr.contains("no time is left"), "{code}: {stderr}");
     assert_eq!(cluster.code("kv get code").0, 3);
 }
+
+#[test]
+fn an_end_may_be_days_away_and_the_error_about_a_later_one_names_its_field() {
+    let cluster = Cluster::start();
+    cluster.ok("kv put code 4711 --ttl 30d");
+    assert!(cluster.ok("kv scan").contains("in 30 days"));
+    let (code, stderr) = cluster.error("kv put code 4711 --ttl 9999d");
+    assert!(code == 2 && stderr.contains("INVALID_FIELD: `ttl_ms` is "), "{code}: {stderr}");
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, r#"{"key":"a","value":"1","expires":"2999-01-01T00:00:00Z"}"#).unwrap();
+    let (code, stderr) = cluster.error(&format!("kv load {}", file.path().display()));
+    assert!(code == 2 && stderr.contains("`expires` is 2999-01-01T00:00:00.000Z, more than ten"), "{code}: {stderr}");
+}

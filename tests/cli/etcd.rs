@@ -72,6 +72,9 @@ fn etcdctl_writes_locks_elects_and_mirrors() {
     );
     assert_eq!(ok("put from/a 1"), "OK\n");
     assert!(ok("get from/ --prefix -w fields").contains("\"ModRevision\" : 501"));
+    let dump = run(dir, &format!("meridian kv dump --keyspace _etcd --format etcd --endpoints {nodes}")).unwrap();
+    let keys_of = |json: &str| serde_json::from_str::<Value>(json).unwrap()["kvs"].take();
+    assert_eq!(keys_of(&dump), keys_of(&ok("get from/ --prefix -w json")));
     assert_eq!(ok("member list").matches("started").count(), 3);
     assert_eq!(ok("endpoint status").lines().filter(|status| status.contains(", true, ")).count(), 1);
     ok("endpoint health");

@@ -59,9 +59,14 @@ fn a_table_loads_without_options_and_comes_back_in_every_form() {
     for format in ["csv", "json", "jsonl", "tsv", "etcd", "consul"] {
         cluster.ok(&format!("kv dump {} --format {format}", at("dump").display()));
         cluster.ok("kv del --all");
-        assert_eq!(load(&cluster, &at("dump"), ""), (0, String::new()), "{format}");
+        let (code, notes) = load(&cluster, &at("dump"), "");
+        assert!(code == 0 && (notes.is_empty() || format == "consul"), "{format}: {notes}");
         assert_eq!(cluster.ok("kv dump"), rows, "{format}");
+        assert_eq!(fs::read_to_string(at("dump")).unwrap().starts_with('\u{feff}'), format == "csv", "{format}");
     }
+    assert!(cluster.ok("kv dump --format csv").starts_with("key,"), "programs get no byte-order mark");
+    cluster.ok(&format!("kv dump {} --prefix Bo", at("ascii.csv").display()));
+    assert_eq!(fs::read_to_string(at("ascii.csv")).unwrap(), "key,value,expires,lease\n\"Bo; jr.\",'=Ulm,,\n");
 }
 
 #[test]

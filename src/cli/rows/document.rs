@@ -5,6 +5,9 @@ use super::shown;
 use crate::text_file::LINE_BYTES_MAX;
 use std::io::{self, BufRead};
 
+/// A single object with more fields is a map, also if one of them is named `key`.
+const SINGLE_ROW_FIELDS_MAX: usize = 100;
+
 /// Reads JSON value by value.
 #[derive(Debug)]
 pub(super) struct Scanner<R> {
@@ -90,44 +93,70 @@ impl<R: BufRead> Scanner<R> {
     }
 }
 
-/// The fields of a valid object, in their order.
-pub(super) fn fields(object: &[u8]) -> io::Result<Vec<(String, Vec<u8>)>> {
+/// The fields of a valid object, in their order. It must not have more than `most`.
+pub(super) fn fields(object: &[u8], most: usize) -> io::Result<Vec<(String, Vec<u8>)>> {
     let (mut scanner, mut fields) = (Scanner::new(object, b'\n'), Vec::new());
     if !scanner.takes(b'{')? {
-        return Err(io::Error::other(format!("{} is no object", shown(object))));
+        return Err(io::Error::other(format!("{} is no object, so it has no key and value", shown(object))));
     }
     while scanner.has_more(b'}')? {
+        if fields.len() == most {
+            return Err(io::Error::other(format!("{} has more than {most} fields", shown(object))));
+        }
         fields.push((scanner.name()?, scanner.value()?));
     }
     Ok(fields)
 }
 
-/// The items of a valid array.
-pub(super) fn items(array: &[u8]) -> io::Result<Vec<Vec<u8>>> {
+/// The items of a valid array. It must not have more than `most`.
+pub(super) fn items(array: &[u8], most: usize) -> io::Result<Vec<Vec<u8>>> {
     let (mut scanner, mut items) = (Scanner::new(array, b'\n'), Vec::new());
     scanner.takes(b'[')?;
     while scanner.has_more(b']')? {
+        if items.len() == most {
+            return Err(io::Error::other(format!("{} has more than {most} items", shown(array))));
+        }
         items.push(scanner.value()?);
     }
     Ok(items)
 }
 
-/// A valid value in one spelling: without white space, and with only the escapes that it needs.
+/// A valid value in one spelling: without white space, and with only the escapes that it needs. A string with half a
+/// character, such as `\ud83d`, cannot be decoded and stays as it is.
 pub(super) fn compact(mut value: &[u8]) -> Vec<u8> {
     let mut compact = Vec::with_capacity(value.len());
-    while let Some((&byte, rest)) = value.split_first() {
-        let mut texts = serde_json::Deserializer::from_slice(value).into_iter::<String>();
-        if byte == b'"'
-            && let Some(Ok(text)) = texts.next()
-        {
-            compact.extend(serde_json::Value::from(text).to_string().bytes());
-            value = &value[texts.byte_offset()..];
-        } else {
-            compact.extend(Some(byte).filter(|byte| !byte.is_ascii_whitespace()));
-            value = rest;
+    loop {
+        let (between, rest) = value.split_at(memchr::memchr(b'"', value).unwrap_or(value.len()));
+        compact.extend(between.iter().filter(|byte| !byte.is_ascii_whitespace()));
+        if rest.is_empty() {
+            return compact;
         }
+        let (string, rest) = rest.split_at(string_length(rest));
+        match serde_json::from_slice::<String>(string) {
+            Ok(text) => compact.extend(serde_json::Value::from(text).to_string().bytes()),
+            Err(_) => compact.extend_from_slice(string),
+        }
+        value = rest;
     }
-    compact
+}
+
+/// The length of the string with which a text begins, with its quotes.
+fn string_length(text: &[u8]) -> usize {
+    let mut at = 1;
+    while let Some(next) = text.get(at..).and_then(|rest| memchr::memchr2(b'"', b'\\', rest)) {
+        if text[at + next] == b'"' {
+            return at + next + 1;
+        }
+        at += next + 2;
+    }
+    text.len()
+}
+
+/// Whether the beginning of a text shows its [`Shape`] and its first row. True for a text that is no JSON.
+pub(super) fn has_whole_value(head: &[u8]) -> bool {
+    let mut scanner = Scanner::new(head, b'\n');
+    let is_json = scanner.takes(b'[').unwrap_or(false) || matches!(scanner.peek(), Ok(Some(b'{')));
+    !is_json || scanner.value().is_ok() && matches!(scanner.peek(), Ok(Some(_)))
 }
 
 /// What a JSON text has at its top.
@@ -154,12 +183,15 @@ impl Shape {
         let first = (!is_array && scanner.takes(b'{').unwrap_or(false)).then(|| scanner.name());
         let mut whole = Scanner::new(head, b'\n');
         let is_followed = whole.value().is_ok() && matches!(whole.peek(), Ok(Some(_)));
-        let is_header = |value: &[u8]| fields(value).is_ok_and(|all| all.iter().any(|(name, _)| name == "revision"));
-        let names = || fields(head).unwrap_or_default().into_iter().map(|(name, _)| name);
+        let fields = |object: &[u8]| fields(object, SINGLE_ROW_FIELDS_MAX).unwrap_or_default();
+        let is_header = |value: &[u8]| fields(value).iter().any(|(name, _)| name == "revision");
+        let own = fields(head);
+        let has = |wanted: &str| own.iter().any(|(name, _)| name == wanted);
+        let has_kvs = own.iter().any(|(name, value)| name == "kvs" && value.starts_with(b"["));
         match first {
             Some(Ok(name)) if name == "header" && scanner.value().is_ok_and(|value| is_header(&value)) => Self::Etcd,
-            Some(Ok(_)) if names().any(|name| name == "kvs") && names().any(|name| name == "header") => Self::Etcd,
-            Some(Ok(name)) if is_followed || is_row(&name) || names().any(|name| name == "key") => Self::Stream,
+            Some(Ok(_)) if has_kvs && has("header") => Self::Etcd,
+            Some(Ok(name)) if is_followed || is_row(&name) || has("key") => Self::Stream,
             Some(_) => Self::Map,
             None => Self::Stream,
         }

@@ -4,6 +4,9 @@
 use super::shown;
 use std::borrow::Cow;
 
+/// Most columns. Spreadsheets have as many.
+const COLUMNS_MAX: usize = 16_384;
+
 /// How a table separates its fields.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Dialect {
@@ -42,6 +45,9 @@ impl Dialect {
     pub(super) fn split(self, mut rest: &[u8]) -> Result<Vec<Cow<'_, [u8]>>, String> {
         let mut fields = Vec::new();
         loop {
+            if fields.len() == COLUMNS_MAX {
+                return Err(format!("the row has more than {COLUMNS_MAX} cells"));
+            }
             rest = self.at_field(rest);
             let tail = if let Some(quoted) = rest.strip_prefix(b"\"") {
                 let (field, tail) = unquoted(quoted)?;

@@ -16,7 +16,7 @@ const SEPARATORS: &[u8] = b"\t;,|";
 /// Most rows that are looked at.
 pub(super) const SAMPLE_ROWS: usize = 100;
 /// Most rows above a header.
-const TITLES_MAX: usize = 20;
+pub(super) const TITLES_MAX: usize = 20;
 /// Words with which the names of columns usually end.
 const NAMES: &str = "address age amount article author barcode body category city class code color colour comment company \
                      content count country created currency customer data date description ean email expires group id index \
@@ -60,6 +60,8 @@ pub(super) struct Head {
     pub(super) rows: Vec<Sample>,
     /// The line after `sep=;`, or 1.
     pub(super) first_line: u64,
+    /// Another separator that fits as many rows.
+    rival: Option<u8>,
 }
 
 impl Head {
@@ -67,9 +69,11 @@ impl Head {
     pub(super) fn of(lines: &[&[u8]], separator: Option<u8>) -> Self {
         let named = lines.first().and_then(|line| named_separator(line));
         let with = |separator| Self::with(lines, Dialect::of(separator), u64::from(named.is_some()) + 1);
-        // `max_by_key` returns the last of equal ones.
-        let best = || SEPARATORS.iter().rev().copied().map(with).max_by_key(|head| head.usual_width().1);
-        let head = separator.or(named).map(with).or_else(best).unwrap_or_else(|| with(b','));
+        let fitting = |separator: &u8| (*separator, with(*separator).usual_width().1);
+        let tried: Vec<_> = SEPARATORS.iter().filter(|_| separator.or(named).is_none()).map(fitting).collect();
+        let most = tried.iter().map(|(_, rows)| *rows).max().filter(|rows| *rows > 0);
+        let mut best = tried.iter().filter(|(_, rows)| Some(*rows) == most).map(|(separator, _)| *separator);
+        let head = with(separator.or(named).or_else(|| best.next()).unwrap_or(b','));
         let Dialect { separator, .. } = head.dialect;
         let spaced = Self::with(lines, Dialect { separator, skips_spaces: true }, head.first_line);
         let is_spaced = |row: &Sample| {
@@ -78,7 +82,15 @@ impl Head {
         // The header may lack the spaces.
         let is_spaced_below =
             |head: &Self| head.rows.iter().skip(usize::from(head.rows.len() > 2) + head.after_titles()).all(is_spaced);
-        if !b"\t ".contains(&separator) && is_spaced_below(&spaced) { spaced } else { head }
+        let head = if !b"\t ".contains(&separator) && is_spaced_below(&spaced) { spaced } else { head };
+        // Text seldom has a tab, so a tab has no rival.
+        Self { rival: best.next().filter(|_| separator != b'\t'), ..head }
+    }
+
+    /// The note about a separator that was chosen from two.
+    pub(super) fn about_separator(&self) -> Option<String> {
+        let (chosen, rival) = (char::from(self.dialect.separator), char::from(self.rival?));
+        Some(format!("`{chosen}` is taken for the separator; if it is `{rival}`, add --separator '{rival}'"))
     }
 
     fn with(lines: &[&[u8]], dialect: Dialect, first_line: u64) -> Self {
@@ -95,7 +107,7 @@ impl Head {
             let cells = cells.iter().map(|cell| decoded(cell).trim().to_owned()).collect();
             rows.extend(Some(Sample { line, next_line, cells, text }).filter(|row| row.filled() > 0));
         }
-        Self { dialect, rows, first_line }
+        Self { dialect, rows, first_line, rival: None }
     }
 
     /// The most frequent number of cells above one, and how many rows have it.
@@ -141,8 +153,8 @@ impl Head {
     }
 }
 
-/// Whether the first line of a TSV file is taken for a header even if the file is sorted like a dump: it has usual names,
-/// and not only small letters.
+/// Whether the first line of a TSV file can be taken for a header even if the file is sorted like a dump: it has usual
+/// names, and not only small letters.
 pub(super) fn is_sure_header(line: &[u8]) -> bool {
     let is_plain = line.iter().all(|byte| byte.is_ascii_lowercase() || *byte == b'\t');
     !is_plain && Head::of(&[line], Some(b'\t')).rows.first().is_some_and(Sample::has_only_names)

@@ -10,12 +10,15 @@
 //! | `document` | finds the values in JSON that is not divided into lines |
 //! | `warning` | says which rows may be mistakes |
 //! | `writer` | writes every form |
+//! | `cell` | writes a cell of CSV so that it stays text in a spreadsheet |
 //!
 //! Invariants:
 //! * [`RowReader`] reads every file of [`RowWriter`] byte for byte, with the ends of rows if the form has them (property test);
 //! * the form of a file depends only on its beginning and the options, not on `--from-line`. So a load can be continued;
-//! * nothing is guessed silently: a line that is left out, or a row that may be a mistake, has a note.
+//! * nothing is guessed silently: a line or a field that is left out, a text that is changed, and a row that may be a mistake
+//!   have a note.
 
+mod cell;
 mod document;
 mod fields;
 mod head;
@@ -25,6 +28,8 @@ mod start;
 mod table;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod tests_of_guesses;
 mod tsv;
 mod warning;
 mod writer;
@@ -112,6 +117,15 @@ pub struct Parsed {
     pub end: RowEnd,
     /// Why the row may be a mistake.
     warnings: Vec<RowWarning>,
+}
+
+/// The result of reading some lines.
+enum Step {
+    Row(Parsed),
+    /// The header of the table again.
+    Header,
+    Nothing,
+    End,
 }
 
 /// What is wrong with a line of the file.

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     row_end::{self, RowEnd},
-    text::{KeyText, from_json},
+    text::{BASE64_PREFIX, JSON_EXACT_MAX, KeyText, from_json},
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use bytes::Bytes;
@@ -20,6 +20,16 @@ const FIELDS: [&str; 9] =
     ["key", "value", "key_exact", "expires", "expires_unix_ms", "lease", "version", "found", "read"];
 /// Fields that become the key if none is named, before the first one does.
 const KEYS: [&str; 3] = ["key", "id", "_id"];
+/// The fields of a key in exports of etcd and of Consul. Those behind the first two say nothing that a row could keep, or are
+/// looked at separately.
+const OF_ETCD: [&str; 6] = ["key", "value", "create_revision", "mod_revision", "version", "lease"];
+const OF_CONSUL: [&str; 7] = ["key", "value", "flags", "session", "LockIndex", "CreateIndex", "ModifyIndex"];
+/// MongoDB exports a key as an object with one of these fields.
+const KEYS_OF_MONGODB: [&str; 4] = ["$oid", "$uuid", "$numberInt", "$numberLong"];
+/// Most fields of an object, or items of a list, that is a row. Values within it may have any number.
+const FIELDS_MAX: usize = 65_536;
+/// Digits of the version of a row.
+const VERSION_DIGITS: usize = 19;
 
 /// What the objects of a file are.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -42,11 +52,10 @@ impl Fields {
     fn of(text: &[u8]) -> Result<Self, String> {
         check(text)?;
         let fields = match text.trim_ascii_start() {
-            [b'[', ..] => items(text).map(|items| (1..).map(|at: u64| at.to_string()).zip(items).collect()),
-            _ => fields(text),
+            [b'[', ..] => items(text, FIELDS_MAX).map(|items| (1..).map(|at: u64| at.to_string()).zip(items).collect()),
+            _ => fields(text, FIELDS_MAX),
         };
-        let (names, values) =
-            fields.map_err(|error| format!("{error}, so it has no key and value"))?.into_iter().unzip();
+        let (names, values) = fields.map_err(|error| error.to_string())?.into_iter().unzip();
         Ok(Self { names, values })
     }
 
@@ -58,19 +67,34 @@ impl Fields {
         self.get(name).ok_or_else(|| not_among("field", name, &self.names))
     }
 
+    /// A field that should be a number or a string. Anything else becomes a text for the error about it.
     fn value(&self, name: &str) -> Value {
-        self.get(name).and_then(|text| serde_json::from_slice(text).ok()).unwrap_or_default()
+        let Some(text) = self.get(name) else { return Value::Null };
+        let simple = (!is_nested(text)).then(|| serde_json::from_slice(text).ok());
+        simple.flatten().unwrap_or_else(|| shown(text).trim_matches('`').into())
+    }
+
+    /// Whether these fields have the types of a key that etcd or Consul has exported. `number` is the one that tells them apart.
+    fn is_exported_with(&self, number: &str) -> bool {
+        let is_text = |text: &[u8]| text.starts_with(b"\"");
+        // The JSON API of etcd has its numbers in strings.
+        let is_number = |value: Value| value.is_u64() || number != "flags" && value.as_str().is_some_and(is_digits);
+        self.get("key").is_some_and(is_text)
+            && self.get("value").is_none_or(|value| is_text(value) || value == b"null")
+            && is_number(self.value(number))
     }
 }
 
 impl Objects {
     /// Decides by the first values of a file.
     pub(super) fn of(sample: &[Vec<u8>], shape: Shape, options: &ReadOptions) -> Self {
-        let sample: Vec<Fields> = sample.iter().filter_map(|text| Fields::of(text).ok()).collect();
-        let names = sample.first().map_or(&[][..], |first| &first.names);
+        let mut sample = sample.iter().filter_map(|text| Fields::of(text).ok());
+        let first = sample.next();
+        let names = first.as_ref().map_or(&[][..], |first| &first.names);
+        let is_exported_with = |number| first.as_ref().is_some_and(|first| first.is_exported_with(number));
         let has = |name: &str| place_of(names, name).is_some();
-        let is_consul = shape == Shape::Array && ["key", "flags", "value"].into_iter().all(has);
-        let is_etcd = shape == Shape::Etcd || has("key") && has("mod_revision");
+        let is_consul = shape == Shape::Array && has("value") && is_exported_with("flags");
+        let is_etcd = shape == Shape::Etcd || is_exported_with("mod_revision");
         let is_chosen = options.key_column.is_some() || options.value_column.is_some();
         match options.format {
             Some(RecordFormat::Etcd | RecordFormat::Consul) => return Self::Encoded,
@@ -85,15 +109,24 @@ impl Objects {
         let first =
             usual.into_iter().find(|name| value.as_ref().is_none_or(|value| place_of(&[name], value).is_none()));
         let key = options.key_column.as_ref().or(first).cloned().unwrap_or_default();
-        let is_pair = |one: &Fields| one.names.len() == 2 && names.iter().all(|name| one.get(name).is_some());
-        let other = place_of(names, &key).filter(|_| sample.iter().all(is_pair)).map(|at| names[1 - at].clone());
+        let is_pair = |one: Fields| one.names.len() == 2 && names.iter().all(|name| one.get(name).is_some());
+        let other =
+            place_of(names, &key).filter(|_| names.len() == 2 && sample.all(is_pair)).map(|at| names[1 - at].clone());
         let is_chosen = options.value_column.is_some();
         Self::Table { key, value: if is_chosen { value } else { other }, is_chosen }
     }
 
     /// Says which fields are used, unless their names say so.
     pub(super) fn roles(&self) -> Option<String> {
-        let Self::Table { key, value, .. } = self else { return None };
+        let (key, value) = match self {
+            Self::Rows => return None,
+            Self::Encoded => {
+                let note = "this is taken for an export of etcd or Consul, and decoded from base64; if it has plain text, \
+                            add --value-column value";
+                return Some(note.to_owned());
+            }
+            Self::Table { key, value, .. } => (key, value),
+        };
         let value = value
             .as_ref()
             .map_or_else(|| "the whole object".to_owned(), |name| format!("field {}", shown(name.as_bytes())));
@@ -102,13 +135,11 @@ impl Objects {
 
     pub(super) fn parse(&self, keys: KeyText, text: &[u8]) -> Result<Parsed, String> {
         match self {
-            Self::Rows => {
-                serde_json::from_slice(text).ok().and_then(|row| plain(keys, row)).map_or_else(|| row(keys, text), Ok)
-            }
+            Self::Rows => plain(keys, text).map_or_else(|| row(keys, text), Ok),
             Self::Encoded => encoded(keys, &Fields::of(text)?),
             Self::Table { key, value, is_chosen } => {
                 let fields = Fields::of(text)?;
-                let parsed = with_key(keys, fields.need(key)?, &Value::Null)?;
+                let key = fields.need(key)?;
                 if value.is_some() && !is_chosen && fields.names.len() > 2 {
                     return Err(
                         "this object has more fields than the first ones; load all again with --value-column '*'"
@@ -116,7 +147,7 @@ impl Objects {
                     );
                 }
                 let value = value.as_ref().map_or(Ok(text), |name| fields.need(name))?;
-                Ok(Parsed { value: value_of(value)?, ..parsed })
+                foreign(keys, key, value)
             }
         }
     }
@@ -125,10 +156,55 @@ impl Objects {
 /// Reads a field of an object that maps keys to values.
 pub(super) fn of_field(keys: KeyText, name: &str, value: &[u8]) -> Result<Parsed, String> {
     check(value)?;
-    let mut parsed = with_key(keys, Value::from(name).to_string().as_bytes(), &Value::Null)?;
-    parsed.value = value_of(value)?;
+    let mut parsed = foreign(keys, Value::from(name).to_string().as_bytes(), value)?;
     parsed.warnings.extend(parsed.value.starts_with(b"[{").then_some(RowWarning::ListAsValue));
     Ok(parsed)
+}
+
+/// The note about a field beside the rows in an answer of etcd.
+pub(super) fn about_field_of_etcd(name: &str, value: &[u8]) -> Option<String> {
+    match name {
+        "more" if value == b"true" => Some("etcd has more rows than this file: export them without --limit".to_owned()),
+        "more" | "header" | "count" => None,
+        name => {
+            Some(format!("this is taken for an export of etcd, so its field {} is not loaded", shown(name.as_bytes())))
+        }
+    }
+}
+
+/// A row of a file in a form that `kv dump` does not write. Its author may not know what `b64:` means.
+fn foreign(keys: KeyText, key: &[u8], value: &[u8]) -> Result<Parsed, String> {
+    let mut parsed = Parsed { value: value_of(value)?, ..with_key(keys, key, &Value::Null)? };
+    let is_encoded =
+        |text: &[u8]| text.strip_prefix(b"\"").is_some_and(|text| text.starts_with(BASE64_PREFIX.as_bytes()));
+    parsed.warnings.extend((is_encoded(key) || is_encoded(value)).then_some(RowWarning::Base64));
+    Ok(parsed)
+}
+
+fn is_nested(text: &[u8]) -> bool {
+    matches!(text, [b'[' | b'{', ..])
+}
+
+fn is_digits(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+fn is_version(text: &str) -> bool {
+    text.len() == VERSION_DIGITS && is_digits(text)
+}
+
+/// Whether a field with a known name has what `kv scan` or `kv get` prints there, or is loaded.
+fn is_own(name: &str, fields: &Fields) -> bool {
+    match place_of(&FIELDS, name).map(|at| FIELDS[at]) {
+        Some("version") => fields.value(name).as_str().is_some_and(is_version),
+        Some("found" | "read") => fields.get("found") == Some(b"true") && fields.get("read").is_some_and(is_nested),
+        Some("key_exact") => fields.value("key").is_number() && is_large_number(&fields.value(name)),
+        known => known.is_some(),
+    }
+}
+
+fn is_large_number(value: &Value) -> bool {
+    value.as_str().and_then(|text| text.parse().ok()).is_some_and(|number: u64| number > JSON_EXACT_MAX)
 }
 
 fn is_known(name: &str) -> bool {
@@ -141,11 +217,14 @@ fn is_known(name: &str) -> bool {
 struct Plain {
     key: String,
     value: String,
-    #[serde(default, rename = "version")]
-    _version: IgnoredAny,
+    version: Option<String>,
 }
 
-fn plain(keys: KeyText, row: Plain) -> Option<Parsed> {
+fn plain(keys: KeyText, text: &[u8]) -> Option<Parsed> {
+    let row: Plain = serde_json::from_slice(text).ok().filter(|_| text.starts_with(b"{"))?;
+    if !row.version.as_deref().is_none_or(is_version) {
+        return None;
+    }
     let key = keys.parse_json(&row.key.into(), &Value::Null).ok()?.0;
     Some(Parsed { key, value: from_json(&row.value).ok()?, ..Parsed::default() })
 }
@@ -153,7 +232,9 @@ fn plain(keys: KeyText, row: Plain) -> Option<Parsed> {
 fn row(keys: KeyText, text: &[u8]) -> Result<Parsed, String> {
     let mut fields = Fields::of(text)?;
     if text.trim_ascii_start().starts_with(b"[") {
-        fields.names.iter_mut().zip(FIELDS).for_each(|(name, known)| known.clone_into(name));
+        // As in an object, a large key may have its digits behind the value.
+        let named = if is_large_number(&fields.value("3")) { &FIELDS[..3] } else { &FIELDS[..2] };
+        fields.names.iter_mut().zip(named.iter().copied()).for_each(|(name, known)| known.clone_into(name));
     }
     let mut known =
         FIELDS.iter().map(|name| (name, fields.names.iter().filter(|other| place_of(&[other], name).is_some())));
@@ -169,7 +250,7 @@ fn row(keys: KeyText, text: &[u8]) -> Result<Parsed, String> {
     };
     let [expires, unix_ms, lease] = ["expires", "expires_unix_ms", "lease"].map(|name| fields.value(name));
     parsed.end = RowEnd::of_json(&expires, &unix_ms, &lease).map_err(of_key)?;
-    for (name, content) in fields.names.iter().zip(&fields.values).filter(|(name, _)| !is_known(name)) {
+    for (name, content) in fields.names.iter().zip(&fields.values).filter(|(name, _)| !is_own(name, &fields)) {
         // Redis says with -1 that a row stays.
         if !row_end::seems_to_be_end(name) {
             parsed.warnings.push(RowWarning::OtherField(name.clone()));
@@ -182,37 +263,64 @@ fn row(keys: KeyText, text: &[u8]) -> Result<Parsed, String> {
 
 /// Reads a row of etcd or Consul. Both leave out an empty value. Only Consul's keys are plain text.
 fn encoded(keys: KeyText, fields: &Fields) -> Result<Parsed, String> {
-    let text = |name: &str| fields.value(name).as_str().unwrap_or_default().to_owned();
-    let decoded = |name: &str| {
-        let no_base64 = |_| format!("the field `{name}` is no base64; if it is plain text, add --value-column value");
-        BASE64.decode(text(name)).map_err(no_base64)
+    let wrong = |name: &str, what: &str| {
+        format!("the field `{name}` is no {what}; if the file is no export of etcd or Consul, add --value-column value")
     };
+    let text = |name: &str| {
+        let text = serde_json::from_slice::<Option<String>>(fields.get(name).unwrap_or(b"null"));
+        text.map(Option::unwrap_or_default).map_err(|_| wrong(name, "text"))
+    };
+    let decoded = |name: &str| BASE64.decode(text(name)?).map_err(|_| wrong(name, "base64"));
     let is_consul = fields.get("flags").is_some();
     fields.need("key")?;
-    let key = if is_consul { text("key").into_bytes() } else { decoded("key")? };
+    let key = if is_consul { text("key")?.into_bytes() } else { decoded("key")? };
     let key = keys.parse(&key).map_err(|error| error.to_string())?;
-    let is_leased = !text("session").is_empty() || fields.get("lease").is_some_and(|lease| lease != b"0");
+    let is_leased = !text("session")?.is_empty() || fields.get("lease").is_some_and(|lease| !is_zero(lease));
     let end = if is_leased { RowEnd::WithLease(1) } else { RowEnd::Never };
-    let flags = fields.get("flags").filter(|flags| *flags != b"0").map(|_| RowWarning::OtherField("flags".to_owned()));
-    Ok(Parsed { key, value: decoded("value")?.into(), end, warnings: flags.into_iter().collect() })
+    let known = if is_consul { &OF_CONSUL[..] } else { &OF_ETCD };
+    let is_lost = |name: &&String| match place_of(known, name).map(|at| known[at]) {
+        Some("flags") => !fields.get(name).is_some_and(is_zero),
+        known => known.is_none(),
+    };
+    let warnings = fields.names.iter().filter(is_lost).cloned().map(RowWarning::OtherField).collect();
+    Ok(Parsed { key, value: decoded("value")?.into(), end, warnings })
+}
+
+fn is_zero(text: &[u8]) -> bool {
+    matches!(text, b"0" | b"\"0\"" | b"null")
 }
 
 /// A row with this key. In a keyspace of bytes, a number is its text.
 fn with_key(keys: KeyText, text: &[u8], exact: &Value) -> Result<Parsed, String> {
+    if is_nested(text) {
+        return match &fields(text, 1).unwrap_or_default()[..] {
+            [(name, key)] if KEYS_OF_MONGODB.contains(&&**name) && !is_nested(key) => with_key(keys, key, exact),
+            _ => Err(format!("the key {} is no string or number; choose another field with --key-column", shown(text))),
+        };
+    }
     let key = match serde_json::from_slice(text) {
         Ok(Value::Number(_)) if !keys.is_integer() => String::from_utf8_lossy(text).into(),
-        key => key.map_err(|error| format!("key {}: {error}", shown(text)))?,
+        key => key.map_err(|error| format!("key {}: {}", shown(text), cause_of(&error, text)))?,
     };
     let (stored, is_exact) = keys.parse_json(&key, exact).map_err(|error| error.to_string())?;
     let warnings = RowWarning::of_json_number(&key).filter(|_| !is_exact).into_iter().collect();
     Ok(Parsed { key: stored, warnings, ..Parsed::default() })
 }
 
+/// Why a value that is valid JSON cannot be decoded.
+fn cause_of(error: &serde_json::Error, text: &[u8]) -> String {
+    match text {
+        [b'"', ..] => "it has half a character, such as \\ud83d, which UTF-8 cannot hold".to_owned(),
+        _ => error.to_string(),
+    }
+}
+
 fn value_of(text: &[u8]) -> Result<Bytes, String> {
     if !text.starts_with(b"\"") {
         return Ok(compact(text).into());
     }
-    let text: String = serde_json::from_slice(text).map_err(|error| format!("its value: {error}"))?;
+    let text: String =
+        serde_json::from_slice(text).map_err(|error| format!("its value: {}", cause_of(&error, text)))?;
     from_json(&text).map_err(|error| format!("its value: {error}"))
 }
 

@@ -1,25 +1,26 @@
 //! Reads the rows of a file, one after the other.
 
 use super::{
-    LineError, Parsed, ReadOptions, RecordFormat,
+    LineError, Parsed, ReadOptions, RecordFormat, Step,
     document::{Found, Shape},
     fields::Dialect,
-    objects::{self, Objects},
-    shown,
-    start::{LineForm, Source, Start, format_of},
+    objects, shown,
+    start::{LineForm, Source, Start, format_of, is_enough},
     warning::RowWarnings,
 };
 use crate::{
     text::KeyText,
-    text_file::{HEAD_BYTES, LineEnd, Lines},
+    text_file::{LineEnd, Lines},
 };
 use std::io::{self, Read};
+
+/// Most lines at the beginning of a file that are looked at.
+const FIRST_LINES_MAX: usize = 1 << 20;
 
 /// Reads the rows of a file.
 pub struct RowReader {
     source: Source,
     keys: KeyText,
-    options: ReadOptions,
     /// The first line that can have a row.
     from_line: u64,
     next_line: u64,
@@ -48,30 +49,20 @@ impl RowReader {
             let may_be_tsv = options.format.is_none_or(|format| format == RecordFormat::Tsv);
             !may_be_tsv || pieces().filter(|piece| piece.contains(&separator)).count() != 1
         };
-        let mut lines = Lines::of(file, has_lines).map_err(|error| of_file(error.to_string()))?;
-        let head = lines.head().map_err(|error| of_file(error.to_string()))?.to_vec();
-        let end = lines.end().byte();
-        let mut first: Vec<&[u8]> = head.split(|byte| *byte == end).map(without_return).collect();
-        if head.len() >= HEAD_BYTES / 2 && first.len() > 1 {
+        let (lines, beginning) = Lines::of(file, is_enough, has_lines).map_err(|error| of_file(error.to_string()))?;
+        let (head, end) = (&beginning.text[..], lines.end().byte());
+        let mut first: Vec<&[u8]> = head.split(|byte| *byte == end).take(FIRST_LINES_MAX).map(without_return).collect();
+        if !beginning.is_whole && first.len() > 1 {
             first.pop(); // it may go on behind the head
         }
         let mut start = Start::default();
-        let source = match options.format.unwrap_or_else(|| format_of(&head, &first, options)) {
-            RecordFormat::Tsv => Source::Lines(lines, start.tsv(&first, keys, options).map_err(of_file)?),
+        let source = match options.format.unwrap_or_else(|| format_of(head, &first, options)) {
+            RecordFormat::Tsv => Source::Lines(lines, start.tsv(&beginning, &first, keys, options).map_err(of_file)?),
             RecordFormat::Csv => Source::Lines(lines, start.csv(&first, keys, options).map_err(of_file)?),
-            _ => start.json(lines, &head, &first, options),
+            _ => start.json(lines, head, &first, options),
         };
         let (from_line, warnings) = (options.from_line.max(start.first_line), RowWarnings::default());
-        Ok(Self {
-            source,
-            keys,
-            options: options.clone(),
-            from_line,
-            next_line: 1,
-            text: Vec::new(),
-            warnings,
-            notes: start.notes,
-        })
+        Ok(Self { source, keys, from_line, next_line: 1, text: Vec::new(), warnings, notes: start.notes })
     }
 
     /// The line at which reading goes on.
@@ -95,6 +86,10 @@ impl RowReader {
             let parsed = match parsed {
                 Err(message) => return Err(LineError { line, message }),
                 Ok(Step::Nothing) => continue,
+                Ok(Step::Header) => {
+                    self.notes.extend(self.warnings.about_header().map(|note| (line, note)));
+                    continue;
+                }
                 Ok(Step::End) => {
                     self.notes.extend(self.warnings.summary().map(|note| (0, note)));
                     return Ok(None);
@@ -115,23 +110,13 @@ impl RowReader {
                 self.next_line = document.scanner.line;
                 let step = found.and_then(|found| match found {
                     None => Ok(Step::End),
-                    Some(Found::Row(text)) => {
-                        let objects = objects.get_or_insert_with(|| {
-                            Objects::of(std::slice::from_ref(&text), document.shape, &self.options)
-                        });
-                        if document.line < self.from_line {
-                            Ok(Step::Nothing)
-                        } else {
-                            objects.parse(keys, &text).map(Step::Row)
-                        }
-                    }
                     Some(_) if document.line < self.from_line => Ok(Step::Nothing),
+                    Some(Found::Row(text)) => objects.parse(keys, &text).map(Step::Row),
                     Some(Found::Field(name, text)) if document.shape == Shape::Map => {
                         objects::of_field(keys, &name, &text).map(Step::Row)
                     }
                     Some(Found::Field(name, text)) => {
-                        let more = "etcd has more rows than this file: export them without --limit";
-                        self.notes.extend((name == "more" && text == b"true").then(|| (0, more.to_owned())));
+                        self.notes.extend(objects::about_field_of_etcd(&name, &text).map(|note| (0, note)));
                         Ok(Step::Nothing)
                     }
                 });
@@ -148,7 +133,7 @@ impl RowReader {
                     tsv.parse(keys, &self.text)?
                 }
                 LineForm::Tsv(tsv) => tsv.parse(keys, without_return(&self.text))?,
-                LineForm::Table(table) => table.parse(keys, without_return(&self.text))?,
+                LineForm::Table(table) => return table.parse(keys, without_return(&self.text)),
                 LineForm::Json(_) if self.text.trim_ascii().is_empty() => None,
                 LineForm::Json(objects) => Some(objects.parse(keys, self.text.trim_ascii())?),
             };
@@ -156,13 +141,6 @@ impl RowReader {
         });
         (line, step)
     }
-}
-
-/// The result of reading some lines.
-enum Step {
-    Row(Parsed),
-    Nothing,
-    End,
 }
 
 impl LineForm {
@@ -183,10 +161,7 @@ impl LineForm {
         };
         let (mut count, mut is_open) = (1, dialect.ends_in_quotes(text, false));
         while is_open {
-            if matches!(self, Self::Table(_)) {
-                text.truncate(without_return(text).len());
-            }
-            text.push(b'\n');
+            text.push(lines.end().byte());
             let end = text.len();
             if !lines.append_next(text).map_err(|error| failed(error, text))? {
                 return Err("a quote is opened here and never closed".to_owned());

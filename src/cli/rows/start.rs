@@ -2,8 +2,8 @@
 
 use super::{
     ReadOptions, RecordFormat,
-    document::{Document, Found, Scanner, Shape},
-    head::{Head, SAMPLE_ROWS, Sample, is_name, is_sure_header},
+    document::{Document, Found, Scanner, Shape, has_whole_value},
+    head::{Head, SAMPLE_ROWS, Sample, TITLES_MAX, is_name, is_sure_header},
     objects::Objects,
     shown,
     table::Table,
@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     text::{KeyText, from_tsv},
-    text_file::Lines,
+    text_file::{Beginning, Lines, unquoted_ends},
 };
 use serde::de::IgnoredAny;
 use std::io::BufRead;
@@ -27,8 +27,7 @@ pub(super) enum LineForm {
 /// A file, and how it is read.
 pub(super) enum Source {
     Lines(Lines, LineForm),
-    /// `None`: the first row is longer than the beginning that was looked at. It decides alone.
-    Document(Document<Box<dyn BufRead + Send>>, Option<Objects>),
+    Document(Document<Box<dyn BufRead + Send>>, Objects),
 }
 
 /// What the beginning of a file says about the rest.
@@ -37,6 +36,12 @@ pub(super) struct Start {
     /// The first line that can have a row.
     pub(super) first_line: u64,
     pub(super) notes: Vec<(u64, String)>,
+}
+
+/// Whether the beginning of a file is long enough to choose its form: it has whole rows below any titles and header.
+pub(super) fn is_enough(head: &[u8]) -> bool {
+    let mut row_ends = unquoted_ends(head).filter(|at| *at > 0 && !b"\r\n".contains(&head[at - 1]));
+    row_ends.nth(TITLES_MAX + 2).is_some() && has_whole_value(head)
 }
 
 /// The form of a file whose name says nothing. In doubt it is TSV, as in earlier releases.
@@ -103,8 +108,12 @@ impl Start {
         let rows = head.rows.iter().skip(header.unwrap_or(0)).filter(|row| row.cells.len() == head.usual_width().0);
         // A column at the end may have cells and no name. But then the header has its separator, too.
         let usual = rows.map(Sample::width).max().unwrap_or(0);
-        let width = header.map_or(usual, |at| usual.min(head.rows[at].cells.len()).max(head.rows[at].width())).max(2);
-        let table = Table::new(head.dialect, names, width, options)?;
+        let width = header.map_or(usual, |at| usual.min(head.rows[at].cells.len()).max(head.rows[at].width()));
+        // A list of keys is loaded only on request, because the separator may be one that is not tried.
+        let is_list = usual == 0 && options.key_column.is_some() && options.value_column.is_none();
+        let mut table = Table::new(head.dialect, names, width.max(if is_list { 1 } else { 2 }), options)?;
+        table.may_be_list = usual == 0;
+        self.notes.extend(head.about_separator().map(|note| (0, note)));
         self.first_line = head.first_line;
         if let Some(at) = header {
             self.skip(head, at, table.roles(), options);
@@ -112,7 +121,9 @@ impl Start {
             let is_title = |row: &Sample| row.cells.len() == 1;
             if let Some(title) = head.rows.iter().take(head.after_titles()).rfind(|row| is_title(row)) {
                 self.first_line = title.next_line;
-                self.notes.push((title.line, format!("{} is taken for a title, and not loaded", shown(&title.text))));
+                let above = if title.line > head.rows[0].line { ", like all above it" } else { "" };
+                let note = format!("{} is taken for a title, and not loaded{above}", shown(&title.text));
+                self.notes.push((title.line, note));
             }
             if options.from_line <= first.line {
                 let note = format!(
@@ -133,14 +144,20 @@ impl Start {
     }
 
     /// Earlier releases have loaded every line of TSV, so only strong signs make a header.
-    pub(super) fn tsv(&mut self, lines: &[&[u8]], keys: KeyText, options: &ReadOptions) -> Result<LineForm, String> {
+    pub(super) fn tsv(
+        &mut self,
+        beginning: &Beginning,
+        lines: &[&[u8]],
+        keys: KeyText,
+        options: &ReadOptions,
+    ) -> Result<LineForm, String> {
         let separator = options.separator.unwrap_or(b'\t');
         let head = Head::of(lines, Some(separator));
         let is_strong = |at: usize| {
             let (row, names) = (&head.rows[at], head.rows[at].cells.iter().filter(|cell| is_name(cell)).count());
             row.has_only_names() || row.width() > 2 && (names * 2 >= row.width() || names > 0 && head.is_header(at))
         };
-        let is_dump = may_be_dump(lines);
+        let is_dump = may_be_dump(beginning, lines);
         let header = Self::header(&head, keys, options, |at| is_strong(at) && !is_dump)?;
         let names = header.map_or(&[][..], |at| &head.rows[at].cells[..head.rows[at].width()]);
         let is_chosen = options.key_column.is_some() || options.value_column.is_some();
@@ -149,10 +166,13 @@ impl Start {
         }
         self.first_line = if is_dump { 1 } else { head.first_line };
         if let Some(at) = header {
-            self.skip(&head, at, Table::new(head.dialect, Some(names), 2, options)?.roles(), options);
+            let roles = Table::new(head.dialect, Some(names), 2, options)?.roles();
+            self.skip(&head, at, roles.or_else(|| Some("it is not loaded".to_owned())), options);
         } else if options.header.is_none()
             && options.from_line <= 1
-            && head.rows.first().is_some_and(|row| row.line == 1 && row.has_only_names())
+            && head.rows.first().is_some_and(|row| row.line == 1)
+            // The first two rows of a dump often differ by chance.
+            && (head.rows[0].has_only_names() || head.is_header(0) && (!is_dump || head.rows.len() > 2))
         {
             self.notes.push((
                 1,
@@ -160,7 +180,9 @@ impl Start {
             ));
         }
         let quoted = options.quoted || header.is_some_and(|at| head.rows[at].text.starts_with(b"\""));
-        Ok(LineForm::Tsv(Tsv { separator, raw: options.raw, quoted, is_sheet: header.is_some() }))
+        let is_sheet = header.is_some();
+        let is_guessed = options.format.is_none() && (is_sheet || !is_dump);
+        Ok(LineForm::Tsv(Tsv { separator, raw: options.raw, quoted, is_sheet, is_guessed }))
     }
 
     pub(super) fn json(&mut self, lines: Lines, head: &[u8], first: &[&[u8]], options: &ReadOptions) -> Source {
@@ -186,25 +208,32 @@ impl Start {
             let found = std::iter::from_fn(|| document.next().ok().flatten()).take(SAMPLE_ROWS);
             found.filter_map(|found| if let Found::Row(text) = found { Some(text) } else { None }).collect()
         };
-        if sample.is_empty() && !has_lines {
-            return Source::Document(Document::new(Scanner::new(lines.into_text(), end), shape), None);
-        }
         let objects = Objects::of(&sample, shape, options);
-        self.notes.extend(objects.roles().filter(|_| options.key_column.is_none()).map(|roles| (0, roles)));
+        let is_named =
+            shape == Shape::Etcd || matches!(options.format, Some(RecordFormat::Etcd | RecordFormat::Consul));
+        let is_guessed = options.key_column.is_none() && !sample.is_empty() && !is_named;
+        self.notes.extend(objects.roles().filter(|_| is_guessed).map(|roles| (0, roles)));
         if has_lines {
             return Source::Lines(lines, LineForm::Json(objects));
         }
-        Source::Document(Document::new(Scanner::new(lines.into_text(), end), shape), Some(objects))
+        Source::Document(Document::new(Scanner::new(lines.into_text(), end), shape), objects)
     }
 }
 
 /// Whether `kv dump` may have written these lines: each has one tab, and their keys ascend.
-fn may_be_dump(lines: &[&[u8]]) -> bool {
-    let key = |line: &&[u8]| match Vec::from_iter(line.split(|byte| *byte == b'\t'))[..] {
+///
+/// Releases 0.1 and 0.2 do not escape a first row that looks like a header. So that is a header only if the file also has
+/// something that no dump has: a byte-order mark, a carriage return, or no line end after its last row.
+fn may_be_dump(beginning: &Beginning, lines: &[&[u8]]) -> bool {
+    let key = |line: &&[u8]| match Vec::from_iter(line.splitn(3, |byte| *byte == b'\t'))[..] {
         [key, _] => from_tsv(key).ok(),
         _ => None,
     };
     let lines = lines.strip_suffix(&[&b""[..]]).unwrap_or(lines);
-    let keys: Option<Vec<_>> = lines.iter().map(key).collect();
-    keys.is_some_and(|keys| keys.is_sorted_by(|a, b| a < b)) && !lines.first().is_some_and(|line| is_sure_header(line))
+    let Some(keys) = lines.iter().map(key).collect::<Option<Vec<_>>>() else { return false };
+    let numbers: Option<Vec<u64>> = keys.iter().map(|key| str::from_utf8(key).ok()?.parse().ok()).collect();
+    let is_sorted = keys.is_sorted_by(|a, b| a < b) || numbers.is_some_and(|all| all.is_sorted_by(|a, b| a < b));
+    let Beginning { text, is_whole, has_mark } = beginning;
+    let is_edited = *has_mark || text.contains(&b'\r') || *is_whole && !text.ends_with(b"\n");
+    is_sorted && !(is_edited && lines.first().is_some_and(|line| is_sure_header(line)))
 }

@@ -1,11 +1,12 @@
 //! Turns the cells of a table into a row. Cells are text: `007` and `12,50` stay as they are.
 
 use super::{
-    Parsed, ReadOptions, WHOLE_ROW,
+    Parsed, ReadOptions, Step, WHOLE_ROW,
+    cell::TEXT_MARK,
     fields::{Dialect, decoded},
     not_among, place_of, shown,
     warning::RowWarning,
-    writer::{CSV_COLUMNS, TEXT_MARK},
+    writer::CSV_COLUMNS,
 };
 use crate::{
     row_end::{self, RowEnd},
@@ -15,10 +16,13 @@ use bytes::Bytes;
 use serde_json::Value;
 use std::{borrow::Cow, collections::HashSet};
 
-/// Most columns. Spreadsheets have as many.
-const COLUMNS_MAX: usize = 16_384;
+/// The id of a lease has more digits than this. A shorter number in a column `lease` means something else.
+const NO_LEASE_DIGITS_MAX: usize = 9;
 /// The columns beside `key` and `value` that belong to a row, and not to its value.
 const OF_ROWS: [&str; 5] = ["key", "value", "expires", "lease", "version"];
+
+const ADVICE_ABOUT_LISTS: &str = "; the file seems to have one column: --key-column 1 loads its cells as keys with empty \
+                                  values, and --separator names another separator";
 
 /// Keys of rows that a spreadsheet adds below a table.
 const SUMS: [&str; 4] = ["Total", "Totals", "Grand Total", "Sum"];
@@ -38,6 +42,10 @@ pub(super) struct Table {
     ends: [Option<usize>; 2],
     /// Whether `kv dump` has written it.
     is_dump: bool,
+    /// Whether the names of the columns made it a table of rows. Other columns than those of a dump are not loaded then.
+    has_rows: bool,
+    /// Whether none of the first rows has a separator.
+    pub(super) may_be_list: bool,
 }
 
 impl Table {
@@ -48,10 +56,8 @@ impl Table {
         width: usize,
         options: &ReadOptions,
     ) -> Result<Self, String> {
-        if width > COLUMNS_MAX {
-            return Err(format!("the table has {width} columns, and at most {COLUMNS_MAX} are possible"));
-        }
         let names = names(header.unwrap_or_default(), width);
+        let header = header.map(<[_]>::to_vec);
         let chosen = |wanted: &str| {
             let by_number = || wanted.parse::<usize>().ok()?.checked_sub(1).filter(|at| *at < width);
             place_of(&names, wanted).or_else(by_number).ok_or_else(|| not_among("column", wanted, &names))
@@ -66,41 +72,45 @@ impl Table {
             if let Some(name) = others.next() {
                 return Err(format!("{}, or add --value-column value", row_end::advice_about(name)));
             }
-            let (header, is_dump) = (header.map(<[_]>::to_vec), names == CSV_COLUMNS);
-            let (key, ends) = (own_key.unwrap_or(0), [expires, lease]);
-            return Ok(Self { dialect, header, names, key, value: own_value, ends, is_dump });
+            let (key, value, ends, is_dump) = (own_key.unwrap_or(0), own_value, [expires, lease], names == CSV_COLUMNS);
+            return Ok(Self { dialect, header, names, key, value, ends, is_dump, has_rows, may_be_list: false });
         }
         let key = key.unwrap_or_else(|| usize::from(value == Some(0) && width > 1));
-        let value = value.or_else(|| (width == 2 && !is_whole).then(|| 1 - key));
-        Ok(Self { dialect, header: header.map(<[_]>::to_vec), names, key, value, ends: [None; 2], is_dump: false })
+        let value = value.or_else(|| (width <= 2 && !is_whole).then(|| 1 - key));
+        let ends = [None; 2];
+        Ok(Self { dialect, header, names, key, value, ends, is_dump: false, has_rows: false, may_be_list: false })
     }
 
     /// Says which columns are used, unless their names say so.
     pub(super) fn roles(&self) -> Option<String> {
-        let name = |at: usize| shown(self.names[at].as_bytes());
+        let name = |at: usize| shown(self.names.get(at).map_or(&[], String::as_bytes));
         let value =
             self.value.map_or_else(|| "the row as a JSON object".to_owned(), |at| format!("column {}", name(at)));
         let roles = format!("the key is column {}, and the value is {value}", name(self.key));
         (!roles.eq_ignore_ascii_case("the key is column `key`, and the value is column `value`")).then_some(roles)
     }
 
-    /// Reads a row. An empty one, or the header again, gives `None`.
-    pub(super) fn parse(&self, keys: KeyText, bytes: &[u8]) -> Result<Option<Parsed>, String> {
+    /// Reads a row.
+    pub(super) fn parse(&self, keys: KeyText, bytes: &[u8]) -> Result<Step, String> {
         let text = decoded(bytes);
         let fields = self.dialect.split(text.as_bytes())?;
         let cells: Vec<Cow<'_, str>> = fields.iter().map(|field| String::from_utf8_lossy(field)).collect();
         let (width, separator) = (self.names.len(), char::from(self.dialect.separator).escape_default());
         let filled = cells.iter().rposition(|cell| !cell.trim().is_empty()).map_or(0, |last| last + 1);
         let is_header = |header: &Vec<String>| header.iter().eq(cells[..filled].iter().map(|cell| cell.trim()));
-        if filled == 0 || self.header.as_ref().is_some_and(is_header) {
-            return Ok(None);
+        if filled == 0 {
+            return Ok(Step::Nothing);
+        }
+        if self.header.as_ref().is_some_and(is_header) {
+            return Ok(Step::Header);
         }
         if filled > width {
             let line = shown(bytes);
             return Err(format!("{filled} cells instead of {width} in {line}; put text with `{separator}` in quotes"));
         }
-        if cells.len() == 1 {
-            return Err(format!("no `{separator}` between key and value in {}", shown(bytes)));
+        if cells.len() == 1 && width > 1 {
+            let advice = if self.may_be_list { ADVICE_ABOUT_LISTS } else { "" };
+            return Err(format!("no `{separator}` between key and value in {}{advice}", shown(bytes)));
         }
         let cell = |at: usize| cells.get(at).map_or("", |cell| &**cell);
         let key = self.bytes(cell(self.key))?;
@@ -114,9 +124,8 @@ impl Table {
                 format!("{{{}}}", self.names.iter().enumerate().map(field).collect::<Vec<_>>().join(",")).into()
             }
         };
-        let [expires, lease] =
-            self.ends.map(|at| at.map(cell).filter(|cell| !cell.is_empty()).map_or(Value::Null, Value::from));
-        let end = RowEnd::of_json(&expires, &Value::Null, &lease)?;
+        let (end, left_out) = self.rest(&cells)?;
+        let has_spaces = || Dialect::of(self.dialect.separator).split(text.as_bytes()).as_ref() != Ok(&fields);
         let warnings = [
             (key.is_empty() && !self.is_dump, RowWarning::EmptyKey),
             (
@@ -125,17 +134,35 @@ impl Table {
             ),
             (!self.is_dump && SUMS.iter().any(|sums| sums.as_bytes().eq_ignore_ascii_case(&key)), RowWarning::Sums),
             (cells.len() < width, RowWarning::FewerCells),
+            (self.dialect.skips_spaces && !self.is_dump && has_spaces(), RowWarning::SpacesSkipped),
             (matches!(text, Cow::Owned(_)), RowWarning::Windows1252),
         ];
-        let warnings = warnings.into_iter().filter_map(|(holds, warning)| holds.then_some(warning)).collect();
-        Ok(Some(Parsed { key, value, end, warnings }))
+        let warnings = warnings.into_iter().filter_map(|(holds, warning)| holds.then_some(warning));
+        Ok(Step::Row(Parsed { key, value, end, warnings: warnings.chain(left_out).collect() }))
+    }
+
+    /// Reads the cells beside the key and the value: the end of the row, and a warning for each that is not loaded.
+    fn rest(&self, cells: &[Cow<'_, str>]) -> Result<(RowEnd, Vec<RowWarning>), String> {
+        let filled = |at: usize| cells.get(at).map(|cell| &**cell).filter(|cell| !cell.is_empty());
+        let is_id = |cell: &str| cell.len() > NO_LEASE_DIGITS_MAX && cell.trim().parse::<u64>().is_ok();
+        let [expires, lease] = self.ends;
+        // A dump has both columns.
+        let lease = lease.filter(|at| expires.is_some() || filled(*at).is_some_and(is_id));
+        let is_left_out = |at: &usize| ![Some(self.key), self.value, expires, lease].contains(&Some(*at));
+        let left_out = (0..self.names.len()).filter(|at| self.has_rows && is_left_out(at) && filled(*at).is_some());
+        let warnings = left_out.map(|at| RowWarning::OtherColumn(self.names[at].clone())).collect();
+        let [expires, lease] = [expires, lease].map(|at| at.and_then(filled).map_or(Value::Null, Value::from));
+        Ok((RowEnd::of_json(&expires, &Value::Null, &lease)?, warnings))
     }
 
     fn bytes(&self, cell: &str) -> Result<Bytes, String> {
         if !self.is_dump {
             return Ok(Bytes::copy_from_slice(cell.as_bytes()));
         }
-        from_json(cell.strip_prefix(TEXT_MARK).unwrap_or(cell)).map_err(|error| error.to_string())
+        // A dump has no carriage return of its own. A program that converts line ends has added it.
+        let cell =
+            if cell.contains('\r') { cell.replace("\r\n", "\n").replace('\r', "\n").into() } else { Cow::from(cell) };
+        from_json(cell.strip_prefix(TEXT_MARK).unwrap_or(&cell)).map_err(|error| error.to_string())
     }
 }
 

@@ -6,21 +6,21 @@ use meridian_base::key::{KeyKind, integer_key};
 use meridian_proto::v1;
 use proptest::prelude::*;
 
-const BYTES: KeyText = KeyText::new(KeyKind::Bytes);
-const INTEGERS: KeyText = KeyText::new(KeyKind::Integer { max: u64::MAX });
+pub(super) const BYTES: KeyText = KeyText::new(KeyKind::Bytes);
+pub(super) const INTEGERS: KeyText = KeyText::new(KeyKind::Integer { max: u64::MAX });
 
 /// What was read of a file.
 #[derive(Default, Debug)]
-struct Read {
-    parsed: Vec<Parsed>,
+pub(super) struct Read {
+    pub(super) parsed: Vec<Parsed>,
     /// Each as `key=value`, with `|` between them.
-    rows: String,
+    pub(super) rows: String,
     /// Each as `line: text`.
-    notes: String,
-    error: String,
+    pub(super) notes: String,
+    pub(super) error: String,
 }
 
-fn read_with(keys: KeyText, options: &ReadOptions, file: impl AsRef<[u8]>) -> Read {
+pub(super) fn read_with(keys: KeyText, options: &ReadOptions, file: impl AsRef<[u8]>) -> Read {
     let mut read = Read::default();
     let result = RowReader::open(std::io::Cursor::new(file.as_ref().to_vec()), keys, options).and_then(|mut reader| {
         loop {
@@ -36,20 +36,20 @@ fn read_with(keys: KeyText, options: &ReadOptions, file: impl AsRef<[u8]>) -> Re
     read
 }
 
-fn read(file: impl AsRef<[u8]>) -> Read {
+pub(super) fn read(file: impl AsRef<[u8]>) -> Read {
     read_with(BYTES, &ReadOptions::default(), file)
 }
 
-fn of(format: RecordFormat) -> ReadOptions {
+pub(super) fn of(format: RecordFormat) -> ReadOptions {
     ReadOptions { format: Some(format), ..ReadOptions::default() }
 }
 
-fn columns(key: &str, value: &str) -> ReadOptions {
+pub(super) fn columns(key: &str, value: &str) -> ReadOptions {
     let [key_column, value_column] = [key, value].map(|name| Some(name.to_owned()).filter(|name| !name.is_empty()));
     ReadOptions { key_column, value_column, ..ReadOptions::default() }
 }
 
-/// Checks the rows of a file with all line ends and encodings.
+/// Checks the rows of a file with all line ends and encodings. A line break within a value is that of the file.
 #[track_caller]
 fn has_rows(options: &ReadOptions, file: &str, rows: &str) {
     for end in ["\n", "\r\n", "\r"] {
@@ -58,12 +58,12 @@ fn has_rows(options: &ReadOptions, file: &str, rows: &str) {
         let utf16 = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in [text.clone().into_bytes(), marked.into_bytes(), utf16] {
             let read = read_with(BYTES, options, bytes);
-            assert_eq!((&*read.rows, &*read.error), (rows, ""), "{text:?}");
+            assert_eq!((&*read.rows, &*read.error), (&*rows.replace('\n', end), ""), "{text:?}");
         }
     }
 }
 
-fn written(format: RecordFormat, keys: KeyText, rows: &[v1::Row]) -> String {
+pub(super) fn written(format: RecordFormat, keys: KeyText, rows: &[v1::Row]) -> String {
     let mut writer = RowWriter::new(format, keys);
     let mut lines = Vec::from_iter(writer.first_line());
     lines.extend(rows.iter().filter_map(|row| writer.line(row).unwrap()));
@@ -72,7 +72,7 @@ fn written(format: RecordFormat, keys: KeyText, rows: &[v1::Row]) -> String {
 
 /// Any bytes, and texts that mean something in one of the forms.
 fn tricky() -> impl Strategy<Value = Vec<u8>> {
-    let word = "(key|value|Key|Name|id|sep=;|b64:|=1|-1|'|\"|[,;|\t\r\n {}\\[\\]\\\\])";
+    let word = "(key|value|Key|Name|id|sep=;|b64:|=1|-1|007|true|'|\"|[,;|\t\r\n {}\\[\\]\\\\])";
     prop_oneof![any::<Vec<u8>>(), prop::collection::vec(word, 0..3).prop_map(|words| words.concat().into_bytes())]
 }
 
@@ -226,8 +226,11 @@ fn exports_of_etcd_and_consul_are_decoded() {
 #[test]
 fn json_says_when_rows_end_and_keeps_large_keys() {
     for (line, expected) in [
-        (r#"{"key":"k","value":"v","version":"12","lease":"5"}"#, RowEnd::WithLease(5)),
-        (r#"{"found":true,"key":"k","value":"v","version":"1","expires_unix_ms":9,"read":{}}"#, RowEnd::At(9)),
+        (r#"{"key":"k","value":"v","version":"1885652290731245568","lease":"5"}"#, RowEnd::WithLease(5)),
+        (
+            r#"{"found":true,"key":"k","value":"v","version":"1885652290731245568","expires_unix_ms":9,"read":{}}"#,
+            RowEnd::At(9),
+        ),
         (r#"{"Key":"k","Value":"v","EXPIRES ":"1970-01-01T00:00:07Z"}"#, RowEnd::At(7_000)),
         (r#"{"key":"k","value":"v","ttl":-1}"#, RowEnd::Never),
         (r#"["k","v"]"#, RowEnd::Never),
@@ -295,5 +298,24 @@ fn a_spreadsheet_finds_no_formula_in_a_dump() {
     let row =
         |key: &'static str, value: &'static str| v1::Row { key: key.into(), value: value.into(), ..Default::default() };
     let file = written(RecordFormat::Csv, BYTES, &[row("=1+1", "@x"), row("-5", "-a,\"b\"")]);
-    assert_eq!(file, "key,value,expires,lease\n'=1+1,'@x,,\n-5,\"'-a,\"\"b\"\"\",,\n");
+    assert_eq!(file, "key,value,expires,lease\n'=1+1,'@x,,\n'-5,\"'-a,\"\"b\"\"\",,\n");
+}
+
+#[test]
+fn a_dump_of_the_store_of_etcd_has_what_its_clients_see() {
+    // Changed at revision 9, created 7 revisions before, in its third version.
+    let row = v1::Row { key: "k".into(), value: b"\xfe\x09\x07\x03small"[..].into(), ..Default::default() };
+    let dump = |format, row: &v1::Row| {
+        let mut writer = RowWriter::of_store(format, BYTES);
+        let lines = writer.first_line().into_iter().chain(writer.line(row).unwrap());
+        lines.chain(writer.last_lines()).map(|line| line + "\n").collect::<String>()
+    };
+    for format in RecordFormat::value_variants() {
+        assert_eq!(read(dump(*format, &row)).rows, "k=small", "{format:?}");
+    }
+    let leased = dump(RecordFormat::Etcd, &v1::Row { lease: 5, ..row });
+    let expected = serde_json::json!({
+        "key": "aw==", "create_revision": 2, "mod_revision": 9, "version": 3, "value": "c21hbGw=", "lease": 5,
+    });
+    assert_eq!(serde_json::from_str::<serde_json::Value>(&leased).unwrap()["kvs"][0], expected);
 }

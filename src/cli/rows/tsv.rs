@@ -15,6 +15,8 @@ pub(super) struct Tsv {
     pub(super) quoted: bool,
     /// The file has a header, so it is no dump. Empty cells at the end of a line mean nothing.
     pub(super) is_sheet: bool,
+    /// The file is no dump, and nobody has said that it is TSV. So its author may not know of escapes.
+    pub(super) is_guessed: bool,
 }
 
 impl Tsv {
@@ -48,7 +50,9 @@ impl Tsv {
         let key = keys.parse(&text).map_err(|error| error.to_string())?;
         let more_columns = !self.raw && !self.quoted && memchr::memchr(self.separator, value_text).is_some();
         let warning = self.warning(&text, &value).or_else(|| more_columns.then_some(RowWarning::FurtherColumn));
-        Ok(Parsed { key, value, warnings: warning.into_iter().collect(), ..Parsed::default() })
+        let has_escapes = text.len() + value.len() < key_text.len() + value_text.len();
+        let escapes = (self.is_guessed && has_escapes).then_some(RowWarning::Escapes);
+        Ok(Parsed { key, value, warnings: warning.into_iter().chain(escapes).collect(), ..Parsed::default() })
     }
 
     /// Why a row may be a mistake. The escapes in `key` and `value` have been replaced.
@@ -58,7 +62,7 @@ impl Tsv {
             || is_quoted(value) && value[1..value.len() - 1].windows(2).any(|pair| pair == b"\"\"");
         if key.is_empty() {
             Some(RowWarning::EmptyKey)
-        } else if !self.quoted && (is_quoted(key) || has_doubled_quotes()) {
+        } else if !self.quoted && (is_quoted(key) || self.is_guessed && is_quoted(value) || has_doubled_quotes()) {
             Some(RowWarning::Quoted)
         } else if self.raw && value.ends_with(b"\r") {
             Some(RowWarning::CarriageReturn)

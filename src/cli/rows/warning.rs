@@ -1,6 +1,7 @@
 //! Warnings about rows that `kv load` accepts but that may be a mistake of the file.
 //!
-//! Each kind of warning is printed once per file, for the first row that has it.
+//! Each kind of warning is printed once per file, for the first row that has it. Each field that is not loaded is a
+//! kind of its own.
 
 use super::{Parsed, shown};
 use crate::text::{JSON_EXACT_MAX, KeyText};
@@ -14,6 +15,9 @@ use std::{
 
 /// Most keys that are remembered, to find rows that replace each other. They take about 35 MB.
 const KEYS_REMEMBERED_MAX: usize = 1_000_000;
+
+/// Most fields that are named as not loaded.
+const FIELDS_NAMED_MAX: usize = 20;
 
 /// What may be wrong with a row. The row is loaded all the same.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -51,6 +55,14 @@ pub(super) enum RowWarning {
     LargeKey,
     /// The JSON object has a field of this name, which is not loaded.
     OtherField(String),
+    /// The same for a column of a table.
+    OtherColumn(String),
+    /// Spaces behind a separator are not loaded.
+    SpacesSkipped,
+    /// Backslashes were read as escapes, in a file that is no dump.
+    Escapes,
+    /// A text that begins with `b64:` was decoded, in a file that is no dump.
+    Base64,
 }
 
 impl RowWarning {
@@ -109,6 +121,20 @@ impl RowWarning {
                  have one key; write such keys as strings"
             ),
             Self::LargeKey => return None,
+            Self::OtherColumn(name) => format!(
+                "the column {} of key {key} is not loaded; with --value-column '*', the value is the whole row",
+                shown(name.as_bytes())
+            ),
+            Self::SpacesSkipped => {
+                format!(
+                    "the spaces behind the separators in the row of key {key} are not loaded; within quotes they would be"
+                )
+            }
+            Self::Escapes => format!(
+                "backslashes in key {key} or its value are read as escapes, such as \\n for a line break; if they stand for \
+                 themselves, add --raw, or --format csv for a spreadsheet's file"
+            ),
+            Self::Base64 => format!("key {key} or its value begins with `b64:`, so its rest is decoded from base64"),
             Self::OtherField(name) => format!(
                 "the field {} of key {key} is not loaded; with --value-column '*', the value is the whole object",
                 shown(name.as_bytes())
@@ -121,6 +147,9 @@ impl RowWarning {
 #[derive(Debug, Default)]
 pub(super) struct RowWarnings {
     printed: HashSet<Discriminant<RowWarning>>,
+    /// The fields and columns that were named as not loaded.
+    named: HashSet<String>,
+    has_seen_header: bool,
     /// The line of each key, by its hash.
     lines: HashMap<u64, u64>,
     replaced: u64,
@@ -137,15 +166,21 @@ impl RowWarnings {
         let whole =
             row.key.strip_suffix(b".0").filter(|digits| digits.len() > 1 && digits.iter().all(u8::is_ascii_digit));
         let own = [damaged, whole.map(|_| RowWarning::KeyWithPoint), earlier.map(RowWarning::Replaces)];
-        let first_of_kind = |warning: &&RowWarning| {
-            self.printed.insert(discriminant(if **warning == RowWarning::LargeKey {
-                &RowWarning::RoundedKey
-            } else {
-                warning
-            }))
+        let first_of_kind = |warning: &&RowWarning| match warning {
+            RowWarning::OtherField(name) | RowWarning::OtherColumn(name) => {
+                self.named.len() < FIELDS_NAMED_MAX && self.named.insert(name.clone())
+            }
+            RowWarning::LargeKey => self.printed.insert(discriminant(&RowWarning::RoundedKey)),
+            other => self.printed.insert(discriminant(*other)),
         };
         let new = row.warnings.iter().chain(own.iter().flatten()).filter(first_of_kind);
         new.filter_map(|warning| warning.message(&keys.shown(&row.key))).collect()
+    }
+
+    /// The message to print for a row that equals the header.
+    pub(super) fn about_header(&mut self) -> Option<String> {
+        let is_first = !std::mem::replace(&mut self.has_seen_header, true);
+        is_first.then(|| "this row equals the header, so it is not loaded; neither are later ones that do".to_owned())
     }
 
     /// The message to print after the last row.

@@ -1,19 +1,22 @@
 //! Writes rows in every form that `kv load` reads.
 
-use super::{RecordFormat, head::is_sure_header};
+use super::{
+    RecordFormat,
+    cell::{key_cell, value_cell},
+    head::is_sure_header,
+};
 use crate::{
     row_end::RowEnd,
-    text::{BASE64_PREFIX, JsonKey, KeyText, to_json, to_tsv},
+    text::{JsonKey, KeyText, to_json, to_tsv},
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use meridian_proto::v1;
+use meridian_server::etcd_key_value;
 use serde::Serialize;
 use serde_json::json;
 
-/// The header of a CSV file. Only below exactly this header do [`TEXT_MARK`] and `b64:` have a meaning.
+/// The header of a CSV file. Only below exactly this header do `'` and `b64:` have a meaning.
 pub(super) const CSV_COLUMNS: [&str; 4] = ["key", "value", "expires", "lease"];
-/// Stands before a cell that a spreadsheet would run as a formula.
-pub(super) const TEXT_MARK: char = '\'';
 
 #[derive(Serialize)]
 struct Record {
@@ -32,6 +35,8 @@ struct Record {
 pub struct RowWriter {
     format: RecordFormat,
     keys: KeyText,
+    /// Whether the rows are those of the store behind etcd's API. Their values begin with their revisions.
+    is_store: bool,
     rows: u64,
     /// The last row of an array. It gets a comma if another follows.
     held: Option<String>,
@@ -41,7 +46,19 @@ impl RowWriter {
     /// A writer that has written nothing.
     #[must_use]
     pub const fn new(format: RecordFormat, keys: KeyText) -> Self {
-        Self { format, keys, rows: 0, held: None }
+        Self { format, keys, is_store: false, rows: 0, held: None }
+    }
+
+    /// The same for the store behind etcd's API. It writes the values that clients of etcd see.
+    #[must_use]
+    pub const fn of_store(format: RecordFormat, keys: KeyText) -> Self {
+        Self { format, keys, is_store: true, rows: 0, held: None }
+    }
+
+    /// Whether the lines say when rows end.
+    #[must_use]
+    pub fn has_ends(&self) -> bool {
+        self.format.has_ends() || self.is_store && self.format == RecordFormat::Etcd
     }
 
     /// The line before all rows.
@@ -51,6 +68,8 @@ impl RowWriter {
             RecordFormat::Tsv | RecordFormat::Jsonl => None,
             RecordFormat::Csv => Some(CSV_COLUMNS.join(",")),
             RecordFormat::Json | RecordFormat::Consul => Some("[".to_owned()),
+            // Reads of rows do not tell the revision of the store.
+            RecordFormat::Etcd if self.is_store => Some(r#"{"header":{"revision":0},"kvs":["#.to_owned()),
             RecordFormat::Etcd => Some(r#"{"header":{"revision":1},"kvs":["#.to_owned()),
         }
     }
@@ -59,7 +78,10 @@ impl RowWriter {
     ///
     /// # Errors
     /// When the form cannot hold the key.
-    pub fn line(&mut self, row: &v1::Row) -> Result<Option<String>, String> {
+    pub fn line(&mut self, stored: &v1::Row) -> Result<Option<String>, String> {
+        let of_etcd = self.is_store.then(|| etcd_key_value(&stored.key, &stored.value, stored.lease)).flatten();
+        let decoded = of_etcd.as_ref().map(|found| v1::Row { value: found.value.clone(), ..stored.clone() });
+        let row = decoded.as_ref().unwrap_or(stored);
         let (keys, end) = (self.keys, RowEnd::of(row));
         let key = if keys.is_integer() { keys.tsv(&row.key).into() } else { row.key.clone() };
         let value = || BASE64.encode(&row.value);
@@ -68,16 +90,25 @@ impl RowWriter {
             RecordFormat::Tsv => return Ok(Some(self.tsv(row))),
             RecordFormat::Csv => {
                 let [expires, lease] = [end.expires(), end.lease()].map(Option::unwrap_or_default);
-                // A line of empty cells would be no row.
-                let key = if key.is_empty() { BASE64_PREFIX.to_owned() } else { cell(&key) };
-                return Ok(Some(format!("{key},{},{expires},{lease}", cell(&row.value))));
+                return Ok(Some(format!("{},{},{expires},{lease}", key_cell(&key), value_cell(&row.value))));
             }
             RecordFormat::Jsonl | RecordFormat::Json => {
                 let (key, key_exact, value) = (keys.json(&row.key), keys.json_exact(&row.key), to_json(&row.value));
                 let record = Record { key, key_exact, value, expires: end.expires(), lease: end.lease() };
                 serde_json::to_string(&record).expect("a record is plain data")
             }
-            RecordFormat::Etcd => json!({ "key": BASE64.encode(key), "mod_revision": 1, "value": value() }).to_string(),
+            RecordFormat::Etcd => {
+                let mut object = json!({ "key": BASE64.encode(key), "mod_revision": 1, "value": value() });
+                if let Some(found) = of_etcd {
+                    object["create_revision"] = found.create_revision.into();
+                    object["mod_revision"] = found.mod_revision.into();
+                    object["version"] = found.version.into();
+                    if found.lease != 0 {
+                        object["lease"] = found.lease.into();
+                    }
+                }
+                object.to_string()
+            }
             RecordFormat::Consul => {
                 let no_text = |_| format!("the key {} is no text, which Consul needs", keys.shown(&row.key));
                 json!({ "key": std::str::from_utf8(&key).map_err(no_text)?, "flags": 0, "value": value() }).to_string()
@@ -96,10 +127,14 @@ impl RowWriter {
         self.held.into_iter().chain(last)
     }
 
-    /// A first row that would be taken for a header begins with an escape.
+    /// A first row that would be taken for a header or a byte-order mark begins with an escape.
     fn tsv(&self, row: &v1::Row) -> String {
         let line = format!("{}\t{}", self.keys.tsv(&row.key), to_tsv(&row.value));
-        match line.chars().next().filter(|_| self.rows == 1 && is_sure_header(line.as_bytes())) {
+        match line
+            .chars()
+            .next()
+            .filter(|first| self.rows == 1 && (*first == '\u{feff}' || is_sure_header(line.as_bytes())))
+        {
             Some(first) => line
                 .bytes()
                 .take(first.len_utf8())
@@ -108,22 +143,5 @@ impl RowWriter {
                 .collect(),
             None => line,
         }
-    }
-}
-
-/// Bytes as a cell of a CSV file.
-fn cell(bytes: &[u8]) -> String {
-    let mut text = to_json(bytes);
-    if text.contains(|c: char| c.is_control() && c != '\n' && c != '\t') || !text.is_empty() && text.trim().is_empty() {
-        text = format!("{BASE64_PREFIX}{}", BASE64.encode(bytes));
-    }
-    let is_number = text.parse::<f64>().is_ok_and(f64::is_finite);
-    if text.trim_start().starts_with(['=', '+', '-', '@', TEXT_MARK]) && !is_number {
-        text.insert(0, TEXT_MARK);
-    }
-    if text.contains([',', ';', '"', '\n', '\t', '|']) || text.starts_with(' ') {
-        format!("\"{}\"", text.replace('"', "\"\""))
-    } else {
-        text
     }
 }

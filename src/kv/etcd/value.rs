@@ -40,6 +40,14 @@ pub fn etcd_revision_of(value: &[u8]) -> Option<i64> {
     Value::read(value).map(|value| value.modified)
 }
 
+/// A row of the store as clients of etcd see it, if its value is one of the store.
+#[must_use]
+pub fn etcd_key_value(key: &Bytes, stored: &Bytes, lease: u64) -> Option<pb::KeyValue> {
+    let Value { created: create_revision, modified: mod_revision, version, bytes, .. } = Value::read(stored)?;
+    let (key, value, lease) = (key.clone(), stored.slice_ref(bytes), lease.cast_signed());
+    Some(pb::KeyValue { key, create_revision, mod_revision, version, value, lease })
+}
+
 impl<'a> Value<'a> {
     /// Nodes let no other rows into the store. If there is one anyway, it counts as written at revision 1.
     pub(crate) fn of(row: RowRef<'a>) -> Self {
