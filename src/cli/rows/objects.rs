@@ -20,8 +20,7 @@ const FIELDS: [&str; 9] =
     ["key", "value", "key_exact", "expires", "expires_unix_ms", "lease", "version", "found", "read"];
 /// Fields that become the key if none is named, before the first one does.
 const KEYS: [&str; 3] = ["key", "id", "_id"];
-/// The fields of a key in exports of etcd and of Consul. Those behind the first two say nothing that a row could keep, or are
-/// looked at separately.
+/// The fields of a key in exports of etcd and of Consul. A note names any other field.
 const OF_ETCD: [&str; 6] = ["key", "value", "create_revision", "mod_revision", "version", "lease"];
 const OF_CONSUL: [&str; 7] = ["key", "value", "flags", "session", "LockIndex", "CreateIndex", "ModifyIndex"];
 /// MongoDB exports a key as an object with one of these fields.

@@ -98,7 +98,10 @@ impl Start {
             );
             self.notes.push((head.rows[0].line, titles));
         }
-        if let Some(roles) = roles.filter(|_| options.header.is_none() && options.key_column.is_none()) {
+        // A user who names a column knows of the header.
+        let is_guessed =
+            options.header.is_none() && options.key_column.as_ref().is_none_or(|key| key.parse::<u64>().is_ok());
+        if let Some(roles) = roles.filter(|_| is_guessed) {
             self.notes.push((line, format!("this line names the columns (if it is a row, add --no-header): {roles}")));
         }
     }

@@ -83,7 +83,10 @@ impl Table {
 
     /// Says which columns are used, unless their names say so.
     pub(super) fn roles(&self) -> Option<String> {
-        let name = |at: usize| shown(self.names.get(at).map_or(&[], String::as_bytes));
+        let name = |at: usize| shown(self.names[at].as_bytes());
+        if self.may_be_list {
+            return Some(format!("the key is column {}", name(self.key)));
+        }
         let value =
             self.value.map_or_else(|| "the row as a JSON object".to_owned(), |at| format!("column {}", name(at)));
         let roles = format!("the key is column {}, and the value is {value}", name(self.key));

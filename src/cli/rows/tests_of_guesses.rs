@@ -76,7 +76,7 @@ fn base64_is_decoded_only_in_exports_and_a_note_says_so() {
 fn the_length_of_the_first_rows_does_not_change_the_form() {
     let long = "x".repeat(200_000);
     let first = format!(r#"{{"id":1,"name":"a","text":"{long}"}}"#);
-    let pretty = format!("{{{}\"id\":1,\"name\":\"a\",\"text\":\"{long}\"}}", "\n".repeat(30).replace('\n', " \n"));
+    let pretty = format!("{{{}\"id\":1,\"name\":\"a\",\"text\":\"{long}\"}}", " \n".repeat(30));
     for (file, options) in [
         (&first, of(RecordFormat::Json)),
         (&first, of(RecordFormat::Jsonl)),
@@ -142,6 +142,8 @@ fn one_column_is_loaded_on_request() {
         let read = read_with(BYTES, &ReadOptions { format, header: Some(1), ..columns(key, "") }, file);
         assert_eq!((&*read.rows, &*read.error), ("7=|8=", ""));
     }
+    let guessed = read_with(BYTES, &ReadOptions { format: Some(RecordFormat::Csv), ..columns("1", "") }, file);
+    assert!(guessed.rows == "7=|8=" && guessed.notes.contains("add --no-header"), "{guessed:?}");
 }
 
 #[test]
