@@ -376,7 +376,7 @@ mod tests {
     fn tokens_show_how_long_they_are_valid() {
         assert_eq!(lifetime("90d"), Ok(90 * DAY_MS));
         assert_eq!((lifetime("12h"), lifetime("30m")), (Ok(DAY_MS / 2), Ok(1_800_000)));
-        assert!(["0d", "0s", "5", "d", "1w"].iter().all(|text| lifetime(text).is_err()));
+        assert!(["0d", "0s", "5", "d", "1y"].iter().all(|text| lifetime(text).is_err()));
         let text = |expires| token_text(&token("a1", expires), 1_000);
         assert_eq!([text(0), text(999)], ["a1", "a1 (expired)"]);
         assert_eq!([text(1_000 + DAY_MS), text(1_000 + 90 * DAY_MS)], ["a1 (for 24 h)", "a1 (for 90 days)"]);

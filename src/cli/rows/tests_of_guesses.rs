@@ -93,7 +93,7 @@ fn the_length_of_the_first_rows_does_not_change_the_form() {
         assert!(read.parsed.len() == 1 && read.rows.ends_with(r#""column11999":"11999"}"#), "{}", read.error);
     }
     let cell = "one line\n".repeat(10_000);
-    assert!(read(format!("a;\"{cell}\"\nb;2\n")).rows == format!("a={cell}|b=2"));
+    assert!(read(format!("a;\"{cell}\"\nb;x\n")).rows == format!("a={cell}|b=x"));
 }
 
 #[test]
