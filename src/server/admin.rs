@@ -12,7 +12,7 @@ use super::{
     quotas, recover,
     releases::OWN_RELEASE,
     reshape, respond,
-    topology::{keyspace_to_pb, node_to_pb, partition_to_pb, visible, visible_keyspaces},
+    topology::{keyspace_to_pb, node_to_pb, visible, visible_keyspaces},
     upgrade, users,
 };
 use meridian_base::{
@@ -93,8 +93,6 @@ impl AdminService {
         let map = node.routing().map();
         let found = node::diagnose(&node, &BTreeSet::new());
         let figures = &found.figures;
-        // A leader without followers does not know yet that it is none.
-        let driver_leader = node.routing().leader(DRIVER).filter(|_| figures.driver.has_quorum);
         let ids = |partitions: &[PartitionId]| partitions.iter().map(|id| id.0).collect();
         let replica =
             |replica: &meridian_base::key::Replica| v1::Replica { replica: replica.id.0, node: replica.node.0 };
@@ -102,7 +100,7 @@ impl AdminService {
         v1::ClusterStatusReply {
             cluster_id: map.cluster_id().to_owned(),
             node: node.id().0,
-            driver_leader: driver_leader.map_or(0, |leader| leader.node.0),
+            driver_leader: figures.leaders.get(&DRIVER).map_or(0, |leader| leader.0),
             driver_members: node.driver().members().iter().map(replica).collect(),
             map_version: map.version(),
             nodes: map.nodes().values().map(|other| self.named(other, &node, &found)).collect(),
@@ -126,16 +124,14 @@ impl AdminService {
     fn nodes(&self) -> Result<v1::ListNodesReply, Error> {
         let node = self.node()?;
         let map = node.routing().map();
-        let (mut replicas, mut leaders) = (BTreeMap::<NodeId, u64>::new(), BTreeMap::<NodeId, u64>::new());
+        let mut replicas = BTreeMap::<NodeId, u64>::new();
         for partition in map.partitions().values().filter(|partition| partition.id != DRIVER) {
             for member in &partition.members {
                 *replicas.entry(member.node).or_default() += 1;
             }
-            if let Some(leader) = node.routing().leader(partition.id) {
-                *leaders.entry(leader.node).or_default() += 1;
-            }
         }
         let found = node::diagnose(&node, &BTreeSet::new());
+        let leaders = found.figures.leaderships();
         let status = |other: &placement::Node| v1::NodeStatus {
             node: Some(self.named(other, &node, &found)),
             replicas: replicas.get(&other.id).copied().unwrap_or(0),
@@ -166,13 +162,13 @@ impl AdminService {
         let node = self.node()?;
         let map = node.routing().map();
         let keyspace = visible(&map, name)?;
-        let partitions = map.partitions_of(keyspace.id).map(|partition| partition_to_pb(partition, node.routing()));
+        let (partitions, statuses) = explain::partitions(&node, &map, keyspace.id).await;
         check_whole(v1::GetKeyspaceReply {
             keyspace: Some(keyspace_to_pb(keyspace, &map)),
-            partitions: partitions.collect(),
+            partitions,
             failures_tolerated_strong: (keyspace.replicas - 1) / 2,
             failures_tolerated_eventual: keyspace.replicas - 1,
-            statuses: explain::statuses(&node, keyspace.id).await,
+            statuses,
         })
     }
 }

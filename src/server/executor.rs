@@ -22,11 +22,12 @@ use super::{
     pages::Pages,
     read_point::{self, Freshness},
     read_stats::ReadStats,
+    request_counts::{Counts, RequestCounts},
 };
 use bytes::Bytes;
 use meridian_base::{
     error::{Error, ErrorKind, Outcome, Reason},
-    key::{PartitionId, VERSION_COUNTER_BITS},
+    key::{KeyspaceId, PartitionId, VERSION_COUNTER_BITS},
 };
 use meridian_client::{
     consistency::ReadLevel,
@@ -50,6 +51,7 @@ pub(crate) struct Executor {
     pub(crate) limits: Arc<Limits>,
     pub(crate) pages: Arc<Pages>,
     pub(crate) reads: Arc<ReadStats>,
+    pub(crate) requests: Arc<RequestCounts>,
     pub(crate) carrier: Arc<Carrier>,
     /// Weak, because the leases use this executor.
     pub(super) leases: Weak<Leases>,
@@ -69,6 +71,9 @@ pub(super) struct Call<'a> {
     began: Instant,
     pub(super) deadline: Instant,
     reads: &'a ReadStats,
+    requests: &'a RequestCounts,
+    /// The keyspace for which the console counts the requests. `None` if it is internal.
+    counted: Option<KeyspaceId>,
 }
 
 impl Executor {
@@ -88,7 +93,11 @@ impl Executor {
     ) -> Vec<Result<Answer, Error>> {
         let is_write = is_write(requests.first().and_then(|request| request.op.as_ref()));
         let mut answers = match self.call(requests.first(), deadline) {
-            Ok(Some(call)) => call.answer(requests).await,
+            Ok(Some(call)) => {
+                let answers = call.answer(requests).await;
+                call.count_answers(is_write, &answers);
+                answers
+            }
             Ok(None) => {
                 requests.clear();
                 vec![Ok(Answer::OpenSession(Box::pin(self.open_session(deadline)).await))]
@@ -152,6 +161,8 @@ impl Executor {
             began,
             deadline,
             reads: &self.reads,
+            requests: &self.requests,
+            counted: (!keyspace.is_internal()).then_some(keyspace.id),
         }))
     }
 
@@ -314,14 +325,21 @@ impl Call<'_> {
         error.with("next", format!("try again; `meridian partition why {}` says what it waits for", self.partition.id))
     }
 
-    /// Counts writes that were answered together.
-    pub(super) fn count_writes(&self, writes: u64) {
-        self.reads.count_writes(self.began.elapsed(), writes);
+    /// Counts the writes, transactions and conflicts among requests that were answered together.
+    fn count_answers(&self, is_write: bool, answers: &[Result<Answer, Error>]) {
+        let Some(keyspace) = self.counted else { return };
+        let counts = Counts::of_answers(is_write, answers.iter().flatten());
+        self.requests.add(keyspace, counts);
+        if counts.writes > 0 {
+            self.reads.count_writes(self.began.elapsed(), counts.writes);
+        }
     }
 
     /// Counts reads that were answered together.
     pub(super) fn count_reads(&self, point: &Freshness, reads: u64) {
         telemetry::observe_reads(point.level_name(), point.role_name(), reads);
+        let Some(keyspace) = self.counted else { return };
         self.reads.count(point, self.began.elapsed(), reads);
+        self.requests.add(keyspace, Counts { reads, ..Counts::default() });
     }
 }

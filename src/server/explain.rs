@@ -30,15 +30,25 @@ fn status(view: &View<'_>, partition: &placement::Partition, load: Option<Partit
     v1::PartitionStatus { partition: partition.id.0, state, load: load.map(load_to_pb) }
 }
 
-/// The state and the load of each partition of a keyspace, in order.
-pub(super) async fn statuses(node: &Node, keyspace: KeyspaceId) -> Vec<v1::PartitionStatus> {
-    let map = node.routing().map();
+/// A partition for users. A leader that is out of contact or has lost its quorum is none.
+fn shown(node: &Node, view: &View<'_>, partition: &placement::Partition) -> v1::Partition {
+    let leader = view.working_leader(partition).map_or(0, |leader| leader.0);
+    v1::Partition { leader, ..partition_to_pb(partition, node.routing()) }
+}
+
+/// The partitions of a keyspace in order, and the state and the load of each.
+pub(super) async fn partitions(
+    node: &Node,
+    map: &placement::Map,
+    keyspace: KeyspaceId,
+) -> (Vec<v1::Partition>, Vec<v1::PartitionStatus>) {
     let loads_of = map.partitions_of(keyspace).map(|partition| partition.id).collect();
     let reply = query_driver(node, &ExplainQuery { loads_of, decisions_of: None }).await.unwrap_or_default();
     let loads: BTreeMap<PartitionId, PartitionLoad> = reply.loads.into_iter().collect();
-    let (facts, nobody) = (node::facts(node, &map), BTreeSet::new());
-    let view = View::new(&map, &facts, &nobody);
-    map.partitions_of(keyspace).map(|partition| status(&view, partition, loads.get(&partition.id).copied())).collect()
+    let (facts, nobody) = (node::facts(node, map), BTreeSet::new());
+    let view = View::new(map, &facts, &nobody);
+    let describe = |one| (shown(node, &view, one), status(&view, one, loads.get(&one.id).copied()));
+    map.partitions_of(keyspace).map(describe).unzip()
 }
 
 /// The state of one partition, the reasons for it, and what was decided about the partition lately. `shows_keys`:
@@ -59,13 +69,8 @@ pub(super) async fn partition(
     let reply = reply.unwrap_or_default();
     let (facts, nobody) = (node::facts(node, &map), BTreeSet::new());
     let view = View::new(&map, &facts, &nobody);
-    let mut shown = partition_to_pb(partition, node.routing());
-    if !view.is_led(partition) {
-        // The known one has lost its quorum.
-        shown.leader = 0;
-    }
     Ok(v1::ExplainPartitionReply {
-        partition: Some(shown),
+        partition: Some(shown(node, &view, partition)),
         keyspace: map.keyspaces().get(&partition.keyspace).map(|keyspace| keyspace.name.clone()).unwrap_or_default(),
         status: Some(status(&view, partition, reply.loads.first().map(|(_, load)| *load))),
         findings: [diagnosis::explain(&view, partition), locks].concat(),

@@ -89,6 +89,7 @@ mod recorded;
 mod recover;
 mod releases;
 mod replace;
+mod request_counts;
 mod reshape;
 mod responder;
 mod response;

@@ -26,6 +26,7 @@ use super::{
     forwarding::reply_of,
     lifecycle::{Stage, refusal},
     quotas,
+    request_counts::is_redirection,
 };
 use bytes::{Buf as _, Bytes};
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
@@ -315,6 +316,11 @@ async fn answer(
                 // One check for all of them: they are executed before the first reply comes.
                 let mut checked = None;
                 let mut out = |reply: op::Reply| {
+                    if let Some(Answer::Error(error)) = &reply.result
+                        && !is_redirection(Error::from(error.clone()).reason)
+                    {
+                        process.count_failure();
+                    }
                     let checked = checked.get_or_insert_with(|| process.check_still(node, &sender, is_write));
                     items.push(match checked {
                         Err(error) if !is_error(&reply) => reply_of(reply.id, Err(error.clone())),
@@ -361,6 +367,7 @@ fn refuse_some(process: &Process, sender: &Sender, requests: &mut Vec<op::Reques
     requests.retain(|request| match check(request) {
         Ok(()) => true,
         Err(error) => {
+            process.count_failure();
             items.push(reply_of(request.id, Err(error)));
             false
         }

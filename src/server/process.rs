@@ -169,6 +169,13 @@ impl Process {
         running.map_err(|error| Error { outcome: is_write(op).then_some(Outcome::NotApplied), ..error })
     }
 
+    /// Counts a request of a client that has failed, for the console.
+    pub(crate) fn count_failure(&self) {
+        if let Some(running) = &*self.running.load() {
+            running.responder.request_counts().add_failure();
+        }
+    }
+
     pub(super) fn not_running(&self) -> Error {
         if self.lifecycle.is(Stage::HandingOver) || self.lifecycle.is(Stage::Closing) {
             return lifecycle::refusal();

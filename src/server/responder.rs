@@ -35,6 +35,7 @@ use super::{
     leases::Leases,
     pages::Pages,
     read_stats::ReadStats,
+    request_counts::RequestCounts,
 };
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
@@ -91,8 +92,9 @@ impl Responder {
     pub fn start(node: Arc<Node>, limits: Arc<Limits>, deadline_default: Duration) -> Self {
         let carrier = commits::start(Arc::clone(&node));
         let leases = Arc::new_cyclic(|leases| {
-            let (pages, reads, leases) = (Arc::new(Pages::new()), Arc::default(), Weak::clone(leases));
-            let executor = Executor { node: Arc::clone(&node), limits, pages, reads, carrier, leases };
+            let (pages, leases) = (Arc::new(Pages::new()), Weak::clone(leases));
+            let (reads, requests) = Default::default();
+            let executor = Executor { node: Arc::clone(&node), limits, pages, reads, requests, carrier, leases };
             Leases { node, router: Router::new(Forwarder { executor }) }
         });
         let (router, executor) = (leases.router.clone(), leases.router.caller().executor.clone());
@@ -141,6 +143,11 @@ impl Responder {
     /// Counts the reads that this node's replicas answer.
     pub(super) fn read_stats(&self) -> &ReadStats {
         &self.0.executor.reads
+    }
+
+    /// Counts the requests of clients.
+    pub(crate) fn request_counts(&self) -> &RequestCounts {
+        &self.0.executor.requests
     }
 
     /// The leases of the cluster.

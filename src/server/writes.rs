@@ -64,7 +64,6 @@ impl Call<'_> {
             span.note("meridian.log_index", first.at.index as i64);
         }
         drop(span);
-        self.count_writes(written.iter().skip(closes).filter(|written| written.is_ok()).count() as u64);
         let mut written = written.into_iter().skip(closes);
         let mut infos = WriteInfos { call: self, last: None };
         let mut answer = |asked: AskedWrite| {

@@ -93,6 +93,7 @@ try {
     await go(page, 'overview');
     await page.getByRole('heading', { name: 'All is well' }).waitFor();
     await page.locator('.figures').getByRole('definition').filter({ hasText: 'each counted once' }).getByText('125', { exact: true }).waitFor();
+    await page.getByRole('region', { name: 'Their rows and requests' }).getByRole('cell', { name: '125', exact: true }).waitFor();
     await page.getByText('The figures').click();
     await page.getByRole('region', { name: 'Per second' }).locator('td:nth-child(3)').filter({ hasText: /[1-9]/ }).first().waitFor();
     await page.getByRole('button', { name: 'Copy the line for a terminal' }).click();
@@ -247,8 +248,29 @@ try {
     await keep(page, 'down overview');
     for (const name of PAGES.slice(1)) {
       await go(page, name);
+      await page.locator('.health').getByText(/n\d is out of contact/).first().waitFor();
       await keep(page, `down ${name}`);
     }
+  });
+
+  await step('the name of a keyspace stands above its own partitions', async () => {
+    const names = ['a-long-name-of-an-empty-keyspace', 'default', 'shop'];
+    const events = {
+      overview: { node: 1, health: { level: 'good', sentence: 'All is well.', problems: [] }, nodes: [{ id: 1, address: '', is_alive: true }],
+        keyspaces: names.map((name, at) => ({ id: at + 1, name })) },
+      partitions: { order: [1, 2, 3], set: [0, 0, 1e6].map((size, at) => [at + 1, at + 1, 1, [1], size, 0, '', true]) },
+    };
+    const body = Object.entries(events).map(([name, value]) => `event: ${name}\ndata: ${JSON.stringify(value)}\n\n`).join('');
+    const narrow = await open({ viewport: { width: 600, height: 900 } });
+    await narrow.route('**/events?*', (route) => route.fulfill({ contentType: 'text/event-stream', body }));
+    await narrow.addInitScript(() => {
+      globalThis.labels = new Set();
+      CanvasRenderingContext2D.prototype.fillText = (text) => globalThis.labels.add(text);
+    });
+    await narrow.goto(url);
+    await narrow.waitForFunction(() => globalThis.labels.has('shop'));
+    assert.match(await narrow.evaluate(() => [...globalThis.labels].join(' ')), /^a-long[-a-z]*… default shop/);
+    await narrow.context().close();
   });
 
   await step('a page that cannot be drawn says so, and the others work', async () => {
@@ -263,7 +285,7 @@ try {
     await broken.context().close();
     const narrow = await open({ viewport: { width: 100, height: 900 } });
     await go(narrow, 'overview');
-    await narrow.getByText('A partition is as wide as its rows are large.').waitFor();
+    await narrow.getByText('The larger its rows, the wider a partition.').waitFor();
     await narrow.context().close();
   });
 
@@ -271,6 +293,7 @@ try {
     await go(page, 'overview');
     await please('kill another node');
     await page.getByRole('heading', { name: /no quorum: no writes. Start n\d or n\d/ }).waitFor();
+    await page.getByText('a partition had no quorum').waitFor();
     await keep(page, 'no quorum');
     await please('kill the node of the page');
     await page.getByText(/Last news \d+ seconds? ago/).waitFor();

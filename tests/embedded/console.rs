@@ -2,7 +2,7 @@
 
 use crate::{
     access::Closed,
-    support::{Cluster, PATIENCE, eventually, shared},
+    support::{Cluster, PATIENCE, eventually, get, put, shared},
 };
 use meridian::{
     client::Client,
@@ -258,6 +258,76 @@ async fn the_heat_map_has_the_traffic_and_the_splits_also_after_the_driver_has_d
         (overview["health"]["level"] != "good").then_some(())
     })
     .await;
+}
+
+/// The reads, writes, transactions, conflicts and failures of all points of the chart.
+fn totals(traffic: &Value) -> [u64; 5] {
+    let count = |point: &Value, at: usize| {
+        (point["per_s"][at].as_f64().unwrap() * point["covered_ms"].as_f64().unwrap() / 1_000.0).round() as u64
+    };
+    std::array::from_fn(|at| traffic.as_array().unwrap().iter().map(|point| count(point, at)).sum())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_request_counts_once_and_the_rows_of_a_keyspace_are_exact() {
+    let _turn = shared().await;
+    // With one node, no change of a leader makes a client repeat a request.
+    let cluster = Cluster::start(1, 1).await;
+    cluster.create_split("shop", &["b", "c"], 1).await;
+    let mut kv = cluster.kv(0).await;
+    let transaction = |number: u32, is_stale: bool| {
+        let write = |key: String| v1::KeyedItem {
+            keyspace: "shop".into(),
+            item: Some(v1::BatchItem { op: Some(v1::batch_item::Op::Put(put("", &key, "v"))) }),
+        };
+        let condition = Some(v1::Condition { must: Some(v1::condition::Must::Absent(true)) });
+        let check = v1::RowCheck { keyspace: "shop".into(), key: "a/0/0".into(), condition, read_at: 0 };
+        let keys =
+            ["a", "b", "c"].into_iter().flat_map(|first| (0..37).map(move |row| format!("{first}/{number}/{row}")));
+        let checks = is_stale.then_some(check).into_iter().collect();
+        v1::TransactRequest { checks, writes: keys.map(write).collect(), ..Default::default() }
+    };
+    for number in 0..5 {
+        let is_stale = number >= 3;
+        assert_eq!(kv.transact(transaction(number, is_stale)).await.unwrap().into_inner().applied, !is_stale);
+    }
+    assert!(kv.get(get("shop", "a/0/0", None)).await.unwrap().into_inner().found);
+    kv.get(get("nothing", "a", None)).await.unwrap_err();
+    let client = Client::builder(cluster.dev.addresses()).deadline(PATIENCE).connect().await.unwrap();
+    client.keyspace("shop").increment("a/0/0", 1).await.unwrap_err();
+
+    let browser = Browser::new(cluster.dev.http_addresses()[0]);
+    let traffic = browser.event("show=overview", "traffic", |traffic| totals(traffic)[4] >= 2).await;
+    assert_eq!(totals(&traffic), [1, 5, 3, 2, 2], "{traffic}");
+    assert!(traffic.as_array().unwrap().iter().all(|point| point["has_outage"] == false), "{traffic}");
+    let id = cluster.partitions("shop").await[0].keyspace.to_string();
+    browser.event("show=overview", "pulse", |pulse| pulse["keyspaces"][&id]["rows"] == 333).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_outage_has_no_leaders_and_shows_its_failures() {
+    let _turn = shared().await;
+    let mut cluster = Cluster::start(3, 3).await;
+    cluster.create_split("shop", &["b", "c"], 3).await;
+    (1..3).for_each(|index| cluster.dev.kill(index));
+    let (browser, mut admin) = (Browser::new(cluster.dev.http_addresses()[0]), cluster.admin(0).await);
+    // A node that has stalled forgets for a second that the others are lost, so each look is repeated.
+    let leads_nothing =
+        |overview: &Value| overview["nodes"].as_array().unwrap().iter().all(|node| node["leaders"] == 0);
+    browser
+        .event("show=nodes", "overview", |overview| overview["health"]["level"] == "bad" && leads_nothing(overview))
+        .await;
+    eventually("lists without leaders", async || {
+        let nodes = admin.list_nodes(v1::ListNodesRequest::default()).await.unwrap().into_inner().nodes;
+        let shop = admin.get_keyspace(v1::GetKeyspaceRequest { name: "shop".into() }).await.unwrap().into_inner();
+        (nodes.iter().all(|node| node.leaders == 0) && shop.partitions.iter().all(|one| one.leader == 0)).then_some(())
+    })
+    .await;
+    cluster.kv(0).await.put(put("shop", "a", "v")).await.unwrap_err();
+    let is_marked = |traffic: &Value| traffic.as_array().unwrap().iter().any(|point| point["has_outage"] == true);
+    let traffic =
+        browser.event("show=overview", "traffic", |traffic| is_marked(traffic) && totals(traffic)[4] > 0).await;
+    assert_eq!(totals(&traffic), [0, 0, 0, 0, 1], "{traffic}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -33,6 +33,8 @@ pub struct Figures {
     pub driver: DriverFigures,
     /// Partitions without a leader that has a quorum.
     pub leaderless: Vec<PartitionId>,
+    /// The known leaders that are alive and have a quorum. Includes the placement driver's group.
+    pub leaders: BTreeMap<PartitionId, NodeId>,
     /// Partitions with fewer members than their keyspace asks for. Members that are lost for good do not count.
     pub underreplicated: Vec<PartitionId>,
     /// Partitions that are being created or changing: their members, or by a split or merge.
@@ -57,6 +59,7 @@ impl Figures {
             for node in view.behind(partition) {
                 found.behind.entry(node).or_default().push(partition.id);
             }
+            found.leaders.extend(view.working_leader(partition).map(|leader| (partition.id, leader)));
             if partition.id == DRIVER {
                 continue;
             }
@@ -92,6 +95,16 @@ impl Figures {
         let mut all: Vec<PartitionId> = both.into_iter().flat_map(|one| self.with(one)).copied().collect();
         all.sort_unstable();
         all
+    }
+
+    /// The number of partitions that each node leads, without the placement driver's group.
+    #[must_use]
+    pub fn leaderships(&self) -> BTreeMap<NodeId, u64> {
+        let mut counts = BTreeMap::new();
+        for (_, node) in self.leaders.iter().filter(|(id, _)| **id != DRIVER) {
+            *counts.entry(*node).or_default() += 1;
+        }
+        counts
     }
 
     /// The number of partitions.

@@ -125,6 +125,12 @@ impl<'a> View<'a> {
         self.facts.leaders.get(&partition.id).copied().filter(|leader| self.alive.contains(leader))
     }
 
+    /// The leader to show to users: the known one, if it is alive and has a quorum.
+    #[must_use]
+    pub fn working_leader(&self, partition: &Partition) -> Option<NodeId> {
+        self.leader(partition).filter(|_| self.is_led(partition))
+    }
+
     /// Whether a live node without a replica of the partition may get one.
     #[must_use]
     pub fn has_spare(&self, partition: &Partition) -> bool {

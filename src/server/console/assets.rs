@@ -16,6 +16,7 @@ const FILES: &[(&str, &str, &[u8])] = files! {
     "net.js": "text/javascript; charset=utf-8",
     "parts.js": "text/javascript; charset=utf-8",
     "overview.js": "text/javascript; charset=utf-8",
+    "health.js": "text/javascript; charset=utf-8",
     "heat.js": "text/javascript; charset=utf-8",
     "reads.js": "text/javascript; charset=utf-8",
     "data.js": "text/javascript; charset=utf-8",

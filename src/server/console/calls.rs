@@ -136,7 +136,10 @@ impl Asked<'_> {
     fn drain(&self) -> Result<Value, Error> {
         let running = self.process.running()?;
         let node = running.responder.node();
-        let (standing, found) = standing::assessed(node, NodeId(self.number("node")?), Standing::Draining)?;
+        let id = NodeId(self.number("node")?);
+        let (standing, found) = standing::assessed(node, id, Standing::Draining)?;
+        let leaders = meridian_node::diagnose(node, &BTreeSet::new()).figures.leaders;
+        let leaders = leaders.values().filter(|leader| **leader == id).count();
         let map = node.routing().map();
         let is_seen = |id: PartitionId| {
             let keyspace = map.partition(id).and_then(|partition| map.keyspaces().get(&partition.keyspace));
@@ -148,7 +151,7 @@ impl Asked<'_> {
             json!({ "count": blockers.len(), "some": seen })
         };
         Ok(json!({
-            "standing": format!("{standing:?}").to_lowercase(), "replicas": found.replicas, "leaders": found.leaders,
+            "standing": format!("{standing:?}").to_lowercase(), "replicas": found.replicas, "leaders": leaders,
             "refused": shown(&found.refused), "waiting": shown(&found.waiting),
         }))
     }

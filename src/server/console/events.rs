@@ -4,7 +4,7 @@
 //! event is one line of JSON. The first ones describe everything, and later ones only what has changed.
 
 use super::super::lifecycle::Stage;
-use super::{Console, Login, Reach, reports::REPORT_EVERY, views::View};
+use super::{Console, Login, Reach, history::REPORT_EVERY, views::View};
 use axum::{
     body::{Body, Bytes},
     http::{HeaderValue, Response, StatusCode, header},

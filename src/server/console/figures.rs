@@ -1,21 +1,25 @@
 //! Sums what the nodes have reported, for the pages Overview and Reads.
 
 use super::{
-    super::read_stats,
-    heat::TIERS,
+    super::{
+        read_stats,
+        request_counts::{Counts, NO_KEYSPACE},
+    },
     history::History,
     messages::{NodeFigures, ReadFigures},
-    reports::REPORT_EVERY,
 };
-use meridian_placement::{Keyspace, Map};
+use meridian_node::Quotas;
+use meridian_placement::{Keyspace, Map, policies::Owner};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The figures of the nodes that have reported lately, each with the seconds that it covers.
 fn latest(history: &History, now_ms: u64) -> impl Iterator<Item = (&NodeFigures, f64)> {
-    let late_ms = 3 * REPORT_EVERY.as_millis() as u64;
-    let fresh = history.nodes.values().filter(move |(at, _)| at + late_ms > now_ms);
-    fresh.map(|(_, figures)| (figures, figures.elapsed_ms.max(1) as f64 / 1_000.0))
+    history.latest(now_ms).map(|(_, figures)| (figures, seconds(figures.elapsed_ms)))
+}
+
+fn seconds(ms: u64) -> f64 {
+    ms.max(1) as f64 / 1_000.0
 }
 
 fn add_times(sum: &mut Vec<u64>, times: &[u64]) {
@@ -23,43 +27,71 @@ fn add_times(sum: &mut Vec<u64>, times: &[u64]) {
     sum.iter_mut().zip(times).for_each(|(sum, count)| *sum += count);
 }
 
-/// The requests and the memory of all nodes at this moment, and the rows of these keyspaces.
-pub(super) fn pulse(history: &History, map: &Map, keyspaces: &[&Keyspace], now_ms: u64) -> Value {
-    let (mut reads, mut writes, mut memory) = ((0.0, Vec::new()), (0.0, Vec::new()), (0, Some(0)));
+/// Reads, writes, transactions, conflicts and failures per second.
+#[derive(Clone, Copy, Default)]
+struct Rates([f64; 5]);
+
+impl Rates {
+    fn add(&mut self, counts: &Counts, seconds: f64) {
+        let counts = [counts.reads, counts.writes, counts.transactions, counts.conflicts, counts.failures];
+        self.0.iter_mut().zip(counts).for_each(|(rate, count)| *rate += count as f64 / seconds);
+    }
+}
+
+/// The ids under which the requests to these keyspaces are counted.
+fn counted(keyspaces: &[&Keyspace]) -> BTreeSet<u64> {
+    keyspaces.iter().map(|keyspace| keyspace.id.0).chain([NO_KEYSPACE.0]).collect()
+}
+
+/// The requests to these keyspaces and their rows at this moment, together and for each, and the memory of all nodes.
+pub(super) fn pulse(history: &History, map: &Map, quotas: &Quotas, keyspaces: &[&Keyspace], now_ms: u64) -> Value {
+    let (ids, mut all, mut rates) = (counted(keyspaces), Rates::default(), BTreeMap::<u64, Rates>::new());
+    let (mut read_times, mut write_times, mut memory) = (Vec::new(), Vec::new(), (0, Some(0)));
     for (figures, seconds) in latest(history, now_ms) {
-        let add = |(per_s, sum): &mut (f64, Vec<u64>), times: &[u64]| {
-            *per_s += times.iter().sum::<u64>() as f64 / seconds;
-            add_times(sum, times);
-        };
-        figures.reads.iter().for_each(|level| add(&mut reads, &level.times));
-        add(&mut writes, &figures.write_times);
+        let requests = figures.requests.iter().flat_map(|requests| &requests.keyspaces);
+        for (id, counts) in requests.filter(|(id, _)| ids.contains(id)) {
+            all.add(counts, seconds);
+            rates.entry(*id).or_default().add(counts, seconds);
+        }
+        figures.reads.iter().for_each(|level| add_times(&mut read_times, &level.times));
+        add_times(&mut write_times, &figures.write_times);
         for budget in figures.budgets.iter().filter(|budget| budget.name == "memory") {
             memory = (memory.0 + budget.used, memory.1.filter(|_| budget.limit > 0).map(|sum| sum + budget.limit));
         }
     }
-    let requests = |(per_s, times): (f64, Vec<u64>)| {
-        let [half_us, most_us] = [0.5, 0.99].map(|part| (per_s > 0.0).then(|| time_of(&times, part)));
+    let (mut all_rows, mut all_bytes, mut each) = (0, 0, BTreeMap::new());
+    for keyspace in keyspaces {
+        let sizes = map.partitions_of(keyspace.id).filter_map(|partition| history.partitions.get(&partition.id));
+        let (rows, bytes) = sizes.fold((0, 0), |(rows, bytes), one| (rows + one.rows, bytes + one.bytes));
+        (all_rows, all_bytes) = (all_rows + rows, all_bytes + bytes);
+        let Rates([reads, writes, ..]) = rates.get(&keyspace.id.0).copied().unwrap_or_default();
+        // A quota counts each row of a batch as a request.
+        let of_quota = quotas.used(Owner::Keyspace(&keyspace.name)).requests_per_s;
+        let figures = json!({ "rows": rows, "bytes": bytes, "per_s": reads + writes, "quota_per_s": of_quota });
+        each.insert(keyspace.id.0.to_string(), figures);
+    }
+    let requests = |per_s: f64, times: &[u64]| {
+        let [half_us, most_us] = [0.5, 0.99].map(|part| (!times.is_empty()).then(|| time_of(times, part)));
         json!({ "per_s": per_s, "half_us": half_us, "most_us": most_us })
     };
-    let partitions = keyspaces.iter().flat_map(|keyspace| map.partitions_of(keyspace.id));
-    let sizes = partitions.filter_map(|partition| history.partitions.get(&partition.id));
-    let (rows, bytes) = sizes.fold((0, 0), |(rows, bytes), one| (rows + one.rows, bytes + one.bytes));
+    let Rates([reads, writes, transactions, conflicts, failures]) = all;
     json!({
-        "reads": requests(reads), "writes": requests(writes), "rows": rows, "bytes": bytes,
-        "memory": { "used": memory.0, "limit": memory.1 },
+        "reads": requests(reads, &read_times), "writes": requests(writes, &write_times),
+        "transactions_per_s": transactions, "conflicts_per_s": conflicts, "failures_per_s": failures,
+        "rows": all_rows, "bytes": all_bytes, "keyspaces": each,
+        "memory": { "used": memory.0, "limit": memory.1, "nodes": history.latest(now_ms).count() },
     })
 }
 
-/// The reads and writes per second of these keyspaces, for each column of a tier of the heat map.
+/// The requests per second to these keyspaces, for each point of a tier of the chart.
 pub(super) fn traffic(history: &History, tier: usize, keyspaces: &[&Keyspace]) -> Value {
-    let (ids, every_ms): (BTreeSet<u64>, _) = (keyspaces.iter().map(|keyspace| keyspace.id.0).collect(), TIERS[tier].0);
-    // The last column of the long tier is not complete.
-    let end_ms = history.heat.tiers[0].last_ms() + TIERS[0].0;
-    let points = history.heat.tiers[tier].columns.iter().map(|column| {
-        let seconds = end_ms.saturating_sub(column.began_ms).clamp(TIERS[0].0, every_ms) as f64 / 1_000.0;
-        let cells = column.cells.iter().filter(|cell| ids.contains(&cell.band.keyspace));
-        let (reads, writes) = cells.fold((0, 0), |(reads, writes), cell| (reads + cell.reads, writes + cell.writes));
-        json!([column.began_ms, reads as f64 / seconds, writes as f64 / seconds])
+    let ids = counted(keyspaces);
+    let points = history.traffic.tiers[tier].iter().map(|point| {
+        let mut rates = Rates::default();
+        for (_, counts) in point.keyspaces.iter().filter(|(id, _)| ids.contains(id)) {
+            rates.add(counts, seconds(point.covered_ms));
+        }
+        json!({ "ms": point.began_ms, "covered_ms": point.covered_ms, "per_s": rates.0, "has_outage": point.has_outage })
     });
     points.collect()
 }

@@ -1,12 +1,17 @@
 //! What a member of the placement driver remembers for the console: the latest figures of each node and partition, the
-//! heat map, the latest decisions of the driver, and the latest changes of the map.
+//! heat map, the chart of requests, the latest decisions of the driver, and the latest changes of the map.
 //!
 //! Each member has the same, because every node reports to all of them. So the history goes on when the driver's leader
 //! dies. Nothing is stored, and a member that starts begins with none.
 
 use super::{
+    super::request_counts::Counts,
     heat::{Band, Heat},
-    messages::{ChangeMessage, DecisionMessage, HistoryQuery, HistoryReply, NodeFigures, NodeReport, PartitionFigures},
+    messages::{
+        ChangeMessage, DecisionMessage, HistoryQuery, HistoryReply, NodeFigures, NodeReport, PartitionFigures,
+        RequestFigures,
+    },
+    traffic::Traffic,
 };
 use bytes::Bytes;
 use meridian_base::key::{DRIVER, KeyspaceId, NodeId, PartitionId};
@@ -15,8 +20,11 @@ use meridian_placement::Map;
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
+    time::Duration,
 };
 
+/// Pause between two reports of a node.
+pub(super) const REPORT_EVERY: Duration = Duration::from_secs(2);
 /// Most decisions and most changes that are remembered.
 const NOTES_MAX: usize = 2_048;
 /// Bytes of a key that are kept with a change.
@@ -70,9 +78,10 @@ struct Known {
 pub(super) struct History {
     /// The latest figures of each node, with the time when they came.
     pub(super) nodes: BTreeMap<NodeId, (u64, NodeFigures)>,
-    /// The latest figures of each partition, from its leader. Requests are per second, also to other replicas.
+    /// The latest figures of each partition, from its leader.
     pub(super) partitions: BTreeMap<PartitionId, PartitionFigures>,
     pub(super) heat: Heat,
+    pub(super) traffic: Traffic,
     pub(super) decisions: Notes<DecisionMessage>,
     pub(super) changes: Notes<ChangeMessage>,
     /// The partitions of the last map.
@@ -82,7 +91,9 @@ pub(super) struct History {
 impl History {
     /// Takes the report of a node.
     pub(super) fn receive(&mut self, from: NodeId, report: NodeReport, map: &Map, now_ms: u64) {
-        if let Some(figures) = report.node {
+        if let Some(mut figures) = report.node {
+            let requests = figures.requests.get_or_insert_with(|| requests_of_old_node(&report.partitions, map));
+            self.traffic.add(&requests.keyspaces);
             self.nodes.insert(from, (now_ms, figures));
         }
         for figures in report.partitions {
@@ -93,6 +104,13 @@ impl History {
             }
         }
         report.decisions.into_iter().for_each(|decision| self.note_decision(decision));
+    }
+
+    /// The figures of the nodes that have reported lately.
+    pub(super) fn latest(&self, now_ms: u64) -> impl Iterator<Item = (NodeId, &NodeFigures)> {
+        let late_ms = 3 * REPORT_EVERY.as_millis() as u64;
+        let fresh = self.nodes.iter().filter(move |(_, (at, _))| at + late_ms > now_ms);
+        fresh.map(|(id, (_, figures))| (*id, figures))
     }
 
     /// Adds a decision, unless it is known. If it repeats the latest one about the partition, it replaces that.
@@ -111,9 +129,10 @@ impl History {
         self.decisions.add(decision);
     }
 
-    /// Ends a column of the heat map when its time has come, and forgets what no longer exists.
-    pub(super) fn tick(&mut self, map: &Map, now_ms: u64) {
+    /// Ends a column of the heat map and of the chart when its time has come, and forgets what no longer exists.
+    pub(super) fn tick(&mut self, map: &Map, now_ms: u64, is_outage: bool) {
         self.heat.tick(now_ms, map);
+        self.traffic.tick(now_ms, is_outage);
         self.partitions.retain(|id, _| map.partition(*id).is_some());
         self.nodes.retain(|id, _| map.node(*id).is_some_and(|node| node.standing.is_present()));
     }
@@ -164,19 +183,22 @@ impl History {
     }
 
     /// What this history has, for a node that is no member of the driver.
-    pub(super) fn answer(&self, query: HistoryQuery) -> HistoryReply {
+    pub(super) fn answer(&self, query: HistoryQuery, now_ms: u64) -> HistoryReply {
         let mut bands = Vec::new();
         let short = self.heat.to_messages(0, query.short_since_ms, &mut bands);
         let long = self.heat.to_messages(1, query.long_since_ms, &mut bands);
         let (decisions, changes) = (self.decisions.after(0), self.changes.after(0));
         HistoryReply {
-            nodes: self.nodes.iter().map(|(id, (_, figures))| (id.0, figures.clone())).collect(),
+            // The other node takes these figures for new, so those of a dead node are left out.
+            nodes: self.latest(now_ms).map(|(id, figures)| (id.0, figures.clone())).collect(),
             partitions: self.partitions.values().copied().collect(),
             decisions: decisions.filter(|one| one.wall_ms >= query.decisions_since_ms).cloned().collect(),
             changes: changes.filter(|one| one.wall_ms >= query.changes_since_ms).cloned().collect(),
             bands,
             short,
             long,
+            short_traffic: self.traffic.since(0, query.short_traffic_since_ms),
+            long_traffic: self.traffic.since(1, query.long_traffic_since_ms),
         }
     }
 
@@ -188,6 +210,8 @@ impl History {
             long_since_ms: long.last_ms(),
             decisions_since_ms: self.decisions.list.iter().map(|(_, one)| one.wall_ms).max().unwrap_or(0),
             changes_since_ms: self.changes.list.back().map_or(0, |(_, one)| one.wall_ms),
+            short_traffic_since_ms: self.traffic.last_ms(0),
+            long_traffic_since_ms: self.traffic.last_ms(1),
         }
     }
 
@@ -204,7 +228,19 @@ impl History {
         let bands: Vec<Arc<Band>> = reply.bands.into_iter().map(Arc::new).collect();
         self.heat.receive(0, reply.short, &bands);
         self.heat.receive(1, reply.long, &bands);
+        self.traffic.receive(0, reply.short_traffic);
+        self.traffic.receive(1, reply.long_traffic);
     }
+}
+
+/// A node before 0.4 does not count the requests of clients. The load of its partitions comes closest.
+fn requests_of_old_node(partitions: &[PartitionFigures], map: &Map) -> RequestFigures {
+    let mut keyspaces = BTreeMap::<u64, Counts>::new();
+    for PartitionFigures { partition, reads, writes, .. } in partitions.iter().copied() {
+        let Some(partition) = map.partition(PartitionId(partition)) else { continue };
+        keyspaces.entry(partition.keyspace.0).or_default().add(Counts { reads, writes, ..Counts::default() });
+    }
+    RequestFigures { keyspaces }
 }
 
 fn change(
@@ -246,9 +282,30 @@ mod tests {
         history.follow(&map(4, &[(1, "", 2)]), &leaders(&[(1, 2)]), 5);
         assert_eq!(kinds(&history, 3), ["merge p2"], "a leader that was unknown for a while is not new");
         let mut copy = History::default();
-        copy.merge(history.answer(copy.query()), 6);
-        copy.merge(history.answer(copy.query()), 7);
+        copy.merge(history.answer(copy.query(), 6), 6);
+        copy.merge(history.answer(copy.query(), 7), 7);
         assert_eq!(kinds(&copy, 0), kinds(&history, 0));
+    }
+
+    #[test]
+    fn the_last_figures_of_a_dead_node_do_not_count_on_a_node_that_asks_a_member() {
+        let (mut member, mut copy, map) = (History::default(), History::default(), map(1, &[(1, "", 1)]));
+        for (node, now_ms) in [(1, 1_000), (2, 9_000)] {
+            let report = NodeReport { node: Some(NodeFigures::default()), ..Default::default() };
+            member.receive(NodeId(node), report, &map, now_ms);
+        }
+        copy.merge(member.answer(copy.query(), 10_000), 10_000);
+        assert_eq!(copy.latest(10_000).map(|(id, _)| id).collect::<Vec<_>>(), [NodeId(2)]);
+    }
+
+    #[test]
+    fn the_requests_to_an_older_node_are_those_to_its_partitions() {
+        let partitions = vec![PartitionFigures { partition: 1, reads: 3, writes: 4, ..Default::default() }];
+        let report = NodeReport { node: Some(NodeFigures::default()), partitions, decisions: Vec::new() };
+        let mut history = History::default();
+        history.receive(NodeId(1), report, &map(1, &[(1, "", 1)]), 1);
+        let requests = history.nodes[&NodeId(1)].1.requests.clone().unwrap();
+        assert_eq!(requests.keyspaces[&1], Counts { reads: 3, writes: 4, ..Counts::default() });
     }
 
     #[test]

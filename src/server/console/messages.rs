@@ -2,7 +2,9 @@
 //!
 //! Never change the number or the type of a field.
 
+use super::super::request_counts::Counts;
 use bytes::Bytes;
+use std::collections::BTreeMap;
 
 /// What a node reports of itself every two seconds. A node with many partitions sends several of these; only the first
 /// has the figures of the node.
@@ -38,6 +40,17 @@ pub(super) struct NodeFigures {
     /// How many writes took how long, see `read_stats`.
     #[prost(uint64, repeated, tag = "7")]
     pub(super) write_times: Vec<u64>,
+    /// Left out by nodes before 0.4.
+    #[prost(message, optional, tag = "8")]
+    pub(super) requests: Option<RequestFigures>,
+}
+
+/// The requests of clients.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct RequestFigures {
+    /// By the id of their keyspace.
+    #[prost(btree_map = "uint64, message", tag = "1")]
+    pub(super) keyspaces: BTreeMap<u64, Counts>,
 }
 
 /// Syncs of the log.
@@ -154,13 +167,18 @@ pub(super) struct HistoryQuery {
     pub(super) decisions_since_ms: u64,
     #[prost(uint64, tag = "4")]
     pub(super) changes_since_ms: u64,
+    /// Time of the last known point of each tier of the chart.
+    #[prost(uint64, tag = "5")]
+    pub(super) short_traffic_since_ms: u64,
+    #[prost(uint64, tag = "6")]
+    pub(super) long_traffic_since_ms: u64,
 }
 
 /// The answer to a [`HistoryQuery`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct HistoryReply {
     #[prost(btree_map = "uint64, message", tag = "1")]
-    pub(super) nodes: std::collections::BTreeMap<u64, NodeFigures>,
+    pub(super) nodes: BTreeMap<u64, NodeFigures>,
     #[prost(message, repeated, tag = "2")]
     pub(super) partitions: Vec<PartitionFigures>,
     #[prost(message, repeated, tag = "3")]
@@ -173,6 +191,26 @@ pub(super) struct HistoryReply {
     pub(super) short: Vec<ColumnMessage>,
     #[prost(message, repeated, tag = "7")]
     pub(super) long: Vec<ColumnMessage>,
+    #[prost(message, repeated, tag = "8")]
+    pub(super) short_traffic: Vec<TrafficPoint>,
+    #[prost(message, repeated, tag = "9")]
+    pub(super) long_traffic: Vec<TrafficPoint>,
+}
+
+/// The requests of clients to all nodes during some time: a point of the chart.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct TrafficPoint {
+    #[prost(uint64, tag = "1")]
+    pub(super) began_ms: u64,
+    /// For how long requests were counted. The first and the last point cover less time than the others.
+    #[prost(uint64, tag = "2")]
+    pub(super) covered_ms: u64,
+    /// By the id of their keyspace.
+    #[prost(btree_map = "uint64, message", tag = "3")]
+    pub(super) keyspaces: BTreeMap<u64, Counts>,
+    /// Whether a partition was without a quorum at some moment.
+    #[prost(bool, tag = "4")]
+    pub(super) has_outage: bool,
 }
 
 /// An interval of keys in the heat map.

@@ -33,6 +33,7 @@ mod released_tests;
 mod reports;
 mod sessions;
 mod text;
+mod traffic;
 mod views;
 
 pub(super) use guard::Reach;

@@ -12,10 +12,10 @@
 
 use super::{
     super::Process,
-    history::History,
+    history::{History, REPORT_EVERY},
     messages::{
         BudgetFigures, DecisionMessage, HistoryQuery, HistoryReply, NodeFigures, NodeReport, PartitionFigures,
-        ReadFigures, SyncFigures,
+        ReadFigures, RequestFigures, SyncFigures,
     },
 };
 use bytes::Bytes;
@@ -24,7 +24,7 @@ use meridian_base::{
     key::{DRIVER, NodeId, PartitionId},
 };
 use meridian_env as env;
-use meridian_node::{Node, ReplicaFigures, decisions_since};
+use meridian_node::{Node, ReplicaFigures, decisions_since, diagnose};
 use meridian_placement::decisions::DecisionRecord;
 use meridian_transport::{
     Kind,
@@ -33,13 +33,12 @@ use meridian_transport::{
 use parking_lot::Mutex;
 use prost::Message as _;
 use std::{
+    collections::BTreeSet,
     sync::{Arc, Weak},
     time::Duration,
 };
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-/// Pause between two reports.
-pub(super) const REPORT_EVERY: Duration = Duration::from_secs(2);
 /// Pause before a process that does not run as a node yet looks again whether it does.
 const START_EVERY: Duration = Duration::from_millis(100);
 /// The decisions of this time before the last report are sent again, because one may have been noted late.
@@ -133,14 +132,21 @@ async fn run(process: Arc<Process>, history: Arc<Mutex<History>>) {
         }
         if node.driver_group().is_some() || !is_new {
             let changes = node.routing().changes();
-            let map = node.routing().map();
+            let (map, is_outage) = (node.routing().map(), is_outage(node));
             let mut history = history.lock();
             if std::mem::replace(&mut seen, changes) != changes {
                 history.follow(&map, &node.routing().leaders(), now_ms);
             }
-            history.tick(&map, now_ms);
+            history.tick(&map, now_ms, is_outage);
         }
     }
+}
+
+/// Whether a partition is without a quorum. The diagnosis looks at every partition, so it is made only if a node is silent.
+fn is_outage(node: &Node) -> bool {
+    let map = node.routing().map();
+    map.nodes().values().any(|other| other.standing.is_present() && !node.liveness().is_alive(other.id))
+        && !diagnose(node, &BTreeSet::new()).figures.without_quorum().is_empty()
 }
 
 /// What this node reports of itself. `None` if it does not run.
@@ -161,6 +167,7 @@ fn figures(process: &Process, elapsed: Duration) -> Option<NodeFigures> {
         certificate_s: process.security.certificates().and_then(|certificates| certificates.expires_in()),
         reads: reads.collect(),
         write_times: running.responder.read_stats().take_writes(),
+        requests: Some(RequestFigures { keyspaces: running.responder.request_counts().take() }),
     })
 }
 
@@ -200,7 +207,7 @@ impl Service for Reporting {
             return;
         }
         match HistoryQuery::decode(body) {
-            Ok(query) => reply.send(self.history.lock().answer(query).encode_to_vec().into()),
+            Ok(query) => reply.send(self.history.lock().answer(query, node.clock().wall_ms()).encode_to_vec().into()),
             Err(error) => tracing::error!(%from, %error, "an unreadable question about reports"),
         }
     }

@@ -12,12 +12,11 @@ use super::{
     text,
 };
 use meridian_base::key::{DRIVER, Epoch, KeyKind, Layout, NodeId, PartitionId};
-use meridian_client::routing::Leader;
 use meridian_node::{self as node, Node};
 use meridian_placement::{
     self as placement, Map,
     diagnosis::{Diagnosis, Level},
-    policies::{Owner, Quota},
+    policies::Owner,
 };
 use serde_json::{Value, json};
 use std::{
@@ -52,7 +51,7 @@ pub(super) struct View {
     bands: HashMap<Arc<Band>, usize>,
     /// The last column of the heat map that was sent, and the last one of the detailed tier then.
     columns: Option<(u64, u64)>,
-    /// The last detailed column when the chart of the traffic was sent.
+    /// The last detailed point when the chart of the traffic was sent.
     traffic: Option<u64>,
 }
 
@@ -87,12 +86,9 @@ impl View {
         }
         match self.show.as_str() {
             "overview" => {
-                // A leader that has lost its quorum is none.
-                let leaderless: BTreeSet<PartitionId> = found.figures.leaderless.into_iter().collect();
-                let leader = |id| node.routing().leader(id).filter(|_| !leaderless.contains(&id));
-                events.extend(self.partitions(leader, &map, &seen, history));
-                events.push(("pulse", pulse(history, &map, &seen.keyspaces, node.clock().wall_ms())));
-                let last_ms = history.heat.tiers[0].last_ms();
+                events.extend(self.partitions(&found.figures.leaders, &map, &seen, history));
+                events.push(("pulse", pulse(history, &map, node.quotas(), &seen.keyspaces, node.clock().wall_ms())));
+                let last_ms = history.traffic.last_ms(0);
                 if self.traffic.replace(last_ms) != Some(last_ms) {
                     events.push(("traffic", traffic(history, self.tier, &seen.keyspaces)));
                 }
@@ -108,7 +104,7 @@ impl View {
     /// The partitions that have changed, and their order if that has.
     fn partitions(
         &mut self,
-        leader: impl Fn(PartitionId) -> Option<Leader>,
+        leaders: &BTreeMap<PartitionId, NodeId>,
         map: &Map,
         seen: &Seen<'_>,
         history: &History,
@@ -117,7 +113,7 @@ impl View {
         let (mut set, mut hashes) = (Vec::new(), BTreeMap::new());
         for (keyspace, partition) in seen.keyspaces.iter().flat_map(|k| map.partitions_of(k.id).map(move |p| (k, p))) {
             let id = partition.id;
-            let leader = leader(id).map_or(0, |leader| leader.node.0);
+            let leader = leaders.get(&id).map_or(0, |leader| leader.0);
             let figures = history.partitions.get(&id);
             // Rounded, so that a partition that grows is not sent each time.
             let (bytes, rows) = figures.map_or((0, 0), |found| (rounded(found.bytes), rounded(found.rows)));
@@ -176,10 +172,11 @@ impl View {
             columns.push(json!([column.began_ms, cells]));
         }
         self.columns = Some((tier.last_ms(), now));
-        let every_ms = TIERS[self.tier].0;
+        // The last column of the long tier is not complete: it ends with the last short one.
+        let (every_ms, end_ms) = (TIERS[self.tier].0, now + TIERS[0].0);
         events.push((
             "heat",
-            json!({ "keyspace": keyspace.name, "every_ms": every_ms, "bands": bands, "columns": columns }),
+            json!({ "keyspace": keyspace.name, "every_ms": every_ms, "end_ms": end_ms, "bands": bands, "columns": columns }),
         ));
         events
     }
@@ -243,10 +240,9 @@ fn overview<'a>(
     figures: impl Iterator<Item = (&'a NodeId, &'a (u64, NodeFigures))>,
 ) -> Value {
     let figures: BTreeMap<_, _> = figures.map(|(id, (_, figures))| (*id, figures)).collect();
-    let (mut replicas, mut leaders) = (BTreeMap::<_, u64>::new(), BTreeMap::<_, u64>::new());
+    let (mut replicas, leaders) = (BTreeMap::<_, u64>::new(), found.figures.leaderships());
     for partition in map.partitions().values().filter(|partition| partition.id != DRIVER) {
         partition.members.iter().for_each(|member| *replicas.entry(member.node).or_default() += 1);
-        node.routing().leader(partition.id).into_iter().for_each(|one| *leaders.entry(one.node).or_default() += 1);
     }
     let nodes = map.nodes().values().filter(|other| other.standing.is_present()).map(|other| {
         let is_alive = found.alive.contains(&other.id);
@@ -263,28 +259,19 @@ fn overview<'a>(
         let kind = if keyspace.kind == KeyKind::Bytes { "bytes" } else { "integers" };
         let layout = if keyspace.layout == Layout::Hashed { "hashed" } else { "ordered" };
         let partitions = map.partitions_of(keyspace.id).count();
+        let quota = map.policies().quota(Owner::Keyspace(&keyspace.name));
         json!({
             "id": keyspace.id.0, "name": keyspace.name, "keys": kind, "layout": layout, "replicas": keyspace.replicas,
-            "partitions": partitions, "quota": quota_json(node, map, &keyspace.name),
+            "partitions": partitions,
+            "quota": { "bytes": quota.bytes_max, "rows": quota.rows_max, "requests": quota.requests_per_s_max },
         })
     });
     let needs_token = map.users().account(placement::access::ANONYMOUS).is_some_and(|one| one.user.grants.is_empty());
     json!({
         "cluster": map.cluster_id(), "node": node.id().0, "health": health(found),
         "has_switches": process.switches.get().is_some(), "needs_token": needs_token,
-        "driver_leader": node.routing().leader(DRIVER).map(|leader| leader.node.0),
         "nodes": nodes.collect::<Vec<_>>(), "keyspaces": keyspaces.collect::<Vec<_>>(),
     })
-}
-
-/// The limits of a keyspace, each with its use. `null` if it has none.
-fn quota_json(node: &Node, map: &Map, name: &str) -> Value {
-    let (quota, used) = (map.policies().quota(Owner::Keyspace(name)), node.quotas().used(Owner::Keyspace(name)));
-    let limit = |used: u64, limit: u64| (limit > 0).then(|| json!({ "used": rounded(used), "limit": limit }));
-    json!((quota != Quota::default()).then(|| json!({
-        "bytes": limit(used.size.bytes, quota.bytes_max), "rows": limit(used.size.rows, quota.rows_max),
-        "requests": limit(used.requests_per_s, quota.requests_per_s_max),
-    })))
 }
 
 /// The state of the cluster in one sentence, with the details.
@@ -329,13 +316,13 @@ fn position(keyspace: &placement::Keyspace, start: &[u8]) -> String {
     format!("{prefix}{}{more}", shown["text"].as_str().unwrap_or_default())
 }
 
-/// The number with its two first digits.
+/// The nearest number that has only zeros after its first two digits.
 const fn rounded(number: u64) -> u64 {
     let mut unit = 1;
     while number / unit >= 100 {
         unit *= 10;
     }
-    number / unit * unit
+    number.saturating_add(unit / 2) / unit * unit
 }
 
 fn hash_of(value: &impl std::hash::Hash) -> u64 {

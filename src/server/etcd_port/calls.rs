@@ -7,6 +7,7 @@ use crate::{
     etcd::{Call, WatchOptions, header_of},
     kv::grpc_timeout,
     lifecycle::Stage,
+    request_counts::Counts,
 };
 use bytes::Bytes;
 use futures_util::{
@@ -15,6 +16,7 @@ use futures_util::{
 };
 use http::HeaderMap;
 use meridian_etcd::{Fault, Method, Request, pb};
+use meridian_placement::ETCD_KEYSPACE;
 use meridian_proto::frame::{self, PREFIX_BYTES};
 use meridian_telemetry as telemetry;
 use prost::Message as _;
@@ -76,7 +78,7 @@ impl Admitted {
             began.elapsed(),
             1,
         );
-        reply
+        reply.inspect_err(|_| self.process.count_failure())
     }
 
     async fn ask_store(&self, message: Bytes, deadline: Instant) -> Result<Bytes, Fault> {
@@ -88,6 +90,10 @@ impl Admitted {
         }
         rights::check(&self.process, etcd, &self.sender, &call.request, deadline).await?;
         let reply = etcd.answer(&call, deadline).await?;
+        if let Some(store) = running.responder.node().routing().look().keyspace_by_name(ETCD_KEYSPACE) {
+            let writes = u64::from(matches!(call.request, Request::Write(_)));
+            running.responder.request_counts().add(store.id, Counts { reads: 1 - writes, writes, ..Counts::default() });
+        }
         self.check_still(matches!(call.request, Request::Write(_))).map(|()| reply)
     }
 

@@ -17,8 +17,16 @@ function geometry(points, leastMs, width) {
   };
 }
 
-function draw(context, width, points, lines, leastMs) {
+function draw(context, width, { points, colours, outages, leastMs }) {
   const { first, last, most, x, y } = geometry(points, leastMs, width), [dim, grid] = ['dim', 'line'].map(colour);
+  for (const [ms, lengthMs] of outages) {
+    // Around its point, so that the newest one can be seen.
+    const left = Math.floor(Math.max(x(ms - lengthMs / 2), LEFT)), right = Math.ceil(Math.min(x(ms + lengthMs / 2), width - RIGHT));
+    context.fillStyle = colour('bad-back');
+    context.fillRect(left, TOP, right - left, HEIGHT - BOTTOM - TOP);
+    context.fillStyle = colour('bad');
+    context.fillRect(left, TOP, right - left, 3);
+  }
   context.textAlign = 'right';
   for (const value of ticks(0, most, HEIGHT, 45).found) {
     context.fillStyle = grid;
@@ -32,8 +40,10 @@ function draw(context, width, points, lines, leastMs) {
     if (x(ms) < width - 28) context.fillText(clock(ms, step < 60000), x(ms), HEIGHT - 5);
   }
   [context.lineWidth, context.lineJoin, context.lineCap] = [2, 'round', 'round'];
-  lines.forEach((_, at) => {
-    context.strokeStyle = colour(`series-${at}`);
+  colours.forEach((name, at) => {
+    // A line that is always 0 would hide the others where they are 0, too.
+    if (at > 0 && !points.some((point) => point[at + 1])) return;
+    context.strokeStyle = colour(name);
     context.beginPath();
     // The first point comes twice, so that a single one is drawn, too.
     for (const point of [points[0], ...points]) context.lineTo(x(point[0]), y(point[at + 1]));
@@ -41,15 +51,20 @@ function draw(context, width, points, lines, leastMs) {
   });
 }
 
-/** `points`: a time in milliseconds, and a number per second for each of `lines`. The axis has at least `leastMs`. */
-export function Chart({ points, lines, label, leastMs }) {
+/**
+ * `points`: a time in milliseconds, and a number per second for each of `lines`. `outages`: the time and the length of each point
+ * in which a partition had no quorum. The axis has at least `leastMs`.
+ */
+export function Chart({ points, lines, label, leastMs, outages = [], colours = lines.map((_, at) => `series-${at}`) }) {
   if (!points?.length) return html`<p class="dim">The first figures appear here after some seconds.</p>`;
   const tip = (left, _, width) => {
     const { x } = geometry(points, leastMs, width), distance = ([ms]) => Math.abs(x(ms) - left);
     const [ms, ...values] = points.reduce((best, point) => (distance(point) < distance(best) ? point : best));
-    return [clock(ms), ...lines.map((name, at) => `${name}: ${rate(values[at])} per second`)].join('\n');
+    const outage = outages.some(([began]) => began === ms) ? ', no quorum' : '';
+    return [clock(ms) + outage, ...lines.map((name, at) => `${name}: ${rate(values[at])} per second`)].join('\n');
   };
   return html`
-    <${Picture} height=${HEIGHT} label=${label} at=${tip} data=${[points]} draw=${(context, width) => draw(context, width, points, lines, leastMs)} />
-    <p class="legend">${lines.map((name, at) => html`<span><i style=${{ background: `var(--series-${at})` }}></i>${name}</span>`)}<span>per second</span></p>`;
+    <${Picture} height=${HEIGHT} label=${label} at=${tip} data=${[points]} draw=${(context, width) => draw(context, width, { points, colours, outages, leastMs })} />
+    <p class="legend">${lines.map((name, at) => html`<span><i style=${{ background: `var(--${colours[at]})` }}></i>${name}</span>`)}<span>per second</span>
+      ${outages.length > 0 && html`<span><i class="outage"></i>a partition had no quorum</span>`}</p>`;
 }

@@ -1,39 +1,55 @@
 // How the cluster is doing: its figures at this moment, its requests over time, and how to connect to it.
-import { html, useState } from './view.js';
+import { html, useMemo, useState } from './view.js';
 import { Chart } from './chart.js';
 import { call } from './net.js';
-import { bytes, Choice, choose, clock, Copy, Message, micros, nodeName, rate, Table } from './parts.js';
+import { bytes, Choice, choose, clock, Copy, many, Message, micros, nodeName, rate, Table } from './parts.js';
 
 export const figuresEvents = {
   pulse: (_, pulse) => ({ pulse }),
   traffic: (_, traffic) => ({ traffic }),
 };
 
-const Figure = ({ name, value, note }) => html`<div class="card"><dt>${name}</dt><dd><strong>${value}</strong><span class="dim">${note}</span></dd></div>`;
+const Figure = ({ name, value, note, kind }) => html`<div class="card"><dt>${name}</dt><dd><strong class=${kind}>${value}</strong><span class="dim">${note}</span></dd></div>`;
 
 export function Figures({ pulse }) {
   if (!pulse) return undefined;
-  const { reads, writes, memory } = pulse;
-  const time = (name, of) => html`<${Figure} name=${name} value=${micros(of.half_us)} note=${of.most_us ? `99 % within ${micros(of.most_us)}` : 'none just now'} />`;
+  const { reads, writes, memory, failures_per_s: failures } = pulse, answered = reads.per_s + writes.per_s;
+  const time = (name, of) => html`<${Figure} name=${name} value=${micros(of.half_us)}
+    note=${of.most_us ? `the median; 99 % within ${micros(of.most_us)}` : of.per_s ? 'not measured' : 'none just now'} />`;
+  const share = (100 * failures) / (answered + failures), nodes = many(memory.nodes, 'node');
   return html`<dl class="figures">
-    <${Figure} name="Requests per second" value=${rate(reads.per_s + writes.per_s)} note=${`${rate(reads.per_s)} reads, ${rate(writes.per_s)} writes`} />
-    ${time('Time of a read', reads)}${time('Time of a write', writes)}
+    <${Figure} name="Requests per second" value=${rate(answered + failures)}
+      note=${`${rate(reads.per_s)} reads, ${rate(writes.per_s)} writes${failures ? `, ${rate(failures)} failed` : ''}`} />
+    <${Figure} name="Failures per second" value=${rate(failures)} kind=${failures ? 'bad' : undefined}
+      note=${failures ? `${share < 1 ? 'less than 1' : Math.floor(share)} % of the requests` : 'none just now'} />
+    <${Figure} name="Transactions per second" value=${rate(pulse.transactions_per_s)} note=${`committed; ${rate(pulse.conflicts_per_s)} conflicts`} />
     <${Figure} name="Rows" value=${pulse.rows.toLocaleString('en')} note="each counted once" />
+    ${time('Time of a read', reads)}${time('Time of a write', writes)}
+    <${Figure} name="Memory" value=${bytes(memory.used)} note=${memory.limit ? `of ${bytes(memory.limit)} on ${nodes}` : `on ${nodes}`} />
     <${Figure} name="Size" value=${bytes(pulse.bytes)} note="keys and values" />
-    <${Figure} name="Memory" value=${bytes(memory.used)} note=${memory.limit ? `of ${bytes(memory.limit)} on all nodes` : 'on all nodes'} />
   </dl>`;
 }
 
+/** The rates of a point of the chart, in the order in which the node sends them. */
+const LINES = ['reads', 'writes', 'transactions', 'conflicts', 'failures'];
+const COLOURS = ['series-0', 'series-2', 'series-3', 'series-4', 'bad'];
+
 export function Traffic({ traffic, range }) {
-  const rows = (traffic ?? []).map(([id, reads, writes]) => ({ id, reads, writes })).reverse();
+  const { points, outages, rows } = useMemo(() => ({
+    points: traffic?.map((one) => [one.ms, ...one.per_s]),
+    outages: traffic?.filter((one) => one.has_outage).map((one) => [one.ms, one.covered_ms]),
+    rows: (traffic ?? []).map((one) => ({ ...one, id: one.ms })).reverse(),
+  }), [traffic]);
   return html`<section class="card">
-    <div class="top"><h2>Reads and writes</h2>
+    <div class="top"><h2>Requests</h2>
       <${Choice} label="Time" options=${[['short', 'last 30 minutes'], ['long', 'last 12 hours']]} value=${range ?? 'short'}
         onChange=${(event) => choose('overview', { range: event.target.value })} /></div>
-    <${Chart} points=${traffic} lines=${['reads', 'writes']} leastMs=${range === 'long' ? 3600000 : 120000}
-      label="Reads and writes per second over time; the table below has the same" />
+    <${Chart} points=${points} lines=${LINES} colours=${COLOURS} outages=${outages} leastMs=${range === 'long' ? 3600000 : 120000}
+      label="Requests per second over time; the table below has the same" />
     ${rows.length > 0 && html`<details><summary>The figures</summary><${Table} caption="Per second, the latest first" rows=${rows} most=${20} columns=${[
-      ['Time', (one) => clock(one.id), 'time'], ['Reads', (one) => rate(one.reads), 'number'], ['Writes', (one) => rate(one.writes), 'number'],
+      ['Time', (one) => clock(one.id), 'time'],
+      ...LINES.map((name, at) => [name[0].toUpperCase() + name.slice(1), (one) => rate(one.per_s[at]), 'number']),
+      ['Outage', (one) => one.has_outage && html`<span class="bad">no quorum</span>`],
     ]} /></details>`}
   </section>`;
 }

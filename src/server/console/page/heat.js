@@ -6,10 +6,10 @@ import { Choice, choose, clock, colour, many, moment, PartitionDialog, Picture, 
 const KEPT = 240;
 
 export const heatEvents = {
-  heat: (before, { keyspace, every_ms: every, bands, columns }) => {
+  heat: (before, { keyspace, every_ms: every, end_ms: endMs, bands, columns }) => {
     const first = columns[0]?.[0] ?? Infinity;
     const old = (before.columns ?? []).filter(([began]) => began < first);
-    return { keyspace, every, bands: [...(before.bands ?? []), ...bands], columns: [...old, ...columns].slice(-KEPT) };
+    return { keyspace, every, endMs, bands: [...(before.bands ?? []), ...bands], columns: [...old, ...columns].slice(-KEPT) };
   },
   changes: (before, news) => ({ changes: [...(before.changes ?? []), ...news].slice(-2000) }),
 };
@@ -27,18 +27,20 @@ function shade(stops, part) {
 }
 
 /** Sums the counts of the chosen kind, and finds the keys at which bands begin and end. */
-function prepare({ bands = [], columns = [], every }, kind) {
+function prepare({ bands = [], columns = [], every, endMs }, kind) {
   const count = (reads, writes) => (kind === 'reads' ? reads : kind === 'writes' ? writes : reads + writes);
   const cells = [], edges = new Set(['']), names = new Map([['', '']]);
   let most = 0;
   columns.forEach(([began, flat]) => {
+    // The last column may not be complete.
+    const seconds = Math.max(Math.min(endMs - began, every), 1000) / 1000;
     for (let at = 0; at < flat.length; at += 3) {
       const band = bands[flat[at]], number = count(flat[at + 1], flat[at + 2]);
       const [start, end, startText, endText] = band;
       names.set(start, startText);
       edges.add(start);
       if (end !== null) { edges.add(end); names.set(end, endText); }
-      if (number) { cells.push({ began, band, number }); most = Math.max(most, number); }
+      if (number) { cells.push({ began, band, number, perS: number / seconds }); most = Math.max(most, number / seconds); }
     }
   });
   const keys = [...edges].sort(), places = new Map(keys.map((key, at) => [key, at]));
@@ -59,9 +61,9 @@ function drawHeat(context, width, map, changes, cursor) {
   const { x, y, place } = geometry(map, width), stops = scale(), text = colour('text');
   context.fillStyle = colour('page');
   context.fillRect(KEYS, 0, width - KEYS, HEIGHT - TIMES);
-  for (const { began, band: [start, end], number } of map.cells) {
+  for (const { began, band: [start, end], perS } of map.cells) {
     const top = y(place(start)), bottom = y(end === null ? map.keys.length : place(end)), left = x(began);
-    context.fillStyle = shade(stops, Math.log1p(number) / Math.log1p(map.most));
+    context.fillStyle = shade(stops, Math.log1p((perS * map.every) / 1000) / Math.log1p((map.most * map.every) / 1000));
     context.fillRect(left, top, Math.max(x(began + map.every) - left, 1), Math.max(bottom - top, 1));
   }
   context.fillStyle = text;
@@ -115,7 +117,7 @@ export function Heat({ overview, shown, choices }) {
     if (!cell) return `${clock(ms)}, from ${from}: no requests`;
     const [, , start, end, id, number] = cell.band;
     const what = number > 1 ? `${number} partitions, most of it on p${id}` : `p${id}`;
-    return `${clock(cell.began)}, ${what}\nfrom ${start || 'the first key'} to ${end || 'the last key'}\n${rate((cell.number * 1000) / map.every)} requests per second`;
+    return `${clock(cell.began)}, ${what}\nfrom ${start || 'the first key'} to ${end || 'the last key'}\n${rate(cell.perS)} requests per second`;
   };
   const tip = (x, y, width) => {
     if (x < KEYS || y >= HEIGHT - TIMES) return undefined;
@@ -136,10 +138,10 @@ export function Heat({ overview, shown, choices }) {
   };
   const sums = useMemo(() => {
     const found = new Map();
-    for (const { band, number } of map.cells) {
+    for (const { band, number, perS } of map.cells) {
       const name = band.slice(0, 2).join(' ');
       const sum = found.get(name) ?? { id: name, band, number: 0, most: 0 };
-      found.set(name, { ...sum, number: sum.number + number, most: Math.max(sum.most, number) });
+      found.set(name, { ...sum, number: sum.number + number, most: Math.max(sum.most, perS) });
     }
     return [...found.values()].sort((a, b) => b.number - a.number);
   }, [map]);
@@ -147,6 +149,7 @@ export function Heat({ overview, shown, choices }) {
   return html`
     <section class="card">
       <h1>Heat: ${what} by key and time</h1>
+      <p class="dim">This is the load of the partitions: each step of a transaction counts as a write where it is made.</p>
       <form onSubmit=${(event) => event.preventDefault()}>
         <${Choice} label="Keyspace" options=${overview.keyspaces.map(({ name }) => name)} value=${shown.keyspace ?? choices.keyspace} onChange=${set('keyspace')} />
         <${Choice} label="Requests" options=${[['both', 'reads and writes'], 'reads', 'writes']} value=${kind} onChange=${set('kind')} />
@@ -162,7 +165,7 @@ export function Heat({ overview, shown, choices }) {
           onPick=${(x, y, width) => { if (x >= KEYS) pick(...at(x, y, width)); }} />
         <p class="hidden" role="status">${cursor && describe(cursor.ms, cursor.row)}</p>
         <p class="legend">
-          <span>0<${Scale} />${rate((map.most * 1000) / map.every)} per second</span>
+          <span>0<${Scale} />${rate(map.most)} per second</span>
           <span>▽ split</span><span>△ merge</span><span>◯ replicas moved</span><span>∘ new leader</span>
           <span>A click shows the partition and why it is where it is.</span>
         </p>`}
@@ -172,7 +175,7 @@ export function Heat({ overview, shown, choices }) {
           ['From key', ({ band }) => html`<span class="data">${band[2] || 'first key'}</span>`],
           ['To key', ({ band }) => html`<span class="data">${band[3] || 'last key'}</span>`],
           ['In all', ({ number }) => number.toLocaleString('en'), 'number'],
-          ['Most per second', ({ most }) => rate((most * 1000) / map.every), 'number'],
+          ['Most per second', ({ most }) => rate(most), 'number'],
         ]} /></details>`}
     </section>
     ${picked && html`<${PartitionDialog} id=${picked} overview=${overview} onClose=${() => setPicked()} />`}`;

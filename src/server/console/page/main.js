@@ -3,6 +3,7 @@ import { html, render, useEffect, useErrorBoundary, useMemo, useRef, useState } 
 import { logIn, logOut, useStream } from './net.js';
 import { many, Message } from './parts.js';
 import { Overview, overviewEvents } from './overview.js';
+import { Health } from './health.js';
 import { Heat, heatEvents } from './heat.js';
 import { Reads, readsEvents } from './reads.js';
 import { Browse } from './data.js';
@@ -117,7 +118,8 @@ function App() {
     </header>
     <main class=${overview && isOld ? 'old' : ''}>
       ${overview && isOld && html`<p class="card news"><strong>Last news ${age ? many(age, 'second') : 'a moment'} ago</strong>: <span role="alert">${why}</span></p>`}
-      ${overview ? html`<${Drawn} key=${name}><${Page} overview=${known} shown=${shown} choices=${choices} /><//>`
+      ${overview ? html`<${Drawn} key=${name}><${Health} overview=${known} isTitle=${name === 'overview'} />
+        <${Page} overview=${known} shown=${shown} choices=${choices} /><//>`
       : html`<p class="card">${link.state === 'waiting' ? link.text : 'Waiting for the node …'}</p>`}</main>`;
 }
 

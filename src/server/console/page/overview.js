@@ -1,8 +1,8 @@
-// Health in one sentence, the figures of the cluster, where the partitions are, and what the loss of a node would do.
+// The figures of the cluster, where the partitions are, and what the loss of a node would do.
 import { html, useEffect, useMemo, useState } from './view.js';
 import { Connect, Figures, figuresEvents, Switches, Traffic } from './figures.js';
 import { call } from './net.js';
-import { bytes, Choice, colour, many, Message, nodeName, PartitionDialog, Picture, Table, Used } from './parts.js';
+import { bytes, Choice, colour, many, Message, nodeName, PartitionDialog, Picture, rate, Table, Used } from './parts.js';
 
 /** Keeps the partitions by id, and their order by keyspace and key. */
 export const overviewEvents = {
@@ -21,53 +21,50 @@ export const overviewEvents = {
   },
 };
 
-const SIGNS = { good: '✓', warn: '!', bad: '✕', old: '?' };
-
-function Health({ overview }) {
-  const { health } = overview;
-  // People know their nodes by name.
-  const named = (text) => text.replace(/\bn(\d+)\b/g, (_, id) => nodeName(overview, Number(id)));
-  return html`<section class=${`card health ${health.level}`} aria-live="polite">
-    <h1><span aria-hidden="true">${SIGNS[health.level]}</span>${named(health.sentence)}</h1>
-    ${health.problems.length > 0 && html`<details><summary>Details</summary><ul>${health.problems.map((line) => html`<li>${named(line)}</li>`)}</ul></details>`}
-  </section>`;
-}
-
 const ROW = 30, NAMES = 92, TOP = 20;
+/** Pixels that each keyspace gets for its name, however small it is. */
+const LABEL = 64;
 
 /** Where each partition begins and ends on a picture of this width. */
 function layOut(list, width) {
-  const total = list.reduce((sum, one) => sum + one.bytes, 0);
+  const total = list.reduce((sum, one) => sum + one.bytes, 0), room = Math.max(width - NAMES - 1, 0), counts = new Map();
+  for (const { keyspace } of list) counts.set(keyspace, (counts.get(keyspace) ?? 0) + 1);
   // Small and empty partitions can be seen, too.
   const least = total / list.length / 4 || 1, all = total + least * list.length;
+  const label = Math.min(LABEL, room / 2 / counts.size), rest = room - label * counts.size;
   let x = NAMES;
   return list.map((one) => {
     const from = x;
-    x += ((one.bytes + least) / all) * Math.max(width - NAMES - 1, 0);
+    x += label / counts.get(one.keyspace) + ((one.bytes + least) / all) * rest;
     return [from, x];
   });
+}
+
+/** Marks where each keyspace begins. A name is shortened so that it never stands above partitions of another keyspace. */
+function drawKeyspaces(context, list, places, keyspaces) {
+  const names = new Map(keyspaces.map(({ id, name }) => [id, name])), spans = new Map();
+  list.forEach(({ keyspace }, at) => spans.set(keyspace, [spans.get(keyspace)?.[0] ?? places[at][0], places[at][1]]));
+  context.fillStyle = colour('text');
+  for (const [id, [from, to]] of spans) {
+    const name = names.get(id) ?? '', fits = (text) => context.measureText(text).width <= to - from - 8;
+    let label = name;
+    for (let length = name.length - 1; label && !fits(label); length--) label = length > 0 ? `${name.slice(0, length)}…` : '';
+    context.fillRect(Math.round(from), 2, 1, TOP - 2);
+    context.fillText(label, from + 5, 13);
+  }
 }
 
 function drawMap(context, width, { list, nodes, keyspaces, lost }) {
   // A window can be narrower than the names.
   const places = layOut(list, width), columns = Math.max(width - NAMES, 0);
-  const names = new Map(keyspaces.map((keyspace) => [keyspace.id, keyspace.name]));
   const [lead, hold, dead, text, line] = ['lead', 'hold', 'lost', 'text', 'line'].map(colour);
   const rows = new Map(nodes.map((node, at) => [node.id, at]));
   // Many partitions share a column of pixels. Then its colour says how much of it the node leads and holds.
   const isDense = list.length > columns / 3;
   const shares = isDense && nodes.map(() => [new Float32Array(columns + 2), new Float32Array(columns + 2)]);
-  let labelEnd = 0, keyspace;
+  drawKeyspaces(context, list, places, keyspaces);
   list.forEach((one, at) => {
     const [from, to] = places[at];
-    if (one.keyspace !== keyspace) {
-      keyspace = one.keyspace;
-      if (from >= labelEnd) {
-        context.fillStyle = text;
-        context.fillText(names.get(keyspace) ?? '', from, 13);
-        labelEnd = from + context.measureText(names.get(keyspace) ?? '').width + 10;
-      }
-    }
     for (const node of one.nodes) {
       const row = rows.get(node);
       if (row === undefined) continue;
@@ -119,15 +116,15 @@ function PartitionMap({ overview, shown, lost, onPick }) {
     const keyspace = keyspaces.find(({ id }) => id === one.keyspace)?.name;
     const role = !node ? '' : one.leader === node.id ? `\n${nodeName(overview, node.id)} leads it`
       : one.nodes.includes(node.id) ? `\n${nodeName(overview, node.id)} has a copy` : `\n${nodeName(overview, node.id)} has no copy`;
-    return `p${one.id} of ${keyspace}, ${one.start ? `from ${one.start}` : 'from the first key'}\nabout ${bytes(one.bytes)}, ${many(one.rows, 'row')}${role}`;
+    return `p${one.id} of ${keyspace}, ${one.start ? `from ${one.start}` : 'from the first key'}\nabout ${bytes(one.bytes)} and ${many(one.rows, 'row')}${role}`;
   };
   const label = `${many(list.length, 'partition')} on ${many(nodes.length, 'node')}; the table below has the same`;
   return html`
-    <${Picture} height=${TOP + nodes.length * ROW} label=${label} at=${tip} data=${[list, nodes, lost]}
+    <${Picture} height=${TOP + nodes.length * ROW} label=${label} at=${tip} data=${[list, nodes, keyspaces, lost]}
       draw=${(context, width) => drawMap(context, width, { list, nodes, keyspaces, lost })}
       onPick=${(x, y, width) => { const [one] = find(x, y, width); if (one) onPick(one.id); }} />
     <p class="legend"><span><i class="lead"></i>leader</span><span><i class="hold"></i>copy</span><span><i class="lost"></i>out of contact</span>
-      <span>A partition is as wide as its rows are large.</span></p>
+      <span>The larger its rows, the wider a partition.</span></p>
     <details><summary>As a table</summary>
       <${Table} caption=${label.split(';')[0]} rows=${list} columns=${[
         ['Partition', (one) => html`<button class="plain" onClick=${() => onPick(one.id)}>p${one.id}</button>`],
@@ -135,8 +132,8 @@ function PartitionMap({ overview, shown, lost, onPick }) {
         ['From key', (one) => html`<span class="data">${one.start}</span>`],
         ['Leader', (one) => (one.leader ? nodeName(overview, one.leader) : html`<span class="bad">none</span>`)],
         ['Copies on', (one) => one.nodes.filter((node) => node !== one.leader).map((node) => nodeName(overview, node)).join(', ')],
-        ['Size', (one) => bytes(one.bytes), 'number'],
-        ['Rows', (one) => Math.round(one.rows).toLocaleString('en'), 'number'],
+        ['Size, about', (one) => bytes(one.bytes), 'number'],
+        ['Rows, about', (one) => Math.round(one.rows).toLocaleString('en'), 'number'],
       ]} />
     </details>`;
 }
@@ -168,34 +165,31 @@ function Loss({ overview, shown, lost, onChoose }) {
   </section>`;
 }
 
-/** What each keyspace holds, and how much of its quota that is. */
-function Keyspaces({ overview, shown }) {
-  const sums = new Map();
-  for (const one of (shown.order ?? []).map((id) => shown.partitions.get(id)).filter(Boolean)) {
-    const sum = sums.get(one.keyspace) ?? { bytes: 0, rows: 0 };
-    sums.set(one.keyspace, { bytes: sum.bytes + one.bytes, rows: sum.rows + one.rows });
-  }
+/** What each keyspace holds and is asked, and how much of its quota that is. */
+function Keyspaces({ overview, pulse }) {
   const count = (number) => Math.round(number).toLocaleString('en');
-  const used = (name, text) => ({ id, quota }) => html`<${Used} ...${quota?.[name] ?? { used: sums.get(id)?.[name] ?? 0 }} text=${text} />`;
+  const known = (cell) => ({ id, quota }) => (pulse?.keyspaces[id] ? cell(pulse.keyspaces[id], quota) : '–');
+  const used = (name, text) => known((now, quota) => html`<${Used} used=${now[name]} limit=${quota[name]} text=${text} />`);
   return html`<section class="card"><h2>Keyspaces</h2>
-    <${Table} caption="Their rows, and how much of their quotas they use" rows=${overview.keyspaces} empty="There is no keyspace that you may see." columns=${[
+    <${Table} caption="Their rows and requests, and how much of their quotas they use" rows=${overview.keyspaces} empty="There is no keyspace that you may see." columns=${[
       ['Keyspace', ({ name }) => name],
       ['Size', used('bytes', bytes)],
       ['Rows', used('rows', count)],
-      ['Requests per second', ({ quota }) => (quota?.requests ? html`<${Used} ...${quota.requests} text=${count} />` : html`<span class="dim">no limit</span>`)],
+      ['Requests per second', known((now) => rate(now.per_s))],
+      ['Quota of requests', known((now, quota) => (quota.requests
+        ? html`<${Used} used=${now.quota_per_s} limit=${quota.requests} text=${count} />` : html`<span class="dim">no limit</span>`))],
     ]} /></section>`;
 }
 
 export function Overview({ overview, shown, choices }) {
   const [lost, setLost] = useState(), [picked, setPicked] = useState();
   return html`
-    <${Health} overview=${overview} />
     <${Figures} pulse=${shown.pulse} />
     <${Traffic} traffic=${shown.traffic} range=${choices.range} />
     <section class="card"><h2>Partitions on nodes</h2>
       <${PartitionMap} overview=${overview} shown=${shown} lost=${lost} onPick=${setPicked} /></section>
     ${overview.has_switches && html`<${Switches} overview=${overview} />`}
-    <${Keyspaces} overview=${overview} shown=${shown} />
+    <${Keyspaces} overview=${overview} pulse=${shown.pulse} />
     <${Connect} overview=${overview} />
     <${Loss} overview=${overview} shown=${shown} lost=${lost} onChoose=${setLost} />
     ${picked && html`<${PartitionDialog} id=${picked} overview=${overview} onClose=${() => setPicked()} />`}`;
