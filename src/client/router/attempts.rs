@@ -188,7 +188,10 @@ impl Attempts {
         if !self.errors.is_empty() && self.errors.values().all(|error| error.kind() == ErrorKind::HistoryCompacted) {
             return true;
         }
-        let may_wait = request.patience == Patience::UntilDeadline && !self.round.is_hopeless;
+        // Followers that wait for a frozen leader are silent, too, until they have elected another.
+        let reasons = || self.errors.values().map(|error| error.reason);
+        let may_elect = reasons().all(is_contact_lost) && reasons().any(|reason| reason == Reason::DeadlineExceeded);
+        let may_wait = request.patience == Patience::UntilDeadline && (!self.round.is_hopeless || may_elect);
         self.hopeless_since = if may_wait { None } else { self.hopeless_since.or(Some(self.round.began)) };
         let longest = if self.no_quorum().is_some() { NO_QUORUM_MAX } else { HOPELESS_MAX };
         self.hopeless_since.is_some_and(|since| now.saturating_duration_since(since) >= longest)

@@ -162,6 +162,18 @@ async fn a_read_that_any_replica_can_answer_waits_half_a_second_for_a_silent_nod
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_read_waits_until_its_deadline_for_replicas_that_are_all_silent() {
+    let (router, fake) = ordered(&[]);
+    fake.state.lock().put("a", "1");
+    fake.state.lock().silent = [1, 2, 3].into();
+    let elect = async {
+        tokio::time::sleep(Duration::from_millis(3_200)).await;
+        fake.state.lock().silent.clear();
+    };
+    assert!(tokio::join!(get(&router, "a", v1::Consistency::Linearizable), elect).0.unwrap().found);
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_deadline_holds_when_nobody_answers() {
     let (router, fake) = ordered(&[]);
     fake.state.lock().silent = [1, 2, 3].into();
