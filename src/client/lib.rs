@@ -29,7 +29,7 @@
 //! server:
 //!
 //! ```toml
-//! meridian = { version = "0.3", default-features = false }
+//! meridian = { version = "0.4", default-features = false }
 //! ```
 //!
 //! # What to use

@@ -74,7 +74,7 @@ async fn a_batch_that_is_not_atomic_is_applied_once_through_any_node_and_after_s
         match node {
             1 => drop(eventually("a merge", async || client.admin().merge_partition(ids[0], ids[1]).await.ok()).await),
             2 => {
-                let split = v1::SplitPartitionRequest { partition: ids[0], ..Default::default() };
+                let split = v1::SplitPartitionRequest { keyspace: "k".into(), at: "b".into(), partition: 0 };
                 eventually("a split", async || client.admin().split_partition(split.clone()).await.ok()).await;
             }
             _ => {}

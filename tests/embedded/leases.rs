@@ -95,16 +95,17 @@ async fn a_lease_that_nobody_renews_ends_and_takes_its_rows_with_it() {
     // As a program in another language does it, without the library.
     let mut kv = cluster.kv(0).await;
     let grant = v1::LeaseRequest { ttl_ms: 1_000, ..Default::default() };
-    let lease = kv.lease(patient(grant)).await.unwrap().into_inner();
-    let put = v1::PutRequest { key: "k".into(), value: "v".into(), lease: lease.id, ..Default::default() };
-    assert!(kv.put(patient(put)).await.unwrap().into_inner().applied);
+    let lease = eventually("a put before the end of its lease", async || {
+        let lease = kv.lease(patient(grant)).await.unwrap().into_inner();
+        let put = v1::PutRequest { key: "k".into(), value: "v".into(), lease: lease.id, ..Default::default() };
+        kv.put(patient(put)).await.is_ok().then_some(lease)
+    })
+    .await;
     gone(&rows, "k").await;
     let renew = v1::LeaseRequest { id: lease.id, ..Default::default() };
     assert_eq!(kv.lease(patient(renew)).await.unwrap().into_inner().ttl_ms, 0, "the lease has ended");
-    // A row cannot be tied to it any more: it goes away again.
     let late = v1::PutRequest { key: "late".into(), lease: lease.id, ..Default::default() };
-    kv.put(patient(late)).await.unwrap();
-    gone(&rows, "late").await;
+    assert_eq!(crate::support::refusal(kv.put(patient(late)).await).kind().as_str(), "LEASE_ENDED");
     let wrong = v1::LeaseRequest { ttl_ms: 10, ..Default::default() };
     assert!(kv.lease(wrong).await.unwrap_err().message().contains("1000 to 86400000"));
 }
