@@ -6,7 +6,7 @@
 use super::{
     commits::{Concluded, Coordinator, Request},
     convert::{self, Rules},
-    executor::{Call, keyspace_unknown},
+    executor::{Call, keyspace_unknown, names_other_keyspace},
     writes::{AskedWrite, answer_bytes_max, answer_of},
 };
 use meridian_base::{
@@ -57,11 +57,6 @@ pub(super) fn is_across(map: &Map, request: &op::Request) -> bool {
         }
         _ => false,
     }
-}
-
-/// Whether a transaction has rows outside of the keyspace of its partition.
-pub(super) fn names_other_keyspace(op: &Op) -> bool {
-    op.find_touch(false, |touch| touch.keyspace != op.keyspace()).is_some()
 }
 
 /// The keyspace of each row, range and write of the operation.

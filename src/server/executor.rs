@@ -14,17 +14,15 @@
 //! own answer.
 
 use super::{
-    across::names_other_keyspace,
     commits::Carrier,
     convert::{self, Rules},
-    lease_check::names_leases,
-    leases::Leases,
     pages::Pages,
     read_point::{self, Freshness},
     read_stats::ReadStats,
     request_counts::{Counts, RequestCounts},
 };
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use meridian_base::{
     error::{Error, ErrorKind, Outcome, Reason},
     key::{KeyspaceId, PartitionId, VERSION_COUNTER_BITS},
@@ -35,13 +33,16 @@ use meridian_client::{
 };
 use meridian_kv as kv;
 use meridian_node::{Node, Partition, ResponseBudget, config::Limits};
-use meridian_placement::ETCD_KEYSPACE;
+use meridian_placement::{ETCD_KEYSPACE, LEASES_KEYSPACE};
 use meridian_proto::{
     op::{self, Answer, Op},
     v1,
 };
 use meridian_telemetry::{self as telemetry, traces::Span};
-use std::sync::{Arc, Weak};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Weak},
+};
 use tokio::time::Instant;
 
 /// Executes requests on this node's replicas.
@@ -54,7 +55,13 @@ pub(crate) struct Executor {
     pub(crate) requests: Arc<RequestCounts>,
     pub(crate) carrier: Arc<Carrier>,
     /// Weak, because the leases use this executor.
-    pub(super) leases: Weak<Leases>,
+    pub(super) leases: Weak<dyn LeaseReader>,
+}
+
+/// Reads leases, which lie in other partitions than their rows.
+pub(super) trait LeaseReader: Send + Sync {
+    /// The first of these leases that has ended, or was never granted.
+    fn first_ended(&self, ids: BTreeSet<u64>, deadline: Instant) -> BoxFuture<'_, Result<Option<u64>, Error>>;
 }
 
 /// What the execution of requests to one partition needs.
@@ -63,7 +70,7 @@ pub(super) struct Call<'a> {
     pub(super) answers: &'a Arc<ResponseBudget>,
     pub(super) pages: &'a Pages,
     pub(super) carrier: &'a Arc<Carrier>,
-    pub(super) leases: &'a Weak<Leases>,
+    pub(super) leases: &'a Weak<dyn LeaseReader>,
     pub(super) partition: Arc<Partition>,
     pub(super) rules: Rules<'a>,
     /// Whether the partition is the store of etcd's API.
@@ -208,6 +215,16 @@ pub(crate) fn only_for_etcd() -> Error {
         "{ETCD_KEYSPACE} is written only by clients of etcd, such as etcdctl, and by `meridian backup restore`"
     );
     Error::field("keyspace", message)
+}
+
+/// Whether a transaction has rows outside of the keyspace of its partition.
+pub(super) fn names_other_keyspace(op: &Op) -> bool {
+    op.find_touch(false, |touch| touch.keyspace != op.keyspace()).is_some()
+}
+
+/// Whether [`Call::check_leases`] has work to do. Such a write is executed alone, so that no other write waits for its leases.
+fn names_leases(op: &Op) -> bool {
+    op.leases().next().is_some() && op.keyspace() != LEASES_KEYSPACE
 }
 
 impl Call<'_> {

@@ -14,18 +14,11 @@ use meridian_base::{
     key::KeyKind,
 };
 use meridian_kv as kv;
-use meridian_placement::LEASES_KEYSPACE;
 use meridian_proto::op::{self, Op};
 use std::collections::BTreeSet;
 
-/// Whether [`Call::check_leases`] has work to do. Such a write is executed alone, so that no other write waits for its leases.
-pub(super) fn names_leases(op: &Op) -> bool {
-    op.leases().next().is_some() && op.keyspace() != LEASES_KEYSPACE
-}
-
 impl Call<'_> {
-    /// Fails if a lease of this write has ended, unless an earlier attempt has an answer. Boxed, because it reads rows through
-    /// the executor that calls it.
+    /// Fails if a lease of this write has ended, unless an earlier attempt has an answer. Boxed, because few writes need it.
     pub(super) fn check_leases<'a>(&'a self, op: &'a Op) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(async move {
             self.node.feature_level().require(Level::SECOND, "a time to live or a lease")?;

@@ -6,8 +6,9 @@
 //!
 //! Nothing here ends a lease or its rows; the leaders of their partitions do (`lease_keeper`).
 
-use super::forwarding::Forwarder;
+use super::{executor::LeaseReader, forwarding::Forwarder};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use meridian_base::{
     error::{Error, ErrorKind, Reason},
     feature::Level,
@@ -48,6 +49,12 @@ fn key_of(lease: u64) -> Bytes {
 pub(super) struct Leases {
     pub(super) node: Arc<Node>,
     pub(super) router: Router<Forwarder>,
+}
+
+impl LeaseReader for Leases {
+    fn first_ended(&self, ids: BTreeSet<u64>, deadline: Instant) -> BoxFuture<'_, Result<Option<u64>, Error>> {
+        Box::pin(self.read_first_ended(ids, deadline))
+    }
 }
 
 impl Leases {
@@ -132,7 +139,7 @@ impl Leases {
 
     /// The first of these leases that has ended, or was never granted. While the leases have no quorum, none can end, so
     /// any replica that has a lease confirms it.
-    pub(super) async fn first_ended(&self, ids: BTreeSet<u64>, deadline: Instant) -> Result<Option<u64>, Error> {
+    async fn read_first_ended(&self, ids: BTreeSet<u64>, deadline: Instant) -> Result<Option<u64>, Error> {
         let options = v1::ReadOptions { on_unavailable: v1::OnUnavailable::Degrade as i32, ..Default::default() };
         let ids = Vec::from_iter(ids);
         for ids in ids.chunks(query::BATCH_ITEMS_MAX) {

@@ -91,8 +91,8 @@ impl Responder {
     #[must_use]
     pub fn start(node: Arc<Node>, limits: Arc<Limits>, deadline_default: Duration) -> Self {
         let carrier = commits::start(Arc::clone(&node));
-        let leases = Arc::new_cyclic(|leases| {
-            let (pages, leases) = (Arc::new(Pages::new()), Weak::clone(leases));
+        let leases = Arc::new_cyclic(|leases: &Weak<Leases>| {
+            let (pages, leases) = (Arc::new(Pages::new()), Weak::clone(leases) as _);
             let (reads, requests) = Default::default();
             let executor = Executor { node: Arc::clone(&node), limits, pages, reads, requests, carrier, leases };
             Leases { node, router: Router::new(Forwarder { executor }) }

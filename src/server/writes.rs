@@ -6,9 +6,8 @@
 //! holds its keys is decided when the entry is applied.
 
 use super::{
-    across::names_other_keyspace,
     convert::{self, ROUTED_BYTES_MAX},
-    executor::{Call, only_for_etcd},
+    executor::{Call, names_other_keyspace, only_for_etcd},
     reads::SLICE_BYTES,
     transactions,
 };
