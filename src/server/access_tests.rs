@@ -89,8 +89,8 @@ fn op() -> impl Strategy<Value = Op> {
         (range(), key()).prop_map(move |(range, prefix)| {
             Op::Count(v1::CountRequest { keyspace: keyspace(), range, prefix, ..Default::default() })
         }),
-        range().prop_map(move |range| {
-            Op::DeleteRange(v1::DeleteRangeRequest { keyspace: keyspace(), range, ..Default::default() })
+        (range(), key()).prop_map(move |(range, prefix)| {
+            Op::DeleteRange(v1::DeleteRangeRequest { keyspace: keyspace(), range, prefix, ..Default::default() })
         }),
         key().prop_map(move |key| Op::Put(v1::PutRequest { keyspace: keyspace(), key, ..Default::default() })),
         key().prop_map(move |key| Op::Increment(v1::IncrementRequest {
@@ -111,8 +111,8 @@ fn touched(op: &Op, is_routed: bool) -> Vec<Bytes> {
             range.lower.as_ref().is_none_or(|bound| above(key, bound))
                 && range.upper.as_ref().is_none_or(|bound| below(key, bound))
         };
-        let uses_prefix = !is_routed && !prefix.is_empty();
-        universe().into_iter().filter(|key| if uses_prefix { key.starts_with(prefix) } else { is_in(key) }).collect()
+        let ignores_range = !is_routed && !prefix.is_empty();
+        universe().into_iter().filter(|key| key.starts_with(prefix) && (ignores_range || is_in(key))).collect()
     };
     match op {
         Op::Get(get) => vec![get.key.clone()],
@@ -130,7 +130,7 @@ fn touched(op: &Op, is_routed: bool) -> Vec<Bytes> {
         }
         Op::Scan(scan) => in_range(&scan.range, &scan.prefix),
         Op::Count(count) => in_range(&count.range, &count.prefix),
-        Op::DeleteRange(delete) => in_range(&delete.range, &Bytes::new()),
+        Op::DeleteRange(delete) => in_range(&delete.range, &delete.prefix),
         other => panic!("not made here: {other:?}"),
     }
 }

@@ -242,8 +242,8 @@ fn the_cluster_and_its_parts_are_shown() {
     let cluster = Cluster::start();
     let status = cluster.json("cluster status");
     assert_eq!((status["healthy"].as_bool(), status["nodes_alive"].as_u64()), (Some(true), Some(3)));
-    assert_eq!((&status["feature_level"], &status["feature_level_possible"]), (&3.into(), &3.into()));
-    assert_eq!(cluster.ok("cluster upgrade"), "the cluster has feature level 3, the highest that its nodes know\n");
+    assert_eq!((&status["feature_level"], &status["feature_level_possible"]), (&4.into(), &4.into()));
+    assert_eq!(cluster.ok("cluster upgrade"), "the cluster has feature level 4, the highest that its nodes know\n");
     assert_eq!(cluster.json("cluster upgrade --dry-run")["changed"], false);
     assert_eq!(cluster.json("init")["created"], false, "`dev` has formed the cluster");
     assert_eq!(cluster.ok("node list -o json").lines().count(), 3);

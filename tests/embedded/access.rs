@@ -261,10 +261,11 @@ async fn users_reach_only_the_rows_of_their_grants() {
     // Keys beside a transaction are dropped, which leaves an empty request.
     assert_eq!(node.batch_get(with(&token, get)).await.unwrap_err().code(), Code::InvalidArgument);
     let partition = closed.admin.admin().partitions("catalog").await.unwrap().partitions[0].id;
-    // A replica ignores the prefix of a request that names its partition.
     let scan = v1::ScanRequest { keyspace: keyspace(), prefix: "eu-".into(), ..Default::default() };
     let route = Some(v1::Route { partition, tokens: None });
     let routed = v1::Request { id: 1, deadline_ms: 0, route, op: Some(request::Op::Scan(scan.clone())) };
+    let all = Some(request::Op::Scan(v1::ScanRequest { prefix: "".into(), ..scan }));
+    let all = v1::Request { id: 0, op: all, ..routed.clone() };
     let plain = v1::Request { id: 2, route: None, ..routed.clone() };
     // These partitions belong to a keyspace on which the user has no right.
     let elsewhere = closed.admin.admin().partitions("events").await.unwrap().partitions;
@@ -277,7 +278,7 @@ async fn users_reach_only_the_rows_of_their_grants() {
             op,
         }
     };
-    let requests: Vec<v1::Request> = [routed, plain].into_iter().chain(elsewhere.iter().map(get)).collect();
+    let requests: Vec<v1::Request> = [all, routed, plain].into_iter().chain(elsewhere.iter().map(get)).collect();
     let requests = tokio_stream::iter([Requests::of(&requests)]);
     let mut answers = node.pipeline(with(&token, requests)).await.unwrap().into_inner();
     let mut results = Vec::new();
@@ -285,11 +286,13 @@ async fn users_reach_only_the_rows_of_their_grants() {
         results.extend(message.items().unwrap());
     }
     results.sort_by_key(|reply: &v1::Reply| reply.id);
-    let [first, second, others @ ..] = results.as_slice() else { panic!("{results:?}") };
+    let [all, routed, plain, others @ ..] = results.as_slice() else { panic!("{results:?}") };
     assert_eq!(others.len(), elsewhere.len());
     assert!(others.iter().all(|reply| matches!(reply.result, Some(reply::Result::Error(_)))), "{others:?}");
-    assert!(matches!(&first.result, Some(reply::Result::Error(error)) if error.code == Code::PermissionDenied as i32));
-    assert!(matches!(&second.result, Some(reply::Result::Scan(page)) if page.rows.len() == 1), "{second:?}");
+    assert!(matches!(&all.result, Some(reply::Result::Error(error)) if error.code == Code::PermissionDenied as i32));
+    for reply in [routed, plain] {
+        assert!(matches!(&reply.result, Some(reply::Result::Scan(page)) if page.rows.len() == 1), "{reply:?}");
+    }
     assert_eq!(closed.admin.keyspace("catalog").count(..).await.unwrap(), 2);
     closed.cluster.stop().await;
 }

@@ -254,6 +254,12 @@ async fn call(address: &str, method: &str, pieces: &[&[u8]]) -> (BTreeMap<String
     (words, read)
 }
 
+/// The status of an answer with its details, whose map has no order on the wire.
+fn error_in(words: &BTreeMap<String, Bytes>) -> meridian::error::Error {
+    let headers = words.iter().map(|(name, value)| (name.parse().unwrap(), value[..].try_into().unwrap())).collect();
+    meridian::proto::error_of(&tonic::Status::from_header_map(&headers).unwrap())
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_answer_does_not_depend_on_how_the_message_was_divided() {
     let _turn = shared().await;
@@ -268,7 +274,8 @@ async fn an_answer_does_not_depend_on_how_the_message_was_divided() {
         assert_eq!(words["grpc-status"], status, "{words:?}");
         let (first, rest) = message.split_at(7);
         let (same_words, same_read) = call(address, method, &[first, rest]).await;
-        assert_eq!(words, same_words);
+        assert!(words.keys().eq(same_words.keys()));
+        assert_eq!(error_in(&words), error_in(&same_words));
         assert_eq!(read.len(), same_read.len());
         if method == "Get" {
             let reply = v1::GetReply::decode(&read[5..]).unwrap();

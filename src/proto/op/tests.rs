@@ -107,10 +107,11 @@ fn a_transaction_touches_its_own_rows_and_nothing_travels_beside_it() {
 }
 
 #[test]
-fn a_prefix_does_not_narrow_a_request_that_names_its_partition() {
-    let op = Op::Watch(Watch { prefix: "eu".into(), ..Default::default() });
-    assert_eq!(touched(&op, false), ["read default/eu*"]);
-    assert_eq!(touched(&op, true), ["read default/range"]);
+fn a_request_that_names_its_partition_touches_its_range_or_else_its_prefix() {
+    let op = |range| Op::Watch(Watch { prefix: "eu".into(), range, ..Default::default() });
+    assert_eq!(touched(&op(None), false), ["read default/eu*"]);
+    assert_eq!(touched(&op(None), true), ["read default/eu*"]);
+    assert_eq!(touched(&op(Some(v1::KeyRange::default())), true), ["read default/range"]);
 }
 
 #[test]

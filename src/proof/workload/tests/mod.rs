@@ -230,7 +230,13 @@ async fn every_defect_is_found_by_every_workload_that_can_notice_it() {
         (Defect::LostEvent, Watch, &["watch"]),
     ];
     for (defect, workload, checkers) in caught {
-        let failed = failed_checkers(*workload, 1, *defect).await;
+        let mut failed = failed_checkers(*workload, 1, *defect).await;
+        // Few transactions end without a check that would fail after a stale read.
+        if (*defect, *workload) == (Defect::StaleRead, Transactions) {
+            for seed in 2..=4 {
+                failed.extend(failed_checkers(*workload, seed, *defect).await);
+            }
+        }
         assert!(checkers.iter().all(|name| failed.contains(*name)), "{workload} {defect:?}: only {failed:?}");
     }
 }
