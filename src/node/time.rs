@@ -15,7 +15,8 @@
 //! A stamp that is ahead expires rows, and raises the versions of its partition for good. So a node that has started writes
 //! no stamp to a log before it has *checked* its clock: it has heard the clocks of a majority, or of any node after five
 //! seconds. A leader hears its quorum, so this takes one or two pings. A TTL is measured from a stamp, so a write with a TTL
-//! also waits until the clock is *compared*: it is the median of three.
+//! also waits until the clock is *compared*: with a node that has run for longer, with all nodes, or for a second with two
+//! others. The median of the first clocks that arrive can lie far from the median of all, and the correction would expire rows.
 //!
 //! No promise about reads and writes depends on this clock: `kv` raises every stamp above the last version of its
 //! partition. If most clocks are wrong when all nodes start, rows with a time to live end too early or too late.
@@ -43,6 +44,8 @@ const STARTING: Duration = Duration::from_secs(10);
 const HEARD_MAX: Duration = Duration::from_secs(5);
 /// A median needs this many clocks, if the cluster has as many nodes.
 const CLOCKS_MIN: usize = 3;
+/// A node that has enough clocks for a median waits this long for the remaining ones.
+const REST_WITHIN: Duration = Duration::from_secs(1);
 /// If the others do not tell their clocks for this long, a node relies on its own.
 const ALONE_AFTER: Duration = Duration::from_secs(5);
 /// While a node knows too few clocks for a median, it takes the earliest one if its own is ahead by more than this.
@@ -73,6 +76,8 @@ struct Steering {
     begin: i64,
     /// Whether the clock was compared with those of enough nodes.
     has_met_others: bool,
+    /// Since when it knows enough clocks for a median.
+    median_since: Option<Duration>,
     others: BTreeMap<NodeId, Told>,
 }
 
@@ -104,6 +109,7 @@ impl NodeTime {
             tells_since: now,
             begin,
             has_met_others: false,
+            median_since: None,
             others: BTreeMap::new(),
         };
         let (offset_ms, is_checked) = (AtomicI64::new(begin), AtomicBool::new(false));
@@ -202,7 +208,10 @@ impl NodeTime {
         let steering = &mut *steering;
         let now = self.clock.elapsed();
         let passed = now.saturating_sub(std::mem::replace(&mut steering.steered, now));
-        steering.others.retain(|_, told| now.saturating_sub(told.heard) < HEARD_MAX);
+        // A node that falls silent must not change the median while the clock is still set at once.
+        if !steering.is_starting(now) {
+            steering.others.retain(|_, told| now.saturating_sub(told.heard) < HEARD_MAX);
+        }
         let before = self.offset_ms.load(Ordering::Relaxed);
         let own_wall = signed(self.clock.wall_ms()) - millis(now);
         let is_median = steering.others.len() + 1 >= CLOCKS_MIN.min(nodes);
@@ -229,13 +238,15 @@ impl NodeTime {
             let most = millis(passed / SLEW).max(1);
             goal.clamp(before.saturating_sub(most), before.saturating_add(most))
         };
-        steering.has_met_others |= is_median || is_settled_known;
+        steering.median_since = is_median.then(|| steering.median_since.unwrap_or(now));
+        let has_waited_for_rest = steering.median_since.is_some_and(|since| now.saturating_sub(since) >= REST_WITHIN);
+        steering.has_met_others |= is_settled_known || steering.others.len() + 1 >= nodes || has_waited_for_rest;
         self.offset_ms.store(after, Ordering::Relaxed);
         if !planted(Bug::StampBeforeClockCheck) {
             self.hlc.forget_future(self.now_ms());
         }
         let (clocks, has_waited) = (steering.others.len() + 1, now.saturating_sub(steering.tells_since) >= ALONE_AFTER);
-        if steering.has_met_others || clocks > nodes / 2 || clocks > 1 && has_waited {
+        if steering.has_met_others || is_median || clocks > nodes / 2 || clocks > 1 && has_waited {
             self.is_checked.store(true, Ordering::Release);
         }
     }
@@ -409,6 +420,33 @@ mod tests {
                     *now = (now.0 + 250, now.1 + 250);
                 }
             }
+        }
+    }
+
+    #[test]
+    fn the_median_of_the_first_clocks_measures_no_ttl() {
+        let told = |hours: u64| (hours * HOUR_MS, hours * HOUR_MS);
+        let (clock, time) = start(100 * HOUR_MS);
+        time.heard(NodeId(2), told(101), false);
+        time.heard(NodeId(3), told(102), false);
+        time.steer(5);
+        assert!(time.is_checked() && !time.is_compared());
+        time.heard(NodeId(4), told(103), false);
+        time.heard(NodeId(5), told(104), false);
+        time.steer(5);
+        assert_eq!((time.is_compared(), time.now_ms()), (true, 102 * HOUR_MS));
+        clock.0.lock().1 += 6_000;
+        time.heard(NodeId(5), (104 * HOUR_MS + 6_000, 104 * HOUR_MS + 6_000), false);
+        time.heard(NodeId(4), (103 * HOUR_MS + 6_000, 103 * HOUR_MS + 6_000), false);
+        time.steer(5);
+        assert_eq!(time.now_ms(), 102 * HOUR_MS + 6_000, "nodes that fall silent move nothing");
+
+        let (clock, time) = start(100 * HOUR_MS);
+        for waited_ms in [0, 999, 1_000] {
+            clock.0.lock().1 = 1_000 + waited_ms;
+            (2..=3).for_each(|node| time.heard(NodeId(node), told(100), false));
+            time.steer(5);
+            assert_eq!(time.is_compared(), waited_ms == 1_000, "two nodes stay away");
         }
     }
 
