@@ -157,6 +157,15 @@ bugs! {
     /// A node that has just started keeps the stamps of a wrong wall clock, and writes them to logs.
     StampBeforeClockCheck = "stamp-before-clock-check", "hybrid clocks that never forget a wrong time", "stamps in the future, leases (ended too early)";
 
+    // Full disks, and the history.
+
+    /// Deleted rows stay in the history although the disk is full.
+    HistoryFillsDisk = "history-fills-disk", "etcd, whose deletions free nothing before a compaction", "small disks (writes stay refused)";
+    /// One full disk stops the writes of its partitions, although their other replicas are a quorum.
+    OneFullDiskStopsWrites = "one-full-disk-stops-writes", "etcd's alarm NOSPACE, which one member raises for all", "small disks (writes are refused)";
+    /// The cluster merges partitions although that cuts their history short.
+    MergeShortensHistory = "merge-shortens-history", "a size that counts only current rows", "the past (a read at a time fails)";
+
     // Snapshots.
 
     /// A snapshot does not have the replies of earlier writes.

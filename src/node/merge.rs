@@ -18,6 +18,7 @@
 //! * the left partition absorbs only a state that was sealed for the same merge. Only a newer map that no longer asks
 //!   for the seal ends it, and the driver makes such a map only after the fence. So no write can change the state
 //!   between the seal and step 4, whichever replica leads;
+//! * the driver starts no merge by itself that would shorten the history which the keyspace asks for;
 //! * after a merge was cancelled, the leader of the sealed partition unseals it, and it serves clients again.
 
 mod step;
@@ -25,14 +26,15 @@ mod step;
 pub(super) use step::Step;
 
 use super::{
-    Node,
+    Node, Partition,
     machines::{self, DriverMachine},
 };
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use meridian_base::{
     error::{Error, Outcome, Reason},
     feature::Level,
-    key::{KeyspaceId, NodeId, PartitionId},
+    key::{KeyspaceId, NodeId, PartitionId, version_at},
+    plant::{Bug, planted},
 };
 use meridian_env as env;
 use meridian_kv as kv;
@@ -69,10 +71,14 @@ const HISTORY_BYTES_MAX: u64 = MERGE_BYTES_MAX / 2;
 /// In a question for the state ([`Kind::MergeState`]): asks only for the size, and seals nothing.
 const SIZE_ONLY: u64 = u64::MAX;
 
+/// In the answer to [`SIZE_ONLY`]: the partition cannot take along all the history that its keyspace asks for.
+const SHORTENS_HISTORY: &[u8] = &[1];
+
 /// Answers with the size of a partition that this node leads and, for a merge, seals it and answers with its state.
 ///
 /// The question is the partition's id (u64) and the map version that asked for the merge (u64). The answer is the size
-/// in bytes (u64) and the state, which is empty if it is too large.
+/// in bytes (u64) and the state, which is empty if it is too large. To a question for the size only, [`SHORTENS_HISTORY`] can
+/// follow the size instead, which older releases neither send nor read.
 pub(super) struct MergeStateService(pub(super) Weak<Node>);
 
 impl Service for MergeStateService {
@@ -95,6 +101,9 @@ async fn seal_and_export(node: &Node, id: PartitionId, since: u64) -> Option<(u6
         let store = machine.store();
         (store.bytes() + store.session_bytes(), store.sealed())
     });
+    if since == SIZE_ONLY && bytes <= MERGE_BYTES_MAX && shortens_history(node, &here) {
+        return Some((bytes, Bytes::from_static(SHORTENS_HISTORY)));
+    }
     if since == SIZE_ONLY || bytes > MERGE_BYTES_MAX {
         return Some((bytes, Bytes::new()));
     }
@@ -121,6 +130,25 @@ fn export(store: &kv::Store, level: Level) -> Bytes {
     }
     let state = store.export_with_history(HISTORY_BYTES_MAX);
     if state.len() as u64 <= MERGE_BYTES_MAX { state } else { store.export_with_history(0) }
+}
+
+/// Whether [`export`] would leave out changes that the keyspace still asks for.
+fn shortens_history(node: &Node, here: &Partition) -> bool {
+    let history_ms = history_ms_of(node, here.id);
+    let asked_after = version_at(node.now_ms().saturating_sub(history_ms));
+    history_ms > 0
+        && here.group().read(|machine, _| match machine.store().history_bytes_after(asked_after, HISTORY_BYTES_MAX) {
+            0 => false,
+            1..=HISTORY_BYTES_MAX => {
+                machine.store().export_with_history(HISTORY_BYTES_MAX).len() as u64 > MERGE_BYTES_MAX
+            }
+            _ => true,
+        })
+}
+
+fn history_ms_of(node: &Node, id: PartitionId) -> u64 {
+    let map = node.routing.map();
+    map.partition(id).map_or(0, |partition| map.history_ms(partition.keyspace))
 }
 
 /// Asks the leader of a partition for its size, and for its state unless `since` is [`SIZE_ONLY`].
@@ -222,13 +250,24 @@ pub(super) fn start_planned(node: &Arc<Node>, map: &Map) {
 
 async fn run_planned(node: &Node, merge: &MergeProposal) {
     let MergeProposal { left, right, why } = merge;
-    tracing::info!(%left, %right, %why, "merging two partitions");
-    let result = match merge_partitions(node, *left, Some(*right), Instant::now() + PLANNED_DEADLINE).await {
-        Ok(_) => "done".to_owned(),
-        Err(error) => format!("not done: {}", error.message),
+    let result = if keeps_history(node, *right).await {
+        tracing::info!(%left, %right, %why, "merging two partitions");
+        match merge_partitions(node, *left, Some(*right), Instant::now() + PLANNED_DEADLINE).await {
+            Ok(_) => "done".to_owned(),
+            Err(error) => format!("not done: {}", error.message),
+        }
+    } else {
+        format!("not done: it could shorten the history of {right}")
     };
     let mut state = node.soft_state.lock();
     state.decision_log.note(node.clock.wall_ms(), *left, format!("{right} is merged into it"), why, result);
+}
+
+/// Whether the leader of the right partition says that a merge keeps the history that the keyspace asks for.
+async fn keeps_history(node: &Node, right: PartitionId) -> bool {
+    history_ms_of(node, right) == 0
+        || planted(Bug::MergeShortensHistory)
+        || ask_state(node, right, SIZE_ONLY, SIZE_DEADLINE).await.is_some_and(|(_, rest)| rest != SHORTENS_HISTORY)
 }
 
 /// Merges a partition with a neighbour, by default the right one, and waits until the map shows it. Returns the

@@ -136,6 +136,12 @@ impl Store {
         self.state.table.history().map_or(0, |history| history.bytes())
     }
 
+    /// Bytes of the remembered changes after this version. Stops counting when they exceed `bytes_max`.
+    #[must_use]
+    pub fn history_bytes_after(&self, version: Version, bytes_max: u64) -> u64 {
+        self.state.table.history().map_or(0, |history| history.bytes_after(version, bytes_max))
+    }
+
     /// Forgets the oldest changes until the others have at most this many bytes.
     pub fn shrink_history(&mut self, bytes_max: u64) {
         if let Some(history) = self.state.table.history_mut() {

@@ -123,6 +123,18 @@ impl History {
         self.bytes
     }
 
+    /// Bytes of the changes after this version. Stops counting when they exceed `bytes_max`.
+    pub(crate) fn bytes_after(&self, version: Version, bytes_max: u64) -> u64 {
+        let mut bytes = 0;
+        for ((_, key), before) in self.changes.iter().rev().take_while(|((at, _), _)| *at > version) {
+            bytes += entry_bytes(key, before.as_ref());
+            if bytes > bytes_max {
+                break;
+            }
+        }
+        bytes
+    }
+
     /// Adds a change, with the row before it.
     pub(crate) fn record(&mut self, key: &[u8], version: Version, before: Option<PackedRow>) {
         self.last_change = self.last_change.max(version);
