@@ -84,7 +84,7 @@ groups:
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: "The disk of {{ $labels.instance }} is full: its partitions accept only reads and deletes"
+          summary: "The disk of {{ $labels.instance }} is full: its replicas fall behind, or their partitions accept only reads and deletes"
           description: Delete no file of the node. See "Full disk" in docs/operations.md.
       - alert: MeridianClockWrong
         expr: abs(meridian_clock_ahead_seconds) > 60

@@ -78,7 +78,7 @@ pub(super) async fn install(
         }
         Fault::DiskNearlyFull => {
             cluster.nodes[victims[0]].change_orders(|orders| orders.disk = Disk::NearlyFull)?;
-            // Its partitions accept no puts on any node.
+            // Partitions that need it for their quorum accept no puts.
             Ok(Effect { outage: true, ..effect(cluster, vec![victims[0]], "disk nearly full:") })
         }
         Fault::DiskFull => {

@@ -159,6 +159,8 @@ pub struct WritePermit {
     partition: PartitionAdmission,
     /// A member of the partition whose memory or disk is full.
     full_member: Option<(NodeId, Full)>,
+    /// Whether the partition has a quorum without this node, if the disk here is full.
+    ignores_disk: bool,
     admitted: Amount,
     /// The backlog of the partition after the last write was admitted.
     length: u64,
@@ -271,7 +273,15 @@ impl PartitionAdmission {
     /// An empty permit, for writes that must be answered by `deadline`.
     pub(super) fn permit(&self, deadline: Instant, full_member: Option<(NodeId, Full)>) -> WritePermit {
         let (partition, admitted) = (self.clone(), Amount::default());
-        WritePermit { partition, full_member, admitted, length: 0, began: Instant::now(), deadline }
+        WritePermit {
+            partition,
+            full_member,
+            ignores_disk: false,
+            admitted,
+            length: 0,
+            began: Instant::now(),
+            deadline,
+        }
     }
 
     /// Checks whether one more write of `more` bytes fits. `node` is what the whole node has admitted, and `left` the
@@ -324,6 +334,12 @@ impl WritePermit {
         self.deadline
     }
 
+    /// Says whether writes are admitted although the disk of this node is full.
+    pub(super) const fn ignoring_disk(mut self, ignores_disk: bool) -> Self {
+        self.ignores_disk = ignores_disk;
+        self
+    }
+
     /// Admits one more write. `previous_bytes` is the size of the previous rows that it returns.
     ///
     /// # Errors
@@ -374,7 +390,7 @@ impl WritePermit {
     fn check_disk(&self) -> Result<(), Error> {
         let node = &self.partition.node;
         let member = self.full_member.filter(|(_, full)| *full == Full::Disk);
-        if member.is_none() && !node.is_disk_full() {
+        if self.ignores_disk || member.is_none() && !node.is_disk_full() {
             return Ok(());
         }
         let (used, limit) = *node.disk.lock();

@@ -21,6 +21,8 @@ const LISTED_MAX: usize = 1_000;
 const REMEMBERED: Duration = Duration::from_secs(10);
 /// A refused watch is reported for this long. Its client tries again much sooner.
 const REFUSED_WATCH_MS: u64 = 60_000;
+/// A shortened history is reported for this long.
+const SHORTENED_HISTORY_MS: u64 = 3_600_000;
 
 /// What a node tells of itself.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -43,6 +45,9 @@ pub(super) struct Condition {
     /// Partitions that it leads and whose versions lie in the future, the latest first.
     #[prost(message, repeated, tag = "6")]
     pub(super) ahead: Vec<PartitionAhead>,
+    /// Its `runs_ms` when it last shortened a history to make room on its disk.
+    #[prost(uint64, optional, tag = "7")]
+    pub(super) history_shortened_ms: Option<u64>,
     /// Whether it has the port of etcd's API.
     #[prost(bool, optional, tag = "8")]
     pub(super) has_etcd_port: Option<bool>,
@@ -93,6 +98,11 @@ impl Condition {
         self.watch_refused_ms.is_some_and(|at| self.runs_ms.saturating_sub(at) < REFUSED_WATCH_MS)
     }
 
+    /// Whether it has lately shortened a history to make room on its disk.
+    pub(super) fn shortens_history(&self) -> bool {
+        self.history_shortened_ms.is_some_and(|at| self.runs_ms.saturating_sub(at) < SHORTENED_HISTORY_MS)
+    }
+
     fn facts(&self) -> NodeFacts {
         let behind = |one: &GroupBehind| (PartitionId(one.group), one.nodes.iter().copied().map(NodeId).collect());
         NodeFacts {
@@ -102,6 +112,7 @@ impl Condition {
             slow_sync_ms: self.slow_sync_ms,
             disk_left_percent: self.disk_left_percent,
             versions_ahead_ms: self.ahead.iter().map(|one| (PartitionId(one.partition), one.ahead_ms)).collect(),
+            shortens_history: self.shortens_history(),
             has_etcd_port: self.has_etcd_port,
             refuses_watches: self.refuses_watches(),
             ..NodeFacts::default()

@@ -1,11 +1,14 @@
 //! Watches the disk of this node: how long the log waits for it, and how much room is left.
 
-use super::{
-    Node,
-    disk_budget::{DiskBudget, Measured},
-    parts::Disk,
-};
-use meridian_kv::Store;
+mod budget;
+mod full_members;
+
+pub use budget::{DiskBudget, Measured};
+pub(super) use full_members::FullMembers;
+
+use super::{Node, Partition, parts::Disk};
+use budget::ReplicaSize;
+use meridian_base::plant::{Bug, planted};
 use meridian_log::{reserve::RESERVE_FILE, segments::SPARE_FILE, snapshots::UNFINISHED};
 use meridian_raft::Room;
 use meridian_telemetry as telemetry;
@@ -70,14 +73,11 @@ pub(super) async fn run(node: Weak<Node>, disk: Disk) {
         this.conditions.update(|own| own.slow_sync_ms = slow);
         let mut pause = LOOK_EVERY_MAX;
         if let Ok(Ok((found, free_percent))) = found {
-            let (budget, replicas) =
-                (DiskBudget::of(&found, largest_snapshot(&this), disk.bytes_max), this.partitions().len());
+            let (budget, replicas) = (limit_disk(&this, &found, disk.bytes_max), this.partitions().len());
             let left = budget.limit.saturating_sub(budget.used);
             let left_percent = free_percent.min(left.saturating_mul(100) / budget.limit);
             this.conditions
                 .update(|own| own.disk_left_percent = (left_percent < LEFT_PERCENT_MIN).then_some(left_percent as u32));
-            this.admission.set_disk(budget.used, budget.limit);
-            this.replicas.raft.set_room(budget.room);
             report(std::mem::replace(&mut room, budget.room), &budget);
             let until_full = if disk.control.is_some() { 0.0 } else { left as f64 / FILLED_BYTES_PER_S };
             let least = LOOK_EVERY_MIN.max(LOOK_PER_REPLICA * replicas as u32);
@@ -91,19 +91,50 @@ pub(super) async fn run(node: Weak<Node>, disk: Disk) {
 /// Writes a line to the log when the disk becomes full, and when it has room again.
 fn report(before: Room, &DiskBudget { used, limit, room }: &DiskBudget) {
     match (before == Room::Full, room == Room::Full) {
-        (false, true) => tracing::warn!(used, limit, "the disk is full; partitions here accept only reads and deletes"),
+        (false, true) => tracing::warn!(
+            used,
+            limit,
+            "the disk is full; partitions without a quorum elsewhere accept only reads and deletes"
+        ),
         (true, false) => tracing::info!(used, limit, "the disk has room again"),
         _ => {}
     }
 }
 
-/// About how large the largest snapshot would be that this node could write now.
-fn largest_snapshot(node: &Node) -> u64 {
-    let size = |store: &Store| {
-        store.bytes() + store.rows() * SNAPSHOT_ROW_BYTES + store.session_bytes() + store.history_bytes()
+/// Acts on what was found on the disk: shortens the history, lets logs shrink, and refuses writes, as far as needed.
+/// `bytes_max` is the setting `disk.bytes_max`.
+pub fn limit_disk(node: &Node, found: &Measured, bytes_max: Option<u64>) -> DiskBudget {
+    let partitions = node.partitions();
+    let sizes: Vec<ReplicaSize> = partitions.iter().map(|partition| size_of(partition)).collect();
+    let budget_with = |history_max: u64| {
+        let largest = sizes.iter().map(|size| size.rows + size.history.min(history_max)).max();
+        DiskBudget::of(found, largest.unwrap_or(0), bytes_max)
     };
-    let sizes = node.partitions().into_iter().map(|here| here.group().read(|machine, _| size(machine.store())));
-    sizes.max().unwrap_or(0)
+    let mut budget = budget_with(u64::MAX);
+    if let Some(most) = budget::history_bytes_max(found, &budget, &sizes).filter(|_| !planted(Bug::HistoryFillsDisk)) {
+        for (partition, _) in partitions.iter().zip(&sizes).filter(|(_, size)| size.history > most) {
+            partition.group().change_local(|machine| machine.shrink_history(most));
+        }
+        node.conditions.update(|own| {
+            if !own.shortens_history() {
+                tracing::warn!(bytes_per_replica = most, "the disk is short of room; the oldest history is given up");
+            }
+            own.history_shortened_ms = Some(own.runs_ms);
+        });
+        budget = budget_with(most);
+    }
+    node.admission.set_disk(budget.used, budget.limit);
+    node.replicas.raft.set_room(budget.room);
+    budget
+}
+
+fn size_of(partition: &Partition) -> ReplicaSize {
+    let stored = partition.group().stored_snapshot_bytes();
+    partition.group().read(|machine, _| {
+        let store = machine.store();
+        let rows = store.bytes() + store.rows() * SNAPSHOT_ROW_BYTES + store.session_bytes();
+        ReplicaSize { stored, rows, history: store.history_bytes() }
+    })
 }
 
 /// Measures the files of the node and the disk, and maintains the reserve. Also returns the free percent of the disk.

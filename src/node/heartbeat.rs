@@ -4,6 +4,7 @@
 use super::{
     Node,
     conditions::PartitionAhead,
+    disk::FullMembers,
     dropped::Purger,
     followers::Followers,
     health, history,
@@ -53,7 +54,7 @@ pub(super) async fn run(node: Weak<Node>) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut pings: u64 = 0;
     let (mut followers, mut was_full, mut was_wrong) = (Followers::default(), false, false);
-    let mut purger = Purger::default();
+    let (mut purger, mut full_members) = (Purger::default(), FullMembers::default());
     loop {
         ticks.tick().await;
         let Some(this) = node.upgrade() else { return };
@@ -65,6 +66,7 @@ pub(super) async fn run(node: Weak<Node>) {
         let is_full = this.admission.is_full();
         warn_once(&mut was_full, is_full, "the memory is full; partitions here accept only reads and deletes");
         watch_others(&this, &others, &mut followers);
+        full_members.look(&this, &followers.behind());
         purger.look(&this, &map);
         let full = if this.admission.is_disk_full() { Some(Full::Disk) } else { is_full.then_some(Full::Memory) };
         this.liveness.ping(listeners.iter().copied(), full);

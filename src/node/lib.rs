@@ -30,7 +30,7 @@
 //! | What time is it? | `time`, which gives log entries their stamps |
 //! | Who removes rows whose time to live has ended? | each log entry; if none comes, `expiry` writes one |
 //! | Who refuses requests when a node is overloaded or full? | `admission` for writes, `response_budget` for answers |
-//! | When is the disk full? | `disk_budget`, with what `disk` measures |
+//! | When is the disk full, and what gives way then? | `disk` |
 //! | Who limits a keyspace or a user? | `quotas` |
 //! | When are the rows of a dropped keyspace deleted? | `dropped` |
 //! | How are the rows of a stopped node read, and how does a cluster continue from it? | [`stopped`] |
@@ -53,7 +53,6 @@ mod conditions;
 pub mod config;
 mod cpu;
 mod disk;
-mod disk_budget;
 pub mod driver_client;
 mod driver_leader;
 mod dropped;
@@ -97,6 +96,7 @@ mod upgrade;
 mod watchers;
 
 pub use admission::{Admission, Budgets, ROW_BYTES, WritePermit};
+pub use disk::{DiskBudget, Measured, limit_disk};
 pub use expiry::write_empty_entry;
 pub use follow_map::apply as apply_map;
 pub use hand_over::hand_over_all;

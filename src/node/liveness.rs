@@ -152,14 +152,15 @@ impl Liveness {
         alive < members.len() / 2 + 1
     }
 
-    /// One of the members that is full, other than this node. Calls `members` only if any node is full.
-    pub(super) fn full_among(&self, members: impl FnOnce() -> Vec<Replica>) -> Option<(NodeId, Full)> {
-        let full = self.full.lock();
-        if full.is_empty() {
-            return None;
-        }
-        let mut alive = members().into_iter().map(|member| member.node).filter(|node| self.is_alive(*node));
-        alive.find_map(|node| Some((node, what_is_full(*full.get(&node)?))))
+    /// One of the members that is full, other than this node. Full disks count only `with_disks`.
+    pub(super) fn full_among(&self, members: &[Replica], with_disks: bool) -> Option<(NodeId, Full)> {
+        let alive = members.iter().map(|member| member.node).filter(|node| self.is_alive(*node));
+        alive.filter_map(|node| Some((node, self.full(node)?))).find(|(_, full)| with_disks || *full != Full::Disk)
+    }
+
+    /// Whether the memory or the disk of any other node is full.
+    pub(super) fn is_any_full(&self) -> bool {
+        !self.full.lock().is_empty()
     }
 
     /// What is full on another node.

@@ -128,6 +128,11 @@ impl PartitionMachine {
         &self.store
     }
 
+    /// See [`kv::Store::shrink_history`].
+    pub(super) fn shrink_history(&mut self, bytes_max: u64) {
+        self.store.shrink_history(bytes_max);
+    }
+
     pub(super) fn into_store(self) -> kv::Store {
         self.store
     }
@@ -214,6 +219,10 @@ impl Machine for PartitionMachine {
 
     fn bytes(&self) -> u64 {
         self.store.bytes()
+    }
+
+    fn snapshot_bytes(&self) -> u64 {
+        self.store.bytes() + self.store.history_bytes()
     }
 }
 

@@ -19,7 +19,7 @@
 
 use super::{
     admission::{Admission, PartitionAdmission, QUEUE_MAX, WritePermit},
-    liveness::Liveness,
+    liveness::{Full, Liveness},
     lock_waits::{LockWaits, lock_deadline},
     machines::PartitionMachine,
     time::{CLOCK_POLL, NodeTime},
@@ -29,13 +29,20 @@ use super::{
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use meridian_base::{
     error::{Error, Hint, Outcome, Reason},
-    key::{PartitionId, Version},
+    key::{NodeId, PartitionId, Version},
+    plant::{Bug, planted},
 };
 use meridian_env as env;
 use meridian_kv as kv;
 use meridian_raft::{Group, LogPosition, Status, WriteError};
 use meridian_telemetry as telemetry;
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot},
     time::Instant,
@@ -108,6 +115,8 @@ pub struct Partition {
     context: PartitionContext,
     counters: TrafficCounters,
     pub(super) hold_use: HoldUse,
+    /// Whether this leader has no quorum without the members whose disks are full: see `disk::full_members`.
+    pub(super) needs_full_members: AtomicBool,
 }
 
 /// What a partition needs from its node.
@@ -122,6 +131,16 @@ impl PartitionContext {
     /// A group with one voter may have no other node to hear. It relies on its own clock after some seconds.
     fn may_stamp(&self, group: &Group<PartitionMachine>) -> bool {
         self.time.is_checked() || self.time.is_compared() && group.status().voters.len() == 1
+    }
+
+    /// Whether the live voters with room on their disks are a quorum.
+    fn has_quorum_with_room(&self, group: &Group<PartitionMachine>, status: &Status) -> bool {
+        let has_room = |node: NodeId| match node == group.replica().node {
+            true => !self.admission.is_disk_full(),
+            false => self.liveness.is_alive(node) && self.liveness.full(node) != Some(Full::Disk),
+        };
+        status.voters.iter().filter(|voter| has_room(voter.node)).count() > status.voters.len() / 2
+            && !planted(Bug::OneFullDiskStopsWrites)
     }
 
     async fn wait_for_clock(&self, group: &Group<PartitionMachine>, deadline: Instant) -> Result<(), Error> {
@@ -157,8 +176,19 @@ impl Partition {
         env::spawn(batcher.run(waiting));
         let queue = Arc::new(Semaphore::new(QUEUE_MAX));
         let counters = TrafficCounters::default();
-        let hold_use = HoldUse::default();
-        Arc::new(Self { id, known_from, group, proposals, queue, admission, context, counters, hold_use })
+        let (hold_use, needs_full_members) = Default::default();
+        Arc::new(Self {
+            id,
+            known_from,
+            group,
+            proposals,
+            queue,
+            admission,
+            context,
+            counters,
+            hold_use,
+            needs_full_members,
+        })
     }
 
     /// Whether the time of this node may go into the log of the partition, or decide that something in it expires.
@@ -215,8 +245,22 @@ impl Partition {
     /// it.
     #[must_use]
     pub fn write_permit(&self, deadline: Instant) -> WritePermit {
-        let members = || self.group.status().voters;
-        self.admission.permit(deadline, self.context.liveness.full_among(members))
+        let PartitionContext { liveness, admission, .. } = &self.context;
+        if !liveness.is_any_full() && !admission.is_disk_full() {
+            return self.admission.permit(deadline, None);
+        }
+        let status = self.group.status();
+        let are_spared = (status.joint || self.context.has_quorum_with_room(&self.group, &status))
+            && !self.needs_full_members.load(Ordering::Relaxed);
+        self.admission.permit(deadline, liveness.full_among(&status.voters, !are_spared)).ignoring_disk(are_spared)
+    }
+
+    /// Whether the partition goes on without this replica, because the disk here is full. It then answers no requests.
+    #[must_use]
+    pub fn is_left_behind(&self) -> bool {
+        self.context.admission.is_disk_full()
+            && !self.group.is_leader()
+            && self.context.has_quorum_with_room(&self.group, &self.group.status())
     }
 
     /// Writes everything in as few entries as possible, and waits until they are applied. Returns one result per write,

@@ -2,13 +2,13 @@
 //! driver orders the target so that each node leads its share.
 //!
 //! Invariants:
-//! * only partitions that are not changing are handed over, and only to a voter that accepts replicas, has been in
+//! * only partitions that are not changing are handed over, and only to a voter that accepts replicas, has room, has been in
 //!   contact for [`STEADY_AFTER`] without a pause, and lacks at most [`LAG_MAX`] entries;
 //! * a node keeps a new leadership for [`STEADY_AFTER`], because the node that handed it over may be about to stop;
 //! * this node hands over a partition at most once in [`RETRY_EVERY`], and at most [`TRANSFERS_MAX`] partitions per
 //!   round.
 
-use super::{Node, Partition};
+use super::{Node, Partition, liveness::Full};
 use meridian_base::key::{NodeId, PartitionId, Replica};
 use meridian_placement::Map;
 use std::{
@@ -73,7 +73,8 @@ pub(super) async fn run(node: Weak<Node>) {
 fn preferred(node: &Node, map: &Map, partition: &Partition) -> Option<Replica> {
     let wanted = map.partition(partition.id).filter(|wanted| wanted.is_stable())?;
     let to = *wanted.target.first().filter(|to| to.node != node.id() && partition.group().is_leader())?;
-    let accepts = map.node(to.node).is_some_and(|node| node.standing.takes_replicas());
+    let accepts = map.node(to.node).is_some_and(|node| node.standing.takes_replicas())
+        && node.liveness.full(to.node) != Some(Full::Disk);
     let status = partition.group().status();
     let ready =
         !status.joint && status.voters.contains(&to) && status.lag.get(&to.id).is_some_and(|lag| *lag <= LAG_MAX);

@@ -147,6 +147,9 @@ impl Executor {
         let route = route.ok_or_else(|| Error::new(Reason::Internal, "a routed request without a route"))?;
         let id = PartitionId(route.partition);
         let partition = self.node.partition(id).ok_or_else(|| self.not_here(id))?;
+        if partition.is_left_behind() {
+            return Err(left_behind(&self.node, id));
+        }
         let map = self.node.routing().map();
         let name = op.keyspace();
         let keyspace = map.keyspace_by_name(name).ok_or_else(|| keyspace_unknown(name))?;
@@ -184,6 +187,12 @@ impl Executor {
         Error::new(Reason::WrongPartition, format!("node {} has no replica of partition {id}", self.node.id()))
             .hint(self.node.hint(id))
     }
+}
+
+/// The error of a replica that gets no entries, because the disk of its node is full.
+pub(super) fn left_behind(node: &Node, id: PartitionId) -> Error {
+    let message = format!("partition {id} goes on without {}, whose disk is full; ask another replica", node.id());
+    Error::new(Reason::NotLeader, message).hint(node.hint(id))
 }
 
 /// Whether two requests can be executed together: both read single rows of the same partition with the same options, or

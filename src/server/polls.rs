@@ -9,7 +9,7 @@
 
 use super::{
     convert,
-    executor::{Call, keyspace_unknown},
+    executor::{Call, keyspace_unknown, left_behind},
     lifecycle,
     read_point::Freshness,
 };
@@ -127,6 +127,9 @@ impl Call<'_> {
     fn check_reachable(&self) -> Result<(), Error> {
         if self.node.is_stopping() || self.node.hands_over() || self.partition.group().is_stopping() {
             return Err(lifecycle::refusal());
+        }
+        if self.partition.is_left_behind() {
+            return Err(left_behind(self.node, self.partition.id));
         }
         let voters = self.partition.group().status().voters;
         if self.node.liveness().quorum_lost(&voters) {

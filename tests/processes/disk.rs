@@ -51,6 +51,8 @@ async fn a_full_disk_refuses_writes_until_rows_are_deleted() {
     const LIMIT: u64 = 192 << 20;
     let mut fleet = Fleet::start(1, &["--set", &format!("disk.bytes_max={LIMIT}")]).await;
     let rows = fleet.client().await.keyspace("default");
+    // Replaced and deleted rows go into the history, which must give way.
+    fleet.ok(&["keyspace", "alter", "default", "--history", "1h"]);
     let put = async |n: u64| rows.put(format!("k{n:05}"), vec![7; VALUE_BYTES]).deadline(PATIENCE).await;
     for _ in 0..2 * LIMIT / VALUE_BYTES as u64 {
         eventually(PATIENCE, "logs that shrink", || async { put(0).await.map_err(|error| error.to_string()) }).await;
@@ -84,4 +86,6 @@ async fn a_full_disk_refuses_writes_until_rows_are_deleted() {
     for n in 0..written / 2 {
         eventually(PATIENCE, "room after deletes", || async { put(n).await.map_err(|error| error.to_string()) }).await;
     }
+    let said = String::from_utf8(fleet.ok(&["cluster", "doctor", "-o", "json"])).unwrap();
+    assert!(said.contains("n1 gave up history"), "{said}");
 }

@@ -54,6 +54,8 @@ pub struct NodeFacts {
     pub slow_sync_ms: Option<u32>,
     /// The free part of its disk or of its limit for the disk, in percent, if that is little.
     pub disk_left_percent: Option<u32>,
+    /// Whether it has lately shortened a history to make room on its disk.
+    pub shortens_history: bool,
     /// Whether it has the port of etcd's API. `None`: it does not tell, because its release is older.
     pub has_etcd_port: Option<bool>,
     /// Whether it has lately refused a watch of etcd's API, for lack of a replica.
@@ -75,6 +77,7 @@ impl Default for NodeFacts {
             is_disk_full: false,
             slow_sync_ms: None,
             disk_left_percent: None,
+            shortens_history: false,
             has_etcd_port: None,
             refuses_watches: false,
             clock_ms: None,

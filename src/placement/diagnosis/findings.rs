@@ -81,6 +81,7 @@ pub(super) fn all(view: &View<'_>, figures: &Figures) -> Vec<Finding> {
         few_replicas(view, figures),
         driver_members(view, figures),
         disks_almost_full(view.facts),
+        history_shortened(view),
         drained(view),
         in_one_zone(figures),
         changing(figures),
@@ -197,12 +198,29 @@ fn memory_full(view: &View<'_>) -> Option<Finding> {
 
 fn disk_full(view: &View<'_>) -> Option<Finding> {
     let full = alive_with(view, |known| known.is_disk_full);
+    if full.is_empty() {
+        return None;
+    }
     let (disk, is) = (verb(full.len(), "disk", "disks"), verb(full.len(), "is", "are"));
-    let what =
-        format!("the {disk} of {} {is} full: partitions there accept only reads and deletes", words::all_of(&full));
+    let stopped = view.map.partitions().values().filter(|one| one.id != DRIVER && view.lacks_room(one));
+    let stopped: Vec<PartitionId> = stopped.map(|partition| partition.id).collect();
+    let (level, effect) = match stopped.len() {
+        0 => (Level::Problem, "writes go on, but the replicas there fall behind".to_owned()),
+        count => {
+            let accept = verb(count, "accepts", "accept");
+            (Level::Outage, format!("{} {accept} only reads and deletes", words::partitions(&stopped)))
+        }
+    };
+    let what = format!("the {disk} of {} {is} full: {effect}", words::all_of(&full));
     let details = "Delete no file of a node; see \"Full disk\" in docs/operations.md";
-    (!full.is_empty())
-        .then(|| finding(Level::Outage, what, "Delete rows, make room on the disk, or add nodes", details))
+    Some(finding(level, what, "Remove other files from the disk, delete rows, or add nodes", details))
+}
+
+fn history_shortened(view: &View<'_>) -> Option<Finding> {
+    let nodes = alive_with(view, |known| known.shortens_history);
+    let what = format!("within the last hour, {} gave up history to make room on the disk", words::all_of(&nodes));
+    let details = "Reads at a time and watches reach back less far than asked for";
+    (!nodes.is_empty()).then(|| finding(Level::Warning, what, "Make room on the disk, or add nodes", details))
 }
 
 fn not_heard_yet(view: &View<'_>) -> Option<Finding> {

@@ -120,13 +120,26 @@ fn a_lost_quorum_comes_first_and_names_the_nodes_to_start() {
 }
 
 #[test]
-fn a_full_disk_is_an_outage_and_no_warning() {
+fn full_disks_are_an_outage_if_the_quorum_needs_them() {
     let state = cluster_of(3);
     let mut facts = facts(&state);
-    (on(&mut facts, 2).is_disk_full, on(&mut facts, 2).disk_left_percent) = (true, Some(0));
+    for (node, level, begins) in
+        [(2, Level::Problem, "the disk of n2 is"), (3, Level::Outage, "the disks of n2 and n3")]
+    {
+        (on(&mut facts, node).is_disk_full, on(&mut facts, node).disk_left_percent) = (true, Some(0));
+        let found = found(&state, &facts);
+        assert_eq!((found.headline().0, found.findings.len()), (Some(level), 1));
+        assert!(found.problems()[0].starts_with(begins), "{found:?}");
+    }
+}
+
+#[test]
+fn a_shortened_history_is_a_warning() {
+    let state = cluster_of(3);
+    let mut facts = facts(&state);
+    on(&mut facts, 2).shortens_history = true;
     let found = found(&state, &facts);
-    assert_eq!((found.headline().0, found.findings.len()), (Some(Level::Outage), 1));
-    assert!(found.problems()[0].starts_with("the disk of n2 is full"), "{found:?}");
+    assert!(found.is_healthy() && found.findings[0].what.contains("n2 gave up history"), "{found:?}");
 }
 
 #[test]

@@ -106,6 +106,14 @@ impl<'a> View<'a> {
         }
     }
 
+    /// Whether a partition refuses writes, because it has no quorum without the members whose disks are full.
+    #[must_use]
+    pub fn lacks_room(&self, partition: &Partition) -> bool {
+        let is_full = |node: &NodeId| self.facts.nodes.get(node).is_some_and(|known| known.is_disk_full);
+        self.live(partition).iter().any(is_full)
+            && self.able(partition).iter().filter(|node| !is_full(node)).count() < quorum(partition)
+    }
+
     fn are_connected(&self, a: NodeId, b: NodeId) -> bool {
         !self.disconnected.contains(&(a.min(b), a.max(b)))
     }

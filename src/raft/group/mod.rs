@@ -4,6 +4,7 @@
 //! this replica's machine. A linearizable read goes `Group::read_index`, which waits until this replica has applied
 //! every write acknowledged before the read, and then [`Group::read`], which looks at the state.
 
+mod disk;
 pub(crate) mod members;
 
 use crate::{

@@ -18,6 +18,7 @@ use crate::{
         quorum_contact::QuorumContact,
         rate_limit::RateLimit,
         refusals::SnapshotRefusals,
+        withheld::Withheld,
     },
     storage::snapshots::{Content, FREEZE_BYTES, ReplicaSnapshots, Snapshot},
     types::{Entry, LogId, Types, Vote, codec::RaftDecoder},
@@ -88,6 +89,9 @@ const VOTER_DELAY_MAX: Duration = Duration::from_millis(25);
 /// Bytes of one piece of a snapshot.
 const PIECE_BYTES: usize = 4 * FREEZE_BYTES;
 
+/// Why nothing is sent to a [withheld](super::withheld) node.
+const WITHHELD: &str = "its disk is full";
+
 /// The parts that all connections of one replica share.
 #[derive(Clone)]
 pub(crate) struct Network {
@@ -102,6 +106,8 @@ pub(crate) struct Network {
     pub(crate) rate_limit: Arc<RateLimit>,
     /// The replicas that refuse snapshots.
     pub(crate) refusals: Arc<SnapshotRefusals>,
+    /// The nodes that get only heartbeats.
+    pub(crate) withheld: Arc<Withheld>,
     /// Time limit of an append request.
     pub(crate) append_deadline: Duration,
     /// When this leader pauses its append requests.
@@ -182,14 +188,17 @@ impl PeerClient {
         let asked_at = self.network.contact.now();
         // Before the message leaves: whoever sees the entry on a follower finds it in the next read index.
         self.network.announced_commit.fetch_max(request.leader_commit.map_or(0, |at| at.index), Ordering::AcqRel);
-        let answer = (!self.network.pauses.is_due(self.since)).then(|| {
+        let is_withheld = !self.heartbeat && self.network.withheld.contains(self.node);
+        let answer = (!is_withheld && !self.network.pauses.is_due(self.since)).then(|| {
             let body = messages::encode_append(self.address(), sequence, request);
             self.ask(Kind::RaftAppend, body, self.network.append_deadline)
         });
         let (contact, by, term) = (Arc::clone(&self.network.contact), self.to, request.vote.leader_id.term);
         async move {
             let Some(answer) = answer else {
-                return Err(Unreachable::from_string("no quorum answers; pausing so that the others can elect").into());
+                let why =
+                    if is_withheld { WITHHELD } else { "no quorum answers; pausing so that the others can elect" };
+                return Err(Unreachable::from_string(why).into());
             };
             let appended =
                 messages::decode_append_response(answer.await?).map_err(|damaged| NetworkError::new(&damaged))?;
@@ -218,6 +227,9 @@ impl PeerClient {
         let Content::Stored(handle) = snapshot.snapshot else {
             return Err(NetworkError::from_string("the snapshot could not be taken, or is not stored yet").into());
         };
+        if self.network.withheld.contains(self.node) {
+            return Err(Unreachable::from_string(WITHHELD).into());
+        }
         let transfer = self.network.next_number();
         let mut offset = 0;
         loop {

@@ -6,7 +6,8 @@
 //! * [`quorum_contact`]: when each follower last answered. The leader's lease is computed from this;
 //! * [`pauses`]: a leader without a quorum stops sending for a while, so that the others can elect;
 //! * [`rate_limit`]: how fast snapshots are sent;
-//! * [`refusals`]: how long to wait after a replica has refused a snapshot.
+//! * [`refusals`]: how long to wait after a replica has refused a snapshot;
+//! * [`withheld`]: which nodes get no entries, because their disks are full.
 
 pub(crate) mod client;
 pub(crate) mod fast_quorum;
@@ -15,3 +16,4 @@ pub(crate) mod pauses;
 pub(crate) mod quorum_contact;
 pub(crate) mod rate_limit;
 pub(crate) mod refusals;
+pub(crate) mod withheld;

@@ -26,7 +26,8 @@
 //! next write.
 //!
 //! While [room](Room) on the disk is scarce, a quarter is always enough, and a sixteenth if the disk is full. Then a
-//! snapshot is also due when an eighth of the rows was deleted, because only a new snapshot frees their room.
+//! snapshot is also due when the rows and their history have shrunk by a sixteenth, or by a sixty-fourth if the disk is full:
+//! only a new snapshot frees their room.
 
 use crate::{
     replica::{
@@ -216,11 +217,11 @@ impl RunningReplica {
         if self.snapshotting.load(Ordering::Acquire) || self.snapshots.has_failed_lately() {
             return;
         }
-        let (since, bytes) = (self.snapshots.bytes_since.load(Ordering::Acquire), self.cell.bytes());
-        let (least, part) = if self.hub.room() == Room::Full { (256 << 10, 16) } else { (1 << 20, IDLE_PART) };
+        let (since, bytes) = (self.snapshots.bytes_since.load(Ordering::Acquire), self.cell.snapshot_bytes());
+        let (least, part) = if self.hub.room() == Room::Full { (32 << 10, 16) } else { (1 << 20, IDLE_PART) };
         let before = self.snapshots.state_bytes.load(Ordering::Acquire);
-        let are_rows_deleted = before.saturating_sub(bytes) >= least.max(before / 8);
-        if are_rows_deleted || since >= least.max(self.snapshot_size() / part) {
+        let has_shrunk = before.saturating_sub(bytes) >= least.max(before / (4 * part));
+        if has_shrunk || since >= least.max(self.snapshots.stored_bytes().min(bytes) / part) {
             self.begin_snapshot();
         } else {
             self.purge_log().await;

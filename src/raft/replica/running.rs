@@ -8,7 +8,10 @@
 
 use crate::{
     idle::Sleeper,
-    network::{client::Network, fast_quorum::FastQuorum, pauses::LeaderPauses, quorum_contact::QuorumContact},
+    network::{
+        client::Network, fast_quorum::FastQuorum, pauses::LeaderPauses, quorum_contact::QuorumContact,
+        withheld::Withheld,
+    },
     reads::{
         leadership_check::{Leader, LeadershipCheck},
         read_index::ReadIndexes,
@@ -53,7 +56,7 @@ const RELEASE_DEADLINE: Duration = Duration::from_secs(10);
 /// While room on the disk is scarce, a log keeps at most this many bytes after a snapshot.
 const SCARCE_KEEP_BYTES: u64 = 64 << 10;
 /// While the disk is full, a log keeps at most this many bytes for replicas that are behind.
-const FULL_LOG_BYTES_MAX: u64 = 16 << 20;
+pub(crate) const FULL_LOG_BYTES_MAX: u64 = 16 << 20;
 
 /// Why a replica could not be opened.
 #[derive(Debug, thiserror::Error)]
@@ -89,6 +92,7 @@ pub(crate) struct RunningReplica {
     /// Whether a task is taking a snapshot, or waits until it can.
     pub(crate) snapshotting: AtomicBool,
     pub(crate) server: Arc<Server>,
+    pub(crate) withheld: Arc<Withheld>,
     /// Ends when openraft has dropped the machine.
     released: Mutex<Option<oneshot::Receiver<()>>>,
 }
@@ -108,6 +112,7 @@ impl RunningReplica {
         snapshots.take_at_bytes.store(hub.config.snapshot_bytes, Ordering::Release);
         let (machine, released) = StateMachine::new(Arc::clone(&cell), Arc::clone(&snapshots), log.clone(), begun);
         let pauses = LeaderPauses::new(hub.config.lease(), hub.config.pause_period());
+        let withheld = Arc::<Withheld>::default();
         let network = Network {
             endpoint: Arc::clone(&hub.endpoint),
             group,
@@ -116,6 +121,7 @@ impl RunningReplica {
             next_number: Arc::clone(&hub.next_number),
             rate_limit: Arc::clone(&hub.snapshot_rate),
             refusals: Arc::default(),
+            withheld: Arc::clone(&withheld),
             append_deadline: hub.config.append_deadline(),
             pauses: pauses.clone(),
             fast_quorum: Arc::new(FastQuorum::new(replica)),
@@ -161,6 +167,7 @@ impl RunningReplica {
             proposed_bytes: Arc::default(),
             snapshotting: AtomicBool::new(false),
             server,
+            withheld,
             released: Mutex::new(Some(released)),
         }))
     }
@@ -230,9 +237,10 @@ impl RunningReplica {
         let Some(keep_from) = self.log.index_before_last(keep_bytes) else { return };
         let (snapshot, purged, slowest) = self.metrics(|metrics| {
             let slowest = metrics.replication.as_ref().and_then(|replication| {
+                let node = |id: &u64| metrics.membership_config.membership().get_node(id).copied();
                 replication
                     .iter()
-                    .filter(|(id, _)| **id != self.me.id.0)
+                    .filter(|(id, _)| **id != self.me.id.0 && node(id).is_none_or(|node| !self.withheld.contains(node)))
                     .map(|(_, at)| at.map_or(0, |at| at.index))
                     .min()
             });

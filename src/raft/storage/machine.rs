@@ -83,6 +83,11 @@ pub trait Machine: Send + Sync + Sized + 'static {
 
     /// Approximate size of the state in bytes.
     fn bytes(&self) -> u64;
+
+    /// The same, with what a snapshot has besides the replicated state.
+    fn snapshot_bytes(&self) -> u64 {
+        self.bytes()
+    }
 }
 
 /// Builds a machine from the chunks of a snapshot.
@@ -175,6 +180,8 @@ pub(crate) trait AnyMachine: Send + Sync + 'static {
     fn generation(&self) -> u64;
     /// See [`Machine::bytes`].
     fn bytes(&self) -> u64;
+    /// See [`Machine::snapshot_bytes`].
+    fn snapshot_bytes(&self) -> u64;
     /// Index of the last entry whose effect readers can see.
     fn visible_index(&self) -> u64;
     fn applied_index(&self) -> &AppliedIndex;
@@ -195,6 +202,11 @@ impl<M: Machine> MachineCell<M> {
     pub(crate) fn read<T>(&self, read: impl FnOnce(&M, LogPosition) -> T) -> T {
         let state = self.state.read();
         read(&state.machine, state.applied)
+    }
+
+    /// Calls `change` with the machine, between two entries.
+    pub(crate) fn change(&self, change: impl FnOnce(&mut M)) {
+        change(&mut self.state.write().machine);
     }
 }
 
@@ -272,6 +284,10 @@ impl<M: Machine> AnyMachine for MachineCell<M> {
 
     fn bytes(&self) -> u64 {
         self.state.read().machine.bytes()
+    }
+
+    fn snapshot_bytes(&self) -> u64 {
+        self.state.read().machine.snapshot_bytes()
     }
 
     fn visible_index(&self) -> u64 {

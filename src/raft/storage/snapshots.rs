@@ -288,7 +288,7 @@ impl ReplicaSnapshots {
             }
             Content::Nothing => return Err(io::Error::other("there is no snapshot to install")),
         }
-        self.state_bytes.store(cell.bytes(), Ordering::Release);
+        self.state_bytes.store(cell.snapshot_bytes(), Ordering::Release);
         self.bytes_since.store(0, Ordering::Release);
         self.finished.notify_waiters();
         Ok(())
@@ -357,7 +357,7 @@ impl SnapshotTaker {
     }
 
     async fn take(&mut self) -> io::Result<Snapshot> {
-        let state_bytes = self.cell.bytes();
+        let state_bytes = self.cell.snapshot_bytes();
         let mut writer = self.snapshots.create().await?;
         writer.allow_reserve();
         loop {

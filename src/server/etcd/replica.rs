@@ -11,11 +11,11 @@ use meridian_kv::{self as kv, EtcdRead, EtcdView};
 use meridian_node::{Node, Partition};
 use meridian_placement::{
     ETCD_KEYSPACE,
-    diagnosis::{Contact, NodeFacts},
+    diagnosis::{Contact, NodeFacts, View},
     policies::Owner,
 };
 use meridian_raft::Role;
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 use tokio::time::Instant;
 
 /// A shorter lease gets this many seconds, as in etcd.
@@ -46,7 +46,10 @@ pub(super) fn full_members(node: &Node) -> Vec<NodeId> {
     let (quota, used) = (map.policies().quota(owner), node.quotas().used(owner).size);
     if [(used.bytes, quota.bytes_max), (used.rows, quota.rows_max)].iter().all(|(used, max)| *max == 0 || used < max) {
         let facts = meridian_node::facts(node, &map);
-        let is_full = |known: &NodeFacts| known.contact == Contact::Heard && (known.is_full || known.is_disk_full);
+        let view = View::new(&map, &facts, &BTreeSet::new());
+        let lacks_room = map.etcd_store().is_some_and(|store| view.lacks_room(store));
+        let is_full =
+            |known: &NodeFacts| known.contact == Contact::Heard && (known.is_full || known.is_disk_full && lacks_room);
         members.retain(|member| facts.nodes.get(member).is_some_and(is_full));
     }
     members
@@ -71,8 +74,11 @@ pub(super) struct Replica {
 }
 
 impl Replica {
+    /// `None` also if the store goes on without this replica.
     pub(super) fn of(node: &Arc<Node>, store: PartitionId) -> Option<Self> {
-        node.partition(store).map(|partition| Self { node: Arc::clone(node), partition })
+        node.partition(store)
+            .filter(|here| !here.is_left_behind())
+            .map(|partition| Self { node: Arc::clone(node), partition })
     }
 
     /// Looks at the store. No entry is applied meanwhile.

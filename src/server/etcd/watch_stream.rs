@@ -163,7 +163,8 @@ impl WatchStream {
     /// Ends the stream if its replica will get no more changes.
     fn check(&mut self) -> Result<(), Fault> {
         let (Replica { node, partition }, now) = (&self.replica, Instant::now());
-        if partition.group().is_stopping() || node.is_stopping() || store_of(node) != Some(partition.id) {
+        let is_stopping = partition.group().is_stopping() || node.is_stopping();
+        if is_stopping || partition.is_left_behind() || store_of(node) != Some(partition.id) {
             return Err(Fault::STOPPED);
         }
         if !self.options.requires_leader || self.replica.leader().is_some() {

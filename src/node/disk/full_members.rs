@@ -1,0 +1,120 @@
+//! Lets a partition go on without the members whose disks are full, as it would without dead ones.
+//!
+//! | the members with room | the leader |
+//! |---|---|
+//! | are a quorum | accepts writes, and sends the full members only heartbeats. If its own disk is full, it hands over |
+//! | are no quorum | refuses writes that can add bytes, and sends deletes to all members |
+//!
+//! A full member can only make room if it learns that rows were deleted. So whenever the rows have become fewer than it has,
+//! the leader lets it catch up once. A new leader does not know how many it has, and does so at once.
+
+use crate::{Node, Partition, liveness::Full};
+use meridian_base::key::{NodeId, PartitionId, Replica};
+use meridian_env as env;
+use meridian_raft::Status;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+use tokio::time::Instant;
+
+/// A member that lacks no more entries than this has caught up.
+const CAUGHT_UP_LAG: u64 = 16;
+/// A smaller deletion makes no room that is worth catching up for.
+const DELETED_BYTES_MIN: u64 = 32 << 10;
+/// How long a member gets entries to catch up, at least and at most.
+const CATCH_UP_MIN: Duration = Duration::from_secs(1);
+const CATCH_UP_MAX: Duration = Duration::from_secs(120);
+/// A change of members that takes longer may need the full members: it needs a quorum of the old and of the new ones.
+const JOINT_MAX: Duration = Duration::from_secs(2);
+/// Pause between two attempts to hand over a partition.
+const HAND_OVER_EVERY: Duration = Duration::from_secs(1);
+
+/// What a node remembers of the partitions that it leads and that have a member with a full disk.
+#[derive(Default)]
+pub(crate) struct FullMembers(BTreeMap<PartitionId, Led>);
+
+#[derive(Default)]
+struct Led {
+    /// The bytes of the rows when the full members last caught up.
+    bytes: Option<u64>,
+    catches_up_since: Option<Instant>,
+    joint_since: Option<Instant>,
+    handed_over_at: Option<Instant>,
+}
+
+impl FullMembers {
+    /// Decides for each partition that this node leads who gets its log. `behind` has the members that do not keep up. To be
+    /// called with every ping.
+    pub(crate) fn look(&mut self, node: &Node, behind: &BTreeMap<PartitionId, BTreeSet<NodeId>>) {
+        if self.0.is_empty() && !node.admission.is_disk_full() && !node.liveness.is_any_full() {
+            return;
+        }
+        let mut before = std::mem::take(&mut self.0);
+        for partition in node.partitions() {
+            let status = partition.group().is_leader().then(|| partition.group().status());
+            let status = status.filter(|status| status.voters.iter().any(|voter| is_full(node, voter)));
+            match (status, before.remove(&partition.id)) {
+                (Some(status), led) => {
+                    let mut led = led.unwrap_or_default();
+                    led.look(node, &partition, &status, behind.get(&partition.id));
+                    self.0.insert(partition.id, led);
+                }
+                (None, Some(_)) => {
+                    partition.group().withhold_from(BTreeSet::new());
+                    partition.needs_full_members.store(false, Ordering::Relaxed);
+                }
+                (None, None) => {}
+            }
+        }
+    }
+}
+
+fn is_full(node: &Node, member: &Replica) -> bool {
+    if member.node == node.id() {
+        node.admission.is_disk_full()
+    } else {
+        node.liveness.full(member.node) == Some(Full::Disk)
+    }
+}
+
+impl Led {
+    fn look(&mut self, node: &Node, partition: &Arc<Partition>, status: &Status, behind: Option<&BTreeSet<NodeId>>) {
+        let (now, group) = (Instant::now(), partition.group());
+        let lag = |member: &Replica| status.lag.get(&member.id).copied().unwrap_or(0);
+        let (full, mut able): (Vec<Replica>, Vec<Replica>) =
+            status.voters.iter().partition(|voter| is_full(node, voter));
+        able.retain(|voter| {
+            node.liveness.is_alive(voter.node) && behind.is_none_or(|late| !late.contains(&voter.node))
+        });
+        self.joint_since = status.joint.then(|| self.joint_since.unwrap_or(now));
+        let are_spared = self.joint_since.map_or(able.len() > status.voters.len() / 2, |since| now - since < JOINT_MAX);
+        partition.needs_full_members.store(!are_spared, Ordering::Relaxed);
+
+        let have_caught_up = full.iter().all(|member| lag(member) <= CAUGHT_UP_LAG);
+        let is_less = |bytes: u64| status.state_bytes < bytes.saturating_sub(DELETED_BYTES_MIN.max(bytes / 64));
+        let are_rows_deleted = self.bytes.map_or(!have_caught_up, is_less);
+        if are_rows_deleted {
+            self.catches_up_since = Some(now);
+        }
+        let may_last = if have_caught_up { CATCH_UP_MIN } else { CATCH_UP_MAX };
+        let has_ended = self.catches_up_since.take_if(|since| now - *since >= may_last).is_some();
+        if are_rows_deleted || has_ended || self.bytes.is_none() || !are_spared {
+            self.bytes = Some(status.state_bytes);
+        }
+        if are_spared && self.catches_up_since.is_none() {
+            group.withhold_from(full.iter().map(|member| member.node).collect());
+        } else {
+            group.resume_sending();
+        }
+
+        let may_hand_over = are_spared && self.handed_over_at.is_none_or(|at| now - at >= HAND_OVER_EVERY);
+        if let Some(to) = able.into_iter().min_by_key(lag).filter(|_| may_hand_over && node.admission.is_disk_full()) {
+            self.handed_over_at = Some(now);
+            let partition = Arc::clone(partition);
+            // If it fails, a later look tries again.
+            env::spawn(async move { drop(partition.group().transfer(to.id).await) });
+        }
+    }
+}

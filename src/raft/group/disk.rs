@@ -1,0 +1,54 @@
+//! What a node asks of a [`Group`] when its own disk, or that of another member, is short of room.
+
+use super::Group;
+use crate::{replica::running::FULL_LOG_BYTES_MAX, storage::machine::Machine};
+use meridian_base::key::NodeId;
+use meridian_env as env;
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+use tokio::time::Instant;
+
+/// Most time for the snapshot that members get in place of a long log.
+const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(60);
+
+impl<M: Machine> Group<M> {
+    /// Size of the snapshot on the disk; 0 if there is none.
+    #[must_use]
+    pub fn stored_snapshot_bytes(&self) -> u64 {
+        self.0.running.snapshots.stored_bytes()
+    }
+
+    /// Changes what this replica keeps besides the replicated state. The effect of no entry may depend on it.
+    pub fn change_local(&self, change: impl FnOnce(&mut M)) {
+        self.0.cell.change(change);
+    }
+
+    /// While this replica leads, it sends the members on these nodes only heartbeats, and keeps no entries for them. Replaces
+    /// the nodes of the last call.
+    pub fn withhold_from(&self, nodes: BTreeSet<NodeId>) {
+        self.0.running.withheld.set(nodes);
+    }
+
+    /// Soon sends to all members again, although their disks are still full. If they lack much of the log, they get a
+    /// snapshot instead. A node reserves room for one, and refuses one that does not fit; it cannot refuse entries.
+    pub fn resume_sending(&self) {
+        let running = Arc::clone(&self.0.running);
+        if running.withheld.is_empty() || running.withheld.is_resuming.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        let status = self.status();
+        let withheld = status.voters.iter().filter(|voter| running.withheld.contains(voter.node));
+        let lag = withheld.filter_map(|voter| status.lag.get(&voter.id).copied()).max().unwrap_or(0);
+        let is_far_behind = running.log.index_before_last(FULL_LOG_BYTES_MAX) > Some(status.last_log - lag);
+        env::spawn(async move {
+            if is_far_behind && running.take_snapshot(Instant::now() + SNAPSHOT_DEADLINE).await.is_some() {
+                running.purge_log().await;
+            }
+            running.withheld.set(BTreeSet::new());
+            running.withheld.is_resuming.store(false, Ordering::Release);
+        });
+    }
+}
