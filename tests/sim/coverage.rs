@@ -76,6 +76,9 @@ impl Coverage {
             "lost-and-removed",
             "returned-late",
             "upgraded",
+            "small-disks/refused",
+            "small-disks/spared",
+            "past/read",
         ] {
             want(name, 1);
         }

@@ -10,6 +10,7 @@
 //! | `plan`, `faults` | a random run as data: the cluster, the workloads, and which faults come when |
 //! | `run` | runs a plan, and checks all promises |
 //! | `nemesis`, `operator` | cause the faults; drain, remove and recover nodes |
+//! | `room` | small disks and histories in these plans, with their checks |
 //! | `invariants`, `stable`, `verdict` | the checks: at any moment, after the faults, and of the answers to clients |
 //! | `shrink`, `artifacts` | make a failing plan smaller, and store it |
 //! | `suite`, `command`, `coverage` | the tests of `cargo test`, the commands below, and what the runs have covered |
@@ -47,6 +48,7 @@ mod plan;
 mod planted;
 mod recoveries;
 mod restarts;
+mod room;
 mod run;
 mod shrink;
 mod splits;

@@ -9,6 +9,7 @@
 
 use crate::{
     faults::{Fault, Target, Way},
+    room::Room,
     trace::fnv,
 };
 use meridian::{
@@ -56,6 +57,9 @@ pub(crate) struct Plan {
     /// The cluster begins at the first feature level, and is upgraded from this time on. `None`: it begins at the latest.
     #[serde(default)]
     pub(crate) upgrade_at_ms: Option<u64>,
+    /// Small disks and histories.
+    #[serde(default)]
+    pub(crate) room: Room,
     pub(crate) workloads: Vec<Work>,
     /// Length of the part of the run with faults.
     pub(crate) chaos_ms: u64,
@@ -208,6 +212,7 @@ impl Plan {
         let mut faults = timeline(seed, nodes, &workloads, chaos_ms, down_after_ms);
         faults.extend(wrong_starts(&mut stream(seed, "wrong starts"), nodes, &workloads, chaos_ms));
         faults.sort_by_key(|planned| planned.at_ms);
+        let room = Room::of(seed, nodes, chaos_ms);
         Self {
             form: FORM,
             seed,
@@ -221,7 +226,8 @@ impl Plan {
             disks: disks(&mut stream(seed, "disks")),
             clocks: clocks(&mut stream(seed, "clocks"), nodes),
             down_after_ms,
-            sizing: sizing(&mut stream(seed, "sizing"), &workloads),
+            sizing: sizing(&mut stream(seed, "sizing"), &workloads).or(room.past.then_some(ONLY_MERGES)),
+            room,
             upgrade_at_ms,
             faults,
             workloads,
@@ -294,6 +300,9 @@ fn clocks(rng: &mut StdRng, nodes: u64) -> Vec<NodeClock> {
 fn sleep_after_ms(rng: &mut StdRng) -> u64 {
     [0, 50, 300, 1_000, 5_000][rng.random_range(0..5)]
 }
+
+/// Idle partitions are merged, and no partition is large enough to be split.
+pub(crate) const ONLY_MERGES: Sizing = Sizing { split_bytes: 64 << 20, merge_after_ms: 2_000 };
 
 /// In some plans, small partitions are split already, and merged again when they are idle. Not with workloads that
 /// need all rows in one partition.

@@ -11,6 +11,7 @@
 use crate::{
     faults::{Fault, Target, Way},
     plan::{Disks, Links, NodeClock, Plan, Planned, Raft, Work, fault, stream},
+    room::{Holder, Room, SmallDisks},
     run::run,
     verdict::signature,
     world::expect_panics,
@@ -196,6 +197,9 @@ fn provocation(bug: Bug) -> Provocation {
         Bug::StampBeforeClockCheck => {
             new(5, &[Register], &["wrong-start", "transfer", "transfer"], nothing, &["version-in-the-future"])
         }
+        Bug::HistoryFillsDisk => new(3, &[Register], &[], small_disks, &["disk-stays-full"]),
+        Bug::OneFullDiskStopsWrites => new(3, &[Register], &[], small_disks, &["one-full-disk-stops-writes"]),
+        Bug::MergeShortensHistory => new(3, &[Register], &[], emptied_keyspace, &["past-is-lost"]),
         Bug::RangeCheckIgnoresOpen => new(10, &[Transactions], &[], across, &["forked-list", "lost-append", "cycle"]),
         Bug::SnapshotWithoutSessions => new(5, &[Counter], DEATHS, snapshots_all_the_time, APART),
         Bug::SnapshotWithoutLastRow => new(5, &[Register], DEATHS, snapshots_all_the_time, APART),
@@ -248,6 +252,14 @@ fn simulated() -> impl Iterator<Item = (usize, &'static Bug)> {
         .iter()
         .enumerate()
         .filter(|(_, bug)| !IN_MODEL.contains(bug) && OF_ETCD.iter().all(|(other, _)| other != *bug))
+}
+
+fn small_disks(plan: &mut Plan) {
+    plan.room.disks = Some(SmallDisks { holder: Holder::Setting, filled: Vec::new() });
+}
+
+fn emptied_keyspace(plan: &mut Plan) {
+    (plan.room.past, plan.sizing) = (true, Some(crate::plan::ONLY_MERGES));
 }
 
 /// Syncs are slow, so at any moment much data is not synced.
@@ -464,6 +476,7 @@ pub(crate) fn plan(bug: Bug, seed: u64) -> Plan {
         clocks,
         sizing: None,
         upgrade_at_ms: None,
+        room: Room::default(),
         workloads,
         faults: planned,
         ..usual

@@ -13,7 +13,7 @@ use crate::{
     invariants,
     nemesis::{Nemesis, split_points},
     plan::{Plan, Raft, Work},
-    upgrades,
+    room, upgrades,
     verdict::{Failure, Failures, judged},
     world::{Settings, World, simulate_noting_panics},
 };
@@ -153,6 +153,7 @@ impl Course {
         }
         let upgrade = |ms| spawn(upgrades::raise_after(world.clone(), Duration::from_millis(ms)));
         let upgrading = plan.upgrade_at_ms.map(upgrade);
+        let room = room::start(world, plan);
         let nemesis = Nemesis::new(world, plan, self.recorders.to_vec());
         nemesis.run().await;
         self.set_phase(Phase::Heal);
@@ -167,6 +168,7 @@ impl Course {
             running.stop().await;
         }
         if healed {
+            room.check(&self.failures).await;
             self.demand_equality("after the heal").await;
             self.power_loss().await;
             self.demand_equality("after a restart of everything").await;

@@ -1,0 +1,100 @@
+//! A keyspace whose history is larger than a merge can take along, and whose rows are all deleted.
+
+use super::{PAUSE, any_node, ask_any, create_keyspace, delete_all, put, set_history};
+use crate::{
+    client::DEADLINE,
+    verdict::{Failure, Failures},
+    world::World,
+};
+use bytes::Bytes;
+use meridian::{
+    env::spawn,
+    error::ErrorKind,
+    node::{SplitAt, split_partition},
+    proto::{
+        op::{Answer, Op},
+        v1,
+    },
+};
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+const KEYSPACE: &str = "past";
+/// It lies in the right partition.
+const KEY: &str = "kz";
+const FIRST: &str = "before the mistake";
+/// Together more than the 4 MiB that a merge takes along.
+const LARGE: (u32, usize) = (5, 900 << 10);
+/// Time for the reports of the leaders, and for a merge.
+const MERGED_WITHIN: Duration = Duration::from_secs(6);
+/// How often the row is read before its absence counts.
+const READS_MAX: u32 = 50;
+
+/// Returns the version of the first write. `None` if the disks have no room for the writes.
+pub(super) async fn write_and_delete(world: World) -> Option<u64> {
+    create_keyspace(&world, KEYSPACE).await;
+    set_history(&world, KEYSPACE).await;
+    while !is_split_with_history(&world).await {
+        sleep(PAUSE).await;
+    }
+    let mut version = write(&world, FIRST.into()).await;
+    for _ in 0..LARGE.0 {
+        version = write(&world, vec![9; LARGE.1].into()).await.and(version);
+    }
+    delete_all(&world, KEYSPACE).await;
+    version
+}
+
+/// Whether the keyspace has a history and two partitions. Only partitions that were split are merged.
+async fn is_split_with_history(world: &World) -> bool {
+    let Some(life) = any_node(world).and_then(|n| world.life(n)) else { return false };
+    let map = life.node.routing().map();
+    let Some(partition) = map.keyspace_by_name(KEYSPACE).and_then(|keyspace| map.locate(keyspace.id, KEY.as_bytes()))
+    else {
+        return false;
+    };
+    let id = partition.id;
+    if partition.span.start.is_empty() {
+        let node = life.node.clone();
+        let split =
+            async move { split_partition(&node, id, SplitAt::Position("km".into()), Instant::now() + DEADLINE).await };
+        let _perhaps = timeout(DEADLINE, life.scope.enter(|| spawn(split))).await;
+        return false;
+    }
+    life.node
+        .partition(id)
+        .is_some_and(|here| here.group().read(|machine, _| machine.store().history_horizon().is_some()))
+}
+
+async fn write(world: &World, value: Bytes) -> Option<u64> {
+    loop {
+        match ask_any(world, put(KEYSPACE, KEY, value.clone())).await {
+            Ok(Answer::Write(written)) => return Some(written.version),
+            Err(error) if error.kind() == ErrorKind::DiskFull => return None,
+            _ => sleep(PAUSE).await,
+        }
+    }
+}
+
+/// Checks that the first value can be read. On small disks, the history `may_give_way`.
+pub(super) async fn check(world: &World, at: u64, may_give_way: bool, failures: &Failures) {
+    let merge_after = world.settings().sizing.map_or(0, |sizing| sizing.merge_after_ms);
+    sleep(Duration::from_millis(merge_after) + MERGED_WITHIN).await;
+    let options = Some(v1::ReadOptions { at, ..Default::default() });
+    let get = Op::Get(v1::GetRequest { keyspace: KEYSPACE.into(), key: KEY.into(), options });
+    let mut why = String::new();
+    for _ in 0..READS_MAX {
+        match ask_any(world, get.clone()).await {
+            Ok(Answer::Get(read)) if read.row.as_ref().is_some_and(|row| row.value == FIRST) => {
+                return world.count("past/read");
+            }
+            Ok(_) => {
+                return failures.add(Failure::new("wrong-past", "a read at a time has another row than was there"));
+            }
+            Err(error) if error.kind() == ErrorKind::HistoryCompacted && may_give_way => return,
+            Err(error) => why = error.to_string(),
+        }
+        sleep(PAUSE).await;
+    }
+    failures.add(Failure::new("past-is-lost", why));
+}
