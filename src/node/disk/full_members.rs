@@ -19,12 +19,9 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// A member that lacks no more entries than this has caught up.
-const CAUGHT_UP_LAG: u64 = 16;
 /// A smaller deletion makes no room that is worth catching up for.
 const DELETED_BYTES_MIN: u64 = 32 << 10;
-/// How long a member gets entries to catch up, at least and at most.
-const CATCH_UP_MIN: Duration = Duration::from_secs(1);
+/// Most time for which members get entries to catch up.
 const CATCH_UP_MAX: Duration = Duration::from_secs(120);
 /// A change of members that takes longer may need the full members: it needs a quorum of the old and of the new ones.
 const JOINT_MAX: Duration = Duration::from_secs(2);
@@ -39,7 +36,8 @@ pub(crate) struct FullMembers(BTreeMap<PartitionId, Led>);
 struct Led {
     /// The bytes of the rows when the full members last caught up.
     bytes: Option<u64>,
-    catches_up_since: Option<Instant>,
+    /// While they catch up: the log index to reach, and since when.
+    goal: Option<(u64, Instant)>,
     joint_since: Option<Instant>,
     handed_over_at: Option<Instant>,
 }
@@ -92,18 +90,17 @@ impl Led {
         let are_spared = self.joint_since.map_or(able.len() > status.voters.len() / 2, |since| now - since < JOINT_MAX);
         partition.needs_full_members.store(!are_spared, Ordering::Relaxed);
 
-        let have_caught_up = full.iter().all(|member| lag(member) <= CAUGHT_UP_LAG);
         let is_less = |bytes: u64| status.state_bytes < bytes.saturating_sub(DELETED_BYTES_MIN.max(bytes / 64));
-        let are_rows_deleted = self.bytes.map_or(!have_caught_up, is_less);
-        if are_rows_deleted {
-            self.catches_up_since = Some(now);
+        if !are_spared {
+            self.bytes = None;
+        } else if self.bytes.is_none_or(is_less) {
+            (self.bytes, self.goal) = (Some(status.state_bytes), Some((status.last_log, now)));
         }
-        let may_last = if have_caught_up { CATCH_UP_MIN } else { CATCH_UP_MAX };
-        let has_ended = self.catches_up_since.take_if(|since| now - *since >= may_last).is_some();
-        if are_rows_deleted || has_ended || self.bytes.is_none() || !are_spared {
-            self.bytes = Some(status.state_bytes);
+        let has_reached = |index: u64| full.iter().all(|member| status.last_log - lag(member) >= index);
+        if self.goal.take_if(|(index, since)| has_reached(*index) || now - *since >= CATCH_UP_MAX).is_some() {
+            self.bytes = self.bytes.map(|bytes| bytes.max(status.state_bytes));
         }
-        if are_spared && self.catches_up_since.is_none() {
+        if are_spared && self.goal.is_none() {
             group.withhold_from(full.iter().map(|member| member.node).collect());
         } else {
             group.resume_sending();
