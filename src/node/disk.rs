@@ -146,7 +146,7 @@ fn measure(disk: &Disk) -> io::Result<(Measured, u64)> {
             let bytes = file.metadata().ok().filter(fs::Metadata::is_file).map_or(0, |file| file.len());
             *match file.file_name().to_string_lossy() {
                 name if name.starts_with(SPARE_FILE) => &mut found.spare,
-                name if name == RESERVE_FILE || name.ends_with(UNFINISHED) => &mut found.others,
+                name if name.starts_with(RESERVE_FILE) || name.ends_with(UNFINISHED) => &mut found.others,
                 _ => &mut found.kept,
             } += bytes;
         }

@@ -7,7 +7,7 @@
 //! | `start.json` | number and id of the node's latest start ([`Start`]) |
 //! | `starts-seen.json` | the latest start of every other node, as far as this one knows |
 //! | `map.bin` | the latest map |
-//! | `log/`, `snapshots/`, `RESERVE` | see [`meridian_log`] |
+//! | `log/`, `snapshots/`, `RESERVE-*` | see [`meridian_log`] |
 //!
 //! Invariants:
 //! * two processes never use one directory at the same time: it is locked for as long as the [`DataDir`] exists;
@@ -17,14 +17,16 @@
 //! * a file is replaced as a whole: temporary file, fsync, rename, fsync of the directory.
 
 use meridian_base::key::NodeId;
+use meridian_log::reserve::Reserve;
 use meridian_transport::starts::Start;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{
     collections::BTreeMap,
     fs::{self, File},
-    io::{self, Write as _},
+    io,
     os::unix::fs::{DirBuilderExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 /// Version of `identity.json`.
@@ -99,6 +101,7 @@ impl Identity {
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
+    reserve: Arc<Reserve>,
     _lock: File,
 }
 
@@ -131,7 +134,7 @@ impl DataDir {
 
     fn lock(path: &Path, lock: File) -> Result<Self, DataDirError> {
         match lock.try_lock() {
-            Ok(()) => Ok(Self { path: path.to_owned(), _lock: lock }),
+            Ok(()) => Ok(Self { path: path.to_owned(), reserve: Arc::new(Reserve::open(path)), _lock: lock }),
             Err(fs::TryLockError::WouldBlock) => Err(DataDirError::InUse(path.to_owned())),
             Err(fs::TryLockError::Error(source)) => Err(DataDirError::Io { path: path.join(LOCK_FILE), source }),
         }
@@ -141,6 +144,12 @@ impl DataDir {
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// The room that the directory holds for the time when the disk is full.
+    #[must_use]
+    pub const fn reserve(&self) -> &Arc<Reserve> {
+        &self.reserve
     }
 
     /// The path of a file or folder in the directory.
@@ -224,15 +233,8 @@ impl DataDir {
     }
 
     fn replace(&self, name: &str, bytes: &[u8]) -> Result<(), DataDirError> {
-        let (path, temporary) = (self.join(name), self.join(&format!("{name}.tmp")));
-        let write = || -> io::Result<()> {
-            let mut file = File::create(&temporary)?;
-            file.write_all(bytes)?;
-            file.sync_all()?;
-            fs::rename(&temporary, &path)?;
-            File::open(&self.path)?.sync_all()
-        };
-        write().map_err(io_at(&path))
+        let path = self.join(name);
+        self.reserve.replace_file(&path, bytes).map_err(io_at(&path))
     }
 }
 

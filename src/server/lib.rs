@@ -120,7 +120,6 @@ use meridian_base::error::Error;
 use meridian_client::query::MESSAGE_BYTES_MAX;
 use meridian_control::Control;
 use meridian_env::{self as env, Scope};
-use meridian_log::reserve::{RESERVE_FILE, Reserve};
 use meridian_node::{
     Node,
     config::{NodeConfig, SettingError, Storage},
@@ -363,7 +362,6 @@ async fn start_process(
     telemetry::install_metrics();
     let control = config.drill_control.as_deref().map(Control::open).transpose().map_err(StartError::Control)?;
     let data = (config.storage == Storage::Disk).then(|| DataDir::open(&config.data)).transpose()?;
-    let disk_reserve = data.as_ref().map(open_reserve).transpose()?;
     let identity = known_identity(data.as_ref())?;
     let security = encryption::open(&config, process::clock(control.as_ref()), data.as_ref())?;
     let (start, starts) = known_starts(data.as_ref())?;
@@ -385,7 +383,6 @@ async fn start_process(
         names: Arc::new(names::Names::open(data.as_ref())),
         releases: Arc::default(),
         data,
-        reserve: disk_reserve,
         control,
         recovery_asked: watch::Sender::default(),
         recovery: recovery.into(),
@@ -449,13 +446,6 @@ async fn serve(
         }
     }
     Ok(handle)
-}
-
-/// Gives up the reserve before anything is written, so that the node also starts on a full disk.
-fn open_reserve(data: &DataDir) -> Result<Arc<Reserve>, DataDirError> {
-    Reserve::open(data.path())
-        .map(Arc::new)
-        .map_err(|source| DataDirError::Io { path: data.join(RESERVE_FILE), source })
 }
 
 /// The identity in the data directory. If there is none, makes one and saves it.

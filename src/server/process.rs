@@ -73,7 +73,6 @@ pub(super) fn clock(control: Option<&Arc<Control>>) -> Arc<dyn Clock> {
 /// Opens the log and the snapshots in a data directory. Also returns how long the log waits for the disk.
 pub(super) fn open_storage(
     data: &DataDir,
-    reserve: Option<Arc<Reserve>>,
     control: Option<Arc<Control>>,
 ) -> Result<(raft::Storage, Arc<SyncTimes>), StartError> {
     let (log, snapshots) = (data.join("log"), data.join("snapshots"));
@@ -81,6 +80,7 @@ pub(super) fn open_storage(
         let path = path.display().to_string();
         |source| StartError::Log { path, source }
     };
+    let reserve = Some(Arc::clone(data.reserve()));
     // First, because it removes unfinished snapshots, whose room the log may need.
     let store = FileSnapshots::open(&snapshots).map_err(at(&snapshots))?;
     let snapshots = Arc::new(store.controlled(control.clone()).with_reserve(reserve.clone()));
@@ -101,8 +101,6 @@ pub(crate) struct Process {
     pub(super) budgets: Budgets,
     pub(super) scope: Arc<Scope>,
     pub(super) data: Option<DataDir>,
-    /// The reserve in that directory.
-    pub(super) reserve: Option<Arc<Reserve>>,
     pub(super) control: Option<Arc<Control>>,
     pub(super) running: ArcSwapOption<Running>,
     /// The process belongs to a cluster, even if it does not run as a node at the moment.
@@ -249,7 +247,10 @@ impl Process {
             budgets: self.budgets,
             busy_cores: (cores() / 2.0).min(BUSY_CORES_MAX),
             planner: PlannerSettings { down_after, split_bytes, merge_after },
-            disk: syncs.clone().zip(self.reserve.clone()).map(|(syncs, reserve)| self.disk(syncs, reserve)),
+            disk: syncs
+                .clone()
+                .zip(self.data.as_ref())
+                .map(|(syncs, data)| self.disk(syncs, Arc::clone(data.reserve()))),
         };
         let node = Node::start(parts);
         let responder = Responder::start(Arc::clone(&node), Arc::clone(&self.limits), self.deadline_default);
@@ -322,7 +323,7 @@ impl Process {
             let (engine, snapshots) = (Arc::new(MemoryLog::immediate()), Arc::new(MemorySnapshots::default()));
             return Ok((raft::Storage { engine, snapshots }, None));
         };
-        open_storage(data, self.reserve.clone(), self.control.clone()).map(|(storage, syncs)| (storage, Some(syncs)))
+        open_storage(data, self.control.clone()).map(|(storage, syncs)| (storage, Some(syncs)))
     }
 
     fn disk(&self, syncs: Arc<SyncTimes>, reserve: Arc<Reserve>) -> node::Disk {

@@ -499,7 +499,7 @@ def write_frames(to):
 
 def keep(source, to):
     """Copies a data directory, without its reserve of room, and the zeros by which a log file grows ahead."""
-    shutil.copytree(source, to, ignore=shutil.ignore_patterns("RESERVE"))
+    shutil.copytree(source, to, ignore=shutil.ignore_patterns("RESERVE*"))
     for file in (to / "log").glob("*.segment"):
         written = file.read_bytes()
         # The last bytes of an entry may be zeros, too.

@@ -11,19 +11,27 @@
 //! ([`write_again`]). Writing to the old files would not help, because the file system believes that their pages are on
 //! the disk already.
 //!
+//! An [overdrawn](crate::reserve) disk has no room for the new files. There the old ones are read past the page cache. If
+//! the disk has the same bytes, no frame was lost.
+//!
 //! Old releases ignore the file. If one of them writes frames, the number in the file is too low, so the next start
 //! takes the log for one that was not closed. That is safe.
 
 use super::read::{LogOnDisk, SegmentBytes, path_of};
+use crate::reserve::{Reserve, is_full};
 use meridian_base::plant::{Bug, planted};
 use std::{
     fs::{self, File},
-    io::{self, Write as _},
+    io,
+    os::unix::fs::FileExt as _,
     path::Path,
 };
 
 /// The file that says which frame would have come next when the log was closed.
 const CLOSED_FILE: &str = "CLOSED";
+
+/// Room that a file system may need besides that for the copy of a segment.
+const MARGIN_BYTES: u64 = 1 << 20;
 
 fn statement(log: u64, next: u64) -> String {
     format!("log {log:016x} was closed before frame {next}\n")
@@ -32,7 +40,11 @@ fn statement(log: u64, next: u64) -> String {
 /// Notes that all frames before `next` are on the disk. The note need not be durable: if it is lost, the next start
 /// writes the end of the log again, which does no harm.
 pub(super) fn note(dir: &Path, log: u64, next: u64) -> io::Result<()> {
-    fs::write(dir.join(CLOSED_FILE), statement(log, next))
+    // Overwritten in place, because a full disk has no new block for it.
+    let file = File::options().create(true).write(true).truncate(false).open(dir.join(CLOSED_FILE))?;
+    let statement = statement(log, next);
+    file.write_all_at(statement.as_bytes(), 0)?;
+    file.set_len(statement.len() as u64)
 }
 
 /// Whether the log was closed after the last frame that was found.
@@ -46,19 +58,72 @@ pub(super) fn is_closed(dir: &Path, found: &LogOnDisk) -> bool {
 ///
 /// # Errors
 /// When the disk has no room for another segment, or a write fails.
-pub(super) fn write_again(dir: &Path, dir_handle: &File, segments: &[SegmentBytes], spare: &Path) -> io::Result<()> {
+pub(super) fn write_again(
+    dir: &Path,
+    dir_handle: &File,
+    segments: &[SegmentBytes],
+    spare: &Path,
+    reserve: Option<&Reserve>,
+) -> io::Result<()> {
     for segment in segments {
-        let write = || -> io::Result<()> {
-            let mut file = File::create_new(spare)?;
-            file.write_all(&segment.bytes)?;
-            file.sync_all()?;
-            fs::rename(spare, path_of(dir, segment.number))
+        let (path, bytes) = (path_of(dir, segment.number), segment.bytes.len());
+        let write = || {
+            let file = File::create_new(spare)?;
+            let written = reserve.map_or_else(
+                || file.write_all_at(&segment.bytes, 0),
+                |reserve| reserve.write_at(&file, &segment.bytes, 0),
+            );
+            written
+                .and_then(|()| file.sync_all())
+                .and_then(|()| fs::rename(spare, &path))
+                .inspect_err(|_| drop(fs::remove_file(spare)))
         };
-        write().map_err(|error| {
-            let (path, bytes) = (path_of(dir, segment.number), segment.bytes.len());
+        let mut written = write();
+        if let Some(reserve) = reserve {
+            // First what the copy should need, then the whole reserve.
+            for room in [bytes as u64 + MARGIN_BYTES, u64::MAX / 2] {
+                if written.as_ref().is_err_and(is_full) {
+                    written = reserve.release(room).and_then(|()| write());
+                }
+            }
+            if written.as_ref().is_err_and(is_full)
+                && reserve.is_overdrawn()
+                && is_on_disk(&path, &segment.bytes).unwrap_or(false)
+            {
+                continue;
+            }
+        }
+        written.map_err(|error| {
             let why = format!("{} cannot be written again ({bytes} bytes; it was not closed): {error}", path.display());
             io::Error::new(error.kind(), why)
         })?;
     }
     dir_handle.sync_all()
+}
+
+/// Syncs the file, and returns whether it begins with `expected` on the disk itself.
+#[cfg(target_os = "linux")]
+pub(super) fn is_on_disk(path: &Path, expected: &[u8]) -> io::Result<bool> {
+    use rustix::fs::{Mode, OFlags};
+    /// Direct reads need an address, an offset and a length that are multiples of the size of a block.
+    const STEP_BYTES: usize = 1 << 20;
+    let file = File::from(rustix::fs::open(path, OFlags::RDWR | OFlags::DIRECT | OFlags::CLOEXEC, Mode::empty())?);
+    file.sync_all()?;
+    let mut memory = vec![0; 2 * STEP_BYTES];
+    let skipped = memory.as_ptr().addr().wrapping_neg() % STEP_BYTES;
+    let found = &mut memory[skipped..][..STEP_BYTES];
+    for (step, expected) in expected.chunks(STEP_BYTES).enumerate() {
+        let len = file.read_at(found, (step * STEP_BYTES) as u64)?;
+        if !found[..len].starts_with(expected) {
+            return Ok(false);
+        }
+    }
+    // Later frames must not go into cached pages whose write has failed.
+    rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
+    Ok(true)
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(super) fn is_on_disk(_path: &Path, _expected: &[u8]) -> io::Result<bool> {
+    Err(io::ErrorKind::Unsupported.into())
 }

@@ -8,16 +8,23 @@
 //! A new log has no old segments. It makes spare files of zeros, but only while nobody writes to the log. Otherwise
 //! this would delay writes by more than it saves.
 //!
+//! On an [overdrawn](crate::reserve) disk no file can grow. There a segment ends early when its file is full, and the next
+//! one is written over a piece of the reserve.
+//!
 //! Invariants:
+//! * the file of the current segment has room for its end frame;
 //! * a segment gets its name only when its head is on the disk;
 //! * a new segment is created before the one before it gets its end frame, and frames are written to it only after
 //!   that;
 //! * segments are removed in order, oldest first, and only after a frame on the disk says that they are not needed.
 
 use super::{
-    super::{pacing, reserve::Reserve},
+    super::{
+        pacing,
+        reserve::{Reserve, is_full, write_zeros},
+    },
     closed,
-    frame::{self, HEAD_BYTES, SegmentHead},
+    frame::{self, END_BYTES, HEAD_BYTES, SegmentHead},
     index::Location,
     read::{self, LogOnDisk, corrupt, path_of},
     sync_times::SyncTimes,
@@ -36,7 +43,7 @@ use std::{
 use tokio::time::Instant;
 
 /// Bytes by which a file grows. Few syncs then have to write its new size, and none of them has much to write.
-const GROWTH_BYTES: usize = if cfg!(test) { 50 } else { 256 << 10 };
+const GROWTH_BYTES: usize = if cfg!(test) { 60 } else { 256 << 10 };
 static ZEROS: [u8; GROWTH_BYTES] = [0; GROWTH_BYTES];
 
 /// Locked while the log is open. It has content once the log has its first segment.
@@ -77,6 +84,8 @@ pub(super) struct Files {
     pub(super) segments: BTreeMap<u64, u64>,
     /// The oldest segment that is needed. The next frame will say so.
     pub(super) oldest: u64,
+    /// The oldest segment that is needed according to the last frame.
+    oldest_written: u64,
     /// At most [`SPARES_MAX`].
     spares: Vec<PathBuf>,
     /// The spare file that is being made, and its size so far.
@@ -85,7 +94,7 @@ pub(super) struct Files {
     spare_failed: bool,
     /// While room on the disk is scarce, there are no spare files.
     pub(super) is_scarce: bool,
-    pub(super) reserve: Option<Arc<Reserve>>,
+    reserve: Option<Arc<Reserve>>,
     /// How long the last writes took.
     pub(super) syncs: Arc<SyncTimes>,
     #[cfg(test)]
@@ -95,26 +104,19 @@ pub(super) struct Files {
 impl Files {
     /// Opens or creates the log in `dir`. Truncates a torn end. Writes the last frames again if they may be only in the
     /// page cache.
-    pub(super) fn open(dir: &Path) -> io::Result<(Self, LogOnDisk)> {
-        if dir.join(OLDER_DIR).exists() {
-            let why = format!(
-                "{}: holds the log of an older build ({OLDER_DIR}/, written by fjall), which this one cannot read: \
-                 dump the rows with the older binary, or start this node with an empty data directory",
-                dir.display()
-            );
-            return Err(io::Error::new(io::ErrorKind::Unsupported, why));
-        }
+    pub(super) fn open(dir: &Path, reserve: Option<Arc<Reserve>>) -> io::Result<(Self, LogOnDisk)> {
+        refuse_older(dir)?;
         fs::create_dir_all(dir)?;
         let lock = lock(dir)?;
         let dir_handle = File::open(dir)?;
-        remove_spares(dir)?;
+        remove_spares(dir, reserve.as_deref())?;
         let mut segments = read::segments(dir)?;
         let begun = lock.metadata()?.len() > 0;
         let is_new = segments.is_empty() && !begun;
         if is_new {
             let head = SegmentHead { id: env::random_u64(), segment: 1, first: 1 };
             let spare = dir.join(SPARE_FILE);
-            name_segment(dir, &dir_handle, head, (&write_head(head, &spare)?, &spare))?;
+            name_segment(dir, &dir_handle, head, (&write_head(head, &spare, None)?, &spare))?;
             if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
                 File::open(parent)?.sync_all()?;
             }
@@ -131,16 +133,15 @@ impl Files {
             dir_handle.sync_all()?;
         }
         if !is_new && !closed::is_closed(dir, &found) {
-            closed::write_again(dir, &dir_handle, &maybe_unsynced, &dir.join(SPARE_FILE))?;
+            closed::write_again(dir, &dir_handle, &maybe_unsynced, &dir.join(SPARE_FILE), reserve.as_deref())?;
         }
         drop(maybe_unsynced);
         let last = *found.segments.last_key_value().ok_or_else(|| corrupt(dir, "it has no segment"))?.0;
         let current = File::options().write(true).open(path_of(dir, last))?;
         if current.metadata()?.len() > found.end {
             tracing::info!(dir = %dir.display(), segment = last, offset = found.end, "bytes after the end of the log are removed");
-            current.set_len(found.end)?;
-            current.sync_all()?;
         }
+        let size = clear_after(&current, found.end, reserve.as_deref())?;
         let files = Self {
             dir: dir.to_owned(),
             dir_handle,
@@ -148,14 +149,15 @@ impl Files {
             id: found.id,
             current,
             offset: found.end,
-            size: found.end,
+            size,
             segments: found.segments.clone(),
             oldest: found.oldest.max(1),
+            oldest_written: found.oldest.max(1),
             spares: Vec::new(),
             growing: None,
             spare_failed: false,
             is_scarce: false,
-            reserve: None,
+            reserve,
             syncs: Arc::default(),
             #[cfg(test)]
             trace: super::tests::crash::Trace { ops: None },
@@ -178,33 +180,72 @@ impl Files {
         Location { frame: number, offset: self.offset }
     }
 
-    /// Writes a frame, and waits until it is on the disk.
-    pub(super) fn append(&mut self, frame: &mut [u8], number: u64) -> io::Result<()> {
+    /// Writes a frame, and waits until it is on the disk. Returns false instead if the segment cannot grow: then a spare
+    /// file is ready that has room for the frame, and the caller must begin a new segment.
+    pub(super) fn append(&mut self, frame: &mut [u8], number: u64) -> io::Result<bool> {
         frame::finish(frame, self.id, number, self.oldest);
+        let (began, end) = (Instant::now(), self.offset + frame.len() as u64);
+        let is_written = self.with_room(frame.len() + GROWTH_BYTES, |files| {
+            match files.write_at(frame, files.offset).and_then(|()| files.grow_beyond(end)) {
+                Err(error) if is_full(&error) && files.take_spare(frame.len()) => Ok(false),
+                written => written.map(|()| true),
+            }
+        })?;
+        if is_written {
+            self.sync(began)?;
+            (self.offset, self.oldest_written) = (end, self.oldest);
+        }
+        Ok(is_written)
+    }
+
+    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         #[cfg(test)]
-        self.trace.write(&path_of(&self.dir, self.last()), self.offset, frame);
-        let began = Instant::now();
-        self.with_room(frame.len(), |files| files.current.write_all_at(frame, files.offset))?;
-        let end = self.offset + frame.len() as u64;
-        if end > self.size {
-            #[cfg(test)]
-            self.trace.write(&path_of(&self.dir, self.last()), end, &ZEROS);
-            self.with_room(GROWTH_BYTES, |files| files.current.write_all_at(&ZEROS, end))?;
+        self.trace.write(&path_of(&self.dir, self.last()), offset, bytes);
+        write_at(&self.current, bytes, offset, self.reserve.as_deref())
+    }
+
+    /// Makes the file longer if it has no room for an end frame at `end`.
+    fn grow_beyond(&mut self, end: u64) -> io::Result<()> {
+        if end + END_BYTES > self.size {
+            self.write_at(&ZEROS, end)?;
             self.size = end + GROWTH_BYTES as u64;
         }
+        Ok(())
+    }
+
+    fn sync(&self, began: Instant) -> io::Result<()> {
         self.current.sync_data()?;
         let took = began.elapsed();
         metrics::histogram!(telemetry::LOG_SYNC_SECONDS).record(took);
         self.syncs.record(took);
-        self.offset = end;
         Ok(())
+    }
+
+    /// On an overdrawn disk, makes a piece of the reserve the next spare file. It has room for a frame of `bytes`.
+    fn take_spare(&mut self, bytes: usize) -> bool {
+        let (path, bytes) = (self.dir.join(format!("{SPARE_FILE}-taken")), (HEAD_BYTES + bytes) as u64 + END_BYTES);
+        let is_taken = self.reserve.as_ref().is_some_and(|reserve| reserve.take_for_log(bytes, &path));
+        self.spares.extend(is_taken.then_some(path));
+        is_taken
+    }
+
+    /// Whether the disk has no room to complete the current segment.
+    pub(super) fn cannot_complete(&self, segment_bytes: u64) -> bool {
+        self.reserve.as_ref().is_some_and(|reserve| reserve.is_short_of(segment_bytes.saturating_sub(self.offset)))
+    }
+
+    /// Whether compaction may copy `bytes` in order to free the oldest segment. On an overdrawn disk, the copies must fit
+    /// into the reserve, and must be worth their room.
+    pub(super) fn may_copy(&self, bytes: u64) -> bool {
+        self.reserve.as_ref().filter(|reserve| reserve.is_overdrawn()).is_none_or(|reserve| {
+            let freed = fs::metadata(path_of(&self.dir, self.oldest)).map_or(0, |file| file.len());
+            bytes <= (freed / 2).min(reserve.bytes() / 4)
+        })
     }
 
     /// Calls `write`, which writes this many bytes and syncs nothing. If the disk is full, makes room and calls it again.
     /// Unlike a sync, a write that has failed can be repeated: the kernel has lost nothing.
-    fn with_room<T>(&mut self, bytes: usize, write: impl Fn(&Self) -> io::Result<T>) -> io::Result<T> {
-        let is_full =
-            |error: &io::Error| matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
+    fn with_room<T>(&mut self, bytes: usize, mut write: impl FnMut(&mut Self) -> io::Result<T>) -> io::Result<T> {
         for attempt in 0..NO_ROOM_ATTEMPTS {
             match write(self) {
                 Err(error) if is_full(&error) => {}
@@ -214,16 +255,15 @@ impl Files {
                 std::thread::sleep(NO_ROOM_PAUSE);
             }
             self.give_up_spares();
-            self.reserve.as_ref().map_or(Ok(()), |reserve| reserve.release_for_log(bytes as u64))?;
+            self.reserve.as_ref().map_or(Ok(()), |reserve| reserve.release(bytes as u64))?;
         }
-        write(self)
+        write(self).map_err(|error| explain(error, self.reserve.as_deref()))
     }
 
     /// Removes the spare files.
     pub(super) fn give_up_spares(&mut self) {
         for path in self.spares.drain(..).chain(self.growing.take().map(|(path, _)| path)) {
-            // If this fails, it is removed when the log is closed or opened.
-            let _ = fs::remove_file(path);
+            discard(&path, self.reserve.as_deref());
         }
         self.spare_failed = true;
     }
@@ -235,14 +275,24 @@ impl Files {
         let spare = self.spares.pop().or_else(growing).unwrap_or_else(|| self.dir.join(SPARE_FILE));
         #[cfg(test)]
         self.trace.write(&spare, 0, &head.encode());
-        let next = self.with_room(HEAD_BYTES, |_| write_head(head, &spare))?;
+        let next = self.with_room(HEAD_BYTES, |files| {
+            let reserve = files.reserve.as_deref();
+            write_head(head, &spare, reserve).or_else(|error| {
+                let is_taken = is_full(&error) && reserve.is_some_and(|reserve| reserve.take_for_log(0, &spare));
+                if is_taken { write_head(head, &spare, reserve) } else { Err(error) }
+            })
+        })?;
         name_segment(&self.dir, &self.dir_handle, head, (&next, &spare))?;
         #[cfg(test)]
         self.trace.rename(&spare, &path_of(&self.dir, head.segment));
         let mut end = Vec::new();
         frame::begin(&mut end);
         frame::put_end(&mut end);
-        self.append(&mut end, number)?;
+        // `self.oldest` may rely on records of a frame that did not fit, and is not on the disk yet.
+        frame::finish(&mut end, self.id, number, self.oldest_written);
+        let began = Instant::now();
+        self.with_room(end.len(), |files| files.write_at(&end, files.offset))?;
+        self.sync(began)?;
         (self.size, self.current, self.offset) = (next.metadata()?.len(), next, HEAD_BYTES as u64);
         self.segments.insert(head.segment, head.first);
         Ok(())
@@ -270,7 +320,7 @@ impl Files {
             Err(error) => {
                 tracing::warn!(path = %path.display(), %error, "a spare file for the log could not be made");
                 // Leaves the remaining space to the log itself.
-                let _ = fs::remove_file(&path);
+                discard(&path, self.reserve.as_deref());
                 self.spare_failed = true;
             }
         }
@@ -308,7 +358,55 @@ impl Files {
 impl Drop for Files {
     fn drop(&mut self) {
         // If this fails, they are removed when the log is opened again.
-        let _ = remove_spares(&self.dir);
+        let _ = remove_spares(&self.dir, self.reserve.as_deref());
+    }
+}
+
+fn refuse_older(dir: &Path) -> io::Result<()> {
+    if !dir.join(OLDER_DIR).exists() {
+        return Ok(());
+    }
+    let why = format!(
+        "{}: holds the log of an older build ({OLDER_DIR}/, written by fjall), which this one cannot read: \
+         dump the rows with the older binary, or start this node with an empty data directory",
+        dir.display()
+    );
+    Err(io::Error::new(io::ErrorKind::Unsupported, why))
+}
+
+/// Removes the bytes of a segment from `end` on, and returns the size of its file.
+fn clear_after(file: &File, end: u64, reserve: Option<&Reserve>) -> io::Result<u64> {
+    let size = file.metadata()?.len();
+    // An overdrawn disk would not give the blocks back.
+    if reserve.is_some_and(Reserve::is_overdrawn) && write_zeros(file, end..size).is_ok() {
+        return Ok(size);
+    }
+    if size > end {
+        file.set_len(end)?;
+        file.sync_all()?;
+    }
+    // Only a log with a reserve ends a segment that cannot grow. If this finds no room, the next frame makes some.
+    let has_room = reserve.is_some() && file.write_all_at(&[0; END_BYTES as usize], end).is_ok();
+    Ok(if has_room { end + END_BYTES } else { end })
+}
+
+fn write_at(file: &File, bytes: &[u8], offset: u64, reserve: Option<&Reserve>) -> io::Result<()> {
+    reserve.map_or_else(|| file.write_all_at(bytes, offset), |reserve| reserve.write_at(file, bytes, offset))
+}
+
+/// See [`Reserve::discard`]. If this fails, the file is removed when the log is closed or opened.
+fn discard(path: &Path, reserve: Option<&Reserve>) {
+    match reserve {
+        Some(reserve) => reserve.discard(path),
+        None => drop(fs::remove_file(path)),
+    }
+}
+
+/// See [`Reserve::explain`].
+pub(super) fn explain(error: io::Error, reserve: Option<&Reserve>) -> io::Error {
+    match reserve {
+        Some(reserve) => reserve.explain(error),
+        None => error,
     }
 }
 
@@ -325,11 +423,14 @@ fn lock(dir: &Path) -> io::Result<File> {
 }
 
 /// Removes all spare files. The log may not need any when it is opened again.
-fn remove_spares(dir: &Path) -> io::Result<()> {
+fn remove_spares(dir: &Path, reserve: Option<&Reserve>) -> io::Result<()> {
     for file in fs::read_dir(dir)? {
         let file = file?;
         if file.file_name().as_encoded_bytes().starts_with(SPARE_FILE.as_bytes()) {
-            fs::remove_file(file.path())?;
+            discard(&file.path(), reserve);
+            if file.path().exists() {
+                fs::remove_file(file.path())?;
+            }
         }
     }
     Ok(())
@@ -344,9 +445,9 @@ fn grow(path: &Path, size: u64) -> io::Result<u64> {
 }
 
 /// Writes the head of a segment to the file `spare`, which need not exist.
-fn write_head(head: SegmentHead, spare: &Path) -> io::Result<File> {
+fn write_head(head: SegmentHead, spare: &Path, reserve: Option<&Reserve>) -> io::Result<File> {
     let file = File::options().create(true).write(true).truncate(false).open(spare)?;
-    file.write_all_at(&head.encode(), 0).map(|()| file)
+    write_at(&file, &head.encode(), 0, reserve).map(|()| file)
 }
 
 /// Turns a spare file with a head into an empty segment.
@@ -370,7 +471,7 @@ mod tests {
     #[test]
     fn a_log_makes_as_many_spare_files_as_it_has_segments() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut files, found) = Files::open(dir.path()).unwrap();
+        let (mut files, found) = Files::open(dir.path(), None).unwrap();
         let segment_bytes = 2 * GROWTH_BYTES as u64 + 1;
         assert!(!files.wants_spare(segment_bytes), "hardly anything is written");
         fill(&mut files, found.next);
@@ -394,7 +495,7 @@ mod tests {
     #[test]
     fn a_spare_file_that_is_not_complete_can_be_used() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut files, found) = Files::open(dir.path()).unwrap();
+        let (mut files, found) = Files::open(dir.path(), None).unwrap();
         fill(&mut files, found.next);
         let segment_bytes = 3 * GROWTH_BYTES as u64;
         files.grow_spare(segment_bytes);
@@ -406,7 +507,7 @@ mod tests {
     #[test]
     fn after_a_failure_no_spare_file_is_made_until_a_segment_is_freed() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut files, found) = Files::open(dir.path()).unwrap();
+        let (mut files, found) = Files::open(dir.path(), None).unwrap();
         files.begin_segment(found.next).unwrap();
         files.growing = Some((dir.path().join("nowhere/spare"), 0));
         files.grow_spare(1 << 20);

@@ -20,6 +20,9 @@ use meridian_base::{
 /// Bytes of the head of a segment, and of the head of a frame.
 pub(super) const HEAD_BYTES: usize = 40;
 
+/// Bytes of the frame that ends a segment: a head, and an item with kind, group and replica.
+pub(super) const END_BYTES: u64 = HEAD_BYTES as u64 + 1 + 8 + 8;
+
 const MAGIC: [u8; 8] = *b"MRDNLOG\n";
 const FORMAT: u32 = 1;
 

@@ -123,10 +123,15 @@ impl ReplicaIndex {
         self.runs.iter().zip(ends).map(|(run, end)| (run.first..end, run.location))
     }
 
-    /// About how many bytes the live entries have.
-    pub(super) fn live_bytes(&self) -> u64 {
+    /// About how many bytes the live entries have that are in frames before `limit`.
+    pub(super) fn live_bytes(&self, limit: u64) -> u64 {
         let counts = self.runs().map(|(indexes, _)| indexes.end - indexes.start);
-        self.runs.iter().zip(counts).map(|(run, count)| run.mean_bytes * count).sum()
+        self.runs
+            .iter()
+            .zip(counts)
+            .filter(|(run, _)| run.location.frame < limit)
+            .map(|(run, count)| run.mean_bytes * count)
+            .sum()
     }
 
     /// Notes that the live entries of frame `from` have been copied to the frame at `to`.

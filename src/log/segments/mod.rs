@@ -144,13 +144,13 @@ impl SegmentLog {
     /// When the directory is in use, cannot be read, or holds damaged bytes. The error names the place.
     pub fn open(dir: impl Into<PathBuf>, options: SegmentOptions) -> io::Result<Self> {
         let dir = dir.into();
-        let (files, found) = Files::open(&dir)?;
+        let (files, found) = Files::open(&dir, options.reserve.clone())
+            .map_err(|error| files::explain(error, options.reserve.as_deref()))?;
         Self::start(dir, options, files, found)
     }
 
-    fn start(dir: PathBuf, options: SegmentOptions, mut files: Files, mut found: LogOnDisk) -> io::Result<Self> {
-        let SegmentOptions { segment_bytes, write_stall_max, on_fatal, control, reserve } = options;
-        files.reserve = reserve;
+    fn start(dir: PathBuf, options: SegmentOptions, files: Files, mut found: LogOnDisk) -> io::Result<Self> {
+        let SegmentOptions { segment_bytes, write_stall_max, on_fatal, control, reserve: _ } = options;
         let on_stall = {
             let dir = dir.clone();
             move || {

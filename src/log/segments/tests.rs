@@ -1,6 +1,7 @@
 //! The log on disk: what it stores, what it refuses, how much space it takes.
 
 pub(super) mod crash;
+mod full_disk;
 
 use super::{
     super::{
@@ -55,7 +56,7 @@ fn numbered(mut record: Record, n: usize) -> Record {
 
 /// Opens a log that writes to `device` instead of its segment.
 fn open_on_device(dir: &Path, device: &str, options: SegmentOptions) -> SegmentLog {
-    let (mut files, found) = Files::open(dir).unwrap();
+    let (mut files, found) = Files::open(dir, None).unwrap();
     files.current = fs::File::options().write(true).open(device).unwrap();
     SegmentLog::start(dir.to_owned(), options, files, found).unwrap()
 }
@@ -450,7 +451,7 @@ fn copy_dir(from: &Path, to: &Path) {
 #[test]
 fn a_gap_is_refused_by_name() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut files, found) = Files::open(dir.path()).unwrap();
+    let (mut files, found) = Files::open(dir.path(), None).unwrap();
     let mut bytes = Vec::new();
     frame::begin(&mut bytes);
     frame::put_record(&mut bytes, A, &append(0, 2));

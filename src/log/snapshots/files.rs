@@ -13,9 +13,15 @@
 //!
 //! A snapshot is written to a file of another name beside the last one. [`SnapshotWriter::finish`] syncs it, renames it
 //! over the last one, and syncs the directory before it returns.
+//!
+//! On an [overdrawn](crate::reserve) disk that file is a piece of the reserve. When the snapshot outgrows it, it is copied
+//! to a larger piece. The snapshot that it replaces becomes a piece, unless a snapshot is being read.
 
 use super::{Content, SnapshotHandle, SnapshotStore, SnapshotWriter};
-use crate::{pacing::sync_and_pause, reserve::Reserve};
+use crate::{
+    pacing::sync_and_pause,
+    reserve::{self, Reserve},
+};
 use bytes::{Bytes, BytesMut};
 use meridian_base::{
     key::{PartitionId, ReplicaId},
@@ -25,10 +31,10 @@ use meridian_control::Control;
 use meridian_env as env;
 use std::{
     fs::{self, File},
-    io::{self, Write as _},
+    io,
     os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, Weak},
 };
 
 /// Bytes of content for each checksum.
@@ -55,6 +61,8 @@ pub struct FileSnapshots {
     dir: PathBuf,
     control: Option<Arc<Control>>,
     reserve: Option<Arc<Reserve>>,
+    /// Each open snapshot has a weak reference to this, from before its file is opened.
+    readers: Arc<()>,
 }
 
 impl FileSnapshots {
@@ -81,8 +89,8 @@ impl FileSnapshots {
 
     /// The snapshots in a directory, which is not changed and need not exist.
     #[must_use]
-    pub const fn for_reading(dir: PathBuf) -> Self {
-        Self { dir, control: None, reserve: None }
+    pub fn for_reading(dir: PathBuf) -> Self {
+        Self { dir, control: None, reserve: None, readers: Arc::default() }
     }
 
     /// Lets snapshots fail before they fill the disk.
@@ -107,28 +115,29 @@ impl SnapshotStore for FileSnapshots {
         let id = env::random_u64();
         let path = self.path(group, replica);
         let unfinished = self.dir.join(format!("{}-{}-{id:016x}{UNFINISHED}", group.0, replica.0));
-        let mut file = File::options().read(true).write(true).create_new(true).open(&unfinished)?;
-        file.write_all(&[0; HEADER_BYTES])?;
+        let file = File::options().read(true).write(true).create_new(true).open(&unfinished)?;
         let (control, reserve) = (self.control.clone(), self.reserve.clone());
-        let (file, pending) = (Some(file), BytesMut::new());
         Ok(Box::new(FileWriter {
             file,
             control,
             reserve,
+            readers: Arc::clone(&self.readers),
             is_own: false,
             unfinished,
             path,
             id,
-            pending,
+            pending: BytesMut::new(),
             chunks: 0,
             len: 0,
+            end: HEADER_BYTES as u64,
+            piece_bytes: 0,
         }))
     }
 
     fn latest(&self, group: PartitionId, replica: ReplicaId) -> io::Result<Option<SnapshotHandle>> {
-        let path = self.path(group, replica);
+        let (path, reader) = (self.path(group, replica), Arc::downgrade(&self.readers));
         match File::open(&path) {
-            Ok(file) => FileContent::open(file, &path).map(Some),
+            Ok(file) => FileContent::open(file, &path, reader).map(Some),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(at(&path, error)),
         }
@@ -161,10 +170,10 @@ impl SnapshotStore for FileSnapshots {
 }
 
 struct FileWriter {
-    /// Taken by `finish`.
-    file: Option<File>,
+    file: File,
     control: Option<Arc<Control>>,
     reserve: Option<Arc<Reserve>>,
+    readers: Arc<()>,
     /// Whether it may take room from the reserve.
     is_own: bool,
     unfinished: PathBuf,
@@ -173,20 +182,48 @@ struct FileWriter {
     pending: BytesMut,
     chunks: u64,
     len: u64,
+    /// Offset of the next byte in the file.
+    end: u64,
+    /// Size of the file if it is a piece of the reserve, else 0.
+    piece_bytes: u64,
 }
 
 impl FileWriter {
+    /// Makes sure that the disk has room for this many more bytes.
+    fn make_room(&mut self, bytes: usize) -> io::Result<()> {
+        let needed = self.end + bytes as u64;
+        let Some(reserve) = self.reserve.as_ref().filter(|_| needed > self.piece_bytes) else { return Ok(()) };
+        let next = self.unfinished.with_extension(format!("{needed}{UNFINISHED}"));
+        if !reserve.admit_snapshot(self.is_own, needed, &next)? {
+            return Ok(());
+        }
+        let copy = || {
+            let mut piece = File::options().read(true).write(true).open(&next)?;
+            io::copy(&mut io::Read::take(File::open(&self.unfinished)?, self.end), &mut piece)?;
+            Ok((piece.metadata()?.len(), piece))
+        };
+        let copied: io::Result<_> = copy();
+        (self.piece_bytes, self.file) = copied.inspect_err(|_| reserve.discard(&next))?;
+        reserve.discard(&std::mem::replace(&mut self.unfinished, next));
+        Ok(())
+    }
+
+    fn append(&mut self, bytes: &[u8], crc: u32) -> io::Result<()> {
+        for part in [bytes, &crc.to_le_bytes()] {
+            self.file.write_all_at(part, self.end)?;
+            self.end += part.len() as u64;
+        }
+        Ok(())
+    }
+
     fn write_chunk(&mut self, chunk: &[u8]) -> io::Result<()> {
-        self.reserve.as_ref().map_or(Ok(()), |reserve| reserve.admit_snapshot(self.is_own))?;
-        let crc = chunk_crc(self.id, self.chunks, chunk);
-        let file = self.file.as_mut().ok_or_else(|| io::Error::other("snapshot already finished"))?;
-        file.write_all(chunk)?;
-        file.write_all(&crc.to_le_bytes())?;
+        self.make_room(chunk.len() + CRC_BYTES)?;
+        self.append(chunk, chunk_crc(self.id, self.chunks, chunk))?;
         self.chunks += 1;
         self.len += chunk.len() as u64;
         if self.chunks.is_multiple_of(SYNC_CHUNKS) {
             self.control.as_ref().map_or(Ok(()), |control| control.before_sync())?;
-            sync_and_pause(file)?;
+            sync_and_pause(&self.file)?;
         }
         Ok(())
     }
@@ -214,24 +251,43 @@ impl SnapshotWriter for FileWriter {
         if !rest.is_empty() {
             self.write_chunk(&rest)?;
         }
-        let mut file = self.file.take().ok_or_else(|| io::Error::other("snapshot already finished"))?;
-        file.write_all(&meta)?;
-        file.write_all(&meta_crc(self.id, &meta).to_le_bytes())?;
-        file.write_all_at(&header(meta.len() as u32, self.len, self.id), 0)?;
-        self.control.as_ref().map_or(Ok(()), |control| control.before_sync())?;
-        file.sync_all()?;
-        fs::rename(&self.unfinished, &self.path)?;
-        if let Some(dir) = self.path.parent() {
-            File::open(dir)?.sync_all()?;
+        // The metadata may use the last free blocks, but an overdrawn disk has none.
+        if self.reserve.as_ref().is_some_and(|reserve| reserve.is_overdrawn()) {
+            self.make_room(meta.len() + CRC_BYTES)?;
         }
-        FileContent::open(file, &self.path)
+        self.append(&meta, meta_crc(self.id, &meta))?;
+        self.file.write_all_at(&header(meta.len() as u32, self.len, self.id), 0)?;
+        if self.piece_bytes > self.end {
+            self.file.set_len(self.end)?;
+        }
+        self.control.as_ref().map_or(Ok(()), |control| control.before_sync())?;
+        self.file.sync_all()?;
+        // After the exchange, `unfinished` is the last snapshot, which may have readers. So `drop` must not overwrite it.
+        let (reserve, file) = (self.reserve.take().filter(|_| self.piece_bytes > 0), self.file.try_clone()?);
+        let reader = Arc::downgrade(&self.readers);
+        if let Some(reserve) = reserve {
+            reserve::exchange(&self.unfinished, &self.path)?;
+            // The one is `reader`. A reader that comes later opens the new file.
+            if Arc::weak_count(&self.readers) == 1 {
+                reserve.discard(&self.unfinished);
+            }
+        } else {
+            fs::rename(&self.unfinished, &self.path)?;
+            if let Some(dir) = self.path.parent() {
+                File::open(dir)?.sync_all()?;
+            }
+        }
+        FileContent::open(file, &self.path, reader)
     }
 }
 
 impl Drop for FileWriter {
     fn drop(&mut self) {
-        // After `finish` there is no such file. If removing it fails, the next start of the node removes it.
-        let _ = fs::remove_file(&self.unfinished);
+        // If removing the file fails, the next start of the node removes it.
+        match &self.reserve {
+            Some(reserve) => reserve.discard(&self.unfinished),
+            None => drop(fs::remove_file(&self.unfinished)),
+        }
     }
 }
 
@@ -239,11 +295,12 @@ pub(super) struct FileContent {
     file: File,
     path: PathBuf,
     id: u64,
+    _reader: Weak<()>,
 }
 
 impl FileContent {
     /// Checks header, length and metadata. The content is checked when it is read.
-    fn open(file: File, path: &Path) -> io::Result<SnapshotHandle> {
+    fn open(file: File, path: &Path, reader: Weak<()>) -> io::Result<SnapshotHandle> {
         let mut head = [0; HEADER_BYTES];
         file.read_exact_at(&mut head, 0).map_err(|error| at(path, error))?;
         let number = |from: usize| u32::from_le_bytes([head[from], head[from + 1], head[from + 2], head[from + 3]]);
@@ -264,7 +321,7 @@ impl FileContent {
         if actual != total {
             return Err(corrupt(path, actual.min(total), &format!("{actual} bytes instead of {total}")));
         }
-        let content = Self { file, path: path.to_owned(), id };
+        let content = Self { file, path: path.to_owned(), id, _reader: reader };
         let (meta, crc) = content.checked(meta_at, meta_len as usize)?;
         if crc != meta_crc(id, &meta) {
             return Err(corrupt(path, meta_at, "metadata checksum"));

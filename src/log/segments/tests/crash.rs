@@ -83,7 +83,7 @@ fn without_hints(mut found: Everything) -> Everything {
 /// record.
 fn traced(dir: &Path, rounds: u64) -> (Vec<Op>, Vec<Everything>) {
     let model = MemoryLog::immediate();
-    let (mut files, found) = Files::open(dir).unwrap();
+    let (mut files, found) = Files::open(dir, None).unwrap();
     let trace = Trace { ops: Some(Arc::default()) };
     files.trace = trace.clone();
     let log = SegmentLog::start(dir.to_owned(), TINY, files, found).unwrap();
@@ -131,7 +131,7 @@ fn copy_of(written: &Path) -> (tempfile::TempDir, PathBuf) {
 #[test]
 fn a_crash_at_any_byte_loses_nothing_that_was_acknowledged() {
     let (start, written) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    drop(Files::open(written.path()).unwrap());
+    drop(Files::open(written.path(), None).unwrap());
     copy_dir(written.path(), start.path());
     let (ops, states) = traced(written.path(), 40);
     let (_replay, dir) = copy_of(start.path());
@@ -180,7 +180,7 @@ fn a_crash_at_any_byte_loses_nothing_that_was_acknowledged() {
 #[test]
 fn a_log_can_be_written_to_after_a_crash_between_any_two_operations() {
     let (start, written) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    drop(Files::open(written.path()).unwrap());
+    drop(Files::open(written.path(), None).unwrap());
     copy_dir(written.path(), start.path());
     let (ops, _) = traced(written.path(), 16);
     let (_replay, dir) = copy_of(start.path());
@@ -202,7 +202,7 @@ fn a_log_can_be_written_to_after_a_crash_between_any_two_operations() {
         let expected = read_only(&copy).unwrap();
         // The log is opened a second time and crashes again. Then it is opened a third time.
         let before = expected.get(&B).map_or(0, |found| found.entries.len() as u64);
-        let (mut files, found) = Files::open(&copy).unwrap();
+        let (mut files, found) = Files::open(&copy, None).unwrap();
         files.trace = Trace { ops: Some(Arc::default()) };
         let second = SegmentLog::start(copy.clone(), TINY, files, found).unwrap();
         put(&second, B, append(before, 1)).unwrap();

@@ -9,7 +9,8 @@
 //! segment.
 //!
 //! This begins when a segment is full. While room on the disk is scarce, it also begins after each purge, keeps one
-//! segment fewer, and goes on when nobody writes.
+//! segment fewer, and goes on when nobody writes. If the disk has no room to complete the current segment, a purge also
+//! ends that segment, so that it can be removed.
 //!
 //! Invariants:
 //! * a value or entry is copied only while it is live, so the copy is the newest one when the log is read;
@@ -39,6 +40,9 @@ pub const SEGMENTS_KEPT: u64 = 2;
 /// copied as they have, so that copying keeps up with writing.
 const COPY_BYTES: usize = 1 << 20;
 
+/// A shorter segment is not ended early.
+const EARLY_END_BYTES_MIN: u64 = 1 << 20;
+
 /// Most segments of a log with this many `live_bytes`. If it has more, its oldest one is copied.
 const fn segments_max(live_bytes: u64, segment_bytes: u64) -> u64 {
     SEGMENTS_KEPT + (2 * live_bytes).div_ceil(segment_bytes)
@@ -52,6 +56,8 @@ pub(super) struct Compaction {
     copying: Option<Copying>,
     /// The segments before this one are compacted also if nobody writes. Copies lie in later ones, so this ends.
     idle_below: u64,
+    /// Whether to check after the next frame if the current segment should end early.
+    may_end_early: bool,
 }
 
 /// The segment whose live entries are being copied.
@@ -76,12 +82,28 @@ impl Writer {
         if self.files.is_scarce {
             self.files.give_up_spares();
             (self.compaction.requested, self.compaction.idle_below) = (true, self.files.last());
+            self.compaction.may_end_early = true;
         }
+    }
+
+    /// Ends the current segment after a purge, if most of it is no longer needed and the disk is almost full. Otherwise
+    /// the reserve could be used up before the segment is complete.
+    pub(super) fn end_segment_early(&mut self) -> io::Result<()> {
+        let len = self.files.len();
+        if !std::mem::take(&mut self.compaction.may_end_early) || len < EARLY_END_BYTES_MIN {
+            return Ok(());
+        }
+        let live_bytes: u64 = self.replicas.values().map(|replica| replica.live_bytes(u64::MAX)).sum();
+        if live_bytes <= len / 2 && self.files.cannot_complete(self.segment_bytes) {
+            self.begin_segment()?;
+            self.compaction.idle_below = self.files.last();
+        }
+        Ok(())
     }
 
     /// Whether frames should be written for the compaction alone.
     pub(super) const fn is_shrinking(&self) -> bool {
-        let Compaction { requested, copying, idle_below } = &self.compaction;
+        let Compaction { requested, copying, idle_below, .. } = &self.compaction;
         (*requested || copying.is_some()) && self.files.oldest < *idle_below
     }
 
@@ -120,13 +142,14 @@ impl Writer {
         let (limit, mut live_bytes) = (self.first_frame_after(oldest), 0);
         let mut frames: BTreeMap<u64, (u64, BTreeSet<ReplicaKey>)> = BTreeMap::new();
         for (key, replica) in &self.replicas {
-            live_bytes += replica.live_bytes();
+            live_bytes += replica.live_bytes(u64::MAX);
             for (_, location) in replica.runs().filter(|(_, location)| location.frame < limit) {
                 frames.entry(location.frame).or_insert((location.offset, BTreeSet::new())).1.insert(*key);
             }
         }
         let over = last - oldest + 1 > segments_max(live_bytes, self.segment_bytes) - u64::from(self.files.is_scarce);
-        if over || frames.is_empty() {
+        let to_copy = || self.replicas.values().map(|replica| replica.live_bytes(limit)).sum();
+        if frames.is_empty() || (over && self.files.may_copy(to_copy())) {
             self.copy_small_values(limit);
             let path = path_of(&self.files.dir, oldest);
             self.compaction.copying = Some(Copying { file: File::open(&path)?, path, frames });

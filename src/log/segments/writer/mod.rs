@@ -217,7 +217,16 @@ impl Writer {
     }
 
     fn append(&mut self) -> io::Result<()> {
-        self.files.append(&mut self.frame, self.number)?;
+        if !self.files.append(&mut self.frame, self.number)? {
+            // The end frame takes this frame's number. Small values keep that number, so they are at most copied early.
+            let staged = self.number;
+            self.begin_segment()?;
+            let location = self.files.next_location(self.number);
+            self.replicas.values_mut().for_each(|replica| replica.move_runs(staged, location));
+            if !self.files.append(&mut self.frame, self.number)? {
+                return Err(io::Error::new(io::ErrorKind::StorageFull, "no space left in a file of the reserve"));
+            }
+        }
         self.number += 1;
         self.frame.shrink_to(SYNC_BYTES_MAX);
         frame::begin(&mut self.frame);
@@ -229,10 +238,15 @@ impl Writer {
     fn clean_up(&mut self) -> io::Result<()> {
         self.files.recycle()?;
         if self.files.len() >= self.segment_bytes {
-            self.files.begin_segment(self.number)?;
-            self.number += 1;
-            self.compaction.request();
+            self.begin_segment()?;
         }
+        self.end_segment_early()
+    }
+
+    fn begin_segment(&mut self) -> io::Result<()> {
+        self.files.begin_segment(self.number)?;
+        self.number += 1;
+        self.compaction.request();
         Ok(())
     }
 
