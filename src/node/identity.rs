@@ -7,7 +7,7 @@
 //! | `start.json` | number and id of the node's latest start ([`Start`]) |
 //! | `starts-seen.json` | the latest start of every other node, as far as this one knows |
 //! | `map.bin` | the latest map |
-//! | `log/`, `snapshots/`, `RESERVE-*` | see [`meridian_log`] |
+//! | `log/`, `snapshots/`, `RESERVE*` | see [`meridian_log`] |
 //!
 //! Invariants:
 //! * two processes never use one directory at the same time: it is locked for as long as the [`DataDir`] exists;

@@ -82,8 +82,8 @@ pub(super) fn open_storage(
     };
     let reserve = Some(Arc::clone(data.reserve()));
     // First, because it removes unfinished snapshots, whose room the log may need.
-    let store = FileSnapshots::open(&snapshots).map_err(at(&snapshots))?;
-    let snapshots = Arc::new(store.controlled(control.clone()).with_reserve(reserve.clone()));
+    let store = FileSnapshots::open_with_reserve(&snapshots, reserve.clone()).map_err(at(&snapshots))?;
+    let snapshots = Arc::new(store.controlled(control.clone()));
     let engine =
         SegmentLog::open(&log, SegmentOptions { control, reserve, ..SegmentOptions::default() }).map_err(at(&log))?;
     let syncs = Arc::clone(engine.sync_times());

@@ -92,6 +92,7 @@ impl Reserve {
             tracing::warn!("the disk is full, and this node writes into its reserve; {advice}");
         }
         if room.available >= FREE_BYTES_MIN {
+            self.space.remember(&room);
             self.restore(&mut state)?;
         } else if room.for_root == 0 {
             // Where blocks are kept for root, root may be about to take these.
@@ -236,13 +237,12 @@ impl Reserve {
     }
 
     /// Removes a file that is no longer needed and that nobody reads. On an overdrawn disk it becomes a piece instead, if
-    /// the reserve is too small. What remains after an error is removed or replaced later.
+    /// the reserve has less than its largest size. What remains after an error is removed or replaced later.
     pub(crate) fn discard(&self, path: &Path) {
         let room = self.space.look().ok().filter(|room| room.is_overdrawn);
         let is_wanted = room.zip(fs::metadata(path).ok()).is_some_and(|(room, file)| {
             let ends_overdraft = room.overdraft > LARGE_BYTES && file.len() > room.overdraft + 2 * FREE_BYTES_MIN;
-            let wanted = self.state.lock().wanted;
-            !ends_overdraft && file.len() <= BYTES_MAX && (file.len() < SMALL_BYTES || self.bytes() < wanted)
+            !ends_overdraft && file.len() <= BYTES_MAX && (file.len() < SMALL_BYTES || self.bytes() < BYTES_MAX)
         });
         if !(is_wanted && pieces::recycle(&self.dir, path).is_ok()) {
             let _ = fs::remove_file(path);

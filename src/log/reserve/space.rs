@@ -5,13 +5,16 @@
 
 use parking_lot::Mutex;
 use std::{
-    fs::File,
+    fs::{self, File},
     io,
     path::{Path, PathBuf},
 };
 
 /// A disk is overdrawn if more than this must be freed before the node gets a block.
 const OVERDRAFT_BYTES_MIN: u64 = 1 << 20;
+
+/// Has the bytes that the file system keeps for root, as a decimal number, for a node that starts on a full disk.
+pub(super) const FOR_ROOT_FILE: &str = "RESERVE.root";
 
 /// What `statvfs` says, in bytes.
 #[derive(Clone, Copy, Debug)]
@@ -60,7 +63,7 @@ impl Space {
         Self {
             dir: dir.to_owned(),
             copies_on_write: !cfg!(test) && copies_on_write(dir),
-            learned: Mutex::default(),
+            learned: Mutex::new(Learned { for_root: remembered(dir), freed_in_vain: false }),
             #[cfg(test)]
             injected: Mutex::default(),
         }
@@ -76,12 +79,19 @@ impl Space {
             _ if self.copies_on_write => 0,
             Some(known) => known,
             None if free == 0 => 0,
-            // The node has started on a full disk. By default ext4 keeps 5 % for root, and a little for itself.
+            // This release has never seen room here. By default ext4 keeps 5 % for root, and a little for itself.
             None => size / 20 + (size / 50).min(16 << 20),
         };
         let overdraft = if available > 0 { 0 } else { for_root.saturating_sub(free) };
         let is_overdrawn = overdraft > OVERDRAFT_BYTES_MIN || (for_root > 0 && learned.freed_in_vain);
         Ok(Room { available, for_root, overdraft, is_overdrawn })
+    }
+
+    /// Notes for the next start how much is kept for root. If that fails, the next start estimates it.
+    pub(super) fn remember(&self, room: &Room) {
+        if remembered(&self.dir).unwrap_or(0).abs_diff(room.for_root) > OVERDRAFT_BYTES_MIN {
+            let _ = fs::write(self.dir.join(FOR_ROOT_FILE), format!("{}\n", room.for_root));
+        }
     }
 
     /// To be called after files were removed. Waits until their blocks are free, and notes whether that gave room.
@@ -121,6 +131,10 @@ impl Room {
             )
         })
     }
+}
+
+fn remembered(dir: &Path) -> Option<u64> {
+    fs::read_to_string(dir.join(FOR_ROOT_FILE)).ok()?.strip_suffix('\n')?.parse().ok()
 }
 
 #[cfg(target_os = "linux")]

@@ -96,8 +96,10 @@ fn nothing_is_given_up_on_an_overdrawn_disk_and_errors_say_what_to_free() {
     let dir = tempfile::tempdir().unwrap();
     let reserve = Reserve::whole(dir.path());
     reserve.overdraw();
-    // The second one has never seen how much is kept for root.
-    for (reserve, to_free) in [(reserve, 5_048), (Reserve::open_overdrawn(dir.path()), 5_184)] {
+    let restarted = Reserve::open_overdrawn(dir.path());
+    fs::remove_file(dir.path().join(space::FOR_ROOT_FILE)).unwrap();
+    // The last one has to estimate how much is kept for root.
+    for (reserve, to_free) in [(reserve, 5_048), (restarted, 5_048), (Reserve::open_overdrawn(dir.path()), 5_184)] {
         reserve.maintain(0).unwrap();
         reserve.release(MIB).unwrap();
         assert_eq!(reserve.bytes(), BYTES_MIN);
@@ -147,10 +149,25 @@ fn the_reserve_of_an_older_release_is_used_or_replaced() {
 }
 
 #[test]
+fn the_piece_of_a_snapshot_comes_back_after_a_crash() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(Reserve::whole(dir.path()));
+    let reserve = Reserve::open_overdrawn(dir.path());
+    let open = || FileSnapshots::open_with_reserve(dir.path().join("snapshots"), Some(Arc::clone(&reserve))).unwrap();
+    let mut writer = open().create(PartitionId(1), ReplicaId(1)).unwrap();
+    writer.allow_reserve();
+    writer.write(vec![1; CHUNK_BYTES].into()).unwrap();
+    std::mem::forget(writer);
+    assert_eq!(reserve.bytes(), BYTES_MIN - MIB);
+    assert_eq!((open().list().unwrap().len(), reserve.bytes()), (0, BYTES_MIN));
+    reserve.assert_only_zeros();
+}
+
+#[test]
 fn snapshots_are_written_into_pieces_and_leave_some_to_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let (reserve, group, replica) = (Reserve::whole(dir.path()), PartitionId(1), ReplicaId(1));
-    let store = FileSnapshots::open(dir.path().join("snapshots")).unwrap().with_reserve(Some(Arc::clone(&reserve)));
+    let store = FileSnapshots::open_with_reserve(dir.path().join("snapshots"), Some(Arc::clone(&reserve))).unwrap();
     let content = |len: usize| (0..len).map(|n| (n % 251 + len % 3) as u8).collect::<Bytes>();
     let put = |len: usize| {
         let mut writer = store.create(group, replica)?;

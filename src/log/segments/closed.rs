@@ -39,12 +39,14 @@ fn statement(log: u64, next: u64) -> String {
 
 /// Notes that all frames before `next` are on the disk. The note need not be durable: if it is lost, the next start
 /// writes the end of the log again, which does no harm.
-pub(super) fn note(dir: &Path, log: u64, next: u64) -> io::Result<()> {
+pub(super) fn note(dir: &Path, log: u64, next: u64, reserve: Option<&Reserve>) -> io::Result<()> {
+    let (path, statement) = (dir.join(CLOSED_FILE), statement(log, next));
     // Overwritten in place, because a full disk has no new block for it.
-    let file = File::options().create(true).write(true).truncate(false).open(dir.join(CLOSED_FILE))?;
-    let statement = statement(log, next);
-    file.write_all_at(statement.as_bytes(), 0)?;
-    file.set_len(statement.len() as u64)
+    let file = File::options().create(true).write(true).truncate(false).open(&path)?;
+    match (file.write_all_at(statement.as_bytes(), 0), reserve) {
+        (Err(error), Some(reserve)) if is_full(&error) => reserve.replace_file(&path, statement.as_bytes()),
+        (written, _) => written.and_then(|()| file.set_len(statement.len() as u64)),
+    }
 }
 
 /// Whether the log was closed after the last frame that was found.

@@ -329,7 +329,7 @@ impl Files {
 
     /// Notes that all frames before `next` are on the disk, and that none follows.
     pub(super) fn note_closed(&self, next: u64) -> io::Result<()> {
-        closed::note(&self.dir, self.id, next)
+        closed::note(&self.dir, self.id, next, self.reserve.as_deref())
     }
 
     /// Turns segments that are not needed into spare files. The last frame on the disk must say that they are not

@@ -71,12 +71,23 @@ impl FileSnapshots {
     /// # Errors
     /// When the directory cannot be created or read, or a file cannot be removed.
     pub fn open(dir: impl Into<PathBuf>) -> io::Result<Self> {
+        Self::open_with_reserve(dir, None)
+    }
+
+    /// As [`Self::open`]. With a reserve, snapshots fail before they fill the disk.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub fn open_with_reserve(dir: impl Into<PathBuf>, reserve: Option<Arc<Reserve>>) -> io::Result<Self> {
         let dir = dir.into();
         fs::create_dir_all(&dir)?;
         for entry in fs::read_dir(&dir)? {
             let path = entry?.path();
             if path.to_string_lossy().ends_with(UNFINISHED) {
-                fs::remove_file(&path)?;
+                reserve.iter().for_each(|reserve| reserve.discard(&path));
+                if path.exists() {
+                    fs::remove_file(&path)?;
+                }
             }
         }
         // The node may have stopped after it renamed a snapshot and before it synced the directory.
@@ -84,19 +95,13 @@ impl FileSnapshots {
         if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
             File::open(parent)?.sync_all()?;
         }
-        Ok(Self::for_reading(dir))
+        Ok(Self { reserve, ..Self::for_reading(dir) })
     }
 
     /// The snapshots in a directory, which is not changed and need not exist.
     #[must_use]
     pub fn for_reading(dir: PathBuf) -> Self {
         Self { dir, control: None, reserve: None, readers: Arc::default() }
-    }
-
-    /// Lets snapshots fail before they fill the disk.
-    #[must_use]
-    pub fn with_reserve(self, reserve: Option<Arc<Reserve>>) -> Self {
-        Self { reserve, ..self }
     }
 
     /// Lets a drill inject faults into the disk.
