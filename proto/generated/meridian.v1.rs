@@ -4021,11 +4021,11 @@ pub struct GetKeyspaceReply {
     /// Its partitions, in the order of their keys.
     #[prost(message, repeated, tag = "2")]
     pub partitions: ::prost::alloc::vec::Vec<Partition>,
-    /// Number of members of a partition that can fail while writes and linearizable reads go on: (replicas - 1) / 2,
-    /// rounded down.
+    /// Number of further nodes that can fail while writes and linearizable reads of all partitions go on. Only members that are
+    /// alive and have caught up count. In a healthy cluster: (replicas - 1) / 2, rounded down. Also 0 without a quorum.
     #[prost(uint32, tag = "3")]
     pub failures_tolerated_strong: u32,
-    /// Number of members of a partition that can fail while eventual reads go on: replicas - 1.
+    /// The same for eventual reads. In a healthy cluster: replicas - 1.
     #[prost(uint32, tag = "4")]
     pub failures_tolerated_eventual: u32,
     /// The state of each partition, in the same order as `partitions`.
@@ -4181,6 +4181,20 @@ pub struct DropKeyspaceReply {
     #[prost(uint64, tag = "2")]
     pub kept_until_unix_ms: u64,
 }
+/// Deletes the rows of dropped keyspaces. This cannot be undone.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PurgeKeyspaceRequest {
+    /// The name that they had.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+/// The result of deleting dropped keyspaces.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PurgeKeyspaceReply {
+    /// Number of dropped keyspaces that were deleted. 0: there was none with this name.
+    #[prost(uint32, tag = "1")]
+    pub purged: u32,
+}
 /// Brings back a dropped keyspace.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RestoreKeyspaceRequest {
@@ -4295,6 +4309,27 @@ pub struct AlterKeyspaceReply {
     /// The keyspace.
     #[prost(message, optional, tag = "1")]
     pub keyspace: ::core::option::Option<Keyspace>,
+}
+/// Changes the number of replicas of a keyspace.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetReplicasRequest {
+    /// Name of the keyspace. The number of `default` also holds for leases, and for keyspaces that are created without a number
+    /// later. So changing it needs the right admin on everything.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Replicas of each partition, 1 to 9. It cannot be raised above the number of nodes.
+    #[prost(uint32, tag = "2")]
+    pub replicas: u32,
+}
+/// The keyspace with its new number of replicas.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetReplicasReply {
+    /// The keyspace.
+    #[prost(message, optional, tag = "1")]
+    pub keyspace: ::core::option::Option<Keyspace>,
+    /// What the change risks or waits for, for people: one line each.
+    #[prost(string, repeated, tag = "2")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Changes the quota of a keyspace or of a user. Limits that are left out stay, and 0 removes one.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5024,7 +5059,32 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("meridian.v1.Admin", "RestoreKeyspace"));
             self.inner.unary(req, path, codec).await
         }
-        /// Changes the settings of a keyspace.
+        /// Deletes the rows of all dropped keyspaces that had this name. A keyspace that has the name now stays.
+        pub async fn purge_keyspace(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PurgeKeyspaceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PurgeKeyspaceReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/meridian.v1.Admin/PurgeKeyspace",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("meridian.v1.Admin", "PurgeKeyspace"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Changes the settings of a keyspace, except for its number of replicas.
         pub async fn alter_keyspace(
             &mut self,
             request: impl tonic::IntoRequest<super::AlterKeyspaceRequest>,
@@ -5047,6 +5107,33 @@ pub mod admin_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("meridian.v1.Admin", "AlterKeyspace"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Changes the number of replicas of a keyspace, from feature level 4 on. Answers at once; the cluster then adds or removes
+        /// replicas while clients work. It is done when every partition in the answer of GetKeyspace has that many `replicas`. Can
+        /// be repeated safely.
+        pub async fn set_replicas(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetReplicasRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetReplicasReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/meridian.v1.Admin/SetReplicas",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("meridian.v1.Admin", "SetReplicas"));
             self.inner.unary(req, path, codec).await
         }
         /// Changes the quota of a keyspace or of a user. Needs the right admin on everything. Can be repeated safely.
@@ -5310,12 +5397,30 @@ pub mod admin_server {
             tonic::Response<super::RestoreKeyspaceReply>,
             tonic::Status,
         >;
-        /// Changes the settings of a keyspace.
+        /// Deletes the rows of all dropped keyspaces that had this name. A keyspace that has the name now stays.
+        async fn purge_keyspace(
+            &self,
+            request: tonic::Request<super::PurgeKeyspaceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PurgeKeyspaceReply>,
+            tonic::Status,
+        >;
+        /// Changes the settings of a keyspace, except for its number of replicas.
         async fn alter_keyspace(
             &self,
             request: tonic::Request<super::AlterKeyspaceRequest>,
         ) -> std::result::Result<
             tonic::Response<super::AlterKeyspaceReply>,
+            tonic::Status,
+        >;
+        /// Changes the number of replicas of a keyspace, from feature level 4 on. Answers at once; the cluster then adds or removes
+        /// replicas while clients work. It is done when every partition in the answer of GetKeyspace has that many `replicas`. Can
+        /// be repeated safely.
+        async fn set_replicas(
+            &self,
+            request: tonic::Request<super::SetReplicasRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetReplicasReply>,
             tonic::Status,
         >;
         /// Changes the quota of a keyspace or of a user. Needs the right admin on everything. Can be repeated safely.
@@ -6269,6 +6374,51 @@ pub mod admin_server {
                     };
                     Box::pin(fut)
                 }
+                "/meridian.v1.Admin/PurgeKeyspace" => {
+                    #[allow(non_camel_case_types)]
+                    struct PurgeKeyspaceSvc<T: Admin>(pub Arc<T>);
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::PurgeKeyspaceRequest>
+                    for PurgeKeyspaceSvc<T> {
+                        type Response = super::PurgeKeyspaceReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PurgeKeyspaceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::purge_keyspace(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PurgeKeyspaceSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/meridian.v1.Admin/AlterKeyspace" => {
                     #[allow(non_camel_case_types)]
                     struct AlterKeyspaceSvc<T: Admin>(pub Arc<T>);
@@ -6299,6 +6449,49 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AlterKeyspaceSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/meridian.v1.Admin/SetReplicas" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetReplicasSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::SetReplicasRequest>
+                    for SetReplicasSvc<T> {
+                        type Response = super::SetReplicasReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetReplicasRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::set_replicas(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetReplicasSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

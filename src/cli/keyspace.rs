@@ -1,4 +1,4 @@
-//! `meridian keyspace`: creates, lists, shows, drops and restores keyspaces.
+//! `meridian keyspace`: creates, lists, shows, alters, drops and restores keyspaces.
 
 use super::{
     confirm::{can_ask, confirm, count_rows, rows_text},
@@ -14,10 +14,7 @@ use super::{
 };
 use bytes::Bytes;
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
-use meridian_base::{
-    error::{Error, Reason},
-    key::KeyKind,
-};
+use meridian_base::{error::Reason, key::KeyKind};
 use meridian_node::config::units;
 use meridian_proto::v1;
 use serde_json::{Value, json};
@@ -25,6 +22,8 @@ use std::{ffi::OsString, os::unix::ffi::OsStrExt as _};
 
 /// Most replicas of a partition.
 const REPLICAS_MAX: u32 = 9;
+/// Longest history of a keyspace: a day.
+const HISTORY_MS_MAX: u64 = 86_400_000;
 
 /// Commands about keyspaces.
 #[derive(Subcommand, Debug)]
@@ -43,15 +42,8 @@ pub enum Command {
         #[arg(value_name = "KEYSPACE")]
         name: Option<String>,
     },
-    /// Change how long a keyspace remembers replaced rows, so that --at can read them
-    Alter {
-        /// Name of the keyspace
-        #[arg(value_name = "KEYSPACE")]
-        name: String,
-        /// How far back, such as 10m; at most 1d, and 0 for not at all
-        #[arg(long, value_name = "DURATION", value_parser = units::duration_ms)]
-        history: u64,
-    },
+    /// Change the number of replicas of a keyspace, or how long it remembers replaced rows
+    Alter(Alter),
     /// Show or limit the bytes, the rows and the requests per second of a keyspace
     Quota(quota::Quota),
     /// Drop a keyspace with all its rows; `keyspace restore` undoes this for a day
@@ -65,6 +57,9 @@ pub enum Command {
         /// Delete the rows at once, also those of earlier drops of this name; this cannot be undone
         #[arg(long)]
         now: bool,
+        /// Delete only the dropped keyspaces that had this name, for good; a keyspace that has the name now stays
+        #[arg(long, conflicts_with = "now")]
+        dropped: bool,
     },
     /// Bring back the keyspace of this name that was dropped last
     Restore {
@@ -111,7 +106,7 @@ pub struct Create {
     /// How rows are divided among partitions
     #[arg(long, value_enum, default_value_t = Layout::Ordered)]
     layout: Layout,
-    /// Replicas of each partition; by default the number given to `meridian init`
+    /// Replicas of each partition; by default as many as the keyspace `default` has
     #[arg(long, group = "members", value_parser = clap::value_parser!(u32).range(1..=i64::from(REPLICAS_MAX)))]
     replicas: Option<u32>,
     /// Number of failed nodes that writes must survive; the same as --replicas 2F+1
@@ -124,6 +119,30 @@ pub struct Create {
     /// First keys of the second and all further partitions, in ascending order, for --layout ordered
     #[arg(long, group = "boundaries", value_name = "KEY,…", value_delimiter = ',')]
     split_at: Vec<OsString>,
+}
+
+/// Change the settings of a keyspace.
+#[derive(Args, Debug)]
+#[command(group = ArgGroup::new("settings").required(true).multiple(true))]
+pub struct Alter {
+    /// Name of the keyspace
+    #[arg(value_name = "KEYSPACE")]
+    name: String,
+    /// Replicas of each partition; the cluster adds or removes them while clients work
+    #[arg(long, group = "settings", value_parser = clap::value_parser!(u32).range(1..=i64::from(REPLICAS_MAX)))]
+    replicas: Option<u32>,
+    /// Number of failed nodes that writes must survive; the same as --replicas 2F+1
+    #[arg(long, group = "settings", conflicts_with = "replicas", value_name = "F")]
+    #[arg(value_parser = clap::value_parser!(u32).range(0..=i64::from((REPLICAS_MAX - 1) / 2)))]
+    tolerate: Option<u32>,
+    /// How far back --at can read, such as 10m; at most 1d, and 0 for not at all
+    #[arg(long, group = "settings", value_name = "DURATION", value_parser = units::duration_ms)]
+    history: Option<u64>,
+}
+
+/// The number of replicas with which writes survive this many failed nodes.
+const fn replicas_for(failures: u32) -> u32 {
+    2 * failures + 1
 }
 
 impl Create {
@@ -145,7 +164,7 @@ impl Create {
         let keys = KeyText { kind, hex };
         let split_at: Vec<Bytes> =
             self.split_at.iter().map(|key| keys.parse(key.as_bytes())).collect::<Result<_, _>>()?;
-        let replicas = self.tolerate.map_or_else(|| self.replicas.unwrap_or(0), |failures| 2 * failures + 1);
+        let replicas = self.replicas.or(self.tolerate.map(replicas_for)).unwrap_or(0);
         let mut request = v1::CreateKeyspaceRequest {
             name: self.name.clone(),
             max: if let KeyKind::Integer { max } = kind { max } else { 0 },
@@ -171,12 +190,15 @@ fn usage(message: &str) -> Failure {
 pub async fn run(command: Command, options: &Options, output: &mut Output) -> Result<(), Failure> {
     match command {
         Command::Create(args) => create(&args, options, output).await,
-        Command::Alter { name, history } => alter(name, history, options, output).await,
+        Command::Alter(args) => alter(args, options, output).await,
         Command::List { dropped: false } => list(options, output).await,
         Command::List { dropped: true } => list_dropped(options, output).await,
         Command::Show { name } => show(name.unwrap_or_else(|| options.keyspace.clone()), options, output).await,
         Command::Quota(args) => quota::run(&args, false, &Remote::connect(options).await?, output).await,
-        Command::Drop { name, yes, now } => drop(v1::DropKeyspaceRequest { name, now }, yes, options, output).await,
+        Command::Drop { name, yes, dropped: true, .. } => purge(&name, yes, options, output).await,
+        Command::Drop { name, yes, now, dropped: false } => {
+            drop(v1::DropKeyspaceRequest { name, now }, yes, options, output).await
+        }
         Command::Restore { name, new_name } => restore(&name, &new_name.unwrap_or_default(), options, output).await,
     }
 }
@@ -211,6 +233,28 @@ async fn drop(
     if dropped { Ok(()) } else { Err(Failure::NotFound(format!("not found: keyspace {name}"))) }
 }
 
+/// Deletes the dropped keyspaces that had this name.
+async fn purge(name: &str, yes: bool, options: &Options, output: &mut Output) -> Result<(), Failure> {
+    let remote = Remote::connect(options).await?;
+    if !yes && can_ask() && has_dropped(&remote, name).await {
+        confirm(&format!("this deletes the dropped keyspaces named {name} for good")).await?;
+    }
+    let purged = remote.client().admin().purge_keyspace(name).await?;
+    match output.format {
+        Format::Json => output.json(&json!({ "dropped": purged > 0, "keyspace": name, "purged": purged }))?,
+        Format::Table if purged == 1 => output.line(&format!("deleted the dropped keyspace {name}"))?,
+        Format::Table if purged > 1 => output.line(&format!("deleted {purged} dropped keyspaces named {name}"))?,
+        Format::Table | Format::Plain => {}
+    }
+    if purged > 0 { Ok(()) } else { Err(Failure::NotFound(format!("not found: dropped keyspace {name}"))) }
+}
+
+/// Whether there may be a dropped keyspace with this name.
+async fn has_dropped(remote: &Remote, name: &str) -> bool {
+    let is_named = |one: &v1::DroppedKeyspace| one.keyspace.as_ref().is_some_and(|keyspace| keyspace.name == name);
+    remote.client().admin().dropped_keyspaces().await.map_or(true, |all| all.iter().any(is_named))
+}
+
 async fn restore(name: &str, new_name: &str, options: &Options, output: &mut Output) -> Result<(), Failure> {
     let keyspace = Remote::connect(options).await?.client().admin().restore_keyspace(name, new_name).await?;
     match output.format {
@@ -241,7 +285,14 @@ async fn list_dropped(options: &Options, output: &mut Output) -> Result<(), Fail
 /// Says how many rows the keyspace has, and asks whether to drop it.
 async fn confirm_drop(request: &v1::DropKeyspaceRequest, remote: &Remote, options: &Options) -> Result<(), Failure> {
     let name = &request.name;
-    let rows = match count_rows(remote, name, None, options).await {
+    let counted = count_rows(remote, name, None, options).await;
+    let is_live = !counted.as_ref().is_err_and(|error| error.reason == Reason::KeyspaceUnknown);
+    if request.now && is_live && has_dropped(remote, name).await {
+        print_message(&format!(
+            "{name} is in use; `meridian keyspace drop {name} --dropped` deletes only the dropped one"
+        ));
+    }
+    let rows = match counted {
         Ok(rows) => format!("with {}", rows_text(rows)),
         Err(error) if error.reason == Reason::KeyspaceUnknown && request.now => {
             "if it can still be restored".to_owned()
@@ -274,14 +325,43 @@ async fn create(args: &Create, options: &Options, output: &mut Output) -> Result
     }
 }
 
-async fn alter(name: String, history_ms: u64, options: &Options, output: &mut Output) -> Result<(), Failure> {
-    let request = v1::AlterKeyspaceRequest { name, history_ms: Some(history_ms) };
-    let altered = Remote::connect(options).await?.client().admin().alter_keyspace(request).await;
-    let keyspace = altered.map_err(Error::from)?.keyspace.unwrap_or_default();
+async fn alter(args: Alter, options: &Options, output: &mut Output) -> Result<(), Failure> {
+    let Alter { name, history: history_ms, replicas, tolerate } = args;
+    let replicas = replicas.or(tolerate.map(replicas_for));
+    if replicas.is_some() && history_ms.is_some_and(|ms| ms > HISTORY_MS_MAX) {
+        return Err(usage("the longest history is one day; nothing was changed"));
+    }
+    let admin = Remote::connect(options).await?.client().admin();
+    // Replicas come first: they need the higher feature level and more rights, so a refusal changes nothing.
+    let v1::SetReplicasReply { mut keyspace, warnings } = match replicas {
+        Some(replicas) => admin.set_replicas(&name, replicas).await?,
+        None => v1::SetReplicasReply::default(),
+    };
+    for warning in &warnings {
+        print_message(&format!("warning: {warning}"));
+    }
+    if history_ms.is_some() {
+        keyspace = admin.alter_keyspace(v1::AlterKeyspaceRequest { name: name.clone(), history_ms }).await?.keyspace;
+    }
+    let keyspace = keyspace.unwrap_or_default();
     match output.format {
-        Format::Json => output.json(&keyspace_json(&keyspace)),
+        Format::Json => {
+            let mut object = keyspace_json(&keyspace);
+            object["warnings"] = warnings.into();
+            output.json(&object)
+        }
         Format::Plain => output.line(&keyspace.name),
-        Format::Table => output.line(&format!("history of {} from now on: {}", keyspace.name, history(&keyspace))),
+        Format::Table => {
+            if let Some(replicas) = replicas {
+                output.sentence(&format!(
+                    "replicas of {name}: {replicas}; `meridian keyspace show {name}` has the progress"
+                ))?;
+            }
+            match history_ms {
+                Some(_) => output.line(&format!("history of {name} from now on: {}", history(&keyspace))),
+                None => Ok(()),
+            }
+        }
     }
 }
 
@@ -319,6 +399,8 @@ async fn show(name: String, options: &Options, output: &mut Output) -> Result<()
             let mut object = keyspace_json(&keyspace);
             object["failures_tolerated_strong"] = reply.failures_tolerated_strong.into();
             object["failures_tolerated_eventual"] = reply.failures_tolerated_eventual.into();
+            object["partitions_with_replicas"] = with_replicas(&keyspace, &reply.partitions).into();
+            object["partitions_without_quorum"] = without_quorum(&reply).into();
             object["use"] = json!(used.as_ref().map(quota::json_of));
             output.json(&object)
         }
@@ -329,7 +411,7 @@ async fn show(name: String, options: &Options, output: &mut Output) -> Result<()
                 ("keyspace", keyspace.name.clone()),
                 ("keys", keys_name(&keyspace)),
                 ("layout", layout_name(&keyspace).to_owned()),
-                ("replicas", keyspace.replicas.to_string()),
+                ("replicas", replicas(&keyspace, &reply.partitions)),
                 ("history", history(&keyspace)),
                 ("bytes", bytes),
                 ("rows", rows),
@@ -341,8 +423,28 @@ async fn show(name: String, options: &Options, output: &mut Output) -> Result<()
     }
 }
 
-/// How many nodes can fail before writes and reads of a partition stop.
+/// The number of partitions that have as many replicas as the keyspace asks for.
+fn with_replicas(keyspace: &v1::Keyspace, partitions: &[v1::Partition]) -> usize {
+    partitions.iter().filter(|partition| partition.replicas.len() == keyspace.replicas as usize).count()
+}
+
+/// The number of replicas, and how far the partitions are on their way to it.
+fn replicas(keyspace: &v1::Keyspace, partitions: &[v1::Partition]) -> String {
+    match (keyspace.replicas, with_replicas(keyspace, partitions), partitions.len()) {
+        (replicas, done, all) if done == all => replicas.to_string(),
+        (replicas, done, all) => format!("{replicas} (reached by {done} of {all} partitions)"),
+    }
+}
+
+fn without_quorum(reply: &v1::GetKeyspaceReply) -> usize {
+    reply.statuses.iter().filter(|status| status.state == "no quorum").count()
+}
+
+/// How many further nodes can fail before writes and reads of a partition stop.
 fn failures_tolerated(reply: &v1::GetKeyspaceReply) -> String {
+    if let stopped @ 1.. = without_quorum(reply) {
+        return format!("none: no quorum in {stopped} of {} partitions", reply.partitions.len());
+    }
     let v1::GetKeyspaceReply { failures_tolerated_strong: strong, failures_tolerated_eventual: eventual, .. } = reply;
     format!("{strong} (writes, linearizable reads), {eventual} (eventual reads)")
 }
@@ -412,6 +514,18 @@ mod tests {
         assert!(request("a --tolerate 1 --replicas 3").is_err());
         assert!(request("a --replicas 0").is_err() && request("a --replicas 10").is_err());
         assert!(request("a --tolerate 5").is_err());
+    }
+
+    #[test]
+    fn show_has_the_progress_of_replicas_and_a_lost_quorum() {
+        let with = |count| v1::Partition { replicas: vec![v1::Replica::default(); count], ..Default::default() };
+        let keyspace = v1::Keyspace { replicas: 3, ..Default::default() };
+        assert_eq!(replicas(&keyspace, &[3, 3].map(with)), "3");
+        assert_eq!(replicas(&keyspace, &[1, 3, 5].map(with)), "3 (reached by 1 of 3 partitions)");
+        let status = |state: &str| v1::PartitionStatus { state: state.into(), ..Default::default() };
+        let (partitions, statuses) = ([3, 3].map(with).into(), ["active", "no quorum"].map(status).into());
+        let reply = v1::GetKeyspaceReply { partitions, statuses, ..Default::default() };
+        assert_eq!(failures_tolerated(&reply), "none: no quorum in 1 of 2 partitions");
     }
 
     #[test]

@@ -284,6 +284,18 @@ impl Admin {
         Ok(self.call(|channel| async move { admin(channel).list_keyspaces(request).await }).await?.dropped)
     }
 
+    /// Deletes the rows of all dropped keyspaces that had this name, and returns how many keyspaces these were. A keyspace
+    /// that has the name now stays.
+    ///
+    /// # Errors
+    /// `VERSION_MISMATCH` if the node runs an older release; `OUTCOME_UNKNOWN` if the connection was lost during the call.
+    pub async fn purge_keyspace(&self, name: &str) -> Result<u32, Error> {
+        let (request, until) = (&v1::PurgeKeyspaceRequest { name: name.to_owned() }, Instant::now() + self.deadline);
+        // A second execution could delete a keyspace that somebody has dropped in the meantime.
+        let purge = |channel| async move { admin(channel).purge_keyspace(limited(request.clone(), until)).await };
+        Ok(self.call_with(Repeat::IfNotExecuted, purge).await?.purged)
+    }
+
     /// Brings back the keyspace of this name that was dropped last, and waits until this client can use it. It gets
     /// `new_name`, or its old name if that is empty.
     ///
@@ -345,6 +357,20 @@ impl Admin {
         let (request, until) = (&request, Instant::now() + self.deadline);
         let alter = |channel| async move { admin(channel).alter_keyspace(limited(request.clone(), until)).await };
         self.call_with(Repeat::IfNotExecuted, alter).await
+    }
+
+    /// Changes the number of replicas of a keyspace, and returns at once. The cluster then adds or removes replicas while
+    /// clients work. It is done when every partition in [`Self::keyspace`] has that many.
+    ///
+    /// The number of `default` also holds for leases, and for keyspaces that are created without a number later.
+    ///
+    /// # Errors
+    /// `KEYSPACE_UNKNOWN`; `INVALID_FIELD` for 0, above 9, or if it is raised above the number of nodes; `VERSION_MISMATCH`
+    /// before `meridian cluster upgrade`.
+    pub async fn set_replicas(&self, name: &str, replicas: u32) -> Result<v1::SetReplicasReply, Error> {
+        let request = v1::SetReplicasRequest { name: name.to_owned(), replicas };
+        let (request, until) = (&request, Instant::now() + self.deadline);
+        self.call(|channel| async move { admin(channel).set_replicas(limited(request.clone(), until)).await }).await
     }
 
     /// Lists the partitions of a keyspace in key order. An empty name means all keyspaces.

@@ -172,6 +172,19 @@ impl Conditions {
         self.others.lock().iter().filter_map(|(id, (_, condition))| with_port(*id, condition)).chain(own).collect()
     }
 
+    /// For each group, the members that its leader has lately found behind.
+    pub(super) fn behind(&self) -> BTreeMap<PartitionId, BTreeSet<NodeId>> {
+        let mut told = self.own.lock().behind.clone();
+        let others = self.others.lock();
+        let recent = others.values().filter(|(at, _)| at.elapsed() < REMEMBERED);
+        told.extend(recent.flat_map(|(_, condition)| condition.behind.iter().cloned()));
+        let mut behind = BTreeMap::<PartitionId, BTreeSet<NodeId>>::new();
+        for GroupBehind { group, nodes } in told {
+            behind.entry(PartitionId(group)).or_default().extend(nodes.into_iter().map(NodeId));
+        }
+        behind
+    }
+
     /// What another node has told, if it `is_heard` or has fallen silent only lately.
     pub(super) fn of(&self, node: NodeId, is_heard: bool) -> NodeFacts {
         let others = self.others.lock();
@@ -197,7 +210,9 @@ mod tests {
         let known = there.of(NodeId(1), true);
         assert_eq!(known.unheard, Some([NodeId(4)].into()));
         assert_eq!((&known.behind, known.runs_ms, known.slow_sync_ms), (&behind, 5, Some(900)));
+        assert_eq!([here.behind(), there.behind()], [behind.clone(), behind.clone()]);
         tokio::time::advance(REMEMBERED).await;
+        assert_eq!(there.behind(), BTreeMap::new());
         assert_eq!(there.of(NodeId(1), false), NodeFacts::default());
         there.receive(NodeId(1), b"\xff");
         assert_eq!(there.of(NodeId(1), true), known, "damaged bytes change nothing");

@@ -108,7 +108,7 @@ struct Leader {
     balanced: Option<Instant>,
     /// The map version and the health of the nodes when the latest plan was empty. While both stay the same, the next
     /// plan would be empty, too. With many partitions, planning takes much CPU time.
-    nothing_to_do: Option<(u64, BTreeMap<NodeId, [bool; 3]>)>,
+    nothing_to_do: Option<(u64, placement::liveness::Summary)>,
     /// Cancels merges that take too long.
     merge_timeouts: merge::Timeouts,
 }
@@ -151,8 +151,17 @@ impl Leader {
             let since = *self.alive_since.entry(id).or_insert(now);
             Health::Alive { for_ms: now.duration_since(since).as_millis() as u64 }
         };
-        let health = nodes.into_iter().map(|id| (id, health(id))).collect();
-        placement::Liveness { health, etcd_ports: node.conditions.etcd_ports(node.id()) }
+        let health = nodes.iter().map(|id| (*id, health(*id))).collect();
+        let is_full = |id: &NodeId| match *id == node.id() {
+            true => node.admission.is_full() || node.admission.is_disk_full(),
+            false => node.liveness.full(*id).is_some(),
+        };
+        placement::Liveness {
+            health,
+            etcd_ports: node.conditions.etcd_ports(node.id()),
+            full: nodes.into_iter().filter(is_full).collect(),
+            behind: node.conditions.behind(),
+        }
     }
 }
 

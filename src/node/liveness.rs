@@ -105,6 +105,16 @@ impl Liveness {
         self.contact(node).is_some_and(|silence| silence < CONTACT_LOST_AFTER)
     }
 
+    /// Waits until each of `nodes` has sent a message since this call, or is out of contact. A node that has died a moment
+    /// ago is still in contact, so this takes up to a second.
+    pub async fn until_current(&self, nodes: &[NodeId]) {
+        let asked = Instant::now();
+        let is_open = |node: &NodeId| self.is_alive(*node) && self.silence(*node) > asked.elapsed();
+        while nodes.iter().any(is_open) {
+            tokio::time::sleep(CONTACT_LOST_AFTER / 50).await;
+        }
+    }
+
     /// Whether a node is to get pings and maps. A removed node gets them for as long as its process runs. It must learn
     /// of its removal, and it still answers clients: without pings, it would report the other nodes as lost.
     pub(super) fn listens(&self, node: &placement::Node) -> bool {

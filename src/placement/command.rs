@@ -164,6 +164,15 @@ pub enum Command {
     /// Removes a dropped keyspace and its partitions for good.
     #[serde(skip)]
     PurgeKeyspace(KeyspaceId),
+    /// Sets how many replicas each partition of a keyspace should have. The planner then adds or removes them. If the
+    /// keyspace was dropped meanwhile, the answer is [`Reply::KeyspaceDropped`].
+    #[serde(skip)]
+    SetReplicas {
+        /// The keyspace. The number of `default` is also the cluster's default, and that of leases.
+        keyspace: KeyspaceId,
+        /// The new number.
+        replicas: u32,
+    },
 }
 
 /// Recovers a partition from a single replica, the survivor.
@@ -241,7 +250,8 @@ pub enum Step {
     /// Sets the nodes that should have a replica.
     ///
     /// A node that has a replica keeps it. Any other node gets a replica with a new id. While a member change is under
-    /// way, the only accepted target is the nodes of the current members: it cancels the change.
+    /// way, the only accepted target is the nodes of the current members: it cancels the change. From feature level 4 on,
+    /// a change that only removes members cannot be cancelled, but it can be given other members to remove.
     SetTarget {
         /// The partition.
         partition: PartitionId,

@@ -34,8 +34,8 @@
 //! * [`State::apply`] assigns the ids of nodes, keyspaces, partitions and replicas, and never assigns one twice.
 //! * A command that changes the map raises the map's version by one. Any other command leaves the version as it is.
 //! * The same commands in the same order give the same encoded state on every machine.
-//! * No step of the planner leaves a partition with fewer live members above its quorum than before. (The driver's own
-//!   group is an exception when nodes leave for good and fewer remain than it has voters.)
+//! * No step of the planner leaves a partition with fewer live members above its quorum than before, unless it has
+//!   more members than it should: a user has lowered the number of replicas, or nodes have left the driver's own group.
 
 pub mod access;
 mod codec;

@@ -6,7 +6,7 @@
 //! | silent for 3 s | dead | another node initializes the new groups that it was to initialize |
 //! | silent for `down_after_ms` | down | its replicas are replaced on other nodes |
 
-use meridian_base::key::NodeId;
+use meridian_base::key::{NodeId, PartitionId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A node may get replicas after it has been alive for this long.
@@ -39,11 +39,23 @@ pub struct Liveness {
     pub health: BTreeMap<NodeId, Health>,
     /// The nodes that are known to have the port of etcd's API.
     pub etcd_ports: BTreeSet<NodeId>,
+    /// The nodes whose memory or disk is full.
+    pub full: BTreeSet<NodeId>,
+    /// For each group, the members that have lacked log entries for some time.
+    pub behind: BTreeMap<PartitionId, BTreeSet<NodeId>>,
+}
+
+/// What [`Liveness::summary`] returns.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Summary {
+    /// For each node, whether it is alive, dead, down and full.
+    nodes: BTreeMap<NodeId, [bool; 4]>,
+    behind: BTreeMap<PartitionId, BTreeSet<NodeId>>,
 }
 
 impl FromIterator<(NodeId, Health)> for Liveness {
     fn from_iter<I: IntoIterator<Item = (NodeId, Health)>>(health: I) -> Self {
-        Self { health: health.into_iter().collect(), etcd_ports: BTreeSet::new() }
+        Self { health: health.into_iter().collect(), ..Self::default() }
     }
 }
 
@@ -70,12 +82,19 @@ impl Liveness {
         self.health.get(&node) == Some(&Health::Down)
     }
 
-    /// For each node, whether it is alive, dead and down. Nothing else of the health decides whether
-    /// [`super::planner::plan_members`] has work, so it need not run again while this and the state are unchanged.
+    /// Whether the node's replica of a partition has not caught up with its leader.
     #[must_use]
-    pub fn summary(&self) -> BTreeMap<NodeId, [bool; 3]> {
-        let judge = |node: &NodeId| (*node, [self.is_alive(*node), self.is_dead(*node), self.is_down(*node)]);
-        self.health.keys().map(judge).collect()
+    pub fn is_behind(&self, partition: PartitionId, node: NodeId) -> bool {
+        self.behind.get(&partition).is_some_and(|nodes| nodes.contains(&node))
+    }
+
+    /// All that decides whether [`super::planner::plan_members`] has work. It need not run again while this and the state
+    /// are unchanged.
+    #[must_use]
+    pub fn summary(&self) -> Summary {
+        let judge =
+            |node: NodeId| [self.is_alive(node), self.is_dead(node), self.is_down(node), self.full.contains(&node)];
+        Summary { nodes: self.health.keys().map(|node| (*node, judge(*node))).collect(), behind: self.behind.clone() }
     }
 
     /// The dead nodes, for [`super::CreateKeyspace::avoid`].

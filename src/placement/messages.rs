@@ -66,7 +66,7 @@ pub(super) struct CommandMessage {
     /// Of `Bootstrap`: whether every request needs a token.
     #[prost(bool, tag = "11")]
     pub(super) is_closed: bool,
-    #[prost(oneof = "NewCommand", tags = "3, 4, 10, 12, 13, 14, 15, 16")]
+    #[prost(oneof = "NewCommand", tags = "3, 4, 10, 12, 13, 14, 15, 16, 17")]
     pub(super) new: Option<NewCommand>,
     /// Of `Bootstrap`: whether the new cluster accepts only encrypted connections.
     #[prost(bool, tag = "5")]
@@ -92,6 +92,8 @@ pub(super) enum NewCommand {
     RestoreKeyspace(RestoreKeyspace),
     #[prost(uint64, tag = "16")]
     PurgeKeyspace(u64),
+    #[prost(message, tag = "17")]
+    SetReplicas(SetReplicas),
 }
 
 /// Lets the cluster accept only encrypted connections.
@@ -121,4 +123,13 @@ pub(super) struct RestoreKeyspace {
     pub(super) keyspace: u64,
     #[prost(string, tag = "2")]
     pub(super) name: String,
+}
+
+/// Sets the number of replicas of a keyspace.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct SetReplicas {
+    #[prost(uint64, tag = "1")]
+    pub(super) keyspace: u64,
+    #[prost(uint32, tag = "2")]
+    pub(super) replicas: u32,
 }

@@ -111,6 +111,15 @@ impl Partition {
             && set(&self.members) == set(&self.target)
     }
 
+    /// Whether a change is under way that removes members and adds none.
+    #[must_use]
+    pub fn is_shrinking(&self) -> bool {
+        self.phase == Phase::Active
+            && self.cancelled.is_empty()
+            && self.target.len() < self.members.len()
+            && self.target.iter().all(|replica| self.members.contains(replica))
+    }
+
     /// The new partition that the pending split will make.
     #[must_use]
     pub fn child(&self) -> Option<Self> {

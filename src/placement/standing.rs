@@ -67,12 +67,20 @@ fn obstacle(map: &Map, partition: &Partition, node: NodeId, asked: Standing, liv
     let standing = |node| map.node(node).map_or(Standing::Gone, |node: &Node| node.standing);
     let live = || partition.members.iter().map(|member| member.node).filter(|node| liveness.is_alive(*node));
     // Other draining nodes do not count: they will probably be stopped soon.
-    let others = live().filter(|other| *other != node && standing(*other) != Standing::Draining).count();
+    let can_stand_in = |other| other != node && liveness.is_alive(other) && standing(other) != Standing::Draining;
+    let others = live().filter(|other| can_stand_in(*other)).count();
     let is_member = partition.members.iter().any(|member| member.node == node);
     match asked {
         Standing::Draining if is_member && others < quorum => Some(format!(
             "it needs {quorum} of its {members} members, and without {node} {others} are in contact and not draining"
         )),
+        Standing::Draining if partition.is_shrinking() => {
+            let staying = || partition.target.iter().map(|member| member.node);
+            let others = staying().filter(|other| can_stand_in(*other)).count();
+            let (members, quorum) = (staying().count(), staying().count() / 2 + 1);
+            (staying().any(|other| other == node) && others < quorum)
+                .then(|| format!("it is being lowered to {members} members, and needs {node} for their quorum"))
+        }
         Standing::Leaving if live().count() < quorum => Some(format!(
             "it needs {quorum} of its {members} members to change them, and {} are in contact",
             live().count()
@@ -88,7 +96,7 @@ fn obstacle(map: &Map, partition: &Partition, node: NodeId, asked: Standing, liv
             let left = map.nodes().values().filter(stays).count();
             let wanted = members.min(map.keyspaces()[&partition.keyspace].replicas as usize);
             (left < wanted).then(|| {
-                format!("it has {wanted} members, and without {node} {left} nodes are left for them; add a node first")
+                format!("it has {wanted} members, and without {node} {left} nodes are left for them; add a node first, or lower the replicas of its keyspace")
             })
         }
         _ => None,

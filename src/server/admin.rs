@@ -162,14 +162,7 @@ impl AdminService {
         let node = self.node()?;
         let map = node.routing().map();
         let keyspace = visible(&map, name)?;
-        let (partitions, statuses) = explain::partitions(&node, &map, keyspace.id).await;
-        check_whole(v1::GetKeyspaceReply {
-            keyspace: Some(keyspace_to_pb(keyspace, &map)),
-            partitions,
-            failures_tolerated_strong: (keyspace.replicas - 1) / 2,
-            failures_tolerated_eventual: keyspace.replicas - 1,
-            statuses,
-        })
+        check_whole(explain::keyspace(&node, &map, keyspace).await)
     }
 }
 
@@ -224,7 +217,10 @@ fn create_of(request: v1::CreateKeyspaceRequest, node: &Node) -> Result<CreateKe
     } else {
         node.routing().map().nodes().keys().copied().filter(|id| !node.liveness().is_alive(*id)).collect()
     };
-    Ok(CreateKeyspace { name: request.name, kind, layout, replicas: request.replicas, split_points, avoid })
+    // A program that creates its keyspace at every start, without a number, must go on working after `SetReplicas`.
+    let existing = || node.routing().map().keyspace_by_name(&request.name).map_or(0, |keyspace| keyspace.replicas);
+    let replicas = if request.replicas == 0 { existing() } else { request.replicas };
+    Ok(CreateKeyspace { name: request.name, kind, layout, replicas, split_points, avoid })
 }
 
 impl AdminService {
@@ -419,6 +415,26 @@ impl AdminService {
         self.0.change(&sender, &name, &what, async { dropped::drop(&*self.node()?, request, deadline).await }).await
     }
 
+    async fn set_replicas(
+        &self,
+        request: Request<v1::SetReplicasRequest>,
+    ) -> Result<Response<v1::SetReplicasReply>, Status> {
+        let (sender, deadline) = (Sender::of(&request), deadline_of(&request));
+        let v1::SetReplicasRequest { name, replicas } = request.get_ref();
+        let affected = if name == placement::limits::DEFAULT_KEYSPACE { ALL } else { name };
+        let set = async { alter::set_replicas(&*self.node()?, name, *replicas, deadline).await };
+        self.0.change(&sender, affected, &format!("set the replicas of keyspace {name:?} to {replicas}"), set).await
+    }
+
+    async fn purge_keyspace(
+        &self,
+        request: Request<v1::PurgeKeyspaceRequest>,
+    ) -> Result<Response<v1::PurgeKeyspaceReply>, Status> {
+        let (sender, deadline, name) = (Sender::of(&request), deadline_of(&request), &request.get_ref().name);
+        let purge = async { dropped::purge(&*self.node()?, name, deadline).await };
+        self.0.change(&sender, name, &format!("delete the dropped keyspaces {name:?} for good"), purge).await
+    }
+
     async fn restore_keyspace(
         &self,
         request: Request<v1::RestoreKeyspaceRequest>,
@@ -482,6 +498,7 @@ impl Admin for AdminService {
         require_tls(v1::RequireTlsRequest) -> v1::RequireTlsReply,
         create_keyspace(v1::CreateKeyspaceRequest) -> v1::CreateKeyspaceReply,
         alter_keyspace(v1::AlterKeyspaceRequest) -> v1::AlterKeyspaceReply,
+        set_replicas(v1::SetReplicasRequest) -> v1::SetReplicasReply,
         list_keyspaces(v1::ListKeyspacesRequest) -> v1::ListKeyspacesReply,
         get_keyspace(v1::GetKeyspaceRequest) -> v1::GetKeyspaceReply,
         split_partition(v1::SplitPartitionRequest) -> v1::SplitPartitionReply,
@@ -492,6 +509,7 @@ impl Admin for AdminService {
         list_users(v1::ListUsersRequest) -> v1::ListUsersReply,
         set_user(v1::SetUserRequest) -> v1::SetUserReply,
         drop_keyspace(v1::DropKeyspaceRequest) -> v1::DropKeyspaceReply,
+        purge_keyspace(v1::PurgeKeyspaceRequest) -> v1::PurgeKeyspaceReply,
         restore_keyspace(v1::RestoreKeyspaceRequest) -> v1::RestoreKeyspaceReply,
         set_quota(v1::SetQuotaRequest) -> v1::SetQuotaReply,
         advance_etcd(v1::AdvanceEtcdRequest) -> v1::AdvanceEtcdReply,

@@ -1,4 +1,4 @@
-//! Drops keyspaces, and restores them. [`meridian_placement::policies`] says what a dropped keyspace is.
+//! Drops keyspaces, and restores or purges them. [`meridian_placement::policies`] says what a dropped keyspace is.
 
 use super::{access::Sender, topology::keyspace_to_pb};
 use meridian_base::{
@@ -60,6 +60,19 @@ pub(super) async fn drop(
     Ok(v1::DropKeyspaceReply { dropped, kept_until_unix_ms: if dropped { kept_until_ms } else { 0 } })
 }
 
+/// Deletes the dropped keyspaces that had this name. The command names them by id, so it cannot hit a live one.
+pub(super) async fn purge(node: &Node, name: &str, deadline: Instant) -> Result<v1::PurgeKeyspaceReply, Error> {
+    // Another node may have dropped it a moment ago.
+    let all = named(&*map_where(node, deadline, |map| !named(map, name).is_empty()).await, name);
+    let mut purged = 0;
+    for id in &all {
+        let reply = node.driver().execute(&Command::PurgeKeyspace(*id), deadline).await?;
+        purged += u32::from(reply == Reply::KeyspaceDropped { dropped: true });
+    }
+    map_where(node, deadline, |map| !named(map, name).iter().any(|id| all.contains(id))).await;
+    Ok(v1::PurgeKeyspaceReply { purged })
+}
+
 /// Brings back the keyspace that was dropped last under `name`, as `new_name`.
 pub(super) async fn restore(
     node: &Node,
@@ -70,7 +83,7 @@ pub(super) async fn restore(
     node.feature_level().require(Level::THIRD, "restoring a keyspace")?;
     let gone = || {
         let message = format!(
-            "there is no dropped keyspace {name:?}: its rows are deleted after a day, with --now, or when a node needs their room"
+            "there is no dropped keyspace {name:?}: its rows are deleted after a day, with --now or --dropped, or when a node needs their room"
         );
         let next =
             "`meridian keyspace list --dropped` shows the others; `meridian backup restore` brings back a backup";

@@ -1,9 +1,13 @@
 //! Explains the state of partitions, and what would be lost if nodes failed, for the `Admin` service.
 
-use super::{commits, topology::partition_to_pb, upgrade};
+use super::{
+    commits,
+    topology::{keyspace_to_pb, partition_to_pb},
+    upgrade,
+};
 use meridian_base::{
     error::{Error, Reason},
-    key::{KeyspaceId, NodeId, PartitionId},
+    key::{NodeId, PartitionId},
 };
 use meridian_node::{self as node, Node, ROW_BYTES, query_driver};
 use meridian_placement::{
@@ -36,19 +40,27 @@ fn shown(node: &Node, view: &View<'_>, partition: &placement::Partition) -> v1::
     v1::Partition { leader, ..partition_to_pb(partition, node.routing()) }
 }
 
-/// The partitions of a keyspace in order, and the state and the load of each.
-pub(super) async fn partitions(
+/// A keyspace, its partitions in order with their state and load, and the failures that it tolerates now.
+pub(super) async fn keyspace(
     node: &Node,
     map: &placement::Map,
-    keyspace: KeyspaceId,
-) -> (Vec<v1::Partition>, Vec<v1::PartitionStatus>) {
-    let loads_of = map.partitions_of(keyspace).map(|partition| partition.id).collect();
+    keyspace: &placement::Keyspace,
+) -> v1::GetKeyspaceReply {
+    let loads_of = map.partitions_of(keyspace.id).map(|partition| partition.id).collect();
     let reply = query_driver(node, &ExplainQuery { loads_of, decisions_of: None }).await.unwrap_or_default();
     let loads: BTreeMap<PartitionId, PartitionLoad> = reply.loads.into_iter().collect();
     let (facts, nobody) = (node::facts(node, map), BTreeSet::new());
     let view = View::new(map, &facts, &nobody);
     let describe = |one| (shown(node, &view, one), status(&view, one, loads.get(&one.id).copied()));
-    map.partitions_of(keyspace).map(describe).unzip()
+    let (partitions, statuses) = map.partitions_of(keyspace.id).map(describe).unzip();
+    let (strong, eventual) = view.failures_tolerated(map.partitions_of(keyspace.id));
+    v1::GetKeyspaceReply {
+        keyspace: Some(keyspace_to_pb(keyspace, map)),
+        partitions,
+        failures_tolerated_strong: strong as u32,
+        failures_tolerated_eventual: eventual as u32,
+        statuses,
+    }
 }
 
 /// The state of one partition, the reasons for it, and what was decided about the partition lately. `shows_keys`:

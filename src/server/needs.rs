@@ -36,7 +36,9 @@ pub(super) fn need_of(path: &str) -> Option<Need> {
             "ClusterStatus" | "ListNodes" | "Diagnose" => Need::User,
             "ListKeyspaces" | "GetKeyspace" | "ExplainPartition" | "ListQuotas" => Need::User,
             "CreateKeyspace" | "AlterKeyspace" | "DropKeyspace" | "RestoreKeyspace" | "AdvanceEtcd" => Need::SomeAdmin,
-            "SplitPartition" | "MergePartition" | "RecoverPartition" => Need::SomeAdmin,
+            "SplitPartition" | "MergePartition" | "RecoverPartition" | "SetReplicas" | "PurgeKeyspace" => {
+                Need::SomeAdmin
+            }
             "SetNodeStanding" | "ReplaceNode" | "RaiseFeatureLevel" => Need::Everything,
             "RequireTls" | "ListUsers" | "SetUser" | "SetQuota" | "RecoverCluster" => Need::Everything,
             "Init" => Need::Certificate,

@@ -77,6 +77,7 @@ impl Process {
 
     /// Checks that no other node runs, and that the cluster cannot go on without them.
     async fn check_alone(&self, node: &Node, map: &Map) -> Result<(), String> {
+        node.liveness().until_current(&others(map, node.id()).map(|other| other.id).collect::<Vec<_>>()).await;
         if node::diagnose(node, &BTreeSet::new()).figures.driver.has_quorum && node.liveness().runs_for() >= SILENT_FOR
         {
             return Err(

@@ -11,6 +11,7 @@ mod ends;
 mod etcd;
 mod files;
 mod follow;
+mod keyspaces;
 mod leases;
 mod quotas;
 mod settings;

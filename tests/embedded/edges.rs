@@ -219,7 +219,7 @@ async fn more_replicas_than_nodes_work_with_a_warning() {
     assert!(kv.put(put("wide", "k", "v")).await.unwrap().into_inner().applied);
     let shown = admin.get_keyspace(v1::GetKeyspaceRequest { name: "wide".into() }).await.unwrap().into_inner();
     assert_eq!(shown.partitions[0].replicas.len(), 3, "as many as there are nodes");
-    assert_eq!((shown.failures_tolerated_strong, shown.failures_tolerated_eventual), (2, 4), "when all are there");
+    assert_eq!((shown.failures_tolerated_strong, shown.failures_tolerated_eventual), (1, 2), "of those that are there");
     let status = admin.cluster_status(v1::ClusterStatusRequest {}).await.unwrap().into_inner();
     assert!(status.partitions_underreplicated.contains(&shown.partitions[0].id), "the status says what is missing");
     let many = v1::CreateKeyspaceRequest { name: "wider".into(), ..create(10) };

@@ -34,6 +34,7 @@ mod reach;
 mod reads;
 mod recovery;
 mod repeated;
+mod replicas;
 mod sessions;
 mod sizing;
 mod splits;

@@ -70,9 +70,10 @@ async fn a_cluster_is_upgraded_under_load_and_then_refuses_older_nodes() {
     let past = client.keyspace("default").get("a").at(meridian::client::Time::from_version(1)).await.unwrap_err();
     let alter = v1::AlterKeyspaceRequest { name: "default".into(), history_ms: Some(1) };
     let altered = client.admin().alter_keyspace(alter).await.unwrap_err();
+    let lowered = client.admin().set_replicas("default", 1).await.unwrap_err();
     assert_eq!(
-        [past.reason(), altered.reason()],
-        [Reason::VersionMismatch; 2],
+        [past.reason(), altered.reason(), lowered.reason()],
+        [Reason::VersionMismatch; 3],
         "older nodes could not read the entries"
     );
 

@@ -64,6 +64,8 @@ async fn a_cluster_continues_from_the_one_node_that_is_left() {
     let refused = fleet.run(&["cluster", "recover", "--accept-data-loss"]);
     assert!(!refused.status.success(), "{}", text(&refused));
     fleet.kill([0, 2]);
+    // The survivor has not missed them yet.
+    fleet.ok(&["cluster", "recover", "--dry-run"]);
     fs::remove_dir_all(fleet.data(0)).unwrap();
     eventually(PATIENCE, "advice that leads out", || async {
         let said = text(&fleet.run(&["cluster", "doctor", "-o", "plain"]));
@@ -80,6 +82,10 @@ async fn a_cluster_continues_from_the_one_node_that_is_left() {
 
     let done = String::from_utf8(fleet.ok(&["cluster", "recover", "--accept-data-loss"])).unwrap();
     assert!(done.contains("the cluster runs again"), "{done}");
+    let json = |words: [&str; 4]| serde_json::from_slice::<Value>(&fleet.ok(&words)).unwrap();
+    assert_eq!(json(["keyspace", "show", "hashed", "-ojson"])["failures_tolerated_eventual"], 0);
+    let status = json(["cluster", "status", "-o", "json"]);
+    assert!(status["starting"] == false && status["problems"].to_string().contains("Add nodes"), "{status}");
     let client = fleet.client().await;
     has_all_rows(&fleet).await;
     client.keyspace("hashed").put("001", "after").await.unwrap();

@@ -65,6 +65,12 @@ pub(crate) fn admin(core: &Bound<'_, Core>, name: &str, fields: &Bound<'_, PyDic
             let v1::RequireTlsRequest { anyway } = message("RequireTlsRequest", fields)?;
             command!(core, py, |admin| admin.require_tls(anyway))
         }
+        _ => keyspace_command(core, py, name, fields),
+    }
+}
+
+fn keyspace_command(core: &Core, py: Python<'_>, name: &str, fields: &Bound<'_, PyDict>) -> PyResult<Py<PyAny>> {
+    match name {
         "create_keyspace" => {
             let request = message("CreateKeyspaceRequest", fields)?;
             command!(core, py, |admin| admin.create_keyspace(request) => "CreateKeyspaceReply")
@@ -77,6 +83,14 @@ pub(crate) fn admin(core: &Bound<'_, Core>, name: &str, fields: &Bound<'_, PyDic
         "alter_keyspace" => {
             let request = message("AlterKeyspaceRequest", fields)?;
             command!(core, py, |admin| admin.alter_keyspace(request) => "AlterKeyspaceReply")
+        }
+        "set_replicas" => {
+            let v1::SetReplicasRequest { name, replicas } = message("SetReplicasRequest", fields)?;
+            command!(core, py, |admin| admin.set_replicas(&name, replicas) => "SetReplicasReply")
+        }
+        "purge_keyspace" => {
+            let v1::PurgeKeyspaceRequest { name } = message("PurgeKeyspaceRequest", fields)?;
+            command!(core, py, |admin| admin.purge_keyspace(&name))
         }
         "drop_keyspace" => {
             let request = message("DropKeyspaceRequest", fields)?;

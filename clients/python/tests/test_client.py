@@ -214,3 +214,16 @@ def test_a_drop_is_undone_and_a_quota_refuses(meridian_client: Client) -> None:
             rows.put("k", "v")
     admin.set_quota(keyspace="kept", rows_max=0)
     assert admin.drop_keyspace("kept", now=True)
+
+
+def test_replicas_are_set_and_a_dropped_keyspace_is_purged(meridian_client: Client) -> None:
+    admin = meridian_client.admin
+    admin.create_keyspace("twice", replicas=9)
+    admin.drop_keyspace("twice")
+    admin.create_keyspace("twice", replicas=9)
+    assert (admin.purge_keyspace("twice"), admin.purge_keyspace("twice")) == (1, 0)
+    reply = admin.set_replicas("twice", 1)
+    assert reply.keyspace and reply.keyspace.replicas == 1 and reply.warnings
+    with pytest.raises(meridian_kv.InvalidFieldError, match="9 replicas need 9 nodes"):
+        admin.set_replicas("twice", 9)
+    assert admin.drop_keyspace("twice", now=True)

@@ -33,6 +33,9 @@ impl Command {
                 NewCommand::RestoreKeyspace(messages::RestoreKeyspace { keyspace: keyspace.0, name: name.clone() })
             }
             Self::PurgeKeyspace(keyspace) => NewCommand::PurgeKeyspace(keyspace.0),
+            &Self::SetReplicas { keyspace, replicas } => {
+                NewCommand::SetReplicas(messages::SetReplicas { keyspace: keyspace.0, replicas })
+            }
             _ => return codec::encode(self),
         };
         codec::encode_message(&CommandMessage { new: Some(new), ..CommandMessage::default() })
@@ -46,6 +49,7 @@ impl Command {
             Self::RequireTls | Self::SetUser(_) => Level::SECOND,
             Self::SetHistory { .. } | Self::SetQuota(_) => Level::THIRD,
             Self::DropAndKeep(_) | Self::RestoreKeyspace { .. } | Self::PurgeKeyspace(_) => Level::THIRD,
+            Self::SetReplicas { .. } => Level::FOURTH,
             _ => Level::FIRST,
         }
     }
@@ -73,6 +77,9 @@ impl Command {
                     Self::RestoreKeyspace { keyspace: KeyspaceId(restore.keyspace), name: restore.name }
                 }
                 NewCommand::PurgeKeyspace(keyspace) => Self::PurgeKeyspace(KeyspaceId(keyspace)),
+                NewCommand::SetReplicas(set) => {
+                    Self::SetReplicas { keyspace: KeyspaceId(set.keyspace), replicas: set.replicas }
+                }
             });
         }
         if message.format3.is_empty() {

@@ -323,10 +323,13 @@ fn few_replicas(view: &View<'_>, figures: &Figures) -> Option<Finding> {
         verb(few.len(), "it", "they"),
         words::partitions(few)
     );
-    if view.facts.is_starting() {
+    // The nodes of a new cluster join within seconds. Nodes that were removed, as by a recovery, need an operator.
+    let (have_place, has_lost_nodes) =
+        (few.iter().all(has_place), view.map.nodes().values().any(|node| node.standing == Standing::Removed));
+    if view.facts.is_starting() && (have_place || !has_lost_nodes) {
         return Some(finding(Level::Starting, what, "", "They are made as nodes join"));
     }
-    let (action, details) = if few.iter().all(has_place) {
+    let (action, details) = if have_place {
         ("", "The missing ones are being made".to_owned())
     } else {
         (
@@ -377,7 +380,8 @@ fn fragile(view: &View<'_>, figures: &Figures) -> Vec<Finding> {
         found.push(finding(level, sentence(&thin, " too"), "", ""));
     }
     if !small.is_empty() {
-        let details = "Their keyspaces have fewer than 3 replicas; one with 3 survives the loss of a node";
+        let details = "Their keyspaces have fewer than 3 replicas; after `meridian keyspace alter NAME --replicas 3` they \
+                       survive the loss of a node";
         found.push(finding(Level::Warning, sentence(&small, ""), "", details));
     }
     found

@@ -19,7 +19,7 @@ pub fn state_of(view: &View<'_>, partition: &Partition) -> &'static str {
         Phase::Recovering(..) => "recovering",
         Phase::Active if view.availability(partition) < Availability::Fragile => "no quorum",
         Phase::Active if !view.is_led(partition) => "no leader",
-        Phase::Active if !partition.is_stable() => "changing",
+        Phase::Active if !partition.is_stable() || has_surplus(view, partition) => "changing",
         Phase::Active if view.able(partition).len() < wanted(view, partition) => "under-replicated",
         Phase::Active => "active",
     }
@@ -27,6 +27,10 @@ pub fn state_of(view: &View<'_>, partition: &Partition) -> &'static str {
 
 fn wanted(view: &View<'_>, partition: &Partition) -> usize {
     view.map.keyspaces().get(&partition.keyspace).map_or(0, |keyspace| keyspace.replicas as usize)
+}
+
+fn has_surplus(view: &View<'_>, partition: &Partition) -> bool {
+    partition.target.len() > wanted(view, partition)
 }
 
 /// Lines of text about one partition: what is wrong or changing, and what that waits for.
@@ -48,6 +52,10 @@ pub fn explain(view: &View<'_>, partition: &Partition) -> Vec<String> {
     if partition.id != DRIVER && planned < wanted {
         let nodes = view.alive.len();
         found.push(format!("{wanted} members are asked for, {planned} are planned, and {nodes} nodes are in contact"));
+    }
+    if has_surplus(view, partition) {
+        found
+            .push(format!("{wanted} members are asked for; the others are removed when enough members have caught up"));
     }
     match (view.leader(partition), partition.target.first().map(|first| first.node)) {
         (None, _) if !view.is_led(partition) => found.push("it has no leader".to_owned()),

@@ -332,3 +332,36 @@ fn a_leader_that_has_died_still_counts_as_a_witness() {
     on(&mut facts, 2).behind = behind;
     assert_eq!(found(&state, &facts).figures.without_quorum().len(), 5, "only n1 could lead, and n3 cannot follow");
 }
+
+#[test]
+fn only_members_that_can_vote_tolerate_failures() {
+    let state = cluster_of(3);
+    let tolerated = |facts: &Facts| View::new(state.map(), facts, &BTreeSet::new()).failures_tolerated(data(&state));
+    let mut lagging = facts(&state);
+    on(&mut lagging, 1).behind = BTreeMap::from([(PartitionId(2), nodes([3]))]);
+    let all = [facts(&state), lagging, without(&state, &[3], 10_000), without(&state, &[2, 3], 10_000)];
+    assert_eq!(all.each_ref().map(tolerated), [(1, 2), (0, 2), (0, 1), (0, 0)]);
+}
+
+#[test]
+fn a_recovered_cluster_asks_for_nodes_at_once() {
+    use crate::state::{KeptPartition, Survival};
+    let before = cluster_of(3);
+    let keep = |one: &Partition| KeptPartition {
+        id: Some(one.id),
+        keyspace: one.keyspace,
+        span: one.span.clone(),
+        bounds: 1,
+        last: (1, 1),
+    };
+    let (partitions, highest) = (data(&before).map(keep).collect(), (DRIVER, meridian_base::key::ReplicaId(1)));
+    let survival = Survival { node: NodeId(1), partitions, highest, index: 9, wall_ms: 0 };
+    for (state, level) in
+        [(State::of_survivor(before.map(), &survival).unwrap(), Level::Problem), (cluster_of(1), Level::Starting)]
+    {
+        let mut facts = facts(&state);
+        on(&mut facts, 1).runs_ms = 1_000;
+        let (worst, sentence) = found(&state, &facts).headline();
+        assert_eq!((worst, sentence.contains("Add nodes")), (Some(level), level == Level::Problem), "{sentence}");
+    }
+}

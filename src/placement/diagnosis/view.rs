@@ -86,6 +86,19 @@ impl<'a> View<'a> {
         self.live(partition).into_iter().filter(|node| behind.is_none_or(|behind| !behind.contains(node))).collect()
     }
 
+    /// How many further nodes can fail before any of these partitions stops its writes, and its `EVENTUAL` reads.
+    #[must_use]
+    pub fn failures_tolerated<'p>(&self, partitions: impl Iterator<Item = &'p Partition>) -> (usize, usize) {
+        let tolerated = partitions.map(|one| {
+            let spare = self.able(one).len().saturating_sub(quorum(one));
+            (
+                if self.availability(one) == Availability::Full { spare } else { 0 },
+                self.live(one).len().saturating_sub(1),
+            )
+        });
+        tolerated.reduce(|a, b| (a.0.min(b.0), a.1.min(b.1))).unwrap_or_default()
+    }
+
     /// Which requests a partition can answer.
     #[must_use]
     pub fn availability(&self, partition: &Partition) -> Availability {

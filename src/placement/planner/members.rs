@@ -4,21 +4,26 @@
 //!
 //! 1. It gives the placement driver's own group one, three or five voters, as many as the nodes allow.
 //! 2. If the node that should initialize a new group is dead, it chooses another one.
-//! 3. It cancels member changes that cannot be completed because the new node is down or leaving.
-//! 4. It replaces replicas on nodes that are down or leaving, and adds missing ones.
+//! 3. It cancels member changes that cannot be completed because the new node is down or leaving. If a member that was
+//!    to stay in a smaller group has failed, it chooses others.
+//! 4. It replaces replicas on nodes that are down or leaving, adds missing ones, and removes surplus ones.
 //!
 //! The result depends only on the state and on [`Liveness`]. Nothing is remembered, so a new leader of group 0
 //! continues where the old one stopped.
 //!
 //! Invariants:
-//! * after a step, a partition has at least as many live members above its quorum as before. The only exception is the
-//!   driver's group, when nodes leave for good and fewer nodes stay than it has voters;
+//! * after a step, a partition has at least as many live members above its quorum as before. The exceptions are the
+//!   driver's group, when nodes leave for good and fewer nodes stay than it has voters, and a partition with more members
+//!   than its keyspace asks for. Members are removed only if most of the others are alive and have caught up;
 //! * a partition has at most one member change at a time. All partitions together have at most [`CHANGES_MAX`], and at
 //!   most [`RECEIVING_MAX`] of these add a replica to the same node;
 //! * a node gets replicas only after it has been alive for
 //!   [`ALIVE_AFTER_MS`](crate::liveness::ALIVE_AFTER_MS).
 
-use super::etcd::needless_for_etcd;
+use super::{
+    etcd::needless_for_etcd,
+    surplus::{Chooser, could_go_on},
+};
 use crate::{
     command::Step,
     decisions::Decision,
@@ -28,7 +33,10 @@ use crate::{
     ring::{Placer, Ring},
     state::{DRIVER_REPLICAS_MAX, State},
 };
-use meridian_base::key::{DRIVER, NodeId, Replica};
+use meridian_base::{
+    feature::Level,
+    key::{DRIVER, NodeId, Replica},
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Most member changes under way at one time, in all partitions together.
@@ -48,6 +56,7 @@ pub fn plan_members(state: &State, liveness: &Liveness) -> Vec<Decision> {
     decisions.extend(grow_driver(state, liveness));
     decisions.extend(replace_initializers(state, liveness));
     decisions.extend(cancel_changes(state, liveness));
+    decisions.extend(remove_others(state, liveness));
     decisions.truncate(STEPS_MAX);
     let repairs = repair(state, liveness, STEPS_MAX - decisions.len());
     decisions.extend(repairs);
@@ -110,70 +119,127 @@ fn replace_initializers<'a>(state: &'a State, liveness: &'a Liveness) -> impl It
     })
 }
 
-/// Cancels member changes that cannot be completed, because a node that should get a replica is down or leaving.
+/// Cancels member changes that add replicas, if they cannot be completed or are no longer wanted.
 fn cancel_changes<'a>(state: &'a State, liveness: &'a Liveness) -> impl Iterator<Item = Decision> + 'a {
-    let under_way = |partition: &&Partition| partition.phase == Phase::Active && !partition.is_stable();
-    let cancelled = move |partition: &Partition| {
-        let mut added = partition.target.iter().filter(|replica| !partition.members.contains(replica));
-        let lost = added.find(|replica| !stays(state, replica.node, liveness))?;
-        let nodes = partition.members.iter().map(|replica| replica.node).collect();
-        Some(Decision {
-            step: Step::SetTarget { partition: partition.id, epoch: partition.epoch, nodes },
-            why: format!("{} was to become a member of {} and will not", lost.node, partition.id),
-        })
+    let adds = |partition: &&Partition| {
+        partition.phase == Phase::Active && partition.target.iter().any(|replica| !partition.members.contains(replica))
     };
-    state.map().partitions().values().filter(under_way).filter_map(cancelled)
+    let cancelled = move |partition: &Partition| {
+        let why = why_cancel(state, partition, liveness)?;
+        let nodes = nodes_of(&partition.members);
+        Some(Decision { step: Step::SetTarget { partition: partition.id, epoch: partition.epoch, nodes }, why })
+    };
+    state.map().partitions().values().filter(adds).filter_map(cancelled)
 }
 
-/// Replaces members on nodes that are down or leaving, and adds missing members, as far as there are nodes for them.
-/// Partitions that can lose the fewest further members come first.
+fn why_cancel(state: &State, partition: &Partition, liveness: &Liveness) -> Option<String> {
+    let (id, members, target) = (partition.id, partition.members.len(), partition.target.len());
+    let mut added = partition.target.iter().filter(|replica| !partition.members.contains(replica));
+    if let Some(lost) = added.find(|replica| !stays(state, replica.node, liveness)) {
+        return Some(format!("{} was to become a member of {id} and will not", lost.node));
+    }
+    let wanted = wanted(state, partition);
+    if target > members.max(wanted) {
+        return Some(format!("{id} was to get {target} members, and only {wanted} are asked for now"));
+    }
+    let left = partition.target.iter().filter(|replica| !liveness.is_down(replica.node)).count();
+    (target < members && left <= target / 2)
+        .then(|| format!("only {left} of the {target} members that {id} was to keep are left"))
+}
+
+/// Chooses other members to stay in partitions that are getting smaller, if too few of the chosen ones can vote. The
+/// leader of such a partition removes no member meanwhile.
+fn remove_others(state: &State, liveness: &Liveness) -> Vec<Decision> {
+    let map = state.map();
+    if map.feature_level() < Level::FOURTH {
+        return Vec::new();
+    }
+    let is_stuck = |partition: &&Partition| {
+        let fails = |node: NodeId| liveness.is_dead(node) || liveness.is_behind(partition.id, node);
+        partition.target.iter().filter(|replica| !fails(replica.node)).count() <= partition.target.len() / 2
+    };
+    let shrinking = map.partitions().values().filter(|partition| partition.id != DRIVER && partition.is_shrinking());
+    let mut chooser = None;
+    let choose = |partition: &Partition| {
+        let chooser = chooser.get_or_insert_with(|| Chooser::new(map, liveness));
+        let nodes = chooser.keep(partition, nodes_of(&partition.members), partition.target.len());
+        set_target(partition, nodes, liveness, "too few of the members that were to stay can vote".to_owned())
+    };
+    shrinking.filter(is_stuck).filter_map(choose).collect()
+}
+
+/// A partition whose members should change.
+struct Repair<'a> {
+    partition: &'a Partition,
+    /// The nodes that can keep their replica. They may be more than `replicas`.
+    kept: Vec<NodeId>,
+    /// The number of members that it can have now.
+    replicas: usize,
+    /// Whether it has lost no member, and only gets more. Full nodes are left out then.
+    only_grows: bool,
+}
+
+/// The partitions whose members should change. Those that can lose the fewest further members come first.
+fn to_repair<'a>(state: &'a State, liveness: &Liveness) -> Vec<Repair<'a>> {
+    let eligible = eligible(state, liveness);
+    let with_room = &eligible - &liveness.full;
+    let mut found = Vec::new();
+    for partition in
+        state.map().partitions().values().filter(|partition| partition.id != DRIVER && partition.is_stable())
+    {
+        let kept = kept(state, partition, liveness);
+        let only_grows = kept.len() == partition.target.len();
+        let possible = members_possible(if only_grows { &with_room } else { &eligible }, &kept);
+        let replicas = possible.min(wanted(state, partition));
+        if replicas != kept.len() || !only_grows {
+            found.push(Repair { partition, kept, replicas, only_grows });
+        }
+    }
+    found.sort_by_cached_key(|repair| (spare(&nodes_of(&repair.partition.members), liveness), repair.partition.id));
+    found
+}
+
+/// Replaces members on nodes that are down or leaving, adds missing members as far as there are nodes for them, and
+/// removes surplus members.
 ///
-/// A partition can also have one member too many. This happens if a change was cancelled after the leader had added the
-/// new members, but before it had removed itself. Such a partition loses the surplus member.
+/// A partition has surplus members after a user has lowered the number of replicas. It also has one if a change was
+/// cancelled after the leader had added the new members, but before it had removed itself.
 fn repair(state: &State, liveness: &Liveness, steps_max: usize) -> Vec<Decision> {
     let map = state.map();
     let mut under_way = UnderWay::of(state, liveness);
     let steps_max = steps_max.min(CHANGES_MAX.saturating_sub(under_way.changes));
-    let eligible = eligible(state, liveness);
-    let mut to_repair: Vec<(Option<usize>, &Partition, Vec<NodeId>, usize)> = Vec::new();
-    for partition in map.partitions().values().filter(|partition| partition.id != DRIVER && partition.is_stable()) {
-        let wanted = map.keyspaces()[&partition.keyspace].replicas as usize;
-        let mut kept = kept(state, partition, liveness);
-        if kept.len() > wanted {
-            kept.sort_by_key(|node| !liveness.is_alive(*node));
-            kept.truncate(wanted);
-        }
-        let replicas = members_possible(&eligible, &kept).min(wanted).max(kept.len());
-        if replicas > kept.len() || kept.len() < partition.target.len() {
-            to_repair.push((spare(&nodes_of(&partition.members), liveness), partition, kept, replicas));
-        }
-    }
-    to_repair.sort_by_key(|(spare, partition, ..)| (*spare, partition.id));
-    // The placer is made only if a partition needs it: with a thousand nodes, this takes long.
-    let mut placer = None;
+    // These are made only if a partition needs them: with a thousand nodes, this takes long.
+    let (mut placers, mut chooser) = (BTreeMap::new(), None);
     let (mut decisions, mut deferred) = (Vec::new(), 0);
-    for (_, partition, kept, replicas) in to_repair {
+    for Repair { partition, mut kept, replicas, only_grows } in to_repair(state, liveness) {
         if decisions.len() >= steps_max || deferred >= DEFERRED_MAX {
             break;
         }
-        let mut for_etcd = map.is_for_etcd(partition.keyspace).then(|| {
-            state.placer(&(&not_alive(state, liveness) | &needless_for_etcd(map, liveness, &kept, replicas)), None)
-        });
-        let placer = for_etcd
-            .as_mut()
-            .unwrap_or_else(|| placer.get_or_insert_with(|| state.placer(&not_alive(state, liveness), None)));
-        // The placer has counted this partition on all nodes of its target, the first one as leader. Count it on the
-        // kept nodes.
-        placer.vacate(partition.target.iter().map(|replica| replica.node));
-        placer.occupy(kept.iter().copied());
-        let mut nodes = placer.extend(partition.keyspace, partition.id, &kept, replicas as u32);
-        fill_up(state, partition, &mut nodes, liveness);
-        let wanted = map.keyspaces()[&partition.keyspace].replicas;
-        nodes.truncate(wanted as usize);
-        let why = format!(
-            "it had {} of {wanted} replicas on nodes that stay, and there are nodes for {replicas}",
-            kept.len()
-        );
+        let (had, wanted) = (kept.len(), wanted(state, partition));
+        let (nodes, why) = if had > wanted {
+            kept = chooser.get_or_insert_with(|| Chooser::new(map, liveness)).keep(partition, kept, wanted);
+            (kept, format!("it had {} replicas, and {wanted} are asked for", partition.members.len()))
+        } else {
+            let avoids_full = only_grows && !liveness.full.is_empty();
+            let avoided = || {
+                let full = liveness.full.iter().copied().filter(|_| avoids_full);
+                not_alive(state, liveness).into_iter().chain(full).collect::<BTreeSet<_>>()
+            };
+            let mut for_etcd = map
+                .is_for_etcd(partition.keyspace)
+                .then(|| state.placer(&(&avoided() | &needless_for_etcd(map, liveness, &kept, replicas)), None));
+            let placer = for_etcd
+                .as_mut()
+                .unwrap_or_else(|| placers.entry(avoids_full).or_insert_with(|| state.placer(&avoided(), None)));
+            // The placer has counted this partition on all nodes of its target, the first one as leader. Count it on the
+            // kept nodes.
+            placer.vacate(partition.target.iter().map(|replica| replica.node));
+            placer.occupy(kept.iter().copied());
+            let mut nodes = placer.extend(partition.keyspace, partition.id, &kept, replicas as u32);
+            fill_up(state, partition, &mut nodes, liveness);
+            nodes.truncate(wanted);
+            (nodes, format!("it had {had} of {wanted} replicas on nodes that stay, and there are nodes for {replicas}"))
+        };
         if !differs_from_target(partition, &nodes) {
             continue;
         }
@@ -224,6 +290,11 @@ impl UnderWay {
         }
         true
     }
+}
+
+/// The number of replicas that the keyspace of a partition asks for.
+fn wanted(state: &State, partition: &Partition) -> usize {
+    state.map().keyspaces()[&partition.keyspace].replicas as usize
 }
 
 fn standing(state: &State, node: NodeId) -> Standing {
@@ -287,7 +358,8 @@ fn has_quorum(partition: &Partition, liveness: &Liveness) -> bool {
 }
 
 /// The step that makes `nodes` the target. `None` if the partition has no quorum now, or would have fewer live members
-/// above its quorum than before.
+/// above its quorum than before. A smaller group cannot have as many: it must have all that its size allows then, and
+/// a quorum that has caught up.
 pub(super) fn set_target(
     partition: &Partition,
     nodes: Vec<NodeId>,
@@ -295,7 +367,11 @@ pub(super) fn set_target(
     why: String,
 ) -> Option<Decision> {
     let before = spare(&nodes_of(&partition.members), liveness)?;
-    spare(&nodes, liveness).filter(|after| *after >= before)?;
+    let after = spare(&nodes, liveness)?;
+    let shrinks = nodes.len() < partition.members.len();
+    if after < before.min((nodes.len() - 1) / 2) || shrinks && !could_go_on(partition, &nodes, liveness) {
+        return None;
+    }
     let step = Step::SetTarget { partition: partition.id, epoch: partition.epoch, nodes };
     Some(Decision { step, why })
 }
@@ -307,3 +383,7 @@ pub(crate) mod tests;
 #[cfg(test)]
 #[path = "repair_tests.rs"]
 mod repair_tests;
+
+#[cfg(test)]
+#[path = "replicas_tests.rs"]
+mod replicas_tests;

@@ -4,7 +4,7 @@
 //!
 //! | planner | what its proposals do | when it runs |
 //! |---|---|---|
-//! | [`plan_members`] | replaces replicas on failed and leaving nodes, adds missing ones | after each change of the map, and every 200 ms |
+//! | [`plan_members`] | replaces replicas on failed and leaving nodes, adds missing ones, removes surplus ones | after each change of the map, and every 200 ms |
 //! | [`Balancer`] | moves replicas and preferred leaders from busy nodes to idle ones | every second |
 //! | [`SplitPlanner`] | splits partitions that are too large or too busy | every second |
 //! | [`MergePlanner`] | merges small idle neighbours | every second |
@@ -22,6 +22,7 @@ pub mod members;
 pub mod merges;
 pub mod split_size;
 pub mod splits;
+mod surplus;
 
 pub use balancer::{Balancer, MoveLimits};
 pub use etcd::needless_for_etcd;

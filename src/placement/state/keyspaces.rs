@@ -1,8 +1,8 @@
-//! Commands about keyspaces: create and drop.
+//! Commands about keyspaces: create, alter and drop.
 
 use super::{ChangedIds, State, check_room};
 use crate::{
-    command::{Answer, CreateKeyspace, Refusal, Reply},
+    command::{Answer, CreateKeyspace, Field, Refusal, Reply},
     limits,
     map::{ETCD_KEYSPACE, Keyspace, LEASES_KEYSPACE},
     partition::{Partition, Phase},
@@ -143,6 +143,32 @@ impl State {
             change.keyspaces.insert(id);
         }
         Reply::Reported { changed }
+    }
+
+    /// Changes only the wanted number. [`plan_members`](crate::planner::plan_members) brings the partitions to it.
+    pub(super) fn set_replicas(&mut self, id: KeyspaceId, replicas: u32, change: &mut ChangedIds) -> Answer {
+        limits::replicas(replicas, 0)?;
+        let Some(keyspace) = self.map.keyspaces().get(&id).filter(|keyspace| !keyspace.is_internal()).cloned() else {
+            return Ok(Reply::KeyspaceDropped { dropped: true });
+        };
+        if keyspace.replicas == replicas {
+            return Ok(Reply::Reported { changed: false });
+        }
+        let nodes = self.map.nodes().values().filter(|node| node.standing.keeps_replicas()).count();
+        if replicas > keyspace.replicas && replicas as usize > nodes {
+            let why =
+                format!("{replicas} replicas need {replicas} nodes, and the cluster has {nodes}; add nodes first");
+            return Err(Refusal::FieldInvalid { field: Field::Replicas, why });
+        }
+        // The map does not have the cluster's default. Nodes and recoveries take it from this keyspace.
+        if keyspace.name == limits::DEFAULT_KEYSPACE {
+            self.replicas_default = replicas;
+            if let Some(leases) = self.map.keyspace_by_name(LEASES_KEYSPACE).cloned() {
+                self.put_keyspace(Keyspace { replicas, ..leases }, change);
+            }
+        }
+        self.put_keyspace(Keyspace { replicas, ..keyspace }, change);
+        Ok(Reply::Reported { changed: true })
     }
 
     pub(super) fn drop_keyspace(&mut self, name: &str, change: &mut ChangedIds) -> Answer {

@@ -14,6 +14,10 @@
 //!   again;
 //! * a replica that has left the group never becomes a member again under the same id. If its node is needed again, it
 //!   gets a new replica.
+//!
+//! A change that only removes members has no new replica that could stay as `cancelled`. After a cancellation, the
+//! partition would look stable and could be split, while a leader with an old map still removes members. So such a change
+//! is not cancelled, but gets other members to remove. The partition then stays unstable until its group reports.
 
 use super::{ChangedIds, State};
 use crate::{
@@ -21,7 +25,10 @@ use crate::{
     limits,
     partition::{Partition, Phase},
 };
-use meridian_base::key::{Epoch, NodeId, PartitionId, Replica, ReplicaId};
+use meridian_base::{
+    feature::Level,
+    key::{Epoch, NodeId, PartitionId, Replica, ReplicaId},
+};
 use std::collections::BTreeSet;
 
 impl State {
@@ -97,6 +104,11 @@ impl State {
         if known.is_stable() {
             let on = |node: &NodeId| partition.replica_on(*node).unwrap_or_else(|| self.fresh_replica(*node));
             partition.target = nodes.iter().map(on).collect();
+        } else if known.is_shrinking() && self.map.feature_level() >= Level::FOURTH {
+            partition.target = nodes.iter().filter_map(|node| known.replica_on(*node)).collect();
+            if partition.target.len() < nodes.len() || !partition.is_shrinking() {
+                return outdated("members are being removed, and only others can be removed instead".to_owned());
+            }
         } else if known.phase == Phase::Active
             && distinct == known.members.iter().map(|replica| &replica.node).collect()
         {

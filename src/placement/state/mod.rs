@@ -202,6 +202,7 @@ impl State {
             Command::DropAndKeep(dropped) => self.drop_and_keep(dropped, &mut change),
             Command::RestoreKeyspace { keyspace, name } => self.restore_keyspace(keyspace, name, &mut change),
             Command::PurgeKeyspace(keyspace) => Ok(self.purge_keyspace(keyspace, &mut change)),
+            Command::SetReplicas { keyspace, replicas } => self.set_replicas(keyspace, replicas, &mut change),
         };
         assert!(answer.is_ok() || change.len() == 0, "a refused command changes nothing");
         if change.len() > 0 {

@@ -13,6 +13,8 @@
 //!
 //! Invariants:
 //! * A replica votes only after it has caught up, so no change lowers the number of live votes.
+//! * The group gets fewer voters only while most of those that stay answer. Otherwise it could not commit the change, nor
+//!   anything after it.
 //! * A leader that is not in the target transfers the leadership to a voter of the target before it is removed. The new
 //!   leader takes the remaining steps. If no voter of the target catches up within [`SUCCESSOR_PATIENCE`], the leader
 //!   is removed without a transfer.
@@ -117,7 +119,7 @@ enum Step {
     /// Writes the same members again, which finishes a joint configuration.
     LeaveJoint,
     AddLearner(Replica),
-    /// Waits until these learners have caught up.
+    /// Waits until these learners have caught up, or enough of these voters that are to stay.
     CatchUp(BTreeSet<u64>),
     /// Waits until a voter of the target has caught up, which can then lead.
     AwaitSuccessor,
@@ -187,6 +189,15 @@ fn next_step(view: &View, me: u64, target: &BTreeMap<u64, NodeId>) -> Step {
         let newcomers: BTreeSet<u64> = wanted.difference(&voters).filter(behind).copied().collect();
         if !newcomers.is_empty() {
             return Step::CatchUp(newcomers);
+        }
+        if wanted.len() < voters.len() {
+            // A leader that is to go needs only answers: its successor checks the rest.
+            let fails =
+                |id: &&u64| **id != me && if wanted.contains(&me) { behind(id) } else { !view.lag.contains_key(id) };
+            let missing: BTreeSet<u64> = wanted.iter().filter(fails).copied().collect();
+            if wanted.len() - missing.len() <= wanted.len() / 2 {
+                return Step::CatchUp(missing);
+            }
         }
         if wanted.contains(&me) {
             return Step::SetVoters(wanted);
@@ -405,7 +416,7 @@ mod tests {
             Step::TransferLeadership(3),
             "nobody has every entry while others write"
         );
-        let slow = view(three, &[], &[(2, LAG_MAX + 1)]);
+        let slow = view(three, &[], &[(2, LAG_MAX + 1), (3, LAG_MAX + 1)]);
         assert_eq!(step(&slow, &[2, 3]), Step::AwaitSuccessor);
         let out_of_contact = view(three, &[4, 5], &[(3, 0), (4, 0), (5, 0)]);
         assert_eq!(
@@ -419,6 +430,17 @@ mod tests {
             "the only replica moves"
         );
         assert_eq!(step(&view(&[&[1, 2]], &[], &[(2, 5)]), &[2]), Step::TransferLeadership(2));
-        assert_eq!(step(&view(three, &[], &[]), &[1, 2]), Step::SetVoters(set(&[1, 2])), "this leader stays");
+        assert_eq!(step(&view(three, &[], &[(2, 0)]), &[1, 2]), Step::SetVoters(set(&[1, 2])), "this leader stays");
+    }
+
+    #[test]
+    fn no_voter_is_removed_that_the_smaller_group_would_miss() {
+        let five = view(&[&[1, 2, 3, 4, 5]], &[], &[(2, 0), (3, 0), (4, LAG_MAX + 1)]);
+        for (target, missing) in [(&[1, 5][..], &[5][..]), (&[1, 4, 5], &[4, 5]), (&[5], &[5]), (&[2, 5], &[5])] {
+            assert_eq!(step(&five, target), Step::CatchUp(missing.iter().copied().collect()), "{target:?}");
+        }
+        for target in [&[1][..], &[1, 2, 5], &[1, 2, 3, 5]] {
+            assert_eq!(step(&five, target), Step::SetVoters(target.iter().copied().collect()));
+        }
     }
 }

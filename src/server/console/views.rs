@@ -259,10 +259,12 @@ fn overview<'a>(
         let kind = if keyspace.kind == KeyKind::Bytes { "bytes" } else { "integers" };
         let layout = if keyspace.layout == Layout::Hashed { "hashed" } else { "ordered" };
         let partitions = map.partitions_of(keyspace.id).count();
+        let with_replicas =
+            map.partitions_of(keyspace.id).filter(|one| one.members.len() == keyspace.replicas as usize).count();
         let quota = map.policies().quota(Owner::Keyspace(&keyspace.name));
         json!({
             "id": keyspace.id.0, "name": keyspace.name, "keys": kind, "layout": layout, "replicas": keyspace.replicas,
-            "partitions": partitions,
+            "partitions": partitions, "partitions_with_replicas": with_replicas,
             "quota": { "bytes": quota.bytes_max, "rows": quota.rows_max, "requests": quota.requests_per_s_max },
         })
     });

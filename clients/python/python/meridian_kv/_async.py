@@ -1047,6 +1047,10 @@ class AsyncAdmin:
         seconds = history.total_seconds() if isinstance(history, timedelta) else history
         return await _admin(self._core, "alter_keyspace", {"name": name, "history_ms": round(seconds * 1000)})
 
+    async def set_replicas(self, name: str, replicas: int) -> messages.SetReplicasReply:
+        """Changes the number of replicas of a keyspace, and returns at once. `keyspace()` shows the progress."""
+        return await _admin(self._core, "set_replicas", {"name": name, "replicas": replicas})
+
     async def drop_keyspace(self, name: str, *, now: bool = False) -> bool:
         """Drops a keyspace. Returns false if there was none. Unless `now`, it can be restored for a day."""
         return await _admin(self._core, "drop_keyspace", {"name": name, "now": now})
@@ -1054,6 +1058,10 @@ class AsyncAdmin:
     async def dropped_keyspaces(self) -> list[messages.DroppedKeyspace]:
         """Lists the dropped keyspaces that can be restored, the oldest first."""
         return await _admin(self._core, "dropped_keyspaces", {})
+
+    async def purge_keyspace(self, name: str) -> int:
+        """Deletes the dropped keyspaces that had this name, and returns their number. A live one stays."""
+        return await _admin(self._core, "purge_keyspace", {"name": name})
 
     async def restore_keyspace(self, name: str, *, new_name: str = "") -> messages.Keyspace:
         """Brings back the keyspace of this name that was dropped last, under its old name or as `new_name`."""

@@ -1043,6 +1043,10 @@ class Admin:
         seconds = history.total_seconds() if isinstance(history, timedelta) else history
         return _admin(self._core, "alter_keyspace", {"name": name, "history_ms": round(seconds * 1000)})
 
+    def set_replicas(self, name: str, replicas: int) -> messages.SetReplicasReply:
+        """Changes the number of replicas of a keyspace, and returns at once. `keyspace()` shows the progress."""
+        return _admin(self._core, "set_replicas", {"name": name, "replicas": replicas})
+
     def drop_keyspace(self, name: str, *, now: bool = False) -> bool:
         """Drops a keyspace. Returns false if there was none. Unless `now`, it can be restored for a day."""
         return _admin(self._core, "drop_keyspace", {"name": name, "now": now})
@@ -1050,6 +1054,10 @@ class Admin:
     def dropped_keyspaces(self) -> list[messages.DroppedKeyspace]:
         """Lists the dropped keyspaces that can be restored, the oldest first."""
         return _admin(self._core, "dropped_keyspaces", {})
+
+    def purge_keyspace(self, name: str) -> int:
+        """Deletes the dropped keyspaces that had this name, and returns their number. A live one stays."""
+        return _admin(self._core, "purge_keyspace", {"name": name})
 
     def restore_keyspace(self, name: str, *, new_name: str = "") -> messages.Keyspace:
         """Brings back the keyspace of this name that was dropped last, under its old name or as `new_name`."""

@@ -299,10 +299,11 @@ class GetKeyspaceReply:
     keyspace: Keyspace | None
     #: Its partitions, in the order of their keys.
     partitions: list[Partition]
-    #: Number of members of a partition that can fail while writes and linearizable reads go on:
-    #: (replicas - 1) / 2, rounded down.
+    #: Number of further nodes that can fail while writes and linearizable reads of all partitions
+    #: go on. Only members that are alive and have caught up count. In a healthy cluster: (replicas
+    #: - 1) / 2, rounded down. Also 0 without a quorum.
     failures_tolerated_strong: int
-    #: Number of members of a partition that can fail while eventual reads go on: replicas - 1.
+    #: The same for eventual reads. In a healthy cluster: replicas - 1.
     failures_tolerated_eventual: int
     #: The state of each partition, in the same order as `partitions`.
     statuses: list[PartitionStatus]
@@ -414,6 +415,14 @@ class DropKeyspaceReply:
 
 
 @dataclass(frozen=True)
+class PurgeKeyspaceReply:
+    """The result of deleting dropped keyspaces."""
+
+    #: Number of dropped keyspaces that were deleted. 0: there was none with this name.
+    purged: int
+
+
+@dataclass(frozen=True)
 class RestoreKeyspaceReply:
     """The restored keyspace."""
 
@@ -488,6 +497,16 @@ class AlterKeyspaceReply:
 
     #: The keyspace.
     keyspace: Keyspace | None
+
+
+@dataclass(frozen=True)
+class SetReplicasReply:
+    """The keyspace with its new number of replicas."""
+
+    #: The keyspace.
+    keyspace: Keyspace | None
+    #: What the change risks or waits for, for people: one line each.
+    warnings: list[str]
 
 
 @dataclass(frozen=True)
