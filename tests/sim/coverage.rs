@@ -68,6 +68,8 @@ impl Coverage {
             "ended-by-disk",
             "keyspaces-created",
             "keyspaces-dropped",
+            "replicas-raised",
+            "replicas-lowered",
             "divided",
             "merged",
             "stands/draining",

@@ -85,6 +85,8 @@ pub(crate) enum Fault {
     /// A partition is merged with the next one.
     #[serde(rename = "merge")]
     MergePartitions { work: usize, partition: u32 },
+    /// A workload's keyspace gets another number of replicas.
+    Replicas { work: usize, replicas: u32 },
     /// A node takes snapshots of all its replicas.
     Snapshot { target: Target },
     /// A new node joins.
@@ -123,6 +125,7 @@ impl Fault {
             Self::Transfer { .. } => "transfer",
             Self::SplitPartition { .. } => "divide",
             Self::MergePartitions { .. } => "merge",
+            Self::Replicas { .. } => "replicas",
             Self::Snapshot { .. } => "snapshot",
             Self::Join => "join",
             Self::Keyspace { .. } => "keyspace",

@@ -12,6 +12,7 @@
 //! | `nemesis`, `operator` | cause the faults; drain, remove and recover nodes |
 //! | `room` | small disks and histories in these plans, with their checks |
 //! | `invariants`, `stable`, `verdict` | the checks: at any moment, after the faults, and of the answers to clients |
+//! | `replica_counts` | the fault that changes the number of replicas, and its check |
 //! | `shrink`, `artifacts` | make a failing plan smaller, and store it |
 //! | `suite`, `command`, `coverage` | the tests of `cargo test`, the commands below, and what the runs have covered |
 //! | `planted` | checks that deliberate bugs are detected |
@@ -47,6 +48,7 @@ mod plan;
 #[cfg(debug_assertions)]
 mod planted;
 mod recoveries;
+mod replica_counts;
 mod restarts;
 mod room;
 mod run;

@@ -10,6 +10,7 @@ use crate::{
     faults::{Fault, Target, Way},
     operator::Operator,
     plan::{Plan, Planned, Work},
+    replica_counts,
     world::World,
 };
 use meridian::{
@@ -86,7 +87,7 @@ struct Inner {
 
 impl Nemesis {
     pub(crate) fn new(world: &World, plan: &Arc<Plan>, recorders: Vec<Arc<Recorder>>) -> Self {
-        let operator = Operator::new(world, plan.replicas, plan.repairs());
+        let operator = Operator::new(world, replica_counts::most(plan), plan.repairs());
         let (world, plan, active, joining) =
             (world.clone(), Arc::clone(plan), Mutex::default(), AtomicBool::new(false));
         Self(Arc::new(Inner { world, plan, recorders, active, joining, operator }))
@@ -249,6 +250,7 @@ impl Nemesis {
             Fault::Transfer { work, partition } => hit(self.transfer(*work, *partition)?),
             Fault::SplitPartition { work, partition } => hit(self.split(*work, *partition)?),
             Fault::MergePartitions { work, partition } => hit(self.merge(*work, *partition)?),
+            Fault::Replicas { work, replicas } => hit(replica_counts::change(world, &self.0.plan, *work, *replicas)?),
             Fault::Snapshot { target } => hit(self.snapshot(target)?),
             Fault::Join => self.join()?,
             Fault::Keyspace { name, hashed, partitions } => {

@@ -199,7 +199,7 @@ impl Operator {
         let on_lost = |id: NodeId| given_up.contains(&id.0);
         let thin = map.partitions().values().filter(|partition| partition.id != DRIVER).find(|partition| {
             !partition.is_stable()
-                || partition.members.len() != self.0.replicas
+                || partition.members.len() != map.keyspaces()[&partition.keyspace].replicas as usize
                 || partition.members.iter().any(|member| on_lost(member.node))
         });
         thin.map_or(Ok(()), |partition| Err(format!("{given_up:?} are lost: {partition:?}")))

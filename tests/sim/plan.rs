@@ -210,6 +210,7 @@ impl Plan {
         let upgrade_at_ms = upgrade_at_ms(&mut stream(seed, "upgrade"), chaos_ms);
         let workloads = workloads(seed, upgrade_at_ms.is_none());
         let mut faults = timeline(seed, nodes, &workloads, chaos_ms, down_after_ms);
+        faults.extend(replica_changes(&mut stream(seed, "replicas"), nodes, &workloads, chaos_ms));
         faults.extend(wrong_starts(&mut stream(seed, "wrong starts"), nodes, &workloads, chaos_ms));
         faults.sort_by_key(|planned| planned.at_ms);
         let room = Room::of(seed, nodes, chaos_ms);
@@ -406,6 +407,21 @@ fn timeline(seed: u64, nodes: u64, workloads: &[Work], chaos_ms: u64, down_after
         .collect();
     faults.sort_by_key(|planned| planned.at_ms);
     faults
+}
+
+/// In a third of the plans, keyspaces get other numbers of replicas.
+fn replica_changes(rng: &mut StdRng, nodes: u64, workloads: &[Work], chaos_ms: u64) -> Vec<Planned> {
+    let count = if chance(rng, 0.33) { rng.random_range(2..=6) } else { 0 };
+    let change = |_| {
+        let (work, replicas) = (rng.random_range(0..workloads.len()), rng.random_range(1..=nodes.min(5) as u32));
+        Planned {
+            at_ms: rng.random_range(300..chaos_ms),
+            for_ms: 1,
+            seed: 0,
+            fault: Fault::Replicas { work, replicas },
+        }
+    };
+    (0..count).map(change).collect()
 }
 
 /// In a third of the plans, nodes start with wrong clocks.

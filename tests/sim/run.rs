@@ -13,7 +13,7 @@ use crate::{
     invariants,
     nemesis::{Nemesis, split_points},
     plan::{Plan, Raft, Work},
-    room, upgrades,
+    replica_counts, room, upgrades,
     verdict::{Failure, Failures, judged},
     world::{Settings, World, simulate_noting_panics},
 };
@@ -193,8 +193,10 @@ impl Course {
             operator.retire().await;
         }
         let level = || self.world.check_level();
+        let counts = replica_counts::settled(&self.world, &self.plan);
         done && self.demand("the cluster is whole", RESTS_WITHIN, shape).await
             && self.demand("the feature level is raised", RESTS_WITHIN, level).await
+            && self.demand("keyspaces have the replicas that were asked for", RESTS_WITHIN, counts).await
     }
 
     /// Checks that all replicas are equal after the clients have stopped, and reads everything once more.

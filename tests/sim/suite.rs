@@ -6,7 +6,7 @@ use crate::{
     coverage::Coverage,
     disconnects, etcd, everywhere, forming, keyspaces, leases,
     plan::{KINDS, Plan},
-    recoveries, restarts,
+    recoveries, replica_counts, restarts,
     run::run,
     splits,
     trace::fnv,
@@ -44,6 +44,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         keyspaces::SCENARIOS,
         leases::SCENARIOS,
         recoveries::SCENARIOS,
+        replica_counts::SCENARIOS,
         restarts::SCENARIOS,
         upgrades::SCENARIOS,
     ]
