@@ -73,8 +73,11 @@ fn ask(world: &World, name: &str, replicas: u32) -> Option<u64> {
 
 /// The check after all faults are healed: every partition has the number that the plan asks for last. It repeats requests
 /// that were lost.
+///
+/// A single replica becomes two, so that the run can compare replicas. [`World::check_healthy`] has counted it before.
 pub(crate) fn settled(world: &World, plan: &Plan) -> impl FnMut() -> Result<(), String> {
-    let (last, mut asked_at) = (asked(plan).collect::<BTreeMap<_, _>>(), None::<Instant>);
+    let last: BTreeMap<_, _> = asked(plan).map(|(name, replicas)| (name, replicas.max(2))).collect();
+    let mut asked_at = None::<Instant>;
     move || {
         let map = world.map().ok_or("no node runs")?;
         for (name, replicas) in &last {
