@@ -407,14 +407,16 @@ async fn show(name: String, options: &Options, output: &mut Output) -> Result<()
         Format::Plain => output.line(&keyspace.name),
         Format::Table => {
             let [bytes, rows, requests] = used.as_ref().map_or_else(|| ["-"; 3].map(str::to_owned), quota::texts);
+            // Leaders report the use, so partitions without a quorum are missing in it.
+            let at_least = if used.is_some() && without_quorum(&reply) > 0 { "at least " } else { "" };
             output.pairs(&[
                 ("keyspace", keyspace.name.clone()),
                 ("keys", keys_name(&keyspace)),
                 ("layout", layout_name(&keyspace).to_owned()),
                 ("replicas", replicas(&keyspace, &reply.partitions)),
                 ("history", history(&keyspace)),
-                ("bytes", bytes),
-                ("rows", rows),
+                ("bytes", format!("{at_least}{bytes}")),
+                ("rows", format!("{at_least}{rows}")),
                 ("requests per second", requests),
                 ("failures tolerated", failures_tolerated(&reply)),
             ])?;

@@ -18,7 +18,7 @@ use meridian_transport::{
 };
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 /// Pause between two pings.
 pub(super) const PING_EVERY: Duration = Duration::from_millis(250);
@@ -106,12 +106,14 @@ impl Liveness {
     }
 
     /// Waits until each of `nodes` has sent a message since this call, or is out of contact. A node that has died a moment
-    /// ago is still in contact, so this takes up to a second.
+    /// ago is still in contact, so this takes about a second then.
     pub async fn until_current(&self, nodes: &[NodeId]) {
+        // The last messages of a dead node may still be on their way.
+        sleep(CONTACT_LOST_AFTER / 5).await;
         let asked = Instant::now();
         let is_open = |node: &NodeId| self.is_alive(*node) && self.silence(*node) > asked.elapsed();
         while nodes.iter().any(is_open) {
-            tokio::time::sleep(CONTACT_LOST_AFTER / 50).await;
+            sleep(CONTACT_LOST_AFTER / 50).await;
         }
     }
 

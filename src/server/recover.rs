@@ -12,7 +12,11 @@ use meridian_base::{
 use meridian_node::{Node, Survey, recover_partition, survey_partition};
 use meridian_placement::{Partition, Phase, recovery::silence_ms};
 use meridian_proto::v1;
-use tokio::time::{Instant, timeout_at};
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// After this silence here, the other nodes miss a node, too. They may have heard from it a little later.
+const MISSED_BY_ALL_AFTER: Duration = Duration::from_millis(meridian_placement::recovery::SILENT_AFTER_MS + 500);
 
 /// Chooses the replica that a partition continues from, and says what that loses. Recovers the partition only if the
 /// request accepts the loss.
@@ -25,6 +29,7 @@ pub(super) async fn partition(
     let id = PartitionId(request.partition);
     let recovery = async {
         let from = (request.from != 0).then_some(NodeId(request.from));
+        until_losses_are_known(node, id).await;
         let survey = survey_partition(node, id, from).await?;
         if request.accept_data_loss {
             recover_partition(node, &survey, deadline).await?;
@@ -43,6 +48,18 @@ pub(super) async fn partition(
             done_before(node, changes, id, news_until, deadline).await.ok_or(error)
         }
         answer => answer,
+    }
+}
+
+/// Waits until members that have died a moment ago count as lost. Until then, the partition seems to have a quorum.
+async fn until_losses_are_known(node: &Node, id: PartitionId) {
+    let (map, liveness) = (node.routing().map(), node.liveness());
+    let members: Vec<NodeId> =
+        map.partition(id).into_iter().flat_map(Partition::replicas).map(|one| one.node).collect();
+    liveness.until_current(&members).await;
+    let silent = members.iter().filter(|member| !liveness.is_alive(**member));
+    if let Some(shortest) = silent.map(|member| liveness.silence(*member)).min() {
+        sleep(MISSED_BY_ALL_AFTER.saturating_sub(shortest)).await;
     }
 }
 

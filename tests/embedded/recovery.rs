@@ -77,6 +77,8 @@ async fn a_partition_without_a_quorum_is_recovered_from_the_remaining_replica() 
         kv.put(put("rows", &format!("late{n:02}"), "perhaps")).await.unwrap();
     }
     let (lost, left) = kill_quorum(&mut cluster).await;
+    let at_once = cluster.admin(left).await.recover_partition(recover(id, false, 0)).await;
+    assert!(!at_once.as_ref().is_err_and(|refused| refused.message().contains("are in contact")), "{at_once:?}");
     let mut kv = cluster.kv(left).await;
     eventually("no write", async || {
         (reason(kv.put(put("rows", "early00", "new")).await) == Reason::NoQuorum).then_some(())

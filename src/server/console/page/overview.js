@@ -171,7 +171,7 @@ function Keyspaces({ overview, pulse }) {
   const known = (cell) => ({ id, quota }) => (pulse?.keyspaces[id] ? cell(pulse.keyspaces[id], quota) : '–');
   const used = (name, text) => known((now, quota) => html`<${Used} used=${now[name]} limit=${quota[name]} text=${text} />`);
   return html`<section class="card"><h2>Keyspaces</h2>
-    <${Table} caption="Their replicas, rows and requests, and how much of their quotas they use" rows=${overview.keyspaces} empty="There is no keyspace that you may see." columns=${[
+    <${Table} caption="Their rows and requests, how much of their quotas they use, and their replicas" rows=${overview.keyspaces} empty="There is no keyspace that you may see." columns=${[
       ['Keyspace', ({ name }) => name],
       ['Replicas', ({ replicas, partitions, partitions_with_replicas: done }) => (done === partitions
         ? replicas : `${replicas} (reached by ${done} of ${many(partitions, 'partition')})`)],
