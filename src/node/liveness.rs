@@ -270,7 +270,7 @@ mod tests {
         let members = [1, 2, 3].map(|n| Replica { id: ReplicaId(n), node: NodeId(n) });
         let run = async |pings| {
             for _ in 0..pings {
-                tokio::time::sleep(PING_EVERY).await;
+                sleep(PING_EVERY).await;
                 liveness.ping([], None);
             }
         };
@@ -278,7 +278,7 @@ mod tests {
         assert!(!liveness.quorum_lost(&members), "it has run for less than a second");
         run(1).await;
         assert!(liveness.quorum_lost(&members));
-        tokio::time::sleep(CONTACT_LOST_AFTER * 2).await;
+        sleep(CONTACT_LOST_AFTER * 2).await;
         assert!(!liveness.quorum_lost(&members), "it was paused and has not even pinged");
         liveness.ping([], None);
         assert!(!liveness.quorum_lost(&members), "it has just continued");

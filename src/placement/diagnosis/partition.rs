@@ -54,8 +54,7 @@ pub fn explain(view: &View<'_>, partition: &Partition) -> Vec<String> {
         found.push(format!("{wanted} members are asked for, {planned} are planned, and {nodes} nodes are in contact"));
     }
     if has_surplus(view, partition) {
-        found
-            .push(format!("{wanted} members are asked for; the others are removed when enough members have caught up"));
+        found.push(format!("it is to keep {wanted} of its members; the others are removed when enough have caught up"));
     }
     match (view.leader(partition), partition.target.first().map(|first| first.node)) {
         (None, _) if !view.is_led(partition) => found.push("it has no leader".to_owned()),

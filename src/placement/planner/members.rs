@@ -140,7 +140,7 @@ fn why_cancel(state: &State, partition: &Partition, liveness: &Liveness) -> Opti
     }
     let wanted = wanted(state, partition);
     if target > members.max(wanted) {
-        return Some(format!("{id} was to get {target} members, and only {wanted} are asked for now"));
+        return Some(format!("{id} was to get {target} members, and its keyspace asks for {wanted} now"));
     }
     let left = partition.target.iter().filter(|replica| !liveness.is_down(replica.node)).count();
     (target < members && left <= target / 2)
@@ -218,7 +218,7 @@ fn repair(state: &State, liveness: &Liveness, steps_max: usize) -> Vec<Decision>
         let (had, wanted) = (kept.len(), wanted(state, partition));
         let (nodes, why) = if had > wanted {
             kept = chooser.get_or_insert_with(|| Chooser::new(map, liveness)).keep(partition, kept, wanted);
-            (kept, format!("it had {} replicas, and {wanted} are asked for", partition.members.len()))
+            (kept, format!("it had {} replicas, and its keyspace asks for {wanted}", partition.members.len()))
         } else {
             let avoids_full = only_grows && !liveness.full.is_empty();
             let avoided = || {
