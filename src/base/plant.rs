@@ -200,6 +200,8 @@ bugs! {
     DifferenceWithoutRemovals = "difference-without-removals", "incremental backups that bring deleted rows back", "backup";
     /// A backup counts as complete although some of its pages are newer than the others.
     BackupOfTwoTimes = "backup-of-two-times", "dumps of a running database", "backup";
+    /// A backup builds on the one before, although a recovery has undone writes since.
+    BackupBridgesRecovery = "backup-bridges-recovery", "incremental backups across a forced failover", "backups (other rows than the cluster)";
 
     /// A replica forgets changes that watchers may still need, and does not tell them.
     HistoryDroppedEarly = "history-dropped-early", "etcd #18089 (events lost after a compaction)", "watch (lost event)";
