@@ -25,6 +25,8 @@ pub const UNAVAILABLE: u8 = 5;
 pub const OUTCOME_UNKNOWN: u8 = 6;
 /// A drill could not find out whether the cluster keeps its promises.
 pub const INCONCLUSIVE: u8 = 7;
+/// A command about backups did all that was possible, and has named the rest.
+pub const PARTIAL: u8 = 8;
 
 /// Why a command did not do what was asked.
 #[derive(Debug)]
@@ -39,6 +41,8 @@ pub enum Failure {
     ConditionNotMet(String),
     /// A drill ended without a verdict.
     Inconclusive(String),
+    /// A command about backups left something out. The text names it.
+    Partial(String),
     /// The reader of standard output has ended, as `head` does. This is no error, and nothing is printed.
     OutputClosed,
     /// The command that `meridian lock` or `meridian lease run` has run ended with this exit code. Nothing is printed.
@@ -57,6 +61,7 @@ impl Failure {
             Self::NotFound(_) => NOT_FOUND,
             Self::ConditionNotMet(_) => CONDITION_NOT_MET,
             Self::Inconclusive(_) => INCONCLUSIVE,
+            Self::Partial(_) => PARTIAL,
             Self::OutputClosed => OK,
             Self::Command(code) => *code,
             Self::Other(_) => ERROR,
@@ -159,7 +164,8 @@ impl fmt::Display for Failure {
             Self::Usage(message)
             | Self::NotFound(message)
             | Self::ConditionNotMet(message)
-            | Self::Inconclusive(message) => f.write_str(message),
+            | Self::Inconclusive(message)
+            | Self::Partial(message) => f.write_str(message),
             Self::OutputClosed => Ok(()),
             Self::Command(code) => write!(f, "the command ended with exit code {code}"),
             Self::Other(error) => write!(f, "error: {error:#}"),

@@ -81,7 +81,8 @@ const EVENT_INTERVAL: u32 = 512;
 /// A strongly consistent, distributed, in-memory key-value store with range queries.
 ///
 /// Exit codes: 0 done, 1 error, 2 wrong usage, 3 not found, 4 condition not met, 5 cluster unavailable, 6 outcome of a
-/// write unknown, 7 drill without a verdict. `lock` and `lease run` return the exit code of their command.
+/// write unknown, 7 drill without a verdict, 8 backup or restore done in part. `lock` and `lease run` return the exit
+/// code of their command.
 #[derive(Parser, Debug)]
 #[command(name = "meridian", version = meridian_base::version::of_build(), max_term_width = 100)]
 pub struct Cli {
