@@ -38,9 +38,3 @@ impl From<meridian_client::Error> for BackupError {
         Self::Cluster(error.into())
     }
 }
-
-impl From<object_store::Error> for BackupError {
-    fn from(error: object_store::Error) -> Self {
-        Self::Store(error.to_string())
-    }
-}

@@ -224,7 +224,7 @@ fn a_backup_to_s3_continues_after_the_store_has_failed() {
     };
     let (store, folder) = (serve(), format!("{dir}/s3/bucket/shop"));
     assert_eq!(with_s3("list").env("AWS_SECRET_ACCESS_KEY", "wrong").output().unwrap().status.code(), Some(1));
-    let mut slow = Running(with_s3("create --rate 100KB/s").spawn().unwrap());
+    let mut slow = Running(with_s3("create --rate 100KB/s --patience 2s").spawn().unwrap());
     wait_until("a keyspace with rows is copied", || files(&folder, ".rows").len() >= 2);
     drop(store);
     assert_eq!(slow.0.wait().unwrap().code(), Some(1));

@@ -231,7 +231,9 @@ fn labels(file: &File<'_>) -> Vec<String> {
 fn words(file: &File<'_>) -> Vec<String> {
     let mut faults = Vec::new();
     for (number, line) in file.text.lines().enumerate() {
-        for word in line.split(|c: char| !c.is_alphanumeric()) {
+        // Amazon has named its variables.
+        let names = line.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|name| !name.starts_with("AWS_"));
+        for word in names.flat_map(|name| name.split('_')) {
             let word = word.to_lowercase();
             let other = OTHER_WORDS.iter().find(|(other, _)| word == *other || word == format!("{other}s"));
             if let Some((_, instead)) = other {
@@ -362,7 +364,7 @@ fn metrics_can_name_data() {
 #[test]
 fn words_can_be_wrong() {
     assert_eq!(planted(words, "node/mod.rs", "// each Region\nlet shards = tablet_of(x);"), 3);
-    assert_eq!(planted(words, "node/mod.rs", "let partition = regional;"), 0);
+    assert_eq!(planted(words, "node/mod.rs", "let partition = regional(AWS_REGION);"), 0);
 }
 
 #[test]
