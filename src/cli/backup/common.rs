@@ -11,13 +11,18 @@ use meridian_node::config::units;
 use serde_json::{Value, json};
 use std::{path::PathBuf, time::Duration};
 
+/// How long `list` retries a request to a store. Monitoring calls it, and needs an answer soon.
+pub(super) const LIST_PATIENCE: Duration = Duration::from_secs(10);
+/// The same for `verify`, which may have read for hours when an outage begins.
+pub(super) const VERIFY_PATIENCE: Duration = Duration::from_secs(60);
+
 /// Where backups are, and their key.
 #[derive(Args, Debug)]
 pub(super) struct Place {
     /// A folder, or s3://BUCKET/PATH with the credentials in AWS_* (see docs/backup.md)
     pub(super) target: String,
     /// File with the key that encrypts the backups, made by `openssl rand -hex 32`
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", env = "MERIDIAN_BACKUP_KEY_FILE")]
     key: Option<PathBuf>,
 }
 
@@ -25,6 +30,21 @@ impl Place {
     pub(super) fn key(&self) -> Result<Option<Key>, BackupError> {
         self.key.as_deref().map(Key::read).transpose()
     }
+
+    /// Opens the target for new backups. A missing folder is made.
+    pub(super) fn create(&self, effort: &Effort) -> Result<Target, BackupError> {
+        open_target(&self.target, true, effort.patience)
+    }
+}
+
+/// Opens a target, which prints its warnings. With `creates`, a missing folder is made.
+pub(super) fn open_target(place: &str, creates: bool, patience: Duration) -> Result<Target, BackupError> {
+    let warn = |text: &str| print_message(&format!("warning: {text}"));
+    let target = Target::open(place, creates)?.with_patience(patience, warn);
+    if let Some(text) = target.warning() {
+        warn(&text);
+    }
+    Ok(target)
 }
 
 /// One of the moments in a target.
@@ -41,8 +61,8 @@ pub struct Choice {
 }
 
 impl Choice {
-    pub(super) async fn open(&self) -> Result<(Target, Manifest, Option<Key>), BackupError> {
-        let (key, target) = (self.place.key()?, Target::open(&self.place.target, false)?);
+    pub(super) async fn open(&self, patience: Duration) -> Result<(Target, Manifest, Option<Key>), BackupError> {
+        let (key, target) = (self.place.key()?, open_target(&self.place.target, false, patience)?);
         let timeline = Timeline::read(&target).await?;
         let manifest = timeline.open(&target, (self.id.as_deref(), self.at), key.as_ref()).await?;
         let moment = manifest.moment();
@@ -60,9 +80,9 @@ pub(super) struct Effort {
     /// Most bytes of rows per second, such as 100MB/s or 20MiB/s
     #[arg(long, value_parser = rate)]
     pub(super) rate: Option<u64>,
-    /// How long to repeat a request while the cluster is busy, or a partition does not answer
+    /// How long to repeat a request while the cluster is busy, or a partition or the S3 store does not answer
     #[arg(long, value_name = "DURATION", value_parser = patience, default_value = "1m")]
-    patience: Duration,
+    pub(super) patience: Duration,
 }
 
 impl Effort {

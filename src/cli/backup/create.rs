@@ -2,6 +2,8 @@
 
 use super::{
     common::{Effort, Place, json_of, keyspaces, kind_of},
+    keep::Keep,
+    metrics_file::{begin_metric, write_metric},
     running,
     stopped::Directories,
 };
@@ -9,22 +11,17 @@ use crate::{
     failure::Failure,
     options::{Format, Options},
     output::Output,
-    output_file::OutputFile,
     past,
 };
 use anyhow::Context as _;
 use clap::Args;
 use indicatif::{HumanBytes, HumanCount};
-use meridian_backup::{BackupError, Cluster, CreateOptions, Progress, Target, Timeline};
+use meridian_backup::{BackupError, Cluster, CreateOptions, Progress, Timeline};
 use meridian_client::Time;
 use meridian_node::config::units;
 use meridian_proto::v1;
-use meridian_telemetry::BACKUP_NEWEST_SECONDS;
 use serde_json::json;
-use std::{
-    io,
-    path::{Path, PathBuf},
-};
+use std::path::PathBuf;
 
 /// Make a backup.
 #[derive(Args, Debug)]
@@ -38,8 +35,8 @@ pub struct Create {
     #[arg(long)]
     full: bool,
     /// Afterwards remove the backups and changes that are older than this, such as 30d, unless a younger one builds on them
-    #[arg(long, value_name = "DURATION", value_parser = keep)]
-    keep: Option<u64>,
+    #[arg(long, value_name = "DURATION")]
+    keep: Option<Keep>,
     /// Copy the rows as they were at this time, such as -5m; the history must reach back to it
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = past::time, conflicts_with_all = ["keep", "metrics_file"])]
     at: Option<Time>,
@@ -74,13 +71,9 @@ impl Create {
     }
 }
 
-pub(super) fn keep(text: &str) -> Result<u64, String> {
-    Some(units::duration_ms(text)?)
-        .filter(|ms| *ms > 0)
-        .ok_or_else(|| "to keep all backups, leave out --keep".to_owned())
-}
-
 pub(super) async fn create(args: &Create, options: &Options, output: &mut Output) -> Result<(), Failure> {
+    begin_metric(args.metrics_file.as_deref(), &args.place.target);
+    let keep_ms = args.keep.map(Keep::announce);
     let (key, (cluster, users)) = (args.place.key()?, args.source(options).await?);
     let full_every_ms = if args.full || !args.data.is_empty() { 0 } else { args.full_every };
     let asked = CreateOptions {
@@ -92,7 +85,7 @@ pub(super) async fn create(args: &Create, options: &Options, output: &mut Output
         rate: args.effort.rate,
         ..CreateOptions::default()
     };
-    let (target, progress) = (Target::open(&args.place.target, true)?, Progress::default());
+    let (target, progress) = (args.place.create(&args.effort)?, Progress::default());
     let work = meridian_backup::create(&*cluster, &target, &asked, &progress);
     let manifest = running::show(&progress, "the same command continues", work).await?;
     let backup = &manifest.summary;
@@ -119,7 +112,7 @@ pub(super) async fn create(args: &Create, options: &Options, output: &mut Output
         write_metric(path, &args.place.target, backup.time_ms)
             .with_context(|| format!("cannot write {}", path.display()))?;
     }
-    if let Some(keep_ms) = args.keep {
+    if let Some(keep_ms) = keep_ms {
         let timeline = Timeline::read(&target).await?;
         let removing = timeline.remove_outdated(&target, keep_ms);
         for id in running::show(&Progress::default(), "", removing).await? {
@@ -127,12 +120,4 @@ pub(super) async fn create(args: &Create, options: &Options, output: &mut Output
         }
     }
     Ok(())
-}
-
-pub(super) fn write_metric(path: &Path, target: &str, time_ms: u64) -> io::Result<()> {
-    let target = target.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-    let mut file = OutputFile::open(path)?;
-    file.line(&format!("# TYPE {BACKUP_NEWEST_SECONDS} gauge"))?;
-    file.line(&format!("{BACKUP_NEWEST_SECONDS}{{target=\"{target}\"}} {}", time_ms / 1_000))?;
-    file.finish()
 }

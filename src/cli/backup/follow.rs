@@ -2,7 +2,8 @@
 
 use super::{
     common::{Effort, Place, json_of, keyspaces, kind_of},
-    create::{keep, write_metric},
+    keep::Keep,
+    metrics_file::{begin_metric, write_metric},
 };
 use crate::{
     failure::Failure,
@@ -14,7 +15,7 @@ use crate::{
 use clap::Args;
 use futures_util::StreamExt as _;
 use indicatif::{HumanBytes, HumanCount};
-use meridian_backup::{CreateOptions, FollowOptions, Report, Target};
+use meridian_backup::{CreateOptions, FollowOptions, Report};
 use meridian_node::config::units;
 use serde_json::json;
 use std::{path::PathBuf, time::Duration};
@@ -41,8 +42,8 @@ pub struct Follow {
     #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = units::duration_ms)]
     full_every: u64,
     /// After each backup, remove the backups and changes that are not needed to go back this far, such as 30d
-    #[arg(long, value_name = "DURATION", value_parser = keep)]
-    keep: Option<u64>,
+    #[arg(long, value_name = "DURATION")]
+    keep: Option<Keep>,
     /// Let backups have the users, too; needs the right admin on everything
     #[arg(long)]
     users: bool,
@@ -60,6 +61,7 @@ fn period(text: &str) -> Result<Duration, String> {
 }
 
 pub(super) async fn follow(args: &Follow, options: &Options, output: &mut Output) -> Result<(), Failure> {
+    begin_metric(args.metrics_file.as_deref(), &args.place.target);
     if args.behind_max < 2 * args.every {
         return Err(Failure::Usage("error: --behind-max must be at least twice as long as --every".to_owned()));
     }
@@ -76,9 +78,9 @@ pub(super) async fn follow(args: &Follow, options: &Options, output: &mut Output
         every: args.every,
         behind_max: args.behind_max,
         backup_every: args.backup_every,
-        keep_ms: args.keep,
+        keep_ms: args.keep.map(Keep::announce),
     };
-    let (target, (sender, mut reports)) = (Target::open(&args.place.target, true)?, mpsc::channel(16));
+    let (target, (sender, mut reports)) = (args.place.create(&args.effort)?, mpsc::channel(16));
     let (mut work, mut signals) = (meridian_backup::follow(&cluster, &target, &asked, sender), signals()?);
     let mut printer = Printer { args, output, printed: None };
     let failure = loop {

@@ -1,13 +1,13 @@
 //! `meridian backup list` and `verify`, which need no cluster.
 
 use super::{
-    common::{Choice, json_of, kind_of, source_of},
+    common::{Choice, LIST_PATIENCE, VERIFY_PATIENCE, json_of, kind_of, open_target, source_of},
     running,
 };
 use crate::{failure::Failure, options::Format, output::Output, row_end::utc_text};
 use clap::Args;
 use indicatif::{HumanBytes, HumanCount, HumanDuration};
-use meridian_backup::{Progress, Rows, Target, Timeline};
+use meridian_backup::{Progress, Rows, Timeline};
 use meridian_base::key::Span;
 use meridian_env::{Clock as _, SystemClock};
 use meridian_node::config::units;
@@ -25,7 +25,7 @@ pub struct List {
 }
 
 pub(super) async fn list(args: &List, output: &mut Output) -> Result<(), Failure> {
-    let timeline = Timeline::read(&Target::open(&args.target, false)?).await?;
+    let timeline = Timeline::read(&open_target(&args.target, false, LIST_PATIENCE)?).await?;
     let (series, mut lines) = (&timeline.series, BTreeMap::new());
     for backup in &series.complete {
         let (rows, bytes) = (HumanCount(backup.rows).to_string(), HumanBytes(backup.bytes).to_string());
@@ -82,7 +82,7 @@ fn period_lines(timeline: &Timeline) -> Vec<(Value, Vec<String>)> {
 }
 
 pub(super) async fn verify(choice: &Choice, output: &mut Output) -> Result<(), Failure> {
-    let ((target, manifest, key), progress) = (choice.open().await?, Progress::default());
+    let ((target, manifest, key), progress) = (choice.open(VERIFY_PATIENCE).await?, Progress::default());
     manifest.keyspaces().iter().for_each(|saved| progress.expect(saved.rows_estimate()));
     let read = async {
         let mut counts = BTreeMap::new();

@@ -3,7 +3,9 @@
 mod common;
 mod create;
 mod follow;
+mod keep;
 mod list;
+mod metrics_file;
 mod restore;
 mod running;
 mod stopped;

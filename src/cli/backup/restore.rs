@@ -46,7 +46,7 @@ pub(super) async fn restore(args: &Restore, options: &Options, output: &mut Outp
     if prefix.as_ref().is_some_and(|prefix| prefix.is_empty()) {
         return Err(Failure::Usage("error: --prefix is empty; to restore all rows, leave it out".to_owned()));
     }
-    let (target, manifest, key) = args.choice.open().await?;
+    let (target, manifest, key) = args.choice.open(args.effort.patience).await?;
     if args.users && !manifest.has_users() {
         return Err(Failure::Usage("error: the backup was made without --users".to_owned()));
     }

@@ -1,0 +1,31 @@
+//! The file of `--metrics-file`, for the textfile collector of Prometheus' node exporter.
+//!
+//! Invariant: once a command has begun, the file has a time for its target. Prometheus cannot alert on a missing metric, so
+//! the time is 0 until a backup succeeds.
+
+use crate::{output::print_message, output_file::OutputFile};
+use meridian_telemetry::BACKUP_NEWEST_SECONDS;
+use std::{fs, io, path::Path};
+
+/// Writes the time 0, unless the file has a time for this target. A file that cannot be written stops no backup.
+pub(super) fn begin_metric(path: Option<&Path>, target: &str) {
+    // A pipe or a device cannot be read back.
+    let Some(path) = path.filter(|path| path.is_file() || !path.exists()) else { return };
+    let has_time = fs::read_to_string(path).is_ok_and(|text| text.contains(&series(target)));
+    if !has_time && let Err(error) = write_metric(path, target, 0) {
+        print_message(&format!("warning: cannot write {}: {error}", path.display()));
+    }
+}
+
+/// Writes the latest time that can be restored.
+pub(super) fn write_metric(path: &Path, target: &str, time_ms: u64) -> io::Result<()> {
+    let mut file = OutputFile::open(path)?;
+    file.line(&format!("# TYPE {BACKUP_NEWEST_SECONDS} gauge"))?;
+    file.line(&format!("{} {}", series(target), time_ms / 1_000))?;
+    file.finish()
+}
+
+fn series(target: &str) -> String {
+    let target = target.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+    format!("{BACKUP_NEWEST_SECONDS}{{target=\"{target}\"}}")
+}
