@@ -81,6 +81,9 @@ const WINDOW_BYTES: u32 = 8 << 20;
 /// Says that a port accepted a connection and closed it at the first request.
 const NO_GRPC: &str =
     "does not speak gRPC; if this is the HTTP port of a node, take its gRPC port, which is normally 100 lower";
+/// The same for a client with certificates. A node that refuses them sends an alert, but that can be lost with the connection.
+const CLOSED_AFTER_HANDSHAKE: &str =
+    "closed the connection after the TLS handshake: it refuses the certificate of this client, or is no gRPC port";
 
 /// Connects to nodes: plainly, or with TLS if there are certificates or the token names a CA.
 #[derive(Clone, Debug, Default)]
@@ -177,6 +180,9 @@ impl Connector {
         let error = match answering.await {
             Err(error) if error.message == NO_GRPC && self.is_plain() && refuses_plain(address).await => {
                 Error::new(Reason::Unreachable, tls::NEEDS_TLS)
+            }
+            Err(error) if error.message == NO_GRPC && self.certificates.is_some() => {
+                Error::new(Reason::Unreachable, CLOSED_AFTER_HANDSHAKE)
             }
             Err(error) => error,
             answering => return answering,
