@@ -49,7 +49,7 @@ pub use create::{CreateOptions, create};
 pub use error::BackupError;
 pub use follow::{FollowOptions, Report, follow};
 pub use key::Key;
-pub use manifest::{Manifest, SavedKeyspace, Shape, Summary};
+pub use manifest::{Manifest, Missing, SavedKeyspace, Shape, Summary};
 pub use merge::Rows;
 pub use progress::Progress;
 pub use restore::{RestoreOptions, Restored, restore, restore_users};

@@ -3,6 +3,10 @@
 //! The summary is always readable, so that backups can be listed and removed without the key. The content has keys of rows
 //! and users, so it is encrypted like the rows. Versions are texts, because many readers of JSON round large numbers.
 
+mod missing;
+
+pub use missing::Missing;
+
 use super::{BackupError, Key, Moment, changes::LaterChanges, key::sha256};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
@@ -11,6 +15,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use serde_json::{Value, json};
 
 const FORMAT: u64 = 1;
+/// The format of a partial backup. Release 0.3 refuses it, and would otherwise take it for a whole one.
+const FORMAT_PARTIAL: u64 = 2;
 
 /// A backup.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -44,6 +50,9 @@ pub struct Summary {
     pub bytes: u64,
     /// The id of its key, if it is encrypted.
     pub key: Option<String>,
+    /// Whether it lacks rows that it should have. [`Manifest::missing`] names them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_partial: bool,
 }
 
 impl Summary {
@@ -59,6 +68,8 @@ pub(crate) struct Content {
     pub(crate) keyspaces: Vec<SavedKeyspace>,
     /// A `ListUsersReply` of the API, if users were asked for.
     pub(crate) users: Option<Binary>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) missing: Vec<Missing>,
 }
 
 /// A keyspace in a backup.
@@ -152,6 +163,12 @@ impl Manifest {
         &self.content.keyspaces
     }
 
+    /// The rows that it should have and does not. Later changes lack them, too.
+    #[must_use]
+    pub fn missing(&self) -> &[Missing] {
+        &self.content.missing
+    }
+
     /// Whether it has the users of the cluster.
     #[must_use]
     pub const fn has_users(&self) -> bool {
@@ -169,7 +186,8 @@ impl Manifest {
             content = json!(Binary(key.seal(content.to_string().into(), summary.to_string().as_bytes()).into()));
         }
         let sha256 = checksum(&summary, &content);
-        format!("{:#}\n", json!({ "format": FORMAT, "summary": summary, "content": content, "sha256": sha256 })).into()
+        let format = if self.summary.is_partial { FORMAT_PARTIAL } else { FORMAT };
+        format!("{:#}\n", json!({ "format": format, "summary": summary, "content": content, "sha256": sha256 })).into()
     }
 
     /// Reads the file at `path`, which has these bytes.
@@ -197,10 +215,11 @@ impl Manifest {
 pub(crate) fn decode_summary(path: &str, bytes: &[u8]) -> Result<(Summary, Value), BackupError> {
     let damaged = |error| BackupError::damaged(path, error);
     let file: Value = serde_json::from_slice(bytes).map_err(damaged)?;
-    if file["format"].as_u64().is_some_and(|format| format > FORMAT) {
+    if file["format"].as_u64().is_some_and(|format| format > FORMAT_PARTIAL) {
         return Err(BackupError::Usage(format!("{path} was written by a newer release: use that release")));
     }
-    if file["format"] != FORMAT || file["sha256"] != checksum(&file["summary"], &file["content"]) {
+    let format = if file["summary"]["is_partial"] == true { FORMAT_PARTIAL } else { FORMAT };
+    if file["format"] != format || file["sha256"] != checksum(&file["summary"], &file["content"]) {
         return Err(BackupError::damaged(path, "its checksum is wrong"));
     }
     Ok((Summary::deserialize(&file["summary"]).map_err(damaged)?, file))
@@ -248,7 +267,7 @@ mod tests {
             let key = key.as_ref();
             let summary = Summary { version: u64::MAX, key: key.map(|key| key.id.clone()), ..Summary::default() };
             let keyspaces = vec![SavedKeyspace { shape: Shape::named("secrets"), layers: Vec::new(), changes: None }];
-            let manifest = Manifest { summary, content: Content { keyspaces, users: None }, followed: None };
+            let manifest = Manifest { summary, content: Content { keyspaces, ..Content::default() }, followed: None };
             let bytes = manifest.encode(key);
             assert_eq!(Manifest::decode("m", &bytes, key).unwrap(), manifest);
             assert_eq!(String::from_utf8_lossy(&bytes).contains("secrets"), key.is_none());

@@ -1,0 +1,70 @@
+//! Rows that a backup should have and does not. A backup with any is *partial*.
+
+use super::Binary;
+use meridian_base::key::{Span, Tokens, integer_of_key, printable};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// The rows of one partition, or of a whole keyspace, that could not be read when a backup was made.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Missing {
+    /// The name of the keyspace.
+    pub keyspace: String,
+    /// The partition that did not answer. `None`: the user may no longer read the keyspace, so the backup does not have it.
+    pub partition: Option<u64>,
+    pub(crate) positions: Positions,
+    pub(crate) start: Binary,
+    pub(crate) end: Option<Binary>,
+}
+
+/// What the bounds of a partition are.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Positions {
+    Keys,
+    Integers,
+    Tokens,
+}
+
+impl Missing {
+    /// The positions of the rows: their keys, or in a hashed keyspace their tokens.
+    #[must_use]
+    pub fn span(&self) -> Span {
+        Span { start: self.start.0.clone(), end: self.end.clone().map(|end| end.0) }
+    }
+
+    /// Whether any of these keys can be among the missing ones.
+    #[must_use]
+    pub fn overlaps(&self, keys: &Span) -> bool {
+        self.positions == Positions::Tokens || self.span().overlaps(keys)
+    }
+
+    /// The keys in words: `the keys from "a" up to "m"`.
+    #[must_use]
+    pub fn keys(&self) -> String {
+        let span = self.span();
+        let text = |key: &[u8]| match integer_of_key(key).filter(|_| self.positions == Positions::Integers) {
+            Some(number) => number.to_string(),
+            None => printable(key),
+        };
+        match (&*span.start, &span.end, Tokens::of_span(&span)) {
+            ([], None, _) => "all keys".to_owned(),
+            (_, _, Some(Tokens { first, last })) if self.positions == Positions::Tokens => {
+                format!("the keys with hashes from {first:016x} to {last:016x}")
+            }
+            ([], Some(end), _) => format!("the keys below {}", text(end)),
+            (start, None, _) => format!("the keys from {} on", text(start)),
+            (start, Some(end), _) => format!("the keys from {} up to {}", text(start), text(end)),
+        }
+    }
+}
+
+impl fmt::Display for Missing {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} of the keyspace {}: ", self.keys(), self.keyspace)?;
+        match self.partition {
+            Some(id) => write!(f, "the partition p{id} did not answer"),
+            None => f.write_str("the user of the backup may no longer read it"),
+        }
+    }
+}
