@@ -92,7 +92,7 @@ fn provocation(bug: Bug) -> Provocation {
         Bug::HistoryDroppedEarly => new(5, &[Watch], &[], nothing, &["lost-event"]),
         Bug::TimeNotClosed => new(10, &[Workload::History], &[], slow_links, &["wrong-snapshot"]),
         Bug::SnapshotOpenedEarly => new(10, &[Workload::History], &[], nothing, &["stale-snapshot"]),
-        Bug::DifferenceWithoutRemovals | Bug::BackupOfTwoTimes => {
+        Bug::DifferenceWithoutRemovals | Bug::BackupOfTwoTimes | Bug::BackupBridgesRecovery => {
             new(5, &[Workload::History], &[], nothing, &["wrong-backup"])
         }
         Bug::EventOutOfOrder => new(5, &[Watch], &[], nothing, &["event-out-of-order", "lost-event"]),
