@@ -1,11 +1,13 @@
 //! `meridian cert`: files as another program sees them. rustls checks the certificates, and in one test `openssl`.
 
+use super::backups::Running;
 use serde_json::Value;
 use std::{
     fs,
+    io::{self, BufRead as _, BufReader},
     os::unix::fs::PermissionsExt as _,
     path::Path,
-    process::{Command, Output},
+    process::{Command, Output, Stdio},
     sync::Arc,
 };
 use tokio_rustls::rustls::{
@@ -218,4 +220,28 @@ fn files_that_are_missing_or_do_not_fit_are_reported() {
     fs::write(at("file"), "").unwrap();
     refused("new file n1", 1, &["file/"]);
     assert!(!at("certs/n4").exists() && !at("certs/renewal").exists());
+}
+
+#[test]
+fn a_client_with_a_certificate_of_another_ca_is_always_told_so() {
+    let dir = tempfile::tempdir().unwrap();
+    for name in ["new", "old"] {
+        ok(dir.path(), &format!("new {name} 127.0.0.1"));
+    }
+    fs::copy(dir.path().join("new/node/ca.crt"), dir.path().join("old/node/ca.crt")).unwrap();
+    let meridian = |line: &str| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_meridian"));
+        command.args(line.split(' ')).env_clear().current_dir(&dir).stdout(Stdio::piped()).stderr(Stdio::piped());
+        Running(command.spawn().unwrap())
+    };
+    let mut node = meridian("start --data data --tls new/node --listen 127.0.0.1:0 --http 127.0.0.1:0");
+    let mut stdout = BufReader::new(node.0.stdout.take().unwrap()).lines();
+    let first = stdout.next().unwrap().unwrap();
+    let address = first.split([' ', ',', ';']).find(|word| word.starts_with("127.0.0.1:")).unwrap();
+    // The node's alert is lost in some of the attempts.
+    let clients: Vec<_> = (0..8).map(|_| meridian(&format!("kv get k --tls old/node --endpoints {address}"))).collect();
+    for mut client in clients {
+        let said = io::read_to_string(client.0.stderr.take().unwrap()).unwrap();
+        assert!(said.contains("UNREACHABLE") && !said.contains("does not speak gRPC"), "{said}");
+    }
 }

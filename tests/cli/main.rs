@@ -16,6 +16,7 @@ mod leases;
 mod quotas;
 mod settings;
 mod shell;
+mod targets;
 
 use serde_json::Value;
 use std::{
