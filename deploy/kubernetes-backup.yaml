@@ -1,9 +1,14 @@
-# Backups of the cluster in kubernetes.yaml to S3, every six hours. See docs/backup.md.
+# Backups of the cluster in kubernetes.yaml to S3, every six hours, and a check of the newest one every day. See docs/backup.md.
 #
+#   (umask 077; openssl rand -hex 32 >backup.key)   # keep a copy away from the cluster: without it, nobody can restore
+#   kubectl create secret generic meridian-backup-key --from-file=backup.key
 #   kubectl create secret generic meridian-backup --from-literal=TARGET=s3://BUCKET/PATH \
+#     --from-literal=MERIDIAN_BACKUP_KEY_FILE=/etc/meridian/key/backup.key \
 #     --from-literal=AWS_ACCESS_KEY_ID=… --from-literal=AWS_SECRET_ACCESS_KEY=… --from-literal=AWS_REGION=…
 #   kubectl apply -f deploy/kubernetes-backup.yaml
 #   kubectl create job --from=cronjob/meridian-backup first-backup
+#
+# For backups without encryption, leave out the key and MERIDIAN_BACKUP_KEY_FILE.
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -14,6 +19,10 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 5 # each attempt continues with the files that are there
+      podFailurePolicy:
+        rules: # 2 means wrong options. 8 means that a backup was made, but lacks a part; the next job tries again
+          - action: FailJob
+            onExitCodes: { operator: In, values: [2, 8] }
       activeDeadlineSeconds: 18000
       template:
         spec:
@@ -44,8 +53,62 @@ spec:
                 - name: tls
                   mountPath: /etc/meridian/tls
                   readOnly: true
+                - name: key
+                  mountPath: /etc/meridian/key
+                  readOnly: true
           volumes:
             - name: tls
               secret:
                 secretName: meridian-tls
+                defaultMode: 0440
+            - name: key
+              secret:
+                secretName: meridian-backup-key
+                optional: true
+                defaultMode: 0440
+---
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: meridian-backup-verify
+spec:
+  schedule: "0 3 * * *"
+  concurrencyPolicy: Forbid
+  jobTemplate:
+    spec:
+      backoffLimit: 0
+      activeDeadlineSeconds: 72000
+      template:
+        spec:
+          restartPolicy: Never
+          automountServiceAccountToken: false
+          enableServiceLinks: false # they would add variables that begin with MERIDIAN_
+          securityContext:
+            runAsNonRoot: true
+            runAsUser: 7170
+            runAsGroup: 7170
+            fsGroup: 7170
+            seccompProfile:
+              type: RuntimeDefault
+          containers:
+            - name: verify
+              image: meridian
+              args: ["backup", "verify", "$(TARGET)"]
+              envFrom:
+                - secretRef:
+                    name: meridian-backup
+              securityContext:
+                allowPrivilegeEscalation: false
+                readOnlyRootFilesystem: true
+                capabilities:
+                  drop: ["ALL"]
+              volumeMounts:
+                - name: key
+                  mountPath: /etc/meridian/key
+                  readOnly: true
+          volumes:
+            - name: key
+              secret:
+                secretName: meridian-backup-key
+                optional: true
                 defaultMode: 0440

@@ -4,7 +4,7 @@
 #   deploy/package.sh [--no-wheels] [FOLDER]
 #
 # Writes into FOLDER (default: target/packages):
-#   meridian-VERSION-MACHINE.tar.gz  the binary, completions, man pages, settings, systemd unit and licences
+#   meridian-VERSION-MACHINE.tar.gz  the binary, completions, man pages, settings, systemd units and licences
 #   meridian_kv-VERSION-*.whl        the Python client, for CPython 3.10 and later, except free-threaded builds
 #   meridian_kv_server-VERSION-*.whl the binary, for `pip install`
 #   meridian_VERSION_MACHINE.deb     the same for Debian and Ubuntu, with the user `meridian`
@@ -121,7 +121,9 @@ END
 cat >"$deb/DEBIAN/prerm" <<'END'
 #!/bin/sh
 set -e
-if [ "$1" = remove ] && [ -d /run/systemd/system ]; then systemctl disable --now meridian meridian-backup.timer; fi
+if [ "$1" = remove ] && [ -d /run/systemd/system ]; then
+  systemctl disable --now meridian meridian-backup.timer meridian-backup-verify.timer meridian-backup-follow
+fi
 END
 cat >"$deb/DEBIAN/postrm" <<'END'
 #!/bin/sh

@@ -22,6 +22,7 @@ die() { say "error: $*"; exit 1; }
 [ $# = 0 ] || die "unknown option $1"
 hash prometheus promtool 2>/dev/null || die "prometheus and promtool are missing; on Debian: apt-get install prometheus"
 promtool check rules "$ROOT/deploy/monitoring/alerts.yaml"
+promtool test rules "$ROOT/deploy/monitoring/alerts.test.yaml"
 
 DIR=$(mktemp -d)
 PID=

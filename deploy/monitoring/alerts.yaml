@@ -114,12 +114,51 @@ groups:
         annotations:
           summary: "The cluster accepts strangers ({{ $labels.by }})"
           description: Everybody who reaches a node can use the cluster. `meridian cluster doctor` says how to close it.
+      # The time is 0 until a backup has succeeded. A metric that has vanished with its machine keeps its last time for a week.
       - alert: MeridianBackupTooOld
         expr: >-
-          time() - (meridian_backup_newest_timestamp_seconds
+          time() - max without (command) (meridian_backup_newest_timestamp_seconds
+          or (last_over_time(meridian_backup_newest_timestamp_seconds[7d])
+          unless on (job, instance) meridian_backup_newest_timestamp_seconds)
           or kube_cronjob_status_last_successful_time{cronjob="meridian-backup"}
           or kube_cronjob_created{cronjob="meridian-backup"}) > 26 * 3600
+        for: 1h
         labels: { severity: warning }
         annotations:
-          summary: "The newest backup is {{ $value | humanizeDuration }} old"
+          summary: >-
+            {{ if gt $value 1e9 }}No backup has succeeded yet{{ else }}The newest backup is {{ $value | humanizeDuration }} old{{ end }}
           description: The log of the service or the job meridian-backup says why.
+      # Remove this rule if the cluster needs no backups.
+      - alert: MeridianBackupUnknown
+        expr: >-
+          absent(meridian_backup_newest_timestamp_seconds)
+          and on () absent(kube_cronjob_created{cronjob="meridian-backup"})
+          and on () absent(kube_deployment_created{deployment="meridian-backup-follow"})
+        for: 6h
+        labels: { severity: warning }
+        annotations:
+          summary: Prometheus knows of no backups
+          description: No backup is scheduled, or the node exporter does not read its metric. See docs/backup.md.
+      # In Kubernetes, `backup follow` has no metric. But it ends when it is ten minutes behind.
+      - alert: MeridianBackupFollowStopped
+        expr: >-
+          time() - meridian_backup_newest_timestamp_seconds{command="follow"} > 600
+          or increase(kube_pod_container_status_restarts_total{container="backup-follow"}[20m]) > 0
+          or kube_deployment_status_replicas_available{deployment="meridian-backup-follow"} == 0
+        for: 25m
+        labels: { severity: warning }
+        annotations:
+          summary: The changes of the cluster are not copied
+          description: The log of the service or the deployment meridian-backup-follow says why.
+      # The first metric needs the node exporter's --collector.systemd.
+      - alert: MeridianBackupFailed
+        expr: >-
+          node_systemd_unit_state{name=~"meridian-backup.*[.]service", state="failed"} == 1
+          or kube_cronjob_status_last_schedule_time{cronjob=~"meridian-backup(-verify)?"}
+          unless kube_cronjob_status_active > 0
+          unless kube_cronjob_status_last_successful_time >= kube_cronjob_status_last_schedule_time
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The last run of {{ or $labels.name $labels.cronjob }} has failed"
+          description: Its log says why. If a check has found damage, make a backup with --full.

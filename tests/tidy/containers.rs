@@ -170,6 +170,25 @@ fn the_kubernetes_file_starts_nodes_with_certificates_and_settings_that_exist() 
     has_certificates(pod, &[], arguments.last().unwrap());
 }
 
+#[test]
+fn the_kubernetes_files_for_backups_have_valid_commands_and_the_key() {
+    let objects = ["deploy/kubernetes-backup.yaml", "deploy/kubernetes-backup-follow.yaml"].map(documents).concat();
+    assert_eq!(objects.len(), 3);
+    for (object, verb) in objects.iter().zip(["create", "verify", "follow"]) {
+        let pod = at(object.pointer("/spec/jobTemplate").unwrap_or(object), "/spec/template/spec");
+        let arguments = texts(pod, "/containers/0/args");
+        is_accepted(&arguments);
+        assert_eq!(arguments[1], verb);
+        if verb != "verify" {
+            has_certificates(pod, &[], arguments.last().unwrap());
+        }
+        for parts in ["/volumes", "/containers/0/volumeMounts"] {
+            assert!(list(pod, parts).iter().any(|part| part["name"] == "key"), "{verb}: {parts}");
+        }
+    }
+    assert_eq!(at(&objects[2], "/spec/selector/matchLabels"), at(&objects[2], "/spec/template/metadata/labels"));
+}
+
 /// The arguments in `CMD`, the default command of the image.
 fn image_command() -> Vec<String> {
     let text = read("deploy/Dockerfile");

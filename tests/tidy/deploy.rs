@@ -410,3 +410,21 @@ fn the_cluster_script_goes_on_without_removed_nodes() {
     assert!(script.pid(2).is_none() && [1, 3, 4].into_iter().all(|node| runs(&script.pid(node).unwrap())));
     script.ok("wipe");
 }
+
+#[test]
+fn the_units_for_backups_have_valid_commands_and_do_not_repeat_what_cannot_help() {
+    for name in ["meridian-backup", "meridian-backup-follow", "meridian-backup-verify"] {
+        let settings = unit(&read(&format!("deploy/systemd/{name}.service"))).unwrap();
+        let values = |name: &'static str| settings.iter().filter(move |(_, n, _)| n == name).map(|(_, _, value)| value);
+        let mut command = values("ExecStart").next().unwrap().replace(['{', '}'], "");
+        for (variable, value) in values("Environment").filter_map(|text| text.trim_matches('"').split_once('=')) {
+            command = command.replace(&format!("${variable}"), value);
+        }
+        assert!(!command.contains('$') && Cli::try_parse_from(command.split_whitespace()).is_ok(), "{command}");
+        if let Some((_, file)) = command.split_once("--metrics-file ") {
+            assert!(file.starts_with("/var/lib/meridian-metrics/"), "not on the disk of the backups");
+            assert!(values("StateDirectory").any(|folders| folders.contains("meridian-metrics")));
+            assert!(values("RestartPreventExitStatus").eq(["2 8"]));
+        }
+    }
+}

@@ -3,7 +3,7 @@
 use super::{
     common::{Effort, Place, json_of, keyspaces, kind_of},
     keep::Keep,
-    metrics_file::{begin_metric, write_metric},
+    metrics_file::{Writer, begin_metric, write_metric},
     running,
     stopped::Directories,
 };
@@ -72,7 +72,7 @@ impl Create {
 }
 
 pub(super) async fn create(args: &Create, options: &Options, output: &mut Output) -> Result<(), Failure> {
-    begin_metric(args.metrics_file.as_deref(), &args.place.target);
+    begin_metric(Writer::Create, args.metrics_file.as_deref(), &args.place.target);
     let keep_ms = args.keep.map(Keep::announce);
     let (key, (cluster, users)) = (args.place.key()?, args.source(options).await?);
     let full_every_ms = if args.full || !args.data.is_empty() { 0 } else { args.full_every };
@@ -109,7 +109,7 @@ pub(super) async fn create(args: &Create, options: &Options, output: &mut Output
     }
     output.flush()?;
     if let Some(path) = &args.metrics_file {
-        write_metric(path, &args.place.target, backup.time_ms)
+        write_metric(Writer::Create, path, &args.place.target, backup.time_ms)
             .with_context(|| format!("cannot write {}", path.display()))?;
     }
     if let Some(keep_ms) = keep_ms {

@@ -3,7 +3,7 @@
 use super::{
     common::{Effort, Place, json_of, keyspaces, kind_of},
     keep::Keep,
-    metrics_file::{begin_metric, write_metric},
+    metrics_file::{Writer, begin_metric, write_metric},
 };
 use crate::{
     failure::Failure,
@@ -61,7 +61,7 @@ fn period(text: &str) -> Result<Duration, String> {
 }
 
 pub(super) async fn follow(args: &Follow, options: &Options, output: &mut Output) -> Result<(), Failure> {
-    begin_metric(args.metrics_file.as_deref(), &args.place.target);
+    begin_metric(Writer::Follow, args.metrics_file.as_deref(), &args.place.target);
     if args.behind_max < 2 * args.every {
         return Err(Failure::Usage("error: --behind-max must be at least twice as long as --every".to_owned()));
     }
@@ -147,7 +147,7 @@ impl Printer<'_> {
     /// A file that cannot be written does not stop the copying. It gets old, which raises the alert.
     fn write_metric(&self, time_ms: u64) {
         if let Some(path) = &self.args.metrics_file
-            && let Err(error) = write_metric(path, &self.args.place.target, time_ms)
+            && let Err(error) = write_metric(Writer::Follow, path, &self.args.place.target, time_ms)
         {
             print_message(&format!("warning: cannot write {}: {error}", path.display()));
         }
