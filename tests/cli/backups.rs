@@ -36,7 +36,7 @@ fn dumps(cluster: &Cluster, before_name: &str) -> [String; 3] {
 /// The files of all backups in a folder whose names end like this.
 pub(super) fn files(target: impl AsRef<Path>, ending: &str) -> Vec<PathBuf> {
     let inside = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
-    inside(target.as_ref().into()).flat_map(inside).filter(|path| path.to_str().unwrap().ends_with(ending)).collect()
+    inside(target.as_ref().into()).flat_map(inside).filter(|path| path.to_string_lossy().ends_with(ending)).collect()
 }
 
 pub(super) fn refuses(cluster: &Cluster, line: &str, code: i32, words: &str) {

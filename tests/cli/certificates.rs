@@ -228,7 +228,8 @@ fn a_client_with_a_certificate_of_another_ca_is_always_told_so() {
     for name in ["new", "old"] {
         ok(dir.path(), &format!("new {name} 127.0.0.1"));
     }
-    fs::copy(dir.path().join("new/node/ca.crt"), dir.path().join("old/node/ca.crt")).unwrap();
+    let both = ["old", "new"].map(|name| fs::read(dir.path().join(name).join("node/ca.crt")).unwrap());
+    fs::write(dir.path().join("old/node/ca.crt"), both.concat()).unwrap();
     let meridian = |line: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_meridian"));
         command.args(line.split(' ')).env_clear().current_dir(&dir).stdout(Stdio::piped()).stderr(Stdio::piped());
