@@ -84,6 +84,13 @@ impl ChangesFile {
         bytes.into()
     }
 
+    /// Whether the stored bytes are as they were written, and yet do not open with this key.
+    pub(crate) fn has_other_key(&self, bytes: Bytes, key: Option<&Key>) -> bool {
+        let (body, stored) = bytes.split_at(bytes.len().saturating_sub(CHECKSUM_BYTES));
+        stored == checksum(&self.path(), body).as_bytes()
+            && matches!(self.decode(bytes, u64::MAX, key), Err(BackupError::Damaged { .. }))
+    }
+
     /// Checks the stored bytes, and returns the changes of one keyspace. `None`: it was not followed.
     pub(crate) fn decode(
         &self,

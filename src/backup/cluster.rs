@@ -1,6 +1,9 @@
 //! What a backup needs of a cluster, and how the client library provides it.
 
-use super::manifest::{Binary, Shape};
+use super::{
+    SavedQuota,
+    manifest::{Binary, Shape},
+};
 use futures_util::future::BoxFuture;
 use meridian_base::{
     error::{Error, ErrorKind, Outcome, Reason},
@@ -25,6 +28,11 @@ pub trait Cluster: Send + Sync {
 
     /// The id of the cluster, and the keyspaces that the user sees.
     fn describe(&self) -> BoxFuture<'_, Result<(String, Vec<Shape>), Error>>;
+
+    /// The quotas that the user sees.
+    fn quotas(&self) -> BoxFuture<'_, Result<Vec<SavedQuota>, Error>> {
+        Box::pin(std::future::ready(Ok(Vec::new())))
+    }
 }
 
 impl Shape {
@@ -96,6 +104,13 @@ impl Connected {
 }
 
 impl Cluster for Connected {
+    fn quotas(&self) -> BoxFuture<'_, Result<Vec<SavedQuota>, Error>> {
+        Box::pin(async move {
+            let admin = self.client.admin();
+            Ok(self.insist(|| admin.quotas()).await?.into_iter().map(SavedQuota::of).collect())
+        })
+    }
+
     fn execute(&self, op: Op) -> BoxFuture<'_, Result<Answer, Error>> {
         Box::pin(self.insist(move || self.client.run(op.clone(), self.deadline)))
     }

@@ -262,6 +262,7 @@ impl Backup<'_> {
     async fn complete(mut self) -> Result<Manifest, BackupError> {
         let users = self.options.users.clone();
         self.manifest.content.users = users.map(|users| Binary(v1::ListUsersReply { users }.encode_to_vec().into()));
+        self.manifest.set_quotas(self.cluster.quotas().await?);
         let id = &self.manifest.summary.id;
         self.target.put_new(&manifest_path(id), self.manifest.encode(self.options.key.as_ref())).await?;
         // The backup is complete, also in a bucket that lets nobody remove files.

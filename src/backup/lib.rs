@@ -9,18 +9,19 @@
 //! | module | job |
 //! |---|---|
 //! | `target` | the folder or bucket |
-//! | `key`, `manifest`, `frame`, `file`, `changes` | the format: encryption, the description of a backup, files of rows and of changes |
-//! | `series` | the backups in a target: lists them, and removes old ones |
-//! | `timeline` | the backups and the changes in a target: finds those that restore a time |
+//! | `key`, `manifest`, `quota`, `frame`, `file`, `changes` | the format: encryption, the description of a backup, files of rows and of changes |
+//! | `series` | the backups in a target: lists them, and checks that their files exist |
+//! | `timeline` | the backups and the changes in a target: finds those that restore a time, and removes old ones |
 //! | `create` | copies layers until one has a single moment |
 //! | `follow` | copies every change |
 //! | `merge`, `replay` | read the layers of a keyspace together, apply the changes, and return its rows |
 //! | `restore` | writes these rows to a cluster |
-//! | `revisions`, `too_large` | for a restore: raise the revision of etcd's API; name the rows above the cluster's limits |
+//! | `loss` | the rows that a restore cannot bring back, and why |
 //!
 //! Invariants:
 //! * a backup counts only when it has its manifest, which is written after all its files and never replaced;
 //! * no row of a file is used before the file's checksum was compared;
+//! * a damaged file costs only the rows that need it, and no older row is restored in their place;
 //! * a target holds the backups of one cluster and one choice of keyspaces. So the backup of a new, empty cluster never hides
 //!   or removes that of the lost one.
 
@@ -32,16 +33,16 @@ mod file;
 mod follow;
 mod frame;
 mod key;
+mod loss;
 mod manifest;
 mod merge;
 mod progress;
+mod quota;
 mod replay;
 mod restore;
-mod revisions;
 mod series;
 mod target;
 mod timeline;
-mod too_large;
 
 pub use changes::Moment;
 pub use cluster::{Cluster, Connected};
@@ -49,10 +50,12 @@ pub use create::{CreateOptions, create};
 pub use error::BackupError;
 pub use follow::{FollowOptions, Report, follow};
 pub use key::Key;
+pub use loss::{Cause, Fault, Loss};
 pub use manifest::{Manifest, Missing, SavedKeyspace, Shape, Summary};
 pub use merge::Rows;
 pub use progress::Progress;
+pub use quota::SavedQuota;
 pub use restore::{RestoreOptions, Restored, restore, restore_users};
 pub use series::Series;
 pub use target::Target;
-pub use timeline::{Period, Timeline};
+pub use timeline::{Chosen, Outdated, Period, Timeline, Wanted};

@@ -7,10 +7,10 @@ mod missing;
 
 pub use missing::Missing;
 
-use super::{BackupError, Key, Moment, changes::LaterChanges, key::sha256};
+use super::{BackupError, Key, Moment, SavedQuota, changes::LaterChanges, key::sha256};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use meridian_base::key::Version;
+use meridian_base::key::{KeyKind, Version};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use serde_json::{Value, json};
 
@@ -68,6 +68,9 @@ pub(crate) struct Content {
     pub(crate) keyspaces: Vec<SavedKeyspace>,
     /// A `ListUsersReply` of the API, if users were asked for.
     pub(crate) users: Option<Binary>,
+    /// Those of its keyspaces, and of its users.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) quotas: Vec<SavedQuota>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) missing: Vec<Missing>,
 }
@@ -105,6 +108,12 @@ impl Shape {
     #[must_use]
     pub fn named(name: &str) -> Self {
         Self { name: name.to_owned(), ..Self::default() }
+    }
+
+    /// The kind of its keys.
+    #[must_use]
+    pub fn key_kind(&self) -> KeyKind {
+        self.integers_below.map_or(KeyKind::Bytes, |max| KeyKind::Integer { max })
     }
 }
 
@@ -167,6 +176,24 @@ impl Manifest {
     #[must_use]
     pub fn missing(&self) -> &[Missing] {
         &self.content.missing
+    }
+
+    /// The keyspace with this name.
+    #[must_use]
+    pub fn keyspace(&self, name: &str) -> Option<&SavedKeyspace> {
+        self.keyspaces().iter().find(|saved| saved.shape.name == name)
+    }
+
+    /// Says that it has no keyspace with this name.
+    pub(crate) fn lacks(&self, name: &str) -> String {
+        let names: Vec<&str> = self.keyspaces().iter().map(|saved| &*saved.shape.name).collect();
+        format!("the backup has no keyspace {name:?}, only {}", names.join(", "))
+    }
+
+    /// Stores those of these quotas that belong to its keyspaces and users.
+    pub(crate) fn set_quotas(&mut self, mut quotas: Vec<SavedQuota>) {
+        quotas.retain(|quota| if quota.is_user { self.has_users() } else { self.keyspace(&quota.name).is_some() });
+        self.content.quotas = quotas;
     }
 
     /// Whether it has the users of the cluster.

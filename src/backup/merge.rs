@@ -2,9 +2,12 @@
 //!
 //! All layers are in the order of their keys. Each step takes the keys up to the nearest end of a page, and applies the
 //! layers to them from the bottom up. So only one file of each layer is in memory. Followed changes are applied last.
+//!
+//! Any row may have changed in a file that cannot be used. So in its range of keys, the rows of the layers below are dropped,
+//! too. The rows that higher layers have with their values are still right.
 
 use super::{
-    BackupError, Key, SavedKeyspace, Target,
+    BackupError, Cause, Fault, Key, Loss, SavedKeyspace, Target,
     file::{FileReader, Page},
     manifest::DataFile,
     replay::Replay,
@@ -24,6 +27,7 @@ pub struct Rows<'a> {
     replay: Option<Replay>,
     /// The keys that were not returned yet. `None` at the end.
     rest: Option<Span>,
+    losses: Vec<Loss>,
 }
 
 /// How far one layer was read.
@@ -32,7 +36,11 @@ struct Cursor<'a> {
     since: Version,
     files: std::slice::Iter<'a, DataFile>,
     file: FileReader,
+    /// The first key behind that file.
+    file_end: Option<Bytes>,
     page: Page,
+    /// Set if the file cannot be used. The page then has no rows, and reaches to the end of the file.
+    fault: Option<Fault>,
 }
 
 impl<'a> Rows<'a> {
@@ -43,9 +51,11 @@ impl<'a> Rows<'a> {
             since: layer.since,
             files: layer.files.iter(),
             file: FileReader::default(),
+            file_end: None,
             page: Page { end: Some(Bytes::new()), ..Page::default() },
+            fault: None,
         });
-        Self { target, key, keyspace, layers: layers.collect(), replay: None, rest: Some(span) }
+        Self { target, key, keyspace, layers: layers.collect(), replay: None, rest: Some(span), losses: Vec::new() }
     }
 
     /// The next rows, which can be none. `None` at the end.
@@ -53,18 +63,43 @@ impl<'a> Rows<'a> {
     /// # Errors
     /// When a file is missing or damaged, or the target fails.
     pub async fn next(&mut self) -> Result<Option<Vec<Row>>, BackupError> {
+        let rows = self.next_intact().await?;
+        self.losses.iter().find_map(|loss| loss.cause.fault()).map_or(Ok(rows), |fault| Err(fault.to_error()))
+    }
+
+    /// The ranges in which [`Rows::next_intact`] has left out rows so far.
+    #[must_use]
+    pub fn losses(&self) -> &[Loss] {
+        &self.losses
+    }
+
+    /// As [`Rows::next`], but leaves out the rows that need a missing or damaged file.
+    ///
+    /// # Errors
+    /// When the target fails.
+    pub async fn next_intact(&mut self) -> Result<Option<Vec<Row>>, BackupError> {
         let Some(rest) = self.rest.clone().filter(|rest| !rest.is_empty()) else { return Ok(None) };
         for layer in &mut self.layers {
             layer.seek(self.target, self.key, &rest.start).await?;
         }
         let replay = match self.replay.take().filter(|replay| replay.end.as_ref() != Some(&rest.start)) {
             Some(replay) => replay,
-            None => Replay::read(self.target, self.key, self.keyspace, &rest).await?,
+            None => {
+                let replay = Replay::read(self.target, self.key, self.keyspace, &rest).await?;
+                let keys = Span { start: rest.start.clone(), end: replay.end.clone() };
+                for cause in &replay.causes {
+                    Loss::add(&mut self.losses, &self.keyspace.shape, keys.clone(), cause.clone());
+                }
+                replay
+            }
         };
         let replay = self.replay.insert(replay);
         let end = self.layers.iter().filter_map(|layer| layer.page.end.clone()).chain(replay.end.clone()).min();
         let step = Span { start: rest.start, end: end.clone() };
         self.rest = end.map(|start| Span { start, end: rest.end });
+        for fault in self.layers.iter().filter_map(|layer| layer.fault.clone()) {
+            Loss::add(&mut self.losses, &self.keyspace.shape, step.clone(), Cause::Rows(fault));
+        }
         let rows = self.layers.iter().fold(Vec::new(), |below, layer| layer.apply(below, &step));
         Ok(Some(replay.apply(rows, step.end.as_ref())))
     }
@@ -74,20 +109,40 @@ impl Cursor<'_> {
     /// Goes on to the page that has this key.
     async fn seek(&mut self, target: &Target, key: Option<&Key>, at: &Bytes) -> Result<(), BackupError> {
         while self.page.end.as_ref().is_some_and(|end| end <= at) {
-            if let Some(page) = self.file.next_page()? {
-                self.page = page;
-                continue;
-            }
-            let file = self.files.find(|file| file.end.as_ref().is_none_or(|end| end.0 > at));
-            let file =
-                file.ok_or_else(|| BackupError::damaged("the manifest", "the files of a keyspace end too early"))?;
-            self.file = FileReader::new(file, target.get(&file.path()).await?, key)?;
+            self.fault = match self.next_page(target, key, at).await {
+                Ok(page) => {
+                    self.page = page;
+                    None
+                }
+                Err(error) => {
+                    self.file = FileReader::default();
+                    self.page = Page { end: self.file_end.clone(), ..Page::default() };
+                    Some(Fault::of(error)?)
+                }
+            };
         }
         Ok(())
     }
 
+    /// The next page of this file, or else the first one of the file that has the key `at`.
+    async fn next_page(&mut self, target: &Target, key: Option<&Key>, at: &Bytes) -> Result<Page, BackupError> {
+        loop {
+            if let Some(page) = self.file.next_page()? {
+                return Ok(page);
+            }
+            let file = self.files.find(|file| file.end.as_ref().is_none_or(|end| end.0 > at));
+            self.file_end = file.and_then(|file| file.end.clone()).map(|end| end.0);
+            let file =
+                file.ok_or_else(|| BackupError::damaged("the manifest", "the files of a keyspace end too early"))?;
+            self.file = FileReader::new(file, target.get(&file.path()).await?, key)?;
+        }
+    }
+
     /// Applies this layer to the rows that those below it have in `step`.
     fn apply(&self, below: Vec<Row>, step: &Span) -> Vec<Row> {
+        if self.fault.is_some() {
+            return Vec::new();
+        }
         let own = &self.page.rows[within(&self.page.rows, step)];
         let mut is_listed = vec![false; below.len()];
         let mut row_tokens = vec![None; below.len()];

@@ -2,11 +2,14 @@
 //!
 //! The rows are in the order of their keys, and the changes in that of their versions. So the last change of each key is
 //! collected in memory first. If these are too many, the highest keys are left out, and the files are read again for them.
+//!
+//! Any row may have changed in a file that cannot be used. So all rows and changes before such a file are dropped, and only
+//! the rows that were written after it are known.
 
-use super::{BackupError, Key, SavedKeyspace, Target, changes::LaterChanges};
+use super::{BackupError, Cause, Fault, Key, SavedKeyspace, Target, changes::LaterChanges};
 use bytes::Bytes;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use meridian_base::key::Span;
+use futures_util::{StreamExt as _, stream};
+use meridian_base::key::{Span, Version};
 use meridian_proto::v1::{Row, RowChange};
 use std::collections::BTreeMap;
 
@@ -25,6 +28,8 @@ pub(crate) struct Replay {
     bytes: usize,
     /// The first key behind the span.
     pub(crate) end: Option<Bytes>,
+    /// The files that are needed and cannot be used.
+    pub(crate) causes: Vec<Cause>,
 }
 
 impl Replay {
@@ -37,23 +42,48 @@ impl Replay {
     ) -> Result<Self, BackupError> {
         let mut replay = Self { end: span.end.clone(), ..Self::default() };
         let Some(LaterChanges { files, mut since, until }) = keyspace.changes.clone() else { return Ok(replay) };
-        let fetches = stream::iter(files.to_vec())
-            .map(|file| async move { Ok::<_, BackupError>((file, target.get(&file.path()).await?)) });
+        let fetches = stream::iter(files.to_vec()).map(|file| async move { (file, target.get(&file.path()).await) });
         let mut fetches = fetches.buffered(FILES_AT_ONCE);
-        while let Some((file, bytes)) = fetches.try_next().await? {
-            let changes = file.decode(bytes, keyspace.shape.id, key)?.ok_or_else(|| {
-                let name = &keyspace.shape.name;
-                BackupError::NotFound(format!(
-                    "the changes of {name} were not followed then: choose a backup with --id"
-                ))
-            })?;
+        // The files that have failed, each with its last version. One of another command may still stand in for them.
+        let mut failed: Vec<(Version, Fault)> = Vec::new();
+        while let Some((file, bytes)) = fetches.next().await {
+            // The files of two commands can overlap.
+            if file.to.version <= since {
+                continue;
+            }
+            let unfollowed = || BackupError::damaged(&file.path(), "the keyspace was not followed then");
+            let changes =
+                match bytes.and_then(|bytes| file.decode(bytes, keyspace.shape.id, key)?.ok_or_else(unfollowed)) {
+                    Ok(changes) => changes,
+                    Err(error) => {
+                        failed.push((file.to.version, Fault::of(error)?));
+                        continue;
+                    }
+                };
+            if since < file.from.version && !failed.is_empty() {
+                replay.forget(&mut failed, since);
+            }
             let is_wanted =
                 |change: &&RowChange| since < change.version && change.version <= until && change.key >= span.start;
             changes.iter().filter(is_wanted).for_each(|change| replay.add(change));
-            // The files of two commands can overlap.
             since = file.to.version;
+            failed.retain(|(last, _)| since < *last);
+        }
+        if since < until && !failed.is_empty() {
+            replay.forget(&mut failed, since);
         }
         Ok(replay)
+    }
+
+    /// Drops the changes so far, because those after the version `since` are in files that have failed.
+    fn forget(&mut self, failed: &mut Vec<(Version, Fault)>, since: Version) {
+        let whole_until = match self.causes.first() {
+            Some(Cause::Changes { whole_until, .. }) => *whole_until,
+            _ => since,
+        };
+        self.causes.extend(failed.drain(..).map(|(_, fault)| Cause::Changes { fault, whole_until }));
+        self.rows.clear();
+        self.bytes = 0;
     }
 
     fn add(&mut self, change: &RowChange) {
@@ -81,6 +111,9 @@ impl Replay {
     pub(crate) fn apply(&mut self, mut rows: Vec<Row>, end: Option<&Bytes>) -> Vec<Row> {
         let later = end.map(|end| self.rows.split_off(end)).unwrap_or_default();
         let changed = std::mem::replace(&mut self.rows, later);
+        if !self.causes.is_empty() {
+            rows.clear();
+        }
         if !changed.is_empty() {
             rows.retain(|row| !changed.contains_key(&row.key));
             rows.extend(changed.into_values().flatten());

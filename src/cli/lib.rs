@@ -111,7 +111,7 @@ enum Command {
     Lease(lease::Command),
     Watch(watch::Watch),
     Shell(shell::Shell),
-    /// Make, list, check and restore backups
+    /// Make, list, check, restore and remove backups
     #[command(subcommand)]
     Backup(Box<backup::Command>),
     /// Show the state of the cluster and its problems; upgrade, encrypt or recover it

@@ -14,6 +14,7 @@ mod follow;
 mod keyspaces;
 mod leases;
 mod quotas;
+mod restores;
 mod settings;
 mod shell;
 mod targets;

@@ -5,7 +5,7 @@ use crate::{
     row_end::utc_text,
 };
 use clap::Args;
-use meridian_backup::{BackupError, Connected, Key, Manifest, Summary, Target, Timeline};
+use meridian_backup::{BackupError, Chosen, Connected, Key, Manifest, Summary, Target, Timeline, Wanted};
 use meridian_client::Time;
 use meridian_node::config::units;
 use serde_json::{Value, json};
@@ -60,17 +60,30 @@ pub struct Choice {
     id: Option<String>,
 }
 
+/// The moment that was chosen.
+pub(super) struct Opened {
+    pub(super) target: Target,
+    pub(super) manifest: Manifest,
+    pub(super) key: Option<Key>,
+    /// They are printed already.
+    pub(super) warnings: Vec<String>,
+}
+
 impl Choice {
-    pub(super) async fn open(&self, patience: Duration) -> Result<(Target, Manifest, Option<Key>), BackupError> {
+    pub(super) async fn open(&self, keyspaces: &[String], patience: Duration) -> Result<Opened, BackupError> {
         let (key, target) = (self.place.key()?, open_target(&self.place.target, false, patience)?);
         let timeline = Timeline::read(&target).await?;
-        let manifest = timeline.open(&target, (self.id.as_deref(), self.at), key.as_ref()).await?;
+        let wanted = Wanted { id: self.id.as_deref(), at: self.at, keyspaces, key: key.as_ref() };
+        let Chosen { manifest, warnings } = timeline.choose(&target, wanted).await?;
+        for warning in &warnings {
+            print_message(&format!("warning: {warning}"));
+        }
         let moment = manifest.moment();
         if let Some(at) = self.at.filter(|at| moment.time_ms < at.unix_ms() && moment.version < at.version()) {
             let (asked, found) = (utc_text(at.unix_ms()), utc_text(moment.time_ms));
             print_message(&format!("the changes up to {asked} were not followed; the last moment before is {found}"));
         }
-        Ok((target, manifest, key))
+        Ok(Opened { target, manifest, key, warnings })
     }
 }
 

@@ -1,45 +1,39 @@
-//! `meridian backup list` and `verify`, which need no cluster.
+//! `meridian backup list`, which needs no cluster.
 
-use super::{
-    common::{Choice, LIST_PATIENCE, VERIFY_PATIENCE, json_of, kind_of, open_target, source_of},
-    running,
-};
+use super::common::{LIST_PATIENCE, Place, json_of, kind_of, open_target};
 use crate::{failure::Failure, options::Format, output::Output, row_end::utc_text};
 use clap::Args;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use indicatif::{HumanBytes, HumanCount, HumanDuration};
-use meridian_backup::{Progress, Rows, Timeline};
-use meridian_base::key::Span;
+use meridian_backup::{Fault, Summary, Timeline};
 use meridian_env::{Clock as _, SystemClock};
 use meridian_node::config::units;
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, time::Duration};
 
+/// Manifests that are read at the same time.
+const MANIFESTS_AT_ONCE: usize = 16;
+
 /// List backups.
 #[derive(Args, Debug)]
 pub struct List {
-    /// A folder, or s3://BUCKET/PATH
-    target: String,
-    /// Exit with code 3 if no backup and no followed change is younger than this, such as 26h
+    #[command(flatten)]
+    place: Place,
+    /// Exit with code 3 if no moment of which all rows can be restored is younger than this, such as 26h
     #[arg(long, value_name = "DURATION", value_parser = units::duration_ms)]
     max_age: Option<u64>,
 }
 
 pub(super) async fn list(args: &List, output: &mut Output) -> Result<(), Failure> {
-    let timeline = Timeline::read(&open_target(&args.target, false, LIST_PATIENCE)?).await?;
+    let (key, target) = (args.place.key()?, open_target(&args.place.target, false, LIST_PATIENCE)?);
+    let timeline = Timeline::read(&target).await?;
     let (series, mut lines) = (&timeline.series, BTreeMap::new());
-    for backup in &series.complete {
-        let (rows, bytes) = (HumanCount(backup.rows).to_string(), HumanBytes(backup.bytes).to_string());
-        let kind = format!("{}{}", kind_of(backup), if backup.key.is_some() { ", encrypted" } else { "" });
-        lines.insert(
-            &backup.id,
-            (json_of(backup), vec![backup.id.clone(), kind, utc_text(backup.time_ms), rows, bytes]),
-        );
-    }
-    let others = series
-        .incomplete
-        .iter()
-        .map(|id| (id, "incomplete"))
-        .chain(series.damaged.iter().map(|(id, _)| (id, "damaged")));
+    let faults = stream::iter(&series.complete).map(|backup| series.fault_of(&target, backup, key.as_ref()));
+    let faults: Vec<Option<Fault>> = faults.buffered(MANIFESTS_AT_ONCE).try_collect().await?;
+    lines.extend(series.complete.iter().zip(faults).map(|(backup, fault)| (&backup.id, backup_line(backup, fault))));
+    let others = (series.incomplete.iter().map(|id| (id, "incomplete")))
+        .chain(series.damaged.iter().map(|(id, _)| (id, "damaged")))
+        .chain(series.unreadable.iter().map(|(id, _)| (id, "unreadable")));
     for (id, kind) in others {
         lines.insert(id, (json!({ "id": id, "kind": kind }), [id, kind, "", "", ""].map(str::to_owned).to_vec()));
     }
@@ -52,13 +46,28 @@ pub(super) async fn list(args: &List, output: &mut Output) -> Result<(), Failure
         }
     }
     let Some(max_age_ms) = args.max_age else { return Ok(()) };
-    match SystemClock.wall_ms().saturating_sub(timeline.newest()?.time_ms) {
+    let Some(newest) = timeline.newest_whole(&target, key.as_ref()).await? else {
+        let kind = if series.complete.is_empty() { "complete" } else { "whole" };
+        return Err(Failure::NotFound(format!("not found: the target has no {kind} backup")));
+    };
+    match SystemClock.wall_ms().saturating_sub(newest.time_ms) {
         age_ms if age_ms <= max_age_ms => Ok(()),
         age_ms => Err(Failure::NotFound(format!(
-            "too old: the newest backup was made {} ago",
+            "too old: the newest whole backup was made {} ago",
             HumanDuration(Duration::from_millis(age_ms))
         ))),
     }
+}
+
+/// A backup with a manifest, as JSON and as a line of the table.
+fn backup_line(backup: &Summary, fault: Option<Fault>) -> (Value, Vec<String>) {
+    let marks = [("encrypted", backup.key.is_some()), ("partial", backup.is_partial), ("damaged", fault.is_some())];
+    let marks = marks.into_iter().filter_map(|(mark, holds)| holds.then_some(mark));
+    let kind = [kind_of(backup)].into_iter().chain(marks).collect::<Vec<_>>().join(", ");
+    let (rows, bytes) = (HumanCount(backup.rows).to_string(), HumanBytes(backup.bytes).to_string());
+    let mut object = json_of(backup);
+    object["damage"] = json!(fault.map(|fault| fault.to_error().to_string()));
+    (object, vec![backup.id.clone(), kind, utc_text(backup.time_ms), rows, bytes])
 }
 
 /// The times that were followed and the gaps between them, as JSON and as lines of the table.
@@ -79,31 +88,4 @@ fn period_lines(timeline: &Timeline) -> Vec<(Value, Vec<String>)> {
         ));
     }
     lines
-}
-
-pub(super) async fn verify(choice: &Choice, output: &mut Output) -> Result<(), Failure> {
-    let ((target, manifest, key), progress) = (choice.open(VERIFY_PATIENCE).await?, Progress::default());
-    manifest.keyspaces().iter().for_each(|saved| progress.expect(saved.rows_estimate()));
-    let read = async {
-        let mut counts = BTreeMap::new();
-        for saved in manifest.keyspaces() {
-            let mut rows = Rows::new(&target, key.as_ref(), saved, Span::all());
-            while let Some(rows) = rows.next().await? {
-                *counts.entry(&saved.shape.name).or_insert(0) += rows.len() as u64;
-                progress.add(rows.len(), rows.iter().map(|row| row.key.len() + row.value.len()).sum());
-            }
-        }
-        Ok(counts)
-    };
-    let counts = running::show(&progress, "the rest was not checked", read).await?;
-    let (id, time) = (&manifest.summary.id, utc_text(manifest.moment().time_ms));
-    match output.format {
-        Format::Json => output.json(&json!({ "id": id, "time": time, "rows": counts })),
-        Format::Plain => output.line(id),
-        Format::Table => {
-            let lines = counts.into_iter().map(|(name, rows)| vec![name.clone(), HumanCount(rows).to_string()]);
-            output.table(&["KEYSPACE", "ROWS"], lines.collect())?;
-            output.line(&format!("{} is whole, and has the rows of {time}", source_of(&manifest)))
-        }
-    }
 }

@@ -1,21 +1,24 @@
 //! `meridian backup restore`.
 
 use super::{
-    common::{Choice, Effort, keyspaces, source_of},
+    common::{Choice, Effort, Opened, keyspaces, source_of},
+    lost::Lost,
     running,
 };
 use crate::{
     failure::Failure,
     options::{Format, Options},
-    output::Output,
+    output::{Output, print_message},
     row_end::utc_text,
-    text::bytes_of_argument,
+    scan::RangeArgs,
+    text::KeyText,
 };
 use clap::Args;
 use indicatif::HumanCount;
-use meridian_backup::{Progress, RestoreOptions, Restored, restore_users};
+use meridian_backup::{Manifest, Progress, RestoreOptions, Restored, restore_users};
+use meridian_base::key::{KeyKind, Span};
+use meridian_client::query::span_of_range;
 use serde_json::json;
-use std::{ffi::OsString, os::unix::ffi::OsStrExt as _};
 
 /// Restore a backup.
 #[derive(Args, Debug)]
@@ -25,35 +28,55 @@ pub struct Restore {
     /// New name of each keyspace, in which {} stands for the old one: 'check-{}'
     #[arg(long = "as", value_name = "NAME")]
     rename: Option<String>,
-    /// Only rows whose keys begin with this text
-    #[arg(long, value_name = "KEY")]
-    prefix: Option<OsString>,
+    #[command(flatten)]
+    range: RangeArgs,
     /// Accept keyspaces that have rows, and write only those that they lack
     #[arg(long)]
     missing: bool,
     /// Replicas of new keyspaces; by default as in the backup, if the cluster has enough nodes
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     replicas: Option<u32>,
-    /// Also add the users that the cluster lacks; their tokens work again, also those revoked since the backup
+    /// Also add the users and their quotas that the cluster lacks; their tokens work again, also those revoked since the backup
     #[arg(long)]
     users: bool,
     #[command(flatten)]
     effort: Effort,
 }
 
-pub(super) async fn restore(args: &Restore, options: &Options, output: &mut Output) -> Result<(), Failure> {
-    let prefix = args.prefix.as_ref().map(|prefix| bytes_of_argument(prefix.as_bytes(), options.hex)).transpose()?;
-    if prefix.as_ref().is_some_and(|prefix| prefix.is_empty()) {
-        return Err(Failure::Usage("error: --prefix is empty; to restore all rows, leave it out".to_owned()));
+/// The keys that the options choose. They must mean the same in all keyspaces.
+fn chosen_keys(range: &RangeArgs, manifest: &Manifest, hex: bool) -> Result<Span, Failure> {
+    let usage = |text: String| Err(Failure::Usage(format!("error: {text}")));
+    let mut chosen = None;
+    for shape in manifest.keyspaces().iter().map(|saved| &saved.shape) {
+        let text = KeyText { kind: shape.key_kind(), hex };
+        if range.prefix.is_some() && text.kind != KeyKind::Bytes {
+            let name = &shape.name;
+            return usage(format!("the keys of {name} are integers and have no prefix: choose others with --keyspace"));
+        }
+        if let Some(option) = range.empty_option(text)? {
+            return usage(format!("{option} is empty; to restore from the first row on, leave it out"));
+        }
+        let keys = span_of_range(&range.whole_range(text)?);
+        if keys.is_empty() {
+            return usage("the range has no keys: --to must be above --from".to_owned());
+        }
+        if *chosen.get_or_insert_with(|| keys.clone()) != keys {
+            return usage("the keyspaces have different kinds of keys: choose some with --keyspace".to_owned());
+        }
     }
-    let (target, manifest, key) = args.choice.open(args.effort.patience).await?;
+    Ok(chosen.unwrap_or_default())
+}
+
+pub(super) async fn restore(args: &Restore, options: &Options, output: &mut Output) -> Result<(), Failure> {
+    let Opened { target, manifest, key, mut warnings } =
+        args.choice.open(&keyspaces(options), args.effort.patience).await?;
     if args.users && !manifest.has_users() {
         return Err(Failure::Usage("error: the backup was made without --users".to_owned()));
     }
     let asked = RestoreOptions {
         keyspaces: keyspaces(options),
         rename: args.rename.clone(),
-        prefix: prefix.unwrap_or_default(),
+        keys: chosen_keys(&args.range, &manifest, options.hex)?,
         missing: args.missing,
         replicas: args.replicas,
         key,
@@ -67,11 +90,18 @@ pub(super) async fn restore(args: &Restore, options: &Options, output: &mut Outp
         Ok((restored, if args.users { restore_users(&cluster, &manifest).await? } else { Vec::new() }))
     };
     let (restored, users) = running::show(&progress, &format!("continue with --missing --id {id}{at}"), work).await?;
+    let lost = Lost::new(&manifest, &asked.keys, restored.iter().flat_map(|done| done.losses.clone()));
+    for warning in restored.iter().flat_map(|done| &done.warnings) {
+        print_message(&format!("warning: {warning}"));
+        warnings.push(warning.clone());
+    }
     match output.format {
-        Format::Json => output.json(&json!({ "id": id, "time": time, "keyspaces": restored, "users": users })),
-        Format::Plain => restored.iter().try_for_each(|done| output.line(&done.keyspace)),
+        Format::Json => output.json(&json!({
+            "id": id, "time": time, "keyspaces": restored, "users": users, "lost": lost.json(), "warnings": warnings,
+        }))?,
+        Format::Plain => restored.iter().try_for_each(|done| output.line(&done.keyspace))?,
         Format::Table => {
-            let line = |Restored { keyspace, written, existed, ended, leased }| {
+            let line = |Restored { keyspace, written, existed, ended, leased, .. }| {
                 [keyspace]
                     .into_iter()
                     .chain([written, existed, ended, leased].map(|rows| HumanCount(rows).to_string()))
@@ -84,7 +114,9 @@ pub(super) async fn restore(args: &Restore, options: &Options, output: &mut Outp
             if !users.is_empty() {
                 output.line(&format!("added users: {}", users.join(", ")))?;
             }
-            output.line(&format!("restored the rows of {time} from {}", source_of(&manifest)))
+            let part = if lost.is_empty() { "" } else { "a part of " };
+            output.line(&format!("restored {part}the rows of {time} from {}", source_of(&manifest)))?;
         }
     }
+    lost.check(progress.get().0, "may be missing")
 }

@@ -2,7 +2,7 @@
 
 use crate::{failure::Failure, output::print_message};
 use futures_util::future::{BoxFuture, ready};
-use meridian_backup::{Cluster, Shape};
+use meridian_backup::{Cluster, SavedQuota, Shape};
 use meridian_base::error::{Error, Reason};
 use meridian_proto::op::{Answer, Op};
 use meridian_server::stopped::StoppedRows;
@@ -42,6 +42,10 @@ impl Directories {
 impl Cluster for Directories {
     fn execute(&self, op: Op) -> BoxFuture<'_, Result<Answer, Error>> {
         Box::pin(ready(self.0.execute(&op)))
+    }
+
+    fn quotas(&self) -> BoxFuture<'_, Result<Vec<SavedQuota>, Error>> {
+        Box::pin(ready(Ok(SavedQuota::all_in(self.0.map()))))
     }
 
     /// The id differs from that of the running cluster. Its incremental backups must not build on this one, whose partitions

@@ -7,7 +7,7 @@
 use super::{Settings, client::Client};
 use crate::{gateway::Gateway, operation};
 use futures_util::future::BoxFuture;
-use meridian_backup::{BackupError, Cluster, CreateOptions, Progress, Rows, Series, Shape, Target};
+use meridian_backup::{BackupError, Cluster, CreateOptions, Progress, Rows, Shape, Target, Timeline};
 use meridian_base::{
     error::{Error, Reason},
     key::Span,
@@ -79,14 +79,14 @@ impl Past {
             let made =
                 timeout(patience, meridian_backup::create(through, &self.target, &options, &Progress::default())).await;
             let id = made.map_err(|_| Error::new(Reason::DeadlineExceeded, "the backup was interrupted"))??.summary.id;
-            let series = Series::read(&self.target).await?;
-            let manifest = series.open(&self.target, &id, None).await?;
+            let timeline = Timeline::read(&self.target).await?;
+            let manifest = timeline.series.open(&self.target, &id, None).await?;
             let (mut reader, mut rows) =
                 (Rows::new(&self.target, None, &manifest.keyspaces()[0], Span::all()), Vec::new());
             while let Some(more) = reader.next().await? {
                 rows.extend(more);
             }
-            series.remove_outdated(&self.target, KEEP_MS).await?;
+            timeline.remove_outdated(&self.target, KEEP_MS).await?;
             Ok(state(manifest.summary.version, &rows))
         };
         made.await.map_err(|error| match error {

@@ -5,7 +5,7 @@
 //!
 //! Invariant: the revision is raised before the rows that need it are written. So an interruption does no harm.
 
-use super::{Cluster as _, Connected, cluster::mismatched};
+use crate::{Cluster as _, Connected, cluster::mismatched};
 use meridian_base::error::Error;
 use meridian_kv::{etcd_revision_after_copy, etcd_revision_of};
 use meridian_placement::ETCD_KEYSPACE;

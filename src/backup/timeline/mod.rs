@@ -2,13 +2,25 @@
 //!
 //! Files of changes belong to no backup. Any backup that is made while they are written lies within one of them, and a restore
 //! begins there. After a gap, the files go on exactly at a backup. So a gap that does not end with a backup is a lost file.
+//!
+//! | module | job |
+//! |---|---|
+//! | `choice` | opens a moment for a restore, in spite of damage and other keys |
+//! | `prune` | removes what is no longer needed |
+
+mod choice;
+#[cfg(test)]
+mod damage_tests;
+mod prune;
+
+pub use choice::{Chosen, Wanted};
+pub use prune::Outdated;
 
 use super::{
     BackupError, Key, Manifest, Moment, Series, Summary, Target,
     changes::{ChangesFile, FOLDER, LaterChanges},
-    series::REQUESTS_AT_ONCE,
+    series::begun_ms,
 };
-use futures_util::{TryStreamExt as _, stream};
 use meridian_base::key::Version;
 use meridian_client::Time;
 use std::collections::BTreeMap;
@@ -16,12 +28,38 @@ use std::collections::BTreeMap;
 const END: Moment = Moment { time_ms: u64::MAX, version: Version::MAX };
 
 /// The backups and the changes in a target.
-#[derive(Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Timeline {
     /// The backups.
     pub series: Series,
     /// With their sizes, the oldest first.
     files: BTreeMap<ChangesFile, u64>,
+    /// Why the folder of changes cannot be listed.
+    unlisted: Option<String>,
+}
+
+/// The way from a backup to a later moment.
+struct Plan {
+    moment: Moment,
+    /// The files that lead there, the oldest first. Lost ones have the names that they must have had.
+    files: Vec<ChangesFile>,
+    /// The first of the lost ones.
+    lost: Option<ChangesFile>,
+}
+
+impl Plan {
+    fn apply_to(self, manifest: &mut Manifest) {
+        let Self { moment, files, .. } = self;
+        let changes = LaterChanges { files: files.into(), since: manifest.summary.version, until: moment.version };
+        for saved in &mut manifest.content.keyspaces {
+            saved.changes = Some(changes.clone());
+        }
+        manifest.followed = Some(moment).filter(|moment| *moment != manifest.summary.moment());
+    }
+}
+
+fn moment_of(at: Time) -> Moment {
+    Moment { time_ms: at.unix_ms(), version: at.version() }
 }
 
 /// A time of which every moment can be restored.
@@ -42,13 +80,22 @@ impl Timeline {
     /// As [`Series::read`].
     pub async fn read(target: &Target) -> Result<Self, BackupError> {
         // In this order, the backup at the end of each gap is known.
-        let files = target.files(FOLDER).await?;
+        let (files, unlisted) = match target.files(FOLDER).await {
+            Ok(files) => (files, None),
+            Err(error) => (BTreeMap::new(), Some(error.to_string())),
+        };
         let files = files.into_iter().filter_map(|(path, bytes)| Some((ChangesFile::of_path(&path)?, bytes))).collect();
-        Ok(Self { series: Series::read(target).await?, files })
+        Ok(Self { series: Series::read(target).await?, files, unlisted })
+    }
+
+    /// Fails if the files of changes are not known.
+    fn check_listed(&self) -> Result<(), BackupError> {
+        let failed = |why| BackupError::Store(format!("{why}; a backup can be restored without changes, with --id"));
+        self.unlisted.as_ref().map(failed).map_or(Ok(()), Err)
     }
 
     /// Goes from one moment through the files, until a gap or the version `until`. Returns the moment that is reached, and
-    /// the files that have later versions than `from`.
+    /// the files that have later versions than `from`. If two commands wrote them, one can stand in for another.
     fn walk(&self, from: Moment, until: Version) -> (Moment, Vec<ChangesFile>) {
         let (mut reached, mut needed) = (from, Vec::new());
         for file in self.files.keys() {
@@ -56,7 +103,7 @@ impl Timeline {
                 break;
             }
             if reached.reaches(file.from) {
-                needed.extend((reached.version < file.to.version.min(until)).then_some(*file));
+                needed.extend((from.version.max(file.from.version) < file.to.version.min(until)).then_some(*file));
                 reached = reached.joined(file.to);
             }
         }
@@ -83,12 +130,20 @@ impl Timeline {
         periods
     }
 
-    /// The latest moment that can be restored.
+    /// The latest moment that the newest backup and the changes after it lead to.
     ///
     /// # Errors
     /// As [`Series::newest`].
     pub fn newest(&self) -> Result<Moment, BackupError> {
         Ok(self.walk(self.series.newest(None)?.moment(), END.version).0)
+    }
+
+    /// The latest moment of which all rows can be restored, as far as the names and sizes of files tell.
+    ///
+    /// # Errors
+    /// When the target fails.
+    pub async fn newest_whole(&self, target: &Target, key: Option<&Key>) -> Result<Option<Moment>, BackupError> {
+        Ok(self.series.newest_whole(target, key).await?.map(|backup| self.walk(backup.moment(), END.version).0))
     }
 
     /// The end of the last file of changes.
@@ -105,43 +160,60 @@ impl Timeline {
             .filter(|backup| self.walk(backup.moment(), END.version).0.reaches(until))
     }
 
+    /// The backup from which to restore a time, among those that may be used.
+    fn base_among(&self, at: Option<Time>, may_use: impl Fn(&Summary) -> bool) -> Option<&Summary> {
+        let wanted = at.map_or(END, moment_of);
+        let before =
+            || self.series.complete.iter().filter(|backup| may_use(backup) && backup.time_ms <= wanted.time_ms);
+        let newest = before().max_by_key(|backup| backup.time_ms)?;
+        if newest.version <= wanted.version {
+            return Some(newest);
+        }
+        // It has later writes: of the same millisecond, or of a node whose clock is ahead.
+        let earlier = before().filter(|backup| backup.version <= wanted.version).max_by_key(|backup| backup.moment());
+        earlier.filter(|backup| self.walk(backup.moment(), END.version).0.reaches(newest.moment())).or(Some(newest))
+    }
+
     /// The backup from which to restore a time.
     fn base(&self, at: Option<Time>) -> Result<&Summary, BackupError> {
         let newest = self.series.newest(at.map(Time::unix_ms))?;
-        let Some(at) = at.filter(|at| newest.version > at.version()) else { return Ok(newest) };
-        // It has later writes: of the same millisecond, or of a node whose clock is ahead.
-        let earlier = self.series.complete.iter().filter(|backup| backup.version <= at.version());
-        let earlier = earlier.filter(|backup| backup.time_ms <= newest.time_ms).max_by_key(|backup| backup.moment());
-        Ok(earlier
-            .filter(|backup| self.walk(backup.moment(), END.version).0.reaches(newest.moment()))
-            .unwrap_or(newest))
+        Ok(self.base_among(at, |_| true).unwrap_or(newest))
     }
 
     /// The latest moment up to `at` that the files lead to from a backup, and the files that are needed for it.
-    fn plan(&self, base: &Summary, at: Option<Time>) -> Result<(Moment, Vec<ChangesFile>), BackupError> {
-        let from = base.moment();
-        let wanted = at.map_or(END, |at| Moment { time_ms: at.unix_ms(), version: at.version() });
+    fn plan(&self, base: &Summary, at: Option<Time>) -> Result<Plan, BackupError> {
+        let (from, wanted) = (base.moment(), at.map_or(END, moment_of));
         if from.time_ms > wanted.time_ms && from.version > wanted.version {
             return Err(BackupError::NotFound(format!("the backup {} is newer than that time", base.id)));
         }
-        let (reached, needed) = self.walk(from, wanted.version);
-        let stops_early = reached.version < wanted.version && reached.time_ms < wanted.time_ms;
-        if let Some(next) = self.files.keys().find(|file| stops_early && !reached.reaches(file.from))
-            && !self.series.complete.iter().any(|backup| {
-                let moment = backup.moment();
-                !reached.reaches(moment) && next.from.reaches(moment)
-            })
+        let ((mut reached, mut files), mut lost) = (self.walk(from, wanted.version), None);
+        while reached.version < wanted.version
+            && reached.time_ms < wanted.time_ms
+            && let Some(file) = self.lost_after(reached)
         {
-            let why = format!("the file before it is missing; restore --id {} --at {}", base.id, reached.version);
-            return Err(BackupError::damaged(&next.path(), why));
+            lost.get_or_insert(file);
+            files.extend((file.from.version < file.to.version).then_some(file));
+            let (further, more) = self.walk(file.to, wanted.version);
+            reached = further;
+            files.extend(more);
         }
         let moment =
             Moment { time_ms: reached.time_ms.min(wanted.time_ms), version: reached.version.min(wanted.version) };
-        Ok((moment.joined(from), needed))
+        Ok(Plan { moment: moment.joined(from), files, lost })
     }
 
-    /// Opens the latest moment up to `at`: a backup, and the changes after it. With `id` it begins with that backup, and
-    /// has changes only if there is an `at`, too.
+    /// The file that is lost between a moment and the next file. `None`: there is no next file, or a gap before it.
+    fn lost_after(&self, reached: Moment) -> Option<ChangesFile> {
+        let next = self.files.keys().find(|file| !reached.reaches(file.from))?.from;
+        let ends_gap = |moment: Moment| !reached.reaches(moment) && next.reaches(moment);
+        let others = self.series.unusable().map(|(id, _)| id).chain(&self.series.incomplete);
+        let is_gap = self.series.complete.iter().any(|backup| ends_gap(backup.moment()))
+            || others.filter_map(|id| begun_ms(id)).any(|ms| reached.time_ms < ms && ms <= next.time_ms);
+        (!is_gap).then(|| ChangesFile { from: reached, to: reached.joined(next) })
+    }
+
+    /// Opens the latest moment up to `at`, if none of its files is missing: a backup, and the changes after it. With `id` it
+    /// begins with that backup, and has changes only if there is an `at`, too. A restore uses [`Timeline::choose`] instead.
     ///
     /// # Errors
     /// As [`Series::newest`] and [`Series::open`], and when a file of changes is missing.
@@ -156,29 +228,13 @@ impl Timeline {
         if id.is_some() && at.is_none() {
             return Ok(manifest);
         }
-        let (moment, files) = self.plan(&manifest.summary, at)?;
-        let changes = LaterChanges { files: files.into(), since: manifest.summary.version, until: moment.version };
-        for saved in &mut manifest.content.keyspaces {
-            saved.changes = Some(changes.clone());
+        self.check_listed()?;
+        let plan = self.plan(&manifest.summary, at)?;
+        if let Some(lost) = plan.lost {
+            return Err(BackupError::damaged(&lost.path(), "it is missing"));
         }
-        manifest.followed = Some(moment).filter(|moment| *moment != manifest.summary.moment());
+        plan.apply_to(&mut manifest);
         Ok(manifest)
-    }
-
-    /// Removes the backups that are more than `keep_ms` older than the newest one, unless a later one builds on them, and
-    /// the changes before the oldest one that stays. Returns the ids of the removed backups.
-    ///
-    /// # Errors
-    /// When the target fails.
-    pub async fn remove_outdated(&self, target: &Target, keep_ms: u64) -> Result<Vec<&str>, BackupError> {
-        let removed = self.series.remove_outdated(target, keep_ms).await?;
-        let staying = self.series.complete.iter().filter(|backup| !removed.contains(&&*backup.id));
-        if let Some(oldest) = staying.map(Summary::moment).min() {
-            let files =
-                stream::iter(self.files.keys().filter(|file| oldest.reaches(file.to)).map(|file| Ok(file.path())));
-            files.try_for_each_concurrent(REQUESTS_AT_ONCE, |path| async move { target.remove(&path).await }).await?;
-        }
-        Ok(removed)
     }
 }
 
@@ -200,14 +256,15 @@ mod tests {
         }
         let runs = [&[(10, 9), (20, 19), (30, 28), (40, 28), (50, 45)][..], &[(70, 60), (80, 79)]];
         let file = |ends: &[(u64, u64)]| (ChangesFile { from: moment(ends[0]), to: moment(ends[1]) }, 1);
-        Timeline { series, files: runs.iter().flat_map(|run| run.windows(2)).map(file).collect() }
+        Timeline { series, files: runs.iter().flat_map(|run| run.windows(2)).map(file).collect(), unlisted: None }
     }
 
     /// The backup, the time and the number of files with which a time is restored.
     fn plan(timeline: &Timeline, at_ms: u64) -> Option<(u64, u64, usize)> {
         let at = Some(Time::from_unix_ms(at_ms));
         let base = timeline.base(at).ok()?;
-        timeline.plan(base, at).ok().map(|(moment, files)| (base.time_ms, moment.time_ms, files.len()))
+        let plan = timeline.plan(base, at).ok().filter(|plan| plan.lost.is_none())?;
+        Some((base.time_ms, plan.moment.time_ms, plan.files.len()))
     }
 
     #[test]

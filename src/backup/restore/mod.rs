@@ -1,0 +1,206 @@
+//! Writes the rows of a backup to a cluster, by ordinary batches.
+//!
+//! Rows get new versions, and end when they would have ended. Rows of leases are left out, because their programs write them.
+//!
+//! Invariants:
+//! * no row is ever replaced: each is written on the condition that its key is free. So a batch can be sent again;
+//! * all names are checked before anything is created or written.
+//!
+//! | module | job |
+//! |---|---|
+//! | `writer` | writes the rows of one keyspace |
+//! | `settings` | users, quotas and histories |
+//! | `revisions` | raises the revision of etcd's API |
+//! | `too_large` | names the rows above the cluster's limits |
+
+mod revisions;
+mod settings;
+mod too_large;
+mod writer;
+
+pub use settings::restore_users;
+pub use writer::Restored;
+
+use super::{
+    BackupError, Cluster as _, Connected, Key, Manifest, Progress, Rows, SavedKeyspace, Shape, Target,
+    cluster::{mismatched, now_ms},
+    progress::Pace,
+};
+use futures_util::future::LocalBoxFuture;
+use meridian_base::{error::Error, feature::Level, key::Span};
+use meridian_placement::{
+    ETCD_KEYSPACE,
+    limits::{self, PARTITIONS_PER_CREATE_MAX, SPLIT_POINT_BYTES_MAX},
+};
+use meridian_proto::{
+    op::{Answer, Op},
+    v1,
+};
+use revisions::Revisions;
+use settings::Filled;
+use std::cell::RefCell;
+use tokio::time::Instant;
+use too_large::TooLarge;
+use writer::Writer;
+
+/// What to restore, and where.
+#[derive(Clone, Debug, Default)]
+pub struct RestoreOptions {
+    /// The keyspaces of the backup to restore. Empty: all.
+    pub keyspaces: Vec<String>,
+    /// Their new name, in which `{}` stands for the old one.
+    pub rename: Option<String>,
+    /// Only the rows with these keys.
+    pub keys: Span,
+    /// Whether a keyspace may have rows already.
+    pub missing: bool,
+    /// Replicas of new keyspaces. By default as in the backup, if the cluster has enough nodes.
+    pub replicas: Option<u32>,
+    /// The key of the backup.
+    pub key: Option<Key>,
+    /// Most bytes of rows to write in a second.
+    pub rate: Option<u64>,
+}
+
+/// Restores keyspaces, without the rows that need a damaged file. After an interruption, the same call with `missing` completes them.
+///
+/// # Errors
+/// See [`BackupError`].
+#[inline(never)]
+pub fn restore<'a>(
+    cluster: &'a Connected,
+    target: &'a Target,
+    manifest: &'a Manifest,
+    options: &'a RestoreOptions,
+    progress: &'a Progress,
+) -> LocalBoxFuture<'a, Result<Vec<Restored>, BackupError>> {
+    Box::pin(async move {
+        let (chosen, existing) = (choose(manifest, options)?, cluster.describe().await?.1);
+        let found = |name: &str| existing.iter().find(|shape| shape.name == name);
+        for (saved, name) in &chosen {
+            if let Some(found) = found(name) {
+                check_existing(cluster, &saved.shape, found, options).await?;
+            }
+            progress.expect(if options.keys == Span::all() { saved.rows_estimate() } else { 0 });
+        }
+        let (mut all, too_large) = (Vec::new(), RefCell::new(TooLarge::default()));
+        for (saved, name) in chosen {
+            let is_new = found(&name).is_none() || !options.missing;
+            let now = match found(&name) {
+                Some(found) => found.clone(),
+                None => create_keyspace(cluster, &saved.shape, &name, options).await?,
+            };
+            let writer = Writer {
+                cluster,
+                saved: &saved.shape.name,
+                keyspace: &name,
+                clock: (now_ms(cluster).await?, Instant::now()),
+                progress,
+                revisions: (name == ETCD_KEYSPACE).then(|| Revisions::new(cluster, manifest.moment().time_ms)),
+                too_large: &too_large,
+            };
+            // The store begins anew even if the backup has no row for it.
+            if let Some(revisions) = writer.revisions.as_ref().filter(|_| is_new) {
+                revisions.raise(0, writer.now_ms()).await?;
+            }
+            let rows = Rows::new(target, options.key.as_ref(), saved, options.keys.clone());
+            let restored = writer.write_all(rows, Pace::new(options.rate)).await?;
+            let quota = manifest.content.quotas.iter().find(|quota| !quota.is_user && quota.name == saved.shape.name);
+            let has_chosen_replicas = options.replicas.is_some() && found(&name).is_none();
+            let filled = Filled { saved: &saved.shape, quota, now: &now, is_new, has_chosen_replicas };
+            all.push(Restored { warnings: filled.restore_settings(cluster).await?, ..restored });
+        }
+        too_large.take().check()?;
+        Ok(all)
+    })
+}
+
+/// The keyspaces to restore, each with its new name.
+fn choose<'a>(
+    manifest: &'a Manifest,
+    options: &RestoreOptions,
+) -> Result<Vec<(&'a SavedKeyspace, String)>, BackupError> {
+    if let Some(name) = options.keyspaces.iter().find(|name| manifest.keyspace(name).is_none()) {
+        return Err(BackupError::NotFound(manifest.lacks(name)));
+    }
+    let (pattern, mut chosen) = (options.rename.as_deref().unwrap_or("{}"), Vec::new());
+    for saved in manifest.keyspaces() {
+        let old = &saved.shape.name;
+        if !options.keyspaces.is_empty() && !options.keyspaces.contains(old) {
+            continue;
+        }
+        if !chosen.is_empty() && !pattern.contains("{}") {
+            return Err(BackupError::Usage(
+                "several keyspaces need several names: write --as 'check-{}', or choose one with --keyspace".to_owned(),
+            ));
+        }
+        let name = pattern.replace("{}", old);
+        limits::check_name(&name, Level::THIRD).map_err(|refusal| BackupError::Usage(refusal.to_string()))?;
+        if name == ETCD_KEYSPACE && name != *old {
+            return Err(BackupError::Usage(format!("only a backup of {name} can be restored as {name}")));
+        }
+        chosen.push((saved, name));
+    }
+    Ok(chosen)
+}
+
+/// Checks that rows may be restored into a keyspace that exists. Every cluster has `default`, so an empty one is accepted.
+async fn check_existing(
+    cluster: &Connected,
+    saved: &Shape,
+    found: &Shape,
+    options: &RestoreOptions,
+) -> Result<(), BackupError> {
+    let name = &found.name;
+    if saved.integers_below.is_some() != found.integers_below.is_some() || saved.integers_below > found.integers_below {
+        return Err(BackupError::Usage(format!(
+            "the keyspace {name} exists with another kind of keys: choose another name with --as"
+        )));
+    }
+    if options.missing {
+        return Ok(());
+    }
+    match cluster.execute(Op::Count(v1::CountRequest { keyspace: name.clone(), ..Default::default() })).await? {
+        Answer::Count(rows) if rows.count == 0 => Ok(()),
+        _ => Err(BackupError::Usage(format!(
+            "the keyspace {name} has rows: add --missing to write only those that it lacks, or restore beside it with --as 'old-{{}}'"
+        ))),
+    }
+}
+
+async fn create_keyspace(
+    cluster: &Connected,
+    shape: &Shape,
+    name: &str,
+    options: &RestoreOptions,
+) -> Result<Shape, Error> {
+    let admin = cluster.client.admin();
+    let nodes = cluster.insist(|| admin.nodes()).await?;
+    let nodes = nodes
+        .iter()
+        .filter_map(|status| status.node.as_ref())
+        .filter(|node| node.standing() != v1::NodeStanding::Removed);
+    // 0 is the default of the cluster.
+    let replicas = if nodes.count() >= shape.replicas as usize { shape.replicas } else { 0 };
+    let mut request = v1::CreateKeyspaceRequest {
+        name: name.to_owned(),
+        max: shape.integers_below.unwrap_or(0),
+        replicas: options.replicas.unwrap_or(replicas),
+        ..Default::default()
+    };
+    request.set_keys(if shape.integers_below.is_some() { v1::KeyKind::Integer } else { v1::KeyKind::Bytes });
+    request.set_layout(if shape.is_hashed { v1::Layout::Hashed } else { v1::Layout::Ordered });
+    let starts = shape
+        .split_at
+        .iter()
+        .step_by(1 + shape.split_at.len() / (PARTITIONS_PER_CREATE_MAX - 1))
+        .map(|start| start.0.clone());
+    if shape.is_hashed || shape.integers_below.is_some() {
+        request.partitions = starts.count() as u32 + 1;
+    } else {
+        request.split_at =
+            starts.filter(|start| start.len() <= SPLIT_POINT_BYTES_MAX && options.keys.contains(start)).collect();
+    }
+    let created = cluster.insist(|| admin.create_keyspace(request.clone())).await?.keyspace.ok_or_else(mismatched)?;
+    Ok(Shape::of(created, &cluster.client.router().routing().map()))
+}

@@ -1,0 +1,94 @@
+//! Restores what a cluster has besides rows: users, quotas and histories. Names the settings that it does not bring back.
+//!
+//! Invariant: a quota that the cluster has is never changed.
+
+use crate::{BackupError, Connected, Manifest, Shape, quota::SavedQuota};
+use meridian_base::error::{Error, ErrorKind};
+use meridian_placement::access::ANONYMOUS;
+use meridian_proto::v1;
+use prost::Message as _;
+
+/// A keyspace whose rows were restored.
+pub(super) struct Filled<'a> {
+    /// As in the backup.
+    pub(super) saved: &'a Shape,
+    pub(super) quota: Option<&'a SavedQuota>,
+    /// As in the cluster.
+    pub(super) now: &'a Shape,
+    /// Whether it had no rows before. Otherwise programs may use it, and its settings stay.
+    pub(super) is_new: bool,
+    /// Whether the user has chosen the number of replicas.
+    pub(super) has_chosen_replicas: bool,
+}
+
+impl Filled<'_> {
+    /// Sets the history and the quota, and returns the warnings. This comes after the rows: the history would have to remember
+    /// each of them, and the quota could refuse them.
+    pub(super) async fn restore_settings(&self, cluster: &Connected) -> Result<Vec<String>, Error> {
+        let (Self { saved, now, .. }, admin, mut warnings) = (self, cluster.client.admin(), Vec::new());
+        let name = &now.name;
+        if now.replicas < saved.replicas && !self.has_chosen_replicas {
+            let (has, had) = (now.replicas, saved.replicas);
+            warnings.push(format!(
+                "{name} has {has} of the {had} replicas that it had; when the cluster has {had} nodes, run \
+                 `meridian keyspace alter {name} --replicas {had}`"
+            ));
+        }
+        if saved.history_ms > 0 && self.is_new {
+            let request = v1::AlterKeyspaceRequest { name: name.clone(), history_ms: Some(saved.history_ms) };
+            cluster.insist(|| admin.alter_keyspace(request.clone())).await?;
+        } else if saved.history_ms > 0 && now.history_ms == 0 {
+            warnings.push(format!(
+                "{name} had a history, and has none; `meridian keyspace alter {name} --history {}ms` sets it",
+                saved.history_ms
+            ));
+        }
+        let Some(quota) = self.quota else { return Ok(warnings) };
+        let has_one = cluster.insist(|| admin.quotas()).await?.iter().any(|other| other.keyspace == *name);
+        // A quota outlives its keyspace. That of a copy would be in the way of the next copy with this name.
+        let is_wanted = self.is_new && *name == saved.name;
+        if !has_one && !(is_wanted && set_quota(cluster, quota).await?) {
+            warnings.push(format!(
+                "{name} had a quota, and has none; `meridian keyspace quota {name}{}` sets it",
+                quota.options()
+            ));
+        }
+        Ok(warnings)
+    }
+}
+
+/// Returns whether this user may set quotas.
+async fn set_quota(cluster: &Connected, quota: &SavedQuota) -> Result<bool, Error> {
+    let admin = cluster.client.admin();
+    match cluster.insist(|| admin.set_quota(quota.request())).await {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(false),
+        result => result.map(|_| true),
+    }
+}
+
+/// Adds the users of a backup that the cluster does not have, with their grants and tokens. Returns their names. Users
+/// without a quota get that of the backup.
+///
+/// # Errors
+/// When the cluster refuses one.
+pub async fn restore_users(cluster: &Connected, manifest: &Manifest) -> Result<Vec<String>, BackupError> {
+    let saved = v1::ListUsersReply::decode(manifest.content.users.clone().unwrap_or_default().0);
+    let mut saved = saved.map_err(|error| BackupError::damaged("the manifest", error))?.users;
+    let admin = cluster.client.admin();
+    let existing = cluster.insist(|| admin.users()).await?;
+    // A restore must not open or close the cluster.
+    saved.retain(|user| user.name != ANONYMOUS && existing.iter().all(|other| other.name != user.name));
+    for user in &saved {
+        let request = v1::SetUserRequest { name: user.name.clone(), user: Some(user.clone()), ..Default::default() };
+        cluster.insist(|| admin.set_user(request.clone())).await?;
+    }
+    let mut quotas: Vec<&SavedQuota> = manifest.content.quotas.iter().filter(|quota| quota.is_user).collect();
+    if !quotas.is_empty() {
+        let existing = cluster.insist(|| admin.quotas()).await?;
+        quotas.retain(|quota| existing.iter().all(|other| other.user != quota.name));
+    }
+    for quota in quotas {
+        cluster.insist(|| admin.set_quota(quota.request())).await?;
+    }
+    Ok(saved.into_iter().map(|user| user.name).collect())
+}
