@@ -1,12 +1,17 @@
 //! What a backup needs of a cluster, and how the client library provides it.
 
+mod nodes;
+
+pub use nodes::Nodes;
+pub(crate) use nodes::{insist, may_pass};
+
 use super::{
     SavedQuota,
     manifest::{Binary, Shape},
 };
 use futures_util::future::BoxFuture;
 use meridian_base::{
-    error::{Error, ErrorKind, Outcome, Reason},
+    error::{Error, ErrorKind, Reason},
     key::{KeyspaceId, VERSION_COUNTER_BITS},
 };
 use meridian_client::Client;
@@ -16,10 +21,6 @@ use meridian_proto::{
     v1,
 };
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
-
-const PAUSE_MIN: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// A cluster whose rows are copied. The simulation has its own, and so have the data directories of stopped nodes.
 pub trait Cluster: Send + Sync {
@@ -32,6 +33,26 @@ pub trait Cluster: Send + Sync {
     /// The quotas that the user sees.
     fn quotas(&self) -> BoxFuture<'_, Result<Vec<SavedQuota>, Error>> {
         Box::pin(std::future::ready(Ok(Vec::new())))
+    }
+
+    /// Its nodes, if it runs. Without them, a backup knows nothing of partitions, and no changes can be followed.
+    fn nodes(&self) -> Option<Nodes> {
+        None
+    }
+
+    /// Its users.
+    fn users(&self) -> BoxFuture<'_, Result<Vec<v1::User>, Error>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
+
+    /// Whether the user has no right on a keyspace of this name. Such a user cannot tell whether it exists.
+    fn is_denied<'a>(&'a self, _keyspace: &'a str) -> BoxFuture<'a, Result<bool, Error>> {
+        Box::pin(async { Ok(false) })
+    }
+
+    /// Whether the nodes of another cluster answer at its addresses now.
+    fn is_replaced(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async { false })
     }
 }
 
@@ -64,13 +85,6 @@ pub(crate) fn mismatched() -> Error {
     Error::new(Reason::Internal, "an answer does not match its request")
 }
 
-/// Whether the same request may succeed later.
-pub(crate) fn may_pass(error: &Error) -> bool {
-    error.is_retryable()
-        || error.outcome == Some(Outcome::Unknown)
-        || matches!(error.kind(), ErrorKind::DeadlineExceeded | ErrorKind::SessionExpired)
-}
-
 /// A cluster that is reached with the client library.
 #[derive(Clone, Debug)]
 pub struct Connected {
@@ -83,23 +97,12 @@ pub struct Connected {
 }
 
 impl Connected {
-    /// Repeats an attempt after errors that may pass, with growing pauses. So an overloaded cluster slows the command down.
+    /// Repeats an attempt after errors that may pass.
     pub(crate) async fn insist<T, E: Into<Error>, F: Future<Output = Result<T, E>>>(
         &self,
         attempt: impl Fn() -> F,
     ) -> Result<T, Error> {
-        let (until, mut pause) = (Instant::now() + self.patience, PAUSE_MIN);
-        loop {
-            let error = match attempt().await.map_err(Into::into) {
-                Ok(done) => return Ok(done),
-                Err(error) => error,
-            };
-            if !may_pass(&error) || Instant::now() >= until {
-                return Err(error);
-            }
-            sleep(pause.max(Duration::from_millis(error.retry_after_ms.into())).min(PAUSE_MAX)).await;
-            pause = (pause * 2).min(PAUSE_MAX);
-        }
+        insist(self.patience, attempt).await
     }
 }
 
@@ -108,6 +111,38 @@ impl Cluster for Connected {
         Box::pin(async move {
             let admin = self.client.admin();
             Ok(self.insist(|| admin.quotas()).await?.into_iter().map(SavedQuota::of).collect())
+        })
+    }
+
+    fn nodes(&self) -> Option<Nodes> {
+        Some(Nodes::new(self.client.router().clone(), self.deadline, self.patience))
+    }
+
+    fn users(&self) -> BoxFuture<'_, Result<Vec<v1::User>, Error>> {
+        Box::pin(async move {
+            let admin = self.client.admin();
+            self.insist(|| admin.users()).await
+        })
+    }
+
+    fn is_denied<'a>(&'a self, keyspace: &'a str) -> BoxFuture<'a, Result<bool, Error>> {
+        Box::pin(async move {
+            let admin = self.client.admin();
+            match self.insist(|| admin.partitions(keyspace)).await {
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(true),
+                Err(error) if error.reason != Reason::KeyspaceUnknown => Err(error),
+                _ => Ok(false),
+            }
+        })
+    }
+
+    fn is_replaced(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            let known = self.client.router().routing().map();
+            match self.client.admin().status().await.map_err(Error::from) {
+                Ok(status) => !status.cluster_id.is_empty() && status.cluster_id != known.cluster_id(),
+                Err(error) => error.reason == Reason::ClusterMismatch,
+            }
         })
     }
 

@@ -12,6 +12,7 @@
 //! | `key`, `manifest`, `quota`, `frame`, `file`, `changes` | the format: encryption, the description of a backup, files of rows and of changes |
 //! | `series` | the backups in a target: lists them, and checks that their files exist |
 //! | `timeline` | the backups and the changes in a target: finds those that restore a time, and removes old ones |
+//! | `view` | reads the cluster without the partitions that do not answer |
 //! | `create` | copies layers until one has a single moment |
 //! | `follow` | copies every change |
 //! | `merge`, `replay` | read the layers of a keyspace together, apply the changes, and return its rows |
@@ -43,9 +44,10 @@ mod restore;
 mod series;
 mod target;
 mod timeline;
+mod view;
 
 pub use changes::Moment;
-pub use cluster::{Cluster, Connected};
+pub use cluster::{Cluster, Connected, Nodes};
 pub use create::{CreateOptions, create};
 pub use error::BackupError;
 pub use follow::{FollowOptions, Report, follow};

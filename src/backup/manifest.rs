@@ -3,8 +3,10 @@
 //! The summary is always readable, so that backups can be listed and removed without the key. The content has keys of rows
 //! and users, so it is encrypted like the rows. Versions are texts, because many readers of JSON round large numbers.
 
+mod lineage;
 mod missing;
 
+pub(crate) use lineage::{Lineage, Ranges, generation};
 pub use missing::Missing;
 
 use super::{BackupError, Key, Moment, SavedQuota, changes::LaterChanges, key::sha256};
@@ -73,6 +75,9 @@ pub(crate) struct Content {
     pub(crate) quotas: Vec<SavedQuota>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) missing: Vec<Missing>,
+    /// The partitions of each keyspace, by which the next backup learns of recoveries.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) lineages: Vec<Lineage>,
 }
 
 /// A keyspace in a backup.
@@ -190,10 +195,29 @@ impl Manifest {
         format!("the backup has no keyspace {name:?}, only {}", names.join(", "))
     }
 
+    /// The quotas of its keyspaces and users.
+    #[must_use]
+    pub fn quotas(&self) -> &[SavedQuota] {
+        &self.content.quotas
+    }
+
     /// Stores those of these quotas that belong to its keyspaces and users.
     pub(crate) fn set_quotas(&mut self, mut quotas: Vec<SavedQuota>) {
         quotas.retain(|quota| if quota.is_user { self.has_users() } else { self.keyspace(&quota.name).is_some() });
         self.content.quotas = quotas;
+    }
+
+    /// The keyspaces that were asked for by name, and did not exist any more.
+    pub fn dropped(&self) -> impl Iterator<Item = &String> {
+        let is_saved = |name: &String| self.keyspaces().iter().any(|saved| saved.shape.name == *name);
+        let is_missing = |name: &String| self.missing().iter().any(|missing| missing.keyspace == *name);
+        self.summary.chosen.iter().filter(move |name| !is_saved(name) && !is_missing(name))
+    }
+
+    /// The partitions that a keyspace had when its layers were copied.
+    pub(crate) fn lineage_of(&self, keyspace: u64) -> Lineage {
+        let found = self.content.lineages.iter().find(|lineage| lineage.keyspace == keyspace);
+        found.cloned().unwrap_or_else(|| Lineage::unknown(keyspace))
     }
 
     /// Whether it has the users of the cluster.

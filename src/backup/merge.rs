@@ -195,7 +195,7 @@ mod tests {
             ..Default::default()
         };
         target.put(&file.path(), file.encode(vec![(0, (1..=200).map(change).collect())], None)).await.unwrap();
-        let changes = Some(LaterChanges { files: [file].into(), since: 0, until: 120 });
+        let changes = Some(LaterChanges { files: [file].into(), since: 0, until: 120, partial_id: None });
         let keyspace = SavedKeyspace { shape: Shape::named("rows"), layers: Vec::new(), changes };
         let (mut rows, mut steps) = (Rows::new(&target, None, &keyspace, Span::all()), Vec::new());
         while let Some(step) = rows.next().await.unwrap() {

@@ -41,7 +41,9 @@ impl Replay {
         span: &Span,
     ) -> Result<Self, BackupError> {
         let mut replay = Self { end: span.end.clone(), ..Self::default() };
-        let Some(LaterChanges { files, mut since, until }) = keyspace.changes.clone() else { return Ok(replay) };
+        let Some(LaterChanges { files, mut since, until, partial_id }) = keyspace.changes.clone() else {
+            return Ok(replay);
+        };
         let fetches = stream::iter(files.to_vec()).map(|file| async move { (file, target.get(&file.path()).await) });
         let mut fetches = fetches.buffered(FILES_AT_ONCE);
         // The files that have failed, each with its last version. One of another command may still stand in for them.
@@ -52,14 +54,17 @@ impl Replay {
                 continue;
             }
             let unfollowed = || BackupError::damaged(&file.path(), "the keyspace was not followed then");
-            let changes =
-                match bytes.and_then(|bytes| file.decode(bytes, keyspace.shape.id, key)?.ok_or_else(unfollowed)) {
-                    Ok(changes) => changes,
-                    Err(error) => {
-                        failed.push((file.to.version, Fault::of(error)?));
-                        continue;
-                    }
-                };
+            let decode = |bytes: Bytes| match (file.decode(bytes.clone(), keyspace.shape.id, key)?, partial_id) {
+                (None, Some(id)) => file.decode(bytes, id, key),
+                (whole, _) => Ok(whole),
+            };
+            let changes = match bytes.and_then(|bytes| decode(bytes)?.ok_or_else(unfollowed)) {
+                Ok(changes) => changes,
+                Err(error) => {
+                    failed.push((file.to.version, Fault::of(error)?));
+                    continue;
+                }
+            };
             if since < file.from.version && !failed.is_empty() {
                 replay.forget(&mut failed, since);
             }

@@ -109,6 +109,8 @@ fn deleted_rows_come_back_from_the_history_and_no_row_is_replaced() {
     for line in ["kv get 10", "kv scan", "kv count", &format!("backup create {dir}/lost")] {
         refuses(&cluster, &format!("{line} --keyspace single --at {unknown}"), 1, "HISTORY_COMPACTED");
     }
+    let (_, said) = cluster.error(&format!("backup create {dir}/lost --keyspace single --at {unknown}"));
+    assert!(said.contains("remembers only the last") && !said.contains("the same command continues"), "{said}");
     refuses(&cluster, "keyspace alter users --history 2d", 2, "one day");
     cluster.ok("keyspace alter users --history 10m");
     let before = cluster.json("kv put 11 last --keyspace users")["version"].as_str().unwrap().to_owned();

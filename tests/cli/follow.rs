@@ -3,6 +3,7 @@
 use super::{
     Cluster,
     backups::{Running, command, files, refuses},
+    wait_until,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -121,6 +122,62 @@ fn follow_makes_and_removes_backups_and_ends_when_it_is_too_far_behind() {
     follower.next("full");
     drop(other);
     assert_eq!(follower.0.0.wait().unwrap().code(), Some(5));
+}
+
+#[test]
+fn follow_mends_a_target_that_has_lost_files_or_has_another_key() {
+    let (cluster, dir) = (Cluster::start(), tempfile::tempdir().unwrap());
+    let dir = dir.path().to_str().unwrap();
+    for (name, digit) in [("key", b'7'), ("other", b'8')] {
+        fs::write(format!("{dir}/{name}"), [digit; 64]).unwrap();
+    }
+    let (folder, target) = (format!("{dir}/b"), format!("{dir}/b --key {dir}/key"));
+    let mut follower = Follower::start(&cluster, &target);
+    follower.next("full");
+    let remove_last = |ending| fs::remove_file(files(&folder, ending).into_iter().max().unwrap()).unwrap();
+    let harms: [(&dyn Fn(), &str); 4] = [
+        (&|| remove_last(".changes"), "incremental"),
+        (&|| remove_last(".rows"), "full"),
+        (&|| fs::rename(&folder, format!("{dir}/gone")).unwrap(), "full"),
+        (&|| drop(cluster.ok(&format!("backup create {folder} --key {dir}/other"))), "full"),
+    ];
+    for (rows, (harm, kind)) in (1..).zip(harms) {
+        follower.stored(version_of(&cluster.json(&format!("kv put {rows} before"))));
+        harm();
+        follower.next(kind);
+        follower.stored(version_of(&cluster.json(&format!("kv put {rows} after"))));
+        let (code, said) = cluster.error(&format!("backup verify {target}"));
+        assert_eq!((code, &*said), (0, ""), "harm {rows}");
+        assert_eq!(cluster.json(&format!("backup verify {target}"))["rows"]["default"], rows);
+    }
+}
+
+#[test]
+fn a_dropped_keyspace_ends_no_backups_and_a_lost_grant_makes_them_partial() {
+    let (cluster, dir) = (Cluster::start(), tempfile::tempdir().unwrap());
+    let dir = dir.path().to_str().unwrap();
+    ["a", "b", "c"].iter().for_each(|name| drop(cluster.ok(&format!("keyspace create {name}"))));
+    let named = format!("{dir}/named --keyspace a,b");
+    let mut follower = Follower::start(&cluster, &named);
+    follower.next("full");
+    cluster.ok("keyspace drop b");
+    follower.next("gap");
+    follower.stored(version_of(&cluster.json("kv put k v --keyspace a")));
+    drop(follower);
+    refuses(&cluster, &format!("backup create {named}"), 0, "the keyspace b no longer exists");
+    refuses(&cluster, &format!("backup create {dir}/typo --keyspace a,b"), 3, "no keyspace \"b\"");
+
+    fs::write(format!("{dir}/token"), cluster.ok("user add saver --read a --read c")).unwrap();
+    let create = format!("backup create {dir}/own --token-file {dir}/token --full --keep 1ms");
+    wait_until("all nodes know the user", || cluster.code(&create).0 == 0);
+    cluster.ok("user set saver --read a");
+    wait_until("the lost grant is noticed", || cluster.code(&create).0 == 8);
+    refuses(&cluster, &create, 8, "all keys of the keyspace c: the user of the backup may no longer read it");
+    let oldest = cluster.ok(&format!("backup list {dir}/own -o plain")).lines().next().unwrap().to_owned();
+    let kept = cluster.ok(&format!("backup verify {dir}/own --id {oldest}"));
+    assert!(kept.lines().any(|line| line.starts_with("c ")), "the last copy stays: {kept}");
+    cluster.ok(&format!("{create} --forget c"));
+    cluster.ok(&create);
 }
 
 #[test]

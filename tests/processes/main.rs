@@ -21,6 +21,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test stops at what it did not expect")]
 
+mod backups;
 mod crash;
 mod data;
 mod disk;

@@ -33,7 +33,7 @@ async fn filled() -> (Fleet, String) {
 }
 
 /// Waits until every replica has applied what its leader has.
-async fn replicated(fleet: &Fleet) {
+pub(crate) async fn replicated(fleet: &Fleet) {
     fleet.healthy().await;
     eventually(PATIENCE, "equal replicas", || async {
         let mut all = Vec::new();

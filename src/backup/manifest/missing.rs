@@ -1,7 +1,8 @@
 //! Rows that a backup should have and does not. A backup with any is *partial*.
 
 use super::Binary;
-use meridian_base::key::{Span, Tokens, integer_of_key, printable};
+use meridian_base::key::{KeyKind, Layout, Span, Tokens, integer_of_key, printable};
+use meridian_placement::{Keyspace, Partition};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -12,21 +13,36 @@ pub struct Missing {
     pub keyspace: String,
     /// The partition that did not answer. `None`: the user may no longer read the keyspace, so the backup does not have it.
     pub partition: Option<u64>,
-    pub(crate) positions: Positions,
-    pub(crate) start: Binary,
-    pub(crate) end: Option<Binary>,
+    positions: Positions,
+    start: Binary,
+    end: Option<Binary>,
 }
 
 /// What the bounds of a partition are.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Positions {
+enum Positions {
     Keys,
     Integers,
     Tokens,
 }
 
 impl Missing {
+    pub(crate) fn of_partition(keyspace: &Keyspace, partition: &Partition) -> Self {
+        let positions = match (keyspace.layout, keyspace.kind) {
+            (Layout::Hashed, _) => Positions::Tokens,
+            (Layout::Ordered, KeyKind::Integer { .. }) => Positions::Integers,
+            (Layout::Ordered, KeyKind::Bytes) => Positions::Keys,
+        };
+        let (start, end) = (Binary(partition.span.start.clone()), partition.span.end.clone().map(Binary));
+        Self { keyspace: keyspace.name.clone(), partition: Some(partition.id.0), positions, start, end }
+    }
+
+    /// A keyspace that the user may no longer read.
+    pub(crate) fn of_keyspace(keyspace: String) -> Self {
+        Self { keyspace, partition: None, positions: Positions::Keys, start: Binary::default(), end: None }
+    }
+
     /// The positions of the rows: their keys, or in a hashed keyspace their tokens.
     #[must_use]
     pub fn span(&self) -> Span {

@@ -147,9 +147,13 @@ impl Bucket {
         Ok(list.common_prefixes.iter().map(ToString::to_string).collect())
     }
 
-    pub(super) async fn files(&self, folder: &str) -> Result<BTreeMap<String, u64>, BackupError> {
+    pub(super) async fn files(&self, folder: &str, after: &str) -> Result<BTreeMap<String, u64>, BackupError> {
         let location = Path::from(folder);
-        let list = || self.stores.plain.list(Some(&location)).map_ok(|file| (file.location.to_string(), file.size));
+        let all = || match after {
+            "" => self.stores.plain.list(Some(&location)),
+            _ => self.stores.plain.list_with_offset(Some(&location), &Path::from(format!("{folder}/{after}"))),
+        };
+        let list = || all().map_ok(|file| (file.location.to_string(), file.size));
         self.retry(|| list().try_collect()).await.map_err(|error| self.failed("list", folder, &error))
     }
 

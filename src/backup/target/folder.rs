@@ -100,12 +100,13 @@ impl Folder {
     }
 
     pub(super) async fn folders(&self) -> Result<Vec<String>, BackupError> {
-        let entries = self.at("", |root| entries(root).map_err(|error| failed("list", root, &error))).await?;
+        let entries = self.at("", |root| entries(root, "").map_err(|error| failed("list", root, &error))).await?;
         Ok(entries.into_iter().filter(|(_, entry)| entry.is_dir()).map(|(name, _)| name).collect())
     }
 
-    pub(super) async fn files(&self, folder: &str) -> Result<BTreeMap<String, u64>, BackupError> {
-        let entries = self.at(folder, |path| entries(path).map_err(|error| failed("list", path, &error))).await?;
+    pub(super) async fn files(&self, folder: &str, after: String) -> Result<BTreeMap<String, u64>, BackupError> {
+        let entries =
+            self.at(folder, move |path| entries(path, &after).map_err(|error| failed("list", path, &error))).await?;
         let files = entries.into_iter().filter(|(name, entry)| entry.is_file() && !name.contains('#'));
         Ok(files.map(|(name, entry)| (format!("{folder}/{name}"), entry.len())).collect())
     }
@@ -149,7 +150,7 @@ fn parent(path: &Path) -> &Path {
 }
 
 /// The entries of a folder; none if it does not exist. Leaves out names that are not UTF-8, and links that lead nowhere.
-fn entries(folder: &Path) -> io::Result<Vec<(String, Metadata)>> {
+fn entries(folder: &Path, after: &str) -> io::Result<Vec<(String, Metadata)>> {
     let listed = match fs::read_dir(folder) {
         Err(error) if is_absent(&error) => return Ok(Vec::new()),
         listed => listed?,
@@ -157,6 +158,9 @@ fn entries(folder: &Path) -> io::Result<Vec<(String, Metadata)>> {
     let mut entries = Vec::new();
     for entry in listed {
         let entry = entry?;
+        if entry.file_name() <= *after {
+            continue;
+        }
         match (entry.file_name().into_string(), fs::metadata(entry.path())) {
             (Ok(name), Ok(metadata)) => entries.push((name, metadata)),
             (Ok(_), Err(error)) if !is_absent(&error) && !entry.path().is_symlink() => return Err(error),
@@ -250,7 +254,7 @@ mod tests {
         assert!(put(b"first", ErrorKind::Unsupported));
         assert!(!put(b"second", ErrorKind::PermissionDenied));
         assert_eq!(fs::read(&path).unwrap(), b"first");
-        assert_eq!(entries(parent(&path)).unwrap().len(), 1, "no temporary file is left");
+        assert_eq!(entries(parent(&path), "").unwrap().len(), 1, "no temporary file is left");
     }
 
     #[test]

@@ -119,9 +119,14 @@ impl Target {
 
     /// The paths of the files in a folder at the top, with their sizes.
     pub(crate) async fn files(&self, name: &str) -> Result<BTreeMap<String, u64>, BackupError> {
+        self.files_after(name, "").await
+    }
+
+    /// As [`Self::files`], for those whose names sort behind `after`.
+    pub(crate) async fn files_after(&self, name: &str, after: &str) -> Result<BTreeMap<String, u64>, BackupError> {
         match &self.0 {
-            Store::Folder(folder) => folder.files(name).await,
-            Store::Bucket(bucket) => bucket.files(name).await,
+            Store::Folder(folder) => folder.files(name, after.to_owned()).await,
+            Store::Bucket(bucket) => bucket.files(name, after).await,
         }
     }
 }

@@ -18,7 +18,7 @@ pub use prune::Outdated;
 
 use super::{
     BackupError, Key, Manifest, Moment, Series, Summary, Target,
-    changes::{ChangesFile, FOLDER, LaterChanges},
+    changes::{ChangesFile, FOLDER, LaterChanges, partial_id},
     series::begun_ms,
 };
 use meridian_base::key::Version;
@@ -50,9 +50,11 @@ struct Plan {
 impl Plan {
     fn apply_to(self, manifest: &mut Manifest) {
         let Self { moment, files, .. } = self;
-        let changes = LaterChanges { files: files.into(), since: manifest.summary.version, until: moment.version };
+        let (since, until) = (manifest.summary.version, moment.version);
+        let changes = LaterChanges { files: files.into(), since, until, partial_id: None };
         for saved in &mut manifest.content.keyspaces {
-            saved.changes = Some(changes.clone());
+            let partial_id = partial_id(saved.shape.id, &saved.shape.name, &manifest.content.missing);
+            saved.changes = Some(LaterChanges { partial_id, ..changes.clone() });
         }
         manifest.followed = Some(moment).filter(|moment| *moment != manifest.summary.moment());
     }
@@ -146,9 +148,14 @@ impl Timeline {
         Ok(self.series.newest_whole(target, key).await?.map(|backup| self.walk(backup.moment(), END.version).0))
     }
 
+    /// The file of changes that ends last.
+    pub(crate) fn last_file(&self) -> Option<ChangesFile> {
+        self.files.keys().max_by_key(|file| file.to).copied()
+    }
+
     /// The end of the last file of changes.
     pub(crate) fn followed_until(&self) -> Option<Moment> {
-        self.files.keys().map(|file| file.to).max()
+        self.last_file().map(|file| file.to)
     }
 
     /// The latest backup from which the files of changes lead to their end.

@@ -10,17 +10,17 @@ use super::{
 use crate::{
     failure::Failure,
     options::{Format, Options},
-    output::Output,
+    output::{Output, print_message},
     past,
 };
 use anyhow::Context as _;
 use clap::Args;
 use indicatif::{HumanBytes, HumanCount};
-use meridian_backup::{BackupError, Cluster, CreateOptions, Progress, Timeline};
+use meridian_backup::{BackupError, Cluster, CreateOptions, Manifest, Missing, Progress, Timeline};
 use meridian_client::Time;
 use meridian_node::config::units;
 use meridian_proto::v1;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::path::PathBuf;
 
 /// Make a backup.
@@ -43,6 +43,9 @@ pub struct Create {
     /// Also copy users, with their grants and the hashes of their tokens; needs the right admin on everything
     #[arg(long)]
     users: bool,
+    /// Do not count this keyspace as missing, although the user may no longer read it; can be repeated
+    #[arg(long, value_name = "KEYSPACE")]
+    forget: Vec<String>,
     /// Write the time of the backup to this file, for the textfile collector of Prometheus' node exporter
     #[arg(long, value_name = "FILE")]
     metrics_file: Option<PathBuf>,
@@ -78,6 +81,7 @@ pub(super) async fn create(args: &Create, options: &Options, output: &mut Output
     let full_every_ms = if args.full || !args.data.is_empty() { 0 } else { args.full_every };
     let asked = CreateOptions {
         keyspaces: keyspaces(options),
+        forgotten: args.forget.clone(),
         full_every_ms,
         at: args.at,
         key,
@@ -87,13 +91,62 @@ pub(super) async fn create(args: &Create, options: &Options, output: &mut Output
     };
     let (target, progress) = (args.place.create(&args.effort)?, Progress::default());
     let work = meridian_backup::create(&*cluster, &target, &asked, &progress);
-    let manifest = running::show(&progress, "the same command continues", work).await?;
+    let to_continue =
+        if args.at.is_some() { "a backup with --at is not continued" } else { "the same command continues" };
+    let manifest = running::show(&progress, to_continue, work).await?;
+    print_backup(&manifest, output)?;
+    for name in manifest.dropped() {
+        print_message(&format!("warning: the keyspace {name} no longer exists; going on without it"));
+    }
+    if let Some(path) = &args.metrics_file {
+        let mut time_ms = manifest.summary.time_ms;
+        if manifest.summary.is_partial {
+            let whole = Timeline::read(&target).await?.newest_whole(&target, asked.key.as_ref()).await?;
+            time_ms = whole.unwrap_or_default().time_ms;
+        }
+        write_metric(Writer::Create, path, &args.place.target, time_ms)
+            .with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    if let Some(keep_ms) = keep_ms {
+        let timeline = Timeline::read(&target).await?;
+        let removing = timeline.remove_outdated(&target, keep_ms);
+        for id in running::show(&Progress::default(), "", removing).await? {
+            print_message(&format!("removed {id}"));
+        }
+    }
+    if manifest.summary.is_partial {
+        return Err(Failure::Partial(format!(
+            "the backup {} lacks {}",
+            manifest.summary.id,
+            explain(manifest.missing())
+        )));
+    }
+    Ok(())
+}
+
+/// Names missing rows, a line each, and says what to do.
+pub(super) fn explain(missing: &[Missing]) -> String {
+    let mut lines = vec!["these rows:".to_owned()];
+    lines.extend(missing.iter().map(ToString::to_string));
+    if missing.iter().any(|missing| missing.partition.is_some()) {
+        lines.push(
+            "next: run `meridian cluster doctor`; the first backup after a partition is back has its rows".to_owned(),
+        );
+    }
+    if missing.iter().any(|missing| missing.partition.is_none()) {
+        lines.push("next: grant the right `read` again, or give up the keyspace with --forget KEYSPACE".to_owned());
+    }
+    lines.join("\n  ")
+}
+
+fn print_backup(manifest: &Manifest, output: &mut Output) -> Result<(), Failure> {
     let backup = &manifest.summary;
     let names: Vec<&str> = manifest.keyspaces().iter().map(|saved| &*saved.shape.name).collect();
     match output.format {
         Format::Json => {
             let mut object = json_of(backup);
             object["keyspaces"] = json!(names);
+            object["missing"] = missing_json(manifest.missing());
             output.json(&object)?;
         }
         Format::Plain => output.line(&backup.id)?,
@@ -107,17 +160,10 @@ pub(super) async fn create(args: &Create, options: &Options, output: &mut Output
             ))?;
         }
     }
-    output.flush()?;
-    if let Some(path) = &args.metrics_file {
-        write_metric(Writer::Create, path, &args.place.target, backup.time_ms)
-            .with_context(|| format!("cannot write {}", path.display()))?;
-    }
-    if let Some(keep_ms) = keep_ms {
-        let timeline = Timeline::read(&target).await?;
-        let removing = timeline.remove_outdated(&target, keep_ms);
-        for id in running::show(&Progress::default(), "", removing).await? {
-            crate::output::print_message(&format!("removed {id}"));
-        }
-    }
-    Ok(())
+    output.flush()
+}
+
+pub(super) fn missing_json(missing: &[Missing]) -> Value {
+    let object = |one: &Missing| json!({ "keyspace": one.keyspace, "partition": one.partition, "keys": one.keys() });
+    missing.iter().map(object).collect()
 }

@@ -2,6 +2,7 @@
 
 use super::{
     common::{Effort, Place, json_of, keyspaces, kind_of},
+    create::{explain, missing_json},
     keep::Keep,
     metrics_file::{Writer, begin_metric, write_metric},
 };
@@ -47,6 +48,9 @@ pub struct Follow {
     /// Let backups have the users, too; needs the right admin on everything
     #[arg(long)]
     users: bool,
+    /// Do not count this keyspace as missing, although the user may no longer read it; can be repeated
+    #[arg(long, value_name = "KEYSPACE")]
+    forget: Vec<String>,
     /// Write the latest time that can be restored to this file, for the textfile collector of Prometheus' node exporter
     #[arg(long, value_name = "FILE")]
     metrics_file: Option<PathBuf>,
@@ -69,6 +73,7 @@ pub(super) async fn follow(args: &Follow, options: &Options, output: &mut Output
     let asked = FollowOptions {
         create: CreateOptions {
             keyspaces: keyspaces(options),
+            forgotten: args.forget.clone(),
             full_every_ms: args.full_every,
             key,
             rate: args.effort.rate,
@@ -106,8 +111,10 @@ struct Printer<'a> {
 impl Printer<'_> {
     fn print(&mut self, report: &Report) -> Result<(), Failure> {
         let (object, line) = match report {
-            Report::Changes { to, count, bytes, behind } => {
-                self.write_metric(to.time_ms);
+            Report::Changes { to, count, bytes, behind, is_partial } => {
+                if !is_partial {
+                    self.write_metric(to.time_ms);
+                }
                 let (time, behind_ms) = (utc_text(to.time_ms), behind.as_millis() as u64);
                 let is_due = self.printed.is_none_or(|at| at.elapsed() >= PRINT_EVERY);
                 if is_due {
@@ -115,9 +122,10 @@ impl Printer<'_> {
                 }
                 let object = json!({
                     "kind": "changes", "time": time, "version": to.version.to_string(), "rows": count, "bytes": bytes,
-                    "behind_ms": behind_ms,
+                    "behind_ms": behind_ms, "partial": is_partial,
                 });
-                (object, is_due.then(|| format!("changes are stored up to {time}, {behind_ms} ms behind")))
+                let which = if *is_partial { "a part of the changes is" } else { "changes are" };
+                (object, is_due.then(|| format!("{which} stored up to {time}, {behind_ms} ms behind")))
             }
             Report::Backup(backup) => {
                 let (rows, bytes) = (HumanCount(backup.rows), HumanBytes(backup.bytes));
@@ -132,6 +140,18 @@ impl Printer<'_> {
                 (json!({ "kind": "gap", "from": from, "time": to, "why": why }), Some(line))
             }
             Report::Removed(id) => (json!({ "kind": "removed", "id": id }), Some(format!("removed {id}"))),
+            Report::Missing(missing) => {
+                print_message(&format!("warning: going on without {}", explain(missing)));
+                (json!({ "kind": "missing", "missing": missing_json(missing) }), None)
+            }
+            Report::WholeUntil(time_ms) => {
+                self.write_metric(*time_ms);
+                return Ok(());
+            }
+            Report::Warning(text) => {
+                print_message(&format!("warning: {text}"));
+                return Ok(());
+            }
             Report::Failed(why) => {
                 print_message(&format!("warning: {why}; trying again"));
                 return Ok(());

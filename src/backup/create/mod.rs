@@ -1,0 +1,345 @@
+//! Makes a backup.
+//!
+//! A *pass* opens a snapshot at a time T, and copies one layer of each keyspace: the difference between the layer below and
+//! T. A replica that no longer remembers T answers with newer rows, so a pass may take hours. Another pass follows then,
+//! with the difference since T, and is much shorter. The backup is complete when all pages of a pass had exactly its time.
+//!
+//! Newer pages in lower layers do no harm: each row in which they differ from T has changed since T, so the next difference
+//! has it. For the same reason, an interrupted pass can be continued at any later time.
+//!
+//! A difference is wrong for *stale* positions: where the layers below lack a partition that did not answer, or where a recovery
+//! may have undone writes. There it only removes the rows below, and one more layer has all rows of these positions.
+
+mod options;
+mod start;
+
+pub use options::CreateOptions;
+pub(crate) use options::{check_same_series, chosen_shapes, new_summary};
+
+use super::{
+    BackupError, Cluster, Manifest, Missing, Moment, Progress, SavedKeyspace, Summary, Target, Timeline,
+    cluster::{mismatched, now_ms},
+    file::FileWriter,
+    manifest::{Binary, DataFile, Layer, Lineage, Ranges},
+    progress::Pace,
+    series::{manifest_path, progress_path},
+    view::View,
+};
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, OptionFuture, join};
+use meridian_base::{
+    error::{Error, ErrorKind},
+    key::Version,
+    plant::{Bug, planted},
+};
+use meridian_proto::{
+    op::{Answer, Op},
+    v1,
+};
+use prost::Message as _;
+use start::Start;
+use std::collections::{BTreeMap, BTreeSet};
+
+const PASSES_MAX: usize = 8;
+
+/// Makes a backup, or continues one that was interrupted. The future may be dropped at any time.
+///
+/// It leaves out the partitions that do not answer, and the keyspaces that the user may no longer read:
+/// see [`Manifest::missing`].
+///
+/// # Errors
+/// See [`BackupError`]. The next call goes on with the files that were written.
+#[inline(never)]
+pub fn create<'a>(
+    cluster: &'a dyn Cluster,
+    target: &'a Target,
+    options: &'a CreateOptions,
+    progress: &'a Progress,
+) -> BoxFuture<'a, Result<Manifest, BackupError>> {
+    create_without(Vec::new(), cluster, target, options, progress)
+}
+
+/// As [`create`], and does not wait for these partitions.
+pub(crate) fn create_without<'a>(
+    holes: Vec<Missing>,
+    cluster: &'a dyn Cluster,
+    target: &'a Target,
+    options: &'a CreateOptions,
+    progress: &'a Progress,
+) -> BoxFuture<'a, Result<Manifest, BackupError>> {
+    Box::pin(async move {
+        let Start { manifest, is_interrupted, is_first, expected } = Start::find(cluster, target, options).await?;
+        let (pace, view) = (Pace::new(options.rate), View::new(cluster, holes));
+        let mut backup = Backup { cluster, view, target, options, progress, pace, manifest, is_first, expected };
+        if is_interrupted {
+            backup.finish_layers().await?;
+        }
+        for _ in 0..PASSES_MAX {
+            if backup.pass().await? || planted(Bug::BackupOfTwoTimes) {
+                return backup.complete().await;
+            }
+        }
+        let message = format!(
+            "rows change faster than they are copied: {PASSES_MAX} passes each took longer than nodes remember changes"
+        );
+        let next = "raise --rate, the setting history.bytes_max, or `meridian keyspace alter --history`";
+        Err(Error::of_kind(ErrorKind::HistoryCompacted, message).with("next", next).into())
+    })
+}
+
+/// The path of a file of rows that a backup needs, and that is missing or has another size.
+pub(crate) async fn find_lost_rows(target: &Target, manifest: &Manifest) -> Result<Option<String>, BackupError> {
+    let (folders, mut found) = (manifest.files().map(|file| &file.backup).collect::<BTreeSet<_>>(), BTreeMap::new());
+    for folder in folders {
+        found.extend(target.files(folder).await?);
+    }
+    Ok(manifest.files().find(|file| found.get(&file.path()) != Some(&file.bytes)).map(DataFile::path))
+}
+
+/// A backup that is being made.
+struct Backup<'a> {
+    cluster: &'a dyn Cluster,
+    view: View<'a>,
+    target: &'a Target,
+    options: &'a CreateOptions,
+    progress: &'a Progress,
+    pace: Pace,
+    /// It has a lineage for each keyspace, in the same order.
+    manifest: Manifest,
+    /// As [`Start::is_first`].
+    is_first: bool,
+    /// As [`Start::expected`].
+    expected: BTreeSet<String>,
+}
+
+impl Backup<'_> {
+    /// Lets the manifest have the keyspaces and partitions that exist now. Returns whether the keyspaces are the same as
+    /// before, and no further positions are stale.
+    async fn choose_keyspaces(&mut self) -> Result<bool, BackupError> {
+        let shapes = chosen_shapes(self.cluster, &self.options.keyspaces, self.is_first).await?;
+        self.view.choose(shapes.iter(), None);
+        let lineages: Vec<Lineage> = shapes.iter().map(|shape| self.manifest.lineage_of(shape.id)).collect();
+        let (content, map) = (&mut self.manifest.content, self.view.map());
+        let mut before = std::mem::take(&mut content.keyspaces);
+        content.lineages.clear();
+        let mut is_same = before.iter().map(|saved| saved.shape.id).eq(shapes.iter().map(|shape| shape.id));
+        self.expected.extend(before.iter().map(|saved| saved.shape.name.clone()));
+        for (shape, mut lineage) in shapes.into_iter().zip(lineages) {
+            let saved = before.iter_mut().find(|saved| saved.shape.id == shape.id);
+            let layers = saved.map(|saved| std::mem::take(&mut saved.layers)).unwrap_or_default();
+            is_same &= !map.as_ref().is_some_and(|map| lineage.advance(map));
+            content.keyspaces.push(SavedKeyspace { shape, layers, changes: None });
+            content.lineages.push(lineage);
+        }
+        Ok(is_same)
+    }
+
+    /// Copies what the layers of an interrupted backup lack. The next pass makes them show one moment.
+    async fn finish_layers(&mut self) -> Result<(), BackupError> {
+        self.choose_keyspaces().await?;
+        for saved in &mut self.manifest.content.keyspaces {
+            // A layer for stale positions is not continued. They are still noted as stale.
+            let has_lower = saved.layers.len() > 1;
+            saved.layers.pop_if(|top| has_lower && top.since == 0 && top.next.is_some());
+        }
+        self.expect_rows().await?;
+        for index in 0..self.manifest.keyspaces().len() {
+            self.copy_layer(index).await?;
+        }
+        Ok(())
+    }
+
+    /// Copies one more difference of each keyspace. Returns whether they show one moment.
+    async fn pass(&mut self) -> Result<bool, BackupError> {
+        self.choose_keyspaces().await?;
+        let Moment { time_ms, version: at } = self.open_snapshot().await?;
+        (self.manifest.summary.version, self.manifest.summary.time_ms) = (at, time_ms);
+        let (content, revision) = (&mut self.manifest.content, self.view.revision());
+        for (saved, lineage) in content.keyspaces.iter_mut().zip(&mut content.lineages) {
+            if lineage.stale.is_all() || saved.layers.is_empty() {
+                (saved.layers, lineage.stale) = Default::default();
+            }
+            let since = saved.layers.last().map_or(0, |layer| layer.at);
+            saved.layers.push(Layer { since, at, files: Vec::new(), next: Some(Binary::default()) });
+        }
+        if content.keyspaces.iter().all(|saved| saved.layers.len() == 1) {
+            self.manifest.summary.full = self.manifest.summary.id.clone();
+        }
+        self.expect_rows().await?;
+        let mut is_exact = true;
+        for index in 0..self.manifest.keyspaces().len() {
+            is_exact &= self.copy_keyspace(index, at).await?;
+        }
+        // A partition that fell silent meanwhile was copied in part. The next pass removes its rows.
+        is_exact &= self.view.revision() == revision;
+        // Rows are asked for by the name of their keyspace, which may have been dropped and created again meanwhile.
+        Ok(is_exact && self.choose_keyspaces().await?)
+    }
+
+    /// Finds the moment of the next pass.
+    async fn open_snapshot(&self) -> Result<Moment, BackupError> {
+        let keyspaces = self.manifest.keyspaces().iter().map(|saved| saved.shape.name.clone()).collect();
+        let Answer::Snapshot(snapshot) = self.view.execute(Op::Snapshot(v1::SnapshotRequest { keyspaces })).await?
+        else {
+            return Err(mismatched().into());
+        };
+        if let Some(at) = self.options.at {
+            return Ok(Moment { time_ms: at.unix_ms(), version: at.version() });
+        }
+        // The snapshot can be earlier than the last one, if the keyspace that gave that one its time was dropped.
+        let last = self.manifest.keyspaces().iter().filter_map(|saved| saved.layers.last()).map(|layer| layer.at);
+        let now = Moment { version: last.fold(snapshot.at, Version::max), time_ms: now_ms(self.cluster).await? };
+        let is_touched = |lineage: &Lineage| lineage.has_recovered() || !lineage.stale.is_empty();
+        if self.view.holes().is_empty() && !self.manifest.content.lineages.iter().any(is_touched) {
+            return Ok(now);
+        }
+        // A recovery sets versions back. No file of changes from before it may lead to this moment, or begin there.
+        let timeline = Timeline::read(self.target).await?;
+        let moments = timeline.series.complete.iter().map(Summary::moment).chain(timeline.followed_until());
+        Ok(moments.fold(now, |now, old| now.joined(Moment { time_ms: old.time_ms + 1, ..old })))
+    }
+
+    /// Counts the rows of the keyspaces that are copied in full, for the progress.
+    async fn expect_rows(&self) -> Result<(), BackupError> {
+        for saved in self.manifest.keyspaces().iter().filter(|saved| saved.layers.len() == 1) {
+            let count = v1::CountRequest { keyspace: saved.shape.name.clone(), ..Default::default() };
+            if let Answer::Count(all) = self.view.execute(Op::Count(count)).await? {
+                self.progress.expect(all.count.saturating_sub(saved.rows_estimate()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Copies the new difference of a keyspace, and all rows of its stale positions. Returns whether all pages had the time `at`.
+    async fn copy_keyspace(&mut self, index: usize, at: Version) -> Result<bool, BackupError> {
+        let Lineage { keyspace, stale, .. } = self.manifest.content.lineages[index].clone();
+        self.view.leave_out(keyspace, &stale, true);
+        let mut is_exact = self.copy_layer(index).await?;
+        let mut unneeded = stale.others();
+        unneeded.extend(self.holes_of(index).spans());
+        if !unneeded.is_all() {
+            let layer = Layer { since: 0, at, files: Vec::new(), next: Some(Binary::default()) };
+            self.manifest.content.keyspaces[index].layers.push(layer);
+            self.view.leave_out(keyspace, &unneeded, false);
+            is_exact &= self.copy_layer(index).await?;
+        }
+        self.view.leave_out(keyspace, &Ranges::default(), false);
+        self.manifest.content.lineages[index].stale = self.holes_of(index);
+        Ok(is_exact)
+    }
+
+    fn holes_of(&self, index: usize) -> Ranges {
+        let name = &self.manifest.keyspaces()[index].shape.name;
+        self.view.holes().iter().filter(|hole| hole.keyspace == *name).map(Missing::span).collect()
+    }
+
+    /// Copies what the top layer of a keyspace lacks. Returns whether all pages had the time of the layer.
+    async fn copy_layer(&mut self, index: usize) -> Result<bool, BackupError> {
+        let mut is_exact = true;
+        while let saved = &self.manifest.keyspaces()[index]
+            && let Some(Layer { since, at, next: Some(next), .. }) = saved.layers.last()
+        {
+            let request = v1::ScanRequest {
+                keyspace: saved.shape.name.clone(),
+                page_rows: self.options.page_rows,
+                page_token: next.0.clone(),
+                options: Some(v1::ReadOptions { at: *at, ..Default::default() }),
+                packed: true,
+                since: Some(*since),
+                ..Default::default()
+            };
+            let (file, next, is_of_time) = self.read_file(request.clone(), *at).await?;
+            if !is_of_time && self.options.at.is_some() {
+                return Err(self.explain_forgotten(request).await.into());
+            }
+            is_exact &= is_of_time;
+            self.store_file(index, file, next).await?;
+        }
+        Ok(is_exact)
+    }
+
+    /// The error for a time that a replica no longer remembers. A count at that time says how far the history reaches.
+    async fn explain_forgotten(&self, v1::ScanRequest { keyspace, options, .. }: v1::ScanRequest) -> Error {
+        let count = v1::CountRequest { keyspace, options, ..Default::default() };
+        let message = match self.view.execute(Op::Count(count)).await {
+            Err(error) if error.kind() == ErrorKind::HistoryCompacted => error.message,
+            _ => "rows may have changed since that time, and the history does not reach back to it".into(),
+        };
+        Error::of_kind(ErrorKind::HistoryCompacted, message)
+            .with("next", "choose a later time, or restore an earlier backup")
+    }
+
+    /// Reads the pages of one file. Also returns the token of the next page, and whether all had the time `at`.
+    async fn read_file(
+        &mut self,
+        request: v1::ScanRequest,
+        at: Version,
+    ) -> Result<(FileWriter, Bytes, bool), BackupError> {
+        let (mut file, mut is_exact) = (FileWriter::default(), true);
+        let mut answer = self.view.execute(Op::Scan(request.clone())).await?;
+        loop {
+            let Answer::Scan(page) = answer else { return Err(mismatched().into()) };
+            is_exact &= page.reads.iter().all(|read| read.at == at);
+            let (bytes, token) = (page.packed_rows.len(), page.next_page_token.clone());
+            self.pace.wait(bytes).await;
+            let goes_on = !token.is_empty() && file.page_bytes + bytes < self.options.file_bytes;
+            let next = goes_on
+                .then(|| self.view.execute(Op::Scan(v1::ScanRequest { page_token: token.clone(), ..request.clone() })));
+            // The node reads the next page while this one is compressed.
+            let (next, rows) = join(OptionFuture::from(next), async { file.push(page) }).await;
+            self.progress.add(rows?, bytes);
+            let Some(next) = next else { return Ok((file, token, is_exact)) };
+            answer = next?;
+        }
+    }
+
+    /// Stores a file of the top layer of a keyspace, and notes where to go on after an interruption.
+    async fn store_file(&mut self, keyspace: usize, file: FileWriter, next: Bytes) -> Result<(), BackupError> {
+        let holes = self.holes_of(keyspace);
+        self.manifest.content.lineages[keyspace].stale.extend(holes.spans());
+        let (key, summary) = (self.options.key.as_ref(), &mut self.manifest.summary);
+        let (file, bytes) = file.finish(&summary.id, key);
+        self.target.put(&file.path(), bytes).await?;
+        (summary.rows, summary.bytes) = (summary.rows + file.rows, summary.bytes + file.bytes);
+        let layer = self.manifest.content.keyspaces[keyspace].layers.last_mut().expect("it is being copied");
+        layer.files.push(file);
+        layer.next = (!next.is_empty()).then_some(Binary(next));
+        // The note grows with the backup. So a large one writes it only after each hundredth of its files.
+        let files = self.manifest.files().count();
+        if files.is_multiple_of(1 + files / 100) {
+            // Release 0.3 knows no stale positions, and must not continue with any.
+            self.manifest.summary.is_partial = self.manifest.content.lineages.iter().any(|one| !one.stale.is_empty());
+            self.target.put(&progress_path(&self.manifest.summary.id), self.manifest.encode(key)).await?;
+        }
+        Ok(())
+    }
+
+    /// The keyspaces of earlier backups that this one lacks because the user has lost the right on them.
+    async fn denied(&self) -> Result<Vec<Missing>, Error> {
+        let mut denied = Vec::new();
+        for name in &self.expected {
+            let is_there = self.manifest.keyspaces().iter().any(|saved| saved.shape.name == *name);
+            if !is_there && !self.options.forgotten.contains(name) && self.cluster.is_denied(name).await? {
+                denied.push(Missing::of_keyspace(name.clone()));
+            }
+        }
+        Ok(denied)
+    }
+
+    async fn complete(mut self) -> Result<Manifest, BackupError> {
+        self.manifest.content.missing = [self.view.holes(), self.denied().await?].concat();
+        self.manifest.summary.is_partial = !self.manifest.missing().is_empty();
+        let users = self.options.users.clone();
+        self.manifest.content.users = users.map(|users| Binary(v1::ListUsersReply { users }.encode_to_vec().into()));
+        self.manifest.set_quotas(self.cluster.quotas().await?);
+        // The target may have been emptied meanwhile, or another command may have removed the backup that this one builds on.
+        if let Some(path) = find_lost_rows(self.target, &self.manifest).await? {
+            return Err(BackupError::Store(format!("it has lost {path} while the backup was made; make another one")));
+        }
+        let id = &self.manifest.summary.id;
+        self.target.put_new(&manifest_path(id), self.manifest.encode(self.options.key.as_ref())).await?;
+        // The backup is complete, also in a bucket that lets nobody remove files.
+        let _stays = self.target.remove(&progress_path(id)).await;
+        Ok(self.manifest)
+    }
+}
