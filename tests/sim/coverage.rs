@@ -81,6 +81,9 @@ impl Coverage {
             "small-disks/refused",
             "small-disks/spared",
             "past/read",
+            "backups/compared",
+            "backups/moments-compared",
+            "backups/recoveries",
         ] {
             want(name, 1);
         }

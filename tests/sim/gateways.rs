@@ -113,14 +113,14 @@ impl Gateway for RouterGateway {
 }
 
 /// How such a router reaches the nodes.
-struct Links {
+pub(crate) struct Links {
     world: World,
     routing: Routing,
 }
 
 impl Links {
     /// Copies the map and the known leaders from a random node.
-    async fn learn(&self) {
+    pub(crate) async fn learn(&self) {
         way(&self.world).await;
         let running = self.world.awake();
         if running.is_empty() {
@@ -160,6 +160,13 @@ impl Caller for Links {
     }
 }
 
+/// A router of the client library, with the map of some node.
+pub(crate) async fn router(world: &World) -> Router<Links> {
+    let links = Links { world: world.clone(), routing: Routing::new() };
+    links.learn().await;
+    Router::new(links)
+}
+
 /// One gateway for each of these nodes, and some routers.
 pub(crate) async fn gateways(world: &World, nodes: &[u64], routers: u32) -> Vec<Arc<dyn Gateway>> {
     let mut gateways: Vec<Arc<dyn Gateway>> = Vec::new();
@@ -167,9 +174,7 @@ pub(crate) async fn gateways(world: &World, nodes: &[u64], routers: u32) -> Vec<
         gateways.push(Arc::new(NodeGateway { world: world.clone(), n: *n }));
     }
     for _ in 0..routers {
-        let links = Links { world: world.clone(), routing: Routing::new() };
-        links.learn().await;
-        gateways.push(Arc::new(RouterGateway(Router::new(links))));
+        gateways.push(Arc::new(RouterGateway(router(world).await)));
     }
     gateways
 }

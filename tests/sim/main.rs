@@ -13,6 +13,7 @@
 //! | `room` | small disks and histories in these plans, with their checks |
 //! | `invariants`, `stable`, `verdict` | the checks: at any moment, after the faults, and of the answers to clients |
 //! | `replica_counts` | the fault that changes the number of replicas, and its check |
+//! | `backups` | makes backups and follows changes meanwhile, and compares them with the cluster |
 //! | `shrink`, `artifacts` | make a failing plan smaller, and store it |
 //! | `suite`, `command`, `coverage` | the tests of `cargo test`, the commands below, and what the runs have covered |
 //! | `planted` | checks that deliberate bugs are detected |
@@ -27,6 +28,7 @@
 
 mod artifacts;
 mod background;
+mod backups;
 mod checks;
 mod client;
 mod clocks;

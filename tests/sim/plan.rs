@@ -8,6 +8,7 @@
 //! would then give other plans.
 
 use crate::{
+    backups::BackupPlan,
     faults::{Fault, Target, Way},
     room::Room,
     trace::fnv,
@@ -60,6 +61,8 @@ pub(crate) struct Plan {
     /// Small disks and histories.
     #[serde(default)]
     pub(crate) room: Room,
+    #[serde(default)]
+    pub(crate) backups: Option<BackupPlan>,
     pub(crate) workloads: Vec<Work>,
     /// Length of the part of the run with faults.
     pub(crate) chaos_ms: u64,
@@ -230,6 +233,7 @@ impl Plan {
             sizing: sizing(&mut stream(seed, "sizing"), &workloads).or(room.past.then_some(ONLY_MERGES)),
             room,
             upgrade_at_ms,
+            backups: BackupPlan::of(seed),
             faults,
             workloads,
             chaos_ms,

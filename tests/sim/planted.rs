@@ -9,6 +9,7 @@
 //! for each bug and prints how many of them detect it. Choose `seeds_max` by this number.
 
 use crate::{
+    backups::with_recovery,
     faults::{Fault, Target, Way},
     plan::{Disks, Links, NodeClock, Plan, Planned, Raft, Work, fault, stream},
     room::{Holder, Room, SmallDisks},
@@ -92,9 +93,10 @@ fn provocation(bug: Bug) -> Provocation {
         Bug::HistoryDroppedEarly => new(5, &[Watch], &[], nothing, &["lost-event"]),
         Bug::TimeNotClosed => new(10, &[Workload::History], &[], slow_links, &["wrong-snapshot"]),
         Bug::SnapshotOpenedEarly => new(10, &[Workload::History], &[], nothing, &["stale-snapshot"]),
-        Bug::DifferenceWithoutRemovals | Bug::BackupOfTwoTimes | Bug::BackupBridgesRecovery => {
+        Bug::DifferenceWithoutRemovals | Bug::BackupOfTwoTimes => {
             new(5, &[Workload::History], &[], nothing, &["wrong-backup"])
         }
+        Bug::BackupBridgesRecovery => new(5, &[Register], &[], with_recovery, &["backup-differs"]),
         Bug::EventOutOfOrder => new(5, &[Watch], &[], nothing, &["event-out-of-order", "lost-event"]),
         Bug::AckBeforeFsync => new(5, &[Register, Counter], &["power-loss"], slow_disks, LOST),
         Bug::VoteNotPersisted => {
@@ -477,6 +479,7 @@ pub(crate) fn plan(bug: Bug, seed: u64) -> Plan {
         sizing: None,
         upgrade_at_ms: None,
         room: Room::default(),
+        backups: None,
         workloads,
         faults: planned,
         ..usual

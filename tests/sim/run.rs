@@ -9,6 +9,7 @@
 //! Then checkers examine the answers that all clients got.
 
 use crate::{
+    backups,
     gateways::gateways,
     invariants,
     nemesis::{Nemesis, split_points},
@@ -18,7 +19,7 @@ use crate::{
     world::{Settings, World, simulate_noting_panics},
 };
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::{OptionFuture, join_all};
 use meridian::{
     env::spawn,
     feature::Level,
@@ -154,6 +155,7 @@ impl Course {
         let upgrade = |ms| spawn(upgrades::raise_after(world.clone(), Duration::from_millis(ms)));
         let upgrading = plan.upgrade_at_ms.map(upgrade);
         let room = room::start(world, plan);
+        let backups = OptionFuture::from(plan.backups.map(|asked| backups::start(world, asked, &self.failures))).await;
         let nemesis = Nemesis::new(world, plan, self.recorders.to_vec());
         nemesis.run().await;
         self.set_phase(Phase::Heal);
@@ -167,6 +169,7 @@ impl Course {
         for running in running {
             running.stop().await;
         }
+        OptionFuture::from(backups.map(|backups| backups.finish(healed))).await;
         if healed {
             room.check(&self.failures).await;
             self.demand_equality("after the heal").await;

@@ -133,6 +133,7 @@ impl Shrinker {
         self.attempt(|plan| plan.room.past = false);
         self.attempt(|plan| plan.room.disks = None);
         self.attempt(|plan| plan.room.disks.iter_mut().for_each(|disks| disks.filled.clear()));
+        self.attempt(|plan| plan.backups = None);
         let quiet = Links { delay_min_us: 100, delay_max_us: 2_000, loss: 0.0, duplicate: 0.0, reorder: 0.0 };
         self.attempt(|plan| plan.links = quiet);
         self.attempt(|plan| plan.disks = Disks { min_us: 300, max_us: 3_000, slow_share: 0.0, slow_max_us: 3_000 });
