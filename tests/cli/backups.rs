@@ -157,7 +157,7 @@ fn encrypted_files_show_nothing_and_damage_is_named() {
     bytes[9] ^= 1;
     for (content, why) in [(&bytes[..], "its checksum is wrong"), (&bytes[..9], "it has 9 bytes")] {
         fs::write(&file, content).unwrap();
-        refuses(&cluster, &verify, 1, &format!("{} is damaged: {why}", file.file_name().unwrap().display()));
+        refuses(&cluster, &verify, 8, &format!("{} is damaged: {why}", file.file_name().unwrap().display()));
     }
     assert_eq!(cluster.json(&create)["kind"], "full", "nothing builds on a backup with a cut file");
     cluster.ok(&verify);

@@ -10,6 +10,7 @@ use serde_json::Value;
 use std::{
     fs,
     io::{BufRead as _, BufReader, Lines},
+    path::Path,
     process::{ChildStdout, Stdio},
 };
 
@@ -91,8 +92,9 @@ fn every_followed_moment_is_restored_also_after_a_kill_and_before_a_gap() {
     assert!(changes.iter().all(|file| !String::from_utf8_lossy(&fs::read(file).unwrap()).contains("secret")));
     changes.iter().for_each(|file| fs::write(file, "cut").unwrap());
     refuses(&cluster, &format!("backup verify {target}"), 1, ".changes is damaged: its checksum is wrong");
-    fs::remove_file(&changes[0]).unwrap();
-    refuses(&cluster, &format!("backup verify {target} --at {second}"), 1, "the file before it is missing");
+    let from_version = |file: &Path| file.file_name()?.to_str()?.split(['-', '_']).nth(1)?.parse::<u64>().ok();
+    fs::remove_file(changes.iter().rfind(|file| from_version(file) < Some(first)).unwrap()).unwrap();
+    refuses(&cluster, &format!("backup verify {target} --at {second}"), 1, ".changes is damaged: it is missing");
 }
 
 /// The folder has a backup and followed changes, as the first release with `follow` wrote them. Never change it.

@@ -15,12 +15,12 @@ use crate::{
     series::{REQUESTS_AT_ONCE, begun_ms, manifest_path, progress_path},
 };
 use futures_util::{TryStreamExt as _, stream};
-use std::collections::BTreeSet;
+use std::{cmp::Reverse, collections::BTreeSet};
 
 /// What is not needed to go back some time.
 #[derive(Debug, Default)]
 pub struct Outdated<'a> {
-    /// The ids of backups, each with the size of its files. The latest is first.
+    /// The ids of backups, each with the size of its files, in the order in which they are removed.
     pub backups: Vec<(&'a str, u64)>,
     /// The size of the files of changes.
     pub changes_bytes: u64,
@@ -95,7 +95,8 @@ impl Timeline {
         Outdated { backups, changes_bytes: sizes.iter().sum(), changes }
     }
 
-    /// The backups that neither these chains nor an unreadable backup may need, the latest first.
+    /// The backups that neither these chains nor an unreadable backup may need. The oldest chain is first, and each
+    /// backup comes before those that it builds on.
     fn outside<'a>(&'a self, mut chains: BTreeSet<&'a str>, from_ms: u64) -> Vec<&'a str> {
         let series = &self.series;
         // The first and the last id of the folders in which a backup that stays can have files.
@@ -107,17 +108,15 @@ impl Timeline {
             chains.extend(before.filter(|_| !is_full));
             reaches.push((if is_full { id } else { before.unwrap_or_default() }, id));
         }
-        let (staying, going): (Vec<&Summary>, Vec<&Summary>) =
+        let (staying, mut going): (Vec<&Summary>, Vec<&Summary>) =
             series.complete.iter().partition(|backup| chains.contains(&*backup.full));
         reaches.extend(staying.iter().map(|backup| (&*backup.full, &*backup.id)));
         // One that was begun after the last complete backup may be continued.
         let is_old = |id: &&str| begun_ms(id) < Some(from_ms) && series.complete.iter().any(|last| **id < *last.id);
         let is_free = |id: &&str| reaches.iter().all(|(first, last)| id < first || last < id);
         let others = series.incomplete.iter().chain(series.damaged.iter().map(|(id, _)| id)).map(String::as_str);
-        let mut ids: Vec<&str> = others.filter(is_old).filter(is_free).collect();
-        ids.extend(going.iter().map(|backup| &*backup.id));
-        ids.sort_by(|one, other| other.cmp(one));
-        ids
+        going.sort_by_key(|backup| (&backup.full, Reverse(&backup.id)));
+        going.iter().map(|backup| &*backup.id).chain(others.filter(is_old).filter(is_free)).collect()
     }
 }
 
@@ -158,7 +157,7 @@ mod tests {
     #[test]
     fn a_backup_stays_while_a_needed_one_builds_on_it() {
         let going = |keep_ms| outdated(&timeline(), None, keep_ms).0;
-        assert_eq!(going(5), [50, 40, 35, 30, 20, 10, 5]);
+        assert_eq!(going(5), [20, 10, 50, 40, 30, 5, 35]);
         assert_eq!(going(10), [20, 10, 5]);
         assert_eq!(going(40), [5]);
         assert_eq!(going(99), [0; 0]);
@@ -174,20 +173,20 @@ mod tests {
     #[test]
     fn the_newest_whole_backup_stays_without_its_changes() {
         let timeline = followed();
-        assert_eq!(outdated(&timeline, Some(&timeline.series.complete[1]), 0), (vec![50, 40, 35, 30, 5], 60));
+        assert_eq!(outdated(&timeline, Some(&timeline.series.complete[1]), 0), (vec![50, 40, 30, 5, 35], 60));
     }
 
     #[test]
     fn a_damaged_manifest_goes_with_its_chain() {
         assert_eq!(outdated(&with_fault(timeline(), 30, false), None, 10).0, [20, 10, 5]);
-        assert_eq!(outdated(&with_fault(timeline(), 30, false), None, 5).0, [50, 40, 35, 30, 20, 10, 5]);
+        assert_eq!(outdated(&with_fault(timeline(), 30, false), None, 5).0, [20, 10, 50, 40, 5, 35, 30]);
     }
 
     #[test]
     fn an_unreadable_backup_keeps_all_that_it_may_need() {
         assert_eq!(outdated(&with_fault(timeline(), 50, true), None, 5).0, [20, 10, 5]);
-        assert_eq!(outdated(&with_fault(timeline(), 20, true), None, 5).0, [50, 40, 35, 30, 5]);
-        assert_eq!(outdated(&with_fault(timeline(), 30, true), None, 5).0, [50, 40, 35, 20, 10, 5], "it is full");
+        assert_eq!(outdated(&with_fault(timeline(), 20, true), None, 5).0, [50, 40, 30, 5, 35]);
+        assert_eq!(outdated(&with_fault(timeline(), 30, true), None, 5).0, [20, 10, 50, 40, 5, 35], "it is full");
         let only_unreadable_leads_there = with_fault(with_fault(followed(), 10, true), 20, true);
         assert_eq!(outdated(&only_unreadable_leads_there, None, 35), (vec![], 0));
     }
