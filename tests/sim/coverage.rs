@@ -3,7 +3,7 @@
 //! A run without faults and elections finds no bugs, but also proves nothing. So many seeds together must have seen
 //! each kind of fault, elections, snapshots and so on. Otherwise the suite fails ([`Coverage::gaps`]).
 
-use crate::{plan, run::Outcome};
+use crate::{features, plan, run::Outcome};
 use std::{collections::BTreeMap, fmt, time::Duration};
 
 /// The share of operations with an unknown outcome must be below this.
@@ -85,6 +85,9 @@ impl Coverage {
             "backups/moments-compared",
             "backups/recoveries",
         ] {
+            want(name, 1);
+        }
+        for name in features::COUNTED {
             want(name, 1);
         }
         for f in ["write", "cas", "delete", "incr", "batch"] {

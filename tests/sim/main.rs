@@ -9,6 +9,7 @@
 //! | `world` | the simulated machines, the nodes on them, and the network |
 //! | `plan`, `faults` | a random run as data: the cluster, the workloads, and which faults come when |
 //! | `run` | runs a plan, and checks all promises |
+//! | `features` | TTLs, quotas, recoveries, etcd's store, ordered watches and mirrors in a run: their clients and checkers |
 //! | `nemesis`, `operator` | cause the faults; drain, remove and recover nodes |
 //! | `room` | small disks and histories in these plans, with their checks |
 //! | `invariants`, `stable`, `verdict` | the checks: at any moment, after the faults, and of the answers to clients |
@@ -39,6 +40,7 @@ mod etcd;
 mod etcd_model;
 mod everywhere;
 mod faults;
+mod features;
 mod forming;
 mod gateways;
 mod invariants;

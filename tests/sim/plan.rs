@@ -10,6 +10,7 @@
 use crate::{
     backups::BackupPlan,
     faults::{Fault, Target, Way},
+    features::Features,
     room::Room,
     trace::fnv,
 };
@@ -67,6 +68,8 @@ pub(crate) struct Plan {
     /// Length of the part of the run with faults.
     pub(crate) chaos_ms: u64,
     pub(crate) faults: Vec<Planned>,
+    #[serde(default)]
+    pub(crate) features: Features,
 }
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -237,6 +240,7 @@ impl Plan {
             faults,
             workloads,
             chaos_ms,
+            features: Features::of(seed, upgrade_at_ms.is_none()),
         }
     }
 

@@ -11,6 +11,7 @@
 use crate::{
     backups::with_recovery,
     faults::{Fault, Target, Way},
+    features::Features,
     plan::{Disks, Links, NodeClock, Plan, Planned, Raft, Work, fault, stream},
     room::{Holder, Room, SmallDisks},
     run::run,
@@ -482,6 +483,7 @@ pub(crate) fn plan(bug: Bug, seed: u64) -> Plan {
         backups: None,
         workloads,
         faults: planned,
+        features: Features::default(),
         ..usual
     };
     shape(&mut plan);

@@ -9,7 +9,7 @@
 //! Then checkers examine the answers that all clients got.
 
 use crate::{
-    backups,
+    backups, features,
     gateways::gateways,
     invariants,
     nemesis::{Nemesis, split_points},
@@ -142,6 +142,7 @@ impl Course {
             world.create_keyspace(1, work.keyspace(), layout, split_points(work.hashed, work.partitions)).await;
         }
         let watching = spawn(invariants::watch(world.clone(), Arc::clone(&self.failures)));
+        let mut features = features::Running::start(world, plan, &self.failures).await;
         let mut running = Vec::new();
         for (work, recorder) in plan.workloads.iter().zip(self.recorders.iter()) {
             let gateways = gateways(world, &world.all(), work.routers).await;
@@ -158,6 +159,7 @@ impl Course {
         let backups = OptionFuture::from(plan.backups.map(|asked| backups::start(world, asked, &self.failures))).await;
         let nemesis = Nemesis::new(world, plan, self.recorders.to_vec());
         nemesis.run().await;
+        features.end_faults().await;
         self.set_phase(Phase::Heal);
         nemesis.heal().await;
         let tidying = spawn(nemesis.operator().clone().tidy_up());
@@ -169,12 +171,15 @@ impl Course {
         for running in running {
             running.stop().await;
         }
+        // First, so that the other checks find room on the disks.
+        OptionFuture::from(healed.then(|| room.check(&self.failures))).await;
+        features.stop(healed).await;
         OptionFuture::from(backups.map(|backups| backups.finish(healed))).await;
         if healed {
-            room.check(&self.failures).await;
             self.demand_equality("after the heal").await;
             self.power_loss().await;
             self.demand_equality("after a restart of everything").await;
+            features.check_at_rest().await;
         }
         watching.abort();
     }

@@ -6,6 +6,7 @@
 
 use crate::{
     faults::Fault,
+    features::Features,
     plan::{Disks, Links, Plan, Raft, usual_down_after_ms},
     run::run,
     verdict::signature,
@@ -125,6 +126,9 @@ impl Shrinker {
     }
 
     fn simplify(&mut self) {
+        for remove in Features::REMOVALS {
+            self.attempt(|plan| remove(&mut plan.features));
+        }
         self.attempt(|plan| (plan.nodes, plan.replicas) = (3, 3));
         self.attempt(|plan| plan.clocks.clear());
         self.attempt(|plan| plan.down_after_ms = usual_down_after_ms());

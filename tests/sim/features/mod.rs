@@ -1,0 +1,208 @@
+//! Features that a random plan chooses beside its workloads, so that they meet each other and all faults.
+//!
+//! | file | keyspace | what must hold |
+//! |---|---|---|
+//! | `writes` | `shared` | nothing: it records the writes for the next four |
+//! | `ttl` | `shared` | rows expire, and not early |
+//! | `quota` | `shared` | all nodes know the real use, and refuse by it |
+//! | `ordered` | `shared` | a watch has each change once, by version, with whole transactions |
+//! | `mirror` | `shared` | a mirror has the rows of one moment, which only moves on |
+//! | `recovery` | `recovered` | a recovery loses only writes that the chosen replica lacked |
+//! | `etcd` | `_etcd` | replies and events agree with a model |
+//!
+//! The clients are few and slow, so that a run takes little longer. Any request may be refused while there are faults.
+
+mod context;
+pub(crate) mod etcd;
+mod mirror;
+mod ordered;
+mod quota;
+mod recovery;
+mod ttl;
+mod writes;
+
+use crate::{
+    plan::{Plan, stream},
+    verdict::Failures,
+    world::World,
+};
+use context::Context;
+use meridian::env::spawn;
+use rand::RngExt as _;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use tokio::task::JoinHandle;
+
+/// Share of the plans that have a feature.
+const SHARE: f64 = 0.25;
+
+/// Each of these must have happened in many runs together.
+pub(crate) const COUNTED: [&str; 13] = [
+    "ttl/expired",
+    "ttl/not-expired",
+    "quota/refused",
+    "quota/judged",
+    "ordered/transactions",
+    "ordered/continued",
+    "mirror/moments",
+    "recovery/done",
+    "recovery/lost-writes",
+    "etcd/swaps",
+    "etcd/judged",
+    "features/split",
+    "features/merged",
+];
+
+/// The features of a plan.
+#[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[allow(clippy::struct_excessive_bools, reason = "each is chosen by itself")]
+pub(crate) struct Features {
+    pub(crate) ttl: bool,
+    pub(crate) quota: bool,
+    pub(crate) ordered_watch: bool,
+    pub(crate) mirror: bool,
+    pub(crate) recovery: bool,
+    pub(crate) etcd: bool,
+    /// Whether partitions of the features' keyspaces are split and merged on request.
+    pub(crate) reshape: bool,
+}
+
+impl Features {
+    /// The ways to make a plan smaller.
+    pub(crate) const REMOVALS: [fn(&mut Self); 7] = [
+        |features| features.ttl = false,
+        |features| features.quota = false,
+        |features| features.ordered_watch = false,
+        |features| features.mirror = false,
+        |features| features.recovery = false,
+        |features| features.etcd = false,
+        |features| features.reshape = false,
+    ];
+
+    /// The features of a seed. The store of etcd is created before the faults, so it needs the latest feature level from the
+    /// start, which half of the plans have.
+    pub(crate) fn of(seed: u64, has_latest_level: bool) -> Self {
+        let has = |name: &str, share: f64| stream(seed, &format!("feature {name}")).random_bool(share);
+        Self {
+            ttl: has("ttl", SHARE),
+            quota: has("quota", SHARE),
+            ordered_watch: has("ordered watch", SHARE),
+            mirror: has("mirror", SHARE),
+            recovery: has("recovery", SHARE),
+            etcd: has_latest_level && has("etcd", 2.0 * SHARE),
+            reshape: has("reshape", 0.5),
+        }
+    }
+}
+
+/// The features during a run.
+pub(crate) struct Running {
+    context: Arc<Context>,
+    features: Features,
+    /// Tasks that end with the faults.
+    disturbing: Vec<JoinHandle<()>>,
+    /// Tasks that end with the workloads.
+    working: Vec<JoinHandle<()>>,
+    /// Tasks that are aborted when they have seen all writes.
+    following: Vec<JoinHandle<()>>,
+    writes: Arc<writes::Writes>,
+    ttl: Arc<ttl::Rows>,
+    ordered: Arc<ordered::Seen>,
+    mirror: Arc<mirror::Seen>,
+    recovery: Arc<recovery::Rows>,
+    etcd: Option<Arc<etcd::Clients>>,
+}
+
+impl Running {
+    /// Creates the keyspaces, and starts the clients.
+    pub(crate) async fn start(world: &World, plan: &Plan, failures: &Arc<Failures>) -> Self {
+        let (context, features) = (Arc::new(Context::new(world, plan, failures)), plan.features);
+        let (disturbing, working, following, writes, ttl, ordered, mirror, recovery, etcd) = Default::default();
+        let mut this =
+            Self { context, features, disturbing, working, following, writes, ttl, ordered, mirror, recovery, etcd };
+        let context = || Arc::clone(&this.context);
+        let has_transactions = features.quota || features.ordered_watch || features.mirror;
+        for (keyspace, is_used) in
+            [(writes::KEYSPACE, has_transactions || features.ttl), (recovery::KEYSPACE, features.recovery)]
+        {
+            if is_used {
+                this.context.create_keyspace(keyspace).await;
+                this.disturbing.extend(features.reshape.then(|| spawn(context().reshape(keyspace))));
+            }
+        }
+        if features.etcd {
+            let clients = etcd::prepare(&this.context).await;
+            this.working.push(spawn(etcd::work(Arc::clone(&clients))));
+            this.etcd = Some(clients);
+        }
+        if has_transactions {
+            this.working.push(spawn(writes::transact(context(), Arc::clone(&this.writes))));
+        }
+        if features.ttl {
+            this.working.push(spawn(ttl::write(context(), Arc::clone(&this.writes), Arc::clone(&this.ttl))));
+        }
+        if features.quota {
+            this.working.push(spawn(quota::set(context())));
+        }
+        if features.ordered_watch {
+            this.following.push(spawn(ordered::watch(context(), Arc::clone(&this.ordered))));
+        }
+        if features.mirror {
+            this.following.push(spawn(mirror::follow(context(), Arc::clone(&this.mirror))));
+        }
+        if features.recovery {
+            this.working.push(spawn(recovery::write(context(), Arc::clone(&this.recovery))));
+            this.disturbing.push(spawn(recovery::cause(context(), Arc::clone(&this.recovery))));
+        }
+        this
+    }
+
+    /// Waits for the end of the recovery, and asks for no more splits and merges.
+    pub(crate) async fn end_faults(&mut self) {
+        self.context.end_faults();
+        join(&mut self.disturbing).await;
+    }
+
+    /// Stops the clients. If the cluster works again, checks all that they have seen.
+    pub(crate) async fn stop(&mut self, is_healed: bool) {
+        let (context, features) = (&*self.context, self.features);
+        context.stop();
+        self.etcd.iter().for_each(|clients| clients.stop());
+        join(&mut self.working).await;
+        if is_healed {
+            if features.ordered_watch {
+                ordered::judge(context, &self.writes, &self.ordered).await;
+            }
+            if features.mirror {
+                mirror::judge(context, &self.writes, &self.mirror).await;
+            }
+            self.following.drain(..).for_each(|task| task.abort());
+            if let Some(clients) = &self.etcd {
+                etcd::judge(context, clients).await;
+            }
+            self.recovery.note_crashes(&context.world);
+            self.check_at_rest().await;
+        }
+    }
+
+    /// Checks the rows and the quota, while no client works.
+    pub(crate) async fn check_at_rest(&self) {
+        if self.features.ttl {
+            ttl::check(&self.context, &self.ttl).await;
+        }
+        if self.features.quota {
+            quota::check(&self.context).await;
+        }
+        if self.features.recovery {
+            recovery::check(&self.context, &self.recovery).await;
+        }
+    }
+}
+
+async fn join(tasks: &mut Vec<JoinHandle<()>>) {
+    for task in tasks.drain(..) {
+        // The run notes a panic by itself.
+        let _panicked = task.await;
+    }
+}
