@@ -164,7 +164,7 @@ impl Create {
         let keys = KeyText { kind, hex };
         let split_at: Vec<Bytes> =
             self.split_at.iter().map(|key| keys.parse(key.as_bytes())).collect::<Result<_, _>>()?;
-        let replicas = self.replicas.or(self.tolerate.map(replicas_for)).unwrap_or(0);
+        let replicas = self.replicas.or_else(|| self.tolerate.map(replicas_for)).unwrap_or(0);
         let mut request = v1::CreateKeyspaceRequest {
             name: self.name.clone(),
             max: if let KeyKind::Integer { max } = kind { max } else { 0 },
@@ -327,7 +327,7 @@ async fn create(args: &Create, options: &Options, output: &mut Output) -> Result
 
 async fn alter(args: Alter, options: &Options, output: &mut Output) -> Result<(), Failure> {
     let Alter { name, history: history_ms, replicas, tolerate } = args;
-    let replicas = replicas.or(tolerate.map(replicas_for));
+    let replicas = replicas.or_else(|| tolerate.map(replicas_for));
     if replicas.is_some() && history_ms.is_some_and(|ms| ms > HISTORY_MS_MAX) {
         return Err(usage("the longest history is one day; nothing was changed"));
     }

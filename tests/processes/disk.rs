@@ -79,7 +79,8 @@ async fn a_full_disk_refuses_writes_until_rows_are_deleted() {
 
     fleet.kill_all();
     fleet.start_all();
-    assert_eq!(rows.count(..).deadline(PATIENCE).await.unwrap(), more.get());
+    let count = || async { rows.count(..).deadline(PATIENCE).await.map_err(|error| error.to_string()) };
+    assert_eq!(eventually(PATIENCE, "the restarted node", count).await, more.get());
     for n in 0..more.get() {
         rows.delete(format!("k{n:05}")).deadline(PATIENCE).await.unwrap();
     }

@@ -178,10 +178,3 @@ pub(crate) async fn gateways(world: &World, nodes: &[u64], routers: u32) -> Vec<
     }
     gateways
 }
-
-/// A router with a map of its own.
-pub(crate) async fn router(world: &World) -> Router<Links> {
-    let links = Links { world: world.clone(), routing: Routing::new() };
-    links.learn().await;
-    Router::new(links)
-}

@@ -47,7 +47,7 @@ impl Filled<'_> {
         let has_one = cluster.insist(|| admin.quotas()).await?.iter().any(|other| other.keyspace == *name);
         // A quota outlives its keyspace. That of a copy would be in the way of the next copy with this name.
         let is_wanted = self.is_new && *name == saved.name;
-        if !has_one && !(is_wanted && set_quota(cluster, quota).await?) {
+        if !(has_one || is_wanted && set_quota(cluster, quota).await?) {
             warnings.push(format!(
                 "{name} had a quota, and has none; `meridian keyspace quota {name}{}` sets it",
                 quota.options()

@@ -141,7 +141,9 @@ fn without_foreign_names(list: &str, entry: &str, name: &str) -> String {
 fn is_foreign(name: &str) -> bool {
     let character = |reference: &str| {
         let number = reference.split_once(';')?.0;
-        char::from_u32(number.strip_prefix('x').map_or(number.parse(), |hex| u32::from_str_radix(hex, 16)).ok()?)
+        char::from_u32(
+            number.strip_prefix('x').map_or_else(|| number.parse(), |hex| u32::from_str_radix(hex, 16)).ok()?,
+        )
     };
     Path::parse(name).is_err() || name.split("&#").skip(1).filter_map(character).any(|c| c.is_ascii_control())
 }

@@ -146,7 +146,7 @@ fn is_of_one_file(error: &io::Error) -> bool {
 }
 
 fn parent(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."))
 }
 
 /// The entries of a folder; none if it does not exist. Leaves out names that are not UTF-8, and links that lead nowhere.

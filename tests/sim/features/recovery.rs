@@ -11,6 +11,7 @@ use crate::{
     world::World,
 };
 use bytes::Bytes;
+use futures_util::future::{join, join_all};
 use meridian::{
     key::{NodeId, Replica, Span, position},
     node::{Survey, recover_partition},
@@ -73,13 +74,18 @@ pub(super) async fn write(context: Arc<Context>, rows: Arc<Rows>) {
     for count in (0_u64..).take_while(|_| context.goes_on()) {
         pause(rng, 100..400).await;
         let Some(n) = context.any_node(rng) else { continue };
-        let (key, value) = (key_of("", count / 3 + rng.random_range(0..4)), Bytes::from(count.to_string()));
-        let put =
-            v1::PutRequest { keyspace: KEYSPACE.into(), key: key.clone(), value: value.clone(), ..Default::default() };
-        if let Ok(Answer::Write(reply)) = context.send(n, Op::Put(put)).await {
-            let is_of_new_group = reply.info.is_some_and(|info| info.term >= TERM_GAP && !info.replayed);
-            rows.written.lock().push(Written { key, value, version: reply.version, is_of_new_group });
-        }
+        put(&context, &rows, n, key_of("", count / 3 + rng.random_range(0..4)), count).await;
+    }
+}
+
+/// The value of a later write to the same key must have a higher `count`.
+async fn put(context: &Context, rows: &Rows, n: u64, key: Bytes, count: u64) {
+    let value = Bytes::from(count.to_string());
+    let put =
+        v1::PutRequest { keyspace: KEYSPACE.into(), key: key.clone(), value: value.clone(), ..Default::default() };
+    if let Ok(Answer::Write(reply)) = context.send(n, Op::Put(put)).await {
+        let is_of_new_group = reply.info.is_some_and(|info| info.term >= TERM_GAP && !info.replayed);
+        rows.written.lock().push(Written { key, value, version: reply.version, is_of_new_group });
     }
 }
 
@@ -116,9 +122,13 @@ async fn attempt(context: &Context, rows: &Rows, rng: &mut StdRng) -> bool {
     };
     let n = survivor.node.0;
     world.isolate(n, Way::Both);
-    pause(rng, 800..2_000).await;
-    let now = context.partitions(KEYSPACE).into_iter().find(|now| now.id == partition.id);
     let via = world.awake().into_iter().filter(|other| *other != n).collect::<Vec<_>>().choose(rng).copied();
+    // The client may wait for the disconnected node all this time, so there are some more writes to lose.
+    let first = rng.random_range(0..1_000_000);
+    let puts = via.into_iter().flat_map(|via| (first..first + 4).map(move |number| (via, key_of("more", number))));
+    let puts: Vec<_> = puts.map(|(via, key)| put(context, rows, via, key, 0)).collect();
+    join(join_all(puts), pause(rng, 800..2_000)).await;
+    let now = context.partitions(KEYSPACE).into_iter().find(|now| now.id == partition.id);
     let asked = now.and_then(|now| survey(world, now, survivor)).zip(via);
     let is_asked = asked.is_some();
     if let Some((survey, via)) = asked {
@@ -170,7 +180,7 @@ pub(super) async fn check(context: &Context, rows: &Rows) {
     }
     for write in written.iter() {
         let now = found.get(&write.key);
-        // The version of a lost write can be used again, so the values decide.
+        // A later write has a higher count. An earlier one that was delayed has a higher version.
         let count = |value: &Bytes| std::str::from_utf8(value).unwrap().parse::<u64>().unwrap();
         if now.is_some_and(|now| count(&now.value) >= count(&write.value) || now.version > write.version) {
             continue;
