@@ -12,19 +12,17 @@
 //! their versions. Each followed keyspace has at least one frame.
 //!
 //! Readers skip frames whose id they do not look for. Two kinds of ids have their highest bit set, and name no keyspace:
-//! [`EPOCHS`], and the [`partial_id`] of a keyspace that was followed without some of its partitions.
+//! [`EPOCHS`], and the `partial_id` of a keyspace that was followed without some of its partitions.
 
 use super::{
-    BackupError, Key, Missing,
+    BackupError, Key,
     frame::{Frame, put_frame},
     key::sha256,
 };
 use bytes::{Buf as _, BufMut as _, Bytes};
-use meridian_base::key::{Version, first_u64};
+use meridian_base::key::Version;
 use meridian_proto::v1;
 use prost::Message as _;
-use ring::digest::{SHA256, digest};
-use serde_json::json;
 use std::sync::Arc;
 
 pub(crate) const FOLDER: &str = "changes";
@@ -33,14 +31,6 @@ const CHANGES: u8 = 2;
 const CHECKSUM_BYTES: usize = 64;
 /// The id of a frame with one change, whose key is a checksum of the epochs of all partitions at the end of the file.
 pub(crate) const EPOCHS: u64 = u64::MAX;
-
-/// The id of the frames of a keyspace, if they lack the changes of these partitions. So they are never applied to a backup
-/// that has rows there. `None`: all partitions of this keyspace were followed.
-pub(crate) fn partial_id(keyspace: u64, name: &str, missing: &[Missing]) -> Option<u64> {
-    let own: Vec<&Missing> = missing.iter().filter(|missing| missing.keyspace == name).collect();
-    let checksum = digest(&SHA256, json!([keyspace, own]).to_string().as_bytes());
-    (!own.is_empty()).then(|| first_u64(checksum.as_ref()) | 1 << 63)
-}
 
 /// A state of the rows that can be restored.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -146,7 +136,7 @@ pub(crate) struct LaterChanges {
     pub(crate) since: Version,
     /// The version of that moment.
     pub(crate) until: Version,
-    /// If the backup lacks partitions of the keyspace: its [`partial_id`].
+    /// If the backup lacks partitions of the keyspace: its `partial_id`.
     pub(crate) partial_id: Option<u64>,
 }
 

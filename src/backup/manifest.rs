@@ -8,6 +8,7 @@ mod missing;
 
 pub(crate) use lineage::{Lineage, Ranges, generation};
 pub use missing::Missing;
+pub(crate) use missing::partial_id;
 
 use super::{BackupError, Key, Moment, SavedQuota, changes::LaterChanges, key::sha256};
 use base64::{Engine as _, engine::general_purpose::STANDARD};

@@ -17,11 +17,11 @@ pub use report::Report;
 
 use super::{
     BackupError, Cluster, CreateOptions, Manifest, Missing, Moment, Progress, Series, Shape, Target, Timeline,
-    changes::{ChangesFile, EPOCHS, partial_id},
+    changes::{ChangesFile, EPOCHS},
     cluster::{may_pass, mismatched, now_ms},
     create::{check_same_series, chosen_shapes, create_without, new_summary},
     key::sha256,
-    manifest::Lineage,
+    manifest::{Lineage, partial_id},
     view::View,
 };
 use bytes::Bytes;

@@ -1,9 +1,11 @@
 //! Rows that a backup should have and does not. A backup with any is *partial*.
 
 use super::Binary;
-use meridian_base::key::{KeyKind, Layout, Span, Tokens, integer_of_key, printable};
+use meridian_base::key::{KeyKind, Layout, Span, Tokens, first_u64, integer_of_key, printable};
 use meridian_placement::{Keyspace, Partition};
+use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use std::fmt;
 
 /// The rows of one partition, or of a whole keyspace, that could not be read when a backup was made.
@@ -73,6 +75,14 @@ impl Missing {
             (start, Some(end), _) => format!("the keys from {} up to {}", text(start), text(end)),
         }
     }
+}
+
+/// The id of the frames of changes of a keyspace, if they lack these partitions. So they are never applied to a backup
+/// that has rows there. `None`: all partitions of this keyspace were followed.
+pub(crate) fn partial_id(keyspace: u64, name: &str, missing: &[Missing]) -> Option<u64> {
+    let own: Vec<&Missing> = missing.iter().filter(|missing| missing.keyspace == name).collect();
+    let checksum = digest(&SHA256, json!([keyspace, own]).to_string().as_bytes());
+    (!own.is_empty()).then(|| first_u64(checksum.as_ref()) | 1 << 63)
 }
 
 impl fmt::Display for Missing {

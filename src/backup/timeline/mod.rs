@@ -18,7 +18,8 @@ pub use prune::Outdated;
 
 use super::{
     BackupError, Key, Manifest, Moment, Series, Summary, Target,
-    changes::{ChangesFile, FOLDER, LaterChanges, partial_id},
+    changes::{ChangesFile, FOLDER, LaterChanges},
+    manifest::partial_id,
     series::begun_ms,
 };
 use meridian_base::key::Version;
