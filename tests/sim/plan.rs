@@ -233,7 +233,7 @@ impl Plan {
             disks: disks(&mut stream(seed, "disks")),
             clocks: clocks(&mut stream(seed, "clocks"), nodes),
             down_after_ms,
-            sizing: sizing(&mut stream(seed, "sizing"), &workloads).or(room.past.then_some(ONLY_MERGES)),
+            sizing: sizing(&mut stream(seed, "sizing"), &workloads).or_else(|| room.past.then_some(ONLY_MERGES)),
             room,
             upgrade_at_ms,
             backups: BackupPlan::of(seed),
