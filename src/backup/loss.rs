@@ -89,3 +89,26 @@ impl Loss {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::SavedKeyspace;
+    use serde_json::json;
+
+    #[test]
+    fn rows_that_were_not_copied_are_named_among_the_wanted_keys() {
+        let span = |start: &'static str, end: &'static str| Span::new(start.into(), Some(end.into()));
+        let mut manifest = Manifest::default();
+        for (name, positions) in [("ordered", "keys"), ("hashed", "tokens")] {
+            let shape = Shape { is_hashed: name == "hashed", ..Shape::named(name) };
+            manifest.content.keyspaces.push(SavedKeyspace { shape, layers: Vec::new(), changes: None });
+            // From "m" on.
+            let missing = json!({ "keyspace": name, "partition": 2, "positions": positions, "start": "bQ==" });
+            manifest.content.missing.push(serde_json::from_value(missing).unwrap());
+        }
+        let named = |keys| Loss::not_copied(&manifest, &keys).into_iter().map(|loss| loss.keys).collect::<Vec<_>>();
+        assert_eq!(named(span("a", "x")), [span("m", "x"), span("a", "x")]);
+        assert_eq!(named(span("a", "m")), [span("a", "m")]);
+    }
+}

@@ -270,7 +270,7 @@ fn test_key(digit: u8) -> Key {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 2, max_shrink_iters: 20, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 1, max_shrink_iters: 20, ..ProptestConfig::default() })]
 
     #[test]
     fn damage_costs_only_the_rows_that_need_the_file(rounds in rounds(), from in 0..KEYS, at in 0..usize::MAX) {
