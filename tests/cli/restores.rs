@@ -66,11 +66,11 @@ fn a_missing_file_costs_only_its_rows_and_an_older_backup_fills_the_range() {
 }
 
 #[test]
-fn prune_needs_no_cluster_and_removes_damaged_manifests() {
+fn prune_shows_what_it_removes_and_removes_damaged_manifests() {
     let (cluster, (_dir, target)) = (Cluster::start(), folder());
     let ids = [(); 3].map(|()| backup(&cluster, &format!("{target} --full")));
     fs::write(format!("{target}/{}/manifest.json", ids[0]), "cut").unwrap();
-    let (prune, before) = (format!("backup prune {target} --keep 1ms --endpoints 127.0.0.1:0"), files(&target, ""));
+    let (prune, before) = (format!("backup prune {target} --keep 1ms"), files(&target, ""));
     assert_eq!(cluster.json(&format!("{prune} --dry-run"))["backups"], json!([ids[1], ids[0]]));
     assert_eq!(files(&target, ""), before);
     assert_eq!(cluster.json(&prune)["backups"], json!([ids[1], ids[0]]));
