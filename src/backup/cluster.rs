@@ -155,6 +155,12 @@ impl Cluster for Connected {
             let admin = self.client.admin();
             let keyspaces = self.insist(|| admin.keyspaces()).await?;
             let map = self.client.router().routing().map();
+            // Requests name no cluster. A new one at the same addresses answers them, and its rows must not go into this target.
+            let answering = self.insist(|| admin.status()).await?.cluster_id;
+            if !answering.is_empty() && answering != map.cluster_id() {
+                let message = format!("another cluster answers at these addresses now: {answering}");
+                return Err(Error::new(Reason::ClusterMismatch, message));
+            }
             Ok((map.cluster_id().to_owned(), keyspaces.into_iter().map(|keyspace| Shape::of(keyspace, &map)).collect()))
         })
     }

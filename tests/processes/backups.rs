@@ -120,4 +120,5 @@ async fn follow_ends_when_another_cluster_has_the_addresses() {
     })
     .await;
     assert_eq!(crate::fleet::ended(&mut follower.0).await.code(), Some(2));
+    verified(&fleet, target, ("default", 1), 0).await;
 }
