@@ -70,7 +70,7 @@ mod tests {
             ("keyspace quota k --bytes", "2GB", "2000000000"),
             ("dev --split-bytes", "1.5MiB", "1536KiB"),
             ("backup create dir --rate", "0.1GB/s", "100MB/s"),
-            ("backup create dir --keep", "6M", "360s"),
+            ("backup create dir --keep", "6MIN", "360s"),
             ("bench get --seconds", "2m", "120"),
             ("bench get --warmup", "5s", "5"),
             ("bench put --value-bytes", "1KiB", "1024"),

@@ -17,9 +17,11 @@
 //! * a write that was handed to Raft is answered "not applied" only if Raft says so;
 //! * at most [`ENTRIES_IN_FLIGHT_MAX`] entries of a partition are in flight, and at most 16,384 writes wait.
 
+mod room;
+
 use super::{
     admission::{Admission, PartitionAdmission, QUEUE_MAX, WritePermit},
-    liveness::{Full, Liveness},
+    liveness::Liveness,
     lock_waits::{LockWaits, lock_deadline},
     machines::PartitionMachine,
     time::{CLOCK_POLL, NodeTime},
@@ -29,18 +31,14 @@ use super::{
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use meridian_base::{
     error::{Error, Hint, Outcome, Reason},
-    key::{NodeId, PartitionId, Version},
-    plant::{Bug, planted},
+    key::{PartitionId, Version},
 };
 use meridian_env as env;
 use meridian_kv as kv;
 use meridian_raft::{Group, LogPosition, Status, WriteError};
 use meridian_telemetry as telemetry;
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
 use tokio::{
@@ -131,16 +129,6 @@ impl PartitionContext {
     /// A group with one voter may have no other node to hear. It relies on its own clock after some seconds.
     fn may_stamp(&self, group: &Group<PartitionMachine>) -> bool {
         self.time.is_checked() || self.time.is_compared() && group.status().voters.len() == 1
-    }
-
-    /// Whether the live voters with room on their disks are a quorum.
-    fn has_quorum_with_room(&self, group: &Group<PartitionMachine>, status: &Status) -> bool {
-        let has_room = |node: NodeId| match node == group.replica().node {
-            true => !self.admission.is_disk_full(),
-            false => self.liveness.is_alive(node) && self.liveness.full(node) != Some(Full::Disk),
-        };
-        status.voters.iter().filter(|voter| has_room(voter.node)).count() > status.voters.len() / 2
-            && !planted(Bug::OneFullDiskStopsWrites)
     }
 
     async fn wait_for_clock(&self, group: &Group<PartitionMachine>, deadline: Instant) -> Result<(), Error> {
@@ -239,28 +227,6 @@ impl Partition {
         }
         let returned = items.iter().filter(|item| item.return_previous);
         self.group.read(|machine, _| returned.map(|item| machine.store().row_bytes(&item.key)).sum())
-    }
-
-    /// A permit for writes that must be answered by `deadline`. Each write must be [admitted](WritePermit::admit) to
-    /// it.
-    #[must_use]
-    pub fn write_permit(&self, deadline: Instant) -> WritePermit {
-        let PartitionContext { liveness, admission, .. } = &self.context;
-        if !liveness.is_any_full() && !admission.is_disk_full() {
-            return self.admission.permit(deadline, None);
-        }
-        let status = self.group.status();
-        let are_spared = (status.joint || self.context.has_quorum_with_room(&self.group, &status))
-            && !self.needs_full_members.load(Ordering::Relaxed);
-        self.admission.permit(deadline, liveness.full_among(&status.voters, !are_spared)).ignoring_disk(are_spared)
-    }
-
-    /// Whether the partition goes on without this replica, because the disk here is full. It then answers no requests.
-    #[must_use]
-    pub fn is_left_behind(&self) -> bool {
-        self.context.admission.is_disk_full()
-            && !self.group.is_leader()
-            && self.context.has_quorum_with_room(&self.group, &self.group.status())
     }
 
     /// Writes everything in as few entries as possible, and waits until they are applied. Returns one result per write,

@@ -97,6 +97,30 @@ pub(crate) struct RunningReplica {
     released: Mutex<Option<oneshot::Receiver<()>>>,
 }
 
+/// What the connections of a replica to the others share.
+fn network(
+    hub: &RaftHub,
+    (group, replica): (PartitionId, ReplicaId),
+    snapshots: &Arc<ReplicaSnapshots>,
+    pauses: &LeaderPauses,
+) -> Network {
+    Network {
+        endpoint: Arc::clone(&hub.endpoint),
+        group,
+        me: replica,
+        snapshots: Arc::clone(snapshots),
+        next_number: Arc::clone(&hub.next_number),
+        rate_limit: Arc::clone(&hub.snapshot_rate),
+        refusals: Arc::default(),
+        withheld: Arc::default(),
+        append_deadline: hub.config.append_deadline(),
+        pauses: pauses.clone(),
+        fast_quorum: Arc::new(FastQuorum::new(replica)),
+        contact: Arc::new(QuorumContact::new(replica, Arc::clone(&hub.clock))),
+        announced_commit: Arc::default(),
+    }
+}
+
 impl RunningReplica {
     pub(crate) async fn build(
         hub: &Arc<RaftHub>,
@@ -112,22 +136,8 @@ impl RunningReplica {
         snapshots.take_at_bytes.store(hub.config.snapshot_bytes, Ordering::Release);
         let (machine, released) = StateMachine::new(Arc::clone(&cell), Arc::clone(&snapshots), log.clone(), begun);
         let pauses = LeaderPauses::new(hub.config.lease(), hub.config.pause_period());
-        let withheld = Arc::<Withheld>::default();
-        let network = Network {
-            endpoint: Arc::clone(&hub.endpoint),
-            group,
-            me: replica,
-            snapshots: Arc::clone(&snapshots),
-            next_number: Arc::clone(&hub.next_number),
-            rate_limit: Arc::clone(&hub.snapshot_rate),
-            refusals: Arc::default(),
-            withheld: Arc::clone(&withheld),
-            append_deadline: hub.config.append_deadline(),
-            pauses: pauses.clone(),
-            fast_quorum: Arc::new(FastQuorum::new(replica)),
-            contact: Arc::new(QuorumContact::new(replica, Arc::clone(&hub.clock))),
-            announced_commit: Arc::default(),
-        };
+        let network = network(hub, (group, replica), &snapshots, &pauses);
+        let withheld = Arc::clone(&network.withheld);
         let (votes_from, config) = first_vote(hub, found);
         let raft = Raft::build(replica.0, config, network.clone(), log.clone(), machine)
             .await
