@@ -136,9 +136,13 @@ fn next_task(node: &Node, map: &Map, id: PartitionId) -> Option<Task> {
     let Some(partition) = map.partition(id) else {
         return children::parent_of(map, id).map(|parent| Task::ReportChild { parent });
     };
-    if let Some(to) = hand_over::should_not_lead(node, map).then(|| hand_over::successor(node, map, &status)).flatten()
-    {
-        return Some(Task::HandOver(to));
+    if hand_over::should_not_lead(node, map) {
+        // A voter that is being removed would hand the leadership back, and the members would never change.
+        let mut staying = status.clone();
+        staying.voters.retain(|voter| partition.target.contains(voter));
+        if let Some(to) = hand_over::successor(node, map, &staying) {
+            return Some(Task::HandOver(to));
+        }
     }
     // A merge comes before a change of members, which may take long, because clients wait for the merge.
     if let Some(step) = merge::next_step(node, map, partition) {
