@@ -44,6 +44,8 @@ const DAMAGED_MAX: usize = 1;
 const CLOG_STEP: Duration = Duration::from_millis(40);
 /// A broken connection comes back after this long.
 const RECONNECT: Duration = Duration::from_millis(200);
+/// A node that has met others tells the clock of its start for this long at most.
+const CLOCK_SETTLES: Duration = Duration::from_secs(10);
 /// Deadline of a request to the placement driver.
 const DRIVE_DEADLINE: Duration = Duration::from_secs(5);
 
@@ -82,6 +84,8 @@ struct Inner {
     recorders: Vec<Arc<Recorder>>,
     active: Mutex<BTreeMap<usize, Active>>,
     joining: AtomicBool,
+    /// Until when a node may still tell the wrong clock with which it has started, also after that was set right.
+    wrong_clock_told_until: Mutex<Option<Instant>>,
     operator: Operator,
 }
 
@@ -90,7 +94,15 @@ impl Nemesis {
         let operator = Operator::new(world, replica_counts::most(plan), plan.repairs());
         let (world, plan, active, joining) =
             (world.clone(), Arc::clone(plan), Mutex::default(), AtomicBool::new(false));
-        Self(Arc::new(Inner { world, plan, recorders, active, joining, operator }))
+        Self(Arc::new(Inner {
+            world,
+            plan,
+            recorders,
+            active,
+            joining,
+            wrong_clock_told_until: Mutex::default(),
+            operator,
+        }))
     }
 
     /// Causes and ends all faults at their times, counted from now.
@@ -288,11 +300,14 @@ impl Nemesis {
                 .flatten()
                 .is_some_and(|kept| Map::decode(&kept).is_ok_and(|map| map.feature_level() >= Level::SECOND))
         };
-        if is_other_wrong || !world.all().iter().all(tell_clocks) {
+        let is_other_told = self.0.wrong_clock_told_until.lock().unwrap().is_some_and(|until| Instant::now() < until);
+        if is_other_wrong || is_other_told || !world.all().iter().all(tell_clocks) {
             return None;
         }
         world.crash(n, Lose::All).await;
         world.clock(n).set_wall_off(off_ms);
+        let told_until = Instant::now() + CLOCK_SETTLES + Duration::from_millis(alone_ms);
+        *self.0.wrong_clock_told_until.lock().unwrap() = Some(told_until);
         let links = world.all().into_iter().filter(|other| *other != n).flat_map(|other| [(n, other), (other, n)]);
         let links: Vec<(u64, u64)> = links.collect();
         links.iter().for_each(|(from, to)| world.network().block(NodeId(*from), NodeId(*to)));
