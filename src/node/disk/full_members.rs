@@ -34,7 +34,9 @@ pub(crate) struct FullMembers(BTreeMap<PartitionId, Led>);
 
 #[derive(Default)]
 struct Led {
-    /// The bytes of the rows when the full members last caught up.
+    /// The members that were full at the last look.
+    full: Vec<Replica>,
+    /// The bytes of the rows when they last caught up. `None` if that is not known of all of them.
     bytes: Option<u64>,
     /// While they catch up: the log index to reach, and since when.
     goal: Option<(u64, Instant)>,
@@ -90,6 +92,10 @@ impl Led {
         let are_spared = self.joint_since.map_or(able.len() > status.voters.len() / 2, |since| now - since < JOINT_MAX);
         partition.needs_full_members.store(!are_spared, Ordering::Relaxed);
 
+        if full.iter().any(|member| !self.full.contains(member)) {
+            self.bytes = None;
+        }
+        self.full.clone_from(&full);
         let is_less = |bytes: u64| status.state_bytes < bytes.saturating_sub(DELETED_BYTES_MIN.max(bytes / 64));
         if !are_spared {
             self.bytes = None;

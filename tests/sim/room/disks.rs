@@ -11,7 +11,7 @@ use meridian::{
     env::spawn,
     error::ErrorKind,
     key::NodeId,
-    node::{Measured, Node, limit_disk},
+    node::{Measured, Node, Partition, limit_disk},
     proto::{op::Op, v1},
     raft::Room,
 };
@@ -115,6 +115,17 @@ fn file_bytes(node: &Node) -> u64 {
     node.partitions().iter().map(|here| here.group().status().log_bytes + here.group().stored_snapshot_bytes()).sum()
 }
 
+/// What the replicas of a node take on its disk.
+fn describe(node: &Node) -> String {
+    let one = |here: &Arc<Partition>| {
+        let (status, snapshot) = (here.group().status(), here.group().stored_snapshot_bytes());
+        let history = here.group().read(|machine, _| machine.store().history_bytes());
+        let (rows, log, applied) = (status.state_bytes, status.log_bytes, status.applied.index);
+        format!("{} at {applied}: rows {rows}, history {history}, snapshot {snapshot}, log {log}", here.id)
+    };
+    node.partitions().iter().map(one).collect::<Vec<_>>().join("; ")
+}
+
 async fn fill_and_delete(world: World, holder: Holder) {
     create_keyspace(&world, KEYSPACE).await;
     if holder == Holder::Setting {
@@ -164,8 +175,8 @@ impl Running {
         let has_room = || async {
             let full: Vec<u64> =
                 world.running().into_iter().filter(|n| disks.lock().unwrap().full.contains(n)).collect();
-            if !full.is_empty() {
-                return Err(format!("the disks of {full:?} are full"));
+            if let Some(first) = full.first() {
+                return Err(format!("the disks of {full:?} are full: {}", describe(&world.node(*first))));
             }
             ask_any(&world, put(KEYSPACE, "k", "1".into())).await.map(drop).map_err(|error| error.to_string())
         };
