@@ -6,7 +6,7 @@ use crate::{
     coverage::Coverage,
     disconnects, etcd, everywhere, forming, keyspaces, leases,
     plan::{KINDS, Plan},
-    recoveries, replica_counts, restarts,
+    recoveries, replica_counts, restarts, room,
     run::run,
     splits,
     trace::fnv,
@@ -46,6 +46,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         recoveries::SCENARIOS,
         replica_counts::SCENARIOS,
         restarts::SCENARIOS,
+        room::SCENARIOS,
         upgrades::SCENARIOS,
     ]
     .concat();

@@ -41,6 +41,7 @@ use meridian_env as env;
 use meridian_kv as kv;
 use meridian_raft::{Group, LogPosition, Status, WriteError};
 use meridian_telemetry as telemetry;
+use parking_lot::Mutex;
 use reservations::Reservations;
 use std::sync::{Arc, atomic::AtomicBool};
 use tokio::{
@@ -110,6 +111,8 @@ pub struct Partition {
     /// The queues for hot rows, while this replica leads.
     pub reservations: Arc<Reservations>,
     pub(super) hold_use: HoldUse,
+    /// Until then, a merge counts as one that an operator has asked for.
+    pub(super) operator_merges_until: Mutex<Option<Instant>>,
     /// Whether this leader has no quorum without the members whose disks are full: see `disk::full_members`.
     pub(super) needs_full_members: AtomicBool,
 }
@@ -162,7 +165,7 @@ impl Partition {
         env::spawn(batcher.run(waiting));
         let queue = Arc::new(Semaphore::new(QUEUE_MAX));
         let counters = TrafficCounters::default();
-        let (hold_use, needs_full_members) = Default::default();
+        let (hold_use, operator_merges_until, needs_full_members) = Default::default();
         Arc::new(Self {
             id,
             known_from,
@@ -174,6 +177,7 @@ impl Partition {
             counters,
             reservations,
             hold_use,
+            operator_merges_until,
             needs_full_members,
         })
     }

@@ -12,6 +12,7 @@ mod past;
 #[cfg(debug_assertions)]
 pub(crate) use disks::Holder;
 pub(crate) use disks::SmallDisks;
+pub(crate) use past::SCENARIOS;
 
 use crate::{
     client::DEADLINE,

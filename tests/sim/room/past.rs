@@ -1,16 +1,17 @@
 //! A keyspace whose history is larger than a merge can take along, and whose rows are all deleted.
 
-use super::{PAUSE, any_node, ask_any, create_keyspace, delete_all, put, set_history};
+use super::{PAUSE, any_node, ask_any, create_keyspace, delete_all, drive, put, set_history};
 use crate::{
     client::DEADLINE,
     verdict::{Failure, Failures},
-    world::World,
+    world::{Settings, World, simulate},
 };
 use bytes::Bytes;
 use meridian::{
     env::spawn,
     error::ErrorKind,
-    node::{SplitAt, split_partition},
+    node::{SplitAt, merge_partitions, split_partition},
+    placement::Command,
     proto::{
         op::{Answer, Op},
         v1,
@@ -18,6 +19,10 @@ use meridian::{
 };
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
+
+crate::scenarios! {
+    a_merge_that_has_begun_shortens_a_history_only_for_an_operator,
+}
 
 const KEYSPACE: &str = "past";
 /// It lies in the right partition.
@@ -97,4 +102,24 @@ pub(super) async fn check(world: &World, at: u64, may_give_way: bool, failures: 
         sleep(PAUSE).await;
     }
     failures.add(Failure::new("past-is-lost", why));
+}
+
+fn a_merge_that_has_begun_shortens_a_history_only_for_an_operator() {
+    simulate(1, Settings::default(), async |world| {
+        world.form(3).await;
+        write_and_delete(world.clone()).await.unwrap();
+        let partitions = || {
+            let map = world.map().unwrap();
+            let found = map.partitions_of(map.keyspace_by_name(KEYSPACE).unwrap().id);
+            found.map(|partition| (partition.id, partition.epoch.bounds)).collect::<Vec<_>>()
+        };
+        let [(left, left_bounds), (right, right_bounds)] = partitions()[..] else { panic!("{:?}", partitions()) };
+        // As if the planner had looked at the history before it grew.
+        drive(&world, Command::StartMerge { pair: [left, right], bounds: [left_bounds, right_bounds] }).await;
+        sleep(MERGED_WITHIN).await;
+        assert_eq!(partitions().len(), 2, "the merge is cancelled");
+
+        let node = world.node(1);
+        world.on(1, async move { merge_partitions(&node, left, None, Instant::now() + DEADLINE).await }).await.unwrap();
+    });
 }

@@ -18,7 +18,8 @@
 //! * the left partition absorbs only a state that was sealed for the same merge. Only a newer map that no longer asks
 //!   for the seal ends it, and the driver makes such a map only after the fence. So no write can change the state
 //!   between the seal and step 4, whichever replica leads;
-//! * the driver starts no merge by itself that would shorten the history which the keyspace asks for;
+//! * the driver starts no merge by itself that would shorten the history which the keyspace asks for. If the history
+//!   grows after the start, the right leader refuses its state, unless an operator has asked it for the merge;
 //! * after a merge was cancelled, the leader of the sealed partition unseals it, and it serves clients again.
 
 mod step;
@@ -74,17 +75,42 @@ const SIZE_ONLY: u64 = u64::MAX;
 /// In the answer to [`SIZE_ONLY`]: the partition cannot take along all the history that its keyspace asks for.
 const SHORTENS_HISTORY: &[u8] = &[1];
 
+/// After a question for the size: an operator asks for the merge, so it may shorten the history.
+const BY_OPERATOR: u8 = 1;
+/// For how long a leader remembers [`BY_OPERATOR`]. The next leader does not know of it, and may refuse the merge.
+const BY_OPERATOR_FOR: Duration = Duration::from_secs(10);
+
+/// Who wants a merge.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    Planner,
+    Operator,
+}
+
+/// What the leader of the right partition is asked.
+#[derive(Clone, Copy)]
+enum Question {
+    Size(Origin),
+    /// With the map version that asked for the merge.
+    State(u64),
+}
+
 /// Answers with the size of a partition that this node leads and, for a merge, seals it and answers with its state.
 ///
 /// The question is the partition's id (u64) and the map version that asked for the merge (u64). The answer is the size
 /// in bytes (u64) and the state, which is empty if it is too large. To a question for the size only, [`SHORTENS_HISTORY`] can
-/// follow the size instead, which older releases neither send nor read.
+/// follow the size instead, which older releases neither send nor read. The same holds for [`BY_OPERATOR`] after the question.
 pub(crate) struct MergeStateService(pub(crate) Weak<Node>);
 
 impl Service for MergeStateService {
     fn handle(&self, _from: NodeId, mut body: Bytes, reply: Reply) {
         let Some(node) = self.0.upgrade() else { return };
         let (Ok(id), Ok(since)) = (body.try_get_u64(), body.try_get_u64()) else { return };
+        if body.first() == Some(&BY_OPERATOR)
+            && let Some(here) = node.partition(PartitionId(id))
+        {
+            *here.operator_merges_until.lock() = Some(Instant::now() + BY_OPERATOR_FOR);
+        }
         env::spawn(async move {
             let Some((bytes, state)) = seal_and_export(&node, PartitionId(id), since).await else { return };
             let mut out = BytesMut::with_capacity(8 + state.len());
@@ -107,14 +133,20 @@ async fn seal_and_export(node: &Node, id: PartitionId, since: u64) -> Option<(u6
     if since == SIZE_ONLY || bytes > MERGE_BYTES_MAX {
         return Some((bytes, Bytes::new()));
     }
+    timeout_at(Instant::now() + ENTRY_DEADLINE, node.map_at_least(since)).await.ok()?;
     if sealed.is_none_or(|at| at < since) {
-        let deadline = Instant::now() + ENTRY_DEADLINE;
-        timeout_at(deadline, node.map_at_least(since)).await.ok()?;
         let map = node.routing.map();
         let (partition, seal) = step::sealing(&map, id, since)?;
         propose(node, partition, seal).await?;
     }
     let level = node.feature_level().get();
+    // Below this level, the node of an operator may be too old to say who asks.
+    let may_shorten = level < Level::FOURTH
+        || here.operator_merges_until.lock().is_some_and(|until| Instant::now() < until)
+        || planted(Bug::MergeShortensHistory);
+    if !may_shorten && shortens_history(node, &here) {
+        return Some((MERGE_BYTES_MAX + 1, Bytes::new()));
+    }
     let state = here.group().read(|machine, _| {
         let store = machine.store();
         store.sealed().is_some_and(|at| at >= since).then(|| export(store, level))
@@ -151,12 +183,15 @@ fn history_ms_of(node: &Node, id: PartitionId) -> u64 {
     map.partition(id).map_or(0, |partition| map.history_ms(partition.keyspace))
 }
 
-/// Asks the leader of a partition for its size, and for its state unless `since` is [`SIZE_ONLY`].
-async fn ask_state(node: &Node, id: PartitionId, since: u64, timeout: Duration) -> Option<(u64, Bytes)> {
+/// Asks the leader of a partition. Returns the size and the rest of the answer.
+async fn ask_state(node: &Node, id: PartitionId, question: Question, timeout: Duration) -> Option<(u64, Bytes)> {
     let leader = node.routing.leader(id)?;
-    let mut body = BytesMut::with_capacity(16);
+    let mut body = BytesMut::with_capacity(17);
     body.put_u64(id.0);
-    body.put_u64(since);
+    body.put_u64(if let Question::State(since) = question { since } else { SIZE_ONLY });
+    if matches!(question, Question::Size(Origin::Operator)) {
+        body.put_u8(BY_OPERATOR);
+    }
     let mut answer = node.endpoint.call(leader.node, Kind::MergeState, body.freeze(), timeout).await.ok()?;
     Some((answer.try_get_u64().ok()?, answer))
 }
@@ -206,9 +241,9 @@ async fn report(node: &Node, command: &Command) {
 async fn absorb(node: &Node, map: &Map, partition: &placement::Partition) -> Option<()> {
     let (id, merge) = (partition.id, partition.merge.as_ref()?);
     let right = map.partition(merge.with)?;
-    let (bytes, state) = ask_state(node, right.id, merge.map_version, STATE_DEADLINE).await?;
+    let (bytes, state) = ask_state(node, right.id, Question::State(merge.map_version), STATE_DEADLINE).await?;
     if bytes > MERGE_BYTES_MAX {
-        tracing::info!(partition = %id, right = %right.id, bytes, "the right partition is too large to be merged");
+        tracing::info!(partition = %id, right = %right.id, bytes, "the right partition or its history is too large to be merged");
         report(node, &Command::CancelMerge { pair: [id, right.id] }).await;
         return None;
     }
@@ -252,7 +287,7 @@ async fn run_planned(node: &Node, merge: &MergeProposal) {
     let MergeProposal { left, right, why } = merge;
     let result = if keeps_history(node, *right).await {
         tracing::info!(%left, %right, %why, "merging two partitions");
-        match merge_partitions(node, *left, Some(*right), Instant::now() + PLANNED_DEADLINE).await {
+        match merge_for(Origin::Planner, node, *left, Some(*right), Instant::now() + PLANNED_DEADLINE).await {
             Ok(_) => "done".to_owned(),
             Err(error) => format!("not done: {}", error.message),
         }
@@ -267,7 +302,9 @@ async fn run_planned(node: &Node, merge: &MergeProposal) {
 async fn keeps_history(node: &Node, right: PartitionId) -> bool {
     history_ms_of(node, right) == 0
         || planted(Bug::MergeShortensHistory)
-        || ask_state(node, right, SIZE_ONLY, SIZE_DEADLINE).await.is_some_and(|(_, rest)| rest != SHORTENS_HISTORY)
+        || ask_state(node, right, Question::Size(Origin::Planner), SIZE_DEADLINE)
+            .await
+            .is_some_and(|(_, rest)| rest != SHORTENS_HISTORY)
 }
 
 /// Merges a partition with a neighbour, by default the right one, and waits until the map shows it. Returns the
@@ -276,6 +313,16 @@ async fn keeps_history(node: &Node, right: PartitionId) -> bool {
 /// # Errors
 /// When the two cannot be merged, or the merge was cancelled. After `DEADLINE_EXCEEDED` it may still happen.
 pub async fn merge_partitions(
+    node: &Node,
+    id: PartitionId,
+    with: Option<PartitionId>,
+    deadline: Instant,
+) -> Result<[PartitionId; 2], Error> {
+    merge_for(Origin::Operator, node, id, with, deadline).await
+}
+
+async fn merge_for(
+    origin: Origin,
     node: &Node,
     id: PartitionId,
     with: Option<PartitionId>,
@@ -292,7 +339,7 @@ pub async fn merge_partitions(
             return check_merged(node, pair, keyspace);
         }
         let (pair, bounds) = neighbours(node, id, with)?;
-        check_size(node, pair[1], deadline).await?;
+        check_size(node, pair[1], origin, deadline).await?;
         asked = node.routing.map().partition(pair[1]).map(|right| (pair, right.keyspace));
         match node.driver().execute(&Command::StartMerge { pair, bounds }, deadline).await {
             Ok(placement::Reply::Merging { map_version: since }) => break (pair, since),
@@ -358,9 +405,9 @@ fn neighbours(node: &Node, id: PartitionId, with: Option<PartitionId>) -> Result
 }
 
 /// Refuses a right partition that is too large. If its leader does not answer, the merge itself finds out.
-async fn check_size(node: &Node, right: PartitionId, deadline: Instant) -> Result<(), Error> {
+async fn check_size(node: &Node, right: PartitionId, origin: Origin, deadline: Instant) -> Result<(), Error> {
     let timeout = SIZE_DEADLINE.min(deadline.saturating_duration_since(Instant::now()));
-    let Some((bytes, _)) = ask_state(node, right, SIZE_ONLY, timeout).await else { return Ok(()) };
+    let Some((bytes, _)) = ask_state(node, right, Question::Size(origin), timeout).await else { return Ok(()) };
     if bytes <= MERGE_BYTES_MAX {
         return Ok(());
     }
