@@ -6,6 +6,9 @@
 
 mod disk;
 pub(crate) mod members;
+mod write;
+
+pub use write::WriteError;
 
 use crate::{
     group::members::{Goal, MembersError, OwnChange},
@@ -19,18 +22,17 @@ use crate::{
         machine::{LogPosition, Machine, MachineCell, WaitError, position},
         snapshots::Claim,
     },
-    types::{self, BudgetShare, Cmd, Leadership, OutcomeSender, StoredMembership, runtime::detached, watch},
+    types::{self, AnyReply, Leadership, StoredMembership, runtime::detached, watch},
 };
 use bytes::Bytes;
 use meridian_base::{
-    error::Outcome,
     key::{NodeId, PartitionId, Replica, ReplicaId},
     plant::{Bug, planted},
 };
 use meridian_log::Recovered;
 use openraft::{
     ServerState,
-    errors::{ClientWriteError, ForwardReason, InitializeError, RaftError},
+    errors::{InitializeError, RaftError},
 };
 use parking_lot::Mutex;
 use std::{
@@ -42,51 +44,10 @@ use std::{
     },
     time::Duration,
 };
-use tokio::time::{Instant, timeout_at};
-
-/// Why a write has no reply. [`WriteError::effect`] says whether it may have been applied.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum WriteError {
-    /// This replica does not lead. The write was not proposed.
-    #[error("not the leader")]
-    NotLeader {
-        /// The leader, as far as this replica knows.
-        leader: Option<Replica>,
-    },
-    /// This replica leads, but no quorum has confirmed that during the last lease: it was elected just now, or it has
-    /// lost its quorum. The write was not proposed.
-    #[error("the leader has no quorum")]
-    NoQuorum,
-    /// The commands that are proposed and not yet applied have used up the group's budget of bytes. The write was not
-    /// proposed.
-    #[error("too many bytes are proposed")]
-    Overloaded,
-    /// The write was proposed, then another replica became the leader.
-    #[error("proposed, then leadership changed")]
-    Discarded,
-    /// The replica is stopping or has stopped.
-    #[error("stopped")]
-    Stopped {
-        /// Whether the write may have been proposed.
-        proposed: bool,
-    },
-    /// The write was proposed, and was not applied before the deadline.
-    #[error("proposed, but not applied in time")]
-    Timeout,
-}
-
-impl WriteError {
-    /// Whether the write may have been applied.
-    #[must_use]
-    pub const fn effect(&self) -> Outcome {
-        match self {
-            Self::NotLeader { .. } | Self::NoQuorum | Self::Overloaded | Self::Stopped { proposed: false } => {
-                Outcome::NotApplied
-            }
-            Self::Discarded | Self::Stopped { proposed: true } | Self::Timeout => Outcome::Unknown,
-        }
-    }
-}
+use tokio::{
+    sync::oneshot,
+    time::{Instant, timeout_at},
+};
 
 /// The part that a replica plays in its group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -303,32 +264,30 @@ impl<M: Machine> Group<M> {
     /// See [`WriteError`]; [`WriteError::effect`] says whether the command may have been applied. If the future is
     /// dropped, the outcome is unknown.
     pub async fn write(&self, command: Bytes, deadline: Instant) -> Result<(LogPosition, M::Reply), WriteError> {
-        let running = &self.0.running;
-        if running.is_stopping() {
-            return Err(WriteError::Stopped { proposed: false });
+        if !self.is_stopping() {
+            self.wake(deadline).await;
         }
-        let budget = running.hub.config.proposed_bytes_max;
-        let share =
-            BudgetShare::take(&running.proposed_bytes, command.len() as u64, budget).ok_or(WriteError::Overloaded)?;
-        running.wake_and_confirm(deadline).await;
-        running.server.pace.count_entry();
-        let (sender, outcome) = OutcomeSender::new(share);
-        let raft = running.raft.clone();
-        // If this fails, openraft drops `sender`, and `outcome` ends with an error.
-        let proposed = detached(async move { raft.client_write_ff(Cmd(command), Some(sender)).await });
-        let outcome = timeout_at(deadline, async {
-            let _ = proposed.await;
-            outcome.await
+        let (sender, outcome) = oneshot::channel();
+        self.propose(command, |result| drop(sender.send(result)));
+        let outcome = timeout_at(deadline, outcome).await.map_err(|_elapsed| WriteError::Timeout)?;
+        outcome.unwrap_or(Err(WriteError::Stopped { proposed: true }))
+    }
+
+    /// As [`Self::write`] for a group that is awake, without waiting. `done` is called once, perhaps before this returns or in
+    /// a task of openraft. So it must be quick, and must not look at the group.
+    pub fn propose(
+        &self,
+        command: Bytes,
+        done: impl FnOnce(Result<(LogPosition, M::Reply), WriteError>) + Send + Sync + 'static,
+    ) {
+        self.0.running.propose(command, move |result| {
+            let typed = |reply: AnyReply| reply.0.and_then(|reply| reply.downcast::<M::Reply>().ok());
+            done(
+                result.map(|(at, reply)| {
+                    (at, *typed(reply).expect("an applied command has a reply of its machine's type"))
+                }),
+            );
         });
-        let response = match outcome.await {
-            Err(_elapsed) => return Err(WriteError::Timeout),
-            Ok(Err(_dropped)) => return Err(WriteError::Stopped { proposed: true }),
-            Ok(Ok(Err(error))) => return Err(refused(error)),
-            Ok(Ok(Ok(response))) => response,
-        };
-        let reply = response.data.0.and_then(|reply| reply.downcast::<M::Reply>().ok());
-        let reply = *reply.expect("an applied command has a reply of its machine's type");
-        Ok((position(Some(&response.log_id)), reply))
     }
 
     /// Calls `read` with the state and the position up to which it was applied. The state may be old. No command is
@@ -569,20 +528,6 @@ impl<M: Machine> Group<M> {
     /// When this could not be made durable.
     pub async fn destroy(&self) -> io::Result<()> {
         self.0.running.destroy().await
-    }
-}
-
-/// Translates openraft's error for a write. Only an error from before the entry was appended means "not applied".
-/// openraft returns the last two only for changes of members.
-fn refused(error: ClientWriteError<types::Types>) -> WriteError {
-    match error {
-        ClientWriteError::ForwardToLeader(to) if to.reason == ForwardReason::LeaseExpired => WriteError::NoQuorum,
-        ClientWriteError::ForwardToLeader(to) => WriteError::NotLeader {
-            leader: to.leader_id.zip(to.leader_node).map(|(id, node)| Replica { id: ReplicaId(id), node }),
-        },
-        ClientWriteError::LogEntryDiscarded(_)
-        | ClientWriteError::ChangeMembershipError(_)
-        | ClientWriteError::PreconditionFailed(_) => WriteError::Discarded,
     }
 }
 

@@ -3,6 +3,7 @@
 //! Commands are bytes, and replies have no static type. So groups of different machines share one instantiation of
 //! openraft, which takes most of a minute to compile; a second one would double the size of the binary.
 
+pub(crate) mod channel;
 pub(crate) mod codec;
 pub(crate) mod runtime;
 pub mod watch;
@@ -23,7 +24,6 @@ use std::{
     },
     time::Duration,
 };
-use tokio::sync::oneshot;
 
 /// A command of a machine, as the log holds it.
 #[derive(Clone, PartialEq, Eq)]
@@ -113,11 +113,14 @@ pub(crate) fn answered_within(metrics: &RaftMetrics<Types>, member: u64, time: D
     at.is_some_and(|at| openraft::Instant::elapsed(&at.into_inner()) < time)
 }
 
-/// openraft sends the outcome of a write here. If it is dropped instead, the outcome is unknown.
+/// Takes the outcome of a write. `None`: openraft has stopped, and the outcome is unknown.
+type OnOutcome<T> = Box<dyn FnOnce(Option<T>) + Send + Sync>;
+
+/// openraft sends the outcome of a write here, or drops it.
 pub(crate) struct OutcomeSender<T> {
-    outcome: oneshot::Sender<T>,
+    on_outcome: Option<OnOutcome<T>>,
     /// Held for as long as the proposal exists in openraft.
-    _share: Option<BudgetShare>,
+    share: Option<BudgetShare>,
 }
 
 /// The part that one proposal takes of its group's budget of proposed bytes. Dropping it gives the bytes back.
@@ -144,22 +147,32 @@ impl Drop for BudgetShare {
     }
 }
 
-/// Receives the outcome of a write.
-pub(crate) type OutcomeReceiver = oneshot::Receiver<ClientWriteResult<Types>>;
-
 impl OutcomeSender<ClientWriteResult<Types>> {
-    /// Creates both ends. The sender holds `share`.
+    /// Holds `share`, and calls `on_outcome` once.
     #[must_use]
-    pub(crate) fn new(share: BudgetShare) -> (Self, OutcomeReceiver) {
-        let (outcome, receiver) = oneshot::channel();
-        (Self { outcome, _share: Some(share) }, receiver)
+    pub(crate) fn new(share: BudgetShare, on_outcome: OnOutcome<ClientWriteResult<Types>>) -> Self {
+        Self { on_outcome: Some(on_outcome), share: Some(share) }
+    }
+}
+
+impl<T> OutcomeSender<T> {
+    fn send(&mut self, outcome: Option<T>) {
+        self.share = None;
+        if let Some(on_outcome) = self.on_outcome.take() {
+            on_outcome(outcome);
+        }
     }
 }
 
 impl<T: Send + 'static> Responder<Types, T> for OutcomeSender<T> {
-    fn on_complete(self, result: T) {
-        // The writer may have stopped waiting. Then nobody needs the outcome.
-        let _ = self.outcome.send(result);
+    fn on_complete(mut self, result: T) {
+        self.send(Some(result));
+    }
+}
+
+impl<T> Drop for OutcomeSender<T> {
+    fn drop(&mut self) {
+        self.send(None);
     }
 }
 

@@ -5,15 +5,16 @@
 //! * Tasks are started by [`env::spawn`] and random numbers come from [`env::ScopeRng`], so both belong to the scope of
 //!   the node.
 //! * The watch channel wakes its waiters in order ([`super::watch`]).
+//! * Queues reuse their slots ([`super::channel`]).
 //! * A sleep shorter than [`SLEEP_MIN`] only lets other tasks run once. tokio would round it up to a millisecond, but
 //!   openraft sleeps for a nanosecond when it wants to let other tasks run.
 //! * `sleep_until` always waits until its time, however near that is. openraft computes the time of its next tick from
 //!   the time at which it wakes; if it woke too early, it would wait for the same time again and again.
 
-use crate::types::watch::OrderedWatch;
+use crate::types::{channel::Channel, watch::OrderedWatch};
 use meridian_env::{self as env, ScopeRng};
 use openraft::async_runtime::AsyncRuntime;
-use openraft_rt_tokio::{TokioInstant, TokioMpsc, TokioMutex, TokioOneshot, TokioRuntime};
+use openraft_rt_tokio::{TokioInstant, TokioMutex, TokioOneshot, TokioRuntime};
 use std::{
     future::Future,
     pin::Pin,
@@ -61,7 +62,7 @@ impl AsyncRuntime for Runtime {
     type TimeoutError = tokio::time::error::Elapsed;
     type Timeout<R, T: Future<Output = R> + Send> = tokio::time::Timeout<T>;
     type ThreadLocalRng = ScopeRng;
-    type Mpsc = TokioMpsc;
+    type Mpsc = Channel;
     type Watch = OrderedWatch;
     type Oneshot = TokioOneshot;
     type Mutex<T: Send + 'static> = TokioMutex<T>;
