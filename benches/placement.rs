@@ -4,11 +4,12 @@
 //! `cargo bench --bench placement`; benches/README.md has the figures.
 
 use meridian::{
+    client::Routing,
     feature::Level,
     key::{KeyKind, KeyspaceId, Layout, NodeId, PartitionId},
     placement::{
-        Balancer, Command, CreateKeyspace, Decision, Health, Liveness, Loads, Map, PartitionLoad, Placer, RegisterNode,
-        Ring, SplitPoints, State, Step,
+        Balancer, Command, CreateKeyspace, Decision, Health, Liveness, Loads, Map, MapDelta, PartitionLoad, Placer,
+        RegisterNode, Ring, SplitPoints, State, Step,
         planner::{MoveLimits, balancer::HOLD_MS, plan_members},
     },
 };
@@ -32,10 +33,12 @@ fn main() {
     println!("  bytes of the map: {} ({} per partition)", map.len(), map.len() as u64 / PARTITIONS);
     let _map = timed("decode and check the map", || Map::decode(&map).expect("ours"));
     report_loads();
+    follow_a_change(state.clone());
+    report_partners(&state);
     timed("plan, nothing to do", || assert_eq!(plan_members(&state, &all_alive(&state)), []));
 
     println!("even loads");
-    let loads = Loads(state.map().partitions().keys().map(|id| (*id, load(64 << 20, 100))).collect());
+    let loads = Loads(state.map().partition_table().keys().map(|id| (*id, load(64 << 20, 100))).collect());
     balance(&mut state, &loads);
     join(&mut state, &loads);
     lose("leave of one node", &state, |node| node == NodeId(500));
@@ -44,7 +47,7 @@ fn main() {
     println!("skewed sizes (1 to 512 MiB) and loads (1 to 5,000 requests per second)");
     let mut dice = Dice(11);
     let mut skewed = |id: &PartitionId| (*id, load(1 << (20 + dice.roll(10)), 5_000 / (1 + dice.roll(5_000)) as u32));
-    let loads = Loads(state.map().partitions().keys().map(&mut skewed).collect());
+    let loads = Loads(state.map().partition_table().keys().map(&mut skewed).collect());
     balance(&mut state, &loads);
     join(&mut state, &loads);
 }
@@ -137,7 +140,7 @@ fn all_alive(state: &State) -> Liveness {
 
 /// Lets every group reach its target and report it.
 fn arrive(state: &mut State) {
-    let moving = state.map().partitions().values().filter(|partition| !partition.is_stable());
+    let moving = state.map().partition_table().values().filter(|partition| !partition.is_stable());
     for partition in moving.cloned().collect::<Vec<_>>() {
         let members_epoch = partition.epoch.members + 1;
         let report = Command::ReportMembers { partition: partition.id, members_epoch, members: partition.target };
@@ -166,10 +169,44 @@ fn report_loads() {
     println!("  a node's report of {led} loads: {} bytes, {each:.1} µs to decode and take", bytes.len());
 }
 
+/// Measures what a node does with changes of the map that move the replicas of other nodes.
+fn follow_a_change(mut state: State) {
+    let (routing, mut liveness) = (Routing::of(state.map().clone()), all_alive(&state));
+    liveness.health.insert(NodeId(500), Health::Down);
+    let decisions = plan_members(&state, &liveness);
+    let (changes, mut took_ms, mut saved) = (decisions.len(), 0.0, 0);
+    for decision in decisions {
+        let old = routing.map();
+        state.apply(Command::Step(decision.step)).expect("decided on this state");
+        let change = state.delta_since(old.version()).expect("the last change").encode();
+        let (started_ms, me) = (cpu_ms(), NodeId(100));
+        routing.apply(MapDelta::decode(&change).expect("ours"));
+        let new = routing.map();
+        saved += usize::from(new.matters_to(me, &old));
+        std::hint::black_box((new.partitions_on(me).count(), new.partners_of(me, 2), drop(old)));
+        took_ms += cpu_ms() - started_ms;
+    }
+    println!("  a node follows {changes} changes: {:.2} ms each; it saves {saved}", took_ms / changes as f64);
+}
+
+/// Prints how likely two dead nodes share a partition.
+fn report_partners(state: &State) {
+    let map = state.map();
+    let partners = |node: &NodeId| {
+        let replicas = map.partitions_on(*node).flat_map(|partition| &partition.members);
+        replicas.map(|replica| replica.node).collect::<BTreeSet<_>>().len() - 1
+    };
+    let mean = map.nodes().keys().map(partners).sum::<usize>() as f64 / NODES as f64;
+    println!(
+        "  a node has {mean:.0} partners; {:.1} % of all pairs of nodes share a partition",
+        mean * 100.0 / (NODES - 1) as f64
+    );
+}
+
 /// Bytes of the replicas of each node.
 fn bytes_held(state: &State, loads: &Loads) -> BTreeMap<NodeId, u64> {
     let mut held: BTreeMap<NodeId, u64> = state.map().nodes().keys().map(|id| (*id, 0)).collect();
-    for partition in state.map().partitions().values().filter(|partition| partition.id.0 > 0) {
+    for partition in state.map().partition_table().values().filter(|partition| partition.id.0 > 0) {
         for replica in &partition.target {
             *held.get_mut(&replica.node).expect("a node of the map") += loads.of(partition.id).size();
         }
@@ -233,7 +270,7 @@ fn join(state: &mut State, loads: &Loads) {
 /// Removes nodes and places their replicas again. All others stay.
 fn lose(what: &str, state: &State, lost: impl Fn(NodeId) -> bool) {
     let gone: BTreeSet<NodeId> = state.map().nodes().keys().copied().filter(|node| lost(*node)).collect();
-    let data = || state.map().partitions().values().filter(|partition| partition.id.0 > 0);
+    let data = || state.map().partition_table().values().filter(|partition| partition.id.0 > 0);
     let started_ms = cpu_ms();
     let demand = BTreeMap::from([(REPLICAS, data().count() as u64)]);
     let mut placer = Placer::new(Ring::new(state.map().nodes().values(), &gone), &demand);

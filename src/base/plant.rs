@@ -94,6 +94,10 @@ bugs! {
     PurgeBeyondSnapshot = "purge-beyond-snapshot", "P16; TiKV raft-log-gc", "recovery after the faults (the replica cannot be restored)";
     /// A node confirms a new cluster map, but does not store it.
     MapNotKept = "map-not-kept", "TiKV test_bootstrap_half_way_failure", "recovery after the faults (maps differ)";
+    /// In a large cluster, a node does not save a change of its own replicas at once.
+    OwnChangeNotSaved = "own-change-not-saved", "TiKV test_bootstrap_half_way_failure", "the saved map lacks a replica that runs";
+    /// In a large cluster, a node takes the silence of a node that it does not watch for death.
+    UnwatchedCountsAsDead = "unwatched-counts-as-dead", "Consul and Serf (a partial view taken for the whole)", "recovery after the faults (partitions seem to have no quorum)";
 
     // Consensus.
 

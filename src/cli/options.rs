@@ -6,6 +6,7 @@ use super::{failure::Failure, kept::Kept};
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use bytes::Bytes;
 use clap::{ArgMatches, Args, ValueEnum, parser::ValueSource};
+use meridian_client::router::Reach;
 use meridian_client::{Builder, Client};
 use meridian_node::config::{PORT_DEFAULT, bounds, is_host_port, list, units};
 use meridian_proto::v1;
@@ -291,6 +292,22 @@ fn deadline(text: &str) -> Result<Duration, String> {
         return Err("at most 1h".to_owned());
     }
     Ok(Duration::from_millis(ms))
+}
+
+/// How many partitions a command reads at the same time.
+#[derive(clap::Args, Debug)]
+pub struct ParallelArgs {
+    /// Read this many partitions at the same time, with up to 64 MiB of memory for each; by default 8, with 64 MiB together
+    #[arg(long, value_name = "PARTITIONS", value_parser = clap::value_parser!(u16).range(1..=256))]
+    parallel: Option<u16>,
+}
+
+impl ParallelArgs {
+    /// How far scans read ahead.
+    #[must_use]
+    pub fn reach(&self) -> Reach {
+        self.parallel.map_or_else(Reach::default, |partitions| Reach::of(partitions.into()))
+    }
 }
 
 #[cfg(test)]

@@ -7,16 +7,21 @@ use super::{
     options::Options,
     text::KeyText,
 };
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use meridian_base::{
     error::{Error, Outcome, Reason},
     key::KeyKind,
 };
-use meridian_client::{Admin, Caller, Client, router::RowWatch};
+use meridian_client::{
+    Admin, Caller, Client,
+    router::{RowWatch, Steps},
+};
 use meridian_proto::{
     op::{Answer, Op, Transact},
     v1,
 };
 use std::{future::Future, time::Duration};
+use tokio::time::{Instant, interval_at};
 
 /// The keyspace that always exists. Its keys are bytes.
 const KEYSPACE_DEFAULT: &str = "default";
@@ -24,6 +29,10 @@ const KEYSPACE_DEFAULT: &str = "default";
 const CONNECT_MIN: Duration = Duration::from_secs(1);
 /// Time to go on while every endpoint refuses connections: a node that is starting listens soon.
 const REFUSED_MAX: Duration = Duration::from_secs(1);
+
+/// A progress bar appears after this time, and is drawn this often.
+const BAR_AFTER: Duration = Duration::from_secs(1);
+const DRAW_EVERY: Duration = Duration::from_millis(200);
 
 /// A connection to the cluster.
 #[derive(Clone, Debug)]
@@ -33,14 +42,14 @@ pub struct Remote {
 }
 
 macro_rules! calls {
-    ($($(#[$doc:meta])* $name:ident($request:ident) -> $reply:ident = $op:ident, $result:ident;)*) => {
+    ($run:ident: $($(#[$doc:meta])* $name:ident($request:ident) -> $reply:ident = $op:ident, $result:ident;)*) => {
         impl Remote {
             $($(#[$doc])*
             ///
             /// # Errors
             /// The error of the cluster, or `UNREACHABLE` and its like if it gave no answer.
             pub async fn $name(&self, request: v1::$request) -> Result<v1::$reply, Error> {
-                match self.client.run(Op::$op(request), self.deadline).await? {
+                match self.$run(Op::$op(request)).await? {
                     Answer::$result(reply) => Ok(reply),
                     _ => Err(Error::new(Reason::Internal, "the answer is not one to this request")),
                 }
@@ -50,10 +59,9 @@ macro_rules! calls {
 }
 
 calls! {
+    run:
     /// Reads one row.
     get(GetRequest) -> GetReply = Get, Get;
-    /// Finds the time of a snapshot.
-    snapshot(SnapshotRequest) -> SnapshotReply = Snapshot, Snapshot;
     /// Writes one row.
     put(PutRequest) -> WriteReply = Put, Write;
     /// Deletes one row.
@@ -64,15 +72,46 @@ calls! {
     increment(IncrementRequest) -> WriteReply = Increment, Write;
     /// Writes many rows.
     write(BatchRequest) -> BatchReply = Write, Batch;
-    /// Deletes a range.
-    delete_range(DeleteRangeRequest) -> DeleteRangeReply = DeleteRange, DeleteRange;
     /// Reads one page of a range.
     scan(ScanRequest) -> ScanReply = Scan, Scan;
+}
+
+calls! {
+    run_in_steps:
+    /// Finds the time of a snapshot.
+    snapshot(SnapshotRequest) -> SnapshotReply = Snapshot, Snapshot;
+    /// Deletes a range.
+    delete_range(DeleteRangeRequest) -> DeleteRangeReply = DeleteRange, DeleteRange;
     /// Counts the rows of a range.
     count(CountRequest) -> CountReply = Count, Count;
 }
 
 impl Remote {
+    async fn run(&self, op: Op) -> Result<Answer, Error> {
+        Ok(self.client.run(op, self.deadline).await?)
+    }
+
+    /// Asks many partitions, each within the deadline. If that takes long, a terminal shows a bar.
+    async fn run_in_steps(&self, mut op: Op) -> Result<Answer, Error> {
+        let steps = Steps::each_within(self.deadline);
+        let (mut work, mut bar) = (Box::pin(self.client.router().execute_in_steps(&mut op, &steps)), None);
+        let mut ticks = interval_at(Instant::now() + BAR_AFTER, DRAW_EVERY);
+        loop {
+            tokio::select! {
+                answer = &mut work => return answer,
+                _ = ticks.tick() => {}
+            }
+            let (done, expected) = steps.progress();
+            let bar = bar.get_or_insert_with(|| {
+                let style = ProgressStyle::with_template("{bar:30} {human_pos} of {human_len} partitions, {eta} left");
+                let bar = ProgressBar::new(expected).with_finish(ProgressFinish::AndClear);
+                bar.with_style(style.expect("the template is right"))
+            });
+            bar.set_length(expected.max(done));
+            bar.set_position(done);
+        }
+    }
+
     /// Checks rows, and writes others if they are as expected.
     ///
     /// # Errors

@@ -183,6 +183,21 @@ pub(crate) fn coverage_of_pb(covered: Option<&v1::Covered>) -> Result<Coverage, 
     })
 }
 
+/// Divides a span into at most `parts` spans, at some of the ascending `starts`, so that each has about equally many.
+#[must_use]
+pub fn split_span(span: &Span, starts: &[Bytes], parts: usize) -> Vec<Span> {
+    let starts: Vec<&Bytes> = starts.iter().filter(|start| **start > span.start && span.contains(start)).collect();
+    let (pieces, mut rest) = (starts.len() + 1, span.clone());
+    let parts = parts.clamp(1, pieces);
+    let next = |part: usize| {
+        let end = starts[part * pieces / parts - 1].clone();
+        Span::new(std::mem::replace(&mut rest.start, end.clone()), Some(end))
+    };
+    let mut spans: Vec<Span> = (1..parts).map(next).collect();
+    spans.push(rest);
+    spans
+}
+
 /// The partition at which a scan continues, with its bounds.
 pub(crate) fn partition_at(map: &Map, keyspace: KeyspaceId, edge: &Edge) -> Option<(PartitionId, Span)> {
     let partition = match edge {

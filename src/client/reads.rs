@@ -304,6 +304,38 @@ impl<K: KeyType> Scan<K> {
         self
     }
 
+    /// Divides the scan into at most `parts` scans of about equally many partitions, for tasks that run at the same time.
+    /// Together they return each row once, and one after the other they have the order of this scan. A scan of a hashed
+    /// keyspace stays whole.
+    ///
+    /// ```no_run
+    /// # async fn example(rows: meridian::client::Keyspace) -> Result<(), meridian::client::Error> {
+    /// for part in rows.scan(..).split(8).await? {
+    ///     tokio::spawn(async move { println!("{:?}", part.await.map(|rows| rows.len())) });
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// If the scan has a limit or is invalid, or if `parts` is 0.
+    pub async fn split(self, parts: usize) -> Result<Vec<Self>, Error> {
+        let Self { keyspace, request, read, deadline } = &self;
+        let part = |page_token| {
+            let request = v1::ScanRequest { page_token, ..request.clone() };
+            Self { keyspace: keyspace.clone(), request, read: read.clone(), deadline: *deadline }
+        };
+        Ok(self.tokens_of_parts(parts).await?.into_iter().map(part).collect())
+    }
+
+    /// The page tokens with which the scans of [`Self::split`] begin.
+    #[doc(hidden)]
+    pub async fn tokens_of_parts(&self, parts: usize) -> Result<Vec<Bytes>, Error> {
+        let scan =
+            v1::ScanRequest { keyspace: self.keyspace.name(), options: self.read.to_pb(), ..self.request.clone() };
+        Ok(self.keyspace.client().router().split_scan(scan, parts, Instant::now() + self.deadline).await?)
+    }
+
     /// Returns the pages one after the other. The stream ends after an error.
     pub fn pages(mut self) -> impl Stream<Item = Result<Page<K>, Error>> + Send + Unpin + use<K> {
         self.request.keyspace = self.keyspace.name();

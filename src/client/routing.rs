@@ -15,7 +15,7 @@ use meridian_base::{
     feature::Level,
     key::{Epoch, KeyKind, KeyspaceId, Layout, NodeId, PartitionId, Replica, ReplicaId, Span},
 };
-use meridian_placement::{DeltaResult, Keyspace, Map, MapDelta, Node, Partition, Phase, Standing};
+use meridian_placement::{ChunkedMap, DeltaResult, Keyspace, Map, MapDelta, Node, Partition, Phase, Standing};
 use meridian_proto::v1;
 use parking_lot::{Mutex, RwLock};
 use std::{
@@ -36,11 +36,14 @@ pub struct Leader {
     pub term: u64,
 }
 
+/// The known leaders of partitions.
+pub type Leaders = ChunkedMap<PartitionId, Leader>;
+
 /// The routing table. Every request reads it, without waiting for changes.
 #[derive(Debug, Default)]
 pub struct Routing {
     map: ArcSwap<Map>,
-    leaders: RwLock<BTreeMap<PartitionId, Leader>>,
+    leaders: RwLock<Leaders>,
     /// Held while the map is changed, so that changes follow each other.
     changing: Mutex<()>,
     /// The number of changes of the map and of leaders so far.
@@ -66,6 +69,12 @@ impl Routing {
     /// The known leaders.
     #[must_use]
     pub fn leaders(&self) -> BTreeMap<PartitionId, Leader> {
+        self.leaders.read().iter().map(|(id, leader)| (*id, *leader)).collect()
+    }
+
+    /// The same as [`Self::leaders`], without copying them.
+    #[must_use]
+    pub fn leader_table(&self) -> Leaders {
         self.leaders.read().clone()
     }
 
@@ -120,7 +129,11 @@ impl Routing {
         // Forgets the leaders of partitions that the new map has removed. The leader of a partition that neither map
         // has is kept: after a split, the new partition's leader can be known before a map names the partition.
         let held = self.look();
-        self.leaders.write().retain(|id, _| map.partition(*id).is_some() || held.partition(*id).is_none());
+        for id in map.partition_table().changed_since(held.partition_table()) {
+            if map.partition(id).is_none() {
+                self.leaders.write().remove(&id);
+            }
+        }
         drop(held);
         self.map.store(map);
         self.notify_changed();

@@ -32,6 +32,8 @@ impl Node {
         let default = || map.keyspace_by_name("default").map_or(REPLICAS_DEFAULT, |keyspace| keyspace.replicas);
         let (replicas, all) = (if replicas == 0 { default() } else { replicas }, map.nodes().keys().copied());
         let known = Liveness { etcd_ports: self.conditions.etcd_ports(self.id()), ..self.liveness.known(all.clone()) };
-        all.filter(|id| !known.is_alive(*id)).chain(needless_for_etcd(&map, &known, &[], replicas as usize)).collect()
+        all.filter(|id| self.liveness.is_silent(*id))
+            .chain(needless_for_etcd(&map, &known, &[], replicas as usize))
+            .collect()
     }
 }

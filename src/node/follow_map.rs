@@ -14,6 +14,7 @@ use super::{
     Node, driver_leader,
     leadership::leaders,
     machines::{DriverMachine, PartitionMachine},
+    maps::on_own_thread,
     replicas::Replicas,
     reshape::{children, recovery},
 };
@@ -27,55 +28,66 @@ use meridian_env as env;
 use meridian_kv as kv;
 use meridian_placement::{self as placement, DeltaResult, Map, MapDelta, Phase, Standing};
 use meridian_raft::{self as raft, Group, Machine};
-use meridian_transport::endpoint::{Endpoint, Reply, Service};
+use meridian_transport::{
+    Kind,
+    endpoint::{Endpoint, Reply, Service},
+};
 use std::{
     collections::BTreeSet,
     sync::{Arc, Weak},
     time::Duration,
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 /// Pause before this node checks again whether it still needs a replica that the newest map removes.
 const STILL_NEEDED_EVERY: Duration = Duration::from_millis(100);
 /// Pause after a replica could not be opened, or a map could not be saved.
 pub(super) const RETRY_EVERY: Duration = Duration::from_secs(1);
 
-/// Receives changes of the map from the placement driver's leader (`Kind::MapChange`).
-pub(super) struct MapService(pub(super) Weak<Node>);
+/// Receives changes of the map from the placement driver's leader, in frames of this kind.
+pub(super) struct MapService(pub(super) Weak<Node>, pub(super) Kind);
 
 impl Service for MapService {
     fn handle(&self, from: NodeId, body: Bytes, reply: Reply) {
         let Some(node) = self.0.upgrade() else { return };
-        let delta = MapDelta::decode(&body).map_err(Error::from);
-        match delta.and_then(|delta| delta.feature_level.ensure_known().map(|()| delta)) {
-            Ok(delta) => {
-                if apply(&node, delta) == DeltaResult::OtherCluster {
-                    tracing::error!(%from, "a map of another cluster was offered and refused");
-                }
-                // The version on disk, not the one in memory: the driver never repeats a change that was confirmed, and
-                // only the map on disk survives a crash. The driver sends later changes again until this node confirms
-                // that they are durable, too.
-                reply.send(Bytes::copy_from_slice(&node.saved_map.version().to_be_bytes()));
-            }
-            Err(error) => tracing::error!(%from, %error, "a change of the map cannot be used"),
+        if self.1 == Kind::LongMapChange {
+            env::spawn(on_own_thread(move || receive(&node, from, &body, reply)));
+        } else {
+            receive(&node, from, &body, reply);
         }
+    }
+}
+
+fn receive(node: &Node, from: NodeId, body: &[u8], reply: Reply) {
+    let delta = MapDelta::decode(body).map_err(Error::from);
+    match delta.and_then(|delta| delta.feature_level.ensure_known().map(|()| delta)) {
+        Ok(delta) => {
+            if apply(node, delta) == DeltaResult::OtherCluster {
+                tracing::error!(%from, "a map of another cluster was offered and refused");
+            }
+            // Not the version in memory: only the map on disk survives a crash. The driver asks again until this node
+            // confirms that the change is durable.
+            reply.send(Bytes::copy_from_slice(&node.saved_map.version().to_be_bytes()));
+        }
+        Err(error) => tracing::error!(%from, %error, "a change of the map cannot be used"),
     }
 }
 
 /// Uses a change of the map for routing, and wakes the task that follows it.
 pub fn apply(node: &Node, delta: MapDelta) -> DeltaResult {
-    let standing = || node.routing.map().node(node.id()).map(|node| node.standing);
-    let before = standing();
+    let standing = |map: &Map| map.node(node.id()).map(|node| node.standing);
+    let old = node.routing.map();
     let result = node.routing.apply(delta);
     if result == DeltaResult::Applied {
-        if standing() == Some(Standing::Removed) && before != standing() {
+        let map = node.routing.map();
+        if standing(&map) == Some(Standing::Removed) && standing(&old) != standing(&map) {
             tracing::warn!(node = %node.id(), "this node was removed from the cluster; its process can be stopped");
         }
-        let map = node.routing.map();
-        inform_transport(&node.endpoint, &map);
+        inform_transport(&node.endpoint, &map, &old);
         node.quotas.follow(&map);
         // Those who watch a dropped keyspace learn of that at once.
-        let dropped = map.policies().dropped().into_iter().flat_map(|(keyspace, _)| map.partitions_of(keyspace));
+        let dropped: BTreeSet<_> = map.policies().dropped().into_iter().map(|(keyspace, _)| keyspace).collect();
+        let dropped = map.partitions_on(node.id()).filter(|partition| dropped.contains(&partition.keyspace));
         dropped.filter_map(|partition| node.partition(partition.id)).for_each(|here| here.watchers().wake_all());
         node.follow_map.notify_one();
         node.reconcile.notify_one();
@@ -84,12 +96,13 @@ pub fn apply(node: &Node, delta: MapDelta) -> DeltaResult {
 }
 
 /// Tells the transport where the nodes of this map are, which feature level the cluster has, and whether it requires TLS.
-pub(super) fn inform_transport(endpoint: &Endpoint, map: &Map) {
+/// It knows the map `old` already.
+pub(super) fn inform_transport(endpoint: &Endpoint, map: &Map, old: &Map) {
     endpoint.feature_level().raise(map.feature_level());
     if map.requires_tls() {
         endpoint.transport().require_tls();
     }
-    let addresses: Vec<_> = map.nodes().values().map(|node| (node.id, node.address.clone())).collect();
+    let addresses: Vec<_> = map.nodes_changed_since(old).map(|node| (node.id, node.address.clone())).collect();
     endpoint.transport().set_addresses(&addresses);
 }
 
@@ -114,7 +127,10 @@ pub(super) async fn run(node: Weak<Node>, mut map: Arc<Map>) {
             tokio::pin!(changed);
             changed.as_mut().enable();
             // If something changed after `follow` began, this returns at once.
-            changed.await;
+            match this.saved_map.due() {
+                Some(due) => drop(timeout_at(due, changed).await),
+                None => changed.await,
+            }
         } else {
             drop(this);
             sleep(RETRY_EVERY).await;
@@ -123,11 +139,11 @@ pub(super) async fn run(node: Weak<Node>, mut map: Arc<Map>) {
 }
 
 /// Saves the map and makes the replicas on this node match it. False if something must be tried again.
-async fn follow(node: &Arc<Node>, map: &Map) -> bool {
+async fn follow(node: &Arc<Node>, map: &Arc<Map>) -> bool {
     if map.version() == 0 || node.is_stopping() {
         return true;
     }
-    if let Err(error) = node.saved_map.update(map) {
+    if let Err(error) = node.saved_map.update(node.id(), map).await {
         tracing::error!(%error, "the map could not be saved; no replica is created or destroyed until it is");
         return false;
     }
@@ -148,7 +164,7 @@ async fn follow(node: &Arc<Node>, map: &Map) -> bool {
 /// not contain yet but this node has begun.
 fn wanted_replicas(node: &Node, map: &Map) -> Vec<(placement::Partition, Replica)> {
     let here = |partition: &placement::Partition| partition.replica_on(node.id());
-    let given = || map.partitions().values().filter_map(|partition| Some((partition, here(partition)?)));
+    let given = || map.partitions_on(node.id()).filter_map(|partition| Some((partition, here(partition)?)));
     let children = given().filter_map(|(parent, _)| {
         let child = parent.child()?;
         let replica = here(&child).filter(|replica| node.replicas.has(child.id, *replica))?;

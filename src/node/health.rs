@@ -2,20 +2,42 @@
 //!
 //! [`placement::diagnosis`] judges. This module gives it what the node knows.
 
-use super::{Node, PartitionMachine, peers::liveness::Full};
+use super::{Node, PartitionMachine, limits::full::Full, maps::with_whole};
 use meridian_base::key::{DRIVER, NodeId, PartitionId};
 use meridian_placement::{
     self as placement, Map, Standing,
     diagnosis::{Availability, Contact, Diagnosis, Facts, NodeFacts, View},
 };
 use meridian_raft::{Group, LeadershipCheck, Machine, ReadIndexError, Role};
-use std::collections::BTreeSet;
+use meridian_telemetry as telemetry;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::time::Instant;
+
+/// Readers of the metrics share a diagnosis for this long.
+const PUBLISHED_FOR: Duration = Duration::from_secs(1);
+
+/// What this node knows of the nodes in `map`. It has no leaders: only [`diagnose`] pays for them.
+#[must_use]
+pub fn node_facts(node: &Node, map: &Map) -> Facts {
+    let present = map.nodes().values().filter(|other| other.standing.is_present() || other.id == node.id());
+    facts_of(node, present.map(|other| other.id))
+}
 
 /// What this node knows of the nodes and the leaders in `map`.
 #[must_use]
 pub fn facts(node: &Node, map: &Map) -> Facts {
+    let leaders = node.routing.leader_table().iter().map(|(id, leader)| (*id, leader.node)).collect();
+    Facts { leaders, ..node_facts(node, map) }
+}
+
+/// What this node knows of these nodes.
+pub(crate) fn facts_of(node: &Node, nodes: impl Iterator<Item = NodeId>) -> Facts {
     let clocks = node.time.wall_clocks();
+    let told_clock = |id| node.liveness.hearsay.of(id, |news, _| news.clock_ms);
     let known = |id: NodeId| {
         if id == node.id() {
             let runs_ms = node.liveness.runs_for().as_millis() as u64;
@@ -27,18 +49,33 @@ pub fn facts(node: &Node, map: &Map) -> Facts {
                 ..node.conditions.own()
             };
         }
-        let contact = node.liveness.contact_of(id);
-        let [is_full, is_disk_full] = [Full::Memory, Full::Disk].map(|what| node.liveness.full(id) == Some(what));
-        let clock_ms = clocks.get(&id).copied();
-        NodeFacts { contact, is_full, is_disk_full, clock_ms, ..node.conditions.of(id, contact == Contact::Heard) }
+        let (contact, full) = (node.liveness.contact_of(id), node.liveness.full(id));
+        let [is_full, is_disk_full] = [Full::Memory, Full::Disk].map(|what| full == Some(what));
+        let clock_ms = clocks.get(&id).copied().or_else(|| told_clock(id)?.checked_sub(told_clock(node.id())?));
+        let told = node.conditions.by_hearsay(id).filter(|_| !node.liveness.is_heard(id));
+        let told = told.unwrap_or_else(|| node.conditions.of(id, contact == Contact::Heard));
+        NodeFacts { contact, is_full, is_disk_full, clock_ms, ..told }
     };
-    let present = map.nodes().values().filter(|other| other.standing.is_present() || other.id == node.id());
-    Facts {
-        me: node.id(),
-        down_after_ms: node.planner.down_after.as_millis() as u64,
-        nodes: present.map(|other| (other.id, known(other.id))).collect(),
-        leaders: node.routing.leaders().into_iter().map(|(id, leader)| (id, leader.node)).collect(),
+    let down_after_ms = node.planner.down_after.as_millis() as u64;
+    Facts { me: node.id(), down_after_ms, nodes: nodes.map(|id| (id, known(id))).collect(), leaders: BTreeMap::new() }
+}
+
+/// Sets the metrics of the whole cluster. This looks at every partition, so it is done when the metrics are read.
+pub async fn publish_diagnosis(node: &Arc<Node>) {
+    let mut published_at = node.published_at.lock().await;
+    if published_at.is_some_and(|at| at.elapsed() < PUBLISHED_FOR) {
+        return;
     }
+    let (map, this) = (node.routing.map(), Arc::clone(node));
+    let figures = with_whole(&map, move || diagnose(&this, &BTreeSet::new()).figures).await;
+    let driver_stopped = map.driver().is_some() && !figures.driver.has_quorum;
+    let without_quorum = figures.without_quorum().len() + usize::from(driver_stopped);
+    let behind: usize = figures.behind.values().map(Vec::len).sum();
+    metrics::gauge!(telemetry::PARTITIONS_WITHOUT_QUORUM).set(without_quorum as f64);
+    metrics::gauge!(telemetry::PARTITIONS_LEADERLESS).set(figures.leaderless.len() as f64);
+    metrics::gauge!(telemetry::PARTITIONS_UNDERREPLICATED).set(figures.underreplicated.len() as f64);
+    metrics::gauge!(telemetry::REPLICAS_BEHIND).set(behind as f64);
+    *published_at = Some(Instant::now());
 }
 
 /// What is wrong with the cluster, as this node sees it, or would be wrong if the nodes in `lost` failed, too.
@@ -61,17 +98,16 @@ pub fn check_serving(node: &Node) -> Result<(), String> {
         }
         Some(Standing::Active | Standing::Draining | Standing::Leaving) => {}
     }
-    let (all, nobody) = (facts(node, &map), BTreeSet::new());
+    let (mut heard, nobody) = (node_facts(node, &map), BTreeSet::new());
     // The diagnosis is patient with a node that has just started. But before the node has heard from a quorum, it cannot
     // reach a leader.
-    let mut heard = all.clone();
-    heard.nodes.retain(|id, _| node.liveness.contact(*id).is_some());
+    heard.nodes.retain(|id, _| node.liveness.last_heard(*id).is_some());
     let view = View::new(&map, &heard, &nobody);
-    let mut partitions = map.partitions().values().filter(|partition| partition.id != DRIVER).peekable();
+    let mut partitions = map.partition_table().values().filter(|partition| partition.id != DRIVER).peekable();
     if partitions.peek().is_none() || partitions.any(|one| view.availability(one) >= Availability::Fragile) {
         return Ok(());
     }
-    Err(placement::diagnosis::diagnose(&map, &all, &nobody).headline().1)
+    Err(diagnose(node, &nobody).headline().1)
 }
 
 /// How far a replica of this node is behind its leader.
@@ -95,7 +131,7 @@ pub enum Lag {
 pub fn voters_here(node: &Node) -> BTreeSet<PartitionId> {
     let map = node.routing.map();
     let is_member = |partition: &&placement::Partition| partition.members.iter().any(|m| m.node == node.id());
-    let in_map = map.partitions().values().filter(is_member).map(|partition| partition.id);
+    let in_map = map.partitions_on(node.id()).filter(is_member).map(|partition| partition.id);
     // The log may contain splits that the map of this node does not contain yet.
     let votes = |group: &Group<PartitionMachine>| !matches!(group.role(), Role::Learner | Role::Stopped);
     let open = node.partitions().into_iter().filter(|partition| votes(partition.group())).map(|partition| partition.id);

@@ -14,9 +14,9 @@
 //!
 //! | question | module |
 //! |---|---|
-//! | Who plans? Who sends the map? | `driver_leader`, with the planners in [`meridian_placement`] |
+//! | Who plans? | `driver_leader`, with the planners in [`meridian_placement`] |
 //! | How does a node reach the placement driver? | [`driver_client`] |
-//! | Which nodes have the newest map? | `map_copies` |
+//! | Who sends the map? When is it saved? Which nodes have the newest one? | `maps`, `saved_map` |
 //! | Which replicas run on a node, and when is one created or destroyed? | `follow_map`, with the list in `replicas` |
 //! | Who changes the members of a partition? | `reconcile` |
 //! | Where is a split planned, and who carries it out? | `reshape::split`; `reshape::children` opens the new partition |
@@ -36,6 +36,7 @@
 //! | How are the rows of a stopped node read, and how does a cluster continue from it? | [`stopped`] |
 //! | What does a log entry do? | `machines`, which passes it to [`meridian_kv`] or [`meridian_placement`] |
 //! | Which nodes are alive? Is the cluster healthy? | `peers::liveness`, `health`; [`meridian_placement::diagnosis`] judges |
+//! | Who pings whom, and how does a node learn of the others in a large cluster? | `upkeep::pings`, `peers::watched`; `upkeep::news` |
 //! | What do nodes tell each other of their health? | `peers::conditions`, with what `upkeep::followers` and `disk` find out |
 //! | Which feature levels do the nodes know? Who raises the level of the cluster? | `peers::levels`, `upgrade` |
 //! | Where do the figures for planning come from? | `partition::traffic`, `cpu`, `upkeep::load_reports`, `soft_state` |
@@ -60,7 +61,7 @@ pub mod identity;
 mod leadership;
 mod limits;
 mod machines;
-mod map_copies;
+mod maps;
 pub mod partition;
 mod parts;
 mod peers;
@@ -70,6 +71,7 @@ mod reconcile;
 mod recorded;
 mod replicas;
 mod reshape;
+mod saved_map;
 mod soft_state;
 pub mod stopped;
 #[cfg(test)]
@@ -79,26 +81,30 @@ mod upkeep;
 
 pub use disk::{DiskBudget, Measured, limit_disk};
 pub use follow_map::apply as apply_map;
-pub use health::{Lag, check_serving, diagnose, facts, lag, voters_here};
+pub use health::{Lag, check_serving, diagnose, facts, lag, node_facts, publish_diagnosis, voters_here};
 pub use leadership::hand_over::hand_over_all;
 pub use limits::admission::{Admission, Budgets, ROW_BYTES, WritePermit};
+pub use limits::full::Full;
 pub use limits::quotas::{Demand, QuotaUse, Quotas, Size};
 pub use limits::response_budget::{ResponseBudget, SMALL_RESPONSE_BYTES};
 pub use machines::lock_waits::{LockWaiter, LockWaits, lock_deadline};
 pub use machines::watchers::{Watcher, WatcherSet, Watchers};
 pub use machines::{DriverMachine, PartitionMachine};
-pub use map_copies::nodes_behind;
+pub use maps::copies::nodes_behind;
 pub use partition::traffic::ReplicaFigures;
 pub use partition::{CommittedWrite, Partition, reservations::Reservations};
-pub use parts::{Disk, Node, Parts, SaveMap};
-pub use peers::liveness::{CONTACT_LOST_AFTER, Full, Liveness};
+pub use parts::{Disk, Node, Parts, Scale};
+pub use peers::liveness::{CONTACT_LOST_AFTER, Liveness};
+pub use peers::messages::Label;
 pub use reshape::merge::merge_partitions;
 pub use reshape::recovery::{Survey, recover_partition, survey_partition};
 pub use reshape::split::{SplitAt, split_partition};
+pub use saved_map::SaveMap;
 pub use soft_state::PlannerSettings;
 pub use upgrade::{Upgrade, raise_feature_level};
 pub use upkeep::expiry::write_empty_entry;
 pub use upkeep::load_reports::{decisions_since, query_driver};
+pub use upkeep::news::{tell_leases_ended, wait_for_quota_use};
 pub use upkeep::retention::{close as close_time, hold as hold_history};
 
 use meridian_base::{
@@ -118,17 +124,23 @@ impl Node {
     pub fn start(parts: Parts) -> Arc<Self> {
         let disk = parts.disk.clone();
         let node = Arc::new(Self::assemble(parts));
-        follow_map::inform_transport(&node.endpoint, &node.routing.map());
+        follow_map::inform_transport(&node.endpoint, &node.routing.map(), &Map::default());
         let weak = Arc::downgrade(&node);
         let driver = Arc::downgrade(node.driver());
         node.endpoint.register(Kind::DriverCommand, Arc::new(driver_client::DriverService(driver)));
-        node.endpoint.register(Kind::MapChange, Arc::new(follow_map::MapService(Weak::clone(&weak))));
+        for kind in [Kind::MapChange, Kind::LongMapChange] {
+            node.endpoint.register(kind, Arc::new(follow_map::MapService(Weak::clone(&weak), kind)));
+        }
         node.endpoint.register(Kind::LeaderNotice, Arc::new(leadership::leaders::LeaderService(Weak::clone(&weak))));
         node.endpoint.register(Kind::Ping, Arc::new(peers::liveness::PingService(node.liveness.clone())));
         node.endpoint.register(Kind::SplitPoint, Arc::new(reshape::split::SplitPointService(Weak::clone(&weak))));
         node.endpoint.register(Kind::MergeState, Arc::new(reshape::merge::MergeStateService(Weak::clone(&weak))));
         node.endpoint.register(Kind::Survey, Arc::new(reshape::recovery::SurveyService(Weak::clone(&weak))));
-        node.endpoint.register(Kind::Clock, Arc::new(upkeep::heartbeat::NoticeService(Weak::clone(&weak))));
+        for kind in [Kind::Clock, Kind::Beat] {
+            node.endpoint.register(kind, Arc::new(upkeep::pings::NoticeService(Weak::clone(&weak), kind)));
+        }
+        node.endpoint.register(Kind::News, Arc::new(upkeep::news::NewsService(Weak::clone(&weak))));
+        env::spawn(upkeep::news::run(Weak::clone(&weak)));
         for kind in [Kind::LoadReport, Kind::DriverQuery] {
             node.endpoint.register(kind, Arc::new(upkeep::load_reports::LoadService(Weak::clone(&weak), kind)));
         }

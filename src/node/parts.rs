@@ -7,38 +7,38 @@ use super::{
     clock::time::{CLOCK_POLL, NodeTime},
     cpu::CpuUsage,
     driver_client::DriverClient,
+    limits::full::Full,
     limits::{
         admission::{Admission, Budgets},
         quotas::Quotas,
         response_budget::ResponseBudget,
     },
     machines::{DriverMachine, NewChildren},
-    partition::{Partition, PartitionContext, traffic::ReplicaFigures},
-    peers::{conditions::Conditions, liveness::Liveness},
+    partition::{Partition, PartitionContext, proposer::Proposer, traffic::ReplicaFigures},
+    peers::{board::Board, conditions::Conditions, liveness::Liveness, messages::Label},
     replicas::Replicas,
+    saved_map::{SaveMap, SavedMap},
     soft_state::{PlannerSettings, SoftState},
 };
 use meridian_base::{
     error::Hint,
-    feature::ClusterLevel,
+    feature::{ClusterLevel, Level},
     key::{NodeId, PartitionId, ReplicaId, Version},
-    plant::{Bug, planted},
 };
 use meridian_client::routing::Routing;
 use meridian_env::Clock;
 use meridian_faults::Control;
 use meridian_log::Recovered;
 use meridian_log::{reserve::Reserve, segments::SyncTimes};
-use meridian_placement::Map;
+use meridian_placement::{Map, ring::SMALL_CLUSTER_MAX};
 use meridian_raft::{Group, RaftHub};
 use meridian_transport::endpoint::Endpoint;
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
-    io,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
@@ -47,8 +47,22 @@ use tokio::{sync::Notify, time::Instant};
 /// Longest wait for the check of the clock, for a request that can do without it.
 const CLOCK_CHECK_MAX: Duration = Duration::from_secs(1);
 
-/// Saves the map for the next start. The map is durable when this returns; it may block.
-pub type SaveMap = Box<dyn Fn(&Map) -> io::Result<()> + Send + Sync>;
+/// The sizes from which on a cluster needs other ways than a small one. Tests lower them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Scale {
+    /// Up to this many nodes, each pings all others.
+    pub all_ping_all_max: usize,
+    /// In a larger cluster, a node's [partners](Map::partners_of) include this many nodes on each side of its id.
+    pub neighbours: usize,
+    /// A map with no more nodes and partitions than this is saved after every change.
+    pub small_map_max: usize,
+}
+
+impl Default for Scale {
+    fn default() -> Self {
+        Self { all_ping_all_max: SMALL_CLUSTER_MAX, neighbours: 2, small_map_max: 128 }
+    }
+}
 
 /// What a node needs to start. Tests hand in a simulated clock, network and disk.
 pub struct Parts {
@@ -72,6 +86,8 @@ pub struct Parts {
     pub busy_cores: f64,
     /// Used while this node leads the placement driver.
     pub planner: PlannerSettings,
+    /// When the cluster counts as large.
+    pub scale: Scale,
     /// The disk that the node watches. `None`: it stores everything in memory.
     pub disk: Option<Disk>,
 }
@@ -88,6 +104,15 @@ pub struct Node {
     pub(super) quotas: Quotas,
     pub(super) replicas: Arc<Replicas>,
     pub(super) saved_map: SavedMap,
+    pub(super) scale: Scale,
+    pub(super) is_large: AtomicBool,
+    /// The news for other nodes, while this one is in the placement driver of a large cluster.
+    pub(super) board: Mutex<Option<Board>>,
+    pub(super) label: Mutex<Label>,
+    /// Leases that have ended since the last ping, in a large cluster.
+    pub(super) ended_leases: Mutex<Vec<u64>>,
+    /// When the metrics of the whole cluster were set.
+    pub(super) published_at: tokio::sync::Mutex<Option<Instant>>,
     pub(super) cpu: CpuUsage,
     pub(super) planner: PlannerSettings,
     /// What this node has measured of its replicas.
@@ -106,18 +131,24 @@ pub struct Node {
 }
 
 impl Node {
-    /// Puts the parts together. Starts nothing: see [`Node::start`].
+    /// Puts the parts together. Starts only the proposer: see [`Node::start`].
     pub(super) fn assemble(parts: Parts) -> Self {
-        let Parts { clock, endpoint, raft, recovered, map, save_map, budgets, busy_cores, planner, disk: _ } = parts;
+        let Parts { clock, endpoint, raft, recovered, map, save_map, budgets, busy_cores, planner, scale, disk: _ } =
+            parts;
         let (follow_map, reconcile) = <(Arc<Notify>, Arc<Notify>)>::default();
         let liveness = Liveness::new(Arc::clone(&endpoint));
-        let saved_map = SavedMap { version: AtomicU64::new(map.version()), save: save_map };
         let quotas = Quotas::default();
         quotas.follow(&map);
         let routing = Arc::new(Routing::of(map));
+        let saved_map = SavedMap::new(routing.map(), save_map, scale.small_map_max);
+        let conditions = Arc::new(Conditions::new(Arc::clone(&liveness.hearsay)));
         let (time, admission) = (NodeTime::new(Arc::clone(&clock)), Admission::new(budgets));
-        let context =
-            PartitionContext { time: Arc::clone(&time), liveness: liveness.clone(), admission: Arc::clone(&admission) };
+        let context = PartitionContext {
+            time: Arc::clone(&time),
+            liveness: liveness.clone(),
+            admission: Arc::clone(&admission),
+            proposer: Proposer::start(),
+        };
         let feature_level = endpoint.feature_level().clone();
         let new_children = NewChildren::new(Arc::clone(&follow_map), Arc::clone(&reconcile), feature_level);
         let replicas = Arc::new(Replicas::new(raft, recovered, new_children, context));
@@ -128,10 +159,16 @@ impl Node {
             routing,
             liveness,
             admission,
-            conditions: Arc::default(),
+            conditions,
             quotas,
             replicas,
             saved_map,
+            scale,
+            is_large: AtomicBool::new(false),
+            board: Mutex::default(),
+            label: Mutex::new(Label { highest_level: Level::LATEST.number(), ..Label::default() }),
+            ended_leases: Mutex::default(),
+            published_at: Default::default(),
             cpu: CpuUsage::new(busy_cores),
             planner,
             figures: Mutex::default(),
@@ -161,6 +198,43 @@ impl Node {
     #[must_use]
     pub const fn liveness(&self) -> &Liveness {
         &self.liveness
+    }
+
+    /// Whether the cluster is so large that nodes ping only their partners. That needs feature level 4.
+    #[must_use]
+    pub fn is_large(&self) -> bool {
+        self.is_large.load(Ordering::Acquire)
+    }
+
+    /// Whether this node knows of most others only by news from the placement driver.
+    pub(super) fn needs_news(&self) -> bool {
+        self.is_large() && !self.routing.look().is_in_driver(self.id())
+    }
+
+    /// The nodes that get the pings and the notices of this one.
+    pub(crate) fn listeners(&self, map: &Map) -> Vec<NodeId> {
+        if self.is_large() {
+            return self.liveness.listeners().into_keys().collect();
+        }
+        let others = map.nodes().values().filter(|other| other.id != self.id() && self.liveness.listens(other));
+        others.map(|other| other.id).collect()
+    }
+
+    /// What is full on this node.
+    pub(super) fn full(&self) -> Option<Full> {
+        if self.admission.is_disk_full() { Some(Full::Disk) } else { self.admission.is_full().then_some(Full::Memory) }
+    }
+
+    /// Sets the name and the release of this node, for the news.
+    pub fn set_label(&self, name: &str, release: &str) {
+        let mut label = self.label.lock();
+        (label.name, label.release) = (name.to_owned(), release.to_owned());
+    }
+
+    /// What the placement driver of a large cluster has told of a node.
+    #[must_use]
+    pub fn label_of(&self, node: NodeId) -> Option<Label> {
+        self.liveness.hearsay.label(node)
     }
 
     /// Sends and receives messages.
@@ -328,30 +402,6 @@ impl Node {
 impl std::fmt::Debug for Node {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Node").field("id", &self.id()).finish_non_exhaustive()
-    }
-}
-
-/// The map on this node's disk.
-pub(super) struct SavedMap {
-    save: SaveMap,
-    version: AtomicU64,
-}
-
-impl SavedMap {
-    /// Version of the map that is durable.
-    pub(super) fn version(&self) -> u64 {
-        self.version.load(Ordering::Acquire)
-    }
-
-    /// Saves this map, unless it or a later one is durable already.
-    pub(super) fn update(&self, map: &Map) -> io::Result<()> {
-        if self.version() < map.version() {
-            if !planted(Bug::MapNotKept) {
-                (self.save)(map)?;
-            }
-            self.version.store(map.version(), Ordering::Release);
-        }
-        Ok(())
     }
 }
 

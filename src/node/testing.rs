@@ -86,7 +86,8 @@ pub(super) fn start_in(
         raft,
         recovered: log.recover().unwrap(),
         map,
-        save_map: Box::new(|_| Ok(())),
+        save_map: Box::new(|_| Box::pin(async { Ok(()) })),
+        scale: Default::default(),
         budgets: Budgets::default(),
         busy_cores: 1.0,
         planner: PlannerSettings {

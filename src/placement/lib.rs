@@ -64,7 +64,8 @@ pub use load::{Loads, PartitionLoad};
 /// The name of [`DeltaResult`] in the first release.
 pub use map::DeltaResult as Fit;
 pub use map::{
-    DeltaResult, ETCD_COPY_SUFFIX, ETCD_KEYSPACE, Keyspace, LEASES_KEYSPACE, Map, MapDelta, Node, Standing, is_internal,
+    ChunkedMap, DeltaResult, ETCD_COPY_SUFFIX, ETCD_KEYSPACE, Keyspace, LEASES_KEYSPACE, Map, MapDelta, Node, Standing,
+    is_internal,
 };
 pub use partition::{MergeTask, Partition, PendingMerge, PendingSplit, Phase};
 pub use planner::{Balancer, MergePlanner, MergeProposal, SplitBy, SplitPlanner, SplitProposal};

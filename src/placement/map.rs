@@ -12,6 +12,10 @@
 //!   partitions of a dropped keyspace, which can be restored.
 
 mod check;
+mod chunked;
+mod concerns;
+
+pub use chunked::ChunkedMap;
 
 use super::{
     access::Users,
@@ -233,7 +237,7 @@ pub enum DeltaResult {
     OtherCluster,
 }
 
-/// Every node, keyspace and partition at one version.
+/// Every node, keyspace and partition at one version. Copies share what they have in common.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Map {
     cluster_id: String,
@@ -243,13 +247,15 @@ pub struct Map {
     feature_level: Level,
     users: Arc<Users>,
     requires_tls: bool,
-    nodes: BTreeMap<NodeId, Node>,
-    keyspaces: BTreeMap<KeyspaceId, Keyspace>,
-    partitions: BTreeMap<PartitionId, Partition>,
+    nodes: Arc<BTreeMap<NodeId, Node>>,
+    keyspaces: Arc<BTreeMap<KeyspaceId, Keyspace>>,
+    partitions: ChunkedMap<PartitionId, Partition>,
     /// Index: the partitions of each keyspace by the start of their span.
-    by_start: BTreeMap<KeyspaceId, BTreeMap<Bytes, PartitionId>>,
+    by_start: ChunkedMap<KeyspaceId, ChunkedMap<Bytes, PartitionId>>,
+    /// Index: the partitions with a replica on each node.
+    by_node: ChunkedMap<(NodeId, PartitionId), ()>,
     /// Index: keyspaces by name.
-    by_name: BTreeMap<String, KeyspaceId>,
+    by_name: Arc<BTreeMap<String, KeyspaceId>>,
 }
 
 impl Map {
@@ -306,19 +312,31 @@ impl Map {
 
     /// All nodes.
     #[must_use]
-    pub const fn nodes(&self) -> &BTreeMap<NodeId, Node> {
+    pub fn nodes(&self) -> &BTreeMap<NodeId, Node> {
         &self.nodes
+    }
+
+    /// The number of nodes that belong to the cluster now.
+    #[must_use]
+    pub fn node_count(&self) -> usize {
+        self.nodes.values().filter(|node| node.standing.is_present()).count()
     }
 
     /// All keyspaces, including the driver's.
     #[must_use]
-    pub const fn keyspaces(&self) -> &BTreeMap<KeyspaceId, Keyspace> {
+    pub fn keyspaces(&self) -> &BTreeMap<KeyspaceId, Keyspace> {
         &self.keyspaces
+    }
+
+    /// All partitions, including the driver's. The first call on a map copies them; [`Self::partition_table`] does not.
+    #[must_use]
+    pub fn partitions(&self) -> &BTreeMap<PartitionId, Partition> {
+        self.partitions.as_btree()
     }
 
     /// All partitions, including the driver's.
     #[must_use]
-    pub const fn partitions(&self) -> &BTreeMap<PartitionId, Partition> {
+    pub const fn partition_table(&self) -> &ChunkedMap<PartitionId, Partition> {
         &self.partitions
     }
 
@@ -362,8 +380,7 @@ impl Map {
     /// The partition that holds `position`.
     #[must_use]
     pub fn locate(&self, keyspace: KeyspaceId, position: &[u8]) -> Option<&Partition> {
-        let upto = (Bound::Unbounded, Bound::Included(position));
-        let (_, id) = self.by_start.get(&keyspace)?.range::<[u8], _>(upto).next_back()?;
+        let (_, id) = self.by_start.get(&keyspace)?.last_up_to(position)?;
         Some(&self.partitions[id]).filter(|partition| partition.span.contains(position))
     }
 
@@ -377,10 +394,8 @@ impl Map {
         let starts = self.by_start.get(&keyspace).filter(|_| !span.is_empty());
         starts
             .map(|starts| {
-                let upto = (Bound::Unbounded, Bound::Included(span.start.as_ref()));
-                let first = starts.range::<[u8], _>(upto).next_back().map_or(&span.start, |(start, _)| start);
-                let last = span.end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-                starts.range::<[u8], _>((Bound::Included(first.as_ref()), last))
+                let first = starts.last_up_to(&span.start).map_or(&span.start, |(start, _)| start);
+                starts.range(first, span.end.as_ref().map_or(Bound::Unbounded, Bound::Excluded))
             })
             .into_iter()
             .flatten()
@@ -390,7 +405,13 @@ impl Map {
 
     /// The partitions of a keyspace in order.
     pub fn partitions_of(&self, keyspace: KeyspaceId) -> impl DoubleEndedIterator<Item = &Partition> {
-        self.by_start.get(&keyspace).into_iter().flat_map(BTreeMap::values).map(|id| &self.partitions[id])
+        self.by_start.get(&keyspace).into_iter().flat_map(ChunkedMap::values).map(|id| &self.partitions[id])
+    }
+
+    /// The number of partitions of a keyspace.
+    #[must_use]
+    pub fn partition_count(&self, keyspace: KeyspaceId) -> usize {
+        self.by_start.get(&keyspace).map_or(0, ChunkedMap::len)
     }
 
     /// The whole map as one delta.
@@ -498,25 +519,25 @@ impl Map {
     }
 
     pub(super) fn put_node(&mut self, node: Node) {
-        self.nodes.insert(node.id, node);
+        Arc::make_mut(&mut self.nodes).insert(node.id, node);
     }
 
     pub(super) fn put_keyspace(&mut self, keyspace: Keyspace) {
         self.forget_name(keyspace.id);
-        self.by_name.insert(keyspace.name.clone(), keyspace.id);
-        self.keyspaces.insert(keyspace.id, keyspace);
+        Arc::make_mut(&mut self.by_name).insert(keyspace.name.clone(), keyspace.id);
+        Arc::make_mut(&mut self.keyspaces).insert(keyspace.id, keyspace);
     }
 
     pub(super) fn remove_keyspace(&mut self, id: KeyspaceId) {
         self.history_ms.remove(&id.0);
         self.forget_name(id);
-        self.keyspaces.remove(&id);
+        Arc::make_mut(&mut self.keyspaces).remove(&id);
     }
 
     /// Takes a keyspace out of the index of names, unless the same change has given its name to another one.
     fn forget_name(&mut self, id: KeyspaceId) {
         if let Some(old) = self.keyspaces.get(&id).filter(|old| self.by_name.get(&old.name) == Some(&id)) {
-            self.by_name.remove(&old.name);
+            Arc::make_mut(&mut self.by_name).remove(&old.name);
         }
     }
 
@@ -527,14 +548,22 @@ impl Map {
             self.remove_partition(partition.id);
         }
         for partition in partitions {
-            let starts = self.by_start.entry(partition.keyspace).or_default();
-            starts.insert(partition.span.start.clone(), partition.id);
+            if self.by_start.get(&partition.keyspace).is_none() {
+                self.by_start.insert(partition.keyspace, ChunkedMap::default());
+            }
+            if let Some(starts) = self.by_start.get_mut(&partition.keyspace) {
+                starts.insert(partition.span.start.clone(), partition.id);
+            }
+            partition.replicas().for_each(|replica| self.by_node.insert((replica.node, partition.id), ()));
             self.partitions.insert(partition.id, partition);
         }
     }
 
     pub(super) fn remove_partition(&mut self, id: PartitionId) {
         let Some(old) = self.partitions.remove(&id) else { return };
+        for replica in old.replicas() {
+            self.by_node.remove(&(replica.node, id));
+        }
         let Some(starts) = self.by_start.get_mut(&old.keyspace) else { return };
         // In a damaged map, two partitions may have the same start. `check` reports this.
         if starts.get(&old.span.start) == Some(&id) {

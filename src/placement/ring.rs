@@ -10,6 +10,9 @@
 //! This is consistent hashing with bounded loads. The load is even, and a node that joins or leaves moves little more
 //! than its own share of the replicas.
 //!
+//! In a cluster of more than [`SMALL_CLUSTER_MAX`] nodes, from feature level 4 on, each replica goes to the least loaded of
+//! several candidates, and nodes keep few [partners](partnerships).
+//!
 //! [`Ring`] has the tokens. [`Placer`] places partitions one after another, and counts what each node has.
 //!
 //! Invariants:
@@ -19,15 +22,26 @@
 //! * the same nodes and partitions in the same order give the same result on every machine. Shares are computed in
 //!   `f64` with only `+ - * /` and `ceil`, whose results IEEE 754 defines exactly.
 
+pub mod partnerships;
+
 use super::map::{Node, WEIGHT_MILLI_DEFAULT};
 use meridian_base::key::{KeyspaceId, NodeId, PartitionId, first_u64};
+use partnerships::{PLACED_PARTNERS_MAX, Partnerships};
 use sha2::{Digest, Sha256};
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    cell::OnceCell,
+    collections::{BTreeMap, BTreeSet},
+};
 
 /// Number of tokens of a node with weight 1.0.
 pub const TOKENS_PER_NODE: u32 = 128;
 /// A node may have this much more than its share: the ε of consistent hashing with bounded loads.
 pub const LOAD_SLACK: f64 = 0.2;
+/// Up to this many nodes, the next node on the ring that has room gets a replica.
+pub const SMALL_CLUSTER_MAX: usize = 17;
+/// In a larger cluster, the nodes of this many next tokens are compared. With few replicas for each node, the first one
+/// with room would leave some nodes far below their share, and the balancer would have to move what was just placed.
+const CANDIDATES: usize = 16;
 
 /// The place of a partition on the ring.
 #[must_use]
@@ -52,8 +66,20 @@ pub(super) struct Slot {
     weight: f64,
     /// Whether the node may get replicas.
     pub(super) open: bool,
+    uuid: String,
+    token_count: u32,
+    tokens: OnceCell<Vec<u64>>,
+}
+
+impl Slot {
     /// The node's tokens, ascending. Empty if it may not get replicas.
-    tokens: Vec<u64>,
+    fn tokens(&self) -> &[u64] {
+        self.tokens.get_or_init(|| {
+            let mut tokens: Vec<u64> = (0..self.token_count).map(|i| token_of(&self.uuid, i)).collect();
+            tokens.sort_unstable();
+            tokens
+        })
+    }
 }
 
 /// All nodes, and the tokens of those that may get replicas.
@@ -62,8 +88,8 @@ pub struct Ring {
     slots: Vec<Slot>,
     /// Number of zones.
     zones: usize,
-    /// All tokens with their slots, ascending.
-    tokens: Vec<(u64, usize)>,
+    /// All tokens with their slots, ascending. They are computed when they are needed, which most plans do not.
+    tokens: OnceCell<Vec<(u64, usize)>>,
 }
 
 impl Ring {
@@ -74,17 +100,15 @@ impl Ring {
         nodes.sort_by_key(|node| node.id);
         let zones: BTreeSet<&str> = nodes.iter().map(|node| node.zone.as_str()).collect();
         let zones: BTreeMap<&str, usize> = zones.into_iter().zip(0..).collect();
-        let mut ring = Self { slots: Vec::with_capacity(nodes.len()), zones: zones.len(), tokens: Vec::new() };
-        for (slot, node) in nodes.into_iter().enumerate() {
+        let mut ring = Self { slots: Vec::with_capacity(nodes.len()), zones: zones.len(), tokens: OnceCell::new() };
+        for node in nodes {
             let open = !avoid.contains(&node.id) && node.standing.takes_replicas();
-            let count = (TOKENS_PER_NODE * node.weight_milli / WEIGHT_MILLI_DEFAULT).max(1);
-            let mut tokens: Vec<u64> = (0..count).filter(|_| open).map(|i| token_of(&node.uuid, i)).collect();
-            tokens.sort_unstable();
-            ring.tokens.extend(tokens.iter().map(|token| (*token, slot)));
+            let token_count =
+                if open { (TOKENS_PER_NODE * node.weight_milli / WEIGHT_MILLI_DEFAULT).max(1) } else { 0 };
+            let (uuid, tokens) = (node.uuid.clone(), OnceCell::new());
             let (zone, weight) = (zones[node.zone.as_str()], node.weight());
-            ring.slots.push(Slot { node: node.id, zone, weight, open, tokens });
+            ring.slots.push(Slot { node: node.id, zone, weight, open, uuid, token_count, tokens });
         }
-        ring.tokens.sort_unstable();
         ring
     }
 
@@ -97,12 +121,18 @@ impl Ring {
     /// Whether no node may get replicas.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.tokens.is_empty()
+        self.slots.iter().all(|slot| !slot.open)
     }
 
     /// The slots of all tokens clockwise from `place`, once around. A slot comes up once for each of its tokens.
     fn walk(&self, place: u64) -> impl Iterator<Item = usize> + '_ {
-        let (before, after) = self.tokens.split_at(self.tokens.partition_point(|(token, _)| *token < place));
+        let tokens = self.tokens.get_or_init(|| {
+            let of_slot = |slot: usize| self.slots[slot].tokens().iter().map(move |token| (*token, slot));
+            let mut all: Vec<(u64, usize)> = (0..self.slots.len()).flat_map(of_slot).collect();
+            all.sort_unstable();
+            all
+        });
+        let (before, after) = tokens.split_at(tokens.partition_point(|(token, _)| *token < place));
         after.iter().chain(before).map(|(_, slot)| *slot)
     }
 
@@ -117,7 +147,7 @@ impl Ring {
 
     /// The distance from `place` clockwise to the next token of a slot. [`Ring::walk`] meets slots in this order.
     pub(super) fn distance(&self, place: u64, slot: usize) -> u64 {
-        let tokens = &self.slots[slot].tokens;
+        let tokens = self.slots[slot].tokens();
         let next = tokens.get(tokens.partition_point(|token| *token < place)).or_else(|| tokens.first());
         next.map_or(u64::MAX, |token| token.wrapping_sub(place))
     }
@@ -182,6 +212,8 @@ fn distribute(total: f64, weights: &[f64]) -> Vec<f64> {
 struct Load {
     replicas: u64,
     replicas_max: u64,
+    /// Its share of the replicas, in thousandths.
+    share_milli: u64,
     leaders: u64,
     leaders_max: u64,
 }
@@ -222,6 +254,8 @@ pub struct Placer {
     /// For each slot, the last walk that met it. Saves clearing a list of flags for each partition.
     seen: Vec<u64>,
     walks: u64,
+    /// `None`: the cluster is small, or has an older feature level.
+    partnerships: Option<Partnerships>,
 }
 
 impl Placer {
@@ -241,6 +275,7 @@ impl Placer {
         let most = |share: f64| (share * (1.0 + LOAD_SLACK)).ceil() as u64;
         let load = |(replicas, leaders): (&f64, &f64)| Load {
             replicas_max: most(*replicas),
+            share_milli: (replicas * 1_000.0).ceil() as u64,
             leaders_max: most(*leaders),
             ..Load::default()
         };
@@ -254,25 +289,28 @@ impl Placer {
             }
         }
         let seen = vec![0; ring.slots.len()];
-        Self { ring, loads, open, with_room, seen, walks: 0 }
+        Self { ring, loads, open, with_room, seen, walks: 0, partnerships: None }
+    }
+
+    /// The same placer with the rules for large clusters, if the ring is large. To be called before anything is counted.
+    #[must_use]
+    pub fn among_partners(self) -> Self {
+        let partnerships = (self.ring.len() > SMALL_CLUSTER_MAX).then(|| Partnerships::new(self.ring.slots.len()));
+        Self { partnerships, ..self }
+    }
+
+    fn slots_of(&self, nodes: impl IntoIterator<Item = NodeId>) -> Vec<usize> {
+        nodes.into_iter().filter_map(|node| self.ring.slot_of(node)).collect()
     }
 
     /// Counts a partition that is on `nodes`, the preferred leader first. Nodes that are not on the ring are ignored.
     pub fn occupy(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
-        for (i, node) in nodes.into_iter().enumerate() {
-            if let Some(slot) = self.ring.slot_of(node) {
-                self.add(slot, i == 0);
-            }
-        }
+        self.add(&self.slots_of(nodes));
     }
 
     /// Reverts [`Placer::occupy`] with the same nodes in the same order.
     pub fn vacate(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
-        for (i, node) in nodes.into_iter().enumerate() {
-            if let Some(slot) = self.ring.slot_of(node) {
-                self.remove(slot, i == 0);
-            }
-        }
+        self.remove(&self.slots_of(nodes));
     }
 
     /// Chooses `replicas` nodes for a new partition, or fewer if there are fewer. The preferred leader comes first.
@@ -292,15 +330,16 @@ impl Placer {
         kept: &[NodeId],
         replicas: u32,
     ) -> Vec<NodeId> {
-        let mut chosen: Vec<usize> = kept.iter().filter_map(|node| self.ring.slot_of(*node)).collect();
-        for (i, slot) in chosen.iter().enumerate() {
-            self.remove(*slot, i == 0);
+        let mut chosen = self.slots_of(kept.iter().copied());
+        self.remove(&chosen);
+        let place = place_of(keyspace, partition);
+        if let Some(partnerships) = &self.partnerships {
+            self.choose_partners(partnerships, place, &mut chosen, replicas as usize);
+        } else {
+            self.choose(place, &mut chosen, replicas as usize);
         }
-        self.choose(place_of(keyspace, partition), &mut chosen, replicas as usize);
         self.lead(&mut chosen);
-        for (i, slot) in chosen.iter().enumerate() {
-            self.add(*slot, i == 0);
-        }
+        self.add(&chosen);
         chosen.into_iter().map(|slot| self.ring.slots[slot].node).collect()
     }
 
@@ -338,6 +377,26 @@ impl Placer {
         }
         drop(walk);
         self.seen = seen;
+    }
+
+    /// The same in a large cluster. The candidates are the next nodes on the ring and the partners of the chosen ones.
+    fn choose_partners(&self, partnerships: &Partnerships, place: u64, chosen: &mut Vec<usize>, replicas: usize) {
+        while chosen.len() < replicas
+            && let Some(level) = (1..=replicas).find(|level| self.has_zone(chosen, *level, false))
+        {
+            let slots = &self.ring.slots;
+            let allowed = |slot: &usize| {
+                slots[*slot].open && !chosen.contains(slot) && self.used(chosen, slots[*slot].zone) < level
+            };
+            let partners = chosen.iter().flat_map(|slot| partnerships.of(*slot)).filter(allowed);
+            let candidates = self.ring.walk(place).filter(allowed).take(CANDIDATES).chain(partners);
+            let best = candidates.filter(|slot| self.loads[*slot].has_room()).min_by_key(|slot| {
+                let Load { replicas, share_milli, .. } = self.loads[*slot];
+                let excess = partnerships.excess(*slot, chosen.iter().copied(), PLACED_PARTNERS_MAX);
+                (excess, (replicas + 1) * 1_000_000 / share_milli.max(1))
+            });
+            chosen.push(best.unwrap_or_else(|| self.least_loaded(chosen)));
+        }
     }
 
     /// How many of `chosen` are in `zone`.
@@ -385,18 +444,25 @@ impl Placer {
         }
     }
 
-    fn add(&mut self, slot: usize, leads: bool) {
-        let had_room = self.loads[slot].has_room();
-        self.loads[slot].replicas += 1;
-        self.loads[slot].leaders += u64::from(leads);
-        self.count_room(slot, had_room);
+    /// Counts a partition on these slots, the preferred leader first.
+    fn add(&mut self, group: &[usize]) {
+        for (i, slot) in group.iter().copied().enumerate() {
+            let had_room = self.loads[slot].has_room();
+            self.loads[slot].replicas += 1;
+            self.loads[slot].leaders += u64::from(i == 0);
+            self.count_room(slot, had_room);
+        }
+        self.partnerships.iter_mut().for_each(|partnerships| partnerships.add(group));
     }
 
-    fn remove(&mut self, slot: usize, leads: bool) {
-        let had_room = self.loads[slot].has_room();
-        self.loads[slot].replicas -= 1;
-        self.loads[slot].leaders -= u64::from(leads);
-        self.count_room(slot, had_room);
+    fn remove(&mut self, group: &[usize]) {
+        for (i, slot) in group.iter().copied().enumerate() {
+            let had_room = self.loads[slot].has_room();
+            self.loads[slot].replicas -= 1;
+            self.loads[slot].leaders -= u64::from(i == 0);
+            self.count_room(slot, had_room);
+        }
+        self.partnerships.iter_mut().for_each(|partnerships| partnerships.remove(group));
     }
 
     fn count_room(&mut self, slot: usize, had_room: bool) {

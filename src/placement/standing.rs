@@ -36,7 +36,7 @@ pub struct Assessment {
 
 /// Partitions that have a replica on this node.
 pub(super) fn held_by(map: &Map, node: NodeId) -> impl Iterator<Item = &Partition> {
-    map.partitions().values().filter(move |partition| partition.replica_on(node).is_some())
+    map.partitions_on(node)
 }
 
 /// What `node` has, and what prevents the standing `asked`. `leads` says whether the node leads a partition.

@@ -62,7 +62,7 @@ impl Process {
             .await
             .map_err(|why| Error::new(Reason::NodeNeeded, why).outcome(Outcome::NotApplied))?;
         let (mut rows, mut gaps) = (BTreeMap::new(), Vec::new());
-        for partition in map.partitions().values().filter(|partition| partition.keyspace != DRIVER_KEYSPACE) {
+        for partition in map.partition_table().values().filter(|partition| partition.keyspace != DRIVER_KEYSPACE) {
             let here = [partition.id].into_iter().chain(partition.split.iter().map(|split| split.child));
             let here: Vec<_> = here.filter_map(|id| node.partition(id)).collect();
             gaps.extend(here.is_empty().then(|| (partition.keyspace, partition.span.clone())));

@@ -98,7 +98,10 @@ pub(crate) async fn upkeep() {
     }
 }
 
-async fn metrics() -> impl IntoResponse {
+async fn metrics(State(process): State<Arc<Process>>) -> impl IntoResponse {
+    if let Ok(running) = process.running() {
+        meridian_node::publish_diagnosis(running.responder.node()).await;
+    }
     let handle = meridian_telemetry::install_metrics();
     ([("content-type", "text/plain; version=0.0.4")], handle.render())
 }

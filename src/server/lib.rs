@@ -341,7 +341,7 @@ async fn start_process(
         lifecycle: Lifecycle::default(),
         start,
         starts,
-        changes: process::finished::PastChanges::default(),
+        changes: Arc::default(),
         audit: process::audit::Audit::default(),
         switches: std::sync::OnceLock::new(),
         newcomers: port::newcomers::Newcomers::default(),

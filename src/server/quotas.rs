@@ -88,7 +88,7 @@ pub(super) async fn set(
         let others: Vec<_> = present.filter(|id| *id != node.id() && !behind.contains(id)).collect();
         // The quota is set, so the answer must not come too late for the sake of its figures.
         let now = Instant::now();
-        node.quotas().wait_until_counted(&others, now + deadline.saturating_duration_since(now) / 2).await;
+        meridian_node::wait_for_quota_use(node, &others, now + deadline.saturating_duration_since(now) / 2).await;
     }
     Ok(v1::SetQuotaReply { quota: Some(quota_to_pb(node, owner, asked.applied_to(map.policies().quota(owner)))) })
 }

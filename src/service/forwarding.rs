@@ -21,7 +21,7 @@ use meridian_base::{
     plant::{Bug, planted},
 };
 use meridian_client::{
-    router::{Caller, Outgoing, Question},
+    router::{Caller, Outgoing, Question, Reach},
     routing::Routing,
 };
 use meridian_node::{Node, SMALL_RESPONSE_BYTES};
@@ -65,6 +65,9 @@ pub struct Forwarder {
     collector: Arc<Collector<(NodeId, u64), op::Request, op::Reply>>,
 }
 
+/// Most memory for the pages that one streamed scan reads ahead.
+const READ_AHEAD_BYTES_MAX: usize = 8 << 20;
+
 impl Caller for Forwarder {
     async fn call(&self, to: NodeId, question: Question<'_>, deadline: Instant) -> Result<v1::Reply, Error> {
         question.send_by(self, to, deadline).await
@@ -93,6 +96,11 @@ impl Caller for Forwarder {
 
     fn prefer(&self) -> Option<NodeId> {
         Some(self.executor.node.id())
+    }
+
+    fn reach(&self) -> Reach {
+        let has_room = self.executor.node.response_budget().has_room();
+        Reach { bytes_max: if has_room { READ_AHEAD_BYTES_MAX } else { 0 }, ..Reach::default() }
     }
 
     fn hold(&self, bytes: Bytes) -> Bytes {

@@ -225,7 +225,7 @@ impl Responder {
         let Some(op) = &request.op else { return reply_of(id, Err(op::unknown())) };
         let refusal = if !is_answered_here(&request) {
             Some(Error::field("route", "a request for another node must name its partition"))
-        } else if !self.node().liveness().is_alive(to) {
+        } else if !self.node().liveness().may_answer(to) {
             // Otherwise the request could wait for an answer until its deadline, and nobody would know its outcome.
             Some(Error::new(Reason::Unreachable, format!("{} has no contact with {to}", self.node().id())))
         } else {

@@ -100,11 +100,17 @@ pub enum Kind {
     ClientRequests = 26,
     /// Several requests of etcd's API that a node forwards. From feature level 4 on.
     EtcdCalls = 27,
+    /// [`Kind::Ping`] and [`Kind::Clock`] in one, in a large cluster. From feature level 4 on.
+    Beat = 28,
+    /// Asks a member of the placement driver what has changed in a large cluster. From feature level 4 on.
+    News = 29,
+    /// A [`Kind::MapChange`] that is long, such as a whole map. From feature level 4 on.
+    LongMapChange = 30,
 }
 
 impl Kind {
     /// Every kind.
-    pub const ALL: [Self; 27] = [
+    pub const ALL: [Self; 30] = [
         Self::Ping,
         Self::RaftAppend,
         Self::RaftVote,
@@ -132,12 +138,15 @@ impl Kind {
         Self::LeadershipChecks,
         Self::ClientRequests,
         Self::EtcdCalls,
+        Self::Beat,
+        Self::News,
+        Self::LongMapChange,
     ];
 
     /// Whether frames of this kind may be long. They have a connection of their own, so that they delay no heartbeat.
     #[must_use]
     pub const fn is_bulk(self) -> bool {
-        matches!(self, Self::RaftSnapshot | Self::MergeState)
+        matches!(self, Self::RaftSnapshot | Self::MergeState | Self::LongMapChange)
     }
 
     /// Whether frames of this kind carry requests of clients. These may fill only half of each queue; the other half is

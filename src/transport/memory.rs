@@ -94,9 +94,10 @@ const fn is_order_independent(frame: &Frame) -> bool {
         | Kind::LeadershipChecks
         | Kind::ClientRequests
         | Kind::EtcdCalls
+        | Kind::News
         | Kind::HistoryQuery => true,
         Kind::RaftAppend | Kind::RaftTransfer | Kind::MapChange | Kind::LeaderNotice => false,
-        Kind::LoadReport | Kind::NodeReport | Kind::Clock => false,
+        Kind::LoadReport | Kind::NodeReport | Kind::Clock | Kind::Beat | Kind::LongMapChange => false,
     }
 }
 

@@ -122,3 +122,25 @@ fn quotas_come_back_and_other_settings_are_named() {
     backup(&cluster, &target);
     refuses(&cluster, &format!("backup restore {target} --keyspace orders"), 3, &format!("with it: --id {id}"));
 }
+
+#[test]
+fn dumps_backups_and_restores_in_parallel_have_the_same_rows() {
+    let (cluster, (dir, target)) = (Cluster::start(), folder());
+    let lines = |keys: std::ops::Range<u32>| keys.map(|key| format!("{key}\tv{key}\n")).collect::<String>();
+    let (file, target) = (dir.path().join("rows.tsv"), format!("{target}/backups"));
+    fs::write(&file, lines(0..20_000)).unwrap();
+    cluster.ok("keyspace create ids --keys integer --max 20000 --partitions 5");
+    cluster.ok(&format!("kv load {} --keyspace ids", file.display()));
+    assert_eq!(cluster.ok("kv dump --keyspace ids --parallel 3"), lines(0..20_000));
+    backup(&cluster, &format!("{target} --parallel 2"));
+    cluster.ok("kv del --from 7000 --to 9000 --keyspace ids");
+    backup(&cluster, &format!("{target} --parallel 16"));
+    let rest = lines(0..7_000) + &lines(9_000..20_000);
+    for (parts, keys, expected) in [(3, "", rest), (64, " --from 3000 --to 4500", lines(3_000..4_500))] {
+        let done =
+            cluster.json(&format!("backup restore {target} --keyspace ids --as in-{parts} --parallel {parts}{keys}"));
+        assert_eq!(done["keyspaces"][0]["written"], expected.lines().count());
+        assert_eq!(cluster.ok(&format!("kv dump --keyspace in-{parts} --parallel 1")), expected);
+    }
+    refuses(&cluster, "kv dump --parallel 0", 2, "--parallel");
+}

@@ -23,14 +23,26 @@ pub(crate) struct BackgroundClients {
 impl BackgroundClients {
     /// Starts clients in the keyspace `default`, which use all nodes.
     pub(crate) async fn start(world: &World, workload: Workload, clients: u32, pause: Duration) -> Self {
+        Self::start_in(world, "default", workload, clients, pause).await
+    }
+
+    /// The same in another keyspace.
+    pub(crate) async fn start_in(
+        world: &World,
+        keyspace: &str,
+        workload: Workload,
+        clients: u32,
+        pause: Duration,
+    ) -> Self {
         let settings = Settings {
             clients,
             pause: pause / 2..=pause * 2,
             deadline: Duration::from_secs(2),
-            ..Settings::new(workload, "default", world.draw(u64::MAX))
+            ..Settings::new(workload, keyspace, world.draw(u64::MAX))
         };
         let recorder = Recorder::new(Instant::now(), None);
         let gateways = gateways(world, &world.all(), 1).await;
+        workload::load(&settings, &gateways, &recorder, Instant::now() + READS_WITHIN).await.unwrap();
         let running = workload::start(settings.clone(), gateways, Arc::clone(&recorder));
         Self { world: world.clone(), settings, recorder, running }
     }

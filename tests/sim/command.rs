@@ -4,6 +4,7 @@
 use crate::{
     artifacts::keep,
     coverage::Coverage,
+    large,
     plan::Plan,
     run::{Outcome, run},
     shrink::{Budget, shrink},
@@ -22,7 +23,7 @@ use std::{
 use tokio::time::Instant; // Real time: no runtime is entered here.
 
 /// Names of the commands; anything else is for the test harness.
-const COMMANDS: [&str; 5] = ["run", "soak", "shrink", "plan", "help"];
+const COMMANDS: [&str; 6] = ["run", "soak", "shrink", "large", "plan", "help"];
 
 /// A soak of at least this many seeds must have covered enough.
 const GATED_SEEDS: u64 = 100;
@@ -60,6 +61,14 @@ pub(crate) enum Sim {
     },
     /// Make a failing plan smaller; it still fails in the same way
     Shrink(Which),
+    /// Run a large cluster through faults, and compare its idle nodes with those of one that is a tenth as large
+    Large {
+        #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(400..=5_000))]
+        nodes: u64,
+        /// Raise the feature level when there are this many nodes; until then all ping all
+        #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u64).range(20..))]
+        old_nodes: u64,
+    },
     /// Print the plan of a seed
     Plan {
         #[arg(long)]
@@ -114,6 +123,7 @@ impl Sim {
                 print!("{}", Plan::of(seed).to_json());
                 ExitCode::SUCCESS
             }
+            Self::Large { nodes, old_nodes } => run_large(nodes, old_nodes.min(nodes)),
             Self::Run(which) => {
                 let (name, plan) = which.plan();
                 let began = Instant::now();
@@ -255,4 +265,12 @@ fn soak_seeds(seeds: &Seeds, all: &Mutex<Coverage>) {
             println!("{}", keep_small(&seed.to_string(), &small));
         }
     }
+}
+
+fn run_large(nodes: u64, old_nodes: u64) -> ExitCode {
+    let few = large::idle_traffic(nodes / 10);
+    println!("an idle node among {}, each second: {few:?}", nodes / 10);
+    let many = large::outlast(nodes, old_nodes, |step| println!("{step}"));
+    println!("an idle node among {nodes}, each second: {many:?}");
+    if many.is_within(large::GROWTH_MAX, few) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

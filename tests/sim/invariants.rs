@@ -5,6 +5,7 @@
 //! * while a node runs, its terms and applied log indexes do not go back;
 //! * replicas that have applied the same log index have the same state, from the same log entry;
 //! * no version comes from the clock of a node that has started with a wrong one;
+//! * a node runs no replica that the map on its disk lacks, unless a split has made it;
 //! * maps with the same version are equal, and cover every keyspace without gap or overlap.
 
 use crate::{
@@ -15,6 +16,7 @@ use crate::{
 };
 use meridian::{
     key::{DRIVER, NodeId, PartitionId, ReplicaId, VERSION_COUNTER_BITS},
+    placement::Map,
     raft::{Group, Machine, Role, Status},
 };
 use std::{
@@ -47,10 +49,15 @@ struct Seen {
 
 /// Checks again and again, until it is dropped.
 pub(crate) async fn watch(world: World, failures: Arc<Failures>) {
+    watch_every(EVERY, world, failures).await;
+}
+
+/// The same with another pause, because a check of a large cluster takes long.
+pub(crate) async fn watch_every(pause: Duration, world: World, failures: Arc<Failures>) {
     let mut seen = Seen::default();
     loop {
         look(&world, &mut seen, &failures);
-        sleep(EVERY).await;
+        sleep(pause).await;
     }
 }
 
@@ -66,7 +73,14 @@ fn look(world: &World, seen: &mut Seen, failures: &Failures) {
             let (at, digest) = group.read(|m, at| (at, fnv(1, &m.state().encode())));
             seen.look_at_group(world, &group, lives, (at.index, at.term, digest), failures);
         }
+        let saved = world.saved_map(n);
         for partition in life.node.partitions() {
+            let replica = Some(partition.group().replica());
+            let has_it =
+                |map: &Map| map.partition(partition.id).and_then(|known| known.replica_on(NodeId(n))) == replica;
+            if has_it(&map) && !has_it(&saved) && map.partition_table()[&partition.id].epoch.bounds == 1 {
+                failures.add(Failure::new("replica-not-saved", format!("{} on node {n}", partition.id)));
+            }
             let (at, digest) = partition.group().read(|m, at| (at, m.store().digest()));
             seen.look_at_group(world, partition.group(), lives, (at.index, at.term, digest), failures);
             let time_ms = partition.group().read(|m, _| m.store().last_version()) >> VERSION_COUNTER_BITS;
@@ -79,7 +93,7 @@ fn look(world: &World, seen: &mut Seen, failures: &Failures) {
 }
 
 impl Seen {
-    fn look_at_map(&mut self, n: u64, map: &meridian::placement::Map, failures: &Failures) {
+    fn look_at_map(&mut self, n: u64, map: &Map, failures: &Failures) {
         if let Err(why) = map.check() {
             failures.add(Failure::new("map-broken", format!("node {n}, version {}: {why}", map.version())));
         }

@@ -122,7 +122,7 @@ fn a_keyspace_is_created_although_its_initializers_are_down() {
         }
         eventually("every partition is active", || {
             let map = world.node(4).routing().map();
-            let stuck = map.partitions().values().find(|p| {
+            let stuck = map.partition_table().values().find(|p| {
                 let alive = p.members.iter().filter(|member| member.node.0 > 2).count();
                 alive * 2 > p.members.len() && p.phase == meridian::placement::Phase::Creating
             });

@@ -19,10 +19,11 @@
 //! | `suite`, `command`, `coverage` | the tests of `cargo test`, the commands below, and what the runs have covered |
 //! | `planted` | checks that deliberate bugs are detected |
 //! | `etcd`, `etcd_model` | random requests of etcd's API with faults, and the model that checks the replies |
+//! | `large` | a cluster of up to 1,000 nodes |
 //! | the other files | scenarios written by hand, and their clients |
 //!
 //! `cargo test --test sim` runs the scenarios, some seeds twice, all plans that once found a bug, and new seeds. `cargo
-//! test --test sim -- help` describes the commands `run`, `soak`, `shrink` and `plan`. Set `SIM_LOG=info`, or any other
+//! test --test sim -- help` describes the commands `run`, `soak`, `shrink`, `large` and `plan`. Set `SIM_LOG=info`, or any other
 //! `tracing` filter, to see the log of the nodes.
 
 #![allow(clippy::unwrap_used, reason = "a test stops at what it did not expect")]
@@ -45,6 +46,7 @@ mod forming;
 mod gateways;
 mod invariants;
 mod keyspaces;
+mod large;
 mod leases;
 mod nemesis;
 mod operator;

@@ -357,7 +357,7 @@ impl Nemesis {
     /// The replicas that a node has according to the map.
     fn held(&self, n: u64) -> BTreeSet<ReplicaId> {
         let Some(map) = self.0.world.map() else { return BTreeSet::new() };
-        map.partitions().values().filter_map(|partition| partition.replica_on(NodeId(n))).map(|it| it.id).collect()
+        map.partition_table().values().filter_map(|partition| partition.replica_on(NodeId(n))).map(|it| it.id).collect()
     }
 
     async fn undo(&self, planned: &Planned, active: &Active) {

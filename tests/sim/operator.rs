@@ -166,7 +166,7 @@ impl Operator {
             let left = partition.members.iter().filter(|member| !lost.contains(&member.node.0)).count();
             partition.id != DRIVER && as_it_began && members < self.0.replicas && 2 * left <= members
         };
-        map.partitions().values().filter(is_stranded).map(|partition| partition.id).collect()
+        map.partition_table().values().filter(is_stranded).map(|partition| partition.id).collect()
     }
 
     /// Nodes whose standing must still change, and the intended standing.
@@ -197,7 +197,7 @@ impl Operator {
         }
         let map = self.0.world.map().ok_or("no node runs")?;
         let on_lost = |id: NodeId| given_up.contains(&id.0);
-        let thin = map.partitions().values().filter(|partition| partition.id != DRIVER).find(|partition| {
+        let thin = map.partition_table().values().filter(|partition| partition.id != DRIVER).find(|partition| {
             !partition.is_stable()
                 || partition.members.len() != map.keyspaces()[&partition.keyspace].replicas as usize
                 || partition.members.iter().any(|member| on_lost(member.node))

@@ -44,6 +44,9 @@ pub(crate) struct Plan {
     pub(crate) seed: u64,
     /// Number of nodes at the start.
     pub(crate) nodes: u64,
+    /// Whether the nodes behave as those of a large cluster: they ping only their partners, and save maps late.
+    #[serde(default)]
+    pub(crate) counts_as_large: bool,
     pub(crate) replicas: u32,
     pub(crate) raft: Raft,
     pub(crate) links: Links,
@@ -214,6 +217,10 @@ impl Plan {
         let down_after_ms = down_after_ms(&mut stream(seed, "repair"));
         // To replace a replica, the cluster needs more nodes than replicas.
         let (nodes, five) = if is_within_a_run(down_after_ms) { (nodes.max(4), 6) } else { (nodes, 5) };
+        let large = &mut stream(seed, "large");
+        let counts_as_large = large.random_bool(0.35);
+        // Five nodes are in the driver, and are partners of all.
+        let nodes = if counts_as_large && large.random_bool(0.4) { 8 } else { nodes };
         let replicas = if nodes >= five && chance(&mut shape, 0.3) { 5 } else { 3 };
         let chaos_ms = shape.random_range(8_000..18_000);
         let upgrade_at_ms = upgrade_at_ms(&mut stream(seed, "upgrade"), chaos_ms);
@@ -234,6 +241,7 @@ impl Plan {
             form: FORM,
             seed,
             nodes,
+            counts_as_large,
             replicas,
             raft: Raft {
                 sleep_after_ms: sleep_after_ms(&mut stream(seed, "sleep")),

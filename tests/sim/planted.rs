@@ -136,6 +136,8 @@ fn provocation(bug: Bug) -> Provocation {
         ),
         Bug::PurgeBeyondSnapshot => new(5, &[Register], DEATHS, snapshots_all_the_time, &["liveness: "]),
         Bug::MapNotKept => new(5, &[Register], &["crash", "keyspace", "power-loss"], nothing, &["liveness: "]),
+        Bug::OwnChangeNotSaved => new(5, &[Register], &["keyspace"], large, &["replica-not-saved"]),
+        Bug::UnwatchedCountsAsDead => new(5, &[Register], &[], large, &["liveness: no node that runs counts as dead"]),
         Bug::TimeoutCountsAsAck => new(
             5,
             &[Register],
@@ -421,6 +423,12 @@ fn wrong_clocks(plan: &mut Plan) {
     plan.clocks = [60_000, 0, -60_000].map(|wall_off_ms| NodeClock { wall_off_ms, rate_ppm: 0 }).to_vec();
 }
 
+/// Most nodes are no partners of each other.
+fn large(plan: &mut Plan) {
+    (plan.nodes, plan.counts_as_large) = (10, true);
+    plan.clocks.clear();
+}
+
 /// There is time to renew leases before and after a fault.
 fn longer(plan: &mut Plan) {
     plan.chaos_ms = 3 * CHAOS_MS;
@@ -475,6 +483,7 @@ pub(crate) fn plan(bug: Bug, seed: u64) -> Plan {
     let clocks = usual.clocks.iter().copied().take(NODES as usize).collect();
     let mut plan = Plan {
         nodes: NODES,
+        counts_as_large: false,
         replicas: NODES as u32,
         raft: Raft { sleep_after_ms: 0, is_soon_busy: false, ..usual.raft.clone() },
         chaos_ms: CHAOS_MS,

@@ -27,6 +27,7 @@ use meridian::{
     feature::Level,
     key::{Layout, NodeId, PartitionId, position},
     log::memory::{Lose, SyncTime},
+    node::Scale,
     placement::{Map, Standing},
     proof::{
         check::{CheckResult, replicas},
@@ -118,6 +119,12 @@ fn settings(plan: &Plan, keep_trace: bool) -> Settings {
         clocks: plan.clocks.clone(),
         down_after: Duration::from_millis(plan.down_after_ms),
         sizing: plan.sizing,
+        scale: if plan.counts_as_large {
+            Scale { all_ping_all_max: 0, neighbours: 0, small_map_max: 0 }
+        } else {
+            Scale::default()
+        },
+        zones: 0,
         keep_trace,
     }
 }
@@ -140,6 +147,9 @@ impl Course {
     async fn run(&self) {
         let (world, plan) = (&self.world, &self.plan);
         world.form(plan.nodes).await;
+        if plan.counts_as_large {
+            world.count("counts-as-large");
+        }
         for work in &plan.workloads {
             let layout = if work.hashed { Layout::Hashed } else { Layout::Ordered };
             world.create_keyspace(1, work.keyspace(), layout, split_points(work.hashed, work.partitions)).await;
@@ -207,6 +217,7 @@ impl Course {
         let level = || self.world.check_level();
         let counts = replica_counts::settled(&self.world, &self.plan);
         done && self.demand("the cluster is whole", RESTS_WITHIN, shape).await
+            && self.demand("no node that runs counts as dead", RESTS_WITHIN, || self.check_contacts()).await
             && self.demand("the feature level is raised", RESTS_WITHIN, level).await
             && self.demand("keyspaces have the replicas that were asked for", RESTS_WITHIN, counts).await
     }
@@ -229,6 +240,14 @@ impl Course {
                 self.failures.add(Failure::liveness(&format!("everything is read {when}"), &error.to_string()));
             }
         }
+    }
+
+    fn check_contacts(&self) -> Result<(), String> {
+        let mut nodes: Vec<_> = self.world.running().into_iter().map(|n| self.world.node(n)).collect();
+        nodes.retain(|node| node.routing().map().node(node.id()).is_some_and(|known| known.standing.is_present()));
+        let mut pairs = nodes.iter().flat_map(|node| nodes.iter().map(move |other| (node, other.id())));
+        let wrong = pairs.find(|(node, other)| node.liveness().is_silent(*other));
+        wrong.map_or(Ok(()), |(node, other)| Err(format!("{} misses {other}", node.id())))
     }
 
     fn check_unreserved(&self) -> Result<(), String> {

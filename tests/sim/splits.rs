@@ -65,7 +65,7 @@ fn a_busy_partition_is_split_in_the_middle_of_its_work() {
         }
         let cut_at = || {
             let map = world.map()?;
-            map.partitions().values().map(|of| of.span.start.clone()).find(|start| !start.is_empty())
+            map.partition_table().values().map(|of| of.span.start.clone()).find(|start| !start.is_empty())
         };
         eventually("the partition is split", || cut_at().map(|_| ()).ok_or_else(|| "it is one partition".to_owned()))
             .await;

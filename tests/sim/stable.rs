@@ -31,7 +31,7 @@ impl World {
     pub(crate) fn check_stable(&self) -> Result<(), String> {
         let map = self.check_healthy()?;
         let nodes: Vec<Arc<Node>> = self.running().into_iter().map(|n| self.node(n)).collect();
-        map.partitions().keys().try_for_each(|id| self.check_same(&nodes, *id))
+        map.partition_table().keys().try_for_each(|id| self.check_same(&nodes, *id))
     }
 
     pub(crate) fn check_healthy(&self) -> Result<Arc<Map>, String> {
@@ -52,7 +52,7 @@ impl World {
         let lost: Vec<NodeId> = self.lost().into_iter().map(NodeId).filter(|id| staying.contains(id)).collect();
         let whole = |partition: &&Partition| partition.replicas().all(|replica| !lost.contains(&replica.node));
         // Partitions with a replica on a lost node are excluded, as the replica cannot always be replaced.
-        let thin = map.partitions().values().filter(whole).find(|partition| {
+        let thin = map.partition_table().values().filter(whole).find(|partition| {
             let wanted = map.keyspaces()[&partition.keyspace].replicas as usize;
             let possible = if partition.id == DRIVER { voters } else { wanted.min(staying.len()) };
             !partition.is_stable() || (lost.is_empty() && partition.members.len() != possible)

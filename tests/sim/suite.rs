@@ -4,7 +4,7 @@
 use crate::{
     checks, clocks, command,
     coverage::Coverage,
-    disconnects, etcd, everywhere, forming, keyspaces, leases,
+    disconnects, etcd, everywhere, forming, keyspaces, large, leases,
     plan::{KINDS, Plan},
     recoveries, replica_counts, restarts, room,
     run::run,
@@ -42,6 +42,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         forming::SCENARIOS,
         transfers::SCENARIOS,
         keyspaces::SCENARIOS,
+        large::SCENARIOS,
         leases::SCENARIOS,
         recoveries::SCENARIOS,
         replica_counts::SCENARIOS,

@@ -50,11 +50,28 @@ impl Trace {
     }
 }
 
-/// Adds each message that a node sends to the trace.
+/// What a node has sent to others, and how many bytes of maps it has saved.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Traffic {
+    pub(crate) frames: u64,
+    pub(crate) bytes: u64,
+    pub(crate) saved_bytes: u64,
+}
+
+impl Traffic {
+    /// Whether each figure is at most `times` that of the other.
+    pub(crate) fn is_within(self, times: f64, other: Self) -> bool {
+        let pairs = [(self.frames, other.frames), (self.bytes, other.bytes), (self.saved_bytes, other.saved_bytes)];
+        self.frames > 0 && pairs.iter().all(|(own, other)| *own as f64 <= times * *other as f64)
+    }
+}
+
+/// Counts each message that a node sends, and adds it to the trace.
 pub(crate) struct Tap {
     pub(crate) from: NodeId,
     pub(crate) port: Arc<dyn Transport>,
     pub(crate) trace: Arc<Trace>,
+    pub(crate) traffic: Arc<Mutex<Traffic>>,
 }
 
 impl Transport for Tap {
@@ -64,6 +81,9 @@ impl Transport for Tap {
             let (kind, call, reply, len) = (frame.kind, frame.call, frame.reply, frame.body.len());
             self.trace.note(format_args!("{from}->{to} {kind:?} call {call} reply {reply} {len} {body:016x}"));
         }
+        let mut traffic = self.traffic.lock().unwrap();
+        (traffic.frames, traffic.bytes) = (traffic.frames + 1, traffic.bytes + frame.body.len() as u64);
+        drop(traffic);
         self.port.send(to, frame)
     }
 

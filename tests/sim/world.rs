@@ -6,7 +6,7 @@
 use crate::{
     faults::Way,
     plan::{NodeClock, Sizing, stream, usual_down_after_ms},
-    trace::{Tap, Trace},
+    trace::{Tap, Trace, Traffic},
 };
 use meridian::{
     env::{Clock, Scope, spawn},
@@ -18,7 +18,7 @@ use meridian::{
         snapshots::MemorySnapshots,
     },
     node::{
-        Budgets, Node, Parts, PlannerSettings,
+        Budgets, Node, Parts, PlannerSettings, SaveMap, Scale,
         config::{Limits, NodeConfig},
     },
     placement::{Command, CreateKeyspace, Map, RegisterNode, Reply, SplitPoints},
@@ -117,6 +117,9 @@ pub(crate) struct Settings {
     pub(crate) down_after: Duration,
     /// When the cluster splits and merges partitions by itself, if it does.
     pub(crate) sizing: Option<Sizing>,
+    pub(crate) scale: Scale,
+    /// Node n is in the zone n % `zones`. 0: nodes have no zones.
+    pub(crate) zones: u64,
     pub(crate) keep_trace: bool,
 }
 
@@ -133,6 +136,8 @@ impl Default for Settings {
             clocks: Vec::new(),
             down_after: Duration::from_millis(usual_down_after_ms()),
             sizing: None,
+            scale: Scale::default(),
+            zones: 0,
             keep_trace: false,
         }
     }
@@ -151,8 +156,39 @@ struct Machine {
     life: Option<Life>,
     /// Whether the node's tasks are being ended.
     crashing: bool,
+    traffic: Arc<Mutex<Traffic>>,
+    /// The map on its disk.
+    saved_map: Arc<Mutex<Arc<Map>>>,
     /// Whether the node never comes back.
     lost: bool,
+}
+
+impl Machine {
+    fn new(settings: &Settings, clock: FakeClock) -> Self {
+        Self {
+            disk: Arc::new(MemoryLog::simulated()),
+            snapshots: MemorySnapshots::simulated(settings.disks.slow_max),
+            clock: Arc::new(clock),
+            pace: settings.disks,
+            lives: 0,
+            life: None,
+            crashing: false,
+            traffic: Arc::default(),
+            saved_map: Arc::default(),
+            lost: false,
+        }
+    }
+
+    fn map_saver(&self) -> SaveMap {
+        let (disk, traffic, saved_map) =
+            (Arc::clone(&self.disk), Arc::clone(&self.traffic), Arc::clone(&self.saved_map));
+        Box::new(move |map| {
+            let bytes = map.encode();
+            traffic.lock().unwrap().saved_bytes += bytes.len() as u64;
+            let saved = disk.put_meta("map", bytes).map(|()| *saved_map.lock().unwrap() = map);
+            Box::pin(std::future::ready(saved))
+        })
+    }
 }
 
 /// A running node.
@@ -308,7 +344,7 @@ impl World {
             cluster_id: CLUSTER.to_owned(),
             uuid: format!("00000000-0000-4000-8000-{n:012}"),
             address: format!("node-{n}:7170"),
-            zone: String::new(),
+            zone: n.checked_rem(self.0.settings.zones).map(|zone| format!("z{zone}")).unwrap_or_default(),
             weight_milli: 1_000,
             previous,
             ephemeral: false,
@@ -353,24 +389,34 @@ impl World {
         n
     }
 
+    /// Registers this many more nodes, and then starts them together.
+    pub(crate) async fn join_at_once(&self, count: u64) {
+        let (first, via) = (self.all().len() as u64 + 1, self.leader_of(DRIVER).unwrap());
+        for n in first..first + count {
+            self.drive(via, Command::RegisterNode(self.process(n, None))).await;
+        }
+        let map = self.node(via).driver_group().unwrap().read(|machine, _| machine.state().map().clone());
+        (first..first + count).for_each(|n| drop(self.live(n, map.clone()).unwrap()));
+    }
+
+    /// The traffic of a node since the last call.
+    pub(crate) fn take_traffic(&self, n: u64) -> Traffic {
+        std::mem::take(&mut self.0.machines.lock().unwrap()[&n].traffic.lock().unwrap())
+    }
+
+    /// The map on the disk of a node.
+    pub(crate) fn saved_map(&self, n: u64) -> Arc<Map> {
+        Arc::clone(&self.0.machines.lock().unwrap()[&n].saved_map.lock().unwrap())
+    }
+
     /// Starts a node with this map. Fails if the log on its disk is damaged.
     fn live(&self, n: u64, map: Map) -> io::Result<Life> {
         let id = NodeId(n);
         let settings = &self.0.settings;
         let mut machines = self.0.machines.lock().unwrap();
-        let machine = machines.entry(n).or_insert_with(|| Machine {
-            disk: Arc::new(MemoryLog::simulated()),
-            snapshots: MemorySnapshots::simulated(settings.disks.slow_max),
-            clock: Arc::new(FakeClock::new(
-                Instant::now() - self.0.trace.now(),
-                settings.clocks.get(n as usize - 1).copied().unwrap_or_default(),
-            )),
-            pace: settings.disks,
-            lives: 0,
-            life: None,
-            crashing: false,
-            lost: false,
-        });
+        let clock = settings.clocks.get(n as usize - 1).copied().unwrap_or_default();
+        let new = || Machine::new(settings, FakeClock::new(Instant::now() - self.0.trace.now(), clock));
+        let machine = machines.entry(n).or_insert_with(new);
         assert!(machine.life.is_none() && !machine.crashing, "node {n} runs already");
         let recovered = machine.disk.recover()?;
         if let Err(full) = machine.disk.put_meta("map", map.encode()) {
@@ -378,19 +424,18 @@ impl World {
             machine.disk.crash(Lose::All);
             return Err(full);
         }
+        *machine.saved_map.lock().unwrap() = Arc::new(map.clone());
         machine.lives += 1;
         let scope = Scope::seeded(self.0.seed.wrapping_mul(1_000_000).wrapping_add(n * 1_000 + machine.lives));
         let life = scope.enter(|| {
             let port = self.0.network.port(id);
-            let tap = Tap { from: id, port, trace: Arc::clone(&self.0.trace) };
+            let tap = Tap { from: id, port, trace: Arc::clone(&self.0.trace), traffic: Arc::clone(&machine.traffic) };
             let endpoint = Endpoint::new(id, Arc::new(tap));
             let syncing = sync(&machine.disk, machine.pace);
             let snapshots = Arc::new(machine.snapshots.clone());
             let clock: Arc<dyn Clock> = Arc::clone(&machine.clock) as _;
             let (engine, config) = (Arc::clone(&machine.disk) as _, settings.raft.clone());
             let raft = RaftHub::new(Arc::clone(&endpoint), engine, snapshots, Arc::clone(&clock), config).unwrap();
-            let disk = Arc::clone(&machine.disk);
-            let save_map = Box::new(move |map: &Map| disk.put_meta("map", map.encode()));
             let split_bytes = settings.sizing.map(|sizing| sizing.split_bytes);
             let merge_after_ms =
                 settings.sizing.map_or_else(|| NodeConfig::default().merge_after_ms, |sizing| sizing.merge_after_ms);
@@ -400,7 +445,8 @@ impl World {
                 raft,
                 recovered,
                 map,
-                save_map,
+                save_map: machine.map_saver(),
+                scale: settings.scale,
                 budgets: Budgets::default(),
                 // The simulation measures no CPU time. So partitions are split for their work even if nodes seem idle.
                 busy_cores: 0.0,
@@ -512,7 +558,7 @@ impl World {
     /// Remembers the spans that partitions have in a map.
     pub(crate) fn note_owned(&self, map: &Map) {
         let mut owned = self.0.owned.lock().unwrap();
-        for partition in map.partitions().values() {
+        for partition in map.partition_table().values() {
             let spans = owned.entry((partition.keyspace, partition.id)).or_default();
             if !spans.contains(&partition.span) {
                 spans.push(partition.span.clone());

@@ -32,6 +32,7 @@ use meridian_base::{
     key::Version,
     plant::{Bug, planted},
 };
+use meridian_client::router::{Reach, ReadAhead};
 use meridian_proto::{
     op::{Answer, Op},
     v1,
@@ -69,7 +70,7 @@ pub(crate) fn create_without<'a>(
 ) -> BoxFuture<'a, Result<Manifest, BackupError>> {
     Box::pin(async move {
         let Start { manifest, is_interrupted, is_first, expected } = Start::find(cluster, target, options).await?;
-        let (pace, view) = (Pace::new(options.rate), View::new(cluster, holes));
+        let (pace, view) = (Pace::new(options.rate), &View::new(cluster, holes));
         let mut backup = Backup { cluster, view, target, options, progress, pace, manifest, is_first, expected };
         if is_interrupted {
             backup.finish_layers().await?;
@@ -99,7 +100,7 @@ pub(crate) async fn find_lost_rows(target: &Target, manifest: &Manifest) -> Resu
 /// A backup that is being made.
 struct Backup<'a> {
     cluster: &'a dyn Cluster,
-    view: View<'a>,
+    view: &'a View<'a>,
     target: &'a Target,
     options: &'a CreateOptions,
     progress: &'a Progress,
@@ -235,27 +236,32 @@ impl Backup<'_> {
 
     /// Copies what the top layer of a keyspace lacks. Returns whether all pages had the time of the layer.
     async fn copy_layer(&mut self, index: usize) -> Result<bool, BackupError> {
-        let mut is_exact = true;
-        while let saved = &self.manifest.keyspaces()[index]
-            && let Some(Layer { since, at, next: Some(next), .. }) = saved.layers.last()
-        {
-            let request = v1::ScanRequest {
-                keyspace: saved.shape.name.clone(),
-                page_rows: self.options.page_rows,
-                page_token: next.0.clone(),
-                options: Some(v1::ReadOptions { at: *at, ..Default::default() }),
-                packed: true,
-                since: Some(*since),
-                ..Default::default()
-            };
-            let (file, next, is_of_time) = self.read_file(request.clone(), *at).await?;
+        let saved = &self.manifest.keyspaces()[index];
+        let Some(Layer { since, at, next: Some(next), .. }) = saved.layers.last().cloned() else { return Ok(true) };
+        let request = v1::ScanRequest {
+            keyspace: saved.shape.name.clone(),
+            page_rows: self.options.page_rows,
+            page_token: next.0,
+            options: Some(v1::ReadOptions { at, ..Default::default() }),
+            packed: true,
+            since: Some(since),
+            ..Default::default()
+        };
+        let reach = if self.options.rate.is_some() { Reach::of(1) } else { self.options.reach };
+        let (view, mut is_exact) = (self.view, true);
+        let mut pages = ReadAhead::new(request.clone(), reach);
+        loop {
+            let (file, next, is_of_time) = self.read_file(view, &mut pages, at).await?;
             if !is_of_time && self.options.at.is_some() {
                 return Err(self.explain_forgotten(request).await.into());
             }
             is_exact &= is_of_time;
+            let is_last = next.is_empty();
             self.store_file(index, file, next).await?;
+            if is_last {
+                return Ok(is_exact);
+            }
         }
-        Ok(is_exact)
     }
 
     /// The error for a time that a replica no longer remembers. A count at that time says how far the history reaches.
@@ -270,26 +276,26 @@ impl Backup<'_> {
     }
 
     /// Reads the pages of one file. Also returns the token of the next page, and whether all had the time `at`.
-    async fn read_file(
+    async fn read_file<'v>(
         &mut self,
-        request: v1::ScanRequest,
+        view: &'v View<'_>,
+        pages: &mut ReadAhead<'v>,
         at: Version,
     ) -> Result<(FileWriter, Bytes, bool), BackupError> {
-        let (mut file, mut is_exact) = (FileWriter::default(), true);
-        let mut answer = self.view.execute(Op::Scan(request.clone())).await?;
+        let (mut file, mut is_exact, map) = (FileWriter::default(), true, view.map().unwrap_or_default());
+        let read = |scan, is_awaited| view.page(scan, is_awaited);
+        let mut page = pages.next(&map, read).await?;
         loop {
-            let Answer::Scan(page) = answer else { return Err(mismatched().into()) };
             is_exact &= page.reads.iter().all(|read| read.at == at);
             let (bytes, token) = (page.packed_rows.len(), page.next_page_token.clone());
             self.pace.wait(bytes).await;
             let goes_on = !token.is_empty() && file.page_bytes + bytes < self.options.file_bytes;
-            let next = goes_on
-                .then(|| self.view.execute(Op::Scan(v1::ScanRequest { page_token: token.clone(), ..request.clone() })));
+            let next = goes_on.then(|| pages.next(&map, read));
             // The node reads the next page while this one is compressed.
             let (next, rows) = join(OptionFuture::from(next), async { file.push(page) }).await;
             self.progress.add(rows?, bytes);
             let Some(next) = next else { return Ok((file, token, is_exact)) };
-            answer = next?;
+            page = next?;
         }
     }
 

@@ -2,7 +2,7 @@
 
 use crate::{BackupError, Cluster, Key, Shape, Summary};
 use meridian_base::error::Error;
-use meridian_client::Time;
+use meridian_client::{Time, router::Reach};
 use meridian_proto::v1;
 
 /// What to back up, and how.
@@ -26,6 +26,8 @@ pub struct CreateOptions {
     pub page_rows: u32,
     /// A file ends when its pages have this many bytes.
     pub file_bytes: usize,
+    /// How far it reads ahead, unless there is a `rate`.
+    pub reach: Reach,
 }
 
 impl Default for CreateOptions {
@@ -40,6 +42,7 @@ impl Default for CreateOptions {
             rate: None,
             page_rows: 2_000,
             file_bytes: 16 << 20,
+            reach: Reach::default(),
         }
     }
 }

@@ -26,8 +26,9 @@ use super::{
     cluster::{mismatched, now_ms},
     progress::Pace,
 };
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{LocalBoxFuture, try_join_all};
 use meridian_base::{error::Error, feature::Level, key::Span};
+use meridian_client::query::split_span;
 use meridian_placement::{
     ETCD_KEYSPACE,
     limits::{self, PARTITIONS_PER_CREATE_MAX, SPLIT_POINT_BYTES_MAX},
@@ -60,6 +61,8 @@ pub struct RestoreOptions {
     pub key: Option<Key>,
     /// Most bytes of rows to write in a second.
     pub rate: Option<u64>,
+    /// Most parts of an ordered keyspace that are restored at the same time. 0 counts as 1.
+    pub parts: usize,
 }
 
 /// Restores keyspaces, without the rows that need a damaged file. After an interruption, the same call with `missing` completes them.
@@ -103,8 +106,11 @@ pub fn restore<'a>(
             if let Some(revisions) = writer.revisions.as_ref().filter(|_| is_new) {
                 revisions.raise(0, writer.now_ms()).await?;
             }
-            let rows = Rows::new(target, options.key.as_ref(), saved, options.keys.clone());
-            let restored = writer.write_all(rows, Pace::new(options.rate)).await?;
+            let starts = saved.shape.split_at.iter().filter(|_| !saved.shape.is_hashed).map(|start| start.0.clone());
+            let parts = split_span(&options.keys, &starts.collect::<Vec<_>>(), options.parts);
+            let rate = options.rate.map(|rate| rate / parts.len() as u64);
+            let write = |keys| writer.write_all(Rows::new(target, options.key.as_ref(), saved, keys), Pace::new(rate));
+            let restored = Restored::sum(try_join_all(parts.into_iter().map(write)).await?);
             let quota = manifest.content.quotas.iter().find(|quota| !quota.is_user && quota.name == saved.shape.name);
             let has_chosen_replicas = options.replicas.is_some() && found(&name).is_none();
             let filled = Filled { saved: &saved.shape, quota, now: &now, is_new, has_chosen_replicas };

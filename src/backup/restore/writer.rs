@@ -41,6 +41,16 @@ pub struct Restored {
 }
 
 impl Restored {
+    /// What became of the parts of a keyspace together.
+    pub(super) fn sum(parts: Vec<Self>) -> Self {
+        let sum = parts.into_iter().reduce(|mut sum, part| {
+            sum.add(&part);
+            sum.losses.extend(part.losses);
+            sum
+        });
+        sum.unwrap_or_default()
+    }
+
     const fn add(&mut self, other: &Self) {
         (self.written, self.existed) = (self.written + other.written, self.existed + other.existed);
         (self.ended, self.leased) = (self.ended + other.ended, self.leased + other.leased);

@@ -7,7 +7,7 @@ mod filter;
 
 use super::{
     Cluster, Missing, Nodes, Shape,
-    cluster::{insist, may_pass},
+    cluster::{insist, may_pass, mismatched},
     manifest::Ranges,
 };
 use filter::{Filter, Skip};
@@ -22,10 +22,13 @@ use meridian_base::{
 };
 use meridian_client::{
     Router,
-    router::{RowWatch, WatchBatch},
+    router::{RowWatch, Steps, WatchBatch},
 };
 use meridian_placement::Map;
-use meridian_proto::op::{Answer, Op};
+use meridian_proto::{
+    op::{Answer, Op},
+    v1,
+};
 use std::{
     pin::pin,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -126,13 +129,33 @@ impl<'a> View<'a> {
         let Some(router) = &self.router else { return self.cluster.execute(op) };
         let Nodes { deadline, patience, .. } = router.caller().nodes;
         Box::pin(async move {
-            let attempt = || async { router.execute_op(&mut op.clone(), Instant::now() + deadline).await };
+            let attempt = || async {
+                match op.clone() {
+                    mut op @ (Op::Count(_) | Op::Snapshot(_)) => {
+                        router.execute_in_steps(&mut op, &Steps::each_within(deadline)).await
+                    }
+                    mut op => router.execute_op(&mut op, Instant::now() + deadline).await,
+                }
+            };
             // Each turn adds a hole, so there are no more turns than partitions.
             loop {
                 if let Some(result) = self.unless_hole(Box::pin(insist(patience, attempt))).await {
                     return result;
                 }
             }
+        })
+    }
+
+    /// Reads a page. One that is read ahead gets one attempt and makes no holes: its future may stand still for long.
+    pub(crate) fn page(&self, scan: v1::ScanRequest, is_awaited: bool) -> BoxFuture<'_, Result<v1::ScanReply, Error>> {
+        Box::pin(async move {
+            let answer = match self.router.as_ref().filter(|_| !is_awaited) {
+                Some(router) => {
+                    router.execute_op(&mut Op::Scan(scan), Instant::now() + router.caller().nodes.deadline).await?
+                }
+                None => self.execute(Op::Scan(scan)).await?,
+            };
+            if let Answer::Scan(page) = answer { Ok(page) } else { Err(mismatched()) }
         })
     }
 

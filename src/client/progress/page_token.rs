@@ -73,12 +73,30 @@ pub(crate) struct Position {
 
 /// Makes the token for a position.
 pub(crate) fn encode(query: &Query<'_>, position: &Position) -> Bytes {
+    encode_for(query.hash(), position)
+}
+
+/// The keys that are left, by a token that this module has made. `None` if it is empty.
+pub(crate) fn rest_of(token: &Bytes) -> Option<Span> {
+    parse(hash_in(token), token).ok().map(|position| position.rest)
+}
+
+/// A token for other keys of the same query, which has no limit.
+pub(crate) fn with_rest(token: &Bytes, rest: &Span) -> Bytes {
+    encode_for(hash_in(token), &Position { rest: rest.clone(), limit: None })
+}
+
+fn hash_in(token: &Bytes) -> u64 {
+    token.get(2..10).map_or(0, first_u64)
+}
+
+fn encode_for(query_hash: u64, position: &Position) -> Bytes {
     let mut token = BytesMut::with_capacity(64 + position.rest.start.len());
     token.put_u8(VERSION);
     let limited = if position.limit.is_some() { HAS_LIMIT } else { 0 };
     let ended = if position.rest.end.is_some() { HAS_END } else { 0 };
     token.put_u8(limited | ended);
-    token.put_u64(query.hash());
+    token.put_u64(query_hash);
     if let Some(limit) = position.limit {
         token.put_u64(limit);
     }
@@ -101,7 +119,7 @@ fn put_key(token: &mut BytesMut, key: &Bytes) {
 /// # Errors
 /// `PAGE_TOKEN_INVALID` if it is damaged, or comes from another version of Meridian or from another query.
 pub(crate) fn decode(query: &Query<'_>, token: &Bytes) -> Result<Position, Error> {
-    let position = parse(query, token).map_err(|what| {
+    let position = parse(query.hash(), token).map_err(|what| {
         Error::new(Reason::PageTokenInvalid, format!("the page token {what}; begin the scan again without it"))
             .in_field("page_token")
     })?;
@@ -111,7 +129,7 @@ pub(crate) fn decode(query: &Query<'_>, token: &Bytes) -> Result<Position, Error
     Ok(position)
 }
 
-fn parse(query: &Query<'_>, token: &Bytes) -> Result<Position, &'static str> {
+fn parse(query_hash: u64, token: &Bytes) -> Result<Position, &'static str> {
     let Some((body, sum)) = token.split_last_chunk::<4>() else { return Err("is too short") };
     if crc32fast::hash(body) != u32::from_be_bytes(*sum) {
         return Err("is damaged");
@@ -124,7 +142,7 @@ fn parse(query: &Query<'_>, token: &Bytes) -> Result<Position, &'static str> {
         return Err("comes from another version of Meridian");
     }
     let flags = rest.get_u8();
-    if rest.get_u64() != query.hash() {
+    if rest.get_u64() != query_hash {
         return Err("belongs to another query");
     }
     let limit = match flags & HAS_LIMIT != 0 {

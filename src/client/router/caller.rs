@@ -118,6 +118,12 @@ pub trait Caller: Send + Sync + 'static {
     /// The nearest node, if there is one: a server names itself. Reads that any replica may serve go there first.
     fn prefer(&self) -> Option<NodeId>;
 
+    /// How far each stream of pages reads ahead. A server has the streams of many clients.
+    #[doc(hidden)]
+    fn reach(&self) -> super::Reach {
+        super::Reach::default()
+    }
+
     /// Called with the bytes of each page that the router packs itself. A server counts these bytes until they are
     /// dropped, because it limits the memory that answers take.
     fn hold(&self, bytes: Bytes) -> Bytes {

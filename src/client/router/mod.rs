@@ -8,7 +8,7 @@
 //!
 //! | layer | what it does |
 //! |---|---|
-//! | [`Router`] | finds the keyspace, decides which partitions to ask, and puts their answers together: `row.rs`, `batch_get.rs`, `batch_write.rs`, `ranges.rs`, `transact.rs`, `verify.rs`, `watch.rs` |
+//! | [`Router`] | finds the keyspace, decides which partitions to ask, and puts their answers together: `row.rs`, `batch_get.rs`, `batch_write.rs`, `ranges`, `transact.rs`, `verify.rs`, `watch.rs` |
 //! | `PartitionClient` | reads from one partition, in a weaker way if that was asked for; writes to one partition, in a session |
 //! | `Dispatcher` | sends one request to one partition, and repeats it until a replica answers or none can |
 //! | `Replicas` | chooses the next replica, and remembers which nodes do not answer |
@@ -36,9 +36,9 @@ mod map_version;
 mod partition_client;
 mod partition_request;
 mod ranges;
+mod reach;
 mod replicas;
 mod row;
-mod snapshot;
 mod suspects;
 #[cfg(test)]
 mod tests;
@@ -54,6 +54,9 @@ pub use caller::Outgoing;
 pub use caller::{Caller, Question};
 pub(crate) use dispatcher::FirstAttempt;
 pub(crate) use fields::{newest_version, time_of};
+#[doc(hidden)]
+pub use ranges::{ReadAhead, Steps};
+pub use reach::Reach;
 #[doc(hidden)]
 pub use transact::positions_of_range;
 #[doc(hidden)]
@@ -163,8 +166,9 @@ impl<C: Caller> Router<C> {
             Op::BatchGet(get) => Box::pin(self.batch_get(take(get), deadline)).await.map(Answer::BatchGet),
             Op::Watch(watch) => Box::pin(self.watch_once(take(watch), deadline)).await.map(Answer::Scan),
             Op::Scan(scan) => Box::pin(self.scan(take(scan), deadline)).await.map(Answer::Scan),
-            Op::Count(count) => Box::pin(self.count(take(count), deadline)).await.map(Answer::Count),
-            Op::Snapshot(request) => Box::pin(self.snapshot(take(request), deadline)).await.map(Answer::Snapshot),
+            Op::Count(_) | Op::Snapshot(_) | Op::DeleteRange(_) => {
+                Box::pin(async { self.execute_in_steps(op, &Steps::until(deadline)).await }).await
+            }
             Op::OpenSession(_) => {
                 let opened = Box::pin(self.partitions.open_session(None, &[], deadline)).await;
                 opened.map(|(_, reply)| Answer::OpenSession(reply))
@@ -178,13 +182,23 @@ impl<C: Caller> Router<C> {
                 let written = Box::pin(self.batch_write(take(batch), deadline)).await;
                 written.map(Answer::Batch).map_err(or_not_applied)
             }
-            Op::DeleteRange(delete) => {
-                let deleted = Box::pin(self.delete_range(take(delete), deadline)).await;
-                deleted.map(Answer::DeleteRange).map_err(or_not_applied)
-            }
             Op::Put(_) | Op::Delete(_) | Op::CompareAndSet(_) | Op::Increment(_) => {
                 self.write_row(op, deadline).await.map(Answer::Write)
             }
+        }
+    }
+
+    /// Executes a count, a range delete or a snapshot, as [`Self::execute_op`] does.
+    #[doc(hidden)]
+    pub async fn execute_in_steps(&self, op: &mut Op, steps: &Steps) -> Result<Answer, Error> {
+        use std::mem::take;
+        match op {
+            Op::Count(count) => self.count(take(count), steps).await.map(Answer::Count),
+            Op::Snapshot(request) => self.snapshot(take(request), steps).await.map(Answer::Snapshot),
+            Op::DeleteRange(delete) => {
+                self.delete_range(take(delete), steps).await.map(Answer::DeleteRange).map_err(or_not_applied)
+            }
+            _ => Err(Error::new(Reason::Internal, "this operation has no steps")),
         }
     }
 

@@ -8,7 +8,7 @@
 //! A full member can only make room if it learns that rows were deleted. So whenever the rows have become fewer than it has,
 //! the leader lets it catch up once. A new leader does not know how many it has, and does so at once.
 
-use crate::{Node, Partition, peers::liveness::Full};
+use crate::{Node, Partition, limits::full::Full};
 use meridian_base::key::{NodeId, PartitionId, Replica};
 use meridian_env as env;
 use meridian_raft::Status;

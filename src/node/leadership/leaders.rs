@@ -2,7 +2,8 @@
 //!
 //! A node that is elected tells all others at once. It repeats all its notices to a node that comes back into contact,
 //! and every few seconds to everybody ([`crate::upkeep::heartbeat`]), in case one was lost. A wrong guess costs little: the
-//! node that is asked answers with a hint.
+//! node that is asked answers with a hint. In a large cluster, only the nodes that it pings get its notices, and the others
+//! get [news](crate::upkeep::news).
 
 use crate::Node;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
@@ -41,6 +42,7 @@ fn learn(node: &Node, partition: PartitionId, leader: NodeId, term: u64) {
 pub(crate) fn announce(node: &Node, led: &[(PartitionId, u64)], to: Option<NodeId>) {
     let to: Vec<NodeId> = match to {
         Some(to) => vec![to],
+        None if node.is_large() => node.liveness.listeners().into_keys().collect(),
         None => node.routing.map().nodes().keys().copied().filter(|id| *id != node.id()).collect(),
     };
     for notices in led.chunks(NOTICE_PARTITIONS_MAX) {

@@ -8,7 +8,7 @@
 //! * this node hands over a partition at most once in [`RETRY_EVERY`], and at most [`TRANSFERS_MAX`] partitions per
 //!   round.
 
-use crate::{Node, Partition, peers::liveness::Full};
+use crate::{Node, Partition, limits::full::Full};
 use meridian_base::key::{NodeId, PartitionId, Replica};
 use meridian_placement::Map;
 use std::{
@@ -42,8 +42,8 @@ pub(crate) async fn run(node: Weak<Node>) {
         let Some(this) = node.upgrade() else { return };
         let map = this.routing.map();
         alive_since.retain(|id, _| this.liveness.is_alive(*id));
-        for id in map.nodes().keys().filter(|id| this.liveness.is_alive(**id)) {
-            alive_since.entry(*id).or_insert(now);
+        for id in this.listeners(&map).into_iter().filter(|id| this.liveness.is_alive(*id)) {
+            alive_since.entry(id).or_insert(now);
         }
         tried.retain(|_, at| now.duration_since(*at) < RETRY_EVERY);
         let led: BTreeSet<(PartitionId, u64)> = this.replicas.led().into_iter().collect();

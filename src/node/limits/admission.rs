@@ -15,7 +15,7 @@
 //! * only writes of clients are limited, never messages between nodes.
 
 use super::response_budget::ResponseBudget;
-use crate::peers::liveness::Full;
+use crate::limits::full::Full;
 use meridian_base::{
     error::{Error, ErrorKind, Outcome},
     key::{NodeId, PartitionId},

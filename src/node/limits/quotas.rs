@@ -1,7 +1,8 @@
 //! Limits the bytes, rows and requests of keyspaces and users. The node that takes a request from a client checks it.
 //!
 //! With each heartbeat, a node tells all others how large the partitions are that it leads, and how many requests it has
-//! accepted. So each node knows the use in the whole cluster, a quarter of a second late.
+//! accepted. So each node knows the use in the whole cluster, a quarter of a second late. In a large cluster, only the
+//! members of the placement driver get these reports. The others get the sums with their [news](crate::upkeep::news).
 //!
 //! Each node has a token bucket for each rate. It is refilled at the full rate, and holds the tokens of one second. A node
 //! takes out tokens for its own requests and for those that others report. So all buckets are about equally full, and the
@@ -48,6 +49,27 @@ struct Report {
     /// The same by user.
     #[prost(btree_map = "string, uint64", tag = "12")]
     of_users: BTreeMap<String, u64>,
+}
+
+/// The owner of a quota: whether it is a user and no keyspace, and its name.
+pub(crate) type QuotaName = (bool, String);
+
+/// The use of a quota in the whole cluster, as a member of the placement driver tells it to one node.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct QuotaSum {
+    #[prost(bool, tag = "1")]
+    is_of_user: bool,
+    #[prost(string, tag = "2")]
+    name: String,
+    #[prost(message, required, tag = "3")]
+    size: Size,
+    /// The requests of all other nodes since the member began to count.
+    #[prost(uint64, tag = "4")]
+    requests: u64,
+}
+
+fn owner_of(is_of_user: bool, name: &str) -> Owner<'_> {
+    if is_of_user { Owner::User(name) } else { Owner::Keyspace(name) }
 }
 
 /// The size of some rows.
@@ -98,12 +120,24 @@ struct Meter {
     unreported: u64,
     /// Requests that all nodes have accepted, and since when.
     counted: (u64, Instant),
+    /// Requests that all nodes have accepted, and the part that each other node has reported.
+    total: (u64, BTreeMap<NodeId, u64>),
+    /// The board of the latest [`QuotaSum`], and the requests in it.
+    told: (u64, u64),
 }
 
 impl Meter {
     fn new(quota: Quota, now: Instant) -> Self {
         let tokens = (quota.requests_per_s_max as f64, now);
-        Self { quota, used: QuotaUse::default(), tokens, unreported: 0, counted: (0, now) }
+        Self {
+            quota,
+            used: QuotaUse::default(),
+            tokens,
+            unreported: 0,
+            counted: (0, now),
+            total: Default::default(),
+            told: (0, 0),
+        }
     }
 
     /// Refills the bucket, and takes out the tokens for this many requests.
@@ -112,6 +146,7 @@ impl Meter {
         let refilled = (tokens + rate * now.saturating_duration_since(at).as_secs_f64()).min(rate);
         self.tokens = ((refilled - requests as f64).max(-rate * DEBT_S_MAX), now.max(at));
         self.counted.0 = self.counted.0.saturating_add(requests);
+        self.total.0 = self.total.0.wrapping_add(requests);
     }
 
     fn check(&mut self, owner: Owner<'_>, adds: bool, now: Instant) -> Result<(), Error> {
@@ -236,7 +271,7 @@ impl Quotas {
             };
             let meter = match old.remove(name) {
                 Some(meter) if meter.quota == quota => meter,
-                Some(Meter { used, .. }) => Meter { used, ..Meter::new(quota, now) },
+                Some(Meter { used, total, told, .. }) => Meter { used, total, told, ..Meter::new(quota, now) },
                 None => Meter::new(quota, now),
             };
             new.insert(name.to_owned(), meter);
@@ -251,19 +286,54 @@ impl Quotas {
         let of_keyspaces = report.of_keyspaces.iter().map(|(name, count)| (Owner::Keyspace(name), count));
         for (owner, count) in of_keyspaces.chain(report.of_users.iter().map(|(name, count)| (Owner::User(name), count)))
         {
-            meters.of(owner).into_iter().for_each(|meter| meter.take(*count, now));
+            if let Some(meter) = meters.of(owner) {
+                meter.take(*count, now);
+                let reported = meter.total.1.entry(from).or_default();
+                *reported = reported.wrapping_add(*count);
+            }
         }
         meters.sizes.insert(from, report.sizes);
         *meters.reports.entry(from).or_default() += 1;
     }
 
+    /// The size and the number of requests of each quota.
+    pub(crate) fn totals(&self) -> BTreeMap<QuotaName, (Size, u64)> {
+        let meters = self.meters.lock();
+        let all = meters.keyspaces.iter().map(|one| (false, one)).chain(meters.users.iter().map(|one| (true, one)));
+        all.map(|(is_of_user, (name, meter))| ((is_of_user, name.clone()), (meter.used.size, meter.total.0))).collect()
+    }
+
+    /// The use of a quota, for the news of `node`.
+    pub(crate) fn sum_for(&self, node: NodeId, (is_of_user, name): &QuotaName) -> Option<QuotaSum> {
+        let mut meters = self.meters.lock();
+        let meter = meters.of(owner_of(*is_of_user, name))?;
+        let requests = meter.total.0.wrapping_sub(meter.total.1.get(&node).copied().unwrap_or(0));
+        Some(QuotaSum { is_of_user: *is_of_user, name: name.clone(), size: meter.used.size, requests })
+    }
+
+    /// Takes the sums from a board of news. Returns false if one of them is for a quota that this node does not know yet.
+    pub(crate) fn receive_sums(&self, board: u64, sums: &[QuotaSum]) -> bool {
+        let (mut meters, now, mut knows_all) = (self.meters.lock(), Instant::now(), true);
+        for sum in sums {
+            let Some(meter) = meters.of(owner_of(sum.is_of_user, &sum.name)) else {
+                knows_all = false;
+                continue;
+            };
+            let (last_board, requests) = std::mem::replace(&mut meter.told, (board, sum.requests));
+            meter.take(if last_board == board { sum.requests.saturating_sub(requests) } else { 0 }, now);
+            meter.used.size = sum.size;
+        }
+        knows_all
+    }
+
     /// Counts the use of all quotas anew, and returns the report for the other nodes. `led` returns the size of each
-    /// partition that this node leads.
+    /// partition that this node leads. With `has_sums`, the sizes come from [`Self::receive_sums`].
     pub(crate) fn measure<I: Iterator<Item = (KeyspaceId, Size)>>(
         &self,
         map: &Map,
         led: impl FnOnce() -> I,
         is_alive: impl Fn(NodeId) -> bool,
+        has_sums: bool,
     ) -> Vec<u8> {
         if !self.has_any() {
             return Vec::new();
@@ -281,7 +351,9 @@ impl Quotas {
         let update = |meters: &mut BTreeMap<String, Meter>, counted: &dyn Fn(&str) -> Size| {
             let mut requests = BTreeMap::new();
             for (name, meter) in meters {
-                meter.used.size = counted(name);
+                if !has_sums {
+                    meter.used.size = counted(name);
+                }
                 if let elapsed = now - meter.counted.1
                     && elapsed >= RATE_OVER
                 {
@@ -315,7 +387,7 @@ fn written_by<'a>(map: &'a Map, user: &str) -> BTreeSet<&'a str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{peers::conditions::Condition, recorded::is_unchanged, testing::formed_state};
+    use crate::{peers::condition::Condition, recorded::is_unchanged, testing::formed_state};
     use meridian_placement::{Command, policies::SetQuota};
     use meridian_transport::Kind;
 
@@ -349,7 +421,7 @@ mod tests {
         for ms in (0..20_000).step_by(10) {
             for (index, node) in nodes.iter().enumerate() {
                 if ms % 250 == 50 * index {
-                    let report = node.measure(&map, std::iter::empty, |_| true);
+                    let report = node.measure(&map, std::iter::empty, |_| true, false);
                     let others = nodes.iter().filter(|other| !std::ptr::eq(*other, node));
                     others.for_each(|other| other.receive(NodeId(index as u64), &report));
                 }

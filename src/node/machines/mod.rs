@@ -304,7 +304,7 @@ impl Machine for DriverMachine {
     }
 
     fn bytes(&self) -> u64 {
-        (self.state.map().partitions().len() * size_of::<placement::Partition>()) as u64
+        (self.state.map().partition_table().len() * size_of::<placement::Partition>()) as u64
     }
 
     fn installed(&self) {

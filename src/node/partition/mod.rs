@@ -3,7 +3,7 @@
 //! Writes that wait at the same time are put into one log entry, because an entry costs much more than a write in it:
 //!
 //! ```text
-//! write_all ─▶ queue ─▶ Batcher: up to 1,024 writes per entry, 4 entries in flight ─▶ Group::write ─▶ one reply per write
+//! write_all ─▶ queue ─▶ proposer: up to 1,024 writes per entry, 4 entries in flight ─▶ Group::propose ─▶ one reply per write
 //! ```
 //!
 //! Writes that arrive together stay together in one `Proposal`, which has one answer. So they are queued once, and
@@ -17,14 +17,15 @@
 //! * a write that was handed to Raft is answered "not applied" only if Raft says so;
 //! * at most [`ENTRIES_IN_FLIGHT_MAX`] entries of a partition are in flight, and at most 16,384 writes wait.
 
-mod batcher;
+pub(crate) mod proposer;
+mod queue;
 pub(crate) mod reservations;
 mod room;
 pub(crate) mod traffic;
 
 use super::{
     clock::time::{CLOCK_POLL, NodeTime},
-    limits::admission::{Admission, PartitionAdmission, QUEUE_MAX, WritePermit},
+    limits::admission::{Admission, PartitionAdmission, WritePermit},
     machines::{
         PartitionMachine,
         lock_waits::{LockWaits, lock_deadline},
@@ -32,22 +33,19 @@ use super::{
     },
     peers::liveness::Liveness,
 };
-use batcher::Batcher;
 use meridian_base::{
     error::{Error, Hint, Outcome, Reason},
     key::{PartitionId, Version},
 };
-use meridian_env as env;
 use meridian_kv as kv;
 use meridian_raft::{Group, LogPosition, Status, WriteError};
 use meridian_telemetry as telemetry;
 use parking_lot::Mutex;
+use proposer::Proposer;
+use queue::WriteQueue;
 use reservations::Reservations;
 use std::sync::{Arc, atomic::AtomicBool};
-use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot},
-    time::Instant,
-};
+use tokio::{sync::oneshot, time::Instant};
 use traffic::TrafficCounters;
 
 /// Most entries of one partition that are in flight.
@@ -84,14 +82,9 @@ struct Proposal {
     writes: Vec<kv::Write>,
     bytes: usize,
     deadline: Instant,
-    caller: Caller,
-    /// The places of the writes in the queue.
-    queued: OwnedSemaphorePermit,
-}
-
-/// The caller that waits for a proposal, and the permit that counts the writes until they are answered.
-struct Caller {
-    answer: oneshot::Sender<ProposalResult>,
+    /// `None` once the caller has its answer.
+    answer: Option<oneshot::Sender<ProposalResult>>,
+    /// Counts the writes for as long as they are here.
     _permit: Arc<WritePermit>,
 }
 
@@ -103,8 +96,7 @@ pub struct Partition {
     /// contains it.
     pub(super) known_from: u64,
     group: Group<PartitionMachine>,
-    proposals: mpsc::Sender<Proposal>,
-    queue: Arc<Semaphore>,
+    queue: Arc<WriteQueue>,
     admission: PartitionAdmission,
     context: PartitionContext,
     counters: TrafficCounters,
@@ -123,6 +115,7 @@ pub(super) struct PartitionContext {
     pub(super) time: Arc<NodeTime>,
     pub(super) liveness: Liveness,
     pub(super) admission: Arc<Admission>,
+    pub(super) proposer: Arc<Proposer>,
 }
 
 impl PartitionContext {
@@ -158,19 +151,15 @@ impl Partition {
         context: PartitionContext,
     ) -> Arc<Self> {
         context.time.begin_after(group.read(|machine, _| machine.store().last_version()));
-        let (proposals, waiting) = mpsc::channel(QUEUE_MAX);
         let admission = context.admission.for_partition(id);
         let reservations = Arc::<Reservations>::default();
-        let batcher = Batcher::new(id, group.clone(), context.clone(), Arc::clone(&reservations));
-        env::spawn(batcher.run(waiting));
-        let queue = Arc::new(Semaphore::new(QUEUE_MAX));
+        let queue = WriteQueue::new(group.clone(), context.clone(), Arc::clone(&reservations));
         let counters = TrafficCounters::default();
         let (hold_use, operator_merges_until, needs_full_members) = Default::default();
         Arc::new(Self {
             id,
             known_from,
             group,
-            proposals,
             queue,
             admission,
             context,
@@ -287,7 +276,7 @@ impl Partition {
         }
         for (count, enqueued) in parts {
             let result = match enqueued {
-                Ok(answer) => self.await_answer(answer, deadline).await,
+                Ok(answer) => answer.await.unwrap_or_else(|_dropped| Err(stopping(self.id).outcome(Outcome::Unknown))),
                 Err(error) => Err(error),
             };
             match result {
@@ -315,36 +304,9 @@ impl Partition {
         for write in &writes {
             self.counters.write(write.op.first_key(), write.bytes_max() as u64);
         }
-        let full = || {
-            metrics::counter!(telemetry::ADMISSION_REJECTED_TOTAL, "budget" => "partition_queue").increment(1);
-            let message = format!("{QUEUE_MAX} writes wait for partition {} already; slow down", self.id);
-            Error::new(Reason::Overloaded, message).outcome(Outcome::NotApplied)
-        };
-        let queued = Arc::clone(&self.queue).try_acquire_many_owned(writes.len() as u32);
-        let queued = queued.map_err(|_| full())?;
         let (answer, receiver) = oneshot::channel();
-        let caller = Caller { answer, _permit: Arc::clone(permit) };
-        let proposal = Proposal { writes, bytes, deadline, caller, queued };
-        self.proposals.try_send(proposal).map_err(|refused| match refused {
-            mpsc::error::TrySendError::Full(_) => full(),
-            mpsc::error::TrySendError::Closed(_) => stopping(self.id).outcome(Outcome::NotApplied),
-        })?;
+        self.queue.push(Proposal { writes, bytes, deadline, answer: Some(answer), _permit: Arc::clone(permit) })?;
         Ok(receiver)
-    }
-
-    async fn await_answer(&self, answer: oneshot::Receiver<ProposalResult>, deadline: Instant) -> ProposalResult {
-        match tokio::time::timeout_at(deadline, answer).await {
-            Ok(Ok(result)) => result,
-            Ok(Err(_dropped)) => Err(stopping(self.id).outcome(Outcome::Unknown)),
-            Err(_elapsed) => Err(Error::new(
-                Reason::OutcomeUnknown,
-                format!(
-                    "partition {} gave no answer before the deadline; retry with the same session and sequence",
-                    self.id
-                ),
-            )
-            .outcome(Outcome::Unknown)),
-        }
     }
 }
 

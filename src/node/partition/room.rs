@@ -1,7 +1,7 @@
 //! What a [`Partition`] accepts while the memory or the disk of a member is full.
 
 use super::{Partition, PartitionContext};
-use crate::{limits::admission::WritePermit, peers::liveness::Full};
+use crate::{limits::admission::WritePermit, limits::full::Full};
 use meridian_base::{
     key::NodeId,
     plant::{Bug, planted},

@@ -1,133 +1,53 @@
-//! The condition of each node, as it tells the others with every ping.
-//!
-//! The condition follows the clocks in a message of [`Kind::Clock`](meridian_transport::Kind::Clock). It is a protobuf
-//! message, so later releases may add fields. Never change the number or the type of a field. Release 0.2 sends only the
-//! clocks, and ignores what follows them. The fields from 10 on belong to `quotas`.
+//! The latest [`Condition`] of each node.
 
+use super::{
+    condition::{Condition, GroupBehind},
+    hearsay::Hearsay,
+};
 use meridian_base::key::{NodeId, PartitionId};
 use meridian_placement::diagnosis::NodeFacts;
 use parking_lot::Mutex;
 use prost::Message as _;
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 use tokio::time::Instant;
 
-/// Most nodes and most groups in a message.
-const LISTED_MAX: usize = 1_000;
 /// What a leader said of its followers still counts for this long after it has fallen silent. Its successor needs some
 /// seconds to notice the same.
 const REMEMBERED: Duration = Duration::from_secs(10);
-/// A refused watch is reported for this long. Its client tries again much sooner.
-const REFUSED_WATCH_MS: u64 = 60_000;
-/// A shortened history is reported for this long.
-const SHORTENED_HISTORY_MS: u64 = 3_600_000;
-
-/// What a node tells of itself.
-#[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Condition {
-    /// How long its process has run.
-    #[prost(uint64, tag = "1")]
-    pub(crate) runs_ms: u64,
-    /// The nodes from which it hears nothing.
-    #[prost(uint64, repeated, tag = "2")]
-    pub(crate) unheard: Vec<u64>,
-    /// Groups that it leads and that have members behind.
-    #[prost(message, repeated, tag = "3")]
-    pub(crate) behind: Vec<GroupBehind>,
-    /// The mean time of its latest syncs, if it is long.
-    #[prost(uint32, optional, tag = "4")]
-    pub(crate) slow_sync_ms: Option<u32>,
-    /// The free part of its disk or of its limit, if that is little.
-    #[prost(uint32, optional, tag = "5")]
-    pub(crate) disk_left_percent: Option<u32>,
-    /// Partitions that it leads and whose versions lie in the future, the latest first.
-    #[prost(message, repeated, tag = "6")]
-    pub(crate) ahead: Vec<PartitionAhead>,
-    /// Its `runs_ms` when it last shortened a history to make room on its disk.
-    #[prost(uint64, optional, tag = "7")]
-    pub(crate) history_shortened_ms: Option<u64>,
-    /// Whether it has the port of etcd's API.
-    #[prost(bool, optional, tag = "8")]
-    pub(crate) has_etcd_port: Option<bool>,
-    /// Its `runs_ms` when it last refused a watch of etcd's API.
-    #[prost(uint64, optional, tag = "9")]
-    pub(crate) watch_refused_ms: Option<u64>,
-}
-
-/// A partition whose versions lie in the future.
-#[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct PartitionAhead {
-    #[prost(uint64, tag = "1")]
-    pub(crate) partition: u64,
-    /// Its time, in milliseconds since 1970.
-    #[prost(uint64, tag = "2")]
-    pub(crate) time_ms: u64,
-    /// How far that is ahead of the median of the wall clocks.
-    #[prost(uint64, tag = "3")]
-    pub(crate) ahead_ms: u64,
-}
-
-/// The members of a group that are behind.
-#[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct GroupBehind {
-    #[prost(uint64, tag = "1")]
-    group: u64,
-    #[prost(uint64, repeated, tag = "2")]
-    nodes: Vec<u64>,
-}
-
-impl Condition {
-    /// Sets the nodes from which this one hears nothing, and the members that are behind.
-    pub(crate) fn set_others(
-        &mut self,
-        unheard: impl Iterator<Item = NodeId>,
-        behind: &BTreeMap<PartitionId, BTreeSet<NodeId>>,
-    ) {
-        self.unheard = unheard.take(LISTED_MAX).map(|node| node.0).collect();
-        let group = |(group, nodes): (&PartitionId, &BTreeSet<NodeId>)| GroupBehind {
-            group: group.0,
-            nodes: nodes.iter().map(|node| node.0).collect(),
-        };
-        self.behind = behind.iter().take(LISTED_MAX).map(group).collect();
-    }
-
-    /// Whether it has lately refused a watch of etcd's API.
-    pub(crate) fn refuses_watches(&self) -> bool {
-        self.watch_refused_ms.is_some_and(|at| self.runs_ms.saturating_sub(at) < REFUSED_WATCH_MS)
-    }
-
-    /// Whether it has lately shortened a history to make room on its disk.
-    pub(crate) fn shortens_history(&self) -> bool {
-        self.history_shortened_ms.is_some_and(|at| self.runs_ms.saturating_sub(at) < SHORTENED_HISTORY_MS)
-    }
-
-    fn facts(&self) -> NodeFacts {
-        let behind = |one: &GroupBehind| (PartitionId(one.group), one.nodes.iter().copied().map(NodeId).collect());
-        NodeFacts {
-            runs_ms: self.runs_ms,
-            unheard: Some(self.unheard.iter().copied().map(NodeId).collect()),
-            behind: self.behind.iter().map(behind).collect(),
-            slow_sync_ms: self.slow_sync_ms,
-            disk_left_percent: self.disk_left_percent,
-            versions_ahead_ms: self.ahead.iter().map(|one| (PartitionId(one.partition), one.ahead_ms)).collect(),
-            shortens_history: self.shortens_history(),
-            has_etcd_port: self.has_etcd_port,
-            refuses_watches: self.refuses_watches(),
-            ..NodeFacts::default()
-        }
-    }
-}
 
 /// The conditions of this node and of the others.
 #[derive(Default)]
 pub(crate) struct Conditions {
+    hearsay: Arc<Hearsay>,
     own: Mutex<Condition>,
     others: Mutex<BTreeMap<NodeId, (Instant, Condition)>>,
 }
 
 impl Conditions {
+    pub(crate) fn new(hearsay: Arc<Hearsay>) -> Self {
+        Self { hearsay, ..Self::default() }
+    }
+
+    /// The version of the map that a node has told, if it has told one after `since`.
+    pub(crate) fn map_version(&self, node: NodeId, since: Instant) -> Option<u64> {
+        self.others.lock().get(&node).filter(|(at, _)| *at > since)?.1.map_version
+    }
+
+    /// The condition of another node, or of this one, for the news. See [`Self::of`].
+    pub(crate) fn to_pass_on(&self, node: Option<NodeId>, is_heard: bool) -> Option<Condition> {
+        let condition = match node {
+            None => self.own.lock().clone(),
+            Some(node) => {
+                self.others.lock().get(&node).filter(|(at, _)| is_heard || at.elapsed() < REMEMBERED)?.1.clone()
+            }
+        };
+        Some(Condition { map_version: None, ..condition })
+    }
+
     /// Changes the condition of this node.
     pub(crate) fn update(&self, change: impl FnOnce(&mut Condition)) {
         change(&mut self.own.lock());
@@ -156,8 +76,9 @@ impl Conditions {
     /// The latest time that a node has reported of a partition, in milliseconds since 1970. 0 if none lies in the future.
     pub(crate) fn latest_partition_ms(&self) -> u64 {
         let latest = |condition: &Condition| condition.ahead.first().map_or(0, |one| one.time_ms);
-        let own = latest(&self.own.lock());
-        self.others.lock().values().map(|(_, condition)| latest(condition)).fold(own, u64::max)
+        let mut known = latest(&self.own.lock());
+        self.hearsay.for_each(|news| known = known.max(news.condition.as_ref().map_or(0, latest)));
+        self.others.lock().values().map(|(_, condition)| latest(condition)).fold(known, u64::max)
     }
 
     /// What this node tells of itself.
@@ -168,8 +89,11 @@ impl Conditions {
     /// The nodes that have the port of etcd's API. `me` is this node.
     pub(crate) fn etcd_ports(&self, me: NodeId) -> BTreeSet<NodeId> {
         let with_port = |id: NodeId, condition: &Condition| (condition.has_etcd_port == Some(true)).then_some(id);
-        let own = with_port(me, &self.own.lock());
-        self.others.lock().iter().filter_map(|(id, (_, condition))| with_port(*id, condition)).chain(own).collect()
+        let mut nodes = BTreeSet::from_iter(with_port(me, &self.own.lock()));
+        nodes.extend(self.others.lock().iter().filter_map(|(id, (_, condition))| with_port(*id, condition)));
+        self.hearsay
+            .for_each(|news| nodes.extend(news.condition.as_ref().and_then(|of| with_port(NodeId(news.node), of))));
+        nodes
     }
 
     /// For each group, the members that its leader has lately found behind.
@@ -183,6 +107,17 @@ impl Conditions {
             behind.entry(PartitionId(group)).or_default().extend(nodes.into_iter().map(NodeId));
         }
         behind
+    }
+
+    /// What the placement driver has told of a node. `None` if there are no valid news.
+    pub(crate) fn by_hearsay(&self, node: NodeId) -> Option<NodeFacts> {
+        self.hearsay.of(node, |news, age| {
+            let aged = |told: &Condition| Condition {
+                runs_ms: told.runs_ms.saturating_add(age.as_millis() as u64),
+                ..told.clone()
+            };
+            news.condition.as_ref().map_or_else(NodeFacts::default, |told| aged(told).facts())
+        })
     }
 
     /// What another node has told, if it `is_heard` or has fallen silent only lately.

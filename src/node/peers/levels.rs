@@ -21,7 +21,8 @@ impl KnownLevels {
     /// the newest one.
     pub(crate) fn of(map: &Map, endpoint: &Endpoint, liveness: &Liveness) -> Self {
         let present = map.nodes().values().filter(|node| node.standing.is_present()).map(|node| node.id);
-        let known = |id| endpoint.transport().highest_level(id).filter(|_| liveness.is_alive(id));
+        let told = |id| liveness.hearsay.label(id).map(|label| Level::from_number(label.highest_level));
+        let known = |id| endpoint.transport().highest_level(id).or_else(|| told(id)).filter(|_| liveness.is_alive(id));
         Self(present.chain([endpoint.me()]).map(|id| (id, known(id))).collect())
     }
 

@@ -1,15 +1,25 @@
 //! Which nodes this one is in contact with, and whether a group may have a quorum.
 //!
-//! Every node pings every other node four times a second, and says whether its memory or its disk is full. Any message counts as
-//! contact.
+//! A node pings others four times a second, and says whether its memory or its disk is full. Any message counts as contact.
+//!
+//! In a large cluster, a node hears only those that it [watches](super::watched). So silence does not mean death:
+//!
+//! | question | answer | for |
+//! |---|---|---|
+//! | [`Liveness::may_answer`], [`Liveness::quorum_lost`] | from this node's own pings; it begins to watch the node | requests |
+//! | [`Liveness::is_alive`], [`Liveness::is_silent`] | also from [hearsay](super::hearsay); without any, both are false | diagnosis, placement |
+//! | [`Liveness::until_current`] | watches the nodes, and waits until this node knows by itself | commands that give up a node |
 //!
 //! This only decides how long a request waits and which error it gets: `NO_QUORUM` at once, or `LEADER_UNKNOWN` while
 //! an election may still succeed. Correctness depends on Raft alone.
 
+use super::{hearsay::Hearsay, watched::Watched};
+use crate::limits::full::Full;
 use bytes::Bytes;
 use meridian_base::{
     error::{Error, Outcome, Reason},
     key::{NodeId, PartitionId, Replica},
+    plant::{Bug, planted},
 };
 use meridian_placement::{self as placement, Health, diagnosis::Contact};
 use meridian_transport::{
@@ -17,7 +27,11 @@ use meridian_transport::{
     endpoint::{Endpoint, Reply, Service},
 };
 use parking_lot::Mutex;
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::time::{Instant, sleep};
 
 /// Pause between two pings.
@@ -37,13 +51,18 @@ const FULL: &[u8] = &[1];
 /// learn from the second ping that they must refuse writes.
 const DISK_FULL: &[u8] = &[2];
 
-/// What is full on a node.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Full {
-    /// Its memory.
-    Memory,
-    /// Its disk, and perhaps its memory.
-    Disk,
+/// A node that a request has needed is watched for this long.
+const NEEDED_FOR: Duration = Duration::from_secs(10);
+/// The same after [`Liveness::until_current`]. Its callers go on to watch the silence.
+const EXAMINED_FOR: Duration = Duration::from_secs(60);
+
+/// What is known of a node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Presence {
+    Alive,
+    Silent(Duration),
+    /// This node does not watch it, and has no news of it.
+    Unknown,
 }
 
 /// What this node knows about the others.
@@ -54,6 +73,8 @@ pub struct Liveness {
     /// Nodes that are full, each with the time at which it last said that its disk is.
     full: Arc<Mutex<BTreeMap<NodeId, Option<Instant>>>>,
     own_pings: Arc<Mutex<OwnPings>>,
+    watched: Arc<Mutex<Watched>>,
+    pub(crate) hearsay: Arc<Hearsay>,
 }
 
 /// When this node sent pings, which shows whether it was paused.
@@ -84,7 +105,7 @@ impl Liveness {
     pub fn new(endpoint: Arc<Endpoint>) -> Self {
         let started = Instant::now();
         let own_pings = Arc::new(Mutex::new(OwnPings { last: started, running_since: started }));
-        Self { endpoint, started, full: Arc::default(), own_pings }
+        Self { endpoint, started, full: Arc::default(), own_pings, watched: Arc::default(), hearsay: Arc::default() }
     }
 
     /// Time since the last message from `node`. Zero for this node itself, `None` if there was no message yet.
@@ -93,28 +114,110 @@ impl Liveness {
         if node == self.endpoint.me() { Some(Duration::ZERO) } else { self.endpoint.last_contact(node) }
     }
 
-    /// Time since the last message from `node`, or since this process started if there was none.
+    /// For how long this node has waited for a message from `node` in vain.
+    fn missed_for(&self, node: NodeId) -> Duration {
+        let silence = self.contact(node).unwrap_or_else(|| self.started.elapsed());
+        if planted(Bug::UnwatchedCountsAsDead) { silence } else { silence.min(self.watched.lock().time_of(node)) }
+    }
+
+    fn presence(&self, node: NodeId) -> Presence {
+        let contact = self.contact(node);
+        if contact.is_some_and(|silence| silence < CONTACT_LOST_AFTER) {
+            return Presence::Alive;
+        }
+        let missed_for = self.missed_for(node);
+        let told = self.hearsay.of(node, |news, age| news.silent_ms.map(|ms| Duration::from_millis(ms) + age));
+        match told {
+            Some(Some(told)) => Presence::Silent(told.min(contact.unwrap_or(told)).max(missed_for)),
+            _ if missed_for >= CONTACT_LOST_AFTER || !self.watched.lock().is_in_use() => Presence::Silent(missed_for),
+            Some(None) => Presence::Alive,
+            None => Presence::Unknown,
+        }
+    }
+
+    /// For how long `node` is known to be silent: since its last message, or since this node began to listen.
     #[must_use]
     pub fn silence(&self, node: NodeId) -> Duration {
-        self.contact(node).unwrap_or_else(|| self.started.elapsed())
+        if let Presence::Silent(silence) = self.presence(node) { silence } else { self.missed_for(node) }
     }
 
-    /// Whether `node` is in contact.
+    /// Time since this node, or the placement driver, has last heard from `node`. `None`: that is not known.
+    #[must_use]
+    pub fn last_heard(&self, node: NodeId) -> Option<Duration> {
+        let told = self
+            .hearsay
+            .of(node, |news, age| news.silent_ms.map_or(Duration::ZERO, |ms| Duration::from_millis(ms) + age));
+        let own = self.contact(node);
+        own.filter(|silence| *silence < CONTACT_LOST_AFTER).or_else(|| own.into_iter().chain(told).min())
+    }
+
+    /// Whether `node` is known to be in contact.
     #[must_use]
     pub fn is_alive(&self, node: NodeId) -> bool {
-        self.contact(node).is_some_and(|silence| silence < CONTACT_LOST_AFTER)
+        self.presence(node) == Presence::Alive
     }
 
-    /// Waits until each of `nodes` has sent a message since this call, or is out of contact. A node that has died a moment
-    /// ago is still in contact, so this takes about a second then.
+    /// Whether `node` is known to be out of contact.
+    #[must_use]
+    pub fn is_silent(&self, node: NodeId) -> bool {
+        matches!(self.presence(node), Presence::Silent(_))
+    }
+
+    /// Whether a request to `node` is worth sending. From now on, this node watches it for a while.
+    #[must_use]
+    pub fn may_answer(&self, node: NodeId) -> bool {
+        let hears_all = !self.need(node, NEEDED_FOR);
+        if hears_all { self.is_alive(node) } else { self.missed_for(node) < CONTACT_LOST_AFTER }
+    }
+
+    /// Watches a node for this long. Returns false if all nodes are watched anyway.
+    fn need(&self, node: NodeId, time: Duration) -> bool {
+        let mut watched = self.watched.lock();
+        if node != self.endpoint.me() {
+            watched.need(node, time);
+        }
+        watched.is_in_use()
+    }
+
+    /// Watches `nodes`, and waits until each has sent a message since this call, or is out of contact. A node that has died
+    /// a moment ago is still in contact, so this takes about a second then.
     pub async fn until_current(&self, nodes: &[NodeId]) {
+        for node in nodes {
+            self.need(*node, EXAMINED_FOR);
+        }
         // The last messages of a dead node may still be on their way.
         sleep(CONTACT_LOST_AFTER / 5).await;
         let asked = Instant::now();
-        let is_open = |node: &NodeId| self.is_alive(*node) && self.silence(*node) > asked.elapsed();
-        while nodes.iter().any(is_open) {
+        let has_sent = |node: &NodeId| self.contact(*node).is_some_and(|silence| silence <= asked.elapsed());
+        while nodes.iter().any(|node| !has_sent(node) && self.may_answer(*node)) {
             sleep(CONTACT_LOST_AFTER / 50).await;
         }
+    }
+
+    /// Says which nodes this one keeps in contact with. Unless the cluster `is_large`, these are all.
+    pub(crate) fn set_partners(&self, partners: &BTreeSet<NodeId>, is_large: bool) {
+        let mut watched = self.watched.lock();
+        if is_large || watched.is_in_use() {
+            watched.set_partners(partners, self.started);
+            drop(watched);
+            self.full.lock().retain(|node, _| self.is_alive(*node));
+        }
+    }
+
+    /// In a large cluster: the nodes to ping, each with whether it is asked for pings in turn.
+    pub(crate) fn listeners(&self) -> BTreeMap<NodeId, bool> {
+        self.watched.lock().listeners()
+    }
+
+    /// Takes a ping of a large cluster.
+    pub(crate) fn receive_beat(&self, from: NodeId, full: Option<Full>, wants_pings: bool) {
+        if wants_pings {
+            self.watched.lock().note_asker(from);
+        }
+        match full {
+            Some(full) => self.full.lock().insert(from, (full == Full::Disk).then(Instant::now)),
+            None => self.full.lock().remove(&from),
+        };
     }
 
     /// Whether a node is to get pings and maps. A removed node gets them for as long as its process runs. It must learn
@@ -132,7 +235,8 @@ impl Liveness {
     /// Whether the messages of a node arrive, for the diagnosis. A node that has just started or was paused does not
     /// conclude from silence that another one is lost.
     pub(crate) fn contact_of(&self, node: NodeId) -> Contact {
-        if self.is_alive(node) {
+        let presence = self.presence(node);
+        if presence == Presence::Alive {
             return Contact::Heard;
         }
         let has_never_been_heard = self.contact(node).is_none();
@@ -140,7 +244,14 @@ impl Liveness {
         if is_connecting || self.own_pings.lock().running_for() < CONTACT_LOST_AFTER {
             return Contact::NotYet;
         }
-        Contact::Silent { for_ms: self.silence(node).as_millis() as u64 }
+        match presence {
+            Presence::Silent(silence) => Contact::Silent { for_ms: silence.as_millis() as u64 },
+            // It has just joined, or the placement driver has just started.
+            _ if self.hearsay.of(self.endpoint.me(), |_, _| ()).is_some() || !self.missed_for(node).is_zero() => {
+                Contact::NotYet
+            }
+            _ => Contact::Unwatched,
+        }
     }
 
     /// The health of these nodes in the form that the planner needs.
@@ -160,7 +271,10 @@ impl Liveness {
         if members.is_empty() || self.own_pings.lock().running_for() < CONTACT_LOST_AFTER {
             return false;
         }
-        let alive = members.iter().filter(|member| self.silence(member.node) < CONTACT_LOST_AFTER).count();
+        for member in members {
+            self.need(member.node, NEEDED_FOR);
+        }
+        let alive = members.iter().filter(|member| self.missed_for(member.node) < CONTACT_LOST_AFTER).count();
         alive < members.len() / 2 + 1
     }
 
@@ -177,7 +291,13 @@ impl Liveness {
 
     /// What is full on another node.
     pub(crate) fn full(&self, node: NodeId) -> Option<Full> {
-        self.full.lock().get(&node).copied().map(what_is_full)
+        let told = || self.hearsay.of(node, |news, _| Full::of_number(news.full)).filter(|_| !self.is_heard(node));
+        told().unwrap_or_else(|| self.full.lock().get(&node).copied().map(what_is_full))
+    }
+
+    /// Whether this node gets the pings of `node` itself.
+    pub(crate) fn is_heard(&self, node: NodeId) -> bool {
+        self.missed_for(node) < CONTACT_LOST_AFTER && self.watched.lock().time_of(node) >= CONTACT_LOST_AFTER
     }
 
     /// Pings `nodes` once. `full` says what is full on this node. Must be called every `PING_EVERY`.
@@ -242,6 +362,8 @@ pub(crate) struct PingService(pub(crate) Liveness);
 
 impl Service for PingService {
     fn handle(&self, from: NodeId, body: Bytes, _reply: Reply) {
+        // The sender does not know yet that the cluster is large, and expects pings from all.
+        self.0.watched.lock().note_asker(from);
         let mut full = self.0.full.lock();
         match &*body {
             FULL => drop(full.entry(from).or_default()),
@@ -284,5 +406,32 @@ mod tests {
         assert!(!liveness.quorum_lost(&members), "it has just continued");
         run(4).await;
         assert!(liveness.quorum_lost(&members));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silence_counts_only_while_a_node_is_watched() {
+        let liveness = Liveness::new(Endpoint::new(NodeId(1), MemoryNetwork::new(1).port(NodeId(1))));
+        let (partner, other) = (NodeId(2), NodeId(3));
+        let run = async |pings| {
+            for _ in 0..pings {
+                liveness.set_partners(&[partner].into(), true);
+                liveness.ping([], None);
+                sleep(PING_EVERY).await;
+            }
+        };
+        run(40).await;
+        assert!(liveness.is_silent(partner) && !liveness.may_answer(partner));
+        assert_eq!((liveness.contact_of(other), liveness.silence(other)), (Contact::Unwatched, Duration::ZERO));
+        let told =
+            |silent_ms| vec![super::super::messages::NodeNews { node: other.0, silent_ms, ..Default::default() }];
+        liveness.hearsay.receive(told(None), true);
+        assert!(liveness.is_alive(other));
+        liveness.hearsay.receive(told(Some(5_000)), true);
+        assert!(liveness.is_silent(other) && liveness.may_answer(other), "requests do not rely on the driver");
+        liveness.hearsay.receive(told(None), true);
+        liveness.until_current(&[other]).await;
+        assert!(liveness.is_silent(other) && !liveness.may_answer(other), "this node has looked by itself");
+        run(4 * 61).await;
+        assert_eq!((liveness.contact_of(other), liveness.listeners().len()), (Contact::Unwatched, 1));
     }
 }

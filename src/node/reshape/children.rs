@@ -133,7 +133,7 @@ pub(crate) async fn restart_parents(node: &Node) {
 pub(crate) fn parent_of(map: &Map, child: PartitionId) -> Option<PartitionId> {
     let is_parent =
         |partition: &&placement::Partition| partition.split.as_ref().is_some_and(|split| split.child == child);
-    map.partitions().values().find(is_parent).map(|parent| parent.id)
+    map.partition_table().values().find(is_parent).map(|parent| parent.id)
 }
 
 /// Whether the map wants this replica of a new child. True if the map is older than the split, because it cannot

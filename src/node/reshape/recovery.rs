@@ -241,7 +241,7 @@ mod tests {
             let at_rest = async {
                 loop {
                     let map = node.routing().map();
-                    if let Some(partition) = map.partitions().values().find(|partition| partition.id.0 > 0)
+                    if let Some(partition) = map.partition_table().values().find(|partition| partition.id.0 > 0)
                         && partition.is_stable()
                     {
                         return partition.clone();

@@ -123,7 +123,7 @@ impl Directory {
 
     /// The replicas that a map gives to the node.
     fn wanted(&self, map: &Map, node: NodeId) -> BTreeMap<PartitionId, Wanted> {
-        let partitions = map.partitions().values().filter(|partition| partition.id != DRIVER);
+        let partitions = map.partition_table().values().filter(|partition| partition.id != DRIVER);
         let wanted = partitions.flat_map(|partition| partition.child().into_iter().chain([partition.clone()]));
         let wanted = wanted.filter_map(|partition| {
             let here = partition.replica_on(node)?;

@@ -78,7 +78,7 @@ impl Stopped {
         faults.extend(
             copying.map(|found| format!("{} was still being copied to this node, and may lack many rows", found.id)),
         );
-        let index = map.partitions().values().map(|partition| partition.epoch.members).fold(last.index, u64::max);
+        let index = map.partition_table().values().map(|partition| partition.epoch.members).fold(last.index, u64::max);
         let beyond = LogPosition { index: index + INDEX_GAP, term: last.term + TERM_GAP };
         let (pieces, gaps) = tiling::choose(&map, newest.into_values().collect(), beyond.index);
         Ok(Self { map, pieces, gaps, faults, beyond, read })

@@ -58,7 +58,7 @@ pub async fn continue_alone(
     let state = State::of_survivor(&map, &survival).map_err(failed)?;
     let map = state.map().clone();
     if let Err(error) = seed_all(storage, state, pieces, beyond).await {
-        destroy(storage, map.partitions().values().map(|new| (new.id, new.initializer)).collect()).await;
+        destroy(storage, map.partition_table().values().map(|new| (new.id, new.initializer)).collect()).await;
         return Err(failed(format!("{error}; the disk needs room for a second copy of the rows")));
     }
     // After an error the file may be the new one all the same, so the new replicas stay.
@@ -82,7 +82,7 @@ async fn seed_all(storage: &Storage, state: State, pieces: Vec<Piece>, at: LogPo
         let partition = map.locate(keyspace, &store.span().start).expect("the map was made of these pieces");
         seed(storage, partition, at, PartitionMachine::new(store, Arc::clone(&children))).await?;
     }
-    seed(storage, &map.partitions()[&DRIVER], at, DriverMachine::of(state)).await
+    seed(storage, &map.partition_table()[&DRIVER], at, DriverMachine::of(state)).await
 }
 
 async fn seed(storage: &Storage, partition: &Partition, at: LogPosition, mut machine: impl Machine) -> io::Result<()> {

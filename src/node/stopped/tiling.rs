@@ -116,7 +116,7 @@ mod tests {
     fn the_map_decides_between_overlapping_replicas_and_not_their_times() {
         let state = crate::testing::formed_state();
         let map = state.map();
-        let known = map.partitions().values().find(|partition| partition.keyspace != DRIVER_KEYSPACE).unwrap();
+        let known = map.partition_table().values().find(|partition| partition.keyspace != DRIVER_KEYSPACE).unwrap();
         let (id, other, epoch) = (known.id, PartitionId(99), known.epoch.bounds);
         let whole = |epoch, time| found(id, known.keyspace, (Span::all(), epoch), time);
         let upper = |time| found(other, known.keyspace, (span("m", ""), epoch + 5), time);

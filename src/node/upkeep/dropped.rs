@@ -62,7 +62,7 @@ impl Purger {
 
 /// The dropped keyspaces whose time is over, or whose places the cluster needs.
 fn due(map: &Map, now_ms: u64) -> Vec<KeyspaceId> {
-    let (mut keyspaces, mut partitions) = (map.keyspaces().len(), map.partitions().len());
+    let (mut keyspaces, mut partitions) = (map.keyspaces().len(), map.partition_table().len());
     let due = map.policies().dropped().into_iter().take_while(|(id, dropped)| {
         let is_crowded = keyspaces > limits::KEYSPACES_MAX / 4 * 3 || partitions > limits::PARTITIONS_MAX / 4 * 3;
         (keyspaces, partitions) = (keyspaces - 1, partitions - map.partitions_of(*id).count());

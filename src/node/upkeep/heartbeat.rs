@@ -1,7 +1,13 @@
 //! The node's heartbeat: every 250 ms it pings the other nodes, tells them its clocks and its condition, and measures
 //! what it stores.
 
-use super::{dropped::Purger, followers::Followers, retention};
+use super::{
+    dropped::Purger,
+    followers::Followers,
+    news,
+    pings::{self, Partners},
+    retention,
+};
 use crate::{
     Node,
     clock::hlc::AHEAD_MS_MAX,
@@ -10,11 +16,10 @@ use crate::{
     leadership::leaders,
     limits::quotas::Size,
     peers::{
-        conditions::PartitionAhead,
-        liveness::{Full, PING_EVERY},
+        condition::{PartitionAhead, UNHEARD_IN_LARGE_MAX},
+        liveness::PING_EVERY,
     },
 };
-use bytes::Bytes;
 use meridian_base::{
     feature::Level,
     key::{DRIVER, NodeId, VERSION_COUNTER_BITS},
@@ -22,73 +27,50 @@ use meridian_base::{
 use meridian_placement as placement;
 use meridian_raft::{Group, Machine};
 use meridian_telemetry as telemetry;
-use meridian_transport::{
-    Kind,
-    endpoint::{Reply, Service},
-};
 use std::{cmp::Reverse, collections::BTreeSet, sync::Weak};
 use tokio::time::{MissedTickBehavior, interval};
 
-/// After this many pings (5 s), a node repeats to all others which partitions it leads, in case a notice was lost.
+/// After this many pings (5 s), a node repeats to those that it pings which partitions it leads, in case a notice was lost.
 const NOTICE_EVERY_PINGS: u64 = 20;
-/// After this many pings (1 s), a node examines the cluster for its metrics.
-const DIAGNOSE_EVERY_PINGS: u64 = 4;
+/// After this many pings (1 s), a node compares its wall clock with those of its partners.
+const CLOCK_EVERY_PINGS: u64 = 4;
 /// Most partitions with versions in the future that a node reports.
 const AHEAD_LISTED_MAX: usize = 16;
-
-/// Receives the clocks and the conditions of other nodes.
-pub(crate) struct NoticeService(pub(crate) Weak<Node>);
-
-impl Service for NoticeService {
-    fn handle(&self, from: NodeId, body: Bytes, _reply: Reply) {
-        let Some(node) = self.0.upgrade() else { return };
-        let condition = node.time.receive(from, &body);
-        node.conditions.receive(from, condition);
-        node.quotas.receive(from, condition);
-    }
-}
 
 /// Runs the heartbeat for as long as the node runs.
 pub(crate) async fn run(node: Weak<Node>) {
     let mut alive_before = BTreeSet::new();
     let mut ticks = interval(PING_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut pings: u64 = 0;
+    let (mut beats, mut partners) = (0_u64, Partners::default());
     let (mut followers, mut was_full, mut was_wrong) = (Followers::default(), false, false);
     let (mut purger, mut full_members) = (Purger::default(), FullMembers::default());
     loop {
         ticks.tick().await;
         let Some(this) = node.upgrade() else { return };
         let map = this.routing.map();
-        let known = || map.nodes().values().filter(|node| node.id != this.id());
-        let others: Vec<_> = known().filter(|node| node.standing.is_present()).map(|node| node.id).collect();
-        let listeners: Vec<_> = known().filter(|node| this.liveness.listens(node)).map(|node| node.id).collect();
+        partners.follow(&this, &map);
         measure_memory(&this);
         let is_full = this.admission.is_full();
         warn_once(&mut was_full, is_full, "the memory is full; partitions here accept only reads and deletes");
-        watch_others(&this, &others, &mut followers);
+        watch_others(&this, &map, &partners.nodes, &mut followers);
         full_members.look(&this, &followers.behind());
         purger.look(&this, &map);
-        let full = if this.admission.is_disk_full() { Some(Full::Disk) } else { is_full.then_some(Full::Memory) };
-        this.liveness.ping(listeners.iter().copied(), full);
+        pings::send(&this, &map, &measure_quotas(&this, &map));
+        news::post(&this, &map);
         if this.feature_level().is_at_least(Level::SECOND) {
-            let notice =
-                Bytes::from([&*this.time.notice(), &*this.conditions.encode(), &*measure_quotas(&this, &map)].concat());
-            for to in &listeners {
-                // The next one comes soon.
-                let _lost = this.endpoint.cast(*to, Kind::Clock, notice.clone());
-            }
             // Without a map, it does not know yet whether there are others.
             if map.nodes().contains_key(&this.id()) {
-                this.time.steer(others.len() + 1);
+                this.time.steer(partners.nodes.len() + 1);
             }
         } else {
             this.time.follow_wall_clock();
         }
-        let alive_now: BTreeSet<_> = listeners.into_iter().filter(|id| this.liveness.is_alive(*id)).collect();
-        pings += 1;
+        let listeners = this.listeners(&map).into_iter();
+        let alive_now: BTreeSet<_> = listeners.filter(|id| this.liveness.is_alive(*id)).collect();
+        beats += 1;
         // Usually only the nodes that were out of contact at the last ping.
-        let notified: Vec<_> = if pings.is_multiple_of(NOTICE_EVERY_PINGS) {
+        let notified: Vec<_> = if beats.is_multiple_of(NOTICE_EVERY_PINGS) {
             alive_now.iter().copied().collect()
         } else {
             alive_now.difference(&alive_before).copied().collect()
@@ -101,8 +83,8 @@ pub(crate) async fn run(node: Weak<Node>) {
         }
         alive_before = alive_now;
         publish_metrics(&this);
-        if pings.is_multiple_of(DIAGNOSE_EVERY_PINGS) {
-            let is_wrong = publish_diagnosis(&this);
+        if beats.is_multiple_of(CLOCK_EVERY_PINGS) {
+            let is_wrong = publish_clock(&this, &partners.nodes);
             warn_once(&mut was_wrong, is_wrong, "the wall clock differs much from those of the other nodes");
         }
     }
@@ -117,7 +99,7 @@ fn warn_once(was: &mut bool, is: bool, message: &str) {
 }
 
 /// Looks which nodes are in contact, and whether the members of the groups that this node leads keep up.
-fn watch_others(node: &Node, others: &[NodeId], followers: &mut Followers) {
+fn watch_others(node: &Node, map: &placement::Map, others: &BTreeSet<NodeId>, followers: &mut Followers) {
     /// Returns the number of entries that a replica lacks at most.
     fn note<M: Machine>(node: &Node, followers: &mut Followers, group: &Group<M>) -> u64 {
         let status = (group.is_leader() && !group.is_asleep()).then(|| group.status());
@@ -130,12 +112,15 @@ fn watch_others(node: &Node, others: &[NodeId], followers: &mut Followers) {
     if let Some(driver) = node.driver_group() {
         note(node, followers, &driver);
     }
-    let unheard = others.iter().copied().filter(|id| !node.liveness.is_alive(*id));
+    let mut unheard: Vec<NodeId> = others.iter().copied().filter(|id| node.liveness.is_silent(*id)).collect();
+    let may_miss_more = node.needs_news() || node.is_large() && unheard.len() > UNHEARD_IN_LARGE_MAX;
+    unheard.truncate(if may_miss_more { UNHEARD_IN_LARGE_MAX } else { usize::MAX });
     let ahead = partitions_ahead(node);
     node.conditions.update(|own| {
         own.ahead = ahead;
         own.runs_ms = node.liveness.runs_for().as_millis() as u64;
-        own.set_others(unheard, &followers.behind());
+        (own.map_version, own.may_miss_more) = (Some(map.version()), may_miss_more);
+        own.set_others(unheard.into_iter(), &followers.behind());
     });
 }
 
@@ -189,7 +174,7 @@ fn measure_quotas(node: &Node, map: &placement::Map) -> Vec<u8> {
             Some((map.partition(here.id)?.keyspace, Size { bytes, rows }))
         })
     };
-    node.quotas.measure(map, led, |other| node.liveness.is_alive(other))
+    node.quotas.measure(map, led, |other| node.liveness.is_alive(other), node.needs_news())
 }
 
 fn publish_metrics(node: &Node) {
@@ -222,18 +207,9 @@ fn publish_metrics(node: &Node) {
     metrics::gauge!(telemetry::HISTORY_REACH_SECONDS).set(reach_ms as f64 / 1_000.0);
 }
 
-/// Publishes what this node finds wrong with the cluster. Returns whether its own wall clock is wrong.
-fn publish_diagnosis(node: &Node) -> bool {
-    let map = node.routing.map();
-    let facts = health::facts(node, &map);
-    let figures = placement::diagnosis::diagnose(&map, &facts, &BTreeSet::new()).figures;
-    let driver_stopped = map.driver().is_some() && !figures.driver.has_quorum;
-    let without_quorum = figures.without_quorum().len() + usize::from(driver_stopped);
-    let behind: usize = figures.behind.values().map(Vec::len).sum();
-    metrics::gauge!(telemetry::PARTITIONS_WITHOUT_QUORUM).set(without_quorum as f64);
-    metrics::gauge!(telemetry::PARTITIONS_LEADERLESS).set(figures.leaderless.len() as f64);
-    metrics::gauge!(telemetry::PARTITIONS_UNDERREPLICATED).set(figures.underreplicated.len() as f64);
-    metrics::gauge!(telemetry::REPLICAS_BEHIND).set(behind as f64);
+/// Publishes how far the wall clock of this node is ahead. Returns whether it is wrong.
+fn publish_clock(node: &Node, partners: &BTreeSet<NodeId>) -> bool {
+    let facts = health::facts_of(node, partners.iter().copied().chain([node.id()]));
     let ahead_ms = facts.clocks().get(&node.id()).copied().unwrap_or(0);
     metrics::gauge!(telemetry::CLOCK_AHEAD_SECONDS).set(ahead_ms as f64 / 1e3);
     facts.wrong_clocks().iter().any(|(id, _)| *id == node.id())

@@ -5,4 +5,6 @@ pub(crate) mod expiry;
 pub(crate) mod followers;
 pub(crate) mod heartbeat;
 pub(crate) mod load_reports;
+pub(crate) mod news;
+pub(crate) mod pings;
 pub(crate) mod retention;

@@ -54,7 +54,7 @@ mod tests {
         let state = with_store(&["a"; 4]);
         let known = |has_etcd_port| NodeFacts { has_etcd_port, refuses_watches, ..NodeFacts::default() };
         let nodes = (1..).map(NodeId).zip(ports.map(known)).collect();
-        let leaders = state.map().partitions().values().map(|one| (one.id, one.members[0].node)).collect();
+        let leaders = state.map().partition_table().values().map(|one| (one.id, one.members[0].node)).collect();
         let facts = Facts { me: NodeId(1), down_after_ms: 300_000, nodes, leaders };
         let found = diagnose(state.map(), &facts, &BTreeSet::new());
         assert!(found.is_healthy(), "{found:?}");

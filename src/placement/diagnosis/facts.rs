@@ -33,6 +33,8 @@ pub enum Contact {
     },
     /// None has arrived yet, but the node that looks has only just started.
     NotYet,
+    /// The node that looks is no partner of it, and has no news from the placement driver.
+    Unwatched,
 }
 
 /// What is known of one node.
@@ -44,6 +46,8 @@ pub struct NodeFacts {
     pub runs_ms: u64,
     /// The nodes from which it hears nothing. `None`: it does not tell, because its release is older.
     pub unheard: Option<BTreeSet<NodeId>>,
+    /// Whether it hears all nodes besides the `unheard`. In a large cluster, most nodes listen only to their partners.
+    pub hears_the_rest: bool,
     /// Members that lack log entries for some time, in the groups that it leads. Such a member cannot take over.
     pub behind: BTreeMap<PartitionId, BTreeSet<NodeId>>,
     /// Whether its memory is full.
@@ -72,6 +76,7 @@ impl Default for NodeFacts {
             contact: Contact::Heard,
             runs_ms: u64::MAX,
             unheard: None,
+            hears_the_rest: true,
             behind: BTreeMap::new(),
             is_full: false,
             is_disk_full: false,

@@ -55,7 +55,7 @@ impl Figures {
         let zone = |node: NodeId| view.map.node(node).map_or("", |node| node.zone.as_str());
         let present = view.map.nodes().values().filter(|node| node.standing.is_present());
         let zones = present.map(|node| node.zone.as_str()).collect::<BTreeSet<_>>().len();
-        for partition in view.map.partitions().values() {
+        for partition in view.map.partition_table().values() {
             for node in view.behind(partition) {
                 found.behind.entry(node).or_default().push(partition.id);
             }

@@ -75,6 +75,7 @@ pub(super) fn all(view: &View<'_>, figures: &Figures) -> Vec<Finding> {
         memory_full(view),
         disk_full(view),
         not_heard_yet(view),
+        unwatched(view),
         out_of_contact(view, figures),
         disconnected(view),
         slow_disks(view),
@@ -202,7 +203,7 @@ fn disk_full(view: &View<'_>) -> Option<Finding> {
         return None;
     }
     let (disk, is) = (verb(full.len(), "disk", "disks"), verb(full.len(), "is", "are"));
-    let stopped = view.map.partitions().values().filter(|one| one.id != DRIVER && view.lacks_room(one));
+    let stopped = view.map.partition_table().values().filter(|one| one.id != DRIVER && view.lacks_room(one));
     let stopped: Vec<PartitionId> = stopped.map(|partition| partition.id).collect();
     let (level, effect) = match stopped.len() {
         0 => (Level::Problem, "writes go on, but the replicas there fall behind".to_owned()),
@@ -231,16 +232,23 @@ fn not_heard_yet(view: &View<'_>) -> Option<Finding> {
     (!unheard.is_empty()).then(|| finding(Level::Starting, what, "", ""))
 }
 
+fn unwatched(view: &View<'_>) -> Option<Finding> {
+    let count = view.facts.nodes.values().filter(|known| known.contact == Contact::Unwatched).count();
+    let what = format!("{} has no news from the placement driver, and knows only how its partners are", view.facts.me);
+    let details = format!("{count} other {} as alive", verb(count, "node counts", "nodes count"));
+    (count > 0).then(|| finding(Level::Problem, what, "Ask a member of the placement driver", details))
+}
+
 fn out_of_contact(view: &View<'_>, figures: &Figures) -> Option<Finding> {
     let since = |node: &NodeId| match view.facts.contact(*node) {
         Contact::Silent { for_ms } => for_ms,
-        Contact::Heard | Contact::NotYet => 0,
+        Contact::Heard | Contact::NotYet | Contact::Unwatched => 0,
     };
     let shortest = view.silent.iter().map(since).min()?;
     let silent: Vec<NodeId> = view.silent.iter().copied().collect();
     let (them, they_are) = (verb(silent.len(), "it", "them"), verb(silent.len(), "it is", "they are"));
     let unless = if shortest < RESTARTING_MS { format!(", unless {they_are} being restarted") } else { String::new() };
-    let partitions = view.map.partitions().values().filter(|partition| partition.id != DRIVER);
+    let partitions = view.map.partition_table().values().filter(|partition| partition.id != DRIVER);
     let mut held = partitions.filter(|one| nodes_of(one).any(|node| view.silent.contains(&node))).peekable();
     let details = if held.peek().is_none() {
         "There are no replicas there. `meridian node decommission` removes a node that never comes back".to_owned()
@@ -290,7 +298,7 @@ fn slow_disks(view: &View<'_>) -> Option<Finding> {
         let fast = view.able(partition).into_iter().filter(|node| !slow.contains(node)).count();
         fast < quorum(partition)
     };
-    let slowed = view.map.partitions().values().filter(|partition| partition.id != DRIVER).filter(waits).count();
+    let slowed = view.map.partition_table().values().filter(|partition| partition.id != DRIVER).filter(waits).count();
     let (nodes, time) = (words::all_of(&slow), words::time(longest.into()));
     let what = format!(
         "the {} of {nodes} {} slow: a sync takes up to {time}",

@@ -173,12 +173,12 @@ pub(super) fn nodes_of(partition: &Partition) -> impl Iterator<Item = NodeId> {
 fn is_alive(facts: &Facts, lost: &BTreeSet<NodeId>, id: NodeId) -> bool {
     // Whether each other node hears it, of those that tell.
     let mut told = facts.nodes.iter().filter_map(|(other, known)| {
-        let counts = *other != id && !lost.contains(other) && known.contact == Contact::Heard;
+        let counts = *other != id && !lost.contains(other) && known.contact == Contact::Heard && known.hears_the_rest;
         known.unheard.as_ref().filter(|_| counts).map(|unheard| !unheard.contains(&id))
     });
     match facts.contact(id) {
         Contact::Heard => true,
-        Contact::NotYet => told.next().is_none_or(|hears| hears || told.any(|hears| hears)),
+        Contact::NotYet | Contact::Unwatched => told.next().is_none_or(|hears| hears || told.any(|hears| hears)),
         Contact::Silent { for_ms } => for_ms >= ASK_OTHERS_AFTER_MS && told.any(|hears| hears),
     }
 }

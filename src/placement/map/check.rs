@@ -1,6 +1,6 @@
 //! The invariants of a map, which are checked whenever one is read.
 
-use super::Map;
+use super::{ChunkedMap, Map};
 use crate::{
     Partition,
     partition::{MergeTask, Phase},
@@ -23,7 +23,7 @@ impl Map {
         if self.by_name.len() != self.keyspaces.len() {
             return Err("two keyspaces share a name".to_owned());
         }
-        let placed: usize = self.by_start.values().map(BTreeMap::len).sum();
+        let placed: usize = self.by_start.values().map(ChunkedMap::len).sum();
         if placed != self.partitions.len() {
             return Err("two partitions share a start".to_owned());
         }

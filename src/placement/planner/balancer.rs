@@ -7,7 +7,7 @@
 //!
 //! When a node gives something away, the balancer prefers followers to leaders, large partitions to small ones, and
 //! those that the ring would place on the receiving node. A preferred leader is changed by the order of the target
-//! alone, so no data is copied.
+//! alone, so no data is copied. Before all that comes that no node gets too many [partners](crate::ring::partnerships).
 //!
 //! The balancer remembers since when nodes have been out of balance, and which partitions it moved lately. This
 //! prevents moves because of short peaks. The memory may be lost at any time.
@@ -23,21 +23,17 @@
 //!   puts the replicas back into one zone. So the balancer comes to an end if loads do not change;
 //! * it moves a replica of a partition at most once in [`COOLDOWN_MS`], and likewise its leader.
 
-use super::members::set_target;
-use crate::{
-    command::Step,
-    decisions::Decision,
-    limits,
-    liveness::Liveness,
-    load::Loads,
-    partition::Partition,
-    ring::{Ring, place_of},
-    state::State,
-};
-use meridian_base::key::{DRIVER, NodeId, PartitionId};
-use std::collections::{BTreeMap, BTreeSet};
+mod cluster_load;
 
-/// Most moves of replicas that are under way at one time, in all partitions together.
+use super::{members::set_target, times_for};
+use crate::{
+    command::Step, decisions::Decision, liveness::Liveness, load::Loads, ring::partnerships::PARTNERS_MAX, state::State,
+};
+use cluster_load::ClusterLoad;
+use meridian_base::key::{NodeId, PartitionId};
+use std::collections::BTreeMap;
+
+/// Most moves of replicas that are under way at one time, in all partitions together, for each 64 nodes.
 pub const MOVES_MAX: usize = 16;
 /// Most moves under way at one time that one node takes part in.
 pub const MOVES_PER_NODE_MAX: usize = 2;
@@ -55,9 +51,9 @@ pub const WORK_GAIN_MIN: f64 = 0.1;
 /// about a tenth of a CPU core.
 pub const WORK_MIN: f64 = 5_000.0;
 /// Most nodes of one zone that are considered as the other end of a move.
-const PARTNERS_PER_ZONE_MAX: usize = 8;
+const ENDS_PER_ZONE_MAX: usize = 8;
 /// The same for all zones together.
-const PARTNERS_MAX: usize = 64;
+const ENDS_MAX: usize = 64;
 
 /// A measure by which nodes are compared.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -162,16 +158,16 @@ impl Balancer {
         self.moved_ms.retain(|_, at| now_ms.saturating_sub(*at) < COOLDOWN_MS);
         let mut cluster = ClusterLoad::new(state, liveness, loads, &self.moved_ms);
         let mut decisions = Vec::new();
-        let bytes = Measure::Bytes;
-        Pass { cluster: &mut cluster, liveness, measure: bytes, limits: self.move_limits, decisions: &mut decisions }
+        let (MoveLimits { moves_max, leaders_max, .. }, times) = (self.move_limits, times_for(cluster.ring.len()));
+        let limits = MoveLimits { moves_max: moves_max * times, leaders_max: leaders_max * times, ..self.move_limits };
+        Pass { cluster: &mut cluster, liveness, measure: Measure::Bytes, limits, decisions: &mut decisions }
             .spread_over_zones();
         for measure in Measure::ALL {
             let (over, under) = (
                 self.imbalanced_nodes(&cluster, measure, true, now_ms),
                 self.imbalanced_nodes(&cluster, measure, false, now_ms),
             );
-            let mut pass =
-                Pass { cluster: &mut cluster, liveness, measure, limits: self.move_limits, decisions: &mut decisions };
+            let mut pass = Pass { cluster: &mut cluster, liveness, measure, limits, decisions: &mut decisions };
             pass.relieve(over);
             pass.fill(under);
         }
@@ -223,227 +219,6 @@ impl Balancer {
     }
 }
 
-/// The load of every node by one measure, and its share of the total.
-struct NodeLoads {
-    held: Vec<f64>,
-    share: Vec<f64>,
-}
-
-impl NodeLoads {
-    /// The load of a node as a multiple of its share.
-    fn ratio(&self, slot: usize) -> f64 {
-        self.ratio_with(slot, 0.0)
-    }
-
-    fn ratio_with(&self, slot: usize, more: f64) -> f64 {
-        if self.share[slot] > 0.0 { (self.held[slot] + more) / self.share[slot] } else { 1.0 }
-    }
-
-    /// Whether there is too little work in the cluster to move anything for it.
-    fn is_negligible(&self, measure: Measure) -> bool {
-        let nodes = self.share.iter().filter(|share| **share > 0.0).count();
-        measure == Measure::Work && self.held.iter().sum::<f64>() < WORK_MIN * nodes as f64
-    }
-}
-
-/// A partition, as the balancer sees it.
-struct Item<'a> {
-    partition: &'a Partition,
-    /// Replicas that its keyspace asks for.
-    wanted: u32,
-    /// Slots of its target, the preferred leader first.
-    on: Vec<usize>,
-    size: f64,
-    member_work: f64,
-    leader_work: f64,
-    /// Whether its replicas may be moved, and whether its preferred leader may be changed.
-    movable: [bool; 2],
-}
-
-impl Item<'_> {
-    /// What a replica adds to the load of its node.
-    fn weight(&self, measure: Measure, leads: bool) -> f64 {
-        let leader_work = if leads { self.leader_work } else { 0.0 };
-        match measure {
-            Measure::Bytes => self.size,
-            Measure::Work => self.member_work + leader_work,
-            Measure::Leaders => leader_work,
-        }
-    }
-}
-
-/// The load of the whole cluster: which node has which partitions, and how much they cost. Moves that are decided in
-/// this call are included at once.
-struct ClusterLoad<'a> {
-    ring: Ring,
-    /// Nodes that can take part in moves.
-    usable: Vec<bool>,
-    items: Vec<Item<'a>>,
-    /// The partitions on each node, by slot, before the moves of this call. The moved ones are marked as not movable.
-    of_slot: Vec<Vec<usize>>,
-    node_loads: [NodeLoads; 3],
-    /// Moves under way by slot, and in total.
-    moving: Vec<usize>,
-    moving_all: usize,
-    /// Preferred leaders changed by this call.
-    leaders_changed: usize,
-}
-
-impl<'a> ClusterLoad<'a> {
-    fn new(
-        state: &'a State,
-        liveness: &Liveness,
-        loads: &Loads,
-        moved_ms: &BTreeMap<(PartitionId, bool), u64>,
-    ) -> Self {
-        let map = state.map();
-        // A node that is down has no share: its replicas are replaced on other nodes.
-        let down = map.nodes().keys().copied().filter(|id| liveness.is_down(*id)).collect();
-        let ring = Ring::new(map.nodes().values(), &down);
-        let slots = ring.slots();
-        let usable: Vec<bool> = slots.iter().map(|slot| slot.open && liveness.is_alive(slot.node)).collect();
-        let mut of_slot = vec![Vec::new(); slots.len()];
-        let (mut moving, mut moving_all) = (vec![0; slots.len()], 0);
-        let mut items: Vec<Item<'a>> = Vec::with_capacity(map.partitions().len());
-        for partition in map.partitions().values().filter(|partition| partition.id != DRIVER) {
-            let at_rest = partition.is_stable();
-            let on: Vec<usize> = partition.target.iter().filter_map(|replica| ring.slot_of(replica.node)).collect();
-            if !at_rest {
-                moving_all += 1;
-                partition
-                    .replicas()
-                    .filter_map(|replica| ring.slot_of(replica.node))
-                    .for_each(|slot| moving[slot] += 1);
-            }
-            let wanted = map.keyspaces()[&partition.keyspace].replicas;
-            let has_its_number = ((wanted as usize).min(ring.len())..=wanted as usize).contains(&on.len());
-            let sound = at_rest && has_its_number && on.iter().all(|slot| usable[*slot]);
-            let may_move = sound && !map.is_for_etcd(partition.keyspace);
-            let movable = [false, true].map(|leader| may_move && !moved_ms.contains_key(&(partition.id, leader)));
-            on.iter().for_each(|slot| of_slot[*slot].push(items.len()));
-            let load = loads.of(partition.id);
-            items.push(Item {
-                partition,
-                wanted,
-                on,
-                size: load.size() as f64,
-                member_work: load.member_work() as f64,
-                leader_work: load.leader_work() as f64,
-                movable,
-            });
-        }
-        let node_loads = Measure::ALL.map(|measure| measure_nodes(&ring, &items, measure));
-        Self { ring, usable, items, of_slot, node_loads, moving, moving_all, leaders_changed: 0 }
-    }
-
-    fn node(&self, slot: usize) -> NodeId {
-        self.ring.slots()[slot].node
-    }
-
-    /// How many of the item's replicas are in the zone of `slot`.
-    fn in_zone_of(&self, item: usize, slot: usize) -> usize {
-        let zone = |slot: usize| self.ring.slots()[slot].zone;
-        self.items[item].on.iter().filter(|on| zone(**on) == zone(slot)).count()
-    }
-
-    /// Whether a replica of a partition may move from one node to another:
-    ///
-    /// * the receiving node has no replica of the partition yet;
-    /// * the partition stays in as many zones as before;
-    /// * the receiving node ends below the load that the giving node had;
-    /// * it does not get too much by another measure. Otherwise the replica would be moved away again.
-    ///
-    /// The preferred leader may only change to a node that has a replica.
-    fn can_move(&self, item: usize, from: usize, to: usize, measure: Measure) -> bool {
-        let this = &self.items[item];
-        let leads = this.on.first() == Some(&from);
-        let gains = |measure: Measure| {
-            let (node_loads, weight) = (&self.node_loads[measure as usize], this.weight(measure, leads));
-            weight > 0.0 && node_loads.ratio_with(to, weight) + measure.gain_min() <= node_loads.ratio(from)
-        };
-        if measure == Measure::Leaders {
-            return this.movable[1] && leads && this.on.contains(&to) && gains(measure);
-        }
-        let other = if measure == Measure::Bytes { Measure::Work } else { Measure::Bytes };
-        let tolerable = || {
-            let node_loads = &self.node_loads[other as usize];
-            node_loads.is_negligible(other) || node_loads.ratio_with(to, this.weight(other, leads)) <= other.tolerable()
-        };
-        let zones = self.ring.slots();
-        this.movable[0]
-            && !this.on.contains(&to)
-            && (zones[from].zone == zones[to].zone || self.in_zone_of(item, to) < self.in_zone_of(item, from))
-            && gains(measure)
-            && tolerable()
-    }
-
-    /// The best partition to move from one node to another. Followers come before leaders, and large partitions before
-    /// small ones, as this takes fewer moves. Among those of about the same size (within a factor of two), the one that
-    /// the ring would place on the receiving node comes first.
-    fn best(&self, from: usize, to: usize, measure: Measure) -> Option<usize> {
-        let rank = |item: &usize| {
-            let this = &self.items[*item];
-            let leads = this.on.first() == Some(&from);
-            let class = this.weight(measure, leads).log2() as u64;
-            let place = place_of(this.partition.keyspace, this.partition.id);
-            (leads, std::cmp::Reverse(class), self.ring.distance(place, to))
-        };
-        self.of_slot[from].iter().copied().filter(|item| self.can_move(*item, from, to, measure)).min_by_key(rank)
-    }
-
-    /// Counts a partition on `to` instead of `from`. If the leader is moved, `to` becomes the first node of the target.
-    fn record_move(&mut self, item: usize, from: usize, to: usize, measure: Measure) {
-        let this = &mut self.items[item];
-        let leads = this.on.first() == Some(&from);
-        for (node_loads, counted) in self.node_loads.iter_mut().zip(Measure::ALL) {
-            let weight = match measure {
-                Measure::Leaders => this.weight(counted, true) - this.weight(counted, false),
-                _ => this.weight(counted, leads),
-            };
-            node_loads.held[from] -= weight;
-            node_loads.held[to] += weight;
-        }
-        this.movable = [false, false];
-        if measure == Measure::Leaders {
-            this.on.retain(|slot| *slot != to);
-            this.on.insert(0, to);
-            self.leaders_changed += 1;
-            return;
-        }
-        for slot in &mut this.on {
-            if *slot == from {
-                *slot = to;
-            }
-        }
-        for slot in [from, to] {
-            self.moving[slot] += 1;
-        }
-        self.moving_all += 1;
-    }
-}
-
-/// The load of all nodes by `measure`, and their shares.
-fn measure_nodes(ring: &Ring, items: &[Item<'_>], measure: Measure) -> NodeLoads {
-    let mut node_loads = NodeLoads { held: vec![0.0; ring.slots().len()], share: vec![0.0; ring.slots().len()] };
-    // Load by replication factor, because the shares depend on it.
-    let mut demand = [0.0; *limits::REPLICAS.end() as usize + 1];
-    for item in items {
-        for (i, slot) in item.on.iter().enumerate() {
-            let weight = item.weight(measure, i == 0);
-            node_loads.held[*slot] += weight;
-            demand[item.wanted as usize] += weight;
-        }
-    }
-    for (replicas, sum) in demand.into_iter().enumerate().filter(|(_, sum)| *sum > 0.0) {
-        // The ring's shares add up to the number of members.
-        let members = replicas.min(ring.len()).max(1) as f64;
-        for (slot, share) in ring.shares(replicas as u32).into_iter().enumerate() {
-            node_loads.share[slot] += sum * share / members;
-        }
-    }
-    node_loads
-}
-
 /// Balances the cluster by one measure.
 struct Pass<'r, 'a> {
     cluster: &'r mut ClusterLoad<'a>,
@@ -485,9 +260,7 @@ impl Pass<'_, '_> {
         let stop = self.measure.too_much().1;
         for from in over {
             while self.has_room(from) && self.cluster.node_loads[self.measure as usize].ratio(from) > stop {
-                let partners = self.partners(from, false);
-                let found = partners.into_iter().find_map(|to| Some((self.cluster.best(from, to, self.measure)?, to)));
-                let Some((item, to)) = found else { break };
+                let Some((item, to)) = self.find_move(from, false) else { break };
                 self.decide(item, from, to, self.why(from, to));
             }
         }
@@ -498,13 +271,25 @@ impl Pass<'_, '_> {
         let stop = self.measure.too_little().1;
         for to in under {
             while self.has_room(to) && self.cluster.node_loads[self.measure as usize].ratio(to) < stop {
-                let partners = self.partners(to, true);
-                let found =
-                    partners.into_iter().find_map(|from| Some((self.cluster.best(from, to, self.measure)?, from)));
-                let Some((item, from)) = found else { break };
+                let Some((item, from)) = self.find_move(to, true) else { break };
                 self.decide(item, from, to, self.why(from, to));
             }
         }
+    }
+
+    /// A partition that the node `of` can give away or, if it `receives`, take. Also returns the other node.
+    fn find_move(&self, of: usize, receives: bool) -> Option<(usize, usize)> {
+        let find = |ends: &[usize], excess_max| {
+            let between = |end: usize| if receives { (end, of) } else { (of, end) };
+            ends.iter().find_map(|end| Some((self.cluster.best(between(*end), self.measure, excess_max)?, *end)))
+        };
+        let all = self.cluster.ring.slots().len();
+        if self.measure == Measure::Leaders {
+            return find(&self.ends(self.cluster.partnerships().of(of), of, receives), usize::MAX);
+        }
+        let ends = self.ends(0..all, of, receives);
+        let near = || self.ends(self.cluster.near(of, receives), of, receives);
+        find(&ends, 0).or_else(|| find(&near(), 0).filter(|_| all > PARTNERS_MAX)).or_else(|| find(&ends, usize::MAX))
     }
 
     /// Whether the node may take part in another move.
@@ -517,30 +302,25 @@ impl Pass<'_, '_> {
             && self.cluster.moving[slot] < self.limits.moves_per_node_max
     }
 
-    /// Nodes to consider as the other end of a move, a few of each zone: the most loaded first, or the least loaded.
-    /// For a change of the leader, only the other members.
-    fn partners(&self, of: usize, most_first: bool) -> Vec<usize> {
+    /// Those of these nodes to consider as the other end of a move: the most loaded first, or the least loaded. Unless a
+    /// leader changes, only a few of each zone.
+    fn ends(&self, among: impl IntoIterator<Item = usize>, of: usize, most_first: bool) -> Vec<usize> {
         let (slots, node_loads) = (self.cluster.ring.slots(), &self.cluster.node_loads[self.measure as usize]);
-        let mut partners: Vec<usize> = if self.measure == Measure::Leaders {
-            let beside = self.cluster.of_slot[of].iter().flat_map(|item| self.cluster.items[*item].on.iter().copied());
-            beside.collect::<BTreeSet<_>>().into_iter().collect()
-        } else {
-            (0..slots.len()).collect()
-        };
-        partners.retain(|slot| *slot != of && self.has_room(*slot));
+        let mut ends = Vec::from_iter(among);
+        ends.retain(|slot| *slot != of && self.has_room(*slot));
         let order = |a: &usize, b: &usize| node_loads.ratio(*a).total_cmp(&node_loads.ratio(*b));
-        partners.sort_by(|a, b| if most_first { order(b, a) } else { order(a, b) });
+        ends.sort_by(|a, b| if most_first { order(b, a) } else { order(a, b) });
         if self.measure == Measure::Leaders {
-            return partners;
+            return ends;
         }
         let mut of_zone: BTreeMap<usize, usize> = BTreeMap::new();
-        partners.retain(|slot| {
+        ends.retain(|slot| {
             let tried = of_zone.entry(slots[*slot].zone).or_default();
             *tried += 1;
-            *tried <= PARTNERS_PER_ZONE_MAX
+            *tried <= ENDS_PER_ZONE_MAX
         });
-        partners.truncate(PARTNERS_MAX);
-        partners
+        ends.truncate(ENDS_MAX);
+        ends
     }
 
     fn why(&self, from: usize, to: usize) -> String {

@@ -1,13 +1,14 @@
 use super::*;
 use crate::{
-    Command, PartitionLoad, Phase, Reply, Step,
+    Command, Partition, PartitionLoad, Phase, Reply, Step,
     planner::members::{
         plan_members,
         tests::{arrive, cluster, create, liveness, perform, process, settle, spare},
     },
 };
-use meridian_base::key::NodeId;
+use meridian_base::key::{DRIVER, NodeId};
 use proptest::prelude::*;
+use std::collections::BTreeSet;
 
 /// A simple generator of numbers that gives the same ones every time.
 struct Dice(u64);

@@ -76,7 +76,7 @@ pub(crate) mod tests {
         let mut state = with_store(&["a", "a", "a", "b", "b", "c"]);
         let store = state.map().etcd_store().unwrap().clone();
         let load = PartitionLoad { bytes: 1 << 30, ..PartitionLoad::default() };
-        let loads = Loads(state.map().partitions().keys().map(|id| (*id, load)).collect());
+        let loads = Loads(state.map().partition_table().keys().map(|id| (*id, load)).collect());
         let mut balancer = Balancer::default();
         for round in 0..10 {
             let decisions = balancer.plan(&state, &liveness(1..=6, &[]), &loads, round * HOLD_MS);

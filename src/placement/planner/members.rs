@@ -15,8 +15,8 @@
 //! * after a step, a partition has at least as many live members above its quorum as before. The exceptions are the
 //!   driver's group, when nodes leave for good and fewer nodes stay than it has voters, and a partition with more members
 //!   than its keyspace asks for. Members are removed only if most of the others are alive and have caught up;
-//! * a partition has at most one member change at a time. All partitions together have at most [`CHANGES_MAX`], and at
-//!   most [`RECEIVING_MAX`] of these add a replica to the same node;
+//! * a partition has at most one member change at a time. All partitions together have at most [`CHANGES_MAX`] or
+//!   one for each node, and at most [`RECEIVING_MAX`] of these add a replica to the same node;
 //! * a node gets replicas only after it has been alive for
 //!   [`ALIVE_AFTER_MS`](crate::liveness::ALIVE_AFTER_MS).
 
@@ -39,11 +39,12 @@ use meridian_base::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Most member changes under way at one time, in all partitions together.
+/// Most member changes under way at one time, in all partitions together. A cluster with more nodes allows one for
+/// each node.
 pub const CHANGES_MAX: usize = 64;
 /// Most of them that add a replica to the same node. Each sends a snapshot there.
 pub const RECEIVING_MAX: usize = 8;
-/// Most steps that one call returns.
+/// Most steps that one call returns, or one for each node.
 pub const STEPS_MAX: usize = 64;
 /// A call stops after it has placed this many partitions in vain: their new nodes receive [`RECEIVING_MAX`] replicas
 /// already. Placing a partition takes time.
@@ -57,8 +58,9 @@ pub fn plan_members(state: &State, liveness: &Liveness) -> Vec<Decision> {
     decisions.extend(replace_initializers(state, liveness));
     decisions.extend(cancel_changes(state, liveness));
     decisions.extend(remove_others(state, liveness));
-    decisions.truncate(STEPS_MAX);
-    let repairs = repair(state, liveness, STEPS_MAX - decisions.len());
+    let steps_max = STEPS_MAX.max(state.map().node_count());
+    decisions.truncate(steps_max);
+    let repairs = repair(state, liveness, steps_max - decisions.len());
     decisions.extend(repairs);
     decisions
 }
@@ -108,7 +110,7 @@ fn grow_driver(state: &State, liveness: &Liveness) -> Option<Decision> {
 
 /// Chooses another initializer for new partitions whose initializer is on a dead node.
 fn replace_initializers<'a>(state: &'a State, liveness: &'a Liveness) -> impl Iterator<Item = Decision> + 'a {
-    let creating = state.map().partitions().values().filter(|partition| partition.phase == Phase::Creating);
+    let creating = state.map().partition_table().values().filter(|partition| partition.phase == Phase::Creating);
     creating.filter_map(|partition| {
         let from = partition.members.iter().find(|replica| replica.id == partition.initializer)?;
         let to = partition.members.iter().find(|replica| liveness.is_alive(replica.node))?;
@@ -129,7 +131,7 @@ fn cancel_changes<'a>(state: &'a State, liveness: &'a Liveness) -> impl Iterator
         let nodes = nodes_of(&partition.members);
         Some(Decision { step: Step::SetTarget { partition: partition.id, epoch: partition.epoch, nodes }, why })
     };
-    state.map().partitions().values().filter(adds).filter_map(cancelled)
+    state.map().partition_table().values().filter(adds).filter_map(cancelled)
 }
 
 fn why_cancel(state: &State, partition: &Partition, liveness: &Liveness) -> Option<String> {
@@ -158,7 +160,8 @@ fn remove_others(state: &State, liveness: &Liveness) -> Vec<Decision> {
         let fails = |node: NodeId| liveness.is_dead(node) || liveness.is_behind(partition.id, node);
         partition.target.iter().filter(|replica| !fails(replica.node)).count() <= partition.target.len() / 2
     };
-    let shrinking = map.partitions().values().filter(|partition| partition.id != DRIVER && partition.is_shrinking());
+    let shrinking =
+        map.partition_table().values().filter(|partition| partition.id != DRIVER && partition.is_shrinking());
     let mut chooser = None;
     let choose = |partition: &Partition| {
         let chooser = chooser.get_or_insert_with(|| Chooser::new(map, liveness));
@@ -185,7 +188,7 @@ fn to_repair<'a>(state: &'a State, liveness: &Liveness) -> Vec<Repair<'a>> {
     let with_room = &eligible - &liveness.full;
     let mut found = Vec::new();
     for partition in
-        state.map().partitions().values().filter(|partition| partition.id != DRIVER && partition.is_stable())
+        state.map().partition_table().values().filter(|partition| partition.id != DRIVER && partition.is_stable())
     {
         let kept = kept(state, partition, liveness);
         let only_grows = kept.len() == partition.target.len();
@@ -207,7 +210,7 @@ fn to_repair<'a>(state: &'a State, liveness: &Liveness) -> Vec<Repair<'a>> {
 fn repair(state: &State, liveness: &Liveness, steps_max: usize) -> Vec<Decision> {
     let map = state.map();
     let mut under_way = UnderWay::of(state, liveness);
-    let steps_max = steps_max.min(CHANGES_MAX.saturating_sub(under_way.changes));
+    let steps_max = steps_max.min(CHANGES_MAX.max(map.node_count()).saturating_sub(under_way.changes));
     // These are made only if a partition needs them: with a thousand nodes, this takes long.
     let (mut placers, mut chooser) = (BTreeMap::new(), None);
     let (mut decisions, mut deferred) = (Vec::new(), 0);
@@ -269,7 +272,7 @@ impl UnderWay {
                 && !partition.is_stable()
                 && !partition.target.iter().any(|replica| liveness.is_dead(replica.node))
         };
-        for partition in state.map().partitions().values().filter(moves) {
+        for partition in state.map().partition_table().values().filter(moves) {
             under_way.changes += 1;
             for replica in partition.target.iter().filter(|replica| !partition.members.contains(replica)) {
                 *under_way.receiving.entry(replica.node).or_default() += 1;

@@ -29,3 +29,11 @@ pub use etcd::needless_for_etcd;
 pub use members::{driver_replicas, plan_members};
 pub use merges::{MERGE_AFTER_MS_DEFAULT, MergePlanner, MergeProposal};
 pub use splits::{SplitBy, SplitPlanner, SplitProposal, split_point_by_work};
+
+/// The limits of moves and splits for the whole cluster hold for each 64 nodes. Returns how often.
+const fn times_for(nodes: usize) -> usize {
+    if nodes == 0 { 1 } else { nodes.div_ceil(64) }
+}
+
+#[cfg(test)]
+mod partners_tests;

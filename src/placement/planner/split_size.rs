@@ -54,7 +54,7 @@ pub(super) struct ClusterSize<'a> {
 impl<'a> ClusterSize<'a> {
     pub(super) fn new(map: &'a Map, loads: &Loads, nodes: usize) -> Self {
         let (mut partitions, mut held) = (0, Some(0));
-        for partition in map.partitions().values().filter(|partition| partition.id != DRIVER) {
+        for partition in map.partition_table().values().filter(|partition| partition.id != DRIVER) {
             let bytes = loads.0.get(&partition.id).map(|load| load.bytes);
             partitions += usize::from(bytes.is_none_or(|bytes| bytes >= COUNTED_BYTES_MIN));
             held = held.zip(bytes).map(|(held, bytes)| held + bytes * partition.target.len() as u64);

@@ -129,13 +129,13 @@ impl SplitPlanner {
             left -= usize::from(granted && proposal.by == SplitBy::Work);
             granted
         });
-        let mut bytes = 0;
+        let (mut bytes, times) = (0, super::times_for(nodes));
         let is_next = |proposal: &&SplitProposal| {
             let before = bytes;
             bytes += loads.of(proposal.partition).bytes;
-            before < BYTES_PER_CALL_MAX
+            before < BYTES_PER_CALL_MAX * times as u64
         };
-        let count = proposals.iter().take(SPLITS_PER_CALL_MAX).take_while(is_next).count();
+        let count = proposals.iter().take(SPLITS_PER_CALL_MAX * times).take_while(is_next).count();
         proposals.truncate(count);
         for proposal in &proposals {
             self.ignored_until_ms.entry(proposal.partition).or_default()[proposal.by as usize] = now_ms + AGAIN_MS;

@@ -25,7 +25,7 @@ pub(super) struct Chooser<'a> {
 impl<'a> Chooser<'a> {
     pub(super) fn new(map: &'a Map, liveness: &'a Liveness) -> Self {
         let mut held = BTreeMap::new();
-        for partition in map.partitions().values().filter(|partition| partition.id != DRIVER) {
+        for partition in map.partition_table().values().filter(|partition| partition.id != DRIVER) {
             partition.target.iter().for_each(|replica| *held.entry(replica.node).or_default() += 1);
         }
         Self { map, liveness, held }

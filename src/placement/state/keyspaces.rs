@@ -34,7 +34,7 @@ impl State {
         if !self.map.nodes().values().any(|node| node.standing.takes_replicas()) {
             return Err(Refusal::NoNodeForReplicas);
         }
-        let (keyspaces, partitions) = (self.map.keyspaces().len(), self.map.partitions().len());
+        let (keyspaces, partitions) = (self.map.keyspaces().len(), self.map.partition_table().len());
         check_room("keyspaces", keyspaces < limits::KEYSPACES_MAX, limits::KEYSPACES_MAX)?;
         check_room("partitions", partitions + spans.len() <= limits::PARTITIONS_MAX, limits::PARTITIONS_MAX)?;
         let keyspace = self.add_keyspace(name, kind, layout, replicas, &spans, &avoid, change);
@@ -124,11 +124,14 @@ impl State {
         let none = BTreeSet::new();
         let ring = Ring::new(self.map.nodes().values(), if all_avoided { &none } else { avoid });
         let mut demand: BTreeMap<u32, u64> = more.into_iter().collect();
-        let placed = || self.map.partitions().values().filter(|partition| partition.id != DRIVER);
+        let placed = || self.map.partition_table().values().filter(|partition| partition.id != DRIVER);
         for partition in placed() {
             *demand.entry(self.map.keyspaces()[&partition.keyspace].replicas).or_default() += 1;
         }
         let mut placer = Placer::new(ring, &demand);
+        if self.map.feature_level() >= Level::FOURTH {
+            placer = placer.among_partners();
+        }
         for partition in placed() {
             placer.occupy(partition.target.iter().map(|replica| replica.node));
         }

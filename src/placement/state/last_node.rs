@@ -65,8 +65,11 @@ impl State {
     /// # Errors
     /// What is wrong with the new map: the partitions do not cover the keyspaces, or `old` does not have the node.
     pub fn of_survivor(old: &Map, survival: &Survival) -> Result<Self, String> {
-        let all =
-            || old.partitions().values().flat_map(|partition| partition.child().into_iter().chain([partition.clone()]));
+        let all = || {
+            old.partition_table()
+                .values()
+                .flat_map(|partition| partition.child().into_iter().chain([partition.clone()]))
+        };
         let replicas = all().flat_map(|partition| partition.replicas().map(|replica| replica.id).max());
         let next = Counters {
             node: old.nodes().keys().next_back().map_or(0, |id| id.0) + 1,

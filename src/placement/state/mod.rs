@@ -123,6 +123,13 @@ impl State {
         Self::default()
     }
 
+    /// A copy for the planners, without the history of changes. It is quick to make.
+    #[must_use]
+    pub fn without_history(&self) -> Self {
+        let Self { replicas_default, next, .. } = *self;
+        Self { map: self.map.clone(), replicas_default, next, recoveries: self.recoveries.clone(), ..Self::default() }
+    }
+
     /// The cluster map.
     #[must_use]
     pub const fn map(&self) -> &Map {
@@ -225,7 +232,7 @@ impl State {
             all.partitions.extend(&change.partitions);
             all.users |= change.users;
         }
-        let (keyspaces, partitions) = (self.map.keyspaces(), self.map.partitions());
+        let (keyspaces, partitions) = (self.map.keyspaces(), self.map.partition_table());
         Some(MapDelta {
             cluster_id: self.map.cluster_id().to_owned(),
             from_version: Some(version),
@@ -234,7 +241,7 @@ impl State {
             keyspaces: all.keyspaces.iter().filter_map(|id| keyspaces.get(id).cloned()).collect(),
             partitions: all.partitions.iter().filter_map(|id| partitions.get(id).cloned()).collect(),
             keyspaces_removed: all.keyspaces.into_iter().filter(|id| !keyspaces.contains_key(id)).collect(),
-            partitions_removed: all.partitions.into_iter().filter(|id| !partitions.contains_key(id)).collect(),
+            partitions_removed: all.partitions.into_iter().filter(|id| partitions.get(id).is_none()).collect(),
             feature_level: self.map.feature_level(),
             users: all.users.then(|| Arc::clone(self.map.users())),
             requires_tls: self.map.requires_tls(),
@@ -289,8 +296,8 @@ impl State {
             return Err(wrong("its map is not a whole one".to_owned()));
         }
         map.check().map_err(wrong)?;
-        let pending_splits = || map.partitions().values().filter_map(|partition| partition.split.as_ref());
-        let replicas = map.partitions().values().flat_map(Partition::replicas);
+        let pending_splits = || map.partition_table().values().filter_map(|partition| partition.split.as_ref());
+        let replicas = map.partition_table().values().flat_map(Partition::replicas);
         let replicas = replicas
             .chain(pending_splits().flat_map(|split| split.members.iter().copied()))
             .map(|replica| replica.id.0);
@@ -299,7 +306,12 @@ impl State {
             (next.keyspace, map.keyspaces().keys().next_back().map(|id| id.0)),
             (
                 next.partition,
-                map.partitions().keys().copied().chain(pending_splits().map(|split| split.child)).map(|id| id.0).max(),
+                map.partition_table()
+                    .keys()
+                    .copied()
+                    .chain(pending_splits().map(|split| split.child))
+                    .map(|id| id.0)
+                    .max(),
             ),
             (next.replica, replicas.max()),
         ];

@@ -16,11 +16,9 @@ use crate::{
     command::{Answer, Refusal, RegisterNode, Reply},
     limits,
     map::{Node, Standing},
-    partition::Partition,
     standing::held_by,
 };
 use meridian_base::key::NodeId;
-use std::collections::BTreeSet;
 
 impl State {
     pub(super) fn register_node(&mut self, process: &RegisterNode, change: &mut ChangedIds) -> Answer {
@@ -98,12 +96,7 @@ impl State {
     /// Leaving nodes that have no replica left. The driver's leader then removes them.
     #[must_use]
     pub fn departed(&self) -> Vec<NodeId> {
-        let leaving = || self.map().nodes().values().filter(|node| node.standing == Standing::Leaving);
-        if leaving().next().is_none() {
-            return Vec::new();
-        }
-        let partitions = self.map().partitions().values();
-        let held: BTreeSet<NodeId> = partitions.flat_map(Partition::replicas).map(|replica| replica.node).collect();
-        leaving().map(|node| node.id).filter(|node| !held.contains(node)).collect()
+        let leaving = self.map().nodes().values().filter(|node| node.standing == Standing::Leaving);
+        leaving.map(|node| node.id).filter(|node| self.map().partitions_on(*node).next().is_none()).collect()
     }
 }

@@ -46,7 +46,7 @@ impl State {
         if !known.is_stable() {
             return Err(Refusal::StepOutdated { partition: id, why: "another change of it is under way".to_owned() });
         }
-        if self.map().partitions().len() >= limits::PARTITIONS_MAX {
+        if self.map().partition_table().len() >= limits::PARTITIONS_MAX {
             let what = "partitions".to_owned();
             return Err(Refusal::LimitReached { what, limit: limits::PARTITIONS_MAX as u64 });
         }

@@ -17,7 +17,6 @@ use super::{
     access::Sender,
     dropped,
     port::methods::methods,
-    process::releases::OWN_RELEASE,
     quotas, respond,
     rows::kv,
     topology::{keyspace_to_pb, node_to_pb, partitions::check_whole, visible, visible_keyspaces},
@@ -60,7 +59,7 @@ impl AdminService {
         let node = node_to_pb(other, here);
         // The process of a removed node may still run.
         let alive = if other.standing.is_present() { found.alive.contains(&other.id) } else { node.alive };
-        v1::Node { name: self.0.names.of(other.id.0), alive, ..node }
+        v1::Node { name: self.0.name_of(here, other.id), alive, ..node }
     }
 
     async fn create(
@@ -132,7 +131,7 @@ impl AdminService {
         let node = self.node()?;
         let map = node.routing().map();
         let mut replicas = BTreeMap::<NodeId, u64>::new();
-        for partition in map.partitions().values().filter(|partition| partition.id != DRIVER) {
+        for partition in map.partition_table().values().filter(|partition| partition.id != DRIVER) {
             for member in &partition.members {
                 *replicas.entry(member.node).or_default() += 1;
             }
@@ -143,7 +142,7 @@ impl AdminService {
             node: Some(self.named(other, &node, &found)),
             replicas: replicas.get(&other.id).copied().unwrap_or(0),
             leaders: leaders.get(&other.id).copied().unwrap_or(0),
-            release: if other.id == node.id() { OWN_RELEASE.to_owned() } else { self.0.releases.of(other.id) },
+            release: self.0.release_of(&node, other.id),
         };
         Ok(v1::ListNodesReply { nodes: map.nodes().values().map(status).collect() })
     }
@@ -222,7 +221,7 @@ fn create_of(request: v1::CreateKeyspaceRequest, node: &Node) -> Result<CreateKe
         node.feature_level().require(Level::THIRD, "etcd's API")?;
         node.avoided_by_etcd(request.replicas)
     } else {
-        node.routing().map().nodes().keys().copied().filter(|id| !node.liveness().is_alive(*id)).collect()
+        node.routing().map().nodes().keys().copied().filter(|id| node.liveness().is_silent(*id)).collect()
     };
     // A program that creates its keyspace at every start, without a number, must go on working after `SetReplicas`.
     let existing = || node.routing().map().keyspace_by_name(&request.name).map_or(0, |keyspace| keyspace.replicas);

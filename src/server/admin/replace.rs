@@ -48,7 +48,7 @@ impl Process {
         let mut reply = v1::ReplaceNodeReply {
             standing: standing_to_pb(known.standing).into(),
             address: known.address.clone(),
-            replicas: map.partitions().values().filter(|partition| partition.replica_on(id).is_some()).count() as u64,
+            replicas: map.partitions_on(id).count() as u64,
             ..Default::default()
         };
         if !known.standing.is_present() {
@@ -105,6 +105,9 @@ impl Process {
     /// # Errors
     /// `NODE_NEEDED` if any node has heard from it lately, or if it is being started.
     async fn ensure_dead(&self, node: &Node, known: &placement::Node) -> Result<(), Error> {
+        if node.is_large() {
+            node.liveness().until_current(&[known.id]).await;
+        }
         let until = Instant::now() + SILENT_WITHIN;
         while let Some(other) = self.in_contact_with(node, known.id).await {
             if Instant::now() >= until {
@@ -132,7 +135,10 @@ impl Process {
             return Some(node.id());
         }
         let map = node.routing().map();
-        let others = map.nodes().values().filter(|other| other.id != node.id() && node.liveness().is_alive(other.id));
+        // In a large cluster, only its partners hear it.
+        let asked = if node.is_large() { map.partners_of(id, 0) } else { map.nodes().keys().copied().collect() };
+        let others = asked.into_iter().filter(|other| *other != node.id() && !node.liveness().is_silent(*other));
+        let others = others.filter_map(|other| map.node(other));
         let mut answers: FuturesUnordered<_> = others
             .take(ASKED_MAX)
             .map(async |other| {
@@ -164,7 +170,7 @@ fn successor(map: &Map, replaced: &placement::Node) -> Option<NodeId> {
 /// live members.
 fn blockers(map: &Map, id: NodeId, is_alive: impl Fn(NodeId) -> bool) -> Vec<v1::NodeBlocker> {
     let mut blockers = Vec::new();
-    for partition in map.partitions().values() {
+    for partition in map.partition_table().values() {
         let members: Vec<NodeId> = partition.members.iter().map(|member| member.node).collect();
         let live = members.iter().filter(|member| **member != id && is_alive(**member)).count();
         let quorum = members.len() / 2 + 1;

@@ -57,10 +57,10 @@ impl Process {
         // If the node has this standing already, the change was allowed before.
         if now != asked && !found.refused.is_empty() {
             let error = needed(id, asked, &found.refused);
-            return Err(if node.liveness().is_alive(id) {
-                error
-            } else {
+            return Err(if node.liveness().is_silent(id) {
                 super::replace::with_replace_hint(error, id)
+            } else {
+                error
             });
         }
         let command = Command::SetStanding { node: id, standing: asked };
@@ -111,7 +111,7 @@ pub(crate) fn assessed(node: &Node, id: NodeId, asked: Standing) -> Result<(Stan
     let mut found = assess(&map, id, asked, &liveness, leads);
     if asked == Standing::Draining {
         // The node may lead the partitions whose leader is not known here, so these are not reported as handed over.
-        let held = map.partitions().values().filter(|partition| partition.replica_on(id).is_some());
+        let held = map.partitions_on(id);
         let unknown = held.filter(|partition| node.routing().leader(partition.id).is_none());
         let blocker =
             |partition: &Partition| Blocker { partition: partition.id, why: "its leader is not known yet".into() };

@@ -91,7 +91,7 @@ async fn may_close(process: &Process, node: &Node, anyway: bool) -> Result<(), E
         return Ok(());
     }
     let map = node.routing().map();
-    let others = map.nodes().values().filter(|other| other.id != node.id() && node.liveness().is_alive(other.id));
+    let others = map.nodes().values().filter(|other| other.id != node.id() && !node.liveness().is_silent(other.id));
     let asked = others.map(async |other| {
         let status = async {
             let channel = process.channel(&other.address).await.ok()?;

@@ -14,7 +14,7 @@ use super::{
 };
 use bytes::Bytes;
 use meridian_base::key::{DRIVER, KeyspaceId, NodeId, PartitionId};
-use meridian_client::routing::Leader;
+use meridian_client::routing::Leaders;
 use meridian_placement::Map;
 use meridian_service::request_counts::Counts;
 use std::{
@@ -138,12 +138,12 @@ impl History {
     }
 
     /// Compares the map and the leaders with the last ones, and notes splits, merges and moves.
-    pub(super) fn follow(&mut self, map: &Map, leaders: &BTreeMap<PartitionId, Leader>, now_ms: u64) {
+    pub(super) fn follow(&mut self, map: &Map, leaders: &Leaders, now_ms: u64) {
         let is_first = self.known.is_empty();
         let before = std::mem::take(&mut self.known);
         let keyspaces: BTreeSet<KeyspaceId> = before.values().map(|known| known.keyspace).collect();
         let mut found = Vec::new();
-        for partition in map.partitions().values().filter(|partition| partition.id != DRIVER) {
+        for partition in map.partition_table().values().filter(|partition| partition.id != DRIVER) {
             let (id, keyspace, start) = (partition.id, partition.keyspace, &partition.span.start);
             let mut nodes: Vec<NodeId> = partition.members.iter().map(|member| member.node).collect();
             nodes.sort_unstable();
@@ -260,9 +260,14 @@ fn list(nodes: &[NodeId]) -> String {
 #[cfg(test)]
 mod tests {
     use super::{super::heat::tests::map, *};
+    use meridian_client::routing::Leader;
 
-    fn leaders(of: &[(u64, u64)]) -> BTreeMap<PartitionId, Leader> {
-        of.iter().map(|(partition, node)| (PartitionId(*partition), Leader { node: NodeId(*node), term: 1 })).collect()
+    fn leaders(of: &[(u64, u64)]) -> Leaders {
+        let mut leaders = Leaders::default();
+        for (partition, node) in of {
+            leaders.insert(PartitionId(*partition), Leader { node: NodeId(*node), term: 1 });
+        }
+        leaders
     }
 
     #[test]

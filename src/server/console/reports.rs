@@ -135,7 +135,7 @@ async fn run(process: Arc<Process>, history: Arc<Mutex<History>>) {
             let (map, is_outage) = (node.routing().map(), is_outage(node));
             let mut history = history.lock();
             if std::mem::replace(&mut seen, changes) != changes {
-                history.follow(&map, &node.routing().leaders(), now_ms);
+                history.follow(&map, &node.routing().leader_table(), now_ms);
             }
             history.tick(&map, now_ms, is_outage);
         }
@@ -145,7 +145,7 @@ async fn run(process: Arc<Process>, history: Arc<Mutex<History>>) {
 /// Whether a partition is without a quorum. The diagnosis looks at every partition, so it is made only if a node is silent.
 fn is_outage(node: &Node) -> bool {
     let map = node.routing().map();
-    map.nodes().values().any(|other| other.standing.is_present() && !node.liveness().is_alive(other.id))
+    map.nodes().values().any(|other| other.standing.is_present() && node.liveness().is_silent(other.id))
         && !diagnose(node, &BTreeSet::new()).figures.without_quorum().is_empty()
 }
 

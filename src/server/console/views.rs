@@ -241,15 +241,15 @@ fn overview<'a>(
 ) -> Value {
     let figures: BTreeMap<_, _> = figures.map(|(id, (_, figures))| (*id, figures)).collect();
     let (mut replicas, leaders) = (BTreeMap::<_, u64>::new(), found.figures.leaderships());
-    for partition in map.partitions().values().filter(|partition| partition.id != DRIVER) {
+    for partition in map.partition_table().values().filter(|partition| partition.id != DRIVER) {
         partition.members.iter().for_each(|member| *replicas.entry(member.node).or_default() += 1);
     }
     let nodes = map.nodes().values().filter(|other| other.standing.is_present()).map(|other| {
         let is_alive = found.alive.contains(&other.id);
         let silent_s =
-            (!is_alive).then(|| node.liveness().contact(other.id).map(|silence| silence.as_secs())).flatten();
+            (!is_alive).then(|| node.liveness().last_heard(other.id).map(|silence| silence.as_secs())).flatten();
         json!({
-            "id": other.id.0, "name": process.names.of(other.id.0), "address": other.address, "zone": other.zone,
+            "id": other.id.0, "name": process.name_of(node, other.id), "address": other.address, "zone": other.zone,
             "is_alive": is_alive, "silent_s": silent_s, "standing": format!("{:?}", other.standing).to_lowercase(),
             "replicas": replicas.get(&other.id).unwrap_or(&0), "leaders": leaders.get(&other.id).unwrap_or(&0),
             "figures": figures.get(&other.id).map(|figures| figures_json(figures)),

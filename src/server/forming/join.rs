@@ -36,6 +36,9 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::transport::{Channel, Endpoint};
 
+/// Each process in `--join` answers with the whole map. So this many are asked at once, and further ones a little later.
+const ASKED_AT_ONCE: usize = 5;
+const NEXT_ASKED_AFTER: Duration = Duration::from_millis(20);
 /// Largest answer to a process that joins. It holds the whole map.
 const MAP_BYTES_MAX: usize = 32 << 20;
 /// First pause between two attempts to join. Each pause is twice as long as the one before.
@@ -162,7 +165,9 @@ impl Process {
         let mut reasons: BTreeMap<_, _> = addresses.iter().map(|address| (address.clone(), Answer::late())).collect();
         let mut answers: FuturesUnordered<_> = addresses
             .into_iter()
-            .map(async |address| {
+            .enumerate()
+            .map(async |(place, address)| {
+                sleep(NEXT_ASKED_AFTER * (place / ASKED_AT_ONCE) as u32).await;
                 let answer = self.ask(&address, request.clone()).await;
                 (address, answer)
             })
@@ -294,8 +299,11 @@ impl Process {
                 }
             }
         };
-        // All at once, because some of them may have been away too, and have an old map.
+        // Several at once, because some of them may have been away too, and have an old map.
         let others = self.config.join.iter().filter(|address| **address != self.advertised);
+        let (count, first) =
+            (others.clone().count(), meridian_env::random_u64() as usize % self.config.join.len().max(1));
+        let others = others.cycle().skip(if count > ASKED_AT_ONCE { first } else { 0 }).take(count.min(ASKED_AT_ONCE));
         let others = others.map(async |address| {
             match self.ask(address, self.join_request(&identity)).await {
                 Ok(reply) => {

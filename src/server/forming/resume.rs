@@ -15,7 +15,7 @@ use meridian_base::{
     key::{NodeId, PartitionId, ReplicaId},
 };
 use meridian_log::Recovered;
-use meridian_node::identity::Identity;
+use meridian_node::{Scale, identity::Identity};
 use meridian_placement::{Map, Refusal, Standing, access::Users};
 use meridian_proto::{
     error_of,
@@ -63,7 +63,7 @@ impl Process {
         let request = pb::ResumeRequest { cluster_id, uuid, node: me.0, start, logs, feature_level, users_version };
         // If this node has a new address, the original may still run at the old one. Its answer is waited for.
         let old = map.node(me).map(|known| known.address.clone()).filter(|address| *address != self.advertised);
-        let addresses = self.addresses_to_ask(&map, old.as_deref());
+        let addresses = self.addresses_to_ask(&map, me, old.as_deref());
         let enough = addresses.len().div_ceil(2);
         let until = Instant::now() + RESUME_MAX;
         let mut answers: FuturesUnordered<_> = addresses
@@ -96,12 +96,16 @@ impl Process {
     }
 
     /// The addresses to ask: the old address of this node, then those in `--join`, then the members of the placement
-    /// driver, then all other nodes.
-    fn addresses_to_ask(&self, map: &Map, old: Option<&str>) -> Vec<String> {
+    /// driver, then all other nodes. In a large cluster only the partners of a node hear it, and the consent of others would
+    /// mean nothing.
+    fn addresses_to_ask(&self, map: &Map, me: NodeId, old: Option<&str>) -> Vec<String> {
         let drivers = map.driver().into_iter().flat_map(|driver| driver.members.iter().map(|member| member.node));
         let present = map.nodes().values().filter(|node| node.standing.is_present()).map(|node| node.id);
-        let known = drivers.chain(present).filter_map(|id| map.node(id)).map(|node| node.address.as_str());
-        let joined = self.config.join.iter().map(String::as_str);
+        let is_large = map.feature_level() >= Level::FOURTH && map.node_count() > Scale::default().all_ping_all_max;
+        let known =
+            if is_large { map.partners_of(me, Scale::default().neighbours) } else { drivers.chain(present).collect() };
+        let known = known.into_iter().filter_map(|id| map.node(id)).map(|node| node.address.as_str());
+        let joined = self.config.join.iter().map(String::as_str).filter(|_| !is_large);
         let mut seen = BTreeSet::from([self.advertised.as_str()]);
         let all = old.into_iter().chain(joined).chain(known).filter(|address| seen.insert(address));
         all.take(ASKED_MAX).map(str::to_owned).collect()
@@ -181,7 +185,7 @@ impl Process {
 /// Reads how far the logs of this node's replicas reach.
 async fn logs(hub: &Arc<RaftHub>, map: &Map, me: NodeId, found: &Found) -> Vec<pb::ReplicaLog> {
     let mut logs = Vec::new();
-    let mine = map.partitions().values().filter_map(|partition| Some((partition.id, partition.replica_on(me)?.id)));
+    let mine = map.partitions_on(me).filter_map(|partition| Some((partition.id, partition.replica_on(me)?.id)));
     for (partition, replica) in mine.take(LOGS_MAX) {
         let Some(found) = found.get(&(partition, replica)) else { continue };
         match raft::stored_progress(hub, partition, replica, found).await {

@@ -8,11 +8,11 @@
 //! Each node finds these changes by comparing each new map with the one before. The memory is not saved: a restarted
 //! node knows only what has changed since its last map.
 
-use bytes::Bytes;
-use meridian_base::key::{KeyspaceId, NodeId, PartitionId};
+use meridian_base::key::{NodeId, PartitionId};
+use meridian_client::routing::Routing;
 use meridian_placement::{Map, recovery::INDEX_GAP};
 use parking_lot::Mutex;
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 /// Most changes of each kind that are remembered. Those of the lowest partition ids are forgotten first.
@@ -26,18 +26,11 @@ pub(crate) struct PastChanges(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    map_version: u64,
-    /// The partitions of the last map.
-    partitions: BTreeMap<PartitionId, Known>,
+    /// The last map.
+    map: Map,
     /// Partitions that do not exist any more, each with the neighbour that took its rows.
     merged: BTreeMap<PartitionId, PartitionId>,
     recovered: BTreeMap<PartitionId, Recovered>,
-}
-
-struct Known {
-    keyspace: KeyspaceId,
-    start: Bytes,
-    members_epoch: u64,
 }
 
 /// The recovery of a partition.
@@ -49,22 +42,32 @@ pub(crate) struct Recovered {
 }
 
 impl PastChanges {
+    /// Follows each new map, until the task is aborted.
+    pub(crate) async fn follow_maps(self: Arc<Self>, routing: Arc<Routing>) {
+        loop {
+            let map = routing.map();
+            self.follow(&map);
+            routing.newer_than(map.version()).await;
+        }
+    }
+
     /// Compares a new map with the last one, and notes merges and recoveries. Older maps are ignored.
     pub(crate) fn follow(&self, map: &Map) {
         let mut state = self.0.lock();
-        if map.version() <= state.map_version {
+        if map.version() <= state.map.version() {
             return;
         }
-        let before = std::mem::take(&mut state.partitions);
-        for (id, known) in before {
+        let before = std::mem::replace(&mut state.map, map.clone());
+        for id in map.partition_table().changed_since(before.partition_table()) {
+            let Some(known) = before.partition(id) else { continue };
             match map.partition(id) {
                 None => {
-                    if let Some(holder) = map.locate(known.keyspace, &known.start) {
+                    if let Some(holder) = map.locate(known.keyspace, &known.span.start) {
                         state.merged.insert(id, holder.id);
                     }
                 }
                 // A recovery raises the epoch by at least this much, and no other change does.
-                Some(now) if now.epoch.members >= known.members_epoch.saturating_add(INDEX_GAP) => {
+                Some(now) if now.epoch.members >= known.epoch.members.saturating_add(INDEX_GAP) => {
                     // The new replica, on the survivor's node, initializes the new group.
                     if let Some(first) = now.replicas().find(|replica| replica.id == now.initializer) {
                         state.recovered.insert(id, Recovered { survivor: first.node, at: Instant::now() });
@@ -79,8 +82,6 @@ impl PastChanges {
         while state.recovered.len() > REMEMBERED_MAX {
             state.recovered.pop_first();
         }
-        state.map_version = map.version();
-        state.partitions = map.partitions().values().map(|partition| (partition.id, Known::of(partition))).collect();
     }
 
     /// If one of two partitions was merged into the other: first the one that exists, then the one that does not.
@@ -101,17 +102,9 @@ impl PastChanges {
     }
 }
 
-impl Known {
-    fn of(partition: &meridian_placement::Partition) -> Self {
-        let (keyspace, start) = (partition.keyspace, partition.span.start.clone());
-        Self { keyspace, start, members_epoch: partition.epoch.members }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use meridian_client::routing::Routing;
     use meridian_proto::v1;
 
     /// A map with these partitions of one keyspace: id, start, end, and the epoch of the members.

@@ -125,7 +125,7 @@ pub(crate) struct Process {
     pub(crate) names: Arc<names::Names>,
     /// The releases that the nodes run.
     pub(crate) releases: Arc<releases::Releases>,
-    pub(super) changes: finished::PastChanges,
+    pub(super) changes: Arc<finished::PastChanges>,
     pub(super) audit: Audit,
     pub(super) newcomers: Newcomers,
     /// Set when the cluster is to continue from this node alone. Has a receiver if the process can do that.
@@ -233,11 +233,6 @@ impl Process {
             }
             None => map,
         };
-        let weak = Arc::downgrade(self);
-        let save_map = Box::new(move |map: &Map| match weak.upgrade() {
-            Some(process) => process.save_map(map),
-            None => Err(io::Error::other("the server is gone")),
-        });
         let down_after = Duration::from_millis(self.config.down_after_ms);
         let split_bytes = self.config.split_bytes;
         let merge_after = Duration::from_millis(self.config.merge_after_ms);
@@ -247,16 +242,19 @@ impl Process {
             raft,
             recovered,
             map,
-            save_map,
+            save_map: self.map_saver(),
             budgets: self.budgets,
             busy_cores: (cores() / 2.0).min(BUSY_CORES_MAX),
             planner: PlannerSettings { down_after, split_bytes, merge_after },
+            scale: node::Scale::default(),
             disk: syncs
                 .clone()
                 .zip(self.data.as_ref())
                 .map(|(syncs, data)| self.disk(syncs, Arc::clone(data.reserve()))),
         };
         let node = Node::start(parts);
+        node.set_label(&self.config.name, releases::OWN_RELEASE);
+        env::spawn(Arc::clone(&self.changes).follow_maps(Arc::clone(node.routing())));
         let responder = Responder::start(Arc::clone(&node), Arc::clone(&self.limits), self.deadline_default);
         responder.etcd().describe(&self.config.name, self.etcd_url());
         let (names, releases) = (Arc::clone(&self.names), Arc::clone(&self.releases));
@@ -271,6 +269,14 @@ impl Process {
         self.is_member.store(true, Ordering::Release);
         self.running.store(Some(Arc::new(Running { cluster_id, responder, frames, catch_up, syncs })));
         Ok(node)
+    }
+
+    fn map_saver(self: &Arc<Self>) -> node::SaveMap {
+        let weak = Arc::downgrade(self);
+        Box::new(move |map| {
+            let process = weak.upgrade().ok_or_else(|| io::Error::other("the server is gone"));
+            Box::pin(async move { tokio::task::spawn_blocking(move || process?.save_map(&map)).await? })
+        })
     }
 
     /// The address at which clients reach etcd's API on this node.
@@ -303,8 +309,20 @@ impl Process {
         }
     }
 
+    /// The name of a node, or an empty text.
+    pub(crate) fn name_of(&self, here: &Node, id: NodeId) -> String {
+        here.label_of(id).filter(|_| id != here.id()).map_or_else(|| self.names.of(id.0), |label| label.name)
+    }
+
+    /// The release of a node, or an empty text.
+    pub(crate) fn release_of(&self, here: &Node, id: NodeId) -> String {
+        if id == here.id() {
+            return releases::OWN_RELEASE.to_owned();
+        }
+        here.label_of(id).map_or_else(|| self.releases.of(id), |label| label.release)
+    }
+
     pub(super) fn save_map(&self, map: &Map) -> io::Result<()> {
-        self.changes.follow(map);
         let Some(data) = &self.data else { return Ok(()) };
         data.save_map(&map.encode()).map_err(io::Error::other)
     }

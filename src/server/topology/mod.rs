@@ -10,14 +10,14 @@ use meridian_base::{
 };
 use meridian_client::{
     query,
-    routing::{Leader, Routing},
+    routing::{Leader, Leaders, Routing},
 };
 use meridian_node::Node;
 use meridian_placement::{self as placement, Map, Standing};
 use meridian_proto::{status_of, stream::BYTES_MAX_HEADER, v1};
 use meridian_service::{convert::Rules, executor::keyspace_unknown};
 use partitions::PART_BYTES_MAX;
-use std::{pin::Pin, sync::Arc};
+use std::{collections::BTreeSet, pin::Pin, sync::Arc};
 use tonic::{Request, Response, Status};
 use v1::topology_server::Topology;
 
@@ -122,7 +122,7 @@ struct Watcher {
 /// What the client has.
 struct Sent {
     map: Arc<Map>,
-    leaders: std::collections::BTreeMap<key::PartitionId, Leader>,
+    leaders: Leaders,
 }
 
 impl Watcher {
@@ -134,7 +134,7 @@ impl Watcher {
         loop {
             let routing = self.node.routing();
             let seen = routing.changes();
-            let now = Sent { map: routing.map(), leaders: routing.leaders() };
+            let now = Sent { map: routing.map(), leaders: routing.leader_table() };
             // After the map was taken. So the client learns of no keyspace that was created after it lost its rights.
             self.process.check_unchanged(&self.sender)?;
             let update = match &self.sent {
@@ -160,7 +160,7 @@ impl Watcher {
             nodes: map.nodes().values().map(|node| node_to_pb(node, &self.node)).collect(),
             keyspaces: visible_keyspaces(map, &self.sender).map(|keyspace| keyspace_to_pb(keyspace, map)).collect(),
             partitions: map
-                .partitions()
+                .partition_table()
                 .values()
                 .filter(|partition| self.shows(map, partition))
                 .map(|partition| partition_to_pb(partition, routing))
@@ -179,12 +179,8 @@ impl Watcher {
     fn difference(&self, sent: &Sent, now: &Sent) -> Option<v1::TopologyUpdate> {
         let routing = self.node.routing();
         let (old, new) = (&sent.map, &now.map);
-        let leaders: Vec<_> = now
-            .leaders
-            .iter()
-            .filter(|(id, leader)| sent.leaders.get(id) != Some(leader))
-            .map(|(id, leader)| leader_to_pb(*id, *leader))
-            .collect();
+        let leaders = now.leaders.changed_since(&sent.leaders).into_iter();
+        let leaders: Vec<_> = leaders.filter_map(|id| Some(leader_to_pb(id, *now.leaders.get(&id)?))).collect();
         if old.version() == new.version() {
             return (!leaders.is_empty()).then(|| v1::TopologyUpdate {
                 map_version: new.version(),
@@ -193,30 +189,34 @@ impl Watcher {
                 ..v1::TopologyUpdate::default()
             });
         }
-        let changed_nodes = new.nodes().values().filter(|node| old.node(node.id) != Some(node));
-        let changed_keyspaces =
-            visible_keyspaces(new, &self.sender).filter(|keyspace| old.keyspaces().get(&keyspace.id) != Some(keyspace));
-        let changed_partitions = new
-            .partitions()
-            .values()
-            .filter(|partition| self.shows(new, partition))
-            .filter(|partition| old.partition(partition.id) != Some(partition) || !self.shows(old, partition));
+        let ids = (!new.has_keyspaces_of(old)).then(|| old.keyspaces().keys().chain(new.keyspaces().keys()));
+        let mut keyspaces: BTreeSet<KeyspaceId> = ids.into_iter().flatten().copied().collect();
+        keyspaces.retain(|id| old.keyspaces().get(id) != new.keyspaces().get(id));
         // A dropped keyspace stays in the map under an internal name, and may be restored under any name.
-        let is_seen = |map: &Map, id: &KeyspaceId| {
-            map.keyspaces().get(id).is_some_and(|found| !found.is_internal() && self.sender.sees(&found.name))
+        let seen = |map: &Map, id: &KeyspaceId| {
+            map.keyspaces().get(id).filter(|found| !found.is_internal() && self.sender.sees(&found.name)).cloned()
         };
+        let is_seen = |map: &Map, id: &KeyspaceId| seen(map, id).is_some();
+        let mut ids = BTreeSet::from_iter(new.partition_table().changed_since(old.partition_table()));
+        let shown_or_hidden = keyspaces.iter().filter(|id| is_seen(old, id) != is_seen(new, id));
+        ids.extend(shown_or_hidden.flat_map(|id| new.partitions_of(*id)).map(|partition| partition.id));
+        let changed_nodes = new.nodes_changed_since(old);
+        let changed_keyspaces = keyspaces.iter().filter_map(|id| seen(new, id));
+        let changed_partitions = ids.iter().filter_map(|id| new.partition(*id)).filter(|one| self.shows(new, one));
         let gone_keyspace =
             |id: &&KeyspaceId| !new.keyspaces().contains_key(id) || is_seen(old, id) && !is_seen(new, id);
-        let gone = |id: &&key::PartitionId| new.partition(**id).is_none_or(|now| gone_keyspace(&&now.keyspace));
+        let gone = |id: &&key::PartitionId| {
+            old.partition(**id).is_some() && new.partition(**id).is_none_or(|now| gone_keyspace(&&now.keyspace))
+        };
         Some(v1::TopologyUpdate {
             map_version: new.version(),
             full: false,
             cluster_id: new.cluster_id().to_owned(),
             nodes: changed_nodes.map(|node| node_to_pb(node, &self.node)).collect(),
-            keyspaces: changed_keyspaces.map(|keyspace| keyspace_to_pb(keyspace, new)).collect(),
+            keyspaces: changed_keyspaces.map(|keyspace| keyspace_to_pb(&keyspace, new)).collect(),
             partitions: changed_partitions.map(|partition| partition_to_pb(partition, routing)).collect(),
-            partitions_removed: old.partitions().keys().filter(gone).map(|id| id.0).collect(),
-            keyspaces_removed: old.keyspaces().keys().filter(gone_keyspace).map(|id| id.0).collect(),
+            partitions_removed: ids.iter().filter(gone).map(|id| id.0).collect(),
+            keyspaces_removed: keyspaces.iter().filter(gone_keyspace).map(|id| id.0).collect(),
             leaders,
             more: false,
             feature_level: new.feature_level().number(),
@@ -246,7 +246,7 @@ pub(crate) fn node_to_pb(node: &placement::Node, here: &Node) -> v1::Node {
         zone: node.zone.clone(),
         weight: node.weight(),
         alive: here.liveness().is_alive(node.id),
-        last_contact_ms: here.liveness().contact(node.id).map(|silence| silence.as_millis() as u64),
+        last_contact_ms: here.liveness().last_heard(node.id).map(|silence| silence.as_millis() as u64),
         standing: standing_to_pb(node.standing).into(),
         name: String::new(),
     }
@@ -279,7 +279,7 @@ pub(crate) fn keyspace_to_pb(keyspace: &placement::Keyspace, map: &Map) -> v1::K
         max,
         layout: layout as i32,
         replicas: keyspace.replicas,
-        partitions: map.partitions_of(keyspace.id).count() as u64,
+        partitions: map.partition_count(keyspace.id) as u64,
     }
 }
 

@@ -94,7 +94,7 @@ impl Carrier {
         if node == self.node.id() {
             return self.execute(partition, step.clone(), deadline).await;
         }
-        if !self.node.liveness().is_alive(node) {
+        if !self.node.liveness().may_answer(node) {
             return Err(unanswered(node, &"no contact"));
         }
         let request = StepRequest { partition: partition.0, step: step.encode(), ..Default::default() };

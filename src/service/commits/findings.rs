@@ -22,7 +22,7 @@ pub async fn findings(node: &Node, id: PartitionId, shows_keys: bool) -> Vec<Str
     let map = node.routing().map();
     let members = map.partition(id).into_iter().flat_map(|partition| &partition.members).map(|member| member.node);
     let leader = node.routing().leader(id).map(|leader| leader.node);
-    let asked = leader.into_iter().chain(members).find(|member| node.liveness().is_alive(*member));
+    let asked = leader.into_iter().chain(members).find(|member| node.liveness().may_answer(*member));
     match asked.filter(|_| node.feature_level().is_at_least(Level::THIRD)) {
         None => Vec::new(),
         Some(member) if member == node.id() => of_replica(node, id, shows_keys),

@@ -44,7 +44,7 @@ pub(super) fn full_members(node: &Node) -> Vec<NodeId> {
     let (map, owner, mut members) = (node.routing().map(), Owner::Keyspace(ETCD_KEYSPACE), members_of(node));
     let (quota, used) = (map.policies().quota(owner), node.quotas().used(owner).size);
     if [(used.bytes, quota.bytes_max), (used.rows, quota.rows_max)].iter().all(|(used, max)| *max == 0 || used < max) {
-        let facts = meridian_node::facts(node, &map);
+        let facts = meridian_node::node_facts(node, &map);
         let view = View::new(&map, &facts, &BTreeSet::new());
         let lacks_room = map.etcd_store().is_some_and(|store| view.lacks_room(store));
         let is_full =

@@ -232,7 +232,7 @@ async fn end_leases(leases: &Leases, partition: &Partition, leadership: Leadersh
             due.rows.iter().zip(removed).filter(|(_, removed)| *removed).map(|(row, _)| row.expiry.lease).collect();
         if !ended.is_empty() {
             tracing::info!(count = ended.len(), "leases have ended, because they were not renewed");
-            leases.tell_ended(&ended);
+            meridian_node::tell_leases_ended(&leases.node, &ended);
         }
         if ended.is_empty() || !due.is_full {
             return;

@@ -24,7 +24,6 @@ use meridian_proto::{
     op::{Answer, Op},
     v1::{self, condition::Must},
 };
-use meridian_transport::Kind;
 use std::{collections::BTreeSet, sync::Arc};
 use tokio::time::Instant;
 
@@ -123,7 +122,7 @@ impl Leases {
             let (keyspace, key) = (LEASES_KEYSPACE.to_owned(), row.key);
             let delete = v1::DeleteRequest { keyspace, key, condition, ..Default::default() };
             self.write(Op::Delete(delete), deadline).await?;
-            self.tell_ended(&[id]);
+            meridian_node::tell_leases_ended(&self.node, &[id]);
             return Ok(ended);
         }
         let renewed = self.write(Op::Put(v1::PutRequest { condition, ..touch_of(id, ttl_ms) }), deadline).await?;
@@ -161,16 +160,6 @@ impl Leases {
             }
         }
         Ok(None)
-    }
-
-    /// Tells all nodes that these leases have ended, so that they remove the rows without delay. If the message is lost,
-    /// they find out when the rows are due.
-    pub(super) fn tell_ended(&self, leases: &[u64]) {
-        let body: Bytes = leases.iter().flat_map(|lease| lease.to_be_bytes()).collect();
-        let node = &self.node;
-        for to in node.routing().map().nodes().values().filter(|to| to.standing.is_present()) {
-            let _lost = node.endpoint().cast(to.id, Kind::LeasesEnded, body.clone());
-        }
     }
 
     /// Returns whether the write was applied.

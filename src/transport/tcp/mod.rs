@@ -7,7 +7,8 @@
 //!
 //! A connection sends all frames that wait as one batch, so that under load a frame costs much less than a system call.
 //! The first frame to a node opens the connection. After a failure, frames are refused during a pause, and the next
-//! frame after it opens the connection again. The pause grows with each failure in a row.
+//! frame after it opens the connection again. The pause grows with each failure in a row. From feature level 4 on,
+//! a connection is closed after [`IDLE_MAX`] without frames.
 //!
 //! Invariants:
 //! * the frames of a lane are never reordered, not even when it reconnects: see [`FrameServer`];
@@ -18,6 +19,7 @@
 #[cfg(debug_assertions)]
 #[doc(hidden)]
 pub mod fuzz;
+mod lane;
 mod levels;
 mod serve;
 #[cfg(test)]
@@ -28,8 +30,8 @@ pub use serve::{FrameServer, LANES_MAX, refuse};
 pub use wire::GREETING;
 
 use super::{ConnectionLost, Frame, Kind, PROTOCOL_VERSION, SendError, Transport, security::Security, starts::Start};
-use bytes::Bytes;
 use futures_util::FutureExt as _;
+use lane::Lane;
 use levels::Levels;
 use meridian_base::{
     error::{Error, Reason},
@@ -42,7 +44,7 @@ use meridian_tls::{Protocol, Stream};
 use parking_lot::{Mutex, RwLock};
 use prost::Message as _;
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::BTreeMap,
     io,
     sync::{
         Arc, OnceLock,
@@ -73,6 +75,9 @@ pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// See [`KEEPALIVE_INTERVAL`].
 pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A connection that has carried no frame for this long is closed, so that a node keeps only those to its partners.
+pub const IDLE_MAX: Duration = Duration::from_secs(if cfg!(test) { 4 } else { 20 });
 
 /// Most time to open a connection.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -123,45 +128,6 @@ impl Peer {
     fn lane(&self, kind: Kind) -> &Arc<Lane> {
         if kind.is_bulk() { &self.bulk } else { &self.normal }
     }
-}
-
-/// The queue to one node, and the state of its connection.
-struct Lane {
-    to: NodeId,
-    number: u32,
-    state: Mutex<LaneState>,
-    has_work: Notify,
-    /// Wakes the connection's task when the epoch has changed.
-    epoch_changed: Notify,
-}
-
-#[derive(Default)]
-struct LaneState {
-    address: Option<String>,
-    phase: Phase,
-    /// Goes up when a connection is opened, and when it must end because the address has changed or was removed. A
-    /// connection's task takes frames only while the epoch is the one in which it was opened.
-    epoch: u64,
-    queue: VecDeque<Frame>,
-    bytes: usize,
-    /// The next batch begins with a probe.
-    probe: bool,
-    /// Connections in a row that ended soon after they were opened.
-    failures: u32,
-    last_error: Option<Error>,
-    /// The error that was logged last, so that the same error is logged once.
-    reported: Option<Error>,
-}
-
-#[derive(Default)]
-enum Phase {
-    /// There is no connection. The next frame opens one.
-    #[default]
-    Idle,
-    /// There is a connection, or it is being opened.
-    Open,
-    /// The last connection failed. No new one is opened before this time.
-    Down(Instant),
 }
 
 /// Sends frames over TCP.
@@ -290,147 +256,6 @@ impl std::fmt::Debug for TcpTransport {
     }
 }
 
-impl Lane {
-    /// Queues a frame. If it needs a new connection, returns the epoch of that connection.
-    fn push(&self, frame: Frame) -> Result<Option<u64>, SendError> {
-        let mut state = self.state.lock();
-        let open = match state.phase {
-            Phase::Open => true,
-            Phase::Down(until) if Instant::now() < until => return Err(SendError::NotConnected),
-            _ if state.address.is_none() => return Err(SendError::NotConnected),
-            Phase::Idle | Phase::Down(_) => false,
-        };
-        let bytes = state.bytes + frame.body.len() + FRAME_BYTES;
-        let divisor = if frame.kind.is_client_traffic() { 2 } else { 1 };
-        if state.queue.len() >= QUEUE_FRAMES / divisor || bytes > QUEUE_BYTES / divisor {
-            return Err(SendError::QueueFull);
-        }
-        state.bytes = bytes;
-        state.queue.push_back(frame);
-        if open {
-            drop(state);
-            self.has_work.notify_one();
-            return Ok(None);
-        }
-        state.phase = Phase::Open;
-        state.epoch += 1;
-        Ok(Some(state.epoch))
-    }
-
-    fn set_address(&self, address: Option<&String>) {
-        let mut state = self.state.lock();
-        if state.address.as_ref() == address {
-            return;
-        }
-        state.address = address.cloned();
-        state.epoch += 1;
-        state.failures = 0;
-        if let Phase::Down(_) = state.phase {
-            state.phase = Phase::Idle;
-        }
-        drop(state);
-        self.epoch_changed.notify_one();
-        self.has_work.notify_one();
-    }
-
-    fn end_backoff(&self) {
-        let mut state = self.state.lock();
-        if let Phase::Down(_) = state.phase {
-            (state.phase, state.failures) = (Phase::Idle, 0);
-        }
-    }
-
-    /// Waits for frames and encodes a batch of them; `None` when the epoch has ended.
-    async fn take_batch(&self, epoch: u64) -> Option<Vec<Bytes>> {
-        loop {
-            let (probe, frames) = self.try_take_batch(epoch)?;
-            if probe || !frames.is_empty() {
-                return Some(wire::encode(probe, frames));
-            }
-            self.has_work.notified().await;
-            // Their frames join this batch.
-            env::let_others_run().await;
-        }
-    }
-
-    /// Takes up to a batch of the waiting frames. The `bool` says whether a probe goes first.
-    fn try_take_batch(&self, epoch: u64) -> Option<(bool, Vec<Frame>)> {
-        let mut state = self.state.lock();
-        if state.epoch != epoch {
-            return None;
-        }
-        let (mut count, mut bytes) = (0, 0);
-        for frame in state.queue.iter().take(BATCH_FRAMES) {
-            let more = bytes + frame.body.len() + FRAME_BYTES;
-            if count > 0 && more > BATCH_BYTES {
-                break;
-            }
-            (count, bytes) = (count + 1, more);
-        }
-        state.bytes -= bytes;
-        let frames = state.queue.drain(..count).collect();
-        Some((std::mem::take(&mut state.probe), frames))
-    }
-
-    /// Called when the connection has lasted for [`KEEPALIVE_INTERVAL`], which is as long as the longest pause. Reports that
-    /// if the last failure was reported.
-    fn connection_lasts(&self) {
-        let mut state = self.state.lock();
-        if state.reported.take().is_some() {
-            let address = state.address.as_deref().unwrap_or_default();
-            tracing::info!(to = %self.to, address, lane = self.number, "connected to the node again");
-        }
-    }
-
-    /// Sends a probe with the next batch, which the other node must answer.
-    fn probe(&self) {
-        self.state.lock().probe = true;
-        self.has_work.notify_one();
-    }
-
-    /// Returns when the epoch has ended.
-    async fn epoch_ended(&self, epoch: u64) {
-        while self.state.lock().epoch == epoch {
-            self.epoch_changed.notified().await;
-        }
-    }
-
-    /// Called when a connection has ended: drops the frames that waited for it and sets the pause. Returns the calls
-    /// that were never sent.
-    fn connection_ended(&self, epoch: u64, lived: Duration, outcome: Result<(), Error>) -> Vec<u64> {
-        let mut state = self.state.lock();
-        let unsent = state.queue.drain(..).filter(|frame| !frame.reply && frame.call != 0).map(|frame| frame.call);
-        let unsent = unsent.collect();
-        state.bytes = 0;
-        if state.epoch != epoch {
-            state.phase = Phase::Idle; // The address has changed, and the new one has not failed.
-            return unsent;
-        }
-        let early = lived < BACKOFF.1;
-        state.failures = if early { state.failures.saturating_add(1) } else { 1 };
-        state.phase = Phase::Down(Instant::now() + backoff(state.failures));
-        let error = outcome.err();
-        if !early {
-            state.reported = None;
-        }
-        if let Some(error) = error.as_ref().filter(|error| state.reported.as_ref() != Some(error)) {
-            let address = state.address.as_deref().unwrap_or_default();
-            tracing::warn!(to = %self.to, address, lane = self.number, %error, "no connection to a node");
-            state.reported = Some(error.clone());
-        }
-        state.last_error = error;
-        unsent
-    }
-}
-
-/// The pause after this many failures in a row. It doubles with each failure, and half of it is random, so that nodes
-/// do not reconnect all at once.
-fn backoff(failures: u32) -> Duration {
-    let whole = BACKOFF.0.saturating_mul(1 << failures.saturating_sub(1).min(16)).min(BACKOFF.1);
-    let half = whole / 2;
-    half + env::jitter(half)
-}
-
 /// Runs one connection from its opening to its end.
 async fn run_connection(lane: Arc<Lane>, epoch: u64, local: Arc<LocalNode>) {
     let start = Instant::now();
@@ -439,10 +264,14 @@ async fn run_connection(lane: Arc<Lane>, epoch: u64, local: Arc<LocalNode>) {
         () = lane.epoch_ended(epoch) => Ok(()),
         outcome = connect_and_send(&lane, epoch, &local) => outcome,
     };
-    let unsent = lane.connection_ended(epoch, start.elapsed(), outcome);
     if lane.number == 0 {
         local.levels.forget(lane.to);
     }
+    if lane.state.lock().closed_epoch == epoch {
+        // Nothing was lost, and the frames that wait belong to the next connection.
+        return;
+    }
+    let unsent = lane.connection_ended(epoch, start.elapsed(), outcome);
     if let Some(lost) = local.lost.get() {
         lost(lane.to, if lane.number == 1 { Kind::is_bulk } else { |kind| !kind.is_bulk() }, &unsent);
     }
@@ -513,6 +342,9 @@ async fn send_frames(
             // The level may have been raised meanwhile.
             if let Err(refused) = levels.cluster.admit(lane.to, highest) {
                 return Ok(Err(refused));
+            }
+            if levels.cluster.is_at_least(Level::FOURTH) && lane.close_if_idle(epoch) {
+                return Ok(Ok(()));
             }
             lane.probe();
             with_timeout(KEEPALIVE_TIMEOUT, responded.notified().map(Ok)).await?;

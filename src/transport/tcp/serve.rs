@@ -141,7 +141,7 @@ impl FrameServer {
         let feature_level = if hello.feature_level == 0 { 0 } else { Level::LATEST.number() };
         let reply = internal::HelloReply { feature_level };
         with_timeout(wire::write_message(stream, &reply.encode_to_vec())).await?;
-        let (mut buffer, mut frames) = (BytesMut::new(), Vec::new());
+        let (mut buffer, mut frames, mut capacity) = (BytesMut::new(), Vec::new(), wire::FIRST_READ_BYTES);
         loop {
             let mut probed = false;
             while let Some(next) = wire::decode_next(&mut buffer)? {
@@ -159,7 +159,7 @@ impl FrameServer {
                 self.outgoing.local.levels.cluster.admit(accepted.from, accepted.highest)?;
                 with_timeout(wire::write_message(stream, &[])).await?;
             }
-            if with_timeout(wire::read_more(stream, &mut buffer)).await? == 0 {
+            if with_timeout(wire::read_more(stream, &mut buffer, &mut capacity)).await? == 0 {
                 return Ok(());
             }
         }

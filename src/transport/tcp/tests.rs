@@ -3,9 +3,10 @@ use super::{
         endpoint::{CallError, Endpoint, Reply, Service, tests::Recorder},
         starts::Conflict,
     },
+    lane::{Phase, backoff},
     *,
 };
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use std::{collections::BTreeMap, net::SocketAddr};
 use tokio::{
     io::{AsyncReadExt as _, DuplexStream},
@@ -123,6 +124,23 @@ fn frames_arrive_in_order_and_are_answered() {
     });
     assert!(*b.recorder.0.lock() == bodies);
     assert!(a.endpoint.last_contact(B).is_some() && b.endpoint.last_contact(A).is_some());
+}
+
+#[test]
+fn an_idle_connection_is_closed_without_a_loss_and_the_next_frame_opens_another() {
+    let (a, b) = pair();
+    a.transport.feature_level().raise(Level::FOURTH);
+    let mut lost = a.endpoint.lost_connections();
+    assert_eq!(a.call(B, "first".into()), Ok("first".into()));
+    let to_b = Arc::clone(&a.transport.peers.read()[&B].normal);
+    let closed = async {
+        while !matches!(to_b.state.lock().phase, Phase::Idle) {
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    a.runtime().block_on(async { timeout(10 * IDLE_MAX, closed).await }).unwrap();
+    assert_eq!(a.call(B, "second".into()), Ok("second".into()));
+    assert!(lost.try_recv().is_err() && b.recorder.0.lock().len() == 2);
 }
 
 /// A node that was away for long connects to the others before they try to connect to it again.
@@ -353,7 +371,7 @@ async fn a_connection_that_answers_no_probe_is_closed() {
         // Confirms the greeting and the first probe.
         theirs.write_all(&[0; 8]).await.unwrap();
         let (mut arrived, mut probes) = (BytesMut::new(), 0);
-        while wire::read_more(&mut theirs, &mut arrived).await.unwrap() > 0 {
+        while wire::read_more(&mut theirs, &mut arrived, &mut 4_096).await.unwrap() > 0 {
             while let Some(next) = wire::decode_next(&mut arrived).unwrap() {
                 assert_eq!(next, wire::Incoming::Probe);
                 probes += 1;

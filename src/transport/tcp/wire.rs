@@ -35,9 +35,11 @@ const MESSAGE_BYTES_MAX: usize = 64 << 10;
 const HEADER_BYTES: usize = 14;
 /// Bodies up to this length are copied next to their headers. That costs less than to send them as slices of their own.
 const COPIED_BYTES_MAX: usize = 2 << 10;
-/// Usual capacity of the read buffer. It is large, because a frame that does not fit into the rest of the buffer must
+/// Capacity of the read buffer of a busy connection. It is large, because a frame that does not fit into the rest of the buffer must
 /// be moved.
 const READ_BUFFER_BYTES: usize = 256 << 10;
+/// The capacity with which a connection begins. Most carry only pings, and a node can have thousands.
+pub(super) const FIRST_READ_BYTES: usize = 4 << 10;
 /// A body shares the memory of the read buffer, unless [`READ_BUFFER_BYTES`] is more than this many times as long. A
 /// shorter body is copied.
 const SHARED_TIMES_MAX: usize = 16;
@@ -111,14 +113,23 @@ pub(super) fn decode_next(buffer: &mut BytesMut) -> Result<Option<Incoming>, Err
     }))
 }
 
-/// Reads more bytes into the buffer. Returns how many: 0 at the end of the connection.
-pub(super) async fn read_more(from: &mut (impl AsyncRead + Unpin), buffer: &mut BytesMut) -> io::Result<usize> {
+/// Reads more bytes into the buffer. Returns how many: 0 at the end of the connection. `capacity` is what the buffer
+/// gets when it is used up, and grows when a read takes a large part of it.
+pub(super) async fn read_more(
+    from: &mut (impl AsyncRead + Unpin),
+    buffer: &mut BytesMut,
+    capacity: &mut usize,
+) -> io::Result<usize> {
     let length = buffer.get(..HEADER_BYTES).map_or(0, |mut header| header.get_u32() as usize);
     let missing = HEADER_BYTES + length - buffer.len();
     if buffer.capacity() - buffer.len() < missing {
-        buffer.reserve(missing.max(READ_BUFFER_BYTES));
+        buffer.reserve(missing.max(*capacity));
     }
-    from.read_buf(buffer).await
+    let read = from.read_buf(buffer).await?;
+    if read > *capacity / 8 {
+        *capacity = READ_BUFFER_BYTES.min(*capacity * 4);
+    }
+    Ok(read)
 }
 
 /// Writes slices, as many as possible per system call, and flushes. Without that, TLS could keep the end until the next
@@ -180,7 +191,7 @@ mod tests {
                         while let Some(frame) = decode_next(&mut buffer).unwrap() {
                             got.push(frame);
                         }
-                        if read_more(&mut from, &mut buffer).await.unwrap() == 0 {
+                        if read_more(&mut from, &mut buffer, &mut { READ_BUFFER_BYTES }).await.unwrap() == 0 {
                             return got;
                         }
                     }

@@ -346,6 +346,7 @@ async fn routes(deadline: Instant) -> Result<(), error::Error> {
     routing.changed_since(routing.changes()).await;
     routing.newer_than(3).await;
     let map: Arc<Map> = routing.map();
+    let _: &BTreeMap<PartitionId, meridian::placement::Partition> = map.partitions();
     let delta: MapDelta = map.full();
     let _: (bool, Fit) = (routing.set_map(map), routing.apply(delta));
     let _: Fit = routing.apply_update(v1::TopologyUpdate::default(), 0);

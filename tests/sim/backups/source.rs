@@ -86,7 +86,7 @@ impl Source {
         let mut recoveries = self.recoveries.lock().unwrap();
         if let Some(map) = self.world.map().filter(|map| map.version() > recoveries.map_version) {
             recoveries.map_version = map.version();
-            for partition in map.partitions().values().filter(|partition| partition.epoch.members >= INDEX_GAP) {
+            for partition in map.partition_table().values().filter(|partition| partition.epoch.members >= INDEX_GAP) {
                 if recoveries.seen.insert((partition.id, partition.epoch.members / INDEX_GAP)) {
                     recoveries.last = Some(Instant::now());
                 }

@@ -47,7 +47,7 @@ impl Backups {
         let is_safe = |partition: &Partition| {
             partition.members.len() >= 3 && partition.members.iter().all(|member| running.contains(&member.node.0))
         };
-        self.world.map().is_some_and(|map| map.partitions().values().all(is_safe))
+        self.world.map().is_some_and(|map| map.partition_table().values().all(is_safe))
     }
 
     /// Waits until the cluster is healthy. The run fails later if it never is.

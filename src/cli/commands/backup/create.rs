@@ -57,6 +57,8 @@ pub struct Create {
     skip_unavailable: bool,
     #[command(flatten)]
     effort: Effort,
+    #[command(flatten)]
+    parallel: crate::options::ParallelArgs,
 }
 
 impl Create {
@@ -80,6 +82,7 @@ pub(super) async fn create(args: &Create, options: &Options, output: &mut Output
     let (key, (cluster, users)) = (args.place.key()?, args.source(options).await?);
     let full_every_ms = if args.full || !args.data.is_empty() { 0 } else { args.full_every };
     let asked = CreateOptions {
+        reach: args.parallel.reach(),
         keyspaces: keyspaces(options),
         forgotten: args.forget.clone(),
         full_every_ms,

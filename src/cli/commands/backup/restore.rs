@@ -39,6 +39,9 @@ pub struct Restore {
     /// Also add the users and their quotas that the cluster lacks; their tokens work again, also those revoked since the backup
     #[arg(long)]
     users: bool,
+    /// Restore this many parts of each ordered keyspace at the same time; each has its own files of the backup in memory
+    #[arg(long, value_name = "PARTS", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
+    parallel: u16,
     #[command(flatten)]
     effort: Effort,
 }
@@ -81,6 +84,7 @@ pub(super) async fn restore(args: &Restore, options: &Options, output: &mut Outp
         replicas: args.replicas,
         key,
         rate: args.effort.rate,
+        parts: args.parallel.into(),
     };
     let (cluster, progress) = (args.effort.connect(options).await?, Progress::default());
     let (id, time) = (&manifest.summary.id, utc_text(manifest.moment().time_ms));

@@ -13,7 +13,7 @@ use crate::{
         output_file::OutputFile,
         rows::{RecordFormat, RowWriter},
     },
-    options::Options,
+    options::{Options, ParallelArgs},
     output::{Output, print_message},
     past::PastArgs,
     remote::Remote,
@@ -22,9 +22,10 @@ use crate::{
 };
 use anyhow::Context as _;
 use clap::Args;
-use futures_util::StreamExt as _;
+use futures_util::{FutureExt as _, StreamExt as _};
 use indicatif::HumanCount;
 use meridian_base::error::{Error, Reason};
+use meridian_client::router::ReadAhead;
 use meridian_env as env;
 use meridian_proto::v1;
 use meridian_server::ETCD_KEYSPACE;
@@ -64,6 +65,8 @@ pub struct Dump {
     /// partition has no quorum or does not answer
     #[arg(long, value_name = "DURATION", value_parser = patience)]
     patience: Option<Duration>,
+    #[command(flatten)]
+    parallel: ParallelArgs,
 }
 
 /// How long to repeat a read that fails.
@@ -164,8 +167,13 @@ async fn dump_rows(
     let is_store = options.keyspace == ETCD_KEYSPACE;
     let mut writer = if is_store { RowWriter::of_store(format, keys) } else { RowWriter::new(format, keys) };
     writer.first_line().iter().try_for_each(|line| print(line))?;
+    let mut pages = ReadAhead::new(request, args.parallel.reach());
+    let read = |scan: v1::ScanRequest, is_awaited| match is_awaited {
+        true => retry(patience, move || remote.scan(scan.clone())).boxed(),
+        false => remote.scan(scan).boxed(),
+    };
     loop {
-        let page = retry(patience, || remote.scan(request.clone())).await?;
+        let page = pages.next(&remote.client().router().routing().map(), read).await?;
         for row in &page.rows {
             writer.line(row).map_err(anyhow::Error::msg)?.iter().try_for_each(|line| print(line))?;
         }
@@ -180,7 +188,6 @@ async fn dump_rows(
             writer.last_lines().try_for_each(|line| print(&line))?;
             return Ok(rows);
         }
-        request.page_token = page.next_page_token;
     }
 }
 

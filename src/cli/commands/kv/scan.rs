@@ -1,6 +1,7 @@
 //! `meridian kv scan` and `meridian kv count`: read ranges in key order.
 //!
-//! Invariant: a scan prints each page when it arrives, so even the longest range needs little memory.
+//! Invariant: a scan prints each page when it arrives, and reads ahead within a budget. So even the longest range
+//! needs little memory.
 
 use crate::{
     failure::Failure,
@@ -20,6 +21,7 @@ use meridian_base::{
     error::Error,
     key::{Span, prefix_end},
 };
+use meridian_client::router::{Reach, ReadAhead};
 use meridian_env::{Clock as _, SystemClock};
 use meridian_proto::v1;
 use std::{
@@ -185,8 +187,9 @@ pub async fn scan(
     let mut missing = Vec::new();
     let mut costs = Costs::default();
     let (mut header, mut lost_ends) = (None, LostEnds::default());
+    let mut pages = ReadAhead::new(request, Reach::default());
     loop {
-        let page = remote.scan(request.clone()).await?;
+        let page = pages.next(&remote.client().router().routing().map(), |scan, _| Box::pin(remote.scan(scan))).await?;
         print_rows(&page.rows, keys, args.keys_only, &mut header, output)?;
         output.flush()?;
         lost_ends.add(&page.rows);
@@ -200,7 +203,6 @@ pub async fn scan(
         if page.next_page_token.is_empty() {
             break;
         }
-        request.page_token = page.next_page_token;
     }
     // The rows may be loaded from the file later. Other scripts, which read them at once, get no note.
     if output.format == Format::Plain && output.is_file() {

@@ -1,6 +1,6 @@
 //! Scans, counts and range deletes while the partitions change.
 
-use super::{TestRouter, ordered, run};
+use super::{Instant, TestRouter, in_5_s, ordered, run};
 use crate::{
     query,
     router::{
@@ -370,4 +370,90 @@ async fn a_range_delete_that_failed_in_one_partition_has_an_unknown_outcome() {
     assert_eq!(error.reason, Reason::NoQuorum);
     assert_eq!(error.outcome, Some(meridian_base::error::Outcome::Unknown));
     assert!(error.metadata.iter().any(|(name, value)| name == "deleted_at_least" && value == "1"), "{error:?}");
+}
+
+/// Eight partitions of 200 rows each. Returns the keys.
+fn large_partitions() -> (TestRouter, Arc<FakeCluster>, Vec<Bytes>) {
+    let (router, fake) = ordered(&["1", "2", "3", "4", "5", "6", "7"]);
+    let keys: Vec<Bytes> = (0..1_600).map(|n| format!("{}.{:03}", n / 200, n % 200).into()).collect();
+    keys.iter().for_each(|key| fake.state.lock().put(key.clone(), ""));
+    (router, fake, keys)
+}
+
+async fn keys_of(router: &TestRouter, scan: v1::ScanRequest) -> Vec<Bytes> {
+    let pages: Vec<_> = router.scan_pages(scan, Duration::from_secs(5)).collect().await;
+    pages.into_iter().flat_map(|page| page.unwrap().rows).map(|row| row.key).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_partitions_are_read_at_the_same_time_unless_there_is_a_limit() {
+    let (router, fake, keys) = large_partitions();
+    let mut took = Vec::new();
+    for limit in [Some(1_600), None] {
+        let began = Instant::now();
+        assert_eq!(keys_of(&router, v1::ScanRequest { page_rows: 10, limit, ..Default::default() }).await, keys);
+        took.push(began.elapsed());
+    }
+    assert!(took[0] > 4 * took[1], "{took:?}");
+    fake.state.lock().calls.clear();
+    keys_of(&router, v1::ScanRequest { page_rows: 10, limit: Some(50), ..Default::default() }).await;
+    assert_eq!(fake.state.lock().calls.len(), 5);
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_token_of_a_scan_that_reads_ahead_continues_it() {
+    for order in [v1::Order::Ascending, v1::Order::Descending] {
+        let (router, _fake, mut keys) = large_partitions();
+        if order == v1::Order::Descending {
+            keys.reverse();
+        }
+        let scan = v1::ScanRequest { page_rows: 70, order: order as i32, ..Default::default() };
+        let mut pages = std::pin::pin!(router.scan_pages(scan.clone(), Duration::from_secs(5)));
+        while let Some(page) = pages.next().await {
+            let v1::ScanReply { rows, next_page_token: page_token, .. } = page.unwrap();
+            assert!(rows.iter().map(|row| row.key.clone()).eq(keys.drain(..rows.len())));
+            if !page_token.is_empty() {
+                assert_eq!(keys_of(&router, v1::ScanRequest { page_token, ..scan.clone() }).await, keys);
+            }
+        }
+        assert!(keys.is_empty());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn reading_ahead_keeps_its_budget_and_outlasts_a_partition_that_fails_before_its_turn() {
+    let (router, fake, keys) = large_partitions();
+    fake.state.lock().no_quorum.insert(5);
+    let reach = crate::router::Reach { partitions: 8, bytes_max: 1 };
+    let mut ahead = crate::router::ReadAhead::new(v1::ScanRequest { page_rows: 10, ..Default::default() }, reach);
+    let (mut read, mut pages) = (Vec::new(), 0);
+    while read.len() < keys.len() {
+        let one = ahead.next(&fake.routing.map(), |scan, _| Box::pin(page(&router, scan))).await.unwrap();
+        read.extend(one.rows.into_iter().map(|row| row.key));
+        pages += 1;
+        if pages == 20 {
+            assert!(fake.state.lock().calls.len() < 20 + 8 + 20, "{}", fake.state.lock().calls.len());
+            // The requests that are under way pass their deadlines.
+            tokio::time::sleep(Duration::from_secs(60)).await;
+        } else if pages == 40 {
+            fake.state.lock().no_quorum.clear();
+        }
+    }
+    assert_eq!(read, keys);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_parts_of_a_scan_have_each_row_once() {
+    let (router, _fake, keys) = large_partitions();
+    let lower = Some(v1::Bound { key: keys[100].clone(), inclusive: true });
+    let scan = v1::ScanRequest { range: Some(v1::KeyRange { lower, upper: None }), ..Default::default() };
+    for (parts, sizes) in [(1, vec![1_500]), (3, vec![300, 600, 600]), (99, [vec![100], vec![200; 7]].concat())] {
+        let mut read = Vec::new();
+        for page_token in router.split_scan(scan.clone(), parts, in_5_s()).await.unwrap() {
+            read.push(keys_of(&router, v1::ScanRequest { page_token, ..scan.clone() }).await);
+        }
+        assert_eq!((read.iter().map(Vec::len).collect::<Vec<_>>(), read.concat()), (sizes, keys[100..].to_vec()));
+    }
+    let limited = v1::ScanRequest { limit: Some(5), ..scan };
+    assert_eq!(router.split_scan(limited, 2, in_5_s()).await.unwrap_err().reason, Reason::InvalidField);
 }

@@ -449,7 +449,8 @@ impl Timeouts {
         if std::mem::replace(&mut self.version, map.version()) == map.version() {
             return;
         }
-        let merges = map.partitions().values().filter_map(|partition| Some((partition.id, partition.merge.as_ref()?)));
+        let merges =
+            map.partition_table().values().filter_map(|partition| Some((partition.id, partition.merge.as_ref()?)));
         let asked: BTreeMap<u64, [PartitionId; 2]> = merges
             .filter(|(_, merge)| merge.task == MergeTask::Absorb)
             .map(|(id, merge)| (merge.map_version, [id, merge.with]))

@@ -6,7 +6,10 @@
 //!
 //! Then it makes the other partitions reach that time. Otherwise a write that begins later could still get a lower version.
 
-use super::{Router, caller::Caller, ranges::WINDOW_TOTAL};
+use super::{
+    super::{Router, caller::Caller},
+    Steps,
+};
 use crate::{progress::range::Part, query};
 use meridian_base::{
     error::Error,
@@ -16,13 +19,12 @@ use meridian_base::{
 };
 use meridian_placement::limits::KEYSPACES_MAX;
 use meridian_proto::v1;
-use tokio::time::Instant;
 
 impl<C: Caller> Router<C> {
-    pub(super) async fn snapshot(
+    pub(in crate::router) async fn snapshot(
         &self,
         request: v1::SnapshotRequest,
-        deadline: Instant,
+        steps: &Steps,
     ) -> Result<v1::SnapshotReply, Error> {
         if request.keyspaces.is_empty() {
             return Err(Error::field("keyspaces", "a snapshot needs at least one keyspace"));
@@ -30,7 +32,7 @@ impl<C: Caller> Router<C> {
         query::check_count("keyspaces", request.keyspaces.len(), KEYSPACES_MAX)?;
         let (mut at, mut earliest) = (0, Vec::new());
         for name in &request.keyspaces {
-            let times = self.times_of(name, 0, deadline).await?;
+            let times = self.times_of(name, 0, steps).await?;
             let mut counted = times.iter().filter(|time| **time > 0);
             let latest = if planted(Bug::SnapshotOpenedEarly) { counted.next() } else { counted.max() };
             at = at.max(latest.copied().unwrap_or(0));
@@ -38,22 +40,22 @@ impl<C: Caller> Router<C> {
         }
         if self.routing().map().feature_level() >= Level::THIRD {
             for (name, _) in request.keyspaces.iter().zip(earliest).filter(|(_, earliest)| *earliest < at) {
-                self.times_of(name, at, deadline).await?;
+                self.times_of(name, at, steps).await?;
             }
         }
         Ok(v1::SnapshotReply { at })
     }
 
     /// The time of each partition of a keyspace, once it has reached `until`.
-    async fn times_of(&self, name: &str, until: Version, deadline: Instant) -> Result<Vec<Version>, Error> {
-        let (keyspace, mut times) = (self.keyspace(name, deadline).await?, Vec::new());
+    async fn times_of(&self, name: &str, until: Version, steps: &Steps) -> Result<Vec<Version>, Error> {
+        let (keyspace, mut times) = (self.keyspace(name, steps.deadline()).await?, Vec::new());
         let ask = |part: Part| async move {
             let query = v1::ChangesQuery { until, ..Default::default() };
-            let position = self.ask_for_changes(keyspace, name.to_owned(), &part, query, deadline).await;
+            let position = self.ask_for_changes(keyspace, name.to_owned(), &part, query, steps.deadline()).await;
             (part, position)
         };
         let add = |changes: v1::Changes| times.push(changes.resolved);
-        self.ask_all(keyspace, Span::all(), WINDOW_TOTAL, ask, add).await.map_err(|(error, _)| error)?;
+        self.ask_all(keyspace, Span::all(), (steps, false), ask, add).await.map_err(|(error, _)| error)?;
         Ok(times)
     }
 }

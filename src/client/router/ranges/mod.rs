@@ -1,14 +1,20 @@
 //! Scans, counts and range deletes: operations on a range of keys that can lie in many partitions.
 //!
 //! Several partitions are asked at the same time. [`RangeProgress`] decides what to ask next, by what the answers
-//! covered so far, and puts the rows in order.
+//! covered so far, and puts the rows in order. A stream of pages from large partitions goes on with [`ReadAhead`].
+
+mod read_ahead;
+mod snapshot;
+mod totals;
+
+pub use read_ahead::ReadAhead;
+pub use totals::Steps;
 
 use super::{
-    KeyspaceInfo, Router, caller::Caller, mismatched, outcome_unknown, partition_request::PartitionReply,
-    replicas::is_unavailable, time_of,
+    KeyspaceInfo, Router, caller::Caller, mismatched, partition_request::PartitionReply, replicas::is_unavailable,
+    time_of,
 };
 use crate::{
-    consistency::ReadLevel,
     progress::{
         page_token::{self, Position, Query},
         range::{Coverage, PageRows, Part, RangeProgress},
@@ -17,12 +23,11 @@ use crate::{
 };
 use bytes::Bytes;
 use futures_util::{
-    Stream, StreamExt as _,
+    FutureExt as _, Stream, StreamExt as _,
     stream::{self, FuturesUnordered},
 };
 use meridian_base::{
-    error::{Error, Outcome, Reason},
-    feature::Level,
+    error::{Error, Reason},
     key::{Layout, Span},
     plant::{Bug, planted},
 };
@@ -32,7 +37,8 @@ use meridian_proto::{
     rows, v1,
 };
 use prost::Message;
-use std::{future::Future, time::Duration};
+use read_ahead::{LARGE_AFTER_PAGES, is_large, may_read_ahead};
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// Most partitions that a scan of an ordered keyspace asks at the same time. It begins with one, and doubles this
@@ -40,8 +46,6 @@ use tokio::time::Instant;
 const WINDOW_ORDERED_MAX: usize = 16;
 /// Partitions that a scan of a hashed keyspace asks at the same time.
 const WINDOW_HASHED: usize = 64;
-/// Partitions that a count or a range delete asks at the same time.
-pub(super) const WINDOW_TOTAL: usize = 32;
 /// Most rows in a page of [`Router::scan_pages`]. While a page is packed or read, all other requests of its thread
 /// wait. With pages of 10,000 rows, a put beside a long scan takes up to twice as long, and the scan is hardly faster.
 const STREAM_PAGE_ROWS_MAX: u32 = 2_500;
@@ -80,6 +84,8 @@ struct Cursor {
     part_bytes: usize,
     /// In a difference: the parts whose keys the partitions have listed, until pages have covered them.
     listed: Vec<v1::Covered>,
+    /// The latest pages in a row that each came from one partition.
+    large_pages: usize,
 }
 
 impl Cursor {
@@ -163,6 +169,7 @@ impl Cursor {
         };
         let request = v1::ScanRequest {
             range: Some(query::range_of_span(&part.span)),
+            prefix: Bytes::new(),
             packed: true,
             page_rows: page_rows.clamp(1, query::PAGE_ROWS_MAX as usize) as u32,
             page_bytes: page_bytes.min(page_bytes_max) as u32,
@@ -189,6 +196,14 @@ impl Cursor {
     }
 }
 
+/// The state of a stream of pages.
+enum Pages {
+    Begin(Box<v1::ScanRequest>),
+    Go(Box<Cursor>),
+    Ahead(Box<ReadAhead<'static>>),
+    End,
+}
+
 impl<C: Caller> Router<C> {
     /// Reads one page.
     pub(super) async fn scan(&self, scan: v1::ScanRequest, deadline: Instant) -> Result<v1::ScanReply, Error> {
@@ -204,39 +219,82 @@ impl<C: Caller> Router<C> {
         scan: v1::ScanRequest,
         page_deadline: Duration,
     ) -> impl Stream<Item = Result<v1::ScanReply, Error>> + Send + use<C> {
-        enum State {
-            Begin(Box<v1::ScanRequest>),
-            Go(Box<Cursor>),
-            End,
-        }
-        let router = self.clone();
-        stream::unfold(State::Begin(Box::new(scan)), move |state| {
-            let router = router.clone();
+        stream::unfold((self.clone(), Pages::Begin(Box::new(scan))), move |(router, pages)| {
             Box::pin(async move {
-                let deadline = Instant::now() + page_deadline;
-                let mut cursor = match state {
-                    State::End => return None,
-                    State::Go(cursor) => {
-                        for _ in 0..YIELDS_BETWEEN_PAGES {
-                            tokio::task::yield_now().await;
-                        }
-                        cursor
-                    }
-                    State::Begin(scan) => match router.open_scan(*scan, deadline).await {
-                        Ok(mut cursor) => {
-                            cursor.request.page_rows = cursor.request.page_rows.min(STREAM_PAGE_ROWS_MAX);
-                            Box::new(cursor)
-                        }
-                        Err(error) => return Some((Err(error), State::End)),
-                    },
-                };
-                Some(match router.next_page(&mut cursor, deadline).await {
-                    Ok(page) if page.next_page_token.is_empty() => (Ok(page), State::End),
-                    Ok(page) => (Ok(page), State::Go(cursor)),
-                    Err(error) => (Err(error), State::End),
-                })
+                let (page, pages) = router.turn_page(pages, page_deadline).await?;
+                let goes_on = page.as_ref().is_ok_and(|page| !page.next_page_token.is_empty());
+                Some((page, (router, if goes_on { pages } else { Pages::End })))
             })
         })
+    }
+
+    /// The next page of a stream, and its state afterwards.
+    async fn turn_page(&self, pages: Pages, time: Duration) -> Option<(Result<v1::ScanReply, Error>, Pages)> {
+        let deadline = Instant::now() + time;
+        if matches!(pages, Pages::Go(_) | Pages::Ahead(_)) {
+            for _ in 0..YIELDS_BETWEEN_PAGES {
+                tokio::task::yield_now().await;
+            }
+        }
+        let mut cursor = match pages {
+            Pages::End => return None,
+            Pages::Ahead(mut ahead) => {
+                let read = |scan, is_awaited| {
+                    let router = self.clone();
+                    // What is read ahead must fail early enough for another attempt.
+                    let deadline = if is_awaited { deadline } else { Instant::now() + time / 2 };
+                    async move { router.scan(scan, deadline).await }.boxed()
+                };
+                return Some((ahead.next(&self.routing().map(), read).await, Pages::Ahead(ahead)));
+            }
+            Pages::Go(cursor) => cursor,
+            Pages::Begin(scan) => match self.open_scan(*scan, deadline).await {
+                Ok(mut cursor) => {
+                    cursor.request.page_rows = cursor.request.page_rows.min(STREAM_PAGE_ROWS_MAX);
+                    Box::new(cursor)
+                }
+                Err(error) => return Some((Err(error), Pages::End)),
+            },
+        };
+        let page = self.next_page(&mut cursor, deadline).await;
+        let Ok(read) = &page else { return Some((page, Pages::End)) };
+        cursor.large_pages = if is_large(read) { cursor.large_pages + 1 } else { 0 };
+        if cursor.large_pages < LARGE_AFTER_PAGES || !may_read_ahead(&cursor.request, &cursor.keyspace.layout) {
+            return Some((page, Pages::Go(cursor)));
+        }
+        let rest = v1::ScanRequest { page_token: read.next_page_token.clone(), ..cursor.request };
+        Some((page, Pages::Ahead(Box::new(ReadAhead::of_large(rest, self.caller().reach())))))
+    }
+
+    /// Page tokens that divide the rest of a scan into at most `parts` scans with about equally many partitions, in its
+    /// order. A scan of a hashed keyspace stays whole: it asks all partitions at once anyway.
+    ///
+    /// # Errors
+    /// As a scan. `INVALID_FIELD` if it has a limit, or `parts` is 0.
+    pub async fn split_scan(
+        &self,
+        scan: v1::ScanRequest,
+        parts: usize,
+        deadline: Instant,
+    ) -> Result<Vec<Bytes>, Error> {
+        if parts == 0 {
+            return Err(Error::field("parts", "a scan needs at least one part"));
+        } else if scan.limit.is_some() {
+            return Err(Error::field("limit", "a scan with a limit cannot be split; give each part a scan of its own"));
+        }
+        let token = scan.page_token.clone();
+        let (cursor, map) = (self.open_scan(scan, deadline).await?, self.routing().map());
+        let Some(rest) = cursor.progress.rest().filter(|_| cursor.keyspace.layout == Layout::Ordered) else {
+            return Ok(vec![token]);
+        };
+        let starts = map.overlapping(cursor.keyspace.id, &rest).skip(1).map(|partition| partition.span.start.clone());
+        let token = |rest| page_token::encode(&cursor.query(), &Position { rest, limit: None });
+        let mut tokens: Vec<Bytes> =
+            query::split_span(&rest, &starts.collect::<Vec<_>>(), parts).into_iter().map(token).collect();
+        if cursor.reverse {
+            tokens.reverse();
+        }
+        Ok(tokens)
     }
 
     async fn open_scan(&self, mut scan: v1::ScanRequest, deadline: Instant) -> Result<Cursor, Error> {
@@ -245,13 +303,12 @@ impl<C: Caller> Router<C> {
         query::check_scan(&scan)?;
         let reverse = scan.order() == v1::Order::Descending;
         let token = std::mem::take(&mut scan.page_token);
-        scan.prefix = Bytes::new();
         if scan.page_rows == 0 {
             scan.page_rows = query::PAGE_ROWS_DEFAULT;
         }
         let sharers = match keyspace.layout {
             Layout::Ordered => 1,
-            Layout::Hashed => self.routing().look().partitions_of(keyspace.id).count().max(1),
+            Layout::Hashed => self.routing().look().partition_count(keyspace.id).max(1),
         };
         let mut cursor = Cursor {
             keyspace,
@@ -264,6 +321,7 @@ impl<C: Caller> Router<C> {
             part_rows: 0,
             part_bytes: 0,
             listed: Vec::new(),
+            large_pages: 0,
             request: scan,
         };
         if !token.is_empty() {
@@ -387,118 +445,6 @@ impl<C: Caller> Router<C> {
                 None => error,
             }
         })
-    }
-
-    /// Counts the rows of a range.
-    pub(super) async fn count(&self, count: v1::CountRequest, deadline: Instant) -> Result<v1::CountReply, Error> {
-        let keyspace = self.keyspace(&count.keyspace, deadline).await?;
-        let whole = query::span_of_query(keyspace.kind, count.range.as_ref(), &count.prefix)?;
-        ReadLevel::of(count.options.as_ref())?;
-        let mut total = v1::CountReply::default();
-        let count = &v1::CountRequest { prefix: Bytes::new(), ..count };
-        let ask = |part: Part| async move {
-            let range = Some(query::range_of_span(&part.span));
-            let op = Op::Count(v1::CountRequest { range, ..count.clone() });
-            let result = self.read_part(keyspace, &part, op, deadline).await.and_then(|served| match served.result {
-                Answer::Count(answer) => Ok((query::coverage_of_pb(answer.covered.as_ref())?, answer)),
-                _ => Err(mismatched()),
-            });
-            (part, result)
-        };
-        self.ask_all(keyspace, whole, WINDOW_TOTAL, ask, |answer: v1::CountReply| {
-            total.count += answer.count;
-            total.reads.extend(answer.reads);
-        })
-        .await
-        .map_err(|(error, _)| error)?;
-        Ok(total)
-    }
-
-    /// Deletes the rows of a range, in each partition separately.
-    pub(super) async fn delete_range(
-        &self,
-        delete: v1::DeleteRangeRequest,
-        deadline: Instant,
-    ) -> Result<v1::DeleteRangeReply, Error> {
-        let keyspace = self.keyspace(&delete.keyspace, deadline).await?;
-        let whole = query::span_of_query(keyspace.kind, delete.range.as_ref(), &delete.prefix)?;
-        let is_in_session_of_caller = delete.session.as_ref().is_some_and(|session| !session.client_id.is_empty());
-        // In a session of the caller, all partitions get the same sequence, and the caller may repeat the request
-        // through another router with another map. Two rules make the repetition harmless:
-        // * each partition is asked for everything from where the last answer ends to the end of the caller's range. So it
-        //   gets the same request again, whatever the map says about its end;
-        // * one partition is asked after the other. If a partition was split since, its first answer also covers the
-        //   new neighbour, which is then not asked. If it was merged, it has the answers of both.
-        let (window, end) = if is_in_session_of_caller { (1, Some(whole.end.clone())) } else { (WINDOW_TOTAL, None) };
-        let mut total = v1::DeleteRangeReply::default();
-        let (delete, end) = (&delete, &end);
-        let ask = |part: Part| async move {
-            let span = end.clone().map_or_else(|| part.span.clone(), |end| Span::new(part.span.start.clone(), end));
-            let range = Some(query::range_of_span(&span));
-            let mut op = Op::DeleteRange(v1::DeleteRangeRequest { range, prefix: Bytes::new(), ..delete.clone() });
-            let locate = |map: &Map, _: &Op| Ok(query::partition_at(map, keyspace.id, &part.edge).map(|(id, _)| id));
-            let tokens = match keyspace.layout {
-                Layout::Ordered => None,
-                Layout::Hashed if !is_in_session_of_caller => query::tokens_to_pb(&part.tokens),
-                // Older releases send such a request without tokens, and the partition must recognize the repetition.
-                Layout::Hashed if self.routing().map().feature_level() < Level::THIRD => None,
-                Layout::Hashed => Some(v1::Tokens { first: part.tokens.first, last: u64::MAX }),
-            };
-            let served = self.partitions().write(&locate, &mut op, tokens, deadline).await;
-            let result = served.and_then(|served| match served.result {
-                Answer::DeleteRange(answer) => {
-                    Ok((query::coverage_of_pb(answer.covered.as_ref()).map_err(outcome_unknown)?, answer))
-                }
-                _ => Err(outcome_unknown(mismatched())),
-            });
-            (part, result)
-        };
-        let asked = self
-            .ask_all(keyspace, whole, window, ask, |answer: v1::DeleteRangeReply| {
-                total.deleted += answer.deleted;
-                total.infos.extend(answer.infos);
-            })
-            .await;
-        match asked {
-            Ok(()) => Ok(total),
-            Err((error, was_alone)) if was_alone && total.infos.is_empty() => Err(error),
-            // Other partitions have deleted rows, or may do so yet.
-            Err((error, _)) => Err(error.outcome(Outcome::Unknown).with("deleted_at_least", total.deleted)),
-        }
-    }
-
-    /// Asks all partitions of a range with `ask`, at most `window` at the same time, and gives each answer to `add`.
-    ///
-    /// # Errors
-    /// The first error, and whether no other partition was being asked at that time.
-    pub(super) async fn ask_all<T, F>(
-        &self,
-        keyspace: KeyspaceInfo,
-        whole: Span,
-        window: usize,
-        ask: impl Fn(Part) -> F,
-        mut add: impl FnMut(T),
-    ) -> Result<(), (Error, bool)>
-    where
-        F: Future<Output = (Part, Result<(Coverage, T), Error>)>,
-    {
-        let mut progress = RangeProgress::new(keyspace.layout, whole, false, None);
-        let mut flight = FuturesUnordered::new();
-        while !progress.is_done() {
-            let map = self.routing().map();
-            while flight.len() < window {
-                let bounds = |edge: &_| query::partition_at(&map, keyspace.id, edge).map(|(_, span)| span);
-                let Some(part) = progress.next_part(bounds) else { break };
-                flight.push(ask(part));
-            }
-            let Some((part, result)) = flight.next().await else {
-                return Err((Error::new(Reason::Internal, "a range has nothing to wait for"), true));
-            };
-            let (covered, answer) = result.map_err(|error| (error, flight.is_empty()))?;
-            add(answer);
-            progress.add_total(part.cell, &covered).map_err(|error| (error, false))?;
-        }
-        Ok(())
     }
 }
 

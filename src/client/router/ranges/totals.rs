@@ -1,0 +1,185 @@
+//! Counts and range deletes: each partition of a range is asked once, and many at the same time.
+
+use super::super::{KeyspaceInfo, Router, caller::Caller, mismatched, outcome_unknown};
+use crate::{
+    consistency::ReadLevel,
+    progress::range::{Coverage, Part, RangeProgress},
+    query,
+};
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use meridian_base::{
+    error::{Error, Outcome, Reason},
+    feature::Level,
+    key::{Layout, Span},
+};
+use meridian_placement::Map;
+use meridian_proto::{
+    op::{Answer, Op},
+    v1,
+};
+use std::{
+    sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
+};
+use tokio::time::Instant;
+
+/// This many partitions are asked at the same time for each node of the cluster, within [`WINDOW`].
+const WINDOW_PER_NODE: usize = 8;
+const WINDOW: (usize, usize) = (32, 1_024);
+
+/// The time that a count, a range delete or a snapshot may take, and how far it has come.
+#[derive(Debug)]
+pub struct Steps {
+    /// The deadline of the whole, or the time for each partition.
+    limit: Result<Instant, Duration>,
+    done: AtomicU64,
+    expected: AtomicU64,
+}
+
+impl Steps {
+    pub(in crate::router) const fn until(deadline: Instant) -> Self {
+        Self { limit: Ok(deadline), done: AtomicU64::new(0), expected: AtomicU64::new(0) }
+    }
+
+    /// Gives each partition this much time, however many there are.
+    #[must_use]
+    pub const fn each_within(time: Duration) -> Self {
+        Self { limit: Err(time), done: AtomicU64::new(0), expected: AtomicU64::new(0) }
+    }
+
+    /// The number of answers so far, and about how many there will be.
+    #[must_use]
+    pub fn progress(&self) -> (u64, u64) {
+        (self.done.load(Ordering::Relaxed), self.expected.load(Ordering::Relaxed))
+    }
+
+    /// The deadline of a step that begins now.
+    pub(in crate::router) fn deadline(&self) -> Instant {
+        self.limit.unwrap_or_else(|time| Instant::now() + time)
+    }
+}
+
+impl<C: Caller> Router<C> {
+    /// Counts the rows of a range.
+    pub(in crate::router) async fn count(
+        &self,
+        count: v1::CountRequest,
+        steps: &Steps,
+    ) -> Result<v1::CountReply, Error> {
+        let keyspace = self.keyspace(&count.keyspace, steps.deadline()).await?;
+        let whole = query::span_of_query(keyspace.kind, count.range.as_ref(), &count.prefix)?;
+        ReadLevel::of(count.options.as_ref())?;
+        let mut total = v1::CountReply::default();
+        let count = &v1::CountRequest { prefix: Bytes::new(), ..count };
+        let ask = |part: Part| async move {
+            let range = Some(query::range_of_span(&part.span));
+            let op = Op::Count(v1::CountRequest { range, ..count.clone() });
+            let result =
+                self.read_part(keyspace, &part, op, steps.deadline()).await.and_then(|served| match served.result {
+                    Answer::Count(answer) => Ok((query::coverage_of_pb(answer.covered.as_ref())?, answer)),
+                    _ => Err(mismatched()),
+                });
+            (part, result)
+        };
+        self.ask_all(keyspace, whole, (steps, false), ask, |answer: v1::CountReply| {
+            total.count += answer.count;
+            total.reads.extend(answer.reads);
+        })
+        .await
+        .map_err(|(error, _)| error)?;
+        Ok(total)
+    }
+
+    /// Deletes the rows of a range, in each partition separately.
+    pub(in crate::router) async fn delete_range(
+        &self,
+        delete: v1::DeleteRangeRequest,
+        steps: &Steps,
+    ) -> Result<v1::DeleteRangeReply, Error> {
+        let keyspace = self.keyspace(&delete.keyspace, steps.deadline()).await?;
+        let whole = query::span_of_query(keyspace.kind, delete.range.as_ref(), &delete.prefix)?;
+        let is_in_session_of_caller = delete.session.as_ref().is_some_and(|session| !session.client_id.is_empty());
+        // In a session of the caller, all partitions get the same sequence, and the caller may repeat the request
+        // through another router with another map. Two rules make the repetition harmless:
+        // * each partition is asked for everything from where the last answer ends to the end of the caller's range. So it
+        //   gets the same request again, whatever the map says about its end;
+        // * one partition is asked after the other. If a partition was split since, its first answer also covers the
+        //   new neighbour, which is then not asked. If it was merged, it has the answers of both.
+        let end = is_in_session_of_caller.then(|| whole.end.clone());
+        let mut total = v1::DeleteRangeReply::default();
+        let (delete, end) = (&delete, &end);
+        let ask = |part: Part| async move {
+            let span = end.clone().map_or_else(|| part.span.clone(), |end| Span::new(part.span.start.clone(), end));
+            let range = Some(query::range_of_span(&span));
+            let mut op = Op::DeleteRange(v1::DeleteRangeRequest { range, prefix: Bytes::new(), ..delete.clone() });
+            let locate = |map: &Map, _: &Op| Ok(query::partition_at(map, keyspace.id, &part.edge).map(|(id, _)| id));
+            let tokens = match keyspace.layout {
+                Layout::Ordered => None,
+                Layout::Hashed if !is_in_session_of_caller => query::tokens_to_pb(&part.tokens),
+                // Older releases send such a request without tokens, and the partition must recognize the repetition.
+                Layout::Hashed if self.routing().map().feature_level() < Level::THIRD => None,
+                Layout::Hashed => Some(v1::Tokens { first: part.tokens.first, last: u64::MAX }),
+            };
+            let served = self.partitions().write(&locate, &mut op, tokens, steps.deadline()).await;
+            let result = served.and_then(|served| match served.result {
+                Answer::DeleteRange(answer) => {
+                    Ok((query::coverage_of_pb(answer.covered.as_ref()).map_err(outcome_unknown)?, answer))
+                }
+                _ => Err(outcome_unknown(mismatched())),
+            });
+            (part, result)
+        };
+        let asked = self
+            .ask_all(keyspace, whole, (steps, is_in_session_of_caller), ask, |answer: v1::DeleteRangeReply| {
+                total.deleted += answer.deleted;
+                total.infos.extend(answer.infos);
+            })
+            .await;
+        match asked {
+            Ok(()) => Ok(total),
+            Err((error, was_alone)) if was_alone && total.infos.is_empty() => Err(error),
+            // Other partitions have deleted rows, or may do so yet.
+            Err((error, _)) => Err(error.outcome(Outcome::Unknown).with("deleted_at_least", total.deleted)),
+        }
+    }
+
+    /// Asks all partitions of a range with `ask`, perhaps one after the other, and gives each answer to `add`.
+    ///
+    /// # Errors
+    /// The first error, and whether no other partition was being asked at that time.
+    pub(super) async fn ask_all<T, F>(
+        &self,
+        keyspace: KeyspaceInfo,
+        whole: Span,
+        (steps, is_in_turn): (&Steps, bool),
+        ask: impl Fn(Part) -> F,
+        mut add: impl FnMut(T),
+    ) -> Result<(), (Error, bool)>
+    where
+        F: Future<Output = (Part, Result<(Coverage, T), Error>)>,
+    {
+        let map = self.routing().map();
+        let window = if is_in_turn { 1 } else { (map.node_count() * WINDOW_PER_NODE).clamp(WINDOW.0, WINDOW.1) };
+        let positions = if keyspace.layout == Layout::Ordered { whole.clone() } else { Span::all() };
+        steps.expected.fetch_add(map.overlapping(keyspace.id, &positions).count() as u64, Ordering::Relaxed);
+        let mut progress = RangeProgress::new(keyspace.layout, whole, false, None);
+        let mut flight = FuturesUnordered::new();
+        while !progress.is_done() {
+            let map = self.routing().map();
+            while flight.len() < window {
+                let bounds = |edge: &_| query::partition_at(&map, keyspace.id, edge).map(|(_, span)| span);
+                let Some(part) = progress.next_part(bounds) else { break };
+                flight.push(ask(part));
+            }
+            let Some((part, result)) = flight.next().await else {
+                return Err((Error::new(Reason::Internal, "a range has nothing to wait for"), true));
+            };
+            let (covered, answer) = result.map_err(|error| (error, flight.is_empty()))?;
+            add(answer);
+            steps.done.fetch_add(1, Ordering::Relaxed);
+            progress.add_total(part.cell, &covered).map_err(|error| (error, false))?;
+        }
+        Ok(())
+    }
+}

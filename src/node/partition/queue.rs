@@ -1,0 +1,341 @@
+//! The writes of one partition from their arrival to their answers: those that wait, and the entries in flight.
+//!
+//! The node's [proposer](super::proposer) calls [`WriteQueue::serve`] and [`WriteQueue::sweep`]. The task that applies an entry answers
+//! its callers itself.
+
+use super::{
+    ENTRIES_IN_FLIGHT_MAX, PartitionContext, Proposal, ProposalResult, explain_write_error, fits, lock_of,
+    proposer::{COLLECTED_WRITES, Queue, SWEEP_EVERY},
+    reservations::Reservations,
+    stopping,
+};
+use crate::{limits::admission::QUEUE_MAX, machines::PartitionMachine};
+use meridian_base::error::{Error, Outcome, Reason};
+use meridian_env as env;
+use meridian_kv as kv;
+use meridian_raft::{Group, LogPosition, WriteError};
+use meridian_telemetry as telemetry;
+use parking_lot::Mutex;
+use std::sync::{Arc, Weak, atomic::Ordering};
+use tokio::time::{Instant, timeout};
+
+/// Most writes in flight per waiting write. While there are more, the waiting writes are not sent as an entry yet.
+const IN_FLIGHT_PER_WRITE_MAX: usize = 2;
+/// While this many partitions of a node have entries in flight, a small entry waits for the one before it.
+const BUSY_PARTITIONS: usize = 8;
+
+pub(super) struct WriteQueue {
+    group: Group<PartitionMachine>,
+    context: PartitionContext,
+    reservations: Arc<Reservations>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    waiting: Vec<Proposal>,
+    waiting_writes: usize,
+    in_flight: Vec<Entry>,
+    /// The number of entries so far.
+    entries: u64,
+    /// Whether the proposer, or a task that wakes the group, is going to serve the queue.
+    is_ready: bool,
+    is_swept: bool,
+}
+
+/// An entry that was handed to Raft.
+struct Entry {
+    number: u64,
+    proposed_at: Instant,
+    /// Each with the number of its writes, which are in the entry now.
+    proposals: Vec<(usize, Proposal)>,
+    /// What Raft has answered, if its callers have not got that yet.
+    error: Option<WriteError>,
+}
+
+impl Entry {
+    fn writes(&self) -> usize {
+        self.proposals.iter().map(|(count, _)| count).sum()
+    }
+
+    fn fail(self, error: &Error) {
+        self.proposals.into_iter().for_each(|(_, mut proposal)| proposal.answer(Err(error.clone())));
+    }
+}
+
+impl Proposal {
+    /// Answers the caller, unless it has an answer already. It may have given up.
+    fn answer(&mut self, result: ProposalResult) {
+        let _given_up = self.answer.take().map(|answer| answer.send(result));
+    }
+}
+
+impl WriteQueue {
+    pub(super) fn new(
+        group: Group<PartitionMachine>,
+        context: PartitionContext,
+        reservations: Arc<Reservations>,
+    ) -> Arc<Self> {
+        Arc::new(Self { group, context, reservations, state: Mutex::default() })
+    }
+
+    /// Adds writes. They are answered by their deadline.
+    ///
+    /// # Errors
+    /// `OVERLOADED` if too many wait.
+    pub(super) fn push(self: &Arc<Self>, proposal: Proposal) -> Result<(), Error> {
+        let (mut state, soon) = (self.state.lock(), Instant::now() + SWEEP_EVERY);
+        if state.waiting_writes + proposal.writes.len() > QUEUE_MAX {
+            metrics::counter!(telemetry::ADMISSION_REJECTED_TOTAL, "budget" => "partition_queue").increment(1);
+            let message = format!("{QUEUE_MAX} writes wait for partition {} already; slow down", self.group.id());
+            return Err(Error::new(Reason::Overloaded, message).outcome(Outcome::NotApplied));
+        }
+        if !state.is_swept || proposal.deadline < soon {
+            if !self.context.proposer.sweep_by(proposal.deadline.min(soon), (!state.is_swept).then(|| self.weak())) {
+                return Err(stopping(self.group.id()).outcome(Outcome::NotApplied));
+            }
+            state.is_swept = true;
+        }
+        state.waiting_writes += proposal.writes.len();
+        state.waiting.push(proposal);
+        self.offer(&mut state);
+        Ok(())
+    }
+
+    /// Tells the proposer if there is something to do.
+    fn offer(self: &Arc<Self>, state: &mut State) {
+        if !state.is_ready
+            && (self.is_worth_an_entry(state) || state.in_flight.iter().any(|entry| entry.error.is_some()))
+        {
+            state.is_ready = true;
+            self.context.proposer.add_ready(self.weak());
+        }
+    }
+
+    fn is_worth_an_entry(&self, state: &State) -> bool {
+        let in_flight = state.in_flight.iter().map(Entry::writes).sum();
+        state.in_flight.len() < ENTRIES_IN_FLIGHT_MAX
+            && is_worth_an_entry(state.waiting_writes, in_flight, self.context.proposer.is_busy(BUSY_PARTITIONS))
+    }
+
+    /// Takes entries out of those in flight.
+    fn take_entries(self: &Arc<Self>, state: &mut State, takes: impl FnMut(&mut Entry) -> bool) -> Vec<Entry> {
+        let taken: Vec<Entry> = state.in_flight.extract_if(.., takes).collect();
+        if !taken.is_empty() && state.in_flight.is_empty() {
+            self.context.proposer.busy_queues.fetch_sub(1, Ordering::Relaxed);
+        }
+        self.offer(state);
+        taken
+    }
+
+    fn take_waiting(&self) -> Vec<Proposal> {
+        let mut state = self.state.lock();
+        (state.waiting_writes, state.is_ready) = (0, false);
+        std::mem::take(&mut state.waiting)
+    }
+
+    fn answer_failed(self: &Arc<Self>) {
+        let failed = self.take_entries(&mut self.state.lock(), |entry| entry.error.is_some());
+        for (error, entry) in failed.into_iter().filter_map(|entry| Some((entry.error?, entry))) {
+            entry.fail(&explain_write_error(self.group.id(), &error, &self.group.status(), &self.context.liveness));
+        }
+    }
+
+    /// Waits until the clock is checked and the group is awake. Stops waiting early if the group has lost its quorum.
+    async fn prepare(&self, deadline: Instant) -> Result<(), Error> {
+        self.context.wait_for_clock(&self.group, deadline).await?;
+        let mut woken = std::pin::pin!(self.group.wake(deadline));
+        while timeout(SWEEP_EVERY, &mut woken).await.is_err() {
+            self.check_quorum(Outcome::NotApplied)?;
+        }
+        Ok(())
+    }
+
+    fn check_quorum(&self, outcome: Outcome) -> Result<(), Error> {
+        let (members, liveness) = (self.group.status().voters, &self.context.liveness);
+        if liveness.quorum_lost(&members) {
+            Err(liveness.no_leader(self.group.id(), &members, Some(outcome)))
+        } else {
+            Ok(())
+        }
+    }
+
+    fn propose_waiting(self: &Arc<Self>) {
+        let (mut waiting, now) = (self.take_waiting(), Instant::now());
+        waiting.extract_if(.., |proposal| proposal.deadline <= now).for_each(expire);
+        for proposals in group_into_entries(waiting) {
+            let mut writes = Vec::with_capacity(proposals.iter().map(|proposal| proposal.writes.len()).sum());
+            let take_writes = |mut proposal: Proposal| {
+                let count = proposal.writes.len();
+                writes.extend(std::mem::take(&mut proposal.writes));
+                (count, proposal)
+            };
+            let proposals = proposals.into_iter().map(take_writes).collect();
+            telemetry::observe(telemetry::WRITE_BATCH_ITEMS, writes.len() as f64);
+            let number = {
+                let mut state = self.state.lock();
+                if state.in_flight.is_empty() {
+                    self.context.proposer.busy_queues.fetch_add(1, Ordering::Relaxed);
+                }
+                state.entries += 1;
+                let number = state.entries;
+                state.in_flight.push(Entry { number, proposed_at: now, proposals, error: None });
+                // Another thread may have swept the queue while it looked empty.
+                if !std::mem::replace(&mut state.is_swept, true) {
+                    self.context.proposer.sweep_by(now, Some(self.weak()));
+                }
+                number
+            };
+            let (command, queue) = (kv::Command { stamp: self.context.time.stamp(), writes }, Arc::downgrade(self));
+            self.group.propose(command.encode(), move |result| {
+                if let Some(queue) = queue.upgrade() {
+                    queue.end(number, &command.writes, result);
+                }
+            });
+        }
+    }
+
+    /// Takes what Raft says of an entry.
+    fn end(
+        self: &Arc<Self>,
+        number: u64,
+        writes: &[kv::Write],
+        result: Result<(LogPosition, Vec<kv::Reply>), WriteError>,
+    ) {
+        let mut state = self.state.lock();
+        let (at, replies) = match result {
+            Ok(applied) => applied,
+            Err(error) => {
+                // Explaining it looks at the group, which Raft may have locked now.
+                state
+                    .in_flight
+                    .iter_mut()
+                    .filter(|entry| entry.number == number)
+                    .for_each(|entry| entry.error = Some(error));
+                return self.offer(&mut state);
+            }
+        };
+        let entry = self.take_entries(&mut state, |entry| entry.number == number).pop();
+        drop(state);
+        self.reservations.end_written(writes, &replies);
+        let Some(entry) = entry else { return };
+        telemetry::observe(telemetry::RAFT_PROPOSE_TO_APPLY_SECONDS, entry.proposed_at.elapsed().as_secs_f64());
+        assert_eq!(replies.len(), entry.writes(), "kv replies to every write of a command");
+        let (mut replies, mut first) = (replies.into_iter(), 0);
+        for (count, mut proposal) in entry.proposals {
+            let replies: Vec<kv::Reply> = replies.by_ref().take(count).collect();
+            let locked = writes[first..].iter().zip(&replies).filter(|(_, reply)| lock_of(reply).is_some());
+            let locked = locked.map(|(write, _)| write.clone()).collect();
+            proposal.answer(Ok((at, replies, locked)));
+            first += count;
+        }
+    }
+
+    fn weak(self: &Arc<Self>) -> Weak<dyn Queue> {
+        Arc::<Self>::downgrade(self)
+    }
+}
+
+impl Queue for WriteQueue {
+    fn has_collected(&self) -> bool {
+        self.state.lock().waiting_writes >= COLLECTED_WRITES
+    }
+
+    fn serve(self: Arc<Self>) {
+        self.answer_failed();
+        let mut state = self.state.lock();
+        if !self.is_worth_an_entry(&state) {
+            state.is_ready = false;
+            return self.offer(&mut state);
+        }
+        let deadline = state.waiting.iter().map(|proposal| proposal.deadline).max().unwrap_or_else(Instant::now);
+        drop(state);
+        if self.context.may_stamp(&self.group) && !self.group.has_slept() {
+            return self.propose_waiting();
+        }
+        env::spawn(async move {
+            match self.prepare(deadline).await {
+                Ok(()) => self.propose_waiting(),
+                Err(error) => self.take_waiting().iter_mut().for_each(|proposal| proposal.answer(Err(error.clone()))),
+            }
+            self.offer(&mut self.state.lock());
+        });
+    }
+
+    fn sweep(self: Arc<Self>, now: Instant) -> Option<Instant> {
+        self.answer_failed();
+        let is_slow = |entry: &Entry| now >= entry.proposed_at + SWEEP_EVERY;
+        let has_slow = self.state.lock().in_flight.iter().any(is_slow);
+        if let Some(Err(error)) = has_slow.then(|| self.check_quorum(Outcome::Unknown)) {
+            let slow = self.take_entries(&mut self.state.lock(), |entry| is_slow(entry));
+            slow.into_iter().for_each(|entry| entry.fail(&error));
+        }
+        let mut state = self.state.lock();
+        state.waiting.extract_if(.., |proposal| proposal.deadline <= now).for_each(expire);
+        state.waiting_writes = state.waiting.iter().map(|proposal| proposal.writes.len()).sum();
+        self.take_entries(&mut state, |entry| {
+            for (_, late) in entry.proposals.iter_mut().filter(|(_, one)| one.deadline <= now && one.answer.is_some()) {
+                let id = self.group.id();
+                let message = format!(
+                    "partition {id} gave no answer before the deadline; retry with the same session and sequence"
+                );
+                late.answer(Err(Error::new(Reason::OutcomeUnknown, message).outcome(Outcome::Unknown)));
+            }
+            entry.proposals.iter().all(|(_, proposal)| proposal.answer.is_none())
+        });
+        let in_flight = state.in_flight.iter().flat_map(|entry| &entry.proposals).map(|(_, proposal)| proposal);
+        let next = in_flight.chain(&state.waiting).filter(|one| one.answer.is_some()).map(|one| one.deadline).min();
+        state.is_swept = next.is_some();
+        next
+    }
+
+    fn abandon(&self) {
+        drop(std::mem::take(&mut *self.state.lock()));
+    }
+}
+
+fn expire(mut proposal: Proposal) {
+    let message = "the deadline passed while the write waited; it was not proposed";
+    proposal.answer(Err(Error::new(Reason::DeadlineExceeded, message).outcome(Outcome::NotApplied)));
+}
+
+/// Groups waiting proposals into entries.
+fn group_into_entries(waiting: Vec<Proposal>) -> Vec<Vec<Proposal>> {
+    let mut entries: Vec<Vec<Proposal>> = Vec::with_capacity(1);
+    let (mut count, mut bytes) = (0, 0);
+    for proposal in waiting {
+        let more = proposal.writes.len();
+        match entries.last_mut().filter(|_| fits(count, bytes, more, proposal.bytes)) {
+            Some(entry) => {
+                (count, bytes) = (count + more, bytes + proposal.bytes);
+                entry.push(proposal);
+            }
+            None => {
+                (count, bytes) = (more, proposal.bytes);
+                entries.push(vec![proposal]);
+            }
+        }
+    }
+    entries
+}
+
+/// Whether to send the waiting writes as an entry now, or to wait for more of them. An entry costs about as much as a
+/// hundred writes. So 2 writes that arrive while 250 are in flight wait until more arrive or fewer are in flight. If
+/// nothing is in flight, writes are sent at once.
+const fn is_worth_an_entry(waiting: usize, in_flight: usize, is_node_busy: bool) -> bool {
+    let waiting_min = if is_node_busy && in_flight > 0 { COLLECTED_WRITES } else { 1 };
+    waiting >= waiting_min && waiting * IN_FLIGHT_PER_WRITE_MAX >= in_flight
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn few_writes_wait_while_many_are_in_flight() {
+        assert!(!is_worth_an_entry(0, 0, false), "no entry without writes");
+        assert!(is_worth_an_entry(1, 0, true), "nothing is in flight");
+        assert!(is_worth_an_entry(1, 2, false) && !is_worth_an_entry(1, 3, false) && !is_worth_an_entry(2, 2, true));
+        assert!(is_worth_an_entry(50, 100, true) && !is_worth_an_entry(2, 250, false));
+    }
+}

@@ -1,0 +1,127 @@
+//! The condition of a node, as it tells the others with every ping.
+//!
+//! The condition follows the clocks in a message of [`Kind::Clock`](meridian_transport::Kind::Clock). It is a protobuf
+//! message, so later releases may add fields. Never change the number or the type of a field. Release 0.2 sends only the
+//! clocks, and ignores what follows them. The fields from 10 to 19 belong to `quotas`.
+
+use meridian_base::key::{NodeId, PartitionId};
+use meridian_placement::diagnosis::NodeFacts;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Most nodes and most groups in a message.
+pub(super) const LISTED_MAX: usize = 1_000;
+/// Most nodes in a message of a large cluster.
+pub(crate) const UNHEARD_IN_LARGE_MAX: usize = 16;
+/// A refused watch is reported for this long. Its client tries again much sooner.
+const REFUSED_WATCH_MS: u64 = 60_000;
+/// A shortened history is reported for this long.
+const SHORTENED_HISTORY_MS: u64 = 3_600_000;
+
+/// What a node tells of itself.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct Condition {
+    /// How long its process has run.
+    #[prost(uint64, tag = "1")]
+    pub(crate) runs_ms: u64,
+    /// The nodes from which it hears nothing.
+    #[prost(uint64, repeated, tag = "2")]
+    pub(crate) unheard: Vec<u64>,
+    /// Groups that it leads and that have members behind.
+    #[prost(message, repeated, tag = "3")]
+    pub(crate) behind: Vec<GroupBehind>,
+    /// The mean time of its latest syncs, if it is long.
+    #[prost(uint32, optional, tag = "4")]
+    pub(crate) slow_sync_ms: Option<u32>,
+    /// The free part of its disk or of its limit, if that is little.
+    #[prost(uint32, optional, tag = "5")]
+    pub(crate) disk_left_percent: Option<u32>,
+    /// Partitions that it leads and whose versions lie in the future, the latest first.
+    #[prost(message, repeated, tag = "6")]
+    pub(crate) ahead: Vec<PartitionAhead>,
+    /// Its `runs_ms` when it last shortened a history to make room on its disk.
+    #[prost(uint64, optional, tag = "7")]
+    pub(crate) history_shortened_ms: Option<u64>,
+    /// Whether it has the port of etcd's API.
+    #[prost(bool, optional, tag = "8")]
+    pub(crate) has_etcd_port: Option<bool>,
+    /// Its `runs_ms` when it last refused a watch of etcd's API.
+    #[prost(uint64, optional, tag = "9")]
+    pub(crate) watch_refused_ms: Option<u64>,
+    /// The version of its map.
+    #[prost(uint64, optional, tag = "20")]
+    pub(crate) map_version: Option<u64>,
+    /// Whether it may not hear further nodes than `unheard`: it does not watch all, or there are too many to list.
+    #[prost(bool, tag = "21")]
+    pub(crate) may_miss_more: bool,
+}
+
+/// A partition whose versions lie in the future.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct PartitionAhead {
+    #[prost(uint64, tag = "1")]
+    pub(crate) partition: u64,
+    /// Its time, in milliseconds since 1970.
+    #[prost(uint64, tag = "2")]
+    pub(crate) time_ms: u64,
+    /// How far that is ahead of the median of the wall clocks.
+    #[prost(uint64, tag = "3")]
+    pub(crate) ahead_ms: u64,
+}
+
+/// The members of a group that are behind.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct GroupBehind {
+    #[prost(uint64, tag = "1")]
+    pub(super) group: u64,
+    #[prost(uint64, repeated, tag = "2")]
+    pub(super) nodes: Vec<u64>,
+}
+
+impl Condition {
+    /// Sets the nodes from which this one hears nothing, and the members that are behind.
+    pub(crate) fn set_others(
+        &mut self,
+        unheard: impl Iterator<Item = NodeId>,
+        behind: &BTreeMap<PartitionId, BTreeSet<NodeId>>,
+    ) {
+        self.unheard = unheard.take(LISTED_MAX).map(|node| node.0).collect();
+        let group = |(group, nodes): (&PartitionId, &BTreeSet<NodeId>)| GroupBehind {
+            group: group.0,
+            nodes: nodes.iter().map(|node| node.0).collect(),
+        };
+        self.behind = behind.iter().take(LISTED_MAX).map(group).collect();
+    }
+
+    /// Leaves out the unheard nodes that are not to be kept.
+    pub(crate) fn keep_unheard(&mut self, keeps: impl Fn(NodeId) -> bool) {
+        self.unheard.retain(|node| keeps(NodeId(*node)));
+        self.may_miss_more = true;
+    }
+
+    /// Whether it has lately refused a watch of etcd's API.
+    pub(crate) fn refuses_watches(&self) -> bool {
+        self.watch_refused_ms.is_some_and(|at| self.runs_ms.saturating_sub(at) < REFUSED_WATCH_MS)
+    }
+
+    /// Whether it has lately shortened a history to make room on its disk.
+    pub(crate) fn shortens_history(&self) -> bool {
+        self.history_shortened_ms.is_some_and(|at| self.runs_ms.saturating_sub(at) < SHORTENED_HISTORY_MS)
+    }
+
+    pub(crate) fn facts(&self) -> NodeFacts {
+        let behind = |one: &GroupBehind| (PartitionId(one.group), one.nodes.iter().copied().map(NodeId).collect());
+        NodeFacts {
+            runs_ms: self.runs_ms,
+            unheard: Some(self.unheard.iter().copied().map(NodeId).collect()),
+            hears_the_rest: !self.may_miss_more,
+            behind: self.behind.iter().map(behind).collect(),
+            slow_sync_ms: self.slow_sync_ms,
+            disk_left_percent: self.disk_left_percent,
+            versions_ahead_ms: self.ahead.iter().map(|one| (PartitionId(one.partition), one.ahead_ms)).collect(),
+            shortens_history: self.shortens_history(),
+            has_etcd_port: self.has_etcd_port,
+            refuses_watches: self.refuses_watches(),
+            ..NodeFacts::default()
+        }
+    }
+}
