@@ -136,6 +136,17 @@ def test_a_scan_fetches_pages_when_they_are_needed(rows: Keyspace[bytes]) -> Non
     assert next(iter(rows.scan(page_token=first.next))).key == b"10"
 
 
+def test_the_parts_of_a_scan_have_each_row_once(meridian_client: Client) -> None:
+    meridian_client.admin.create_keyspace("parts", split_at=["c", "e", "g"])
+    rows = meridian_client.keyspace("parts")
+    for key in "abcdefgh":
+        rows.put(key, "x")
+    assert [b"".join(row.key for row in part) for part in rows.scan("b", None).split(2)] == [b"bcd", b"efgh"]
+    assert [len(part.all()) for part in rows.scan(reverse=True).split(100)] == [2, 2, 2, 2]
+    with pytest.raises(MeridianError, match="limit"):
+        rows.scan(limit=3).split(2)
+
+
 def test_integer_keys(numbers: Keyspace[int]) -> None:
     batch = numbers.batch()
     for n in range(0, 1_000, 7):

@@ -627,6 +627,14 @@ class AsyncScan(Generic[K]):
         while (page := await pages.next()) is not None:
             yield Page(*page)
 
+    async def split(self, parts: int) -> list[AsyncScan[K]]:
+        """Divides the scan into at most `parts` scans of about equally many partitions, which can run at the same time.
+
+        Together they return each row once. A scan of a hashed keyspace stays whole, and one with a `limit` is refused.
+        """
+        tokens = await self._rows.split(self._scan, self._options, parts)
+        return [AsyncScan(self._rows, (*self._scan[:6], token, *self._scan[7:]), self._options) for token in tokens]
+
 
 class AsyncWatch(Generic[K]):
     """The changes of some rows, as an iterator without an end. `keyspace.watch()` and `keyspace.watch_prefix()` make it.

@@ -623,6 +623,14 @@ class Scan(Generic[K]):
         while (page := pages.next()) is not None:
             yield Page(*page)
 
+    def split(self, parts: int) -> list[Scan[K]]:
+        """Divides the scan into at most `parts` scans of about equally many partitions, which can run at the same time.
+
+        Together they return each row once. A scan of a hashed keyspace stays whole, and one with a `limit` is refused.
+        """
+        tokens = self._rows.split(self._scan, self._options, parts)
+        return [Scan(self._rows, (*self._scan[:6], token, *self._scan[7:]), self._options) for token in tokens]
+
 
 class Watch(Generic[K]):
     """The changes of some rows, as an iterator without an end. `keyspace.watch()` and `keyspace.watch_prefix()` make it.
