@@ -20,7 +20,9 @@ readonly HEALTHY_S_MAX=60 # longest wait for a cluster to become healthy
 readonly STOP_S_MAX=20    # longest wait for a node to stop
 readonly READY_S_MAX=120  # longest wait for a restarted node to become ready
 readonly HTTP_OFFSET=100  # the HTTP port minus the gRPC port; the default of the binary, too
-readonly NODES_MAX=99     # below HTTP_OFFSET, so that the HTTP ports of the first nodes are above the gRPC ports of the last
+readonly NODES_MAX=1000
+readonly ADDRESSES_MAX=7  # most addresses in --join and --endpoints; one that answers is enough
+readonly IN_TURN_MAX=20   # this many nodes join one after the other, and further ones as many at a time
 
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 BIN=${MERIDIAN_BIN:-$ROOT/target/release/meridian}
@@ -34,33 +36,38 @@ usage() { sed -n '4,6s/^#  *//p' "${BASH_SOURCE[0]}" >&2; exit 2; }
 is_number() { case $1 in '' | *[!0-9]*) return 1 ;; esac; }
 
 # In this script, a place is a number from 1 to NODES. It determines the folder and the ports of a node. The id of a node comes
-# from the cluster, which counts nodes in the order in which they join. `up` lets nodes join in the order of their places, so
-# place and id usually agree. They differ in clusters that older versions of this script formed, and for a node that joined again
-# after its data was deleted.
+# from the cluster, which counts nodes in the order in which they join. `up` lets the first nodes join in the order of their places,
+# so place and id usually agree. They differ beyond IN_TURN_MAX, in clusters that older versions of this script formed, and for a
+# node that joined again after its data was deleted. After the gRPC ports of each hundred nodes come their HTTP ports.
 node_dir() { printf '%s/n%s' "$DIR" "$1"; }
-port_of() { printf '%s' $((BASE_PORT + $1 - 1)); }
+port_of() { printf '%s' $((BASE_PORT + $1 - 1 + ($1 - 1) / HTTP_OFFSET * HTTP_OFFSET)); }
 etcd_port_of() { [ -z "$ETCD_PORT" ] || printf '%s' $((ETCD_PORT + $1 - 1)); }
 address_of() { printf '127.0.0.1:%s' "$(port_of "$1")"; }
 
-# The addresses of all members, separated by commas. With an argument: without the member at this place.
+# The addresses of the first members, separated by commas. With an argument: without the member at this place.
 addresses() {
-  local except=${1:-0} i list=''
-  for i in $(members); do
-    [ "$i" = "$except" ] || list+=${list:+,}$(address_of "$i")
+  local except=${1:-0} i list='' count=0
+  for ((i = 1; i <= NODES && count < ADDRESSES_MAX; i++)); do
+    if [ "$i" = "$except" ] || is_removed "$i"; then continue; fi
+    list+=${list:+,}$(address_of "$i")
+    count=$((count + 1))
   done
   printf '%s' "$list"
 }
 
 # The id of the node at a place. Prints nothing if that node has not joined the cluster yet.
 id_at() {
-  [ -r "$(node_dir "$1")/data/identity.json" ] || return 0
-  sed -n 's/^ *"node": *\([0-9][0-9]*\).*/\1/p' "$(node_dir "$1")/data/identity.json"
+  local file=$DIR/n$1/data/identity.json text='' pattern='"node": *([0-9]+)'
+  [ -r "$file" ] || return 0
+  read -r -d '' text <"$file" || true
+  if [[ $text =~ $pattern ]]; then printf '%s\n' "${BASH_REMATCH[1]}"; fi
 }
 
 # Whether the cluster has removed the node at a place, as far as `note_removed` knows. If somebody deletes the data of the node,
 # a new node can join from this place.
 is_removed() {
   local id
+  [ -s "$DIR/removed" ] || return 1
   id=$(id_at "$1")
   [ -n "$id" ] && grep -qsx "$id" "$DIR/removed"
 }
@@ -86,12 +93,13 @@ place_of() {
       printf '%s' "$place"
       return
     fi
-    known+="${known:+, }$(name_of "$place")"
+    [ "$place" -gt "$IN_TURN_MAX" ] || known+="${known:+, }$(name_of "$place")"
   done
   if [ "$1" -ge 1 ] && [ "$1" -le "$NODES" ] && [ -z "$(id_at "$1")" ]; then
     printf '%s' "$1"
     return
   fi
+  [ "$NODES" -le "$IN_TURN_MAX" ] || known+=" and $((NODES - IN_TURN_MAX)) more"
   die "there is no n$1 here; there are: $known"
 }
 
@@ -119,7 +127,10 @@ stop_removed() {
 # The start time of a process, which distinguishes it from a later process with the same pid. Prints nothing if it has ended.
 began() {
   if [ -d /proc/self ]; then
-    sed 's/.*) //' "/proc/$1/stat" 2>/dev/null | awk '$1 != "Z" { print $20 }'
+    local line fields
+    { read -r line <"/proc/$1/stat"; } 2>/dev/null || return 0
+    read -r -a fields <<<"${line##*) }"
+    [ "${fields[0]}" = Z ] || printf '%s\n' "${fields[19]}"
   else
     ps -o lstart= -p "$1" 2>/dev/null || true
   fi
@@ -128,7 +139,7 @@ began() {
 # The pid of the node at a place. Prints nothing if it does not run.
 pid_of() {
   local file pid start
-  file=$(node_dir "$1")/pid
+  file=$DIR/n$1/pid
   [ -r "$file" ] || return 0
   { read -r pid && read -r start; } <"$file" || return 0
   if [ -n "$start" ] && [ "$(began "$pid")" = "$start" ]; then printf '%s' "$pid"; fi
@@ -182,13 +193,13 @@ need_port() {
 
 # Ends the script unless the ports of etcd's API exist, and differ from the other ports of the nodes.
 check_etcd_port() {
-  local first
+  local first count=$(($(port_of "$NODES") - BASE_PORT + 1))
   is_number "$ETCD_PORT" && [ "${#ETCD_PORT}" -le 5 ] || usage
   ETCD_PORT=$((10#$ETCD_PORT))
   [ "$ETCD_PORT" -ge 1 ] && [ "$(etcd_port_of "$NODES")" -le 65535 ] || die "--etcd-port must be 1 to $((65536 - NODES))"
   for first in "$BASE_PORT" $((BASE_PORT + HTTP_OFFSET)); do
-    if [ "$ETCD_PORT" -gt $((first - NODES)) ] && [ "$ETCD_PORT" -lt $((first + NODES)) ]; then
-      die "the nodes use the ports $first to $((first + NODES - 1)) already; choose another --etcd-port"
+    if [ "$ETCD_PORT" -gt $((first - NODES)) ] && [ "$ETCD_PORT" -lt $((first + count)) ]; then
+      die "the nodes use the ports $first to $((first + count - 1)) already; choose another --etcd-port"
     fi
   done
 }
@@ -206,7 +217,7 @@ start_node() {
   if [ -n "$(pid_of "$node")" ]; then return; fi
   mkdir -p "$dir"
   # Only the owner may read the rows.
-  (umask 077 && mkdir -p "$dir/data")
+  [ -d "$dir/data" ] || mkdir -m 700 "$dir/data"
   local flags=()
   # The first node forms the cluster alone. With --join, it would wait for the others, which may have the rows of a cluster.
   if [ "$NODES" -gt 1 ] && { [ "$node" -gt 1 ] || [ -e "$DIR/formed" ]; }; then flags=(--join "$(addresses "$node")"); fi
@@ -316,6 +327,7 @@ up() {
   NODES=${NODES:-5} REPLICAS=${REPLICAS:-3} BASE_PORT=${BASE_PORT:-7170} ETCD_PORT=${ETCD_PORT:-$SAVED_ETCD_PORT}
   for i in "$NODES" "$REPLICAS" "$BASE_PORT"; do is_number "$i" || usage; done
   [ "$NODES" -ge 1 ] && [ "$NODES" -le "$NODES_MAX" ] || die "--nodes must be 1 to $NODES_MAX"
+  [ $(($(port_of "$NODES") + HTTP_OFFSET)) -le 65535 ] || die "--base-port is too high for $NODES nodes"
   [ "$ETCD_PORT" != off ] || ETCD_PORT=''
   [ -z "$ETCD_PORT" ] || check_etcd_port
   need_binary
@@ -326,10 +338,15 @@ up() {
   # All members start together, because a majority of them must run before a new node can join.
   for i in $(members); do if [ -n "$(id_at "$i")" ]; then start_node "$i"; fi; done
   form_cluster
-  # New nodes join one after the other, so that each gets its place as its id.
+  # The first nodes join one after the other, so that each gets its place as its id.
+  local joining=()
   for i in $(members); do
     start_node "$i"
-    await_joined "$i"
+    joining+=("$i")
+    if [ "$i" -le "$IN_TURN_MAX" ] || [ "${#joining[@]}" -eq "$IN_TURN_MAX" ] || [ "$i" -eq "$NODES" ]; then
+      for i in "${joining[@]}"; do await_joined "$i"; done
+      joining=()
+    fi
   done
   await_health
   stop_removed

@@ -52,7 +52,7 @@ impl Ports {
     const END: u16 = 32_768;
     const BLOCK: u16 = 256;
     /// gRPC ports used of a block; the HTTP ports lie 100 above them.
-    const USED: u16 = 10;
+    const USED: u16 = 20;
 
     pub(crate) fn reserve() -> Self {
         let dir = std::env::temp_dir().join("meridian-test-ports");

@@ -2,7 +2,8 @@
 
 use super::{
     etcd_json,
-    fleet::{PATIENCE, Ports},
+    fleet::{PATIENCE, Ports, eventually},
+    turns::{self, Share},
 };
 use meridian::client::Client;
 use serde_json::json;
@@ -178,4 +179,44 @@ fn up_starts_nothing_when_a_port_is_taken() {
     assert!(stderr.contains(&format!("port {}", script.ports.port(2))) && !stderr.contains("started, pid"), "{stderr}");
     assert!(!script.cluster().exists());
     drop(taken);
+}
+
+/// Most of these nodes never ping each other.
+#[tokio::test(flavor = "multi_thread")]
+async fn each_of_twenty_nodes_knows_who_is_alive_also_after_all_have_restarted() {
+    let _turn = turns::take(Share::Core).await;
+    let script = Script { dir: tempfile::tempdir().unwrap(), ports: Ports::reserve() };
+    let up = ["up", "--nodes", "20", "--replicas", "3", "--base-port", &script.ports.port(0).to_string()];
+    block_in_place(|| script.ok(&up));
+    let last = script.ports.address(19);
+    let ask = |words: &[&str]| super::fleet::meridian().args(["--endpoints", &last]).args(words).output().unwrap();
+    let until_dead = async |expected: &[usize]| {
+        let expected: Vec<String> = expected.iter().map(|index| script.ports.address(*index)).collect();
+        eventually(PATIENCE, "the dead nodes", || async {
+            let listed = String::from_utf8(ask(&["node", "list", "-o", "json"]).stdout).unwrap();
+            let nodes: Vec<serde_json::Value> =
+                listed.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+            let dead = nodes.iter().filter(|node| node["alive"] == false).map(|node| &node["address"]);
+            let is_known =
+                |node: &serde_json::Value| node["alive"] == false || node["release"] == env!("CARGO_PKG_VERSION");
+            if nodes.len() == 20 && nodes.iter().all(is_known) && dead.eq(&expected) { Ok(()) } else { Err(listed) }
+        })
+        .await;
+    };
+    until_dead(&[]).await;
+    script.row(&["put", "hello", "world"]);
+    for index in 5..19 {
+        let refused = ask(&["node", "replace", &script.ports.address(index)]);
+        assert!(String::from_utf8_lossy(&refused.stderr).contains("is alive"), "{refused:?}");
+    }
+    block_in_place(|| [script.ok(&["down"]), script.ok(&up)]);
+    until_dead(&[]).await;
+    assert_eq!(script.row(&["get", "hello", "-o", "plain"]), "world\n");
+
+    let pid = fs::read_to_string(script.cluster().join("n10/pid")).unwrap();
+    let pid = rustix::process::Pid::from_raw(pid.lines().next().unwrap().parse().unwrap()).unwrap();
+    rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
+    until_dead(&[9]).await;
+    let replaced = ask(&["node", "replace", &script.ports.address(9)]);
+    assert!(replaced.status.success(), "{replaced:?}");
 }
