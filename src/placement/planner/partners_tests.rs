@@ -105,11 +105,17 @@ fn joins_and_repairs_keep_the_partners_few() {
 #[test]
 fn an_upgrade_moves_nothing() {
     let (mut state, all) = (cluster(Level::THIRD, 60, 3, 2_000), liveness(1..=60, &[]));
+    // The first partition was created when there was only one node.
+    for _ in 0..10 {
+        let decisions = plan_members(&state, &all);
+        perform(&mut state, &decisions);
+        arrive(&mut state);
+    }
     balance(&mut state, &all);
     assert!(partners(&state).iter().any(|count| *count > PARTNERS_MAX));
     state.apply(Command::RaiseFeatureLevel(Level::FOURTH)).unwrap();
     assert_eq!(balance(&mut state, &all), 0);
-    assert!(plan_members(&state, &all).iter().all(|decision| decision.partition() == DRIVER));
+    assert_eq!(plan_members(&state, &all), []);
 }
 
 #[test]
