@@ -8,8 +8,8 @@ use meridian::{
     feature::Level,
     key::{KeyKind, KeyspaceId, Layout, NodeId, PartitionId},
     placement::{
-        Balancer, Command, CreateKeyspace, Decision, Health, Liveness, Loads, Map, MapDelta, PartitionLoad, Placer,
-        RegisterNode, Ring, SplitPoints, State, Step,
+        Balancer, Command, CreateKeyspace, Decision, DeltaResult, Health, Liveness, Loads, Map, MapDelta,
+        PartitionLoad, Placer, RegisterNode, Ring, SplitPoints, State, Step,
         planner::{MoveLimits, balancer::HOLD_MS, plan_members},
     },
 };
@@ -180,7 +180,7 @@ fn follow_a_change(mut state: State) {
         state.apply(Command::Step(decision.step)).expect("decided on this state");
         let change = state.delta_since(old.version()).expect("the last change").encode();
         let (started_ms, me) = (cpu_ms(), NodeId(100));
-        routing.apply(MapDelta::decode(&change).expect("ours"));
+        assert_eq!(routing.apply(MapDelta::decode(&change).expect("ours")), DeltaResult::Applied);
         let new = routing.map();
         saved += usize::from(new.matters_to(me, &old));
         std::hint::black_box((new.partitions_on(me).count(), new.partners_of(me, 2), drop(old)));

@@ -210,6 +210,14 @@ pub fn from_json(text: &str) -> Result<Bytes, Error> {
 /// Bytes as a field of a TSV line: `\t`, `\n`, `\r`, `\\` and, for what is not UTF-8 or is a control character, `\xHH`.
 #[must_use]
 pub fn to_tsv(bytes: &[u8]) -> String {
+    // This crate is hardly optimized, so an iterator would cost several calls for each byte.
+    let mut rest = bytes;
+    while let [b' '..=b'[' | b']'..=b'~' | 0x80.., tail @ ..] = rest {
+        rest = tail;
+    }
+    if let ([], Ok(text)) = (rest, std::str::from_utf8(bytes)) {
+        return text.to_owned();
+    }
     let mut out = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {
