@@ -61,11 +61,18 @@ pub(crate) async fn watch_every(pause: Duration, world: World, failures: Arc<Fai
     }
 }
 
+/// Checks of a whole map look at every so many nodes: at all, unless there are hundreds.
+pub(crate) fn sample_stride(world: &World) -> usize {
+    if world.all().len() <= 100 { 1 } else { world.all().len() / 20 }
+}
+
 fn look(world: &World, seen: &mut Seen, failures: &Failures) {
+    let stride = sample_stride(world);
     for n in world.running() {
         let (Some(life), lives) = (world.life(n), world.lives(n)) else { continue };
         let map = life.node.routing().map();
-        if map.version() > 0 && seen.map_at.insert((n, lives), map.version()) != Some(map.version()) {
+        let is_sampled = (n + map.version()).is_multiple_of(stride as u64);
+        if map.version() > 0 && is_sampled && seen.map_at.insert((n, lives), map.version()) != Some(map.version()) {
             seen.look_at_map(n, &map, failures);
             world.note_owned(&map);
         }

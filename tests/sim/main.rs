@@ -77,6 +77,10 @@ macro_rules! scenarios {
 }
 pub(crate) use scenarios;
 
+/// The allocator of the binary. That of the system gets slow with the heap of a thousand nodes.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> std::process::ExitCode {
     #[cfg(debug_assertions)]
     meridian::plant::set_from_env().unwrap();

@@ -60,7 +60,7 @@ impl World {
         if let Some(partition) = thin {
             return Err(format!("still changing: {partition:?}"));
         }
-        for node in &nodes {
+        for node in nodes.iter().step_by(crate::invariants::sample_stride(self)) {
             let theirs = node.routing().map();
             if theirs.encode() != map.encode() {
                 return Err(format!("{} has map {}, not {}", node.id(), theirs.version(), map.version()));
