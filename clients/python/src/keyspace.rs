@@ -115,9 +115,7 @@ impl Rows {
     /// The page tokens of the parts of a scan.
     fn split(&self, py: Python<'_>, scan: ScanOptions<'_>, options: ReadOptions, parts: usize) -> PyResult<Py<PyAny>> {
         let (open, scan) = (self.opener(), scan::prepare(self.kind, scan, options)?);
-        self.core.get().run(py, move |client| async move {
-            scan(&open(&client)?).tokens_of_parts(parts).await
-        })
+        self.core.get().run(py, move |client| async move { scan(&open(&client)?).tokens_of_parts(parts).await })
     }
 
     fn count(&self, py: Python<'_>, range: Range<'_>, options: ReadOptions) -> PyResult<Py<PyAny>> {
