@@ -99,6 +99,11 @@ impl WatchProgress {
         all
     }
 
+    /// The number of cells.
+    pub(crate) const fn len(&self) -> usize {
+        self.cells.len()
+    }
+
     /// The positions of the cells that have begun.
     pub(crate) fn positions(&self) -> impl Iterator<Item = &ChangesPosition> {
         self.cells.iter().filter_map(|cell| cell.seen.as_ref())
@@ -159,7 +164,7 @@ impl WatchProgress {
     }
 
     /// Whether the cell at `index` and the next one lie in one partition.
-    fn are_together(&self, index: usize, bounds: &impl Fn(&Edge) -> Option<Span>) -> bool {
+    pub(crate) fn are_together(&self, index: usize, bounds: &impl Fn(&Edge) -> Option<Span>) -> bool {
         let partition = bounds(&self.edge(index));
         partition.is_some() && partition == bounds(&self.edge(index + 1))
     }

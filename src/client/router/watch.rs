@@ -8,7 +8,7 @@
 //! An ordered watch passes the changes through an [`Order`]. When changes wait there, it asks the partitions that are behind
 //! to reach their version. A question cannot be taken back, so a partition at which one waits gets a second question.
 
-use super::{KeyspaceInfo, Router, caller::Caller, mismatched};
+use super::{KeyspaceInfo, REFRESH_MAX, Router, caller::Caller, mismatched};
 use crate::{
     progress::{
         range::{Coverage, Part},
@@ -89,6 +89,9 @@ pub struct RowWatch<C: Caller> {
     catching_up: BTreeSet<u64>,
     /// Whether the last answer was for a cell that had a position, and brought no changes.
     was_quiet: bool,
+    /// The version of the map, if an answer has shown that it lacks a split. The next question asks for a newer map first.
+    /// Otherwise the halves of a quiet cell would be joined again and again, and no question would reach the new partition.
+    outdated_map: Option<u64>,
     /// For an ordered watch, as soon as all cells have a position.
     order: Option<Order>,
     /// When the order may want a later version.
@@ -151,6 +154,7 @@ impl<C: Caller> Router<C> {
             current,
             catching_up,
             was_quiet: false,
+            outdated_map: None,
             order,
             want_at: Instant::now(),
             waiting,
@@ -300,7 +304,11 @@ impl<C: Caller> RowWatch<C> {
             let position = changes.position.ok_or_else(mismatched)?;
             let map = self.router.routing().map();
             let bounds = |edge: &_| query::partition_at(&map, self.keyspace.id, edge).map(|(_, span)| span);
+            let cells = self.progress.len();
             let (index, before) = self.progress.add_answer(cell, &covered, position, &mut changes.changes, bounds)?;
+            if self.progress.len() > cells && self.progress.are_together(index, &bounds) {
+                self.outdated_map = Some(map.version());
+            }
             Ok((index, before, changes.changes))
         });
         let (index, before, changes) = match answer {
@@ -363,7 +371,13 @@ impl<C: Caller> RowWatch<C> {
         }
     }
 
-    fn send(&self, part: Part, after: Option<ChangesPosition>, (until, wait): (Version, Duration), is_second: bool) {
+    fn send(
+        &mut self,
+        part: Part,
+        after: Option<ChangesPosition>,
+        (until, wait): (Version, Duration),
+        is_second: bool,
+    ) {
         let v1::WatchRowsRequest { previous, keys_only, .. } = self.request;
         let question = v1::ChangesQuery { after, previous, keys_only, wait_ms: wait.as_millis() as u32, until };
         let pause = if self.failing.contains_key(&part.cell) {
@@ -374,7 +388,11 @@ impl<C: Caller> RowWatch<C> {
             Duration::ZERO
         };
         let (router, keyspace, name) = (self.router.clone(), self.keyspace, self.request.keyspace.clone());
+        let outdated_map = self.outdated_map.take();
         self.questions.push(Box::pin(async move {
+            if let Some(version) = outdated_map {
+                router.partitions().refresh_map(version, Instant::now() + REFRESH_MAX).await;
+            }
             if !pause.is_zero() {
                 sleep(pause / 2 + env::jitter(pause)).await;
             }
