@@ -714,8 +714,7 @@ pub struct BatchRequest {
     /// have more, the request fails with BATCH_TOO_LARGE before anything is written.
     #[prost(uint64, tag = "5")]
     pub answer_bytes_max: u64,
-    /// For nodes and the client library: the writes of a transaction. `items` is empty then, and the answer is
-    /// `BatchReply.transaction`. Programs call `Kv.Transact`.
+    /// In a pipeline: as `Kv.Transact`. `items` is empty then, and the answer is `BatchReply.transaction`.
     #[prost(message, optional, tag = "6")]
     pub transaction: ::core::option::Option<TransactRequest>,
     /// For nodes and the client library, with a `Route`: this is one write of a batch that is not atomic. The other writes have
@@ -1046,6 +1045,10 @@ pub struct WatchRowsReply {
     /// Confirms `WatchRowsRequest.ordered`, which a node of release 0.2 ignores.
     #[prost(bool, tag = "3")]
     pub ordered: bool,
+    /// With `ordered`: all changes up to this version have been sent, and no later one. A scan with the `resolved` of the first
+    /// reply as `ReadOptions.at` returns the rows to which the changes apply. Nodes before release 0.4 leave it out.
+    #[prost(fixed64, tag = "4")]
+    pub resolved: u64,
 }
 /// A change of one row.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2002,6 +2005,22 @@ pub struct LocateReply {
     #[prost(message, optional, tag = "1")]
     pub partition: ::core::option::Option<Partition>,
 }
+/// Asks for nodes that a client can use.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListEndpointsRequest {}
+/// Nodes that a client can use.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListEndpointsReply {
+    /// Up to 8 other nodes as host:port, chosen at random among those that are active and alive.
+    #[prost(string, repeated, tag = "1")]
+    pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Why a client should prefer another node: this one stops, or reaches no quorum. Empty: it serves.
+    #[prost(string, tag = "2")]
+    pub trouble: ::prost::alloc::string::String,
+    /// The largest message that this node accepts. A larger one ends the pipeline, with all its requests.
+    #[prost(uint64, tag = "3")]
+    pub message_bytes_max: u64,
+}
 /// Asks for the map and its changes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WatchRequest {
@@ -2325,6 +2344,32 @@ pub mod topology_client {
                 .insert(GrpcMethod::new("meridian.v1.Topology", "Watch"));
             self.inner.server_streaming(req, path, codec).await
         }
+        /// Names a few nodes that a client can use, and says whether this one serves. For clients that do not follow the map.
+        /// Nodes before release 0.4 answer UNIMPLEMENTED.
+        pub async fn list_endpoints(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListEndpointsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListEndpointsReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/meridian.v1.Topology/ListEndpoints",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("meridian.v1.Topology", "ListEndpoints"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -2366,6 +2411,15 @@ pub mod topology_server {
             &self,
             request: tonic::Request<super::WatchRequest>,
         ) -> std::result::Result<tonic::Response<Self::WatchStream>, tonic::Status>;
+        /// Names a few nodes that a client can use, and says whether this one serves. For clients that do not follow the map.
+        /// Nodes before release 0.4 answer UNIMPLEMENTED.
+        async fn list_endpoints(
+            &self,
+            request: tonic::Request<super::ListEndpointsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListEndpointsReply>,
+            tonic::Status,
+        >;
     }
     /// The map of the cluster. Every node answers from its own copy.
     #[derive(Debug)]
@@ -2574,6 +2628,51 @@ pub mod topology_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/meridian.v1.Topology/ListEndpoints" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListEndpointsSvc<T: Topology>(pub Arc<T>);
+                    impl<
+                        T: Topology,
+                    > tonic::server::UnaryService<super::ListEndpointsRequest>
+                    for ListEndpointsSvc<T> {
+                        type Response = super::ListEndpointsReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListEndpointsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Topology>::list_endpoints(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListEndpointsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

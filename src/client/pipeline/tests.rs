@@ -163,6 +163,13 @@ impl Topology for Handle {
         Ok(answer)
     }
 
+    async fn list_endpoints(
+        &self,
+        _: Request<v1::ListEndpointsRequest>,
+    ) -> Result<Response<v1::ListEndpointsReply>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn list_partitions(
         &self,
         _: Request<v1::ListPartitionsRequest>,

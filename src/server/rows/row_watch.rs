@@ -33,7 +33,9 @@ pub(crate) async fn watch_rows(
                 let batch = watch.next().await?;
                 process.check_rows(&sender.now(&process), Some(&read), false)?;
                 let token = batch.token(None).unwrap_or_default();
-                Ok::<_, Error>(v1::WatchRowsReply { changes: batch.changes, token, ordered })
+                // As the time of a read, 0 would ask for the present.
+                let resolved = if ordered { batch.resolved.max(1) } else { 0 };
+                Ok::<_, Error>(v1::WatchRowsReply { changes: batch.changes, token, ordered, resolved })
             };
             match next.await {
                 Ok(reply) => Some((Ok(reply), Some(watch))),

@@ -21,6 +21,9 @@ use std::{collections::BTreeSet, pin::Pin, sync::Arc};
 use tonic::{Request, Response, Status};
 use v1::topology_server::Topology;
 
+/// Most addresses in an answer to `ListEndpoints`.
+const ENDPOINTS_MAX: usize = 8;
+
 /// The service.
 #[derive(Clone)]
 pub(crate) struct TopologyService(pub(crate) Arc<Process>);
@@ -61,6 +64,20 @@ impl TopologyService {
         let partition = map.locate(keyspace.id, &key::position(keyspace.layout, &key));
         Ok(v1::LocateReply { partition: partition.map(|partition| partition_to_pb(partition, routing)) })
     }
+
+    fn endpoints(&self) -> Result<v1::ListEndpointsReply, Error> {
+        let running = self.0.running()?;
+        let here = running.responder.node();
+        let map = here.routing().map();
+        let is_usable = |node: &&placement::Node| {
+            node.id != here.id() && node.standing == Standing::Active && here.liveness().is_alive(node.id)
+        };
+        let mut others: Vec<&placement::Node> = map.nodes().values().filter(is_usable).collect();
+        others.sort_by_cached_key(|_| meridian_env::fast_random_u64());
+        let addresses = others.iter().take(ENDPOINTS_MAX).map(|node| node.address.clone()).collect();
+        let trouble = self.0.serves().err().unwrap_or_default();
+        Ok(v1::ListEndpointsReply { addresses, trouble, message_bytes_max: self.0.message_bytes_max() as u64 })
+    }
 }
 
 /// What `watch` returns.
@@ -76,6 +93,13 @@ impl TopologyService {
 
     async fn locate(&self, request: Request<v1::LocateRequest>) -> Result<Response<v1::LocateReply>, Status> {
         respond(self.partition_of_key(&Sender::of(&request), request.into_inner()))
+    }
+
+    async fn list_endpoints(
+        &self,
+        _: Request<v1::ListEndpointsRequest>,
+    ) -> Result<Response<v1::ListEndpointsReply>, Status> {
+        respond(self.endpoints())
     }
 
     async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<WatchStream>, Status> {
@@ -107,6 +131,7 @@ impl Topology for TopologyService {
         list_partitions(v1::ListPartitionsRequest) -> v1::ListPartitionsReply,
         locate(v1::LocateRequest) -> v1::LocateReply,
         watch(v1::WatchRequest) -> WatchStream,
+        list_endpoints(v1::ListEndpointsRequest) -> v1::ListEndpointsReply,
     }
 }
 
