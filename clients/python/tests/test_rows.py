@@ -169,7 +169,8 @@ def test_reads_choose_how_fresh_they_are(rows: Keyspace[bytes], meridian_client:
         rows.get("a", max_staleness=3600, deadline=5),
     ):
         assert row is not None and row.value == b"1"
-    _, info = rows.get_with_info("a", consistency="eventual")
+    # A replica that does not have the row yet would ask the leader, which answers at its own level.
+    _, info = rows.get_with_info("a", consistency="eventual", confirm_absent=False)
     assert (info.consistency, info.degraded) == ("eventual", False)
     with pytest.raises(ValueError, match="only one of"):
         rows.get("a", consistency="lease", session=session)
