@@ -189,6 +189,14 @@ impl NodeTime {
         heard.map(|(node, told)| (*node, told.wall.saturating_sub(own))).collect()
     }
 
+    /// The earliest time of this node and of those that it hears, in milliseconds since 1970.
+    pub(crate) fn earliest_ms(&self) -> u64 {
+        let (now, own_ms) = (self.clock.elapsed(), self.now_ms());
+        let steering = self.steering.lock();
+        let heard = steering.others.values().filter(|told| now.saturating_sub(told.heard) < HEARD_MAX);
+        heard.map(|told| (millis(now) + told.time).max(0).cast_unsigned()).fold(own_ms, u64::min)
+    }
+
     /// What this node tells the others of its clocks.
     pub(crate) fn notice(&self) -> Bytes {
         let steering = self.steering.lock();

@@ -124,10 +124,10 @@ fn watch_others(node: &Node, map: &placement::Map, others: &BTreeSet<NodeId>, fo
     });
 }
 
-/// The partitions that this node leads and whose versions lie in the future, the latest first.
+/// The partitions that this node leads and whose versions lie in the future for any node, the latest first.
 fn partitions_ahead(node: &Node) -> Vec<PartitionAhead> {
     let wall_ms = node.time.median_wall_ms();
-    let usual_ms = wall_ms.min(node.now_ms()) + AHEAD_MS_MAX / 2;
+    let usual_ms = wall_ms.min(node.time.earliest_ms()) + AHEAD_MS_MAX / 2;
     let led = node.partitions().into_iter().filter(|here| here.group().is_leader());
     let ahead = led.filter_map(|here| {
         let time_ms = here.group().read(|machine, _| machine.store().last_version()) >> VERSION_COUNTER_BITS;
