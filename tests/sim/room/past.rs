@@ -25,6 +25,8 @@ crate::scenarios! {
 }
 
 const KEYSPACE: &str = "past";
+/// The id of the hold for the history of a keyspace, as the log stores it.
+const KEYSPACE_HOLD: u64 = 2;
 /// It lies in the right partition.
 const KEY: &str = "kz";
 const FIRST: &str = "before the mistake";
@@ -66,9 +68,10 @@ async fn is_split_with_history(world: &World) -> bool {
         let _perhaps = timeout(DEADLINE, life.scope.enter(|| spawn(split))).await;
         return false;
     }
+    // A backup has a hold, too, but only for seconds.
     life.node
         .partition(id)
-        .is_some_and(|here| here.group().read(|machine, _| machine.store().history_horizon().is_some()))
+        .is_some_and(|here| here.group().read(|machine, _| machine.store().hold(KEYSPACE_HOLD).is_some()))
 }
 
 async fn write(world: &World, value: Bytes) -> Option<u64> {
