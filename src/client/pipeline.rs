@@ -71,7 +71,8 @@ pub struct Pipeline {
 #[derive(Debug)]
 struct Queued {
     id: u64,
-    body: Vec<u8>,
+    /// The size of its body.
+    bytes: usize,
 }
 
 /// What the callers share with the task that runs the connection.
@@ -120,12 +121,12 @@ struct PendingRequests {
 }
 
 impl PendingRequests {
-    fn add(&mut self, deadline: Instant, answer: oneshot::Sender<Answer>) -> u64 {
+    fn add(&mut self, body: Vec<u8>, deadline: Instant, answer: oneshot::Sender<Answer>) -> u64 {
         self.ids += 1;
         let entry = self.requests.vacant_entry();
         assert!(entry.key() < IN_FLIGHT_MAX, "each request holds a slot, and there are no more slots than that");
         let id = self.ids * IN_FLIGHT_MAX as u64 + entry.key() as u64;
-        entry.insert(Pending { id, is_sent: false, deadline, answer });
+        entry.insert(Pending { id, unsent: Some(body), deadline, answer });
         id
     }
 
@@ -146,7 +147,8 @@ const fn index_of(id: u64) -> usize {
 #[derive(Debug)]
 struct Pending {
     id: u64,
-    is_sent: bool,
+    /// The body, until it is sent. In the queue, it would outlive its caller for as long as the node is frozen.
+    unsent: Option<Vec<u8>>,
     deadline: Instant,
     answer: oneshot::Sender<Answer>,
 }
@@ -191,7 +193,7 @@ impl Pipeline {
     /// Begins to connect, unless there is a connection.
     pub(super) fn connect(&self) {
         // Fails if the queue is full of requests, which need a connection too.
-        let _ = self.queue.try_send(Queued { id: NO_REQUEST, body: Vec::new() });
+        let _ = self.queue.try_send(Queued { id: NO_REQUEST, bytes: 0 });
     }
 
     /// Connects, and returns whether there is a connection within this time.
@@ -232,9 +234,10 @@ impl Pipeline {
     /// The same, without reading the reply.
     pub(super) async fn exchange(&self, body: Vec<u8>, deadline: Instant) -> Result<Part, Error> {
         let _slot = self.slot(deadline).await?;
-        let (id, answer) = self.shared.begin(deadline)?;
+        let bytes = body.len();
+        let (id, answer) = self.shared.begin(body, deadline)?;
         let mut pending = RemoveOnDrop { shared: &self.shared, id: Some(id) };
-        if let Err(error) = self.queue.try_send(Queued { id, body }) {
+        if let Err(error) = self.queue.try_send(Queued { id, bytes }) {
             return Err(match error {
                 mpsc::error::TrySendError::Full(_) => self.overloaded(),
                 mpsc::error::TrySendError::Closed(_) => {
@@ -306,7 +309,7 @@ impl Pending {
     /// Fails the request. The outcome is `Unknown` if a node may have executed it, else `NotApplied`. A node that refuses
     /// the user of a pipeline does not read its requests.
     fn fail(self, error: Error) {
-        let outcome = if self.is_sent && !is_denied(&error) { Outcome::Unknown } else { Outcome::NotApplied };
+        let outcome = if self.unsent.is_none() && !is_denied(&error) { Outcome::Unknown } else { Outcome::NotApplied };
         // This fails if the caller has just stopped waiting.
         let _ = self.answer.send(Err(error.outcome(outcome)));
     }
@@ -333,13 +336,13 @@ impl Shared {
     }
 
     /// Adds a pending request. Returns its id, and where its answer will come.
-    fn begin(&self, deadline: Instant) -> Result<(u64, oneshot::Receiver<Answer>), Error> {
+    fn begin(&self, body: Vec<u8>, deadline: Instant) -> Result<(u64, oneshot::Receiver<Answer>), Error> {
         let mut state = self.state.lock();
         if let Some(why) = state.refusal() {
             return Err(why.outcome(Outcome::NotApplied));
         }
         let (answer, answered) = oneshot::channel();
-        let id = state.pending.add(deadline, answer);
+        let id = state.pending.add(body, deadline, answer);
         if state.nearest.is_none_or(|nearest| deadline < nearest) {
             state.nearest = Some(deadline);
             self.nearer_deadline.notify_one();
@@ -462,7 +465,7 @@ impl Shared {
     fn next_message(&self, batch: &mut Vec<Queued>) -> Option<(usize, Requests)> {
         let mut bytes = 0;
         let take = batch.iter().take_while(|request| {
-            let with_this = bytes + request.body.len() + batch::REQUEST_HEAD_BYTES_MAX;
+            let with_this = bytes + request.bytes + batch::REQUEST_HEAD_BYTES_MAX;
             // A node refuses larger messages. A single request was checked before.
             let fits = bytes == 0 || bytes < MESSAGE_BYTES && with_this <= query::MESSAGE_BYTES_MAX;
             bytes = if fits { with_this } else { bytes };
@@ -472,9 +475,9 @@ impl Shared {
         let (mut message, mut count) = (Vec::with_capacity(batch::SEEN_BYTES + bytes), 0);
         batch::put_seen(&mut message, self.seen.load(Ordering::Relaxed));
         let (mut state, now) = (self.state.lock(), Instant::now());
-        for Queued { id, body } in batch.drain(..take) {
+        for Queued { id, .. } in batch.drain(..take) {
             let Some(request) = state.pending.find(id) else { continue };
-            request.is_sent = true;
+            let body = request.unsent.take().expect("a request is queued once");
             let left_ms = request.deadline.saturating_duration_since(now).as_millis();
             batch::put_request(&mut message, id, u32::try_from(left_ms).unwrap_or(u32::MAX).max(1), &body);
             count += 1;

@@ -273,13 +273,16 @@ async fn a_refused_connection_is_not_applied() {
     assert!(Pipeline::new("nonsense").is_err() && Pipeline::new("host:99999").is_err());
 }
 
+fn queued(shared: &Shared, body: Vec<u8>) -> Queued {
+    Queued { bytes: body.len(), id: shared.begin(body, within_ms(1_000)).unwrap().0 }
+}
+
 #[tokio::test]
 async fn requests_whose_callers_have_given_up_are_not_sent() {
     let shared = Shared::new(1);
-    let (given_up, _answer) = shared.begin(within_ms(1_000)).unwrap();
-    let (waits, _answer) = shared.begin(within_ms(1_000)).unwrap();
+    let mut batch = vec![queued(&shared, get("a")), queued(&shared, get("b"))];
+    let (given_up, waits) = (batch[0].id, batch[1].id);
     drop(RemoveOnDrop { shared: &shared, id: Some(given_up) });
-    let mut batch = vec![Queued { id: given_up, body: get("a") }, Queued { id: waits, body: get("b") }];
     let (count, message) = shared.next_message(&mut batch).unwrap();
     let requests = message.items().unwrap();
     assert_eq!((count, requests.len(), requests[0].id), (1, 1, waits));
@@ -291,9 +294,9 @@ async fn requests_whose_callers_have_given_up_are_not_sent() {
 #[test]
 fn a_late_answer_is_ignored() {
     let (mut pending, deadline) = (PendingRequests::default(), Instant::now());
-    let gone = pending.add(deadline, oneshot::channel().0);
+    let gone = pending.add(Vec::new(), deadline, oneshot::channel().0);
     assert!(pending.remove(gone).is_some());
-    let next = pending.add(deadline, oneshot::channel().0);
+    let next = pending.add(Vec::new(), deadline, oneshot::channel().0);
     assert_eq!(index_of(next), index_of(gone), "an index is used again");
     assert!(pending.remove(gone).is_none() && pending.find(next).is_some());
 }
@@ -301,27 +304,15 @@ fn a_late_answer_is_ignored() {
 #[tokio::test]
 async fn messages_are_limited_by_bytes() {
     let shared = Shared::new(1);
-    let mut answers = Vec::new();
-    let mut batch: Vec<Queued> = (0..5)
-        .map(|_| {
-            let (id, answer) = shared.begin(within_ms(1_000)).unwrap();
-            answers.push(answer);
-            Queued { id, body: get(vec![0; MESSAGE_BYTES / 2]) }
-        })
-        .collect();
+    let mut batch: Vec<Queued> = (0..5).map(|_| queued(&shared, get(vec![0; MESSAGE_BYTES / 2]))).collect();
     let mut sizes = Vec::new();
     while let Some((count, _)) = shared.next_message(&mut batch) {
         sizes.push(count);
     }
     assert_eq!(sizes, [2, 2, 1]);
     // With the small request before it, the large one would make a message that nodes refuse.
-    let mut batch: Vec<Queued> = [1, query::MESSAGE_BYTES_MAX - 60]
-        .map(|bytes| {
-            let (id, answer) = shared.begin(within_ms(1_000)).unwrap();
-            answers.push(answer);
-            Queued { id, body: get(vec![0; bytes]) }
-        })
-        .into();
+    let mut batch: Vec<Queued> =
+        [1, query::MESSAGE_BYTES_MAX - 60].map(|bytes| queued(&shared, get(vec![0; bytes]))).into();
     assert_eq!(shared.next_message(&mut batch).unwrap().0, 1);
     assert!(shared.next_message(&mut batch).unwrap().1.items().is_ok());
 }
