@@ -255,7 +255,10 @@ impl Attempts {
     pub(super) fn final_error(&self, request: &PartitionRequest<'_>, error: Error) -> Error {
         match request.effect {
             Effect::Read => Error { outcome: None, ..error },
-            Effect::WriteInSessionOfCaller if error.reason == Reason::SessionExpired => error.outcome(Outcome::Unknown),
+            Effect::WriteInSessionOfCaller if error.reason == Reason::SessionExpired => {
+                let error = error.outcome(Outcome::Unknown);
+                if self.may_have_written { error } else { error.with(ATTEMPT_FACT, "not applied") }
+            }
             Effect::Write | Effect::WriteInSessionOfCaller if planted(Bug::UnknownToldAsNotApplied) => {
                 error.outcome(Outcome::NotApplied)
             }
@@ -268,6 +271,10 @@ impl Attempts {
         }
     }
 }
+
+/// A fact of `SESSION_EXPIRED` in a session of the caller: this request has changed nothing. The outcome stays unknown,
+/// because only the caller knows whether it has sent the write before.
+pub(super) const ATTEMPT_FACT: &str = "this_attempt";
 
 /// The deadline of an attempt that begins `now`, after this many `rounds`; `None` if the request has no time left.
 pub(super) fn attempt_deadline(request: Timing, now: Instant, rounds: u32, no_quorum: bool) -> Option<Instant> {

@@ -1,6 +1,6 @@
 //! Counts and range deletes: each partition of a range is asked once, and many at the same time.
 
-use super::super::{KeyspaceInfo, Router, caller::Caller, mismatched, outcome_unknown};
+use super::super::{KeyspaceInfo, Router, attempts::ATTEMPT_FACT, caller::Caller, mismatched, outcome_unknown};
 use crate::{
     consistency::ReadLevel,
     progress::range::{Coverage, Part, RangeProgress},
@@ -140,7 +140,10 @@ impl<C: Caller> Router<C> {
             Ok(()) => Ok(total),
             Err((error, was_alone)) if was_alone && total.infos.is_empty() => Err(error),
             // Other partitions have deleted rows, or may do so yet.
-            Err((error, _)) => Err(error.outcome(Outcome::Unknown).with("deleted_at_least", total.deleted)),
+            Err((mut error, _)) => {
+                error.metadata.retain(|(name, _)| name != ATTEMPT_FACT);
+                Err(error.outcome(Outcome::Unknown).with("deleted_at_least", total.deleted))
+            }
         }
     }
 

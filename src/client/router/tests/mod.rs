@@ -359,11 +359,12 @@ async fn if_the_session_of_a_caller_was_forgotten_the_outcome_is_unknown() {
     fake.state.lock().forgotten = 7;
     let session =
         v1::WriteSession { client_id: Bytes::from_static(&[9; 16]), opened: 7, sequence: 1, acknowledged_below: 1 };
-    for faults in [vec![], vec![Fault::RequestLost]] {
+    for (faults, is_attempt_known) in [(vec![], true), (vec![Fault::RequestLost], false)] {
         fake.state.lock().faults = faults;
         let put = v1::PutRequest { key: "a".into(), session: Some(session.clone()), ..Default::default() };
         let error = run(&router, request::Op::Put(put)).await.unwrap_err();
         assert_eq!((error.reason, error.outcome), (Reason::SessionExpired, Some(Outcome::Unknown)));
+        assert_eq!(error.metadata.iter().any(|(name, _)| name == "this_attempt"), is_attempt_known);
     }
 }
 
