@@ -1,0 +1,161 @@
+package meridian
+
+import (
+	"maps"
+	"slices"
+	"time"
+
+	pb "github.com/meridian-kv/meridian/clients/go/meridianv1"
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+// Kind is the cause of an [Error], as docs/use/errors.md names it. It is a target for [errors.Is].
+type Kind string
+
+func (k Kind) Error() string { return string(k) }
+
+// The kinds that programs usually handle. For another one, write Kind("KEY_TOO_LARGE").
+const (
+	// ErrOutcomeUnknown matches every error of a write that may have been applied, whatever its kind.
+	ErrOutcomeUnknown      Kind = "OUTCOME_UNKNOWN"
+	ErrDeadlineExceeded    Kind = "DEADLINE_EXCEEDED"
+	ErrUnreachable         Kind = "UNREACHABLE"
+	ErrNoQuorum            Kind = "NO_QUORUM"
+	ErrOverloaded          Kind = "OVERLOADED"
+	ErrRateLimited         Kind = "RATE_LIMITED"
+	ErrQuotaExceeded       Kind = "QUOTA_EXCEEDED"
+	ErrUnauthenticated     Kind = "UNAUTHENTICATED"
+	ErrPermissionDenied    Kind = "PERMISSION_DENIED"
+	ErrInvalidField        Kind = "INVALID_FIELD"
+	ErrKeyspaceUnknown     Kind = "KEYSPACE_UNKNOWN"
+	ErrTransactionConflict Kind = "TRANSACTION_CONFLICT"
+	ErrRequirementFailed   Kind = "REQUIREMENT_FAILED"
+	ErrHistoryCompacted    Kind = "HISTORY_COMPACTED"
+	ErrLeaseEnded          Kind = "LEASE_ENDED"
+	// ErrCancelled says that the context was cancelled, or that the client, watch or lock was closed.
+	ErrCancelled Kind = "CANCELLED"
+)
+
+// Outcome says whether a write that has failed was applied. It is empty for reads.
+type Outcome string
+
+// The outcomes.
+const (
+	Applied    Outcome = "applied"
+	NotApplied Outcome = "not applied"
+	Unknown    Outcome = "unknown"
+)
+
+// Error is the type of all errors of this package.
+type Error struct {
+	Kind    Kind
+	Outcome Outcome
+	Message string
+	// Field names the part of the request that is wrong, if any.
+	Field string
+	// RetryAfter is the time to wait before the request is sent again. 0: waiting alone does not help.
+	RetryAfter time.Duration
+	// Metadata has the facts of the message, such as "limit".
+	Metadata map[string]string
+	cause    error
+}
+
+func (e *Error) Error() string {
+	if e.Outcome == "" {
+		return string(e.Kind) + ": " + e.Message
+	}
+	return string(e.Kind) + ": " + e.Message + " (write: " + string(e.Outcome) + ")"
+}
+
+// Is compares the kind with a [Kind].
+func (e *Error) Is(target error) bool {
+	return target == e.Kind || target == ErrOutcomeUnknown && e.Outcome == Unknown
+}
+
+// Unwrap returns the error of the context, if the context has ended the call.
+func (e *Error) Unwrap() error { return e.cause }
+
+// Retryable reports whether the same request may succeed later.
+func (e *Error) Retryable() bool {
+	return e.RetryAfter > 0 || e.blamesNode() || e.Kind == ErrTransactionConflict
+}
+
+// After these errors, another node may do better.
+var kindsOfNodes = []Kind{
+	"NOT_LEADER", "WRONG_PARTITION", "LEADER_UNKNOWN", ErrNoQuorum, ErrUnreachable, "STOPPING", "TOO_STALE",
+	"NOT_INITIALIZED", "NODE_REMOVED", ErrOutcomeUnknown, ErrDeadlineExceeded,
+}
+
+func (e *Error) blamesNode() bool { return slices.Contains(kindsOfNodes, e.Kind) }
+
+// isBrief reports whether the error usually passes within the time of a call. A full disk does not.
+func (e *Error) isBrief() bool {
+	return e.blamesNode() || e.Kind == ErrOverloaded || e.Kind == ErrRateLimited || e.Kind == "ROW_LOCKED"
+}
+
+// with returns a copy, because many calls share the error of a connection.
+func (e Error) with(outcome Outcome) *Error {
+	e.Outcome = outcome
+	return &e
+}
+
+// orNil keeps a nil pointer out of the interface.
+func (e *Error) orNil() error {
+	if e == nil {
+		return nil
+	}
+	return e
+}
+
+func invalid(field, message string) *Error {
+	return &Error{Kind: ErrInvalidField, Field: field, Message: message}
+}
+
+func closed(what string) *Error {
+	return &Error{Kind: ErrCancelled, Message: "the " + what + " is closed"}
+}
+
+func kindOf(reason string, metadata map[string]string) Kind {
+	if kind := metadata["kind"]; kind != "" {
+		return Kind(kind)
+	}
+	return Kind(reason)
+}
+
+var outcomes = map[pb.Outcome]Outcome{
+	pb.Outcome_OUTCOME_APPLIED: Applied, pb.Outcome_OUTCOME_NOT_APPLIED: NotApplied, pb.Outcome_OUTCOME_UNKNOWN: Unknown,
+}
+
+func errorOfReply(e *pb.Error) *Error {
+	return &Error{
+		Kind: kindOf(e.Reason, e.Metadata), Outcome: outcomes[e.Outcome], Message: e.Message, Field: e.Field,
+		RetryAfter: time.Duration(e.RetryAfterMs) * time.Millisecond, Metadata: e.Metadata,
+	}
+}
+
+// errorOfStatus reads the error of a gRPC call. One that no node has made is UNREACHABLE.
+func errorOfStatus(address string, err error) *Error {
+	s := status.Convert(err)
+	e := &Error{Kind: ErrUnreachable, Message: address + ": " + s.Message()}
+	switch s.Code() {
+	case codes.DeadlineExceeded:
+		e.Kind = ErrDeadlineExceeded
+	case codes.Unimplemented:
+		e.Kind, e.Message = "VERSION_MISMATCH", address+" is no node of Meridian 0.4 or newer"
+	}
+	for _, detail := range s.Details() {
+		switch detail := detail.(type) {
+		case *errdetails.ErrorInfo:
+			e.Kind, e.Message, e.Metadata = kindOf(detail.Reason, detail.Metadata), s.Message(), maps.Clone(detail.Metadata)
+		case *errdetails.RetryInfo:
+			e.RetryAfter = detail.RetryDelay.AsDuration()
+		case *errdetails.BadRequest:
+			for _, violation := range detail.FieldViolations {
+				e.Field = violation.Field
+			}
+		}
+	}
+	return e
+}

@@ -1,0 +1,160 @@
+package meridian
+
+import (
+	"context"
+	"math/rand/v2"
+	"sync"
+	"time"
+)
+
+// After an error, mirrors read their rows again within this time, so that not all programs do so at once.
+const reloadWithin = 2 * time.Second
+
+// Mirror is a copy of some rows in memory that stays up to date. It always has the rows of one moment, with each
+// transaction whole or not at all. While the cluster does not answer, it keeps its rows. Do not change their values.
+type Mirror struct {
+	keyspace Keyspace
+	keys     Range
+	ctx      context.Context
+	cancel   context.CancelFunc
+
+	mu      sync.RWMutex
+	rows    map[string]Row
+	version uint64
+	err     error
+	// Closed and replaced at each change.
+	changed chan struct{}
+}
+
+// Mirror reads the rows of a range, and follows them until Close. The context limits only this call.
+func (k Keyspace) Mirror(ctx context.Context, keys Range) (*Mirror, error) {
+	m := &Mirror{keyspace: k, keys: keys, changed: make(chan struct{})}
+	m.ctx, m.cancel = context.WithCancel(k.client.ctx)
+	stop := context.AfterFunc(ctx, m.cancel)
+	watch, err := m.load()
+	if !stop() {
+		err = errorOfContext(ctx)
+	}
+	if err != nil {
+		m.cancel()
+		return nil, err
+	}
+	go m.follow(watch)
+	return m, nil
+}
+
+// load begins a watch, and reads the rows as they were at that moment.
+func (m *Mirror) load() (*Watch, error) {
+	watch, err := m.keyspace.Watch(m.ctx, m.keys, Ordered())
+	if err != nil {
+		return nil, err
+	}
+	rows := map[string]Row{}
+	for row, err := range m.keyspace.Scan(m.ctx, m.keys, At(watch.resolved)) {
+		if err != nil {
+			watch.Close()
+			return nil, err
+		}
+		rows[row.Key] = row
+	}
+	m.change(func() { m.rows, m.version, m.err = rows, watch.resolved, nil })
+	return watch, nil
+}
+
+func (m *Mirror) change(apply func()) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	apply()
+	close(m.changed)
+	m.changed = make(chan struct{})
+}
+
+func (m *Mirror) follow(watch *Watch) {
+	for {
+		err := m.apply(watch)
+		for err != nil {
+			m.mu.Lock()
+			m.err = err
+			m.mu.Unlock()
+			if !sleep(m.ctx, rand.N(reloadWithin)) {
+				return
+			}
+			watch, err = m.load()
+		}
+	}
+}
+
+// apply applies the changes of a watch until it fails.
+func (m *Mirror) apply(watch *Watch) error {
+	defer watch.Close()
+	for {
+		events, err := watch.Next()
+		if err != nil {
+			return err
+		}
+		m.change(func() {
+			for _, event := range events {
+				if m.rows[event.Key] = event.Row; event.Removed {
+					delete(m.rows, event.Key)
+				}
+			}
+			m.version = watch.resolved
+		})
+	}
+}
+
+// Get returns a row of the copy. It sends no request.
+func (m *Mirror) Get(key string) (row Row, found bool) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	row, found = m.rows[key]
+	return row, found
+}
+
+// Rows returns all rows of one moment, in the order of their keys.
+func (m *Mirror) Rows() []Row {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	return sortedRows(m.rows)
+}
+
+// Version returns a version at which the rows were as in the copy.
+func (m *Mirror) Version() uint64 {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	return m.version
+}
+
+// Err says why the copy is not up to date: the cluster has refused, or has not answered for half a minute. The mirror
+// keeps trying, and this is nil again when it has succeeded.
+func (m *Mirror) Err() error {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	return m.err
+}
+
+// Changed returns a channel that is closed at the next change.
+func (m *Mirror) Changed() <-chan struct{} {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	return m.changed
+}
+
+// WaitFor waits until the copy has the write with this version, which must have changed one of its rows.
+func (m *Mirror) WaitFor(ctx context.Context, version uint64) error {
+	ctx, cancel := context.WithDeadline(ctx, m.keyspace.client.plan(ctx).deadline)
+	defer cancel()
+	for changed := m.Changed(); m.Version() < version; changed = m.Changed() {
+		select {
+		case <-changed:
+		case <-m.ctx.Done():
+			return closed("mirror")
+		case <-ctx.Done():
+			return errorOfContext(ctx)
+		}
+	}
+	return nil
+}
+
+// Close stops following the rows.
+func (m *Mirror) Close() { m.cancel() }

@@ -1,0 +1,196 @@
+package meridian
+
+import (
+	"context"
+	"encoding/binary"
+	"time"
+
+	pb "github.com/meridian-kv/meridian/clients/go/meridianv1"
+)
+
+// The most keys in one BatchGet.
+const keysMax = 1000
+
+// Keyspace is a named collection of rows. Make it with [Client.Keyspace].
+type Keyspace struct {
+	client *Client
+	name   string
+}
+
+// Name returns the name of the keyspace.
+func (k Keyspace) Name() string { return k.name }
+
+// Row is a key with its value.
+type Row struct {
+	Key   string
+	Value []byte
+	// Version rises with each write of the key.
+	Version uint64
+	// Expires is zero if the row stays until it is deleted. A row with a lease does not expire before its lease.
+	Expires time.Time
+	// Lease is the id of the row's lease, or 0.
+	Lease uint64
+}
+
+// IntKey returns the key for a number, in a keyspace of integers.
+func IntKey(number uint64) string { return string(binary.BigEndian.AppendUint64(nil, number)) }
+
+// IntKey returns the key of a row from a keyspace of integers. It is false if the key does not have 8 bytes.
+func (r Row) IntKey() (uint64, bool) {
+	if len(r.Key) != 8 {
+		return 0, false
+	}
+	return binary.BigEndian.Uint64([]byte(r.Key)), true
+}
+
+func rowOf(row *pb.Row) Row {
+	r := Row{Key: string(row.GetKey()), Value: row.GetValue(), Version: row.GetVersion(), Lease: row.GetLease()}
+	if row.GetExpires() != 0 {
+		r.Expires = time.UnixMilli(int64(row.Expires))
+	}
+	return r
+}
+
+func optionalRow(row *pb.Row) *Row {
+	if row == nil {
+		return nil
+	}
+	r := rowOf(row)
+	return &r
+}
+
+// ReadOption says how a read is served. Without one, it is linearizable. A [*Session] is one, too. Of several levels,
+// the last one counts.
+type ReadOption interface{ applyToRead(*reading) }
+
+type readOption func(*reading)
+
+func (o readOption) applyToRead(r *reading) { o(r) }
+
+func level(consistency pb.Consistency, stalenessMs uint64) ReadOption {
+	return readOption(func(r *reading) { r.options.Consistency, r.options.MaxStalenessMs = consistency, stalenessMs })
+}
+
+// Linearizable reads see every write that was acknowledged before.
+func Linearizable() ReadOption { return level(pb.Consistency_CONSISTENCY_LINEARIZABLE, 0) }
+
+// LeaderLease reads promise the same as [Linearizable] and cost less, but depend on the speed of the nodes' clocks.
+func LeaderLease() ReadOption { return level(pb.Consistency_CONSISTENCY_LEASE, 0) }
+
+// Bounded reads miss no write that is older than this. Any replica can serve them.
+func Bounded(staleness time.Duration) ReadOption {
+	return level(pb.Consistency_CONSISTENCY_BOUNDED, millis(staleness))
+}
+
+// Eventual reads see some earlier state. They work without a quorum.
+func Eventual() ReadOption { return level(pb.Consistency_CONSISTENCY_EVENTUAL, 0) }
+
+// OrDegrade falls back to [Eventual] if the level cannot be reached.
+func OrDegrade() ReadOption {
+	return readOption(func(r *reading) { r.options.OnUnavailable = pb.OnUnavailable_ON_UNAVAILABLE_DEGRADE })
+}
+
+// At reads the rows as they were at a version: that of a write, or of [Client.Snapshot].
+func At(version uint64) ReadOption {
+	// In a request, 0 would ask for the present.
+	return readOption(func(r *reading) { r.options.At = max(version, 1) })
+}
+
+// OnRead calls a function for each replica that has served the read, with the level and the staleness of its answer.
+func OnRead(report func(*pb.ReadInfo)) ReadOption {
+	return readOption(func(r *reading) { r.report = report })
+}
+
+// millis rounds up, because 0 means "none" in requests.
+func millis(d time.Duration) uint64 {
+	if d <= 0 {
+		return 0
+	}
+	return uint64((d-1)/time.Millisecond) + 1
+}
+
+// reading is a read with its options.
+type reading struct {
+	client  *Client
+	options pb.ReadOptions
+	session *Session
+	report  func(*pb.ReadInfo)
+}
+
+func (k Keyspace) reading(options []ReadOption) *reading {
+	r := &reading{client: k.client}
+	for _, option := range options {
+		option.applyToRead(r)
+	}
+	if r.options.Consistency == pb.Consistency_CONSISTENCY_SESSION {
+		r.options.SessionToken = r.session.encode()
+	}
+	return r
+}
+
+func (r *reading) observe(infos ...*pb.ReadInfo) {
+	for _, info := range infos {
+		r.client.observe(r.session, info.GetSessionToken())
+		if r.report != nil {
+			r.report(info)
+		}
+	}
+}
+
+// Get reads one row.
+func (k Keyspace) Get(ctx context.Context, key string, options ...ReadOption) (row Row, found bool, err error) {
+	reply, failure := k.get(ctx, k.client.plan(ctx), key, k.reading(options))
+	return rowOf(reply.GetRow()), reply.GetFound(), failure.orNil()
+}
+
+func (k Keyspace) get(ctx context.Context, p plan, key string, r *reading) (*pb.GetReply, *Error) {
+	get := &pb.GetRequest{Keyspace: k.name, Key: []byte(key), Options: &r.options}
+	reply, err := k.client.send(ctx, p, &pb.Request{Op: &pb.Request_Get{Get: get}})
+	if err != nil {
+		return nil, err
+	}
+	r.observe(reply.GetGet().GetRead())
+	return reply.GetGet(), nil
+}
+
+// GetMany reads rows, each at a moment of its own. It returns them in the order of the keys, with nil for an absent one.
+func (k Keyspace) GetMany(ctx context.Context, keys []string, options ...ReadOption) ([]*Row, error) {
+	replies, err := k.getMany(ctx, k.client.plan(ctx), keys, k.reading(options))
+	if err != nil {
+		return nil, err
+	}
+	rows := make([]*Row, len(keys))
+	for index, reply := range replies {
+		rows[index] = optionalRow(reply.Row)
+	}
+	return rows, nil
+}
+
+func (k Keyspace) getMany(ctx context.Context, p plan, keys []string, r *reading) ([]*pb.GetReply, *Error) {
+	replies, missing := make([]*pb.GetReply, len(keys)), make([]int, len(keys))
+	for index := range missing {
+		missing[index] = index
+	}
+	for len(missing) > 0 {
+		asked := missing[:min(len(missing), keysMax)]
+		missing = missing[len(asked):]
+		get := &pb.BatchGetRequest{Keyspace: k.name, Options: &r.options, Partial: true}
+		for _, index := range asked {
+			get.Keys = append(get.Keys, []byte(keys[index]))
+		}
+		reply, err := k.client.send(ctx, p, &pb.Request{Op: &pb.Request_BatchGet{BatchGet: get}})
+		if err != nil {
+			return nil, err
+		}
+		for at, item := range reply.GetBatchGet().GetItems() {
+			if item.Read == nil {
+				// It did not fit into the answer.
+				missing = append(missing, asked[at])
+				continue
+			}
+			r.observe(item.Read)
+			replies[asked[at]] = item
+		}
+	}
+	return replies, nil
+}

@@ -1,0 +1,80 @@
+package meridian
+
+import (
+	"encoding/binary"
+	"encoding/hex"
+	"maps"
+	"slices"
+	"sync"
+
+	pb "github.com/meridian-kv/meridian/clients/go/meridianv1"
+)
+
+// A session token has a record for each partition: the format 1, and the partition, a log index and a version as
+// big-endian numbers.
+const recordBytes = 25
+
+// Session remembers what one user has written and read. Pass it as an option to writes and reads: a read then sees at
+// least that, and any replica can serve it. The zero value has seen nothing. Goroutines can share a session.
+type Session struct {
+	mu   sync.Mutex
+	seen map[uint64][2]uint64
+}
+
+// ResumeSession continues a session from its token, which may come from a program in another language.
+func ResumeSession(token string) (*Session, error) {
+	records, err := hex.DecodeString(token)
+	isWhole := err == nil && len(records)%recordBytes == 0
+	for record := range slices.Chunk(records, recordBytes) {
+		isWhole = isWhole && record[0] == 1
+	}
+	if !isWhole {
+		return nil, invalid("session_token", "the session token is damaged")
+	}
+	s := &Session{}
+	s.join(records)
+	return s, nil
+}
+
+// Token returns what the session has seen, in hexadecimal. It has 50 digits for each partition.
+func (s *Session) Token() string { return hex.EncodeToString(s.encode()) }
+
+func (s *Session) applyToWrite(w *Write) { w.session = s }
+
+func (s *Session) applyToRead(r *reading) {
+	r.session, r.options.Consistency, r.options.MaxStalenessMs = s, pb.Consistency_CONSISTENCY_SESSION, 0
+}
+
+func (s *Session) encode() (token []byte) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, partition := range slices.Sorted(maps.Keys(s.seen)) {
+		token = append(token, 1)
+		for _, number := range []uint64{partition, s.seen[partition][0], s.seen[partition][1]} {
+			token = binary.BigEndian.AppendUint64(token, number)
+		}
+	}
+	return token
+}
+
+func (s *Session) join(token []byte) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.seen == nil {
+		s.seen = map[uint64][2]uint64{}
+	}
+	for number := binary.BigEndian.Uint64; len(token) >= recordBytes; token = token[recordBytes:] {
+		known := s.seen[number(token[1:])]
+		s.seen[number(token[1:])] = [2]uint64{max(known[0], number(token[9:])), max(known[1], number(token[17:]))}
+	}
+}
+
+// observe takes note of the token of an answer. The session may be nil.
+func (c *Client) observe(s *Session, token []byte) {
+	if s != nil {
+		s.join(token)
+	}
+	for ; len(token) >= recordBytes; token = token[recordBytes:] {
+		c.nodes.see(binary.BigEndian.Uint64(token[17:]))
+	}
+}
