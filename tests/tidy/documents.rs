@@ -8,7 +8,7 @@ fn pages(folder: &Path, into: &mut Vec<PathBuf>) {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
         if path.is_dir() {
-            if !name.starts_with('.') && name != "target" && name != "corpus" {
+            if !name.starts_with('.') && !["target", "corpus", "node_modules"].contains(&name.as_str()) {
                 pages(&path, into);
             }
         } else if name.ends_with(".md") {

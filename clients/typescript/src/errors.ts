@@ -1,0 +1,117 @@
+import { type ServiceError, status } from '@grpc/grpc-js';
+import * as types from './generated/meridian/v1/types.js';
+import { BadRequest, ErrorInfo, RetryInfo, Status } from './generated/status.js';
+
+/** Whether a write that has failed was applied. */
+export type Outcome = 'applied' | 'not applied' | 'unknown';
+
+/** After these errors, another node may do better. */
+const KINDS_OF_NODES = new Set(
+  `NOT_LEADER WRONG_PARTITION LEADER_UNKNOWN NO_QUORUM UNREACHABLE STOPPING TOO_STALE NOT_INITIALIZED NODE_REMOVED
+   OUTCOME_UNKNOWN DEADLINE_EXCEEDED`.split(/\s+/),
+);
+
+/** An error of the cluster, or of the way to it. */
+export class MeridianError extends Error {
+  override readonly name = 'MeridianError';
+  /** The cause, as docs/use/errors.md names it. `CANCELLED`: a signal has aborted the call, or the client is closed. */
+  readonly kind: string;
+  /** Whether the write was applied. Undefined for reads. */
+  readonly outcome: Outcome | undefined;
+  /** The part of the request that is wrong, if any. */
+  readonly field: string | undefined;
+  /** The time to wait before the request is sent again. 0: waiting alone does not help. */
+  readonly retryAfterMs: number;
+  /** The facts of the message, such as `limit`. */
+  readonly metadata: Readonly<Record<string, string>>;
+
+  /** @internal */
+  constructor(failure: Failure) {
+    super(`${failure.kind}: ${failure.message}`, failure.cause === undefined ? {} : { cause: failure.cause });
+    this.kind = failure.kind;
+    this.outcome = failure.outcome;
+    this.field = failure.field || undefined;
+    this.retryAfterMs = failure.retryAfterMs ?? 0;
+    this.metadata = failure.metadata ?? {};
+  }
+
+  /** Whether the same request may succeed later. */
+  get retryable(): boolean {
+    return this.retryAfterMs > 0 || KINDS_OF_NODES.has(this.kind) || this.kind === 'TRANSACTION_CONFLICT';
+  }
+
+  /** @internal */
+  with(outcome: Outcome): MeridianError {
+    return new MeridianError({
+      ...this,
+      message: this.message.slice(this.kind.length + 2),
+      cause: this.cause,
+      outcome,
+    });
+  }
+}
+
+/** The error of one attempt. It is no `Error`, because thousands of stack traces would slow down a failover. */
+export class Failure {
+  declare kind: string;
+  declare message: string;
+  declare outcome?: Outcome;
+  declare field?: string;
+  declare retryAfterMs?: number;
+  declare metadata?: Record<string, string>;
+  declare cause?: unknown;
+
+  constructor(kind: string, message: string, more?: Partial<Failure>) {
+    Object.assign(this, more, { kind, message });
+  }
+}
+
+export const withOutcome = (failure: Failure, outcome: Outcome | undefined): Failure =>
+  new Failure(failure.kind, failure.message, { ...failure, outcome });
+
+export const errorOf = (kind: string, message: string, more?: Partial<Failure>): MeridianError =>
+  new MeridianError(new Failure(kind, message, more));
+
+export const cancelled = (signal?: AbortSignal): Failure =>
+  new Failure('CANCELLED', signal?.aborted ? 'the call was aborted' : 'the client is closed', {
+    cause: signal?.reason,
+  });
+
+export const blamesNode = (failure: Failure): boolean => KINDS_OF_NODES.has(failure.kind);
+
+/** Whether the error usually passes within the time of a call. A full disk does not. */
+export const isBrief = (failure: Failure): boolean =>
+  blamesNode(failure) || ['OVERLOADED', 'RATE_LIMITED', 'ROW_LOCKED'].includes(failure.kind);
+
+const OUTCOMES: Record<number, Outcome> = { 1: 'applied', 2: 'not applied', 3: 'unknown' };
+
+export function failureOfReply({ reason, message, metadata, outcome, field, retryAfterMs }: types.Error): Failure {
+  return new Failure(metadata['kind'] ?? reason, message, {
+    metadata,
+    outcome: OUTCOMES[outcome],
+    field,
+    retryAfterMs,
+  });
+}
+
+/** Reads the error of a gRPC call. One that no node has made is `UNREACHABLE`. */
+export function failureOfStatus(address: string, error: ServiceError): Failure {
+  const failure = new Failure('UNREACHABLE', `${address}: ${error.details}`);
+  if (error.code === status.DEADLINE_EXCEEDED) failure.kind = 'DEADLINE_EXCEEDED';
+  if (error.code === status.UNIMPLEMENTED) {
+    return new Failure('VERSION_MISMATCH', `${address} is no node of Meridian 0.4 or newer`);
+  }
+  const [details] = error.metadata?.get('grpc-status-details-bin') ?? [];
+  for (const { type, value } of details instanceof Buffer ? Status.decode(details).details : []) {
+    if (type.endsWith('.ErrorInfo')) {
+      const { reason, metadata } = ErrorInfo.decode(value);
+      Object.assign(failure, { kind: metadata['kind'] ?? reason, message: error.details, metadata });
+    } else if (type.endsWith('.RetryInfo')) {
+      const { seconds = 0, nanos = 0 } = RetryInfo.decode(value).delay ?? {};
+      failure.retryAfterMs = seconds * 1e3 + nanos / 1e6;
+    } else if (type.endsWith('.BadRequest')) {
+      failure.field = BadRequest.decode(value).violations[0]?.field;
+    }
+  }
+  return failure;
+}

@@ -1,0 +1,152 @@
+import type { Calls, Plan } from './calls.js';
+import type { GetReply, ScanReply, ScanRequest } from './generated/meridian/v1/kv.js';
+import * as types from './generated/meridian/v1/types.js';
+import { CALL, type CallOptions, FLAG, type Rules, TIME, VERSION, instanceOf, millisOf } from './options.js';
+import { Session, observe } from './session.js';
+
+/** The most keys in one `BatchGet`. */
+const KEYS_MAX = 1000;
+/** The levels, in the order of their numbers in the API. */
+const LEVELS = ['linearizable', 'lease', 'bounded', 'session', 'eventual'] as const;
+
+/** A key with its value. */
+export class Row {
+  readonly key: Buffer;
+  readonly value: Buffer;
+  /** Rises with each write of the key. */
+  readonly version: bigint;
+  /** Undefined if the row stays until it is deleted. A row with a lease does not expire before its lease. */
+  readonly expires: Date | undefined;
+  /** The id of the row's lease. */
+  readonly lease: bigint | undefined;
+
+  /** @internal */
+  constructor(row: types.Row) {
+    this.key = row.key;
+    this.value = row.value;
+    this.version = row.version;
+    this.expires = row.expires ? new Date(Number(row.expires)) : undefined;
+    this.lease = row.lease || undefined;
+  }
+
+  /** The value, decoded as UTF-8. */
+  text(): string {
+    return this.value.toString();
+  }
+
+  /** The key of a row from a keyspace of integers. */
+  intKey(): bigint {
+    return this.key.readBigUInt64BE();
+  }
+}
+
+/** Which replica has served a read, and how. */
+export interface Served {
+  node: bigint;
+  partition: bigint;
+  consistency: 'linearizable' | 'lease' | 'bounded' | 'session' | 'eventual';
+  /** Whether `orDegrade` has weakened the level. */
+  degraded: boolean;
+  /** The largest possible age of the answer; undefined if it is not known. */
+  stalenessMs: number | undefined;
+}
+
+/** How a read is served. Without options, it is linearizable: it sees every write that was acknowledged before. */
+export interface ReadOptions extends CallOptions {
+  /**
+   * `lease` promises the same as `linearizable` and costs less, but depends on the speed of the nodes' clocks.
+   * `eventual` sees some earlier state, and works without a quorum.
+   */
+  consistency?: 'linearizable' | 'lease' | 'eventual';
+  /** The level `bounded`: the read misses no write that is older than this. Any replica can serve it. */
+  maxStalenessMs?: number;
+  /** The session remembers the answer. Unless another level is chosen, the read sees what the session has seen. */
+  session?: Session;
+  /** Falls back to `eventual` if the level cannot be reached. */
+  orDegrade?: boolean;
+  /** Reads the rows as they were at a version: that of a write, or of {@link Client.snapshot}. */
+  at?: bigint;
+  /** Called for each replica that has served the read. */
+  onRead?: (served: Served) => void;
+}
+
+export const READ: Rules<ReadOptions> = {
+  ...CALL,
+  consistency: [
+    'linearizable, lease or eventual',
+    (level) => level === 'linearizable' || level === 'lease' || level === 'eventual',
+  ],
+  maxStalenessMs: TIME,
+  session: instanceOf(Session),
+  orDegrade: FLAG,
+  at: VERSION,
+  onRead: ['a function', (value) => typeof value === 'function'],
+};
+
+/** A read with its options. */
+export class Reading {
+  readonly options: types.ReadOptions;
+
+  constructor(
+    private readonly calls: Calls,
+    private readonly keyspace: string,
+    private readonly given: ReadOptions,
+  ) {
+    const { consistency, maxStalenessMs, session, orDegrade, at } = given;
+    if (consistency && maxStalenessMs) throw new TypeError('set either consistency or maxStalenessMs');
+    const level = consistency ?? (maxStalenessMs ? 'bounded' : session ? 'session' : 'linearizable');
+    this.options = types.ReadOptions.create({
+      consistency: LEVELS.indexOf(level) + 1,
+      maxStalenessMs: millisOf(maxStalenessMs),
+      sessionToken: level === 'session' ? session?.encode() : undefined,
+      onUnavailable: orDegrade ? types.OnUnavailable.ON_UNAVAILABLE_DEGRADE : undefined,
+      // In a request, 0 would ask for the present.
+      at: at === 0n ? 1n : at,
+    });
+  }
+
+  readonly observe = (info: types.ReadInfo | undefined): void => {
+    observe(this.calls.nodes, this.given.session, info);
+    if (!info || !this.given.onRead) return;
+    const { node, partition, consistency, degraded, staleness: { none, atMostUs } = {} } = info;
+    const stalenessMs = none ? 0 : atMostUs === undefined ? undefined : Number(atMostUs) / 1000;
+    this.given.onRead({
+      node,
+      partition,
+      consistency: LEVELS[consistency - 1] ?? 'linearizable',
+      degraded,
+      stalenessMs,
+    });
+  };
+
+  async get(plan: Plan, key: Buffer): Promise<GetReply> {
+    const { get } = await this.calls.send(plan, { get: { keyspace: this.keyspace, key, options: this.options } });
+    this.observe(get!.read);
+    return get!;
+  }
+
+  async getMany(plan: Plan, keys: Buffer[]): Promise<GetReply[]> {
+    const [{ keyspace, options }, replies, missing] = [this, new Array<GetReply>(keys.length), [...keys.keys()]];
+    while (missing.length > 0) {
+      const asked = missing.splice(-KEYS_MAX);
+      const request = { keyspace, options, keys: asked.map((index) => keys[index]!), partial: true };
+      for (const [at, item] of (await this.calls.send(plan, { batchGet: request })).batchGet!.items.entries()) {
+        // An item without `read` did not fit into the answer.
+        if (item.read) replies[asked[at]!] = item;
+        else missing.push(asked[at]!);
+        this.observe(item.read);
+      }
+    }
+    return replies;
+  }
+
+  /** Reads a page, and moves the request on to the next one. */
+  async nextPage(plan: Plan, request: ScanRequest): Promise<ScanReply> {
+    const { scan } = await this.calls.send(plan, {
+      scan: { ...request, keyspace: this.keyspace, options: this.options },
+    });
+    scan!.reads.forEach(this.observe);
+    request.pageToken = scan!.nextPageToken;
+    return scan!;
+  }
+}

@@ -1,0 +1,90 @@
+import { X509Certificate, createHash } from 'node:crypto';
+import { readFile } from 'node:fs/promises';
+import tls from 'node:tls';
+import { type ChannelCredentials, credentials } from '@grpc/grpc-js';
+import { Failure } from './errors.js';
+import { within } from './signals.js';
+
+/** How connections are encrypted, and who sends the requests. */
+export interface SecurityOptions {
+  /** The token of a user. If it names the CA of the nodes, connections are encrypted. */
+  token?: string;
+  /** A file with a token. It is read for each new connection, so the token can be replaced. */
+  tokenFile?: string;
+  /** Encrypts connections, and trusts the CA certificates in this PEM file instead of the CA that the token names. */
+  caFile?: string;
+  /** The name that the certificates of nodes must have. The default is `node.meridian`. */
+  tlsName?: string;
+}
+
+export interface Security {
+  credentials: ChannelCredentials;
+  token: string | undefined;
+  /** The name for the certificate; undefined on a plain connection. */
+  name?: string;
+}
+
+/** A token is mrd1.ID.SECRET.PIN. PIN is the SHA-256 of the public key of the CA, and may be missing. */
+const TOKEN = /^mrd1\.[a-zA-Z\d]+\.[a-zA-Z\d]+(?:\.([a-fA-F\d]{64})(?:\.[!-~]*)?)?$/;
+const LOOPBACK = /^(localhost|127\.\d+\.\d+\.\d+|\[::1\]):\d+$/i;
+const invalid = (field: string, message: string): Failure => new Failure('INVALID_FIELD', message, { field });
+
+/** Reads a file of ASCII text. Editors may have saved it with a byte order mark, or as UTF-16. */
+const readText = (field: string, path: string): Promise<string | Failure> =>
+  readFile(path).then(
+    (bytes) => Buffer.from(bytes.filter((byte) => byte > 0 && byte < 0x80)).toString(),
+    (error: Error) => invalid(field, error.message),
+  );
+
+/** Prepares a new connection. */
+export async function secure(
+  address: string,
+  { token: text, tokenFile, caFile, tlsName: name = 'node.meridian' }: SecurityOptions,
+  ms: number,
+  signal: AbortSignal,
+): Promise<Security | Failure> {
+  const given = tokenFile === undefined ? text : await readText('token', tokenFile);
+  if (given instanceof Failure) return given;
+  const [token, pin] = TOKEN.exec(given?.trim() ?? '') ?? [];
+  if (given !== undefined && !token)
+    return invalid('token', 'this is no token: it must have the form mrd1.ID.SECRET.PIN');
+  if (caFile === undefined && !pin) {
+    if (!token || LOOPBACK.test(address)) return { credentials: credentials.createInsecure(), token };
+    return invalid('token', `the token is not sent to ${address} on a plain connection: name the CA file`);
+  }
+  const ca = await (caFile === undefined ? findCa(address, pin!, ms, signal) : readText('ca_file', caFile));
+  if (ca instanceof Failure) return ca;
+  if (!ca.includes('-----BEGIN CERTIFICATE-----'))
+    return invalid('ca_file', `${caFile} has no certificate in PEM format`);
+  return { credentials: credentials.createSsl(Buffer.from(ca)), token, name };
+}
+
+/**
+ * Returns the certificate with the pinned key from a handshake of its own, after which nothing is sent. The real
+ * connection then checks the node as if this CA had come from a file.
+ */
+async function findCa(address: string, pin: string, ms: number, signal: AbortSignal): Promise<string | Failure> {
+  const [, host, port] = /^\[?(.*?)\]?:(\d+)$/.exec(address)!;
+  const socket = tls.connect({ host, port: Number(port), rejectUnauthorized: false, ALPNProtocols: ['h2'] });
+  const handshake = new Promise<string>((resolve) => {
+    socket.on('secureConnect', () => resolve('')).on('error', (error: Error) => resolve(error.message));
+  });
+  try {
+    const trouble = (await within(handshake, ms, signal)) ?? 'no answer';
+    if (trouble) return new Failure('UNREACHABLE', `${address}: ${trouble}`);
+    const chain = new Set<tls.DetailedPeerCertificate>();
+    for (
+      let one = socket.getPeerCertificate(true).issuerCertificate;
+      one && !chain.has(one);
+      one = one.issuerCertificate
+    ) {
+      chain.add(one);
+      const certificate = new X509Certificate(one.raw);
+      const key = certificate.publicKey.export({ type: 'spki', format: 'der' });
+      if (createHash('sha256').update(key).digest('hex') === pin.toLowerCase()) return certificate.toString();
+    }
+    return new Failure('UNREACHABLE', `${address}: the certificate was not issued by the CA that the token names`);
+  } finally {
+    socket.destroy();
+  }
+}

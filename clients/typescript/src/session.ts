@@ -1,0 +1,52 @@
+import { errorOf } from './errors.js';
+import type { Nodes } from './nodes.js';
+
+/** A token has a record for each partition: the format 1, and the partition, a log index and a version. */
+const RECORD_BYTES = 25;
+
+/**
+ * Remembers what one user has written and read. Pass it as the option `session` to writes and reads: a read then sees
+ * at least that, and any replica can serve it.
+ */
+export class Session {
+  readonly #records = new Map<string, Buffer>();
+
+  /** Begins a session, or continues one from its token, which may come from a program in another language. */
+  constructor(token = '') {
+    if (typeof token !== 'string' || !/^[\da-f]*$/i.test(token) || token.replace(/01.{48}/gy, '')) {
+      throw errorOf('INVALID_FIELD', 'the session token is damaged', { field: 'session_token' });
+    }
+    this.join(Buffer.from(token, 'hex'));
+  }
+
+  /** What the session has seen, in hexadecimal. It has 50 digits for each partition. */
+  get token(): string {
+    return this.encode().toString('hex');
+  }
+
+  /** @internal */
+  encode(): Buffer {
+    return Buffer.concat([...this.#records.values()]);
+  }
+
+  /** @internal */
+  join(token: Buffer): void {
+    for (let at = 0; at < token.length; at += RECORD_BYTES) {
+      const record = token.subarray(at, at + RECORD_BYTES);
+      const partition = record.toString('hex', 0, 9);
+      const known = this.#records.get(partition) ?? Buffer.from(record);
+      // The index and the version are big-endian, so the higher bytes are the higher number.
+      for (const from of [9, 17]) {
+        if (record.compare(known, from, from + 8, from, from + 8) > 0) record.copy(known, from, from, from + 8);
+      }
+      this.#records.set(partition, known);
+    }
+  }
+}
+
+/** Takes note of the token of an answer. */
+export function observe(nodes: Nodes, session: Session | undefined, info: { sessionToken: Buffer } | undefined): void {
+  if (!info) return;
+  session?.join(info.sessionToken);
+  for (let at = 17; at < info.sessionToken.length; at += RECORD_BYTES) nodes.see(info.sessionToken.readBigUInt64BE(at));
+}

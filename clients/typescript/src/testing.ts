@@ -1,0 +1,60 @@
+/**
+ * Clusters for tests. They run the command `meridian` from the path, or the one that `MERIDIAN_PROGRAM` names.
+ *
+ * @module
+ */
+import { execFile, spawn } from 'node:child_process';
+import { once } from 'node:events';
+import { createInterface } from 'node:readline';
+import { promisify } from 'node:util';
+import { type Client, type Keyspace, connect } from './index.js';
+import { within } from './signals.js';
+
+/** Machines that run tests are often busy. */
+const PATIENCE_MS = 60_000;
+/** Runs a command until its own input is closed. The system closes that when the tests end, however they do. */
+const KEEPER = '"$@" </dev/null & exec >&- 2>&-; read -r _; kill $!; wait';
+
+/** Three nodes on free ports, with all their data in memory. */
+export interface Cluster extends AsyncDisposable {
+  readonly addresses: string[];
+  /** A client that is connected to them. */
+  readonly client: Client;
+  /** Creates a keyspace. The arguments are further ones of `meridian keyspace create`. */
+  createKeyspace(name: string, ...args: string[]): Promise<Keyspace>;
+  /** Closes the client, and waits until the nodes have ended. */
+  stop(): Promise<void>;
+}
+
+/** Starts a cluster. The arguments are further ones of `meridian dev`. */
+export async function startCluster(...args: string[]): Promise<Cluster> {
+  const program = process.env['MERIDIAN_PROGRAM'] || 'meridian';
+  const keeper = spawn('sh', ['-c', KEEPER, 'sh', program, '-o', 'json', 'dev', '--base-port=0', ...args]);
+  const closed = once(keeper, 'close');
+  let [said, client]: [string, Client?] = [''];
+  keeper.stderr.on('data', (text: Buffer) => (said = (said + text.toString()).slice(-4096)));
+  const stop = async (): Promise<void> => {
+    client?.close();
+    keeper.stdin.end();
+    await closed;
+  };
+  const lines = createInterface(keeper.stdout);
+  const line = await within(
+    new Promise<string | void>((done) => lines.on('line', done).on('close', done)),
+    PATIENCE_MS,
+  );
+  try {
+    if (!line) throw new Error('is `meridian` on the path, or in MERIDIAN_PROGRAM?');
+    const { endpoints } = JSON.parse(line) as { endpoints: string[] };
+    const connected = (client = await connect(endpoints, { timeoutMs: PATIENCE_MS }));
+    const createKeyspace = async (name: string, ...more: string[]): Promise<Keyspace> => {
+      const fixed = ['--endpoints', endpoints.join(), '--deadline', '1m', 'keyspace', 'create', name];
+      await promisify(execFile)(program, [...fixed, ...more]);
+      return connected.keyspace(name);
+    };
+    return { addresses: endpoints, client, createKeyspace, stop, [Symbol.asyncDispose]: stop };
+  } catch (cause) {
+    await stop();
+    throw new Error(`the cluster did not start: ${(cause as Error).message} ${said}`, { cause });
+  }
+}
