@@ -1,0 +1,73 @@
+package io.meridian.client;
+
+import io.meridian.v1.Consistency;
+import io.meridian.v1.OnUnavailable;
+import io.meridian.v1.ReadInfo;
+import io.meridian.v1.ReadOptions;
+import java.time.Duration;
+import java.util.function.Consumer;
+import java.util.function.UnaryOperator;
+
+/** How a read is served. Immutable. */
+public final class Read {
+    /** Linearizable, or in a session if the keyspace has one. */
+    static final Read DEFAULT = new Read(ReadOptions.getDefaultInstance(), info -> {});
+
+    final ReadOptions options;
+    final Consumer<ReadInfo> report;
+
+    private Read(ReadOptions options, Consumer<ReadInfo> report) {
+        this.options = options;
+        this.report = report;
+    }
+
+    private Read with(UnaryOperator<ReadOptions.Builder> change) {
+        return new Read(change.apply(options.toBuilder()).build(), report);
+    }
+
+    /** Sees every write that was acknowledged before. */
+    public static Read linearizable() {
+        return DEFAULT.with(o -> o.setConsistency(Consistency.CONSISTENCY_LINEARIZABLE));
+    }
+
+    /** Promises the same as {@link #linearizable} and costs less, but depends on the speed of the nodes' clocks. */
+    public static Read lease() {
+        return DEFAULT.with(o -> o.setConsistency(Consistency.CONSISTENCY_LEASE));
+    }
+
+    /** Misses no write that is older than this. Any replica can serve it. */
+    public static Read bounded(Duration staleness) {
+        return DEFAULT.with(
+                o -> o.setConsistency(Consistency.CONSISTENCY_BOUNDED).setMaxStalenessMs(Write.millis(staleness)));
+    }
+
+    /** Sees what the session of {@link Keyspace#in} has seen. That is the default there. */
+    public static Read session() {
+        return DEFAULT.with(o -> o.setConsistency(Consistency.CONSISTENCY_SESSION));
+    }
+
+    /** Sees some earlier state. Works without a quorum. */
+    public static Read eventual() {
+        return DEFAULT.with(o -> o.setConsistency(Consistency.CONSISTENCY_EVENTUAL));
+    }
+
+    /** Reads the rows as they were at a version: that of a write, or of {@link Meridian#snapshot}. */
+    public static Read at(long version) {
+        // In a request, 0 would ask for the present.
+        return DEFAULT.with(o -> o.setAt(version == 0 ? 1 : version));
+    }
+
+    /** Falls back to {@link #eventual} if the level cannot be reached. */
+    public Read orDegrade() {
+        return with(o -> o.setOnUnavailable(OnUnavailable.ON_UNAVAILABLE_DEGRADE));
+    }
+
+    /** Calls a function for each replica that has served the read, with the level and the staleness of its answer. */
+    public Read onRead(Consumer<ReadInfo> listener) {
+        return new Read(options, listener);
+    }
+
+    static Read reserving(long owner) {
+        return DEFAULT.with(o -> o.setReserveFor(owner));
+    }
+}

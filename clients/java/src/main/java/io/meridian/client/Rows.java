@@ -1,0 +1,240 @@
+package io.meridian.client;
+
+import com.google.protobuf.ByteString;
+import io.meridian.client.internal.Calls;
+import io.meridian.client.internal.Errors;
+import io.meridian.client.internal.Plan;
+import io.meridian.v1.BatchGetRequest;
+import io.meridian.v1.BatchRequest;
+import io.meridian.v1.Consistency;
+import io.meridian.v1.CountRequest;
+import io.meridian.v1.DeleteRangeRequest;
+import io.meridian.v1.GetReply;
+import io.meridian.v1.GetRequest;
+import io.meridian.v1.ReadInfo;
+import io.meridian.v1.ReadOptions;
+import io.meridian.v1.Request;
+import io.meridian.v1.ScanReply;
+import io.meridian.v1.ScanRequest;
+import io.meridian.v1.WriteReply;
+import java.time.Duration;
+import java.time.Instant;
+import java.util.ArrayDeque;
+import java.util.ArrayList;
+import java.util.HexFormat;
+import java.util.Iterator;
+import java.util.List;
+import java.util.NoSuchElementException;
+import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
+import java.util.function.Function;
+import java.util.stream.IntStream;
+import java.util.stream.Stream;
+
+/** The requests for the rows of one keyspace. The session may be null. */
+record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session session, Duration timeout) {
+    /** The most keys in one BatchGet. */
+    private static final int KEYS_MAX = 1000;
+    /** The most rows in one answer. */
+    private static final int PAGE_ROWS_MAX = 10_000;
+
+    Rows<K> with(Session other, Duration time) {
+        return new Rows<>(calls, name, keys, other, time);
+    }
+
+    Row<K> row(io.meridian.v1.Row row) {
+        Optional<Instant> expires =
+                row.getExpires() == 0 ? Optional.empty() : Optional.of(Instant.ofEpochMilli(row.getExpires()));
+        return new Row<>(keys.apply(row.getKey()), row.getValue(), row.getVersion(), expires, row.getLease());
+    }
+
+    Optional<Row<K>> row(GetReply reply) {
+        return reply.hasRow() ? Optional.of(row(reply.getRow())) : Optional.empty();
+    }
+
+    static ByteString tokenOf(String text) {
+        try {
+            return ByteString.copyFrom(HexFormat.of().parseHex(text));
+        } catch (IllegalArgumentException damaged) {
+            throw Errors.of("PAGE_TOKEN_INVALID", "the cursor or token is damaged");
+        }
+    }
+
+    private ReadOptions options(Read read) {
+        Consistency level = read.options.getConsistency();
+        if (session == null && level == Consistency.CONSISTENCY_SESSION) {
+            throw new IllegalStateException("the level session needs Keyspace.in");
+        }
+        if (session == null
+                || level != Consistency.CONSISTENCY_UNSPECIFIED && level != Consistency.CONSISTENCY_SESSION) {
+            return read.options;
+        }
+        return read.options.toBuilder()
+                .setConsistency(Consistency.CONSISTENCY_SESSION)
+                .setSessionToken(session.encode())
+                .build();
+    }
+
+    private void observe(Read read, ReadInfo info) {
+        Session.observe(calls, session, info.getSessionToken());
+        read.report.accept(info);
+    }
+
+    CompletableFuture<GetReply> get(Plan plan, ByteString key, Read read) {
+        var get = GetRequest.newBuilder().setKeyspace(name).setKey(key).setOptions(options(read));
+        return calls.read(plan, Request.newBuilder().setGet(get)).thenApply(reply -> {
+            observe(read, reply.getGet().getRead());
+            return reply.getGet();
+        });
+    }
+
+    CompletableFuture<List<GetReply>> getMany(Plan plan, List<ByteString> all, Read read) {
+        var missing = new ArrayDeque<>(IntStream.range(0, all.size()).boxed().toList());
+        return getMissing(plan, all, read, missing, new GetReply[all.size()]);
+    }
+
+    private CompletableFuture<List<GetReply>> getMissing(
+            Plan plan, List<ByteString> all, Read read, ArrayDeque<Integer> missing, GetReply[] replies) {
+        if (missing.isEmpty()) {
+            return CompletableFuture.completedFuture(List.of(replies));
+        }
+        List<Integer> asked = Stream.generate(missing::remove)
+                .limit(Math.min(missing.size(), KEYS_MAX))
+                .toList();
+        var get = BatchGetRequest.newBuilder()
+                .setKeyspace(name)
+                .setOptions(options(read))
+                .setPartial(true);
+        asked.forEach(index -> get.addKeys(all.get(index)));
+        return calls.read(plan, Request.newBuilder().setBatchGet(get)).thenCompose(reply -> {
+            for (int at = 0; at < asked.size(); at++) {
+                GetReply item = reply.getBatchGet().getItems(at);
+                replies[asked.get(at)] = item;
+                // An item without this did not fit into the answer.
+                if (item.hasRead()) {
+                    observe(read, item.getRead());
+                } else {
+                    missing.add(asked.get(at));
+                }
+            }
+            return getMissing(plan, all, read, missing, replies);
+        });
+    }
+
+    CompletableFuture<List<Optional<Row<K>>>> getRows(Plan plan, List<K> all, Read read) {
+        return getMany(plan, all.stream().map(Range::encode).toList(), read)
+                .thenApply(replies -> replies.stream().map(this::row).toList());
+    }
+
+    /** Reads a page, and moves the request on to the next one. */
+    CompletableFuture<ScanReply> nextPage(Plan plan, ScanRequest.Builder scan, Read read) {
+        return calls.read(
+                        plan,
+                        Request.newBuilder().setScan(scan.setKeyspace(name).setOptions(options(read))))
+                .thenApply(reply -> {
+                    reply.getScan().getReadsList().forEach(info -> observe(read, info));
+                    scan.setPageToken(reply.getScan().getNextPageToken());
+                    return reply.getScan();
+                });
+    }
+
+    CompletableFuture<Page<K>> page(Plan plan, Range<K> range, int size, String cursor, Read read) {
+        if (size < 1) {
+            throw new IllegalArgumentException("a page has at least one row");
+        }
+        return fill(
+                plan,
+                range.scan.toBuilder().setPageToken(tokenOf(cursor == null ? "" : cursor)),
+                size,
+                read,
+                new ArrayList<>());
+    }
+
+    private CompletableFuture<Page<K>> fill(
+            Plan plan, ScanRequest.Builder scan, int size, Read read, List<Row<K>> rows) {
+        return nextPage(plan, scan.setPageRows(Math.min(size - rows.size(), PAGE_ROWS_MAX)), read)
+                .thenCompose(page -> {
+                    page.getRowsList().forEach(row -> rows.add(row(row)));
+                    if (rows.size() < size && !scan.getPageToken().isEmpty()) {
+                        return fill(plan, scan, size, read, rows);
+                    }
+                    return CompletableFuture.completedFuture(new Page<>(
+                            rows, HexFormat.of().formatHex(scan.getPageToken().toByteArray())));
+                });
+    }
+
+    /** Fetches pages as the iterator needs them. Each has its own timeout. */
+    Iterator<io.meridian.v1.Row> scan(Range<K> range, Read read) {
+        var scan = range.scan.toBuilder();
+        return new Iterator<>() {
+            private Iterator<io.meridian.v1.Row> page;
+
+            @Override
+            public boolean hasNext() {
+                while (page == null || !page.hasNext() && !scan.getPageToken().isEmpty()) {
+                    page = await(plan -> nextPage(plan, scan, read))
+                            .getRowsList()
+                            .iterator();
+                }
+                return page.hasNext();
+            }
+
+            @Override
+            public io.meridian.v1.Row next() {
+                if (!hasNext()) {
+                    throw new NoSuchElementException();
+                }
+                return page.next();
+            }
+        };
+    }
+
+    CompletableFuture<Long> count(Plan plan, Range<K> range, Read read) {
+        var count = CountRequest.newBuilder()
+                .setKeyspace(name)
+                .setRange(range.keys())
+                .setOptions(options(read));
+        return calls.read(plan, Request.newBuilder().setCount(count)).thenApply(reply -> {
+            reply.getCount().getReadsList().forEach(info -> observe(read, info));
+            return reply.getCount().getCount();
+        });
+    }
+
+    private Written<K> written(WriteReply reply) {
+        Session.observe(calls, session, reply.getInfo().getSessionToken());
+        Optional<Row<K>> previous = reply.hasPrevious() ? Optional.of(row(reply.getPrevious())) : Optional.empty();
+        return new Written<>(reply.getApplied(), reply.getVersion(), reply.getExisted(), previous, reply.getNumber());
+    }
+
+    CompletableFuture<Written<K>> write(Plan plan, Write<K> write) {
+        return calls.write(plan, number -> write.toRequest(name, number)).thenApply(reply -> written(reply.getWrite()));
+    }
+
+    CompletableFuture<List<Written<K>>> batch(Plan plan, List<Write<K>> writes) {
+        if (writes.isEmpty()) {
+            return CompletableFuture.completedFuture(List.of());
+        }
+        var batch = BatchRequest.newBuilder().setKeyspace(name).setAtomic(true);
+        writes.forEach(write -> batch.addItems(write.item));
+        return calls.write(plan, number -> Request.newBuilder().setWrite(batch.setSession(number)))
+                .thenApply(reply -> reply.getBatch().getItemsList().stream()
+                        .map(item -> written(item.getWrite()))
+                        .toList());
+    }
+
+    CompletableFuture<Long> deleteRange(Plan plan, Range<K> range) {
+        var deletion = DeleteRangeRequest.newBuilder().setKeyspace(name).setRange(range.keys());
+        return calls.write(plan, number -> Request.newBuilder().setDeleteRange(deletion.setSession(number)))
+                .thenApply(reply -> {
+                    reply.getDeleteRange()
+                            .getInfosList()
+                            .forEach(info -> Session.observe(calls, session, info.getSessionToken()));
+                    return reply.getDeleteRange().getDeleted();
+                });
+    }
+
+    <T> T await(Function<Plan, CompletableFuture<T>> call) {
+        var plan = new Plan(timeout);
+        return plan.await(() -> call.apply(plan));
+    }
+}

@@ -1,0 +1,108 @@
+package io.meridian.client.internal;
+
+import com.google.protobuf.Any;
+import com.google.protobuf.InvalidProtocolBufferException;
+import com.google.rpc.BadRequest;
+import com.google.rpc.ErrorInfo;
+import com.google.rpc.RetryInfo;
+import io.grpc.Status;
+import io.grpc.protobuf.StatusProto;
+import io.meridian.client.MeridianException;
+import io.meridian.client.MeridianException.Outcome;
+import java.util.Set;
+import java.util.concurrent.CompletionException;
+import java.util.concurrent.ExecutionException;
+
+/** Makes errors, and tells which of them pass. */
+public final class Errors {
+    /** After these errors, another node may do better. */
+    private static final Set<String> KINDS_OF_NODES = Set.of(
+            ("NOT_LEADER WRONG_PARTITION LEADER_UNKNOWN NO_QUORUM UNREACHABLE STOPPING TOO_STALE NOT_INITIALIZED "
+                            + "NODE_REMOVED OUTCOME_UNKNOWN DEADLINE_EXCEEDED")
+                    .split(" "));
+
+    private Errors() {}
+
+    static io.meridian.v1.Error.Builder builder(String kind, String message) {
+        return io.meridian.v1.Error.newBuilder().setReason(kind).setMessage(message);
+    }
+
+    public static MeridianException of(String kind, String message) {
+        return new MeridianException(builder(kind, message).build());
+    }
+
+    public static MeridianException invalid(String field, String message) {
+        return new MeridianException(
+                builder("INVALID_FIELD", message).setField(field).build());
+    }
+
+    public static MeridianException cancelled() {
+        return of("CANCELLED", "the call was cancelled, or the client is closed");
+    }
+
+    /** Returns a copy. The outcome is null for reads. */
+    public static MeridianException with(MeridianException error, Outcome outcome) {
+        return new MeridianException(error.details().toBuilder()
+                .setOutcomeValue(outcome == null ? 0 : outcome.ordinal() + 1)
+                .build());
+    }
+
+    /** The error with which a future has failed. */
+    public static MeridianException unwrap(Throwable thrown) {
+        Throwable cause = thrown instanceof CompletionException || thrown instanceof ExecutionException
+                ? thrown.getCause()
+                : thrown;
+        if (cause instanceof MeridianException error) {
+            return error;
+        }
+        MeridianException error = of("INTERNAL", cause.toString());
+        error.initCause(cause);
+        return error;
+    }
+
+    public static boolean blamesNode(MeridianException error) {
+        return KINDS_OF_NODES.contains(error.kind());
+    }
+
+    /** Whether the error usually passes within the time of a call. A full disk does not. */
+    public static boolean isBrief(MeridianException error) {
+        return blamesNode(error)
+                || Set.of("OVERLOADED", "RATE_LIMITED", "ROW_LOCKED").contains(error.kind());
+    }
+
+    /** Reads the error of a gRPC call. One that no node has made is UNREACHABLE. */
+    public static MeridianException ofStatus(String address, Throwable thrown) {
+        Status status = Status.fromThrowable(thrown);
+        if (status.getCode() == Status.Code.UNIMPLEMENTED) {
+            return of("VERSION_MISMATCH", address + " is no node of Meridian 0.4 or newer");
+        }
+        String kind = status.getCode() == Status.Code.DEADLINE_EXCEEDED ? "DEADLINE_EXCEEDED" : "UNREACHABLE";
+        var error = builder(
+                kind,
+                address + ": "
+                        + (status.getCause() == null
+                                ? status.getDescription()
+                                : status.getCause().getMessage()));
+        var details = StatusProto.fromStatusAndTrailers(status, Status.trailersFromThrowable(thrown));
+        try {
+            for (Any detail : details.getDetailsList()) {
+                if (detail.is(ErrorInfo.class)) {
+                    ErrorInfo info = detail.unpack(ErrorInfo.class);
+                    error.setReason(info.getReason())
+                            .setMessage(details.getMessage())
+                            .putAllMetadata(info.getMetadataMap());
+                } else if (detail.is(RetryInfo.class)) {
+                    var delay = detail.unpack(RetryInfo.class).getRetryDelay();
+                    error.setRetryAfterMs((int) (delay.getSeconds() * 1000 + delay.getNanos() / 1_000_000));
+                } else if (detail.is(BadRequest.class)) {
+                    detail.unpack(BadRequest.class)
+                            .getFieldViolationsList()
+                            .forEach(one -> error.setField(one.getField()));
+                }
+            }
+        } catch (InvalidProtocolBufferException damaged) {
+            return unwrap(damaged);
+        }
+        return new MeridianException(error.build());
+    }
+}
