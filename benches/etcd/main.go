@@ -24,6 +24,7 @@ const keys = 100_000
 var (
 	program  = flag.String("meridian", "../../target/release/meridian", "the program of Meridian")
 	beside   = flag.String("beside", "", "another program of Meridian, to measure instead of etcd")
+	native   = flag.Bool("native", false, "measure only puts and gets, and use Meridian's own Go client for Meridian")
 	rounds   = flag.Int("rounds", 3, "rounds of each workload")
 	length   = flag.Duration("round", 3*time.Second, "length of a round")
 	clients  = flag.Int("clients", 256, "requests in flight")
@@ -200,10 +201,15 @@ func main() {
 		theirName, theirs = *beside, startMeridian(*beside, dir+"/beside")
 	}
 	defer theirs.stop()
-	fill(ours.Client, "", keys, value)
 	fill(theirs.Client, "", keys, value)
 	names := []string{"puts", "transactions", "linearizable gets", "pages of 500"}
-	for index, workload := range []func(*store) float64{puts, swaps, gets, pages} {
+	workloads := []func(*store) float64{puts, swaps, gets, pages}
+	if *native {
+		names, workloads = []string{"puts", "linearizable gets"}, nativeWorkloads(ours)
+	} else {
+		fill(ours.Client, "", keys, value)
+	}
+	for index, workload := range workloads {
 		var rates, micros [2][]float64
 		for range *rounds {
 			for side, store := range []*store{ours, theirs} {
@@ -216,6 +222,9 @@ func main() {
 		one, other := percentile(rates[0], 0.5), percentile(rates[1], 0.5)
 		fmt.Printf("%s per second: Meridian %.0f, %s %.0f: %.1f times; CPU time of the nodes for each: %.1f and %.1f µs\n",
 			names[index], one, theirName, other, one/other, percentile(micros[0], 0.5), percentile(micros[1], 0.5))
+	}
+	if *native {
+		return
 	}
 	fmt.Println("watches on Meridian:", watches(ours))
 	fmt.Printf("watches on %s: %s\n", theirName, watches(theirs))

@@ -20,6 +20,8 @@ import (
 type store struct {
 	*etcd.Client
 	nodes []*exec.Cmd
+	// The addresses of Meridian's own API.
+	addresses []string
 }
 
 func freeAddresses() (addresses []string) {
@@ -69,6 +71,7 @@ func (store *store) stop() {
 
 func startMeridian(program, dir string) *store {
 	store, addresses, ports := &store{}, freeAddresses(), freeAddresses()
+	store.addresses = addresses
 	all := strings.Join(addresses, ",")
 	for index, address := range addresses {
 		store.start(program, fmt.Sprintf("start --data %s/m%d --listen %s --etcd-listen %s --http 127.0.0.1:0 --join %s",

@@ -1,0 +1,35 @@
+#!/usr/bin/env bash
+# Checks the Go client, and installs it from a git repository as `go get` would from the real one.
+# shellcheck source=clients/conformance/programs/install.sh
+. "$(dirname "$0")/../install.sh"
+
+module=github.com/meridian-kv/meridian
+export CGO_ENABLED=0
+"$root/clients/go/generate.sh" --check
+go -C "$root/clients/go" vet ./...
+
+copy_source clients/go
+# With fixed dates, the same files get the same version, so the module cache does not grow with each run.
+git -C source init --quiet
+git -C source add .
+GIT_AUTHOR_DATE='1700000000 +0000' GIT_COMMITTER_DATE='1700000000 +0000' \
+  git -C source -c user.name=test -c user.email=test@example.com -c commit.gpgsign=false commit --quiet --message test
+mkdir -p user/page
+cp "$here"/*.go user
+program_of_page go go >user/page/main.go
+unformatted=$(gofmt -d source user)
+[ -z "$unformatted" ] || { echo "$unformatted"; exit 1; }
+
+export GOPRIVATE=$module GIT_ALLOW_PROTOCOL=file
+export GIT_CONFIG_COUNT=1 GIT_CONFIG_KEY_0=url.file://$PWD/source.insteadOf GIT_CONFIG_VALUE_0=https://$module
+cd user
+go mod init example.com/user 2>/dev/null
+go get "$module/clients/go@$(git -C ../source rev-parse HEAD)"
+go vet ./...
+go build -o ../program .
+go build -o ../page ./page
+go test -c -o ../native .
+
+planted "$root/clients/go/calls.go" '/session = ticket.number/d' >../source/clients/go/calls.go
+go mod edit -replace "$module/clients/go=../source/clients/go"
+go build -o ../planted .

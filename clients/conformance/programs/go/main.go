@@ -1,0 +1,386 @@
+// The Go program of the conformance suite. clients/conformance/README.md describes its operations.
+package main
+
+import (
+	"bufio"
+	"context"
+	"encoding/json"
+	"errors"
+	"log"
+	"os"
+	"runtime"
+	"runtime/pprof"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	meridian "github.com/meridian-kv/meridian/clients/go"
+	pb "github.com/meridian-kv/meridian/clients/go/meridianv1"
+)
+
+// text is bytes. In JSON, each byte is one character.
+type text string
+
+func (t text) MarshalText() ([]byte, error) {
+	characters := make([]rune, len(t))
+	for index := range characters {
+		characters[index] = rune(t[index])
+	}
+	return []byte(string(characters)), nil
+}
+
+func (t *text) UnmarshalText(encoded []byte) error {
+	var bytes []byte
+	for _, character := range string(encoded) {
+		bytes = append(bytes, byte(character))
+	}
+	*t = text(bytes)
+	return nil
+}
+
+type request struct {
+	ID, Request, Size, Limit, Repeat                      int
+	TimeoutMs, TTLMs, StalenessMs                         time.Duration
+	Op, Keyspace, Name, Session, Lease, Level, Token      string
+	TokenFile, CAFile                                     string
+	Key, Value, Prefix                                    text
+	IfValue                                               *text
+	At, IfVersion                                         uint64 `json:",string"`
+	Delta                                                 int64  `json:",string"`
+	IfAbsent, IfPresent, Atomic, Reverse, Ordered, Weaker bool
+	Addresses, Numbers                                    []string
+	Keys                                                  []text
+	Steps                                                 []request
+}
+
+type object = map[string]any
+
+var client *meridian.Client
+
+// Sessions, watches, mirrors, leases and locks by their names, and the functions that cancel requests by their ids.
+var held sync.Map
+
+func named[T any](name any) T {
+	value, _ := held.Load(name)
+	return value.(T)
+}
+
+func decimal(number uint64) string { return strconv.FormatUint(number, 10) }
+
+func pairs(rows []meridian.Row) [][]text {
+	all := [][]text{}
+	for _, row := range rows {
+		all = append(all, []text{text(row.Key), text(row.Value)})
+	}
+	return all
+}
+
+func valueOf(row meridian.Row, found bool) any {
+	if !found {
+		return nil
+	}
+	return text(row.Value)
+}
+
+func (r request) keys() meridian.Range {
+	keys := meridian.Prefix(string(r.Prefix))
+	if r.Reverse {
+		keys = keys.Reverse()
+	}
+	if r.Limit > 0 {
+		keys = keys.Limit(r.Limit)
+	}
+	return keys
+}
+
+func (r request) readOptions() (options []meridian.ReadOption) {
+	levels := map[string]meridian.ReadOption{
+		"linearizable": meridian.Linearizable(), "lease": meridian.LeaderLease(), "eventual": meridian.Eventual(),
+		"bounded": meridian.Bounded(r.StalenessMs * time.Millisecond),
+	}
+	if r.Session != "" {
+		options = append(options, named[*meridian.Session](r.Session))
+	} else if r.Level != "" {
+		options = append(options, levels[r.Level])
+	}
+	if r.At != 0 {
+		options = append(options, meridian.At(r.At))
+	}
+	if r.Weaker {
+		options = append(options, meridian.OrDegrade())
+	}
+	return options
+}
+
+func (r request) writeOptions() (options []meridian.WriteOption) {
+	switch {
+	case r.IfAbsent:
+		options = append(options, meridian.IfAbsent())
+	case r.IfPresent:
+		options = append(options, meridian.IfPresent())
+	case r.IfVersion != 0:
+		options = append(options, meridian.IfVersion(r.IfVersion))
+	case r.IfValue != nil:
+		options = append(options, meridian.IfValue([]byte(*r.IfValue)))
+	}
+	if r.TTLMs != 0 {
+		options = append(options, meridian.TTL(r.TTLMs*time.Millisecond))
+	}
+	if r.Lease != "" {
+		options = append(options, meridian.WithLease(named[*meridian.Lease](r.Lease)))
+	}
+	if r.Session != "" {
+		options = append(options, named[*meridian.Session](r.Session))
+	}
+	return options
+}
+
+func written(w meridian.Written, err error) (any, error) {
+	return object{"applied": w.Applied, "version": decimal(w.Version), "number": strconv.FormatInt(w.Number, 10)}, err
+}
+
+func batch(ctx context.Context, rows meridian.Keyspace, r request) (applied []bool, err error) {
+	var writes []meridian.Write
+	for _, s := range r.Steps {
+		writes = append(writes, map[string]meridian.Write{
+			"put":       meridian.Put(string(s.Key), []byte(s.Value), s.writeOptions()...),
+			"delete":    meridian.Delete(string(s.Key)),
+			"increment": meridian.Increment(string(s.Key), s.Delta),
+		}[s.Op])
+	}
+	var results []meridian.Written
+	if r.Atomic {
+		results, err = rows.Batch(ctx, writes...)
+	} else {
+		var failures []error
+		results, failures = rows.WriteEach(ctx, writes...)
+		err = errors.Join(failures...)
+	}
+	for _, result := range results {
+		applied = append(applied, result.Applied)
+	}
+	return applied, err
+}
+
+func transaction(ctx context.Context, rows meridian.Keyspace, r request) (runs [][]any, err error) {
+	err = client.Transact(ctx, func(t *meridian.Txn) error {
+		runs = append(runs, []any{})
+		seen := &runs[len(runs)-1]
+		for _, s := range r.Steps {
+			switch key := string(s.Key); s.Op {
+			case "get", "append":
+				row, found, err := t.Get(rows, key)
+				if err != nil {
+					return err
+				} else if s.Op == "get" {
+					*seen = append(*seen, valueOf(row, found))
+				} else {
+					t.Put(rows, key, []byte(strings.TrimSpace(string(row.Value)+" "+string(s.Value))))
+				}
+			case "scan":
+				found, err := t.Scan(rows, s.keys())
+				if err != nil {
+					return err
+				}
+				*seen = append(*seen, pairs(found))
+			case "put":
+				t.Put(rows, key, []byte(s.Value))
+			case "delete":
+				t.Delete(rows, key)
+			case "require":
+				t.Require(named[*meridian.Lock](s.Name))
+			case "interfere":
+				if len(runs) == 1 {
+					if _, err := batch(ctx, rows, s); err != nil {
+						return err
+					}
+				}
+			}
+		}
+		return nil
+	})
+	return runs, err
+}
+
+func integers(ctx context.Context, rows meridian.Keyspace, r request) (found []string, err error) {
+	for _, number := range r.Numbers {
+		key, _ := strconv.ParseUint(number, 10, 64)
+		if _, err := rows.Put(ctx, meridian.IntKey(key), nil); err != nil {
+			return nil, err
+		}
+	}
+	for row, err := range rows.Scan(ctx, meridian.From(meridian.IntKey(1))) {
+		if err != nil {
+			return nil, err
+		}
+		key, _ := row.IntKey()
+		found = append(found, decimal(key))
+	}
+	return found, nil
+}
+
+func connect(ctx context.Context, r request) (err error) {
+	var options []meridian.Option
+	if r.TokenFile != "" {
+		options = append(options, meridian.TokenFile(r.TokenFile))
+	}
+	if r.CAFile != "" {
+		options = append(options, meridian.CAFile(r.CAFile))
+	}
+	if client != nil {
+		client.Close()
+	}
+	client, err = meridian.Connect(ctx, r.Addresses, options...)
+	return err
+}
+
+func run(ctx context.Context, r request) (any, error) {
+	if r.Op == "connect" {
+		return nil, connect(ctx, r)
+	}
+	rows, key := client.Keyspace(r.Keyspace), string(r.Key)
+	switch r.Op {
+	case "cancel":
+		named[context.CancelFunc](r.Request)()
+		return nil, nil
+	case "get":
+		var level string
+		onRead := meridian.OnRead(func(info *pb.ReadInfo) { level = strings.ToLower(info.Consistency.String()) })
+		row, found, err := rows.Get(ctx, key, append(r.readOptions(), onRead)...)
+		return object{"value": valueOf(row, found), "version": decimal(row.Version), "level": strings.TrimPrefix(level, "consistency_")}, err
+	case "getMany":
+		var keys []string
+		for _, key := range r.Keys {
+			keys = append(keys, string(key))
+		}
+		found, err := rows.GetMany(ctx, keys)
+		values := make([]any, len(found))
+		for index, row := range found {
+			if row != nil {
+				values[index] = text(row.Value)
+			}
+		}
+		return values, err
+	case "put":
+		return written(rows.Put(ctx, key, []byte(strings.Repeat(string(r.Value), max(r.Repeat, 1))), r.writeOptions()...))
+	case "delete":
+		return written(rows.Delete(ctx, key, r.writeOptions()...))
+	case "increment":
+		return written(rows.Increment(ctx, key, r.Delta, r.writeOptions()...))
+	case "touch":
+		return written(rows.Touch(ctx, key, r.writeOptions()...))
+	case "batch":
+		return batch(ctx, rows, r)
+	case "transaction":
+		return transaction(ctx, rows, r)
+	case "integers":
+		return integers(ctx, rows, r)
+	case "scan":
+		var found []meridian.Row
+		for row, err := range rows.Scan(ctx, r.keys(), r.readOptions()...) {
+			if err != nil {
+				return nil, err
+			}
+			found = append(found, row)
+		}
+		return pairs(found), nil
+	case "page":
+		page, err := rows.Page(ctx, r.keys(), r.Size, r.Token)
+		return object{"rows": pairs(page.Rows), "token": page.Next}, err
+	case "count":
+		return rows.Count(ctx, r.keys())
+	case "deleteRange":
+		return rows.DeleteRange(ctx, r.keys())
+	case "snapshot":
+		version, err := client.Snapshot(ctx, rows)
+		return decimal(version), err
+	}
+	return runNamed(ctx, rows, r)
+}
+
+// runNamed runs the operations that make or use something with a name.
+func runNamed(ctx context.Context, rows meridian.Keyspace, r request) (any, error) {
+	keep := func(made any, err error) (any, error) {
+		held.Store(r.Name, made)
+		return nil, err
+	}
+	switch r.Op {
+	case "session":
+		return keep(meridian.ResumeSession(r.Token))
+	case "sessionToken":
+		return named[*meridian.Session](r.Name).Token(), nil
+	case "watch":
+		options := []meridian.WatchOption{meridian.After(r.Token)}
+		if r.Ordered {
+			options = append(options, meridian.Ordered())
+		}
+		return keep(rows.Watch(context.Background(), r.keys(), options...))
+	case "next":
+		watch := named[*meridian.Watch](r.Name)
+		events, err := watch.Next()
+		var all [][]any
+		for _, event := range events {
+			all = append(all, []any{text(event.Key), valueOf(event.Row, !event.Removed)})
+		}
+		return object{"events": all, "token": watch.Token()}, err
+	case "mirror":
+		return keep(rows.Mirror(ctx, r.keys()))
+	case "mirrored":
+		mirror := named[*meridian.Mirror](r.Name)
+		err := mirror.WaitFor(ctx, r.At)
+		return pairs(mirror.Rows()), err
+	case "lease":
+		return keep(client.Lease(ctx, r.TTLMs*time.Millisecond))
+	case "revoke":
+		return nil, named[*meridian.Lease](r.Name).Revoke(ctx)
+	case "lock":
+		return keep(rows.Lock(ctx, string(r.Key), r.TTLMs*time.Millisecond))
+	case "held":
+		lock := named[*meridian.Lock](r.Name)
+		return object{"held": lock.Held(), "version": decimal(lock.Version())}, nil
+	case "unlock":
+		return nil, named[*meridian.Lock](r.Name).Unlock(ctx)
+	}
+	panic("unknown operation " + r.Op)
+}
+
+func answer(id int, result any, err error) object {
+	var failure *meridian.Error
+	if errors.As(err, &failure) {
+		return object{"id": id, "kind": failure.Kind, "outcome": failure.Outcome, "waits": failure.RetryAfter > 0, "message": failure.Message}
+	} else if err != nil {
+		log.Fatal(err)
+	}
+	return object{"id": id, "result": result}
+}
+
+func main() {
+	var printing sync.Mutex
+	input, output := json.NewDecoder(bufio.NewReader(os.Stdin)), json.NewEncoder(os.Stdout)
+	for input.More() {
+		var r request
+		if err := input.Decode(&r); err != nil {
+			log.Fatal(err)
+		}
+		ctx, cancel := context.WithTimeout(context.Background(), r.TimeoutMs*time.Millisecond)
+		held.Store(r.ID, cancel)
+		go func() {
+			defer cancel()
+			result, err := run(ctx, r)
+			printing.Lock()
+			defer printing.Unlock()
+			_ = output.Encode(answer(r.ID, result, err))
+		}()
+	}
+	if client != nil {
+		client.Close()
+	}
+	// Goroutines do not keep a process alive, so this looks for them.
+	for end := time.Now().Add(20 * time.Second); runtime.NumGoroutine() > 1; time.Sleep(10 * time.Millisecond) {
+		if time.Now().After(end) {
+			_ = pprof.Lookup("goroutine").WriteTo(os.Stderr, 1)
+			log.Fatal("goroutines are left after Close")
+		}
+	}
+}

@@ -1,0 +1,77 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"time"
+
+	meridian "github.com/meridian-kv/meridian/clients/go"
+	"github.com/meridian-kv/meridian/clients/go/meridiantest"
+)
+
+func TestWhatOnlyGoHas(t *testing.T) {
+	cluster := meridiantest.Start(t)
+	rows, ctx := cluster.CreateKeyspace("rows"), t.Context()
+
+	t.Run("errors.Is finds kinds and the errors of contexts", func(t *testing.T) {
+		if _, _, err := cluster.Client.Keyspace("missing").Get(ctx, "a"); !errors.Is(err, meridian.ErrKeyspaceUnknown) {
+			t.Error(err)
+		}
+		over, cancel := context.WithCancel(ctx)
+		cancel()
+		if _, err := rows.Put(over, "a", nil); !errors.Is(err, context.Canceled) || errors.Is(err, meridian.ErrOutcomeUnknown) {
+			t.Error(err)
+		}
+	})
+	t.Run("a range that was never set deletes nothing", func(t *testing.T) {
+		if _, err := rows.DeleteRange(ctx, meridian.Range{}); !errors.Is(err, meridian.ErrInvalidField) {
+			t.Error(err)
+		}
+	})
+	t.Run("an error of the function ends a transaction without its writes", func(t *testing.T) {
+		mine := errors.New("mine")
+		err := cluster.Client.Transact(ctx, func(t *meridian.Txn) error { t.Put(rows, "never", nil); return mine })
+		if count, _ := rows.Count(ctx, meridian.Only("never")); err != mine || count != 0 {
+			t.Error(err, count)
+		}
+	})
+	t.Run("the context of WithLock ends when the lock is lost", func(t *testing.T) {
+		err := rows.WithLock(ctx, "lock", time.Minute, func(held context.Context, _ *meridian.Lock) error {
+			if _, err := rows.Delete(ctx, "lock"); err != nil {
+				return err
+			}
+			<-held.Done()
+			return context.Cause(held)
+		})
+		if !errors.Is(err, meridian.ErrRequirementFailed) {
+			t.Error(err)
+		}
+	})
+	t.Run("events have the previous row", func(t *testing.T) {
+		watch, err := rows.Watch(ctx, meridian.Only("n"), meridian.WithPrevious())
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer watch.Close()
+		_, _ = rows.Increment(ctx, "n", 5)
+		_, _ = rows.Delete(ctx, "n")
+		for event, err := range watch.Events() {
+			if err != nil || event.Removed && string(event.Previous.Value) != "5" {
+				t.Fatal(event, err)
+			} else if event.Removed {
+				break
+			}
+		}
+	})
+	t.Run("calls beyond PendingBytesMax are refused", func(t *testing.T) {
+		small, err := meridian.Connect(ctx, cluster.Addresses, meridian.PendingBytesMax(4096))
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer small.Close()
+		if _, err := small.Keyspace("rows").Put(ctx, "large", make([]byte, 4096)); !errors.Is(err, meridian.ErrOverloaded) {
+			t.Error(err)
+		}
+	})
+}

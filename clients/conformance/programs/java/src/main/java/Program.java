@@ -1,0 +1,287 @@
+import static java.nio.charset.StandardCharsets.ISO_8859_1;
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import com.google.gson.Gson;
+import com.google.gson.GsonBuilder;
+import com.google.protobuf.ByteString;
+import io.meridian.client.Keyspace;
+import io.meridian.client.Lease;
+import io.meridian.client.Lock;
+import io.meridian.client.Meridian;
+import io.meridian.client.MeridianException;
+import io.meridian.client.Mirror;
+import io.meridian.client.Range;
+import io.meridian.client.Read;
+import io.meridian.client.Row;
+import io.meridian.client.Session;
+import io.meridian.client.Watch;
+import io.meridian.client.Write;
+import java.io.BufferedReader;
+import java.io.IOException;
+import java.io.InputStreamReader;
+import java.io.PrintStream;
+import java.nio.file.Path;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.Arrays;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Locale;
+import java.util.Map;
+import java.util.Optional;
+import java.util.concurrent.CompletionException;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.Executors;
+import java.util.concurrent.Future;
+
+/** The Java program of the conformance suite. clients/conformance/README.md describes its operations. */
+public final class Program {
+    private static final class Request {
+        int id, request, size, limit, repeat;
+        long timeoutMs, ttlMs, stalenessMs, at, ifVersion, delta;
+        String op, keyspace, name, session, lease, level, token, tokenFile, caFile, key, value, prefix, ifValue;
+        boolean ifAbsent, ifPresent, atomic, reverse, ordered, weaker;
+        List<String> addresses, numbers, keys;
+        List<Request> steps;
+    }
+
+    private static final Gson JSON = new GsonBuilder().serializeNulls().create();
+    /** Sessions, watches, mirrors, leases and locks by their names, and the futures of requests by their ids. */
+    private static final Map<Object, Object> HELD = new ConcurrentHashMap<>();
+
+    private static volatile Meridian client;
+
+    private Program() {}
+
+    @SuppressWarnings("unchecked")
+    private static <T> T named(Object name) {
+        return (T) HELD.get(name);
+    }
+
+    private static ByteString bytes(String text) {
+        return ByteString.copyFrom(text, ISO_8859_1);
+    }
+
+    private static String text(Optional<Row<ByteString>> row) {
+        return row.map(one -> one.value().toString(ISO_8859_1)).orElse(null);
+    }
+
+    private static List<String> pair(Row<ByteString> row, boolean isRemoved) {
+        return Arrays.asList(row.key().toString(ISO_8859_1), isRemoved ? null : text(Optional.of(row)));
+    }
+
+    private static List<List<String>> pairs(List<Row<ByteString>> rows) {
+        return rows.stream().map(row -> pair(row, false)).toList();
+    }
+
+    private static Range<ByteString> range(Request r) {
+        var range = r.reverse ? Range.prefix(bytes(r.prefix)).reverse() : Range.prefix(bytes(r.prefix));
+        return r.limit > 0 ? range.limit(r.limit) : range;
+    }
+
+    private static Read read(Request r) {
+        Read read = switch (r.session != null ? "session" : String.valueOf(r.level)) {
+            case "session" -> Read.session();
+            case "lease" -> Read.lease();
+            case "bounded" -> Read.bounded(Duration.ofMillis(r.stalenessMs));
+            case "eventual" -> Read.eventual();
+            default -> r.at != 0 ? Read.at(r.at) : Read.linearizable();
+        };
+        return r.weaker ? read.orDegrade() : read;
+    }
+
+    private static Write<ByteString> write(Request r) {
+        Write<ByteString> write = switch (r.op) {
+            case "put" -> Write.put(bytes(r.key), bytes(r.value.repeat(Math.max(r.repeat, 1))));
+            case "delete" -> Write.delete(bytes(r.key));
+            case "touch" -> Write.touch(bytes(r.key));
+            default -> Write.increment(bytes(r.key), r.delta);
+        };
+        write = r.ifAbsent ? write.ifAbsent() : r.ifPresent ? write.ifPresent() : write;
+        write = r.ifVersion != 0 ? write.ifVersion(r.ifVersion) : write;
+        write = r.ifValue != null ? write.ifValue(bytes(r.ifValue)) : write;
+        write = r.ttlMs != 0 ? write.ttl(Duration.ofMillis(r.ttlMs)) : write;
+        return r.lease != null ? write.lease(named(r.lease)) : write;
+    }
+
+    private static List<Boolean> batch(Keyspace<ByteString> rows, Request r) {
+        var writes = r.steps.stream().map(Program::write).toList();
+        var results = r.atomic
+                ? rows.batch(writes).stream()
+                : rows.async().writeEach(writes).stream().map(one -> one.join());
+        return results.map(one -> one.applied()).toList();
+    }
+
+    private static Object transaction(Keyspace<ByteString> rows, Request r) {
+        var runs = new ArrayList<List<Object>>();
+        client.transact(t -> {
+            var seen = new ArrayList<>();
+            runs.add(seen);
+            for (Request s : r.steps) {
+                switch (s.op) {
+                    case "get" -> seen.add(text(t.get(rows, bytes(s.key))));
+                    case "append" ->
+                        t.put(
+                                rows,
+                                bytes(s.key),
+                                t.get(rows, bytes(s.key))
+                                                .map(row -> row.text() + " ")
+                                                .orElse("")
+                                        + s.value);
+                    case "scan" -> seen.add(pairs(t.scan(rows, range(s))));
+                    case "require" -> t.require(named(s.name));
+                    case "interfere" -> {
+                        if (runs.size() == 1) {
+                            batch(rows, s);
+                        }
+                    }
+                    default -> t.write(rows, write(s));
+                }
+            }
+        });
+        return runs;
+    }
+
+    private static void connect(Request r) {
+        var builder = Meridian.builder(r.addresses).timeout(Duration.ofMillis(r.timeoutMs));
+        Optional.ofNullable(r.tokenFile).map(Path::of).ifPresent(builder::tokenFile);
+        Optional.ofNullable(r.caFile).map(Path::of).ifPresent(builder::caFile);
+        Optional.ofNullable(client).ifPresent(Meridian::close);
+        client = builder.connect();
+    }
+
+    private static Object run(Request r) {
+        if (r.op.equals("connect")) {
+            connect(r);
+            return null;
+        }
+        var plain = client.byteKeyspace(r.keyspace).withTimeout(Duration.ofMillis(r.timeoutMs));
+        var rows = r.session == null ? plain : plain.in(named(r.session));
+        return switch (r.op) {
+            case "get" -> {
+                var answer = new HashMap<String, String>();
+                var row = rows.get(
+                        bytes(r.key),
+                        read(r).onRead(info -> answer.put(
+                                "level",
+                                info.getConsistency()
+                                        .name()
+                                        .substring("CONSISTENCY_".length())
+                                        .toLowerCase(Locale.ROOT))));
+                answer.put("value", text(row));
+                answer.put("version", row.map(Row::version).orElse(0L).toString());
+                yield answer;
+            }
+            case "getMany" ->
+                rows.getMany(r.keys.stream().map(Program::bytes).toList()).stream()
+                        .map(Program::text)
+                        .toList();
+            case "put", "delete", "increment", "touch" -> {
+                var written = rows.write(write(r));
+                yield Map.of(
+                        "applied",
+                        written.applied(),
+                        "version",
+                        "" + written.version(),
+                        "number",
+                        "" + written.number());
+            }
+            case "batch" -> batch(rows, r);
+            case "transaction" -> transaction(rows, r);
+            case "integers" -> {
+                var numbers = client.integerKeyspace(r.keyspace);
+                r.numbers.forEach(number -> numbers.put(Long.parseUnsignedLong(number), ""));
+                yield numbers.scan(Range.from(1L))
+                        .map(row -> Long.toUnsignedString(row.key()))
+                        .toList();
+            }
+            case "scan" -> pairs(rows.scan(range(r), read(r)).toList());
+            case "page" -> {
+                var page = rows.page(range(r), r.size, r.token);
+                yield Map.of("rows", pairs(page.rows()), "token", page.next());
+            }
+            case "count" -> rows.count(range(r));
+            case "deleteRange" -> rows.deleteRange(range(r));
+            case "snapshot" -> "" + client.snapshot(rows);
+            default -> runNamed(rows, r);
+        };
+    }
+
+    /** Runs the operations that make or use something with a name. */
+    private static Object runNamed(Keyspace<ByteString> rows, Request r) {
+        switch (r.op) {
+            case "cancel" -> Program.<Future<?>>named(r.request).cancel(true);
+            case "session" -> HELD.put(r.name, new Session(r.token));
+            case "sessionToken" -> {
+                return Program.<Session>named(r.name).token();
+            }
+            case "watch" -> {
+                var options = r.ordered ? new Watch.Option[] {Watch.Option.ORDERED} : new Watch.Option[0];
+                HELD.put(r.name, rows.watchAfter(r.token == null ? "" : r.token, range(r), options));
+            }
+            case "next" -> {
+                Watch<ByteString> watch = named(r.name);
+                var events = watch.next().stream()
+                        .map(event -> pair(event.row(), event.removed()))
+                        .toList();
+                return Map.of("events", events, "token", watch.token());
+            }
+            case "mirror" -> HELD.put(r.name, rows.mirror(range(r)));
+            case "mirrored" -> {
+                Mirror<ByteString> mirror = named(r.name);
+                mirror.waitFor(r.at);
+                return pairs(mirror.rows());
+            }
+            case "lease" -> HELD.put(r.name, client.lease(Duration.ofMillis(r.ttlMs)));
+            case "revoke" -> Program.<Lease>named(r.name).close();
+            case "lock" ->
+                HELD.put(r.name, rows.lock(bytes(r.key), Duration.ofMillis(r.ttlMs), Duration.ofMillis(r.timeoutMs)));
+            case "held" -> {
+                Lock lock = named(r.name);
+                return Map.of("held", lock.isHeld(), "version", "" + lock.version());
+            }
+            case "unlock" -> Program.<Lock>named(r.name).close();
+            default -> throw new IllegalArgumentException("unknown operation " + r.op);
+        }
+        return null;
+    }
+
+    private static Map<String, Object> answer(Request r) {
+        var answer = new HashMap<String, Object>(Map.of("id", r.id));
+        try {
+            answer.put("result", run(r));
+        } catch (RuntimeException thrown) {
+            if ((thrown instanceof CompletionException ? thrown.getCause() : thrown)
+                    instanceof MeridianException error) {
+                var outcome = error.outcome()
+                        .map(one -> one.name().toLowerCase(Locale.ROOT).replace('_', ' '));
+                answer.putAll(Map.of(
+                        "kind",
+                        error.kind(),
+                        "outcome",
+                        outcome.orElse(""),
+                        "waits",
+                        !error.retryAfter().isZero(),
+                        "message",
+                        error.getMessage()));
+            } else {
+                thrown.printStackTrace();
+                System.exit(1);
+            }
+        }
+        return answer;
+    }
+
+    /** Ends with its input. */
+    public static void main(String[] arguments) throws IOException {
+        var threads = Executors.newCachedThreadPool();
+        var output = new PrintStream(System.out, true, UTF_8);
+        var input = new BufferedReader(new InputStreamReader(System.in, UTF_8));
+        for (String line; (line = input.readLine()) != null; ) {
+            Request r = JSON.fromJson(line, Request.class);
+            HELD.put(r.id, threads.submit(() -> output.println(JSON.toJson(answer(r)))));
+        }
+        Optional.ofNullable(client).ifPresent(Meridian::close);
+        threads.shutdown();
+    }
+}

@@ -1,0 +1,9 @@
+#!/usr/bin/env bash
+# Builds the Python client, and runs its own tests.
+# shellcheck source=clients/conformance/programs/install.sh
+. "$(dirname "$0")/../install.sh"
+
+"$root/clients/python/test.sh" --quiet
+python=(env "PYTHONPATH=$root/clients/python/python" "$root/target/python/bin/python" "$here/program.py")
+command_of program "${python[@]}"
+command_of planted env MERIDIAN_PLANT=retry-renumbered "${python[@]}"

@@ -1,0 +1,209 @@
+"""The Python program of the conformance suite. clients/conformance/README.md describes its operations."""
+
+import asyncio
+import json
+import sys
+
+from meridian_kv import AsyncClient, MeridianError, Session
+
+client = None
+#: Sessions, watches, mirrors, leases and locks by their names, and the tasks of requests by their ids.
+held = {}
+
+
+def raw(text):
+    return None if text is None else text.encode("latin-1")
+
+
+def text(value):
+    return None if value is None else value.decode("latin-1")
+
+
+def value_of(row):
+    return row and text(row.value)
+
+
+def pairs(rows):
+    return [[text(row.key), text(row.value)] for row in rows]
+
+
+def seconds(r, name):
+    return r[name] / 1000 if name in r else None
+
+
+def written(result):
+    return {"applied": result.applied, "version": str(result.version), "number": str(result.number or 0)}
+
+
+def condition(r):
+    version = int(r["ifVersion"]) if "ifVersion" in r else None
+    return {"if_present": r.get("ifPresent", False), "if_version": version, "if_value": raw(r.get("ifValue"))}
+
+
+def read(r):
+    return {
+        "consistency": None if r.get("level") == "bounded" else r.get("level"),
+        "max_staleness": seconds(r, "stalenessMs"),
+        "at": int(r["at"]) if "at" in r else None,
+        "or_degrade": r.get("weaker", False),
+    }
+
+
+async def batch(rows, r):
+    writes = rows.batch()
+    for s in r["steps"]:
+        match s["op"]:
+            case "put":
+                writes.put(raw(s["key"]), raw(s["value"]), if_absent=s.get("ifAbsent", False))
+            case "delete":
+                writes.delete(raw(s["key"]))
+            case "increment":
+                writes.increment(raw(s["key"]), int(s["delta"]))
+    items = (await writes.write(atomic=r.get("atomic", False))).items
+    for item in items:
+        if isinstance(item, MeridianError):
+            raise item
+    return [item.applied for item in items]
+
+
+async def transaction(rows, r):
+    runs = []
+
+    async def body(t):
+        runs.append(seen := [])
+        for s in r["steps"]:
+            match s["op"]:
+                case "get":
+                    seen.append(value_of(await t.get(rows, s["key"])))
+                case "append":
+                    t.put(rows, s["key"], f"{value_of(await t.get(rows, s['key'])) or ''} {s['value']}".strip())
+                case "scan":
+                    seen.append(pairs(await t.scan_prefix(rows, s["prefix"])))
+                case "put":
+                    t.put(rows, s["key"], s["value"])
+                case "delete":
+                    t.delete(rows, s["key"])
+                case "require":
+                    t.require_lock(held[s["name"]])
+                case "interfere" if len(runs) == 1:
+                    await batch(rows, s)
+
+    await client.transaction(body)
+    return runs
+
+
+async def page(rows, r):
+    found, token = [], bytes.fromhex(r["token"])
+    while True:
+        scan = rows.scan_prefix(raw(r["prefix"]), page_rows=r["size"] - len(found), page_token=token)
+        part = await anext(scan.pages())
+        found, token = found + part.rows, part.next
+        if not token or len(found) == r["size"]:
+            return {"rows": pairs(found), "token": token.hex()}
+
+
+async def run(r):
+    global client
+    if r["op"] == "connect":
+        limits = {"deadline": seconds(r, "timeoutMs"), "connect_deadline": seconds(r, "timeoutMs")}
+        client = AsyncClient(r["addresses"], token_file=r.get("tokenFile"), ca_file=r.get("caFile"), **limits)
+        return await client.connect()
+    rows, key, prefix = client.keyspace(r["keyspace"]), raw(r.get("key")), raw(r.get("prefix"))
+    call = {"deadline": seconds(r, "timeoutMs"), "session": held.get(r.get("session"))}
+    expiry = {"ttl": seconds(r, "ttlMs"), "lease": held.get(r.get("lease"))}
+    match r["op"]:
+        case "get":
+            row, info = await rows.get_with_info(key, **read(r), **call)
+            return {"value": value_of(row), "version": str(row.version if row else 0), "level": info.consistency}
+        case "getMany":
+            return [value_of(row) for row in await rows.get_many(map(raw, r["keys"]))]
+        case "put":
+            value, if_absent = raw(r["value"]) * r.get("repeat", 1), r.get("ifAbsent", False)
+            return written(await rows.put(key, value, if_absent=if_absent, **condition(r), **expiry, **call))
+        case "delete":
+            return written(await rows.delete(key, **condition(r), **call))
+        case "increment":
+            return written(await rows.increment(key, int(r["delta"]), **call))
+        case "touch":
+            return written(await rows.touch(key, **expiry, **call))
+        case "batch":
+            return await batch(rows, r)
+        case "transaction":
+            return await transaction(rows, r)
+        case "integers":
+            numbers = client.integer_keyspace(r["keyspace"])
+            for number in r["numbers"]:
+                await numbers.put(int(number), "")
+            return [str(row.key) for row in await numbers.scan(1).all()]
+        case "scan":
+            scan = rows.scan_prefix(prefix, reverse=r.get("reverse", False), limit=r.get("limit"), **read(r), **call)
+            return pairs(await scan.all())
+        case "page":
+            return await page(rows, r)
+        case "count":
+            return await rows.count_prefix(prefix)
+        case "deleteRange":
+            return await rows.delete_prefix(prefix)
+        case "snapshot":
+            return str(await client.snapshot(r["keyspace"]))
+    return await run_named(rows, r, r.get("name"))
+
+
+async def run_named(rows, r, name):
+    """Runs the operations that make or use something with a name."""
+    token = bytes.fromhex(r.get("token", "")) or None
+    match r["op"]:
+        case "cancel":
+            held[r["request"]].cancel()
+        case "session":
+            held[name] = Session(token)
+        case "sessionToken":
+            return held[name].token.hex()
+        case "watch":
+            held[name] = rows.watch_prefix(raw(r["prefix"]), token=token, ordered=r.get("ordered", False))
+            await held[name].begin()
+        case "next":
+            return {"events": pairs(await held[name].next_group()), "token": held[name].token.hex()}
+        case "mirror":
+            held[name] = await client.mirror(rows.watch_prefix(raw(r["prefix"])))
+        case "mirrored":
+            await held[name].wait_for(int(r.get("at", 0)))
+            return pairs(held[name].rows())
+        case "lease":
+            held[name] = await client.lease(seconds(r, "ttlMs"))
+        case "revoke":
+            await held[name].revoke()
+        case "lock":
+            lease = await client.lease(seconds(r, "ttlMs"))
+            held[name] = await rows.lock(raw(r["key"]), lease, within=seconds(r, "timeoutMs"))
+        case "held":
+            return {"held": held[name].is_held, "version": str(held[name].version)}
+        case "unlock":
+            await held[name].release()
+        case unknown:
+            raise ValueError(f"unknown operation {unknown}")
+    return None
+
+
+async def answer(r):
+    try:
+        fields = {"result": await run(r)}
+    except MeridianError as e:
+        fields = {"kind": e.kind, "outcome": e.outcome or "", "waits": bool(e.retry_after), "message": e.message}
+    except asyncio.CancelledError:
+        fields = {"kind": "CANCELLED", "outcome": "unknown", "waits": False, "message": ""}
+    print(json.dumps({"id": r["id"], **fields}), flush=True)
+    del held[r["id"]]
+
+
+async def main():
+    lines = asyncio.StreamReader(limit=1 << 24)
+    await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
+    async for line in lines:
+        r = json.loads(line)
+        held[r["id"]] = asyncio.create_task(answer(r))
+    if client:
+        await client.close()
+
+
+asyncio.run(main())

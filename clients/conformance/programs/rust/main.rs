@@ -1,0 +1,325 @@
+//! The Rust program of the conformance suite. `clients/conformance/README.md` describes its operations.
+
+use bytes::Bytes;
+use futures_util::{TryStreamExt as _, future};
+use meridian::client::{
+    Client, Consistency, Error, Events, Expected, Guard, Keyspace, Lease, Mirror, Outcome, RawKeys, Row, Session, Time,
+    Transaction, Written,
+};
+use parking_lot::Mutex;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::{any::Any, collections::HashMap, sync::Arc, sync::LazyLock, time::Duration};
+
+#[derive(Deserialize, Default)]
+#[serde(default, rename_all = "camelCase")]
+struct Request {
+    id: u64,
+    request: u64,
+    op: String,
+    keyspace: String,
+    name: String,
+    key: String,
+    value: String,
+    prefix: String,
+    token: String,
+    level: String,
+    delta: String,
+    session: Option<String>,
+    lease: Option<String>,
+    token_file: Option<String>,
+    ca_file: Option<String>,
+    at: Option<String>,
+    if_version: Option<String>,
+    if_value: Option<String>,
+    size: usize,
+    repeat: usize,
+    limit: Option<u64>,
+    timeout_ms: u64,
+    ttl_ms: u64,
+    staleness_ms: u64,
+    if_absent: bool,
+    if_present: bool,
+    atomic: bool,
+    reverse: bool,
+    ordered: bool,
+    weaker: bool,
+    addresses: Vec<String>,
+    numbers: Vec<String>,
+    keys: Vec<String>,
+    steps: Vec<Request>,
+}
+
+type Answer = Result<Value, Error>;
+type SharedEvents = Arc<tokio::sync::Mutex<Events>>;
+
+/// The client, sessions, watches, mirrors, leases and locks by their names, and the means to cancel requests by their ids.
+static HELD: LazyLock<Mutex<HashMap<String, Box<dyn Any + Send>>>> = LazyLock::new(Mutex::default);
+
+fn keep(name: &str, made: impl Any + Send) -> Value {
+    HELD.lock().insert(name.to_owned(), Box::new(made));
+    Value::Null
+}
+
+fn with<T: Any, R>(name: &str, look: impl FnOnce(&T) -> R) -> R {
+    look(HELD.lock()[name].downcast_ref().expect("the name has this type"))
+}
+
+fn named<T: Any + Clone>(name: &str) -> T {
+    with(name, T::clone)
+}
+
+fn raw(text: &str) -> Bytes {
+    text.chars().map(|character| u8::try_from(character).expect("one byte")).collect()
+}
+
+fn text(bytes: &[u8]) -> String {
+    bytes.iter().map(|&byte| char::from(byte)).collect()
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat()
+}
+
+fn unhex(text: &str) -> Bytes {
+    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).expect("hexadecimal")).collect()
+}
+
+fn number<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
+    text.parse().expect("a number")
+}
+
+fn pairs<'a>(rows: impl IntoIterator<Item = &'a Row>) -> Value {
+    rows.into_iter().map(|row| json!([text(&row.key), text(&row.value)])).collect()
+}
+
+fn written(result: &Written<RawKeys>) -> Value {
+    let number = result.number.unwrap_or_default().to_string();
+    json!({"applied": result.applied, "version": result.version.to_string(), "number": number})
+}
+
+impl Request {
+    fn timeout(&self) -> Duration {
+        Duration::from_millis(self.timeout_ms)
+    }
+
+    fn condition(&self) -> Option<Expected> {
+        (self.if_absent.then_some(Expected::Absent))
+            .or(self.if_present.then_some(Expected::Present))
+            .or(self.if_version.as_deref().map(number).map(Expected::Version))
+            .or(self.if_value.as_deref().map(raw).map(Expected::Value))
+    }
+
+    fn consistency(&self) -> Consistency {
+        match self.level.as_str() {
+            "lease" => Consistency::Lease,
+            "bounded" => Consistency::Bounded(Duration::from_millis(self.staleness_ms)),
+            "eventual" => Consistency::Eventual,
+            _ => Consistency::Linearizable,
+        }
+    }
+
+    fn time(&self) -> Option<Time> {
+        self.at.as_deref().map(number).map(Time::from_version)
+    }
+}
+
+/// Applies `change` if there is a value.
+fn maybe<T, V>(call: T, value: Option<V>, change: impl FnOnce(T, V) -> T) -> T {
+    match value {
+        Some(value) => change(call, value),
+        None => call,
+    }
+}
+
+macro_rules! with_options {
+    ($call:expr, $r:expr) => {
+        maybe($call.deadline($r.timeout()), $r.session.as_deref(), |call, name| call.session(&named(name)))
+    };
+}
+
+async fn batch(rows: &Keyspace, r: &Request) -> Answer {
+    let writes = r.steps.iter().fold(rows.batch(), |writes, s| match (s.op.as_str(), s.condition()) {
+        ("put", Some(expected)) => writes.put_when(raw(&s.key), expected, raw(&s.value)),
+        ("put", None) => writes.put(raw(&s.key), raw(&s.value)),
+        ("delete", _) => writes.delete(raw(&s.key)),
+        _ => writes.increment(raw(&s.key), number(&s.delta)),
+    });
+    let items = if r.atomic { writes.atomic() } else { writes }.await?.items;
+    items.into_iter().map(|item| Ok(item?.applied)).collect()
+}
+
+async fn step(t: &Transaction, rows: &Keyspace, s: &Request) -> Result<Option<Value>, Error> {
+    let key = raw(&s.key);
+    match s.op.as_str() {
+        "get" => return Ok(Some(json!(t.get(rows, key).await?.map(|row| text(&row.value))))),
+        "scan" => return Ok(Some(pairs(&t.scan(rows, raw(&s.prefix)..raw(&format!("{}\u{ff}", s.prefix))).await?))),
+        "append" => {
+            let old = t.get(rows, key.clone()).await?.map(|row| text(&row.value) + " ");
+            t.put(rows, key, old.unwrap_or_default() + &s.value);
+        }
+        "put" => t.put(rows, key, raw(&s.value)),
+        "delete" => t.delete(rows, key),
+        "require" => with(&s.name, |guard: &Guard| t.require_lock(guard)),
+        _ => drop(batch(rows, s).await?),
+    }
+    Ok(None)
+}
+
+async fn transaction(client: &Client, rows: &Keyspace, r: &Request) -> Answer {
+    let runs = &Mutex::new(Vec::new());
+    let body = |t| async move {
+        let run = runs.lock().len();
+        runs.lock().push(Vec::new());
+        for s in r.steps.iter().filter(|s| s.op != "interfere" || run == 0) {
+            let seen = step(&t, rows, s).await?;
+            runs.lock()[run].extend(seen);
+        }
+        Ok(())
+    };
+    client.transaction(body).await?;
+    Ok(json!(*runs.lock()))
+}
+
+async fn page(rows: &Keyspace, r: &Request) -> Answer {
+    let (mut found, mut token) = (Vec::new(), unhex(&r.token));
+    loop {
+        let missing = u32::try_from(r.size - found.len()).expect("a small page");
+        let scan = rows.scan_prefix(raw(&r.prefix)).page_rows(missing).page_token(token);
+        let part = scan.pages().try_next().await?.expect("a scan has a first page");
+        found.extend(part.rows);
+        token = part.next;
+        if token.is_empty() || found.len() == r.size {
+            return Ok(json!({"rows": pairs(&found), "token": hex(&token)}));
+        }
+    }
+}
+
+async fn run(r: &Request) -> Answer {
+    if r.op == "connect" {
+        let builder = Client::builder(&r.addresses).deadline(r.timeout()).connect_deadline(r.timeout());
+        let builder = maybe(builder, r.token_file.as_ref(), |builder, file| builder.token_file(file));
+        return Ok(keep(
+            "client",
+            maybe(builder, r.ca_file.as_ref(), |builder, file| builder.ca_file(file)).connect().await?,
+        ));
+    }
+    let client: Client = named("client");
+    let (rows, key, prefix) = (client.keyspace(&r.keyspace), raw(&r.key), raw(&r.prefix));
+    let range = prefix.clone()..raw(&format!("{}\u{ff}", r.prefix));
+    Ok(match r.op.as_str() {
+        "get" => {
+            let get = with_options!(rows.get(key).consistency(r.consistency()), r);
+            let get = maybe(if r.weaker { get.or_degrade() } else { get }, r.time(), |get, time| get.at(time));
+            let (row, info) = get.with_info().await?;
+            let level = format!("{:?}", info.consistency()).to_lowercase();
+            let version = row.as_ref().map_or(0, |row| row.version).to_string();
+            json!({"value": row.map(|row| text(&row.value)), "version": version, "level": level})
+        }
+        "getMany" => {
+            let found = rows.get_many(r.keys.iter().map(|key| raw(key))).await?;
+            found.into_iter().map(|row| row.map(|row| text(&row.value))).collect()
+        }
+        "put" | "touch" => {
+            let put =
+                if r.op == "put" { rows.put(key, raw(&r.value).repeat(r.repeat.max(1))) } else { rows.touch(key) };
+            let put = maybe(with_options!(put, r), r.condition(), |put, expected| put.when(expected));
+            let put = if r.ttl_ms > 0 { put.ttl(Duration::from_millis(r.ttl_ms)) } else { put };
+            written(&maybe(put, r.lease.as_deref(), |put, name| put.lease(&named(name))).await?)
+        }
+        "delete" => {
+            let delete = with_options!(rows.delete(key), r);
+            written(&maybe(delete, r.condition(), |delete, expected| delete.when(expected)).await?)
+        }
+        "increment" => written(&with_options!(rows.increment(key, number(&r.delta)), r).await?),
+        "batch" => batch(&rows, r).await?,
+        "transaction" => transaction(&client, &rows, r).await?,
+        "integers" => {
+            let numbers = client.integer_keyspace(&r.keyspace);
+            for key in &r.numbers {
+                numbers.put(number::<u64>(key), "").await?;
+            }
+            numbers.scan(1..).await?.iter().map(|row| row.key.to_string()).collect()
+        }
+        "scan" => {
+            let scan = with_options!(rows.scan_prefix(prefix).consistency(r.consistency()), r);
+            let scan = maybe(if r.reverse { scan.reverse() } else { scan }, r.limit, |scan, rows| scan.limit(rows));
+            pairs(&maybe(scan, r.time(), |scan, time| scan.at(time)).await?)
+        }
+        "page" => page(&rows, r).await?,
+        "count" => json!(rows.count(range).await?),
+        "deleteRange" => json!(rows.delete_range(range).await?),
+        "snapshot" => json!(client.snapshot([&r.keyspace]).await?.time().version().to_string()),
+        _ => run_named(&client, &rows, r).await?,
+    })
+}
+
+/// Runs the operations that make or use something with a name.
+async fn run_named(client: &Client, rows: &Keyspace, r: &Request) -> Answer {
+    let (name, ttl) = (r.name.as_str(), Duration::from_millis(r.ttl_ms));
+    Ok(match r.op.as_str() {
+        "cancel" => json!(with(&r.request.to_string(), future::AbortHandle::abort)),
+        "session" => keep(name, Session::from_token(unhex(&r.token))?),
+        "sessionToken" => json!(hex(&with(name, Session::token))),
+        "watch" => {
+            let watch = rows.watch_prefix(raw(&r.prefix)).from(unhex(&r.token));
+            let mut events = if r.ordered { watch.ordered() } else { watch }.events();
+            events.started().await?;
+            keep(name, SharedEvents::new(events.into()))
+        }
+        "next" => {
+            let mut events = named::<SharedEvents>(name).lock_owned().await;
+            let group = events.next_group().await?;
+            let group: Value =
+                group.iter().map(|one| json!([text(&one.key), one.value.as_deref().map(text)])).collect();
+            json!({"events": group, "token": hex(&events.token().unwrap_or_default())})
+        }
+        "mirror" => keep(name, Arc::new(client.mirror(rows.watch_prefix(raw(&r.prefix))).await?)),
+        "mirrored" => {
+            let mirror: Arc<Mirror> = named(name);
+            mirror.wait_for(r.time().map_or(0, Time::version)).await?;
+            mirror.read(|rows| pairs(rows.values()))
+        }
+        "lease" => keep(name, client.lease(ttl).await?),
+        "revoke" => json!(named::<Lease>(name).revoke().await?),
+        "lock" => keep(name, rows.lock(raw(&r.key), &client.lease(ttl).await?).within(r.timeout()).await?),
+        "held" => with(name, |guard: &Guard| json!({"held": guard.is_held(), "version": guard.version().to_string()})),
+        "unlock" => {
+            let guard = HELD.lock().remove(name).and_then(|guard| guard.downcast::<Guard>().ok());
+            json!(guard.expect("a lock").unlock().await?)
+        }
+        unknown => panic!("unknown operation {unknown}"),
+    })
+}
+
+async fn answer(r: Request, cancellation: future::AbortRegistration) {
+    let answer = match future::Abortable::new(run(&r), cancellation).await {
+        Ok(Ok(result)) => json!({"id": r.id, "result": result}),
+        Ok(Err(error)) => {
+            let outcome = error.outcome().map_or("", |outcome| match outcome {
+                Outcome::Applied => "applied",
+                Outcome::NotApplied => "not applied",
+                Outcome::Unknown => "unknown",
+            });
+            let (kind, waits) = (error.kind().as_str(), error.retry_after().is_some());
+            json!({"id": r.id, "kind": kind, "outcome": outcome, "waits": waits, "message": error.message()})
+        }
+        Err(future::Aborted) => {
+            json!({"id": r.id, "kind": "CANCELLED", "outcome": "unknown", "waits": false, "message": ""})
+        }
+    };
+    println!("{answer}");
+}
+
+fn main() -> anyhow::Result<()> {
+    #[cfg(debug_assertions)]
+    meridian::plant::set_from_env()?;
+    let runtime = tokio::runtime::Runtime::new()?;
+    for line in std::io::stdin().lines() {
+        let r: Request = serde_json::from_str(&line?)?;
+        let (cancel, cancellation) = future::AbortHandle::new_pair();
+        keep(&r.id.to_string(), cancel);
+        runtime.spawn(answer(r, cancellation));
+    }
+    Ok(())
+}

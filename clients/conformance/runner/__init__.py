@@ -1,0 +1,1 @@
+"""Starts nodes and the programs of the languages, installs faults, and records histories."""

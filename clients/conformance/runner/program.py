@@ -1,0 +1,89 @@
+"""The process of one language, which takes operations as JSON lines."""
+
+import itertools
+import json
+import subprocess
+import threading
+from concurrent.futures import Future
+from pathlib import Path
+
+from runner.cluster import PATIENCE
+
+
+class Failure(Exception):
+    """The error of a client."""
+
+    def __init__(self, language, answer):
+        super().__init__(f"{language}: {answer}")
+        self.kind, self.outcome, self.waits = answer["kind"], answer["outcome"], answer["waits"]
+
+
+class Program:
+    def __init__(self, language, command):
+        self.language = language
+        #: The keyspace of requests that name none.
+        self.keyspace = "default"
+        self.process = subprocess.Popen([command], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        self._ids, self._waiting, self._writing = itertools.count(1), {}, threading.Lock()
+        threading.Thread(target=self._read, daemon=True).start()
+
+    def send(self, op, **fields):
+        """Returns the future of the result. Its `id` is that of the request."""
+        future = Future()
+        future.id = next(self._ids)
+        self._waiting[future.id] = future
+        request = {"id": future.id, "op": op, "keyspace": self.keyspace, "timeoutMs": PATIENCE * 1000, **fields}
+        with self._writing:
+            self.process.stdin.write(json.dumps(request).encode() + b"\n")
+            self.process.stdin.flush()
+        return future
+
+    def __call__(self, op, **fields):
+        return result(self.send(op, **fields))
+
+    def fails(self, op, **fields):
+        """Returns the error of a request that must fail."""
+        error = self.send(op, **fields).exception(2 * PATIENCE)
+        assert isinstance(error, Failure), f"{self.language}: {op} has not failed: {error}"
+        return error
+
+    def memory(self):
+        """The most bytes that the process has had in memory."""
+        status = Path(f"/proc/{self.process.pid}/status").read_text()
+        return int(status.split("VmHWM:")[1].split()[0]) << 10
+
+    def close(self):
+        """The program closes its client, and must then end by itself."""
+        self.process.stdin.close()
+        try:
+            assert self.process.wait(PATIENCE) == 0, f"{self.language} has failed"
+        finally:
+            self.process.kill()
+
+    def _read(self):
+        for line in self.process.stdout:
+            answer = json.loads(line)
+            future = self._waiting.pop(answer["id"])
+            if "kind" in answer:
+                future.set_exception(Failure(self.language, answer))
+            else:
+                future.set_result(answer["result"])
+        for future in list(self._waiting.values()):
+            future.set_exception(EOFError(f"{self.language} has ended"))
+
+
+def result(future):
+    return future.result(2 * PATIENCE)
+
+
+def results(futures):
+    return [result(future) for future in list(futures)]
+
+
+def put(key, value="", **fields):
+    """A step of a batch or a transaction."""
+    return {"op": "put", "key": key, "value": value, **fields}
+
+
+def step(op, key="", **fields):
+    return {"op": op, "key": key, **fields}

@@ -1,0 +1,86 @@
+"""Nodes are killed, frozen and restarted. All languages run at the same time."""
+
+import signal
+
+import pytest
+
+from runner.cluster import PATIENCE, eventually
+from runner.fixtures import connect, each
+from runner.history import SPLITS, Load
+from runner.program import results
+
+FAULTS = {"killed": signal.SIGKILL, "frozen": signal.SIGSTOP, "restarted": signal.SIGTERM}
+
+
+@pytest.mark.parametrize("fault", ["killed", "frozen", pytest.param("restarted", marks=pytest.mark.long)])
+def test_no_call_fails_and_the_histories_are_right(fault, direct, running, pytestconfig):
+    """The clients are told one address, and must learn the others."""
+    programs = connect(running, direct.addresses[:1], direct.keyspace("--split-at", SPLITS))
+    each(programs, lambda one: (one("watch", name="w", prefix=""), one("mirror", name="m", prefix="")))
+    with Load(direct, programs) as load:
+        for node in range(3 if pytestconfig.getoption("long") else 1):
+            load.progress()
+            with direct.down(node, how=FAULTS[fault]):
+                version = programs[0]("put", key=f"node{node}", value="")["version"]
+                for program in programs:
+                    assert program("next", name="w")["events"] == [[f"node{node}", ""]]
+                    assert program("mirrored", name="m", at=version)[-1] == [f"node{node}", ""]
+                load.progress()
+        load.progress()
+    print("longest calls:", {language: round(seconds, 1) for language, seconds in load.longest.items()})
+    assert max(load.longest.values()) <= (pytestconfig.getoption("pause_max") or PATIENCE)
+
+
+@pytest.mark.parametrize("fault", ["killed", "frozen"])
+def test_the_first_address_is_down_before_the_start(fault, direct, running):
+    with direct.down(0, how=FAULTS[fault]):
+        each(
+            connect(running, direct.addresses, timeoutMs=20_000),
+            lambda one: one("put", key="a", value="", timeoutMs=20_000),
+        )
+
+
+def test_without_a_quorum_eventual_reads_work_and_errors_say_the_truth(direct, running):
+    programs = connect(running, direct.addresses, direct.keyspace())
+    programs[0]("put", key="a", value="1")
+    direct.run("kv", "get", "a", "--keyspace", programs[0].keyspace)
+
+    def test(program):
+        write = program.fails("increment", key=program.language, delta="1", timeoutMs=3000)
+        assert write.outcome in ("not applied", "unknown")
+        assert program.fails("get", key="a", timeoutMs=1000).outcome == ""
+        assert program("get", key="none", level="eventual")["level"] == "eventual"
+        assert program("get", key="none", weaker=True)["level"] == "eventual"
+        return write.outcome
+
+    with direct.down(0, 1):
+        outcomes = each(programs, test)
+    for program, outcome in zip(programs, outcomes, strict=True):
+        number = program("increment", key=program.language, delta="1", timeoutMs=20_000)["number"]
+        assert number == "1" or (number, outcome) == ("2", "unknown")
+
+
+def test_writes_to_a_frozen_cluster_need_bounded_memory(direct, start, stack):
+    """Each client is given 1 GiB of values, 32 MiB at a time."""
+    programs = connect(start(stack), direct.addresses, direct.keyspace())
+
+    def test(program):
+        for _ in range(32):
+            writes = [program.send("put", key="a", value="x", repeat=1 << 20, timeoutMs=50) for _ in range(32)]
+            assert all(write.exception(PATIENCE).outcome for write in writes)
+        assert program.memory() < 600 << 20, program.language
+
+    results(one.send("put", key="a", value="") for one in programs)
+    with direct.down(0, 1, 2, how=signal.SIGSTOP):
+        each(programs, test)
+    each(programs, lambda one: one("put", key="a", value=""))
+
+
+@pytest.mark.long
+def test_a_lease_outlives_its_node(direct, running):
+    programs = connect(running, direct.addresses[:1], direct.keyspace())
+    each(programs, lambda one: one("lock", name="l", key=one.language, ttlMs=12_000))
+    with direct.down(0, how=signal.SIGSTOP):
+        programs[0]("put", key="timer", value="", ttlMs=13_000)
+        eventually(lambda: programs[0]("get", key="timer")["value"] is None, "more than the TTL has passed")
+        assert all(one("held", name="l")["held"] and one("get", key=one.language)["value"] for one in programs)

@@ -1,0 +1,68 @@
+"""Watches and mirrors. test_failover.py has them beside faults of nodes."""
+
+import itertools
+import signal
+
+import pytest
+
+from runner.cluster import Cluster, eventually
+from runner.fixtures import connect, each
+from runner.program import put, results, step
+
+
+def test_another_language_continues_a_watch(programs):
+    programs[0]("watch", name="w", prefix="", ordered=True)
+    for number, (program, successor) in enumerate(itertools.pairwise([*programs, programs[0]])):
+        program("batch", steps=[put("a", str(number)), put("x", str(number))], atomic=True)
+        batch = program("next", name="w")
+        assert sorted(batch["events"]) == [["a", str(number)], ["x", str(number)]]
+        program("delete", key="a")
+        successor("watch", name="w", prefix="", ordered=True, token=batch["token"])
+        assert successor("next", name="w")["events"] == [["a", None]]
+
+
+def test_a_mirror_never_shows_half_a_transaction(programs):
+    def write(number):
+        steps = [put("a", str(number)), put("x", str(number)), put("n") if number % 2 else step("delete", "n")]
+        return programs[0].send("batch", steps=steps, atomic=True)
+
+    results([write(0)])
+    each(programs, lambda one: one("mirror", name="m", prefix=""))
+    for number in range(1, 40):
+        writing = write(number)
+        for rows in map(dict, results(one.send("mirrored", name="m") for one in programs * 3)):
+            assert rows["a"] == rows["x"] and ("n" in rows) == int(rows["a"]) % 2
+        results([writing])
+    version = programs[0]("get", key="a")["version"]
+    assert all(one("mirrored", name="m", at=version) == [["a", "39"], ["n", ""], ["x", "39"]] for one in programs)
+
+
+@pytest.mark.parametrize("mebibytes", [48, pytest.param(700, marks=pytest.mark.long)])
+def test_readers_that_fall_behind_the_history_are_told(mebibytes, tmp_path, start, stack):
+    """The watches are not read, and the processes of the mirrors are frozen."""
+    cluster = stack.enter_context(Cluster(tmp_path, settings=["history.bytes_max=1MiB"]))
+    watchers, mirrors = connect(start(stack), cluster.addresses), connect(start(stack), cluster.addresses)
+    each(watchers, lambda one: one("watch", name="w", prefix=""))
+    each(mirrors, lambda one: one("mirror", name="m", prefix=""))
+    try:
+        for one in mirrors:
+            one.process.send_signal(signal.SIGSTOP)
+        for _ in range(mebibytes):
+            results(watchers[0].send("put", key=f"large{n}", value="x", repeat=1 << 18) for n in range(4))
+        watchers[0]("deleteRange", prefix="large")
+        watchers[0]("put", key="last", value="")
+    finally:
+        for one in mirrors:
+            one.process.send_signal(signal.SIGCONT)
+
+    def read_on(program):
+        assert program.memory() < 600 << 20
+        while not (error := (batch := program.send("next", name="w")).exception(60)):
+            assert ["last", ""] not in batch.result()["events"], "the client has queued all events"
+        assert error.kind == "HISTORY_COMPACTED"
+
+    each(watchers, read_on)
+    each(
+        mirrors,
+        lambda one: eventually(lambda: one("mirrored", name="m") == [["last", ""]], "the mirror has loaded again"),
+    )
