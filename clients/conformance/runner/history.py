@@ -130,6 +130,10 @@ class Load:
             try:
                 answer = program(keyspace=history.keyspace, timeoutMs=TIMEOUT_MS, **request)
             except Failure as failure:
+                # An election can take longer than the router waits for a replica that is fresh enough.
+                if program.has_router and failure.kind == "TOO_STALE" and workload is levels:
+                    history.record(process, "fail", event)
+                    continue
                 raise AssertionError(
                     f"a call has failed after {time.monotonic() - began:.1f} s: {request}"
                 ) from failure

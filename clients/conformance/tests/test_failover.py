@@ -68,6 +68,7 @@ def test_writes_to_a_frozen_cluster_need_bounded_memory(direct, start, stack):
         for _ in range(32):
             writes = [program.send("put", key="a", value="x", repeat=1 << 20, timeoutMs=50) for _ in range(32)]
             assert all(write.exception(PATIENCE).outcome for write in writes)
+        print(program.language, "has needed", program.memory() >> 20, "MiB")
         assert program.memory() < 600 << 20, program.language
 
     results(one.send("put", key="a", value="") for one in programs)

@@ -116,8 +116,7 @@ def test_thousands_of_writes_pass_a_slow_one(direct, running):
     node = next(one for one in direct.run("partition", "list", "--keyspace", lone))["leader"]
     address = next(one["address"] for one in direct.run("node", "list") if one["id"] == node)
     with direct.down(direct.addresses.index(address), how=signal.SIGSTOP):
-        # The router of Rust and Python gives up on a partition that no node reaches.
-        patient = [one for one in programs if one.language not in ("rust", "python")]
+        patient = [one for one in programs if not one.has_router]
         slow = [one.send("increment", keyspace=lone, key=one.language, delta="1") for one in patient]
         for _ in range(21):
             results(one.send("increment", key=one.language, delta="1") for one in programs for _ in range(200))

@@ -57,8 +57,11 @@ def test_readers_that_fall_behind_the_history_are_told(mebibytes, tmp_path, star
 
     def read_on(program):
         assert program.memory() < 600 << 20
+        events = []
         while not (error := (batch := program.send("next", name="w")).exception(60)):
-            assert ["last", ""] not in batch.result()["events"], "the client has queued all events"
+            events += batch.result()["events"]
+            assert ["last", ""] not in events, "the client has queued all events"
+        print(program.language, "had buffered", len(events) // 4, "MiB")
         assert error.kind == "HISTORY_COMPACTED"
 
     each(watchers, read_on)
