@@ -106,8 +106,8 @@ impl Request {
     fn condition(&self) -> Option<Expected> {
         (self.if_absent.then_some(Expected::Absent))
             .or(self.if_present.then_some(Expected::Present))
-            .or(self.if_version.as_deref().map(number).map(Expected::Version))
-            .or(self.if_value.as_deref().map(raw).map(Expected::Value))
+            .or_else(|| self.if_version.as_deref().map(number).map(Expected::Version))
+            .or_else(|| self.if_value.as_deref().map(raw).map(Expected::Value))
     }
 
     fn consistency(&self) -> Consistency {
