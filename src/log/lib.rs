@@ -109,6 +109,9 @@ pub struct Recovered {
     pub purged: Option<(u64, Bytes)>,
     /// The entries by their indexes.
     pub entries: BTreeMap<u64, Bytes>,
+    /// The marker and the size of each earlier entry that the caller has taken out of `entries` to save memory. The engine leaves
+    /// it empty.
+    pub unloaded: Vec<(Bytes, u64)>,
     /// Whether the replica was destroyed.
     pub tombstone: bool,
 }

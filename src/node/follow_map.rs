@@ -18,6 +18,7 @@ use super::{
     replicas::Replicas,
     reshape::{children, recovery},
 };
+use crate::upkeep::retention;
 use bytes::Bytes;
 use meridian_base::{
     error::{Error, Reason},
@@ -227,6 +228,8 @@ async fn run_replica(
     // A node runs only one replica of a partition. So an earlier one is destroyed first.
     replicas.destroy(id).await;
     let machine = PartitionMachine::new(kv::Store::new(config), Arc::clone(&replicas.new_children));
+    // The log can have more changes than the node may remember.
+    machine.watchers().set_history_bytes_max(retention::SHARE_MIN.max(node.admission.history_bytes_max(0, 0, 0)));
     let group = replicas.open(id, replica, machine).await?;
     env::spawn(leaders::watch(Arc::downgrade(node), group.clone()));
     replicas.add_partition(map.version(), group);

@@ -57,6 +57,7 @@ pub use replica::{
     running::OpenError,
     seed::{SEED_AT, Seed, lacks_first_snapshot, seed, seed_log},
 };
+pub use storage::unload::unload_long_logs;
 pub use storage::{
     machine::{LogPosition, Machine, Restorer},
     snapshots::Claim,

@@ -418,7 +418,8 @@ impl World {
         let new = || Machine::new(settings, FakeClock::new(Instant::now() - self.0.trace.now(), clock));
         let machine = machines.entry(n).or_insert_with(new);
         assert!(machine.life.is_none() && !machine.crashing, "node {n} runs already");
-        let recovered = machine.disk.recover()?;
+        let mut recovered = machine.disk.recover()?;
+        meridian::raft::unload_long_logs(recovered.values_mut(), 0);
         if let Err(full) = machine.disk.put_meta("map", map.encode()) {
             // A real process would have ended itself now.
             machine.disk.crash(Lose::All);

@@ -119,8 +119,14 @@ impl ReplicaIndex {
 
     /// The indexes of each run, and where its frame is.
     pub(super) fn runs(&self) -> impl Iterator<Item = (Range<u64>, Location)> {
-        let ends = self.runs.iter().skip(1).map(|run| run.first).chain([self.extent.live.end]);
-        self.runs.iter().zip(ends).map(|(run, end)| (run.first..end, run.location))
+        self.runs_from(0)
+    }
+
+    /// The same, from the run with this index on.
+    pub(super) fn runs_from(&self, index: u64) -> impl Iterator<Item = (Range<u64>, Location)> {
+        let runs = self.runs.range(self.runs.partition_point(|run| run.first <= index).saturating_sub(1)..);
+        let ends = runs.clone().skip(1).map(|run| run.first).chain([self.extent.live.end]);
+        runs.zip(ends).map(|(run, end)| (run.first..end, run.location))
     }
 
     /// About how many bytes the live entries have that are in frames before `limit`.

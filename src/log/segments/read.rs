@@ -263,6 +263,7 @@ impl ReplicaOnDisk {
             committed: value(&self.values.committed),
             purged: self.values.purged.as_ref().map(|(upto, marker)| (*upto, marker.value.clone())),
             entries: self.entries.iter().map(|(index, (_, entry))| (*index, entry.clone())).collect(),
+            unloaded: Vec::new(),
             tombstone: self.values.tombstone.is_some(),
         }
     }

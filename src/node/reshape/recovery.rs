@@ -189,7 +189,10 @@ pub(crate) async fn rebuild_replica(
         replicas.shut_down(running.group()).await.map_err(io)?;
     }
     if !replicas.has_voted(id, replica.id) {
-        let found = replicas.recovered(id, from).unwrap_or_default();
+        let mut found = replicas.recovered(id, from).unwrap_or_default();
+        if !found.unloaded.is_empty() {
+            found = replicas.raft.recover(id, from).map_err(io)?;
+        }
         let machine = PartitionMachine::new(kv::Store::new(config), Arc::clone(&replicas.new_children));
         let (mut machine, last) =
             raft::recover_machine(&replicas.raft.storage.snapshots, id, from, &found, machine).await.map_err(io)?;

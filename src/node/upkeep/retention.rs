@@ -36,7 +36,7 @@ const UNUSED_MAX: Duration = Duration::from_secs(600);
 /// Most time to write a release.
 const RELEASE_DEADLINE: Duration = Duration::from_secs(5);
 /// Each replica may remember this many bytes of changes, however many replicas there are. Twice the largest batch.
-const SHARE_MIN: u64 = 4 << 20;
+pub(crate) const SHARE_MIN: u64 = 4 << 20;
 
 fn is_held(partition: &Partition) -> bool {
     partition.group().read(|machine, _| machine.store().hold(WATCH_HOLD).is_some())

@@ -474,6 +474,19 @@ impl<M: Machine> Group<M> {
         self.0.running.log.memory_bytes()
     }
 
+    /// By how many bytes the log since the last snapshot exceeds the state. A start reads the log before it builds the state, so it
+    /// needs this much more memory than the running replica.
+    #[must_use]
+    pub fn start_surplus_bytes(&self) -> u64 {
+        let running = &self.0.running;
+        running.snapshots.bytes_since.load(Ordering::Acquire).saturating_sub(running.cell.bytes())
+    }
+
+    /// Begins a snapshot in the background, unless one is under way. The log is purged afterwards.
+    pub fn begin_snapshot(&self) {
+        self.0.running.begin_snapshot();
+    }
+
     /// Drops the oldest applied log entries from memory until the others take no more than `memory_bytes`. They stay
     /// on disk, where replicas that lack them can still get them.
     pub fn shrink_log_memory(&self, memory_bytes: u64) {

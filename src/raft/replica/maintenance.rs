@@ -228,7 +228,7 @@ impl RunningReplica {
         }
     }
 
-    fn begin_snapshot(self: &Arc<Self>) {
+    pub(crate) fn begin_snapshot(self: &Arc<Self>) {
         if self.snapshotting.swap(true, Ordering::AcqRel) {
             return;
         }

@@ -40,6 +40,9 @@ pub async fn recover_machine<M: Machine>(
     if found.tombstone {
         return damaged("the replica was destroyed".to_owned());
     }
+    if !found.unloaded.is_empty() {
+        return Err(io::Error::other("its log must be read from the disk again"));
+    }
     let cell = MachineCell::new(machine, LogPosition::default());
     let snapshots = ReplicaSnapshots::new(group, replica, Arc::clone(snapshots));
     let mut last = None;

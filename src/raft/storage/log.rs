@@ -1,13 +1,14 @@
 //! The log of one replica: the latest entries in memory, all entries in the node's [`LogEngine`].
 //!
-//! Entries that are not applied yet are in memory. Applied entries stay there, too, while all entries in memory take no
+//! Entries that are not applied yet are in memory, except while a node [starts](super::unload).
+//! Applied entries stay there, too, while all entries in memory take no
 //! more than [`MEMORY_BYTES`]. So only a replica that is far behind makes the others read their disks.
 //! `replica::maintenance` decides how long the log may grow.
 //!
 //! Invariants:
 //! * Entries are contiguous. The first one follows the purged ones, if any.
 //! * Records reach the engine in the order of the calls, which openraft's core makes from one task.
-//! * Entries that have left the memory are applied, so they are never truncated.
+//! * Entries that have left the memory are committed, so they are never truncated.
 //! * An entry can be read when `append` returns, and is acknowledged only when it is durable. A vote can be read only
 //!   when it is durable.
 
@@ -83,8 +84,8 @@ impl Contents {
         held.or_else(|| self.on_disk.back().map(|(log_id, _)| *log_id)).or(self.purged)
     }
 
-    /// Whether the log has this entry, or has purged it. To be called only while the log is opened: all entries are in
-    /// memory then.
+    /// Whether the log has this entry, or has purged it. To be called only while the log is opened: the last committed
+    /// entry is in memory then.
     fn contains(&self, log_id: &LogId) -> bool {
         self.purged.is_some_and(|purged| *log_id <= purged)
             || self.range(log_id.index, log_id.index.saturating_add(1)).any(|entry| entry.log_id == *log_id)
@@ -219,6 +220,10 @@ impl Log {
             purged: found.purged.as_ref().map(|(_, marker)| codec::decode_log_id(marker)).transpose()?,
             ..Contents::default()
         };
+        for (marker, bytes) in &found.unloaded {
+            contents.on_disk.push_back((codec::decode_log_id(marker)?, *bytes));
+            contents.bytes += bytes;
+        }
         for (index, bytes) in &found.entries {
             let entry = decode_entry_at(*index, bytes)?;
             contents.push(entry).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;

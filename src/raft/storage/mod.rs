@@ -8,3 +8,4 @@ pub(crate) mod machine;
 pub(crate) mod snapshots;
 pub(crate) mod state_machine;
 pub(crate) mod stored;
+pub(crate) mod unload;

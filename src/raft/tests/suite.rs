@@ -160,8 +160,16 @@ async fn evicted_entries_are_read_from_disk(engine: Arc<dyn LogEngine>) {
     }
     assert!(log.limited_get_log_entries(5, 9).await.is_err(), "purged");
     let found = engine.recover().unwrap().remove(&place).unwrap();
-    let mut log = open(&engine, place, &found);
-    assert_eq!(log.try_get_log_entries(..).await.unwrap(), all[20..]);
+    // The second hint names an entry that was replaced.
+    for (hint, short_bytes, held) in
+        [(log_id(3, 1, 35), 0, 6), (log_id(2, 1, 35), 0, 20), (log_id(3, 1, 35), whole, 20)]
+    {
+        let mut found = Recovered { committed: Some(crate::types::codec::encode_log_id(&hint)), ..found.clone() };
+        crate::unload_long_logs([&mut found].into_iter(), short_bytes);
+        let mut log = open(&engine, place, &found);
+        assert_eq!((log.bytes(), log.memory_bytes()), (whole / 2, whole / 40 * held));
+        assert_eq!(log.try_get_log_entries(..).await.unwrap(), all[20..]);
+    }
 }
 
 #[tokio::test]

@@ -26,7 +26,7 @@ impl Writer {
     ) -> io::Result<Vec<Bytes>> {
         let (mut read, mut bytes) = (Vec::new(), 0);
         let Some(replica) = self.replicas.get(&key) else { return Ok(read) };
-        for (run, location) in replica.runs() {
+        for (run, location) in replica.runs_from(indexes.start).take_while(|(run, _)| run.start < indexes.end) {
             let next = indexes.start + read.len() as u64;
             let wanted = next..run.end.min(indexes.end);
             if wanted.is_empty() || !run.contains(&next) {
