@@ -20,7 +20,7 @@
 //! | history | the rows that a partition has replaced lately, for watches and reads at a time |
 //! | anchor | of the partitions of a transaction, the one with the first written key. Its leader coordinates, and its log decides |
 //! | record | the locks and new values of a transaction in one partition, until it ends |
-//! | store | in [`kv`], the state of any partition. In [`etcd`], the one partition that etcd's API uses |
+//! | store | in [`kv`], the state of any partition. In [`etcd`], a partition that stands for one etcd |
 //! | revision | etcd's number of a transaction that changes keys |
 //! | session | what a client has seen, so that its reads do not go back |
 //! | write session | numbers the writes of a client, so that each is applied once |

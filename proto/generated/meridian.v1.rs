@@ -3345,7 +3345,7 @@ pub struct RestoreKeyspaceReply {
 /// A request without a token comes from the user `anonymous`. Until its grants are changed, it may do everything.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct User {
-    /// Name: 1 to 64 characters of a-z, 0-9, ".", "\_" and "-", beginning with a letter.
+    /// Name: 1 to 64 characters of a-z, 0-9, ".", "\_" and "-", beginning with a letter or, from feature level 4 on, a digit.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     /// What the user may do.
@@ -3393,6 +3393,18 @@ pub struct ListUsersReply {
     /// The users, ordered by name. `anonymous` is always among them.
     #[prost(message, repeated, tag = "1")]
     pub users: ::prost::alloc::vec::Vec<User>,
+    /// The store and the roles of each user that has any, by its name.
+    #[prost(btree_map = "string, message", tag = "2")]
+    pub etcd_users: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        EtcdUser,
+    >,
+    /// The roles of etcd's API, by name.
+    #[prost(btree_map = "string, message", tag = "3")]
+    pub etcd_roles: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        EtcdRole,
+    >,
 }
 /// Adds, changes or removes a user.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3584,6 +3596,135 @@ pub struct AdvanceEtcdReply {
     /// Its revision.
     #[prost(uint64, tag = "1")]
     pub revision: u64,
+}
+/// Raises the revision of a store of etcd's API.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AdvanceEtcdStoreRequest {
+    /// The store: `_etcd` or `_etcd.NAME`.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// As in `AdvanceEtcdRequest`.
+    #[prost(uint64, tag = "2")]
+    pub revision: u64,
+}
+/// Asks for the stores of etcd's API.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListEtcdStoresRequest {}
+/// The stores of etcd's API.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListEtcdStoresReply {
+    /// The stores, ordered by name.
+    #[prost(message, repeated, tag = "1")]
+    pub stores: ::prost::alloc::vec::Vec<EtcdStore>,
+}
+/// A store of etcd's API.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EtcdStore {
+    /// Its keyspace: `_etcd` or `_etcd.NAME`.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// Ids of the nodes with a replica.
+    #[prost(uint64, repeated, tag = "2")]
+    pub nodes: ::prost::alloc::vec::Vec<u64>,
+    /// Its quota of bytes. 0: none.
+    #[prost(uint64, tag = "3")]
+    pub quota_bytes: u64,
+    /// Left out if no replica has answered. Below feature level 4, only the replica of the node that was called answers.
+    #[prost(message, optional, tag = "4")]
+    pub figures: ::core::option::Option<EtcdFigures>,
+}
+/// The size and the load of a store of etcd's API.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EtcdFigures {
+    /// Id of the node that leads it. 0: none is known.
+    #[prost(uint64, tag = "1")]
+    pub leader: u64,
+    /// Its revision.
+    #[prost(uint64, tag = "2")]
+    pub revision: u64,
+    /// The number of its keys.
+    #[prost(uint64, tag = "3")]
+    pub keys: u64,
+    /// Bytes of its keys and values.
+    #[prost(uint64, tag = "4")]
+    pub bytes: u64,
+    /// Bytes of the changes that it remembers.
+    #[prost(uint64, tag = "5")]
+    pub history_bytes: u64,
+    /// The first revision at which a watch can begin.
+    #[prost(uint64, tag = "6")]
+    pub first_revision: u64,
+    /// Whether it has forgotten revisions that no client has compacted, for lack of room.
+    #[prost(bool, tag = "7")]
+    pub is_compacted_early: bool,
+    /// The number of its leases.
+    #[prost(uint64, tag = "8")]
+    pub leases: u64,
+    /// The number of watches, at all nodes together.
+    #[prost(uint64, tag = "9")]
+    pub watchers: u64,
+    /// Requests per second, at all nodes together.
+    #[prost(uint64, tag = "10")]
+    pub requests_per_s: u64,
+}
+/// The settings of a user for etcd's API.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EtcdUser {
+    /// The store of its calls, unless their port or TLS name chooses another. Empty: `_etcd`.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// Names of its roles. The role `root` gives the right admin on its store.
+    #[prost(string, repeated, tag = "2")]
+    pub roles: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// Adds or changes a user, with its store and roles.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SetEtcdUserRequest {
+    /// The name, the grants and the tokens.
+    #[prost(message, optional, tag = "1")]
+    pub change: ::core::option::Option<SetUserRequest>,
+    /// The store and the roles.
+    #[prost(message, optional, tag = "2")]
+    pub etcd: ::core::option::Option<EtcdUser>,
+}
+/// Permissions that users get in addition to their grants.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct EtcdRole {
+    /// The permissions.
+    #[prost(message, repeated, tag = "1")]
+    pub permissions: ::prost::alloc::vec::Vec<EtcdPermission>,
+    /// Version of this record. Every change gives it a higher one.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+}
+/// A right on a range of keys in a store.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EtcdPermission {
+    /// Read or write.
+    #[prost(enumeration = "Right", tag = "1")]
+    pub right: i32,
+    /// The store.
+    #[prost(string, tag = "2")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// The first key.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub start: ::prost::bytes::Bytes,
+    /// The key behind the last one. Empty: there is no end.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub end: ::prost::bytes::Bytes,
+}
+/// Adds, changes or removes a role.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SetEtcdRoleRequest {
+    /// Name of the role.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The new permissions. Left out: the role is removed, also from its users.
+    #[prost(message, optional, tag = "2")]
+    pub role: ::core::option::Option<EtcdRole>,
+    /// `EtcdRole.version` of the record that is replaced. 0: the role is new.
+    #[prost(uint64, tag = "3")]
+    pub was: u64,
 }
 /// What a grant allows. Each right includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -4337,6 +4478,100 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("meridian.v1.Admin", "AdvanceEtcd"));
             self.inner.unary(req, path, codec).await
         }
+        /// As `AdvanceEtcd`, for any store. Needs the right admin on its keyspace.
+        pub async fn advance_etcd_store(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AdvanceEtcdStoreRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AdvanceEtcdReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/meridian.v1.Admin/AdvanceEtcdStore",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("meridian.v1.Admin", "AdvanceEtcdStore"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists the stores of etcd's API on which the caller has a right, with their figures.
+        pub async fn list_etcd_stores(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListEtcdStoresRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListEtcdStoresReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/meridian.v1.Admin/ListEtcdStores",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("meridian.v1.Admin", "ListEtcdStores"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// As `SetUser`, and also sets the store and the roles of the user, which `SetUser` leaves as they are. Needs feature level 4.
+        pub async fn set_etcd_user(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetEtcdUserRequest>,
+        ) -> std::result::Result<tonic::Response<super::SetUserReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/meridian.v1.Admin/SetEtcdUser",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("meridian.v1.Admin", "SetEtcdUser"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Adds, changes or removes a role of etcd's API. Needs the right admin on everything, and feature level 4.
+        pub async fn set_etcd_role(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetEtcdRoleRequest>,
+        ) -> std::result::Result<tonic::Response<super::SetUserReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/meridian.v1.Admin/SetEtcdRole",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("meridian.v1.Admin", "SetEtcdRole"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Lets the cluster continue from the node that gets the request, after all others are lost for good. Acknowledged
         /// writes that this node does not have are lost. Without `accept_data_loss` it changes nothing and describes what would
         /// be lost. The node does not answer while it recovers: repeat the request until `recovered` is true.
@@ -4570,6 +4805,32 @@ pub mod admin_server {
             tonic::Response<super::AdvanceEtcdReply>,
             tonic::Status,
         >;
+        /// As `AdvanceEtcd`, for any store. Needs the right admin on its keyspace.
+        async fn advance_etcd_store(
+            &self,
+            request: tonic::Request<super::AdvanceEtcdStoreRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AdvanceEtcdReply>,
+            tonic::Status,
+        >;
+        /// Lists the stores of etcd's API on which the caller has a right, with their figures.
+        async fn list_etcd_stores(
+            &self,
+            request: tonic::Request<super::ListEtcdStoresRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListEtcdStoresReply>,
+            tonic::Status,
+        >;
+        /// As `SetUser`, and also sets the store and the roles of the user, which `SetUser` leaves as they are. Needs feature level 4.
+        async fn set_etcd_user(
+            &self,
+            request: tonic::Request<super::SetEtcdUserRequest>,
+        ) -> std::result::Result<tonic::Response<super::SetUserReply>, tonic::Status>;
+        /// Adds, changes or removes a role of etcd's API. Needs the right admin on everything, and feature level 4.
+        async fn set_etcd_role(
+            &self,
+            request: tonic::Request<super::SetEtcdRoleRequest>,
+        ) -> std::result::Result<tonic::Response<super::SetUserReply>, tonic::Status>;
         /// Lets the cluster continue from the node that gets the request, after all others are lost for good. Acknowledged
         /// writes that this node does not have are lost. Without `accept_data_loss` it changes nothing and describes what would
         /// be lost. The node does not answer while it recovers: repeat the request until `recovered` is true.
@@ -5749,6 +6010,182 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AdvanceEtcdSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/meridian.v1.Admin/AdvanceEtcdStore" => {
+                    #[allow(non_camel_case_types)]
+                    struct AdvanceEtcdStoreSvc<T: Admin>(pub Arc<T>);
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::AdvanceEtcdStoreRequest>
+                    for AdvanceEtcdStoreSvc<T> {
+                        type Response = super::AdvanceEtcdReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AdvanceEtcdStoreRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::advance_etcd_store(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AdvanceEtcdStoreSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/meridian.v1.Admin/ListEtcdStores" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListEtcdStoresSvc<T: Admin>(pub Arc<T>);
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::ListEtcdStoresRequest>
+                    for ListEtcdStoresSvc<T> {
+                        type Response = super::ListEtcdStoresReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListEtcdStoresRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::list_etcd_stores(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListEtcdStoresSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/meridian.v1.Admin/SetEtcdUser" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetEtcdUserSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::SetEtcdUserRequest>
+                    for SetEtcdUserSvc<T> {
+                        type Response = super::SetUserReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetEtcdUserRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::set_etcd_user(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetEtcdUserSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/meridian.v1.Admin/SetEtcdRole" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetEtcdRoleSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::SetEtcdRoleRequest>
+                    for SetEtcdRoleSvc<T> {
+                        type Response = super::SetUserReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetEtcdRoleRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::set_etcd_role(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetEtcdRoleSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

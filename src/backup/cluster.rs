@@ -41,8 +41,8 @@ pub trait Cluster: Send + Sync {
     }
 
     /// Its users.
-    fn users(&self) -> BoxFuture<'_, Result<Vec<v1::User>, Error>> {
-        Box::pin(async { Ok(Vec::new()) })
+    fn users(&self) -> BoxFuture<'_, Result<v1::ListUsersReply, Error>> {
+        Box::pin(async { Ok(v1::ListUsersReply::default()) })
     }
 
     /// Whether the user has no right on a keyspace of this name. Such a user cannot tell whether it exists.
@@ -118,10 +118,10 @@ impl Cluster for Connected {
         Some(Nodes::new(self.client.router().clone(), self.deadline, self.patience))
     }
 
-    fn users(&self) -> BoxFuture<'_, Result<Vec<v1::User>, Error>> {
+    fn users(&self) -> BoxFuture<'_, Result<v1::ListUsersReply, Error>> {
         Box::pin(async move {
             let admin = self.client.admin();
-            self.insist(|| admin.users()).await
+            self.insist(|| admin.users_and_roles()).await
         })
     }
 

@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 pub struct SavedQuota {
     pub(crate) name: String,
     pub(crate) is_user: bool,
-    bytes_max: u64,
-    rows_max: u64,
-    requests_per_s_max: u64,
+    pub(crate) bytes_max: u64,
+    pub(crate) rows_max: u64,
+    pub(crate) requests_per_s_max: u64,
 }
 
 impl SavedQuota {

@@ -268,6 +268,8 @@ bugs! {
     CountOfLatestRevision = "count-of-latest-revision", "no other system", "the reads of etcd's API";
     /// The renewal of a lease of etcd's API is confirmed, but does not move its end.
     RenewedLeaseEnds = "renewed-lease-ends", "etcd #15247 (a stuck leader revoked renewed leases)", "the leases of etcd's API";
+    /// A node passes a call of etcd's API on without the name of its store, so the default store answers it.
+    StoreNameDropped = "store-name-dropped", "no other system", "the replies of etcd's API";
 }
 
 /// Whether this bug is planted: never, in a build without debug assertions.

@@ -89,7 +89,7 @@ enum Command {
     /// Make the certificates with which nodes prove who they are
     #[command(subcommand)]
     Cert(commands::cert::Command),
-    /// Prepare the store that programs reach with etcd's API
+    /// List and prepare the stores that programs reach with etcd's API
     #[command(subcommand)]
     Etcd(commands::etcd::Command),
     /// Measure throughput and latency, in a keyspace of its own unless --keyspace names one

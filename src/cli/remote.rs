@@ -206,9 +206,9 @@ impl Remote {
     ///
     /// # Errors
     /// When the cluster refuses or gives no answer.
-    pub async fn users(&self) -> Result<Vec<v1::User>, Error> {
+    pub async fn users(&self) -> Result<v1::ListUsersReply, Error> {
         let admin = self.client.admin();
-        self.in_time(async move { Ok(admin.users().await?) }).await
+        self.in_time(async move { Ok(admin.users_and_roles().await?) }).await
     }
 
     /// The keyspaces by name.

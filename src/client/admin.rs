@@ -130,8 +130,7 @@ impl Admin {
     /// # Errors
     /// `PERMISSION_DENIED` unless this client may do everything.
     pub async fn users(&self) -> Result<Vec<v1::User>, Error> {
-        let reply: v1::ListUsersReply = self.call(Unary::new("Admin/ListUsers", &v1::ListUsersRequest {})).await?;
-        Ok(reply.users)
+        Ok(self.users_and_roles().await?.users)
     }
 
     /// Adds, changes or removes a user, and waits until every node in contact has the change.
@@ -326,6 +325,63 @@ impl Admin {
         let request = v1::AdvanceEtcdRequest { revision };
         let reply: v1::AdvanceEtcdReply = self.call(Unary::new("Admin/AdvanceEtcd", &request).with_timeout()).await?;
         Ok(reply.revision)
+    }
+
+    /// As [`Self::advance_etcd`], for the store in this keyspace: `_etcd` or `_etcd.NAME`.
+    ///
+    /// # Errors
+    /// The same, and `NOT_INITIALIZED` if there is no such store.
+    pub async fn advance_etcd_store(&self, keyspace: &str, revision: u64) -> Result<u64, Error> {
+        // Older nodes have only that call.
+        if keyspace == meridian_placement::ETCD_KEYSPACE {
+            return self.advance_etcd(revision).await;
+        }
+        let request = v1::AdvanceEtcdStoreRequest { keyspace: keyspace.to_owned(), revision };
+        let reply: v1::AdvanceEtcdReply =
+            self.call(Unary::new("Admin/AdvanceEtcdStore", &request).with_timeout()).await?;
+        Ok(reply.revision)
+    }
+
+    /// The stores of etcd's API on which this client has a right, with their figures.
+    ///
+    /// # Errors
+    /// When no node answers.
+    pub async fn etcd_stores(&self) -> Result<Vec<v1::EtcdStore>, Error> {
+        let reply: v1::ListEtcdStoresReply =
+            self.call(Unary::new("Admin/ListEtcdStores", &v1::ListEtcdStoresRequest {}).with_timeout()).await?;
+        Ok(reply.stores)
+    }
+
+    /// As [`Self::users`], with their stores and the roles of etcd's API.
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn users_and_roles(&self) -> Result<v1::ListUsersReply, Error> {
+        self.call(Unary::new("Admin/ListUsers", &v1::ListUsersRequest {})).await
+    }
+
+    /// As [`Self::set_user`]. With `etcd`, it also sets the store and the roles of the user.
+    ///
+    /// # Errors
+    /// The same, and `VERSION_MISMATCH` before `meridian cluster upgrade`.
+    pub async fn set_etcd_user(
+        &self,
+        change: v1::SetUserRequest,
+        etcd: Option<v1::EtcdUser>,
+    ) -> Result<v1::SetUserReply, Error> {
+        if etcd.is_none() {
+            return self.set_user(change).await;
+        }
+        let request = v1::SetEtcdUserRequest { change: Some(change), etcd };
+        self.call(Unary::new("Admin/SetEtcdUser", &request).with_timeout()).await
+    }
+
+    /// Adds, changes or removes a role of etcd's API, and waits until every node in contact has the change.
+    ///
+    /// # Errors
+    /// As [`Self::set_etcd_user`].
+    pub async fn set_etcd_role(&self, request: v1::SetEtcdRoleRequest) -> Result<v1::SetUserReply, Error> {
+        self.call(Unary::new("Admin/SetEtcdRole", &request).with_timeout()).await
     }
 
     /// Lists the quotas that this client may know of, with their use.

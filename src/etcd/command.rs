@@ -12,6 +12,9 @@ pub struct Command {
     /// What to do. `None` is no valid command.
     #[prost(oneof = "Action", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
     pub action: Option<Action>,
+    /// The store remembers the order of the changes, for their events. Needs feature level 4.
+    #[prost(bool, tag = "9")]
+    pub keeps_order: bool,
 }
 
 // It has no floating-point numbers.
@@ -59,7 +62,7 @@ pub struct Revoke {
 
 impl From<Action> for Command {
     fn from(action: Action) -> Self {
-        Self { action: Some(action) }
+        Self { action: Some(action), keeps_order: false }
     }
 }
 

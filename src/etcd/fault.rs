@@ -12,6 +12,7 @@ pub struct Fault {
     pub message: Cow<'static, str>,
 }
 
+const UNKNOWN: u8 = 2;
 const INVALID_ARGUMENT: u8 = 3;
 const NOT_FOUND: u8 = 5;
 const PERMISSION_DENIED: u8 = 7;
@@ -52,6 +53,15 @@ faults! {
     LEASE_NOT_FOUND = NOT_FOUND, "requested lease not found";
     LEASE_EXISTS = FAILED_PRECONDITION, "lease already exists";
     AUTH_NOT_ENABLED = FAILED_PRECONDITION, "authentication is not enabled";
+    USER_EXISTS = FAILED_PRECONDITION, "user name already exists";
+    USER_NOT_FOUND = FAILED_PRECONDITION, "user name not found";
+    ROLE_EXISTS = FAILED_PRECONDITION, "role name already exists";
+    ROLE_NOT_FOUND = FAILED_PRECONDITION, "role name not found";
+    ROLE_NOT_GRANTED = FAILED_PRECONDITION, "role is not granted to the user";
+    PERMISSION_NOT_GRANTED = FAILED_PRECONDITION, "permission is not granted to the role";
+    ROLE_EMPTY = INVALID_ARGUMENT, "role name is empty";
+    PERMISSION_NOT_GIVEN = INVALID_ARGUMENT, "permission not given";
+    INVALID_AUTH = INVALID_ARGUMENT, "invalid auth management";
     DENIED = PERMISSION_DENIED, "permission denied";
     INVALID_TOKEN = UNAUTHENTICATED, "invalid auth token";
     NO_LEADER = UNAVAILABLE, "no leader";
@@ -60,6 +70,12 @@ faults! {
 }
 
 impl Fault {
+    /// An error of a lock or an election. etcd gives these no code and no prefix.
+    #[must_use]
+    pub const fn of_election(message: &'static str) -> Self {
+        Self { code: UNKNOWN, message: Cow::Borrowed(message) }
+    }
+
     /// A request that is wrong in a way for which etcd has no text.
     pub fn invalid(message: impl fmt::Display) -> Self {
         Self::own(INVALID_ARGUMENT, message)
@@ -84,6 +100,7 @@ impl Fault {
     #[must_use]
     pub const fn label(&self) -> &'static str {
         match self.code {
+            UNKNOWN => "UNKNOWN",
             INVALID_ARGUMENT => "INVALID_ARGUMENT",
             NOT_FOUND => "NOT_FOUND",
             PERMISSION_DENIED => "PERMISSION_DENIED",

@@ -1,6 +1,6 @@
 //! The messages and errors of etcd's v3 API, which nodes speak at a port of its own.
 //!
-//! Programs that speak etcd share one *store*: the single partition of the keyspace `_etcd`. The store counts its
+//! A *store* stands for one etcd. It is the single partition of the keyspace `_etcd` or `_etcd.NAME`. A store counts its
 //! *revision*: 1 while it is new, and one more for each transaction that changes a key.
 //!
 //! | to learn about | read |
@@ -9,7 +9,7 @@
 //! | what a log entry holds | `command` |
 //! | errors | `fault` |
 //! | what requests do to the store | `kv::store::etcd` |
-//! | forwarding, watches and the end of leases | `server::etcd` |
+//! | forwarding, watches and the end of leases | `service::etcd` |
 //! | the port: gRPC, JSON and users | `server::etcd_port` |
 
 /// The messages, from `proto/etcd/etcd.proto`.
@@ -36,7 +36,7 @@ pub use shape::{KEY_BYTES_MAX, REQUEST_BYTES_MAX};
 pub const DESCRIPTORS: &[u8] = include_bytes!("../../proto/generated/etcd.bin");
 
 /// The version of etcd that nodes report. Clients choose features by it: Kubernetes asks for the progress of its watches
-/// from 3.5.13 on. It tries `RangeStream` whatever the version, and uses `Range` when that is unimplemented.
+/// from 3.5.13 on. It tries `RangeStream` whatever the version.
 pub const VERSION: &str = "3.6.5";
 /// The version of the cluster and of its storage that nodes report.
 pub const CLUSTER_VERSION: &str = "3.6.0";

@@ -2,6 +2,8 @@
 
 use super::fault::Fault;
 
+const PACKAGES: [&str; 3] = ["/etcdserverpb.", "/v3lockpb.", "/v3electionpb."];
+
 macro_rules! methods {
     ($($method:ident = $number:literal, $service:literal, $json:literal;)*) => {
         /// A method that nodes answer. Its number is sent between nodes, and never changes.
@@ -21,7 +23,7 @@ macro_rules! methods {
             /// The method at this path of gRPC.
             #[must_use]
             pub fn at(path: &str) -> Option<Self> {
-                match path.strip_prefix("/etcdserverpb.")? {
+                match PACKAGES.iter().find_map(|package| path.strip_prefix(package))? {
                     $(concat!($service, "/", stringify!($method)) => Some(Self::$method),)*
                     _ => None,
                 }
@@ -71,6 +73,28 @@ methods! {
     HashKV = 17, "Maintenance", "maintenance/hashkv";
     AuthStatus = 18, "Auth", "auth/status";
     Authenticate = 19, "Auth", "auth/authenticate";
+    RangeStream = 20, "KV", "kv/rangestream";
+    AuthEnable = 21, "Auth", "auth/enable";
+    UserAdd = 22, "Auth", "auth/user/add";
+    UserGet = 23, "Auth", "auth/user/get";
+    UserList = 24, "Auth", "auth/user/list";
+    UserDelete = 25, "Auth", "auth/user/delete";
+    UserChangePassword = 26, "Auth", "auth/user/changepw";
+    UserGrantRole = 27, "Auth", "auth/user/grant";
+    UserRevokeRole = 28, "Auth", "auth/user/revoke";
+    RoleAdd = 29, "Auth", "auth/role/add";
+    RoleGet = 30, "Auth", "auth/role/get";
+    RoleList = 31, "Auth", "auth/role/list";
+    RoleDelete = 32, "Auth", "auth/role/delete";
+    RoleGrantPermission = 33, "Auth", "auth/role/grant";
+    RoleRevokePermission = 34, "Auth", "auth/role/revoke";
+    Lock = 35, "Lock", "lock/lock";
+    Unlock = 36, "Lock", "lock/unlock";
+    Campaign = 37, "Election", "election/campaign";
+    Proclaim = 38, "Election", "election/proclaim";
+    Leader = 39, "Election", "election/leader";
+    Observe = 40, "Election", "election/observe";
+    Resign = 41, "Election", "election/resign";
 }
 
 impl Method {
@@ -86,8 +110,6 @@ impl Method {
             () if has(&["downgrade"]) => "see `meridian cluster upgrade --help`",
             () if has(&["snapshot"]) => "use `meridian backup create`",
             () if has(&["auth"]) => "use `meridian user`",
-            () if has(&["rangestream"]) => "use Range",
-            () if has(&["lock", "election"]) => "use the locks and elections of a client library, or `meridian lock`",
             () => "this port speaks version 3 of etcd's API",
         };
         Fault::unimplemented(format_args!("there is no {path} here; {instead}"))

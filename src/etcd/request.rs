@@ -78,7 +78,7 @@ impl Request {
             Method::HashKV => Self::Hash(read::<pb::HashKvRequest>(message)?.revision),
             Method::Alarm => Self::Alarms,
             Method::Defragment => Self::Nothing,
-            Method::Watch | Method::AuthStatus | Method::Authenticate => {
+            _ => {
                 return Err(Fault::invalid(format_args!("{} is no request to the store", method.label())));
             }
         };

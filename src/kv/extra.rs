@@ -4,7 +4,7 @@
 //! that older releases read.
 
 use super::codec::{DecodeError, Reader, mix, put_bytes, put_u64, put_varint};
-use super::etcd::Etcd;
+use super::etcd::{Etcd, Orders};
 use super::table::{Expiry, Exported, PackedRow, Recorded};
 use meridian_base::key::{Version, version_at};
 use std::collections::BTreeMap;
@@ -37,6 +37,8 @@ const HOLDS: u8 = 1;
 const HISTORY: u8 = 2;
 /// The tag of the section with the state of etcd's API.
 const ETCD: u8 = 3;
+/// The tag of the section with the order of etcd's events. Only commands of feature level 4 fill it.
+const ETCD_ORDERS: u8 = 4;
 
 /// The kind of a hold in its section. Others may follow.
 const WINDOW: u8 = 1;
@@ -103,6 +105,10 @@ impl Extra {
             etcd.encode(&mut section);
             out.push(ETCD);
             put_bytes(out, &section);
+            if !etcd.orders.is_empty() {
+                out.push(ETCD_ORDERS);
+                put_bytes(out, &etcd.orders.encode());
+            }
         }
     }
 
@@ -134,6 +140,10 @@ impl Extra {
                     (extra.last_change, extra.etcd) = (section.u64()?, Some(Etcd::decode(&mut section)?));
                     section.end()?;
                 }
+                ETCD_ORDERS => match &mut extra.etcd {
+                    Some(etcd) => etcd.orders = Orders::decode(&mut section)?,
+                    None => return reader.fail("an order of events without a store"),
+                },
                 _ => return reader.fail("a section of an unknown kind"),
             }
         }

@@ -76,6 +76,7 @@ impl State {
             if let Some(etcd) = &mut extra.etcd {
                 history.forget_some(etcd.needless_until().min(held_after.unwrap_or(Version::MAX)), FORGOTTEN_MAX);
                 etcd.revisions.forget(history.horizon(&[], None));
+                etcd.orders.forget_before(etcd.revisions.first());
             } else if let Some(until) = held_after {
                 history.forget_until(until);
             }

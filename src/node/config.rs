@@ -20,6 +20,7 @@
 //! * the defaults are valid: `meridian start` without any setting gives a usable node.
 
 pub mod bounds;
+mod etcd_port;
 mod setting;
 pub mod units;
 mod validate;
@@ -55,6 +56,7 @@ impl fmt::Display for Storage {
     }
 }
 
+pub use etcd_port::EtcdPort;
 pub use meridian_telemetry::LogFormat;
 pub use setting::{Setting, SettingValue, Unit, VARIABLE_PREFIX, list};
 
@@ -180,9 +182,19 @@ define_settings! {
         #[setting("console.hosts")]
         console_hosts: Vec<String> = Vec::new(),
 
-        /// Address at which the node speaks etcd's API, such as `0.0.0.0:2379`. Without it, the node does not.
-        #[setting("etcd.listen", flag = "etcd-listen", value = "IP:PORT")]
-        etcd_listen: Option<SocketAddr> = None,
+        /// Addresses at which the node speaks etcd's API, such as `0.0.0.0:2379`. Without one, the node does not.
+        /// `0.0.0.0:2381=events` serves only the store `_etcd.events`. The flag can be repeated.
+        #[setting("etcd.listen", flag = "etcd-listen", value = "IP:PORT[=STORE]")]
+        etcd_listen: Vec<EtcdPort> = Vec::new(),
+
+        /// With `etcd.example.com`, clients that connect with TLS to `NAME.etcd.example.com` use the store `_etcd.NAME`.
+        #[setting("etcd.tls_suffix", flag = "etcd-tls-suffix", value = "DOMAIN")]
+        etcd_tls_suffix: Option<String> = None,
+
+        /// Requests per second that this node takes for each named store while the cluster has other stores. Further
+        /// requests wait. `auto` is 1,000 for each core; 0 is no limit.
+        #[setting("etcd.store_requests_per_s")]
+        etcd_store_requests_per_s: Option<u64> = None,
 
         /// Address of this node in etcd's list of members, such as `https://n1.example.com:2379`. Some clients switch to
         /// it. Without it, the node names its own host, with `https` if it has certificates.

@@ -7,8 +7,9 @@
 //! The placement driver keeps the users, and sends them to all nodes together with the map. So each node checks
 //! requests alone, also when the driver is out of contact.
 //!
-//! [`User`], [`Grant`], [`Token`] and [`SetUser`] are stored as protobuf messages. Never change the number or the type
-//! of a field.
+//! A [`Role`] of etcd's API is a list of grants that several users can have.
+//!
+//! The records and their changes are stored as protobuf messages. Never change the number or the type of a field.
 //!
 //! Invariants:
 //! * the cluster never has the secret of a token, only its SHA-256;
@@ -24,6 +25,11 @@ use std::{collections::BTreeMap, fmt, sync::Arc};
 pub const ANONYMOUS: &str = "anonymous";
 /// Stands for all keyspaces in a [`Grant`].
 pub const ALL: &str = "*";
+/// The role that gives a user the right admin on its store. It needs no record.
+pub const ROOT_ROLE: &str = "root";
+/// The default store of etcd's API, from feature level 3 on. It has one partition. Users see it, so that grants, quotas and
+/// backups cover it.
+pub const ETCD_KEYSPACE: &str = "_etcd";
 
 /// What a grant allows. Each right includes those before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, prost::Enumeration)]
@@ -62,13 +68,25 @@ pub struct Grant {
     /// The grant covers only the keys that begin with this.
     #[prost(bytes = "bytes", tag = "3")]
     pub prefix: Bytes,
+    /// Only in roles: the grant covers the keys from `prefix` up to this one instead. Empty: the range has no end.
+    #[prost(bytes = "bytes", optional, tag = "4")]
+    pub end: Option<Bytes>,
 }
 
 impl Grant {
     /// A grant on all keys of a keyspace, or on everything.
     #[must_use]
     pub fn new(right: Right, keyspace: &str) -> Self {
-        Self { right: right.into(), keyspace: keyspace.to_owned(), prefix: Bytes::new() }
+        Self { right: right.into(), keyspace: keyspace.to_owned(), prefix: Bytes::new(), end: None }
+    }
+
+    /// The keys that it covers.
+    #[must_use]
+    pub fn span(&self) -> Span {
+        match &self.end {
+            Some(end) => Span { start: self.prefix.clone(), end: Some(end.clone()).filter(|end| !end.is_empty()) },
+            None => Span::prefix(&self.prefix),
+        }
     }
 
     fn is_for(&self, keyspace: &str) -> bool {
@@ -77,14 +95,15 @@ impl Grant {
 
     /// Whether this grant allows all that `other` allows.
     fn includes(&self, other: &Self) -> bool {
-        self.right() >= other.right() && self.is_for(&other.keyspace) && other.prefix.starts_with(&self.prefix)
+        self.right() >= other.right() && self.is_for(&other.keyspace) && self.covers(&Keys::Range(other.span()))
     }
 
     fn covers(&self, keys: &Keys<'_>) -> bool {
         match keys {
-            _ if self.prefix.is_empty() => true,
+            _ if self.prefix.is_empty() && self.end.is_none() => true,
+            Keys::One(key) if self.end.is_some() => self.span().contains(key),
             Keys::One(key) => key.starts_with(&self.prefix),
-            Keys::Range(range) => Span::prefix(&self.prefix).contains_span(range),
+            Keys::Range(range) => self.span().contains_span(range),
         }
     }
 }
@@ -92,6 +111,9 @@ impl Grant {
 impl fmt::Display for Grant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.right(), self.keyspace)?;
+        if let Some(end) = &self.end {
+            return write!(f, ", keys from {} up to {}", printable(&self.prefix), printable(end));
+        }
         if self.prefix.is_empty() { Ok(()) } else { write!(f, ", keys that begin with {}", printable(&self.prefix)) }
     }
 }
@@ -122,6 +144,48 @@ pub struct User {
     /// Version of the map with which the record got this content. Later records of the user have higher versions.
     #[prost(uint64, tag = "3")]
     pub version: u64,
+    /// Its store and roles. From feature level 4 on.
+    #[prost(message, optional, tag = "4")]
+    pub etcd: Option<EtcdUser>,
+    /// The grants of its roles. [`Users`] derives them, and never stores or sends them.
+    #[prost(message, repeated, tag = "5")]
+    pub role_grants: Vec<Grant>,
+}
+
+/// The settings of a user for etcd's API.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct EtcdUser {
+    /// The store of its calls. Empty: the default one.
+    #[prost(string, tag = "1")]
+    pub keyspace: String,
+    /// Names of its roles.
+    #[prost(string, repeated, tag = "2")]
+    pub roles: Vec<String>,
+}
+
+/// The record of a role.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct Role {
+    /// What its users may do.
+    #[prost(message, repeated, tag = "1")]
+    pub grants: Vec<Grant>,
+    /// As [`User::version`].
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+}
+
+/// Changes the record of a role.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct SetRole {
+    /// Name of the role.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// Version of the record that is replaced. 0: there is none.
+    #[prost(uint64, tag = "2")]
+    pub was: u64,
+    /// The new record; its version is ignored. `None` removes the role, also from its users.
+    #[prost(message, optional, tag = "3")]
+    pub role: Option<Role>,
 }
 
 /// Keys that a request names. They are compared with grants in both layouts of a keyspace, because a hashed keyspace
@@ -135,22 +199,39 @@ pub enum Keys<'a> {
 }
 
 impl User {
+    /// Its own grants, and those of its roles.
+    pub fn all_grants(&self) -> impl Iterator<Item = &Grant> {
+        self.grants.iter().chain(&self.role_grants)
+    }
+
+    /// The names of its roles.
+    #[must_use]
+    pub fn roles(&self) -> &[String] {
+        self.etcd.as_ref().map_or(&[], |etcd| &etcd.roles)
+    }
+
+    /// The keyspace of the store that its calls of etcd's API use.
+    #[must_use]
+    pub fn etcd_store(&self) -> &str {
+        self.etcd.as_ref().filter(|etcd| !etcd.keyspace.is_empty()).map_or(ETCD_KEYSPACE, |etcd| &etcd.keyspace)
+    }
+
     /// Whether the user has a right on these keys of a keyspace.
     #[must_use]
     pub fn may(&self, right: Right, keyspace: &str, keys: &Keys<'_>) -> bool {
-        self.grants.iter().any(|grant| grant.right() >= right && grant.is_for(keyspace) && grant.covers(keys))
+        self.all_grants().any(|grant| grant.right() >= right && grant.is_for(keyspace) && grant.covers(keys))
     }
 
     /// Whether one of the user's grants allows all that this grant allows.
     #[must_use]
     pub fn includes(&self, grant: &Grant) -> bool {
-        grant.right() == Right::Nothing || self.grants.iter().any(|own| own.includes(grant))
+        grant.right() == Right::Nothing || self.all_grants().any(|own| own.includes(grant))
     }
 
     /// Whether the user administers a keyspace.
     #[must_use]
     pub fn administers(&self, keyspace: &str) -> bool {
-        self.grants.iter().any(|grant| grant.right() == Right::Admin && grant.is_for(keyspace))
+        self.all_grants().any(|grant| grant.right() == Right::Admin && grant.is_for(keyspace))
     }
 
     /// Whether the user may do everything.
@@ -162,7 +243,7 @@ impl User {
     /// Whether the user may know that the keyspace exists, and how it is split into partitions.
     #[must_use]
     pub fn sees(&self, keyspace: &str) -> bool {
-        self.grants.iter().any(|grant| grant.is_for(keyspace))
+        self.all_grants().any(|grant| grant.is_for(keyspace))
     }
 }
 
@@ -175,7 +256,8 @@ pub struct SetUser {
     /// Version of the record that is replaced. 0: there is none.
     #[prost(uint64, tag = "2")]
     pub was: u64,
-    /// The new record; its version is ignored. `None` removes the user.
+    /// The new record; its version is ignored. `None` removes the user. Without [`User::etcd`], the user keeps its store and
+    /// roles: an older program that adds a token does not know them.
     #[prost(message, optional, tag = "3")]
     pub user: Option<User>,
 }
@@ -187,6 +269,8 @@ pub(super) struct UsersMessage {
     users: BTreeMap<String, User>,
     #[prost(uint64, tag = "2")]
     version: u64,
+    #[prost(btree_map = "string, message", tag = "3")]
+    roles: BTreeMap<String, Role>,
 }
 
 /// A user with the name.
@@ -196,6 +280,15 @@ pub struct Account {
     pub name: String,
     /// The record.
     pub user: User,
+}
+
+impl Account {
+    fn with_roles(name: String, user: User, roles: &BTreeMap<String, Role>) -> Arc<Self> {
+        let of_roles = user.roles().iter().filter_map(|role| roles.get(role)).flat_map(|role| role.grants.clone());
+        let is_root = user.roles().iter().any(|role| role == ROOT_ROLE);
+        let role_grants = of_roles.chain(is_root.then(|| Grant::new(Right::Admin, user.etcd_store()))).collect();
+        Arc::new(Self { name, user: User { role_grants, ..user } })
+    }
 }
 
 /// Why a token is refused.
@@ -211,6 +304,7 @@ pub enum TokenFault {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Users {
     accounts: BTreeMap<String, Arc<Account>>,
+    roles: BTreeMap<String, Role>,
     /// The owner of each token, by the id of the token.
     by_token: BTreeMap<String, Arc<Account>>,
     /// Whether requests without a token are limited.
@@ -220,7 +314,7 @@ pub struct Users {
 }
 
 impl Users {
-    fn new(accounts: BTreeMap<String, Arc<Account>>, version: u64) -> Self {
+    fn new(accounts: BTreeMap<String, Arc<Account>>, roles: BTreeMap<String, Role>, version: u64) -> Self {
         let tokens = |account: &Arc<Account>| {
             let account = Arc::clone(account);
             let ids: Vec<String> = account.user.tokens.iter().map(|token| token.id.clone()).collect();
@@ -228,7 +322,7 @@ impl Users {
         };
         let by_token = accounts.values().flat_map(tokens).collect();
         let is_closed = accounts.get(ANONYMOUS).is_some_and(|anonymous| !anonymous.user.may_everything());
-        Self { accounts, by_token, is_closed, version }
+        Self { accounts, roles, by_token, is_closed, version }
     }
 
     /// The users of a cluster that begins with this version of the map, and accepts no request without a token.
@@ -284,11 +378,32 @@ impl Users {
         match user {
             Some(user) => {
                 let user = User { version, ..user };
-                accounts.insert(name.clone(), Arc::new(Account { name, user }));
+                accounts.insert(name.clone(), Account::with_roles(name, user, &self.roles));
             }
             None => drop(accounts.remove(&name)),
         }
-        Self::new(accounts, version)
+        Self::new(accounts, self.roles.clone(), version)
+    }
+
+    /// The roles of etcd's API, by name.
+    #[must_use]
+    pub const fn roles(&self) -> &BTreeMap<String, Role> {
+        &self.roles
+    }
+
+    /// The users after a change of a role that comes with this version of the map. `None` removes the role.
+    pub(super) fn with_role(&self, name: &String, role: Option<Role>, version: u64) -> Self {
+        let (mut accounts, mut roles) = (self.accounts.clone(), self.roles.clone());
+        roles.remove(name);
+        roles.extend(role.map(|role| (name.clone(), Role { version, ..role })));
+        for account in accounts.values_mut().filter(|account| account.user.roles().contains(name)) {
+            let mut user = User { version, ..account.user.clone() };
+            if let Some(etcd) = user.etcd.as_mut().filter(|_| !roles.contains_key(name)) {
+                etcd.roles.retain(|role| role != name);
+            }
+            *account = Account::with_roles(account.name.clone(), user, &roles);
+        }
+        Self::new(accounts, roles, version)
     }
 
     /// The users as bytes, for a node that comes back.
@@ -309,14 +424,16 @@ impl Users {
 
     /// The users as a message. `None` if there was never one.
     pub(super) fn to_message(&self) -> Option<UsersMessage> {
-        let users = || self.accounts.values().map(|account| (account.name.clone(), account.user.clone())).collect();
-        (self.version != 0).then(|| UsersMessage { users: users(), version: self.version })
+        let record = |user: &User| User { role_grants: Vec::new(), ..user.clone() };
+        let users = || self.accounts.values().map(|account| (account.name.clone(), record(&account.user))).collect();
+        (self.version != 0).then(|| UsersMessage { users: users(), version: self.version, roles: self.roles.clone() })
     }
 
     pub(super) fn of_message(message: UsersMessage) -> Self {
         let accounts = message.users.into_iter();
-        let accounts = accounts.map(|(name, user)| (name.clone(), Arc::new(Account { name, user }))).collect();
-        Self::new(accounts, message.version)
+        let accounts =
+            accounts.map(|(name, user)| (name.clone(), Account::with_roles(name, user, &message.roles))).collect();
+        Self::new(accounts, message.roles, message.version)
     }
 }
 

@@ -20,7 +20,7 @@ mod encoding;
 pub use encoding::{decode_answer, encode_answer};
 
 use super::{
-    access::SetUser,
+    access::{SetRole, SetUser},
     map::{Keyspace, Standing},
     policies::{Dropped, SetQuota},
 };
@@ -173,6 +173,9 @@ pub enum Command {
         /// The new number.
         replicas: u32,
     },
+    /// Changes a role of etcd's API.
+    #[serde(skip)]
+    SetRole(SetRole),
 }
 
 /// Recovers a partition from a single replica, the survivor.

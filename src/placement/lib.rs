@@ -65,7 +65,7 @@ pub use load::{Loads, PartitionLoad};
 pub use map::DeltaResult as Fit;
 pub use map::{
     ChunkedMap, DeltaResult, ETCD_COPY_SUFFIX, ETCD_KEYSPACE, Keyspace, LEASES_KEYSPACE, Map, MapDelta, Node, Standing,
-    is_internal,
+    etcd_keyspace, etcd_store_name, is_etcd_store, is_internal,
 };
 pub use partition::{MergeTask, Partition, PendingMerge, PendingSplit, Phase};
 pub use planner::{Balancer, MergePlanner, MergeProposal, SplitBy, SplitPlanner, SplitProposal};

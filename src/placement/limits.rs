@@ -3,9 +3,9 @@
 //! The driver checks each command while it applies it. So these limits are part of the stored format: two releases that
 //! run together must have the same ones.
 
-use super::access::{ALL, ANONYMOUS, Right, User};
+use super::access::{ALL, ANONYMOUS, Right, Role, User};
 use super::command::{Field, Refusal, RegisterNode, SplitPoints};
-use super::map::{ETCD_KEYSPACE, Node, Standing, WEIGHT_MILLI_DEFAULT};
+use super::map::{ETCD_KEYSPACE, Node, Standing, WEIGHT_MILLI_DEFAULT, etcd_store_name, is_etcd_store};
 use bytes::Bytes;
 use meridian_base::feature::Level;
 use meridian_base::key::{KeyKind, Layout, NodeId, Span, integer_key, position_of_token, printable};
@@ -29,7 +29,7 @@ pub const PARTITIONS_PER_CREATE_MAX: usize = 1_024;
 pub const SPLIT_POINT_BYTES_MAX: usize = 1_024;
 /// Most nodes ever registered.
 pub const NODES_MAX: usize = 10_000;
-/// Most keyspaces at one time.
+/// Most keyspaces at one time; see [`at_level`].
 pub const KEYSPACES_MAX: usize = 1_024;
 /// Longest history of a keyspace: one day.
 pub const HISTORY_MS_MAX: u64 = 86_400_000;
@@ -40,18 +40,26 @@ pub const PARTITIONS_MAX: usize = 200_000;
 /// They become one log entry, so they are sent to other nodes in one message and written to the disk at once. At most
 /// 32 MiB of messages can wait for a connection. Clients of the partition wait during the merge.
 pub const MERGE_BYTES_MAX: u64 = 8 << 20;
-/// Most users at one time.
+/// Most users at one time, and most roles; see [`at_level`].
 pub const USERS_MAX: usize = 1_000;
 /// Most grants of a user.
 pub const GRANTS_MAX: usize = 100;
-/// Most quotas of keyspaces and users together.
+/// Most quotas of keyspaces and users together; see [`at_level`].
 pub const QUOTAS_MAX: usize = 2_048;
 /// Most tokens of a user.
 pub const TOKENS_MAX: usize = 100;
 /// Most bytes of the id of a token.
 pub const TOKEN_ID_BYTES_MAX: usize = 16;
+/// The quota with which a named store of etcd's API begins, as an etcd does. A full node would stop the writes of all its stores.
+pub const STORE_QUOTA_BYTES: u64 = 2 << 30;
 /// The keyspace that always exists.
 pub const DEFAULT_KEYSPACE: &str = "default";
+
+/// The limit of keyspaces, users or quotas in a cluster with this feature level. Each store of etcd's API needs one of each.
+#[must_use]
+pub fn at_level(limit: usize, level: Level) -> usize {
+    if level >= Level::FOURTH { 4 * limit } else { limit }
+}
 
 fn field(field: Field, why: String) -> Refusal {
     Refusal::FieldInvalid { field, why }
@@ -62,10 +70,53 @@ fn field(field: Field, why: String) -> Refusal {
 /// # Errors
 /// [`Refusal::NameInvalid`].
 pub fn check_name(name: &str, level: Level) -> Result<(), Refusal> {
-    if name == ETCD_KEYSPACE && level >= Level::THIRD { Ok(()) } else { check_word("keyspace", name) }
+    match etcd_store_name(name).filter(|_| level >= Level::FOURTH) {
+        Some(store) if name.len() > NAME_BYTES_MAX => {
+            let most = NAME_BYTES_MAX - (name.len() - store.len());
+            Err(Refusal::NameInvalid(format!("the name of a store has at most {most} bytes")))
+        }
+        Some(store) => check_word("store", store, true),
+        None if name == ETCD_KEYSPACE && level >= Level::THIRD => Ok(()),
+        None => check_word("keyspace", name, false),
+    }
 }
 
-pub(super) fn check_word(what: &str, name: &str) -> Result<(), Refusal> {
+/// Checks that a keyspace of this name would be a store of etcd's API.
+///
+/// # Errors
+/// [`Refusal::NameInvalid`].
+pub fn check_store(keyspace: &str) -> Result<(), Refusal> {
+    if is_etcd_store(keyspace) {
+        return check_name(keyspace, Level::FOURTH);
+    }
+    Err(Refusal::NameInvalid(format!("{} is neither _etcd nor _etcd.NAME", printable(keyspace.as_bytes()))))
+}
+
+/// Checks the name and the new record of a role.
+pub(super) fn check_role(name: &str, role: &Role) -> Result<(), Refusal> {
+    let refuse = |why: String| Err(field(Field::User, why));
+    if name.is_empty() || name.len() > NAME_BYTES_MAX || name.chars().any(char::is_control) {
+        return refuse(format!("the name of a role has 1 to {NAME_BYTES_MAX} bytes, and no control character"));
+    }
+    if role.grants.len() > GRANTS_MAX {
+        return refuse(format!("a role has at most {GRANTS_MAX} permissions"));
+    }
+    for grant in &role.grants {
+        check_store(&grant.keyspace)?;
+        let longest = grant.prefix.len().max(grant.end.as_ref().map_or(0, Bytes::len));
+        if !matches!(grant.right(), Right::Read | Right::Write) || longest > SPLIT_POINT_BYTES_MAX {
+            return refuse(format!("a permission is read or write, on keys of at most {SPLIT_POINT_BYTES_MAX} bytes"));
+        }
+    }
+    Ok(())
+}
+
+/// From feature level 4 on, the name may begin with a digit: Kamaji names its users after UUIDs.
+pub(super) fn check_user_name(name: &str, level: Level) -> Result<(), Refusal> {
+    check_word("user", name, level >= Level::FOURTH)
+}
+
+fn check_word(what: &str, name: &str, may_begin_with_digit: bool) -> Result<(), Refusal> {
     let allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"._-".contains(&byte);
     let refuse = |why: &str| Err(Refusal::NameInvalid(format!("{what} name {}: {why}", printable(name.as_bytes()))));
     if name.starts_with('_') {
@@ -74,7 +125,8 @@ pub(super) fn check_word(what: &str, name: &str) -> Result<(), Refusal> {
     if name.is_empty() || name.len() > NAME_BYTES_MAX {
         return refuse(&format!("a name has 1 to {NAME_BYTES_MAX} bytes, this one has {}", name.len()));
     }
-    if !name.as_bytes()[0].is_ascii_lowercase() || !name.bytes().all(allowed) {
+    let first = name.as_bytes()[0];
+    if !(first.is_ascii_lowercase() || may_begin_with_digit && first.is_ascii_digit()) || !name.bytes().all(allowed) {
         return refuse("a name begins with a letter and has only a-z, 0-9, \".\", \"_\" and \"-\"");
     }
     Ok(())
@@ -85,13 +137,19 @@ pub(super) fn check_word(what: &str, name: &str) -> Result<(), Refusal> {
 /// # Errors
 /// [`Refusal::NameInvalid`], [`Refusal::FieldInvalid`].
 pub fn check_user(name: &str, user: &User, level: Level) -> Result<(), Refusal> {
-    check_word("user", name)?;
+    check_user_name(name, level)?;
     let refuse = |why: String| Err(field(Field::User, why));
     if user.grants.len() > GRANTS_MAX || user.tokens.len() > TOKENS_MAX {
         return refuse(format!("a user has at most {GRANTS_MAX} grants and {TOKENS_MAX} tokens"));
     }
     if name == ANONYMOUS && !user.tokens.is_empty() {
         return refuse(format!("{ANONYMOUS} has no tokens: it stands for the requests without one"));
+    }
+    if let Some(etcd) = &user.etcd {
+        check_store(user.etcd_store())?;
+        if etcd.roles.len() > GRANTS_MAX {
+            return refuse(format!("a user has at most {GRANTS_MAX} roles"));
+        }
     }
     for grant in &user.grants {
         if grant.keyspace != ALL {

@@ -32,23 +32,42 @@ use meridian_base::{
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
+pub use super::access::ETCD_KEYSPACE;
+
 /// The internal keyspace whose only partition is the placement driver's group.
 pub const DRIVER_KEYSPACE: KeyspaceId = KeyspaceId(0);
 /// Name of [`DRIVER_KEYSPACE`].
 pub const DRIVER_KEYSPACE_NAME: &str = "_driver";
 /// The internal keyspace of leases. The first lease creates it.
 pub const LEASES_KEYSPACE: &str = "_leases";
-/// The keyspace of etcd's API, from feature level 3 on. It has one partition. Users see it, so that grants, quotas and backups
-/// cover it.
-pub const ETCD_KEYSPACE: &str = "_etcd";
-/// A keyspace whose name ends like this, such as `check-_etcd`, accepts keys and values as large as those of etcd's API.
+/// A keyspace whose name contains this, such as `check-_etcd`, accepts keys and values as large as those of etcd's API.
 pub const ETCD_COPY_SUFFIX: &str = "-_etcd";
 
 /// Whether the keyspace of this name is internal: clients do not see it, and no grant includes it.
 #[must_use]
 pub fn is_internal(keyspace: &str) -> bool {
-    keyspace.starts_with('_') && keyspace != ETCD_KEYSPACE
+    keyspace.starts_with('_') && !is_etcd_store(keyspace)
 }
+
+/// Whether the keyspace of this name is a store of etcd's API: `_etcd`, or `_etcd.NAME` from feature level 4 on.
+#[inline]
+#[must_use]
+pub fn is_etcd_store(keyspace: &str) -> bool {
+    keyspace.strip_prefix(ETCD_KEYSPACE).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+}
+
+/// The name of a named store: `events` for the keyspace `_etcd.events`.
+#[must_use]
+pub fn etcd_store_name(keyspace: &str) -> Option<&str> {
+    keyspace.strip_prefix(ETCD_KEYSPACE)?.strip_prefix('.')
+}
+
+/// The keyspace of a store that a user has named, as `events` or as `_etcd.events`.
+#[must_use]
+pub fn etcd_keyspace(store: &str) -> String {
+    if is_etcd_store(store) { store.to_owned() } else { format!("{ETCD_KEYSPACE}.{store}") }
+}
+
 /// Weight of a node that is registered without one, in thousandths.
 pub const WEIGHT_MILLI_DEFAULT: u32 = 1_000;
 
@@ -364,17 +383,29 @@ impl Map {
         self.keyspaces.get(self.by_name.get(name)?)
     }
 
-    /// The partition that etcd's API uses, if there is one.
+    /// The partition of the store of etcd's API in this keyspace.
     #[must_use]
-    pub fn etcd_store(&self) -> Option<&Partition> {
-        self.partitions_of(self.keyspace_by_name(ETCD_KEYSPACE)?.id).next()
+    pub fn etcd_store(&self, keyspace: &str) -> Option<&Partition> {
+        self.partitions_of(self.keyspace_by_name(keyspace).filter(|_| is_etcd_store(keyspace))?.id).next()
     }
 
-    /// Whether this is the keyspace of etcd's API, or was until it was dropped. Its partition is never split.
+    /// All stores of etcd's API, with the names of their keyspaces.
+    pub fn etcd_stores(&self) -> impl Iterator<Item = (&str, &Partition)> {
+        let stores = self.keyspaces().values().filter(|keyspace| is_etcd_store(&keyspace.name));
+        stores.filter_map(|keyspace| Some((keyspace.name.as_str(), self.partitions_of(keyspace.id).next()?)))
+    }
+
+    /// Whether this is a store whose watches only its replicas serve, so that they must stay where the clients expect them.
+    #[must_use]
+    pub fn is_pinned_for_etcd(&self, id: KeyspaceId) -> bool {
+        self.feature_level() < Level::FOURTH && self.is_for_etcd(id)
+    }
+
+    /// Whether this is a store of etcd's API, or was one until it was dropped. Its partition is never split.
     #[must_use]
     pub fn is_for_etcd(&self, id: KeyspaceId) -> bool {
         let dropped = self.policies.dropped.get(&id.0).map(|dropped| &dropped.name);
-        dropped.or_else(|| self.keyspaces().get(&id).map(|found| &found.name)).is_some_and(|name| name == ETCD_KEYSPACE)
+        dropped.or_else(|| self.keyspaces().get(&id).map(|found| &found.name)).is_some_and(|name| is_etcd_store(name))
     }
 
     /// The partition that holds `position`.

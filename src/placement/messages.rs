@@ -9,7 +9,7 @@
 //! Never change the number or the type of a field.
 
 use super::{
-    access::{SetUser, UsersMessage},
+    access::{SetRole, SetUser, UsersMessage},
     policies::{Dropped, Policies, SetQuota},
 };
 use bytes::Bytes;
@@ -66,7 +66,7 @@ pub(super) struct CommandMessage {
     /// Of `Bootstrap`: whether every request needs a token.
     #[prost(bool, tag = "11")]
     pub(super) is_closed: bool,
-    #[prost(oneof = "NewCommand", tags = "3, 4, 10, 12, 13, 14, 15, 16, 17")]
+    #[prost(oneof = "NewCommand", tags = "3, 4, 10, 12, 13, 14, 15, 16, 17, 18")]
     pub(super) new: Option<NewCommand>,
     /// Of `Bootstrap`: whether the new cluster accepts only encrypted connections.
     #[prost(bool, tag = "5")]
@@ -94,6 +94,8 @@ pub(super) enum NewCommand {
     PurgeKeyspace(u64),
     #[prost(message, tag = "17")]
     SetReplicas(SetReplicas),
+    #[prost(message, tag = "18")]
+    SetRole(SetRole),
 }
 
 /// Lets the cluster accept only encrypted connections.

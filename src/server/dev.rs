@@ -96,7 +96,7 @@ impl DevCluster {
             let handle = start(settings.clone()).await?;
             self.addresses.push(handle.address());
             self.http_addresses.push(handle.http_address());
-            let (listen, http, etcd_listen) = (handle.address(), handle.http_address(), handle.etcd_address());
+            let (listen, http, etcd_listen) = (handle.address(), handle.http_address(), handle.etcd_ports().to_vec());
             self.configs.push(NodeConfig { listen, http, etcd_listen, ..settings });
             self.nodes.push(Some(handle));
             if let Some(first) = self.node(0).filter(|_| index == 0) {
@@ -121,10 +121,18 @@ impl DevCluster {
             storage: if config.data.is_some() { Storage::Disk } else { Storage::Memory },
             listen: loopback(port),
             http: loopback(http_port),
-            etcd_listen: config.template.etcd_listen.map(|first| match first.port() {
-                0 => first,
-                port => SocketAddr::new(first.ip(), port.saturating_add(index as u16)),
-            }),
+            etcd_listen: config
+                .template
+                .etcd_listen
+                .iter()
+                .cloned()
+                .map(|mut one| {
+                    if let first @ 1.. = one.address.port() {
+                        one.address.set_port(first.saturating_add(index as u16));
+                    }
+                    one
+                })
+                .collect(),
             join: self.addresses.iter().map(ToString::to_string).collect(),
             ..config.template.clone()
         }
@@ -139,7 +147,7 @@ impl DevCluster {
     /// Addresses of etcd's API on all nodes, in order. None unless the template has one.
     #[must_use]
     pub fn etcd_addresses(&self) -> Vec<SocketAddr> {
-        self.configs.iter().filter_map(|config| config.etcd_listen).collect()
+        self.configs.iter().filter_map(|config| Some(config.etcd_listen.first()?.address)).collect()
     }
 
     /// HTTP addresses of all nodes, in order.

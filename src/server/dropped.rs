@@ -94,11 +94,9 @@ pub(super) async fn restore(
     let keyspace = named(&map, name).pop().ok_or_else(gone)?;
     let reply =
         node.driver().execute(&Command::RestoreKeyspace { keyspace, name: new_name.to_owned() }, deadline).await;
-    let next = match new_name {
-        meridian_placement::ETCD_KEYSPACE => {
-            "there is only one store for etcd's API: restore a backup of the dropped one"
-        }
-        _ => "restore the dropped one under another name, with --as NAME",
+    let next = match meridian_placement::is_etcd_store(new_name) {
+        true => "restore the dropped store under another name, with --as _etcd.NAME",
+        false => "restore the dropped one under another name, with --as NAME",
     };
     let reply = reply.map_err(|error| match error.reason {
         Reason::KeyspaceExists => {

@@ -49,8 +49,9 @@ mod rows;
 pub mod stopped;
 mod topology;
 
+pub use console::calls::etcd_store_json;
 pub use meridian_kv::etcd_key_value;
-pub use meridian_placement::ETCD_KEYSPACE;
+pub use meridian_placement::{ETCD_KEYSPACE, etcd_keyspace, etcd_store_name, is_etcd_store};
 pub use meridian_service::etcd::{Etcd, WatchOptions};
 pub use meridian_service::responder::Responder;
 
@@ -170,10 +171,10 @@ impl ServerHandle {
         self.http
     }
 
-    /// Address of etcd's API, if the setting `etcd.listen` turns it on.
+    /// Addresses of etcd's API, if the setting `etcd.listen` turns it on.
     #[must_use]
-    pub fn etcd_address(&self) -> Option<SocketAddr> {
-        self.process.config.etcd_listen
+    pub fn etcd_ports(&self) -> &[meridian_node::config::EtcdPort] {
+        &self.process.config.etcd_listen
     }
 
     /// Whether everybody who can reach the node can use it, because it accepts plain connections.
@@ -315,8 +316,7 @@ async fn start_process(
     let (socket, address) = reserve("listen", config.listen)?;
     let (http_socket, http) = reserve("http", config.http)?;
     let http_listener = listen_on("http", http_socket, http)?;
-    let etcd = config.etcd_listen.map(|address| reserve("etcd.listen", address)).transpose()?;
-    config.etcd_listen = etcd.as_ref().map(|(_, address)| *address);
+    let etcd = reserve_for_etcd(&mut config)?;
     let advertised = config.advertised_at(address);
     let (failed, failures) = watch::channel(None);
     let scope = Scope::random();
@@ -362,23 +362,36 @@ async fn start_process(
     serve(handle, socket, etcd).await
 }
 
+/// Reserves the ports of etcd's API, and writes their numbers into the settings.
+fn reserve_for_etcd(config: &mut NodeConfig) -> Result<Vec<TcpSocket>, StartError> {
+    let mut sockets = Vec::new();
+    for port in &mut config.etcd_listen {
+        let (socket, address) = reserve("etcd.listen", port.address)?;
+        port.address = address;
+        sockets.push(socket);
+    }
+    Ok(sockets)
+}
+
 /// Runs as the node that the data directory names, if it names one, and begins to accept connections.
-async fn serve(
-    handle: ServerHandle,
-    socket: TcpSocket,
-    etcd: Option<(TcpSocket, SocketAddr)>,
-) -> Result<ServerHandle, StartError> {
+async fn serve(handle: ServerHandle, socket: TcpSocket, etcd: Vec<TcpSocket>) -> Result<ServerHandle, StartError> {
     let ServerHandle { process, address, switch, .. } = &handle;
     let (scope, address) = (&process.scope, *address);
     let resumed = scope.run(Arc::clone(process).resume()).await;
-    let listen_for_etcd = || etcd.map(|(socket, address)| listen_on("etcd.listen", socket, address)).transpose();
+    let ports = &process.config.etcd_listen;
+    let listen_for_etcd = || {
+        etcd.into_iter()
+            .zip(ports)
+            .map(|(socket, port)| listen_on("etcd.listen", socket, port.address))
+            .collect::<Result<Vec<_>, _>>()
+    };
     match resumed.and_then(|()| Ok((listen_on("listen", socket, address)?, listen_for_etcd()?))) {
         Ok((listener, for_etcd)) => {
             process.lifecycle.begin(Stage::Serving);
             scope.enter(|| {
                 env::spawn(serve_grpc(Arc::clone(process), listener, switch.clone()));
-                if let Some(listener) = for_etcd {
-                    env::spawn(etcd_port::serve(Arc::clone(process), listener, switch.clone()));
+                for (listener, port) in for_etcd.into_iter().zip(ports) {
+                    env::spawn(etcd_port::serve(Arc::clone(process), listener, port.clone(), switch.clone()));
                 }
                 env::spawn(forming::join::run(Arc::clone(process)));
                 env::spawn(access::encryption::follow_files(Arc::clone(&process.security)));

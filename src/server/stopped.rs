@@ -78,8 +78,8 @@ impl StoppedRows {
 
     /// The users.
     #[must_use]
-    pub fn users(&self) -> Vec<v1::User> {
-        super::admin::users::list(&self.map).users
+    pub fn users(&self) -> v1::ListUsersReply {
+        super::admin::users::list(&self.map)
     }
 
     /// What is damaged, and what is missing of these keyspaces, a sentence each. No names stand for all keyspaces.

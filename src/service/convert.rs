@@ -11,7 +11,7 @@ use meridian_base::{
 use meridian_client::query;
 use meridian_kv as kv;
 use meridian_node::config::Limits;
-use meridian_placement::{ETCD_COPY_SUFFIX, ETCD_KEYSPACE, Keyspace};
+use meridian_placement::{ETCD_COPY_SUFFIX, Keyspace, is_etcd_store};
 use meridian_proto::{op::Op, v1};
 
 /// Most bytes of rows in the answer to a request that names its partition. Such requests come from the client library
@@ -37,7 +37,7 @@ impl<'a> Rules<'a> {
         };
         let suffices =
             limits.key_bytes_max >= OF_ETCD.key_bytes_max && limits.value_bytes_max >= OF_ETCD.value_bytes_max;
-        let is_for_etcd = keyspace.name == ETCD_KEYSPACE || !suffices && keyspace.name.ends_with(ETCD_COPY_SUFFIX);
+        let is_for_etcd = is_etcd_store(&keyspace.name) || !suffices && keyspace.name.contains(ETCD_COPY_SUFFIX);
         Self { kind: keyspace.kind, limits: if is_for_etcd { &OF_ETCD } else { limits } }
     }
 

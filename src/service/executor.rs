@@ -33,7 +33,7 @@ use meridian_client::{
 };
 use meridian_kv as kv;
 use meridian_node::{Node, Partition, ResponseBudget, config::Limits};
-use meridian_placement::{ETCD_KEYSPACE, LEASES_KEYSPACE};
+use meridian_placement::{LEASES_KEYSPACE, is_etcd_store};
 use meridian_proto::{
     op::{self, Answer, Op},
     v1,
@@ -167,7 +167,7 @@ impl Executor {
             leases: &self.leases,
             partition,
             rules,
-            is_etcd: keyspace.name == ETCD_KEYSPACE,
+            is_etcd: is_etcd_store(&keyspace.name),
             began,
             deadline,
             reads: &self.reads,
@@ -228,9 +228,8 @@ pub fn keyspace_unknown(name: &str) -> Error {
 
 /// The error of an ordinary write to the store of etcd's API.
 pub(crate) fn only_for_etcd() -> Error {
-    let message = format!(
-        "{ETCD_KEYSPACE} is written only by clients of etcd, such as etcdctl, and by `meridian backup restore`"
-    );
+    let message =
+        "a store of etcd's API is written only by clients of etcd, such as etcdctl, and by `meridian backup restore`";
     Error::field("keyspace", message)
 }
 

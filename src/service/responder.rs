@@ -30,7 +30,7 @@ use super::{
     answer_rules::AnswerRules,
     collector::BUNDLE_MAX,
     commits,
-    etcd::Etcd,
+    etcd::Stores,
     executor::{Executor, alike, keyspace_unknown},
     forwarding::{self, Forwarder, reply_of},
     leases::{
@@ -87,7 +87,7 @@ struct Inner {
     executor: Executor,
     router: Router<Forwarder>,
     leases: Arc<Leases>,
-    etcd: Arc<Etcd>,
+    etcd: Arc<Stores>,
     deadline_default: Duration,
 }
 
@@ -103,7 +103,7 @@ impl Responder {
             Leases { node, router: Router::new(Forwarder::new(executor)) }
         });
         let (router, executor) = (leases.router.clone(), leases.router.caller().executor.clone());
-        let etcd = Etcd::start(Arc::clone(&executor.node));
+        let etcd = Stores::start(Arc::clone(&executor.node));
         let responder = Self(Arc::new(Inner { executor, router, leases, etcd, deadline_default }));
         let passed_on = ForwardedRequests(WeakResponder(Arc::downgrade(&responder.0)));
         let endpoint = responder.node().endpoint();
@@ -124,7 +124,7 @@ impl Responder {
 
     /// Answers the requests of etcd's API.
     #[must_use]
-    pub fn etcd(&self) -> &Arc<Etcd> {
+    pub fn etcd(&self) -> &Arc<Stores> {
         &self.0.etcd
     }
 

@@ -99,6 +99,8 @@ pub struct EtcdAccepted {
     pub certificate: Option<Vec<u8>>,
     /// Whether that is a node certificate.
     pub is_node: bool,
+    /// The host name that the client has asked for, in lower case.
+    pub host: Option<String>,
 }
 
 /// Where the files of a process are.
@@ -285,7 +287,8 @@ impl Certificates {
         let shown = session.peer_certificates().and_then(<[_]>::first);
         let is_node = shown.is_some_and(|shown| check::has_name(shown, &self.names.node));
         let certificate = shown.map(|shown| shown.to_vec());
-        Ok(EtcdAccepted { stream: Stream::Tls(Box::new(stream.into())), certificate, is_node })
+        let host = session.server_name().map(str::to_ascii_lowercase);
+        Ok(EtcdAccepted { stream: Stream::Tls(Box::new(stream.into())), certificate, is_node, host })
     }
 
     /// Says in plain words why a handshake has failed.

@@ -98,7 +98,7 @@ pub enum Kind {
     /// Requests of clients for single rows of one partition (`meridian.v1.PipelineRequest`, answered by
     /// `meridian.v1.PipelineReply`). From feature level 4 on.
     ClientRequests = 26,
-    /// Several requests of etcd's API that a node forwards. From feature level 4 on.
+    /// Requests of etcd's API that a node forwards, with the name of their store. From feature level 4 on.
     EtcdCalls = 27,
     /// [`Kind::Ping`] and [`Kind::Clock`] in one, in a large cluster. From feature level 4 on.
     Beat = 28,
@@ -106,11 +106,13 @@ pub enum Kind {
     News = 29,
     /// A [`Kind::MapChange`] that is long, such as a whole map. From feature level 4 on.
     LongMapChange = 30,
+    /// Watches, long replies and figures of the stores of etcd's API, for a node without a replica. From feature level 4 on.
+    EtcdRelay = 31,
 }
 
 impl Kind {
     /// Every kind.
-    pub const ALL: [Self; 30] = [
+    pub const ALL: [Self; 31] = [
         Self::Ping,
         Self::RaftAppend,
         Self::RaftVote,
@@ -141,6 +143,7 @@ impl Kind {
         Self::Beat,
         Self::News,
         Self::LongMapChange,
+        Self::EtcdRelay,
     ];
 
     /// Whether frames of this kind may be long. They have a connection of their own, so that they delay no heartbeat.
@@ -153,7 +156,15 @@ impl Kind {
     /// left to the messages that nodes need themselves.
     #[must_use]
     pub const fn is_client_traffic(self) -> bool {
-        matches!(self, Self::ClientRequest | Self::ClientRequests | Self::Step | Self::EtcdCall | Self::EtcdCalls)
+        matches!(
+            self,
+            Self::ClientRequest
+                | Self::ClientRequests
+                | Self::Step
+                | Self::EtcdCall
+                | Self::EtcdCalls
+                | Self::EtcdRelay
+        )
     }
 
     /// The kind with this number on the wire.

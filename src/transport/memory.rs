@@ -94,6 +94,7 @@ const fn is_order_independent(frame: &Frame) -> bool {
         | Kind::LeadershipChecks
         | Kind::ClientRequests
         | Kind::EtcdCalls
+        | Kind::EtcdRelay
         | Kind::News
         | Kind::HistoryQuery => true,
         Kind::RaftAppend | Kind::RaftTransfer | Kind::MapChange | Kind::LeaderNotice => false,
@@ -104,8 +105,10 @@ const fn is_order_independent(frame: &Frame) -> bool {
 /// Whether a frame may be delivered twice. A client's request may not: if it is answered "not applied", the client
 /// relies on that, but a second copy could still be applied.
 const fn may_be_duplicated(frame: &Frame) -> bool {
-    let is_of_client =
-        matches!(frame.kind, Kind::ClientRequest | Kind::ClientRequests | Kind::EtcdCall | Kind::EtcdCalls);
+    let is_of_client = matches!(
+        frame.kind,
+        Kind::ClientRequest | Kind::ClientRequests | Kind::EtcdCall | Kind::EtcdCalls | Kind::EtcdRelay
+    );
     is_order_independent(frame) && (frame.reply || !is_of_client)
 }
 

@@ -127,3 +127,51 @@ fn a_certificate_names_the_user_at_etcds_port_and_nowhere_else() {
     assert!(run(dir, &format!("etcdctl --command-timeout 1s --endpoints http://{first} get a")).is_err());
     assert!(run(dir, &format!("meridian user list --tls certs/users/kube --endpoints {nodes}")).is_err());
 }
+
+#[test]
+#[ignore = "needs etcdctl"]
+fn etcdctl_manages_the_users_and_roles_of_a_named_store() {
+    let dir = tempfile::tempdir().unwrap();
+    let (dir, (_cluster, [nodes, port, _])) = (dir.path(), start(dir.path(), ""));
+    let meridian = |words: &str| run(dir, &format!("meridian {words} --endpoints {nodes}"));
+    let of = |user: &str, words: &str| {
+        run(dir, &format!("etcdctl --dial-timeout 20s --command-timeout 20s --endpoints {port} --user {user} {words}"))
+    };
+    let refused = |user: &str, words: &str, why: &str| assert!(of(user, words).unwrap_err().contains(why), "{words}");
+    assert!(meridian("user add t1 --etcd-store t1").unwrap_err().contains("there is no store"));
+    meridian("keyspace create _etcd.t1").unwrap();
+    let boss = format!("boss:{}", meridian("user add boss --etcd-store t1 --admin *").unwrap());
+    meridian("user add t1 --etcd-store t1").unwrap();
+    let tenant = format!("t1:{}", meridian("user token t1").unwrap());
+    for words in [
+        "user add 7up:secret",
+        "role add r",
+        "role grant-permission r readwrite /app/ --prefix",
+        "role grant-permission r read one",
+        "user grant-role 7up r",
+    ] {
+        of(&boss, words).unwrap();
+    }
+    assert_eq!([of(&boss, "user list").unwrap(), of(&boss, "role list").unwrap()], ["7up\nboss\nt1\n", "r\n"]);
+    assert!(of("7up:secret", "role get r").unwrap().contains("(prefix /app/)\n\tone\nKV Write"));
+    of("7up:secret", "put /app/a 1").unwrap();
+    of("7up:secret", "get one").unwrap();
+    assert_eq!(of(&tenant, "get /app/a").unwrap(), "/app/a\n1\n");
+    for words in ["put one 1", "get one2", "user get boss", "user grant-role 7up root"] {
+        refused("7up:secret", words, "permission denied");
+    }
+    refused("7up:wrong", "get one", "authentication failed");
+    refused(&boss, "user add 7up:other", "already exists");
+    refused(&boss, "user grant-role 7up none", "role name not found");
+    for (change, lost) in [("role revoke-permission r one", "get one"), ("user revoke-role 7up r", "get /app/a")] {
+        of(&boss, change).unwrap();
+        refused("7up:secret", lost, "permission denied");
+    }
+    for what in ["role delete r", "user delete 7up"] {
+        of(&boss, what).unwrap();
+        refused(&boss, what, "not found");
+    }
+    meridian("etcd advance --store t1 --revision 90").unwrap();
+    let listed: Value = serde_json::from_str(&meridian("etcd list -o json").unwrap()).unwrap();
+    assert!(listed["keyspace"] == "_etcd.t1" && listed["figures"]["revision"] == 90, "{listed}");
+}

@@ -115,6 +115,26 @@ async fn every_page_works_in_a_browser() {
             Some(what) => {
                 match what {
                     "fill" => locks.push(fill(&cluster).await),
+                    "make a store" => {
+                        let admin = Client::connect(cluster.addresses()).await.unwrap().admin();
+                        admin
+                            .create_keyspace(v1::CreateKeyspaceRequest {
+                                name: "_etcd.t1".into(),
+                                ..Default::default()
+                            })
+                            .await
+                            .unwrap();
+                        admin.advance_etcd_store("_etcd.t1", 4_711).await.unwrap();
+                    }
+                    "drop the store" => {
+                        _ = Client::connect(cluster.addresses())
+                            .await
+                            .unwrap()
+                            .admin()
+                            .drop_keyspace_now("_etcd.t1")
+                            .await
+                            .unwrap()
+                    }
                     "kill the chosen node" => {
                         let Switch { address, runs } = switched.recv().await.unwrap();
                         assert!(!runs);

@@ -10,7 +10,7 @@ const require = createRequire(`${process.env.PACKAGES}/`);
 const { chromium } = require('playwright-core');
 const axe = readFileSync(require.resolve('axe-core/axe.min.js'), 'utf8');
 const [url, closedUrl, reportUrl] = process.argv.slice(2);
-const PAGES = ['overview', 'heat', 'reads', 'data', 'nodes', 'decisions'];
+const PAGES = ['overview', 'heat', 'reads', 'data', 'nodes', 'decisions', 'etcd'];
 
 const answers = createInterface({ input: process.stdin })[Symbol.asyncIterator]();
 async function please(what) {
@@ -189,6 +189,16 @@ try {
     await page.keyboard.press('Enter');
     await page.getByText('split', { exact: true }).first().waitFor({ state: 'detached' });
     await page.getByText('What has changed').waitFor();
+  });
+
+  await step('stores of etcd', async () => {
+    await go(page, 'etcd');
+    await page.getByText('There is no store yet').waitFor();
+    await please('make a store');
+    await page.getByRole('row', { name: /_etcd\.t1.*4,711/ }).waitFor();
+    await check(page, 'etcd');
+    await please('drop the store');
+    await page.getByText('There is no store yet').waitFor();
   });
 
   await step('heat, with the keyboard', async () => {

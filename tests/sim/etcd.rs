@@ -1,16 +1,17 @@
 //! Random transactions, reads, compactions, leases and watches of etcd's API, while nodes crash and links fail.
 //!
-//! One of the four nodes has no replica of the store. `SIM_ETCD_SEEDS=500` tries more seeds.
+//! There are two stores. One of the four nodes has no replica of each, and the replicas move.
+//! `SIM_ETCD_SEEDS=500` tries more seeds.
 
 use crate::{
     etcd_model::{revision_of, row_of},
     faults::Way,
-    features::etcd::{Clients, DEADLINE, Manner, TTL},
+    features::etcd::{Clients, DEADLINE, Manner, STORES, TTL},
     world::{PATIENCE, Settings, simulate},
 };
 use futures_util::{
     StreamExt as _,
-    future::{join, join_all, join5},
+    future::{join, join_all, join4, join5},
     stream,
 };
 use meridian::{
@@ -24,7 +25,7 @@ use meridian::{
     server::WatchOptions,
 };
 use prost::Message as _;
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 crate::scenarios! {
@@ -57,12 +58,12 @@ fn the_planted_bugs_are_detected() {
 fn a_quiet_watch_outlives_a_compaction_that_comes_in_a_snapshot() {
     simulate(1, with_short_logs(), async |world| {
         world.form(3).await;
-        let run = Clients::new(world, BUSY);
+        let run = Clients::new(world, ETCD_KEYSPACE, BUSY);
         run.current().await;
         let (world, store) = (&run.world, run.world.partition_of(ETCD_KEYSPACE));
         let leader = world.leader_of(store).unwrap();
         let follower = leader % 3 + 1;
-        let etcd = |n| Arc::clone(world.life(n).unwrap().responder.etcd());
+        let etcd = |n| world.life(n).unwrap().responder.etcd().store(ETCD_KEYSPACE);
         let status = |n| world.node(n).partition(store).unwrap().group().status();
         let call = async |method, message: Vec<u8>| {
             let reply = world.on(leader, etcd(leader).call(method, message.into(), Instant::now() + DEADLINE)).await;
@@ -115,35 +116,48 @@ fn with_short_logs() -> Settings {
 fn run(seed: u64) -> Vec<String> {
     simulate(seed, with_short_logs(), async |world| {
         world.form(4).await;
-        let run = Clients::new(world, BUSY);
-        run.current().await;
-        let (writers, readers) = (join_all((0..3).map(|_| run.write())), join_all((0..2).map(|_| run.read())));
-        let watchers = join5(run.follow_log(0), run.watch(), run.watch(), run.compact(), run.hold_leases());
-        let stop = async {
-            sleep(CHAOS).await;
-            run.stop();
-        };
-        join5(writers, readers, watchers, cause_faults(&run), stop).await;
-        sleep(4 * TTL).await;
-        run.current().await;
-        let leases = run.call::<pb::LeaseLeasesResponse>(Method::LeaseLeases, &pb::Empty {}).await.unwrap().leases;
-        leases.iter().for_each(|lease| run.fault(format!("lease-never-ended: {lease:?}")));
-        let seen = run.finish().await;
-        let events: usize = seen.watches.iter().map(|watch| watch.events.len()).sum();
-        let counts = [seen.swaps.len(), seen.ranges.len(), seen.deletions.len(), events];
+        let stores = [(STORES[0], BUSY), (STORES[1], Manner { slowness: 2, ..BUSY })]
+            .map(|(store, manner)| Clients::new(world.clone(), store, manner));
+        for store in &stores {
+            store.create().await;
+        }
+        let (faults, ()) =
+            join(join_all(stores.iter().map(|store| use_store(store, seed))), cause_faults(&stores)).await;
+        let counts = world.counts();
         assert!(
-            counts.iter().all(|count| *count >= 5) || !seen.faults.is_empty(),
-            "seed {seed} did little: {counts:?}"
+            ["etcd/moves", "etcd/relayed"].iter().all(|what| counts.contains_key(*what)),
+            "seed {seed}: {counts:?}"
         );
-        seen.check()
+        faults.concat()
     })
 }
 
-async fn cause_faults(run: &Clients) {
-    let world = &run.world;
+async fn use_store(run: &Clients, seed: u64) -> Vec<String> {
+    let (writers, readers) = (join_all((0..3).map(|_| run.write())), join_all((0..2).map(|_| run.read())));
+    let watchers = join5(run.follow_log(0), run.watch(), run.watch(), run.compact(), run.hold_leases());
+    let stop = async {
+        sleep(CHAOS).await;
+        run.stop();
+    };
+    join4(writers, readers, watchers, stop).await;
+    sleep(4 * TTL).await;
+    run.current().await;
+    let leases = run.call::<pb::LeaseLeasesResponse>(Method::LeaseLeases, &pb::Empty {}).await.unwrap().leases;
+    leases.iter().for_each(|lease| run.fault(format!("lease-never-ended: {lease:?}")));
+    let seen = run.finish().await;
+    let events: usize = seen.watches.iter().map(|watch| watch.events.len()).sum();
+    let counts = [seen.swaps.len(), seen.ranges.len(), seen.deletions.len(), events];
+    assert!(counts.iter().all(|count| *count >= 5) || !seen.faults.is_empty(), "seed {seed} did little: {counts:?}");
+    // The model needs a whole log.
+    if seen.faults.iter().any(|fault| fault.starts_with("wrong-store")) { seen.faults } else { seen.check() }
+}
+
+async fn cause_faults(stores: &[Clients; 2]) {
+    let (run, world) = (&stores[0], &stores[0].world);
     while run.goes_on() {
+        stores[world.draw(2) as usize].move_replica().await;
         run.pause(2_500).await;
-        let leader = world.leader_of(world.partition_of(ETCD_KEYSPACE)).filter(|_| world.draw(3) > 0);
+        let leader = world.leader_of(world.partition_of(STORES[world.draw(2) as usize])).filter(|_| world.draw(3) > 0);
         let n = leader.unwrap_or_else(|| 1 + world.draw(4));
         let crashes = world.draw(2) == 0;
         if crashes {

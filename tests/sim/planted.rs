@@ -77,7 +77,8 @@ const IN_MODEL: [Bug; 5] = [
 ];
 
 /// The scenarios in `etcd` detect these bugs, each by this kind of failure.
-pub(crate) const OF_ETCD: [(Bug, &str); 4] = [
+pub(crate) const OF_ETCD: [(Bug, &str); 5] = [
+    (Bug::StoreNameDropped, "wrong-store"),
     (Bug::ProgressBeforeEvents, "event-after-progress"),
     (Bug::CompactedTooFar, "revision-missing"),
     (Bug::CountOfLatestRevision, "wrong-count"),
@@ -187,7 +188,11 @@ fn provocation(bug: Bug) -> Provocation {
         Bug::LostCoordinatorIgnored => new(5, &[Transfers], DEATHS, across, &["liveness: "]),
         Bug::ChangesUntilTooHigh => new(5, &[Watch], &[], across, &["lost-event"]),
         Bug::SnapshotWithoutRecords => new(10, &[Transfers], DEATHS, across_with_snapshots, APART),
-        Bug::ProgressBeforeEvents | Bug::CompactedTooFar | Bug::CountOfLatestRevision | Bug::RenewedLeaseEnds => {
+        Bug::ProgressBeforeEvents
+        | Bug::CompactedTooFar
+        | Bug::CountOfLatestRevision
+        | Bug::RenewedLeaseEnds
+        | Bug::StoreNameDropped => {
             unreachable!("the scenarios of etcd's API detect {bug:?}")
         }
         bug @ (Bug::SharedLockIgnored

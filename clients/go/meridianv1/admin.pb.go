@@ -3027,7 +3027,7 @@ func (x *RestoreKeyspaceReply) GetKeyspace() *Keyspace {
 // A request without a token comes from the user `anonymous`. Until its grants are changed, it may do everything.
 type User struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Name: 1 to 64 characters of a-z, 0-9, ".", "_" and "-", beginning with a letter.
+	// Name: 1 to 64 characters of a-z, 0-9, ".", "_" and "-", beginning with a letter or, from feature level 4 on, a digit.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// What the user may do.
 	Grants []*Grant `protobuf:"bytes,2,rep,name=grants,proto3" json:"grants,omitempty"`
@@ -3266,7 +3266,11 @@ func (*ListUsersRequest) Descriptor() ([]byte, []int) {
 type ListUsersReply struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The users, ordered by name. `anonymous` is always among them.
-	Users         []*User `protobuf:"bytes,1,rep,name=users,proto3" json:"users,omitempty"`
+	Users []*User `protobuf:"bytes,1,rep,name=users,proto3" json:"users,omitempty"`
+	// The store and the roles of each user that has any, by its name.
+	EtcdUsers map[string]*EtcdUser `protobuf:"bytes,2,rep,name=etcd_users,json=etcdUsers,proto3" json:"etcd_users,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// The roles of etcd's API, by name.
+	EtcdRoles     map[string]*EtcdRole `protobuf:"bytes,3,rep,name=etcd_roles,json=etcdRoles,proto3" json:"etcd_roles,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3304,6 +3308,20 @@ func (*ListUsersReply) Descriptor() ([]byte, []int) {
 func (x *ListUsersReply) GetUsers() []*User {
 	if x != nil {
 		return x.Users
+	}
+	return nil
+}
+
+func (x *ListUsersReply) GetEtcdUsers() map[string]*EtcdUser {
+	if x != nil {
+		return x.EtcdUsers
+	}
+	return nil
+}
+
+func (x *ListUsersReply) GetEtcdRoles() map[string]*EtcdRole {
+	if x != nil {
+		return x.EtcdRoles
 	}
 	return nil
 }
@@ -4280,6 +4298,646 @@ func (x *AdvanceEtcdReply) GetRevision() uint64 {
 	return 0
 }
 
+// Raises the revision of a store of etcd's API.
+type AdvanceEtcdStoreRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The store: `_etcd` or `_etcd.NAME`.
+	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// As in `AdvanceEtcdRequest`.
+	Revision      uint64 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AdvanceEtcdStoreRequest) Reset() {
+	*x = AdvanceEtcdStoreRequest{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[65]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AdvanceEtcdStoreRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AdvanceEtcdStoreRequest) ProtoMessage() {}
+
+func (x *AdvanceEtcdStoreRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[65]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AdvanceEtcdStoreRequest.ProtoReflect.Descriptor instead.
+func (*AdvanceEtcdStoreRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{65}
+}
+
+func (x *AdvanceEtcdStoreRequest) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
+func (x *AdvanceEtcdStoreRequest) GetRevision() uint64 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
+// Asks for the stores of etcd's API.
+type ListEtcdStoresRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListEtcdStoresRequest) Reset() {
+	*x = ListEtcdStoresRequest{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[66]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListEtcdStoresRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListEtcdStoresRequest) ProtoMessage() {}
+
+func (x *ListEtcdStoresRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[66]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListEtcdStoresRequest.ProtoReflect.Descriptor instead.
+func (*ListEtcdStoresRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{66}
+}
+
+// The stores of etcd's API.
+type ListEtcdStoresReply struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The stores, ordered by name.
+	Stores        []*EtcdStore `protobuf:"bytes,1,rep,name=stores,proto3" json:"stores,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListEtcdStoresReply) Reset() {
+	*x = ListEtcdStoresReply{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[67]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListEtcdStoresReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListEtcdStoresReply) ProtoMessage() {}
+
+func (x *ListEtcdStoresReply) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[67]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListEtcdStoresReply.ProtoReflect.Descriptor instead.
+func (*ListEtcdStoresReply) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{67}
+}
+
+func (x *ListEtcdStoresReply) GetStores() []*EtcdStore {
+	if x != nil {
+		return x.Stores
+	}
+	return nil
+}
+
+// A store of etcd's API.
+type EtcdStore struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Its keyspace: `_etcd` or `_etcd.NAME`.
+	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// Ids of the nodes with a replica.
+	Nodes []uint64 `protobuf:"varint,2,rep,packed,name=nodes,proto3" json:"nodes,omitempty"`
+	// Its quota of bytes. 0: none.
+	QuotaBytes uint64 `protobuf:"varint,3,opt,name=quota_bytes,json=quotaBytes,proto3" json:"quota_bytes,omitempty"`
+	// Left out if no replica has answered. Below feature level 4, only the replica of the node that was called answers.
+	Figures       *EtcdFigures `protobuf:"bytes,4,opt,name=figures,proto3" json:"figures,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EtcdStore) Reset() {
+	*x = EtcdStore{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[68]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EtcdStore) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EtcdStore) ProtoMessage() {}
+
+func (x *EtcdStore) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[68]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EtcdStore.ProtoReflect.Descriptor instead.
+func (*EtcdStore) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{68}
+}
+
+func (x *EtcdStore) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
+func (x *EtcdStore) GetNodes() []uint64 {
+	if x != nil {
+		return x.Nodes
+	}
+	return nil
+}
+
+func (x *EtcdStore) GetQuotaBytes() uint64 {
+	if x != nil {
+		return x.QuotaBytes
+	}
+	return 0
+}
+
+func (x *EtcdStore) GetFigures() *EtcdFigures {
+	if x != nil {
+		return x.Figures
+	}
+	return nil
+}
+
+// The size and the load of a store of etcd's API.
+type EtcdFigures struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Id of the node that leads it. 0: none is known.
+	Leader uint64 `protobuf:"varint,1,opt,name=leader,proto3" json:"leader,omitempty"`
+	// Its revision.
+	Revision uint64 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
+	// The number of its keys.
+	Keys uint64 `protobuf:"varint,3,opt,name=keys,proto3" json:"keys,omitempty"`
+	// Bytes of its keys and values.
+	Bytes uint64 `protobuf:"varint,4,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	// Bytes of the changes that it remembers.
+	HistoryBytes uint64 `protobuf:"varint,5,opt,name=history_bytes,json=historyBytes,proto3" json:"history_bytes,omitempty"`
+	// The first revision at which a watch can begin.
+	FirstRevision uint64 `protobuf:"varint,6,opt,name=first_revision,json=firstRevision,proto3" json:"first_revision,omitempty"`
+	// Whether it has forgotten revisions that no client has compacted, for lack of room.
+	IsCompactedEarly bool `protobuf:"varint,7,opt,name=is_compacted_early,json=isCompactedEarly,proto3" json:"is_compacted_early,omitempty"`
+	// The number of its leases.
+	Leases uint64 `protobuf:"varint,8,opt,name=leases,proto3" json:"leases,omitempty"`
+	// The number of watches, at all nodes together.
+	Watchers uint64 `protobuf:"varint,9,opt,name=watchers,proto3" json:"watchers,omitempty"`
+	// Requests per second, at all nodes together.
+	RequestsPerS  uint64 `protobuf:"varint,10,opt,name=requests_per_s,json=requestsPerS,proto3" json:"requests_per_s,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EtcdFigures) Reset() {
+	*x = EtcdFigures{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[69]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EtcdFigures) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EtcdFigures) ProtoMessage() {}
+
+func (x *EtcdFigures) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[69]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EtcdFigures.ProtoReflect.Descriptor instead.
+func (*EtcdFigures) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{69}
+}
+
+func (x *EtcdFigures) GetLeader() uint64 {
+	if x != nil {
+		return x.Leader
+	}
+	return 0
+}
+
+func (x *EtcdFigures) GetRevision() uint64 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
+func (x *EtcdFigures) GetKeys() uint64 {
+	if x != nil {
+		return x.Keys
+	}
+	return 0
+}
+
+func (x *EtcdFigures) GetBytes() uint64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+func (x *EtcdFigures) GetHistoryBytes() uint64 {
+	if x != nil {
+		return x.HistoryBytes
+	}
+	return 0
+}
+
+func (x *EtcdFigures) GetFirstRevision() uint64 {
+	if x != nil {
+		return x.FirstRevision
+	}
+	return 0
+}
+
+func (x *EtcdFigures) GetIsCompactedEarly() bool {
+	if x != nil {
+		return x.IsCompactedEarly
+	}
+	return false
+}
+
+func (x *EtcdFigures) GetLeases() uint64 {
+	if x != nil {
+		return x.Leases
+	}
+	return 0
+}
+
+func (x *EtcdFigures) GetWatchers() uint64 {
+	if x != nil {
+		return x.Watchers
+	}
+	return 0
+}
+
+func (x *EtcdFigures) GetRequestsPerS() uint64 {
+	if x != nil {
+		return x.RequestsPerS
+	}
+	return 0
+}
+
+// The settings of a user for etcd's API.
+type EtcdUser struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The store of its calls, unless their port or TLS name chooses another. Empty: `_etcd`.
+	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// Names of its roles. The role `root` gives the right admin on its store.
+	Roles         []string `protobuf:"bytes,2,rep,name=roles,proto3" json:"roles,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EtcdUser) Reset() {
+	*x = EtcdUser{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[70]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EtcdUser) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EtcdUser) ProtoMessage() {}
+
+func (x *EtcdUser) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[70]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EtcdUser.ProtoReflect.Descriptor instead.
+func (*EtcdUser) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{70}
+}
+
+func (x *EtcdUser) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
+func (x *EtcdUser) GetRoles() []string {
+	if x != nil {
+		return x.Roles
+	}
+	return nil
+}
+
+// Adds or changes a user, with its store and roles.
+type SetEtcdUserRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name, the grants and the tokens.
+	Change *SetUserRequest `protobuf:"bytes,1,opt,name=change,proto3" json:"change,omitempty"`
+	// The store and the roles.
+	Etcd          *EtcdUser `protobuf:"bytes,2,opt,name=etcd,proto3" json:"etcd,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetEtcdUserRequest) Reset() {
+	*x = SetEtcdUserRequest{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[71]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetEtcdUserRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetEtcdUserRequest) ProtoMessage() {}
+
+func (x *SetEtcdUserRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[71]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetEtcdUserRequest.ProtoReflect.Descriptor instead.
+func (*SetEtcdUserRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{71}
+}
+
+func (x *SetEtcdUserRequest) GetChange() *SetUserRequest {
+	if x != nil {
+		return x.Change
+	}
+	return nil
+}
+
+func (x *SetEtcdUserRequest) GetEtcd() *EtcdUser {
+	if x != nil {
+		return x.Etcd
+	}
+	return nil
+}
+
+// Permissions that users get in addition to their grants.
+type EtcdRole struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The permissions.
+	Permissions []*EtcdPermission `protobuf:"bytes,1,rep,name=permissions,proto3" json:"permissions,omitempty"`
+	// Version of this record. Every change gives it a higher one.
+	Version       uint64 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EtcdRole) Reset() {
+	*x = EtcdRole{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[72]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EtcdRole) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EtcdRole) ProtoMessage() {}
+
+func (x *EtcdRole) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[72]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EtcdRole.ProtoReflect.Descriptor instead.
+func (*EtcdRole) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{72}
+}
+
+func (x *EtcdRole) GetPermissions() []*EtcdPermission {
+	if x != nil {
+		return x.Permissions
+	}
+	return nil
+}
+
+func (x *EtcdRole) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+// A right on a range of keys in a store.
+type EtcdPermission struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Read or write.
+	Right Right `protobuf:"varint,1,opt,name=right,proto3,enum=meridian.v1.Right" json:"right,omitempty"`
+	// The store.
+	Keyspace string `protobuf:"bytes,2,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// The first key.
+	Start []byte `protobuf:"bytes,3,opt,name=start,proto3" json:"start,omitempty"`
+	// The key behind the last one. Empty: there is no end.
+	End           []byte `protobuf:"bytes,4,opt,name=end,proto3" json:"end,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EtcdPermission) Reset() {
+	*x = EtcdPermission{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[73]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EtcdPermission) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EtcdPermission) ProtoMessage() {}
+
+func (x *EtcdPermission) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[73]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EtcdPermission.ProtoReflect.Descriptor instead.
+func (*EtcdPermission) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{73}
+}
+
+func (x *EtcdPermission) GetRight() Right {
+	if x != nil {
+		return x.Right
+	}
+	return Right_RIGHT_UNSPECIFIED
+}
+
+func (x *EtcdPermission) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
+func (x *EtcdPermission) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *EtcdPermission) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+// Adds, changes or removes a role.
+type SetEtcdRoleRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name of the role.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The new permissions. Left out: the role is removed, also from its users.
+	Role *EtcdRole `protobuf:"bytes,2,opt,name=role,proto3" json:"role,omitempty"`
+	// `EtcdRole.version` of the record that is replaced. 0: the role is new.
+	Was           uint64 `protobuf:"varint,3,opt,name=was,proto3" json:"was,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetEtcdRoleRequest) Reset() {
+	*x = SetEtcdRoleRequest{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[74]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetEtcdRoleRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetEtcdRoleRequest) ProtoMessage() {}
+
+func (x *SetEtcdRoleRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[74]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetEtcdRoleRequest.ProtoReflect.Descriptor instead.
+func (*SetEtcdRoleRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{74}
+}
+
+func (x *SetEtcdRoleRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *SetEtcdRoleRequest) GetRole() *EtcdRole {
+	if x != nil {
+		return x.Role
+	}
+	return nil
+}
+
+func (x *SetEtcdRoleRequest) GetWas() uint64 {
+	if x != nil {
+		return x.Was
+	}
+	return 0
+}
+
 var File_meridian_v1_admin_proto protoreflect.FileDescriptor
 
 const file_meridian_v1_admin_proto_rawDesc = "" +
@@ -4508,9 +5166,19 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
 	"\x06sha256\x18\x02 \x01(\fR\x06sha256\x12&\n" +
 	"\x0fexpires_unix_ms\x18\x03 \x01(\x04R\rexpiresUnixMs\"\x12\n" +
-	"\x10ListUsersRequest\"9\n" +
+	"\x10ListUsersRequest\"\xf9\x02\n" +
 	"\x0eListUsersReply\x12'\n" +
-	"\x05users\x18\x01 \x03(\v2\x11.meridian.v1.UserR\x05users\"u\n" +
+	"\x05users\x18\x01 \x03(\v2\x11.meridian.v1.UserR\x05users\x12I\n" +
+	"\n" +
+	"etcd_users\x18\x02 \x03(\v2*.meridian.v1.ListUsersReply.EtcdUsersEntryR\tetcdUsers\x12I\n" +
+	"\n" +
+	"etcd_roles\x18\x03 \x03(\v2*.meridian.v1.ListUsersReply.EtcdRolesEntryR\tetcdRoles\x1aS\n" +
+	"\x0eEtcdUsersEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12+\n" +
+	"\x05value\x18\x02 \x01(\v2\x15.meridian.v1.EtcdUserR\x05value:\x028\x01\x1aS\n" +
+	"\x0eEtcdRolesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12+\n" +
+	"\x05value\x18\x02 \x01(\v2\x15.meridian.v1.EtcdRoleR\x05value:\x028\x01\"u\n" +
 	"\x0eSetUserRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12%\n" +
 	"\x04user\x18\x02 \x01(\v2\x11.meridian.v1.UserR\x04user\x12\x10\n" +
@@ -4576,13 +5244,55 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\x12AdvanceEtcdRequest\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\".\n" +
 	"\x10AdvanceEtcdReply\x12\x1a\n" +
-	"\brevision\x18\x01 \x01(\x04R\brevision*P\n" +
+	"\brevision\x18\x01 \x01(\x04R\brevision\"Q\n" +
+	"\x17AdvanceEtcdStoreRequest\x12\x1a\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x1a\n" +
+	"\brevision\x18\x02 \x01(\x04R\brevision\"\x17\n" +
+	"\x15ListEtcdStoresRequest\"E\n" +
+	"\x13ListEtcdStoresReply\x12.\n" +
+	"\x06stores\x18\x01 \x03(\v2\x16.meridian.v1.EtcdStoreR\x06stores\"\x92\x01\n" +
+	"\tEtcdStore\x12\x1a\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x14\n" +
+	"\x05nodes\x18\x02 \x03(\x04R\x05nodes\x12\x1f\n" +
+	"\vquota_bytes\x18\x03 \x01(\x04R\n" +
+	"quotaBytes\x122\n" +
+	"\afigures\x18\x04 \x01(\v2\x18.meridian.v1.EtcdFiguresR\afigures\"\xbf\x02\n" +
+	"\vEtcdFigures\x12\x16\n" +
+	"\x06leader\x18\x01 \x01(\x04R\x06leader\x12\x1a\n" +
+	"\brevision\x18\x02 \x01(\x04R\brevision\x12\x12\n" +
+	"\x04keys\x18\x03 \x01(\x04R\x04keys\x12\x14\n" +
+	"\x05bytes\x18\x04 \x01(\x04R\x05bytes\x12#\n" +
+	"\rhistory_bytes\x18\x05 \x01(\x04R\fhistoryBytes\x12%\n" +
+	"\x0efirst_revision\x18\x06 \x01(\x04R\rfirstRevision\x12,\n" +
+	"\x12is_compacted_early\x18\a \x01(\bR\x10isCompactedEarly\x12\x16\n" +
+	"\x06leases\x18\b \x01(\x04R\x06leases\x12\x1a\n" +
+	"\bwatchers\x18\t \x01(\x04R\bwatchers\x12$\n" +
+	"\x0erequests_per_s\x18\n" +
+	" \x01(\x04R\frequestsPerS\"<\n" +
+	"\bEtcdUser\x12\x1a\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x14\n" +
+	"\x05roles\x18\x02 \x03(\tR\x05roles\"t\n" +
+	"\x12SetEtcdUserRequest\x123\n" +
+	"\x06change\x18\x01 \x01(\v2\x1b.meridian.v1.SetUserRequestR\x06change\x12)\n" +
+	"\x04etcd\x18\x02 \x01(\v2\x15.meridian.v1.EtcdUserR\x04etcd\"c\n" +
+	"\bEtcdRole\x12=\n" +
+	"\vpermissions\x18\x01 \x03(\v2\x1b.meridian.v1.EtcdPermissionR\vpermissions\x12\x18\n" +
+	"\aversion\x18\x02 \x01(\x04R\aversion\"~\n" +
+	"\x0eEtcdPermission\x12(\n" +
+	"\x05right\x18\x01 \x01(\x0e2\x12.meridian.v1.RightR\x05right\x12\x1a\n" +
+	"\bkeyspace\x18\x02 \x01(\tR\bkeyspace\x12\x14\n" +
+	"\x05start\x18\x03 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x04 \x01(\fR\x03end\"e\n" +
+	"\x12SetEtcdRoleRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12)\n" +
+	"\x04role\x18\x02 \x01(\v2\x15.meridian.v1.EtcdRoleR\x04role\x12\x10\n" +
+	"\x03was\x18\x03 \x01(\x04R\x03was*P\n" +
 	"\x05Right\x12\x15\n" +
 	"\x11RIGHT_UNSPECIFIED\x10\x00\x12\x0e\n" +
 	"\n" +
 	"RIGHT_READ\x10\x01\x12\x0f\n" +
 	"\vRIGHT_WRITE\x10\x02\x12\x0f\n" +
-	"\vRIGHT_ADMIN\x10\x032\xcf\x10\n" +
+	"\vRIGHT_ADMIN\x10\x032\x96\x13\n" +
 	"\x05Admin\x128\n" +
 	"\x04Init\x12\x18.meridian.v1.InitRequest\x1a\x16.meridian.v1.InitReply\x12S\n" +
 	"\rClusterStatus\x12!.meridian.v1.ClusterStatusRequest\x1a\x1f.meridian.v1.ClusterStatusReply\x12G\n" +
@@ -4610,7 +5320,11 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\bSetQuota\x12\x1c.meridian.v1.SetQuotaRequest\x1a\x1a.meridian.v1.SetQuotaReply\x12J\n" +
 	"\n" +
 	"ListQuotas\x12\x1e.meridian.v1.ListQuotasRequest\x1a\x1c.meridian.v1.ListQuotasReply\x12M\n" +
-	"\vAdvanceEtcd\x12\x1f.meridian.v1.AdvanceEtcdRequest\x1a\x1d.meridian.v1.AdvanceEtcdReply\x12V\n" +
+	"\vAdvanceEtcd\x12\x1f.meridian.v1.AdvanceEtcdRequest\x1a\x1d.meridian.v1.AdvanceEtcdReply\x12W\n" +
+	"\x10AdvanceEtcdStore\x12$.meridian.v1.AdvanceEtcdStoreRequest\x1a\x1d.meridian.v1.AdvanceEtcdReply\x12V\n" +
+	"\x0eListEtcdStores\x12\".meridian.v1.ListEtcdStoresRequest\x1a .meridian.v1.ListEtcdStoresReply\x12I\n" +
+	"\vSetEtcdUser\x12\x1f.meridian.v1.SetEtcdUserRequest\x1a\x19.meridian.v1.SetUserReply\x12I\n" +
+	"\vSetEtcdRole\x12\x1f.meridian.v1.SetEtcdRoleRequest\x1a\x19.meridian.v1.SetUserReply\x12V\n" +
 	"\x0eRecoverCluster\x12\".meridian.v1.RecoverClusterRequest\x1a .meridian.v1.RecoverClusterReplyBI\n" +
 	"\x0eio.meridian.v1P\x01Z5github.com/meridian-kv/meridian/clients/go/meridianv1b\x06proto3"
 
@@ -4627,7 +5341,7 @@ func file_meridian_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_meridian_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_meridian_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 65)
+var file_meridian_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 77)
 var file_meridian_v1_admin_proto_goTypes = []any{
 	(Right)(0),                       // 0: meridian.v1.Right
 	(*InitRequest)(nil),              // 1: meridian.v1.InitRequest
@@ -4695,108 +5409,139 @@ var file_meridian_v1_admin_proto_goTypes = []any{
 	(*KeptKeyspace)(nil),             // 63: meridian.v1.KeptKeyspace
 	(*AdvanceEtcdRequest)(nil),       // 64: meridian.v1.AdvanceEtcdRequest
 	(*AdvanceEtcdReply)(nil),         // 65: meridian.v1.AdvanceEtcdReply
-	(*Replica)(nil),                  // 66: meridian.v1.Replica
-	(*Node)(nil),                     // 67: meridian.v1.Node
-	(NodeStanding)(0),                // 68: meridian.v1.NodeStanding
-	(KeyKind)(0),                     // 69: meridian.v1.KeyKind
-	(Layout)(0),                      // 70: meridian.v1.Layout
-	(*Keyspace)(nil),                 // 71: meridian.v1.Keyspace
-	(*Partition)(nil),                // 72: meridian.v1.Partition
+	(*AdvanceEtcdStoreRequest)(nil),  // 66: meridian.v1.AdvanceEtcdStoreRequest
+	(*ListEtcdStoresRequest)(nil),    // 67: meridian.v1.ListEtcdStoresRequest
+	(*ListEtcdStoresReply)(nil),      // 68: meridian.v1.ListEtcdStoresReply
+	(*EtcdStore)(nil),                // 69: meridian.v1.EtcdStore
+	(*EtcdFigures)(nil),              // 70: meridian.v1.EtcdFigures
+	(*EtcdUser)(nil),                 // 71: meridian.v1.EtcdUser
+	(*SetEtcdUserRequest)(nil),       // 72: meridian.v1.SetEtcdUserRequest
+	(*EtcdRole)(nil),                 // 73: meridian.v1.EtcdRole
+	(*EtcdPermission)(nil),           // 74: meridian.v1.EtcdPermission
+	(*SetEtcdRoleRequest)(nil),       // 75: meridian.v1.SetEtcdRoleRequest
+	nil,                              // 76: meridian.v1.ListUsersReply.EtcdUsersEntry
+	nil,                              // 77: meridian.v1.ListUsersReply.EtcdRolesEntry
+	(*Replica)(nil),                  // 78: meridian.v1.Replica
+	(*Node)(nil),                     // 79: meridian.v1.Node
+	(NodeStanding)(0),                // 80: meridian.v1.NodeStanding
+	(KeyKind)(0),                     // 81: meridian.v1.KeyKind
+	(Layout)(0),                      // 82: meridian.v1.Layout
+	(*Keyspace)(nil),                 // 83: meridian.v1.Keyspace
+	(*Partition)(nil),                // 84: meridian.v1.Partition
 }
 var file_meridian_v1_admin_proto_depIdxs = []int32{
-	66, // 0: meridian.v1.ClusterStatusReply.driver_members:type_name -> meridian.v1.Replica
-	67, // 1: meridian.v1.ClusterStatusReply.nodes:type_name -> meridian.v1.Node
+	78, // 0: meridian.v1.ClusterStatusReply.driver_members:type_name -> meridian.v1.Replica
+	79, // 1: meridian.v1.ClusterStatusReply.nodes:type_name -> meridian.v1.Node
 	9,  // 2: meridian.v1.RaiseFeatureLevelReply.behind:type_name -> meridian.v1.NodeFeatureLevel
 	12, // 3: meridian.v1.ListNodesReply.nodes:type_name -> meridian.v1.NodeStatus
-	67, // 4: meridian.v1.NodeStatus.node:type_name -> meridian.v1.Node
-	68, // 5: meridian.v1.SetNodeStandingRequest.standing:type_name -> meridian.v1.NodeStanding
-	68, // 6: meridian.v1.SetNodeStandingReply.standing:type_name -> meridian.v1.NodeStanding
+	79, // 4: meridian.v1.NodeStatus.node:type_name -> meridian.v1.Node
+	80, // 5: meridian.v1.SetNodeStandingRequest.standing:type_name -> meridian.v1.NodeStanding
+	80, // 6: meridian.v1.SetNodeStandingReply.standing:type_name -> meridian.v1.NodeStanding
 	17, // 7: meridian.v1.SetNodeStandingReply.refused:type_name -> meridian.v1.NodeBlocker
 	17, // 8: meridian.v1.SetNodeStandingReply.waiting:type_name -> meridian.v1.NodeBlocker
-	68, // 9: meridian.v1.ReplaceNodeReply.standing:type_name -> meridian.v1.NodeStanding
+	80, // 9: meridian.v1.ReplaceNodeReply.standing:type_name -> meridian.v1.NodeStanding
 	17, // 10: meridian.v1.ReplaceNodeReply.refused:type_name -> meridian.v1.NodeBlocker
-	69, // 11: meridian.v1.CreateKeyspaceRequest.keys:type_name -> meridian.v1.KeyKind
-	70, // 12: meridian.v1.CreateKeyspaceRequest.layout:type_name -> meridian.v1.Layout
-	71, // 13: meridian.v1.CreateKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	81, // 11: meridian.v1.CreateKeyspaceRequest.keys:type_name -> meridian.v1.KeyKind
+	82, // 12: meridian.v1.CreateKeyspaceRequest.layout:type_name -> meridian.v1.Layout
+	83, // 13: meridian.v1.CreateKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
 	26, // 14: meridian.v1.RecoverPartitionReply.replicas:type_name -> meridian.v1.SurveyedReplica
-	71, // 15: meridian.v1.ListKeyspacesReply.keyspaces:type_name -> meridian.v1.Keyspace
+	83, // 15: meridian.v1.ListKeyspacesReply.keyspaces:type_name -> meridian.v1.Keyspace
 	29, // 16: meridian.v1.ListKeyspacesReply.dropped:type_name -> meridian.v1.DroppedKeyspace
-	71, // 17: meridian.v1.DroppedKeyspace.keyspace:type_name -> meridian.v1.Keyspace
-	71, // 18: meridian.v1.GetKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
-	72, // 19: meridian.v1.GetKeyspaceReply.partitions:type_name -> meridian.v1.Partition
+	83, // 17: meridian.v1.DroppedKeyspace.keyspace:type_name -> meridian.v1.Keyspace
+	83, // 18: meridian.v1.GetKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	84, // 19: meridian.v1.GetKeyspaceReply.partitions:type_name -> meridian.v1.Partition
 	32, // 20: meridian.v1.GetKeyspaceReply.statuses:type_name -> meridian.v1.PartitionStatus
 	33, // 21: meridian.v1.PartitionStatus.load:type_name -> meridian.v1.PartitionLoad
-	72, // 22: meridian.v1.ExplainPartitionReply.partition:type_name -> meridian.v1.Partition
+	84, // 22: meridian.v1.ExplainPartitionReply.partition:type_name -> meridian.v1.Partition
 	32, // 23: meridian.v1.ExplainPartitionReply.status:type_name -> meridian.v1.PartitionStatus
 	36, // 24: meridian.v1.ExplainPartitionReply.decisions:type_name -> meridian.v1.Decision
-	71, // 25: meridian.v1.RestoreKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	83, // 25: meridian.v1.RestoreKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
 	46, // 26: meridian.v1.User.grants:type_name -> meridian.v1.Grant
 	47, // 27: meridian.v1.User.tokens:type_name -> meridian.v1.UserToken
 	0,  // 28: meridian.v1.Grant.right:type_name -> meridian.v1.Right
 	45, // 29: meridian.v1.ListUsersReply.users:type_name -> meridian.v1.User
-	45, // 30: meridian.v1.SetUserRequest.user:type_name -> meridian.v1.User
-	71, // 31: meridian.v1.AlterKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
-	71, // 32: meridian.v1.SetReplicasReply.keyspace:type_name -> meridian.v1.Keyspace
-	60, // 33: meridian.v1.SetQuotaReply.quota:type_name -> meridian.v1.Quota
-	60, // 34: meridian.v1.ListQuotasReply.quotas:type_name -> meridian.v1.Quota
-	63, // 35: meridian.v1.RecoverClusterReply.keyspaces:type_name -> meridian.v1.KeptKeyspace
-	1,  // 36: meridian.v1.Admin.Init:input_type -> meridian.v1.InitRequest
-	3,  // 37: meridian.v1.Admin.ClusterStatus:input_type -> meridian.v1.ClusterStatusRequest
-	10, // 38: meridian.v1.Admin.ListNodes:input_type -> meridian.v1.ListNodesRequest
-	13, // 39: meridian.v1.Admin.SetNodeStanding:input_type -> meridian.v1.SetNodeStandingRequest
-	15, // 40: meridian.v1.Admin.ReplaceNode:input_type -> meridian.v1.ReplaceNodeRequest
-	7,  // 41: meridian.v1.Admin.RaiseFeatureLevel:input_type -> meridian.v1.RaiseFeatureLevelRequest
-	5,  // 42: meridian.v1.Admin.RequireTls:input_type -> meridian.v1.RequireTlsRequest
-	18, // 43: meridian.v1.Admin.CreateKeyspace:input_type -> meridian.v1.CreateKeyspaceRequest
-	27, // 44: meridian.v1.Admin.ListKeyspaces:input_type -> meridian.v1.ListKeyspacesRequest
-	30, // 45: meridian.v1.Admin.GetKeyspace:input_type -> meridian.v1.GetKeyspaceRequest
-	20, // 46: meridian.v1.Admin.SplitPartition:input_type -> meridian.v1.SplitPartitionRequest
-	22, // 47: meridian.v1.Admin.MergePartition:input_type -> meridian.v1.MergePartitionRequest
-	24, // 48: meridian.v1.Admin.RecoverPartition:input_type -> meridian.v1.RecoverPartitionRequest
-	34, // 49: meridian.v1.Admin.ExplainPartition:input_type -> meridian.v1.ExplainPartitionRequest
-	37, // 50: meridian.v1.Admin.Diagnose:input_type -> meridian.v1.DiagnoseRequest
-	48, // 51: meridian.v1.Admin.ListUsers:input_type -> meridian.v1.ListUsersRequest
-	50, // 52: meridian.v1.Admin.SetUser:input_type -> meridian.v1.SetUserRequest
-	39, // 53: meridian.v1.Admin.DropKeyspace:input_type -> meridian.v1.DropKeyspaceRequest
-	43, // 54: meridian.v1.Admin.RestoreKeyspace:input_type -> meridian.v1.RestoreKeyspaceRequest
-	41, // 55: meridian.v1.Admin.PurgeKeyspace:input_type -> meridian.v1.PurgeKeyspaceRequest
-	52, // 56: meridian.v1.Admin.AlterKeyspace:input_type -> meridian.v1.AlterKeyspaceRequest
-	54, // 57: meridian.v1.Admin.SetReplicas:input_type -> meridian.v1.SetReplicasRequest
-	56, // 58: meridian.v1.Admin.SetQuota:input_type -> meridian.v1.SetQuotaRequest
-	58, // 59: meridian.v1.Admin.ListQuotas:input_type -> meridian.v1.ListQuotasRequest
-	64, // 60: meridian.v1.Admin.AdvanceEtcd:input_type -> meridian.v1.AdvanceEtcdRequest
-	61, // 61: meridian.v1.Admin.RecoverCluster:input_type -> meridian.v1.RecoverClusterRequest
-	2,  // 62: meridian.v1.Admin.Init:output_type -> meridian.v1.InitReply
-	4,  // 63: meridian.v1.Admin.ClusterStatus:output_type -> meridian.v1.ClusterStatusReply
-	11, // 64: meridian.v1.Admin.ListNodes:output_type -> meridian.v1.ListNodesReply
-	14, // 65: meridian.v1.Admin.SetNodeStanding:output_type -> meridian.v1.SetNodeStandingReply
-	16, // 66: meridian.v1.Admin.ReplaceNode:output_type -> meridian.v1.ReplaceNodeReply
-	8,  // 67: meridian.v1.Admin.RaiseFeatureLevel:output_type -> meridian.v1.RaiseFeatureLevelReply
-	6,  // 68: meridian.v1.Admin.RequireTls:output_type -> meridian.v1.RequireTlsReply
-	19, // 69: meridian.v1.Admin.CreateKeyspace:output_type -> meridian.v1.CreateKeyspaceReply
-	28, // 70: meridian.v1.Admin.ListKeyspaces:output_type -> meridian.v1.ListKeyspacesReply
-	31, // 71: meridian.v1.Admin.GetKeyspace:output_type -> meridian.v1.GetKeyspaceReply
-	21, // 72: meridian.v1.Admin.SplitPartition:output_type -> meridian.v1.SplitPartitionReply
-	23, // 73: meridian.v1.Admin.MergePartition:output_type -> meridian.v1.MergePartitionReply
-	25, // 74: meridian.v1.Admin.RecoverPartition:output_type -> meridian.v1.RecoverPartitionReply
-	35, // 75: meridian.v1.Admin.ExplainPartition:output_type -> meridian.v1.ExplainPartitionReply
-	38, // 76: meridian.v1.Admin.Diagnose:output_type -> meridian.v1.DiagnoseReply
-	49, // 77: meridian.v1.Admin.ListUsers:output_type -> meridian.v1.ListUsersReply
-	51, // 78: meridian.v1.Admin.SetUser:output_type -> meridian.v1.SetUserReply
-	40, // 79: meridian.v1.Admin.DropKeyspace:output_type -> meridian.v1.DropKeyspaceReply
-	44, // 80: meridian.v1.Admin.RestoreKeyspace:output_type -> meridian.v1.RestoreKeyspaceReply
-	42, // 81: meridian.v1.Admin.PurgeKeyspace:output_type -> meridian.v1.PurgeKeyspaceReply
-	53, // 82: meridian.v1.Admin.AlterKeyspace:output_type -> meridian.v1.AlterKeyspaceReply
-	55, // 83: meridian.v1.Admin.SetReplicas:output_type -> meridian.v1.SetReplicasReply
-	57, // 84: meridian.v1.Admin.SetQuota:output_type -> meridian.v1.SetQuotaReply
-	59, // 85: meridian.v1.Admin.ListQuotas:output_type -> meridian.v1.ListQuotasReply
-	65, // 86: meridian.v1.Admin.AdvanceEtcd:output_type -> meridian.v1.AdvanceEtcdReply
-	62, // 87: meridian.v1.Admin.RecoverCluster:output_type -> meridian.v1.RecoverClusterReply
-	62, // [62:88] is the sub-list for method output_type
-	36, // [36:62] is the sub-list for method input_type
-	36, // [36:36] is the sub-list for extension type_name
-	36, // [36:36] is the sub-list for extension extendee
-	0,  // [0:36] is the sub-list for field type_name
+	76, // 30: meridian.v1.ListUsersReply.etcd_users:type_name -> meridian.v1.ListUsersReply.EtcdUsersEntry
+	77, // 31: meridian.v1.ListUsersReply.etcd_roles:type_name -> meridian.v1.ListUsersReply.EtcdRolesEntry
+	45, // 32: meridian.v1.SetUserRequest.user:type_name -> meridian.v1.User
+	83, // 33: meridian.v1.AlterKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	83, // 34: meridian.v1.SetReplicasReply.keyspace:type_name -> meridian.v1.Keyspace
+	60, // 35: meridian.v1.SetQuotaReply.quota:type_name -> meridian.v1.Quota
+	60, // 36: meridian.v1.ListQuotasReply.quotas:type_name -> meridian.v1.Quota
+	63, // 37: meridian.v1.RecoverClusterReply.keyspaces:type_name -> meridian.v1.KeptKeyspace
+	69, // 38: meridian.v1.ListEtcdStoresReply.stores:type_name -> meridian.v1.EtcdStore
+	70, // 39: meridian.v1.EtcdStore.figures:type_name -> meridian.v1.EtcdFigures
+	50, // 40: meridian.v1.SetEtcdUserRequest.change:type_name -> meridian.v1.SetUserRequest
+	71, // 41: meridian.v1.SetEtcdUserRequest.etcd:type_name -> meridian.v1.EtcdUser
+	74, // 42: meridian.v1.EtcdRole.permissions:type_name -> meridian.v1.EtcdPermission
+	0,  // 43: meridian.v1.EtcdPermission.right:type_name -> meridian.v1.Right
+	73, // 44: meridian.v1.SetEtcdRoleRequest.role:type_name -> meridian.v1.EtcdRole
+	71, // 45: meridian.v1.ListUsersReply.EtcdUsersEntry.value:type_name -> meridian.v1.EtcdUser
+	73, // 46: meridian.v1.ListUsersReply.EtcdRolesEntry.value:type_name -> meridian.v1.EtcdRole
+	1,  // 47: meridian.v1.Admin.Init:input_type -> meridian.v1.InitRequest
+	3,  // 48: meridian.v1.Admin.ClusterStatus:input_type -> meridian.v1.ClusterStatusRequest
+	10, // 49: meridian.v1.Admin.ListNodes:input_type -> meridian.v1.ListNodesRequest
+	13, // 50: meridian.v1.Admin.SetNodeStanding:input_type -> meridian.v1.SetNodeStandingRequest
+	15, // 51: meridian.v1.Admin.ReplaceNode:input_type -> meridian.v1.ReplaceNodeRequest
+	7,  // 52: meridian.v1.Admin.RaiseFeatureLevel:input_type -> meridian.v1.RaiseFeatureLevelRequest
+	5,  // 53: meridian.v1.Admin.RequireTls:input_type -> meridian.v1.RequireTlsRequest
+	18, // 54: meridian.v1.Admin.CreateKeyspace:input_type -> meridian.v1.CreateKeyspaceRequest
+	27, // 55: meridian.v1.Admin.ListKeyspaces:input_type -> meridian.v1.ListKeyspacesRequest
+	30, // 56: meridian.v1.Admin.GetKeyspace:input_type -> meridian.v1.GetKeyspaceRequest
+	20, // 57: meridian.v1.Admin.SplitPartition:input_type -> meridian.v1.SplitPartitionRequest
+	22, // 58: meridian.v1.Admin.MergePartition:input_type -> meridian.v1.MergePartitionRequest
+	24, // 59: meridian.v1.Admin.RecoverPartition:input_type -> meridian.v1.RecoverPartitionRequest
+	34, // 60: meridian.v1.Admin.ExplainPartition:input_type -> meridian.v1.ExplainPartitionRequest
+	37, // 61: meridian.v1.Admin.Diagnose:input_type -> meridian.v1.DiagnoseRequest
+	48, // 62: meridian.v1.Admin.ListUsers:input_type -> meridian.v1.ListUsersRequest
+	50, // 63: meridian.v1.Admin.SetUser:input_type -> meridian.v1.SetUserRequest
+	39, // 64: meridian.v1.Admin.DropKeyspace:input_type -> meridian.v1.DropKeyspaceRequest
+	43, // 65: meridian.v1.Admin.RestoreKeyspace:input_type -> meridian.v1.RestoreKeyspaceRequest
+	41, // 66: meridian.v1.Admin.PurgeKeyspace:input_type -> meridian.v1.PurgeKeyspaceRequest
+	52, // 67: meridian.v1.Admin.AlterKeyspace:input_type -> meridian.v1.AlterKeyspaceRequest
+	54, // 68: meridian.v1.Admin.SetReplicas:input_type -> meridian.v1.SetReplicasRequest
+	56, // 69: meridian.v1.Admin.SetQuota:input_type -> meridian.v1.SetQuotaRequest
+	58, // 70: meridian.v1.Admin.ListQuotas:input_type -> meridian.v1.ListQuotasRequest
+	64, // 71: meridian.v1.Admin.AdvanceEtcd:input_type -> meridian.v1.AdvanceEtcdRequest
+	66, // 72: meridian.v1.Admin.AdvanceEtcdStore:input_type -> meridian.v1.AdvanceEtcdStoreRequest
+	67, // 73: meridian.v1.Admin.ListEtcdStores:input_type -> meridian.v1.ListEtcdStoresRequest
+	72, // 74: meridian.v1.Admin.SetEtcdUser:input_type -> meridian.v1.SetEtcdUserRequest
+	75, // 75: meridian.v1.Admin.SetEtcdRole:input_type -> meridian.v1.SetEtcdRoleRequest
+	61, // 76: meridian.v1.Admin.RecoverCluster:input_type -> meridian.v1.RecoverClusterRequest
+	2,  // 77: meridian.v1.Admin.Init:output_type -> meridian.v1.InitReply
+	4,  // 78: meridian.v1.Admin.ClusterStatus:output_type -> meridian.v1.ClusterStatusReply
+	11, // 79: meridian.v1.Admin.ListNodes:output_type -> meridian.v1.ListNodesReply
+	14, // 80: meridian.v1.Admin.SetNodeStanding:output_type -> meridian.v1.SetNodeStandingReply
+	16, // 81: meridian.v1.Admin.ReplaceNode:output_type -> meridian.v1.ReplaceNodeReply
+	8,  // 82: meridian.v1.Admin.RaiseFeatureLevel:output_type -> meridian.v1.RaiseFeatureLevelReply
+	6,  // 83: meridian.v1.Admin.RequireTls:output_type -> meridian.v1.RequireTlsReply
+	19, // 84: meridian.v1.Admin.CreateKeyspace:output_type -> meridian.v1.CreateKeyspaceReply
+	28, // 85: meridian.v1.Admin.ListKeyspaces:output_type -> meridian.v1.ListKeyspacesReply
+	31, // 86: meridian.v1.Admin.GetKeyspace:output_type -> meridian.v1.GetKeyspaceReply
+	21, // 87: meridian.v1.Admin.SplitPartition:output_type -> meridian.v1.SplitPartitionReply
+	23, // 88: meridian.v1.Admin.MergePartition:output_type -> meridian.v1.MergePartitionReply
+	25, // 89: meridian.v1.Admin.RecoverPartition:output_type -> meridian.v1.RecoverPartitionReply
+	35, // 90: meridian.v1.Admin.ExplainPartition:output_type -> meridian.v1.ExplainPartitionReply
+	38, // 91: meridian.v1.Admin.Diagnose:output_type -> meridian.v1.DiagnoseReply
+	49, // 92: meridian.v1.Admin.ListUsers:output_type -> meridian.v1.ListUsersReply
+	51, // 93: meridian.v1.Admin.SetUser:output_type -> meridian.v1.SetUserReply
+	40, // 94: meridian.v1.Admin.DropKeyspace:output_type -> meridian.v1.DropKeyspaceReply
+	44, // 95: meridian.v1.Admin.RestoreKeyspace:output_type -> meridian.v1.RestoreKeyspaceReply
+	42, // 96: meridian.v1.Admin.PurgeKeyspace:output_type -> meridian.v1.PurgeKeyspaceReply
+	53, // 97: meridian.v1.Admin.AlterKeyspace:output_type -> meridian.v1.AlterKeyspaceReply
+	55, // 98: meridian.v1.Admin.SetReplicas:output_type -> meridian.v1.SetReplicasReply
+	57, // 99: meridian.v1.Admin.SetQuota:output_type -> meridian.v1.SetQuotaReply
+	59, // 100: meridian.v1.Admin.ListQuotas:output_type -> meridian.v1.ListQuotasReply
+	65, // 101: meridian.v1.Admin.AdvanceEtcd:output_type -> meridian.v1.AdvanceEtcdReply
+	65, // 102: meridian.v1.Admin.AdvanceEtcdStore:output_type -> meridian.v1.AdvanceEtcdReply
+	68, // 103: meridian.v1.Admin.ListEtcdStores:output_type -> meridian.v1.ListEtcdStoresReply
+	51, // 104: meridian.v1.Admin.SetEtcdUser:output_type -> meridian.v1.SetUserReply
+	51, // 105: meridian.v1.Admin.SetEtcdRole:output_type -> meridian.v1.SetUserReply
+	62, // 106: meridian.v1.Admin.RecoverCluster:output_type -> meridian.v1.RecoverClusterReply
+	77, // [77:107] is the sub-list for method output_type
+	47, // [47:77] is the sub-list for method input_type
+	47, // [47:47] is the sub-list for extension type_name
+	47, // [47:47] is the sub-list for extension extendee
+	0,  // [0:47] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_admin_proto_init() }
@@ -4816,7 +5561,7 @@ func file_meridian_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_admin_proto_rawDesc), len(file_meridian_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   65,
+			NumMessages:   77,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

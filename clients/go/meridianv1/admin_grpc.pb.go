@@ -46,6 +46,10 @@ const (
 	Admin_SetQuota_FullMethodName          = "/meridian.v1.Admin/SetQuota"
 	Admin_ListQuotas_FullMethodName        = "/meridian.v1.Admin/ListQuotas"
 	Admin_AdvanceEtcd_FullMethodName       = "/meridian.v1.Admin/AdvanceEtcd"
+	Admin_AdvanceEtcdStore_FullMethodName  = "/meridian.v1.Admin/AdvanceEtcdStore"
+	Admin_ListEtcdStores_FullMethodName    = "/meridian.v1.Admin/ListEtcdStores"
+	Admin_SetEtcdUser_FullMethodName       = "/meridian.v1.Admin/SetEtcdUser"
+	Admin_SetEtcdRole_FullMethodName       = "/meridian.v1.Admin/SetEtcdRole"
 	Admin_RecoverCluster_FullMethodName    = "/meridian.v1.Admin/RecoverCluster"
 )
 
@@ -124,6 +128,14 @@ type AdminClient interface {
 	// Raises the revision of the store behind etcd's API, and forgets its earlier revisions. Changes nothing if the revision is
 	// that high already, so it can be repeated safely. Needs the right admin on the keyspace `_etcd`.
 	AdvanceEtcd(ctx context.Context, in *AdvanceEtcdRequest, opts ...grpc.CallOption) (*AdvanceEtcdReply, error)
+	// As `AdvanceEtcd`, for any store. Needs the right admin on its keyspace.
+	AdvanceEtcdStore(ctx context.Context, in *AdvanceEtcdStoreRequest, opts ...grpc.CallOption) (*AdvanceEtcdReply, error)
+	// Lists the stores of etcd's API on which the caller has a right, with their figures.
+	ListEtcdStores(ctx context.Context, in *ListEtcdStoresRequest, opts ...grpc.CallOption) (*ListEtcdStoresReply, error)
+	// As `SetUser`, and also sets the store and the roles of the user, which `SetUser` leaves as they are. Needs feature level 4.
+	SetEtcdUser(ctx context.Context, in *SetEtcdUserRequest, opts ...grpc.CallOption) (*SetUserReply, error)
+	// Adds, changes or removes a role of etcd's API. Needs the right admin on everything, and feature level 4.
+	SetEtcdRole(ctx context.Context, in *SetEtcdRoleRequest, opts ...grpc.CallOption) (*SetUserReply, error)
 	// Lets the cluster continue from the node that gets the request, after all others are lost for good. Acknowledged
 	// writes that this node does not have are lost. Without `accept_data_loss` it changes nothing and describes what would
 	// be lost. The node does not answer while it recovers: repeat the request until `recovered` is true.
@@ -388,6 +400,46 @@ func (c *adminClient) AdvanceEtcd(ctx context.Context, in *AdvanceEtcdRequest, o
 	return out, nil
 }
 
+func (c *adminClient) AdvanceEtcdStore(ctx context.Context, in *AdvanceEtcdStoreRequest, opts ...grpc.CallOption) (*AdvanceEtcdReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(AdvanceEtcdReply)
+	err := c.cc.Invoke(ctx, Admin_AdvanceEtcdStore_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) ListEtcdStores(ctx context.Context, in *ListEtcdStoresRequest, opts ...grpc.CallOption) (*ListEtcdStoresReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListEtcdStoresReply)
+	err := c.cc.Invoke(ctx, Admin_ListEtcdStores_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) SetEtcdUser(ctx context.Context, in *SetEtcdUserRequest, opts ...grpc.CallOption) (*SetUserReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SetUserReply)
+	err := c.cc.Invoke(ctx, Admin_SetEtcdUser_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) SetEtcdRole(ctx context.Context, in *SetEtcdRoleRequest, opts ...grpc.CallOption) (*SetUserReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SetUserReply)
+	err := c.cc.Invoke(ctx, Admin_SetEtcdRole_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminClient) RecoverCluster(ctx context.Context, in *RecoverClusterRequest, opts ...grpc.CallOption) (*RecoverClusterReply, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(RecoverClusterReply)
@@ -473,6 +525,14 @@ type AdminServer interface {
 	// Raises the revision of the store behind etcd's API, and forgets its earlier revisions. Changes nothing if the revision is
 	// that high already, so it can be repeated safely. Needs the right admin on the keyspace `_etcd`.
 	AdvanceEtcd(context.Context, *AdvanceEtcdRequest) (*AdvanceEtcdReply, error)
+	// As `AdvanceEtcd`, for any store. Needs the right admin on its keyspace.
+	AdvanceEtcdStore(context.Context, *AdvanceEtcdStoreRequest) (*AdvanceEtcdReply, error)
+	// Lists the stores of etcd's API on which the caller has a right, with their figures.
+	ListEtcdStores(context.Context, *ListEtcdStoresRequest) (*ListEtcdStoresReply, error)
+	// As `SetUser`, and also sets the store and the roles of the user, which `SetUser` leaves as they are. Needs feature level 4.
+	SetEtcdUser(context.Context, *SetEtcdUserRequest) (*SetUserReply, error)
+	// Adds, changes or removes a role of etcd's API. Needs the right admin on everything, and feature level 4.
+	SetEtcdRole(context.Context, *SetEtcdRoleRequest) (*SetUserReply, error)
 	// Lets the cluster continue from the node that gets the request, after all others are lost for good. Acknowledged
 	// writes that this node does not have are lost. Without `accept_data_loss` it changes nothing and describes what would
 	// be lost. The node does not answer while it recovers: repeat the request until `recovered` is true.
@@ -561,6 +621,18 @@ func (UnimplementedAdminServer) ListQuotas(context.Context, *ListQuotasRequest) 
 }
 func (UnimplementedAdminServer) AdvanceEtcd(context.Context, *AdvanceEtcdRequest) (*AdvanceEtcdReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method AdvanceEtcd not implemented")
+}
+func (UnimplementedAdminServer) AdvanceEtcdStore(context.Context, *AdvanceEtcdStoreRequest) (*AdvanceEtcdReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method AdvanceEtcdStore not implemented")
+}
+func (UnimplementedAdminServer) ListEtcdStores(context.Context, *ListEtcdStoresRequest) (*ListEtcdStoresReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListEtcdStores not implemented")
+}
+func (UnimplementedAdminServer) SetEtcdUser(context.Context, *SetEtcdUserRequest) (*SetUserReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method SetEtcdUser not implemented")
+}
+func (UnimplementedAdminServer) SetEtcdRole(context.Context, *SetEtcdRoleRequest) (*SetUserReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method SetEtcdRole not implemented")
 }
 func (UnimplementedAdminServer) RecoverCluster(context.Context, *RecoverClusterRequest) (*RecoverClusterReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method RecoverCluster not implemented")
@@ -1036,6 +1108,78 @@ func _Admin_AdvanceEtcd_Handler(srv interface{}, ctx context.Context, dec func(i
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Admin_AdvanceEtcdStore_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AdvanceEtcdStoreRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).AdvanceEtcdStore(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_AdvanceEtcdStore_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).AdvanceEtcdStore(ctx, req.(*AdvanceEtcdStoreRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_ListEtcdStores_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListEtcdStoresRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).ListEtcdStores(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_ListEtcdStores_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).ListEtcdStores(ctx, req.(*ListEtcdStoresRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_SetEtcdUser_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SetEtcdUserRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).SetEtcdUser(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_SetEtcdUser_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).SetEtcdUser(ctx, req.(*SetEtcdUserRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_SetEtcdRole_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SetEtcdRoleRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).SetEtcdRole(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_SetEtcdRole_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).SetEtcdRole(ctx, req.(*SetEtcdRoleRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Admin_RecoverCluster_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(RecoverClusterRequest)
 	if err := dec(in); err != nil {
@@ -1160,6 +1304,22 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "AdvanceEtcd",
 			Handler:    _Admin_AdvanceEtcd_Handler,
+		},
+		{
+			MethodName: "AdvanceEtcdStore",
+			Handler:    _Admin_AdvanceEtcdStore_Handler,
+		},
+		{
+			MethodName: "ListEtcdStores",
+			Handler:    _Admin_ListEtcdStores_Handler,
+		},
+		{
+			MethodName: "SetEtcdUser",
+			Handler:    _Admin_SetEtcdUser_Handler,
+		},
+		{
+			MethodName: "SetEtcdRole",
+			Handler:    _Admin_SetEtcdRole_Handler,
 		},
 		{
 			MethodName: "RecoverCluster",

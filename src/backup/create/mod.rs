@@ -336,7 +336,7 @@ impl Backup<'_> {
         self.manifest.content.missing = [self.view.holes(), self.denied().await?].concat();
         self.manifest.summary.is_partial = !self.manifest.missing().is_empty();
         let users = self.options.users.clone();
-        self.manifest.content.users = users.map(|users| Binary(v1::ListUsersReply { users }.encode_to_vec().into()));
+        self.manifest.content.users = users.map(|users| Binary(users.encode_to_vec().into()));
         self.manifest.set_quotas(self.cluster.quotas().await?);
         // The target may have been emptied meanwhile, or another command may have removed the backup that this one builds on.
         if let Some(path) = find_lost_rows(self.target, &self.manifest).await? {

@@ -19,7 +19,7 @@ pub struct CreateOptions {
     /// Encrypt all files.
     pub key: Option<Key>,
     /// Users to store with the rows.
-    pub users: Option<Vec<v1::User>>,
+    pub users: Option<v1::ListUsersReply>,
     /// Most bytes of rows to read in a second.
     pub rate: Option<u64>,
     /// Most rows in a page. Writers of its partition wait while one is read.

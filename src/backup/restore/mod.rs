@@ -30,7 +30,7 @@ use futures_util::future::{LocalBoxFuture, try_join_all};
 use meridian_base::{error::Error, feature::Level, key::Span};
 use meridian_client::query::split_span;
 use meridian_placement::{
-    ETCD_KEYSPACE,
+    is_etcd_store,
     limits::{self, PARTITIONS_PER_CREATE_MAX, SPLIT_POINT_BYTES_MAX},
 };
 use meridian_proto::{
@@ -93,13 +93,14 @@ pub fn restore<'a>(
                 Some(found) => found.clone(),
                 None => create_keyspace(cluster, &saved.shape, &name, options).await?,
             };
+            let was_limited = is_new && settings::lift_default_quota(cluster, &name).await?;
             let writer = Writer {
                 cluster,
                 saved: &saved.shape.name,
                 keyspace: &name,
                 clock: (now_ms(cluster).await?, Instant::now()),
                 progress,
-                revisions: (name == ETCD_KEYSPACE).then(|| Revisions::new(cluster, manifest.moment().time_ms)),
+                revisions: is_etcd_store(&name).then(|| Revisions::new(cluster, &name, manifest.moment().time_ms)),
                 too_large: &too_large,
             };
             // The store begins anew even if the backup has no row for it.
@@ -113,7 +114,7 @@ pub fn restore<'a>(
             let restored = Restored::sum(try_join_all(parts.into_iter().map(write)).await?);
             let quota = manifest.content.quotas.iter().find(|quota| !quota.is_user && quota.name == saved.shape.name);
             let has_chosen_replicas = options.replicas.is_some() && found(&name).is_none();
-            let filled = Filled { saved: &saved.shape, quota, now: &now, is_new, has_chosen_replicas };
+            let filled = Filled { saved: &saved.shape, quota, now: &now, is_new, has_chosen_replicas, was_limited };
             all.push(Restored { warnings: filled.restore_settings(cluster).await?, ..restored });
         }
         too_large.take().check()?;
@@ -141,9 +142,11 @@ fn choose<'a>(
             ));
         }
         let name = pattern.replace("{}", old);
-        limits::check_name(&name, Level::THIRD).map_err(|refusal| BackupError::Usage(refusal.to_string()))?;
-        if name == ETCD_KEYSPACE && name != *old {
-            return Err(BackupError::Usage(format!("only a backup of {name} can be restored as {name}")));
+        limits::check_name(&name, Level::LATEST).map_err(|refusal| BackupError::Usage(refusal.to_string()))?;
+        if is_etcd_store(&name) && !is_etcd_store(old) {
+            return Err(BackupError::Usage(format!(
+                "only a backup of a store of etcd's API can be restored as {name}"
+            )));
         }
         chosen.push((saved, name));
     }

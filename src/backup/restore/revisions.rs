@@ -8,7 +8,6 @@
 use crate::{Cluster as _, Connected, cluster::mismatched};
 use meridian_base::error::Error;
 use meridian_kv::{etcd_revision_after_copy, etcd_revision_of};
-use meridian_placement::ETCD_KEYSPACE;
 use meridian_proto::{
     op::{Answer, Op},
     v1,
@@ -18,6 +17,7 @@ use std::cell::Cell;
 /// The revisions of one restore.
 pub(super) struct Revisions<'a> {
     cluster: &'a Connected,
+    keyspace: &'a str,
     /// The time of the backup, in milliseconds since 1970.
     saved_ms: u64,
     /// The newest revision of the backup that the store was raised for. `None`: the store is unchanged.
@@ -25,14 +25,14 @@ pub(super) struct Revisions<'a> {
 }
 
 impl<'a> Revisions<'a> {
-    pub(super) const fn new(cluster: &'a Connected, saved_ms: u64) -> Self {
-        Self { cluster, saved_ms, raised_for: Cell::new(None) }
+    pub(super) const fn new(cluster: &'a Connected, keyspace: &'a str, saved_ms: u64) -> Self {
+        Self { cluster, keyspace, saved_ms, raised_for: Cell::new(None) }
     }
 
     /// Raises the revision for rows with revisions up to `newest`.
     pub(super) async fn raise(&self, newest: i64, now_ms: u64) -> Result<(), Error> {
         let (admin, revision) = (self.cluster.client.admin(), etcd_revision_after_copy(newest, self.saved_ms, now_ms));
-        self.cluster.insist(|| admin.advance_etcd(revision)).await?;
+        self.cluster.insist(|| admin.advance_etcd_store(self.keyspace, revision)).await?;
         self.raised_for.set(self.raised_for.get().max(Some(newest)));
         Ok(())
     }
@@ -43,7 +43,7 @@ impl<'a> Revisions<'a> {
         let newest = restored().filter_map(|row| etcd_revision_of(&row.value)).max();
         let Some(newest) = newest.filter(|_| newest > self.raised_for.get()) else { return Ok(()) };
         if self.raised_for.get().is_none() {
-            let (keyspace, keys) = (ETCD_KEYSPACE.to_owned(), restored().map(|row| row.key.clone()).collect());
+            let (keyspace, keys) = (self.keyspace.to_owned(), restored().map(|row| row.key.clone()).collect());
             let read = v1::BatchGetRequest { keyspace, keys, partial: true, ..Default::default() };
             let Answer::BatchGet(reply) = self.cluster.execute(Op::BatchGet(read)).await? else {
                 return Err(mismatched());

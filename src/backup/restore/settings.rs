@@ -1,10 +1,10 @@
 //! Restores what a cluster has besides rows: users, quotas and histories. Names the settings that it does not bring back.
 //!
-//! Invariant: a quota that the cluster has is never changed.
+//! Invariant: a quota that the cluster has is never changed, except the default one of a store of etcd's API.
 
 use crate::{BackupError, Connected, Manifest, Shape, quota::SavedQuota};
 use meridian_base::error::{Error, ErrorKind};
-use meridian_placement::access::ANONYMOUS;
+use meridian_placement::{access::ANONYMOUS, etcd_store_name, limits::STORE_QUOTA_BYTES};
 use meridian_proto::v1;
 use prost::Message as _;
 
@@ -19,6 +19,8 @@ pub(super) struct Filled<'a> {
     pub(super) is_new: bool,
     /// Whether the user has chosen the number of replicas.
     pub(super) has_chosen_replicas: bool,
+    /// Whether [`lift_default_quota`] has removed its quota.
+    pub(super) was_limited: bool,
 }
 
 impl Filled<'_> {
@@ -43,6 +45,14 @@ impl Filled<'_> {
                 saved.history_ms
             ));
         }
+        if self.was_limited {
+            match self.quota {
+                Some(quota) => _ = set_quota(cluster, &SavedQuota { name: name.clone(), ..quota.clone() }).await?,
+                None => warnings
+                    .push(format!("{name} has no quota, as in the backup; see `meridian keyspace quota {name}`")),
+            }
+            return Ok(warnings);
+        }
         let Some(quota) = self.quota else { return Ok(warnings) };
         let has_one = cluster.insist(|| admin.quotas()).await?.iter().any(|other| other.keyspace == *name);
         // A quota outlives its keyspace. That of a copy would be in the way of the next copy with this name.
@@ -57,6 +67,23 @@ impl Filled<'_> {
     }
 }
 
+/// Removes the quota with which a named store begins, because the backup may be larger. Returns whether it has done so.
+pub(super) async fn lift_default_quota(cluster: &Connected, name: &str) -> Result<bool, Error> {
+    let admin = cluster.client.admin();
+    let is_default = |quota: &v1::Quota| {
+        quota.keyspace == name
+            && (quota.bytes_max, quota.rows_max, quota.requests_per_s_max) == (STORE_QUOTA_BYTES, 0, 0)
+    };
+    if etcd_store_name(name).is_none() || !cluster.insist(|| admin.quotas()).await?.iter().any(is_default) {
+        return Ok(false);
+    }
+    set_quota(
+        cluster,
+        &SavedQuota { name: name.to_owned(), is_user: false, bytes_max: 0, rows_max: 0, requests_per_s_max: 0 },
+    )
+    .await
+}
+
 /// Returns whether this user may set quotas.
 async fn set_quota(cluster: &Connected, quota: &SavedQuota) -> Result<bool, Error> {
     let admin = cluster.client.admin();
@@ -66,21 +93,26 @@ async fn set_quota(cluster: &Connected, quota: &SavedQuota) -> Result<bool, Erro
     }
 }
 
-/// Adds the users of a backup that the cluster does not have, with their grants and tokens. Returns their names. Users
+/// Adds the users of a backup that the cluster does not have, with their grants, tokens and roles. Returns their names. Users
 /// without a quota get that of the backup.
 ///
 /// # Errors
 /// When the cluster refuses one.
 pub async fn restore_users(cluster: &Connected, manifest: &Manifest) -> Result<Vec<String>, BackupError> {
     let saved = v1::ListUsersReply::decode(manifest.content.users.clone().unwrap_or_default().0);
-    let mut saved = saved.map_err(|error| BackupError::damaged("the manifest", error))?.users;
+    let v1::ListUsersReply { users: mut saved, etcd_users, etcd_roles } =
+        saved.map_err(|error| BackupError::damaged("the manifest", error))?;
     let admin = cluster.client.admin();
-    let existing = cluster.insist(|| admin.users()).await?;
+    let existing = cluster.insist(|| admin.users_and_roles()).await?;
+    for (name, role) in etcd_roles.into_iter().filter(|(name, _)| !existing.etcd_roles.contains_key(name)) {
+        let request = v1::SetEtcdRoleRequest { name, role: Some(role), was: 0 };
+        cluster.insist(|| admin.set_etcd_role(request.clone())).await?;
+    }
     // A restore must not open or close the cluster.
-    saved.retain(|user| user.name != ANONYMOUS && existing.iter().all(|other| other.name != user.name));
+    saved.retain(|user| user.name != ANONYMOUS && existing.users.iter().all(|other| other.name != user.name));
     for user in &saved {
         let request = v1::SetUserRequest { name: user.name.clone(), user: Some(user.clone()), ..Default::default() };
-        cluster.insist(|| admin.set_user(request.clone())).await?;
+        cluster.insist(|| admin.set_etcd_user(request.clone(), etcd_users.get(&user.name).cloned())).await?;
     }
     let mut quotas: Vec<&SavedQuota> = manifest.content.quotas.iter().filter(|quota| quota.is_user).collect();
     if !quotas.is_empty() {

@@ -4,7 +4,7 @@ use meridian_base::{
     error::{Error, Reason},
     key::printable,
 };
-use meridian_placement::{ETCD_COPY_SUFFIX, ETCD_KEYSPACE};
+use meridian_placement::{ETCD_COPY_SUFFIX, ETCD_KEYSPACE, is_etcd_store};
 use meridian_proto::v1;
 
 /// The rows that a restore has left out so far.
@@ -29,7 +29,7 @@ impl TooLarge {
     /// Notes a row that was refused when it was sent alone. `saved` is its keyspace in the backup.
     pub(super) fn add(&mut self, (saved, keyspace): (&str, &str), row: &v1::Row, error: Error) {
         self.count += 1;
-        self.has_etcd_copy |= saved == ETCD_KEYSPACE && keyspace != saved && !keyspace.ends_with(ETCD_COPY_SUFFIX);
+        self.has_etcd_copy |= is_etcd_store(saved) && !is_etcd_store(keyspace) && !keyspace.contains(ETCD_COPY_SUFFIX);
         if error.reason == Reason::KeyTooLarge {
             self.key_bytes = self.key_bytes.max(row.key.len());
         } else {

@@ -21,11 +21,15 @@ use meridian_client::user_token::NewToken;
 use meridian_env::{Clock as _, SystemClock};
 use meridian_node::config::units;
 use meridian_proto::v1::{self, Right};
+use meridian_server::{ETCD_KEYSPACE, etcd_keyspace};
 use meridian_tls::Pin;
 use serde_json::{Value, json};
 use std::{fs, path::PathBuf};
 
 const DAY_MS: u64 = 24 * 3_600_000;
+
+/// The stores and roles of users, by their names.
+type EtcdUsers = std::collections::BTreeMap<String, v1::EtcdUser>;
 
 /// Commands about users.
 #[derive(Subcommand, Debug)]
@@ -122,9 +126,12 @@ pub struct Grants {
     /// Allow also to manage a keyspace or, with *, the whole cluster; can be repeated
     #[arg(long, value_name = "SCOPE")]
     admin: Vec<String>,
-    /// Copy the grants of another user
+    /// Copy the grants of another user, with its store and roles
     #[arg(long, value_name = "USER")]
     like: Option<String>,
+    /// Use the store _etcd.NAME for the user's calls of etcd's API; without other grants, also allow to write it
+    #[arg(long, value_name = "NAME")]
+    etcd_store: Option<String>,
 }
 
 impl Grants {
@@ -140,7 +147,21 @@ impl Grants {
                 grants.push(v1::Grant { right: right.into(), keyspace: keyspace.to_owned(), prefix });
             }
         }
+        if let Some(store) = self.etcd_store.as_ref().filter(|_| grants.is_empty()) {
+            grants.push(v1::Grant { right: Right::Write.into(), keyspace: etcd_keyspace(store), ..Default::default() });
+        }
         Ok(grants)
+    }
+
+    /// The new store and roles of a user. `None`: they stay as they are.
+    async fn etcd(&self, name: &str, known: &EtcdUsers, remote: &Remote) -> Result<Option<v1::EtcdUser>, Failure> {
+        let copied = self.like.as_ref().and_then(|like| known.get(like));
+        let Some(keyspace) = self.etcd_store.as_deref().map(etcd_keyspace) else { return Ok(copied.cloned()) };
+        if keyspace != ETCD_KEYSPACE && remote.keyspaces().await?.iter().all(|found| found.name != keyspace) {
+            let next = format!("`meridian etcd list` shows all, and `meridian keyspace create {keyspace}` makes it");
+            return Err(Failure::NotFound(format!("there is no store {keyspace:?}; {next}")));
+        }
+        Ok(Some(v1::EtcdUser { keyspace, ..copied.or_else(|| known.get(name)).cloned().unwrap_or_default() }))
     }
 }
 
@@ -164,11 +185,12 @@ fn find<'a>(users: &'a [v1::User], name: &str) -> Result<&'a v1::User, Failure> 
 pub async fn run(command: &Command, options: &Options, output: &mut Output) -> Result<(), Failure> {
     let remote = Remote::connect(options).await?;
     // A user may look at its own quota, but not at the users.
-    let users = if matches!(command, Command::Quota(_)) { Vec::new() } else { remote.users().await? };
+    let v1::ListUsersReply { users, mut etcd_users, .. } =
+        if matches!(command, Command::Quota(_)) { Default::default() } else { remote.users().await? };
     // The nodes have just shown certificates of this CA.
     let pin = || options.client().connector()?.pin();
     match command {
-        Command::List => list(&users, output),
+        Command::List => list(&users, &etcd_users, output),
         Command::Quota(args) => quota::run(args, true, &remote, output).await,
         Command::Add { name, grants, token } => {
             if users.iter().any(|user| user.name == *name) {
@@ -179,22 +201,25 @@ pub async fn run(command: &Command, options: &Options, output: &mut Output) -> R
                 return Err(Failure::Usage(message));
             }
             let user = v1::User { grants: grants.resolve(&users, options.hex)?, ..v1::User::default() };
-            add_token(&remote, name, user, token, pin()?, output).await
+            let etcd = grants.etcd(name, &etcd_users, &remote).await?;
+            add_token(&remote, name, (user, etcd), token, pin()?, output).await
         }
         Command::Set { name, grants, anyway } => {
+            let etcd = grants.etcd(name, &etcd_users, &remote).await?;
             let (user, grants) = (find(&users, name)?.clone(), grants.resolve(&users, options.hex)?);
             let (was, user) = (user.version, Some(v1::User { grants, ..user }));
             let request = v1::SetUserRequest { name: name.clone(), user: user.clone(), was, anyway: *anyway };
-            change(&remote, request).await?;
-            list(user.as_slice(), output)
+            change(&remote, request, etcd.clone()).await?;
+            etcd_users.extend(etcd.map(|etcd| (name.clone(), etcd)));
+            list(user.as_slice(), &etcd_users, output)
         }
         Command::Token { name, token } => {
-            add_token(&remote, name, find(&users, name)?.clone(), token, pin()?, output).await
+            add_token(&remote, name, (find(&users, name)?.clone(), None), token, pin()?, output).await
         }
         Command::Revoke { name, token, anyway } => {
             let user = find(&users, name)?;
             let (was, user) = (user.version, token.as_ref().map(|token| without_token(user, token)).transpose()?);
-            change(&remote, v1::SetUserRequest { name: name.clone(), user, was, anyway: *anyway }).await
+            change(&remote, v1::SetUserRequest { name: name.clone(), user, was, anyway: *anyway }, None).await
         }
     }
 }
@@ -215,7 +240,7 @@ fn without_token(user: &v1::User, id: &str) -> Result<v1::User, Failure> {
 async fn add_token(
     remote: &Remote,
     name: &str,
-    mut user: v1::User,
+    (mut user, etcd): (v1::User, Option<v1::EtcdUser>),
     args: &TokenArgs,
     pin: Option<Pin>,
     output: &mut Output,
@@ -227,7 +252,7 @@ async fn add_token(
     user.tokens.retain(|token| token.expires_unix_ms == 0 || token.expires_unix_ms > now_ms);
     user.tokens.push(v1::UserToken { id, sha256, expires_unix_ms });
     let was = user.version;
-    change(remote, v1::SetUserRequest { name: name.to_owned(), user: Some(user), was, anyway: false }).await?;
+    change(remote, v1::SetUserRequest { name: name.to_owned(), user: Some(user), was, anyway: false }, etcd).await?;
     let path = args.save.as_ref().map(|path| path.display().to_string());
     if let (Some(mut file), Some(path)) = (file, &path) {
         file.line(&token.text).and_then(|()| file.finish()).map_err(|error| {
@@ -254,8 +279,8 @@ async fn add_token(
 }
 
 /// Changes a user, and says which nodes do not have the change yet.
-async fn change(remote: &Remote, request: v1::SetUserRequest) -> Result<(), Failure> {
-    let reply = remote.admin().set_user(request).await?;
+async fn change(remote: &Remote, request: v1::SetUserRequest, etcd: Option<v1::EtcdUser>) -> Result<(), Failure> {
+    let reply = remote.admin().set_etcd_user(request, etcd).await?;
     if !reply.nodes_behind.is_empty() {
         let nodes: Vec<String> = reply.nodes_behind.iter().map(|node| format!("n{node}")).collect();
         print_message(&format!(
@@ -266,21 +291,36 @@ async fn change(remote: &Remote, request: v1::SetUserRequest) -> Result<(), Fail
     Ok(())
 }
 
-fn list(users: &[v1::User], output: &mut Output) -> Result<(), Failure> {
+fn list(users: &[v1::User], etcd_users: &EtcdUsers, output: &mut Output) -> Result<(), Failure> {
     match output.format {
-        Format::Json => users.iter().try_for_each(|user| output.json(&user_json(user))),
+        Format::Json => users.iter().try_for_each(|user| {
+            let mut shown = user_json(user);
+            if let Some(etcd) = etcd_users.get(&user.name) {
+                (shown["etcd_store"], shown["etcd_roles"]) = (store_of(etcd).into(), etcd.roles.clone().into());
+            }
+            output.json(&shown)
+        }),
         Format::Plain => users.iter().try_for_each(|user| output.line(&user.name)),
         Format::Table => {
             let now_ms = SystemClock.wall_ms();
             let or_dash = |texts: Vec<String>| if texts.is_empty() { "-".to_owned() } else { texts.join(", ") };
             let line = |user: &v1::User| {
-                let grants = user.grants.iter().map(|grant| format!("{} {}", right(grant), scope(grant))).collect();
+                let mut grants: Vec<_> =
+                    user.grants.iter().map(|grant| format!("{} {}", right(grant), scope(grant))).collect();
+                if let Some(etcd) = etcd_users.get(&user.name) {
+                    grants.extend(etcd.roles.iter().map(|role| format!("role {}", visible(role))));
+                    grants.push(format!("uses the store {}", store_of(etcd)));
+                }
                 let tokens = user.tokens.iter().map(|token| token_text(token, now_ms)).collect();
                 vec![user.name.clone(), or_dash(grants), or_dash(tokens)]
             };
             output.table(&["USER", "GRANTS", "TOKENS"], users.iter().map(line).collect())
         }
     }
+}
+
+fn store_of(etcd: &v1::EtcdUser) -> &str {
+    if etcd.keyspace.is_empty() { ETCD_KEYSPACE } else { &etcd.keyspace }
 }
 
 fn right(grant: &v1::Grant) -> &'static str {

@@ -192,7 +192,7 @@ pub fn load_columns(load: Option<v1::PartitionLoad>) -> [String; 4] {
 }
 
 /// Bytes with a unit and one decimal place.
-fn size(bytes: u64) -> String {
+pub(crate) fn size(bytes: u64) -> String {
     const UNITS: [&str; 4] = ["KiB", "MiB", "GiB", "TiB"];
     if bytes < 1 << 10 {
         return format!("{bytes} B");

@@ -8,9 +8,11 @@
 //! * the partition is never split or merged;
 //! * after the first revision of `Revisions`, each change in the partition's history belongs to a revision.
 
+mod orders;
 mod revisions;
 pub(crate) mod value;
 
+pub(crate) use orders::Orders;
 pub(crate) use revisions::Revisions;
 
 use super::codec::{DecodeError, Reader, mix, put_u64, put_varint};
@@ -55,6 +57,7 @@ impl EtcdLease {
 #[derive(Clone, Debug)]
 pub(crate) struct Etcd {
     pub(crate) revisions: Revisions,
+    pub(crate) orders: Orders,
     /// Reads below this revision fail. -1 at first, as in etcd.
     pub(crate) compacted: i64,
     leases: BTreeMap<i64, EtcdLease>,
@@ -70,8 +73,9 @@ impl Etcd {
         Self::with(Revisions::new(1, now), -1)
     }
 
-    const fn with(revisions: Revisions, compacted: i64) -> Self {
-        Self { revisions, compacted, leases: BTreeMap::new(), ends: BTreeSet::new(), lease_digest: 0 }
+    fn with(revisions: Revisions, compacted: i64) -> Self {
+        let orders = Orders::default();
+        Self { revisions, orders, compacted, leases: BTreeMap::new(), ends: BTreeSet::new(), lease_digest: 0 }
     }
 
     /// Raises the revision to `revision` if it is lower, and then compacts everything before it.

@@ -338,18 +338,6 @@ impl SettingValue for SocketAddr {
     }
 }
 
-impl SettingValue for Option<SocketAddr> {
-    fn set(&mut self, text: &str, _: Unit) -> Result<(), String> {
-        let address = Some(text.trim()).filter(|text| !text.is_empty()).map(str::parse).transpose();
-        *self = address.map_err(|_| format!("{text:?} is not IP:port, e.g. 0.0.0.0:2379"))?;
-        Ok(())
-    }
-
-    fn to_text(&self, _: Unit) -> String {
-        self.map(|address| address.to_string()).unwrap_or_default()
-    }
-}
-
 impl SettingValue for Storage {
     fn set(&mut self, text: &str, _: Unit) -> Result<(), String> {
         *self = match text.trim().to_lowercase().as_str() {

@@ -95,11 +95,23 @@ impl NodeConfig {
         }
         let is_same = self.listen.port() != 0 && self.http == self.listen;
         errors.require_with("http", &["listen"], !is_same, || format!("{} is the address of `listen` too", self.http));
-        let taken =
-            self.etcd_listen.filter(|address| address.port() != 0 && [self.listen, self.http].contains(address));
+        self.check_etcd(errors);
+    }
+
+    fn check_etcd(&self, errors: &mut Errors<'_>) {
+        let mut used = std::collections::BTreeSet::from([self.listen, self.http]);
+        let taken = self.etcd_listen.iter().find(|port| port.address.port() != 0 && !used.insert(port.address));
         errors.require_with("etcd.listen", &["listen", "http"], taken.is_none(), || {
-            "needs a port of its own, besides those of `listen` and `http`".to_owned()
+            "each address needs a port of its own, besides those of `listen` and `http`".to_owned()
         });
+        if let Some(suffix) = &self.etcd_tls_suffix {
+            let is_label = |label: &str| {
+                !label.is_empty() && label.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
+            };
+            errors.require("etcd.tls_suffix", suffix.split('.').all(is_label), || {
+                format!("{suffix:?} is no domain in lower case, such as etcd.example.com")
+            });
+        }
         if let Some(url) = &self.etcd_advertise {
             let address = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
             errors.require("etcd.advertise", address.is_some_and(is_host_port), || {

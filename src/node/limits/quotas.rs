@@ -375,7 +375,7 @@ impl Quotas {
 /// The names of the keyspaces in which a user may write. Only `anonymous` can be without a record, and may do everything then.
 fn written_by<'a>(map: &'a Map, user: &str) -> BTreeSet<&'a str> {
     let granted = map.users().account(user).map(|account| {
-        let writing = account.user.grants.iter().filter(|grant| grant.right() >= Right::Write);
+        let writing = account.user.all_grants().filter(|grant| grant.right() >= Right::Write);
         writing.map(|grant| grant.keyspace.as_str()).collect::<BTreeSet<_>>()
     });
     let all = || {

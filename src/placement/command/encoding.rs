@@ -27,6 +27,7 @@ impl Command {
                 NewCommand::SetHistory(messages::SetHistory { keyspace: keyspace.0, history_ms })
             }
             Self::SetUser(asked) => NewCommand::SetUser(asked.clone()),
+            Self::SetRole(asked) => NewCommand::SetRole(asked.clone()),
             Self::SetQuota(asked) => NewCommand::SetQuota(asked.clone()),
             Self::DropAndKeep(dropped) => NewCommand::DropAndKeep(dropped.clone()),
             Self::RestoreKeyspace { keyspace, name } => {
@@ -46,10 +47,11 @@ impl Command {
     pub fn feature_level(&self) -> Level {
         match self {
             Self::Bootstrap { feature_level: level, .. } | Self::RaiseFeatureLevel(level) => *level,
+            Self::SetUser(asked) if asked.user.as_ref().is_some_and(|user| user.etcd.is_some()) => Level::FOURTH,
             Self::RequireTls | Self::SetUser(_) => Level::SECOND,
             Self::SetHistory { .. } | Self::SetQuota(_) => Level::THIRD,
             Self::DropAndKeep(_) | Self::RestoreKeyspace { .. } | Self::PurgeKeyspace(_) => Level::THIRD,
-            Self::SetReplicas { .. } => Level::FOURTH,
+            Self::SetReplicas { .. } | Self::SetRole(_) => Level::FOURTH,
             _ => Level::FIRST,
         }
     }
@@ -71,6 +73,7 @@ impl Command {
                     Self::SetHistory { keyspace: KeyspaceId(set.keyspace), history_ms: set.history_ms }
                 }
                 NewCommand::RequireTls(_) => Self::RequireTls,
+                NewCommand::SetRole(asked) => Self::SetRole(asked),
                 NewCommand::SetQuota(asked) => Self::SetQuota(asked),
                 NewCommand::DropAndKeep(dropped) => Self::DropAndKeep(dropped),
                 NewCommand::RestoreKeyspace(restore) => {

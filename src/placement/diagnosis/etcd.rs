@@ -1,7 +1,7 @@
 //! The findings about the port of etcd's API.
 //!
-//! A node without a replica of the store refuses watches. etcd's clients then try again for ever, and tell their programs
-//! nothing. So only the cluster can say that a program gets no events.
+//! Below feature level 4, a node without a replica of the store refuses watches. etcd's clients then try again for ever, and
+//! tell their programs nothing. So only the cluster can say that a program gets no events.
 
 use super::{
     facts::NodeFacts,
@@ -9,12 +9,14 @@ use super::{
     view::{View, nodes_of},
     words::{self, verb},
 };
+use crate::map::ETCD_KEYSPACE;
 use meridian_base::key::NodeId;
 
 /// Watches that are refused, or that no node could serve. These are warnings, because a client with a wrong address must not
 /// hold up a rolling restart.
 pub(super) fn watches(view: &View<'_>) -> Option<Finding> {
-    let members: Vec<NodeId> = nodes_of(view.map.etcd_store()?).collect();
+    let store = view.map.etcd_store(ETCD_KEYSPACE).filter(|store| view.map.is_pinned_for_etcd(store.keyspace))?;
+    let members: Vec<NodeId> = nodes_of(store).collect();
     let others_with = |holds: fn(&NodeFacts) -> bool| -> Vec<NodeId> {
         let others = view.alive.iter().filter(|node| !members.contains(node));
         others.filter(|node| view.facts.nodes.get(node).is_some_and(holds)).copied().collect()

@@ -15,7 +15,7 @@
 //! Invariants:
 //! * it changes a partition only if no other change of it is under way and all its members are alive. So no step lowers
 //!   the number of live members above the quorum (`set_target`);
-//! * it never changes the store of etcd's API ([`super::etcd`]);
+//! * below feature level 4, it never changes the store of etcd's API ([`super::etcd`]);
 //! * a step never leaves a partition in fewer zones;
 //! * after a step for the load, the receiving node has less than the giving node had before, by at least [`GAIN_MIN`]
 //!   of a share ([`WORK_GAIN_MIN`] for work). So the sum of the squared loads falls;

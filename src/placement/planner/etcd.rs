@@ -1,7 +1,8 @@
 //! Which nodes should get the replicas of the store of etcd's API.
 //!
-//! Only a node with a replica and the port serves watches. So new replicas go to nodes with the port, unless that would leave
-//! the store with fewer replicas or in fewer zones. The balancer never moves them, because clients have fixed addresses.
+//! Below feature level 4, only a node with a replica and the port serves watches. So new replicas go to nodes with the port,
+//! unless that would leave the store with fewer replicas or in fewer zones. The balancer does not move them then, because clients
+//! have fixed addresses.
 
 use crate::{
     liveness::Liveness,
@@ -63,7 +64,7 @@ pub(crate) mod tests {
     }
 
     fn members(state: &State) -> BTreeSet<u64> {
-        state.map().etcd_store().unwrap().members.iter().map(|replica| replica.node.0).collect()
+        state.map().etcd_store(ETCD_KEYSPACE).unwrap().members.iter().map(|replica| replica.node.0).collect()
     }
 
     fn with_ports(count: u64, ports: &[u64]) -> Liveness {
@@ -71,19 +72,23 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_balancer_leaves_the_store_alone() {
+    fn the_balancer_moves_the_store_only_when_every_node_serves_it() {
         // Any other partition would be spread over the zones.
         let mut state = with_store(&["a", "a", "a", "b", "b", "c"]);
-        let store = state.map().etcd_store().unwrap().clone();
+        let store = state.map().etcd_store(ETCD_KEYSPACE).unwrap().clone();
         let load = PartitionLoad { bytes: 1 << 30, ..PartitionLoad::default() };
         let loads = Loads(state.map().partition_table().keys().map(|id| (*id, load)).collect());
         let mut balancer = Balancer::default();
-        for round in 0..10 {
+        for round in 0..20 {
+            if round == 10 {
+                assert_eq!(state.map().etcd_store(ETCD_KEYSPACE), Some(&store));
+                state.apply(Command::RaiseFeatureLevel(Level::FOURTH)).unwrap();
+            }
             let decisions = balancer.plan(&state, &liveness(1..=6, &[]), &loads, round * HOLD_MS);
             perform(&mut state, &decisions);
             arrive(&mut state);
         }
-        assert_eq!(state.map().etcd_store(), Some(&store));
+        assert_ne!(members(&state), [1, 2, 3].into());
     }
 
     #[test]

@@ -229,7 +229,7 @@ fn repair(state: &State, liveness: &Liveness, steps_max: usize) -> Vec<Decision>
                 not_alive(state, liveness).into_iter().chain(full).collect::<BTreeSet<_>>()
             };
             let mut for_etcd = map
-                .is_for_etcd(partition.keyspace)
+                .is_pinned_for_etcd(partition.keyspace)
                 .then(|| state.placer(&(&avoided() | &needless_for_etcd(map, liveness, &kept, replicas)), None));
             let placer = for_etcd
                 .as_mut()

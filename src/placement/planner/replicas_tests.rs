@@ -177,7 +177,7 @@ fn the_balancer_leaves_partitions_with_surplus_members_alone() {
 fn the_store_of_etcd_stays_on_nodes_with_the_port() {
     for with_port in 1..=3 {
         let mut state = with_store(&["a"; 3]);
-        let store = state.map().etcd_store().unwrap().keyspace;
+        let store = state.map().etcd_store("_etcd").unwrap().keyspace;
         ask(&mut state, store, 1).unwrap();
         settle(&mut state, &Liveness { etcd_ports: [NodeId(with_port)].into(), ..liveness(1..=3, &[]) });
         assert_eq!(members(&state, store), [[with_port].into()]);

@@ -4,7 +4,7 @@ use super::{ChangedIds, State, check_room};
 use crate::{
     command::{Answer, CreateKeyspace, Field, Refusal, Reply},
     limits,
-    map::{ETCD_KEYSPACE, Keyspace, LEASES_KEYSPACE},
+    map::{Keyspace, LEASES_KEYSPACE, is_etcd_store},
     partition::{Partition, Phase},
     ring::{Placer, Ring},
 };
@@ -23,7 +23,7 @@ impl State {
         }
         let replicas = limits::replicas(replicas, self.replicas_default)?;
         let spans = limits::spans(kind, layout, &split_points)?;
-        if name == ETCD_KEYSPACE && (kind, layout, spans.len()) != (KeyKind::Bytes, Layout::Ordered, 1) {
+        if is_etcd_store(&name) && (kind, layout, spans.len()) != (KeyKind::Bytes, Layout::Ordered, 1) {
             return Err(Refusal::NameInvalid(format!(
                 "{name} is for etcd's API: it has one ordered partition with byte keys"
             )));
@@ -35,8 +35,10 @@ impl State {
             return Err(Refusal::NoNodeForReplicas);
         }
         let (keyspaces, partitions) = (self.map.keyspaces().len(), self.map.partition_table().len());
-        check_room("keyspaces", keyspaces < limits::KEYSPACES_MAX, limits::KEYSPACES_MAX)?;
+        let most = limits::at_level(limits::KEYSPACES_MAX, self.map.feature_level());
+        check_room("keyspaces", keyspaces < most, most)?;
         check_room("partitions", partitions + spans.len() <= limits::PARTITIONS_MAX, limits::PARTITIONS_MAX)?;
+        self.limit_store(&name, limits::STORE_QUOTA_BYTES, change);
         let keyspace = self.add_keyspace(name, kind, layout, replicas, &spans, &avoid, change);
         let got = self.map.partitions_of(keyspace.id).map(|p| p.members.len()).min().unwrap_or(0);
         let mut warnings = Vec::new();
@@ -177,6 +179,7 @@ impl State {
     pub(super) fn drop_keyspace(&mut self, name: &str, change: &mut ChangedIds) -> Answer {
         let found = self.droppable(name)?.map(|keyspace| keyspace.id);
         found.into_iter().for_each(|keyspace| self.remove_keyspace(keyspace, change));
+        self.forget_store_quota(name, change);
         Ok(Reply::KeyspaceDropped { dropped: found.is_some() })
     }
 

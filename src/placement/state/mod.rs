@@ -205,6 +205,7 @@ impl State {
             }
             Command::SetHistory { keyspace, history_ms } => Ok(self.set_history(keyspace, history_ms, &mut change)),
             Command::SetUser(asked) => self.set_user(asked, &mut change),
+            Command::SetRole(asked) => self.set_role(asked, &mut change),
             Command::SetQuota(asked) => self.set_quota(&asked, &mut change),
             Command::DropAndKeep(dropped) => self.drop_and_keep(dropped, &mut change),
             Command::RestoreKeyspace { keyspace, name } => self.restore_keyspace(keyspace, name, &mut change),

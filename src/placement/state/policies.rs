@@ -4,21 +4,22 @@ use super::{ChangedIds, State, check_room};
 use crate::{
     command::{Answer, Refusal, Reply},
     limits,
-    map::{ETCD_KEYSPACE, Keyspace},
-    policies::{Dropped, SetQuota, dropped_name},
+    map::{Keyspace, etcd_store_name, is_etcd_store},
+    policies::{Dropped, Owner, Quota, SetQuota, dropped_name},
 };
 use meridian_base::key::KeyspaceId;
 
 impl State {
     pub(super) fn set_quota(&mut self, asked: &SetQuota, change: &mut ChangedIds) -> Answer {
         match asked.is_user {
-            true => limits::check_word("user", &asked.name)?,
+            true => limits::check_user_name(&asked.name, self.map.feature_level())?,
             false => limits::check_name(&asked.name, self.map.feature_level())?,
         }
         let old = self.map.policies().quota(asked.owner());
         let new = asked.applied_to(old);
-        let has_room = old != Default::default() || self.map.policies().quotas().count() < limits::QUOTAS_MAX;
-        check_room("quotas", has_room, limits::QUOTAS_MAX)?;
+        let most = limits::at_level(limits::QUOTAS_MAX, self.map.feature_level());
+        let has_room = old != Default::default() || self.map.policies().quotas().count() < most;
+        check_room("quotas", has_room, most)?;
         change.settings = new != old;
         self.map.policies.set_quota(asked.owner(), new);
         Ok(Reply::Reported { changed: new != old })
@@ -41,10 +42,9 @@ impl State {
 
     pub(super) fn restore_keyspace(&mut self, id: KeyspaceId, name: String, change: &mut ChangedIds) -> Answer {
         limits::check_name(&name, self.map.feature_level())?;
-        if self.map.policies.dropped.contains_key(&id.0) && self.map.is_for_etcd(id) != (name == ETCD_KEYSPACE) {
-            let why = format!(
-                "{ETCD_KEYSPACE} can only be restored under its own name, and no other keyspace under that name"
-            );
+        if self.map.policies.dropped.contains_key(&id.0) && self.map.is_for_etcd(id) != is_etcd_store(&name) {
+            let why = "a store of etcd's API can only be restored as _etcd or _etcd.NAME, and no other keyspace can"
+                .to_owned();
             return Err(Refusal::NameInvalid(why));
         }
         match self.map.keyspace_by_name(&name) {
@@ -55,20 +55,45 @@ impl State {
             }
             None => {}
         }
-        if self.map.policies.dropped.remove(&id.0).is_none() {
+        let Some(dropped) = self.map.policies.dropped.remove(&id.0) else {
             return Ok(Reply::KeyspaceDropped { dropped: true });
-        }
+        };
+        self.limit_store(&name, self.map.policies.quota(Owner::Keyspace(&dropped.name)).bytes_max, change);
         self.put_keyspace(Keyspace { name, ..self.map.keyspaces()[&id].clone() }, change);
+        self.forget_store_quota(&dropped.name, change);
         Ok(Reply::Reported { changed: true })
     }
 
     /// Removes a dropped keyspace for good. A keyspace that was restored meanwhile stays.
     pub(super) fn purge_keyspace(&mut self, id: KeyspaceId, change: &mut ChangedIds) -> Reply {
-        let dropped = self.map.policies.dropped.remove(&id.0).is_some();
-        if dropped {
+        let dropped = self.map.policies.dropped.remove(&id.0);
+        if let Some(dropped) = &dropped {
             self.remove_keyspace(id, change);
+            self.forget_store_quota(&dropped.name, change);
         }
-        Reply::KeyspaceDropped { dropped }
+        Reply::KeyspaceDropped { dropped: dropped.is_some() }
+    }
+
+    /// Gives a named store of etcd's API a quota of bytes, unless its name has one.
+    pub(super) fn limit_store(&mut self, name: &str, bytes_max: u64, change: &mut ChangedIds) {
+        let quota = self.map.policies.quota(Owner::Keyspace(name));
+        if etcd_store_name(name).is_some() && quota.bytes_max == 0 {
+            self.map.policies.set_quota(Owner::Keyspace(name), Quota { bytes_max, ..quota });
+            change.settings = true;
+        }
+    }
+
+    /// Removes the default quota of a store that is gone for good. Otherwise stores that come and go would use up all quotas.
+    pub(super) fn forget_store_quota(&mut self, name: &str, change: &mut ChangedIds) {
+        let default = Quota { bytes_max: limits::STORE_QUOTA_BYTES, ..Quota::default() };
+        if etcd_store_name(name).is_some()
+            && self.map.policies.quota(Owner::Keyspace(name)) == default
+            && self.map.keyspace_by_name(name).is_none()
+            && self.map.policies.dropped.values().all(|dropped| dropped.name != name)
+        {
+            self.map.policies.set_quota(Owner::Keyspace(name), Quota::default());
+            change.settings = true;
+        }
     }
 }
 

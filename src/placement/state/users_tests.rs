@@ -1,5 +1,5 @@
 use super::{tests::changes_nothing, *};
-use crate::access::{ALL, ANONYMOUS, Grant, Right, SetUser, Token, User};
+use crate::access::{ALL, ANONYMOUS, EtcdUser, Grant, Keys, Right, Role, SetRole, SetUser, Token, User};
 use crate::command::Field;
 
 /// A cluster of one node that can store users.
@@ -77,7 +77,7 @@ fn wrong_records_are_refused() {
         let answer = changes_nothing(&mut state, set(name, 0, Some(user)));
         assert!(matches!(answer, Err(Refusal::FieldInvalid { .. } | Refusal::NameInvalid(_))), "{name}: {answer:?}");
     }
-    for index in 1..limits::USERS_MAX {
+    for index in 1..limits::at_level(limits::USERS_MAX, state.map().feature_level()) {
         assert_eq!(state.apply(set(&format!("u{index}"), 0, Some(User::default()))), CHANGED);
     }
     let full = changes_nothing(&mut state, set("one-more", 0, Some(User::default())));
@@ -117,4 +117,39 @@ fn a_cluster_can_be_closed_from_the_beginning() {
         assert_eq!(follower.apply(state.delta_since(0).expect("all changes")), DeltaResult::Applied);
         assert_eq!(&follower, state.map());
     }
+}
+
+#[test]
+fn roles_and_stores_outlive_older_programs_and_snapshots() {
+    let mut state = cluster();
+    assert!(state.apply(set("7up", 0, Some(User::default()))).is_err(), "older releases refuse this name");
+    state.apply(Command::RaiseFeatureLevel(Level::FOURTH)).unwrap();
+    let grant = Grant { prefix: "b".into(), end: Some("d".into()), ..Grant::new(Right::Read, "_etcd.t") };
+    let role = |was, role| Command::SetRole(SetRole { name: "r".into(), was, role });
+    let etcd = Some(EtcdUser { keyspace: "_etcd.t".into(), roles: vec!["r".into()] });
+    let commands = [
+        role(0, Some(Role { grants: vec![grant], version: 0 })),
+        set("7up", 0, Some(User { etcd, ..User::default() })),
+    ];
+    assert!(changes_nothing(&mut state, commands[1].clone()).is_err(), "the role is missing");
+    let bytes = [
+        "049201180a01721a130a11080112075f657463642e741a0162220164",
+        "0452150a033775701a0e220c0a075f657463642e74120172",
+    ];
+    for (command, bytes) in commands.into_iter().zip(bytes) {
+        assert_eq!((codec::hex(&command.encode()).as_str(), command.feature_level()), (bytes, Level::FOURTH));
+        assert_eq!(
+            [state.apply(Command::decode(&command.encode()).unwrap()), state.apply(command)],
+            [CHANGED, UNCHANGED]
+        );
+    }
+    assert_eq!(state.apply(set("7up", state.map().version(), Some(with_token("a1")))), CHANGED);
+    let mut state = State::decode(&state.encode()).unwrap();
+    let user = |state: &State| state.map().users().account("7up").unwrap().user.clone();
+    let reads =
+        |state: &State| [b"a", b"b", b"c", b"d"].map(|key| user(state).may(Right::Read, "_etcd.t", &Keys::One(key)));
+    assert_eq!((user(&state).etcd_store(), reads(&state)), ("_etcd.t", [false, true, true, false]));
+    assert!(changes_nothing(&mut state, role(0, None)).is_err(), "it names another version");
+    assert_eq!(state.apply(role(state.map().users().roles()["r"].version, None)), CHANGED);
+    assert_eq!((user(&state).roles().len(), reads(&state)), (0, [false; 4]));
 }

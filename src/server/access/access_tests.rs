@@ -142,7 +142,7 @@ proptest! {
         op in op(),
         is_routed in any::<bool>(),
     ) {
-        let grants = grants.into_iter().map(|(right, keyspace, prefix)| Grant { right, keyspace: keyspace.to_owned(), prefix });
+        let grants = grants.into_iter().map(|(right, keyspace, prefix)| Grant { right, keyspace: keyspace.to_owned(), prefix, end: None });
         let shop = account(grants.collect());
         let needed = if is_write(Some(&op)) { Right::Write } else { Right::Read } as i32;
         let lies_within = touched(&op, is_routed).iter().all(|key| {

@@ -43,7 +43,7 @@ use meridian_node::Node;
 use meridian_placement::{
     ETCD_KEYSPACE,
     access::{ALL, ANONYMOUS, Account, Grant, Keys, Right, TokenFault, User},
-    is_internal,
+    is_etcd_store, is_internal,
 };
 use meridian_proto::{
     op::{self, Op, Rows, Touch},
@@ -119,7 +119,7 @@ impl Rights {
         match (self, others) {
             (Self::Everything, _) => true,
             (Self::Of(account), Self::Everything) => account.user.may_everything(),
-            (Self::Of(account), Self::Of(other)) => other.user.grants.iter().all(|grant| account.user.includes(grant)),
+            (Self::Of(account), Self::Of(other)) => other.user.all_grants().all(|grant| account.user.includes(grant)),
             _ => false,
         }
     }
@@ -171,6 +171,11 @@ impl Sender {
     /// The name of the user, if the sender is known as one.
     pub(super) fn user(&self) -> Option<&String> {
         if let Rights::Of(account) = &self.rights { Some(&account.name) } else { None }
+    }
+
+    /// The keyspace of the store that the sender's calls of etcd's API use, unless their connection chooses one.
+    pub(super) fn etcd_store(&self) -> &str {
+        if let Rights::Of(account) = &self.rights { account.user.etcd_store() } else { ETCD_KEYSPACE }
     }
 
     /// Whether no request of the sender needs a check.
@@ -253,7 +258,7 @@ impl Process {
             (_, Rights::Refused(error)) => Err((**error).clone()),
             (_, Rights::Of(account)) => {
                 let is_allowed = match need {
-                    Need::SomeAdmin => account.user.grants.iter().any(|grant| grant.right() == Right::Admin),
+                    Need::SomeAdmin => account.user.all_grants().any(|grant| grant.right() == Right::Admin),
                     _ => account.user.may_everything(),
                 };
                 let scope = if need == Need::SomeAdmin { "the keyspace" } else { "everything" };
@@ -286,7 +291,7 @@ impl Process {
             Rights::Everything => (ANONYMOUS.to_owned(), vec![Grant::new(Right::Read, ALL)]),
             Rights::Of(account) => {
                 let reading = |grant: &Grant| Grant { right: grant.right().min(Right::Read).into(), ..grant.clone() };
-                (account.name.clone(), account.user.grants.iter().map(reading).collect())
+                (account.name.clone(), account.user.all_grants().map(reading).collect())
             }
             Rights::Refused(error) => return Err(self.refuse(&now, (**error).clone(), false)),
             Rights::Unknown => return Err(self.not_running()),
@@ -432,7 +437,7 @@ impl Process {
     /// `UNAUTHENTICATED`, `PERMISSION_DENIED`.
     pub(super) fn check_writes(&self, sender: &Sender) -> Result<(), Error> {
         self.check_keyspace(sender, |account| {
-            match account.user.grants.iter().any(|grant| grant.right() >= Right::Write) {
+            match account.user.all_grants().any(|grant| grant.right() >= Right::Write) {
                 true => Ok(()),
                 false => Err(denied(account, "needs the right write on some keyspace")),
             }
@@ -486,10 +491,12 @@ fn rights_on(node: &Node, proof: &Proof) -> (Rights, Validity) {
         },
         Proof::User(_) => return (Rights::Everything, valid),
         Proof::Nothing if users.is_open() => return (Rights::Everything, valid),
-        Proof::Nothing => match users.account(ANONYMOUS).filter(|anonymous| !anonymous.user.grants.is_empty()) {
-            Some(anonymous) => Ok((anonymous, 0)),
-            None => return (Rights::Refused(Box::new(needs_token())), valid),
-        },
+        Proof::Nothing => {
+            match users.account(ANONYMOUS).filter(|anonymous| anonymous.user.all_grants().next().is_some()) {
+                Some(anonymous) => Ok((anonymous, 0)),
+                None => return (Rights::Refused(Box::new(needs_token())), valid),
+            }
+        }
     };
     match found {
         Ok((account, expires_ms)) => (Rights::Of(Arc::clone(account)), Validity { expires_ms, ..valid }),
@@ -500,8 +507,8 @@ fn rights_on(node: &Node, proof: &Proof) -> (Rights, Validity) {
 /// The first right that the user lacks for an operation, with the keyspace in which it is needed.
 fn lacks<'a>(account: &Account, op: &'a Op, is_routed: bool) -> Option<(Right, &'a str)> {
     // Writes to the store of etcd's API restore a backup, and end all its watches.
-    if op.is_write() && op.keyspace() == ETCD_KEYSPACE && !account.user.administers(ETCD_KEYSPACE) {
-        return Some((Right::Admin, ETCD_KEYSPACE));
+    if op.is_write() && is_etcd_store(op.keyspace()) && !account.user.administers(op.keyspace()) {
+        return Some((Right::Admin, op.keyspace()));
     }
     let right = |is_write| if is_write { Right::Write } else { Right::Read };
     let sees = |keyspace: &str| !is_internal(keyspace) && account.user.sees(keyspace);
@@ -527,7 +534,7 @@ fn lacks<'a>(account: &Account, op: &'a Op, is_routed: bool) -> Option<(Right, &
 
 /// The error of a user who lacks a right. `what` says what the request needs.
 fn denied(account: &Account, what: &str) -> Error {
-    let grants = &account.user.grants;
+    let grants: Vec<&Grant> = account.user.all_grants().collect();
     let mut has: Vec<String> = grants.iter().take(GRANTS_NAMED_MAX).map(ToString::to_string).collect();
     match grants.len() - has.len() {
         0 if has.is_empty() => has.push("nothing".to_owned()),

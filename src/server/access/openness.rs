@@ -23,13 +23,14 @@ impl Process {
     pub(crate) fn accepts_anonymous(&self) -> bool {
         self.running.load().as_ref().is_some_and(|running| {
             let map = running.responder.node().routing().look();
-            map.users().account(ANONYMOUS).is_none_or(|anonymous| !anonymous.user.grants.is_empty())
+            map.users().account(ANONYMOUS).is_none_or(|anonymous| anonymous.user.all_grants().next().is_some())
         })
     }
 
     /// Says that others in the network can use the cluster, for people. Nothing if only this machine reaches the node.
     pub(crate) fn openness_warnings(&self) -> Vec<String> {
-        let for_etcd = self.config.etcd_listen.filter(|address| !address.ip().is_loopback());
+        let for_etcd =
+            self.config.etcd_listen.iter().map(|port| port.address).find(|address| !address.ip().is_loopback());
         warnings(for_etcd.unwrap_or(self.config.listen).ip(), self.accepts_plain(), self.accepts_anonymous())
     }
 }

@@ -10,7 +10,7 @@ use crate::{
 use meridian_base::{error::Error, feature::Level};
 use meridian_node::{self as node, Node};
 use meridian_placement::{
-    Command, ETCD_KEYSPACE, Keyspace, Map, Reply,
+    Command, Keyspace, Map, Reply,
     diagnosis::{Availability, View},
     limits::{DEFAULT_KEYSPACE, HISTORY_MS_MAX},
 };
@@ -89,9 +89,6 @@ fn warnings(view: &View<'_>, before: &Keyspace, replicas: u32) -> Vec<String> {
     }
     if before.name == DEFAULT_KEYSPACE && before.replicas != replicas {
         found.push("the number of `default` also holds for leases, and for new keyspaces without a number".to_owned());
-    }
-    if before.name == ETCD_KEYSPACE && replicas < before.replicas {
-        found.push("only nodes with a replica serve watches: `etcdctl member list` names them afterwards".to_owned());
     }
     let partitions = || view.map.partitions_of(before.id);
     let stopped = partitions().filter(|one| view.availability(one) < Availability::Fragile).count();

@@ -216,7 +216,10 @@ fn create_of(request: v1::CreateKeyspaceRequest, node: &Node) -> Result<CreateKe
         SplitPoints::At(request.split_at)
     };
     // Internal keyspaces are not created by users.
-    placement::limits::check_name(&request.name, Level::THIRD)?;
+    placement::limits::check_name(&request.name, Level::LATEST)?;
+    if placement::etcd_store_name(&request.name).is_some() {
+        node.feature_level().require(Level::FOURTH, "a named store of etcd's API")?;
+    }
     let avoid = if request.name == placement::ETCD_KEYSPACE {
         node.feature_level().require(Level::THIRD, "etcd's API")?;
         node.avoided_by_etcd(request.replicas)
@@ -394,9 +397,17 @@ impl AdminService {
     }
 
     async fn set_user(&self, request: Request<v1::SetUserRequest>) -> Result<Response<v1::SetUserReply>, Status> {
+        self.set_etcd_user(request.map(|change| v1::SetEtcdUserRequest { change: Some(change), etcd: None })).await
+    }
+
+    async fn set_etcd_user(
+        &self,
+        request: Request<v1::SetEtcdUserRequest>,
+    ) -> Result<Response<v1::SetUserReply>, Status> {
         let (sender, deadline, request) = (Sender::of(&request), deadline_of(&request), request.into_inner());
+        let (request, anyway) = users::change_of_pb(request);
         let what = format!("{} user {:?}", if request.user.is_some() { "set" } else { "revoke" }, request.name);
-        self.0.change(&sender, ALL, &what, Box::pin(users::set(&self.0, request, deadline))).await
+        self.0.change(&sender, ALL, &what, Box::pin(users::set(&self.0, request, anyway, deadline))).await
     }
 
     async fn alter_keyspace(
@@ -468,12 +479,42 @@ impl AdminService {
         &self,
         request: Request<v1::AdvanceEtcdRequest>,
     ) -> Result<Response<v1::AdvanceEtcdReply>, Status> {
-        let (sender, deadline, revision) = (Sender::of(&request), deadline_of(&request), request.get_ref().revision);
+        let keyspace = placement::ETCD_KEYSPACE.to_owned();
+        self.advance_etcd_store(request.map(|asked| v1::AdvanceEtcdStoreRequest { keyspace, revision: asked.revision }))
+            .await
+    }
+
+    async fn advance_etcd_store(
+        &self,
+        request: Request<v1::AdvanceEtcdStoreRequest>,
+    ) -> Result<Response<v1::AdvanceEtcdReply>, Status> {
+        let (sender, deadline) = (Sender::of(&request), deadline_of(&request));
+        let v1::AdvanceEtcdStoreRequest { keyspace, revision } = request.get_ref();
         let advance = async {
-            let revision = Box::pin(self.0.running()?.responder.etcd().advance(revision, deadline)).await?;
-            Ok(v1::AdvanceEtcdReply { revision })
+            placement::limits::check_store(keyspace)?;
+            let store = self.0.running()?.responder.etcd().store(keyspace);
+            Ok(v1::AdvanceEtcdReply { revision: Box::pin(store.advance(*revision, deadline)).await? })
         };
-        self.0.change(&sender, placement::ETCD_KEYSPACE, &format!("etcd.Advance to revision {revision}"), advance).await
+        self.0.change(&sender, keyspace, &format!("etcd.Advance to revision {revision} in {keyspace:?}"), advance).await
+    }
+
+    async fn list_etcd_stores(
+        &self,
+        request: Request<v1::ListEtcdStoresRequest>,
+    ) -> Result<Response<v1::ListEtcdStoresReply>, Status> {
+        let (sender, running) = (Sender::of(&request), respond(self.0.running())?.into_inner());
+        respond(Ok(v1::ListEtcdStoresReply { stores: running.responder.etcd().list(&|name| sender.sees(name)).await }))
+    }
+
+    async fn set_etcd_role(
+        &self,
+        request: Request<v1::SetEtcdRoleRequest>,
+    ) -> Result<Response<v1::SetUserReply>, Status> {
+        let (sender, deadline, request) = (Sender::of(&request), deadline_of(&request), request.into_inner());
+        let what = format!("{} role {:?}", if request.role.is_some() { "set" } else { "remove" }, request.name);
+        self.0
+            .change(&sender, ALL, &what, Box::pin(users::set_role(&self.0, users::role_of_pb(request), deadline)))
+            .await
     }
 
     async fn list_quotas(
@@ -519,6 +560,10 @@ impl Admin for AdminService {
         restore_keyspace(v1::RestoreKeyspaceRequest) -> v1::RestoreKeyspaceReply,
         set_quota(v1::SetQuotaRequest) -> v1::SetQuotaReply,
         advance_etcd(v1::AdvanceEtcdRequest) -> v1::AdvanceEtcdReply,
+        advance_etcd_store(v1::AdvanceEtcdStoreRequest) -> v1::AdvanceEtcdReply,
+        list_etcd_stores(v1::ListEtcdStoresRequest) -> v1::ListEtcdStoresReply,
+        set_etcd_user(v1::SetEtcdUserRequest) -> v1::SetUserReply,
+        set_etcd_role(v1::SetEtcdRoleRequest) -> v1::SetUserReply,
         list_quotas(v1::ListQuotasRequest) -> v1::ListQuotasReply,
         recover_cluster(v1::RecoverClusterRequest) -> v1::RecoverClusterReply,
     }

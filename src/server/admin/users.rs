@@ -1,4 +1,4 @@
-//! `ListUsers` and `SetUser` of the `Admin` service.
+//! Lists and changes users and roles, for the `Admin` service and for etcd's port.
 //!
 //! A change is a command for the placement driver. The answer comes when every node in contact has the change, so that a
 //! revoked token is refused everywhere.
@@ -12,7 +12,7 @@ use meridian_base::{
 use meridian_node::{Node, nodes_behind};
 use meridian_placement::{
     Command, Map, Reply,
-    access::{ALL, ANONYMOUS, Grant, Right, SetUser, Token, User},
+    access::{ALL, ANONYMOUS, EtcdUser, Grant, Right, Role, SetRole, SetUser, Token, User},
 };
 use meridian_proto::v1::{self, admin_client::AdminClient};
 use std::time::Duration;
@@ -32,48 +32,73 @@ pub(crate) fn list(map: &Map) -> v1::ListUsersReply {
         users.push(user_to_pb(ANONYMOUS, &unlimited));
         users.sort_by(|a, b| a.name.cmp(&b.name));
     }
-    v1::ListUsersReply { users }
+    let etcd_users = map.users().accounts().filter_map(|account| {
+        let EtcdUser { keyspace, roles } = account.user.etcd.clone()?;
+        Some((account.name.clone(), v1::EtcdUser { keyspace, roles }))
+    });
+    let etcd_roles = map.users().roles().iter().map(|(name, role)| (name.clone(), role_to_pb(role))).collect();
+    v1::ListUsersReply { users, etcd_users: etcd_users.collect(), etcd_roles }
 }
 
-/// Changes a user, and waits until the nodes have the change.
+/// Changes a user, and waits until the nodes have the change. `anyway` is that of `SetUserRequest`.
 pub(crate) async fn set(
     process: &Process,
-    request: v1::SetUserRequest,
+    change: SetUser,
+    anyway: bool,
     deadline: Instant,
 ) -> Result<v1::SetUserReply, Error> {
     let running = process.running()?;
-    let node = running.responder.node();
+    let (node, SetUser { name, user, .. }) = (running.responder.node(), change.clone());
     node.feature_level().require(Level::SECOND, "a user")?;
-    let v1::SetUserRequest { name, user, was, anyway } = request;
-    let user = user.map(user_of_pb);
+    if user.as_ref().is_some_and(|user| user.etcd.is_some()) {
+        node.feature_level().require(Level::FOURTH, "a user with a store or roles")?;
+    }
     if name == ANONYMOUS && !user.as_ref().is_some_and(User::may_everything) {
         may_close(process, node, anyway).await.map_err(|error| error.outcome(Outcome::NotApplied))?;
     }
-    let command = Command::SetUser(SetUser { name: name.clone(), was, user: user.clone() });
-    let changed = match node.driver().execute(&command, deadline).await? {
+    let wanted = if name == ANONYMOUS { Some(user.unwrap_or_default()) } else { user };
+    execute(node, &Command::SetUser(change), &|map| has_record(map, &name, wanted.as_ref()), deadline).await
+}
+
+/// As [`set`], for a role.
+pub(crate) async fn set_role(process: &Process, change: SetRole, deadline: Instant) -> Result<v1::SetUserReply, Error> {
+    let running = process.running()?;
+    let (node, SetRole { name, role, .. }) = (running.responder.node(), change.clone());
+    node.feature_level().require(Level::FOURTH, "a role")?;
+    let is_in =
+        |map: &Map| map.users().roles().get(&name).map(|now| &now.grants) == role.as_ref().map(|role| &role.grants);
+    execute(node, &Command::SetRole(change), &is_in, deadline).await
+}
+
+/// `is_in` tells whether a map has the change.
+async fn execute(
+    node: &std::sync::Arc<Node>,
+    command: &Command,
+    is_in: &(dyn Fn(&Map) -> bool + Sync),
+    deadline: Instant,
+) -> Result<v1::SetUserReply, Error> {
+    let changed = match node.driver().execute(command, deadline).await? {
         Reply::Reported { changed } => changed,
         other => return Err(Error::new(Reason::Internal, format!("the placement driver answered {other:?}"))),
     };
     let until = deadline.min(Instant::now() + EVERYWHERE_MAX);
-    let wanted = if name == ANONYMOUS { Some(user.unwrap_or_default()) } else { user };
     let in_map = async {
-        loop {
-            let map = node.routing().map();
-            if has_record(&map, &name, wanted.as_ref()) {
-                return;
-            }
+        while let map = node.routing().map()
+            && !is_in(&map)
+        {
             node.routing().newer_than(map.version()).await;
         }
     };
-    // Somebody else may have changed the user again. Then the map never has this record.
+    // Somebody else may have changed the record again. Then the map never has this one.
     let _late = timeout_at(until, in_map).await;
     let behind = nodes_behind(node, node.routing().map().version(), until).await;
     Ok(v1::SetUserReply { changed, nodes_behind: behind.iter().map(|node| node.0).collect() })
 }
 
-/// Whether the user has the grants and tokens of this record. `None`: there is no such user.
+/// Whether the user has the content of this record. `None`: there is no such user.
 fn has_record(map: &Map, name: &str, wanted: Option<&User>) -> bool {
-    let content = |user: &User| (user.grants.clone(), user.tokens.clone());
+    let sets_etcd = wanted.is_some_and(|wanted| wanted.etcd.is_some());
+    let content = |user: &User| (user.grants.clone(), user.tokens.clone(), user.etcd.clone().filter(|_| sets_etcd));
     map.users().account(name).map(|account| content(&account.user)) == wanted.map(content)
 }
 
@@ -116,7 +141,7 @@ async fn may_close(process: &Process, node: &Node, anyway: bool) -> Result<(), E
 
 fn user_to_pb(name: &str, user: &User) -> v1::User {
     let grant = |grant: &Grant| {
-        let Grant { right, keyspace, prefix } = grant.clone();
+        let Grant { right, keyspace, prefix, .. } = grant.clone();
         v1::Grant { right, keyspace, prefix }
     };
     let token = |token: &Token| {
@@ -131,14 +156,41 @@ fn user_to_pb(name: &str, user: &User) -> v1::User {
     }
 }
 
+fn role_to_pb(role: &Role) -> v1::EtcdRole {
+    let permission = |Grant { right, keyspace, prefix, end }| v1::EtcdPermission {
+        right,
+        keyspace,
+        start: prefix,
+        end: end.unwrap_or_default(),
+    };
+    v1::EtcdRole { permissions: role.grants.iter().cloned().map(permission).collect(), version: role.version }
+}
+
+pub(super) fn role_of_pb(v1::SetEtcdRoleRequest { name, role, was }: v1::SetEtcdRoleRequest) -> SetRole {
+    let grant =
+        |v1::EtcdPermission { right, keyspace, start, end }| Grant { right, keyspace, prefix: start, end: Some(end) };
+    SetRole {
+        name,
+        was,
+        role: role.map(|role| Role { grants: role.permissions.into_iter().map(grant).collect(), version: 0 }),
+    }
+}
+
+/// Also returns `anyway`.
+pub(super) fn change_of_pb(request: v1::SetEtcdUserRequest) -> (SetUser, bool) {
+    let v1::SetUserRequest { name, user, was, anyway } = request.change.unwrap_or_default();
+    let etcd = request.etcd.map(|v1::EtcdUser { keyspace, roles }| EtcdUser { keyspace, roles });
+    (SetUser { name, was, user: user.map(|user| User { etcd, ..user_of_pb(user) }) }, anyway)
+}
+
 /// The numbers of the rights are the same in the API and in the records.
 fn user_of_pb(user: v1::User) -> User {
-    let grant = |v1::Grant { right, keyspace, prefix }| Grant { right, keyspace, prefix };
+    let grant = |v1::Grant { right, keyspace, prefix }| Grant { right, keyspace, prefix, end: None };
     let token = |v1::UserToken { id, sha256, expires_unix_ms }| Token { id, sha256, expires_ms: expires_unix_ms };
     User {
         grants: user.grants.into_iter().map(grant).collect(),
         tokens: user.tokens.into_iter().map(token).collect(),
-        version: 0,
+        ..User::default()
     }
 }
 
@@ -151,7 +203,7 @@ mod tests {
         for right in [Right::Nothing, Right::Read, Right::Write, Right::Admin] {
             let grant = Grant { prefix: "p".into(), ..Grant::new(right, "orders") };
             let token = Token { id: "a1".to_owned(), sha256: vec![1; 32].into(), expires_ms: 9 };
-            let user = User { grants: vec![grant], tokens: vec![token], version: 0 };
+            let user = User { grants: vec![grant], tokens: vec![token], ..User::default() };
             let sent = user_to_pb("shop", &user);
             assert_eq!(
                 sent.grants[0].right().as_str_name().to_lowercase().trim_start_matches("right_"),

@@ -21,6 +21,7 @@ const FILES: &[(&str, &str, &[u8])] = files! {
     "reads.js": "text/javascript; charset=utf-8",
     "data.js": "text/javascript; charset=utf-8",
     "nodes.js": "text/javascript; charset=utf-8",
+    "stores.js": "text/javascript; charset=utf-8",
     "decisions.js": "text/javascript; charset=utf-8",
     "figures.js": "text/javascript; charset=utf-8",
     "chart.js": "text/javascript; charset=utf-8",

@@ -48,13 +48,14 @@ const STALENESS_MS: u64 = 1_000;
 const NAMED_MAX: usize = 100;
 
 /// The questions, each with the method whose rights it needs.
-const CALLS: [(&str, &str); 6] = [
+const CALLS: [(&str, &str); 7] = [
     ("Diagnose", "/meridian.v1.Admin/Diagnose"),
     ("Drain", "/meridian.v1.Admin/ListNodes"),
     ("ExplainPartition", "/meridian.v1.Admin/ExplainPartition"),
     ("Get", "/meridian.v1.Kv/Get"),
     ("Held", "/meridian.v1.Kv/Scan"),
     ("Scan", "/meridian.v1.Kv/Scan"),
+    ("Stores", "/meridian.v1.Admin/ListEtcdStores"),
 ];
 
 /// Answers a question.
@@ -82,8 +83,23 @@ pub(super) async fn answer(
         "ExplainPartition" => asked.explain().await,
         "Get" => asked.get().await,
         "Held" => asked.held().await,
+        "Stores" => asked.stores().await,
         _ => asked.scan().await,
     }
+}
+
+/// A store of etcd's API, as the console and `meridian etcd list -o json` show it.
+#[must_use]
+pub fn etcd_store_json(store: &v1::EtcdStore) -> Value {
+    let figures = store.figures.map(|of| {
+        json!({
+            "leader": (of.leader != 0).then_some(of.leader), "revision": of.revision, "keys": of.keys, "bytes": of.bytes,
+            "history_bytes": of.history_bytes, "first_revision": of.first_revision, "compacted_early": of.is_compacted_early,
+            "leases": of.leases, "watchers": of.watchers, "requests_per_s": of.requests_per_s,
+        })
+    });
+    let quota = (store.quota_bytes != 0).then_some(store.quota_bytes);
+    json!({ "keyspace": store.keyspace, "nodes": store.nodes, "quota_bytes": quota, "figures": figures })
 }
 
 /// A question of somebody.
@@ -132,6 +148,11 @@ impl Asked<'_> {
             "unreadable": some(&found.unreadable), "without_quorum": some(&found.without_quorum),
             "fragile": some(&found.fragile), "driver_live": found.driver_live, "driver_members": found.driver_members,
         }))
+    }
+
+    async fn stores(&self) -> Result<Value, Error> {
+        let stores = self.process.running()?.responder.etcd().list(&|name| self.sender.sees(name)).await;
+        Ok(json!({ "stores": stores.iter().map(etcd_store_json).collect::<Vec<_>>() }))
     }
 
     /// What it takes to drain a node: the leaderships that it would hand over, and the partitions that need it.

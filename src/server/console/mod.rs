@@ -21,7 +21,7 @@
 //! scans keys.
 
 mod assets;
-mod calls;
+pub(crate) mod calls;
 mod events;
 mod figures;
 mod guard;

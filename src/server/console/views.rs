@@ -268,7 +268,8 @@ fn overview<'a>(
             "quota": { "bytes": quota.bytes_max, "rows": quota.rows_max, "requests": quota.requests_per_s_max },
         })
     });
-    let needs_token = map.users().account(placement::access::ANONYMOUS).is_some_and(|one| one.user.grants.is_empty());
+    let needs_token =
+        map.users().account(placement::access::ANONYMOUS).is_some_and(|one| one.user.all_grants().next().is_none());
     json!({
         "cluster": map.cluster_id(), "node": node.id().0, "health": health(found),
         "has_switches": process.switches.get().is_some(), "needs_token": needs_token,

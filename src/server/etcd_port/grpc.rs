@@ -1,6 +1,6 @@
 //! Calls of etcd's API in gRPC.
 
-use super::{calls::Admitted, rights::Client};
+use super::{calls::Admitted, dispatch, rights::Client};
 use crate::{
     Process,
     health::HealthService,
@@ -28,16 +28,28 @@ pub(super) async fn answer(
     let answered = async {
         let method = Method::at(head.uri.path()).ok_or_else(|| Method::missing(head.uri.path()))?;
         let call = Admitted::new(process, client, method, &head.headers)?;
-        if Admitted::is_stream(method) {
-            let requests = message::read_all(body, REQUEST_BYTES_MAX).map_err(unreadable).boxed();
-            let replies = Box::pin(call.stream(requests)).await?.map_ok(|reply| vec![reply]).map_err(status_of);
+        let has_gzip = head.headers.get("grpc-encoding").is_some_and(|name| name == "gzip");
+        if dispatch::is_stream(method) {
+            let requests = message::read_all(body, REQUEST_BYTES_MAX, has_gzip).map_err(unreadable).boxed();
+            let replies =
+                Box::pin(dispatch::stream(call, requests)).await?.map_ok(|reply| vec![reply]).map_err(status_of);
             return Ok(stream::response_of(replies).map(|body| ResponseBody::Stream(body, None)));
         }
-        let message = timeout(call.patience, message::read(&mut body, REQUEST_BYTES_MAX)).await;
+        let message = match has_gzip {
+            true => Box::pin(timeout(call.patience, read_gzip(body))).await,
+            false => timeout(call.patience, message::read(&mut body, REQUEST_BYTES_MAX)).await,
+        };
         let message = message.map_err(|_late| Fault::TIMED_OUT)?.map_err(unreadable)?;
-        call.answer(message).await.map(response::of_message)
+        dispatch::answer(&call, message).await.map(response::of_message)
     };
     answered.await.unwrap_or_else(|fault| status_of(fault).into_http())
+}
+
+/// As [`message::read`].
+async fn read_gzip(body: Incoming) -> Result<bytes::Bytes, Unreadable> {
+    let mut messages = message::read_all(body, REQUEST_BYTES_MAX, true).boxed();
+    let first = messages.try_next().await?.ok_or(Unreadable::Incomplete)?;
+    messages.try_next().await.map(|_| first)
 }
 
 /// Answers a call of `grpc.health.v1.Health`, as the other port does.
@@ -55,7 +67,7 @@ fn unreadable(why: Unreadable) -> Fault {
     match why {
         Unreadable::TooLarge(_) => Fault::TOO_LARGE,
         Unreadable::Compressed => {
-            Fault::unimplemented("messages cannot be compressed; turn compression off in the client")
+            Fault::unimplemented("the message is not valid gzip, which is the only compression here")
         }
         Unreadable::Incomplete => Fault::invalid("the request ends within its message"),
     }

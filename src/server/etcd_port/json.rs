@@ -5,7 +5,7 @@
 
 use super::{
     calls::{Admitted, Messages},
-    probes,
+    dispatch, metrics_page, probes,
     rights::Client,
 };
 use crate::{Process, port::response::ResponseBody};
@@ -43,7 +43,13 @@ pub(super) async fn answer(
             let (server, cluster) = (etcd::VERSION, etcd::CLUSTER_VERSION);
             Ok(page(StatusCode::OK, &json!({ "etcdserver": server, "etcdcluster": cluster, "storage": cluster })))
         }
-        _ => match probes::answer(&process, &uri).await {
+        "/metrics" => metrics_page::text(&process, &client, request.headers()).await.map(|text| {
+            let mut page = response(StatusCode::OK, Body::new(Full::new(Bytes::from(text))));
+            page.headers_mut()
+                .insert(header::CONTENT_TYPE, header::HeaderValue::from_static("text/plain; version=0.0.4"));
+            page
+        }),
+        _ => match probes::answer(&process, &client, &uri, request.headers()).await {
             Some(Ok(())) => Ok(page(StatusCode::OK, &json!({ "health": "true", "reason": "" }))),
             Some(Err(why)) => Ok(page(StatusCode::SERVICE_UNAVAILABLE, &json!({ "health": "false", "reason": why }))),
             None => call(process, client, request).await,
@@ -70,13 +76,13 @@ async fn call(
     let (call, described) = (Admitted::new(process, client, method, &head.headers)?, descriptor(method));
     let (input, output) = (described.input(), described.output());
     let mut requests: Messages = objects(body).map(move |object| from_json(&input, &object?)).boxed();
-    if !Admitted::is_stream(method) {
+    if !dispatch::is_stream(method) {
         let request = timeout(call.patience, requests.next()).await.map_err(|_late| Fault::TIMED_OUT)?;
-        let reply = call.answer(request.transpose()?.unwrap_or_default()).await?;
+        let reply = dispatch::answer(&call, request.transpose()?.unwrap_or_default()).await?;
         let text = to_json(&output, reply.slice(PREFIX_BYTES..), Vec::new())?;
         return Ok(response(StatusCode::OK, Body::new(Full::new(Bytes::from(text)))));
     }
-    let lines = call.stream(requests).await?.scan(false, move |has_failed, reply| {
+    let lines = dispatch::stream(call, requests).await?.scan(false, move |has_failed, reply| {
         let text = reply.and_then(|reply| to_json(&output, reply, b"{\"result\":".to_vec()));
         let is_over = std::mem::replace(has_failed, text.is_err());
         let line = text.map_or_else(|fault| stream_error(&fault), |text| [text.as_slice(), b"}\n"].concat());

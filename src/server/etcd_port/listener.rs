@@ -25,7 +25,10 @@ use hyper_util::{
     server::conn::auto,
 };
 use meridian_env as env;
+use meridian_node::config::EtcdPort;
+use meridian_placement::etcd_keyspace;
 use meridian_proto::HTTP2_FRAME_BYTES;
+use meridian_service::etcd::Reach;
 use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -35,7 +38,7 @@ const HEAD_MAX: Duration = Duration::from_secs(120);
 const PREFACE_BYTES: usize = 24;
 
 /// Accepts connections until the node stops.
-pub(crate) async fn serve(process: Arc<Process>, listener: TcpListener, switch: KillSwitch) {
+pub(crate) async fn serve(process: Arc<Process>, listener: TcpListener, port: EtcdPort, switch: KillSwitch) {
     let mut http = auto::Builder::new(TokioExecutor::new());
     http.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_MAX);
     // The settings of `calls::serve`, which gives their reasons. The two builders share no type or trait.
@@ -54,13 +57,14 @@ pub(crate) async fn serve(process: Arc<Process>, listener: TcpListener, switch: 
     while let Some(connection) = connections.next().await {
         // An error means that the client has left already.
         let Ok(connection) = connection else { continue };
-        env::spawn(serve_connection(connection, http.clone(), Arc::clone(&process)));
+        env::spawn(serve_connection(connection, http.clone(), port.clone(), Arc::clone(&process)));
     }
 }
 
 async fn serve_connection(
     connection: Connection<TcpStream>,
     http: auto::Builder<TokioExecutor>,
+    port: EtcdPort,
     process: Arc<Process>,
 ) {
     let _open = process.lifecycle.open();
@@ -71,7 +75,7 @@ async fn serve_connection(
         _ = newcomer.expired() => None,
         () = process.lifecycle.reached(Stage::Closing) => None,
     };
-    let Some((connection, caller, certificate)) = opened else { return };
+    let Some((connection, caller, certificate, host)) = opened else { return };
     let proof = match caller {
         Caller::Node => Proof::Certificate,
         Caller::Plain | Caller::Encrypted => certificate.as_deref().and_then(rights::user_of).unwrap_or_default(),
@@ -82,10 +86,23 @@ async fn serve_connection(
         // Any call would do here. But etcd's clients keep a connection to each address, and may make no call on it for days.
         newcomer.recognize_after(PREFACE_BYTES);
     }
-    let client = Arc::new(Client { origin: Origin { caller, from, newcomer }, proof });
+    let (store, reach) = store_of(port, host.as_deref(), process.config.etcd_tls_suffix.as_deref());
+    let client = Arc::new(Client { origin: Origin { caller, from, newcomer }, proof, store, reach });
     let service = service_fn(|request| answer(Arc::clone(&process), Arc::clone(&client), request));
     let served = http.serve_connection(TokioIo::new(connection), service);
     calls::until_closed(&process, &client.origin, served, auto::Connection::graceful_shutdown).await;
+}
+
+/// The store that a port or a TLS name chooses.
+fn store_of(port: EtcdPort, host: Option<&str>, suffix: Option<&str>) -> (Option<String>, Reach) {
+    let name = || host?.trim_end_matches('.').strip_suffix(suffix?)?.strip_suffix('.');
+    match (port.store, name().zip(host)) {
+        (Some(store), _) => (Some(store), Reach::Port),
+        (None, Some((name, host))) => {
+            (Some(etcd_keyspace(name)), Reach::Url(format!("https://{host}:{}", port.address.port())))
+        }
+        (None, None) => (None, Reach::Common),
+    }
 }
 
 async fn answer(
@@ -103,4 +120,17 @@ async fn answer(
         true => Box::pin(grpc::answer(process, client, request)).await,
         false => Box::pin(json::answer(process, client, request)).await,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_port_comes_before_the_tls_name() {
+        let store = |port: &str, host| store_of(port.parse().unwrap(), Some(host), Some("etcd.test")).0;
+        assert_eq!(store("0.0.0.0:1=events", "t1.etcd.test").unwrap(), "_etcd.events");
+        assert_eq!(store("0.0.0.0:1", "t1.etcd.test.").unwrap(), "_etcd.t1");
+        assert_eq!(["etcd.test", "t1-etcd.test", "n1"].map(|host| store("0.0.0.0:1", host)), [None, None, None]);
+    }
 }

@@ -2,17 +2,27 @@
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `rights` | who sends a call, and whether they may |
+//! | `rights` | who sends a call, to which store, and whether they may |
 //! | `calls` | one call, as a message and its answer in protobuf |
+//! | `auth`, `passwords` | the service `Auth`: logging in, users and roles |
+//! | `elections` | the services `Lock` and `Election` |
+//! | `range_stream` | a range in pages |
+//! | `dispatch` | which of these answers a method |
 //! | `grpc`, `json` | the two forms in which calls arrive |
-//! | `probes` | what the pages about health check |
+//! | `probes`, `metrics_page` | the pages about health; `/metrics` |
 //! | `listener` | accepts connections |
 
+mod auth;
 mod calls;
+mod dispatch;
+mod elections;
 mod grpc;
 mod json;
 mod listener;
+mod metrics_page;
+mod passwords;
 mod probes;
+mod range_stream;
 mod rights;
 
 pub(crate) use listener::serve;

@@ -1,7 +1,10 @@
-//! Who sends a call to etcd's port, and whether they may. Users and grants are those of the other port, on the keyspace `_etcd`.
+//! Who sends a call to etcd's port, and whether they may. Users and grants are those of the other port, on the store's keyspace.
 //!
 //! A client proves who it is with a token in the header `token` or `authorization`. Or it shows a certificate of the cluster's
 //! CA, whose common name is the user.
+//!
+//! The port chooses the store, else the TLS name, else the record of the user. That choice gives no right. The grants never choose:
+//! one more grant would silently give a client another store.
 
 use crate::{
     Process,
@@ -16,12 +19,13 @@ use meridian_base::{
 };
 use meridian_etcd::{Fault, Method, Request, pb, span_of};
 use meridian_node::Demand;
-use meridian_placement::{ETCD_KEYSPACE, access::Right};
-use meridian_service::etcd::Etcd;
+use meridian_placement::access::Right;
+use meridian_service::etcd::{Etcd, Reach};
 use prost::Message as _;
 use tokio::time::Instant;
 use x509_cert::{Certificate, der::Decode as _};
 
+const TOKEN_HEADERS: [&str; 2] = ["token", "authorization"];
 /// Most leases of one request whose keys are read at the same time.
 const LEASES_AT_ONCE: usize = 32;
 
@@ -31,6 +35,16 @@ pub(super) struct Client {
     pub(super) origin: Origin,
     /// What its certificate proves.
     pub(super) proof: Proof,
+    /// The keyspace of the store that its port or its TLS name chooses.
+    pub(super) store: Option<String>,
+    pub(super) reach: Reach,
+}
+
+impl Client {
+    /// The keyspace of the store for a call of this sender.
+    pub(super) fn store_of<'a>(&'a self, sender: &'a Sender) -> &'a str {
+        self.store.as_deref().unwrap_or_else(|| sender.etcd_store())
+    }
 }
 
 /// The user that a certificate names. The TLS layer has checked it.
@@ -42,18 +56,26 @@ pub(super) fn user_of(certificate: &[u8]) -> Option<Proof> {
 
 /// Finds out who sends a call, and checks that they have any right on the store.
 pub(super) fn admit(process: &Process, client: &Client, headers: &HeaderMap) -> Result<Sender, Fault> {
+    let sender = sender_of(process, client, headers);
+    process.check_sees(&sender, client.store_of(&sender)).map_err(|error| refusal(&sender, error))?;
+    Ok(sender)
+}
+
+pub(super) fn has_proof(client: &Client, headers: &HeaderMap) -> bool {
+    !matches!(client.proof, Proof::Nothing) || TOKEN_HEADERS.iter().any(|name| headers.contains_key(*name))
+}
+
+pub(super) fn sender_of(process: &Process, client: &Client, headers: &HeaderMap) -> Sender {
     // Clients that got no token send an empty one.
     let is_token = |value: &&HeaderValue| !matches!(value.as_bytes().trim_ascii(), b"" | b"Bearer");
-    let proof = match ["token", "authorization"].into_iter().filter_map(|name| headers.get(name)).find(is_token) {
+    let proof = match TOKEN_HEADERS.into_iter().filter_map(|name| headers.get(name)).find(is_token) {
         Some(token) => {
             let token = token.to_str().unwrap_or_default();
             Proof::of_token(token.strip_prefix("Bearer ").unwrap_or(token)).unwrap_or(Proof::Damaged)
         }
         None => client.proof.clone(),
     };
-    let sender = process.sender_of(&client.origin, proof);
-    process.check_sees(&sender, ETCD_KEYSPACE).map_err(|error| refusal(&sender, error))?;
-    Ok(sender)
+    process.sender_of(&client.origin, proof)
 }
 
 /// The error of etcd's API for one of a check of rights.
@@ -65,28 +87,9 @@ pub(super) fn refusal(sender: &Sender, error: Error) -> Fault {
     }
 }
 
-/// Answers `Authenticate`. The password is a token of the user, and so is the answer.
-pub(super) fn authenticate(
-    process: &Process,
-    client: &Client,
-    request: pb::AuthenticateRequest,
-) -> Result<String, Fault> {
-    let is_open = process.running()?.responder.node().routing().look().users().is_open();
-    let sender = process.sender_of(&client.origin, Proof::of_token(&request.password).unwrap_or(Proof::Damaged));
-    if sender.user() == Some(&request.name) {
-        return Ok(request.password.trim().to_owned());
-    }
-    if is_open && Proof::of_token(&request.password).is_none() {
-        // Clients go on without a token then.
-        return Err(Fault::AUTH_NOT_ENABLED);
-    }
-    process.audit.refusal(sender.who(), &Error::of_kind(ErrorKind::Unauthenticated, "a wrong password at etcd's port"));
-    Err(Fault::AUTH_FAILED)
-}
-
 /// Whether the sender may read these keys.
-pub(super) fn may_read(process: &Process, sender: &Sender, span: &Span) -> bool {
-    process.check_keys(sender, Right::Read, ETCD_KEYSPACE, Some(span)).is_ok()
+pub(super) fn may_read(process: &Process, etcd: &Etcd, sender: &Sender, span: &Span) -> bool {
+    process.check_keys(sender, Right::Read, &etcd.name, Some(span)).is_ok()
 }
 
 /// Checks that the sender may execute a request, and counts it for the quotas.
@@ -99,7 +102,7 @@ pub(super) async fn check(
 ) -> Result<(), Fault> {
     if !sender.may_everything() {
         let check = |right, span: Option<&Span>| {
-            process.check_keys(sender, right, ETCD_KEYSPACE, span).map_err(|error| refusal(sender, error))
+            process.check_keys(sender, right, &etcd.name, span).map_err(|error| refusal(sender, error))
         };
         let right = |is_write| if is_write { Right::Write } else { Right::Read };
         let needed = right(matches!(request, Request::Write(_)));
@@ -107,7 +110,7 @@ pub(super) async fn check(
         request.touches().iter().try_for_each(|touch| check(right(touch.is_write), Some(&touch.span)))?;
         // Kubernetes puts many keys on one lease. It may write all keys, so they need not be read.
         let leases: Vec<i64> = request.leases().into_iter().collect();
-        if !leases.is_empty() && !sender.has_on_all(needed, ETCD_KEYSPACE) {
+        if !leases.is_empty() && !sender.has_on_all(needed, &etcd.name) {
             for some in leases.chunks(LEASES_AT_ONCE) {
                 let keys = Box::pin(try_join_all(some.iter().map(|id| keys_of_lease(etcd, *id, deadline)))).await?;
                 keys.iter().flatten().try_for_each(|key| check(needed, Some(&span_of(key, &Bytes::new()))))?;
@@ -117,7 +120,7 @@ pub(super) async fn check(
     let quotas = etcd.node.quotas();
     // A refused renewal would end a lease, and so a lock.
     if quotas.has_any() && !request.is_about_leases() {
-        quotas.admit(sender.who().user, &[Demand { keyspace: ETCD_KEYSPACE, requests: 1, adds: request.adds() }])?;
+        quotas.admit(sender.who().user, &[Demand { keyspace: &etcd.name, requests: 1, adds: request.adds() }])?;
     }
     Ok(())
 }

@@ -137,20 +137,21 @@ impl Connection<TcpStream> {
         }
     }
 
-    /// As [`Self::open`], for the port of etcd's API. Also returns the certificate that the client has shown.
+    /// As [`Self::open`], for the port of etcd's API. Also returns the certificate that the client has shown, and the
+    /// host name that it has asked for.
     pub(crate) async fn open_for_etcd(
         mut self,
         security: &Security,
         newcomer: Arc<Newcomer>,
-    ) -> Option<(Connection<Stream>, Caller, Option<Vec<u8>>)> {
+    ) -> Option<(Connection<Stream>, Caller, Option<Vec<u8>>, Option<String>)> {
         let first = self.first_byte().await?;
         let Self { stream, killed, dead, .. } = self;
         let stream = stream.into_inner();
-        let (stream, caller, certificate) = if first == tls::FIRST_BYTE {
+        let (stream, caller, certificate, host) = if first == tls::FIRST_BYTE {
             let accepted = security.certificates()?.accept_etcd(stream).await;
-            let tls::EtcdAccepted { stream, certificate, is_node } =
+            let tls::EtcdAccepted { stream, certificate, is_node, host } =
                 accepted.inspect_err(|error| tracing::debug!(%error, "an encrypted connection was refused")).ok()?;
-            (stream, if is_node { Caller::Node } else { Caller::Encrypted }, certificate)
+            (stream, if is_node { Caller::Node } else { Caller::Encrypted }, certificate, host)
         } else if security.requires_tls() {
             // HTTP/2 begins with "PRI", and a request with JSON with "POST".
             let mut two = [0; 2];
@@ -163,12 +164,13 @@ impl Connection<TcpStream> {
             refuse_with(stream, &answer).await;
             return None;
         } else {
-            (Stream::Plain(stream), Caller::Plain, None)
+            (Stream::Plain(stream), Caller::Plain, None, None)
         };
         Some((
             Connection { stream: CoalescedStream::new(stream), killed, dead, newcomer: Some(newcomer) },
             caller,
             certificate,
+            host,
         ))
     }
 

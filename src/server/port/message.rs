@@ -8,6 +8,7 @@ use futures_util::stream::{self, Stream};
 use http_body_util::BodyExt as _;
 use hyper::body::Body;
 use meridian_proto::frame::PREFIX_BYTES;
+use std::io::Read as _;
 
 /// Why a call has no message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -39,16 +40,22 @@ pub(crate) async fn read(body: &mut (impl Body<Data = Bytes> + Unpin), bytes_max
     Ok(message)
 }
 
-/// The messages of a body, each as soon as it has arrived.
+/// The messages of a body, each as soon as it has arrived. `has_gzip`: the call has announced that compression.
 pub(crate) fn read_all(
     body: impl Body<Data = Bytes> + Unpin,
     bytes_max: usize,
+    has_gzip: bool,
 ) -> impl Stream<Item = Result<Bytes, Unreadable>> {
     stream::try_unfold((body, BytesMut::new()), move |(mut body, mut collected)| async move {
+        let mut is_compressed = false;
         loop {
+            if has_gzip && let Some(flag @ 1) = collected.first_mut() {
+                (*flag, is_compressed) = (0, true);
+            }
             if let Some(end) = end_of_message(&collected, bytes_max)? {
                 // Copied, because a watch keeps its keys for long, and they would keep the whole buffer.
                 let message = Bytes::copy_from_slice(&collected.split_to(end)[PREFIX_BYTES..]);
+                let message = if is_compressed { decompress(&message, bytes_max)? } else { message };
                 return Ok(Some((message, (body, collected))));
             }
             match next_piece(&mut body).await {
@@ -58,6 +65,16 @@ pub(crate) fn read_all(
             }
         }
     })
+}
+
+/// Stops at the limit, because a short message can stand for gigabytes.
+fn decompress(gzip: &[u8], bytes_max: usize) -> Result<Bytes, Unreadable> {
+    let mut message = Vec::new();
+    match flate2::bufread::MultiGzDecoder::new(gzip).take(bytes_max as u64 + 1).read_to_end(&mut message) {
+        Ok(length) if length > bytes_max => Err(Unreadable::TooLarge(length)),
+        Ok(_) => Ok(message.into()),
+        Err(_) => Err(Unreadable::Compressed),
+    }
 }
 
 /// Where the first message in `bytes` ends. `None`: more bytes are needed.
@@ -105,5 +122,22 @@ mod tests {
                 assert_eq!(got, want.map(Bytes::from), "{bytes:?} in pieces of {size}");
             }
         }
+    }
+
+    #[tokio::test]
+    async fn gzip_is_read_up_to_the_limit() {
+        use futures_util::StreamExt as _;
+        let packed = |length| {
+            let mut gzip = Vec::new();
+            flate2::read::GzEncoder::new(&*vec![7; length], Default::default()).read_to_end(&mut gzip).unwrap();
+            [&[1, 0, 0, 0, gzip.len() as u8], &*gzip].concat()
+        };
+        let read = async |bytes: Vec<u8>, has_gzip| {
+            read_all(http_body_util::Full::new(Bytes::from(bytes)), 100, has_gzip).collect::<Vec<_>>().await
+        };
+        let three = [packed(100), b"\0\0\0\0\x01a".to_vec(), packed(9_000)].concat();
+        assert_eq!(read(three, true).await, [Ok(vec![7; 100].into()), Ok("a".into()), Err(Unreadable::TooLarge(101))]);
+        assert_eq!(read(packed(1), false).await, [Err(Unreadable::Compressed)]);
+        assert_eq!(read(b"\x01\0\0\0\x01a".to_vec(), true).await, [Err(Unreadable::Compressed)]);
     }
 }

@@ -62,7 +62,7 @@ use waiting::Waiting;
 /// group can use little more than one core, however many are free.
 const BUSY_CORES_MAX: f64 = 1.0;
 
-fn cores() -> f64 {
+pub(crate) fn cores() -> f64 {
     std::thread::available_parallelism().map_or(1.0, |cores| cores.get() as f64)
 }
 
@@ -224,7 +224,9 @@ impl Process {
         let clock = clock(self.control.as_ref());
         let (raft::Storage { engine: log, snapshots }, syncs) = self.open_storage()?;
         let damaged = |source| StartError::Log { path: self.config.data.display().to_string(), source };
-        let recovered = log.recover().map_err(damaged)?;
+        let mut recovered = log.recover().map_err(damaged)?;
+        // On the thread that has read them, so that the allocator can use their memory again at once.
+        raft::unload_long_logs(recovered.values_mut(), self.raft_config().snapshot_bytes);
         let raft = RaftHub::new(Arc::clone(&endpoint), log, snapshots, Arc::clone(&clock), self.raft_config())
             .map_err(|error| damaged(io::Error::other(error)))?;
         let map = match resumed {
@@ -256,7 +258,7 @@ impl Process {
         node.set_label(&self.config.name, releases::OWN_RELEASE);
         env::spawn(Arc::clone(&self.changes).follow_maps(Arc::clone(node.routing())));
         let responder = Responder::start(Arc::clone(&node), Arc::clone(&self.limits), self.deadline_default);
-        responder.etcd().describe(&self.config.name, self.etcd_url());
+        responder.etcd().describe(&self.config.name, self.etcd_urls());
         let (names, releases) = (Arc::clone(&self.names), Arc::clone(&self.releases));
         let frames =
             FrameServer::new(cluster_id.clone(), id, endpoint, transport).with_known_starts(Arc::clone(&self.starts));
@@ -279,18 +281,21 @@ impl Process {
         })
     }
 
-    /// The address at which clients reach etcd's API on this node.
-    fn etcd_url(&self) -> Option<String> {
-        let address = self.config.etcd_listen?;
-        if self.config.etcd_advertise.is_some() {
-            return self.config.etcd_advertise.clone();
-        }
+    /// The addresses at which clients reach etcd's API on this node, by their stores. Of two ports for one store, the first counts.
+    fn etcd_urls(&self) -> std::collections::BTreeMap<Option<String>, String> {
         let scheme = if self.security.certificates().is_some() { "https" } else { "http" };
-        let has_same_host = address.ip().is_unspecified() || address.ip() == self.config.listen.ip();
-        Some(match self.advertised.rsplit_once(':').filter(|_| has_same_host) {
-            Some((host, _)) => format!("{scheme}://{host}:{}", address.port()),
-            None => format!("{scheme}://{address}"),
-        })
+        let url = |index: usize, address: std::net::SocketAddr| {
+            let has_same_host = address.ip().is_unspecified() || address.ip() == self.config.listen.ip();
+            let base = match &self.config.etcd_advertise {
+                Some(url) if index == 0 => return url.clone(),
+                Some(url) => url.clone(),
+                None if has_same_host => format!("{scheme}://{}", self.advertised),
+                None => format!("{scheme}://{address}"),
+            };
+            format!("{}:{}", base.rsplit_once(':').map_or(&*base, |(host, _)| host), address.port())
+        };
+        let ports = self.config.etcd_listen.iter().enumerate().rev();
+        ports.map(|(index, port)| (port.store.clone(), url(index, port.address))).collect()
     }
 
     fn raft_config(&self) -> RaftConfig {

@@ -19,7 +19,7 @@ use meridian_node::{CommittedWrite, Node, Partition};
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// The open bundles of one node.
+/// The open bundles of one store on one node.
 #[derive(Default)]
 pub(super) struct Bundles {
     reads: Arc<Collector<PartitionId, (), ()>>,
@@ -79,10 +79,17 @@ impl Bundles {
     }
 
     /// Has another node execute a call. Only puts with short answers share a frame.
-    pub(super) async fn send(&self, node: &Arc<Node>, to: NodeId, call: &Call, deadline: Instant) -> Answered {
+    pub(super) async fn send(
+        &self,
+        node: &Arc<Node>,
+        store: &Arc<str>,
+        to: NodeId,
+        call: &Call,
+        deadline: Instant,
+    ) -> Answered {
         let is_short = matches!(&call.request, Request::Write(Action::Put(put)) if !put.prev_kv && put.lease == 0);
         if !is_short || !node.feature_level().is_at_least(Level::FOURTH) {
-            return Box::pin(call.send(node, to, deadline)).await;
+            return Box::pin(call.send(node, store, to, deadline)).await;
         }
         let request = call.to_parts();
         let joining = Joining { bytes: request.1.len(), request, deadline, is_write: true };
@@ -91,9 +98,9 @@ impl Bundles {
             joining,
             |_, _| true,
             || {
-                let node = Arc::clone(node);
+                let (node, store) = (Arc::clone(node), Arc::clone(store));
                 async move |Bundle { requests, mut callers, deadline, .. }| match forwarding::send_all(
-                    &node, to, &requests, deadline,
+                    &node, &store, to, &requests, deadline,
                 )
                 .await
                 {

@@ -8,17 +8,21 @@
 //! ```
 //!
 //! The method 0 has a [`Command`] instead of a request. The first node has checked the rights of the user.
-//! [`Kind::EtcdCalls`] has a list of calls, and its answer a list of answers.
+//! [`Kind::EtcdCalls`] has a list of calls with the name of their store, and its answer a list of answers. A long reply in
+//! it is [parked](super::relay). [`Kind::EtcdCall`] is sent only below feature level 4, which has one store.
 //!
 //! Invariant: a request that was passed on is never passed on again.
 
 use bytes::{Buf as _, Bytes};
 use meridian_base::{
     error::{Error, Outcome, Reason},
+    feature::Level,
     key::NodeId,
+    plant::{Bug, planted},
 };
 use meridian_etcd::{Action, Command, Fault, Method, Request, pb};
 use meridian_node::Node;
+use meridian_placement::ETCD_KEYSPACE;
 use meridian_proto::v1;
 use meridian_transport::Kind;
 use prost::Message as _;
@@ -72,9 +76,9 @@ impl Call {
         Self { request: Request::Nothing, creates_store: true, method: Method::Defragment as u8, message: Bytes::new() }
     }
 
-    /// A linearizable read that creates no store.
-    pub(super) fn probe() -> Self {
-        let read = pb::RangeRequest { key: "health".into(), count_only: true, ..Default::default() };
+    /// A read that creates no store.
+    pub(super) fn probe(serializable: bool) -> Self {
+        let read = pb::RangeRequest { key: "health".into(), count_only: true, serializable, ..Default::default() };
         let message = read.encode_to_vec().into();
         Self { request: Request::Range(read), creates_store: false, method: Method::Range as u8, message }
     }
@@ -99,7 +103,10 @@ impl Call {
     }
 
     /// Has another node execute the request.
-    pub(super) async fn send(&self, node: &Node, to: NodeId, deadline: Instant) -> Answered {
+    pub(super) async fn send(&self, node: &Node, store: &str, to: NodeId, deadline: Instant) -> Answered {
+        if store != ETCD_KEYSPACE || node.feature_level().is_at_least(Level::FOURTH) {
+            return send_all(node, store, to, &[self.to_parts()], deadline).await?.swap_remove(0);
+        }
         let left = deadline.saturating_duration_since(Instant::now());
         let answer = call(node, to, Kind::EtcdCall, write_call(&self.to_parts(), left), left).await?;
         read_answer(answer).unwrap_or_else(|| Err(unreadable(to)))
@@ -109,13 +116,19 @@ impl Call {
 /// Has another node execute several requests. Returns one answer for each.
 pub(super) async fn send_all(
     node: &Node,
+    store: &str,
     to: NodeId,
     calls: &[(u8, Bytes)],
     deadline: Instant,
 ) -> Result<Vec<Answered>, Error> {
     let left = deadline.saturating_duration_since(Instant::now());
-    let body = write_list(calls.iter().map(|parts| write_call(parts, left)).collect());
-    let answers = read_list(call(node, to, Kind::EtcdCalls, body, left).await?).filter(|all| all.len() == calls.len());
+    let is_default = store == ETCD_KEYSPACE || planted(Bug::StoreNameDropped);
+    let body = write_list(
+        calls.iter().map(|parts| write_call(parts, left)).collect(),
+        (!is_default).then(|| store.to_owned()),
+    );
+    let answers = List::decode(call(node, to, Kind::EtcdCalls, body, left).await?).ok();
+    let answers = answers.map(|list| list.items).filter(|all| all.len() == calls.len());
     answers.and_then(|answers| answers.into_iter().map(read_answer).collect()).ok_or_else(|| unreadable(to))
 }
 
@@ -137,18 +150,17 @@ fn write_call((method, message): &(u8, Bytes), left: Duration) -> Bytes {
 
 /// The body of [`Kind::EtcdCalls`], and of its answer.
 #[derive(Clone, PartialEq, prost::Message)]
-struct List {
+pub(super) struct List {
     /// Each is a call, or the answer to one.
     #[prost(bytes = "bytes", repeated, tag = "1")]
-    items: Vec<Bytes>,
+    pub(super) items: Vec<Bytes>,
+    /// The keyspace of the store. A name and no id, because the first node has checked the grants on that name.
+    #[prost(string, optional, tag = "2", default = "_etcd")]
+    pub(super) store: Option<String>,
 }
 
-pub(super) fn write_list(items: Vec<Bytes>) -> Bytes {
-    List { items }.encode_to_vec().into()
-}
-
-pub(super) fn read_list(body: Bytes) -> Option<Vec<Bytes>> {
-    List::decode(body).ok().map(|list| list.items)
+pub(super) fn write_list(items: Vec<Bytes>, store: Option<String>) -> Bytes {
+    List { items, store }.encode_to_vec().into()
 }
 
 /// Encodes the answer to a request that was passed on.

@@ -5,7 +5,7 @@
 use super::{
     forwarding::Call,
     replica::{full_members, store_of},
-    service::{Etcd, check_not_dropped},
+    service::{Etcd, check_may_create},
 };
 use meridian_base::{error::ErrorKind, feature::Level};
 use meridian_etcd::Fault;
@@ -26,33 +26,43 @@ pub struct Probe {
     pub space: bool,
     /// Linearizable reads work.
     pub quorum: bool,
-    /// This node has a replica, so it serves watches.
+    /// This node serves watches: it has a replica, or reaches one.
     pub replica: bool,
 }
 
 impl Etcd {
     /// Answers a probe. The error is the reason for its failure.
     pub async fn probe(&self, probe: Probe) -> Result<(), String> {
-        if probe.space && !full_members(&self.node).is_empty() {
+        if probe.space && !full_members(&self.node, &self.name).is_empty() {
             // The text of etcd.
             return Err("ALARM NOSPACE".to_owned());
         }
-        if probe.replica && store_of(&self.node).is_some() {
-            self.own_replica().map_err(|fault| fault.to_string())?;
+        if store_of(&self.node, &self.name).is_none() {
+            check_may_create(&self.node.routing().map(), &self.name).map_err(|error| Fault::from(error).to_string())?;
+        } else if probe.replica && self.own_replica().is_none() {
+            self.check_relays().map_err(|fault| fault.to_string())?;
+            self.check_reads(true).await.map_err(|fault| fault.to_string())?;
         }
-        if probe.quorum { self.check_quorum().await.map_err(|fault| fault.to_string()) } else { Ok(()) }
+        if probe.quorum { self.check_reads(false).await.map_err(|fault| fault.to_string()) } else { Ok(()) }
     }
 
-    async fn check_quorum(&self) -> Result<(), Fault> {
+    /// Checks that this node can get watches from another one.
+    pub(super) fn check_relays(&self) -> Result<(), Fault> {
+        if self.node.feature_level().is_at_least(Level::FOURTH) {
+            return Ok(());
+        }
+        Err(Fault::unavailable("this node has no replica of the store; watch on one from the list of members"))
+    }
+
+    async fn check_reads(&self, serializable: bool) -> Result<(), Fault> {
         let map = self.node.routing().map();
-        if map.etcd_store().is_none() {
+        if map.etcd_store(&self.name).is_none() {
             self.node.feature_level().require(Level::THIRD, "etcd's API")?;
-            check_not_dropped(&map)?;
             // The placement driver would have to create the store.
             let can_create = map.driver().is_some_and(|driver| !self.node.liveness().quorum_lost(&driver.members));
             return if can_create { Ok(()) } else { Err(Fault::NO_LEADER) };
         }
-        match self.insist(&Call::probe(), Instant::now() + READ_MAX).await {
+        match self.insist(&Call::probe(serializable), Instant::now() + READ_MAX).await {
             // The quorum has answered, but the store has had no request yet.
             Err(error) if error.kind() == ErrorKind::KeyspaceUnknown => Ok(()),
             answered => answered?.map(drop),
@@ -64,11 +74,11 @@ impl Etcd {
         let until = deadline.min(Instant::now() + NO_LEADER_MAX);
         loop {
             let map = self.node.routing().map();
-            let Some(store) = map.etcd_store() else { return Ok(()) };
+            let Some(store) = map.etcd_store(&self.name) else { return Ok(()) };
             if self.node.liveness().quorum_lost(&store.members) {
                 return Err(Fault::NO_LEADER);
             }
-            if self.own_replica().ok().is_none_or(|replica| replica.leader().is_some()) {
+            if self.own_replica().is_none_or(|replica| replica.leader().is_some()) {
                 return Ok(());
             }
             if Instant::now() + LOOK_EVERY >= until {

@@ -2,75 +2,69 @@
 //!
 //! Its entry names the end of the lease as it has seen it, and does nothing if the lease was renewed meanwhile.
 
-use super::bundles::Bundles;
-use super::replica::{Replica, store_of};
+use super::{bundles::Bundles, replica::Replica};
 use crate::leases::time::{Leadership, last_calls};
 use futures_util::future::join_all;
-use meridian_client::routing::Routing;
+use meridian_base::key::PartitionId;
+use meridian_env as env;
 use meridian_etcd::{Action, Request, Revoke};
-use meridian_node::Node;
-use std::{
-    sync::{Arc, Weak},
-    time::Duration,
-};
-use tokio::time::{Instant, sleep};
+use std::{collections::BTreeMap, time::Duration};
+use tokio::{task::JoinHandle, time::Instant};
 
 /// Time between two looks.
-const LOOK_EVERY_MS: u64 = 250;
+pub(super) const LOOK_EVERY_MS: u64 = 250;
 /// Limit of the writes of one look.
 const DEADLINE_MS: u64 = 2_000;
 /// Most leases that are ended together.
 const LEASES_MAX: usize = 1_000;
 
-/// Looks after the leases, for as long as the node runs.
-pub(super) async fn run(node: Weak<Node>, routing: Arc<Routing>) {
-    let mut leadership = Leadership::default();
-    let mut planned_ms = u64::MAX;
-    loop {
-        let version = routing.look().version();
-        let Some(this) = node.upgrade() else { return };
-        let Some(store) = store_of(&this) else {
-            drop(this);
-            leadership = Leadership::default();
-            routing.newer_than(version).await;
-            continue;
-        };
-        let now_ms = this.now_ms();
-        leadership.note_delay(now_ms, planned_ms);
-        match Replica::of(&this, store) {
-            Some(replica) => {
-                leadership.note(&this, &replica.partition, now_ms);
-                if leadership.leads() {
-                    end_leases(&replica, leadership, now_ms).await;
-                }
+/// What a node remembers of the stores with a replica here. Each has a task of its own while it ends leases, so that a store
+/// without a quorum delays no other.
+#[derive(Default)]
+pub(super) struct LeaseEnds {
+    stores: BTreeMap<PartitionId, (Leadership, Option<JoinHandle<()>>)>,
+    /// When the next look should be.
+    planned_ms: u64,
+}
+
+impl LeaseEnds {
+    /// Looks after the leases of these replicas.
+    pub(super) fn look(&mut self, replicas: impl Iterator<Item = Replica>, now_ms: u64) {
+        let mut before = std::mem::take(&mut self.stores);
+        for replica in replicas {
+            let id = replica.partition.id;
+            let (mut leadership, mut ending) = before.remove(&id).unwrap_or_default();
+            leadership.note_delay(now_ms, self.planned_ms);
+            leadership.note(&replica.node, &replica.partition, now_ms);
+            let is_free = ending.as_ref().is_none_or(JoinHandle::is_finished);
+            if leadership.leads() && is_free && !due(&replica, leadership, now_ms).is_empty() {
+                ending = Some(env::spawn(async move { end_leases(&replica, leadership, now_ms).await }));
             }
-            None => leadership = Leadership::default(),
+            self.stores.insert(id, (leadership, ending));
         }
-        leadership.note_delay(this.now_ms(), now_ms + DEADLINE_MS);
-        planned_ms = this.now_ms() + LOOK_EVERY_MS;
-        drop(this);
-        sleep(Duration::from_millis(LOOK_EVERY_MS)).await;
+        self.planned_ms = now_ms + LOOK_EVERY_MS;
     }
+}
+
+fn due(replica: &Replica, leadership: Leadership, now_ms: u64) -> Vec<Request> {
+    let revokes = replica.look(|view| {
+        let due = view.leases().take_while(|(_, lease)| lease.ends_ms <= now_ms);
+        let due = due.filter(|(_, lease)| leadership.end_of(lease.ends_ms, lease.ttl_s * 1_000) <= now_ms);
+        due.take(LEASES_MAX)
+            .map(|(id, lease)| Request::Write(Action::Revoke(Revoke { id, ends_ms: lease.ends_ms })))
+            .collect()
+    });
+    revokes.unwrap_or_default()
 }
 
 /// Ends the leases that are due at `now_ms`, and that nobody renews while the store works a little longer.
 async fn end_leases(replica: &Replica, leadership: Leadership, now_ms: u64) {
-    let due = || -> Vec<Request> {
-        let revokes = replica.look(|view| {
-            let due = view.leases().take_while(|(_, lease)| lease.ends_ms <= now_ms);
-            let due = due.filter(|(_, lease)| leadership.end_of(lease.ends_ms, lease.ttl_s * 1_000) <= now_ms);
-            due.take(LEASES_MAX)
-                .map(|(id, lease)| Request::Write(Action::Revoke(Revoke { id, ends_ms: lease.ends_ms })))
-                .collect()
-        });
-        revokes.unwrap_or_default()
-    };
-    if due().is_empty() || !last_calls(&replica.partition).await {
+    if !last_calls(&replica.partition).await {
         return;
     }
     let deadline = Instant::now() + Duration::from_millis(DEADLINE_MS);
     while leadership.is_in_term_of(&replica.partition) {
-        let revokes = due();
+        let revokes = due(replica, leadership, now_ms);
         let bundles = Bundles::default();
         let ended = join_all(revokes.iter().map(|revoke| replica.execute(revoke, &bundles, deadline))).await;
         if revokes.len() < LEASES_MAX || ended.iter().any(Result::is_err) {

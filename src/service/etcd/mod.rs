@@ -1,30 +1,43 @@
 //! Answers the requests of etcd's API. `etcd_port` has the connections and the users, so the simulation can run all of this.
 //!
-//! Each node has the [`Etcd`] service, also without the port, because any node may lead the store.
+//! Each node has the [`Stores`], also without the port, because any node may lead a store. An [`Etcd`] answers for one of them.
 //!
 //! | file | what it does |
 //! |---|---|
 //! | `replica` | finds the store, and executes a request on this node's replica |
 //! | `encoding` | encodes a reply, a long one in steps |
 //! | `forwarding` | has another node execute a request |
+//! | `relay` | carries a stream or a long reply from a replica to another node |
+//! | `pace` | limits the share of a node that one store takes |
 //! | `service` | decides which node executes a request, and tries again; creates the store |
 //! | `health` | answers probes, and knows the alarms |
 //! | `watches`, `watch_stream` | the watches of one stream, and when they are served |
+//! | `watch_route` | serves a stream of watches here, or through another node |
+//! | `members`, `figures` | list the members of a store; its size and load |
+//! | `stores` | finds a store by its name, and answers other nodes |
 //! | `bundles` | lets the calls of all connections share their work |
 //! | `lease_ends` | ends leases that were not renewed |
 
 mod bundles;
 mod encoding;
+mod figures;
 mod forwarding;
 mod health;
 mod lease_ends;
+mod members;
+mod pace;
+mod relay;
 mod replica;
 mod service;
+mod stores;
+mod watch_route;
 mod watch_stream;
 mod watches;
 
 pub use forwarding::Call;
 pub use health::Probe;
-pub use replica::header_of;
+pub use members::Reach;
+pub use pace::Lane;
 pub use service::Etcd;
-pub use watch_stream::WatchOptions;
+pub use stores::Stores;
+pub use watch_route::WatchOptions;

@@ -3,6 +3,7 @@
 use super::bundles::Bundles;
 use meridian_base::{
     error::{Error, Outcome, Reason},
+    feature::Level,
     key::{NodeId, PartitionId, token},
 };
 use meridian_etcd::{self as etcd, Action, Fault, Reply, Request, header_at, pb};
@@ -19,6 +20,8 @@ use tokio::time::Instant;
 
 /// A shorter lease gets this many seconds, as in etcd.
 const TTL_S_MIN: i64 = 2;
+/// Most leases of a named store. They take memory, and count for no quota.
+const LEASES_MAX: usize = 1_000_000;
 /// Most bytes of a reply. gRPC allows 2 GiB, and a step of a read adds a few MiB.
 const REPLY_BYTES_MAX: u64 = 2_000 << 20;
 /// How often a long read of the current revision begins again because that revision was compacted meanwhile.
@@ -29,24 +32,24 @@ const READS_MAX: usize = 3;
 pub(super) type Executed = Result<Result<(Reply, u64), Fault>, Error>;
 
 /// The partition of the store, if the map has it.
-pub(super) fn store_of(node: &Node) -> Option<PartitionId> {
-    node.routing().look().etcd_store().map(|partition| partition.id)
+pub(super) fn store_of(node: &Node, name: &str) -> Option<PartitionId> {
+    node.routing().look().etcd_store(name).map(|partition| partition.id)
 }
 
 /// The nodes that have a replica of the store.
-pub(super) fn members_of(node: &Node) -> Vec<NodeId> {
+pub(super) fn members_of(node: &Node, name: &str) -> Vec<NodeId> {
     let map = node.routing().look();
-    map.etcd_store().iter().flat_map(|partition| &partition.members).map(|member| member.node).collect()
+    map.etcd_store(name).iter().flat_map(|partition| &partition.members).map(|member| member.node).collect()
 }
 
 /// The members that keep the store from growing, because their memory or disk is full. Above a quota, these are all.
-pub(super) fn full_members(node: &Node) -> Vec<NodeId> {
-    let (map, owner, mut members) = (node.routing().map(), Owner::Keyspace(ETCD_KEYSPACE), members_of(node));
+pub(super) fn full_members(node: &Node, name: &str) -> Vec<NodeId> {
+    let (map, owner, mut members) = (node.routing().map(), Owner::Keyspace(name), members_of(node, name));
     let (quota, used) = (map.policies().quota(owner), node.quotas().used(owner).size);
     if [(used.bytes, quota.bytes_max), (used.rows, quota.rows_max)].iter().all(|(used, max)| *max == 0 || used < max) {
         let facts = meridian_node::node_facts(node, &map);
         let view = View::new(&map, &facts, &BTreeSet::new());
-        let lacks_room = map.etcd_store().is_some_and(|store| view.lacks_room(store));
+        let lacks_room = map.etcd_store(name).is_some_and(|store| view.lacks_room(store));
         let is_full =
             |known: &NodeFacts| known.contact == Contact::Heard && (known.is_full || known.is_disk_full && lacks_room);
         members.retain(|member| facts.nodes.get(member).is_some_and(is_full));
@@ -59,10 +62,11 @@ pub(super) fn not_open() -> Error {
     Error::new(Reason::KeyspaceUnknown, "the store of etcd's API is not ready yet")
 }
 
-/// The header of this node's replies, without a revision.
-pub fn header_of(node: &Node, member: NodeId, term: u64) -> pb::ResponseHeader {
-    let cluster_id = token(node.routing().look().cluster_id().as_bytes());
-    pb::ResponseHeader { cluster_id, member_id: member.0, revision: 0, raft_term: term }
+/// Each store is a cluster of its own to clients.
+pub(super) fn cluster_id_of(node: &Node, name: &str) -> u64 {
+    let suffix = name.strip_prefix(ETCD_KEYSPACE).unwrap_or(name);
+    let of_cluster = token(node.routing().look().cluster_id().as_bytes());
+    if suffix.is_empty() { of_cluster } else { of_cluster ^ token(suffix.as_bytes()) }
 }
 
 /// This node's replica of the store.
@@ -70,14 +74,18 @@ pub fn header_of(node: &Node, member: NodeId, term: u64) -> pb::ResponseHeader {
 pub(super) struct Replica {
     pub(super) node: Arc<Node>,
     pub(super) partition: Arc<Partition>,
+    /// The keyspace of the store.
+    pub(super) name: Arc<str>,
 }
 
 impl Replica {
     /// `None` also if the store goes on without this replica.
-    pub(super) fn of(node: &Arc<Node>, store: PartitionId) -> Option<Self> {
-        node.partition(store)
-            .filter(|here| !here.is_left_behind())
-            .map(|partition| Self { node: Arc::clone(node), partition })
+    pub(super) fn of(node: &Arc<Node>, name: &Arc<str>) -> Option<Self> {
+        node.partition(store_of(node, name)?).filter(|here| !here.is_left_behind()).map(|partition| Self {
+            node: Arc::clone(node),
+            partition,
+            name: Arc::clone(name),
+        })
     }
 
     /// Looks at the store. No entry is applied meanwhile.
@@ -85,8 +93,8 @@ impl Replica {
         self.partition.group().read(|machine, _| machine.store().etcd().map(look)).ok_or_else(not_open)
     }
 
-    pub(super) fn header(&self, member: NodeId) -> pb::ResponseHeader {
-        header_of(&self.node, member, self.partition.group().leadership().term)
+    pub(super) fn term(&self) -> u64 {
+        self.partition.group().leadership().term
     }
 
     /// The node that leads the store, unless this node knows of none or reaches no quorum.
@@ -159,6 +167,9 @@ impl Replica {
     async fn write(&self, mut action: Action, bundles: &Bundles, deadline: Instant) -> Executed {
         match &mut action {
             Action::Grant(grant) => {
+                if *self.name != *ETCD_KEYSPACE && self.look(|view| view.lease_count() >= LEASES_MAX).unwrap_or(false) {
+                    return Ok(Err(Fault::NO_SPACE));
+                }
                 grant.ttl = grant.ttl.max(TTL_S_MIN);
                 if grant.id == 0 {
                     // Later leases have higher ids, as in etcd.
@@ -173,7 +184,13 @@ impl Replica {
             }
             _ => {}
         }
-        let command = etcd::Command::from(action);
+        // A single operation changes its keys in key order.
+        let is_long = |ops: &[pb::RequestOp]| {
+            ops.len() > 1 || ops.iter().any(|op| matches!(op.request, Some(pb::request_op::Request::RequestTxn(_))))
+        };
+        let keeps_order = matches!(&action, Action::Txn(txn) if is_long(&txn.success) || is_long(&txn.failure))
+            && self.node.feature_level().is_at_least(Level::FOURTH);
+        let command = etcd::Command { action: Some(action), keeps_order };
         if command.has_lifetime() {
             Box::pin(self.node.wait_for_clock(deadline)).await;
         }
@@ -188,7 +205,9 @@ impl Replica {
     fn status(&self) -> Result<pb::StatusResponse, Error> {
         let (revision, bytes) = self.look(|view| (view.revision(), view.bytes().cast_signed()))?;
         let (status, leader) = (self.partition.group().status(), self.leader());
-        let alarms = full_members(&self.node).into_iter().map(|member| format!("memberID:{} alarm:NOSPACE ", member.0));
+        let alarms = full_members(&self.node, &self.name)
+            .into_iter()
+            .map(|member| format!("memberID:{} alarm:NOSPACE ", member.0));
         // etcdctl divides by the size.
         let bytes = bytes.max(1);
         Ok(pb::StatusResponse {

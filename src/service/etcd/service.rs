@@ -9,12 +9,13 @@
 use super::{
     bundles::Bundles,
     encoding::framed,
-    forwarding::{self, Answered, Call},
-    lease_ends,
-    replica::{Replica, full_members, header_of, members_of, not_open, store_of},
+    forwarding::{Answered, Call},
+    members::{Members, Own, Reach},
+    pace::Pace,
+    relay::Inlet,
+    replica::{Replica, cluster_id_of, full_members, members_of, not_open, store_of},
 };
 use bytes::Bytes;
-use futures_util::future::join_all;
 use meridian_base::{
     error::{Error, ErrorKind, Outcome, Reason},
     feature::Level,
@@ -26,16 +27,20 @@ use meridian_kv::ETCD_REVISION_MAX;
 use meridian_node::Node;
 use meridian_placement::{Command, CreateKeyspace, ETCD_KEYSPACE, Map, SplitPoints};
 use meridian_proto::frame::{self, PREFIX_BYTES};
-use meridian_transport::{Kind, endpoint};
 use parking_lot::Mutex;
 use prost::Message as _;
 use std::{
-    collections::BTreeMap,
     pin::pin,
-    sync::{Arc, Weak},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::Duration,
 };
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, sleep, timeout, timeout_at},
+};
 
 /// The pause before a request is tried again doubles from the first to the second of these.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
@@ -43,19 +48,29 @@ const PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_m
 const LEADER_CHECK_EVERY: Duration = Duration::from_millis(400);
 /// Longest wait of a serializable read for the writes that this node has passed on. Such reads must work without a quorum.
 const OWN_WRITES_MAX: Duration = Duration::from_millis(500);
-/// Longest wait for the name and the address of another member.
-const MEMBER_MAX: Duration = Duration::from_millis(500);
+/// Longest wait for a map with a named store that this node does not know. Another node may have just created it.
+const NEW_STORE_MAX: Duration = Duration::from_secs(1);
+/// Most streams of watches of one store that this node gets from others.
+const RELAYED_MAX: usize = 4_096;
 /// After this time, the stamps of a node belong to a later millisecond.
 const NEXT_STAMP: Duration = Duration::from_millis(2);
 
-/// Answers the requests of etcd's API on behalf of one node.
+/// Answers the requests to one store on behalf of one node.
 pub struct Etcd {
     /// The node that answers.
     pub node: Arc<Node>,
+    /// The keyspace of the store.
+    pub name: Arc<str>,
+    /// Limits what its clients ask of this node.
+    pub pace: Pace,
+    /// The requests that this node's replica has executed since they were last counted, and their rate before.
+    pub(super) requests: (AtomicU64, AtomicU64),
+    /// Places for streams of watches that come from other nodes: those of this store, and those of all stores.
+    pub(super) relayed: [Arc<Semaphore>; 2],
+    cluster_id: u64,
     /// The highest log index of the writes that this node has passed on.
     passed_on: Mutex<(PartitionId, u64)>,
-    /// What each node has last said of itself, also this one.
-    members: Mutex<BTreeMap<NodeId, pb::Member>>,
+    members: Members,
     bundles: Bundles,
 }
 
@@ -66,23 +81,26 @@ impl std::fmt::Debug for Etcd {
 }
 
 impl Etcd {
-    /// Answers for `node`, also the requests that other nodes pass on, for as long as the result exists.
-    pub(crate) fn start(node: Arc<Node>) -> Arc<Self> {
-        let (members, bundles) = Default::default();
-        let etcd = Arc::new(Self { node, passed_on: Mutex::new((PartitionId(0), 0)), members, bundles });
-        for kind in [Kind::EtcdCall, Kind::EtcdCalls] {
-            etcd.node.endpoint().register(kind, Arc::new(PassedOn(Arc::downgrade(&etcd), kind)));
+    pub(super) fn new(node: Arc<Node>, name: &str, own: Arc<Mutex<Own>>, relayed: Arc<Semaphore>) -> Self {
+        let (pace, requests, passed_on, bundles) = Default::default();
+        let (cluster_id, relayed) = (cluster_id_of(&node, name), [Arc::new(Semaphore::new(RELAYED_MAX)), relayed]);
+        Self {
+            node,
+            name: name.into(),
+            pace,
+            requests,
+            relayed,
+            cluster_id,
+            passed_on,
+            members: Members::new(own),
+            bundles,
         }
-        env::spawn(lease_ends::run(Arc::downgrade(&etcd.node), Arc::clone(etcd.node.routing())));
-        etcd
     }
 
-    /// Notes the name of this node and the address of its port, for the list of members.
-    pub fn describe(&self, name: &str, url: Option<String>) {
-        self.node.set_etcd_port(url.is_some());
-        let (id, client_ur_ls) = (self.node.id(), url.into_iter().collect());
-        let name = if name.is_empty() { id.to_string() } else { name.to_owned() };
-        self.members.lock().insert(id, pb::Member { name, client_ur_ls, ..Default::default() });
+    /// The header of the replies to clients of `member`, without a revision.
+    #[must_use]
+    pub const fn header(&self, member: NodeId, term: u64) -> pb::ResponseHeader {
+        pb::ResponseHeader { cluster_id: self.cluster_id, member_id: member.0, revision: 0, raft_term: term }
     }
 
     /// Answers a call that has one answer. Both messages are etcd's, in protobuf.
@@ -90,7 +108,7 @@ impl Etcd {
     /// # Errors
     /// Those of etcd. After [`Fault::TIMED_OUT`], a write may have been applied.
     pub async fn call(&self, method: Method, message: Bytes, deadline: Instant) -> Result<Bytes, Fault> {
-        Ok(self.answer(&Call::decode(method, message)?, deadline).await?.slice(PREFIX_BYTES..))
+        Ok(self.answer(&Call::decode(method, message)?, &Reach::Common, deadline).await?.slice(PREFIX_BYTES..))
     }
 
     /// Raises the revision of the store to `revision` if it is lower. Returns the revision afterwards.
@@ -111,35 +129,27 @@ impl Etcd {
     }
 
     /// The reply to a call, as a message of gRPC with its prefix.
-    pub async fn answer(&self, call: &Call, deadline: Instant) -> Result<Bytes, Fault> {
+    pub async fn answer(&self, call: &Call, reach: &Reach, deadline: Instant) -> Result<Bytes, Fault> {
         let (reply, _) = self.insist(call, deadline).await??;
         match call.request {
-            Request::Members => Box::pin(self.members(call, header_in(&reply).revision)).await,
+            Request::Members => {
+                let members = Box::pin(self.members.list(&self.node, &self.name, call, reach)).await;
+                Ok(frame::framed(&pb::MemberListResponse { header: Some(header_in(&reply)), members }))
+            }
             Request::Alarms => {
                 let alarm = |id: NodeId| pb::AlarmMember { member_id: id.0, alarm: pb::AlarmType::Nospace.into() };
-                let alarms = full_members(&self.node).into_iter().map(alarm).collect();
+                let alarms = full_members(&self.node, &self.name).into_iter().map(alarm).collect();
                 Ok(frame::framed(&pb::AlarmResponse { header: Some(header_in(&reply)), alarms }))
             }
             _ => Ok(reply),
         }
     }
 
-    /// This node's replica of the store. Creates the store if there is none.
-    pub(super) async fn replica(&self, deadline: Instant) -> Result<Replica, Fault> {
-        self.answer(&Call::nothing(), deadline).await?;
-        let replica = self.own_replica();
-        // A member may only be opening its replica.
-        if replica.is_err() && !members_of(&self.node).contains(&self.node.id()) {
-            self.node.note_refused_watch();
-        }
-        replica
-    }
-
-    /// This node's replica of the store, which watches need.
-    pub(super) fn own_replica(&self) -> Result<Replica, Fault> {
-        store_of(&self.node).and_then(|store| Replica::of(&self.node, store)).ok_or_else(|| {
-            Fault::unavailable("this node has no replica of the store; watch on one from the list of members")
-        })
+    /// This node's replica, if its own clients should use it. A new one may take minutes to catch up, so it has to be a member.
+    pub(super) fn own_replica(&self) -> Option<Replica> {
+        let map = self.node.routing().look();
+        let is_member = map.etcd_store(&self.name)?.members.iter().any(|member| member.node == self.node.id());
+        Replica::of(&self.node, &self.name).filter(|replica| is_member || replica.partition.group().is_leader())
     }
 
     /// Tries until the store answers. Creates it if there is none, unless the call forbids that.
@@ -187,8 +197,8 @@ impl Etcd {
     }
 
     async fn attempt(&self, call: &Call, is_repeated: bool, deadline: Instant) -> Answered {
-        let store = store_of(&self.node).ok_or_else(not_open)?;
-        let Some(replica) = Replica::of(&self.node, store) else {
+        let store = store_of(&self.node, &self.name).ok_or_else(not_open)?;
+        let Some(replica) = self.own_replica() else {
             return self.pass_on(call, store, self.guess_node(store, is_repeated)?, deadline).await;
         };
         let group = replica.partition.group();
@@ -201,68 +211,63 @@ impl Etcd {
                 return self.pass_on(call, store, leader, deadline).await;
             }
         } else if !call.request.is_linearizable() {
-            Box::pin(self.wait_for_own_writes(&replica, deadline)).await;
+            Box::pin(wait_for_writes(&replica, self.written(store), deadline)).await;
         }
         self.execute(&replica, &call.request, self.node.id(), deadline).await
     }
 
-    /// Waits a little until the replica has the writes that this node has passed on.
-    pub(super) async fn wait_for_own_writes(&self, replica: &Replica, deadline: Instant) {
+    /// The log index of the last write that this node has passed on to this partition.
+    pub(super) fn written(&self, store: PartitionId) -> u64 {
         let (partition, index) = *self.passed_on.lock();
-        let group = replica.partition.group();
-        group.announce_reader();
-        if partition == replica.partition.id && index > group.applied().index {
-            let _late = group.wait_applied(index, deadline.min(Instant::now() + OWN_WRITES_MAX)).await;
-        }
+        if partition == store { index } else { 0 }
     }
 
     /// Executes a request on this node. `member` is the node that the client has asked.
     async fn execute(&self, replica: &Replica, request: &Request, member: NodeId, deadline: Instant) -> Answered {
+        self.requests.0.fetch_add(1, Relaxed);
         let (mut reply, index) = match replica.execute(request, &self.bundles, deadline).await? {
             Ok(executed) => executed,
             Err(fault) => return Ok(Err(fault)),
         };
         if *request == Request::Members {
-            let members = self.members.lock().get(&self.node.id()).cloned().into_iter().collect();
+            let members = vec![self.members.own(&self.name)];
             reply = Reply::Members(pb::MemberListResponse { header: Some(*reply.header()), members });
         }
-        let bytes = framed(reply, replica.header(member)).await;
+        let bytes = framed(reply, self.header(member, replica.term())).await;
         Ok(Ok((self.node.response_budget().count(bytes), index)))
     }
 
-    /// Executes a call that another node has passed on, and encodes the answer.
-    async fn answer_node(&self, from: NodeId, body: Bytes) -> Bytes {
-        let answered = async {
-            let (request, deadline) = match Call::received(body) {
-                Ok(received) => received,
-                Err(fault) => return Ok(Err(fault)),
-            };
-            let replica = store_of(&self.node).and_then(|store| Replica::of(&self.node, store));
-            let not_here = || Error::new(Reason::WrongPartition, "the node has no replica of the store");
-            self.execute(&replica.ok_or_else(not_here)?, &request, from, deadline).await
+    /// Executes a call that another node has passed on.
+    pub(super) async fn answer_node(&self, from: NodeId, body: Bytes) -> Answered {
+        let (request, deadline) = match Call::received(body) {
+            Ok(received) => received,
+            Err(fault) => return Ok(Err(fault)),
         };
-        forwarding::write_answer(answered.await)
+        let not_here = || Error::new(Reason::WrongPartition, "the node has no replica of the store");
+        self.execute(&Replica::of(&self.node, &self.name).ok_or_else(not_here)?, &request, from, deadline).await
     }
 
     /// For a node without a replica: the leader. If that has failed, any member may know better.
-    fn guess_node(&self, store: PartitionId, is_repeated: bool) -> Result<NodeId, Error> {
+    pub(super) fn guess_node(&self, store: PartitionId, is_repeated: bool) -> Result<NodeId, Error> {
         let (routing, random) = (self.node.routing(), if is_repeated { env::random_u64() as usize } else { 0 });
-        let members = members_of(&self.node);
+        let members = members_of(&self.node, &self.name);
         let leader = routing.leader(store).map(|leader| leader.node).filter(|_| random.is_multiple_of(2));
         leader.or_else(|| members.get(random / 2 % members.len().max(1)).copied()).ok_or_else(not_open)
     }
 
     /// Has another node execute a call. Does not wait long for a leader that was replaced.
     async fn pass_on(&self, call: &Call, store: PartitionId, to: NodeId, deadline: Instant) -> Answered {
-        let mut sent = pin!(self.bundles.send(&self.node, to, call, deadline));
+        let mut sent = pin!(self.bundles.send(&self.node, &self.name, to, call, deadline));
         let mut was_replaced = false;
         loop {
             if let Ok(answered) = timeout(LEADER_CHECK_EVERY, &mut sent).await {
-                if let Ok(Ok((_, index))) = answered {
+                let Ok(Ok((reply, index))) = &answered else { return answered };
+                {
                     let mut passed_on = self.passed_on.lock();
-                    *passed_on = later(*passed_on, (store, index));
+                    *passed_on = later(*passed_on, (store, *index));
                 }
-                return answered;
+                let Some(inlet) = Inlet::of_parked(&self.node, to, reply) else { return answered };
+                return Box::pin(self.fetch(inlet, *index, deadline)).await;
             }
             if was_replaced {
                 let message = format!("node {to} does not answer, and does not lead the store");
@@ -272,13 +277,35 @@ impl Etcd {
         }
     }
 
-    /// Creates the keyspace of the store if there is none and none was dropped, and then writes the first entry.
+    /// Gets a long reply. Only that of a write has an `index`.
+    async fn fetch(&self, mut inlet: Inlet, index: u64, deadline: Instant) -> Answered {
+        let budget = self.node.response_budget();
+        if index == 0 {
+            budget.wait_for_room(deadline).await?;
+        }
+        let lost = |fault: Fault| Error::new(Reason::Unreachable, fault.message).outcome(Outcome::Unknown);
+        Ok(Ok((budget.count(inlet.next().await.map_err(lost)?), index)))
+    }
+
+    /// Creates the keyspace of the default store if there is none and none was dropped, and then writes the first entry.
     async fn open(&self, deadline: Instant) -> Result<(), Error> {
         let (node, map) = (&self.node, self.node.routing().map());
-        if store_of(node).is_some() {
+        if store_of(node, &self.name).is_some() {
             return self.attempt(&Call::of_action(Action::Advance(0)), true, deadline).await.map(drop);
         }
-        check_not_dropped(&map)?;
+        if *self.name != *ETCD_KEYSPACE {
+            let known = async {
+                while let map = node.routing().map()
+                    && map.etcd_store(&self.name).is_none()
+                {
+                    node.routing().newer_than(map.version()).await;
+                }
+            };
+            if timeout(NEW_STORE_MAX.min(deadline.saturating_duration_since(Instant::now()) / 2), known).await.is_ok() {
+                return Ok(());
+            }
+        }
+        check_may_create(&map, &self.name)?;
         let create = CreateKeyspace {
             name: ETCD_KEYSPACE.to_owned(),
             kind: KeyKind::Bytes,
@@ -295,39 +322,29 @@ impl Etcd {
         let _late = timeout_at(deadline.min(Instant::now() + PAUSES.1), node.routing().newer_than(map.version())).await;
         Ok(())
     }
+}
 
-    /// Lists the nodes that have a replica. Each is asked for its name and the address of its port.
-    async fn members(&self, call: &Call, revision: i64) -> Result<Bytes, Fault> {
-        let (node, store) = (&self.node, store_of(&self.node).ok_or_else(not_open)?);
-        let ids = members_of(node);
-        let deadline = Instant::now() + MEMBER_MAX;
-        let ask = |id: NodeId| async move {
-            let (reply, _) = call.send(node, id, deadline).await.ok()?.ok()?;
-            Some((id, pb::MemberListResponse::decode(reply.get(PREFIX_BYTES..)?).ok()?.members.pop()?))
-        };
-        let told = join_all(ids.iter().copied().filter(|id| *id != node.id()).map(ask)).await;
-        let (mut known, map) = (self.members.lock(), node.routing().map());
-        known.extend(told.into_iter().flatten());
-        known.retain(|id, _| *id == node.id() || ids.contains(id));
-        let member = |id: &NodeId| {
-            let unknown = || pb::Member { name: id.to_string(), ..Default::default() };
-            let peer_ur_ls = map.node(*id).map(|found| format!("meridian://{}", found.address)).into_iter().collect();
-            pb::Member { id: id.0, peer_ur_ls, ..known.get(id).cloned().unwrap_or_else(unknown) }
-        };
-        let header = Some(pb::ResponseHeader { revision, ..header_of(node, node.id(), node.hint(store).term) });
-        Ok(frame::framed(&pb::MemberListResponse { header, members: ids.iter().map(member).collect() }))
+/// Waits a little until the replica has the writes up to this log index.
+pub(super) async fn wait_for_writes(replica: &Replica, index: u64, deadline: Instant) {
+    let group = replica.partition.group();
+    group.announce_reader();
+    if index > group.applied().index {
+        let _late = group.wait_applied(index, deadline.min(Instant::now() + OWN_WRITES_MAX)).await;
     }
 }
 
-/// Checks that a missing store may be created. Kubernetes would take an empty store for the truth, and the new keyspace would
-/// be in the way of a dropped one.
-pub(super) fn check_not_dropped(map: &Map) -> Result<(), Error> {
-    if map.policies().dropped().iter().any(|(_, dropped)| dropped.name == ETCD_KEYSPACE) {
-        let next =
-            "run `meridian keyspace restore _etcd`, `meridian backup restore` or `meridian keyspace create _etcd`";
-        return Err(Error::new(Reason::NotInitialized, format!("the store was dropped: {next}")));
-    }
-    Ok(())
+/// Checks that a request may create a missing store. Kubernetes would take an empty store for the truth, be it after a drop or
+/// after a typing error.
+pub(super) fn check_may_create(map: &Map, name: &str) -> Result<(), Error> {
+    let create = format!("`meridian keyspace create {name}`");
+    let message = if map.policies().dropped().iter().any(|(_, dropped)| dropped.name == name) {
+        format!("the store was dropped: run `meridian keyspace restore {name}`, `meridian backup restore` or {create}")
+    } else if name != ETCD_KEYSPACE {
+        format!("there is no store {name}: `meridian etcd list` shows all, and {create} makes it")
+    } else {
+        return Ok(());
+    };
+    Err(Error::new(Reason::NotInitialized, message))
 }
 
 /// The later of two log positions. A store that was dropped and restored may have a lower id than the one before it.
@@ -339,25 +356,6 @@ fn later(known: (PartitionId, u64), new: (PartitionId, u64)) -> (PartitionId, u6
 fn header_in(reply: &Bytes) -> pb::ResponseHeader {
     let reply = pb::HeaderResponse::decode(reply.get(PREFIX_BYTES..).unwrap_or_default()).unwrap_or_default();
     reply.header.unwrap_or_default()
-}
-
-/// Executes the requests that other nodes pass on to this one, in frames of one kind.
-struct PassedOn(Weak<Etcd>, Kind);
-
-impl endpoint::Service for PassedOn {
-    fn handle(&self, from: NodeId, body: Bytes, reply: endpoint::Reply) {
-        let (Some(etcd), kind) = (self.0.upgrade(), self.1) else { return };
-        env::spawn(async move {
-            let answer = |body| etcd.answer_node(from, body);
-            if kind == Kind::EtcdCall {
-                return reply.send(answer(body).await);
-            }
-            match forwarding::read_list(body) {
-                Some(calls) => reply.send(forwarding::write_list(join_all(calls.into_iter().map(answer)).await)),
-                None => tracing::error!(%from, "an unreadable bundle of etcd's calls was passed on; dropped"),
-            }
-        });
-    }
 }
 
 #[cfg(test)]

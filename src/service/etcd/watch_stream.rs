@@ -5,15 +5,16 @@
 
 use super::{
     health::NO_LEADER_MAX,
+    relay::CheckedRequest,
     replica::{Replica, store_of},
-    service::Etcd,
-    watches::{Watches, keys_of},
+    service::{Etcd, wait_for_writes},
+    watches::Watches,
 };
 use futures_util::{
     StreamExt as _,
     stream::{self, BoxStream},
 };
-use meridian_base::key::Span;
+use meridian_base::key::NodeId;
 use meridian_etcd::{
     Fault,
     pb::{self, watch_request::RequestUnion},
@@ -26,28 +27,25 @@ use tokio::time::{Instant, Sleep, sleep};
 /// How often a stream checks its replica, even if nothing happens.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// How a stream of watches behaves.
-pub struct WatchOptions {
-    /// End with `no leader` if the replica has none, so that the client turns to another node.
-    pub requires_leader: bool,
-    /// Time between two messages of progress to a quiet watch that wants them.
-    pub progress_every: Duration,
-    /// Whether the client may read these keys.
-    pub may_read: Box<dyn Fn(&Span) -> bool + Send + Sync>,
-}
+/// The messages to the client of a stream.
+pub(super) type Replies = BoxStream<'static, Result<pb::WatchResponse, Fault>>;
+/// The messages from it.
+pub(super) type Requests = BoxStream<'static, Result<CheckedRequest, Fault>>;
 
-impl std::fmt::Debug for WatchOptions {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("WatchOptions").field("requires_leader", &self.requires_leader).finish_non_exhaustive()
-    }
+/// What the client of a stream wants, as in `WatchOptions`.
+pub(super) struct StreamOptions {
+    /// The node that the client has called.
+    pub(super) member: NodeId,
+    pub(super) requires_leader: bool,
+    pub(super) progress_every: Duration,
 }
 
 struct WatchStream {
     etcd: Arc<Etcd>,
     replica: Replica,
-    options: WatchOptions,
+    options: StreamOptions,
     /// `None`: the client has sent its last request. Its watches go on.
-    requests: Option<BoxStream<'static, Result<pb::WatchRequest, Fault>>>,
+    requests: Option<Requests>,
     watches: Watches,
     watchers: Arc<WatcherSet>,
     events_sent: metrics::Counter,
@@ -57,17 +55,14 @@ struct WatchStream {
 }
 
 impl Etcd {
-    /// Opens a stream of watches. The stream ends after its first error.
-    ///
-    /// # Errors
-    /// When this node has no replica of the store, or that has no leader and the options require one.
-    pub async fn watch(
+    /// Opens a stream of watches on this node's replica. The stream ends after its first error.
+    pub(super) fn watch_here(
         self: Arc<Self>,
-        requests: BoxStream<'static, Result<pb::WatchRequest, Fault>>,
-        options: WatchOptions,
-        deadline: Instant,
-    ) -> Result<BoxStream<'static, Result<pb::WatchResponse, Fault>>, Fault> {
-        let (replica, now) = (self.replica(deadline).await?, Instant::now());
+        replica: Replica,
+        requests: Requests,
+        options: StreamOptions,
+    ) -> Result<Replies, Fault> {
+        let now = Instant::now();
         if options.requires_leader && replica.leader().is_none() {
             return Err(Fault::NO_LEADER);
         }
@@ -92,7 +87,8 @@ impl WatchStream {
         loop {
             if let Some(mut message) = self.watches.outbox.pop_front() {
                 let revision = message.header.unwrap_or_default().revision;
-                message.header = Some(pb::ResponseHeader { revision, ..self.replica.header(self.replica.node.id()) });
+                message.header =
+                    Some(pb::ResponseHeader { revision, ..self.etcd.header(self.options.member, self.replica.term()) });
                 self.events_sent.increment(message.events.len() as u64);
                 return Ok(message);
             }
@@ -118,23 +114,23 @@ impl WatchStream {
         }
     }
 
-    async fn take(&mut self, request: pb::WatchRequest) -> Result<(), Fault> {
+    async fn take(&mut self, CheckedRequest { request, is_denied, written }: CheckedRequest) -> Result<(), Fault> {
         let revision = |replica: &Replica| replica.look(|view| view.revision());
         match request.request_union {
-            Some(RequestUnion::CreateRequest(create)) if !(self.options.may_read)(&keys_of(&create)) => {
+            Some(RequestUnion::CreateRequest(_)) if is_denied => {
                 // The Go client compares this text.
                 let reason = format!("rpc error: code = PermissionDenied desc = {}", Fault::DENIED);
                 self.watches.refuse(reason, revision(&self.replica)?);
             }
             Some(RequestUnion::CreateRequest(create)) => {
-                self.etcd.wait_for_own_writes(&self.replica, Instant::now() + CHECK_EVERY).await;
+                wait_for_writes(&self.replica, written, Instant::now() + CHECK_EVERY).await;
                 let watchers = self.replica.partition.watchers();
                 let register = |span, id| watchers.watch_in(span, Arc::clone(&self.watchers), id);
                 self.watches.create(&create, revision(&self.replica)?, register);
             }
             Some(RequestUnion::CancelRequest(cancel)) => self.watches.cancel(cancel.watch_id, revision(&self.replica)?),
             Some(RequestUnion::ProgressRequest(_)) => {
-                self.etcd.wait_for_own_writes(&self.replica, Instant::now() + CHECK_EVERY).await;
+                wait_for_writes(&self.replica, written, Instant::now() + CHECK_EVERY).await;
                 self.watches.ask_progress();
             }
             None => {}
@@ -162,9 +158,9 @@ impl WatchStream {
 
     /// Ends the stream if its replica will get no more changes.
     fn check(&mut self) -> Result<(), Fault> {
-        let (Replica { node, partition }, now) = (&self.replica, Instant::now());
+        let (Replica { node, partition, name }, now) = (&self.replica, Instant::now());
         let is_stopping = partition.group().is_stopping() || node.is_stopping();
-        if is_stopping || partition.is_left_behind() || store_of(node) != Some(partition.id) {
+        if is_stopping || partition.is_left_behind() || store_of(node, name) != Some(partition.id) {
             return Err(Fault::STOPPED);
         }
         if !self.options.requires_leader || self.replica.leader().is_some() {

@@ -63,7 +63,7 @@ pub fn is_across(map: &Map, request: &op::Request) -> bool {
 fn keyspaces<'a>(map: &'a Map, op: &Op) -> Result<[Vec<&'a Keyspace>; 3], Error> {
     let find = |name: &str| {
         let name = keyspace_name(name);
-        if name == meridian_placement::ETCD_KEYSPACE {
+        if meridian_placement::is_etcd_store(name) {
             return Err(crate::executor::only_for_etcd());
         }
         map.keyspace_by_name(name).filter(|keyspace| !keyspace.is_internal()).ok_or_else(|| keyspace_unknown(name))

@@ -135,13 +135,12 @@ impl Both {
     }
 }
 
-/// The events of a watch up to the put of the value `last`, in the order of revisions and keys.
+/// The events of a watch up to the put of the value `last`.
 async fn events_of(watching: &mut Watching) -> Vec<pb::Event> {
     let mut events: Vec<pb::Event> = Vec::new();
     while !events.iter().any(|event| [&event.kv, &event.prev_kv].into_iter().flatten().any(|row| row.value == "last")) {
         events.extend(watching.next().await.unwrap().events);
     }
-    events.sort_by_key(|event| event.kv.clone().map(|row| (row.mod_revision, row.key)));
     events
 }
 

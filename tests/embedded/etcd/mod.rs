@@ -1,8 +1,10 @@
 //! etcd's API: beside a real etcd, and with the things that only Meridian has.
 
 mod beside;
+mod elections;
 mod operations;
 mod port;
 mod requests;
 mod restores;
+mod stores;
 mod support;

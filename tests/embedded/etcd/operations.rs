@@ -35,9 +35,20 @@ pub(super) async fn grant(caller: &Caller, ttl: i64) -> i64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_without_a_replica_passes_requests_on_and_names_the_members() {
+async fn before_the_upgrade_a_node_without_a_replica_passes_only_requests_on() {
     let _shared = shared().await;
-    let (cluster, callers) = start(4).await;
+    let config = DevConfig {
+        nodes: 4,
+        base_port: 0,
+        http_port: 0,
+        feature_level: 3,
+        template: with_port(),
+        ..DevConfig::default()
+    };
+    let cluster = Cluster::of(config, None).await;
+    let callers: Vec<_> = cluster.dev.etcd_addresses().into_iter().map(Caller::of).collect();
+    let named = v1::CreateKeyspaceRequest { name: "_etcd.a".into(), ..Default::default() };
+    assert!(cluster.admin(0).await.create_keyspace(named).await.unwrap_err().message().contains("cluster upgrade"));
     for (count, caller) in (1..).zip(&callers) {
         caller.put(&count.to_string(), "", 0).await.unwrap();
         assert_eq!(caller.read(range("\0", "\0")).await.unwrap().count, count);
@@ -83,6 +94,11 @@ async fn revisions_history_and_leases_outlive_a_restart_of_all_nodes() {
         callers[2].watch(pb::WatchCreateRequest { progress_notify: true, ..watch_of("z", "", 0) }).await.unwrap();
     while quiet.next().await.unwrap().header.unwrap().revision < 5 {}
     assert_eq!(callers[0].read(range("b", "")).await.unwrap().count, 0, "revision 5 is the end of the short lease");
+    let put = |key| pb::RequestOp {
+        request: Some(pb::request_op::Request::RequestPut(pb::PutRequest { key: bytes(key), ..Default::default() })),
+    };
+    let unsorted = pb::TxnRequest { success: ["e", "c", "d"].map(put).into(), ..Default::default() };
+    callers[0].call::<pb::TxnResponse>(Method::Txn, unsorted).await.unwrap();
     let store = cluster.led("_etcd").await.id;
     equal_digests(&cluster, store, 3).await;
     for index in 0..3 {
@@ -97,12 +113,13 @@ async fn revisions_history_and_leases_outlive_a_restart_of_all_nodes() {
     let old =
         eventually("a leader", async || callers[0].read(pb::RangeRequest { revision: 2, ..range("a", "") }).await.ok())
             .await;
-    assert_eq!((old.kvs[0].value.as_ref(), old.header.unwrap().revision), (b"1".as_slice(), 5));
+    assert_eq!((old.kvs[0].value.as_ref(), old.header.unwrap().revision), (b"1".as_slice(), 6));
     let mut watching = callers[0].watch(watch_of("\0", "\0", 1)).await.unwrap();
     assert!(watching.next().await.unwrap().created);
-    assert_eq!(watching.next().await.unwrap().events.len(), 4);
+    let events = watching.next().await.unwrap().events;
+    assert_eq!(events.into_iter().flat_map(|event| event.kv.unwrap().key).collect::<Vec<_>>(), b"aabbecd");
     let revoked = callers[0].call::<pb::HeaderResponse>(Method::LeaseRevoke, pb::LeaseId { id: long }).await.unwrap();
-    assert_eq!(revoked.header.unwrap().revision, 6);
+    assert_eq!(revoked.header.unwrap().revision, 7);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -11,7 +11,7 @@ use meridian::{
     node::config::{Limits, NodeConfig},
 };
 
-async fn connected(cluster: &Cluster) -> Connected {
+pub(super) async fn connected(cluster: &Cluster) -> Connected {
     Connected { client: cluster.client().await, deadline: PATIENCE, patience: PATIENCE }
 }
 

@@ -19,7 +19,7 @@ use tonic_prost::ProstCodec;
 
 /// Settings with the port.
 pub(super) fn with_port() -> NodeConfig {
-    NodeConfig { etcd_listen: Some(([127, 0, 0, 1], 0).into()), etcd_progress_ms: 200, ..NodeConfig::default() }
+    NodeConfig { etcd_listen: vec!["127.0.0.1:0".parse().unwrap()], etcd_progress_ms: 200, ..NodeConfig::default() }
 }
 
 /// Starts nodes with the port, and connects to each.
@@ -110,13 +110,18 @@ impl Caller {
         let (mut grpc, mut request, (service, name)) =
             (Grpc::new(self.channel.clone()), Request::new(message), method.names());
         grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        let package = match service {
+            "Lock" => "v3lockpb",
+            "Election" => "v3electionpb",
+            _ => "etcdserverpb",
+        };
         for (name, value) in &self.headers {
             request.metadata_mut().insert(*name, value.parse().unwrap());
         }
         Ok((
             grpc.max_decoding_message_size(usize::MAX),
             request,
-            format!("/etcdserverpb.{service}/{name}").parse().unwrap(),
+            format!("/{package}.{service}/{name}").parse().unwrap(),
         ))
     }
 
@@ -127,6 +132,16 @@ impl Caller {
     ) -> Result<R, Status> {
         let (mut grpc, request, path) = self.prepare(method, message).await?;
         Ok(grpc.unary(request, path, ProstCodec::default()).await?.into_inner())
+    }
+
+    /// Calls a method with one request and a stream of replies.
+    pub(super) async fn stream<R: Message + Default + 'static>(
+        &self,
+        method: Method,
+        message: impl Message + 'static,
+    ) -> Streaming<R> {
+        let (mut grpc, request, path) = self.prepare(method, message).await.unwrap();
+        grpc.server_streaming(request, path, ProstCodec::default()).await.unwrap().into_inner()
     }
 
     /// Returns the revision of the put.

@@ -16,6 +16,8 @@ use meridian::{
         Fault, Method,
         pb::{self, compare::TargetUnion, request_op::Request as Op, watch_request::RequestUnion},
     },
+    key::{Layout, NodeId},
+    placement::{Command, SplitPoints, Step},
     server::{Etcd, WatchOptions},
 };
 use parking_lot::{Mutex, MutexGuard};
@@ -35,6 +37,8 @@ use tokio::time::{Instant, sleep, timeout};
 pub(crate) const DEADLINE: Duration = Duration::from_secs(3);
 /// Duration of the leases.
 pub(crate) const TTL: Duration = Duration::from_secs(3);
+/// The default store, and two named ones.
+pub(crate) const STORES: [&str; 3] = ["_etcd", "_etcd.a", "_etcd.b"];
 const KEYS: u64 = 8;
 
 /// How the clients behave.
@@ -46,9 +50,10 @@ pub(crate) struct Manner {
     pub(crate) lease_lasts: Duration,
 }
 
-/// What all clients share. Each of the methods `write`, `read` and so on is one client, and runs until [`Clients::stop`].
+/// What all clients of a store share. Each of the methods `write`, `read` and so on is one client, and runs until [`Clients::stop`].
 pub(crate) struct Clients {
     pub(crate) world: World,
+    store: &'static str,
     manner: Manner,
     is_stopped: AtomicBool,
     seen: Mutex<Seen>,
@@ -60,10 +65,10 @@ pub(crate) struct Clients {
 }
 
 /// The clients of a random plan. Creates the store.
-pub(super) async fn prepare(context: &Context) -> Arc<Clients> {
+pub(super) async fn prepare(context: &Context, store: &'static str) -> Arc<Clients> {
     let lease_lasts = if context.has_right_clocks { TTL / 3 } else { Duration::ZERO };
-    let clients = Arc::new(Clients::new(context.world.clone(), Manner { slowness: 8, lease_lasts }));
-    clients.current().await;
+    let clients = Arc::new(Clients::new(context.world.clone(), store, Manner { slowness: 8, lease_lasts }));
+    clients.create().await;
     clients
 }
 
@@ -71,6 +76,14 @@ pub(super) async fn prepare(context: &Context) -> Arc<Clients> {
 pub(super) async fn work(clients: Arc<Clients>) {
     let watchers = join3(clients.follow_log(0), clients.watch(), clients.compact());
     join5(clients.write(), clients.write(), clients.read(), clients.hold_leases(), watchers).await;
+}
+
+/// Moves replicas of a store until the faults end.
+pub(super) async fn move_replicas(context: Arc<Context>, clients: Arc<Clients>) {
+    while context.has_faults() {
+        clients.move_replica().await;
+        context.during_faults(2_000 + context.world.draw(6_000)).await;
+    }
 }
 
 /// Compares all replies with the model. A node that is short of room may compact the store by itself, so that is only counted.
@@ -93,10 +106,34 @@ fn new_watch(range_end: impl Into<Bytes>, start_revision: i64) -> Watched {
 }
 
 impl Clients {
-    pub(crate) fn new(world: World, manner: Manner) -> Self {
+    pub(crate) fn new(world: World, store: &'static str, manner: Manner) -> Self {
         let (is_stopped, acknowledged, compacted, values) = Default::default();
         let seen = Mutex::new(Seen { log: new_watch("\0", 1), ..Seen::default() });
-        Self { world, manner, is_stopped, seen, acknowledged, compacted, values }
+        Self { world, store, manner, is_stopped, seen, acknowledged, compacted, values }
+    }
+
+    pub(crate) async fn create(&self) {
+        if self.store != STORES[0] {
+            self.world.create_keyspace(1, self.store, Layout::Ordered, SplitPoints::Even(1)).await;
+        }
+        self.current().await;
+    }
+
+    /// Asks for the move of a replica to a node that has none. As the balancer, it moves only a store whose nodes are all alive.
+    pub(crate) async fn move_replica(&self) {
+        let ask = |etcd: Arc<Etcd>| async move {
+            let (map, is_alive) = (etcd.node.routing().map(), |id: &NodeId| self.world.awake().contains(&id.0));
+            let store = map.etcd_store(self.store)?;
+            let mut nodes: Vec<NodeId> = store.members.iter().map(|member| member.node).collect();
+            let mut others = map.nodes().values().filter(|node| node.standing.takes_replicas()).map(|node| node.id);
+            let to = others.find(|id| !nodes.contains(id) && is_alive(id)).filter(|_| nodes.iter().all(is_alive))?;
+            nodes[self.world.draw(store.members.len() as u64) as usize] = to;
+            let step = Command::Step(Step::SetTarget { partition: store.id, epoch: store.epoch, nodes });
+            etcd.node.driver().execute(&step, Instant::now() + DEADLINE).await.ok()
+        };
+        if self.anywhere(DEADLINE, ask).await.flatten().is_some() {
+            self.world.count("etcd/moves");
+        }
     }
 
     pub(crate) fn stop(&self) {
@@ -126,7 +163,7 @@ impl Clients {
     }
 
     fn value(&self) -> Bytes {
-        format!("v{}", self.values.fetch_add(1, Relaxed)).into()
+        format!("{} {}", self.store, self.values.fetch_add(1, Relaxed)).into()
     }
 
     pub(crate) async fn pause(&self, ms_max: u64) {
@@ -137,7 +174,7 @@ impl Clients {
     async fn anywhere<F: Future>(&self, patience: Duration, work: impl FnOnce(Arc<Etcd>) -> F) -> Option<F::Output> {
         let (world, running) = (&self.world, self.world.running());
         let n = *running.get(world.draw(running.len().max(1) as u64) as usize)?;
-        let (etcd, life) = (Arc::clone(world.life(n)?.responder.etcd()), world.lives(n));
+        let (etcd, life) = (world.life(n)?.responder.etcd().store(self.store), world.lives(n));
         let mut work = pin!(world.on(n, work(etcd)));
         let while_it_runs = poll_fn(|context| match world.lives(n) == life && world.life(n).is_some() {
             true => work.as_mut().poll(context).map(Some),
@@ -224,8 +261,13 @@ impl Clients {
             let (revision, limit) = (self.readable() * self.world.draw(3).min(1) as i64, self.world.draw(3) as i64);
             let range =
                 pb::RangeRequest { key: self.key(), range_end: "\0".into(), revision, limit, ..Default::default() };
-            match self.call(Method::Range, &range).await {
-                Ok(reply) => self.seen().ranges.push((range, reply)),
+            match self.call::<pb::RangeResponse>(Method::Range, &range).await {
+                Ok(reply) => {
+                    if reply.kvs.iter().any(|row| !row.value.starts_with(format!("{} ", self.store).as_bytes())) {
+                        self.fault(format!("wrong-store: {} has {reply:?}", self.store));
+                    }
+                    self.seen().ranges.push((range, reply));
+                }
                 Err(fault) if fault == Fault::COMPACTED && revision < self.compacted.load(Relaxed) => {}
                 Err(fault) if fault == Fault::COMPACTED => self.fault(format!("revision-missing: {revision}")),
                 Err(fault) if fault == Fault::FUTURE_REVISION => self.fault(format!("revision-unknown: {revision}")),
@@ -278,7 +320,8 @@ impl Clients {
             self.seen().log.next = log.next;
             let goes_on = self.stream(&mut log).await;
             self.seen().log = log;
-            if !goes_on {
+            // After a reply of another store, the revision may be one that this store never reaches.
+            if !goes_on || self.seen().faults.iter().any(|fault| fault.starts_with("wrong-store")) {
                 return;
             }
             if self.goes_on() {
@@ -312,6 +355,7 @@ impl Clients {
         };
         let followed = &mut *watched;
         let follow = move |etcd: Arc<Etcd>| async move {
+            let is_relayed = etcd.node.partition(etcd.node.routing().map().etcd_store(self.store)?.id).is_none();
             let mut replies = etcd.watch(requests, options, Instant::now() + DEADLINE).await.ok()?;
             loop {
                 let reply = replies.next().await?.ok()?;
@@ -322,6 +366,9 @@ impl Clients {
                     self.fault(format!("event-after-progress: {reply:?} after {}", followed.next));
                 }
                 followed.next = followed.next.max(if reply.created { 0 } else { revision_of(reply.header) + 1 });
+                if is_relayed && !reply.events.is_empty() {
+                    self.world.count("etcd/relayed");
+                }
                 followed.events.extend(reply.events);
                 self.pause(60).await;
             }

@@ -8,7 +8,7 @@
 //! | `ordered` | `shared` | a watch has each change once, by version, with whole transactions |
 //! | `mirror` | `shared` | a mirror has the rows of one moment, which only moves on |
 //! | `recovery` | `recovered` | a recovery loses only writes that the chosen replica lacked |
-//! | `etcd` | `_etcd` | replies and events agree with a model |
+//! | `etcd` | `_etcd`, `_etcd.a`, `_etcd.b` | replies and events agree with a model |
 //!
 //! The clients are few and slow, so that a run takes little longer. Any request may be refused while there are faults.
 
@@ -64,19 +64,22 @@ pub(crate) struct Features {
     pub(crate) mirror: bool,
     pub(crate) recovery: bool,
     pub(crate) etcd: bool,
+    /// With `etcd`: whether there are two named stores too, whose replicas are moved.
+    pub(crate) named_stores: bool,
     /// Whether partitions of the features' keyspaces are split and merged on request.
     pub(crate) reshape: bool,
 }
 
 impl Features {
     /// The ways to make a plan smaller.
-    pub(crate) const REMOVALS: [fn(&mut Self); 7] = [
+    pub(crate) const REMOVALS: [fn(&mut Self); 8] = [
         |features| features.ttl = false,
         |features| features.quota = false,
         |features| features.ordered_watch = false,
         |features| features.mirror = false,
         |features| features.recovery = false,
         |features| features.etcd = false,
+        |features| features.named_stores = false,
         |features| features.reshape = false,
     ];
 
@@ -91,6 +94,7 @@ impl Features {
             mirror: has("mirror", SHARE),
             recovery: has("recovery", SHARE),
             etcd: has_latest_level && has("etcd", 2.0 * SHARE),
+            named_stores: has("named stores", 0.6),
             reshape: has("reshape", 0.5),
         }
     }
@@ -111,7 +115,7 @@ pub(crate) struct Running {
     ordered: Arc<ordered::Seen>,
     mirror: Arc<mirror::Seen>,
     recovery: Arc<recovery::Rows>,
-    etcd: Option<Arc<etcd::Clients>>,
+    etcd: Vec<Arc<etcd::Clients>>,
 }
 
 impl Running {
@@ -131,10 +135,14 @@ impl Running {
                 this.disturbing.extend(features.reshape.then(|| spawn(context().reshape(keyspace))));
             }
         }
-        if features.etcd {
-            let clients = etcd::prepare(&this.context).await;
+        for store in etcd::STORES.into_iter().take(if features.named_stores { 3 } else { 1 }).filter(|_| features.etcd)
+        {
+            let clients = etcd::prepare(&this.context, store).await;
+            if store != etcd::STORES[0] {
+                this.disturbing.push(spawn(etcd::move_replicas(context(), Arc::clone(&clients))));
+            }
             this.working.push(spawn(etcd::work(Arc::clone(&clients))));
-            this.etcd = Some(clients);
+            this.etcd.push(clients);
         }
         if has_transactions {
             this.working.push(spawn(writes::transact(context(), Arc::clone(&this.writes))));
@@ -178,7 +186,7 @@ impl Running {
                 mirror::judge(context, &self.writes, &self.mirror).await;
             }
             self.following.drain(..).for_each(|task| task.abort());
-            if let Some(clients) = &self.etcd {
+            for clients in &self.etcd {
                 etcd::judge(context, clients).await;
             }
             self.recovery.note_crashes(&context.world);

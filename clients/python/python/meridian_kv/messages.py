@@ -436,7 +436,8 @@ class User:
     changed, it may do everything.
     """
 
-    #: Name: 1 to 64 characters of a-z, 0-9, ".", "_" and "-", beginning with a letter.
+    #: Name: 1 to 64 characters of a-z, 0-9, ".", "_" and "-", beginning with a letter or, from
+    #: feature level 4 on, a digit.
     name: str
     #: What the user may do.
     grants: list[Grant]
@@ -478,6 +479,10 @@ class ListUsersReply:
 
     #: The users, ordered by name. `anonymous` is always among them.
     users: list[User]
+    #: The store and the roles of each user that has any, by its name.
+    etcd_users: dict[str, str]
+    #: The roles of etcd's API, by name.
+    etcd_roles: dict[str, str]
 
 
 @dataclass(frozen=True)
@@ -585,6 +590,89 @@ class AdvanceEtcdReply:
 
     #: Its revision.
     revision: int
+
+
+@dataclass(frozen=True)
+class ListEtcdStoresReply:
+    """The stores of etcd's API."""
+
+    #: The stores, ordered by name.
+    stores: list[EtcdStore]
+
+
+@dataclass(frozen=True)
+class EtcdStore:
+    """A store of etcd's API."""
+
+    #: Its keyspace: `_etcd` or `_etcd.NAME`.
+    keyspace: str
+    #: Ids of the nodes with a replica.
+    nodes: list[int]
+    #: Its quota of bytes. 0: none.
+    quota_bytes: int
+    #: Left out if no replica has answered. Below feature level 4, only the replica of the node that
+    #: was called answers.
+    figures: EtcdFigures | None
+
+
+@dataclass(frozen=True)
+class EtcdFigures:
+    """The size and the load of a store of etcd's API."""
+
+    #: Id of the node that leads it. 0: none is known.
+    leader: int
+    #: Its revision.
+    revision: int
+    #: The number of its keys.
+    keys: int
+    #: Bytes of its keys and values.
+    bytes: int
+    #: Bytes of the changes that it remembers.
+    history_bytes: int
+    #: The first revision at which a watch can begin.
+    first_revision: int
+    #: Whether it has forgotten revisions that no client has compacted, for lack of room.
+    is_compacted_early: bool
+    #: The number of its leases.
+    leases: int
+    #: The number of watches, at all nodes together.
+    watchers: int
+    #: Requests per second, at all nodes together.
+    requests_per_s: int
+
+
+@dataclass(frozen=True)
+class EtcdUser:
+    """The settings of a user for etcd's API."""
+
+    #: The store of its calls, unless their port or TLS name chooses another. Empty: `_etcd`.
+    keyspace: str
+    #: Names of its roles. The role `root` gives the right admin on its store.
+    roles: list[str]
+
+
+@dataclass(frozen=True)
+class EtcdRole:
+    """Permissions that users get in addition to their grants."""
+
+    #: The permissions.
+    permissions: list[EtcdPermission]
+    #: Version of this record. Every change gives it a higher one.
+    version: int
+
+
+@dataclass(frozen=True)
+class EtcdPermission:
+    """A right on a range of keys in a store."""
+
+    #: Read or write.
+    right: Right
+    #: The store.
+    keyspace: str
+    #: The first key.
+    start: bytes
+    #: The key behind the last one. Empty: there is no end.
+    end: bytes
 
 
 @dataclass(frozen=True)

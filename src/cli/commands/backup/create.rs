@@ -63,15 +63,18 @@ pub struct Create {
 
 impl Create {
     /// Where the rows come from, and the users if they are asked for.
-    async fn source(&self, options: &Options) -> Result<(Box<dyn Cluster>, Option<Vec<v1::User>>), Failure> {
+    async fn source(&self, options: &Options) -> Result<(Box<dyn Cluster>, Option<v1::ListUsersReply>), Failure> {
         if !self.data.is_empty() {
             let stopped = Directories::read(&self.data, &keyspaces(options), self.skip_unavailable).await?;
             let users = self.users.then(|| stopped.0.users());
             return Ok((Box::new(stopped), users));
         }
         let cluster = self.effort.connect(options).await?;
-        let users =
-            if self.users { Some(cluster.client.admin().users().await.map_err(BackupError::from)?) } else { None };
+        let users = if self.users {
+            Some(cluster.client.admin().users_and_roles().await.map_err(BackupError::from)?)
+        } else {
+            None
+        };
         Ok((Box::new(cluster), users))
     }
 }

@@ -180,9 +180,10 @@ impl Content {
 /// Checks the name of a user, which is also that of a folder.
 pub(super) fn user_name(text: &str) -> Result<String, String> {
     let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"._-".contains(&byte);
-    let is_name =
-        text.len() <= 64 && text.starts_with(|first: char| first.is_ascii_lowercase()) && text.bytes().all(is_allowed);
-    let rule = "must begin with a letter, and have at most 64 of a-z, 0-9, \".\", \"_\" and \"-\"";
+    let is_name = text.len() <= 64
+        && text.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && text.bytes().all(is_allowed);
+    let rule = "must begin with a letter or a digit, and have at most 64 of a-z, 0-9, \".\", \"_\" and \"-\"";
     if is_name { Ok(text.to_owned()) } else { Err(rule.to_owned()) }
 }
 

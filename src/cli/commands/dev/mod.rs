@@ -81,7 +81,8 @@ pub async fn run(args: Dev, options: &Options, output: &mut Output) -> Result<()
     telemetry::install_logs(&args.log, LogFormat::Text);
     let (down_after_ms, split_bytes) = (args.down_after, args.split_bytes);
     let (tls_dir, tls_name) = (options.tls_dir.as_ref().map(PathBuf::from), options.tls_name.clone());
-    let etcd_listen = args.etcd_port.map(|port| (Ipv4Addr::LOCALHOST, port).into());
+    let etcd_port = |port| meridian_node::config::EtcdPort { address: (Ipv4Addr::LOCALHOST, port).into(), store: None };
+    let etcd_listen = args.etcd_port.into_iter().map(etcd_port).collect();
     let template = NodeConfig { down_after_ms, split_bytes, tls_dir, tls_name, etcd_listen, ..NodeConfig::default() };
     let has_disk = args.data.is_some();
     let (nodes, replicas) = (args.nodes.into(), args.nodes.min(REPLICAS_MAX).into());

@@ -28,7 +28,7 @@ use meridian_base::error::{Error, Reason};
 use meridian_client::router::ReadAhead;
 use meridian_env as env;
 use meridian_proto::v1;
-use meridian_server::ETCD_KEYSPACE;
+use meridian_server::is_etcd_store;
 use std::{
     future::Future,
     os::unix::fs::FileTypeExt as _,
@@ -164,7 +164,7 @@ async fn dump_rows(
     args.past.apply(request.options.get_or_insert_default(), remote, options).await?;
     let patience = Patience::of(args.patience, options);
     let (mut rows, mut lost_ends) = (0, LostEnds::default());
-    let is_store = options.keyspace == ETCD_KEYSPACE;
+    let is_store = is_etcd_store(&options.keyspace);
     let mut writer = if is_store { RowWriter::of_store(format, keys) } else { RowWriter::new(format, keys) };
     writer.first_line().iter().try_for_each(|line| print(line))?;
     let mut pages = ReadAhead::new(request, args.parallel.reach());

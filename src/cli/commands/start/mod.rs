@@ -68,6 +68,9 @@ impl SettingFlags {
         if setting.is_switch() {
             return arg.num_args(0..=1).require_equals(true).default_missing_value("true");
         }
+        if setting.name == "etcd.listen" {
+            return arg.action(ArgAction::Append);
+        }
         if FOR_DRILLS.contains(&setting.name) { arg.hide(true).action(ArgAction::Append) } else { arg }
     }
 }
@@ -173,7 +176,7 @@ pub async fn run(mut args: Start, output: &mut Output) -> Result<(), Failure> {
             .map_err(|error| Failure::Usage(format!("error: otlp.endpoint: {error}")))?;
     }
     let mut node = server::start(config).await?;
-    let etcd = node.etcd_address().map_or_else(String::new, |address| format!(", etcd's API on {address}"));
+    let etcd: String = node.etcd_ports().iter().map(|port| format!(", etcd's API on {port}")).collect();
     announce(&format!("listening on {}, http on {}{etcd}\n", node.address(), node.http_address()));
     if let Some(warning) = crate::profile::warning() {
         tracing::warn!("{warning}");

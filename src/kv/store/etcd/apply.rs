@@ -18,6 +18,7 @@ use crate::{
     item::{Action as RowAction, Item},
     store::Store,
 };
+use bytes::Bytes;
 use meridian_base::{
     key::{Span, VERSION_COUNTER_BITS, Version},
     plant::{Bug, planted},
@@ -41,11 +42,11 @@ impl Store {
         if self.etcd().is_none() {
             self.open_etcd();
         }
-        let mut writer = Writer { store: self, version: None, lost: None };
+        let mut writer = Writer { store: self, version: None, lost: None, changed: None };
         let reply = match command.action.as_ref().expect("commands without an action are not decoded") {
             Action::Put(put) => writer.check_put(put).map(|()| Reply::Put(writer.put(put))),
             Action::Delete(delete) => Ok(Reply::Delete(writer.delete(delete))),
-            Action::Txn(txn) => writer.transact(txn).map(Reply::Txn),
+            Action::Txn(txn) => writer.transact(txn, command.keeps_order).map(Reply::Txn),
             Action::Compact(revision) => writer.compact(*revision),
             Action::Grant(grant) if writer.etcd().leases().contains_key(&grant.id) => Err(Fault::LEASE_EXISTS),
             Action::Grant(grant) => Ok(writer.extend(grant.id, Some(grant.ttl.unsigned_abs()))),
@@ -109,6 +110,8 @@ struct Writer<'a> {
     version: Option<Version>,
     /// Why the reply is incomplete.
     lost: Option<Fault>,
+    /// The keys that were changed so far, if their order is to be remembered.
+    changed: Option<Vec<Bytes>>,
 }
 
 impl Writer<'_> {
@@ -129,10 +132,11 @@ impl Writer<'_> {
         })
     }
 
-    fn transact(&mut self, txn: &pb::TxnRequest) -> Result<pb::TxnResponse, Fault> {
+    fn transact(&mut self, txn: &pb::TxnRequest, keeps_order: bool) -> Result<pb::TxnResponse, Fault> {
         let (mut ops, mut keys) = (Vec::new(), KeysRead::default());
         let mut reply = branches::choose(self.view(), txn, &mut ops, &mut keys)?;
         self.check(&ops, keys)?;
+        self.changed = (keeps_order && ops.len() > 1).then(|| Vec::with_capacity(ops.len()));
         let mut replies = ops.into_iter().map(|op| match op {
             Request::RequestRange(range) => Response::ResponseRange(self.range(range)),
             Request::RequestPut(put) => Response::ResponsePut(self.put(put)),
@@ -140,6 +144,10 @@ impl Writer<'_> {
             Request::RequestTxn(_) => unreachable!("`choose` returns the operations of nested transactions"),
         });
         branches::fill(&mut reply, &mut replies);
+        if let Some(changed) = self.changed.take() {
+            let etcd = self.etcd();
+            etcd.orders.push(etcd.revisions.last(), &changed);
+        }
         Ok(pb::TxnResponse { header: header_at(self.view().revision()), ..reply })
     }
 
@@ -222,6 +230,7 @@ impl Writer<'_> {
         };
         let (stored, expiry) = value.to_row();
         self.store.state.table.put(&put.key, &stored, version, expiry);
+        self.changed.iter_mut().for_each(|changed| changed.push(put.key.clone()));
         self.take_room(copier.bytes);
         pb::PutResponse { header: header_at(revision), prev_kv }
     }
@@ -237,7 +246,11 @@ impl Writer<'_> {
         }
         self.take_room(copier.bytes);
         self.remove(&keys);
-        pb::DeleteRangeResponse { header: header_at(self.view().revision()), deleted: keys.len() as i64, prev_kvs }
+        let deleted = keys.len() as i64;
+        if let Some(changed) = &mut self.changed {
+            changed.extend(keys.into_iter().map(Bytes::from));
+        }
+        pb::DeleteRangeResponse { header: header_at(self.view().revision()), deleted, prev_kvs }
     }
 
     fn remove(&mut self, keys: &[Box<[u8]>]) {

@@ -51,13 +51,17 @@ impl EtcdView<'_> {
         let mut revision = (from - 1).max(revisions.first());
         let mut last = revisions.version_of(revision);
         let (mut events, mut copier) = (Vec::new(), Copier::default());
+        let (mut ranks, mut ranked) = ([].iter(), Vec::new());
         for (version, key, before) in self.history.after(&Position::after(last)) {
             if version != last {
+                append_by_rank(&mut events, &mut ranked);
                 if budget.is_spent() {
                     return (events, revision + 1);
                 }
                 (revision, last) = (revision + 1, version);
+                ranks = self.etcd.orders.ranks(revision).iter();
             }
+            let rank = ranks.next();
             budget.changes = budget.changes.saturating_sub(1);
             if !filter.span.contains(key) {
                 continue;
@@ -69,9 +73,21 @@ impl EtcdView<'_> {
             };
             let bytes_before = copier.bytes;
             let prev_kv = before.filter(|_| filter.with_previous).map(|row| copier.copy(key, Value::of(row.row())));
-            events.push(pb::Event { r#type: kind.into(), kv: Some(copier.copy(key, value)), prev_kv });
+            let event = pb::Event { r#type: kind.into(), kv: Some(copier.copy(key, value)), prev_kv };
+            match rank {
+                Some(rank) => ranked.push((*rank, event)),
+                None => events.push(event),
+            }
             budget.bytes = budget.bytes.saturating_sub(copier.bytes - bytes_before);
         }
+        append_by_rank(&mut events, &mut ranked);
         (events, self.revision() + 1)
+    }
+}
+
+fn append_by_rank(events: &mut Vec<pb::Event>, ranked: &mut Vec<(u32, pb::Event)>) {
+    if !ranked.is_empty() {
+        ranked.sort_unstable_by_key(|(rank, _)| *rank);
+        events.extend(ranked.drain(..).map(|(_, event)| event));
     }
 }

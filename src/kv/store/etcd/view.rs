@@ -88,6 +88,12 @@ impl<'a> EtcdView<'a> {
         self.etcd.leases_by_end()
     }
 
+    /// The number of leases.
+    #[must_use]
+    pub fn lease_count(self) -> usize {
+        self.etcd.leases().len()
+    }
+
     /// How long a lease lasts.
     #[must_use]
     pub fn time_to_live(self, request: &pb::LeaseTimeToLiveRequest, now_ms: u64) -> pb::LeaseTimeToLiveResponse {

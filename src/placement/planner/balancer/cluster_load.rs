@@ -116,7 +116,7 @@ impl<'a> ClusterLoad<'a> {
             let wanted = map.keyspaces()[&partition.keyspace].replicas;
             let has_its_number = ((wanted as usize).min(ring.len())..=wanted as usize).contains(&on.len());
             let sound = at_rest && has_its_number && on.iter().all(|slot| usable[*slot]);
-            let may_move = sound && !map.is_for_etcd(partition.keyspace);
+            let may_move = sound && !map.is_pinned_for_etcd(partition.keyspace);
             let movable = [false, true].map(|leader| may_move && !moved_ms.contains_key(&(partition.id, leader)));
             on.iter().for_each(|slot| of_slot[*slot].push(items.len()));
             let load = loads.of(partition.id);

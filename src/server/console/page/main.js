@@ -8,6 +8,7 @@ import { Heat, heatEvents } from './heat.js';
 import { Reads, readsEvents } from './reads.js';
 import { Browse } from './data.js';
 import { Nodes } from './nodes.js';
+import { Stores } from './stores.js';
 import { Decisions, decisionsEvents } from './decisions.js';
 
 /** Name in the address, title, what the page shows, and the events that it needs besides those of all pages. */
@@ -18,6 +19,7 @@ const PAGES = [
   ['data', 'Data', Browse],
   ['nodes', 'Nodes', Nodes],
   ['decisions', 'Decisions', Decisions, decisionsEvents],
+  ['etcd', 'etcd', Stores],
 ];
 
 /** `#/heat?keyspace=orders` as the name of the page and its choices. */

@@ -1,0 +1,56 @@
+//! Passwords of etcd's API. A password stands for an ordinary token, whose secret is derived from it with PBKDF2. So it is listed,
+//! revoked and backed up as a token is, and the cluster stores only the SHA-256 of that secret.
+//!
+//! The constants here are part of the stored format. Other ones need another [`MARK`].
+
+use meridian_client::user_token::hash_of;
+use meridian_env as env;
+use meridian_etcd::Fault;
+use meridian_placement::access::Token;
+use ring::pbkdf2;
+use std::{num::NonZeroU32, time::Duration};
+use tokio::{sync::Semaphore, time::timeout};
+
+/// The id of such a token begins with this. The rest is random, and the id is the salt.
+const MARK: &str = "pw";
+/// These take about as long as etcd's bcrypt.
+const ROUNDS: NonZeroU32 = NonZeroU32::new(100_000).expect("it is not 0");
+/// Longest wait for the other passwords.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+
+pub(super) fn is_password(token: &Token) -> bool {
+    token.id.starts_with(MARK)
+}
+
+/// The record for a new password.
+pub(super) async fn record_of(password: String) -> Result<Token, Fault> {
+    let id = format!("{MARK}{:014x}", env::random_u64() >> 8);
+    Ok(Token { sha256: hash_of(&secret_of(id.clone(), password).await?).to_vec().into(), id, expires_ms: 0 })
+}
+
+/// The text of the token with this id. It is valid if the password is right.
+pub(super) async fn token_of(id: &str, password: String) -> Result<String, Fault> {
+    Ok(format!("mrd1.{id}.{}", secret_of(id.to_owned(), password).await?))
+}
+
+async fn secret_of(id: String, password: String) -> Result<String, Fault> {
+    // Anybody can try passwords, so they get one core at most.
+    static CORE: Semaphore = Semaphore::const_new(1);
+    let turn = timeout(WAIT_MAX, CORE.acquire()).await.map_err(|_late| Fault::TOO_MANY_REQUESTS)?;
+    let derive = move || {
+        let (_turn, mut secret) = (turn, [0; 32]);
+        pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, ROUNDS, id.as_bytes(), password.as_bytes(), &mut secret);
+        secret.iter().map(|byte| format!("{byte:02x}")).collect()
+    };
+    tokio::task::spawn_blocking(derive).await.map_err(|_cancelled| Fault::STOPPED)
+}
+
+#[cfg(test)]
+mod tests {
+    /// The secret comes from Python's `hashlib.pbkdf2_hmac`.
+    #[tokio::test]
+    async fn a_password_always_gives_the_same_token() {
+        let token = super::token_of("pw1", "secret".into()).await.unwrap();
+        assert_eq!(token, "mrd1.pw1.cc652bff034f7f487b053d81cd39deab6bd62429e3c6428c34a8fb4464dc08b2");
+    }
+}

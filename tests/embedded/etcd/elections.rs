@@ -1,0 +1,79 @@
+//! The services `Lock` and `Election`.
+
+use super::{
+    operations::grant,
+    support::{Caller, RealEtcd, bytes, range, start},
+};
+use crate::support::{PATIENCE, eventually, shared};
+use meridian::etcd::{Method, pb};
+use tokio::{task::JoinHandle, time::timeout};
+use tonic::Status;
+
+fn lock(caller: &Caller, lease: i64) -> JoinHandle<Result<pb::LockResponse, Status>> {
+    let (caller, asked) = (caller.clone(), pb::CampaignRequest { name: "l".into(), lease, ..Default::default() });
+    tokio::spawn(async move { timeout(PATIENCE, caller.call(Method::Lock, asked)).await.unwrap() })
+}
+
+/// Waits until the candidates for the lock were written this often.
+async fn until_versions(caller: &Caller, versions: &[i64]) {
+    let found = async || caller.read(range("l/", "l0")).await.unwrap().kvs.into_iter().map(|row| row.version);
+    eventually("the candidates", async || found().await.eq(versions.iter().copied()).then_some(())).await;
+}
+
+async fn locks_and_elections(caller: &Caller) {
+    let [a, b, c] = [grant(caller, 600).await, grant(caller, 600).await, grant(caller, 600).await];
+    let key = lock(caller, a).await.unwrap().unwrap().key;
+    assert_eq!(key, format!("l/{a:x}"));
+    let leaving = lock(caller, b);
+    until_versions(caller, &[1, 1]).await;
+    let waiting = lock(caller, c);
+    until_versions(caller, &[1, 1, 1]).await;
+    leaving.abort();
+    until_versions(caller, &[1, 1]).await;
+    let unlocked: pb::HeaderResponse = caller.call(Method::Unlock, pb::UnlockRequest { key }).await.unwrap();
+    assert_eq!(waiting.await.unwrap().unwrap().header.unwrap().revision, unlocked.header.unwrap().revision);
+
+    let name = || pb::LeaderRequest { name: "e".into() };
+    let leader = async || caller.call::<pb::LeaderResponse>(Method::Leader, name()).await;
+    let campaign = async |lease, value| {
+        let asked = pb::CampaignRequest { name: "e".into(), lease, value: bytes(value) };
+        caller.call::<pb::CampaignResponse>(Method::Campaign, asked).await.unwrap().leader
+    };
+    assert_eq!(leader().await.unwrap_err().message(), "election: no leader");
+    let first = pb::ProclaimRequest { leader: campaign(a, "1").await, value: "2".into() };
+    let of_first = async |method| caller.call::<pb::HeaderResponse>(method, first.clone()).await;
+    let mut observed = caller.stream::<pb::LeaderResponse>(Method::Observe, name()).await;
+    let mut next = async || timeout(PATIENCE, observed.message()).await.unwrap().unwrap().unwrap().kv.unwrap().value;
+    assert_eq!(next().await, "1");
+    of_first(Method::Proclaim).await.unwrap();
+    tokio::join!(campaign(b, "3"), of_first(Method::Resign)).1.unwrap();
+    assert_eq!([next().await, next().await, leader().await.unwrap().kv.unwrap().value], ["2", "3", "3"]);
+    assert_eq!(of_first(Method::Proclaim).await.unwrap_err().message(), "election: not leader");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
+async fn etcd_passes_the_same_steps() {
+    let _shared = shared().await;
+    let etcd = RealEtcd::start().await;
+    locks_and_elections(&Caller::of(etcd.address)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn candidates_win_in_turn_and_leave_with_their_calls_or_leases() {
+    let _shared = shared().await;
+    let (_cluster, callers) = start(1).await;
+    let caller = &callers[0];
+    locks_and_elections(caller).await;
+    let lease = grant(caller, 600).await;
+    let given_up = lock(caller, lease);
+    until_versions(caller, &[1, 1]).await;
+    let repeated = lock(caller, lease);
+    until_versions(caller, &[1, 2]).await;
+    given_up.abort();
+    // Leaves time for a wrong deletion.
+    tokio::time::sleep(std::time::Duration::from_millis(300)).await;
+    until_versions(caller, &[1, 2]).await;
+    caller.call::<pb::HeaderResponse>(Method::LeaseRevoke, pb::LeaseId { id: lease }).await.unwrap();
+    assert_eq!(repeated.await.unwrap().unwrap_err().message(), "mutex: session is expired");
+}
