@@ -56,9 +56,9 @@ impl Counts {
     }
 }
 
-/// The requests since the last look, by the id of their keyspace.
+/// The requests since the last look, by the id of their keyspace, and the failures by the kind of their error.
 #[derive(Debug, Default)]
-pub struct RequestCounts(Mutex<BTreeMap<u64, Counts>>);
+pub struct RequestCounts(Mutex<BTreeMap<u64, Counts>>, Mutex<BTreeMap<&'static str, u64>>);
 
 impl RequestCounts {
     /// Counts requests to a keyspace.
@@ -69,8 +69,14 @@ impl RequestCounts {
     }
 
     /// Counts a request that has failed.
-    pub fn add_failure(&self) {
+    pub fn add_failure(&self, kind: &'static str) {
+        *self.1.lock().entry(kind).or_default() += 1;
         self.add(NO_KEYSPACE, Counts { failures: 1, ..Counts::default() });
+    }
+
+    /// The failures since the last call, by kind.
+    pub fn take_failures(&self) -> BTreeMap<String, u64> {
+        std::mem::take(&mut *self.1.lock()).into_iter().map(|(kind, count)| (kind.to_owned(), count)).collect()
     }
 
     /// The requests since the last call.

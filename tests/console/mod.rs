@@ -57,6 +57,8 @@ async fn fill(cluster: &DevCluster) -> Guard {
     for row in 0..120 {
         rows.put(format!("user/{row:03}"), format!("{row}").repeat(row)).await.unwrap();
     }
+    let mut plain = v1::kv_client::KvClient::connect(format!("http://{}", cluster.addresses()[0])).await.unwrap();
+    plain.get(v1::GetRequest { keyspace: "none".into(), key: "k".into(), options: None }).await.unwrap_err();
     let split = |at: &'static str| v1::SplitPartitionRequest { at: at.into(), ..Default::default() };
     client.admin().split_partition(split("user/040")).await.unwrap();
     client.admin().split_partition(split("user/080")).await.unwrap();

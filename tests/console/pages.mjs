@@ -96,6 +96,9 @@ try {
     await page.getByRole('region', { name: 'Their rows and requests' }).getByRole('cell', { name: '125', exact: true }).waitFor();
     await page.getByText('The figures').click();
     await page.getByRole('region', { name: 'Per second' }).locator('td:nth-child(3)').filter({ hasText: /[1-9]/ }).first().waitFor();
+    await page.getByText('The times').click();
+    await page.getByRole('region', { name: 'Latency' }).locator('td:nth-child(5)').filter({ hasText: /\d/ }).first().waitFor();
+    await page.getByRole('region', { name: 'by kind' }).getByText('KEYSPACE_UNKNOWN').waitFor();
     await page.getByRole('button', { name: 'Copy the line for a terminal' }).click();
     assert.match(await copied(page), /^meridian shell --endpoints 127.0.0.1:\d+,/);
     await page.getByText('As a table').click();
@@ -142,6 +145,20 @@ try {
     await page.getByText('of the user anonymous, 600 seconds').waitFor();
     assert.equal(await page.locator('tbody tr').count(), 1);
     await check(page, 'locks');
+  });
+
+  await step('data as a tree', async () => {
+    await go(page, 'data?rows=tree');
+    await page.getByRole('button', { name: 'zzz/' }).waitFor();
+    assert.deepEqual(await page.locator('.tree .data').allTextContents(), ['bad/', 'json', 'user/', 'zzz/']);
+    await page.getByRole('button', { name: 'bad/' }).click();
+    await page.getByRole('button', { name: '<img src=x onerror=hacked=1>' }).waitFor();
+    await check(page, 'tree');
+    await page.getByRole('button', { name: 'user/' }).click();
+    await page.getByRole('button', { name: 'More keys' }).click();
+    await page.getByRole('button', { name: '050' }).click();
+    await page.getByRole('dialog').getByText('user/050').waitFor();
+    await page.keyboard.press('Escape');
   });
 
   await step('news keeps the focus and typed text', async () => {
@@ -305,6 +322,9 @@ try {
     await page.getByRole('heading', { name: /no quorum: no writes. Start n\d or n\d/ }).waitFor();
     await page.getByText('a partition had no quorum').waitFor();
     await keep(page, 'no quorum');
+    await go(page, 'data?begin=user/11&level=eventual');
+    await page.getByRole('button', { name: 'user/110' }).waitFor();
+    await go(page, 'overview');
     await please('kill the node of the page');
     await page.getByText(/Last news \d+ seconds? ago/).waitFor();
     await page.getByRole('heading', { name: 'Last known: ' }).waitFor();

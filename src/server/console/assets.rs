@@ -22,6 +22,7 @@ const FILES: &[(&str, &str, &[u8])] = files! {
     "data.js": "text/javascript; charset=utf-8",
     "nodes.js": "text/javascript; charset=utf-8",
     "stores.js": "text/javascript; charset=utf-8",
+    "tree.js": "text/javascript; charset=utf-8",
     "decisions.js": "text/javascript; charset=utf-8",
     "figures.js": "text/javascript; charset=utf-8",
     "chart.js": "text/javascript; charset=utf-8",

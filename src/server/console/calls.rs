@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use meridian_base::{
     error::{Error, ErrorKind, Reason},
-    key::{KeyKind, Layout, NodeId, PartitionId, VERSION_COUNTER_BITS},
+    key::{KeyKind, Layout, NodeId, PartitionId, Span, VERSION_COUNTER_BITS, successor},
 };
 use meridian_client::{holder_of, query};
 use meridian_placement::Standing;
@@ -38,6 +38,8 @@ const VALUE_SHOWN_MAX: usize = 160;
 /// Rows of one request, and most requests, with which a page looks for the rows of locks and leases.
 const HELD_PAGE_ROWS: u32 = 1_000;
 const HELD_PAGES_MAX: usize = 50;
+/// The bytes that end a branch of the tree of keys.
+const SEPARATORS: &[u8] = b"/:";
 /// Most time for an answer.
 const DEADLINE: Duration = Duration::from_secs(5);
 /// Most time to find the holders of leases. Rows are shown also without them.
@@ -48,7 +50,7 @@ const STALENESS_MS: u64 = 1_000;
 const NAMED_MAX: usize = 100;
 
 /// The questions, each with the method whose rights it needs.
-const CALLS: [(&str, &str); 7] = [
+const CALLS: [(&str, &str); 8] = [
     ("Diagnose", "/meridian.v1.Admin/Diagnose"),
     ("Drain", "/meridian.v1.Admin/ListNodes"),
     ("ExplainPartition", "/meridian.v1.Admin/ExplainPartition"),
@@ -56,6 +58,7 @@ const CALLS: [(&str, &str); 7] = [
     ("Held", "/meridian.v1.Kv/Scan"),
     ("Scan", "/meridian.v1.Kv/Scan"),
     ("Stores", "/meridian.v1.Admin/ListEtcdStores"),
+    ("Tree", "/meridian.v1.Kv/Scan"),
 ];
 
 /// Answers a question.
@@ -84,6 +87,7 @@ pub(super) async fn answer(
         "Get" => asked.get().await,
         "Held" => asked.held().await,
         "Stores" => asked.stores().await,
+        "Tree" => asked.tree().await,
         _ => asked.scan().await,
     }
 }
@@ -148,6 +152,40 @@ impl Asked<'_> {
             "unreadable": some(&found.unreadable), "without_quorum": some(&found.without_quorum),
             "fragile": some(&found.fragile), "driver_live": found.driver_live, "driver_members": found.driver_members,
         }))
+    }
+
+    /// The branches and keys right below a prefix. It reads one key of each, and skips the others of a branch.
+    async fn tree(&self) -> Result<Value, Error> {
+        let (prefix, until) = (self.bytes("prefix")?, Instant::now() + DEADLINE);
+        let Span { start, end } = Span::prefix(&prefix);
+        let (mut next, mut page_token, mut children) = (Some(start.max(self.bytes("from")?)), Bytes::new(), Vec::new());
+        while let Some(from) = next.clone().filter(|_| children.len() < ROWS_MAX as usize && Instant::now() < until) {
+            let lower = (!from.is_empty()).then_some(v1::Bound { key: from, inclusive: true });
+            let range = Some(v1::KeyRange { lower, upper: end.clone().map(|key| v1::Bound { key, inclusive: false }) });
+            let (keyspace, options) = (self.text("keyspace").to_owned(), self.options()?);
+            let scan = v1::ScanRequest {
+                keyspace,
+                range,
+                options,
+                page_token,
+                page_rows: 1,
+                keys_only: true,
+                ..Default::default()
+            };
+            let Found::Scan(page) = self.read(Op::Scan(scan)).await? else { return Err(unexpected()) };
+            let Some(v1::Row { key, .. }) = page.rows.first() else {
+                page_token = page.next_page_token;
+                next = next.filter(|_| !page_token.is_empty());
+                continue;
+            };
+            let separator = key[prefix.len()..].iter().position(|byte| SEPARATORS.contains(byte));
+            let child = separator.map_or_else(|| key.clone(), |at| key.slice(..=prefix.len() + at));
+            let name = text::bytes(&child[prefix.len()..], VALUE_SHOWN_MAX);
+            children.push(json!({ "id": text::hex(&child), "name": name, "is_branch": separator.is_some() }));
+            next = if separator.is_some() { Span::prefix(&child).end } else { Some(successor(&child)) };
+            page_token = Bytes::new();
+        }
+        Ok(json!({ "children": children, "next": next.map(|next| text::hex(&next)) }))
     }
 
     async fn stores(&self) -> Result<Value, Error> {

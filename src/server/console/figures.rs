@@ -3,6 +3,7 @@
 use super::{
     messages::{NodeFigures, ReadFigures},
     recent::History,
+    traffic::add_times,
 };
 use meridian_node::Quotas;
 use meridian_placement::{Keyspace, Map, policies::Owner};
@@ -20,11 +21,6 @@ fn latest(history: &History, now_ms: u64) -> impl Iterator<Item = (&NodeFigures,
 
 fn seconds(ms: u64) -> f64 {
     ms.max(1) as f64 / 1_000.0
-}
-
-fn add_times(sum: &mut Vec<u64>, times: &[u64]) {
-    sum.resize(sum.len().max(times.len()), 0);
-    sum.iter_mut().zip(times).for_each(|(sum, count)| *sum += count);
 }
 
 /// Reads, writes, transactions, conflicts and failures per second.
@@ -91,7 +87,14 @@ pub(super) fn traffic(history: &History, tier: usize, keyspaces: &[&Keyspace]) -
         for (_, counts) in point.keyspaces.iter().filter(|(id, _)| ids.contains(id)) {
             rates.add(counts, seconds(point.covered_ms));
         }
-        json!({ "ms": point.began_ms, "covered_ms": point.covered_ms, "per_s": rates.0, "has_outage": point.has_outage })
+        let per_s = |level| point.levels.get(&level).map_or(0.0, |count| *count as f64 / seconds(point.covered_ms));
+        let levels: Vec<f64> = (1..=read_stats::LEVELS.len() as u32).map(per_s).collect();
+        let times = [&point.read_times, &point.write_times]
+            .map(|times| [0.5, 0.99].map(|part| (!times.is_empty()).then(|| time_of(times, part))));
+        json!({
+            "ms": point.began_ms, "covered_ms": point.covered_ms, "per_s": rates.0, "has_outage": point.has_outage,
+            "failures": point.failures, "times_us": times.concat(), "levels_per_s": levels,
+        })
     });
     points.collect()
 }

@@ -51,6 +51,9 @@ pub(super) struct RequestFigures {
     /// By the id of their keyspace.
     #[prost(btree_map = "uint64, message", tag = "1")]
     pub(super) keyspaces: BTreeMap<u64, Counts>,
+    /// The failed ones, by the kind of their error.
+    #[prost(btree_map = "string, uint64", tag = "2")]
+    pub(super) failures: BTreeMap<String, u64>,
 }
 
 /// Syncs of the log.
@@ -211,6 +214,17 @@ pub(super) struct TrafficPoint {
     /// Whether a partition was without a quorum at some moment.
     #[prost(bool, tag = "4")]
     pub(super) has_outage: bool,
+    /// As in [`RequestFigures`].
+    #[prost(btree_map = "string, uint64", tag = "5")]
+    pub(super) failures: BTreeMap<String, u64>,
+    /// How many reads and writes took how long, see `read_stats`.
+    #[prost(uint64, repeated, tag = "6")]
+    pub(super) read_times: Vec<u64>,
+    #[prost(uint64, repeated, tag = "7")]
+    pub(super) write_times: Vec<u64>,
+    /// The reads, by the number of their level in `meridian.v1.Consistency`.
+    #[prost(btree_map = "uint32, uint64", tag = "8")]
+    pub(super) levels: BTreeMap<u32, u64>,
 }
 
 /// An interval of keys in the heat map.

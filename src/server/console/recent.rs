@@ -92,8 +92,8 @@ impl History {
     /// Takes the report of a node.
     pub(super) fn receive(&mut self, from: NodeId, report: NodeReport, map: &Map, now_ms: u64) {
         if let Some(mut figures) = report.node {
-            let requests = figures.requests.get_or_insert_with(|| requests_of_old_node(&report.partitions, map));
-            self.traffic.add(&requests.keyspaces);
+            figures.requests.get_or_insert_with(|| requests_of_old_node(&report.partitions, map));
+            self.traffic.add(&figures);
             self.nodes.insert(from, (now_ms, figures));
         }
         for figures in report.partitions {
@@ -240,7 +240,7 @@ fn requests_of_old_node(partitions: &[PartitionFigures], map: &Map) -> RequestFi
         let Some(partition) = map.partition(PartitionId(partition)) else { continue };
         keyspaces.entry(partition.keyspace.0).or_default().add(Counts { reads, writes, ..Counts::default() });
     }
-    RequestFigures { keyspaces }
+    RequestFigures { keyspaces, failures: BTreeMap::new() }
 }
 
 fn change(

@@ -167,7 +167,10 @@ fn figures(process: &Process, elapsed: Duration) -> Option<NodeFigures> {
         certificate_s: process.security.certificates().and_then(|certificates| certificates.expires_in()),
         reads: reads.collect(),
         write_times: running.responder.read_stats().take_writes(),
-        requests: Some(RequestFigures { keyspaces: running.responder.request_counts().take() }),
+        requests: Some(RequestFigures {
+            keyspaces: running.responder.request_counts().take(),
+            failures: running.responder.request_counts().take_failures(),
+        }),
     })
 }
 

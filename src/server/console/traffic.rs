@@ -1,11 +1,14 @@
-//! The requests of clients and the outages of the last half day: what the chart on the page Overview shows.
+//! The requests of clients, their times and failures, and the outages of the last half day: what the charts show.
 //!
 //! It has the same columns as the heat map. The heat map shows the load of partitions, where each step of a transaction
 //! counts. Here a request counts once, as in the figures above the chart.
 //!
 //! Invariant: memory is bounded. There are at most 420 points with [`KEYSPACES_MAX`] keyspaces.
 
-use super::{heat::TIERS, messages::TrafficPoint};
+use super::{
+    heat::TIERS,
+    messages::{NodeFigures, TrafficPoint},
+};
 use meridian_service::request_counts::{Counts, NO_KEYSPACE};
 use std::collections::{BTreeMap, VecDeque};
 
@@ -23,7 +26,13 @@ pub(super) struct Traffic {
     pub(super) tiers: [VecDeque<TrafficPoint>; 2],
 }
 
-fn add(point: &mut TrafficPoint, keyspaces: &BTreeMap<u64, Counts>) {
+pub(super) fn add_times(sum: &mut Vec<u64>, times: &[u64]) {
+    sum.resize(sum.len().max(times.len()), 0);
+    sum.iter_mut().zip(times).for_each(|(sum, count)| *sum += count);
+}
+
+fn add(point: &mut TrafficPoint, keyspaces: &BTreeMap<u64, Counts>, failures: &BTreeMap<String, u64>) {
+    failures.iter().for_each(|(kind, count)| *point.failures.entry(kind.clone()).or_default() += count);
     for (id, counts) in keyspaces {
         let has_room = point.keyspaces.len() < KEYSPACES_MAX || point.keyspaces.contains_key(id);
         point.keyspaces.entry(if has_room { *id } else { NO_KEYSPACE.0 }).or_default().add(*counts);
@@ -32,8 +41,14 @@ fn add(point: &mut TrafficPoint, keyspaces: &BTreeMap<u64, Counts>) {
 
 impl Traffic {
     /// Counts the requests of a report.
-    pub(super) fn add(&mut self, keyspaces: &BTreeMap<u64, Counts>) {
-        add(&mut self.current, keyspaces);
+    pub(super) fn add(&mut self, figures: &NodeFigures) {
+        let point = &mut self.current;
+        figures.requests.iter().for_each(|requests| add(point, &requests.keyspaces, &requests.failures));
+        add_times(&mut point.write_times, &figures.write_times);
+        for reads in &figures.reads {
+            add_times(&mut point.read_times, &reads.times);
+            *point.levels.entry(reads.level).or_default() += reads.by_leaders + reads.by_followers + reads.by_learners;
+        }
     }
 
     /// Notes whether a partition lacks its quorum now, and ends the current point if its time has passed.
@@ -53,7 +68,10 @@ impl Traffic {
             let Some(point) = points.back_mut() else { continue };
             point.covered_ms += now_ms - since_ms;
             point.has_outage |= ended.has_outage;
-            add(point, &ended.keyspaces);
+            add(point, &ended.keyspaces, &ended.failures);
+            add_times(&mut point.read_times, &ended.read_times);
+            add_times(&mut point.write_times, &ended.write_times);
+            ended.levels.iter().for_each(|(level, count)| *point.levels.entry(*level).or_default() += count);
             points.drain(..points.len().saturating_sub(points_max));
         }
     }
@@ -81,8 +99,11 @@ impl Traffic {
 mod tests {
     use super::*;
 
-    fn writes(keyspace: u64, writes: u64) -> BTreeMap<u64, Counts> {
-        BTreeMap::from([(keyspace, Counts { writes, ..Counts::default() })])
+    fn writes(keyspace: u64, writes: u64) -> NodeFigures {
+        let keyspaces = BTreeMap::from([(keyspace, Counts { writes, ..Counts::default() })]);
+        let requests =
+            Some(crate::console::messages::RequestFigures { keyspaces, failures: [("NO_QUORUM".into(), 1)].into() });
+        NodeFigures { requests, write_times: vec![0, writes], ..NodeFigures::default() }
     }
 
     #[test]
@@ -100,6 +121,8 @@ mod tests {
         };
         assert_eq!(shown(&traffic, 0), [(180_000, 4_000, 4, false), (190_000, 10_000, 10, true)]);
         assert_eq!(shown(&traffic, 1), [(180_000, 14_000, 14, true)]);
+        let long = &traffic.tiers[1][0];
+        assert_eq!((long.failures["NO_QUORUM"], &*long.write_times), (4, &[0, 14][..]));
         let mut copy = Traffic::default();
         for tier in [0, 1, 0, 1] {
             copy.receive(tier, traffic.since(tier, copy.last_ms(tier)));

@@ -37,7 +37,7 @@ type Event = (&'static str, Value);
 #[derive(Default)]
 pub(super) struct View {
     show: String,
-    /// Name of the keyspace on the heat map. Empty: the first one.
+    /// Name of the keyspace on the heat map. Empty: the busiest one.
     keyspace: String,
     /// The range of time on the heat map or the chart, as a place in [`TIERS`].
     tier: usize,
@@ -88,15 +88,15 @@ impl View {
             "overview" => {
                 events.extend(self.partitions(&found.figures.leaders, &map, &seen, history));
                 events.push(("pulse", pulse(history, &map, node.quotas(), &seen.keyspaces, node.clock().wall_ms())));
-                let last_ms = history.traffic.last_ms(0);
-                if self.traffic.replace(last_ms) != Some(last_ms) {
-                    events.push(("traffic", traffic(history, self.tier, &seen.keyspaces)));
-                }
             }
             "heat" => events.extend(self.heat(&seen, history)),
             "reads" => events.push(("reads", reads(history, node.clock().wall_ms()))),
             "decisions" => events.extend(self.decisions(&seen, history)),
             _ => {}
+        }
+        let last_ms = history.traffic.last_ms(0);
+        if matches!(&*self.show, "overview" | "reads") && self.traffic.replace(last_ms) != Some(last_ms) {
+            events.push(("traffic", traffic(history, self.tier, &seen.keyspaces)));
         }
         events
     }
@@ -143,6 +143,15 @@ impl View {
         let mut events: Vec<Event> = changes.into_iter().map(|changes| ("changes", changes)).collect();
         if self.columns.is_some_and(|(_, short)| short == now) {
             return events;
+        }
+        if self.keyspace.is_empty() {
+            let mut requests = BTreeMap::<u64, u64>::new();
+            for cell in history.heat.tiers[self.tier].since(0).flat_map(|column| column.cells.iter()) {
+                *requests.entry(cell.band.keyspace).or_default() += cell.reads + cell.writes;
+            }
+            let used =
+                seen.keyspaces.iter().filter_map(|keyspace| Some((requests.get(&keyspace.id.0)?, &keyspace.name)));
+            self.keyspace = used.max().map(|(_, name)| name.clone()).unwrap_or_default();
         }
         let chosen =
             seen.keyspaces.iter().find(|keyspace| keyspace.name == self.keyspace).or_else(|| seen.keyspaces.first());

@@ -37,7 +37,7 @@ pub(super) async fn answer(call: &Admitted, message: Bytes) -> Result<Bytes, Fau
         began.elapsed(),
         1,
     );
-    reply.inspect_err(|_| call.process.count_failure())
+    reply.inspect_err(|fault| call.process.count_failure(fault.label()))
 }
 
 /// Answers with a stream. The replies have no prefix. The stream ends with an error when the node stops.

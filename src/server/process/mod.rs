@@ -172,9 +172,9 @@ impl Process {
     }
 
     /// Counts a request of a client that has failed, for the console.
-    pub(crate) fn count_failure(&self) {
+    pub(crate) fn count_failure(&self, kind: &'static str) {
         if let Some(running) = &*self.running.load() {
-            running.responder.request_counts().add_failure();
+            running.responder.request_counts().add_failure(kind);
         }
     }
 

@@ -109,7 +109,7 @@ impl KvService {
             }
             Err(error) => Err(error),
         };
-        answer.inspect_err(|_| self.0.count_failure()).map_err(|error| status_of(&error))
+        answer.inspect_err(|error| self.0.count_failure(error.kind().as_str())).map_err(|error| status_of(&error))
     }
 
     /// Counts the bytes of an answer as memory in use until they are sent.
@@ -154,13 +154,18 @@ impl KvService {
         let read = Op::Scan(v1::ScanRequest { keyspace, range, prefix, ..Default::default() });
         let is_allowed = refuse_internal(&read).and_then(|()| self.0.check_rows(&sender, Some(&read), false));
         let is_allowed = is_allowed.and_then(|()| quotas::admit(running.responder.node(), &sender, &read));
-        is_allowed.inspect_err(|_| self.0.count_failure()).map_err(|error| status_of(&error))?;
+        is_allowed
+            .inspect_err(|error| self.0.count_failure(error.kind().as_str()))
+            .map_err(|error| status_of(&error))?;
         let page_deadline = deadline.saturating_duration_since(Instant::now());
         let pages = running.responder.scan_pages(scan, page_deadline);
         let process = Arc::clone(&self.0);
         Ok(pages.map(move |page| {
             let checked = process.check_rows(&sender.now(&process), Some(&read), false);
-            checked.and(page).inspect_err(|_| process.count_failure()).map_err(|error| status_of(&error))
+            checked
+                .and(page)
+                .inspect_err(|error| process.count_failure(error.kind().as_str()))
+                .map_err(|error| status_of(&error))
         }))
     }
 

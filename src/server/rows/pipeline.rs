@@ -390,7 +390,7 @@ async fn answer_each(
 fn final_reply(process: &Process, reply: op::Reply, checked: &Result<(), Error>) -> op::Reply {
     match (&reply.result, checked) {
         (Some(Answer::Error(error)), _) if !is_redirection(Error::from(error.clone()).reason) => {
-            process.count_failure()
+            process.count_failure(Error::from(error.clone()).kind().as_str())
         }
         (Some(Answer::Error(_)), _) | (_, Ok(())) => {}
         (_, Err(error)) => return reply_of(reply.id, Err(error.clone())),
@@ -414,7 +414,7 @@ fn refuse_some(process: &Process, sender: &Sender, requests: &mut Vec<op::Reques
     requests.retain(|request| match check(request) {
         Ok(()) => true,
         Err(error) => {
-            process.count_failure();
+            process.count_failure(error.kind().as_str());
             items.push(reply_of(request.id, Err(error)));
             false
         }

@@ -45,26 +45,31 @@ function draw(context, width, { points, colours, outages, leastMs }) {
     if (at > 0 && !points.some((point) => point[at + 1])) return;
     context.strokeStyle = colour(name);
     context.beginPath();
-    // The first point comes twice, so that a single one is drawn, too.
-    for (const point of [points[0], ...points]) context.lineTo(x(point[0]), y(point[at + 1]));
+    points.forEach((point, index) => {
+      if (point[at + 1] === null) return;
+      // A line begins beside its first point, so that a single one is drawn, too.
+      if (index === 0 || points[index - 1][at + 1] === null) context.moveTo(x(point[0]) - 0.5, y(point[at + 1]));
+      context.lineTo(x(point[0]), y(point[at + 1]));
+    });
     context.stroke();
   });
 }
 
 /**
- * `points`: a time in milliseconds, and a number per second for each of `lines`. `outages`: the time and the length of each point
+ * `points`: a time in milliseconds, and a number or `null` for each of `lines`. `outages`: the time and the length of each point
  * in which a partition had no quorum. The axis has at least `leastMs`.
  */
-export function Chart({ points, lines, label, leastMs, outages = [], colours = lines.map((_, at) => `series-${at}`) }) {
+export function Chart({ points, lines, label, leastMs, unit = 'per second', text = (value) => `${rate(value)} ${unit}`,
+  outages = [], colours = lines.map((_, at) => `series-${at}`) }) {
   if (!points?.length) return html`<p class="dim">The first figures appear here after some seconds.</p>`;
   const tip = (left, _, width) => {
     const { x } = geometry(points, leastMs, width), distance = ([ms]) => Math.abs(x(ms) - left);
     const [ms, ...values] = points.reduce((best, point) => (distance(point) < distance(best) ? point : best));
     const outage = outages.some(([began]) => began === ms) ? ', no quorum' : '';
-    return [clock(ms) + outage, ...lines.map((name, at) => `${name}: ${rate(values[at])} per second`)].join('\n');
+    return [clock(ms) + outage, ...lines.map((name, at) => `${name}: ${text(values[at])}`)].join('\n');
   };
   return html`
     <${Picture} height=${HEIGHT} label=${label} at=${tip} data=${[points]} draw=${(context, width) => draw(context, width, { points, colours, outages, leastMs })} />
-    <p class="legend">${lines.map((name, at) => html`<span><i style=${{ background: `var(--${colours[at]})` }}></i>${name}</span>`)}<span>per second</span>
+    <p class="legend">${lines.map((name, at) => html`<span><i style=${{ background: `var(--${colours[at]})` }}></i>${name}</span>`)}<span>${unit}</span>
       ${outages.length > 0 && html`<span><i class="outage"></i>a partition had no quorum</span>`}</p>`;
 }

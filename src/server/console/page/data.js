@@ -1,7 +1,8 @@
-// Browses the rows of a keyspace, in pages.
+// Browses the rows of a keyspace, in pages or as a tree.
 import { html, useEffect, useMemo, useState } from './view.js';
 import { call } from './net.js';
 import { Choice, choose, Copy, Data, Dialog, hexOf, hexOfNumber, many, Message, moment, nodeName, Table } from './parts.js';
+import { Tree } from './tree.js';
 
 /** When a row ends by itself; empty if it stays. */
 function end(row) {
@@ -28,10 +29,10 @@ function indented(text) {
   });
 }
 
-/** One row, as the leader of its partition has it now. */
-function Row({ keyspace, id, overview, onClose }) {
+/** One row, as it is now. */
+function Row({ keyspace, level, id, overview, onClose }) {
   const [found, setFound] = useState(), [error, setError] = useState();
-  useEffect(() => { call('Get', { keyspace, key: id }).then(setFound, setError); }, [keyspace, id]);
+  useEffect(() => { call('Get', { keyspace, level, key: id }).then(setFound, setError); }, [keyspace, id]);
   const row = found?.row, json = useMemo(() => row?.value.form === 'text' && indented(row.value.text), [row]);
   return html`<${Dialog} title="Row" onClose=${onClose}>
     ${error && html`<${Message}>${error.message}<//>`}
@@ -53,23 +54,24 @@ function Row({ keyspace, id, overview, onClose }) {
 export function Browse({ overview, choices }) {
   const keyspace = overview.keyspaces.find(({ name }) => name === choices.keyspace) ?? overview.keyspaces[0];
   const isNumbers = keyspace?.keys === 'integers', begin = choices.begin ?? '', isHeld = choices.rows === 'held';
+  const isTree = choices.rows === 'tree' && !isNumbers, level = choices.level ?? '';
   // The tokens of the pages up to this one.
   const [tokens, setTokens] = useState(['']), [page, setPage] = useState(), [error, setError] = useState(), [opened, setOpened] = useState();
-  useEffect(() => { setTokens(['']); }, [keyspace?.name, begin, isHeld]);
+  useEffect(() => { setTokens(['']); }, [keyspace?.name, begin, isHeld, isTree, level]);
   useEffect(() => {
-    if (!keyspace) return undefined;
-    let isOld = false;
     setError();
+    if (!keyspace || isTree) return undefined;
+    let isOld = false;
     const keys = isNumbers ? { from: begin ? hexOfNumber(begin) : '' } : { prefix: hexOf(begin) };
-    call(isHeld ? 'Held' : 'Scan', { keyspace: keyspace.name, ...keys, page_token: tokens.at(-1) })
+    call(isHeld ? 'Held' : 'Scan', { keyspace: keyspace.name, level, ...keys, page_token: tokens.at(-1) })
       .then((found) => isOld || setPage(found), (refused) => { if (!isOld) { setPage(); setError(refused); } });
     return () => { isOld = true; };
-  }, [keyspace?.name, begin, isHeld, tokens]);
+  }, [keyspace?.name, begin, isHeld, isTree, level, tokens]);
   if (!keyspace) return html`<p class="card">There is no keyspace that you may see.</p>`;
   const submit = (event) => {
     event.preventDefault();
-    const { keyspace: { value }, begin: field, rows } = event.target.elements;
-    choose('data', { keyspace: value, begin: value === keyspace.name ? field.value : '', rows: rows.value });
+    const { keyspace: { value }, begin: field, rows, level: chosen } = event.target.elements;
+    choose('data', { keyspace: value, begin: value === keyspace.name ? field.value : '', rows: rows.value, level: chosen.value });
   };
   return html`<section class="card">
     <h1>Data</h1>
@@ -78,13 +80,16 @@ export function Browse({ overview, choices }) {
         onChange=${(event) => event.target.form.requestSubmit()} />
       <label>${isNumbers ? 'From number' : 'Keys that begin with'}<input type="text" name="begin" key=${keyspace.name + begin} defaultValue=${begin}
         inputmode=${isNumbers ? 'numeric' : 'text'} pattern=${isNumbers ? '[0-9]{0,19}' : undefined} placeholder=${isNumbers ? '0' : 'user/ or 0x00ff'} /></label>
-      <${Choice} label="Rows" name="rows" options=${[['', 'all'], ['held', 'of locks and leases']]} value=${choices.rows ?? ''}
+      <${Choice} label="Rows" name="rows" options=${[['', 'all'], ...(isNumbers ? [] : [['tree', 'as a tree']]), ['held', 'of locks and leases']]} value=${choices.rows ?? ''}
+        onChange=${(event) => event.target.form.requestSubmit()} />
+      <${Choice} label="Consistency" name="level" options=${[['', 'linearizable'], ['eventual', 'eventual: may be stale']]} value=${level}
         onChange=${(event) => event.target.form.requestSubmit()} />
       <button>Show</button>
     </form>
     ${error && html`<${Message}>${error.message}<//>`}
-    ${!page && !error && html`<p>Asking …</p>`}
-    ${page && html`
+    ${isTree && html`<${Tree} key=${`${keyspace.name} ${level} ${begin}`} prefix=${hexOf(begin)} source=${{ keyspace: keyspace.name, level }} onOpen=${setOpened} />`}
+    ${!isTree && !page && !error && html`<p>Asking …</p>`}
+    ${!isTree && page && html`
       <${Table} caption=${`Rows of ${keyspace.name}`} rows=${page.rows} empty=${isHeld ? `There is no lock and no row of a lease${page.next ? ' among the rows of this page' : ''}.` : begin ? 'No key begins like this.' : 'This keyspace has no rows yet.'} columns=${[
         ['Key', (row) => html`<button class="plain" onClick=${() => setOpened(row.key.id)}><${Data} of=${row.key} /></button>`, 'key'],
         ['Value', (row) => html`<${Data} of=${row.value} />`, 'text'],
@@ -98,6 +103,6 @@ export function Browse({ overview, choices }) {
         <span>Page ${tokens.length}</span>
         <button disabled=${!page.next} onClick=${() => setTokens([...tokens, page.next])}>Next page</button>
       </div>`}
-    ${opened !== undefined && html`<${Row} keyspace=${keyspace.name} id=${opened} overview=${overview} onClose=${() => setOpened()} />`}
+    ${opened !== undefined && html`<${Row} keyspace=${keyspace.name} level=${level} id=${opened} overview=${overview} onClose=${() => setOpened()} />`}
   </section>`;
 }

@@ -34,24 +34,61 @@ export function Figures({ pulse }) {
 const LINES = ['reads', 'writes', 'transactions', 'conflicts', 'failures'];
 const COLOURS = ['series-0', 'series-2', 'series-3', 'series-4', 'bad'];
 
+const TIMES = ['reads, median', 'reads, 99 %', 'writes, median', 'writes, 99 %'];
+/** The most frequent kinds of errors get a line each. */
+const KIND_COLOURS = ['bad', 'series-0', 'series-2', 'series-3', 'series-4'];
+
+function Latency({ traffic, rows, axis }) {
+  const points = useMemo(() => traffic?.map((one) => [one.ms, ...one.times_us.map((us) => us && us / 1000)]), [traffic]);
+  return html`<section class="card"><h2>Latency</h2>
+    <${Chart} ...${axis} points=${points} lines=${TIMES} unit="milliseconds" text=${(ms) => micros(ms && ms * 1000)}
+      label="Latency over time; the table below has the same" />
+    ${rows.length > 0 && html`<details><summary>The times</summary><${Table} caption="Latency, the latest first" rows=${rows} most=${20} columns=${[
+      ['Time', (one) => clock(one.id), 'time'],
+      ...TIMES.map((name, at) => [name[0].toUpperCase() + name.slice(1), (one) => micros(one.times_us[at]), 'number']),
+    ]} /></details>`}
+  </section>`;
+}
+
+function Errors({ traffic, axis }) {
+  const { kinds, lines, points } = useMemo(() => {
+    const sums = new Map();
+    for (const { ms, failures } of traffic ?? []) {
+      for (const [id, count] of Object.entries(failures)) sums.set(id, { id, ms, count: count + (sums.get(id)?.count ?? 0) });
+    }
+    const all = [...sums.values()].sort((a, b) => b.count - a.count), drawn = all.slice(0, KIND_COLOURS.length).map(({ id }) => id);
+    return { kinds: all, lines: drawn, points: traffic?.map((one) => [one.ms, ...drawn.map((id) => (1000 * (one.failures[id] ?? 0)) / one.covered_ms)]) };
+  }, [traffic]);
+  return html`<section class="card"><h2>Errors</h2>
+    ${kinds.length > 0 && html`<${Chart} ...${axis} points=${points} lines=${lines} colours=${KIND_COLOURS.slice(0, lines.length)}
+      label="Failures over time, by kind; the table below has the sums" />`}
+    <${Table} caption="Failures in this time, by kind" rows=${kinds} empty="No request has failed in this time." columns=${[
+      ['Kind', (one) => one.id], ['Failures', (one) => one.count.toLocaleString('en'), 'number'], ['Last', (one) => clock(one.ms), 'time'],
+    ]} />
+  </section>`;
+}
+
 export function Traffic({ traffic, range }) {
   const { points, outages, rows } = useMemo(() => ({
     points: traffic?.map((one) => [one.ms, ...one.per_s]),
     outages: traffic?.filter((one) => one.has_outage).map((one) => [one.ms, one.covered_ms]),
     rows: (traffic ?? []).map((one) => ({ ...one, id: one.ms })).reverse(),
   }), [traffic]);
+  const axis = { outages, leastMs: range === 'long' ? 3600000 : 120000 };
   return html`<section class="card">
     <div class="top"><h2>Requests</h2>
       <${Choice} label="Time" options=${[['short', 'last 30 minutes'], ['long', 'last 12 hours']]} value=${range ?? 'short'}
         onChange=${(event) => choose('overview', { range: event.target.value })} /></div>
-    <${Chart} points=${points} lines=${LINES} colours=${COLOURS} outages=${outages} leastMs=${range === 'long' ? 3600000 : 120000}
+    <${Chart} points=${points} lines=${LINES} colours=${COLOURS} ...${axis}
       label="Requests per second over time; the table below has the same" />
     ${rows.length > 0 && html`<details><summary>The figures</summary><${Table} caption="Per second, the latest first" rows=${rows} most=${20} columns=${[
       ['Time', (one) => clock(one.id), 'time'],
       ...LINES.map((name, at) => [name[0].toUpperCase() + name.slice(1), (one) => rate(one.per_s[at]), 'number']),
       ['Outage', (one) => one.has_outage && html`<span class="bad">no quorum</span>`],
     ]} /></details>`}
-  </section>`;
+  </section>
+  <${Latency} traffic=${traffic} rows=${rows} axis=${axis} />
+  <${Errors} traffic=${traffic} axis=${axis} />`;
 }
 
 export function Connect({ overview }) {

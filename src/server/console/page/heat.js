@@ -15,6 +15,8 @@ export const heatEvents = {
 };
 
 const HEIGHT = 420, KEYS = 110, TIMES = 24, LEAST_COLUMNS = 18;
+/** The scale ends no lower than at this rate and at this multiple of the mean, so that a light or even load does not look hot. */
+const HOT_PER_S = 100, HOT_MEANS = 4;
 /** From few to many requests. Each scale goes steadily from light to dark or back, so it can be read without colours. */
 const SCALES = { light: ['#fff3dc', '#fdbb84', '#ef6548', '#b30000', '#4a0010'], dark: ['#2a1745', '#7c2a74', '#d1495b', '#f79f4c', '#fcf6b1'] };
 const scale = () => SCALES[matchMedia('(prefers-color-scheme: dark)').matches ? 'dark' : 'light'];
@@ -43,6 +45,7 @@ function prepare({ bands = [], columns = [], every, endMs }, kind) {
       if (number) { cells.push({ began, band, number, perS: number / seconds }); most = Math.max(most, number / seconds); }
     }
   });
+  most = Math.max(most, HOT_PER_S, (HOT_MEANS * cells.reduce((sum, cell) => sum + cell.perS, 0)) / (cells.length || 1));
   const keys = [...edges].sort(), places = new Map(keys.map((key, at) => [key, at]));
   const last = columns.at(-1)?.[0] ?? 0;
   const first = Math.min(columns[0]?.[0] ?? 0, last - (LEAST_COLUMNS - 1) * every);
@@ -63,7 +66,7 @@ function drawHeat(context, width, map, changes, cursor) {
   context.fillRect(KEYS, 0, width - KEYS, HEIGHT - TIMES);
   for (const { began, band: [start, end], perS } of map.cells) {
     const top = y(place(start)), bottom = y(end === null ? map.keys.length : place(end)), left = x(began);
-    context.fillStyle = shade(stops, Math.log1p((perS * map.every) / 1000) / Math.log1p((map.most * map.every) / 1000));
+    context.fillStyle = shade(stops, Math.sqrt(perS / map.most));
     context.fillRect(left, top, Math.max(x(began + map.every) - left, 1), Math.max(bottom - top, 1));
   }
   context.fillStyle = text;

@@ -174,7 +174,8 @@ export function PartitionDialog({ id, overview, onClose }) {
 
 export const decisionColumns = [
   ['Time', (one) => moment(one.ms), 'time'],
-  ['Decision', (one) => html`<strong>${one.what.replace(/^[a-z](?=[a-z ])/, (first) => first.toUpperCase())}</strong>: ${one.why}
+  ['Decision', (one) => html`<strong>${(one.result.startsWith('not done') ? one.what.replace(' is ', ' was to be ') : one.what)
+    .replace(/^[a-z](?=[a-z ])/, (first) => first.toUpperCase())}</strong>: ${one.why}
     ${(one.result !== 'done' || one.times > 1) && html`<br /><span class=${one.result === 'done' ? 'dim' : 'warn'}>${one.result}${one.times > 1 ? ` (${one.times} times)` : ''}</span>`}`],
 ];
 

@@ -4,13 +4,12 @@ import { Chart } from './chart.js';
 import { call } from './net.js';
 import { Choice, Data, hexOf, hexOfNumber, Message, micros, nodeName, rate, Table } from './parts.js';
 
-/** Most moments on the chart: ten minutes. */
-const KEPT = 300;
 const LEVELS = ['linearizable', 'lease', 'bounded', 'session', 'eventual'];
 const all = (one) => one.leaders_per_s + one.followers_per_s + one.learners_per_s;
 
 export const readsEvents = {
-  reads: (before, now) => ({ reads: now, past: [...(before.past ?? []), [now.ms, ...now.levels.map(all)]].slice(-KEPT) }),
+  reads: (_, reads) => ({ reads }),
+  traffic: (_, traffic) => ({ past: traffic.map((one) => [one.ms, ...one.levels_per_s]) }),
 };
 
 function staleness(of) {
@@ -59,7 +58,7 @@ export function Reads({ overview, shown }) {
   return html`
     <section class="card">
       <h1>Reads of all nodes</h1>
-      <${Chart} points=${shown.past} lines=${LEVELS} leastMs=${60000} label="Reads per second by level, since this page was opened" />
+      <${Chart} points=${shown.past} lines=${LEVELS} leastMs=${60000} label="Reads per second by level, in the last half hour" />
       <${Table} caption="The last two seconds, by consistency level. Times are those of the node that answers." rows=${levels} empty="Asking …" columns=${[
         ['Level', (one) => one.level],
         ['Per second', (one) => rate(all(one)), 'number'],
