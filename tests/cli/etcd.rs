@@ -91,6 +91,7 @@ fn etcdctl_writes_locks_elects_and_mirrors() {
     ok("del from/a");
     assert_eq!(changes.take(2).collect::<Vec<_>>(), ["DELETE", "to/a"]);
     assert!(metric(&http, "meridian_watch_changes_total") >= 2);
+    assert!(metric(&port, "etcd_debugging_mvcc_current_revision") > 501);
 }
 
 #[test]

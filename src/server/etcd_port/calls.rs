@@ -76,7 +76,7 @@ impl Admitted {
             .filter(|rate| *rate > 0)
     }
 
-    async fn wait_for_turn(&self, lane: Lane, bytes: usize, deadline: Instant) -> Result<(), Fault> {
+    pub(super) async fn wait_for_turn(&self, lane: Lane, bytes: usize, deadline: Instant) -> Result<(), Fault> {
         match self.rate() {
             Some(rate) => self.etcd.pace.wait(lane, bytes, rate, deadline).await,
             None => Ok(()),

@@ -43,12 +43,14 @@ pub(super) async fn answer(
             let (server, cluster) = (etcd::VERSION, etcd::CLUSTER_VERSION);
             Ok(page(StatusCode::OK, &json!({ "etcdserver": server, "etcdcluster": cluster, "storage": cluster })))
         }
-        "/metrics" => metrics_page::text(&process, &client, request.headers()).await.map(|text| {
-            let mut page = response(StatusCode::OK, Body::new(Full::new(Bytes::from(text))));
-            page.headers_mut()
-                .insert(header::CONTENT_TYPE, header::HeaderValue::from_static("text/plain; version=0.0.4"));
-            page
-        }),
+        "/metrics" => {
+            metrics_page::text(Admitted::new(process, client, Method::Status, request.headers())).await.map(|text| {
+                let mut page = response(StatusCode::OK, Body::new(Full::new(Bytes::from(text))));
+                page.headers_mut()
+                    .insert(header::CONTENT_TYPE, header::HeaderValue::from_static("text/plain; version=0.0.4"));
+                page
+            })
+        }
         _ => match probes::answer(&process, &client, &uri, request.headers()).await {
             Some(Ok(())) => Ok(page(StatusCode::OK, &json!({ "health": "true", "reason": "" }))),
             Some(Err(why)) => Ok(page(StatusCode::SERVICE_UNAVAILABLE, &json!({ "health": "false", "reason": why }))),

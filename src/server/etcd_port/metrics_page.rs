@@ -1,15 +1,19 @@
 //! The page `/metrics`: the figures of the caller's store under etcd's names. The node's own metrics tell about all tenants, so they
 //! stay at its HTTP port.
 
-use super::rights::{self, Client};
-use crate::Process;
-use http::HeaderMap;
+use super::calls::Admitted;
 use meridian_etcd::Fault;
 use meridian_placement::ETCD_KEYSPACE;
+use meridian_service::etcd::Lane;
+use tokio::time::Instant;
 
-pub(super) async fn text(process: &Process, client: &Client, headers: &HeaderMap) -> Result<String, Fault> {
-    let (sender, running) = (rights::admit(process, client, headers)?, process.running()?);
-    let (name, me) = (client.store_of(&sender), running.responder.node().id());
+/// The members report all their stores for a page, so it counts as a request of this size.
+const COST_BYTES: usize = 256 << 10;
+
+pub(super) async fn text(call: Result<Admitted, Fault>) -> Result<String, Fault> {
+    let call = call?;
+    call.wait_for_turn(Lane::Requests, COST_BYTES, Instant::now() + call.patience).await?;
+    let (running, name, me) = (call.process.running()?, &*call.etcd.name, call.etcd.node.id());
     let store = running.responder.etcd().list(&|other| other == name).await.pop();
     // The first request creates the default store.
     let store = store.or_else(|| (name == ETCD_KEYSPACE).then(Default::default));
