@@ -14,6 +14,7 @@
 mod check;
 mod chunked;
 mod concerns;
+mod names;
 
 pub use chunked::ChunkedMap;
 
@@ -33,6 +34,7 @@ use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
 pub use super::access::ETCD_KEYSPACE;
+pub use names::{ETCD_COPY_SUFFIX, etcd_keyspace, etcd_store_name, is_etcd_store, is_internal};
 
 /// The internal keyspace whose only partition is the placement driver's group.
 pub const DRIVER_KEYSPACE: KeyspaceId = KeyspaceId(0);
@@ -40,34 +42,6 @@ pub const DRIVER_KEYSPACE: KeyspaceId = KeyspaceId(0);
 pub const DRIVER_KEYSPACE_NAME: &str = "_driver";
 /// The internal keyspace of leases. The first lease creates it.
 pub const LEASES_KEYSPACE: &str = "_leases";
-/// A keyspace whose name contains this, such as `check-_etcd`, accepts keys and values as large as those of etcd's API.
-pub const ETCD_COPY_SUFFIX: &str = "-_etcd";
-
-/// Whether the keyspace of this name is internal: clients do not see it, and no grant includes it.
-#[must_use]
-pub fn is_internal(keyspace: &str) -> bool {
-    keyspace.starts_with('_') && !is_etcd_store(keyspace)
-}
-
-/// Whether the keyspace of this name is a store of etcd's API: `_etcd`, or `_etcd.NAME` from feature level 4 on.
-#[inline]
-#[must_use]
-pub fn is_etcd_store(keyspace: &str) -> bool {
-    keyspace.strip_prefix(ETCD_KEYSPACE).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
-}
-
-/// The name of a named store: `events` for the keyspace `_etcd.events`.
-#[must_use]
-pub fn etcd_store_name(keyspace: &str) -> Option<&str> {
-    keyspace.strip_prefix(ETCD_KEYSPACE)?.strip_prefix('.')
-}
-
-/// The keyspace of a store that a user has named, as `events` or as `_etcd.events`.
-#[must_use]
-pub fn etcd_keyspace(store: &str) -> String {
-    if is_etcd_store(store) { store.to_owned() } else { format!("{ETCD_KEYSPACE}.{store}") }
-}
-
 /// Weight of a node that is registered without one, in thousandths.
 pub const WEIGHT_MILLI_DEFAULT: u32 = 1_000;
 

@@ -284,7 +284,7 @@ async fn json_has_the_form_of_etcd() {
         ("/v3/kv/put", "", r#"{"key":"YQ=="#, 400, "ends within its JSON object"),
         ("/v3/kv/put", "", "key=a", 400, "no JSON object"),
         ("/v3/kv/put", "origin: http://example.com\r\n", r#"{"key":"YQ=="}"#, 400, "web page"),
-        ("/v3/auth/user/add", "", "{}", 501, "meridian user"),
+        ("/v3/auth/disable", "", "{}", 501, "meridian user"),
         ("/v3/maintenance/snapshot", "", "{}", 501, "meridian backup"),
     ] {
         let (found, error) = post(port, path, head, body).await;

@@ -260,7 +260,7 @@ async fn a_dropped_store_is_not_replaced_by_an_empty_one() {
     admin.drop_keyspace(v1::DropKeyspaceRequest { name: "_etcd".into(), now: false }).await.unwrap();
     assert!(callers[0].read(range("a", "")).await.unwrap_err().message().contains("keyspace restore _etcd"));
     let restore = |new_name: &str| v1::RestoreKeyspaceRequest { name: "_etcd".into(), new_name: new_name.into() };
-    assert!(admin.restore_keyspace(restore("other")).await.unwrap_err().message().contains("its own name"));
+    assert!(admin.restore_keyspace(restore("other")).await.unwrap_err().message().contains("only be restored as"));
     admin.restore_keyspace(restore("_etcd")).await.unwrap();
     assert_eq!(callers[0].put("a", "2", 0).await.unwrap(), 3);
 }
