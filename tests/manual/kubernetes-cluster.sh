@@ -1,4 +1,4 @@
-# shellcheck shell=bash
+#!/usr/bin/env bash
 # Functions that start a real Kubernetes on this machine. A script sources this file, and starts the store itself:
 #
 #   enter_namespaces "$@"
@@ -10,6 +10,7 @@
 # Needs root, and in PATH: kube-apiserver, kube-controller-manager, kube-scheduler, kubectl and openssl. `start_machines` also
 # needs kubelet, coredns, containerd, ctr, runc, a busybox that is linked statically, and the network plugins in $CNI_BIN, else
 # in /usr/lib/cni.
+set -euo pipefail
 
 readonly HOST=10.7.0.1 # address of everything that does not run in a pod
 
@@ -36,7 +37,7 @@ enter_namespaces() {
     exit
   fi
 
-  cd "$TRY_DIR" || exit
+  cd "$TRY_DIR"
   export KUBECONFIG=$PWD/kubeconfig
   trap '[ $? = 0 ] || { tail -n 2 ./*.log; timeout 9 kubectl get nodes,pods,events; } >&2' EXIT
 
