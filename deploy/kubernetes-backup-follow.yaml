@@ -4,10 +4,16 @@
 #
 #   kubectl apply -f deploy/kubernetes-backup-follow.yaml
 #   kubectl logs deployment/meridian-backup-follow
+#
+# deploy/helm/generate.sh generates this file from the Helm chart. Edit only a copy.
+---
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: meridian-backup-follow
+  name: "meridian-backup-follow"
+  labels:
+    app.kubernetes.io/name: meridian
+    app.kubernetes.io/instance: "meridian"
 spec:
   replicas: 1
   strategy:
@@ -18,30 +24,39 @@ spec:
   template:
     metadata:
       labels:
-        app: meridian-backup-follow
+        app: "meridian-backup-follow"
     spec:
-      automountServiceAccountToken: false
+      automountServiceAccountToken: false # Meridian does not call Kubernetes
       enableServiceLinks: false # they would add variables that begin with MERIDIAN_
       securityContext:
         runAsNonRoot: true
         runAsUser: 7170
         runAsGroup: 7170
-        fsGroup: 7170
+        fsGroup: 7170 # may read the secrets
+        fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
+      restartPolicy: Always
       containers:
         - name: backup-follow
-          image: meridian
-          args: ["backup", "follow", "$(TARGET)", "--keep", "30d", "--users",
-                 "--endpoints", "meridian-client:7170", "--tls", "/etc/meridian/tls"]
-          envFrom:
-            - secretRef:
-                name: meridian-backup
+          image: "meridian"
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities:
               drop: ["ALL"]
+          args:
+            - backup
+            - follow
+            - $(TARGET)
+            - --keep=30d
+            - --users
+            - --endpoints=meridian-client:7170
+            - --tls
+            - /etc/meridian/tls
+          envFrom:
+            - secretRef:
+                name: "meridian-backup"
           volumeMounts:
             - name: tls
               mountPath: /etc/meridian/tls
@@ -52,10 +67,10 @@ spec:
       volumes:
         - name: tls
           secret:
-            secretName: meridian-tls
+            secretName: "meridian-tls"
             defaultMode: 0440
         - name: key
           secret:
-            secretName: meridian-backup-key
+            secretName: "meridian-backup-key"
             optional: true
             defaultMode: 0440

@@ -9,10 +9,16 @@
 #   kubectl create job --from=cronjob/meridian-backup first-backup
 #
 # For backups without encryption, leave out the key and MERIDIAN_BACKUP_KEY_FILE.
+#
+# deploy/helm/generate.sh generates this file from the Helm chart. Edit only a copy.
+---
 apiVersion: batch/v1
 kind: CronJob
 metadata:
-  name: meridian-backup
+  name: "meridian-backup"
+  labels:
+    app.kubernetes.io/name: meridian
+    app.kubernetes.io/instance: "meridian"
 spec:
   schedule: "0 */6 * * *"
   concurrencyPolicy: Forbid
@@ -25,30 +31,41 @@ spec:
             onExitCodes: { operator: In, values: [2, 8] }
       activeDeadlineSeconds: 18000
       template:
+        metadata:
+          labels:
+            app: "meridian-backup-create"
         spec:
-          restartPolicy: Never
-          automountServiceAccountToken: false
+          automountServiceAccountToken: false # Meridian does not call Kubernetes
           enableServiceLinks: false # they would add variables that begin with MERIDIAN_
           securityContext:
             runAsNonRoot: true
             runAsUser: 7170
             runAsGroup: 7170
-            fsGroup: 7170
+            fsGroup: 7170 # may read the secrets
+            fsGroupChangePolicy: OnRootMismatch
             seccompProfile:
               type: RuntimeDefault
+          restartPolicy: Never
           containers:
             - name: backup
-              image: meridian
-              args: ["backup", "create", "$(TARGET)", "--keep", "30d", "--users",
-                     "--endpoints", "meridian-client:7170", "--tls", "/etc/meridian/tls"]
-              envFrom:
-                - secretRef:
-                    name: meridian-backup
+              image: "meridian"
               securityContext:
                 allowPrivilegeEscalation: false
                 readOnlyRootFilesystem: true
                 capabilities:
                   drop: ["ALL"]
+              args:
+                - backup
+                - create
+                - $(TARGET)
+                - --keep=30d
+                - --users
+                - --endpoints=meridian-client:7170
+                - --tls
+                - /etc/meridian/tls
+              envFrom:
+                - secretRef:
+                    name: "meridian-backup"
               volumeMounts:
                 - name: tls
                   mountPath: /etc/meridian/tls
@@ -59,18 +76,21 @@ spec:
           volumes:
             - name: tls
               secret:
-                secretName: meridian-tls
+                secretName: "meridian-tls"
                 defaultMode: 0440
             - name: key
               secret:
-                secretName: meridian-backup-key
+                secretName: "meridian-backup-key"
                 optional: true
                 defaultMode: 0440
 ---
 apiVersion: batch/v1
 kind: CronJob
 metadata:
-  name: meridian-backup-verify
+  name: "meridian-backup-verify"
+  labels:
+    app.kubernetes.io/name: meridian
+    app.kubernetes.io/instance: "meridian"
 spec:
   schedule: "0 3 * * *"
   concurrencyPolicy: Forbid
@@ -79,29 +99,36 @@ spec:
       backoffLimit: 0
       activeDeadlineSeconds: 72000
       template:
+        metadata:
+          labels:
+            app: "meridian-backup-verify"
         spec:
-          restartPolicy: Never
-          automountServiceAccountToken: false
+          automountServiceAccountToken: false # Meridian does not call Kubernetes
           enableServiceLinks: false # they would add variables that begin with MERIDIAN_
           securityContext:
             runAsNonRoot: true
             runAsUser: 7170
             runAsGroup: 7170
-            fsGroup: 7170
+            fsGroup: 7170 # may read the secrets
+            fsGroupChangePolicy: OnRootMismatch
             seccompProfile:
               type: RuntimeDefault
+          restartPolicy: Never
           containers:
             - name: verify
-              image: meridian
-              args: ["backup", "verify", "$(TARGET)"]
-              envFrom:
-                - secretRef:
-                    name: meridian-backup
+              image: "meridian"
               securityContext:
                 allowPrivilegeEscalation: false
                 readOnlyRootFilesystem: true
                 capabilities:
                   drop: ["ALL"]
+              args:
+                - backup
+                - verify
+                - $(TARGET)
+              envFrom:
+                - secretRef:
+                    name: "meridian-backup"
               volumeMounts:
                 - name: key
                   mountPath: /etc/meridian/key
@@ -109,6 +136,6 @@ spec:
           volumes:
             - name: key
               secret:
-                secretName: meridian-backup-key
+                secretName: "meridian-backup-key"
                 optional: true
                 defaultMode: 0440

@@ -6,19 +6,21 @@
 #   kubectl apply -f deploy/kubernetes.yaml
 #   kubectl exec meridian-0 -- meridian cluster status
 #
-# cert-manager can make the secret as well: a Certificate with the dnsNames `node.meridian`, `*.meridian.default.svc` and
-# `meridian-client.default.svc`, and the usages `digital signature`, `server auth` and `client auth`.
+# If the pods have only IPv6 addresses, write [::] instead of 0.0.0.0 below. See docs/operate/kubernetes.md.
 #
-# If the pods have only IPv6 addresses, write [::] instead of 0.0.0.0 below.
-#
+# deploy/helm/generate.sh generates this file from the Helm chart. Edit only a copy.
+---
 # Programs connect to this service. It leads only to nodes that are ready.
 apiVersion: v1
 kind: Service
 metadata:
-  name: meridian-client
+  name: "meridian-client"
+  labels:
+    app.kubernetes.io/name: meridian
+    app.kubernetes.io/instance: "meridian"
 spec:
   selector:
-    app: meridian
+    app: "meridian"
   ports:
     - name: grpc
       port: 7170
@@ -27,12 +29,16 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: meridian
+  name: "meridian"
+  labels:
+    app.kubernetes.io/name: meridian
+    app.kubernetes.io/instance: "meridian"
+    app.kubernetes.io/component: nodes
 spec:
   clusterIP: None # each node has an address of its own: meridian-0.meridian
   publishNotReadyAddresses: true # a node that is not ready still finds the others, and answers eventual reads
   selector:
-    app: meridian
+    app: "meridian"
   ports:
     - name: grpc
       port: 7170
@@ -42,20 +48,32 @@ spec:
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: meridian
+  name: "meridian"
+  labels:
+    app.kubernetes.io/name: meridian
+    app.kubernetes.io/instance: "meridian"
 spec:
-  serviceName: meridian
+  serviceName: "meridian"
   replicas: 3
   podManagementPolicy: Parallel # the cluster is formed when all nodes run, and no node is ready before, so none may wait for another
   selector:
     matchLabels:
-      app: meridian
+      app: "meridian"
   template:
     metadata:
       labels:
-        app: meridian
+        app: "meridian"
     spec:
-      automountServiceAccountToken: false # a node does not call Kubernetes
+      automountServiceAccountToken: false # Meridian does not call Kubernetes
+      enableServiceLinks: false # they would add variables that begin with MERIDIAN_
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 7170
+        runAsGroup: 7170
+        fsGroup: 7170 # may read the secrets
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile:
+          type: RuntimeDefault
       terminationGracePeriodSeconds: 60 # a node first hands over the partitions that it leads
       affinity:
         podAntiAffinity: # each node on a machine of its own
@@ -63,19 +81,33 @@ spec:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
                 matchLabels:
-                  app: meridian
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 7170
-        runAsGroup: 7170
-        fsGroup: 7170 # may read the private key
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile:
-          type: RuntimeDefault
+                  app: "meridian"
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app: "meridian"
       containers:
         - name: meridian
-          image: meridian
-          args: ["start", "--data", "/data/node", "--listen", "0.0.0.0:7170", "--http", "0.0.0.0:7270"]
+          image: "meridian"
+          resources:
+            limits:
+              memory: 2Gi
+            requests:
+              cpu: "1"
+              memory: 2Gi
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: ["ALL"]
+          args:
+            - start
+            - --data=/data/node
+            - --listen=0.0.0.0:7170
+            - --http=0.0.0.0:7270
           env:
             - name: MERIDIAN_NAME # for commands: meridian node drain meridian-0
               valueFrom:
@@ -120,17 +152,6 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          resources:
-            requests:
-              cpu: "1"
-              memory: 2Gi
-            limits:
-              memory: 2Gi # a node uses up to 80 % of it for rows
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: ["ALL"]
           volumeMounts:
             - name: data
               mountPath: /data
@@ -140,7 +161,7 @@ spec:
       volumes:
         - name: tls
           secret:
-            secretName: meridian-tls
+            secretName: "meridian-tls"
             defaultMode: 0440
   volumeClaimTemplates:
     - metadata:
@@ -154,42 +175,58 @@ spec:
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: meridian
+  name: "meridian"
+  labels:
+    app.kubernetes.io/name: meridian
+    app.kubernetes.io/instance: "meridian"
 spec:
   maxUnavailable: 1
   selector:
     matchLabels:
-      app: meridian
+      app: "meridian"
 ---
 # Forms the cluster when all nodes in MERIDIAN_JOIN answer. It changes nothing if there is one, even if that is down, so it may run
-# again.
+# again. Kubernetes refuses to change the pod of a job, so the name has a hash of the pod.
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: meridian-init
+  name: "meridian-init-904ab953"
+  labels:
+    app.kubernetes.io/name: meridian
+    app.kubernetes.io/instance: "meridian"
 spec:
   backoffLimit: 20 # the nodes may need some time to start
-  ttlSecondsAfterFinished: 300 # then this file can be applied again with another image, which a finished job would refuse
+  ttlSecondsAfterFinished: 300 # then the job can be applied again, also after it has failed or was edited
   template:
+    metadata:
+      labels:
+        app: "meridian-init"
     spec:
-      restartPolicy: OnFailure
-      automountServiceAccountToken: false
+      automountServiceAccountToken: false # Meridian does not call Kubernetes
+      enableServiceLinks: false # they would add variables that begin with MERIDIAN_
       securityContext:
         runAsNonRoot: true
         runAsUser: 7170
         runAsGroup: 7170
-        fsGroup: 7170
+        fsGroup: 7170 # may read the secrets
+        fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
+      restartPolicy: OnFailure
       containers:
         - name: init
-          image: meridian
-          args: ["init", "--replicas", "3", "--endpoints", "meridian-0.meridian:7170", "--tls", "/etc/meridian/tls"]
+          image: "meridian"
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities:
               drop: ["ALL"]
+          args:
+            - init
+            - --replicas=3
+            - --endpoints=meridian-0.meridian:7170
+            - --tls
+            - /etc/meridian/tls
           volumeMounts:
             - name: tls
               mountPath: /etc/meridian/tls
@@ -197,5 +234,5 @@ spec:
       volumes:
         - name: tls
           secret:
-            secretName: meridian-tls
+            secretName: "meridian-tls"
             defaultMode: 0440
