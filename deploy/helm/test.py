@@ -1,0 +1,161 @@
+#!/usr/bin/env python3
+"""Checks the Helm chart without Kubernetes. Needs helm and PyYAML; .ci/lint installs both."""
+
+import json
+import re
+import subprocess
+import unittest
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+CHART = Path(__file__).resolve().parent / "meridian"
+ON = {"enabled": True}
+EVERYTHING = {
+    "tls": {"certManager": ON},
+    "etcd": ON,
+    "backup": {"target": "/backups/new", "volumeClaim": "shared", "scheduled": ON, "follow": ON},
+    "restore": {"source": "/backups/old"},
+    "monitoring": {"serviceMonitor": ON, "alerts": ON, "dashboard": ON},
+}
+
+
+def helm(command: str, values: dict[str, Any]) -> subprocess.CompletedProcess[str]:
+    arguments = ["helm", *command.split(), CHART, "--namespace=store", "--kube-version=1.34.0", "--values=-"]
+    text = json.dumps({"image": "meridian:1", **values})
+    return subprocess.run(arguments, input=text, capture_output=True, encoding="utf-8", check=False)
+
+
+def render(**values: Any) -> dict[str, Any]:
+    """The objects of the release `shop`, by keys such as `Service/shop-client`."""
+    done = helm("template shop", values)
+    assert done.returncode == 0, done.stderr
+    return {f"{item['kind']}/{item['metadata']['name']}": item for item in yaml.safe_load_all(done.stdout) if item}
+
+
+def pod(item: Any) -> Any:
+    return item["spec"].get("jobTemplate", item)["spec"]["template"]
+
+
+def arguments(item: Any) -> list[str]:
+    return pod(item)["spec"]["containers"][0]["args"]
+
+
+class Chart(unittest.TestCase):
+    def test_lint_passes(self) -> None:
+        for values in [{}, EVERYTHING]:
+            done = helm("lint --strict", values)
+            self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
+
+    def test_versions_are_those_of_the_release(self) -> None:
+        cargo = (CHART.parents[2] / "Cargo.toml").read_text().split("[workspace.package]")[1]
+        release = re.findall(r'^version = "(.*)"', cargo, re.MULTILINE)[0]
+        chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
+        self.assertEqual([chart["version"], chart["appVersion"]], [release, release])
+
+    def test_immutable_fields_are_those_of_release_0_3(self) -> None:
+        objects = render(**EVERYTHING, name="meridian", podLabels={"team": "shop"})
+        nodes = objects["StatefulSet/meridian"]["spec"]
+        del nodes["replicas"], nodes["template"]
+        claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "20Gi"}}}
+        released = {
+            "serviceName": "meridian",
+            "podManagementPolicy": "Parallel",
+            "selector": {"matchLabels": {"app": "meridian"}},
+            "volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": claim}],
+        }
+        self.assertEqual(nodes, released)
+        self.assertEqual(objects["Service/meridian"]["spec"]["clusterIP"], "None")
+
+    def test_adding_nodes_restarts_none(self) -> None:
+        self.assertEqual(pod(render()["StatefulSet/shop"]), pod(render(nodes=5)["StatefulSet/shop"]))
+
+    def test_a_single_node_waits_for_no_other(self) -> None:
+        self.assertNotIn("shop-1", str(render(nodes=1, replicationFactor=1)))
+
+    def test_a_changed_job_gets_a_new_name(self) -> None:
+        (new,) = render(image="meridian:2").keys() - render().keys()
+        self.assertRegex(new, "^Job/shop-init-")
+
+    def test_two_clusters_share_no_name(self) -> None:
+        self.assertNotIn("shop", str(render(**EVERYTHING, name="other")))
+        self.assertNotRegex(str(render(**EVERYTHING)), "meridian-(0|client|tls|backup)")
+
+    def test_a_restore_never_starts_by_itself(self) -> None:
+        restore = render(**EVERYTHING)["CronJob/shop-restore"]
+        self.assertTrue(restore["spec"]["suspend"])
+        self.assertEqual(arguments(restore)[:4], ["backup", "restore", "/backups/old", "--key=/etc/meridian/key/backup.key"])
+
+    def test_settings_become_flags(self) -> None:
+        settings = {"split_bytes": 33554432, "insecure": False, "otlp": {"share": 0.5}, "log.format": "json"}
+        flags = arguments(render(settings=settings, ipv6=True, etcd=ON)["StatefulSet/shop"])
+        for setting in ["split_bytes=33554432", "insecure=false", "otlp.share=0.5", "log.format=json"]:
+            self.assertIn(f"--set={setting}", flags)
+        self.assertIn("--etcd-listen=[::]:2379", flags)
+
+    def test_values_stay_text(self) -> None:
+        for text in ["007", "true", "a: \"b' #c\\", "ä\n---\nkind: Pod", "{{ .Release.Name }}", "$(NAMESPACE) $$"]:
+            with self.subTest(text):
+                backup = {"target": "s3://bucket", "secret": "1e3", "follow": {**ON, "options": [text]}}
+                objects = render(name="no", settings={"log.level": text}, podAnnotations={"note": text}, backup=backup)
+                nodes, follow = objects["StatefulSet/no"], objects["Deployment/no-backup-follow"]
+                escaped = text.replace("$", "$$")
+                self.assertIn(f"--set=log.level={escaped}", arguments(nodes))
+                self.assertIn(escaped, arguments(follow))
+                self.assertEqual(pod(nodes)["metadata"], {"labels": {"app": "no"}, "annotations": {"note": text}})
+
+    def test_the_certificate_has_an_issuer_and_the_names_of_the_nodes(self) -> None:
+        objects = render(**EVERYTHING)
+        node, ca = objects["Certificate/shop"]["spec"], objects["Certificate/shop-ca"]["spec"]
+        self.assertLessEqual({"node.meridian", "*.shop.store.svc", "shop-client.store.svc"}, set(node["dnsNames"]))
+        self.assertEqual(pod(objects["StatefulSet/shop"])["spec"]["volumes"][0]["secret"]["secretName"], node["secretName"])
+        self.assertEqual(objects["Issuer/" + node["issuerRef"]["name"]]["spec"]["ca"]["secretName"], ca["secretName"])
+        self.assertIn("Issuer/" + ca["issuerRef"]["name"], objects)
+
+    def test_an_own_issuer_replaces_the_ca(self) -> None:
+        issuer = {"kind": "ClusterIssuer", "name": "internal"}
+        objects = render(tls={"certManager": {**ON, "issuerRef": issuer}})
+        self.assertEqual(objects["Certificate/shop"]["spec"]["issuerRef"], issuer)
+        self.assertNotIn("Certificate/shop-ca", objects)
+
+    def test_queries_select_only_this_cluster(self) -> None:
+        objects = render(**EVERYTHING)
+        rules = {rule["alert"]: rule["expr"] for rule in objects["PrometheusRule/shop"]["spec"]["groups"][0]["rules"]}
+        self.assertEqual(rules["MeridianNodeDown"], 'up{namespace="store",job="shop"} == 0')
+        panels = json.loads(objects["ConfigMap/shop-dashboard"]["data"]["meridian-shop.store.json"])["panels"]
+        for query in [*rules.values(), *(target["expr"] for panel in panels for target in panel.get("targets", []))]:
+            self.assertIn('{namespace="store"', query)
+            self.assertNotRegex(query, r'\{(?!namespace="store")|job="meridian"')
+
+    def test_wrong_values_are_refused_by_name(self) -> None:
+        for named, values in [
+            ("replicas", {"replicas": 5}),
+            ("nodes", {"nodes": "three"}),
+            ("replicationFactor", {"nodes": 2}),
+            ("image is missing", {"image": ""}),
+            ("cannot name", {"name": "a" * 39}),
+            ("cannot name", {"name": "a.b"}),
+            ("size", {"storage": {"size": "20GB"}}),
+            ("zones", {"spread": {"zones": True}}),
+            ("maxUnavailable", {"disruptionBudget": {"maxUnavailable": 2}}),
+            ("etcd.port", {"etcd": {"port": 7170}}),
+            ("podLabels.app", {"podLabels": {"app": "other"}}),
+            ("settings.tls.dir", {"settings": {"tls": {"dir": "/other"}}}),
+            ("issuerRef", {"tls": {"certManager": {"issuerRef": {"kind": "Issuer"}}}}),
+            ("backup.target", {"backup": {"follow": ON}}),
+            ("target", {"backup": {"target": "s3:/bucket"}}),
+            ("volumeClaim", {"restore": {"source": "/backups/old"}}),
+            ("keep", {"backup": {"keep": "6m"}}),
+            ("schedule", {"backup": {"verify": {"schedule": "daily"}}}),
+            ("serviceMonitor", {"monitoring": {"alerts": ON}}),
+            ("no rule", {"monitoring": {"serviceMonitor": ON, "alerts": {**ON, "without": ["Typo"]}}}),
+        ]:
+            with self.subTest(values):
+                done = helm("template shop", values)
+                self.assertNotEqual(done.returncode, 0)
+                self.assertIn(named, done.stderr)
+
+
+if __name__ == "__main__":
+    unittest.main()
