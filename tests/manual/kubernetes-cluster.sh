@@ -39,7 +39,7 @@ enter_namespaces() {
 
   cd "$TRY_DIR"
   export KUBECONFIG=$PWD/kubeconfig
-  trap '[ $? = 0 ] || { tail -n 2 ./*.log; timeout 9 kubectl get nodes,pods,events; } >&2' EXIT
+  trap '[ $? = 0 ] || { tail -n 2 ./*.log; timeout 9 kubectl get nodes,pods,events --all-namespaces; } >&2' EXIT
 
   mount --make-rshared /
   mount -t tmpfs tmpfs /run
@@ -151,7 +151,8 @@ start_machines() {
   mkdir network
   cat >network/pods.conflist <<END
 {"cniVersion": "0.4.0", "name": "pods", "plugins": [{"type": "bridge", "bridge": "pods", "ipam": {"type": "host-local",
-  "dataDir": "$PWD/addresses", "ranges": [[{"subnet": "10.7.0.0/16", "rangeStart": "10.7.1.1", "gateway": "$HOST"}]]}}]}
+  "dataDir": "$PWD/addresses", "ranges": [[{"subnet": "10.7.0.0/16", "rangeStart": "10.7.1.1", "gateway": "$HOST"}]],
+  "routes": [{"dst": "10.96.0.0/16"}]}}]}
 END
   for ((i = 1; i <= $1; i++)); do start_machine "$i" pause.tar "${@:2}"; done
   for ((i = 1; i <= $1; i++)); do
