@@ -363,7 +363,7 @@ mod tests {
         while let Some(path) = sources.pop() {
             if path.is_dir() {
                 sources.extend(std::fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
-            } else if !path.ends_with("plant.rs") {
+            } else if path.extension().is_some_and(|extension| extension == "rs") && !path.ends_with("plant.rs") {
                 text += &std::fs::read_to_string(path).unwrap();
             }
         }

@@ -29,8 +29,11 @@
 //! server:
 //!
 //! ```toml
-//! meridian = { version = "0.4", default-features = false }
+//! meridian = { path = "../meridian", default-features = false }
 //! ```
+//!
+//! This library is also a crate of its own, `meridian-kv-client`. With that dependency, write `meridian_client` where
+//! the examples have `meridian::client`.
 //!
 //! # What to use
 //!

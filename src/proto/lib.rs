@@ -1,15 +1,17 @@
 //! The generated protobuf code, and the conversion of errors to and from messages and gRPC statuses.
+//!
+//! `generated` is a link to `proto/generated`, because `cargo package` takes only the folder of the crate.
 
 /// The public API, `meridian.v1`.
 #[allow(missing_docs, clippy::all, unreachable_pub, unused_qualifications, reason = "generated; documented in proto/")]
 pub mod v1 {
-    include!("../../proto/generated/meridian.v1.rs");
+    include!("generated/meridian.v1.rs");
 }
 
 /// The API between nodes, `meridian.internal.v1`.
 #[allow(missing_docs, clippy::all, unreachable_pub, unused_qualifications, reason = "generated; documented in proto/")]
 pub mod internal {
-    include!("../../proto/generated/meridian.internal.v1.rs");
+    include!("generated/meridian.internal.v1.rs");
 }
 
 pub mod batch;
@@ -21,7 +23,7 @@ pub mod rows;
 pub mod stream;
 
 /// Descriptors of the public services, for reflection.
-pub const DESCRIPTORS: &[u8] = include_bytes!("../../proto/generated/meridian_v1.bin");
+pub const DESCRIPTORS: &[u8] = include_bytes!("generated/meridian_v1.bin");
 
 /// Largest HTTP/2 frame that nodes accept. With the usual 16 KiB, a message of 300 KB would take 18 frames, and each
 /// frame costs the sender a system call and the receiver two copies.
