@@ -1,10 +1,12 @@
 /**
- * Clusters for tests. They run the command `meridian` from the path, or the one that `MERIDIAN_PROGRAM` names.
+ * Clusters for tests. They run the program that `MERIDIAN_PROGRAM` names, else that of the package
+ * `meridian-kv-server`, else `meridian` from the path.
  *
  * @module
  */
 import { execFile, spawn } from 'node:child_process';
 import { once } from 'node:events';
+import { createRequire } from 'node:module';
 import { createInterface } from 'node:readline';
 import { promisify } from 'node:util';
 import { type Client, type Keyspace, connect } from './index.js';
@@ -26,9 +28,17 @@ export interface Cluster extends AsyncDisposable {
   stop(): Promise<void>;
 }
 
+function installedProgram(): string {
+  try {
+    return createRequire(import.meta.url).resolve('meridian-kv-server/meridian');
+  } catch {
+    return 'meridian';
+  }
+}
+
 /** Starts a cluster. The arguments are further ones of `meridian dev`. */
 export async function startCluster(...args: string[]): Promise<Cluster> {
-  const program = process.env['MERIDIAN_PROGRAM'] || 'meridian';
+  const program = process.env['MERIDIAN_PROGRAM'] || installedProgram();
   const keeper = spawn('sh', ['-c', KEEPER, 'sh', program, '-o', 'json', 'dev', '--base-port=0', ...args]);
   const closed = once(keeper, 'close');
   let [said, client]: [string, Client?] = [''];
@@ -44,7 +54,7 @@ export async function startCluster(...args: string[]): Promise<Cluster> {
     PATIENCE_MS,
   );
   try {
-    if (!line) throw new Error('is `meridian` on the path, or in MERIDIAN_PROGRAM?');
+    if (!line) throw new Error('is `meridian` on the path, in MERIDIAN_PROGRAM, or in the package meridian-kv-server?');
     const { endpoints } = JSON.parse(line) as { endpoints: string[] };
     const connected = (client = await connect(endpoints, { timeoutMs: PATIENCE_MS }));
     const createKeyspace = async (name: string, ...more: string[]): Promise<Keyspace> => {
