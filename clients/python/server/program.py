@@ -24,16 +24,23 @@ def build() -> Path:
 class Program(BuildHookInterface[Any]):
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         program = Path(os.environ.get("MERIDIAN_BIN") or build())
-        # pip refuses the wheel where the C library is older than the program needs.
-        needed = re.findall(rb"GLIBC_(\d+)\.(\d+)", program.read_bytes())
-        major, minor = max((int(major), int(minor)) for major, minor in needed)
-        build_data["tag"] = f"py3-none-manylinux_{major}_{minor}_{platform.machine()}"
+        versions = subprocess.run(["readelf", "--version-info", program], check=True, stdout=subprocess.PIPE).stdout
+        needed = re.findall(rb"GLIBC_(\d+)\.(\d+)", versions)
+        machine = platform.machine()
+        if needed:
+            # pip refuses the wheel where the C library is older than the program needs.
+            major, minor = max((int(major), int(minor)) for major, minor in needed)
+            build_data["tag"] = f"py3-none-manylinux_{major}_{minor}_{machine}"
+        else:
+            # A static program runs with any C library.
+            build_data["tag"] = f"py3-none-manylinux_2_17_{machine}.musllinux_1_1_{machine}"
         build_data["shared_scripts"][str(program)] = "meridian"
 
         self.folder = tempfile.TemporaryDirectory()
         licences = Path(self.folder.name, "licences")
         with licences.open("wb") as file:
-            subprocess.run([sys.executable, "deploy/licences.py"], cwd=CHECKOUT, check=True, stdout=file)
+            flags = [] if needed else ["--static"]
+            subprocess.run([sys.executable, "deploy/licences.py", *flags], cwd=CHECKOUT, check=True, stdout=file)
         build_data["extra_metadata"][str(licences)] = "LICENSES-OF-LIBRARIES"
         build_data["extra_metadata"][str(CHECKOUT / "LICENSE")] = "LICENSE"
 
