@@ -4,6 +4,8 @@ WORKDIR /src
 COPY Cargo.toml Cargo.lock build.rs ./
 # Cargo needs the benchmarks that Cargo.toml lists, although it does not build them here.
 COPY benches/*.rs benches/
+# `meridian deploy` has the units built in.
+COPY deploy/systemd deploy/systemd
 COPY proto proto
 COPY src src
 # Sets the commit that `meridian --version` prints: --build-arg MERIDIAN_COMMIT="$(git describe --always --dirty --abbrev=12 --exclude='*')"

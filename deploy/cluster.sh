@@ -1,9 +1,14 @@
 #!/usr/bin/env bash
-# Runs a cluster of several nodes on this machine, on loopback only.
+# Runs a cluster on this machine, on loopback only, or on other machines over ssh.
 #
 #   deploy/cluster.sh up [--nodes 5] [--replicas 3] [--dir D] [--base-port P] [--etcd-port P|off]
 #   deploy/cluster.sh status | down | wipe | roll     [--dir D]
 #   deploy/cluster.sh kill N | stop N | start N       [--dir D]
+#   deploy/cluster.sh up --hosts h1,h2,h3 | --file F  [--dir D] [--package P] [--dry-run] [--help]
+#   deploy/cluster.sh remove HOST | replace HOST      [--dir D]
+#
+# With --hosts or --file, and from then on for that --dir, `meridian deploy` does the work: see docs/operate/hosts.md. The rest
+# of this text is about a cluster on this machine.
 #
 # N is the id that the cluster gave the node: `kill 2` kills the node that `meridian node list` shows as n2.
 # The script keeps its state under --dir (default: ./meridian-cluster): the settings, and for each node a folder with its data,
@@ -31,7 +36,7 @@ NODES='' REPLICAS='' BASE_PORT='' ETCD_PORT='' SAVED_ETCD_PORT=''
 
 say() { printf '%s\n' "$*" >&2; }
 die() { say "error: $*"; exit 1; }
-usage() { sed -n '4,6s/^#  *//p' "${BASH_SOURCE[0]}" >&2; exit 2; }
+usage() { sed -n '4,8s/^#  *//p' "${BASH_SOURCE[0]}" >&2; exit 2; }
 
 is_number() { case $1 in '' | *[!0-9]*) return 1 ;; esac; }
 
@@ -407,6 +412,31 @@ roll() {
   say "every node was restarted"
 }
 
+# Hands the command line over to `meridian deploy` if it is about other machines. Otherwise returns.
+deploy_to_hosts() {
+  local word last='' dir=$DIR remote='' package=${MERIDIAN_BIN:-}
+  for word in "$@"; do
+    [ "$last" != --dir ] || dir=$word
+    case $word in
+      --hosts | --hosts=* | --file | --file=*) remote=yes ;;
+      --package | --package=*) package='' ;;
+      --dir=*) dir=${word#*=} ;;
+    esac
+    last=$word
+  done
+  case ${1:-} in up | roll) ;; remove | replace) remote=yes package='' ;; *) package='' ;; esac
+  [ -n "$remote" ] || [ -e "$dir/hosts.json" ] || return 0
+  need_binary
+  # Releases before 0.4 can be installed, but lack the command. So may a program for another processor.
+  if ! "$BIN" deploy --help >/dev/null 2>&1; then
+    BIN=$ROOT/target/release/meridian
+    MERIDIAN_BIN='' need_binary
+    "$BIN" deploy --help >/dev/null 2>&1 || die "$BIN is too old for other machines; run: cargo build --release"
+  fi
+  exec "$BIN" deploy "$@" ${package:+--package "$package"}
+}
+
+deploy_to_hosts "$@"
 COMMAND=${1:-}
 [ $# -eq 0 ] || shift
 NODE=''

@@ -56,6 +56,7 @@ pub struct Cli {
 enum Command {
     /// Run a whole cluster in this process, to try Meridian
     Dev(commands::dev::Dev),
+    Deploy(Box<commands::deploy::Deploy>),
     Start(Box<commands::start::Start>),
     /// Form a new cluster from nodes that have been started, unless it exists
     Init(commands::cluster::Init),
@@ -162,6 +163,7 @@ async fn run(cli: Cli, output: &mut Output) -> Result<(), Failure> {
     let Cli { options, command } = cli;
     match command {
         Command::Dev(args) => Box::pin(commands::dev::run(args, &options, output)).await,
+        Command::Deploy(args) => commands::deploy::run(&args, output),
         Command::Start(args) => Box::pin(commands::start::run(*args, output)).await,
         Command::Init(args) => Box::pin(commands::cluster::init(&args, &options, output)).await,
         Command::Keyspace(command) => Box::pin(commands::keyspace::run(command, &options, output)).await,
@@ -233,7 +235,7 @@ mod tests {
 
     #[test]
     fn the_help_is_short_and_ends_with_the_options_of_every_command() {
-        for (line, lines_max) in [("help", 36), ("-h", 36), ("kv get -h", 24), ("kv load -h", 34), ("start -h", 50)] {
+        for (line, lines_max) in [("help", 37), ("-h", 37), ("kv get -h", 24), ("kv load -h", 34), ("start -h", 50)] {
             let help = parse_loosely(line).unwrap_err().to_string();
             assert!(help.lines().count() <= lines_max, "{line}: {help}");
             assert!(

@@ -5,6 +5,7 @@
 mod backups;
 mod certificates;
 mod commands;
+mod deploy;
 mod ends;
 mod etcd;
 mod files;

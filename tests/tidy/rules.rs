@@ -148,10 +148,10 @@ fn clocks(file: &File<'_>) -> Vec<String> {
     })
 }
 
-/// A node runs no program, so nobody who can send it something can make it run one. The drill runs nodes, and
-/// `meridian lock` runs the command of the user who has called it.
+/// A node runs no program, so nobody who can send it something can make it run one. The drill runs nodes,
+/// `meridian deploy` runs ssh, and `meridian lock` runs the command of the user who has called it.
 fn commands(file: &File<'_>) -> Vec<String> {
-    if module(file) == "drill" || file.path.starts_with("cli/supervise/") {
+    if module(file) == "drill" || file.path.starts_with("cli/supervise/") || file.path == "cli/commands/deploy/ssh.rs" {
         return Vec::new();
     }
     faults_at(file, |path| {

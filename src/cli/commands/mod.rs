@@ -5,6 +5,7 @@ pub mod bench;
 pub mod cert;
 pub mod check;
 pub mod cluster;
+pub mod deploy;
 pub mod dev;
 pub mod drill;
 pub mod etcd;

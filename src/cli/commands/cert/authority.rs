@@ -188,7 +188,7 @@ pub(super) fn user_name(text: &str) -> Result<String, String> {
 }
 
 /// Checks a name that a certificate is to have. Returns it in the form that [`Content::read`] returns.
-pub(super) fn host_name(text: &str) -> Result<String, String> {
+pub(crate) fn host_name(text: &str) -> Result<String, String> {
     if let Ok(address) = text.parse::<IpAddr>() {
         if address.is_unspecified() {
             return Err("stands for all addresses of a machine; give the one that others connect to".to_owned());

@@ -25,7 +25,8 @@ mod files;
 
 use crate::{failure::Failure, options::Format, output::Output};
 use anyhow::{Context as _, bail};
-use authority::{Authority, Content, NODE, each_certificate, host_name, user_name};
+pub(crate) use authority::host_name;
+use authority::{Authority, Content, NODE, each_certificate, user_name};
 use clap::{Args, Subcommand};
 use files::{AUTHORITIES, CERTIFICATE, KEY, OF_NODE};
 use meridian_env::{Clock as _, SystemClock};
@@ -116,11 +117,7 @@ fn new(args: &Names, now: Duration, output: &mut Output) -> Result<(), Failure> 
     let (key, folder) = (args.dir.join(CA_KEY), args.dir.join(NODES));
     let is_new = !has_certificate(&folder, Some(&key), &args.names)?;
     if is_new {
-        let (authority, certificate) = Authority::new(now)?;
-        let issued = authority.issue(&with_node(&args.names), now)?;
-        let mut new = vec![(key.clone(), authority.key())];
-        new.extend(files::of_node(&folder, &issued, &certificate));
-        files::write(&new)?;
+        files::write(&files_of_new_ca(&args.dir, &args.names, now)?)?;
     }
     print(slice::from_ref(&folder), is_new, output)?;
     advise(output, &format!("next: copy {} to every node, and start the nodes with --tls", folder.display()))?;
@@ -147,6 +144,57 @@ fn node(args: &Names, now: Duration, output: &mut Output) -> Result<(), Failure>
     }
     print(slice::from_ref(&folder), is_new, output)?;
     advise(output, &format!("next: copy {} to the new node", folder.display()))
+}
+
+/// The folder with the certificate for a host, if there is one. Without the key of the CA, all hosts share one.
+pub(crate) fn folder_for(dir: &Path, name: &String) -> anyhow::Result<Option<PathBuf>> {
+    if !dir.try_exists()? {
+        return Ok(None);
+    }
+    if dir.join(RENEWAL).join(CA_KEY).try_exists()? {
+        bail!("the CA is being replaced; go on after `meridian cert renew {} --finish`", dir.display());
+    }
+    for folder in folders_with_certificates(dir)? {
+        if content(&folder)?.names.contains(name) {
+            return Ok(Some(folder));
+        }
+    }
+    Ok((!dir.join(CA_KEY).try_exists()?).then(|| dir.join(NODES)))
+}
+
+/// Makes the CA and the certificates that are missing for these hosts. An interruption leaves no incomplete folder in `dir`.
+pub(crate) fn provide(dir: &Path, names: &[String]) -> anyhow::Result<()> {
+    let (now, partial) = (Duration::from_millis(SystemClock.wall_ms()), dir.with_extension("partial"));
+    let write = |new: &[files::NewFile], folder: &Path| {
+        if partial.exists() {
+            fs::remove_dir_all(&partial)?;
+        }
+        files::write(new)?;
+        fs::rename(&partial, folder).with_context(|| format!("cannot write {}", folder.display()))
+    };
+    if !dir.try_exists()? {
+        return write(&files_of_new_ca(&partial, names, now)?, dir);
+    }
+    for name in names {
+        if folder_for(dir, name)?.is_none() {
+            let (authority, certificates) = read_authority(dir)?;
+            let issued = with_links(authority.issue(&with_node(slice::from_ref(name)), now)?, &links(dir)?);
+            write(
+                &files::of_node(&partial, &issued, &certificates),
+                &dir.join(format!("host-{}", name.replace(':', "-"))),
+            )?;
+        }
+    }
+    Ok(())
+}
+
+/// The key of a new CA, and the folder that all nodes share.
+fn files_of_new_ca(dir: &Path, names: &[String], now: Duration) -> anyhow::Result<Vec<files::NewFile>> {
+    let (authority, certificate) = Authority::new(now)?;
+    let issued = authority.issue(&with_node(names), now)?;
+    let mut new = vec![(dir.join(CA_KEY), authority.key())];
+    new.extend(files::of_node(&dir.join(NODES), &issued, &certificate));
+    Ok(new)
 }
 
 fn user(User { dir, name }: &User, now: Duration, output: &mut Output) -> Result<(), Failure> {

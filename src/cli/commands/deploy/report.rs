@@ -1,0 +1,124 @@
+//! Prints plans, results and the status, for people and as JSON.
+
+use super::{
+    fleet::Fleet,
+    plan::{Plan, Role, Survey},
+};
+use crate::{failure::Failure, options::Format, output::Output};
+use serde_json::json;
+
+pub(super) fn plan(survey: &Survey, plan: &Plan, output: &mut Output) -> Result<(), Failure> {
+    let steps = |at: usize| Vec::from_iter(plan.steps[at].iter().map(ToString::to_string));
+    if output.format == Format::Json {
+        let hosts = Vec::from_iter(survey.hosts().map(|at| json!({ "host": survey.name(at), "steps": steps(at) })));
+        return output.json(&json!({ "forms_cluster": plan.forms, "hosts": hosts }));
+    }
+    let spec = &survey.state.spec;
+    for (at, host) in spec.hosts.iter().enumerate() {
+        let zone = if host.zone.is_empty() { String::new() } else { format!(", zone {}", host.zone) };
+        let steps = if plan.steps[at].is_empty() { "nothing to do".to_owned() } else { steps(at).join("\n  ") };
+        output.line(&format!("{} ({}{zone})\n  {steps}", host.name(), host.endpoint(spec.port())))?;
+    }
+    if plan.forms {
+        output.line(&format!("then form an encrypted cluster with {} replicas", spec.replicas()))?;
+    }
+    output.line("nothing was changed")
+}
+
+/// Says how to connect to a cluster that has become healthy.
+pub(super) fn result(fleet: &Fleet, plan: &Plan, output: &mut Output) -> Result<(), Failure> {
+    let Survey { state, status, .. } = &fleet.survey;
+    let (endpoints, tls) = (state.spec.endpoints(), fleet.folder.certs().join("node").display().to_string());
+    let (changed, nodes) = (plan.steps.iter().any(|steps| !steps.is_empty()), fleet.survey.members().len());
+    match output.format {
+        Format::Json => output.json(&json!({
+            "changed": changed, "cluster_id": state.cluster_id, "nodes": nodes, "endpoints": endpoints, "tls": tls,
+        })),
+        Format::Plain => output.line(&endpoints.join(",")),
+        Format::Table => {
+            let program = quoted(&std::env::args_os().next().unwrap_or_default().to_string_lossy());
+            let unchanged = if changed { "" } else { "; nothing was changed" };
+            output.line(&format!("healthy: {nodes} nodes{unchanged}. To connect:"))?;
+            output.line(&format!(
+                "  export MERIDIAN_ENDPOINTS={} MERIDIAN_TLS_DIR={}",
+                quoted(&endpoints.join(",")),
+                quoted(&tls)
+            ))?;
+            output.line(&format!("  {program} kv put hello world"))?;
+            if plan.forms {
+                output.line(&format!(
+                    "  {program} user add shop --write default --save shop.token   # a token for a program"
+                ))?;
+                output.sentence(&format!(
+                    "keep {} private, and keep a copy: it has the key of the CA",
+                    fleet.folder.path.display()
+                ))?;
+            }
+            if status.feature_level_possible > status.feature_level {
+                output.sentence(
+                    "next: `meridian cluster upgrade` finishes the upgrade; after it, there is no way back",
+                )?;
+            }
+            Ok(())
+        }
+    }
+}
+
+/// A word that can be pasted into a shell.
+fn quoted(word: &str) -> String {
+    let is_plain = word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./:,".contains(&byte));
+    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
+}
+
+fn state_of(survey: &Survey, at: usize) -> &'static str {
+    match survey.role(at) {
+        Role::Unreachable => "unreachable",
+        Role::New => "not joined",
+        Role::Member(_) if survey.facts[at].as_ref().is_ok_and(|facts| facts.runs) => "runs",
+        Role::Member(_) => "stopped",
+        Role::Removed(_) => "removed",
+        Role::Lost(_) => "data missing",
+        Role::Damaged => "damaged",
+        Role::Foreign => "other cluster",
+    }
+}
+
+/// Prints the hosts and the health. As `cluster status`, fails only if the cluster does not answer.
+pub(super) fn status(survey: &Survey, output: &mut Output) -> Result<(), Failure> {
+    let Survey { state, status, facts } = survey;
+    let problems = Vec::from_iter(survey.hosts().filter_map(|at| survey.trouble(at)).chain(status.problems.clone()));
+    let (mut objects, mut rows, mut warnings) = (Vec::new(), Vec::new(), status.warnings.clone());
+    for (at, host) in state.spec.hosts.iter().enumerate() {
+        let (name, node, address) = (host.name(), survey.node(at), host.endpoint(state.spec.port()));
+        let (facts, condition) = (facts[at].as_ref().ok(), state_of(survey, at));
+        let release = facts.map_or("", |facts| &facts.release);
+        let revision = state.package.as_ref().map(|package| survey.revision(at, &package.digest));
+        let needs_roll = facts.is_some_and(|facts| facts.runs && Some(&facts.started) != revision.as_ref());
+        warnings
+            .extend(needs_roll.then(|| format!("{name}: the node keeps its old settings and program until `roll`")));
+        objects.push(json!({
+            "host": name, "node": node, "address": address, "zone": host.zone, "state": condition, "installed": release,
+            "needs_roll": needs_roll,
+        }));
+        let node = node.map(|node| format!("n{node}")).unwrap_or_default();
+        let cells = [name, &node, &address, &host.zone, condition, release];
+        rows.push(cells.map(|cell| if cell.is_empty() { "-" } else { cell }.to_owned()).to_vec());
+    }
+    match output.format {
+        Format::Json => output.json(&json!({
+            "healthy": status.healthy, "cluster_id": state.cluster_id, "hosts": objects, "problems": problems, "warnings": warnings,
+        }))?,
+        Format::Plain => output.line(if status.healthy { "healthy" } else { "unhealthy" })?,
+        Format::Table => {
+            output.table(&["HOST", "NODE", "ADDRESS", "ZONE", "STATE", "INSTALLED"], rows)?;
+            output.line(if status.healthy { "healthy" } else { "NOT healthy" })?;
+            problems.iter().try_for_each(|line| output.sentence(&format!("problem: {line}")))?;
+            warnings.iter().try_for_each(|line| output.sentence(&format!("warning: {line}")))?;
+        }
+    }
+    if status.cluster_id.is_empty() {
+        Err(anyhow::anyhow!("the cluster does not answer; `up` starts it").into())
+    } else {
+        Ok(())
+    }
+}
