@@ -63,18 +63,22 @@ impl State {
             self.table.begin_history(self.last_version);
         }
         self.extra = Some(extra).filter(|extra| !extra.is_empty());
-        self.trim_history();
+        self.trim_history(0);
     }
 
     /// Forgets the changes that are not needed any more. To be called after each entry.
-    pub(super) fn trim_history(&mut self) {
+    ///
+    /// A store of etcd's API keeps the changes after `reported`, even if their own entry has compacted them. Watchers are told of
+    /// them only after the entry, and would otherwise skip them without an error.
+    pub(super) fn trim_history(&mut self, reported: Version) {
         if let Some(extra) = &mut self.extra
             && let Some(history) = self.table.history_mut()
         {
             extra.last_change = history.last_change();
             let held_after = extra.held_after(self.last_version);
             if let Some(etcd) = &mut extra.etcd {
-                history.forget_some(etcd.needless_until().min(held_after.unwrap_or(Version::MAX)), FORGOTTEN_MAX);
+                let until = etcd.needless_until().min(reported).min(held_after.unwrap_or(Version::MAX));
+                history.forget_some(until, FORGOTTEN_MAX);
                 etcd.revisions.forget(history.horizon(&[], None));
                 etcd.orders.forget_before(etcd.revisions.first());
             } else if let Some(until) = held_after {

@@ -82,7 +82,7 @@ impl Store {
                 writes.iter().zip(fingerprints).map(|(write, fingerprint)| self.apply_write(write, *fingerprint)),
             );
         }
-        self.state.trim_history();
+        self.state.trim_history(last_version);
         replies
     }
 

@@ -112,7 +112,7 @@ impl Store {
             }
         }
         self.state.last_version = self.state.last_version.max(right.last_version);
-        self.state.trim_history();
+        self.state.trim_history(0);
     }
 
     /// Sets the span and the epoch, and drops the rows outside of the span, which belong to other partitions. This is

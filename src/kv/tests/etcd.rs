@@ -80,6 +80,17 @@ proptest! {
 }
 
 #[test]
+fn changes_that_their_own_entry_compacts_are_still_reported() {
+    let mut log = Log::all();
+    log.change((1, true));
+    let before = log.store.last_version();
+    let actions = [Etcd::Put(put_of("a", "")), Etcd::Put(put_of("b", "")), Etcd::Compact(4)];
+    log.command(actions.map(|action| Write { session: None, op: op_of(action) }).into());
+    assert_eq!(log.store.etcd().unwrap().compacted(), 4);
+    assert_eq!(log.store.changed_after(before).map(|(_, key)| key).collect::<Vec<_>>(), [b"a", b"b"]);
+}
+
+#[test]
 fn a_compaction_frees_its_changes_entry_by_entry_and_keeps_the_events_of_its_revision() {
     let mut log = Log::all();
     (0..20).for_each(|_| log.change((1, true)));
