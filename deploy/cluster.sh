@@ -451,6 +451,8 @@ case $COMMAND in
   *) usage ;;
 esac
 while [ $# -gt 0 ]; do
+  # For a repeated `wipe` of other machines, which finds no cluster.
+  if [ "$COMMAND $1" = 'wipe --delete-data' ]; then shift; continue; fi
   [ $# -ge 2 ] || usage
   case $1 in
     --dir) case $2 in /*) DIR=$2 ;; *) DIR=$PWD/$2 ;; esac ;;

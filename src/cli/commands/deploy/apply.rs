@@ -21,6 +21,9 @@ use serde_json::Value;
 use std::path::Path;
 use tokio::time::Instant;
 
+/// Errors of `init` on slow hosts. It is safe to repeat.
+const TRANSIENT: [&str; 4] = ["UNREACHABLE", "DEADLINE_EXCEEDED", "OUTCOME_UNKNOWN", "NODE_NEEDED"];
+
 /// A plan, with the things that its steps send to the hosts.
 pub(super) struct Work {
     pub plan: Plan,
@@ -212,7 +215,13 @@ impl Work {
         if self.plan.forms {
             // Always on the first host: if an interrupted command has sent `init` too, the same node gets both.
             fleet.say(0, "form the cluster");
-            let formed: Value = fleet.ask_host(0, &["init", "--replicas", &spec.replicas().to_string()])?;
+            let init = || match fleet.ask_host(0, &["init", "--replicas", &spec.replicas().to_string()]) {
+                Err(error) if TRANSIENT.iter().any(|code| error.to_string().starts_with(code)) => {
+                    Ok(Err(error.to_string()))
+                }
+                answer => answer.map(Ok),
+            };
+            let formed: Value = fleet.wait("cluster", init)?;
             fleet.survey.state.cluster_id =
                 Some(formed["cluster_id"].as_str().context("init names no cluster")?.to_owned());
             fleet.save()?;

@@ -239,6 +239,13 @@ impl Survey {
         {
             found.push(format!("it is the same machine as {}", self.name(other)));
         }
+        // These hosts may belong to a cluster whose data is in another folder, or on a disk that is not mounted.
+        if self.role(at) == Role::New && facts.runs && !facts.files.contains_key(NODE_TOML) {
+            found.push("it runs a node that was set up by hand, and has no data in /var/lib/meridian".to_owned());
+        }
+        if self.state.cluster_id.is_none() && facts.files.get(CA).is_some_and(|ca| *ca != digest(&files[CA])) {
+            found.push(format!("it has certificates of another cluster; if that is gone for good, delete {CA}"));
+        }
         let endpoint = spec.hosts[at].endpoint(spec.port());
         if let Role::Member(id) = self.role(at)
             && let Some(node) = self.status.node(id).filter(|node| !node.address.eq_ignore_ascii_case(&endpoint))

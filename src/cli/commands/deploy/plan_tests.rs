@@ -89,6 +89,8 @@ fn each_check_names_its_host() {
     check("memory has 9 MiB", |facts| facts.memory_mib = 9);
     check("by 60 s", |facts| facts.clock_ms = (-60_000, 10));
     check("cannot look up h3", |facts| facts.unresolved = vec!["h3".into()]);
+    check("set up by hand", |facts| facts.runs = true);
+    check("certificates of another cluster", |facts| facts.files.extend([(CA.into(), digest("other"))]));
     check("same machine as h1", |facts| facts.machine = "0".into());
     check("written by hand", |facts| facts.by_hand = vec![NODE_TOML.into(), BACKUP_ENV.into()]);
 }

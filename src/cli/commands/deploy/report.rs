@@ -38,7 +38,8 @@ pub(super) fn result(fleet: &Fleet, plan: &Plan, output: &mut Output) -> Result<
         Format::Table => {
             let program = quoted(&std::env::args_os().next().unwrap_or_default().to_string_lossy());
             let unchanged = if changed { "" } else { "; nothing was changed" };
-            output.line(&format!("healthy: {nodes} nodes{unchanged}. To connect:"))?;
+            let plural = if nodes == 1 { "" } else { "s" };
+            output.line(&format!("healthy: {nodes} node{plural}{unchanged}. To connect:"))?;
             output.line(&format!(
                 "  export MERIDIAN_ENDPOINTS={} MERIDIAN_TLS_DIR={}",
                 quoted(&endpoints.join(",")),

@@ -249,6 +249,8 @@ impl Spec {
         let layers = Layers { file: Some(("settings".into(), self.settings_of(host))), ..Layers::default() };
         let (config, _) = resolve(&layers)
             .map_err(|errors| anyhow!(Vec::from_iter(errors.iter().map(ToString::to_string)).join("\n  ")))?;
+        ensure!(!config.zone.contains(char::is_whitespace), "the zone {:?} must have no blanks", config.zone);
+        ensure!(!self.settings.contains_key("name"), "nodes cannot share a name; put it into the settings of one host");
         ensure!(config.storage == Storage::Disk, "storage must be disk, because restarts would lose rows");
         ensure!(config.listen.port() == self.port(), "listen must have the `port` of the cluster, {}", self.port());
         let ports = ports(&config);
@@ -365,6 +367,7 @@ mod tests {
             ("h1\nh2", "must be TOML"),
             ("host = ['h1']", "unknown field `host`"),
             ("hosts = [{ zone = 'a' }]", "has no name"),
+            ("hosts = [{ ssh = 'h1', zone = 'rack 1' }]", "no blanks"),
             ("hosts = ['h1;h2']", "is no host"),
             ("hosts = ['-v']", "is no host"),
             ("hosts = ['$USER@h1']", "is no host"),
