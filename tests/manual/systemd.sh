@@ -7,13 +7,11 @@
 # certificates, upgrades, removes and installs the package, and restarts the machine. After each step, a row must still be there.
 # Prints the console of the machine, and ends with exit code 0 if everything worked.
 #
-# Needs root, debootstrap, e2fsprogs, a Debian system and qemu-system-x86. The first call installs the machine's disk in
-# ~/.cache/meridian/debian ($XDG_CACHE_HOME), which needs 1 GiB. The processor is emulated, so one call takes 10 minutes or more.
+# Needs root, debootstrap, e2fsprogs, a Debian system and qemu-system-x86. The first call installs the machine's disk with
+# machine.sh. The processor is emulated, so one call takes 10 minutes or more.
 set -euo pipefail
 
 readonly SECONDS_MAX=3600 # longest run of the machine
-
-CACHE=${XDG_CACHE_HOME:-$HOME/.cache}/meridian/debian
 
 say() { printf '%s\n' "$*" >&2; }
 die() { say "error: $*"; exit 1; }
@@ -26,36 +24,7 @@ done
 DIR=$(mktemp -d)
 trap 'rm -rf "$DIR"' EXIT
 
-# The disk of the machine. It runs the script `check` of the second disk at each start, and writes its output to the console.
-if [ ! -f "$CACHE/disk" ]; then
-  say "installing Debian in $CACHE"
-  mkdir -p "$CACHE"
-  root=$DIR/root
-  debootstrap --variant=minbase --include=linux-image-cloud-amd64,systemd-sysv,udev,dbus,curl,libgcc-s1 \
-    "$(. /etc/os-release && echo "$VERSION_CODENAME")" "$root" >"$DIR/log" || { tail "$DIR/log" >&2; die "debootstrap failed"; }
-  echo n1 >"$root/etc/hostname"
-  echo "127.0.0.1 localhost n1" >"$root/etc/hosts"
-  printf '/dev/vda / ext4 defaults 0 1\n/dev/vdb /mnt ext4 ro,x-systemd.device-timeout=1h 0 0\n' >"$root/etc/fstab"
-  cat >"$root/etc/systemd/system/check.service" <<END
-[Unit]
-After=multi-user.target
-[Service]
-ExecStart=/bin/bash /mnt/check
-StandardOutput=tty
-StandardError=tty
-TTYPath=/dev/ttyS0
-[Install]
-WantedBy=graphical.target
-END
-  ln -s /dev/null "$root/etc/systemd/system/serial-getty@ttyS0.service"
-  chroot "$root" systemctl --quiet enable check
-  cp "$root"/boot/vmlinuz-* "$CACHE/kernel"
-  cp "$root"/boot/initrd.img-* "$CACHE/initrd"
-  mke2fs -q -t ext4 -d "$root" "$DIR/disk" 3G >/dev/null
-  cp --sparse=always "$DIR/disk" "$CACHE/disk.new"
-  mv "$CACHE/disk.new" "$CACHE/disk"
-  rm -rf "$root" "$DIR/disk"
-fi
+CACHE=$("$(dirname "${BASH_SOURCE[0]}")/machine.sh")
 
 # The second disk has the package, the same package with a higher version, and the script.
 mkdir "$DIR/files"

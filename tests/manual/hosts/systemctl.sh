@@ -1,0 +1,42 @@
+#!/usr/bin/env bash
+# Stands in for systemctl on the hosts in namespaces. It runs the `ExecStart` of the installed meridian.service as the user
+# meridian, and only enables other units. It does not restart a node that ends. `run.py systemd` has the real systemd.
+set -euo pipefail
+
+pid=0 state=inactive
+if [ -s /run/node.pid ]; then
+  read -r pid </run/node.pid
+  if [ -e "/proc/$pid" ]; then state=active; else pid=0 state=failed; fi
+fi
+
+stop() {
+  [ "$pid" = 0 ] || kill "-$1" "$pid"
+  for ((i = 0; i < 600; i++)); do
+    [ -e "/proc/$pid" ] || { rm -f /run/node.pid; return; }
+    sleep 0.05
+  done
+  return 1
+}
+
+start() {
+  local unit=/etc/systemd/system/meridian.service command
+  [ -e $unit ] || unit=/usr/lib/systemd/system/meridian.service
+  read -ra command < <(sed -n 's/^ExecStart=//p' $unit)
+  install -d -o meridian -g meridian -m 0700 /var/lib/meridian
+  # A child of systemd would not inherit the caller's lock, which is file 9.
+  setsid setpriv --reuid meridian --regid meridian --clear-groups "${command[@]}" >>/var/log/node 2>&1 </dev/null 9>&- &
+  echo $! >/run/node.pid
+}
+
+case $* in
+  'show --value --property MainPID meridian') echo "$pid" ;;
+  'show --value --property ActiveState meridian') echo $state ;;
+  'start meridian') [ $state = active ] || start ;;
+  'restart meridian') stop TERM; start ;;
+  'stop meridian') stop TERM ;;
+  'kill --signal KILL meridian') stop KILL ;;
+  daemon-reload | 'restart meridian-backup-follow') ;;
+  *' enable '*) /usr/bin/systemctl --quiet --root / --force enable "${!#}" ;;
+  *' disable '*) /usr/bin/systemctl --quiet --root / disable "${!#}" ;;
+  *) echo "the stand-in for systemctl does not know: $*" >&2; exit 1 ;;
+esac
