@@ -10,6 +10,10 @@ spec:
   ports:
     - name: grpc
       port: 7170
+    {{- if .Values.etcd.enabled }}
+    - name: etcd
+      port: {{ .Values.etcd.port }}
+    {{- end }}
 ---
 # The nodes find each other with this service.
 apiVersion: v1
@@ -27,7 +31,6 @@ spec:
       port: 7170
     - name: http
       port: 7270
-    {{- /* The service for programs lacks this port: it would send watches to nodes without a replica, which refuse them. */}}
     {{- if .Values.etcd.enabled }}
     - name: etcd
       port: {{ .Values.etcd.port }}
