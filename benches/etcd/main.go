@@ -1,6 +1,8 @@
 // Measures etcd's API with etcd's own client: on three nodes of Meridian, and on three of the `etcd` on the path.
 //
 //	go -C benches/etcd run . -meridian ../../target/release/meridian
+//
+// Three more modes measure many stores in one cluster: see churn.go, footprint.go and neighbours.go.
 package main
 
 import (
@@ -23,6 +25,11 @@ const keys = 100_000
 
 var (
 	program  = flag.String("meridian", "../../target/release/meridian", "the program of Meridian")
+	mode     = flag.String("mode", "speed", "speed, churn, footprint or neighbours")
+	stores   = flag.Int("stores", 0, "number of stores (default 200 for churn, 20 for footprint)")
+	pace     = flag.Int("pace", 0, "puts per second of a tenant (default 2 for churn, 10 for footprint, 200 for neighbours)")
+	only     = flag.String("only", "", "measure only the neighbours whose description has this text, such as floods")
+	setting  = flag.String("set", "", "a setting for the nodes with many stores, such as etcd.store_requests_per_s=500")
 	beside   = flag.String("beside", "", "another program of Meridian, to measure instead of etcd")
 	native   = flag.Bool("native", false, "measure only puts and gets, and use Meridian's own Go client for Meridian")
 	rounds   = flag.Int("rounds", 3, "rounds of each workload")
@@ -189,9 +196,18 @@ func longList(store *store) string {
 
 func main() {
 	flag.Parse()
+	measure := map[string]func(dir string){"speed": speed, "churn": churn, "footprint": footprint, "neighbours": neighbours}[*mode]
+	if measure == nil {
+		log.Fatalf("there is no mode %q; -help lists the modes", *mode)
+	}
 	must(0, os.MkdirAll("../../target", 0o755))
 	dir := must(os.MkdirTemp("../../target", "etcd-bench-"))
 	defer os.RemoveAll(dir)
+	measure(dir)
+}
+
+// speed compares one store with one etcd cluster.
+func speed(dir string) {
 	ours := startMeridian(*program, dir)
 	defer ours.stop()
 	theirName, theirs := "etcd", (*store)(nil)

@@ -11,6 +11,7 @@ import (
 	"runtime"
 	"strconv"
 	"strings"
+	"syscall"
 	"time"
 
 	etcd "go.etcd.io/etcd/client/v3"
@@ -24,19 +25,29 @@ type store struct {
 	addresses []string
 }
 
-func freeAddresses() (addresses []string) {
-	for range 3 {
-		listener := must(net.Listen("tcp", "127.0.0.1:0"))
-		defer listener.Close()
-		addresses = append(addresses, listener.Addr().String())
+var takenAddresses = map[string]bool{}
+
+// freeAddress never returns an address twice. Outgoing connections come from 127.0.0.1, so they cannot take its port.
+func freeAddress() string {
+	for {
+		listener := must(net.Listen("tcp", "127.0.0.2:0"))
+		address := listener.Addr().String()
+		must(0, listener.Close())
+		if !takenAddresses[address] {
+			takenAddresses[address] = true
+			return address
+		}
 	}
-	return addresses
 }
+
+func freeAddresses() []string { return []string{freeAddress(), freeAddress(), freeAddress()} }
 
 func (store *store) start(program, flags string) {
 	node := exec.Command(program, strings.Fields(flags)...)
 	// The nodes share the cores, as with deploy/cluster.sh.
 	node.Env = append(os.Environ(), fmt.Sprintf("TOKIO_WORKER_THREADS=%d", max(1, runtime.NumCPU()/3)))
+	// A panic in a goroutine skips the deferred calls that stop the nodes.
+	node.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	must(0, node.Start())
 	store.nodes = append(store.nodes, node)
 }
@@ -56,6 +67,15 @@ func (store *store) cpu() (all time.Duration) {
 		for _, ticks := range strings.Fields(stat[strings.LastIndex(stat, ")")+1:])[11:13] {
 			all += time.Duration(must(strconv.Atoi(ticks))) * tick
 		}
+	}
+	return all
+}
+
+// memory returns the MiB that all nodes use. A page that several processes share, such as one of the program, counts once.
+func (store *store) memory() (all float64) {
+	for _, node := range store.nodes {
+		_, rest, _ := strings.Cut(string(must(os.ReadFile(fmt.Sprintf("/proc/%d/smaps_rollup", node.Process.Pid)))), "\nPss:")
+		all += must(strconv.ParseFloat(strings.Fields(rest)[0], 64)) / 1024
 	}
 	return all
 }

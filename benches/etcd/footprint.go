@@ -1,0 +1,100 @@
+// Compares the memory and the CPU time of many stores on three nodes with those of as many etcd clusters of three members.
+// Both run at the same time, with their default settings.
+//
+//	go -C benches/etcd run . -mode footprint -round 20s
+
+package main
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"runtime"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	etcd "go.etcd.io/etcd/client/v3"
+)
+
+const tenantKeys = 1000
+
+// fleet is all processes and tenants of Meridian, or those of etcd.
+type fleet struct {
+	name      string
+	processes *store
+	tenants   []*etcd.Client
+	// Shows that both fleets did the same work.
+	events atomic.Int64
+}
+
+// add gives a tenant its keys, a lease that it renews, and a watch on all keys.
+func (fleet *fleet) add(client *etcd.Client) {
+	fleet.tenants = append(fleet.tenants, client)
+	revision := fill(client, "", tenantKeys, value)
+	renewals := must(client.KeepAlive(ctx, must(client.Grant(ctx, 15)).ID))
+	go func() {
+		for range renewals {
+		}
+	}()
+	go func() {
+		for reply := range client.Watch(ctx, "", etcd.WithPrefix(), etcd.WithRev(revision+1)) {
+			fleet.events.Add(int64(len(reply.Events)))
+		}
+	}()
+}
+
+// compareFleets prints the medians of all rounds.
+func compareFleets(title string, fleets [2]*fleet) {
+	var cores, memory [2]float64
+	var lines [2]string
+	var both sync.WaitGroup
+	for side, fleet := range fleets {
+		both.Go(func() {
+			var busy, sizes []float64
+			events := fleet.events.Load()
+			for range *rounds {
+				cpu, began := fleet.processes.cpu(), time.Now()
+				time.Sleep(*length)
+				busy = append(busy, (fleet.processes.cpu()-cpu).Seconds()/time.Since(began).Seconds())
+				sizes = append(sizes, fleet.processes.memory())
+			}
+			cores[side], memory[side] = percentile(busy, 0.5), percentile(sizes, 0.5)
+			lines[side] = fmt.Sprintf("%s: %.0f MiB, %.3f cores (%.3f to %.3f), %d events",
+				fleet.name, memory[side], cores[side], percentile(busy, 0), percentile(busy, 1), fleet.events.Load()-events)
+		})
+	}
+	both.Wait()
+	fmt.Printf("%s: Meridian needs %.0f %% of etcd's memory and %.0f %% of its CPU time\n  %s\n  %s\n",
+		title, 100*memory[0]/memory[1], 100*cores[0]/cores[1], lines[0], lines[1])
+}
+
+func footprint(dir string) {
+	cluster := startCluster(dir, 3, fmt.Sprint("--threads ", runtime.NumCPU()))
+	ours, theirs := &fleet{name: "Meridian", processes: &cluster.processes}, &fleet{name: "etcd", processes: &store{}}
+	defer ours.processes.stop()
+	defer theirs.processes.stop()
+	for number := range cmp.Or(*stores, 20) {
+		name := fmt.Sprint("t", number)
+		ours.add(cluster.addTenant(name).connect(cluster.ports...))
+		members := startEtcd(dir + "/" + name)
+		theirs.processes.nodes = append(theirs.processes.nodes, members.nodes...)
+		theirs.add(members.Client)
+	}
+	fleets, perSecond := [2]*fleet{ours, theirs}, cmp.Or(*pace, 10)
+	compareFleets(fmt.Sprintf("%d tenants, each with %d keys, a watch and a lease", len(ours.tenants), tenantKeys), fleets)
+
+	running, stop := context.WithCancel(ctx)
+	var all sync.WaitGroup
+	period := time.Second / time.Duration(perSecond)
+	for _, fleet := range fleets {
+		for _, client := range fleet.tenants {
+			all.Go(func() { every(running, period, func() { must(client.Put(ctx, key(rand.N(tenantKeys)), value)) }) })
+			all.Go(func() { every(running, period, func() { must(client.Get(ctx, key(rand.N(tenantKeys)))) }) })
+		}
+	}
+	compareFleets(fmt.Sprintf("each also with %[1]d puts and %[1]d gets per second", perSecond), fleets)
+	stop()
+	all.Wait()
+}
