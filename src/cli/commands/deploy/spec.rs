@@ -269,7 +269,8 @@ impl Spec {
 }
 
 pub(super) fn ports(config: &NodeConfig) -> Vec<u16> {
-    [config.listen, config.http].into_iter().chain(config.etcd_listen).map(|address| address.port()).collect()
+    let for_etcd = config.etcd_listen.iter().map(|port| port.address);
+    [config.listen, config.http].into_iter().chain(for_etcd).map(|address| address.port()).collect()
 }
 
 impl Backup {
