@@ -1,5 +1,5 @@
 // Compares the memory and the CPU time of many stores on three nodes with those of as many etcd clusters of three members.
-// Both run at the same time, with their default settings.
+// Both have their default settings. They get their load in turns: on busy cores, sixty processes would starve three.
 //
 //	go -C benches/etcd run . -mode footprint -round 20s
 
@@ -10,7 +10,6 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
-	"runtime"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -46,32 +45,30 @@ func (fleet *fleet) add(client *etcd.Client) {
 }
 
 // compareFleets prints the medians of all rounds.
-func compareFleets(title string, fleets [2]*fleet) {
+func compareFleets(title string, fleets [2]*fleet, perSecond int) {
 	var cores, memory [2]float64
 	var lines [2]string
-	var both sync.WaitGroup
 	for side, fleet := range fleets {
-		both.Go(func() {
-			var busy, sizes []float64
-			events := fleet.events.Load()
-			for range *rounds {
-				cpu, began := fleet.processes.cpu(), time.Now()
-				time.Sleep(*length)
-				busy = append(busy, (fleet.processes.cpu()-cpu).Seconds()/time.Since(began).Seconds())
-				sizes = append(sizes, fleet.processes.memory())
-			}
-			cores[side], memory[side] = percentile(busy, 0.5), percentile(sizes, 0.5)
-			lines[side] = fmt.Sprintf("%s: %.0f MiB, %.3f cores (%.3f to %.3f), %d events",
-				fleet.name, memory[side], cores[side], percentile(busy, 0), percentile(busy, 1), fleet.events.Load()-events)
-		})
+		stop := fleet.load(perSecond)
+		var busy, sizes []float64
+		events := fleet.events.Load()
+		for range *rounds {
+			cpu, began := fleet.processes.cpu(), time.Now()
+			time.Sleep(*length)
+			busy = append(busy, (fleet.processes.cpu()-cpu).Seconds()/time.Since(began).Seconds())
+			sizes = append(sizes, fleet.processes.memory())
+		}
+		cores[side], memory[side] = percentile(busy, 0.5), percentile(sizes, 0.5)
+		lines[side] = fmt.Sprintf("%s: %.0f MiB, %.3f cores (%.3f to %.3f), %d events",
+			fleet.name, memory[side], cores[side], percentile(busy, 0), percentile(busy, 1), fleet.events.Load()-events)
+		stop()
 	}
-	both.Wait()
 	fmt.Printf("%s: Meridian needs %.0f %% of etcd's memory and %.0f %% of its CPU time\n  %s\n  %s\n",
 		title, 100*memory[0]/memory[1], 100*cores[0]/cores[1], lines[0], lines[1])
 }
 
 func footprint(dir string) {
-	cluster := startCluster(dir, 3, fmt.Sprint("--threads ", runtime.NumCPU()))
+	cluster := startCluster(dir, 3, "")
 	ours, theirs := &fleet{name: "Meridian", processes: &cluster.processes}, &fleet{name: "etcd", processes: &store{}}
 	defer ours.processes.stop()
 	defer theirs.processes.stop()
@@ -83,18 +80,24 @@ func footprint(dir string) {
 		theirs.add(members.Client)
 	}
 	fleets, perSecond := [2]*fleet{ours, theirs}, cmp.Or(*pace, 10)
-	compareFleets(fmt.Sprintf("%d tenants, each with %d keys, a watch and a lease", len(ours.tenants), tenantKeys), fleets)
+	compareFleets(fmt.Sprintf("%d tenants, each with %d keys, a watch and a lease", len(ours.tenants), tenantKeys), fleets, 0)
+	compareFleets(fmt.Sprintf("each also with %[1]d puts and %[1]d gets per second", perSecond), fleets, perSecond)
+}
 
+// load starts the puts and gets of all tenants, and returns a function that stops them.
+func (fleet *fleet) load(perSecond int) func() {
+	if perSecond == 0 {
+		return func() {}
+	}
 	running, stop := context.WithCancel(ctx)
 	var all sync.WaitGroup
 	period := time.Second / time.Duration(perSecond)
-	for _, fleet := range fleets {
-		for _, client := range fleet.tenants {
-			all.Go(func() { every(running, period, func() { must(client.Put(ctx, key(rand.N(tenantKeys)), value)) }) })
-			all.Go(func() { every(running, period, func() { must(client.Get(ctx, key(rand.N(tenantKeys)))) }) })
-		}
+	for _, client := range fleet.tenants {
+		all.Go(func() { every(running, period, func() { must(client.Put(ctx, key(rand.N(tenantKeys)), value)) }) })
+		all.Go(func() { every(running, period, func() { must(client.Get(ctx, key(rand.N(tenantKeys)))) }) })
 	}
-	compareFleets(fmt.Sprintf("each also with %[1]d puts and %[1]d gets per second", perSecond), fleets)
-	stop()
-	all.Wait()
+	return func() {
+		stop()
+		all.Wait()
+	}
 }
