@@ -18,6 +18,6 @@ go -C benches/etcd build -o "$DIR/go-clients"
 compare=(cargo bench --bench compare --)
 [ -z "${COMPARE:-}" ] || compare=("$COMPARE" --bench)
 
-PATH=$DIR:$PATH "${compare[@]}" --binary "$BIN" --rounds 3 --seconds 2 \
+PATH=$DIR:$PATH "${compare[@]}" "--binary=$BIN" --rounds 3 --seconds 2 \
   --only meridian,meridian-unary,meridian-etcd,etcd,redis --workloads put,get,get-eventual,one-put
-(cd benches/etcd && "$DIR/go-clients" -meridian "$BIN" -native -round 2s)
+(cd benches/etcd && "$DIR/go-clients" "-meridian=$BIN" -native -round 2s)

@@ -15,7 +15,7 @@ ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 BIN=$(realpath -m "${MERIDIAN_BIN:-$ROOT/target/release/meridian}")
 # shellcheck source=tests/manual/kubernetes-cluster.sh
 . "$ROOT/tests/manual/kubernetes-cluster.sh"
-require "$BIN" curl jq
+require curl jq "$BIN"
 enter_namespaces "$@"
 
 say() { printf '%4d s  %s\n' "$SECONDS" "$*"; }

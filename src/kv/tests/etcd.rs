@@ -248,7 +248,13 @@ fn the_formats_stay() {
     let mut store = Log::all().store;
     store.apply(1, &entry(&command));
     store.freeze_with_history();
-    let snapshot = chunks(&mut store, 1 << 20).concat();
+    // In the recording, the compacted change is forgotten already. The store does that with its next entry.
+    let mut copy = Restore::new();
+    copy.feed(&chunks(&mut store, 1 << 20).concat()).unwrap();
+    let mut state = copy.into_state().unwrap();
+    state.trim_history(u64::MAX);
+    let mut running = crate::snapshot::RunningSnapshot::begin(&mut state, true);
+    let snapshot: Vec<u8> = std::iter::from_fn(|| running.next(&mut state.table, 1 << 20)).flatten().collect();
     let recorded: Vec<&str> = include_str!("etcd.hex").lines().collect();
     assert_eq!([hex(&command.encode()), hex(&snapshot)], recorded[..]);
     let mut restored = Log { store: restore(&[snapshot.into()]).unwrap(), ..Log::all() };

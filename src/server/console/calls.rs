@@ -380,7 +380,7 @@ mod tests {
 
     #[test]
     fn no_call_belongs_to_a_method_that_writes() {
-        let reads = ["Diagnose", "ListNodes", "ExplainPartition", "Get", "Scan"];
+        let reads = ["Diagnose", "ListNodes", "ExplainPartition", "Get", "Scan", "ListEtcdStores"];
         for (name, path) in CALLS {
             assert!(reads.iter().any(|method| path.ends_with(&format!("/{method}"))), "{name}");
         }

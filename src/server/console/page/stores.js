@@ -23,7 +23,7 @@ export function Stores({ overview }) {
   return html`<section class="card">
     <h1>Stores of etcd's API</h1>
     ${error && html`<${Message}>${error.message}<//>`}
-    ${stores && html`<${Table} caption=${many(stores.length, 'store')} rows=${stores} most=${stores.length}
+    ${stores && html`<${Table} caption=${many(stores.length, 'store')} rows=${stores}
       empty="There is no store yet. This command makes one: meridian keyspace create _etcd.NAME" columns=${[
       ['Store', (store) => html`<strong>${store.keyspace}</strong>`],
       ['Leader', shown(({ leader }) => (leader ? nodeName(overview, leader) : html`<span class="bad">none</span>`))],
