@@ -320,7 +320,7 @@ try {
     await go(page, 'overview');
     await please('kill another node');
     await page.getByRole('heading', { name: /no quorum: no writes. Start n\d or n\d/ }).waitFor();
-    await page.getByText('a partition had no quorum').waitFor();
+    await page.getByText('a partition had no quorum').nth(2).waitFor();
     await keep(page, 'no quorum');
     await go(page, 'data?begin=user/11&level=eventual');
     await page.getByRole('button', { name: 'user/110' }).waitFor();
