@@ -52,9 +52,12 @@ mod _core {
     };
 
     /// The conformance suite plants a bug in the client, and expects to find it.
-    #[cfg(debug_assertions)]
     #[pymodule_init]
     fn plant(_module: &pyo3::Bound<'_, pyo3::types::PyModule>) -> pyo3::PyResult<()> {
-        meridian::plant::set_from_env().map_err(|unknown| pyo3::exceptions::PyValueError::new_err(unknown.to_string()))
+        // `pymodule` calls this function in all builds, whatever `cfg` it has.
+        #[cfg(debug_assertions)]
+        meridian::plant::set_from_env()
+            .map_err(|unknown| pyo3::exceptions::PyValueError::new_err(unknown.to_string()))?;
+        Ok(())
     }
 }
