@@ -175,7 +175,8 @@ async fn every_method_needs_a_user_with_the_right() {
     let boss = closed.add("boss", &[(Right::Admin, "orders", "")]).await;
     let channel = closed.channel(0).await;
     let for_all_users = ["OpenSession", "Pipeline", "Watch", "ListPartitions", "ClusterStatus", "ListNodes"];
-    let for_all_users = [&for_all_users[..], &["Diagnose", "ListKeyspaces", "ListQuotas", "ListEndpoints"]].concat();
+    let for_all_users =
+        [&for_all_users[..], &["Diagnose", "ListKeyspaces", "ListQuotas", "ListEndpoints", "ListEtcdStores"]].concat();
     let paths = methods();
     assert!(paths.len() > 35, "{paths:?}");
     for path in &paths {

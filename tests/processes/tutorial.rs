@@ -118,7 +118,10 @@ fn the_commands_of_the_tutorial_print_what_it_shows() {
         let deadline = Instant::now() + PATIENCE;
         loop {
             let printed = shell.run(command);
-            if output_matches(&output, &printed) {
+            // On a busy machine, an attempt of `init` can form the cluster without printing only that.
+            let is_formed =
+                command.starts_with("meridian init") && output_matches(&["cluster … exists already"], &printed);
+            if is_formed || output_matches(&output, &printed) {
                 break;
             }
             let may_repeat = command.contains("# repeat") && Instant::now() < deadline;

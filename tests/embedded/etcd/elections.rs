@@ -11,7 +11,7 @@ use tonic::Status;
 
 fn lock(caller: &Caller, lease: i64) -> JoinHandle<Result<pb::LockResponse, Status>> {
     let (caller, asked) = (caller.clone(), pb::CampaignRequest { name: "l".into(), lease, ..Default::default() });
-    tokio::spawn(async move { timeout(PATIENCE, caller.call(Method::Lock, asked)).await.unwrap() })
+    meridian::env::spawn(async move { timeout(PATIENCE, caller.call(Method::Lock, asked)).await.unwrap() })
 }
 
 /// Waits until the candidates for the lock were written this often.

@@ -72,6 +72,10 @@ async fn tenants_share_no_key_revision_lease_or_quota() {
         .set_quota(v1::SetQuotaRequest { keyspace: "_etcd.a".into(), bytes_max: Some(1), ..Default::default() })
         .await
         .unwrap();
+    eventually("the use is counted", async || {
+        (post(address(&cluster, 0, 1), "/health", "", "").await.0 == 503).then_some(())
+    })
+    .await;
     is(a.put("more", "", 0).await, &Fault::NO_SPACE);
     b.put("more", "", 0).await.unwrap();
     let listed =
