@@ -12,7 +12,7 @@ use super::{
     fleet::{Fleet, REPORT_EVERY, fail_with},
     package::{Package, UNITS, check_release},
     plan::{BACKUP_ENV, Files, NODE_TOML, Plan, Role, Step},
-    spec::read_text,
+    spec::{BACKUP_KEY, read_text},
     ssh::request,
 };
 use crate::{commands::cert, output::print_message};
@@ -48,7 +48,7 @@ fn files_of(fleet: &Fleet, at: usize) -> anyhow::Result<Files> {
         files.insert(BACKUP_ENV.to_owned(), backup.environment(spec, &more)?);
         if let Some(path) = &backup.key_file {
             meridian_backup::Key::read(path)?;
-            files.insert("/etc/meridian/backup.key".to_owned(), read_text(path)?);
+            files.insert(BACKUP_KEY.to_owned(), read_text(path)?);
         }
     }
     Ok(files)

@@ -19,6 +19,7 @@ use toml::{Table, Value};
 
 /// The first line of generated files. `host.sh` tells them from files written by hand by its first words.
 const HEADER: &str = "# Written by meridian deploy, which overwrites changes.\n";
+pub(super) const BACKUP_KEY: &str = "/etc/meridian/backup.key";
 /// Each host takes three file descriptors here, and many systems allow 1,024.
 const HOSTS_MAX: usize = 250;
 /// Most addresses in `join` and in the printed endpoints. One that answers is enough.
@@ -303,11 +304,14 @@ impl Backup {
         let target = self.target.replace('\\', "\\\\").replace('"', "\\\"").replace('$', "\\$").replace('`', "\\`");
         let keep = self.keep.as_deref().unwrap_or("30d").replace(char::is_whitespace, "");
         let endpoints = spec.endpoints().join(",");
-        let mut text =
-            format!("{HEADER}TARGET=\"{target}\"\nOPTIONS=\"--keep {keep} --users\"\nMERIDIAN_ENDPOINTS={endpoints}\n");
+        let mut text = format!("{HEADER}TARGET=\"{target}\"\nMERIDIAN_ENDPOINTS={endpoints}\n");
+        let mut options = format!("--keep {keep} --users");
         if self.key_file.is_some() {
-            text += "MERIDIAN_BACKUP_KEY_FILE=/etc/meridian/backup.key\n";
+            // Release 0.3 ignores the variable, so it needs the flag. The variable stays if `more` replaces the options.
+            options += &format!(" --key {BACKUP_KEY}");
+            text += &format!("MERIDIAN_BACKUP_KEY_FILE={BACKUP_KEY}\nVERIFY_OPTIONS=\"--key {BACKUP_KEY}\"\n");
         }
+        text += &format!("OPTIONS=\"{options}\"\n");
         for (at, line) in
             more.lines().map(str::trim).enumerate().filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
         {
@@ -402,6 +406,16 @@ mod tests {
         assert!(next("hosts = ['h1', 'h3']").unwrap_err().contains("`remove h2`"));
         assert!(next("hosts = ['h1', 'h2']\nport = 8001").unwrap_err().contains("has the port 8000"));
         assert!(next("hosts = ['h1', { ssh = 'h2', address = 'x' }]").unwrap_err().contains("has the address inner"));
+    }
+
+    #[test]
+    fn each_release_gets_the_key_of_the_backups() {
+        let spec = spec("hosts = ['h1']\nbackup = { target = '/b', key_file = 'key' }").unwrap();
+        let text = spec.backup_on(0).unwrap().environment(&spec, "").unwrap();
+        for name in ["OPTIONS=", "VERIFY_OPTIONS="] {
+            let line = text.lines().find(|line| line.starts_with(name)).unwrap();
+            assert!(line.contains("--key /etc/meridian/backup.key"), "{text}");
+        }
     }
 
     #[test]
