@@ -275,6 +275,31 @@ def down():
         check(3)
 
 
+def disaster():
+    with hosts(3) as (h1, h2, h3):
+        form(f"{THREE} --etcd-port 2379")
+        meridian("user add shop --write default --save shop.token --overwrite")
+        # Two hosts are lost. One comes back empty, and the other with its old data.
+        h2.destroy().boot().await_ssh()
+        h3.power_off()
+        script("replace h2", code=1)
+        recover = "meridian --tls /etc/meridian/tls cluster recover --accept-data-loss"
+        lab.wait_until("the cluster recovers", lambda: h1.holds(recover), 60)
+        h3.boot().await_ssh()
+        script("remove h3 --delete-data")
+        script(THREE, "healthy: 3")
+        check(3)
+        # All disks are lost. With the old CA, the tokens of a backup still work.
+        meridian("backup create rescued --users")
+        for host in (h1, h2, h3):
+            host.destroy().boot().await_ssh()
+        script(THREE, "a second cluster would hide it", code=1)
+        script("wipe --delete-data")
+        script(THREE, "healthy: 3")
+        meridian("backup restore rescued --users")
+        assert "world" in lab.run(BIN, "--endpoints", "h2:7170", "--token-file", "shop.token", "kv", "get", "hello")
+
+
 def upgrade():
     def await_release(is_old):
         lab.wait_until("all run the release", lambda: all(n["release"].startswith("0.3") == is_old for n in nodes()), 30)
@@ -345,7 +370,7 @@ def systemd():
 
 
 def main():
-    usual = {test.__name__: test for test in (checks, three, five, interrupted, down, upgrade)}
+    usual = {test.__name__: test for test in (checks, three, five, interrupted, down, disaster, upgrade)}
     known = usual | {"speed": speed, "systemd": systemd}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--package", type=os.path.abspath, default=BIN, help="binary, archive or Debian package to install")
