@@ -3,8 +3,8 @@
 
     tests/manual/hosts/run.py --old MERIDIAN_0_3 [--package FILE] [SCENARIO...]
 
-The program is $MERIDIAN_BIN, else target/release/meridian. Needs root, iproute2, OpenSSH's client, and the tools of ../machine.sh.
-The scenarios `speed` and `systemd` run only if they are named. `systemd` needs qemu-system-x86 and an idle core.
+The program is $MERIDIAN_BIN, else target/release/meridian. Needs root, iproute2, OpenSSH's client, etcdctl, and the tools of
+../machine.sh. The scenarios `speed` and `systemd` run only if they are named. `systemd` needs qemu-system-x86 and an idle core.
 """
 
 import argparse
@@ -276,9 +276,17 @@ def down():
 
 
 def disaster():
+    def etcd(line):
+        user = ["--cacert", "meridian-cluster/certs/node/ca.crt", "--user", f"tenant:{token}"]
+        return json.loads(lab.run("etcdctl", "--endpoints", "https://h2:2379", "-w", "json", *user, *line.split()))
+
     with hosts(3) as (h1, h2, h3):
         form(f"{THREE} --etcd-port 2379")
         meridian("user add shop --write default --save shop.token --overwrite")
+        meridian("keyspace create _etcd.tenant")
+        token = meridian("user add tenant --etcd-store tenant").strip()
+        etcd("put key value")
+        before = etcd("get key")
         # Two hosts are lost. One comes back empty, and the other with its old data.
         h2.destroy().boot().await_ssh()
         h3.power_off()
@@ -289,14 +297,17 @@ def disaster():
         script("remove h3 --delete-data")
         script(THREE, "healthy: 3")
         check(3)
+        after = etcd("get key")
+        assert after["kvs"] == before["kvs"] and after["header"]["revision"] > 1_000_000_000
         # All disks are lost. With the old CA, the tokens of a backup still work.
         meridian("backup create rescued --users")
         for host in (h1, h2, h3):
             host.destroy().boot().await_ssh()
         script(THREE, "a second cluster would hide it", code=1)
         script("wipe --delete-data")
-        script(THREE, "healthy: 3")
+        script(f"{THREE} --etcd-port 2379", "healthy: 3")
         meridian("backup restore rescued --users")
+        assert etcd("get key")["kvs"] == before["kvs"]
         assert "world" in lab.run(BIN, "--endpoints", "h2:7170", "--token-file", "shop.token", "kv", "get", "hello")
 
 
@@ -331,14 +342,21 @@ def upgrade():
 
 
 def speed():
-    seconds = {3: [], 20: []}
-    for count in list(seconds) * 3:
+    def clocks():
+        """Seconds of wall time, of CPU time of the command with its ssh processes, and of CPU time of this machine."""
+        user, nice, system, _, _, irq, softirq = map(int, Path("/proc/stat").read_text().split()[1:8])
+        own, busy = os.times(), user + nice + system + irq + softirq
+        return time.monotonic(), own.children_user + own.children_system, busy / os.sysconf("SC_CLK_TCK")
+
+    rounds = {3: [], 20: []}
+    for count in list(rounds) * 3:
         with hosts(count) as machines:
-            began = time.monotonic()
+            began = clocks()
             script(f"up --hosts {','.join(host.name for host in machines)} --package package", f"healthy: {count}")
-            seconds[count].append(round(time.monotonic() - began, 1))
-    for count, times in seconds.items():
-        print(f"{count} hosts: {statistics.median(times)} s, the median of {times}")
+            rounds[count].append([end - start for start, end in zip(began, clocks(), strict=True)])
+    for count, figures in rounds.items():
+        wall, own, total = map(statistics.median, zip(*figures, strict=True))
+        print(f"{count} hosts, medians: {wall:.1f} s; CPU time of the command {own:.1f} s, of a host {(total - own) / count:.1f} s")
 
 
 def systemd():
