@@ -3,12 +3,14 @@
 # seven minutes.
 #
 #   docker build -f deploy/Dockerfile -t meridian . && docker save meridian >image.tar
-#   sudo --preserve-env=PATH tests/manual/kubernetes.sh image.tar
+#   sudo --preserve-env=PATH tests/manual/kubernetes.sh image.tar [OLD.tar]
 #
+# OLD.tar has the image `meridian:old` of the last release. With it, the clusters begin with that release.
 # Two clusters run side by side; the end of this file lists their steps. Fails if a write fails or a row is lost.
 # Needs helm 4, etcd, etcdctl, kube-proxy, iptables, rclone 1.65 or newer, and all that kubernetes-cluster.sh needs.
 # The binary is $MERIDIAN_BIN, else target/release/meridian. If $CRDS is the full path of a folder with the CRDs of cert-manager
 # and the Prometheus operator, the API server also validates the chart's objects for these.
+# If $CERT_MANAGER also names the controller of cert-manager (cmd/controller in its sources), a cluster gets its certificates there.
 set -euo pipefail
 
 readonly ZONES=(north north east south) # one for each machine
@@ -31,9 +33,9 @@ release() { helm upgrade --install "$CLUSTER" "$CHART" --namespace "$NAMESPACE" 
 is_healthy() { [ "$(in_pod cluster status -o plain)" = healthy ]; }
 has_all_rows() { [ "$(in_pod kv scan --prefix row -o plain | wc -l)" = "$(wc -l <written)" ]; }
 
-# Retries a command for two minutes.
+# Retries a command for $PATIENCE seconds, or else two minutes.
 eventually() {
-  local end=$((SECONDS + 120))
+  local end=$((SECONDS + ${PATIENCE:-120}))
   until "$@"; do
     ((SECONDS < end)) || die "$CLUSTER: timeout: $*"
     sleep 2
@@ -60,11 +62,12 @@ END
 }
 
 start_kubernetes() {
-  local i volume
+  local i volume first=latest
+  [ $# = 1 ] || first=old
   run etcd --data-dir etcd --unsafe-no-fsync
   # The feature gives each pod the zone of its machine. It is on by default from Kubernetes 1.35.
   start_control_plane 6443 --etcd-servers http://127.0.0.1:2379 --feature-gates PodTopologyLabelsAdmission=true
-  start_machines "${#ZONES[@]}" "$1"
+  start_machines "${#ZONES[@]}" "$@"
   # The machines share one network, so one proxy serves all. It must leave the conntrack limit of the real machine alone.
   echo 1 >/proc/sys/net/ipv4/ip_forward
   run kube-proxy --kubeconfig "$KUBECONFIG" --hostname-override m1 --masquerade-all --conntrack-max-per-core 0
@@ -73,9 +76,10 @@ start_kubernetes() {
   metadata: {name: local, annotations: {storageclass.kubernetes.io/is-default-class: "true"}}}
 END
   for ((i = 1; i <= ${#ZONES[@]}; i++)); do
-    images_of "$i" tag docker.io/library/meridian:{latest,first,second} >/dev/null
+    images_of "$i" tag docker.io/library/meridian:{"$first",first} >/dev/null
+    images_of "$i" tag docker.io/library/meridian:{latest,second} >/dev/null
     kubectl label node "m$i" "topology.kubernetes.io/zone=${ZONES[i - 1]}" >/dev/null
-    for volume in a b c; do add_volume "m$i" "$volume"; done
+    for volume in a b c d; do add_volume "m$i" "$volume"; done
   done
   kubectl create namespace store >/dev/null
   # Refuses pods with more rights than they need.
@@ -102,19 +106,39 @@ validate_custom_objects() {
     kube create --dry-run=server --validate=strict -f -
 }
 
-apply_manifests() { sed -E 's/image: "?meridian"?$/image: meridian:first/' | kube apply -f - >/dev/null; }
+presents_name() { openssl s_client -connect "$1" </dev/null 2>/dev/null | openssl x509 -noout -text | grep "DNS:$2" >/dev/null; }
+
+use_cert_manager() {
+  local CLUSTER=issued address=issued-0.issued.default.svc:7170
+  step "installing the chart with cert-manager"
+  run "$CERT_MANAGER" --kubeconfig "$KUBECONFIG" --leader-elect=false
+  release --set image=meridian:second,tls.certManager.enabled=true,resources.requests.cpu=100m
+  in_pod user add app --write default >app.token
+  "$BIN" kv put hello world --endpoints $address --token-file app.token >/dev/null
+
+  step "renewing the certificate"
+  release --reuse-values --set 'tls.certManager.dnsNames={renewed.example.com}'
+  # The kubelet and the node each take up to a minute or so to see new files.
+  PATIENCE=300 eventually presents_name $address renewed.example.com
+  [ "$("$BIN" kv get hello -o plain --endpoints $address --token-file app.token)" = world ] || die "the token has not survived the renewal"
+  eventually is_healthy
+  helm uninstall "$CLUSTER" >/dev/null
+}
+
+# apply_manifests TAG
+apply_manifests() { sed -E 's/image: "?meridian"?$/image: meridian:'"$1/" | kube apply -f - >/dev/null; }
 
 upgrade_manifests() {
   local file commit
   step "applying the manifests of 0.3"
   make_secrets --from-literal={TARGET=s3://backups/plain,MERIDIAN_BACKUP_KEY_FILE=/etc/meridian/key/backup.key}
   commit=$(awk '$1 == "0.3" { print $2 }' "$ROOT/tests/released/commits")
-  for file in kubernetes kubernetes-backup; do git -C "$ROOT" show "$commit:deploy/$file.yaml" | apply_manifests; done
+  for file in kubernetes kubernetes-backup; do git -C "$ROOT" show "$commit:deploy/$file.yaml" | apply_manifests first; done
   await_nodes
   in_pod kv put old row >/dev/null
 
   step "applying the generated manifests"
-  cat "$ROOT"/deploy/kubernetes*.yaml | apply_manifests
+  cat "$ROOT"/deploy/kubernetes*.yaml | apply_manifests second
   await_nodes
   run_job backup
   run_job backup-verify
@@ -139,7 +163,7 @@ install_chart() {
   make_secrets
   # The target shows that Kubernetes expands no variable in a value.
   cat >values.yaml <<'END'
-image: meridian:first
+image: meridian:second
 spread: {zones: required}
 etcd: {enabled: true}
 backup:
@@ -148,7 +172,7 @@ backup:
   scheduled: {enabled: true}
   follow: {enabled: true, options: [--every, 1s]}
 END
-  release --values values.yaml
+  release --values values.yaml --set image=meridian:first
   in_pod node list | tee nodes
   [ "$(grep -owE 'north|east|south' nodes | sort -u | wc -l)" = 3 ] || die "the nodes are not in three zones"
   in_pod user add shop --write default --write _etcd >shop.token
@@ -170,6 +194,7 @@ upgrade_chart() {
   step "changing the image and the settings"
   release --reuse-values --set image=meridian:second,settings.log.format=json
   kube logs shop-0 | grep '^{' >/dev/null || die "the setting has no effect"
+  eventually in_pod cluster upgrade
 }
 
 evict() {
@@ -219,15 +244,16 @@ restore() {
 
 [ -r "${1:-}" ] || die "name the file that \`docker save meridian\` has written"
 require helm etcd etcdctl kube-proxy iptables rclone "$BIN"
-enter_namespaces "$(realpath "$1")"
+enter_namespaces "$(realpath "$1")" ${2:+"$(realpath "$2")"}
 echo "starting Kubernetes"
-start_kubernetes "$1"
+start_kubernetes "$@"
 
 CLUSTER=meridian NAMESPACE=default
 {
   upgrade_manifests
   adopt_with_helm
   [ -z "${CRDS:-}" ] || validate_custom_objects
+  [ -z "${CERT_MANAGER:-}" ] || use_cert_manager
 } &
 manifests=$!
 
