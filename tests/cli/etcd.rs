@@ -168,6 +168,13 @@ fn etcdctl_manages_the_users_and_roles_of_a_named_store() {
         of(&boss, change).unwrap();
         refused("7up:secret", lost, "permission denied");
     }
+    std::fs::write(dir.join("password"), "changed\n").unwrap();
+    let change = "user passwd 7up --interactive=false";
+    let line = format!("etcdctl --dial-timeout 20s --command-timeout 20s --endpoints {port} --user {boss} {change}");
+    let changed = command(dir, &line).stdin(std::fs::File::open(dir.join("password")).unwrap()).output().unwrap();
+    assert!(changed.status.success(), "{changed:?}");
+    refused("7up:secret", "user get 7up", "authentication failed");
+    of("7up:changed", "user get 7up").unwrap();
     for what in ["role delete r", "user delete 7up"] {
         of(&boss, what).unwrap();
         refused(&boss, what, "not found");
