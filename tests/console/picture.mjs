@@ -26,7 +26,7 @@ async function photograph(url) {
       '--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1'],
   });
   try {
-    const page = await browser.newPage({ viewport: { width: 1280, height: 900 } });
+    const page = await browser.newPage({ viewport: { width: 1280, height: 730 } });
     await page.goto(`${url}#/overview`);
     // The start of the browser slows the cluster down, so the wait comes after it.
     await sleep(LOAD_SECONDS * 1000);
