@@ -164,17 +164,17 @@ fn etcdctl_manages_the_users_and_roles_of_a_named_store() {
     refused("7up:wrong", "get one", "authentication failed");
     refused(&boss, "user add 7up:other", "already exists");
     refused(&boss, "user grant-role 7up none", "role name not found");
-    for (change, lost) in [("role revoke-permission r one", "get one"), ("user revoke-role 7up r", "get /app/a")] {
-        of(&boss, change).unwrap();
-        refused("7up:secret", lost, "permission denied");
-    }
     std::fs::write(dir.join("password"), "changed\n").unwrap();
     let change = "user passwd 7up --interactive=false";
     let line = format!("etcdctl --dial-timeout 20s --command-timeout 20s --endpoints {port} --user {boss} {change}");
     let changed = command(dir, &line).stdin(std::fs::File::open(dir.join("password")).unwrap()).output().unwrap();
     assert!(changed.status.success(), "{changed:?}");
-    refused("7up:secret", "user get 7up", "authentication failed");
-    of("7up:changed", "user get 7up").unwrap();
+    refused("7up:secret", "get one", "authentication failed");
+    of("7up:changed", "get one").unwrap();
+    for (change, lost) in [("role revoke-permission r one", "get one"), ("user revoke-role 7up r", "get /app/a")] {
+        of(&boss, change).unwrap();
+        refused("7up:changed", lost, "permission denied");
+    }
     for what in ["role delete r", "user delete 7up"] {
         of(&boss, what).unwrap();
         refused(&boss, what, "not found");
