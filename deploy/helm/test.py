@@ -11,6 +11,7 @@ from typing import Any
 import yaml
 
 CHART = Path(__file__).resolve().parent / "meridian"
+RELEASED = sorted(CHART.parents[2].glob("tests/released/*/chart"))
 ON = {"enabled": True}
 EVERYTHING = {
     "tls": {"certManager": ON},
@@ -40,6 +41,45 @@ def pod(item: Any) -> Any:
 
 def arguments(item: Any) -> list[str]:
     return pod(item)["spec"]["containers"][0]["args"]
+
+
+def value_names(values: dict[str, Any], prefix: str = "") -> set[str]:
+    """The names of all values, such as `storage.size`."""
+    inner = [value_names(value, f"{prefix}{name}.") for name, value in values.items() if isinstance(value, dict)]
+    return {prefix + name for name in values}.union(*inner)
+
+
+def immutable_fields(objects: dict[str, Any]) -> dict[str, Any]:
+    """For each object, the fields that an upgrade cannot change. Without jobs, which get a new name when they change."""
+    fields = ["selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates", "clusterIP"]
+    specs = {key: item.get("spec", {}) for key, item in objects.items() if item["kind"] != "Job"}
+    return {key: {field: spec[field] for field in fields if field in spec} for key, spec in specs.items()}
+
+
+class Released(unittest.TestCase):
+    """`values.yaml` has the defaults of a release, and `changed.yaml` sets each of its values."""
+
+    def setUp(self) -> None:
+        self.assertTrue(RELEASED)
+
+    def test_the_defaults_are_accepted(self) -> None:
+        for folder in RELEASED:
+            defaults = yaml.safe_load((folder / "values.yaml").read_text())
+            render(**defaults | {"image": "meridian:1"})
+
+    def test_every_value_is_accepted_and_used(self) -> None:
+        for folder in RELEASED:
+            changed = yaml.safe_load((folder / "changed.yaml").read_text())
+            defaults = yaml.safe_load((folder / "values.yaml").read_text())
+            self.assertEqual(value_names(defaults) - value_names(changed), set())
+            markers = re.compile(r"my-[a-z]+")
+            self.assertEqual(set(markers.findall(str(render(**changed)))), set(markers.findall(str(changed))))
+
+    def test_objects_keep_their_names_and_immutable_fields(self) -> None:
+        for folder in RELEASED:
+            now = immutable_fields(render(**yaml.safe_load((folder / "changed.yaml").read_text())))
+            for key, before in json.loads((folder / "objects.json").read_text()).items():
+                self.assertEqual(now.get(key), before, key)
 
 
 class Chart(unittest.TestCase):

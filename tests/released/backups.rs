@@ -1,7 +1,10 @@
 //! Today's code restores the backups of the releases: full and incremental ones, and followed changes; plain and
-//! encrypted. The first two releases made none.
+//! encrypted; whole and partial. The first two releases made none.
 
-use super::{commands::NewNode, copy, etcd_json, release};
+use super::{
+    commands::{NewNode, has_values_of, json_lines},
+    copy, etcd_json, fourth, release,
+};
 use meridian::{
     client::{Client, ErrorKind},
     env::{Clock as _, SystemClock},
@@ -31,6 +34,25 @@ struct Point {
     rows: BTreeMap<String, String>,
 }
 
+/// What the cluster had of which the fourth release has made the targets `stores` and `partial`.
+#[derive(Deserialize)]
+struct Fourth {
+    tenant: fourth::Tenant,
+    partial: Partial,
+}
+
+/// A backup of the keyspace `thirds` while a partition was down.
+#[derive(Deserialize)]
+struct Partial {
+    id: String,
+    /// The ranges that `backup verify` has reported as missing.
+    lost: Value,
+    /// The values in the backup, by key.
+    saved: Value,
+    /// The same after the followed changes.
+    followed: Value,
+}
+
 #[tokio::test]
 async fn backups_of_the_third_release_are_restored() {
     is_restored("0.3", "plain").await;
@@ -39,6 +61,52 @@ async fn backups_of_the_third_release_are_restored() {
 #[tokio::test]
 async fn encrypted_backups_of_the_third_release_are_restored() {
     is_restored("0.3", "encrypted --key key").await;
+}
+
+#[tokio::test]
+async fn backups_of_the_fourth_release_are_restored() {
+    is_restored("0.4", "plain").await;
+}
+
+#[tokio::test]
+async fn encrypted_backups_of_the_fourth_release_are_restored() {
+    is_restored("0.4", "encrypted --key key").await;
+}
+
+/// Starts a node beside a copy of the backups of the fourth release.
+fn beside_fourth() -> (NewNode, Fourth) {
+    let node = NewNode::start(true);
+    copy(&release("0.4").join("backups"), node.folder());
+    let expected = serde_json::from_slice(&fs::read(node.folder().join("fourth.json")).unwrap()).unwrap();
+    (node, expected)
+}
+
+#[tokio::test]
+async fn a_named_store_is_restored_with_its_users_roles_and_quota() {
+    let (node, Fourth { tenant, .. }) = beside_fourth();
+    node.ok("backup restore stores --users");
+    tenant.is_as_before(&node.etcd_address()).await;
+    assert_eq!(fourth::quota_of_the_tenant(&node.address()), 5 << 20);
+}
+
+#[test]
+fn a_partial_backup_is_restored_and_names_the_missing_rows() {
+    let (node, Fourth { partial, .. }) = beside_fourth();
+    let is_partial = |words: &str| {
+        let output = node.command(words).args(["-o", "json", "--deadline", "30s"]).output().unwrap();
+        assert_eq!(output.status.code(), Some(8), "{words}: {}", String::from_utf8_lossy(&output.stderr));
+        let printed = json_lines(&String::from_utf8(output.stdout).unwrap());
+        has_values_of(&printed[0]["lost"], &partial.lost, words);
+    };
+    let values = |keyspace: &str| -> Value {
+        let rows = json_lines(&node.ok(&format!("kv scan --keyspace {keyspace} -o json")));
+        rows.iter().map(|row| (row["key"].as_str().unwrap(), row["value"].clone())).collect()
+    };
+    is_partial("backup verify partial");
+    is_partial(&format!("backup restore partial --id {} --as saved-{{}}", partial.id));
+    assert_eq!(values("saved-thirds"), partial.saved);
+    is_partial("backup restore partial");
+    assert_eq!(values("thirds"), partial.followed);
 }
 
 async fn is_restored(name: &str, target: &str) {

@@ -98,7 +98,7 @@ pub(crate) fn rows_are_as_before(release: &Path, endpoints: &str) {
 }
 
 /// The standard output of a command that must succeed.
-fn succeeds(command: &mut Command) -> String {
+pub(crate) fn succeeds(command: &mut Command) -> String {
     let output = command.env("MERIDIAN_DEADLINE", "30s").output().unwrap();
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()
@@ -150,7 +150,7 @@ impl NewNode {
         self.dir.path()
     }
 
-    fn command(&self, words: &str) -> Command {
+    pub(crate) fn command(&self, words: &str) -> Command {
         let mut command = meridian();
         command.args(["--endpoints", &self.address()]).args(words.split(' ')).current_dir(self.folder());
         command
@@ -179,6 +179,11 @@ fn commands_of_the_third_release_answer_as_before() {
     tour("0.3");
 }
 
+#[test]
+fn commands_of_the_fourth_release_answer_as_before() {
+    tour("0.4");
+}
+
 /// Runs commands of every kind against a new node, in the recorded order. `record.py` explains `&`.
 fn tour(name: &str) {
     let node = NewNode::start(false);
@@ -200,7 +205,7 @@ fn tour(name: &str) {
 fn every_option_of_a_release_is_accepted() {
     let mut all = Cli::command();
     all.build();
-    let lines = ["0.2", "0.3"].map(|name| fs::read_to_string(release(name).join("flags.txt")).unwrap()).concat();
+    let lines = ["0.2", "0.3", "0.4"].map(|name| fs::read_to_string(release(name).join("flags.txt")).unwrap()).concat();
     assert!(lines.lines().count() > 100, "the list is read");
     for line in lines.lines() {
         let (path, flags) = line.split_at(line.find(" --").expect("every command has options"));
@@ -218,7 +223,7 @@ fn every_option_of_a_release_is_accepted() {
 }
 
 /// Checks that no field is missing or has another type. New fields are allowed.
-fn has_fields_of(now: &Value, before: &Value, place: &str) {
+pub(crate) fn has_fields_of(now: &Value, before: &Value, place: &str) {
     match (now, before) {
         (Value::Object(now), Value::Object(before)) => {
             for (name, before) in before {
@@ -238,5 +243,22 @@ fn has_fields_of(now: &Value, before: &Value, place: &str) {
             std::mem::discriminant(before),
             "{place}: {now} has another type than {before}"
         ),
+    }
+}
+
+/// Checks that no field is missing or has another value. New fields are allowed.
+pub(crate) fn has_values_of(now: &Value, before: &Value, place: &str) {
+    match (now, before) {
+        (Value::Object(_), Value::Object(before)) => {
+            for (name, before) in before {
+                has_values_of(&now[name], before, &format!("{place}: {name}"));
+            }
+        }
+        (Value::Array(now), Value::Array(before)) if now.len() == before.len() => {
+            for (now, before) in now.iter().zip(before) {
+                has_values_of(now, before, place);
+            }
+        }
+        _ => assert_eq!(now, before, "{place}"),
     }
 }

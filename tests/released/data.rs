@@ -4,6 +4,8 @@
 use super::{
     commands, copy,
     fleet::{Fleet, Ports, meridian},
+    fourth,
+    recorded::RELEASES,
     release, third,
 };
 use bytes::Bytes;
@@ -44,6 +46,8 @@ struct Summary {
     digests: BTreeMap<u64, u64>,
     /// The token of a user who may only read rows whose keys begin with `h`, if the release had users.
     token: Option<String>,
+    /// Only if the release had named etcd stores.
+    stores: Option<fourth::Stores>,
 }
 
 /// Running nodes. They are killed when the test ends.
@@ -150,8 +154,18 @@ async fn data_of_the_third_release_is_read_completely() {
 }
 
 #[tokio::test]
+async fn data_of_the_fourth_release_is_read_completely() {
+    is_read_completely("0.4").await;
+}
+
+/// Whether the recording has the things that `third.py` adds.
+fn is_third_or_later(name: &str) -> bool {
+    RELEASES[2..].contains(&name)
+}
+
+#[tokio::test]
 async fn data_directories_of_all_releases_become_backups() {
-    for name in ["0.1", "0.2", "0.3"] {
+    for name in RELEASES {
         let (dir, recorded) = (tempfile::tempdir().unwrap(), release(name));
         copy(&recorded.join("data"), dir.path());
         let create = "backup create backup --data node1 --data node2 --data node3";
@@ -160,7 +174,7 @@ async fn data_directories_of_all_releases_become_backups() {
         let fleet = Fleet::start(1, &[]).await;
         fleet.ok(&["backup", "restore", dir.path().join("backup").to_str().unwrap()]);
         commands::rows_are_as_before(&recorded, &fleet.address(0));
-        if name == "0.3" {
+        if is_third_or_later(name) {
             // A write without an answer may be in such a backup, or not.
             let mut applied = third::applied_transactions(&fleet.address(0));
             applied.retain(|name| name != "prepared");
@@ -174,7 +188,7 @@ async fn is_read_completely(name: &str) {
     copy(&recorded.join("data"), dir.path());
     let text = fs::read_to_string(recorded.join("summary.json")).unwrap();
     let summary: Summary = serde_json::from_str(&text).unwrap();
-    let facts: Option<third::Facts> = (name == "0.3").then(|| serde_json::from_str(&text).unwrap());
+    let facts: Option<third::Facts> = is_third_or_later(name).then(|| serde_json::from_str(&text).unwrap());
     let nodes = Nodes::start(dir.path(), &summary, facts.is_some());
     nodes.are_as_before(&summary).await;
     commands::answer_as_before(&recorded, &nodes.addresses().join(","));
@@ -192,6 +206,10 @@ async fn is_read_completely(name: &str) {
         let names = user.keyspace("names");
         assert!(names.get("harry").await.unwrap().is_some());
         assert_eq!(names.get("olga").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+    }
+    if let Some(stores) = &summary.stores {
+        // The second node has purged its logs, so it answers from its snapshots.
+        fourth::is_as_before(stores, &nodes.addresses().join(","), &nodes.etcd_ports.address(1)).await;
     }
     if let Some(facts) = &facts {
         third::is_as_before(facts, &client, &nodes.addresses().join(","), &nodes.etcd_ports.address(0)).await;
@@ -212,8 +230,10 @@ fn without_details(mut result: reply::Result) -> reply::Result {
         reply::Result::Write(reply) => reply.info = None,
         reply::Result::Batch(reply) => {
             for item in &mut reply.items {
-                if let Some(batch_item_reply::Result::Write(reply)) = &mut item.result {
-                    reply.info = None;
+                match &mut item.result {
+                    Some(batch_item_reply::Result::Write(reply)) => reply.info = None,
+                    Some(batch_item_reply::Result::Error(error)) => keep_reason_and_outcome(error),
+                    None => {}
                 }
             }
             if let Some(transaction) = &mut reply.transaction {
@@ -221,11 +241,12 @@ fn without_details(mut result: reply::Result) -> reply::Result {
                 transaction.writes.iter_mut().for_each(|reply| reply.info = None);
             }
         }
-        reply::Result::Error(error) => {
-            *error =
-                v1::Error { reason: std::mem::take(&mut error.reason), outcome: error.outcome, ..Default::default() }
-        }
+        reply::Result::Error(error) => keep_reason_and_outcome(error),
         _ => {}
     }
     result
+}
+
+fn keep_reason_and_outcome(error: &mut v1::Error) {
+    *error = v1::Error { reason: std::mem::take(&mut error.reason), outcome: error.outcome, ..Default::default() };
 }

@@ -11,7 +11,7 @@ use meridian::{
         decisions::{ExplainQuery, ExplainReply},
         recovery::SurveyReply,
     },
-    proto::{internal, op},
+    proto::{batch, internal, op},
     transport::{Kind, PROTOCOL_VERSION},
 };
 use prost::Message;
@@ -44,6 +44,18 @@ fn messages_of_the_placement_driver_are_unchanged() {
 fn requests_of_clients_and_hellos_are_unchanged() {
     is_unchanged(Kind::ClientRequest, false, protobuf::<op::Request>);
     is_unchanged(Kind::ClientRequest, true, protobuf::<op::Reply>);
+    is_unchanged(Kind::ClientRequests, false, |body| {
+        let mut again = Vec::new();
+        for request in batch::Batch::<op::Request>::decode(body).unwrap().items().unwrap() {
+            let encoded = batch::request_body(request.route.as_ref(), request.op.as_ref());
+            batch::put_request(&mut again, request.id, request.deadline_ms, &encoded);
+        }
+        again.into()
+    });
+    is_unchanged(Kind::ClientRequests, true, |body| {
+        let replies = batch::Replies::decode(body).unwrap().items().unwrap();
+        batch::Replies::of(&replies).encode_to_vec().into()
+    });
     for release in RELEASES {
         let hello = Bytes::from(fs::read(recorded(release, "hello.bin")).unwrap());
         assert_eq!(internal::Hello::decode(hello.clone()).unwrap().protocol_version, PROTOCOL_VERSION);
@@ -83,7 +95,7 @@ fn messages_without_a_codec_have_the_expected_lengths() {
     all(Kind::MapChange, true, |body| body.len() == 8);
     all(Kind::SplitPoint, false, |body| body.len() == 9);
     all(Kind::SplitPoint, true, |body| body.len() >= 9 && body[0] <= 1);
-    all(Kind::MergeState, false, |body| body.len() == 16);
+    all(Kind::MergeState, false, |body| matches!(body.len(), 16 | 17));
     all(Kind::Survey, false, |body| body.len() == 8);
     all(Kind::LeasesEnded, false, |body| !body.is_empty() && body.len().is_multiple_of(8));
 }

@@ -7,6 +7,8 @@
 mod backups;
 mod commands;
 mod data;
+mod fourth;
+mod hosts;
 mod messages;
 #[allow(dead_code, unused_qualifications, clippy::all, clippy::large_futures, reason = "they only have to compile")]
 mod programs;

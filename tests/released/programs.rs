@@ -17,6 +17,8 @@ mod program_1;
 mod program_2;
 #[path = "0.3/program.rs"]
 mod program_3;
+#[path = "0.4/program.rs"]
+mod program_4;
 #[path = "0.1/examples/ranges.rs"]
 mod ranges_1;
 #[path = "0.2/examples/ranges.rs"]

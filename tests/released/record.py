@@ -2,19 +2,22 @@
 """Makes the files of a release again, from its binary:
 
     pip install grpcio grpcio-tools
-    tests/released/record.py path/to/meridian tests/released/0.3
+    tests/released/record.py path/to/meridian tests/released/0.4
 
 Three nodes talk to each other through taps that keep every frame (the hidden flag --dial). The cluster goes through
 splits, merges, snapshots, elections and a recovery. Then it is stopped, and its data directories are kept. What a release
 has written never changes, so this runs once per release.
 
 The first release has neither leases nor watches, transactions or users, so these steps are left out for it. `third.py`
-has the steps for what the third release has added.
+and `fourth.py` have the steps for what those releases have added.
 """
-import contextlib, json, os, pathlib, shutil, signal, socket, struct, subprocess, sys, tempfile, threading, time
+import contextlib, json, os, pathlib, shutil, signal, subprocess, sys, tempfile, time
 
 sys.dont_write_bytecode = True
+import fourth  # noqa: E402
+import hosts  # noqa: E402
 import third  # noqa: E402
+from taps import Tap, write_frames  # noqa: E402
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 NODES = 3
@@ -126,11 +129,6 @@ version -o json
 kv get
 kv get a --consistency strong
 """.strip().splitlines()
-# A frame: length of the body, kind, whether it is an answer, call; then the body.
-HEAD = struct.Struct(">IBBQ")
-GREETING = b"meridian"
-FRAMES_PER_KIND = 12
-BODY_BYTES_MAX = 8 << 10
 
 
 def generated():
@@ -148,74 +146,12 @@ from meridian.internal.v1 import node_pb2, node_pb2_grpc  # noqa: E402
 from meridian.v1 import kv_pb2, kv_pb2_grpc  # noqa: E402
 
 
-def pieces(heard, at):
-    """The whole frames from a place on: kind, whether it is an answer, start and end. The greeting has the kind `None`."""
-    if at == 0:
-        at = 12 + int.from_bytes(heard[8:12], "big")
-        if at > len(heard):
-            return
-        yield None, False, 0, at
-    while at + HEAD.size <= len(heard):
-        length, kind, is_reply, _call = HEAD.unpack_from(heard, at)
-        end = at + HEAD.size + length
-        if end > len(heard):
-            return
-        yield kind, is_reply, at, end
-        at = end
-
-
-class Tap:
-    """A way to a node that keeps what the caller sends."""
-    all = []
-    # Whether a frame is lost, by its kind, whether it is an answer, and its body.
-    loses = staticmethod(lambda kind, is_reply, body: False)
-
-    def __init__(self, target):
-        self.listener, self.target = socket.create_server(("127.0.0.1", 0)), target
-        self.address = "127.0.0.1:%d" % self.listener.getsockname()[1]
-        threading.Thread(target=self.listen, daemon=True).start()
-
-    def listen(self):
-        while True:
-            caller, _ = self.listener.accept()
-            heard = bytearray()
-            Tap.all.append(heard)
-            try:
-                called = socket.create_connection(("127.0.0.1", self.target))
-            except OSError:
-                caller.close()
-                continue
-            threading.Thread(target=self.carry, args=(caller, called, heard), daemon=True).start()
-            threading.Thread(target=self.carry, args=(called, caller, None), daemon=True).start()
-
-    @staticmethod
-    def carry(source, to, heard):
-        sent = 0
-        try:
-            while data := source.recv(1 << 16):
-                if heard is not None:
-                    heard += data
-                if heard is None or not heard.startswith(GREETING):
-                    to.sendall(data)
-                    continue
-                for kind, is_reply, start, end in pieces(heard, sent):
-                    if not Tap.loses(kind, is_reply, heard[start + HEAD.size:end]):
-                        to.sendall(heard[start:end])
-                    sent = end
-        except OSError:
-            pass
-        for end in (source, to):
-            try:
-                end.shutdown(socket.SHUT_RDWR)
-            except OSError:
-                pass
-
-
 class Cluster:
     def __init__(self, binary):
         commands = subprocess.run([binary, "help"], capture_output=True, text=True).stdout
         self.has_leases = "lease" in commands  # as every release after the first one
         self.has_backups = "backup" in commands  # as every release after the second one
+        self.has_stores = "deploy" in commands  # as every release after the third one
         self.unlisted = 0  # replicas of dropped keyspaces
         self.binary, self.dir = binary, pathlib.Path(tempfile.mkdtemp())
         self.nodes = [None] * NODES
@@ -247,6 +183,17 @@ class Cluster:
             words += ["--etcd-listen", self.etcd_addresses()[index]]
         log = open(self.dir / f"node{index + 1}.log", "a")
         self.nodes[index] = subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=log)
+
+    def form(self):
+        # One after the other, so that n1 is in node1.
+        for index in range(NODES):
+            self.start(index)
+            time.sleep(1)
+            if index == 0:
+                self.ok(0, "init --replicas 3")
+            while json.loads(self.ok(0, "cluster status -o json"))["nodes_alive"] <= index:
+                time.sleep(0.1)
+        self.healthy()
 
     def end(self, how):
         """Sends a signal to each of these nodes, then waits for all."""
@@ -303,7 +250,7 @@ class Cluster:
         if sum(map(len, held.values())) not in (wanted, wanted + NODES) or any(len(set(all)) > 1 for all in held.values()):
             return f"{wanted} replicas wanted: {held}"
         # The open transactions of `accounts` end when the nodes start again, and the leases of `_etcd` are prolonged.
-        names = [space["keyspace"] for space in spaces if space["keyspace"] not in ("accounts", "_etcd")]
+        names = [space["keyspace"] for space in spaces if not space["keyspace"].startswith(("accounts", "_etcd"))]
         known = {partition["partition"] for name in names for partition in self.partitions(name)}
         return {partition: all[0][1] for partition, all in held.items() if partition in known}
 
@@ -477,26 +424,6 @@ def recover(cluster, client):
     cluster.healthy()
 
 
-def write_frames(to):
-    """Keeps a hello, and frames of every kind and of different lengths."""
-    hello, kinds = None, {}
-    for heard in map(bytes, Tap.all):
-        if not heard.startswith(GREETING):
-            continue
-        for kind, reply, start, end in pieces(heard, 0):
-            if kind is None:
-                hello = hello or heard[12:end]
-            elif kind != 0 and end - start - HEAD.size <= BODY_BYTES_MAX:
-                kinds.setdefault((kind, reply), {})[end - start] = heard[start:end]
-    frames = b""
-    for key, by_length in sorted(kinds.items()):
-        kept = [by_length[length] for length in sorted(by_length)][::-(-len(by_length) // FRAMES_PER_KIND)]
-        print(f"frames of kind and answer {key}: {len(kept)} of {len(by_length)} lengths")
-        frames += b"".join(kept)
-    (to / "hello.bin").write_bytes(hello)
-    (to / "frames.bin").write_bytes(frames)
-
-
 def keep(source, to):
     """Copies a data directory, without its reserve of room, and the zeros by which a log file grows ahead."""
     shutil.copytree(source, to, ignore=shutil.ignore_patterns("RESERVE*"))
@@ -562,6 +489,11 @@ def save(cluster, answers, to):
     """Stops the cluster and keeps what it has written, said and sent."""
     to.mkdir(exist_ok=True)
     more_commands, facts = third.fill(cluster) if cluster.has_backups else ([], {})
+    if cluster.has_stores:
+        more_commands += fourth.COMMANDS
+        facts["stores"] = fourth.fill(cluster)
+        answers += fourth.write_batches(cluster, Client(cluster.address(0)), kv_pb2)
+        fourth.send_bundles(Client(cluster.address(0)), kv_pb2)
     cluster.healthy()
     commands = [cluster.run(0, words) for words in COMMANDS + more_commands]
     token = cluster.ok(0, "user add shop --read names/h --expires 3650d").strip() if cluster.has_leases else None
@@ -593,15 +525,7 @@ def save(cluster, answers, to):
 
 
 def record(cluster, to):
-    # One after the other, so that n1 is in node1.
-    for index in range(NODES):
-        cluster.start(index)
-        time.sleep(1)
-        if index == 0:
-            cluster.ok(0, "init --replicas 3")
-        while json.loads(cluster.ok(0, "cluster status -o json"))["nodes_alive"] <= index:
-            time.sleep(0.1)
-    cluster.healthy()
+    cluster.form()
     cluster.ok(1, "keyspace create names --split-at g,n")
     cluster.ok(1, "keyspace create ids --keys integer --max 1000 --partitions 2")
     cluster.ok(2, "keyspace create events --layout hashed --partitions 2")
@@ -635,12 +559,17 @@ def main():
         record(cluster, to)
         if cluster.has_leases:
             (to / "flags.txt").write_text(flags(cluster.binary))
-            toured = tour(cluster.binary, TOUR + third.TOUR if cluster.has_backups else TOUR)
+            later = (third.TOUR if cluster.has_backups else []) + (fourth.TOUR if cluster.has_stores else [])
+            toured = tour(cluster.binary, TOUR + later)
             (to / "tour.jsonl").write_text("".join(json.dumps(ran) + "\n" for ran in toured))
         if cluster.has_backups:
             etcd_address = cluster.etcd_addresses()[0]
             with new_node(cluster.binary, "--etcd-listen", etcd_address) as (address, _folder):
                 third.backups(cluster.binary, address, etcd_address, to / "backups")
+        if cluster.has_stores:
+            fourth.backups(Cluster(cluster.binary), to / "backups")
+            fourth.add_frames_of_a_large_cluster(cluster.binary, to / "frames.bin")
+            hosts.record(cluster.binary, to / "hosts")
     finally:
         for node in filter(None, cluster.nodes):
             node.kill()

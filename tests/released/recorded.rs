@@ -10,7 +10,7 @@ use std::{
 };
 
 /// The releases with recorded files, the first release first.
-pub(crate) const RELEASES: [&str; 3] = ["0.1", "0.2", "0.3"];
+pub(crate) const RELEASES: [&str; 4] = ["0.1", "0.2", "0.3", "0.4"];
 
 /// The path of a file or folder that was recorded from a release.
 pub(crate) fn recorded(release: &str, name: &str) -> PathBuf {
@@ -19,11 +19,13 @@ pub(crate) fn recorded(release: &str, name: &str) -> PathBuf {
 }
 
 /// Bodies of the recorded messages of a kind: the requests, or the replies. There is at least one of each release that
-/// had the kind.
+/// sent the kind.
 pub(crate) fn bodies(kind: Kind, reply: bool) -> Vec<Bytes> {
-    let last_kinds = [Kind::LeadershipCheck, Kind::HistoryQuery];
+    let last_kinds = [Kind::LeadershipCheck, Kind::HistoryQuery, Kind::EtcdCall];
     let without_kind = last_kinds.into_iter().filter(|last| *last < kind).count();
-    RELEASES[without_kind..].iter().flat_map(|release| bodies_of(release, kind, reply)).collect()
+    // From feature level 4 on, bundles replace these two kinds.
+    let end = if matches!(kind, Kind::LeadershipCheck | Kind::EtcdCall) { 3 } else { RELEASES.len() };
+    RELEASES[without_kind..end].iter().flat_map(|release| bodies_of(release, kind, reply)).collect()
 }
 
 pub(crate) fn bodies_of(release: &str, kind: Kind, reply: bool) -> Vec<Bytes> {

@@ -132,6 +132,7 @@ def leave_transactions_open(cluster, client, taps):
     """Stops three transactions half-way, by losing their frames, and then kills all nodes. Each writes two rows of
     `accounts`, whose value is its name."""
     leaders = [partition["leader"] for partition in cluster.partitions("accounts")]
+    assert len(set(leaders)) > 1, "one node leads all partitions of `accounts`: try again"
     other = next(at for at, leader in enumerate(leaders) if leader != leaders[0])
     participant = cluster.partitions("accounts")[other]["partition"]
     letters = ["a", "aho"[other]]

@@ -6,6 +6,8 @@
 #   page      the program of the client's page in docs/use
 #   native    tests what only this language has
 #   gets      the benchmark of benches/clients, in TypeScript and Java
+#
+# Go, TypeScript and Java also leave interface.txt, with a line for each public name or signature.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 root=$(cd "$here/../../../.." && pwd)

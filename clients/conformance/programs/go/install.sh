@@ -15,7 +15,7 @@ git -C source add .
 GIT_AUTHOR_DATE='1700000000 +0000' GIT_COMMITTER_DATE='1700000000 +0000' \
   git -C source -c user.name=test -c user.email=test@example.com -c commit.gpgsign=false commit --quiet --message test
 mkdir -p user/page
-cp "$here"/*.go user
+cp -R "$here"/*.go "$here/interface" user
 program_of_page go go >user/page/main.go
 unformatted=$(gofmt -d source user)
 [ -z "$unformatted" ] || { echo "$unformatted"; exit 1; }
@@ -29,6 +29,7 @@ go vet ./...
 go build -o ../program .
 go build -o ../page ./page
 go test -c -o ../native .
+go run ./interface ../source/clients/go >../interface.txt
 
 planted "$root/clients/go/calls.go" '/session = ticket.number/d' >../source/clients/go/calls.go
 go mod edit -replace "$module/clients/go=../source/clients/go"

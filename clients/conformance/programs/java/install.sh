@@ -21,6 +21,7 @@ planted "$calls" 's/request.apply(number)/request.apply(WriteSession.getDefaultI
 javac -J-XX:TieredStopAtLevel=1 -cp "$libraries" -d classes-planted Calls.java
 
 java=(java -XX:TieredStopAtLevel=1 -XX:+UseSerialGC -Xmx384m -cp)
+"${java[@]}" "classes:$libraries" PublicInterface source/clients/java/target/classes >interface.txt
 command_of program "${java[@]}" "$PWD/classes:$libraries" Program
 command_of planted "${java[@]}" "$PWD/classes-planted:$PWD/classes:$libraries" Program
 command_of page "${java[@]}" "$PWD/classes:$libraries" Shop

@@ -22,6 +22,7 @@ PATH=$client/node_modules/.bin:$PATH
 prettier --check --log-level warn --print-width 120 --single-quote ./*.ts
 eslint --config "$client/eslint.config.mjs" --max-warnings 0 ./*.ts
 tsc
+node "$here/interface.mjs" "$client" >../interface.txt
 cd ..
 
 cp -R user user-planted

@@ -1,0 +1,66 @@
+//! `meridian deploy` goes on with a cluster that a release has set up, and reads the file of hosts as the release did.
+//! `hosts.py` has recorded a `roll` that restarted `h1`, drained `h2`, and failed. `ssh.sh` plays the hosts.
+
+use super::{
+    commands::{has_fields_of, has_values_of, succeeds},
+    copy,
+    fleet::meridian,
+    release,
+};
+use serde_json::{Value, json};
+use std::{env, fs, os::unix::fs::symlink, path::PathBuf};
+use tempfile::TempDir;
+
+const STATE: &str = "meridian-cluster/hosts.json";
+
+/// A copy of the recorded files, in which commands run.
+struct Folder {
+    path: PathBuf,
+    _dir: TempDir,
+}
+
+impl Folder {
+    fn of(name: &str) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().canonicalize().unwrap();
+        copy(&release(name).join("hosts"), &path);
+        symlink(release(name).with_file_name("ssh.sh"), path.join("ssh")).unwrap();
+        let state = fs::read_to_string(path.join("hosts.json")).unwrap().replace("FOLDER", path.to_str().unwrap());
+        fs::create_dir(path.join("meridian-cluster")).unwrap();
+        fs::write(path.join(STATE), state).unwrap();
+        // Recorded certificates would expire.
+        succeeds(meridian().args(["cert", "new", "meridian-cluster/certs", "h1.test"]).current_dir(&path));
+        Self { path, _dir: dir }
+    }
+
+    fn deploy(&self, words: &str) -> Value {
+        let mut command = meridian();
+        command.arg("deploy").args(words.split(' ')).args(["-o", "json"]).current_dir(&self.path);
+        command.env("PATH", format!("{}:{}", self.path.display(), env::var("PATH").unwrap()));
+        serde_json::from_str(&succeeds(&mut command)).unwrap()
+    }
+
+    fn json(&self, file: &str) -> Value {
+        serde_json::from_slice(&fs::read(self.path.join(file)).unwrap()).unwrap()
+    }
+}
+
+#[test]
+fn a_cluster_that_the_fourth_release_has_deployed_goes_on() {
+    let folder = Folder::of("0.4");
+    let printed = folder.json("printed.json");
+    let mut state = folder.json(STATE);
+    has_values_of(&folder.deploy("status"), &printed["status"], "status");
+
+    // Writes the new certificates to the hosts, and resumes the drained node.
+    has_fields_of(&folder.deploy("up"), &printed["up"], "up");
+    assert!(fs::read_to_string(folder.path.join("commands")).unwrap().contains("node resume 2"));
+    state["drained"] = Value::Null;
+    has_values_of(&folder.json(STATE), &state, STATE);
+
+    let plan = folder.deploy("roll --dry-run");
+    has_fields_of(&plan, &printed["roll"], "roll");
+    assert_eq!(plan["hosts"][0]["steps"], json!([]), "h1 was restarted already");
+    assert_eq!(folder.deploy("up --file hosts.toml")["changed"], false, "the file describes the same cluster");
+    has_values_of(&folder.json(STATE), &state, STATE);
+}
