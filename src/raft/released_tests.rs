@@ -68,6 +68,9 @@ fn messages_between_replicas_are_unchanged() {
         messages::encode_check(address, &messages::decode_check(rest).unwrap())
     });
     answers(Kind::LeadershipCheck, |_nothing| Status::Ok.body());
+    is_unchanged(Kind::LeadershipChecks, false, |body| {
+        messages::encode_checks(&messages::decode_checks(body).unwrap())
+    });
     is_unchanged(Kind::Sleep, false, |body| idle::encode(&idle::decode(body).unwrap()));
     is_unchanged(Kind::Sleep, true, |body| {
         assert!(body.iter().all(|agrees| *agrees <= 1));

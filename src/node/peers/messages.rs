@@ -88,3 +88,18 @@ pub(crate) struct NodeNews {
     #[prost(message, optional, tag = "6")]
     pub(crate) label: Option<Label>,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::recorded::is_unchanged;
+    use meridian_transport::Kind;
+    use prost::Message as _;
+
+    #[test]
+    fn beats_and_news_of_the_releases_are_unchanged() {
+        is_unchanged(Kind::Beat, false, |body| Beat::decode(body).unwrap().encode_to_vec().into());
+        is_unchanged(Kind::News, false, |body| Cursor::decode(body).unwrap().encode_to_vec().into());
+        is_unchanged(Kind::News, true, |body| News::decode(body).unwrap().encode_to_vec().into());
+    }
+}

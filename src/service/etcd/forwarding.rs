@@ -207,5 +207,16 @@ mod tests {
             Call::received(body).unwrap();
         }
         is_unchanged(Kind::EtcdCall, true, |body| write_answer(read_answer(body).unwrap()));
+        is_unchanged(Kind::EtcdCalls, false, |body| {
+            let List { items, store } = List::decode(body).unwrap();
+            for call in &items {
+                Call::received(call.clone()).unwrap();
+            }
+            write_list(items, store)
+        });
+        is_unchanged(Kind::EtcdCalls, true, |body| {
+            let List { items, store } = List::decode(body).unwrap();
+            write_list(items.into_iter().map(|answer| write_answer(read_answer(answer).unwrap())).collect(), store)
+        });
     }
 }

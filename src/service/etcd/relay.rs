@@ -249,6 +249,13 @@ impl Drop for Inlet {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::recorded::is_unchanged;
+
+    #[test]
+    fn questions_and_pieces_of_the_releases_are_unchanged() {
+        is_unchanged(Kind::EtcdRelay, false, |body| Question::decode(body).unwrap().encode_to_vec().into());
+        is_unchanged(Kind::EtcdRelay, true, |body| Piece::decode(body).unwrap().encode_to_vec().into());
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_parked_reply_comes_in_pieces_until_nobody_pulls() {
