@@ -14,7 +14,7 @@
 //!
 //! How to add a format that older releases cannot read:
 //!
-//! 1. It belongs to [`Level::LATEST`]. If a release with this level is out, add a level first.
+//! 1. It belongs to level 5, because level 4 is released. The first such format adds that level as [`Level::LATEST`].
 //! 2. Where it would be proposed or sent, call [`ClusterLevel::require`]. The user then reads what to do.
 //! 3. Reading needs no check: a release reads all formats of the levels that it knows.
 

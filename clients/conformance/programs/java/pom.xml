@@ -6,7 +6,7 @@
   <version>0</version>
 
   <dependencies>
-    <dependency><groupId>io.meridian</groupId><artifactId>meridian-client</artifactId><version>0.4.0</version></dependency>
+    <dependency><groupId>io.meridian</groupId><artifactId>meridian-client</artifactId><version>0.5.0</version></dependency>
   </dependencies>
 
   <build>
