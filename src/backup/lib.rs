@@ -8,7 +8,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `target` | the folder or bucket |
+//! | `storage` | the folder or bucket |
 //! | `key`, `manifest`, `quota`, `frame`, `file`, `changes` | the format: encryption, the description of a backup, files of rows and of changes |
 //! | `series` | the backups in a target: lists them, and checks that their files exist |
 //! | `timeline` | the backups and the changes in a target: finds those that restore a time, and removes old ones |
@@ -42,7 +42,7 @@ mod quota;
 mod replay;
 mod restore;
 mod series;
-mod target;
+mod storage;
 mod timeline;
 mod view;
 
@@ -59,5 +59,5 @@ pub use progress::Progress;
 pub use quota::SavedQuota;
 pub use restore::{RestoreOptions, Restored, restore, restore_users};
 pub use series::Series;
-pub use target::Target;
+pub use storage::Target;
 pub use timeline::{Chosen, Outdated, Period, Timeline, Wanted};

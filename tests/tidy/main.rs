@@ -53,6 +53,14 @@ fn no_folder_of_the_sources_has_more_than_twenty_files() {
 }
 
 #[test]
+fn no_folder_of_the_sources_is_named_target() {
+    let mut files = Vec::new();
+    rust_files(&root().join("src"), &mut files);
+    files.retain(|file| file.strip_prefix(root()).unwrap().iter().any(|name| name == "target"));
+    assert!(files.is_empty(), "editors and copying tools skip these as the output of a build: {files:?}");
+}
+
+#[test]
 fn every_source_file_keeps_every_rule() {
     let src = root().join("src");
     let mut files = Vec::new();
