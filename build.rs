@@ -9,10 +9,7 @@ fn main() -> Result<(), Box<dyn Error>> {
              your `debug!` and `trace!` lines from release builds. Add `default-features = false` to the dependency"
         );
     }
-    // `deploy/trained.sh` builds a faster program from the same sources; its version says so, for people who measure it.
-    let trained = env::var("CARGO_ENCODED_RUSTFLAGS").is_ok_and(|flags| flags.contains("profile-use"));
-    let build = [commit(), if trained { "trained".to_owned() } else { String::new() }];
-    let build = build.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(".");
+    let build = commit();
     let plus = if build.is_empty() { "" } else { "+" };
     println!("cargo:rustc-env=MERIDIAN_VERSION={}{plus}{build}", env::var("CARGO_PKG_VERSION")?);
     Ok(())

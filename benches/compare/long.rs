@@ -128,7 +128,7 @@ impl Long {
         dir: &Path,
     ) -> anyhow::Result<()> {
         let program = system.program(&options.binary);
-        if self.wanted.contains(&KILL_EQUAL) && system.has_election_timeout() {
+        if self.wanted.contains(&KILL_EQUAL) {
             let dir = dir.join("equal");
             std::fs::create_dir(&dir)?;
             let shape = (options.partitions, LOSS_ROWS);

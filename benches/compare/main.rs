@@ -12,7 +12,7 @@
 //! | `process` | starts and watches the processes of the systems |
 //! | `grpc`, `wire` | clients for systems with gRPC, and for those with a protocol of their own |
 //! | `shared` | what the clients of all systems share |
-//! | `meridian`, `etcd`, `redis`, `nats` | one system each |
+//! | `meridian`, `etcd`, `redis` | one system each |
 //! | `system` | all systems behind one interface |
 //! | `workload` | which operations clients send |
 //! | `load` | runs the clients and measures them |
@@ -37,7 +37,6 @@ mod instructions;
 mod load;
 mod long;
 mod meridian;
-mod nats;
 mod options;
 mod partitions;
 mod plot;
@@ -190,7 +189,7 @@ fn chosen(options: &Options) -> anyhow::Result<(Vec<Workload>, Vec<&'static str>
 
 /// The ways whose systems are installed, and the facts about this run.
 fn installed(options: &Options) -> anyhow::Result<(Vec<Way>, Facts)> {
-    let all = [Way::Meridian, Way::MeridianUnary, Way::MeridianEtcd, Way::Etcd, Way::Redis, Way::Nats];
+    let all = [Way::Meridian, Way::MeridianUnary, Way::MeridianEtcd, Way::Etcd, Way::Redis];
     let wanted: Vec<Way> =
         all.into_iter().filter(|way| options.only.is_empty() || options.only.contains(way)).collect();
     let mut versions = BTreeMap::new();

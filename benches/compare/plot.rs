@@ -85,7 +85,6 @@ fn draw_bar(svg: &mut String, y: usize, bar: &Bar, longest: f64) {
         Way::MeridianEtcd => "#7a5fb0",
         Way::Etcd => "#e08a2b",
         Way::Redis => "#9a9a9a",
-        Way::Nats => "#5aa469",
     };
     let (end, middle) = (x(bar.value), y + BAR_HEIGHT / 2);
     let _infallible = writeln!(

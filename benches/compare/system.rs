@@ -3,13 +3,12 @@
 //! Every system has three replicas, stores its data on the same disk, and syncs a write before it answers it.
 
 use crate::{
-    etcd, meridian, nats,
+    etcd, meridian,
     process::{Servers, free_addresses},
     redis,
-    shared::{Channels, Elections, Leaders, Level, Nodes, REPLICAS, ScanKind, ready},
+    shared::{Channels, Elections, Level, Nodes, REPLICAS, ScanKind, ready},
 };
 use anyhow::Context as _;
-use arc_swap::ArcSwap;
 use bytes::Bytes;
 use std::{
     ops::Range,
@@ -26,7 +25,6 @@ pub(crate) enum System {
     MeridianEtcd,
     Etcd,
     Redis,
-    Nats,
 }
 
 /// A system, and the kind of client through which it is used.
@@ -42,12 +40,10 @@ pub(crate) enum Way {
     Etcd,
     /// Redis Cluster through connections of each client's own
     Redis,
-    /// NATS JetStream's key-value store through a connection per client
-    Nats,
 }
 
 impl System {
-    pub(crate) const ALL: [Self; 5] = [Self::Meridian, Self::MeridianEtcd, Self::Etcd, Self::Redis, Self::Nats];
+    pub(crate) const ALL: [Self; 4] = [Self::Meridian, Self::MeridianEtcd, Self::Etcd, Self::Redis];
 
     pub(crate) const fn name(self) -> &'static str {
         match self {
@@ -55,7 +51,6 @@ impl System {
             Self::MeridianEtcd => "Meridian-etcd",
             Self::Etcd => "etcd",
             Self::Redis => "Redis",
-            Self::Nats => "NATS",
         }
     }
 
@@ -65,7 +60,6 @@ impl System {
             Self::Meridian | Self::MeridianEtcd => "cargo build --release",
             Self::Etcd => "apt install etcd-server",
             Self::Redis => "apt install redis-server",
-            Self::Nats => "go install github.com/nats-io/nats-server/v2@latest",
         }
     }
 
@@ -76,7 +70,6 @@ impl System {
             Self::MeridianEtcd => Way::MeridianEtcd,
             Self::Etcd => Way::Etcd,
             Self::Redis => Way::Redis,
-            Self::Nats => Way::Nats,
         }
     }
 
@@ -101,7 +94,6 @@ impl System {
             }
             Self::Etcd => etcd::start(program, &dir).await?,
             Self::Redis => redis::start(program, &dir, elections).await?,
-            Self::Nats => nats::start(program, &dir).await?,
         };
         Ok(Cluster { system: self, servers, addresses })
     }
@@ -112,23 +104,15 @@ impl System {
             Self::Meridian => meridian::is_whole(addresses).await,
             Self::Etcd | Self::MeridianEtcd => etcd::leaders(&Channels::new(addresses)?).await.map(drop),
             Self::Redis => redis::masters(addresses).await.map(drop),
-            Self::Nats => nats::leaders(addresses).await.map(drop),
         }
     }
 
-    /// How long to measure after the leader was lost. With default settings Redis replaces a master after 15 to 23 s,
-    /// and NATS a leader after 4 to 9 s.
+    /// How long to measure after the leader was lost. With default settings Redis replaces a master after 15 to 23 s.
     pub(crate) const fn loss_patience(self) -> Duration {
         Duration::from_secs(match self {
             Self::Meridian | Self::MeridianEtcd | Self::Etcd => 10,
-            Self::Nats => 20,
             Self::Redis => 30,
         })
-    }
-
-    /// Whether its election timeout can be set.
-    pub(crate) const fn has_election_timeout(self) -> bool {
-        !matches!(self, Self::Nats)
     }
 
     pub(crate) fn program(self, meridian: &Path) -> PathBuf {
@@ -136,7 +120,6 @@ impl System {
             Self::Meridian | Self::MeridianEtcd => meridian.to_owned(),
             Self::Etcd => "etcd".into(),
             Self::Redis => "redis-server".into(),
-            Self::Nats => "nats-server".into(),
         }
     }
 }
@@ -148,7 +131,6 @@ impl Way {
             Self::MeridianEtcd => System::MeridianEtcd,
             Self::Etcd => System::Etcd,
             Self::Redis => System::Redis,
-            Self::Nats => System::Nats,
         }
     }
 
@@ -160,7 +142,6 @@ impl Way {
             Self::MeridianEtcd => "Meridian, etcd's API",
             Self::Etcd => "etcd",
             Self::Redis => "Redis (weaker)",
-            Self::Nats => "NATS JetStream",
         }
     }
 
@@ -194,7 +175,6 @@ impl Cluster {
             System::Meridian => meridian::leaders(&Channels::new(&self.addresses)?).await?,
             System::Etcd | System::MeridianEtcd => etcd::leaders(&Channels::new(&self.addresses)?).await?,
             System::Redis => return Ok(redis::masters(&self.addresses).await?[0]),
-            System::Nats => nats::leaders(&self.addresses).await?,
         };
         leaders.of(&[]).context("no node leads")
     }
@@ -206,7 +186,6 @@ pub(crate) enum Connector {
     MeridianUnary(Channels),
     Etcd(Channels),
     Redis(Vec<String>),
-    Nats(Vec<String>, Arc<ArcSwap<Leaders>>),
 }
 
 impl Connector {
@@ -219,7 +198,6 @@ impl Connector {
             }
             Way::Etcd | Way::MeridianEtcd => Self::Etcd(Channels::new(&addresses)?),
             Way::Redis => Self::Redis(addresses),
-            Way::Nats => Self::Nats(addresses, Arc::default()),
         };
         connector.refresh_leaders().await?;
         Ok(connector)
@@ -230,7 +208,6 @@ impl Connector {
         match self {
             Self::MeridianUnary(channels) => channels.leaders.store(Arc::new(meridian::leaders(channels).await?)),
             Self::Etcd(channels) => channels.leaders.store(Arc::new(etcd::leaders(channels).await?)),
-            Self::Nats(addresses, leaders) => leaders.store(Arc::new(nats::leaders(addresses).await?)),
             // These clients follow the redirections of the nodes.
             Self::Meridian(_) | Self::Redis(_) => {}
         }
@@ -252,7 +229,6 @@ impl Connector {
             Self::MeridianUnary(channels) => Caller::MeridianUnary(meridian::Unary::new(channels, client)),
             Self::Etcd(channels) => Caller::Etcd(etcd::Unary::new(channels, client)),
             Self::Redis(addresses) => Caller::Redis(redis::Caller::new(addresses, client)),
-            Self::Nats(addresses, leaders) => Caller::Nats(nats::Caller::new(addresses, leaders, client)),
         }
     }
 }
@@ -263,7 +239,6 @@ pub(crate) enum Caller {
     MeridianUnary(meridian::Unary),
     Etcd(etcd::Unary),
     Redis(redis::Caller),
-    Nats(nats::Caller),
 }
 
 impl Caller {
@@ -273,7 +248,6 @@ impl Caller {
             Self::MeridianUnary(unary) => unary.put(key, value).await,
             Self::Etcd(unary) => unary.put(key, value).await,
             Self::Redis(redis) => redis.put(&key, &value).await,
-            Self::Nats(nats) => nats.put(&key, &value).await,
         }
     }
 
@@ -284,7 +258,6 @@ impl Caller {
             Self::MeridianUnary(unary) => unary.get(key, level).await,
             Self::Etcd(unary) => unary.get(key, level).await,
             Self::Redis(redis) => redis.get(&key, level).await,
-            Self::Nats(nats) => nats.get(&key, level).await,
         }
     }
 
@@ -294,7 +267,7 @@ impl Caller {
             Self::Meridian(rows, _) => meridian::transact(rows, keys, value).await,
             Self::MeridianUnary(unary) => unary.transact(keys, value).await,
             Self::Etcd(unary) => unary.transact(keys, value).await,
-            Self::Redis(_) | Self::Nats(_) => anyhow::bail!("it has no such transactions"),
+            Self::Redis(_) => anyhow::bail!("it has no such transactions"),
         }
     }
 
@@ -304,7 +277,7 @@ impl Caller {
             Self::Meridian(rows, _) => meridian::update(rows, key, value).await,
             Self::MeridianUnary(unary) => unary.update(key, value).await,
             Self::Etcd(unary) => unary.update(&[key], value).await,
-            Self::Redis(_) | Self::Nats(_) => anyhow::bail!("it has no such transactions"),
+            Self::Redis(_) => anyhow::bail!("it has no such transactions"),
         }
     }
 
@@ -313,7 +286,7 @@ impl Caller {
         match self {
             Self::Meridian(rows, _) => meridian::transfer(rows, keys, value).await,
             Self::Etcd(unary) => unary.update(&keys, value).await,
-            Self::MeridianUnary(_) | Self::Redis(_) | Self::Nats(_) => {
+            Self::MeridianUnary(_) | Self::Redis(_) => {
                 anyhow::bail!("it is not measured with transfers")
             }
         }
@@ -325,7 +298,7 @@ impl Caller {
             Self::Meridian(rows, _) => meridian::scan(&rows.keyspace, form, range, limit).await,
             Self::MeridianUnary(unary) => unary.scan(form, range, limit).await,
             Self::Etcd(unary) => unary.scan(form, range, limit).await,
-            Self::Redis(_) | Self::Nats(_) => anyhow::bail!("there are no ranges over its keys"),
+            Self::Redis(_) => anyhow::bail!("there are no ranges over its keys"),
         }
     }
 
@@ -335,7 +308,7 @@ impl Caller {
             Self::Meridian(rows, _) => meridian::scan_long(&rows.keyspace, numbers, seen).await,
             Self::MeridianUnary(unary) => unary.scan_long(numbers, seen).await,
             Self::Etcd(unary) => unary.scan_long(numbers, seen).await,
-            Self::Redis(_) | Self::Nats(_) => anyhow::bail!("there are no ranges over its keys"),
+            Self::Redis(_) => anyhow::bail!("there are no ranges over its keys"),
         }
     }
 
@@ -350,7 +323,6 @@ impl Caller {
             Self::MeridianUnary(unary) => unary.choice.turn(),
             Self::Etcd(unary) => unary.choice.turn(),
             Self::Redis(redis) => redis.turn(),
-            Self::Nats(nats) => nats.turn(),
             Self::Meridian(..) => {}
         }
     }
@@ -362,7 +334,6 @@ impl Caller {
             Self::MeridianUnary(_) => anyhow::bail!("Meridian is filled through the library"),
             Self::Etcd(unary) => unary.put_many(rows).await,
             Self::Redis(redis) => redis.put_many(&rows).await,
-            Self::Nats(nats) => nats.put_many(&rows).await,
         }
     }
 }
