@@ -18,7 +18,7 @@
 //!   detect the bug.
 
 #[cfg(debug_assertions)]
-pub use planting::{planted, reached, set, set_from_env};
+pub use planting::{is_any_planted, planted, reached, set, set_from_env};
 
 /// The environment variable that plants a bug in a process, such as `MERIDIAN_PLANT=ack-before-fsync`.
 pub const VARIABLE: &str = "MERIDIAN_PLANT";
@@ -279,6 +279,13 @@ pub const fn planted(_bug: Bug) -> bool {
     false
 }
 
+/// Whether any bug is planted: never, in a build without debug assertions.
+#[cfg(not(debug_assertions))]
+#[must_use]
+pub const fn is_any_planted() -> bool {
+    false
+}
+
 #[cfg(debug_assertions)]
 mod planting {
     use super::{Bug, VARIABLE};
@@ -298,6 +305,12 @@ mod planting {
             REACHED.set(REACHED.get() + 1);
         }
         is
+    }
+
+    /// Whether any bug is planted, in this thread or in the whole process.
+    #[must_use]
+    pub fn is_any_planted() -> bool {
+        HERE.get().is_some() || PROCESS.get().is_some()
     }
 
     /// Plants a bug in this thread, instead of the one before. A simulation runs in a single thread.

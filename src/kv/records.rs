@@ -16,8 +16,11 @@ use super::reply::Preview;
 use super::step::{Anchor, Outline};
 use super::table::Expiry;
 use bytes::Bytes;
-use meridian_base::key::{Layout, Span, Version};
 use meridian_base::plant::{Bug, planted};
+use meridian_base::{
+    invariant,
+    key::{Layout, Span, Version},
+};
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 use std::ops::Bound::Included;
 
@@ -95,6 +98,25 @@ fn of_keys<'a, V>(
 impl Records {
     pub(super) fn is_empty(&self) -> bool {
         self.records.is_empty() && self.coordinations.is_empty()
+    }
+
+    /// Asserts the invariants at the top of this file. `now` is the time of the partition.
+    pub(super) fn audit(&self, bounds: &Bounds, now: Version) {
+        let mut exact = Self::default();
+        exact.merge(self.clone());
+        invariant!(
+            self.written == exact.written && self.read == exact.read && self.ranges == exact.ranges,
+            "the locks are those of the prepared transactions"
+        );
+        invariant!(self.bytes == exact.bytes, "the counted bytes are those of the records");
+        invariant!(self.written.keys().chain(self.read.keys()).all(|key| bounds.holds(key)), "locked keys are owned");
+        for ((id, _), record) in &self.records {
+            invariant!(record.at <= now, "no record is newer than its partition");
+            for (key, _) in &record.writes {
+                let mut holders = self.read.get(key).into_iter().flatten().chain([&self.written[key].0]);
+                invariant!(holders.all(|holder| holder == id), "an exclusive lock excludes other transactions");
+            }
+        }
     }
 
     /// Whether no row is locked.

@@ -28,8 +28,11 @@
 use super::codec::{DecodeError, Reader, mix, put_u64, put_varint};
 use super::item::WriteId;
 use super::reply::{self, Answer, Effect, Refusal};
-use meridian_base::key::{Version, version_at};
 use meridian_base::plant::{Bug, planted};
+use meridian_base::{
+    invariant,
+    key::{Version, version_at},
+};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
@@ -196,6 +199,17 @@ impl Sessions {
 
     pub(super) fn clients(&self) -> &Clients {
         &self.clients
+    }
+
+    /// Asserts that the sums and the order of use agree with the clients.
+    pub(super) fn audit(&self) {
+        for (id, client) in &self.clients {
+            client.audit();
+            invariant!(self.by_use.contains(&(client.last_used, *id)), "each client is in the order of use");
+        }
+        invariant!(self.by_use.len() == self.clients.len(), "only known clients are in the order of use");
+        let bytes: u64 = self.clients.values().map(|client| client.bytes).sum();
+        invariant!(self.totals.bytes == bytes, "the counted bytes are those of the clients");
     }
 
     /// Whether an answer to an item of a batch is remembered.
@@ -378,6 +392,15 @@ impl Sessions {
 }
 
 impl Client {
+    fn audit(&self) {
+        let answers = || self.answers.iter();
+        let order = answers().map(|answer| (answer.sequence, answer.fingerprint));
+        invariant!(order.is_sorted_by(|one, next| one < next), "answers are in order, and each write has one");
+        invariant!(answers().all(|answer| answer.sequence >= self.floor), "no answer lies below the floor");
+        invariant!(self.bytes == answers().map(Remembered::bytes).sum::<u64>(), "the bytes of answers are counted");
+        invariant!(self.items == answers().filter(|answer| answer.is_item).count() as u64, "items are counted");
+    }
+
     /// See [`Sessions::recall`].
     fn recall(&self, session: &WriteId, fingerprint: u64) -> Option<Answer> {
         let reused = Some(Err(Refusal::SequenceReused { sequence: session.sequence }));

@@ -6,7 +6,7 @@ use super::extra::Extra;
 use super::records::Records;
 use super::session::Sessions;
 use super::table::Table;
-use meridian_base::key::Version;
+use meridian_base::{invariant, key::Version};
 
 /// Most changes that the store of etcd's API forgets for each entry. A compaction can make millions needless at once.
 const FORGOTTEN_MAX: usize = if cfg!(test) { 5 } else { 10_000 };
@@ -76,6 +76,8 @@ impl State {
         {
             extra.last_change = history.last_change();
             let held_after = extra.held_after(self.last_version);
+            let horizon_max =
+                held_after.filter(|_| cfg!(debug_assertions)).map(|held| held.max(history.horizon(&[], None)));
             if let Some(etcd) = &mut extra.etcd {
                 let until = etcd.needless_until().min(reported).min(held_after.unwrap_or(Version::MAX));
                 history.forget_some(until, FORGOTTEN_MAX);
@@ -84,6 +86,10 @@ impl State {
             } else if let Some(until) = held_after {
                 history.forget_until(until);
             }
+            invariant!(
+                horizon_max.is_none_or(|max| history.horizon(&[], None) <= max),
+                "changes stay while a hold needs them"
+            );
         }
     }
 }

@@ -22,6 +22,7 @@ use crate::upkeep::retention;
 use bytes::Bytes;
 use meridian_base::{
     error::{Error, Reason},
+    invariant,
     key::{DRIVER, NodeId, PartitionId, Replica},
     plant::{Bug, planted},
 };
@@ -81,6 +82,7 @@ pub fn apply(node: &Node, delta: MapDelta) -> DeltaResult {
     let result = node.routing.apply(delta);
     if result == DeltaResult::Applied {
         let map = node.routing.map();
+        invariant!(map.version() > old.version(), "the version of the map only rises");
         if standing(&map) == Some(Standing::Removed) && standing(&old) != standing(&map) {
             tracing::warn!(node = %node.id(), "this node was removed from the cluster; its process can be stopped");
         }
@@ -196,7 +198,9 @@ async fn run_replica(
     partition: &placement::Partition,
     replica: Replica,
 ) -> Result<(), Error> {
-    let (id, replicas) = (partition.id, &node.replicas);
+    invariant!(node.saved_map.version() >= map.version(), "a replica is created only by a durable map");
+    let id = partition.id;
+    let replicas = &node.replicas;
     if id == DRIVER {
         open_driver(node, replica).await?;
         return Ok(());
@@ -290,6 +294,7 @@ pub(super) async fn open_driver(node: &Arc<Node>, replica: Replica) -> Result<Gr
 
 /// Destroys the replicas that a map of this version does not give to this node any more.
 async fn destroy_unwanted(node: &Node, wanted: &BTreeSet<PartitionId>, version: u64) {
+    invariant!(node.saved_map.version() >= version, "a replica is destroyed only by a durable map");
     for here in node.partitions() {
         if wanted.contains(&here.id) || version < here.known_from || planted(Bug::ReplacedReplicaKept) {
             continue;

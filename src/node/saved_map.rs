@@ -7,6 +7,7 @@
 use futures_util::future::BoxFuture;
 use meridian_base::{
     feature::Level,
+    invariant,
     key::NodeId,
     plant::{Bug, planted},
 };
@@ -57,6 +58,7 @@ impl SavedMap {
         if map.version() <= old.version() && !is_due {
             return Ok(());
         }
+        invariant!(map.version() >= old.version(), "the saved map never goes back");
         let can_wait = !is_due
             && map.feature_level() >= Level::FOURTH
             && map.nodes().len() + map.partition_table().len() > self.small_max

@@ -12,7 +12,10 @@
 //! * a bundle has the earliest deadline of its requests, and shortens none by more than a sixteenth. So the requests need
 //!   no timers of their own.
 
-use meridian_base::error::{Error, Outcome};
+use meridian_base::{
+    error::{Error, Outcome},
+    invariant,
+};
 use meridian_env as env;
 use parking_lot::Mutex;
 use std::{
@@ -173,7 +176,9 @@ impl<R, A> Bundle<R, A> {
         self.requests.push(request);
         self.callers.0.push_back(caller);
         self.bytes += bytes;
-        (self.deadline, self.latest_deadline) = (self.deadline.min(deadline), self.latest_deadline.max(deadline));
+        self.deadline = self.deadline.min(deadline);
+        self.latest_deadline = self.latest_deadline.max(deadline);
+        invariant!(self.latest_deadline - self.deadline <= self.spread_max, "a bundle shortens no deadline by much");
     }
 }
 

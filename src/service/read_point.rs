@@ -6,6 +6,7 @@
 use meridian_base::{
     error::{Error, Reason},
     feature::Level,
+    invariant,
     key::{PartitionId, Version},
     plant::{Bug, planted},
 };
@@ -181,7 +182,10 @@ async fn wait_for_read_index(
     let group = partition.group();
     let quorum_lost = || node.liveness().quorum_lost(&group.status().voters);
     match while_quorum(node, partition, group.read_index(level, deadline)).await {
-        Ok(_) => Ok(()),
+        Ok(at) => {
+            invariant!(group.applied().index >= at.index, "a read waits until its read index is applied");
+            Ok(())
+        }
         Err(ReadIndexError::Timeout) if !quorum_lost() => {
             Err(Error::new(Reason::DeadlineExceeded, format!("partition {} confirmed no leader in time", partition.id)))
         }

@@ -16,7 +16,7 @@ pub(crate) use orders::Orders;
 pub(crate) use revisions::Revisions;
 
 use super::codec::{DecodeError, Reader, mix, put_u64, put_varint};
-use meridian_base::key::Version;
+use meridian_base::{invariant, key::Version};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// After rows were restored or recovered, the revision jumps by this much. Clients may remember revisions that were lost,
@@ -76,6 +76,15 @@ impl Etcd {
     fn with(revisions: Revisions, compacted: i64) -> Self {
         let orders = Orders::default();
         Self { revisions, orders, compacted, leases: BTreeMap::new(), ends: BTreeSet::new(), lease_digest: 0 }
+    }
+
+    /// Asserts that revisions and leases are consistent. `now` is the time of the partition.
+    pub(crate) fn audit(&self, now: Version) {
+        let revision = self.revisions.last();
+        invariant!(self.compacted <= revision, "the compacted revision exists");
+        invariant!(self.revisions.version_of(revision) <= now, "no revision is newer than its partition");
+        let ends: BTreeSet<_> = self.leases.iter().map(|(id, lease)| (lease.ends_ms, *id)).collect();
+        invariant!(self.ends == ends, "each lease is listed by its end");
     }
 
     /// Raises the revision to `revision` if it is lower, and then compacts everything before it.

@@ -6,7 +6,7 @@
 //! Invariant: there is a run, and revisions and versions both go up from each run to the next.
 
 use crate::codec::{DecodeError, Reader, put_varint};
-use meridian_base::key::Version;
+use meridian_base::{invariant, key::Version};
 use std::collections::VecDeque;
 
 /// The versions of the revisions from [`Revisions::first`] to [`Revisions::last`].
@@ -33,6 +33,7 @@ impl Revisions {
 
     /// Adds the next revision.
     pub(crate) fn push(&mut self, version: Version) {
+        invariant!(version > self.version_of(self.last), "versions rise with revisions");
         self.last += 1;
         if in_run(self.runs[self.runs.len() - 1], self.last) != version {
             self.runs.push_back((self.last, version));

@@ -24,8 +24,11 @@ use crate::reply::{Answer, Committed, Effect, ItemResult, RangeDeletion, Refusal
 use crate::state::State;
 use crate::table::{Expiry, PREFETCH_ROWS_MAX, PackedRow, RowRef};
 use bytes::Bytes;
-use meridian_base::key::{Span, Tokens, VERSION_COUNTER_BITS, Version};
 use meridian_base::plant::{Bug, planted};
+use meridian_base::{
+    invariant,
+    key::{Span, Tokens, VERSION_COUNTER_BITS, Version},
+};
 
 /// No entry raises the time of a partition further, so that versions are left for writes. Part of the format.
 pub(super) const CLOSE_MAX: Version = Version::MAX - (1 << 48);
@@ -69,6 +72,7 @@ impl Store {
         self.state.sessions.expire(self.state.last_version);
         self.entry_ms = command.stamp >> VERSION_COUNTER_BITS;
         self.reply_room = ETCD_REPLY_BYTES_MAX;
+        let rows_before = self.state.table.digest();
         self.remove_ended();
         let mut replies = Vec::with_capacity(command.writes.len());
         let chunks = command.writes.chunks(PREFETCH_ROWS_MAX).zip(fingerprints.chunks(PREFETCH_ROWS_MAX));
@@ -83,6 +87,9 @@ impl Store {
             );
         }
         self.state.trim_history(last_version);
+        invariant!(self.state.last_version >= last_version, "the time of a partition only rises");
+        invariant!(self.sealed().is_none() || self.state.table.digest() == rows_before, "sealed rows do not change");
+        self.audit_if_due();
         replies
     }
 
@@ -314,6 +321,8 @@ impl Store {
     }
 
     fn execute_edit(&mut self, item: &Item, edit: Edit<'_>, version: Version) -> ItemResult {
+        invariant!(self.state.bounds.check(&item.key).is_ok(), "a partition writes only keys that it owns");
+        invariant!(self.lock_against_item(item).is_none(), "a locked row is not written");
         let table = &mut self.state.table;
         let previous = if item.return_previous { table.get(&item.key).as_ref().map(RowRef::to_row) } else { None };
         let (existed, number) = match edit {

@@ -79,7 +79,7 @@ impl Store {
         locked.or_else(|| self.writer_of_checks(&prepare.checks, Version::MAX))
     }
 
-    fn lock_against_item(&self, item: &Item) -> Option<Lock> {
+    pub(super) fn lock_against_item(&self, item: &Item) -> Option<Lock> {
         match item.action {
             // Value and version stay, so readers do not notice. A lock is renewed while transactions require it.
             Action::Touch { .. } => self.writer(Keys::One(&item.key), Version::MAX),

@@ -14,6 +14,7 @@
 //! | this one | reads single rows, takes and restores snapshots |
 
 mod apply;
+mod audit;
 mod changes;
 mod etcd;
 mod expiry;

@@ -85,7 +85,10 @@ impl Store {
         let (last_version, extra) = (*last_version, extra.clone());
         let records = if planted(Bug::SplitCopiesRecords) { all } else { all.within(&bounds) };
         let state = State { bounds, table, sessions, applied: SEED_INDEX, last_version, extra, records };
-        Some(Child { split: split.clone(), store: state.into() })
+        let store = Store::from(state);
+        self.audit();
+        store.audit();
+        Some(Child { split: split.clone(), store })
     }
 
     fn absorb(&mut self, snapshot: &Bytes) {
@@ -113,6 +116,7 @@ impl Store {
         }
         self.state.last_version = self.state.last_version.max(right.last_version);
         self.state.trim_history(0);
+        self.audit();
     }
 
     /// Sets the span and the epoch, and drops the rows outside of the span, which belong to other partitions. This is
@@ -134,6 +138,7 @@ impl Store {
             self.next_version();
             self.advance_etcd(|now| now + REVISION_JUMP);
         }
+        self.audit();
     }
 
     /// Where a split leaves about half of the bytes on either side: the position of the first row that has at least half of

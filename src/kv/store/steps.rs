@@ -23,6 +23,7 @@ use crate::{
 };
 use bytes::Bytes;
 use meridian_base::{
+    invariant,
     key::{Version, version_at},
     plant::{Bug, planted},
 };
@@ -133,6 +134,10 @@ impl Store {
             ranges: checks.ranges.iter().map(|range| copy_span(&range.span)).collect(),
             writes: items.iter().zip(edits).map(write).collect(),
         };
+        invariant!(
+            record.writes.iter().all(|(key, _)| self.state.records.holder(Keys::One(key)).is_none()),
+            "a key with an exclusive lock has no other lock"
+        );
         self.state.records.insert((step.id, *part), record);
         if let Some(outline) = outline.clone() {
             let coordination = Coordination { map_version: anchor.map_version, outline, committed: None };
@@ -198,6 +203,7 @@ impl Store {
         let State { records, table, last_version, .. } = &mut self.state;
         let commit = commit.map(|version| version.min(CLOSE_MAX));
         for record in records.remove(id) {
+            invariant!(commit.is_none_or(|version| version >= record.at), "a commit is not older than its parts");
             *last_version = (*last_version).max(commit.unwrap_or(0));
             let released = self.released.get_or_insert_default();
             for (key, row) in record.writes {

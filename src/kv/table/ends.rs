@@ -13,6 +13,7 @@
 //! * no row with a time to live ends before `next_ms`. It can be too early: then the next look corrects it.
 
 use super::row::Expiry;
+use meridian_base::invariant;
 use std::{collections::BTreeMap, sync::Arc};
 
 /// A key, shared by the two lists.
@@ -50,6 +51,15 @@ impl Ends {
             self.by_lease.insert((expiry.lease, Arc::clone(&key)), expiry.at_ms);
             self.leased.insert((expiry.at_ms, key), expiry.lease);
         }
+    }
+
+    /// Asserts that this describes exactly these rows.
+    pub(super) fn audit<'a>(&self, rows: impl Iterator<Item = (&'a [u8], Expiry)>) {
+        let mut exact = Self::default();
+        rows.for_each(|(key, expiry)| exact.add(key, expiry));
+        invariant!(self.count == exact.count, "the rows that expire are counted");
+        invariant!(self.leased == exact.leased && self.by_lease == exact.by_lease, "rows with leases are listed");
+        invariant!(earlier(self.next_ms, exact.next_ms) == self.next_ms, "no row expires before `next_ms`");
     }
 
     /// Removes a row that was added.

@@ -19,8 +19,11 @@
 
 use super::row::{PackedRow, RowRef};
 use bytes::Bytes;
-use meridian_base::key::{Layout, Span, Version, position, successor};
 use meridian_base::plant::{Bug, planted};
+use meridian_base::{
+    invariant,
+    key::{Layout, Span, Version, position, successor},
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
@@ -111,6 +114,19 @@ impl History {
         history
     }
 
+    /// Asserts that the second index and the sum of bytes agree with the changes.
+    pub(super) fn audit(&self) {
+        let mut bytes = 0;
+        for ((version, key), before) in &self.changes {
+            bytes += entry_bytes(key, before.as_ref());
+            invariant!(self.by_key.contains(&(Arc::clone(key), *version)), "each change is in both indexes");
+            invariant!(*version <= self.last_change, "no change is newer than the last one");
+            invariant!(before.as_ref().is_none_or(|row| row.row().version < *version), "a change follows its row");
+        }
+        invariant!(self.by_key.len() == self.changes.len(), "each change is in both indexes");
+        invariant!(self.bytes == bytes, "the counted bytes are those of the changes");
+    }
+
     pub(crate) fn horizons(&self) -> &Horizons {
         &self.horizons
     }
@@ -145,7 +161,8 @@ impl History {
         let key: Key = key.into();
         self.bytes += entry_bytes(&key, before.as_ref());
         self.by_key.insert((Arc::clone(&key), version));
-        self.changes.insert((version, key), before);
+        let known = self.changes.insert((version, key), before);
+        invariant!(known.is_none(), "a key changes once in a version: {version}");
     }
 
     /// Forgets the changes up to this version.

@@ -44,6 +44,7 @@ pub use tree::PREFETCH_ROWS_MAX;
 use super::codec::{DecodeError, Reader, put_bytes, put_u64};
 use ends::Ends;
 use meridian_base::{
+    invariant,
     key::{Layout, Span, Version, token},
     plant::{Bug, planted},
 };
@@ -115,6 +116,18 @@ impl Table {
         Self { rows, bytes, digest: sum, ends, ..Self::default() }
     }
 
+    /// Asserts that the sums and indexes agree with the rows.
+    pub(super) fn audit(&self) {
+        self.rows.audit();
+        let rows = || self.rows.range((Unbounded, Unbounded));
+        invariant!(self.bytes == rows().map(PackedRow::size).sum::<u64>(), "the counted bytes are those of the rows");
+        invariant!(self.digest == rows().map(digest).fold(0, u64::wrapping_add), "the digest is that of the rows");
+        self.ends.audit(rows().map(|row| (row.key(), row.row().expiry)));
+        if let Some(history) = self.history() {
+            history.audit();
+        }
+    }
+
     /// Notes that any row may have been removed until this version.
     pub(super) fn forget_removals(&mut self, until: Version) {
         self.removals_unknown = self.removals_unknown.max(until);
@@ -184,6 +197,12 @@ impl Table {
             return false;
         };
         let before = row.row();
+        // A touch keeps the version and the value.
+        invariant!(
+            version > before.version || version == before.version && value == before.value,
+            "the version of a key only rises: {version} after {}",
+            before.version
+        );
         self.bytes -= (key.len() + before.value.len()) as u64;
         self.digest = self.digest.wrapping_sub(before.digest(probe.crc));
         self.ends.remove(key, before.expiry);
@@ -247,6 +266,7 @@ impl Table {
     pub(super) fn remove(&mut self, key: &[u8], version: Version) -> bool {
         let probe = Probe::new(key);
         let Some(row) = self.rows.remove(probe, version) else { return false };
+        invariant!(version > row.row().version, "a removal is newer than its row");
         self.removals.add(key, version);
         self.bytes -= row.size();
         self.digest = self.digest.wrapping_sub(row.row().digest(probe.crc));
@@ -282,7 +302,8 @@ impl Table {
         let history = self.history.take();
         for row in other.rows.into_rows() {
             let (key, RowRef { value, version, expiry }) = row.parts();
-            self.put(key, value, version, expiry);
+            let is_replaced = self.put(key, value, version, expiry);
+            invariant!(!is_replaced, "merged partitions share no key: {key:?}");
         }
         self.history = history;
     }

@@ -24,7 +24,7 @@ use super::directory::{Directory, Slot};
 use super::ends::earlier;
 use super::row::{Expiry, PREFETCH_LINES, PackedRow, prefetch, prefetch_line};
 use crate::codec::crc;
-use meridian_base::key::Version;
+use meridian_base::{invariant, key::Version};
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
 
 /// Most rows of a leaf.
@@ -174,6 +174,14 @@ impl Tree {
             builder.add(Probe::new(row.key()).tag(), row);
         }
         builder.finish()
+    }
+
+    /// Asserts that the rows are in order, and that a search finds each of them.
+    pub(super) fn audit(&self) {
+        let keys = || self.range((Unbounded, Unbounded)).map(PackedRow::key);
+        invariant!(keys().count() == self.len(), "the rows are counted");
+        invariant!(keys().is_sorted_by(|one, next| one < next), "keys are in strictly ascending order");
+        invariant!(keys().all(|key| self.get(Probe::new(key)).is_some()), "directory and tags lead to each row");
     }
 
     /// Appends a leaf whose rows come after all others. Ignores an empty leaf.

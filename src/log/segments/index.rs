@@ -8,6 +8,7 @@
 
 use super::super::{EntryBytes, Record, extent::Extent};
 use bytes::Bytes;
+use meridian_base::invariant;
 use std::{
     collections::{BTreeMap, VecDeque},
     ops::Range,
@@ -90,6 +91,7 @@ impl ReplicaIndex {
         let small = |value: &Bytes| SmallValue { frame: location.frame, value: value.clone() };
         match record {
             Record::Append { first, entries } if !entries.is_empty() => {
+                invariant!(self.runs.back().is_none_or(|run| run.first <= *first), "runs are in the order of indexes");
                 let bytes: usize = entries.iter().map(EntryBytes::count).sum();
                 self.runs.push_back(Run { first: *first, location, mean_bytes: (bytes / entries.len()) as u64 });
             }
@@ -101,6 +103,10 @@ impl ReplicaIndex {
             Record::Append { .. } | Record::Truncate { .. } | Record::Committed(_) => {}
         }
         self.trim();
+        invariant!(
+            self.extent.live.is_empty() || self.runs.front().is_some_and(|run| run.first == self.extent.live.start),
+            "each live entry belongs to a run"
+        );
     }
 
     /// Removes the entries that are no longer live. These are always the first or the last ones.

@@ -15,7 +15,7 @@
 //! Invariants:
 //! * no entry has the stamp of a clock that was not checked (`time`);
 //! * a write that was handed to Raft is answered "not applied" only if Raft says so;
-//! * at most [`ENTRIES_IN_FLIGHT_MAX`] entries of a partition are in flight, and at most 16,384 writes wait.
+//! * writes wait while [`ENTRIES_IN_FLIGHT_MAX`] entries of their partition are in flight, and at most 16,384 wait.
 
 pub(crate) mod proposer;
 mod queue;
@@ -48,7 +48,7 @@ use std::sync::{Arc, atomic::AtomicBool};
 use tokio::{sync::oneshot, time::Instant};
 use traffic::TrafficCounters;
 
-/// Most entries of one partition that are in flight.
+/// Writes wait while this many entries of their partition are in flight. They may then need several entries at once.
 pub const ENTRIES_IN_FLIGHT_MAX: usize = 4;
 /// Most writes in one entry.
 pub const ENTRY_WRITES_MAX: usize = 1024;

@@ -10,7 +10,10 @@ use super::{
     stopping,
 };
 use crate::{limits::admission::QUEUE_MAX, machines::PartitionMachine};
-use meridian_base::error::{Error, Outcome, Reason};
+use meridian_base::{
+    error::{Error, Outcome, Reason},
+    invariant,
+};
 use meridian_env as env;
 use meridian_kv as kv;
 use meridian_raft::{Group, LogPosition, WriteError};
@@ -122,7 +125,8 @@ impl WriteQueue {
     fn take_entries(self: &Arc<Self>, state: &mut State, takes: impl FnMut(&mut Entry) -> bool) -> Vec<Entry> {
         let taken: Vec<Entry> = state.in_flight.extract_if(.., takes).collect();
         if !taken.is_empty() && state.in_flight.is_empty() {
-            self.context.proposer.busy_queues.fetch_sub(1, Ordering::Relaxed);
+            let busy = self.context.proposer.busy_queues.fetch_sub(1, Ordering::Relaxed);
+            invariant!(busy > 0, "a queue with entries in flight counts as busy");
         }
         self.offer(state);
         taken
@@ -130,7 +134,12 @@ impl WriteQueue {
 
     fn take_waiting(&self) -> Vec<Proposal> {
         let mut state = self.state.lock();
-        (state.waiting_writes, state.is_ready) = (0, false);
+        invariant!(
+            state.waiting_writes == state.waiting.iter().map(|proposal| proposal.writes.len()).sum::<usize>(),
+            "the waiting writes are counted"
+        );
+        state.waiting_writes = 0;
+        state.is_ready = false;
         std::mem::take(&mut state.waiting)
     }
 
@@ -161,6 +170,10 @@ impl WriteQueue {
     }
 
     fn propose_waiting(self: &Arc<Self>) {
+        invariant!(
+            self.context.time.is_checked() || self.context.time.is_compared(),
+            "a clock is compared with others before it stamps an entry"
+        );
         let (mut waiting, now) = (self.take_waiting(), Instant::now());
         waiting.extract_if(.., |proposal| proposal.deadline <= now).for_each(expire);
         for proposals in group_into_entries(waiting) {
@@ -295,6 +308,7 @@ impl Queue for WriteQueue {
 }
 
 fn expire(mut proposal: Proposal) {
+    invariant!(!proposal.writes.is_empty(), "only writes that Raft has not got expire as not applied");
     let message = "the deadline passed while the write waited; it was not proposed";
     proposal.answer(Err(Error::new(Reason::DeadlineExceeded, message).outcome(Outcome::NotApplied)));
 }

@@ -12,7 +12,10 @@
 //! * at most [`ROWS_MAX`] rows are reserved, and at most [`WAITING_MAX`] requests wait.
 
 use bytes::Bytes;
-use meridian_base::plant::{Bug, planted};
+use meridian_base::{
+    invariant,
+    plant::{Bug, planted},
+};
 use meridian_env as env;
 use meridian_kv as kv;
 use parking_lot::Mutex;
@@ -114,7 +117,8 @@ impl Reservations {
         state.end_turn(key, |(_, end)| end <= now && !planted(Bug::ReservationNeverEnds));
         let end = state.queues.get(key)?.turn.map(|(_, end)| end);
         if end.is_none() {
-            state.queues.remove(key);
+            let queue = state.queues.remove(key);
+            invariant!(queue.is_some_and(|queue| queue.waiting.is_empty()), "no request waits for a free row");
             self.is_any.store(!state.queues.is_empty(), Ordering::Relaxed);
         }
         end.filter(|end| *end > now)

@@ -15,6 +15,7 @@
 //! * the snapshot has everything that later answers depend on. It does not have the history of changes. Without
 //!   history, [`State::delta_since`] returns `None`, and the caller sends the whole map.
 
+mod audit;
 mod keyspaces;
 mod last_node;
 mod members;
@@ -153,10 +154,24 @@ impl State {
     /// # Errors
     /// Why the command was refused. It has changed nothing.
     pub fn apply(&mut self, command: Command) -> Answer {
+        let before = self.copy_for_audit();
         let mut change = ChangedIds::default();
-        let answer = match command {
+        let answer = self.execute(command, &mut change);
+        assert!(answer.is_ok() || change.len() == 0, "a refused command changes nothing");
+        if change.len() > 0 {
+            self.map.raise_version();
+            self.remember(change);
+        }
+        if let Some(before) = before {
+            self.audit(&before);
+        }
+        answer
+    }
+
+    fn execute(&mut self, command: Command, change: &mut ChangedIds) -> Answer {
+        match command {
             Command::Bootstrap { cluster_id, node, replicas_default, feature_level, is_closed, requires_tls } => {
-                let answer = self.bootstrap(cluster_id, &node, replicas_default, &mut change);
+                let answer = self.bootstrap(cluster_id, &node, replicas_default, change);
                 if let Ok(Reply::Bootstrapped { created: true, .. }) = answer {
                     self.map.set_feature_level(feature_level);
                     self.map.set_requires_tls(requires_tls);
@@ -168,26 +183,26 @@ impl State {
                 answer
             }
             _ if !self.is_initialized() => Err(Refusal::NotInitialized),
-            Command::RegisterNode(process) => self.register_node(&process, &mut change),
-            Command::CreateKeyspace(request) => self.create_keyspace(request, &mut change),
-            Command::DropKeyspace { name } => self.drop_keyspace(&name, &mut change),
+            Command::RegisterNode(process) => self.register_node(&process, change),
+            Command::CreateKeyspace(request) => self.create_keyspace(request, change),
+            Command::DropKeyspace { name } => self.drop_keyspace(&name, change),
             Command::ReportMembers { partition, members_epoch, members } => {
-                self.report_members(partition, members_epoch, members, &mut change)
+                self.report_members(partition, members_epoch, members, change)
             }
             Command::Step(Step::SetTarget { partition, epoch, nodes }) => {
-                self.set_target(partition, epoch, &nodes, &mut change)
+                self.set_target(partition, epoch, &nodes, change)
             }
             Command::Step(Step::SetInitializer { partition, from, to }) => {
-                self.set_initializer(partition, from, to, &mut change)
+                self.set_initializer(partition, from, to, change)
             }
-            Command::SetStanding { node, standing } => self.set_standing(node, standing, &mut change),
-            Command::StartSplit { partition, bounds, at } => self.start_split(partition, bounds, at, &mut change),
-            Command::ReportSplit { partition, child } => self.finish_split(partition, child, &mut change),
-            Command::StartMerge { pair, bounds } => self.start_merge(pair, bounds, &mut change),
-            Command::CancelMerge { pair } => self.cancel_merge(pair, &mut change),
-            Command::ReportMerge { pair, bounds } => self.finish_merge(pair, bounds, true, &mut change),
-            Command::ReportMergeCancelled { pair, bounds } => self.finish_merge(pair, bounds, false, &mut change),
-            Command::RecoverPartition(asked) => self.recover(asked, &mut change),
+            Command::SetStanding { node, standing } => self.set_standing(node, standing, change),
+            Command::StartSplit { partition, bounds, at } => self.start_split(partition, bounds, at, change),
+            Command::ReportSplit { partition, child } => self.finish_split(partition, child, change),
+            Command::StartMerge { pair, bounds } => self.start_merge(pair, bounds, change),
+            Command::CancelMerge { pair } => self.cancel_merge(pair, change),
+            Command::ReportMerge { pair, bounds } => self.finish_merge(pair, bounds, true, change),
+            Command::ReportMergeCancelled { pair, bounds } => self.finish_merge(pair, bounds, false, change),
+            Command::RecoverPartition(asked) => self.recover(asked, change),
             Command::RaiseFeatureLevel(to) => {
                 change.settings = to > self.map.feature_level();
                 if change.settings {
@@ -203,21 +218,15 @@ impl State {
                 }
                 Ok(Reply::Reported { changed: change.settings })
             }
-            Command::SetHistory { keyspace, history_ms } => Ok(self.set_history(keyspace, history_ms, &mut change)),
-            Command::SetUser(asked) => self.set_user(asked, &mut change),
-            Command::SetRole(asked) => self.set_role(asked, &mut change),
-            Command::SetQuota(asked) => self.set_quota(&asked, &mut change),
-            Command::DropAndKeep(dropped) => self.drop_and_keep(dropped, &mut change),
-            Command::RestoreKeyspace { keyspace, name } => self.restore_keyspace(keyspace, name, &mut change),
-            Command::PurgeKeyspace(keyspace) => Ok(self.purge_keyspace(keyspace, &mut change)),
-            Command::SetReplicas { keyspace, replicas } => self.set_replicas(keyspace, replicas, &mut change),
-        };
-        assert!(answer.is_ok() || change.len() == 0, "a refused command changes nothing");
-        if change.len() > 0 {
-            self.map.raise_version();
-            self.remember(change);
+            Command::SetHistory { keyspace, history_ms } => Ok(self.set_history(keyspace, history_ms, change)),
+            Command::SetUser(asked) => self.set_user(asked, change),
+            Command::SetRole(asked) => self.set_role(asked, change),
+            Command::SetQuota(asked) => self.set_quota(&asked, change),
+            Command::DropAndKeep(dropped) => self.drop_and_keep(dropped, change),
+            Command::RestoreKeyspace { keyspace, name } => self.restore_keyspace(keyspace, name, change),
+            Command::PurgeKeyspace(keyspace) => Ok(self.purge_keyspace(keyspace, change)),
+            Command::SetReplicas { keyspace, replicas } => self.set_replicas(keyspace, replicas, change),
         }
-        answer
     }
 
     /// The changes of the map since `version`. `None` if the history does not go back that far, or if the map never had

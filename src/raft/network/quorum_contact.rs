@@ -17,7 +17,7 @@
 //! * it counts only in the term in which the request was sent.
 
 use crate::storage::state_machine::Raft;
-use meridian_base::key::ReplicaId;
+use meridian_base::{invariant, key::ReplicaId};
 use meridian_env::Clock;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
@@ -47,6 +47,7 @@ impl QuorumContact {
 
     /// Records that `by` follows the leader of `term`, and has answered a request that was sent at `asked_at`.
     pub(crate) fn record(&self, by: ReplicaId, term: u64, asked_at: Duration) {
+        invariant!(asked_at <= self.now(), "a request is sent before it is answered");
         let mut answered = self.answered.lock();
         let latest = answered.entry(by).or_insert((term, asked_at));
         *latest = (*latest).max((term, asked_at));

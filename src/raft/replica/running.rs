@@ -29,7 +29,10 @@ use crate::{
     },
     types::{Leadership, SnapshotMeta, Types, watch},
 };
-use meridian_base::key::{PartitionId, Replica, ReplicaId};
+use meridian_base::{
+    invariant,
+    key::{PartitionId, Replica, ReplicaId},
+};
 use meridian_env as env;
 use meridian_log::Recovered;
 use openraft::{Config, RaftMetrics, async_runtime::watch::WatchReceiver as _};
@@ -160,6 +163,7 @@ impl RunningReplica {
         let reads = Arc::new(ReadIndexes::new(leader, leadership.clone(), sleeper));
         let server = Arc::new(Server {
             raft: raft.clone(),
+            log: log.clone(),
             cell: Arc::clone(&cell),
             snapshots: Arc::clone(&snapshots),
             reads: Arc::clone(&reads),
@@ -269,6 +273,7 @@ impl RunningReplica {
         };
         let Some(upto) = snapshot.map(|snapshot| snapshot.min(keep_from).min(needed_by_none)) else { return };
         if purged < Some(upto) {
+            invariant!(upto <= self.snapshots.stored_index(), "the log is purged only up to a stored snapshot: {upto}");
             // Fails if the replica has stopped; then there is nothing to purge.
             let _ = self.raft.trigger().purge_log(upto).await;
         }

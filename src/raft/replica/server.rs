@@ -23,6 +23,7 @@ use crate::{
     },
     replica::hub::Request,
     storage::{
+        log::Log,
         machine::AnyMachine,
         snapshots::{IncomingSnapshot, ReplicaSnapshots, Snapshot},
         state_machine::Raft,
@@ -33,7 +34,7 @@ use crate::{
     },
 };
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use meridian_base::key::ReplicaId;
+use meridian_base::{invariant, key::ReplicaId};
 use meridian_transport::{Kind, endpoint::Reply};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use std::{collections::BTreeMap, future::Future, io, sync::Arc, time::Duration};
@@ -58,6 +59,7 @@ const CONFIRM_DEADLINE: Duration = Duration::from_secs(5);
 /// The parts of a replica that answer requests.
 pub(crate) struct Server {
     pub(crate) raft: Raft,
+    pub(crate) log: Log,
     pub(crate) cell: Arc<dyn AnyMachine>,
     pub(crate) snapshots: Arc<ReplicaSnapshots>,
     pub(crate) reads: Arc<ReadIndexes>,
@@ -181,8 +183,15 @@ impl Server {
         if !request.entries.is_empty() && self.cell.is_watched() {
             self.reads.announce_reader();
         }
+        let last = request.entries.last().map(|entry| entry.log_id);
         reply.send(match self.raft.append_entries(request).await {
-            Ok(response) => messages::encode_append_response(&response),
+            Ok(response) => {
+                invariant!(
+                    !response.is_success() || last.is_none_or(|last| self.log.has_synced(last)),
+                    "entries are synced before they are acknowledged: {last:?}"
+                );
+                messages::encode_append_response(&response)
+            }
             Err(_stopped) => Status::Failed.body(),
         });
         Ok(())
@@ -196,7 +205,13 @@ impl Server {
         let request = messages::decode_vote(body)?;
         if self.may_vote(request.leadership_transfer) {
             reply.send(match self.raft.vote(request).await {
-                Ok(response) => messages::encode_vote_response(&response),
+                Ok(response) => {
+                    invariant!(
+                        !response.vote_granted || self.log.vote() >= Some(response.vote),
+                        "a vote is synced before it is granted"
+                    );
+                    messages::encode_vote_response(&response)
+                }
                 Err(_stopped) => Status::Failed.body(),
             });
         }

@@ -16,6 +16,7 @@ use crate::types::{Entry, LogId, Types, Vote, codec};
 use bytes::Bytes;
 use futures_util::{Stream, stream};
 use meridian_base::{
+    invariant,
     key::{PartitionId, ReplicaId},
     plant::{Bug, planted},
 };
@@ -84,8 +85,8 @@ impl Contents {
         held.or_else(|| self.on_disk.back().map(|(log_id, _)| *log_id)).or(self.purged)
     }
 
-    /// Whether the log has this entry, or has purged it. To be called only while the log is opened: the last committed
-    /// entry is in memory then.
+    /// Whether the log has this entry, or has purged it. It does not look at entries that are only on disk. The last
+    /// committed entry is in memory while the log is opened.
     fn contains(&self, log_id: &LogId) -> bool {
         self.purged.is_some_and(|purged| *log_id <= purged)
             || self.range(log_id.index, log_id.index.saturating_add(1)).any(|entry| entry.log_id == *log_id)
@@ -108,6 +109,7 @@ impl Contents {
                 self.last()
             )));
         }
+        invariant!(self.last() < Some(entry.log_id), "the terms of a log only rise: {}", entry.log_id);
         self.bytes += entry_size(&entry);
         self.memory_bytes += entry_size(&entry);
         self.entries.push_back(entry);
@@ -135,10 +137,22 @@ impl Contents {
         let dropped: u64 = self.entries.drain(..offset).map(|entry| entry_size(&entry)).sum();
         self.bytes -= dropped;
         self.memory_bytes -= dropped;
+        invariant!(
+            self.memory_bytes == self.entries.iter().map(entry_size).sum::<u64>(),
+            "the counted bytes are those of the entries"
+        );
     }
 
     /// Truncates the log: drops `index` and all later entries. They are not applied, so they are in memory.
     fn truncate_from(&mut self, index: u64) {
+        invariant!(
+            self.committed.is_none_or(|committed| committed.index < index || !self.contains(&committed)),
+            "no committed entry is truncated: {index}"
+        );
+        invariant!(
+            self.on_disk.back().is_none_or(|(last, _)| last.index < index),
+            "only entries in memory are truncated"
+        );
         let offset = self.offset(index);
         let dropped: u64 = self.entries.drain(offset..).map(|entry| entry_size(&entry)).sum();
         self.bytes -= dropped;
@@ -172,6 +186,8 @@ struct Shared {
     engine: Arc<dyn LogEngine>,
     contents: Mutex<Contents>,
     vote: Mutex<Option<Vote>>,
+    /// The newest entry that has been synced. Only builds with debug assertions keep it up to date.
+    synced: Arc<Mutex<Option<LogId>>>,
     /// [`MEMORY_BYTES`], or less if the settings say so.
     memory_bytes: u64,
 }
@@ -196,6 +212,12 @@ impl Log {
     /// the vote for a leader, the replica has not helped to elect a later one.
     pub(crate) fn vote(&self) -> Option<Vote> {
         *self.0.vote.lock()
+    }
+
+    /// For assertions: whether this entry or a newer one has been synced, or has been replaced by a snapshot.
+    pub(crate) fn has_synced(&self, entry: LogId) -> bool {
+        let purged = self.0.contents.lock().purged;
+        Some(entry) <= purged.max(*self.0.synced.lock())
     }
 
     /// Position of the last entry; `None` if the log never had one.
@@ -238,6 +260,7 @@ impl Log {
             group,
             replica,
             engine: Arc::clone(engine),
+            synced: Arc::new(Mutex::new(contents.last())),
             contents: Mutex::new(contents),
             vote: Mutex::new(vote),
             memory_bytes,
@@ -375,6 +398,7 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        invariant!(self.vote() <= Some(*vote), "the vote only rises: {vote} after {:?}", self.vote());
         if planted(Bug::VoteNotPersisted) {
             *self.0.vote.lock() = Some(*vote);
             return Ok(());
@@ -389,7 +413,8 @@ impl RaftLogStorage<Types> for Log {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         if let Some(committed) = committed {
-            self.0.contents.lock().committed = Some(committed);
+            let before = self.0.contents.lock().committed.replace(committed);
+            invariant!(before <= Some(committed), "the commit index only rises: {committed} after {before:?}");
             self.submit(Record::Committed(codec::encode_log_id(&committed)), None);
         }
         Ok(())
@@ -420,7 +445,12 @@ impl RaftLogStorage<Types> for Log {
                 callback.io_completed(Ok(()));
             }
             Some(first) => {
+                let progress = cfg!(debug_assertions).then(|| (Arc::clone(&self.0.synced), self.last()));
                 let done = move |result: io::Result<()>| {
+                    if let Some((synced, last)) = progress.filter(|_| result.is_ok()) {
+                        let mut synced = synced.lock();
+                        *synced = last.max(*synced);
+                    }
                     callback.io_completed(
                         result.or_else(|error| if planted(Bug::FsyncErrorIgnored) { Ok(()) } else { Err(error) }),
                     );

@@ -18,7 +18,10 @@ use crate::{
     types::{SnapshotMeta, Types, codec},
 };
 use bytes::{BufMut as _, Bytes, BytesMut};
-use meridian_base::key::{PartitionId, ReplicaId};
+use meridian_base::{
+    invariant,
+    key::{PartitionId, ReplicaId},
+};
 use meridian_env as env;
 use meridian_log::snapshots::{CHUNK_BYTES as STORED_CHUNK_BYTES, SnapshotHandle, SnapshotStore, SnapshotWriter};
 use meridian_telemetry as telemetry;
@@ -87,6 +90,8 @@ pub(crate) struct ReplicaSnapshots {
     taking: AtomicBool,
     /// Size of the stored snapshot; 0 if there is none.
     stored_bytes: AtomicU64,
+    /// Log index of the stored snapshot; 0 if there is none.
+    stored_index: AtomicU64,
     /// How large the state was that the stored snapshot has.
     pub state_bytes: AtomicU64,
     /// When a snapshot last failed.
@@ -113,6 +118,7 @@ impl ReplicaSnapshots {
             closed: AtomicBool::new(false),
             taking: AtomicBool::new(false),
             stored_bytes: AtomicU64::new(0),
+            stored_index: AtomicU64::new(0),
             state_bytes: AtomicU64::new(0),
             failed_at: parking_lot::Mutex::default(),
             bytes_since: AtomicU64::new(0),
@@ -161,6 +167,11 @@ impl ReplicaSnapshots {
     /// Size of the stored snapshot, in bytes; 0 if there is none.
     pub(crate) fn stored_bytes(&self) -> u64 {
         self.stored_bytes.load(Ordering::Acquire)
+    }
+
+    /// Log index of the stored snapshot; 0 if there is none.
+    pub(crate) fn stored_index(&self) -> u64 {
+        self.stored_index.load(Ordering::Acquire)
     }
 
     /// Whether a snapshot has failed in the last seconds. Another one would probably only fill the disk again.
@@ -233,9 +244,12 @@ impl ReplicaSnapshots {
 
     async fn finish(&self, writer: Box<dyn SnapshotWriter>, meta: &SnapshotMeta) -> io::Result<SnapshotHandle> {
         self.simulate_disk().await;
+        let index = position(meta.last_log_id.as_ref()).index;
+        invariant!(self.stored_index() <= index, "no snapshot replaces a newer one: {index}");
         let meta = codec::encode_meta(meta);
         let handle = self.io(move || writer.finish(meta)).await?;
         self.stored_bytes.store(handle.len, Ordering::Release);
+        self.stored_index.store(index, Ordering::Release);
         self.drop_claims();
         Ok(handle)
     }
@@ -272,6 +286,7 @@ impl ReplicaSnapshots {
         match content {
             Content::Stored(handle) => {
                 self.stored_bytes.store(handle.len, Ordering::Release);
+                self.stored_index.store(at.index, Ordering::Release);
                 let decoder = ChunkDecoder::new(cell.restorer());
                 cell.replace(self.io(move || decode(&handle, decoder)).await?, at);
             }

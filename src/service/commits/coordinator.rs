@@ -16,6 +16,7 @@ use crate::convert;
 use futures_util::future::{FutureExt as _, join, join_all};
 use meridian_base::{
     error::{Error, ErrorKind, Outcome, Reason},
+    invariant,
     key::{NodeId, PartitionId, Span, Version},
 };
 use meridian_client::router::PARTICIPANT_FACT;
@@ -109,6 +110,7 @@ impl Coordinator {
         let until = lock_deadline(self.request.deadline, true);
         for attempts in 0_u32.. {
             let Err(error) = self.attempt(until).await else { return };
+            invariant!(self.client.is_some(), "no attempt follows one that has answered the client");
             let longest_us = 1_000 << attempts.min(PAUSE_DOUBLINGS);
             let pause = Duration::from_micros(env::fast_random_u64() % longest_us);
             let may_succeed = error.reason == Reason::LeaderUnknown && error.outcome == Some(Outcome::NotApplied);
@@ -148,6 +150,10 @@ impl Coordinator {
                 Err(convert::previous_too_large(previous_bytes, self.request.answer_bytes_max))
             }
             Conclusion::Commit(verdict, answer) => {
+                invariant!(
+                    votes.iter().all(|vote| matches!(vote, Some(Vote::Prepared { .. }))),
+                    "a transaction commits only if all its parts are prepared"
+                );
                 let entries = attempt.answers.iter().flatten().map(|voted| vec![entry_of(voted)]).collect();
                 self.tell(Ok(concluded(&attempt, answer, false, entries)));
                 count("committed");
@@ -209,12 +215,15 @@ impl Coordinator {
 
     /// Logs the commit, and brings it to the participants. If that fails, the keeper goes on.
     async fn complete(&self, attempt: Attempt, verdict: kv::Verdict) {
-        let (transaction, deadline) = (attempt.transaction(), Instant::now() + ENDING_MAX);
+        let transaction = attempt.transaction();
+        let deadline = Instant::now() + ENDING_MAX;
+        let told = verdict.commit;
         let Ok(Voted { vote: Vote::Committed(version), .. }) =
             self.carrier.decide(transaction, verdict, deadline).await
         else {
             return;
         };
+        invariant!(told == Some(version), "a transaction has one version: {told:?} and {version}");
         let parts = self.first_unfinished(transaction, Some(version))..transaction.outline.parts.len();
         if self.carrier.finish(transaction, parts, Some(version), Instant::now() + ENDING_MAX).await.is_ok() {
             attempt.listed.confirmed();

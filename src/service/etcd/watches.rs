@@ -11,6 +11,7 @@
 
 use bytes::Bytes;
 use meridian_base::{
+    invariant,
     key::{Span, Version},
     plant::{Bug, planted},
 };
@@ -186,6 +187,7 @@ impl Watches {
     }
 
     fn answer_progress(&mut self, revision: i64) {
+        invariant!(self.watches.values().all(|watch| watch.is_current), "progress comes after all its events");
         self.outbox.extend(std::iter::repeat_n(message(NO_WATCH, revision), std::mem::take(&mut self.progress_asked)));
     }
 
@@ -216,6 +218,9 @@ impl Watch {
         outbox: &mut VecDeque<pb::WatchResponse>,
     ) {
         let (events, next) = view.events(&self.filter, self.next, budget);
+        let revisions = events.iter().flat_map(|event| &event.kv).map(|row| row.mod_revision);
+        invariant!([self.next].into_iter().chain(revisions.clone()).is_sorted(), "events come once and in order");
+        invariant!(next >= self.next && revisions.max() < Some(next), "a watch goes on after its last event");
         self.next = next;
         if events.is_empty() {
             return;

@@ -5,7 +5,7 @@ use crate::{
     etcd::value::{Copier, Value},
     table::Position,
 };
-use meridian_base::key::Span;
+use meridian_base::{invariant, key::Span};
 use meridian_etcd::pb::{self, event::EventType};
 
 /// Which events a watch wants.
@@ -46,6 +46,7 @@ impl EtcdView<'_> {
         if from > self.revision() {
             return (Vec::new(), from);
         }
+        invariant!(from >= self.first_watchable(), "a watch reads only revisions that are remembered: {from}");
         let revisions = &self.etcd.revisions;
         // A watch can begin at the first known revision only if that has no changes.
         let mut revision = (from - 1).max(revisions.first());
@@ -58,7 +59,9 @@ impl EtcdView<'_> {
                 if budget.is_spent() {
                     return (events, revision + 1);
                 }
-                (revision, last) = (revision + 1, version);
+                revision += 1;
+                last = version;
+                invariant!(revisions.version_of(revision) == version, "each change belongs to a revision: {revision}");
                 ranks = self.etcd.orders.ranks(revision).iter();
             }
             let rank = ranks.next();

@@ -21,7 +21,10 @@ use super::{
 };
 use bytes::Bytes;
 use compaction::Compaction;
-use meridian_base::plant::{Bug, planted};
+use meridian_base::{
+    invariant,
+    plant::{Bug, planted},
+};
 use meridian_faults::Control;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, io, ops::Range, sync::Arc, sync::mpsc::SyncSender, time::Duration};
@@ -122,6 +125,11 @@ impl Writer {
             follow_ups.push(follow_up);
         }
         let written = if sync { self.commit() } else { self.check_failed() };
+        invariant!(
+            written.is_err() || self.frame.len() == frame::HEAD_BYTES,
+            "no record is acknowledged before its sync"
+        );
+        invariant!(written.is_err() || !self.failed, "nothing is acknowledged after a failed write");
         for follow_up in follow_ups {
             match follow_up {
                 FollowUp::Record(key, staged, done) => {
