@@ -60,6 +60,7 @@ impl Drop for Running {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn each_backup_restores_its_own_moment_into_another_cluster() {
     let (cluster, _dir, dir) = shop();
     cluster.ok("keyspace alter users --history 10m");
@@ -100,6 +101,7 @@ fn each_backup_restores_its_own_moment_into_another_cluster() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn deleted_rows_come_back_from_the_history_and_no_row_is_replaced() {
     let (cluster, _dir, dir) = shop();
     // With more replicas, one that has not applied the second put yet could still answer.
@@ -130,6 +132,7 @@ fn deleted_rows_come_back_from_the_history_and_no_row_is_replaced() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn encrypted_files_show_nothing_and_damage_is_named() {
     let (cluster, _dir, dir) = shop();
     let key = "0123456789abcdef".repeat(4);
@@ -164,6 +167,7 @@ fn encrypted_files_show_nothing_and_damage_is_named() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn killed_commands_are_continued() {
     let (cluster, _dir, dir) = shop();
     let target = format!("{dir}/b");

@@ -67,6 +67,7 @@ fn run(cluster: &Cluster, example: &Example, dir: &Path) -> (i32, String) {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn the_examples_of_the_documents_run_from_top_to_bottom_on_dev() {
     for page in PAGES {
         let cluster = Cluster::start();
@@ -130,6 +131,7 @@ fn dev_runs_with_one_node_and_refuses_flags_that_do_not_go_together() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn bench_leaves_nothing_behind_unless_it_is_given_a_keyspace() {
     let cluster = Cluster::start();
     let bench = "bench get --seconds 1 --warmup 0 --keys 50 --clients 2";

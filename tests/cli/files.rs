@@ -44,6 +44,7 @@ fn files_in_common_encodings_load_and_wrong_rows_are_reported() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn a_table_loads_without_options_and_comes_back_in_every_form() {
     let cluster = Cluster::start();
     let dir = tempfile::tempdir().unwrap();
@@ -70,6 +71,7 @@ fn a_table_loads_without_options_and_comes_back_in_every_form() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn an_interrupted_load_names_the_line_to_continue_from() {
     let cluster = Cluster::start();
     let rows: Vec<String> = (1..=20_000).map(|n| format!("key {n:05}\t{n}\n")).collect();
@@ -125,6 +127,7 @@ fn dumps_follow_links_and_keep_modes_and_raw_values_are_exact() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn a_script_deletes_a_range_without_a_question_but_none_with_an_empty_key() {
     let cluster = Cluster::start();
     let delete = |words: &[&str]| {

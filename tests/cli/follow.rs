@@ -47,6 +47,7 @@ fn kinds(cluster: &Cluster, target: &str) -> Vec<String> {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn every_followed_moment_is_restored_also_after_a_kill_and_before_a_gap() {
     let (cluster, dir) = (Cluster::start(), tempfile::tempdir().unwrap());
     let dir = dir.path().to_str().unwrap();
@@ -111,6 +112,7 @@ fn changes_of_format_1_are_restored() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn follow_makes_and_removes_backups_and_ends_when_it_is_too_far_behind() {
     let (cluster, dir) = (Cluster::start(), tempfile::tempdir().unwrap());
     let target = dir.path().to_str().unwrap();
@@ -127,6 +129,7 @@ fn follow_makes_and_removes_backups_and_ends_when_it_is_too_far_behind() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn follow_mends_a_target_that_has_lost_files_or_has_another_key() {
     let (cluster, dir) = (Cluster::start(), tempfile::tempdir().unwrap());
     let dir = dir.path().to_str().unwrap();
@@ -155,6 +158,7 @@ fn follow_mends_a_target_that_has_lost_files_or_has_another_key() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn a_dropped_keyspace_ends_no_backups_and_a_lost_grant_makes_them_partial() {
     let (cluster, dir) = (Cluster::start(), tempfile::tempdir().unwrap());
     let dir = dir.path().to_str().unwrap();
@@ -201,6 +205,7 @@ fn an_ordered_watch_marks_the_last_change_of_each_transaction() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn a_restart_leaves_no_gap_before_a_backup_of_another_command() {
     let (cluster, dir) = (Cluster::start(), tempfile::tempdir().unwrap());
     let target = dir.path().join("b").display().to_string();

@@ -22,6 +22,7 @@ fn replicas_are_altered_and_shown() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn a_dropped_keyspace_is_deleted_and_the_live_one_stays() {
     let cluster = Cluster::start();
     // One node answers all commands, so that each sees the map of the one before.

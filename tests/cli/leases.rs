@@ -4,6 +4,7 @@ use super::{Cluster, wait_until};
 use std::process::{Command, Stdio};
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn rows_end_after_their_time_to_live_and_with_their_command() {
     let cluster = Cluster::start();
     cluster.ok("kv put k v --ttl 1s");

@@ -197,6 +197,7 @@ fn edge_cases_are_answered_as_documented() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn integer_keyspaces_take_and_show_decimal_numbers() {
     let cluster = Cluster::start();
     cluster.ok("keyspace create ids --keys integer --max 1000 --partitions 4");
@@ -325,6 +326,7 @@ fn histories_are_checked_without_a_cluster() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn a_drill_reaches_a_running_cluster_through_any_node_and_leaves_no_keyspaces() {
     let cluster = Cluster::start();
     let before = cluster.json("keyspace list");
@@ -332,7 +334,7 @@ fn a_drill_reaches_a_running_cluster_through_any_node_and_leaves_no_keyspaces() 
     let out = dir.path().join("drill").display().to_string();
     let one = cluster.endpoints.split(',').next().unwrap();
     let drill = |more: &[&str]| {
-        let what = ["drill", "--endpoints", one, "--out", &out, "--seconds", "3", "--workload", "register"];
+        let what = ["drill", "--seed=1", "--endpoints", one, "--out", &out, "--seconds", "3", "--workload", "register"];
         cluster.run(&[what.as_slice(), more].concat())
     };
     let refused = drill(&["--faults", "kill"]);

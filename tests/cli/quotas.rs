@@ -7,6 +7,7 @@ use std::{
 };
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn a_new_quota_shows_its_use_and_a_lock_says_that_it_waits_for_it() {
     let cluster = Cluster::start();
     cluster.ok("keyspace create rows --split-at b,c");

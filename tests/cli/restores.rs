@@ -97,6 +97,7 @@ fn an_unreadable_manifest_blocks_nothing_and_is_not_removed() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn quotas_come_back_and_other_settings_are_named() {
     let (cluster, (_dir, target)) = (Cluster::start(), folder());
     cluster.ok("keyspace create orders --replicas 3");
@@ -124,6 +125,7 @@ fn quotas_come_back_and_other_settings_are_named() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn dumps_backups_and_restores_in_parallel_have_the_same_rows() {
     let (cluster, (dir, target)) = (Cluster::start(), folder());
     let lines = |keys: std::ops::Range<u32>| keys.map(|key| format!("{key}\tv{key}\n")).collect::<String>();

@@ -99,7 +99,17 @@ async fn every_page_works_in_a_browser() {
     let (closed, closed_url) = start_closed(data.path()).await;
     let url = format!("http://{}/console/", cluster.http_addresses()[0]);
     let report = data.path().join("drill");
-    let drill = ["drill", "--seconds", "1", "--workload", "register", "--endpoints", &closed.addresses()[0], "--out"];
+    let drill = [
+        "drill",
+        "--seed=1",
+        "--seconds",
+        "1",
+        "--workload",
+        "register",
+        "--endpoints",
+        &closed.addresses()[0],
+        "--out",
+    ];
     let mut run = Command::new(env!("CARGO_BIN_EXE_meridian"));
     run.args(drill).arg(&report).arg("--tls").arg(data.path().join("certs/node")).output().unwrap();
     let report = format!("file://{}/report.html", report.display());

@@ -17,6 +17,9 @@ use std::{
 };
 use tempfile::TempDir;
 
+/// Decides the faults and the requests. `.ci/soak` tries other seeds.
+const SEED: &str = "1";
+
 /// How often to check whether nodes run, and how many times.
 const POLL_EVERY: Duration = Duration::from_millis(20);
 const POLLS_MAX: usize = 1_000;
@@ -42,7 +45,7 @@ impl Runner {
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("MERIDIAN_")) {
             command.env_remove(name);
         }
-        command.arg("drill").args(words).arg("--out").arg(self.out()).stdin(Stdio::null());
+        command.args(["drill", "--seed", SEED]).args(words).arg("--out").arg(self.out()).stdin(Stdio::null());
         command
     }
 
@@ -126,6 +129,7 @@ fn installed(events: &[Event], f: &str) -> usize {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn promises_are_kept_when_nodes_are_killed_disconnected_and_replaced() {
     let runner = Runner::new();
     let faults = "kill,partition,one-way,ring,divide,merge,drain,replace";
@@ -148,6 +152,7 @@ fn promises_are_kept_when_nodes_are_killed_disconnected_and_replaced() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn lease_reads_are_correct_when_leaders_are_paused_and_isolated() {
     let runner = Runner::new();
     let faults = ["--faults", "pause,isolate-leader,isolate-driver,clock"];
@@ -165,6 +170,7 @@ fn lease_reads_are_correct_when_leaders_are_paused_and_isolated() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn acknowledged_writes_and_users_survive_power_losses() {
     let runner = Runner::new();
     let faults = "power-loss,disk-full,disk-nearly-full,stall";
@@ -231,6 +237,7 @@ fn start(runner: &Runner, faults: &str, stderr: Stdio) -> Child {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn a_paused_node_ends_when_its_drill_is_killed() {
     let runner = Runner::new();
     let mut child = start(&runner, "pause", Stdio::piped());
@@ -243,6 +250,7 @@ fn a_paused_node_ends_when_its_drill_is_killed() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn nodes_end_when_their_drill_is_interrupted_or_killed() {
     let runner = Runner::new();
     for signal in [Signal::INT, Signal::KILL] {

@@ -132,6 +132,7 @@ async fn absent_rows_are_answers_and_a_deleted_row_is_absent_on_every_replica() 
 
 /// S2: an eventual get finds a row that the asked replica does not have yet, because the node then asks the leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn an_eventual_get_right_after_the_write_finds_the_row_through_every_node() {
     let _turn = shared().await;
     let cluster = Cluster::start(3, 3).await;
@@ -197,6 +198,7 @@ async fn an_eventual_get_finds_a_row_that_its_replica_has_missed() {
 
 /// S0: a range over several partitions transfers no more rows than it returns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_range_transfers_hardly_more_rows_than_it_returns() {
     let _turn = crate::support::alone().await;
     const ROWS: u64 = 1_600;
@@ -249,6 +251,7 @@ async fn a_range_transfers_hardly_more_rows_than_it_returns() {
 
 /// The remaining operations, on every node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn every_operation_works_through_every_node() {
     let _turn = shared().await;
     let cluster = Cluster::start(3, 3).await;

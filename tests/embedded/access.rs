@@ -168,6 +168,7 @@ async fn refusal(channel: &Channel, path: &str, token: &str) -> Option<Code> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn every_method_needs_a_user_with_the_right() {
     let _turn = shared().await;
     let closed = Closed::start(1).await;
@@ -299,6 +300,7 @@ async fn users_reach_only_the_rows_of_their_grants() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_revoked_token_is_refused_everywhere_and_after_a_restart_without_the_others() {
     let _turn = shared().await;
     let mut closed = Closed::start(3).await;
@@ -356,6 +358,7 @@ async fn watched(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn an_open_watch_shows_nothing_that_was_written_after_its_user_lost_the_right() {
     let _turn = shared().await;
     let closed = Closed::start(3).await;
@@ -465,6 +468,7 @@ async fn rights_hold_while_the_memory_is_full() {
 
 /// The map has the users. A node whose disk is full gets new ones, and only cannot keep them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_node_that_cannot_save_the_users_refuses_a_revoked_token() {
     let _turn = shared().await;
     let closed = Closed::start(3).await;

@@ -186,6 +186,7 @@ async fn prepare(cluster: &Cluster, keyspaces: [&str; 2], key: &'static str, par
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_lock_waits_for_a_lost_anchor_says_so_and_ends_when_the_anchor_is_back() {
     let _turn = shared().await;
     let mut cluster = Cluster::on_disk(3, 3).await;

@@ -41,6 +41,7 @@ async fn in_time<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_new_node_gets_its_share_and_then_nothing_moves() {
     let _turn = alone().await;
     let mut cluster = Cluster::on_disk(4, 3).await;

@@ -226,6 +226,7 @@ async fn write_some(client: &Client, keys: std::ops::Range<u32>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn the_heat_map_has_the_traffic_and_the_splits_also_after_the_driver_has_died() {
     let _turn = shared().await;
     let mut cluster = Cluster::start(3, 3).await;
@@ -269,6 +270,7 @@ fn totals(traffic: &Value) -> [u64; 5] {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn each_request_counts_once_and_the_rows_of_a_keyspace_are_exact() {
     let _turn = shared().await;
     // With one node, no change of a leader makes a client repeat a request.
@@ -305,6 +307,7 @@ async fn each_request_counts_once_and_the_rows_of_a_keyspace_are_exact() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn an_outage_has_no_leaders_and_shows_its_failures() {
     let _turn = shared().await;
     let mut cluster = Cluster::start(3, 3).await;
@@ -331,6 +334,7 @@ async fn an_outage_has_no_leaders_and_shows_its_failures() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_node_without_a_replica_of_the_driver_asks_a_member() {
     let _turn = shared().await;
     let cluster = Cluster::start(6, 3).await;

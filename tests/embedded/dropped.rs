@@ -23,6 +23,7 @@ async fn create(client: &Client, name: &str) {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_drop_is_undone_with_all_rows_also_after_a_restart() {
     let _turn = shared().await;
     let mut cluster = Cluster::on_disk(3, 3).await;

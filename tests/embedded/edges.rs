@@ -178,6 +178,7 @@ async fn negative_integers_and_integers_outside_of_the_domain_are_refused_at_the
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn unknown_keyspaces_and_reserved_names_are_refused_by_name() {
     let _turn = shared().await;
     let (_cluster, mut kv, mut admin) = three().await;

@@ -110,6 +110,7 @@ async fn plain_internode(address: &str) -> Result<usize, String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_plain_cluster_gets_certificates_one_node_after_the_other() {
     let _turn = shared().await;
     let (pki, data) = (Pki::new(), TempDir::new().unwrap());

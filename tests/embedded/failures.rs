@@ -138,6 +138,7 @@ async fn one_dead_of_three_everything_works_within_5_s() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn two_dead_of_three_eventual_reads_answer_within_1_s_and_the_rest_is_refused_within_2_s() {
     let _turn = alone().await;
     let mut cluster = with_rows(3).await;
@@ -153,6 +154,7 @@ async fn two_dead_of_three_eventual_reads_answer_within_1_s_and_the_rest_is_refu
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_leader_left_alone_of_three_refuses_within_2_s_too() {
     let _turn = alone().await;
     let mut cluster = with_rows(3).await;
@@ -167,6 +169,7 @@ async fn a_leader_left_alone_of_three_refuses_within_2_s_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn of_five_two_may_die_for_everything_and_four_for_eventual_reads() {
     let _turn = alone().await;
     let mut cluster = with_rows(5).await;
@@ -264,6 +267,7 @@ async fn a_leader_killed_in_mid_scan_of_a_hashed_keyspace_leaves_no_gap_and_no_d
 /// When the node that streams dies, another node continues from the last page token. The client library does that
 /// itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_scan_continues_on_another_node_by_token_or_by_the_client_library() {
     let _turn = shared().await;
     let mut cluster = Cluster::start(3, 3).await;
@@ -292,6 +296,7 @@ async fn a_scan_continues_on_another_node_by_token_or_by_the_client_library() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_scan_can_skip_partitions_that_do_not_answer_and_names_their_ranges() {
     let _turn = shared().await;
     let mut cluster = Cluster::start(3, 3).await;
@@ -354,6 +359,7 @@ fn range_of(partition: &v1::Partition) -> Option<v1::KeyRange> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn after_nodes_have_returned_writes_work_and_no_acknowledged_row_is_missing() {
     let _turn = shared().await;
     let mut cluster = Cluster::on_disk(3, 3).await;

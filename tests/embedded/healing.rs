@@ -68,6 +68,7 @@ async fn sum_is(client: &Client, stop: &AtomicBool, task: JoinHandle<i64>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn replicas_of_a_dead_node_are_replaced_and_it_deletes_them_when_it_returns() {
     let _turn = shared().await;
     let mut cluster = with_rows(5).await;
@@ -114,6 +115,7 @@ async fn replicas_of_a_dead_node_are_replaced_and_it_deletes_them_when_it_return
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_node_leaves_under_load_and_is_refused_when_it_comes_back() {
     let _turn = shared().await;
     let mut cluster = with_rows(4).await;
@@ -161,6 +163,7 @@ async fn a_node_leaves_under_load_and_is_refused_when_it_comes_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn every_node_in_turn_is_drained_restarted_and_resumed_and_no_request_fails() {
     let _turn = shared().await;
     let mut cluster = with_rows(3).await;
@@ -188,6 +191,7 @@ async fn every_node_in_turn_is_drained_restarted_and_resumed_and_no_request_fail
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_node_hands_over_its_leaderships_before_it_stops() {
     let _turn = shared().await;
     let mut cluster = with_rows(3).await;

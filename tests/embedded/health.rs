@@ -61,6 +61,7 @@ impl Drop for Repair<'_> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_replica_that_cannot_follow_is_named() {
     let _turn = shared().await;
     let faults = TempDir::new().unwrap();

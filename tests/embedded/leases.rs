@@ -68,6 +68,7 @@ async fn a_later_put_decides_whether_a_row_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn rows_stay_as_long_as_their_lease_is_renewed() {
     let _turn = alone().await;
     let mut cluster = Cluster::start(3, 3).await;

@@ -8,6 +8,7 @@ fn set(node: u64, standing: v1::NodeStanding, dry_run: bool) -> v1::SetNodeStand
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_node_that_has_answered_a_command_shows_its_effect() {
     let _turn = shared().await;
     let cluster = Cluster::start(3, 3).await;
@@ -26,6 +27,7 @@ async fn a_node_that_has_answered_a_command_shows_its_effect() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_refusal_names_each_reason_once() {
     let _turn = shared().await;
     let cluster = Cluster::start(3, 3).await;

@@ -108,6 +108,7 @@ async fn order_needs_the_feature_level() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_mirror_follows_its_rows_also_after_their_changes_were_forgotten() {
     let _turn = shared().await;
     let cluster = forgetful().await;

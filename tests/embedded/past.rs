@@ -69,6 +69,7 @@ async fn the_writes_of_a_client_keep_their_order_although_a_partition_is_ahead()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn partitions_follow_the_history_of_their_keyspace_also_after_a_restart() {
     let _turn = shared().await;
     let mut cluster = Cluster::on_disk(1, 1).await;

@@ -28,6 +28,7 @@ async fn user(closed: &Closed, name: &str, keyspaces: &[&str]) -> Client {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_keyspace_at_its_limit_refuses_every_write_that_can_add_and_nothing_else() {
     let _turn = shared().await;
     let cluster = Cluster::start(3, 3).await;

@@ -66,6 +66,7 @@ async fn a_client_connects_although_most_endpoints_hang_or_refuse() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_client_that_reaches_no_node_learns_the_reason_for_each_endpoint() {
     let _turn = shared().await;
     let cluster = Cluster::start(1, 1).await;
@@ -87,6 +88,7 @@ async fn a_client_that_reaches_no_node_learns_the_reason_for_each_endpoint() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn an_endpoint_that_has_yet_to_join_does_not_hide_the_cluster() {
     let _turn = shared().await;
     let cluster = Cluster::start(1, 1).await;
@@ -108,6 +110,7 @@ async fn channel(address: impl std::fmt::Display) -> Channel {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn health_says_when_requests_can_be_sent() {
     let _turn = shared().await;
     let node = server::start(unformed()).await.unwrap();
@@ -135,6 +138,7 @@ async fn health_says_when_requests_can_be_sent() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn partitions_without_a_quorum_leave_the_other_nodes_ready() {
     let _turn = alone().await;
     let mut cluster = Cluster::on_disk(5, 3).await;
@@ -167,6 +171,7 @@ async fn partitions_without_a_quorum_leave_the_other_nodes_ready() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_restarted_node_is_ready_once_it_has_caught_up() {
     let _turn = alone().await;
     let mut cluster = Cluster::on_disk(3, 3).await;

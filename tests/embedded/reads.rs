@@ -153,6 +153,7 @@ async fn a_bounded_read_never_claims_less_staleness_than_it_has() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn without_a_leader_a_bounded_read_is_refused_once_its_bound_has_passed() {
     let _turn = alone().await;
     let mut world = world().await;
@@ -263,6 +264,7 @@ async fn eventual_reads_are_served_by_every_replica_and_say_so() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_degraded_read_is_weaker_only_without_a_quorum_and_says_so() {
     let _turn = alone().await;
     let mut world = world().await;

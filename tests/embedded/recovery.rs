@@ -55,6 +55,7 @@ async fn rehearse(cluster: &Cluster, partition: u64) -> v1::RecoverPartitionRepl
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_partition_without_a_quorum_is_recovered_from_the_remaining_replica() {
     let _turn = shared().await;
     let mut cluster = Cluster::on_disk(5, 3).await;

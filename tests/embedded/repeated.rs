@@ -21,6 +21,7 @@ use tokio::{
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_split_at_a_key_and_a_merge_of_two_partitions_can_be_repeated_at_every_node() {
     let _turn = shared().await;
     let cluster = Cluster::start(3, 3).await;
@@ -115,6 +116,7 @@ async fn a_split_in_the_middle_whose_answer_is_lost_is_not_repeated() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_development_cluster_continues_with_its_data_after_it_gets_other_ports() {
     let _turn = shared().await;
     let data = tempfile::tempdir().unwrap();

@@ -74,6 +74,7 @@ async fn lowering_removes_the_replicas_of_a_dead_node() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn wrong_numbers_names_and_users_are_refused() {
     let _turn = shared().await;
     let closed = Closed::start(1).await;

@@ -33,6 +33,7 @@ impl Writer {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn the_same_sequence_through_other_nodes_and_after_the_leaders_death_is_applied_once() {
     let _turn = shared().await;
     let mut cluster = Cluster::on_disk(3, 3).await;
@@ -170,6 +171,7 @@ async fn a_sequence_that_is_reused_or_forgotten_is_refused() {
 
 /// The client library repeats failed writes in its own sessions, so each increment counts once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn increments_of_the_client_library_count_once_while_leaders_die() {
     const WRITERS: usize = 8;
     let _turn = shared().await;
@@ -211,6 +213,7 @@ async fn increments_of_the_client_library_count_once_while_leaders_die() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn versions_of_a_key_increase_while_leaders_change() {
     let _turn = shared().await;
     let mut cluster = Cluster::on_disk(3, 3).await;

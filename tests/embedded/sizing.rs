@@ -81,16 +81,19 @@ async fn grows(layout: v1::Layout, keyspace: &'static str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn an_ordered_keyspace_that_grows_is_split() {
     grows(v1::Layout::Ordered, "ordered").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_hashed_keyspace_that_grows_is_split() {
     grows(v1::Layout::Hashed, "hashed").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn idle_neighbours_that_a_split_created_are_merged() {
     let _turn = shared().await;
     let template = NodeConfig { merge_after_ms: bounds::MERGE_AFTER_MS_MIN, ..NodeConfig::default() };

@@ -102,6 +102,7 @@ fn ask(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn clients_are_answered_while_strangers_use_all_their_places() {
     let _turn = shared().await;
     let closed = Closed::start(1).await;
@@ -180,6 +181,7 @@ async fn calls_that_were_given_up_do_not_end_the_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn an_open_cluster_recognizes_a_client_by_its_first_request() {
     let _turn = shared().await;
     let cluster = Cluster::start(1, 1).await;

@@ -163,6 +163,7 @@ async fn metrics_and_probes_answer_under_their_documented_names() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn requests_continue_when_the_leader_of_the_placement_driver_dies() {
     let _turn = alone().await;
     let mut cluster = Cluster::start(5, 3).await;

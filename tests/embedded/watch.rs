@@ -30,6 +30,7 @@ async fn begun(rows: &Keyspace) -> Events {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn thousands_of_watches_leave_room_for_other_requests() {
     const WATCHES: usize = 5_000;
     let _turn = alone().await;

@@ -14,7 +14,7 @@ const NAMES: [&str; 9] =
 /// How many random changes of each example are tried.
 const CHANGES: u32 = 200;
 
-/// A small random generator that gives the same numbers in each run, so that a failure can be repeated.
+/// A small random generator with the seed of the property tests, so that a failure can be repeated.
 struct Numbers(u64);
 
 impl Numbers {
@@ -30,7 +30,8 @@ impl Numbers {
 fn no_parser_panics_on_changed_examples() {
     let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuzz/examples");
     let dir = tempfile::tempdir().unwrap();
-    let mut numbers = Numbers(0x9E37_79B9_7F4A_7C15);
+    let seed = std::env::var("PROPTEST_RNG_SEED").map_or(1, |seed| seed.parse().unwrap());
+    let mut numbers = Numbers(0x9E37_79B9_7F4A_7C15_u64.wrapping_mul(seed) | 1);
     for name in NAMES {
         let mut files: Vec<_> = fs::read_dir(examples.join(name)).unwrap().map(|file| file.unwrap().path()).collect();
         files.sort();

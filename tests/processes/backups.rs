@@ -40,6 +40,7 @@ async fn verified(fleet: &Fleet, target: &str, (keyspace, rows): (&str, u64), co
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_partition_without_a_quorum_is_named_and_stops_no_other() {
     let (mut fleet, dir) = (Fleet::start(3, &[]).await, tempfile::tempdir().unwrap());
     let dir = dir.path().to_str().unwrap();
@@ -76,6 +77,7 @@ async fn a_partition_without_a_quorum_is_named_and_stops_no_other() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn backups_after_a_recovery_have_the_rows_of_the_cluster() {
     let (mut fleet, dir) = (Fleet::start(3, &[]).await, tempfile::tempdir().unwrap());
     let dir = dir.path().to_str().unwrap();
@@ -105,6 +107,7 @@ async fn backups_after_a_recovery_have_the_rows_of_the_cluster() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn follow_ends_when_another_cluster_has_the_addresses() {
     let (mut fleet, dir) = (Fleet::start(1, &[]).await, tempfile::tempdir().unwrap());
     let target = dir.path().to_str().unwrap();

@@ -147,6 +147,7 @@ async fn check(fleet: &Fleet, ledger: &Ledger) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn acknowledged_writes_survive_kill_9_of_all_nodes_and_no_increment_is_applied_twice() {
     let mut fleet = Fleet::start(3, &[]).await;
     let mut ledger = Ledger::default();
@@ -161,6 +162,7 @@ async fn acknowledged_writes_survive_kill_9_of_all_nodes_and_no_increment_is_app
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn with_one_killed_leader_everything_works_again_within_5_s() {
     const BAR: Duration = Duration::from_secs(5);
     let mut fleet = Fleet::start_timed(3, &[]).await;
@@ -195,6 +197,7 @@ async fn with_one_killed_leader_everything_works_again_within_5_s() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_node_killed_while_the_map_changes_learns_what_it_has_missed() {
     const KEYSPACES: usize = 12;
     let mut fleet = Fleet::start(3, &[]).await;

@@ -19,6 +19,7 @@ fn size(path: &Path) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn the_log_stays_bounded_under_endless_overwrites() {
     let mut fleet = Fleet::start(1, &["--set", "raft.snapshot_bytes=1MiB", "--set", "raft.log_node_bytes=0"]).await;
     let rows = fleet.client().await.keyspace("default");
@@ -47,6 +48,7 @@ async fn the_log_stays_bounded_under_endless_overwrites() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_full_disk_refuses_writes_until_rows_are_deleted() {
     const LIMIT: u64 = 192 << 20;
     let mut fleet = Fleet::start(1, &["--set", &format!("disk.bytes_max={LIMIT}")]).await;

@@ -29,6 +29,7 @@ fn unread() -> std::io::PipeWriter {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_node_works_although_its_output_cannot_be_written_and_survives_sighup() {
     let mut fleet = Fleet::start(1, &[]).await;
     fleet.ok(&["kv", "put", "a", "1"]);
@@ -54,6 +55,7 @@ async fn a_node_works_although_its_output_cannot_be_written_and_survives_sighup(
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_command_whose_output_pipe_is_closed_ends_without_an_error() {
     let fleet = Fleet::start(1, &[]).await;
     fleet.ok(&["kv", "put", "a", "1"]);

@@ -23,6 +23,7 @@ async fn readiness(fleet: &Fleet, index: usize) -> String {
 
 /// The first node has lost its disk while all nodes were down, and `init` runs again.
 #[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn init_forms_no_second_cluster_beside_one_that_is_down() {
     let mut fleet = Fleet::start(3, &[]).await;
     fleet.client().await.keyspace("default").put("precious", "row").await.unwrap();
@@ -51,6 +52,7 @@ async fn init_forms_no_second_cluster_beside_one_that_is_down() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn the_cluster_is_whole_when_init_returns() {
     let fleet = Fleet::unformed(3, &[]).await;
     fleet.ok(&["init", "--replicas", "3"]);
@@ -60,6 +62,7 @@ async fn the_cluster_is_whole_when_init_returns() {
 
 /// For example, the name of a former node was given to a test cluster, or `join` is wrong.
 #[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn nodes_with_rows_stay_in_their_cluster_whatever_a_stranger_says() {
     let stranger = Fleet::start(1, &[]).await;
     let mut fleet = Fleet::start(2, &[]).await;

@@ -13,6 +13,7 @@ pub(crate) async fn ids(fleet: &Fleet) -> Vec<(String, u64, bool)> {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_node_restarted_with_its_data_rejoins_under_its_id() {
     let mut fleet = Fleet::start(3, &[]).await;
     let before = ids(&fleet).await;
@@ -62,6 +63,7 @@ async fn a_second_process_on_one_data_directory_is_refused() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_memory_node_returns_as_a_new_node_and_its_replicas_are_replaced() {
     let mut fleet = Fleet::start(3, &["--storage", "memory"]).await;
     let rows = fleet.client().await.keyspace("default");

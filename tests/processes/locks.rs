@@ -95,6 +95,7 @@ async fn the_command_ends_if_the_process_that_holds_the_lock_is_killed() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn the_command_ends_if_somebody_deletes_or_overwrites_the_lock() {
     let fleet = Fleet::start(1, &[]).await;
     for (change, expected) in
@@ -108,6 +109,7 @@ async fn the_command_ends_if_somebody_deletes_or_overwrites_the_lock() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn the_command_ends_while_the_lease_still_lasts_if_the_cluster_cannot_be_reached() {
     let fleet = Fleet::start(1, &[]).await;
     let mut holder = Holder::start(&fleet, &["--ttl", "3s"], STUBBORN).await;

@@ -146,6 +146,7 @@ async fn a_user_needs_only_the_token() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn tokens_stay_valid_while_the_ca_is_replaced_again_and_again() {
     let mut cluster = Encrypted::start(1, &[]).await;
     let mut tokens = vec![cluster.admin(&["user", "add", "shop", "--write", "default"])];
@@ -219,6 +220,7 @@ fn files(folder: &Path) -> Vec<(PathBuf, Vec<u8>)> {
 
 /// Uses a token for everything, with the most detailed logs, and looks for it afterwards.
 #[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn tokens_keys_and_values_do_not_leak() {
     const KEY: &str = "marked-key";
     const VALUE: &str = "marked-value";

@@ -51,6 +51,7 @@ fn refused(output: &Output, code: i32, why: &str) {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn decommission_says_that_the_node_is_removed_and_takes_the_name_of_a_dead_one() {
     let mut fleet = Fleet::start(3, &[]).await;
     let mut named = Extra::start(&fleet, 3, &["--name", "berlin"], "n4 berlin").await;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn clients_avoid_a_node_that_hangs() {
     let fleet = Fleet::start(3, &[]).await;
     // The node that will hang is the first endpoint of this client, and sends it the map.
@@ -42,6 +43,7 @@ async fn a_wrong_endpoint_fails_at_once_and_says_why() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn keyspace_commands_without_a_driver_end_at_their_deadline_with_advice_that_fits() {
     let mut fleet = Fleet::start(3, &[]).await;
     fleet.kill([0, 1]);

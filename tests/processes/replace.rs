@@ -132,6 +132,7 @@ async fn inits_at_the_same_moment_form_one_cluster() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_node_that_lost_its_disk_is_replaced_at_its_address() {
     let mut fleet = Fleet::start(3, &[]).await;
     fleet.client().await.keyspace("default").put("k", "v").await.unwrap();

@@ -58,6 +58,7 @@ async fn has_all_rows(fleet: &Fleet) {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_cluster_continues_from_the_one_node_that_is_left() {
     let (mut fleet, token) = filled().await;
     replicated(&fleet).await;
@@ -108,6 +109,7 @@ async fn a_cluster_continues_from_the_one_node_that_is_left() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn the_directory_of_a_killed_node_becomes_a_backup() {
     let (mut fleet, token) = filled().await;
     replicated(&fleet).await;

@@ -70,6 +70,7 @@ impl Drop for Script {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn up_status_kill_start_down_and_up_again_keep_the_data() {
     let script = Script { dir: tempfile::tempdir().unwrap(), ports: Ports::reserve() };
     let up = script.up();
@@ -91,6 +92,7 @@ fn up_status_kill_start_down_and_up_again_keep_the_data() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn a_running_cluster_gets_etcds_port_by_a_roll_and_keeps_it_until_it_is_turned_off() {
     let (script, etcd) = (Script { dir: tempfile::tempdir().unwrap(), ports: Ports::reserve() }, Ports::reserve());
     assert!(script.up().status.success());
@@ -139,6 +141,7 @@ async fn use_rows(client: Client, mut stop: watch::Receiver<bool>) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn roll_upgrades_and_goes_back_and_no_request_fails() {
     let script = Script { dir: tempfile::tempdir().unwrap(), ports: Ports::reserve() };
     let (new, old) = (Path::new(env!("CARGO_BIN_EXE_meridian")), script.dir.path().join("meridian"));
@@ -183,6 +186,7 @@ fn up_starts_nothing_when_a_port_is_taken() {
 
 /// Most of these nodes never ping each other.
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn each_of_twenty_nodes_knows_who_is_alive_also_after_all_have_restarted() {
     let _turn = turns::take(Share::Core).await;
     let script = Script { dir: tempfile::tempdir().unwrap(), ports: Ports::reserve() };

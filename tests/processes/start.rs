@@ -32,6 +32,7 @@ async fn an_address_in_use_is_named_once_with_its_setting() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn sigterm_stops_cleanly_and_the_data_is_there_afterwards() {
     let mut fleet = Fleet::start(3, &[]).await;
     let rows = fleet.client().await.keyspace("default");
@@ -69,6 +70,7 @@ async fn sigterm_stops_cleanly_and_the_data_is_there_afterwards() {
 
 #[tokio::test]
 #[cfg(debug_assertions)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn dev_start_and_bench_say_that_they_are_not_optimized() {
     const WARNING: &str = "this program is not optimized";
     let fleet = Fleet::start(1, &[]).await;

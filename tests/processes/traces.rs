@@ -77,6 +77,7 @@ async fn put(fleet: &Fleet, node: usize, trace: u128, is_traced: bool) {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_request_and_its_log_round_continue_the_trace_of_the_client() {
     let (collector, address) = Collector::start().await;
     let endpoint = format!("http://{address}");
@@ -128,6 +129,7 @@ async fn a_service_has_the_name_in_the_variable_of_opentelemetry() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_collector_that_is_away_does_no_harm() {
     // Nothing listens on port 1.
     let settings = ["--otlp-endpoint", "http://127.0.0.1:1", "--set", "otlp.share=1"];

@@ -4,7 +4,7 @@
 use crate::{
     artifacts::keep,
     coverage::Coverage,
-    large,
+    etcd, large,
     plan::Plan,
     run::{Outcome, run},
     shrink::{Budget, shrink},
@@ -23,10 +23,13 @@ use std::{
 use tokio::time::Instant; // Real time: no runtime is entered here.
 
 /// Names of the commands; anything else is for the test harness.
-const COMMANDS: [&str; 6] = ["run", "soak", "shrink", "large", "plan", "help"];
+const COMMANDS: [&str; 7] = ["run", "stores", "soak", "shrink", "large", "plan", "help"];
 
 /// A soak of at least this many seeds must have covered enough.
 const GATED_SEEDS: u64 = 100;
+
+/// One of this many seeds of a soak also runs the scenario of busy etcd stores.
+const STORES_EVERY: u64 = 3;
 
 /// A soak reports its progress after this many seeds.
 const PROGRESS_SEEDS: u64 = 50;
@@ -44,6 +47,11 @@ struct Cli {
 pub(crate) enum Sim {
     /// Run one seed or one plan, and print what is wrong with it
     Run(Which),
+    /// Run one seed of the scenario of busy etcd stores
+    Stores {
+        #[arg(long)]
+        seed: u64,
+    },
     /// Run many seeds; store the failures, and make their plans smaller
     Soak {
         /// Stop after this long
@@ -124,6 +132,7 @@ impl Sim {
                 ExitCode::SUCCESS
             }
             Self::Large { nodes, old_nodes } => run_large(nodes, old_nodes.min(nodes)),
+            Self::Stores { seed } => ExitCode::from(u8::from(!run_stores(seed))),
             Self::Run(which) => {
                 let (name, plan) = which.plan();
                 let began = Instant::now();
@@ -161,7 +170,7 @@ pub(crate) fn explain(name: &str, plan: &Plan, outcome: &Outcome) -> String {
     let mut lines = vec![format!("{name}: {} failures", outcome.failures.len())];
     lines.extend(outcome.failures.iter().map(|failure| format!("  [{}] {}", failure.kind, failure.what)));
     match keep(name, plan, outcome) {
-        Ok(dir) => lines.push(format!("again: cargo test --test sim -- run --plan {}/plan.json", dir.display())),
+        Ok(dir) => lines.push(format!("again: cargo sim run --plan {}/plan.json", dir.display())),
         Err(error) => lines.push(format!("it could not be kept: {error}")),
     }
     lines.join("\n")
@@ -172,7 +181,7 @@ fn keep_small(name: &str, small: &Plan) -> String {
     let kept =
         std::fs::create_dir_all(crate::artifacts::folder(name)).and_then(|()| std::fs::write(&path, small.to_json()));
     match kept {
-        Ok(()) => format!("small: cargo test --test sim -- run --plan {}", path.display()),
+        Ok(()) => format!("small: cargo sim run --plan {}", path.display()),
         Err(error) => format!("{}: {error}", path.display()),
     }
 }
@@ -197,21 +206,24 @@ impl Seeds {
     }
 }
 
-/// Runs all seeds. Returns what they covered and what failed.
-pub(crate) fn run_seeds(seeds: impl Iterator<Item = u64>) -> (Coverage, Vec<String>) {
-    let (mut seen, mut failed) = (Coverage::default(), Vec::new());
-    for seed in seeds {
-        let plan = Plan::of(seed);
-        let began = Instant::now();
-        let outcome = run(&plan, false);
-        seen.add(&outcome, began.elapsed());
-        if !outcome.failures.is_empty() {
-            let explained = explain(&seed.to_string(), &plan, &outcome);
-            eprintln!("{explained}");
-            failed.push(explained);
-        }
+/// Runs the plan of a seed. Returns what it covered and whether it passed.
+pub(crate) fn run_seed(seed: u64) -> (Coverage, Result<(), String>) {
+    let plan = Plan::of(seed);
+    let began = Instant::now();
+    let outcome = run(&plan, false);
+    let mut seen = Coverage::default();
+    seen.add(&outcome, began.elapsed());
+    let passed = if outcome.failures.is_empty() { Ok(()) } else { Err(explain(&seed.to_string(), &plan, &outcome)) };
+    (seen, passed)
+}
+
+/// Runs the scenario of busy etcd stores, and prints what is wrong. Returns whether it passed.
+fn run_stores(seed: u64) -> bool {
+    let faults = etcd::search(seed);
+    if let Some(first) = faults.first() {
+        println!("stores {seed}: {} failures, first {first}\nagain: cargo sim stores --seed {seed}", faults.len());
     }
-    (seen, failed)
+    faults.is_empty()
 }
 
 fn soak(hours: Option<f64>, count: Option<u64>, jobs: usize, from: u64) -> ExitCode {
@@ -240,6 +252,9 @@ fn soak(hours: Option<f64>, count: Option<u64>, jobs: usize, from: u64) -> ExitC
 fn soak_seeds(seeds: &Seeds, all: &Mutex<Coverage>) {
     static KNOWN: Mutex<Vec<std::collections::BTreeSet<String>>> = Mutex::new(Vec::new());
     while let Some(seed) = seeds.take() {
+        if seed.is_multiple_of(STORES_EVERY) && !run_stores(seed) {
+            all.lock().unwrap().failed += 1;
+        }
         let plan = Plan::of(seed);
         let began = Instant::now();
         let outcome = run(&plan, false);
@@ -261,7 +276,7 @@ fn soak_seeds(seeds: &Seeds, all: &Mutex<Coverage>) {
             known.push(signature);
             new
         };
-        if new && let Some(small) = shrink(&plan, Budget::QUICK) {
+        if new && let Some(small) = shrink(&plan, Budget::QUICK.ending_by(seeds.until)) {
             println!("{}", keep_small(&seed.to_string(), &small));
         }
     }

@@ -1,7 +1,7 @@
 //! Random transactions, reads, compactions, leases and watches of etcd's API, while nodes crash and links fail.
 //!
 //! There are two stores. One of the four nodes has no replica of each, and the replicas move.
-//! `SIM_ETCD_SEEDS=500` tries more seeds.
+//! A soak tries more seeds.
 
 use crate::{
     etcd_model::{revision_of, row_of},
@@ -37,8 +37,18 @@ crate::scenarios! {
 const CHAOS: Duration = Duration::from_secs(20);
 const BUSY: Manner = Manner { slowness: 1, lease_lasts: TTL };
 
+/// Begins the fault of a run in which too little has happened to prove much.
+const DID_LITTLE: &str = "did-little";
+
+/// The promises that a new seed breaks. Unlike a fixed seed, it may do little.
+pub(crate) fn search(seed: u64) -> Vec<String> {
+    let mut faults = std::panic::catch_unwind(|| run(seed)).unwrap_or_else(|_printed| vec!["a panic".to_owned()]);
+    faults.retain(|fault| !fault.starts_with(DID_LITTLE));
+    faults
+}
+
 fn every_reply_agrees_with_the_model() {
-    for seed in 1..=std::env::var("SIM_ETCD_SEEDS").map_or(6, |seeds| seeds.parse().unwrap()) {
+    for seed in 1..=6 {
         let faults = run(seed);
         assert!(faults.is_empty(), "seed {seed}: {} faults, first {}", faults.len(), faults[0]);
     }
@@ -121,18 +131,17 @@ fn run(seed: u64) -> Vec<String> {
         for store in &stores {
             store.create().await;
         }
-        let (faults, ()) =
-            join(join_all(stores.iter().map(|store| use_store(store, seed))), cause_faults(&stores)).await;
+        let (faults, ()) = join(join_all(stores.iter().map(use_store)), cause_faults(&stores)).await;
         let counts = world.counts();
-        assert!(
-            ["etcd/moves", "etcd/relayed"].iter().all(|what| counts.contains_key(*what)),
-            "seed {seed}: {counts:?}"
-        );
-        faults.concat()
+        let mut faults = faults.concat();
+        if !["etcd/moves", "etcd/relayed"].iter().all(|what| counts.contains_key(*what)) {
+            faults.push(format!("{DID_LITTLE}: {counts:?}"));
+        }
+        faults
     })
 }
 
-async fn use_store(run: &Clients, seed: u64) -> Vec<String> {
+async fn use_store(run: &Clients) -> Vec<String> {
     let (writers, readers) = (join_all((0..3).map(|_| run.write())), join_all((0..2).map(|_| run.read())));
     let watchers = join5(run.follow_log(0), run.watch(), run.watch(), run.compact(), run.hold_leases());
     let stop = async {
@@ -147,9 +156,13 @@ async fn use_store(run: &Clients, seed: u64) -> Vec<String> {
     let seen = run.finish().await;
     let events: usize = seen.watches.iter().map(|watch| watch.events.len()).sum();
     let counts = [seen.swaps.len(), seen.ranges.len(), seen.deletions.len(), events];
-    assert!(counts.iter().all(|count| *count >= 5) || !seen.faults.is_empty(), "seed {seed} did little: {counts:?}");
     // The model needs a whole log.
-    if seen.faults.iter().any(|fault| fault.starts_with("wrong-store")) { seen.faults } else { seen.check() }
+    let mut faults =
+        if seen.faults.iter().any(|fault| fault.starts_with("wrong-store")) { seen.faults } else { seen.check() };
+    if counts.iter().any(|count| *count < 5) {
+        faults.push(format!("{DID_LITTLE}: {counts:?}"));
+    }
+    faults
 }
 
 async fn cause_faults(stores: &[Clients; 2]) {

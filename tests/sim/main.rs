@@ -22,8 +22,8 @@
 //! | `large` | a cluster of up to 1,000 nodes |
 //! | the other files | scenarios written by hand, and their clients |
 //!
-//! `cargo test --test sim` runs the scenarios, some seeds twice, all plans that once found a bug, and new seeds. `cargo
-//! test --test sim -- help` describes the commands `run`, `soak`, `shrink`, `large` and `plan`. Set `SIM_LOG=info`, or any other
+//! `cargo test --test sim` runs the scenarios, some seeds twice, all plans that once found a bug, and fixed seeds. `cargo
+//! test --test sim -- help` describes the commands for single runs and for searches. Set `SIM_LOG=info`, or any other
 //! `tracing` filter, to see the log of the nodes.
 
 #![allow(clippy::unwrap_used, reason = "a test stops at what it did not expect")]

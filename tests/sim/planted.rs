@@ -5,7 +5,7 @@
 //! must happen within [`Provocation::seeds_max`] seeds. Then the same plan must pass without the bug, so that the
 //! failure has no other cause.
 //!
-//! `cargo test --test sim -- planted` runs one test per bug and prints a table. With `SIM_PLANTED=30`, it runs 30 seeds
+//! `cargo sim --ignored planted` runs one test per bug and prints a table. With `SIM_PLANTED=30`, it runs 30 seeds
 //! for each bug and prints how many of them detect it. Choose `seeds_max` by this number.
 
 use crate::{

@@ -26,6 +26,12 @@ impl Budget {
     pub(crate) const QUICK: Self = Self { runs: 120, time: Duration::from_secs(180) };
     /// For the command `shrink`.
     pub(crate) const PATIENT: Self = Self { runs: 600, time: Duration::from_secs(600) };
+
+    /// The same, but no longer than until `end`.
+    pub(crate) fn ending_by(self, end: Option<Instant>) -> Self {
+        let left = end.map_or(self.time, |end| end.saturating_duration_since(Instant::now()));
+        Self { time: self.time.min(left), ..self }
+    }
 }
 
 struct Shrinker {

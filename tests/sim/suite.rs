@@ -1,5 +1,5 @@
 //! The tests of `cargo test --test sim`: the scenarios, some seeds that are run twice, all plans that once found a bug,
-//! and new seeds. The new seeds together must also cover enough ([`Coverage::gaps`]).
+//! and the random plans of fixed seeds. These together must also cover enough ([`Coverage::gaps`]).
 
 use crate::{
     checks, clocks, command,
@@ -8,21 +8,21 @@ use crate::{
     plan::{KINDS, Plan},
     recoveries, replica_counts, restarts, room,
     run::run,
-    splits,
-    trace::fnv,
-    transfers, upgrades,
+    splits, transfers, upgrades,
 };
 use libtest_mimic::{Failed, Trial};
-use std::{path::Path, process::Command, sync::OnceLock};
+use std::{path::Path, sync::OnceLock};
 
-/// Number of tests that run new seeds. All but the first run only with `--include-ignored`, as in `.ci/run`.
-const CHUNKS: usize = 4;
-/// New seeds in each of them.
-const CHUNK_SEEDS: usize = 15;
-/// If the chunks leave a gap in the coverage, up to this many more seeds run. The rarest events come in about one seed
+/// Number of random plans. Their seeds are fixed; `.ci/soak` tries others.
+const SEEDS: usize = 60;
+/// This many of them do not count as slow.
+const QUICK_SEEDS: usize = 3;
+/// If they leave a gap in the coverage, up to this many more seeds run. The rarest events come in about one seed
 /// of twenty. So 60 seeds miss such an event in one run of 22, and 300 seeds in one of five million.
 const SPARE_SEEDS: usize = 240;
-/// The new seeds are chosen among this many.
+/// The lowest seed that can be chosen.
+const FIRST_SEED: u64 = 1_000;
+/// The seeds are chosen among this many.
 const CANDIDATES: u64 = 1_000;
 /// This many of the chosen plans have a kind of fault, unless fewer candidates have it.
 const PLANS_PER_KIND: usize = 5;
@@ -30,6 +30,16 @@ const PLANS_PER_KIND: usize = 5;
 const TWICE: [u64; 4] = [1, 2, 3, 4];
 /// A trace of a run with all its messages has more lines than this.
 const LINES_MIN: usize = 2_000;
+/// Tests whose names begin like this are slow.
+const SLOW: &[&str] = &[
+    "planted::",
+    "large::",
+    "etcd::the_planted",
+    "leases::no_renewed_lease_is_lost",
+    "twice::seed_2",
+    "twice::seed_3",
+    "twice::seed_4",
+];
 
 pub(crate) fn trials() -> Vec<Trial> {
     let directed = [
@@ -66,17 +76,20 @@ pub(crate) fn trials() -> Vec<Trial> {
     for (name, text) in regressions() {
         trials.push(Trial::test(format!("regressions::{name}"), move || regression(&name, &text)));
     }
-    for chunk in 0..CHUNKS {
-        let trial = Trial::test(format!("seeds::fresh_{chunk}"), move || match &fresh(chunk).1 {
-            failed if failed.is_empty() => Ok(()),
-            failed => Err(failed.join("\n").into()),
-        });
-        trials.push(trial.with_ignored_flag(chunk > 0));
+    for (index, seed) in chosen()[..SEEDS].iter().enumerate() {
+        let trial = Trial::test(format!("seeds::seed_{seed}"), move || Ok(ran(index).1.clone()?));
+        trials.push(if index < QUICK_SEEDS { trial } else { slow(trial) });
     }
-    trials.push(Trial::test("seeds::together_they_saw_enough", enough).with_ignored_flag(true));
+    trials.push(slow(Trial::test("seeds::together_they_saw_enough", enough)));
     #[cfg(debug_assertions)]
     trials.extend(crate::planted::trials());
-    trials
+    let is_slow = |trial: &Trial| SLOW.iter().any(|prefix| trial.name().starts_with(prefix));
+    trials.into_iter().map(|trial| if is_slow(&trial) { slow(trial) } else { trial }).collect()
+}
+
+/// Leaves a test to `cargo test-all`.
+fn slow(trial: Trial) -> Trial {
+    trial.with_ignored_flag(!cfg!(feature = "slow-tests"))
 }
 
 /// Runs a plan in two threads, and compares every line of the traces. Another thread has other hash keys and addresses,
@@ -122,27 +135,7 @@ fn regression(name: &str, text: &str) -> Result<(), Failed> {
     if outcome.failures.is_empty() { Ok(()) } else { Err(command::explain(name, &plan, &outcome).into()) }
 }
 
-/// The new seeds depend on these parts of the repository. A commit that changes only documents does not change them.
-const CODE: [&str; 4] = ["HEAD:src", "HEAD:proto", "HEAD:tests/sim", "HEAD:Cargo.lock"];
-
-/// The first of the new seeds: `SIM_SEED`, or a number that depends on the committed code. So each change of the code
-/// tries other seeds, and everybody who has the same code tries the same ones.
-fn base() -> u64 {
-    static BASE: OnceLock<u64> = OnceLock::new();
-    *BASE.get_or_init(|| {
-        let given = std::env::var("SIM_SEED").ok().map(|seed| seed.parse().expect("SIM_SEED is a number"));
-        let base = given.unwrap_or_else(|| {
-            let code = Command::new("git").arg("rev-parse").args(CODE).output();
-            // Without git, the seeds are always the same.
-            let code = code.map(|output| output.stdout).unwrap_or_default();
-            (fnv(1, &code) % 1_000_000) * 1_000
-        });
-        eprintln!("fresh seeds from {base} on; SIM_SEED={base} runs them again");
-        base
-    })
-}
-
-/// The new seeds of all chunks, and then the spare ones. The first are chosen so that their plans together have every
+/// The seeds of the random plans, and then the spare ones. The first are chosen so that their plans together have every
 /// kind of fault several times. A random choice would need twice as many.
 fn chosen() -> &'static [u64] {
     static CHOSEN: OnceLock<Vec<u64>> = OnceLock::new();
@@ -158,35 +151,30 @@ fn chosen() -> &'static [u64] {
             needed
         };
         let (mut chosen, others): (Vec<u64>, Vec<u64>) =
-            (base()..base() + CANDIDATES).partition(|seed| is_needed(seed));
+            (FIRST_SEED..FIRST_SEED + CANDIDATES).partition(|seed| is_needed(seed));
         chosen.extend(others);
-        chosen.truncate(CHUNKS * CHUNK_SEEDS + SPARE_SEEDS);
+        chosen.truncate(SEEDS + SPARE_SEEDS);
         chosen
     })
 }
 
-/// Runs a chunk of new seeds, only once. Returns what they covered and what failed.
-fn fresh(chunk: usize) -> &'static (Coverage, Vec<String>) {
-    static RAN: [OnceLock<(Coverage, Vec<String>)>; CHUNKS] = [const { OnceLock::new() }; CHUNKS];
-    RAN[chunk].get_or_init(|| {
-        let seeds = chosen().iter().take(CHUNKS * CHUNK_SEEDS).skip(chunk).step_by(CHUNKS);
-        command::run_seeds(seeds.copied())
-    })
+/// Runs the chosen seed with this index, only once. Returns what it covered and whether it passed.
+fn ran(index: usize) -> &'static (Coverage, Result<(), String>) {
+    static RAN: [OnceLock<(Coverage, Result<(), String>)>; SEEDS] = [const { OnceLock::new() }; SEEDS];
+    RAN[index].get_or_init(|| command::run_seed(chosen()[index]))
 }
 
-/// Checks that the new seeds together cover enough. Runs the chunks that no other test has run, and then spare seeds
-/// until there is no gap: the plan says which faults come, but not whether they have an effect.
+/// Checks that the seeds together cover enough. Runs those that no other test has run, and then spare seeds until there
+/// is no gap: the plan says which faults come, but not whether they have an effect.
 fn enough() -> Result<(), Failed> {
     let mut all = Coverage::default();
-    (0..CHUNKS).for_each(|chunk| all.join(&fresh(chunk).0));
-    for seed in &chosen()[CHUNKS * CHUNK_SEEDS..] {
+    (0..SEEDS).for_each(|index| all.join(&ran(index).0));
+    for seed in &chosen()[SEEDS..] {
         if all.gaps().is_empty() {
             break;
         }
-        let (seen, failed) = command::run_seeds(std::iter::once(*seed));
-        if !failed.is_empty() {
-            return Err(failed.join("\n").into());
-        }
+        let (seen, passed) = command::run_seed(*seed);
+        passed?;
         all.join(&seen);
     }
     eprintln!("{all}");

@@ -42,16 +42,16 @@ class History:
 # A workload returns an event, the request for it, and a function that makes the value of the event from the result.
 
 
-def register(history, _):
-    key, value, level = random.choice(KEYS), history.unique(), random.choice(["linearizable", "lease", None])
+def register(history, _, draw):
+    key, value, level = draw.choice(KEYS), history.unique(), draw.choice(["linearizable", "lease", None])
     if level:
         return {"f": "read", "key": key, "read": {"mode": level}}, step("get", key, level=level), lambda r: r["value"]
     return {"f": "write", "key": key, "value": value}, step("put", key, value=value), lambda _: value
 
 
-def levels(history, session):
-    key, value, own = random.choice(KEYS), history.unique(), {"session": session}
-    mode, fields = random.choice(
+def levels(history, session, draw):
+    key, value, own = draw.choice(KEYS), history.unique(), {"session": session}
+    mode, fields = draw.choice(
         [
             ({"mode": "session"}, own),
             ({"mode": "bounded", "bound_ms": 200}, {"level": "bounded", "stalenessMs": 200}),
@@ -65,15 +65,15 @@ def levels(history, session):
     return event | {"f": "write", "value": value}, step("put", key, value=value, **fields), lambda _: value
 
 
-def counter(*_):
-    key = random.choice(KEYS)
+def counter(_history, _session, draw):
+    key = draw.choice(KEYS)
     return {"f": "incr", "key": key, "value": 1}, step("increment", key, delta="1"), lambda r: int(r["number"])
 
 
-def transactions(history, _):
+def transactions(history, _, draw):
     value = history.unique()
     # Lists stay short, because the keys change with time.
-    read, appended = (f"{key}{int(value[1:]) // 50}-{random.randrange(3)}" for key in random.sample(KEYS, 2))
+    read, appended = (f"{key}{int(value[1:]) // 50}-{draw.randrange(3)}" for key in draw.sample(KEYS, 2))
     request = {"op": "transaction", "steps": [step("get", read), step("append", appended, value=value)]}
 
     def parts(seen):
@@ -122,9 +122,10 @@ class Load:
     def _call(self, process):
         program, (workload, history) = self._callers[process]
         session = f"session-{process}"
+        draw = random.Random(process)
         program("session", name=session, token="")
         while not self._is_over.wait(0.02):
-            event, request, value_of = workload(history, session)
+            event, request, value_of = workload(history, session, draw)
             history.record(process, "invoke", event)
             began = time.monotonic()
             try:

@@ -61,6 +61,7 @@ def test_the_sum_never_changes_while_nodes_are_killed(processes: Processes) -> N
     client = Client(",".join(f"127.0.0.1:{processes.port + n}" for n in range(3)), deadline=20)
     client.admin.create_keyspace("bank", split_at=ACCOUNTS[1:])
     bank = client.keyspace("bank")
+    choices = random.Random(1)
     for account in ACCOUNTS:
         bank.put(account, "100")
 
@@ -71,11 +72,11 @@ def test_the_sum_never_changes_while_nodes_are_killed(processes: Processes) -> N
 
     def transfer() -> None:
         def move(t: Transaction) -> None:
-            for account, amount in zip(random.sample(ACCOUNTS, 2), (-7, 7)):
+            for account, amount in zip(choices.sample(ACCOUNTS, 2), (-7, 7)):
                 t.put(bank, account, str(balance(t, account) + amount))
 
         client.transaction(move)
-        time.sleep(random.uniform(0, 0.2))  # A transaction that reads all accounts needs a moment without a transfer.
+        time.sleep(choices.uniform(0, 0.2))  # A transaction that reads all accounts needs a moment without a transfer.
 
     def read_snapshot() -> None:
         assert sum(int(row.text) for row in bank.scan(at=client.snapshot("bank"))) == TOTAL

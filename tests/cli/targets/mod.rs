@@ -54,6 +54,7 @@ fn stores_that_lack_features_get_backups_and_lose_old_ones() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn requests_are_retried_until_the_patience_ends() {
     let (cluster, store) = (cluster_with_a_row(), Store::start(None));
     let inject = |faults: &[_]| store.state.lock().faults = faults.to_vec();

@@ -83,6 +83,7 @@ async fn before_the_upgrade_a_node_without_a_replica_passes_only_requests_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn revisions_history_and_leases_outlive_a_restart_of_all_nodes() {
     let _shared = shared().await;
     let (mut cluster, callers) = start(3).await;
@@ -123,6 +124,7 @@ async fn revisions_history_and_leases_outlive_a_restart_of_all_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn without_a_quorum_calls_that_require_a_leader_fail() {
     let _shared = shared().await;
     let (mut cluster, mut callers) = start(3).await;
@@ -307,6 +309,7 @@ async fn a_backup_restores_keys_with_their_revisions_and_ends_old_watches() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn incremental_backups_and_followed_changes_restore_the_store() {
     let _shared = shared().await;
     let ((cluster, callers), target, progress) = (start(1).await, Target::in_memory(), Progress::default());
@@ -350,6 +353,7 @@ async fn incremental_backups_and_followed_changes_restore_the_store() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_stream_with_the_most_watches_gives_each_its_events_and_refuses_one_more() {
     const WATCHES: i64 = 65_536;
     let _shared = shared().await;

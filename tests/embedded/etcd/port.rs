@@ -154,6 +154,7 @@ async fn a_connection_without_calls_stays_if_its_client_speaks_http2() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_new_store_is_on_the_node_with_the_port() {
     let _shared = shared().await;
     let mut cluster = Cluster::on_disk(3, 1).await;

@@ -43,6 +43,7 @@ async fn tenant(cluster: &Cluster, name: &str, prefix: &'static str) -> Vec<(&'s
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn tenants_share_no_key_revision_lease_or_quota() {
     let _shared = shared().await;
     let cluster = with_ports(1, None).await;
@@ -87,6 +88,7 @@ async fn tenants_share_no_key_revision_lease_or_quota() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_flood_waits_and_is_refused_only_in_its_own_store() {
     let _shared = shared().await;
     let cluster = with_ports(1, Some(1)).await;
