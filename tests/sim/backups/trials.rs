@@ -24,9 +24,31 @@ const UNDONE: &str = "undone";
 /// Its partitions have one replica.
 const SINGLE: &str = "single";
 
+/// The partitions that do not answer.
+#[derive(Default)]
+struct Silent {
+    surely: BTreeSet<u64>,
+    /// Also those that were moving to or from the dead node. The map does not tell whether it had a vote.
+    perhaps: BTreeSet<u64>,
+}
+
+impl Silent {
+    fn without(dead: NodeId, partitions: &[Partition]) -> Self {
+        let affected = || partitions.iter().filter(|one| one.replicas().any(|replica| replica.node == dead));
+        let only_there = affected().filter(|one| one.replicas().all(|replica| replica.node == dead));
+        Self { surely: only_there.map(|one| one.id.0).collect(), perhaps: affected().map(|one| one.id.0).collect() }
+    }
+
+    /// Whether a backup lacks just these.
+    fn explains(&self, manifest: &Manifest) -> bool {
+        let lacks = manifest.missing().iter().filter_map(|missing| missing.partition).collect();
+        self.surely.is_subset(&lacks) && self.perhaps.is_superset(&lacks)
+    }
+}
+
 impl Backups {
     pub(super) async fn pass_trials(&self) {
-        if let Some(manifest) = self.demand_backup("a sound cluster gets a whole backup", &BTreeSet::new()).await {
+        if let Some(manifest) = self.demand_backup("a sound cluster gets a whole backup", &Silent::default()).await {
             self.compare_settings(&manifest);
         }
         if let Some(then) = self.plan.recovery.filter(|_| self.can_spare_a_node()) {
@@ -131,7 +153,7 @@ impl Backups {
         });
         let reshaped = reshaped.await;
         self.world.note(format_args!("after the recovery, {then:?}: {reshaped:?}"));
-        self.demand_backup("a recovered cluster gets a whole backup", &BTreeSet::new()).await;
+        self.demand_backup("a recovered cluster gets a whole backup", &Silent::default()).await;
     }
 
     /// The node with the only replica of a partition is down. Backups must lack just its partitions, and only until it is back.
@@ -141,29 +163,22 @@ impl Backups {
         let _slow = timeout(WITHIN, self.create()).await;
         self.write(SINGLE, 1).await;
         self.world.crash(node.0, Lose::All).await;
-        let silent = self
-            .partitions(SINGLE)
-            .into_iter()
-            .filter(|partition| partition.members.iter().any(|member| member.node == node));
-        let silent: BTreeSet<u64> = silent.map(|partition| partition.id.0).collect();
+        let silent = Silent::without(node, &self.partitions(SINGLE));
         self.demand_backup("a backup lacks only the partitions that do not answer", &silent).await;
         self.world.count("backups/silences");
         self.world.restart(node.0);
         self.settle().await;
-        self.demand_backup("the next backup has the partitions that answer again", &BTreeSet::new()).await;
+        self.demand_backup("the next backup has the partitions that answer again", &Silent::default()).await;
     }
 
     /// Waits for a backup that lacks exactly these partitions, and then for followed changes after it.
-    async fn demand_backup(&self, demand: &str, silent: &BTreeSet<u64>) -> Option<Manifest> {
-        let lacks = |manifest: &Manifest| {
-            manifest.missing().iter().filter_map(|missing| missing.partition).collect::<BTreeSet<_>>()
-        };
+    async fn demand_backup(&self, demand: &str, silent: &Silent) -> Option<Manifest> {
         let mut why = "no backup was made".to_owned();
         let done = timeout(WITHIN, async {
             let manifest = loop {
                 match self.create().await {
                     // A scan cannot read a keyspace with a silent partition.
-                    Some((made, is_compared)) if lacks(&made) == *silent && (is_compared || !silent.is_empty()) => {
+                    Some((made, is_compared)) if silent.explains(&made) && (is_compared || made.summary.is_partial) => {
                         break made;
                     }
                     Some((made, is_compared)) => {
