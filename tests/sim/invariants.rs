@@ -4,7 +4,7 @@
 //! * the log is purged only up to the snapshot, and only entries in the log are committed;
 //! * while a node runs, its terms and applied log indexes do not go back;
 //! * replicas that have applied the same log index have the same state, from the same log entry;
-//! * no version comes from the clock of a node that has started with a wrong one;
+//! * no version comes from the clock of a node that has started with a wrong one, unless it could not check that clock;
 //! * a node runs no replica that the map on its disk lacks, unless a split has made it;
 //! * maps with the same version are equal, and cover every keyspace without gap or overlap.
 
@@ -16,6 +16,7 @@ use crate::{
 };
 use meridian::{
     key::{DRIVER, NodeId, PartitionId, ReplicaId, VERSION_COUNTER_BITS},
+    node::Node,
     placement::Map,
     raft::{Group, Machine, Role, Status},
 };
@@ -28,6 +29,10 @@ use tokio::time::sleep;
 
 /// Time between two checks.
 const EVERY: Duration = Duration::from_millis(25);
+
+/// The effects of a wrong clock that a node could not check, as docs/use/leases.md describes them under "Clocks".
+const AFTER_UNCHECKED_CLOCK: &[&str] =
+    &["version-in-the-future", "past-is-lost", "lease-ended-early", "row-ended-early"];
 
 /// A replica between a start and a crash of its node.
 type Life = (PartitionId, ReplicaId, u64);
@@ -90,13 +95,26 @@ fn look(world: &World, seen: &mut Seen, failures: &Failures) {
             }
             let (at, digest) = partition.group().read(|m, at| (at, m.store().digest()));
             seen.look_at_group(world, partition.group(), lives, (at.index, at.term, digest), failures);
+            if is_far_ahead(world, life.node.now_ms()) && relies_on_own_clock(&life.node, partition.group()) {
+                failures.excuse(AFTER_UNCHECKED_CLOCK);
+            }
             let time_ms = partition.group().read(|m, _| m.store().last_version()) >> VERSION_COUNTER_BITS;
-            if time_ms > world.wall_ms() + WRONG_START_MS.unsigned_abs() / 2 && seen.ahead.insert(partition.id) {
+            if is_far_ahead(world, time_ms) && seen.ahead.insert(partition.id) {
                 let what = format!("{} is {} ms ahead", partition.id, time_ms - world.wall_ms());
                 failures.add(Failure::new("version-in-the-future", what));
             }
         }
     }
+}
+
+fn is_far_ahead(world: &World, time_ms: u64) -> bool {
+    time_ms > world.wall_ms() + WRONG_START_MS.unsigned_abs() / 2
+}
+
+/// Whether this is the only voter of its group, on a node that has waited in vain for the clock of another one. Such a node
+/// cannot tell a clock that is a day ahead from a day without power.
+fn relies_on_own_clock<M: Machine>(node: &Node, group: &Group<M>) -> bool {
+    !node.is_clock_checked() && node.is_clock_compared() && group.status().voters == [group.replica()]
 }
 
 impl Seen {

@@ -41,22 +41,34 @@ impl Failure {
 
 /// All failures of a run.
 #[derive(Default)]
-pub(crate) struct Failures(Mutex<Vec<Failure>>);
+pub(crate) struct Failures {
+    found: Mutex<Vec<Failure>>,
+    /// Kinds that do not count any more.
+    excused: Mutex<BTreeSet<&'static str>>,
+}
 
 impl Failures {
     pub(crate) fn new() -> Arc<Self> {
         Arc::default()
     }
 
+    /// Ignores these kinds from now on, because the run has gone beyond a documented limit of their promise.
+    pub(crate) fn excuse(&self, kinds: &[&'static str]) {
+        self.excused.lock().unwrap().extend(kinds);
+    }
+
     pub(crate) fn add(&self, failure: Failure) {
-        let mut all = self.0.lock().unwrap();
+        if self.excused.lock().unwrap().contains(failure.kind.as_str()) {
+            return;
+        }
+        let mut all = self.found.lock().unwrap();
         if all.iter().filter(|known| known.kind == failure.kind).count() < OF_A_KIND_MAX {
             all.push(failure);
         }
     }
 
     pub(crate) fn take(&self) -> Vec<Failure> {
-        std::mem::take(&mut self.0.lock().unwrap())
+        std::mem::take(&mut self.found.lock().unwrap())
     }
 }
 
