@@ -4,14 +4,15 @@ use super::State;
 use crate::{DeltaResult, Partition};
 use meridian_base::invariant;
 
-/// An audit reads the whole map. So a map with twice this many partitions is audited at every second version, and so on.
+/// An audit reads the whole map. So a map with twice this many partitions or nodes is audited at every second version.
 /// The tests of the planners apply far more commands than a cluster.
-const PARTITIONS_PER_VERSION: usize = if cfg!(test) { 4 } else { 64 };
+const SIZE_PER_VERSION: usize = if cfg!(test) { 4 } else { 64 };
 
 impl State {
     /// A copy to compare with after the next command, if that command is to be audited.
     pub(super) fn copy_for_audit(&self) -> Option<Self> {
-        let every = self.map.partition_table().len().div_ceil(PARTITIONS_PER_VERSION);
+        let size = self.map.partition_table().len().max(self.map.nodes().len());
+        let every = size.div_ceil(SIZE_PER_VERSION);
         let is_due = self.is_initialized() && self.map.version().is_multiple_of(every as u64);
         (cfg!(debug_assertions) && is_due).then(|| self.without_history())
     }
