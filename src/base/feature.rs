@@ -11,10 +11,11 @@
 //! | 2 | format 4 of the placement driver, and commands that only this format has, such as the one of `meridian cluster encrypt`; kinds of frames that the first release does not know; new operations on rows, among them those for watching keys; rows that end by themselves, in commands and snapshots; format 3 of the snapshots of partitions |
 //! | 3 | format 4 of the snapshots of partitions, which has the changes for watchers; parts of a deletion with one number in their session; the operation `Close`, for reads at a time; the history of keyspaces in the map |
 //! | 4 | the items of a batch with one number in their session; format 6 of the snapshots of partitions, which has their answers; changing the number of replicas of a keyspace; frames with many leadership checks or many requests of clients; later news of commits while many groups are busy; pings only between partners, placement among partners, and maps that are saved late; named stores of etcd's API, its roles, the order of its events, and watches at nodes without a replica; more keyspaces, users and quotas |
+//! | 5 | a third connection between two nodes, for urgent frames |
 //!
 //! How to add a format that older releases cannot read:
 //!
-//! 1. It belongs to level 5, because level 4 is released. The first such format adds that level as [`Level::LATEST`].
+//! 1. It belongs to level 5, because level 4 is released.
 //! 2. Where it would be proposed or sent, call [`ClusterLevel::require`]. The user then reads what to do.
 //! 3. Reading needs no check: a release reads all formats of the levels that it knows.
 
@@ -40,8 +41,10 @@ impl Level {
     pub const THIRD: Self = Self(3);
     /// The level of release 0.4.
     pub const FOURTH: Self = Self(4);
+    /// The level of release 0.5.
+    pub const FIFTH: Self = Self(5);
     /// The highest level that this release knows. It knows all levels below, too.
-    pub const LATEST: Self = Self::FOURTH;
+    pub const LATEST: Self = Self::FIFTH;
 
     /// The level with this number, as messages have it. 0 stands for a field that was left out, which means the first
     /// level.

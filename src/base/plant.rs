@@ -103,6 +103,8 @@ bugs! {
 
     /// If a follower does not answer in time, its entries count as confirmed.
     TimeoutCountsAsAck = "timeout-counts-as-ack", "openraft #1802 and cecb5de8 (commit without a quorum)", "register, durability after a leader change";
+    /// A leader sends entries again when their answer is late, although they are still on their way.
+    LateAnswerEndsSession = "late-answer-ends-session", "Meridian 0.4 on links of 10 Mbit/s", "progress on slow links and disks";
     /// A leader answers linearizable reads without the confirmation of a quorum.
     ReadIndexUnconfirmed = "read-index-unconfirmed", "P4; etcd and Consul 2014, VoltDB 6.3", "register (stale read)";
     /// A read uses a confirmation that started before the read arrived.

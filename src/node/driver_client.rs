@@ -30,7 +30,9 @@ use std::{
 };
 use tokio::time::{Instant, sleep};
 
-/// Most time for one attempt with one member.
+/// Most time for one attempt with a member that leads and is in contact.
+const SLOW_ATTEMPT_DEADLINE: Duration = Duration::from_secs(6);
+/// Most time for one attempt with one member, if links and disks are fast.
 const ATTEMPT_DEADLINE: Duration = Duration::from_millis(1_500);
 /// Pause before the members are tried again.
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(50);
@@ -140,11 +142,18 @@ impl DriverClient {
     }
 
     async fn execute_at(&self, to: NodeId, body: Bytes, deadline: Instant) -> Result<Answer, AttemptError> {
-        let timeout = ATTEMPT_DEADLINE.min(deadline.saturating_duration_since(Instant::now()));
         if to == self.endpoint.me() {
-            return self.execute_here(body, Instant::now() + timeout).await;
+            return self.execute_here(body, deadline).await;
         }
-        let answer = self.endpoint.call(to, Kind::DriverCommand, body, timeout).await;
+        let time_left = SLOW_ATTEMPT_DEADLINE.min(deadline.saturating_duration_since(Instant::now()));
+        let mut call = std::pin::pin!(self.endpoint.call(to, Kind::DriverCommand, body, time_left));
+        let answer = loop {
+            match tokio::time::timeout(ATTEMPT_DEADLINE, &mut call).await {
+                Ok(answer) => break answer,
+                Err(_) if self.is_live_leader(to) => {}
+                Err(_) => return Err(AttemptError::Unknown),
+            }
+        };
         let mut answer = answer.map_err(|error| match error.may_have_arrived() {
             true => AttemptError::Unknown,
             false => AttemptError::NotLeader(None),
@@ -159,9 +168,15 @@ impl DriverClient {
         }
     }
 
+    fn is_live_leader(&self, node: NodeId) -> bool {
+        self.routing.leader(DRIVER).is_some_and(|leader| leader.node == node)
+            && self.endpoint.last_contact(node).is_some_and(|silence| silence < ATTEMPT_DEADLINE / 2)
+    }
+
     /// Writes a command to this node's replica of the driver.
     async fn execute_here(&self, command: Bytes, deadline: Instant) -> Result<Answer, AttemptError> {
         let Some(group) = self.replicas.driver() else { return Err(AttemptError::NotLeader(None)) };
+        let deadline = deadline.min(Instant::now() + ATTEMPT_DEADLINE + 3 * group.commit_time());
         match group.write(command, deadline).await {
             Ok((_at, answer)) => Ok(answer),
             Err(WriteError::NotLeader { leader }) => Err(AttemptError::NotLeader(leader.map(|replica| replica.node))),
@@ -185,7 +200,7 @@ impl Service for DriverService {
         let Some(driver) = self.0.upgrade() else { return };
         env::spawn(async move {
             let mut out = BytesMut::new();
-            match driver.execute_here(body, Instant::now() + ATTEMPT_DEADLINE).await {
+            match driver.execute_here(body, Instant::now() + SLOW_ATTEMPT_DEADLINE).await {
                 Ok(answer) => {
                     out.put_u8(ANSWERED);
                     out.put(encode_answer(&answer));

@@ -79,16 +79,11 @@ impl RaftConfig {
         Duration::from_millis(self.election_ms.end * 3)
     }
 
-    /// Time limit of an append request: a few heartbeats, so that a slow disk does not end the session.
-    pub(crate) fn append_deadline(&self) -> Duration {
-        Duration::from_millis(self.heartbeat_ms * 4)
-    }
-
-    /// The settings in openraft's form. `elect` says whether a replica may campaign from the start.
+    /// The settings in openraft's form.
     ///
     /// # Errors
     /// When the times contradict each other; the text says which.
-    pub(crate) fn openraft(&self, elect: bool) -> Result<Config, String> {
+    pub(crate) fn openraft(&self) -> Result<Config, String> {
         let config = Config {
             heartbeat_interval: self.heartbeat_ms,
             heartbeat_min_interval: Some(self.heartbeat_ms),
@@ -97,12 +92,12 @@ impl RaftConfig {
             // A restarted leader must win a new term, because it may not know which entries it had committed.
             enable_leader_restore: Some(false),
             enable_pre_vote: Some(true),
-            enable_elect: elect,
+
             // `network::pauses` solves the problem for which this setting exists: a leader whose messages arrive, but
             // to which no answers come, would prevent elections for ever.
             quorum_loss_probe_interval: None,
             removed_leader_step_down: StepDownPolicy::After(self.heartbeat_ms * 2),
-            backoff: "50ms 100ms 200ms ...1s".to_owned(),
+            backoff: Some("50ms 100ms 200ms ...1s".to_owned()),
             // openraft does neither by itself: `replica::maintenance` takes snapshots and purges the log, by bytes.
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
@@ -126,8 +121,8 @@ mod tests {
 
     #[test]
     fn times_that_contradict_each_other_are_refused() {
-        assert!(RaftConfig::default().openraft(true).is_ok());
+        assert!(RaftConfig::default().openraft().is_ok());
         let hasty = RaftConfig { election_ms: 200..300, ..RaftConfig::default() };
-        assert!(hasty.openraft(true).unwrap_err().contains("heartbeat"));
+        assert!(hasty.openraft().unwrap_err().contains("heartbeat"));
     }
 }

@@ -15,7 +15,7 @@
 //! Invariants:
 //! * A follower sleeps only while these messages arrive. A leader sleeps only while all followers agree.
 //! * A group sleeps only if no change of members is under way and all replicas have applied the same entries.
-//! * A sleeping replica that still gets messages from its leader answers no pre-vote. Otherwise a node that was
+//! * A sleeping replica that still gets messages from its leader grants no pre-vote. Otherwise a node that was
 //!   disconnected for a moment would replace the leaders of all sleeping groups.
 
 use crate::{
@@ -29,7 +29,7 @@ use crate::{
     },
 };
 use bytes::{BufMut as _, Bytes, BytesMut};
-use futures_util::future::join_all;
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use meridian_base::{
     key::{NodeId, PartitionId, Replica, ReplicaId},
     plant::{Bug, planted},
@@ -162,17 +162,22 @@ impl Sleeper {
         let leads = self.metrics.borrow().state == ServerState::Leader;
         let state = if leads { State::Waking } else { State::Awake };
         self.state.store(state as u8, Ordering::Release);
-        self.raft.runtime_config().tick(true);
+        self.run_timers(true);
+    }
+
+    fn run_timers(&self, run: bool) {
+        self.raft.runtime_config().tick(run);
+        self.raft.runtime_config().elect(run);
     }
 
     fn sleep(&self) {
         if !self.is_asleep() {
             self.state.store(State::Asleep as u8, Ordering::Release);
-            self.raft.runtime_config().tick(false);
+            self.run_timers(false);
         }
     }
 
-    /// Whether this replica sleeps and the leader, which may be itself, is still there. Then it does not answer a
+    /// Whether this replica sleeps and the leader, which may be itself, is still there. Then it refuses a
     /// request for a pre-vote. A sleeping leader wakes, and its heartbeats tell the candidate that there is a leader.
     pub(crate) fn has_live_leader(&self) -> bool {
         if !self.is_asleep() {
@@ -324,8 +329,14 @@ async fn run(idle: Weak<IdleGroups>, config: RaftConfig) {
     }
     let mut ticks = interval(period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    // On a long link, the next messages leave before these are answered.
+    let mut answers = FuturesUnordered::new();
     loop {
-        ticks.tick().await;
+        tokio::select! {
+            biased;
+            Some(()) = answers.next(), if !answers.is_empty() => continue,
+            _ = ticks.tick() => {}
+        }
         let Some(idle) = idle.upgrade() else { return };
         let mut messages: BTreeMap<NodeId, Vec<IdleGroup>> = BTreeMap::new();
         for sleeper in idle.sleepers.read().values() {
@@ -338,20 +349,21 @@ async fn run(idle: Weak<IdleGroups>, config: RaftConfig) {
             }
         }
         let calls = messages.iter().flat_map(|(node, all)| all.chunks(GROUPS_MAX).map(move |groups| (*node, groups)));
-        let answers = calls.map(|(node, groups)| {
-            let answer = idle.endpoint.call(node, Kind::Sleep, encode(groups), period);
-            async move { (groups, answer.await.unwrap_or_default()) }
-        });
-        for (groups, answer) in join_all(answers).await {
-            let sleepers = idle.sleepers.read();
+        for (node, groups) in calls {
+            let answer = idle.endpoint.call(node, Kind::Sleep, encode(groups), config.lease());
+            let groups = groups.to_vec();
+            let sleepers = Arc::clone(&idle.sleepers);
             // If an answer is missing, the previous agreement counts until it is one lease old.
-            for (idle_group, agrees) in groups.iter().zip(answer) {
-                if let Some(sleeper) =
-                    sleepers.get(&idle_group.group).filter(|sleeper| sleeper.me.id == idle_group.leader)
-                {
-                    sleeper.take_answer(idle_group, agrees == 1);
-                }
-            }
+            answers.push(async move { take_answers(&sleepers, &groups, &answer.await.unwrap_or_default()) });
+        }
+    }
+}
+
+fn take_answers(sleepers: &Sleepers, groups: &[IdleGroup], answer: &[u8]) {
+    let sleepers = sleepers.read();
+    for (idle_group, agrees) in groups.iter().zip(answer) {
+        if let Some(sleeper) = sleepers.get(&idle_group.group).filter(|sleeper| sleeper.me.id == idle_group.leader) {
+            sleeper.take_answer(idle_group, *agrees == 1);
         }
     }
 }

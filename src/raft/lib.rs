@@ -24,7 +24,6 @@
 //! * Replica ids are never used twice. A destroyed replica is never opened again, and a message for one replica is
 //!   never answered by a later one.
 //! * A group that begins with a state begins with the same state on every member ([`seed`]), and is never initialized.
-//! * No call into openraft is cancelled. openraft panics if a call is dropped while the replica stops.
 
 mod config;
 #[cfg(debug_assertions)]
@@ -48,6 +47,7 @@ mod types;
 pub use config::RaftConfig;
 pub use group::{
     Group, ReadPoint, Role, Status, WriteError,
+    links::Capacity,
     members::{Goal, MembersError},
 };
 pub use reads::leadership_check::{LeadershipCheck, ReadIndexError};

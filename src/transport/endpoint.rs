@@ -8,15 +8,23 @@
 //! * an answer counts only if it comes from the node that was called and has the same kind. Call ids begin at a random
 //!   number, so that an answer to a call that this node made before a restart matches no new call.
 
-use super::{Frame, Inbox, Kind, SendError, Transport};
+use super::{
+    Frame, Inbox, Kind, LaneId, SendError, Transport,
+    link::{Link, SHORT_FRAME_BYTES},
+};
 use bytes::Bytes;
-use meridian_base::{feature::ClusterLevel, key::NodeId};
+use meridian_base::{
+    feature::{ClusterLevel, Level},
+    key::NodeId,
+};
 use meridian_env as env;
 use parking_lot::{Mutex, RwLock};
 use std::{
     collections::{BTreeMap, BTreeSet},
     future::Future,
+    pin::Pin,
     sync::Arc,
+    task::{Context, Poll},
     time::Duration,
 };
 use tokio::{
@@ -32,6 +40,8 @@ pub const CALL_DEADLINE_MAX: Duration = Duration::from_secs(600);
 
 /// A receiver of [`Endpoint::lost_connections`] that lags behind by more events than this misses the oldest.
 const LOST_CONNECTIONS_MAX: usize = 64;
+/// Answers up to this length are urgent. Otherwise data in one direction would hold up the acknowledgements of the other.
+const URGENT_ANSWER_BYTES: usize = 1 << 10;
 
 /// Why a call has no answer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -39,7 +49,7 @@ pub enum CallError {
     /// The node is not connected. The call was not sent.
     #[error("not connected")]
     NotConnected,
-    /// The queue to the node is full, or too many calls wait for answers. The call was not sent.
+    /// The queue to the node is full or cannot be through by the deadline, or too many calls wait. The call was not sent.
     #[error("queue full")]
     QueueFull,
     /// No answer came before the deadline. The other node may have acted on the call.
@@ -95,8 +105,10 @@ impl Reply {
             self.outbound.answer(self.to, self.kind, self.call, body);
             return;
         }
+        let is_urgent = self.kind.is_urgent() || body.len() <= URGENT_ANSWER_BYTES;
+        let lane = self.outbound.lane(self.to, self.kind, is_urgent);
         let frame = Frame { kind: self.kind, call: self.call, reply: true, body };
-        if let Err(error) = self.outbound.transport.send(self.to, frame) {
+        if let Err(error) = self.outbound.transport.send(self.to, lane, frame) {
             tracing::debug!(to = %self.to, kind = ?self.kind, %error, "answer lost");
         }
     }
@@ -132,11 +144,30 @@ type Answer = oneshot::Receiver<Result<Bytes, CallError>>;
 
 struct PendingCall {
     to: NodeId,
+    lane: LaneId,
     kind: Kind,
     answer: oneshot::Sender<Result<Bytes, CallError>>,
 }
 
 impl Outbound {
+    /// The lane for a frame. Urgent frames share packets with the others unless they would wait behind them.
+    fn lane(&self, to: NodeId, kind: Kind, is_urgent: bool) -> LaneId {
+        if !is_urgent {
+            return kind.lane();
+        }
+        let link = self.transport.links().to(to);
+        if !link.is_backed_up(kind.lane()) {
+            kind.lane()
+        } else if self.transport.feature_level().is_at_least(Level::FIFTH) {
+            LaneId::Control
+        } else if link.is_backed_up(LaneId::Bulk) {
+            LaneId::Normal
+        } else {
+            // Every release takes frames of any kind on this lane.
+            LaneId::Bulk
+        }
+    }
+
     /// Completes the call that this answer belongs to, if it still waits.
     fn answer(&self, from: NodeId, kind: Kind, call: u64, body: Bytes) {
         let mut calls = self.calls.lock();
@@ -152,11 +183,12 @@ impl Outbound {
     }
 
     /// Fails the calls that were sent to a node over a connection that has ended.
-    fn fail_lost(&self, to: NodeId, carried: fn(Kind) -> bool, unsent: &[u64]) {
+    fn fail_lost(&self, to: NodeId, lane: Option<LaneId>, unsent: &[u64]) {
         let lost: BTreeMap<u64, PendingCall> = {
             let mut calls = self.calls.lock();
             let waiting = std::mem::take(&mut calls.waiting).into_iter();
-            let (lost, kept) = waiting.partition(|(_, waiting)| waiting.to == to && carried(waiting.kind));
+            let (lost, kept) =
+                waiting.partition(|(_, waiting)| waiting.to == to && lane.is_none_or(|lane| lane == waiting.lane));
             calls.waiting = kept;
             lost
         };
@@ -169,13 +201,29 @@ impl Outbound {
     }
 }
 
-/// Forgets a call when dropped: it is answered, its deadline has passed, or its future was dropped.
-struct CallGuard {
+/// A call that was sent, and the future of its answer. It has no deadline. Dropping it forgets the call.
+pub struct Call {
     outbound: Arc<Outbound>,
     call: u64,
+    lane: LaneId,
+    answer: Answer,
 }
 
-impl Drop for CallGuard {
+impl Future for Call {
+    type Output = Result<Bytes, CallError>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.answer).poll(cx).map(|answer| answer.unwrap_or(Err(CallError::Stopped)))
+    }
+}
+
+impl std::fmt::Debug for Call {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Call({})", self.call)
+    }
+}
+
+impl Drop for Call {
     fn drop(&mut self) {
         self.outbound.calls.lock().waiting.remove(&self.call);
     }
@@ -199,9 +247,9 @@ impl Endpoint {
         let (lost_connections, _) = broadcast::channel(LOST_CONNECTIONS_MAX);
         let outbound = Arc::new(Outbound { me, transport, calls: Mutex::new(calls), lost_connections });
         let weak = Arc::downgrade(&outbound);
-        outbound.transport.on_connection_lost(Box::new(move |to, carried, unsent| {
+        outbound.transport.on_connection_lost(Box::new(move |to, lane, unsent| {
             if let Some(outbound) = weak.upgrade() {
-                outbound.fail_lost(to, carried, unsent);
+                outbound.fail_lost(to, lane, unsent);
                 let _nobody_listens = outbound.lost_connections.send(to);
             }
         }));
@@ -240,18 +288,58 @@ impl Endpoint {
         deadline: Duration,
     ) -> impl Future<Output = Result<Bytes, CallError>> + Send + use<> {
         let until = Instant::now() + deadline.min(CALL_DEADLINE_MAX);
-        let begun = self.begin_call(to, kind, body);
+        let begun = match kind.is_client_traffic() && self.is_hopeless(to, body.len(), deadline) {
+            true => Err(CallError::QueueFull),
+            false => self.begin_call(to, kind, body, kind.is_urgent()),
+        };
+        async move { timeout_at(until, begun?).await.unwrap_or(Err(CallError::Timeout)) }
+    }
+
+    /// Whether the link is so full that a long request would arrive after its deadline.
+    fn is_hopeless(&self, to: NodeId, bytes: usize, deadline: Duration) -> bool {
+        bytes > SHORT_FRAME_BYTES && {
+            let figures = self.link(to).figures_of(LaneId::Normal);
+            figures.time_for(figures.backlog_bytes + bytes as u64) > Some(deadline)
+        }
+    }
+
+    /// As [`Self::call`], but gives up only when neither the request nor the answer has moved for `patience` and two round
+    /// trips, or after [`CALL_DEADLINE_MAX`]. These times count from the first poll.
+    ///
+    /// # Errors
+    /// See [`CallError`].
+    pub fn call_while_moving(
+        &self,
+        to: NodeId,
+        kind: Kind,
+        body: Bytes,
+        patience: Duration,
+    ) -> impl Future<Output = Result<Bytes, CallError>> + Send + use<> {
+        let link = self.link(to);
+        let begun = self.begin_call(to, kind, body, kind.is_urgent()).map(|call| (link.position(call.lane), call));
         async move {
-            let (_forget_when_done, answer) = begun?;
-            match timeout_at(until, answer).await {
-                Ok(Ok(answer)) => answer,
-                Ok(Err(_closed)) => Err(CallError::Stopped),
-                Err(_elapsed) => Err(CallError::Timeout),
+            let (position, mut call) = begun?;
+            let mut moved_at = Instant::now();
+            let latest = moved_at + CALL_DEADLINE_MAX;
+            loop {
+                let was_under_way = !link.has_delivered(call.lane, position);
+                let until = latest.min(moved_at + patience + 2 * link.round_trip());
+                if let Ok(answer) = timeout_at(until, &mut call).await {
+                    return answer;
+                }
+                let request_moved_at = link.moved_at(call.lane).filter(|_| was_under_way);
+                let moved_again = request_moved_at.max(link.answer_moved_at(call.call));
+                moved_at = moved_again.filter(|at| *at > moved_at && until < latest).ok_or(CallError::Timeout)?;
             }
         }
     }
 
-    fn begin_call(&self, to: NodeId, kind: Kind, body: Bytes) -> Result<(CallGuard, Answer), CallError> {
+    /// Sends a call for which the caller keeps the time. An urgent one may overtake earlier frames.
+    ///
+    /// # Errors
+    /// When the call was not sent.
+    pub fn begin_call(&self, to: NodeId, kind: Kind, body: Bytes, is_urgent: bool) -> Result<Call, CallError> {
+        let lane = self.outbound.lane(to, kind, is_urgent);
         let (answer, receiver) = oneshot::channel();
         let call = {
             let mut calls = self.outbound.calls.lock();
@@ -263,16 +351,16 @@ impl Endpoint {
             }
             calls.next = calls.next.wrapping_add(1).max(1);
             let call = calls.next;
-            calls.waiting.insert(call, PendingCall { to, kind, answer });
+            calls.waiting.insert(call, PendingCall { to, lane, kind, answer });
             call
         };
-        let guard = CallGuard { outbound: Arc::clone(&self.outbound), call };
+        let begun = Call { outbound: Arc::clone(&self.outbound), call, lane, answer: receiver };
         if to == self.me() {
             self.dispatch(to, kind, call, body);
         } else {
-            self.outbound.transport.send(to, Frame { kind, call, reply: false, body })?;
+            self.outbound.transport.send(to, lane, Frame { kind, call, reply: false, body })?;
         }
-        Ok((guard, receiver))
+        Ok(begun)
     }
 
     /// Sends `body` to node `to` without expecting an answer.
@@ -284,7 +372,14 @@ impl Endpoint {
             self.dispatch(to, kind, 0, body);
             return Ok(());
         }
-        self.outbound.transport.send(to, Frame { kind, call: 0, reply: false, body })
+        let lane = self.outbound.lane(to, kind, kind.is_urgent());
+        self.outbound.transport.send(to, lane, Frame { kind, call: 0, reply: false, body })
+    }
+
+    /// What this node knows of its link to another.
+    #[must_use]
+    pub fn link(&self, to: NodeId) -> Arc<Link> {
+        self.outbound.transport.links().to(to)
     }
 
     /// Time since the last frame from `node`; `None` if there was none yet.
@@ -360,152 +455,4 @@ impl std::fmt::Debug for Endpoint {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
-    use super::{super::memory::MemoryNetwork, *};
-
-    const A: NodeId = NodeId(1);
-    const B: NodeId = NodeId(2);
-    const SOON: Duration = Duration::from_secs(1);
-
-    /// A service that spawns a task which never ends.
-    struct SpawnTask;
-    impl Service for SpawnTask {
-        fn handle(&self, _from: NodeId, _body: Bytes, _reply: Reply) {
-            env::spawn(std::future::pending::<()>());
-        }
-    }
-
-    #[tokio::test]
-    async fn tasks_that_a_service_spawns_belong_to_the_scope_of_the_endpoint() {
-        let scope = env::Scope::seeded(1);
-        let network = MemoryNetwork::new(1);
-        let endpoint = scope.enter(|| Endpoint::new(A, network.port(A)));
-        endpoint.register(Kind::ClientRequest, Arc::new(SpawnTask));
-        assert_eq!(scope.live_tasks(), 0);
-        endpoint.deliver(B, Frame { kind: Kind::ClientRequest, reply: false, call: 0, body: Bytes::new() });
-        assert_eq!(scope.live_tasks(), 1);
-    }
-
-    /// Answers with the same body, or never if the body is empty.
-    struct Echo;
-    impl Service for Echo {
-        fn handle(&self, _from: NodeId, body: Bytes, reply: Reply) {
-            if !body.is_empty() {
-                reply.send(body);
-            }
-        }
-    }
-
-    /// Records the bodies that arrive, and answers with the same.
-    #[derive(Default)]
-    pub(crate) struct Recorder(pub(crate) Mutex<Vec<Bytes>>);
-    impl Service for Recorder {
-        fn handle(&self, _from: NodeId, body: Bytes, reply: Reply) {
-            self.0.lock().push(body.clone());
-            reply.send(body);
-        }
-    }
-
-    fn pair() -> (MemoryNetwork, Arc<Endpoint>, Arc<Endpoint>) {
-        let network = MemoryNetwork::new(1);
-        let [a, b] = [A, B].map(|node| {
-            let endpoint = Endpoint::new(node, network.port(node));
-            network.attach(node, endpoint.clone());
-            endpoint.register(Kind::ClientRequest, Arc::new(Echo));
-            endpoint
-        });
-        (network, a, b)
-    }
-
-    fn number(n: u64) -> Bytes {
-        Bytes::copy_from_slice(&n.to_be_bytes())
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_node_can_call_another_and_itself() {
-        let (_network, a, _b) = pair();
-        for to in [A, B] {
-            assert_eq!(a.call(to, Kind::ClientRequest, "x".into(), SOON).await, Ok("x".into()));
-        }
-        assert_eq!(a.calls_waiting(), 0);
-        assert!(a.last_contact(B).is_some() && a.contacts().len() == 1);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_call_is_forgotten_when_it_times_out_or_is_dropped() {
-        let (_network, a, _b) = pair();
-        let start = Instant::now();
-        assert_eq!(a.call(B, Kind::ClientRequest, Bytes::new(), SOON).await, Err(CallError::Timeout));
-        assert!(start.elapsed() >= SOON && start.elapsed() < 2 * SOON);
-        assert_eq!(a.calls_waiting(), 0);
-        let dropped = a.call(B, Kind::ClientRequest, Bytes::new(), SOON);
-        assert_eq!(a.calls_waiting(), 1);
-        drop(dropped);
-        assert_eq!(a.calls_waiting(), 0);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_call_to_an_unreachable_node_fails_at_once() {
-        let (network, a, _b) = pair();
-        network.remove(B);
-        assert_eq!(a.call(B, Kind::ClientRequest, "x".into(), SOON).await, Err(CallError::NotConnected));
-        assert_eq!(a.calls_waiting(), 0);
-        assert_eq!(a.cast(B, Kind::ClientRequest, "x".into()), Err(SendError::NotConnected));
-    }
-
-    #[tokio::test]
-    async fn calls_arrive_in_the_order_in_which_they_were_made() {
-        let (_network, a, b) = pair();
-        let recorder = Arc::new(Recorder::default());
-        b.register(Kind::RaftAppend, recorder.clone());
-        let mut calls: Vec<_> = (0..2_000).map(|n| a.call(B, Kind::RaftAppend, number(n), SOON)).collect();
-        calls.reverse();
-        for (call, n) in calls.into_iter().zip((0..2_000).rev()) {
-            assert_eq!(call.await, Ok(number(n)));
-        }
-        assert_eq!(*recorder.0.lock(), (0..2_000).map(number).collect::<Vec<_>>());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn an_answer_from_another_node_or_for_another_kind_is_ignored() {
-        let (_network, a, _b) = pair();
-        let call = a.call(B, Kind::ClientRequest, Bytes::new(), SOON);
-        let id = *a.outbound.calls.lock().waiting.keys().next().unwrap();
-        let answer = |kind| Frame { kind, call: id, reply: true, body: "forged".into() };
-        a.deliver(NodeId(3), answer(Kind::ClientRequest));
-        a.deliver(B, answer(Kind::DriverCommand));
-        assert_eq!(a.calls_waiting(), 1);
-        a.deliver(B, answer(Kind::ClientRequest));
-        assert_eq!(call.await, Ok("forged".into()));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn the_number_of_waiting_calls_is_bounded() {
-        let (_network, a, _b) = pair();
-        let calls: Vec<_> = (0..CALLS_MAX).map(|_| a.call(A, Kind::ClientRequest, Bytes::new(), SOON)).collect();
-        assert_eq!(a.call(A, Kind::ClientRequest, "x".into(), SOON).await, Err(CallError::QueueFull));
-        drop(calls);
-        assert_eq!(a.call(A, Kind::ClientRequest, "x".into(), SOON).await, Ok("x".into()));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn closing_an_endpoint_ends_calls_and_drops_services() {
-        let (_network, a, _b) = pair();
-        let recorder = Arc::new(Recorder::default());
-        a.register(Kind::DriverCommand, recorder.clone());
-        let call = a.call(B, Kind::ClientRequest, Bytes::new(), SOON);
-        a.close();
-        assert_eq!(call.await, Err(CallError::Stopped));
-        assert_eq!(Arc::strong_count(&recorder), 1);
-    }
-
-    #[test]
-    fn call_ids_begin_at_a_random_number() {
-        let first = |seed| {
-            let network = MemoryNetwork::new(1);
-            env::Scope::seeded(seed).enter(|| Endpoint::new(A, network.port(A)).outbound.calls.lock().next)
-        };
-        assert_ne!(first(1), first(2));
-        assert_eq!(first(1), first(1));
-    }
-}
+pub(super) mod tests;

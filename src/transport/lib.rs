@@ -13,6 +13,7 @@
 //! | module | job |
 //! |---|---|
 //! | [`endpoint`] | calls, deadlines, and services for incoming frames |
+//! | [`link`] | round trip, rate and backlog of the link to each node; the window for long frames |
 //! | [`tcp`] | the transport of real servers |
 //! | [`memory`] | the transport of tests and of the simulation: a seeded network with faults |
 //! | [`security`] | decides which connections are encrypted |
@@ -20,12 +21,13 @@
 //! | [`coalesce`] | puts small writes to a client's connection together |
 //!
 //! Invariants:
-//! * frames from one node to another arrive in the order in which they were sent, or not at all. Only the kinds that
-//!   may be long ([`Kind::is_bulk`]) travel separately: they can overtake the others and be overtaken;
+//! * the frames of one [lane](LaneId) arrive in the order in which they were sent, or not at all. The frames of a kind
+//!   stay on one lane, unless they are [urgent](Kind::is_urgent) or short answers;
 //! * sending never blocks. A full queue or a lost connection drops frames, and every call has a deadline.
 
 pub mod coalesce;
 pub mod endpoint;
+pub mod link;
 pub mod memory;
 pub mod security;
 pub mod starts;
@@ -146,10 +148,32 @@ impl Kind {
         Self::EtcdRelay,
     ];
 
-    /// Whether frames of this kind may be long. They have a connection of their own, so that they delay no heartbeat.
+    /// The usual lane of this kind.
     #[must_use]
-    pub const fn is_bulk(self) -> bool {
-        matches!(self, Self::RaftSnapshot | Self::MergeState | Self::LongMapChange)
+    pub const fn lane(self) -> LaneId {
+        match self {
+            Self::RaftSnapshot | Self::MergeState | Self::LongMapChange => LaneId::Bulk,
+            _ => LaneId::Normal,
+        }
+    }
+
+    /// Whether frames of this kind take another lane when theirs is backed up. Elections and reads wait for them, or a node
+    /// counts as down without them.
+    #[must_use]
+    pub const fn is_urgent(self) -> bool {
+        matches!(
+            self,
+            Self::Ping
+                | Self::Beat
+                | Self::Clock
+                | Self::News
+                | Self::Sleep
+                | Self::RaftVote
+                | Self::RaftPreVote
+                | Self::ReadIndex
+                | Self::LeadershipCheck
+                | Self::LeadershipChecks
+        )
     }
 
     /// Whether frames of this kind carry requests of clients. These may fill only half of each queue; the other half is
@@ -172,6 +196,22 @@ impl Kind {
     pub fn from_wire(number: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| *kind as u8 == number)
     }
+}
+
+/// One of the ordered streams from a node to another. Over TCP, each has a connection of its own.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum LaneId {
+    /// Most frames.
+    Normal = 0,
+    /// Frames that may be very long, such as the pieces of a snapshot.
+    Bulk = 1,
+    /// Urgent frames, while their usual lane is backed up. From feature level 5 on.
+    Control = 2,
+}
+
+impl LaneId {
+    /// Every lane.
+    pub const ALL: [Self; 3] = [Self::Normal, Self::Bulk, Self::Control];
 }
 
 /// One message between nodes.
@@ -198,9 +238,9 @@ pub enum SendError {
     QueueFull,
 }
 
-/// Called after a connection has ended. The arguments are the node at its other end, a function that tells which kinds
-/// of frames the connection carried, and the ids of the calls that were still queued, so that they were never sent.
-pub type ConnectionLost = Box<dyn Fn(NodeId, fn(Kind) -> bool, &[u64]) + Send + Sync>;
+/// Called after a connection has ended. The arguments are the node at its other end, its lane (`None`: all
+/// lanes), and the ids of the calls that were still queued, so that they were never sent.
+pub type ConnectionLost = Box<dyn Fn(NodeId, Option<LaneId>, &[u64]) + Send + Sync>;
 
 /// Moves frames to other nodes.
 pub trait Transport: Send + Sync + 'static {
@@ -208,7 +248,10 @@ pub trait Transport: Send + Sync + 'static {
     ///
     /// # Errors
     /// When the frame was dropped at once. `Ok` does not mean that the frame will arrive.
-    fn send(&self, to: NodeId, frame: Frame) -> Result<(), SendError>;
+    fn send(&self, to: NodeId, lane: LaneId, frame: Frame) -> Result<(), SendError>;
+
+    /// What the transport has measured.
+    fn links(&self) -> &link::Links;
 
     /// Sets the addresses of these nodes. Other nodes keep theirs.
     fn set_addresses(&self, addresses: &[(NodeId, String)]);

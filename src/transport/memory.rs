@@ -5,8 +5,7 @@
 //! in which the node was attached: aborting that scope also stops the delivery.
 //!
 //! Invariants:
-//! * frames from one node to another stay in order, whatever the delays, with the exception below. As over TCP, long
-//!   frames ([`Kind::is_bulk`]) are ordered separately from all others;
+//! * the frames of a lane stay in order, whatever the delays, with the exception below;
 //! * only a frame whose order does not matter (`is_order_independent`) is ever delayed behind later ones, or delivered
 //!   twice. TCP never does that. It stands for a sender that repeats a request after a lost connection, while the first
 //!   one is still on its way. A client's request may be delayed but is never delivered twice, because its sender relies
@@ -15,13 +14,16 @@
 //!   a real network. A removed node is [`SendError::NotConnected`], and [`MemoryNetwork::disconnect`] tells the sender;
 //! * with the same seed and the same order of calls, every frame has the same fate.
 
-use super::{ConnectionLost, Frame, Inbox, Kind, SendError, Transport};
+mod pipe;
+
+use super::{ConnectionLost, Frame, Inbox, Kind, LaneId, SendError, Transport, link::Links};
 use meridian_base::{
     feature::{ClusterLevel, Level},
     key::NodeId,
 };
 use meridian_env as env;
 use parking_lot::{Mutex, RwLock};
+use pipe::Pipe;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -55,6 +57,8 @@ pub struct Shape {
     pub reorder: f64,
     /// Longest additional delay of a duplicate or of a frame that is delayed behind later ones.
     pub reorder_delay_max: Duration,
+    /// Bytes that the link carries in a second; 0 for no limit. Frames queue up before it.
+    pub bytes_per_s: u64,
 }
 
 impl Shape {
@@ -62,6 +66,10 @@ impl Shape {
     #[must_use]
     pub fn delay(delay: Duration) -> Self {
         Self { delay_min: delay, delay_max: delay, ..Self::default() }
+    }
+
+    fn mean_delay(&self) -> Duration {
+        (self.delay_min + self.delay_max.max(self.delay_min)) / 2
     }
 
     /// A link that loses this share of its frames.
@@ -131,6 +139,8 @@ struct Shared {
     lost: RwLock<BTreeMap<NodeId, Arc<ConnectionLost>>>,
     /// The highest feature level of nodes that seem to run another release.
     highest_levels: RwLock<BTreeMap<NodeId, Level>>,
+    /// What each node has measured.
+    links: Mutex<BTreeMap<NodeId, Arc<Links>>>,
     rng: Mutex<StdRng>,
 }
 
@@ -145,13 +155,14 @@ type Frames = BTreeMap<(Instant, u64), (NodeId, Frame)>;
 
 #[derive(Default)]
 struct Queue {
+    /// Frames that wait for a link with a rate, by sender.
+    pipes: BTreeMap<NodeId, Pipe>,
     frames: Frames,
     /// Frames that have arrived at the end of a paused link.
     paused: Frames,
     sequence: u64,
-    /// When the latest frame of each sender arrives, separately for long frames and others. Later frames arrive no
-    /// earlier.
-    latest: BTreeMap<(NodeId, bool), Instant>,
+    /// When the latest frame of each lane arrives. Later frames arrive no earlier.
+    latest: BTreeMap<(NodeId, LaneId), Instant>,
     closed: bool,
 }
 
@@ -177,6 +188,7 @@ impl MemoryNetwork {
             receivers: RwLock::default(),
             lost: RwLock::default(),
             highest_levels: RwLock::default(),
+            links: Mutex::default(),
             rng: Mutex::new(StdRng::seed_from_u64(seed)),
         }))
     }
@@ -184,7 +196,8 @@ impl MemoryNetwork {
     /// The transport of `node`. It refuses to send while the node is not attached.
     #[must_use]
     pub fn port(&self, node: NodeId) -> Arc<dyn Transport> {
-        Arc::new(NodePort { node, shared: Arc::clone(&self.0), feature_level: ClusterLevel::default() })
+        let links = self.0.links_of(node);
+        Arc::new(NodePort { node, links, shared: Arc::clone(&self.0), feature_level: ClusterLevel::default() })
     }
 
     /// Lets a node tell the others that its release knows no higher feature level than this.
@@ -209,6 +222,9 @@ impl MemoryNetwork {
         if let Some(receiver) = removed {
             receiver.close();
         }
+        for receiver in self.0.receivers.read().values() {
+            receiver.queue.lock().pipes.remove(&node);
+        }
     }
 
     /// Tells all other nodes that their connections to `node` have ended, as it happens when its process dies. When a
@@ -224,7 +240,7 @@ impl MemoryNetwork {
     fn report_lost_connection(&self, from: NodeId, to: NodeId, unsent: &[u64]) {
         let lost = self.0.lost.read().get(&from).cloned();
         if let Some(lost) = lost {
-            lost(to, |_every_kind| true, unsent);
+            lost(to, None, unsent);
         }
     }
 
@@ -292,6 +308,15 @@ impl std::fmt::Debug for MemoryNetwork {
 }
 
 impl Shared {
+    fn links_of(&self, node: NodeId) -> Arc<Links> {
+        Arc::clone(self.links.lock().entry(node).or_default())
+    }
+
+    fn shape(&self, link: Link) -> Shape {
+        let faults = self.faults.read();
+        faults.shapes.get(&link).copied().unwrap_or(faults.default_shape)
+    }
+
     fn is_blocked(&self, link: Link) -> bool {
         self.faults.read().blocked.contains(&link)
     }
@@ -306,13 +331,10 @@ impl Shared {
 
     /// Draws what happens to the next frame of a link; `None` if it is lost.
     fn fate(&self, link: Link, is_order_independent: bool, may_be_duplicated: bool) -> Option<Fate> {
-        let shape = {
-            let faults = self.faults.read();
-            if faults.blocked.contains(&link) {
-                return None;
-            }
-            faults.shapes.get(&link).copied().unwrap_or(faults.default_shape)
-        };
+        if self.is_blocked(link) {
+            return None;
+        }
+        let shape = self.shape(link);
         if shape == Shape::default() {
             return Some(Fate::default());
         }
@@ -341,6 +363,7 @@ impl Receiver {
     fn close(&self) {
         let mut queue = self.queue.lock();
         queue.closed = true;
+        queue.pipes.clear();
         queue.frames.clear();
         queue.paused.clear();
         drop(queue);
@@ -361,6 +384,7 @@ impl Receiver {
     /// Drops all frames of a sender. Returns the calls that a paused link held back: those were never sent.
     fn drop_frames_of(&self, sender: NodeId) -> Vec<u64> {
         let mut queue = self.queue.lock();
+        queue.pipes.remove(&sender);
         queue.frames.retain(|_, (from, _)| *from != sender);
         let calls = queue.paused.values().filter(|(from, frame)| *from == sender && !frame.reply && frame.call != 0);
         let unsent = calls.map(|(_, frame)| frame.call).collect();
@@ -370,11 +394,30 @@ impl Receiver {
 }
 
 impl Queue {
+    /// Adds a frame that has passed the rate of its link, and its duplicate.
+    fn add(&mut self, (from, lane): (NodeId, LaneId), frame: Frame, fate: &Fate) {
+        if let Some(delay) = fate.copy {
+            self.insert((from, lane), frame.clone(), delay, true);
+        }
+        self.insert((from, lane), frame, fate.delay, fate.may_be_overtaken);
+    }
+
+    fn advance_pipes(&mut self, now: Instant) {
+        let mut pipes = std::mem::take(&mut self.pipes);
+        pipes.retain(|from, pipe| {
+            for (lane, frame, fate) in pipe.advance(now) {
+                self.add((*from, lane), frame, &fate);
+            }
+            pipe.next_event().is_some()
+        });
+        self.pipes = pipes;
+    }
+
     /// Adds a frame. With `may_be_overtaken`, later frames may arrive before it.
-    fn insert(&mut self, from: NodeId, frame: Frame, delay: Duration, may_be_overtaken: bool) {
+    fn insert(&mut self, (from, lane): (NodeId, LaneId), frame: Frame, delay: Duration, may_be_overtaken: bool) {
         let mut at = Instant::now() + delay;
         if !may_be_overtaken {
-            let latest = self.latest.entry((from, frame.kind.is_bulk())).or_insert(at);
+            let latest = self.latest.entry((from, lane)).or_insert(at);
             at = at.max(*latest);
             *latest = at;
         }
@@ -382,20 +425,26 @@ impl Queue {
         self.frames.insert((at, self.sequence), (from, frame));
     }
 
-    fn next_arrival(&self) -> Option<(Instant, u64)> {
-        self.frames.first_key_value().map(|(place, _)| *place)
+    fn next_event(&self) -> Option<Instant> {
+        let arrival = self.frames.first_key_value().map(|((at, _), _)| *at);
+        self.pipes.values().filter_map(Pipe::next_event).chain(arrival).min()
     }
 }
 
 /// A node's transport.
 struct NodePort {
     node: NodeId,
+    links: Arc<Links>,
     shared: Arc<Shared>,
     feature_level: ClusterLevel,
 }
 
 impl Transport for NodePort {
-    fn send(&self, to: NodeId, frame: Frame) -> Result<(), SendError> {
+    fn links(&self) -> &Links {
+        &self.links
+    }
+
+    fn send(&self, to: NodeId, lane: LaneId, frame: Frame) -> Result<(), SendError> {
         let receiver = {
             let receivers = self.shared.receivers.read();
             if !receivers.contains_key(&self.node) {
@@ -417,12 +466,21 @@ impl Transport for NodePort {
         if queue.frames.len() + queue.paused.len() >= MEMORY_QUEUE_FRAMES {
             return Err(SendError::QueueFull);
         }
-        let before = queue.next_arrival();
-        if let Some(delay) = fate.copy {
-            queue.insert(self.node, frame.clone(), delay, true);
+        let before = queue.next_event();
+        let shape = self.shared.shape(link);
+        let measured = self.links.to(to);
+        measured.record_round_trip(shape.mean_delay() + self.shared.shape((to, self.node)).mean_delay());
+        if shape.bytes_per_s > 0 || queue.pipes.contains_key(&self.node) {
+            let new = || Pipe::new(measured, self.shared.links_of(to).to(self.node));
+            let pipe = queue.pipes.entry(self.node).or_insert_with(new);
+            pipe.bytes_per_s = shape.bytes_per_s;
+            if !pipe.push(lane, frame, fate) {
+                return Err(SendError::QueueFull);
+            }
+        } else {
+            queue.add((self.node, lane), frame, &fate);
         }
-        queue.insert(self.node, frame, fate.delay, fate.may_be_overtaken);
-        let changed = queue.next_arrival() != before;
+        let changed = queue.next_event() != before;
         drop(queue);
         if changed {
             receiver.arrived.notify_one();
@@ -464,12 +522,12 @@ fn next(receiver: &Receiver, node: NodeId, shared: &Shared) -> Next {
         return Next::Closed;
     }
     let now = Instant::now();
+    queue.advance_pipes(now);
     loop {
-        let (place, (from, frame)) = match queue.frames.first_entry() {
-            None => return Next::Nothing,
-            Some(first) if first.key().0 > now => return Next::At(first.key().0),
-            Some(first) => first.remove_entry(),
+        let Some(first) = queue.frames.first_entry().filter(|first| first.key().0 <= now) else {
+            return queue.next_event().map_or(Next::Nothing, Next::At);
         };
+        let (place, (from, frame)) = first.remove_entry();
         if !shared.is_paused((from, node)) {
             return Next::Due(from, frame);
         }

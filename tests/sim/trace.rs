@@ -3,7 +3,7 @@
 use meridian::{
     feature::{ClusterLevel, Level},
     key::NodeId,
-    transport::{ConnectionLost, Frame, SendError, Transport},
+    transport::{ConnectionLost, Frame, LaneId, SendError, Transport, link::Links},
 };
 use std::{
     fmt,
@@ -75,7 +75,11 @@ pub(crate) struct Tap {
 }
 
 impl Transport for Tap {
-    fn send(&self, to: NodeId, frame: Frame) -> Result<(), SendError> {
+    fn links(&self) -> &Links {
+        self.port.links()
+    }
+
+    fn send(&self, to: NodeId, lane: LaneId, frame: Frame) -> Result<(), SendError> {
         if self.trace.lines.is_some() {
             let (from, body) = (self.from, fnv(FNV_OFFSET, &frame.body));
             let (kind, call, reply, len) = (frame.kind, frame.call, frame.reply, frame.body.len());
@@ -84,7 +88,7 @@ impl Transport for Tap {
         let mut traffic = self.traffic.lock().unwrap();
         (traffic.frames, traffic.bytes) = (traffic.frames + 1, traffic.bytes + frame.body.len() as u64);
         drop(traffic);
-        self.port.send(to, frame)
+        self.port.send(to, lane, frame)
     }
 
     fn on_connection_lost(&self, lost: ConnectionLost) {

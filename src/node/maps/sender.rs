@@ -27,11 +27,11 @@ const AGAIN_AFTER: Duration = Duration::from_millis(200);
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// After a change is sent, later ones are collected for this long for each node of the cluster.
 const PAUSE_PER_NODE: Duration = Duration::from_micros(200);
-/// Most time to send a change to one node.
-const DEADLINE: Duration = Duration::from_secs(1);
+/// Most time for a node to answer a change that has arrived. It may have to sync the map twice.
+const DEADLINE: Duration = Duration::from_secs(3);
 /// A longer change takes the connection for long frames, and is read on a thread of its own.
 const SHORT_BYTES_MAX: usize = 512 << 10;
-/// Most time to send such a change, and to save it.
+/// Most time to read and save such a change.
 const LONG_DEADLINE: Duration = Duration::from_secs(10);
 /// Most long changes that are under way.
 const LONG_SENDS_MAX: usize = 8;
@@ -164,6 +164,7 @@ pub(super) async fn send(node: &Node, to: NodeId, change: Bytes) -> Option<u64> 
     let is_long = change.len() > SHORT_BYTES_MAX;
     let kind =
         if is_long && node.feature_level().is_at_least(Level::FOURTH) { Kind::LongMapChange } else { Kind::MapChange };
-    let mut answer = node.endpoint.call(to, kind, change, if is_long { LONG_DEADLINE } else { DEADLINE }).await.ok()?;
+    let mut answer =
+        node.endpoint.call_while_moving(to, kind, change, if is_long { LONG_DEADLINE } else { DEADLINE }).await.ok()?;
     answer.try_get_u64().ok()
 }

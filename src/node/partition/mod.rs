@@ -17,6 +17,7 @@
 //! * a write that was handed to Raft is answered "not applied" only if Raft says so;
 //! * writes wait while [`ENTRIES_IN_FLIGHT_MAX`] entries of their partition are in flight, and at most 16,384 wait.
 
+mod flight;
 pub(crate) mod proposer;
 mod queue;
 pub(crate) mod reservations;
@@ -48,7 +49,8 @@ use std::sync::{Arc, atomic::AtomicBool};
 use tokio::{sync::oneshot, time::Instant};
 use traffic::TrafficCounters;
 
-/// Writes wait while this many entries of their partition are in flight. They may then need several entries at once.
+/// Writes wait while this many entries of their partition are in flight to a near quorum. They may then need several
+/// entries at once.
 pub const ENTRIES_IN_FLIGHT_MAX: usize = 4;
 /// Most writes in one entry.
 pub const ENTRY_WRITES_MAX: usize = 1024;
@@ -132,6 +134,7 @@ impl PartitionContext {
                 return Err(explain_write_error(
                     group.id(),
                     &WriteError::NotLeader { leader },
+                    status.term,
                     &status,
                     &self.liveness,
                 ));
@@ -315,13 +318,21 @@ fn stopping(id: PartitionId) -> Error {
 }
 
 /// Turns an error of Raft into one for clients: whether the write was applied, and which node to ask.
-fn explain_write_error(id: PartitionId, error: &WriteError, status: &Status, liveness: &Liveness) -> Error {
+fn explain_write_error(
+    id: PartitionId,
+    error: &WriteError,
+    proposed_in: u64,
+    status: &Status,
+    liveness: &Liveness,
+) -> Error {
     let members = &status.voters;
     let unknown = |message: String| Error::new(Reason::OutcomeUnknown, message).outcome(Outcome::Unknown);
     match error {
         // A replica that has lost its quorum still names its last leader. So the quorum is checked first.
         WriteError::NotLeader { leader: Some(leader) } if !liveness.quorum_lost(members) => {
-            let hint = Hint { partition: id, leader: Some(leader.node), term: status.term, map_version: 0 };
+            // The status may be of a later election. With its term, the hint would overrule the news of the right leader.
+            let term = if status.leader == Some(*leader) { status.term } else { proposed_in };
+            let hint = Hint { partition: id, leader: Some(leader.node), term, map_version: 0 };
             Error::new(Reason::NotLeader, format!("partition {id} is led by node {}", leader.node))
                 .outcome(Outcome::NotApplied)
                 .hint(hint)

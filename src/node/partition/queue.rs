@@ -4,7 +4,9 @@
 //! its callers itself.
 
 use super::{
-    ENTRIES_IN_FLIGHT_MAX, PartitionContext, Proposal, ProposalResult, explain_write_error, fits, lock_of,
+    PartitionContext, Proposal, ProposalResult, explain_write_error, fits,
+    flight::{Flight, Links},
+    lock_of,
     proposer::{COLLECTED_WRITES, Queue, SWEEP_EVERY},
     reservations::Reservations,
     stopping,
@@ -18,12 +20,14 @@ use meridian_env as env;
 use meridian_kv as kv;
 use meridian_raft::{Group, LogPosition, WriteError};
 use meridian_telemetry as telemetry;
+use meridian_transport::link::SHORT_FRAME_BYTES;
 use parking_lot::Mutex;
-use std::sync::{Arc, Weak, atomic::Ordering};
+use std::{
+    sync::{Arc, Weak, atomic::Ordering},
+    time::Duration,
+};
 use tokio::time::{Instant, timeout};
 
-/// Most writes in flight per waiting write. While there are more, the waiting writes are not sent as an entry yet.
-const IN_FLIGHT_PER_WRITE_MAX: usize = 2;
 /// While this many partitions of a node have entries in flight, a small entry waits for the one before it.
 const BUSY_PARTITIONS: usize = 8;
 
@@ -44,11 +48,15 @@ struct State {
     /// Whether the proposer, or a task that wakes the group, is going to serve the queue.
     is_ready: bool,
     is_swept: bool,
+    links: Links,
+    /// Age of the newest entry in flight at the last sweep.
+    flight_age: Duration,
 }
 
 /// An entry that was handed to Raft.
 struct Entry {
     number: u64,
+    term: u64,
     proposed_at: Instant,
     /// Each with the number of its writes, which are in the entry now.
     proposals: Vec<(usize, Proposal)>,
@@ -116,9 +124,43 @@ impl WriteQueue {
     }
 
     fn is_worth_an_entry(&self, state: &State) -> bool {
-        let in_flight = state.in_flight.iter().map(Entry::writes).sum();
-        state.in_flight.len() < ENTRIES_IN_FLIGHT_MAX
-            && is_worth_an_entry(state.waiting_writes, in_flight, self.context.proposer.is_busy(BUSY_PARTITIONS))
+        let flight = Flight {
+            entries: state.in_flight.len(),
+            writes: state.in_flight.iter().map(Entry::writes).sum(),
+            bytes: self.group.proposed_bytes(),
+            age: state.flight_age,
+        };
+        state.links.is_worth_an_entry(state.waiting_writes, flight, self.context.proposer.is_busy(BUSY_PARTITIONS))
+    }
+
+    /// Looks at the links to the quorum, and refuses the waiting writes that they cannot carry before their deadlines.
+    fn refuse_hopeless(&self) {
+        let links = Links { round_trip: self.group.quorum_round_trip(), capacity: self.group.quorum_capacity() };
+        self.reservations.set_round_trip(links.round_trip);
+        let now = Instant::now();
+        let mut state = self.state.lock();
+        state.links = links;
+        let mut bytes_before = 0;
+        state.waiting.retain_mut(|proposal| {
+            let needed = links.time_for(bytes_before + proposal.bytes).filter(|time| now + *time > proposal.deadline);
+            match needed {
+                Some(time) => proposal.answer(Err(self.links_full(time))),
+                None => bytes_before += proposal.bytes,
+            }
+            needed.is_none()
+        });
+        state.waiting_writes = state.waiting.iter().map(|proposal| proposal.writes.len()).sum();
+    }
+
+    fn links_full(&self, needed: Duration) -> Error {
+        metrics::counter!(telemetry::ADMISSION_REJECTED_TOTAL, "budget" => "link").increment(1);
+        let message = format!(
+            "the links between the replicas of partition {} are full, and would need {:.1} s for this write; slow down, \
+             or allow a longer deadline",
+            self.group.id(),
+            needed.as_secs_f64()
+        );
+        Error::new(Reason::Overloaded, message).outcome(Outcome::NotApplied)
     }
 
     /// Takes entries out of those in flight.
@@ -132,21 +174,31 @@ impl WriteQueue {
         taken
     }
 
+    /// Takes the first of the waiting writes, and then as many as may be in flight.
     fn take_waiting(&self) -> Vec<Proposal> {
         let mut state = self.state.lock();
         invariant!(
             state.waiting_writes == state.waiting.iter().map(|proposal| proposal.writes.len()).sum::<usize>(),
             "the waiting writes are counted"
         );
-        state.waiting_writes = 0;
+        let mut room = state.links.bytes_max().saturating_sub(self.group.proposed_bytes());
+        let fills = |proposal: &Proposal| {
+            room = room.saturating_sub(proposal.bytes as u64);
+            room == 0
+        };
+        let count = state.waiting.iter().position(fills).map_or(state.waiting.len(), |last| last + 1);
+        let rest = state.waiting.split_off(count);
+        state.waiting_writes = rest.iter().map(|proposal| proposal.writes.len()).sum();
         state.is_ready = false;
-        std::mem::take(&mut state.waiting)
+        std::mem::replace(&mut state.waiting, rest)
     }
 
     fn answer_failed(self: &Arc<Self>) {
         let failed = self.take_entries(&mut self.state.lock(), |entry| entry.error.is_some());
         for (error, entry) in failed.into_iter().filter_map(|entry| Some((entry.error?, entry))) {
-            entry.fail(&explain_write_error(self.group.id(), &error, &self.group.status(), &self.context.liveness));
+            let error =
+                explain_write_error(self.group.id(), &error, entry.term, &self.group.status(), &self.context.liveness);
+            entry.fail(&error);
         }
     }
 
@@ -176,6 +228,7 @@ impl WriteQueue {
         );
         let (mut waiting, now) = (self.take_waiting(), Instant::now());
         waiting.extract_if(.., |proposal| proposal.deadline <= now).for_each(expire);
+        let term = self.group.leadership().term;
         for proposals in group_into_entries(waiting) {
             let mut writes = Vec::with_capacity(proposals.iter().map(|proposal| proposal.writes.len()).sum());
             let take_writes = |mut proposal: Proposal| {
@@ -192,7 +245,8 @@ impl WriteQueue {
                 }
                 state.entries += 1;
                 let number = state.entries;
-                state.in_flight.push(Entry { number, proposed_at: now, proposals, error: None });
+                state.in_flight.push(Entry { number, term, proposed_at: now, proposals, error: None });
+                state.flight_age = Duration::ZERO;
                 // Another thread may have swept the queue while it looked empty.
                 if !std::mem::replace(&mut state.is_swept, true) {
                     self.context.proposer.sweep_by(now, Some(self.weak()));
@@ -256,6 +310,10 @@ impl Queue for WriteQueue {
 
     fn serve(self: Arc<Self>) {
         self.answer_failed();
+        let has_long = self.state.lock().waiting.iter().any(|proposal| proposal.bytes > SHORT_FRAME_BYTES);
+        if has_long {
+            self.refuse_hopeless();
+        }
         let mut state = self.state.lock();
         if !self.is_worth_an_entry(&state) {
             state.is_ready = false;
@@ -283,7 +341,9 @@ impl Queue for WriteQueue {
             let slow = self.take_entries(&mut self.state.lock(), |entry| is_slow(entry));
             slow.into_iter().for_each(|entry| entry.fail(&error));
         }
+        self.refuse_hopeless();
         let mut state = self.state.lock();
+        state.flight_age = state.in_flight.last().map(|newest| now - newest.proposed_at).unwrap_or_default();
         state.waiting.extract_if(.., |proposal| proposal.deadline <= now).for_each(expire);
         state.waiting_writes = state.waiting.iter().map(|proposal| proposal.writes.len()).sum();
         self.take_entries(&mut state, |entry| {
@@ -331,25 +391,4 @@ fn group_into_entries(waiting: Vec<Proposal>) -> Vec<Vec<Proposal>> {
         }
     }
     entries
-}
-
-/// Whether to send the waiting writes as an entry now, or to wait for more of them. An entry costs about as much as a
-/// hundred writes. So 2 writes that arrive while 250 are in flight wait until more arrive or fewer are in flight. If
-/// nothing is in flight, writes are sent at once.
-const fn is_worth_an_entry(waiting: usize, in_flight: usize, is_node_busy: bool) -> bool {
-    let waiting_min = if is_node_busy && in_flight > 0 { COLLECTED_WRITES } else { 1 };
-    waiting >= waiting_min && waiting * IN_FLIGHT_PER_WRITE_MAX >= in_flight
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn few_writes_wait_while_many_are_in_flight() {
-        assert!(!is_worth_an_entry(0, 0, false), "no entry without writes");
-        assert!(is_worth_an_entry(1, 0, true), "nothing is in flight");
-        assert!(is_worth_an_entry(1, 2, false) && !is_worth_an_entry(1, 3, false) && !is_worth_an_entry(2, 2, true));
-        assert!(is_worth_an_entry(50, 100, true) && !is_worth_an_entry(2, 250, false));
-    }
 }

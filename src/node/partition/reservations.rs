@@ -32,7 +32,7 @@ use tokio::{
     time::{Instant, sleep_until, timeout_at},
 };
 
-/// Longest turn. A slow or dead client delays the others by this much.
+/// Longest turn, besides the round trips of a read and a write. A slow or dead client delays the others by this much.
 const TURN_MAX: Duration = Duration::from_millis(50);
 /// Most reserved rows of a partition.
 const ROWS_MAX: usize = 4_096;
@@ -52,6 +52,8 @@ struct State {
     /// Each queue has a task that ends its turns, and removes it.
     queues: BTreeMap<Bytes, Queue>,
     waiting: usize,
+    /// What a turn gets besides [`TURN_MAX`].
+    extra_time: Duration,
 }
 
 #[derive(Debug, Default)]
@@ -70,12 +72,17 @@ impl State {
             && let Some((owner, begin)) = queue.waiting.pop_front()
         {
             self.waiting -= 1;
-            queue.turn = begin.send(()).ok().map(|()| (owner, Instant::now() + TURN_MAX));
+            queue.turn = begin.send(()).ok().map(|()| (owner, Instant::now() + TURN_MAX + self.extra_time));
         }
     }
 }
 
 impl Reservations {
+    /// Sets the round trip to the quorum. The client of a turn may be as far away, and needs the quorum twice.
+    pub(super) fn set_round_trip(&self, round_trip: Duration) {
+        self.state.lock().extra_time = 4 * round_trip;
+    }
+
     /// Waits for the turn of `owner`, at most `until` then. Returns whether it has begun.
     pub async fn reserve(self: &Arc<Self>, key: &[u8], owner: u64, until: Instant) -> bool {
         match self.join(key, owner) {
@@ -86,7 +93,7 @@ impl Reservations {
 
     /// Joins the queue of a row. The error means that there is nothing to wait for, and says whether `owner` has its turn.
     fn join(self: &Arc<Self>, key: &[u8], owner: u64) -> Result<oneshot::Receiver<()>, bool> {
-        let State { queues, waiting } = &mut *self.state.lock();
+        let State { queues, waiting, extra_time } = &mut *self.state.lock();
         if !queues.contains_key(key) && queues.len() < ROWS_MAX {
             // A copy: a slice would keep the whole message in memory.
             let key = Bytes::copy_from_slice(key);
@@ -95,7 +102,7 @@ impl Reservations {
             env::spawn(Arc::clone(self).limit_turns(key));
         }
         let queue = queues.get_mut(key).ok_or(false)?;
-        let (current, _) = *queue.turn.get_or_insert_with(|| (owner, Instant::now() + TURN_MAX));
+        let (current, _) = *queue.turn.get_or_insert_with(|| (owner, Instant::now() + TURN_MAX + *extra_time));
         if current == owner || *waiting >= WAITING_MAX {
             return Err(current == owner);
         }

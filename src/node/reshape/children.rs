@@ -35,7 +35,7 @@ const WRITTEN_BYTES_PER_S: u64 = 8 << 20;
 /// Most campaigns of the replica that is to lead a new child. The first ones may fail, because the other replicas
 /// cannot vote before they are open. If all fail, the ordinary election chooses a leader.
 const CAMPAIGNS: u32 = 10;
-/// Pause between two campaigns.
+/// Pause between two campaigns, besides a round trip and a sync.
 const CAMPAIGN_EVERY: Duration = Duration::from_millis(40);
 
 /// Opens the children that splits have created since the last call. False if one of them must be tried again.
@@ -153,7 +153,7 @@ async fn campaign(group: Group<PartitionMachine>) {
             return;
         }
         group.campaign().await;
-        let _either = timeout(CAMPAIGN_EVERY, leadership.changed()).await;
+        let _either = timeout(CAMPAIGN_EVERY + group.commit_time(), leadership.changed()).await;
     }
 }
 

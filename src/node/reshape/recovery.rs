@@ -95,7 +95,7 @@ async fn survey_node(node: &Node, of: NodeId, id: PartitionId) -> Option<(NodeId
         return Some((of, survey_here(node, id)));
     }
     let body = Bytes::copy_from_slice(&id.0.to_be_bytes());
-    let answer = node.endpoint.call(of, Kind::Survey, body, SURVEY_DEADLINE).await.ok()?;
+    let answer = node.endpoint.call_while_moving(of, Kind::Survey, body, SURVEY_DEADLINE).await.ok()?;
     Some((of, SurveyReply::decode(&answer).ok()?))
 }
 

@@ -223,7 +223,7 @@ async fn ask_split_point(node: &Node, id: PartitionId, by: SplitBy, deadline: In
         let leader = node.routing.leader(id).map(|leader| leader.node);
         if let Some(leader) = leader {
             let timeout = SPLIT_POINT_DEADLINE.min(deadline.saturating_duration_since(Instant::now()));
-            let answered = node.endpoint.call(leader, Kind::SplitPoint, body.clone(), timeout).await;
+            let answered = node.endpoint.call_while_moving(leader, Kind::SplitPoint, body.clone(), timeout).await;
             if let Ok(mut answer) = answered
                 && let (Ok(kind), Ok(bounds)) = (answer.try_get_u8(), answer.try_get_u64())
             {

@@ -344,7 +344,8 @@ impl RunningReplica {
         self.server.pace.note_reader(to);
         // A group that has just woken has an answer of a quorum. Answers of the other members follow within a
         // heartbeat.
-        let answers_by = Instant::now() + Duration::from_millis(2 * self.hub.config.heartbeat_ms);
+        let answers_by =
+            Instant::now() + Duration::from_millis(2 * self.hub.config.heartbeat_ms) + 2 * self.quorum_round_trip();
         loop {
             let view = self.view()?;
             if to == self.me.id {
@@ -362,9 +363,7 @@ impl RunningReplica {
             }
             sleep(POLL_EVERY).await;
         }
-        let raft = self.raft.clone();
-        let asked = detached(async move { raft.trigger().transfer_leader(to.0).await });
-        match timeout_at(Instant::now() + TRANSFER_DEADLINE, asked).await {
+        match timeout_at(Instant::now() + TRANSFER_DEADLINE, self.raft.trigger().transfer_leader(to.0)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_stopped)) => Err(MembersError::Stopped),
             Err(_elapsed) => Err(MembersError::Timeout),

@@ -5,6 +5,7 @@
 //! every write acknowledged before the read, and then [`Group::read`], which looks at the state.
 
 mod disk;
+pub(crate) mod links;
 pub(crate) mod members;
 mod write;
 
@@ -206,8 +207,7 @@ impl<M: Machine> Group<M> {
 
     /// Asks the other voters for their votes, unless a leader is known to be alive.
     pub async fn campaign(&self) {
-        let running = Arc::clone(&self.0.running);
-        detached(async move { running.campaign().await }).await;
+        self.0.running.campaign().await;
     }
 
     /// Id of the group.
@@ -346,7 +346,7 @@ impl<M: Machine> Group<M> {
                 meridian_env::spawn(async move {
                     // If it fails, the next read fetches a read index itself.
                     let lease = group.0.running.hub.config.lease();
-                    let _ = group.refresh(Instant::now() + lease).await;
+                    let _ = group.refresh(Instant::now() + lease + 4 * group.quorum_round_trip()).await;
                     group.0.fresh.refreshing.store(false, Ordering::Release);
                 });
             }
@@ -421,7 +421,11 @@ impl<M: Machine> Group<M> {
     pub fn role(&self) -> Role {
         // `leadership` is made from the same metrics. So when it names this replica, the role is that of a leader.
         let state = || self.0.running.raft.server_metrics().borrow().state;
-        if self.0.running.is_stopping() { Role::Stopped } else { role(state()) }
+        match role(state()) {
+            _ if self.is_stopping() => Role::Stopped,
+            Role::Leader if self.0.running.log.vote_times().is_core_blocked() => Role::Follower,
+            role => role,
+        }
     }
 
     /// Whether the group is idle and sleeps: this replica sends no heartbeats and runs no timers.
@@ -434,7 +438,7 @@ impl<M: Machine> Group<M> {
     #[must_use]
     pub fn status(&self) -> Status {
         let running = &self.0.running;
-        let Leadership { leader, .. } = self.leadership();
+        let Leadership { term, leader } = self.leadership();
         let (applied, state_bytes) = self.read(|machine, at| (at, machine.bytes()));
         let index = |at: &Option<types::LogId>| at.map_or(0, |at| at.index);
         let role = self.role();
@@ -447,7 +451,7 @@ impl<M: Machine> Group<M> {
             let others = metrics.replication.iter().flatten().filter(|(id, _)| **id != running.me.id.0);
             Status {
                 role,
-                term: metrics.current_term,
+                term,
                 leader,
                 voters,
                 learners,

@@ -67,6 +67,9 @@ impl RunningReplica {
         if self.is_stopping() {
             return done(Err(WriteError::Stopped { proposed: false }));
         }
+        if self.log.vote_times().is_core_blocked() {
+            return done(Err(WriteError::NotLeader { leader: None }));
+        }
         let budget = self.hub.config.proposed_bytes_max;
         let Some(share) = BudgetShare::take(&self.proposed_bytes, command.len() as u64, budget) else {
             return done(Err(WriteError::Overloaded));

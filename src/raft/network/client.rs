@@ -1,10 +1,7 @@
 //! Sends requests to the other replicas of the group, over the node's [`Endpoint`]. openraft calls this.
 //!
 //! Invariants:
-//! * Every wait has a time limit.
-//! * The answer of a follower is recorded in [`super::quorum_contact`] before openraft gets it.
-//! * The append requests of one session are sent in order. The session ends with the first one that is not a full
-//!   success, because the answers to later ones say nothing about the log then.
+//! * Every wait ends when nothing moves.
 //! * A replica that is not on the node where it should be counts as unreachable, so that openraft waits before it tries
 //!   again.
 //! * A leader without a quorum pauses ([`super::pauses`]).
@@ -12,8 +9,9 @@
 
 use crate::{
     network::{
+        appends::Session,
         fast_quorum::{Choice, FastQuorum, Place},
-        messages::{self, Address, Sequence, SnapshotPiece, Status},
+        messages::{self, Address, Status},
         pace::{Pace, Times},
         pauses::LeaderPauses,
         quorum_contact::QuorumContact,
@@ -21,8 +19,15 @@ use crate::{
         refusals::SnapshotRefusals,
         withheld::Withheld,
     },
-    storage::snapshots::{Content, FREEZE_BYTES, ReplicaSnapshots, Snapshot},
-    types::{Entry, LogId, Types, Vote, codec::RaftDecoder},
+    storage::{
+        snapshots::{Content, ReplicaSnapshots, Snapshot},
+        vote_times::{ELECTION_TIME_MAX, VoteTimes},
+    },
+    types::{
+        Types, Vote,
+        codec::{self, RaftDecoder},
+        quorum_round_trip,
+    },
 };
 use bytes::Bytes;
 use futures_util::{
@@ -33,21 +38,18 @@ use futures_util::{
 use meridian_base::{
     feature::Level,
     key::{NodeId, PartitionId, ReplicaId},
-    plant::{Bug, planted},
 };
 use meridian_transport::{
-    Kind,
+    Kind, LaneId,
     endpoint::{CallError, Endpoint},
+    link::Link,
 };
 use openraft::{
-    OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2,
+    OptionalSend, RaftNetworkFactory, RaftNetworkV2,
     base::{BoxFuture, BoxStream},
-    errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable},
+    errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
     network::RPCOption,
-    raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-        VoteRequest, VoteResponse,
-    },
+    raft::{AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse},
 };
 use std::{
     future::Future,
@@ -59,36 +61,6 @@ use std::{
     time::Duration,
 };
 use tokio::time::{Instant, timeout_at};
-
-/// Append requests of one session that may wait for an answer. Each carries up to
-/// [`APPEND_BYTES`](crate::storage::log::APPEND_BYTES).
-const APPEND_WINDOW: usize = 16;
-
-/// A piece of a snapshot is sent again if it was not answered within this time.
-const PIECE_DEADLINE: Duration = Duration::from_secs(2);
-
-/// Pause before a piece is sent again after the connection was lost.
-const PIECE_PAUSE: Duration = Duration::from_millis(250);
-
-/// A transfer is given up when a piece was not answered for this long. A shorter break of the connection delays the
-/// transfer, but nothing is sent twice.
-pub(crate) const PIECE_PATIENCE: Duration = Duration::from_secs(20);
-
-/// Time limit for the receiver to store and install a snapshot after its last piece, besides the time for its content.
-const INSTALL_DEADLINE: Duration = Duration::from_secs(60);
-
-/// A receiver is slow if it installs fewer bytes per second than this. It may have to wait for the children of a split,
-/// whose rows it writes to its disk first.
-const INSTALL_BYTES_PER_S: u64 = 8 << 20;
-
-/// Time between two questions whether the snapshot is installed.
-const INSTALL_POLL: Duration = Duration::from_millis(200);
-
-/// Bytes of one piece of a snapshot.
-const PIECE_BYTES: usize = 4 * FREEZE_BYTES;
-
-/// Why nothing is sent to a [withheld](super::withheld) node.
-const WITHHELD: &str = "its disk is full";
 
 /// The parts that all connections of one replica share.
 #[derive(Clone)]
@@ -106,8 +78,12 @@ pub(crate) struct Network {
     pub(crate) refusals: Arc<SnapshotRefusals>,
     /// The nodes that get only heartbeats.
     pub(crate) withheld: Arc<Withheld>,
-    /// Time limit of an append request.
-    pub(crate) append_deadline: Duration,
+    /// Time between two heartbeats.
+    pub(crate) heartbeat: Duration,
+    pub(crate) lease: Duration,
+    pub(crate) vote_times: Arc<VoteTimes>,
+    /// The index up to which the log is to be purged, although a replica may lack these entries.
+    pub(crate) purge_wanted: Arc<AtomicU64>,
     /// When this leader pauses its append requests.
     pub(crate) pauses: LeaderPauses,
     /// The voters that get entries at once.
@@ -122,13 +98,14 @@ pub(crate) struct Network {
 
 /// The connection to one other replica. It is cheap: openraft makes one for each voter and election.
 pub(crate) struct PeerClient {
-    network: Network,
-    to: ReplicaId,
-    node: NodeId,
+    pub(super) network: Network,
+    pub(super) to: ReplicaId,
+    pub(super) node: NodeId,
+    pub(super) link: Arc<Link>,
     /// Whether it sends heartbeats only.
-    heartbeat: bool,
+    pub(super) heartbeat: bool,
     /// When it was made.
-    since: Instant,
+    pub(super) since: Instant,
 }
 
 impl RaftNetworkFactory<Types> for Network {
@@ -139,6 +116,7 @@ impl RaftNetworkFactory<Types> for Network {
             network: self.clone(),
             to: ReplicaId(target),
             node: *node,
+            link: self.endpoint.link(*node),
             heartbeat: false,
             since: Instant::now(),
         }
@@ -150,182 +128,46 @@ impl RaftNetworkFactory<Types> for Network {
 }
 
 impl Network {
-    fn next_number(&self) -> u64 {
+    /// The round trip to the voter that completes this replica's quorum.
+    pub(crate) fn quorum_round_trip(&self) -> Duration {
+        self.fast_quorum.metrics().map(|metrics| quorum_round_trip(&metrics, &self.endpoint)).unwrap_or_default()
+    }
+
+    /// Whether a pre-vote now would interrupt an election that is only slow.
+    pub(crate) fn is_election_young(&self) -> bool {
+        self.vote_times.is_election_young(self.quorum_round_trip())
+    }
+
+    pub(super) fn next_number(&self) -> u64 {
         // 0 is the session of requests that stand alone.
         self.next_number.fetch_add(1, Ordering::Relaxed).max(1)
     }
 }
 
 impl PeerClient {
-    fn address(&self) -> Address {
+    pub(super) fn address(&self) -> Address {
         Address { group: self.network.group, from: self.network.me, to: self.to }
     }
 
-    /// Sends the request at once. The future waits for the answer.
-    fn ask(
-        &self,
-        kind: Kind,
-        body: Bytes,
-        deadline: Duration,
-    ) -> impl Future<Output = Result<RaftDecoder, RPCError<Types>>> + Send + use<> {
-        let (id, target) = (self.network.me.0, self.to.0);
-        let answer = self.network.endpoint.call(self.node, kind, body, deadline);
-        async move {
-            accepted(answer.await.map_err(|error| match error {
-                CallError::Timeout => {
-                    RPCError::Timeout(Timeout { action: action(kind), id, target, timeout: deadline })
-                }
-                error => RPCError::Unreachable(Unreachable::new(&error)),
-            })?)
-        }
+    /// Sends a request of an election. A late answer still counts: openraft knows which election it belongs to.
+    async fn ask(&self, kind: Kind, body: Bytes) -> Result<RaftDecoder, RPCError<Types>> {
+        accepted(self.network.endpoint.call_while_moving(self.node, kind, body, ELECTION_TIME_MAX).await)
     }
 
-    fn ask_append(
-        &self,
-        sequence: Sequence,
-        request: &AppendEntriesRequest<Types>,
-    ) -> impl Future<Output = Result<AppendEntriesResponse<Types>, RPCError<Types>>> + Send + use<> {
-        let asked_at = self.network.contact.now();
-        // Before the message leaves: whoever sees the entry on a follower finds it in the next read index.
-        self.network.announced_commit.fetch_max(request.leader_commit.map_or(0, |at| at.index), Ordering::AcqRel);
-        let is_withheld = !self.heartbeat && self.network.withheld.contains(self.node);
-        let answer = (!is_withheld && !self.network.pauses.is_due(self.since)).then(|| {
-            let body = messages::encode_append(self.address(), sequence, request);
-            self.ask(Kind::RaftAppend, body, self.network.append_deadline)
-        });
-        let (contact, by, term) = (Arc::clone(&self.network.contact), self.to, request.vote.leader_id.term);
-        async move {
-            let Some(answer) = answer else {
-                let why =
-                    if is_withheld { WITHHELD } else { "no quorum answers; pausing so that the others can elect" };
-                return Err(Unreachable::from_string(why).into());
-            };
-            let appended =
-                messages::decode_append_response(answer.await?).map_err(|damaged| NetworkError::new(&damaged))?;
-            if !matches!(appended, AppendEntriesResponse::HigherVote(_)) {
-                contact.record(by, term, asked_at);
-            }
-            Ok(appended)
-        }
-    }
-
-    async fn ask_vote(
-        &self,
-        kind: Kind,
-        request: &VoteRequest<Types>,
-        option: &RPCOption,
-    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let answer = self.ask(kind, messages::encode_vote(self.address(), request), option.hard_ttl());
-        messages::decode_vote_response(answer.await?).map_err(|damaged| NetworkError::new(&damaged).into())
-    }
-
-    async fn send_snapshot(
-        &self,
-        vote: Vote,
-        snapshot: Snapshot,
-    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let Content::Stored(handle) = snapshot.snapshot else {
-            return Err(NetworkError::from_string("the snapshot could not be taken, or is not stored yet").into());
-        };
-        if self.network.withheld.contains(self.node) {
-            return Err(Unreachable::from_string(WITHHELD).into());
-        }
-        let transfer = self.network.next_number();
-        let mut offset = 0;
-        loop {
-            let content = self
-                .network
-                .snapshots
-                .read(&handle, offset, PIECE_BYTES)
-                .await
-                .map_err(|error| NetworkError::new(&error))?;
-            self.network.rate_limit.take(content.len()).await;
-            let end = offset + content.len() as u64;
-            let last = end >= handle.len || content.is_empty();
-            let piece = SnapshotPiece { transfer, offset, last, vote, meta: snapshot.meta.clone(), content };
-            match self.send_piece(&piece).await? {
-                Some(vote) => return Ok(SnapshotResponse::new(vote)),
-                None if last => return self.wait_installed(piece).await,
-                None => offset = end,
-            }
-        }
-    }
-
-    /// Sends a piece until it is answered. If a message or the connection is lost, only the piece is repeated, not the
-    /// transfer. If the piece is refused, the transfer has failed, and the error comes after a pause.
-    async fn send_piece(&self, piece: &SnapshotPiece) -> Result<Option<Vote>, RPCError<Types>> {
-        let body = messages::encode_piece(self.address(), piece);
-        let until = Instant::now() + PIECE_PATIENCE;
-        let answer = loop {
-            match self.network.endpoint.call(self.node, Kind::RaftSnapshot, body.clone(), PIECE_DEADLINE).await {
-                Ok(answer) => break answer,
-                Err(error) if error == CallError::Stopped || Instant::now() >= until => {
-                    return Err(Unreachable::new(&error).into());
-                }
-                Err(CallError::Timeout) => {}
-                Err(_) => tokio::time::sleep(PIECE_PAUSE).await,
-            }
-        };
-        if matches!(messages::decode_status(answer.clone()), Ok((Status::Failed, _))) {
-            tokio::time::sleep(self.network.refusals.refused(self.to)).await;
-        }
-        let installed =
-            messages::decode_piece_response(accepted(answer)?).map_err(|damaged| NetworkError::new(&damaged))?;
-        if installed.is_some() {
-            self.network.refusals.installed(self.to);
-        }
-        Ok(installed)
-    }
-
-    /// The last piece has arrived, but the snapshot is not installed yet. Asks again with the same piece without its
-    /// content.
-    async fn wait_installed(&self, last: SnapshotPiece) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let until = Instant::now() + INSTALL_DEADLINE + Duration::from_secs(last.end() / INSTALL_BYTES_PER_S);
-        let again = SnapshotPiece { content: Bytes::new(), ..last };
-        while Instant::now() < until {
-            tokio::time::sleep(INSTALL_POLL).await;
-            if let Some(vote) = self.send_piece(&again).await? {
-                return Ok(SnapshotResponse::new(vote));
-            }
-        }
-        Err(NetworkError::from_string("the snapshot was not installed in time").into())
+    async fn ask_vote(&self, kind: Kind, request: &VoteRequest<Types>) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        let answer = self.ask(kind, messages::encode_vote(self.address(), request)).await?;
+        messages::decode_vote_response(answer).map_err(|damaged| NetworkError::new(&damaged).into())
     }
 }
 
-/// The content of an answer, unless the other replica has refused the request.
-fn accepted(answer: Bytes) -> Result<RaftDecoder, RPCError<Types>> {
+/// The content of an answer, unless the call has failed or the other replica has refused the request.
+pub(super) fn accepted(answer: Result<Bytes, CallError>) -> Result<RaftDecoder, RPCError<Types>> {
+    let answer = answer.map_err(|error| Unreachable::new(&error))?;
     match messages::decode_status(answer).map_err(|damaged| NetworkError::new(&damaged))? {
         (Status::Ok, reader) => Ok(reader),
         (Status::Gap, _) => Err(NetworkError::from_string("a request before this one was lost").into()),
         (status, _) => Err(Unreachable::from_string(format!("{status:?}")).into()),
     }
-}
-
-fn action(kind: Kind) -> RPCTypes {
-    match kind {
-        Kind::RaftVote | Kind::RaftPreVote => RPCTypes::Vote,
-        Kind::RaftSnapshot => RPCTypes::InstallSnapshot,
-        Kind::RaftTransfer => RPCTypes::TransferLeader,
-        _ => RPCTypes::AppendEntries,
-    }
-}
-
-/// Translates the answer to an append request for openraft, and says whether the session continues.
-fn translate(
-    response: AppendEntriesResponse<Types>,
-    prev: Option<LogId>,
-    last: Option<LogId>,
-) -> (Result<StreamAppendResult<Types>, RPCError<Types>>, bool) {
-    let continues = match &response {
-        AppendEntriesResponse::Success => true,
-        AppendEntriesResponse::PartialSuccess(upto) => *upto == last,
-        AppendEntriesResponse::Conflict if prev.is_none() => {
-            let why = "the replica reports a conflict with the beginning of the log";
-            return (Err(NetworkError::from_string(why).into()), false);
-        }
-        AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => false,
-    };
-    (Ok(response.into_stream_result(prev, last)), continues)
 }
 
 impl PeerClient {
@@ -337,14 +179,13 @@ impl PeerClient {
         (place, if may_wait_long { pace.times(self.to, now) } else { Times::USUAL })
     }
 
-    /// Replaces a voter of the fast quorum that has answered late, or not at all.
-    fn judge_voter(&self, choice: Choice, asked_at: Instant, has_answered: bool) {
-        let now = Instant::now();
-        if has_answered && now <= asked_at + Times::USUAL.voter_max {
+    /// Replaces a voter of the fast quorum that has taken much longer than the nearest quorum would, or has failed (`None`).
+    pub(super) fn judge_voter(&self, choice: Choice, took: Option<Duration>) {
+        if took.is_some_and(|took| took <= Times::USUAL.voter_max) {
             return;
         }
-        let (place, times) = self.pace(now);
-        if place != Place::Spare && (!has_answered || now > asked_at + times.voter_max) {
+        let (place, times) = self.pace(Instant::now());
+        if place != Place::Spare && took.is_none_or(|took| took > times.voter_max + self.network.quorum_round_trip()) {
             self.network.fast_quorum.choose_another(choice);
         }
     }
@@ -361,13 +202,14 @@ impl PeerClient {
         }
     }
 
-    /// Fewer append requests, which say the same.
+    /// Fewer append requests, which say the same. Each comes when the link has room for it.
     fn paced<S>(&self, input: S) -> BoxStream<'_, AppendEntriesRequest<Types>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
         Box::pin(stream::unfold((input.fuse(), None), move |(mut input, last)| async move {
             let request = self.next_request(&mut input, last).await?;
+            self.link.room(LaneId::Normal, request.entries.iter().map(codec::entry_len).sum()).await;
             Some((request, (input, Some(Instant::now()))))
         }))
     }
@@ -406,65 +248,39 @@ impl RaftNetworkV2<Types> for PeerClient {
         &mut self,
         request: AppendEntriesRequest<Types>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        self.ask_append(Sequence { session: 0, number: 0 }, &request).await
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
+        Session::new(self, stream::iter([request]).boxed()).next().await.expect("a request has an answer or an error")
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
         _option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>, RPCError<Types>>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<Types>, RPCError<Types>>>, RPCError<Types>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
-        let session = if self.heartbeat { 0 } else { self.network.next_number() };
-        let client: &'s Self = self;
-        let mut number = 0;
-        let asked = client.paced(input).map(move |request| {
-            let sequence = Sequence { session, number };
-            number += 1;
-            let (prev, last) = (request.prev_log_id, request.entries.last().map(|entry: &Entry| entry.log_id));
-            let (choice, asked_at) = (client.network.fast_quorum.choice(), Instant::now());
-            // The request leaves here, in order. Only the answer is awaited later.
-            let answer = client.ask_append(sequence, &request);
-            async move {
-                let answer = answer.await;
-                client.judge_voter(choice, asked_at, answer.is_ok());
-                match answer {
-                    Ok(response) => translate(response, prev, last.or(prev)),
-                    Err(RPCError::Timeout(_)) if planted(Bug::TimeoutCountsAsAck) => {
-                        translate(AppendEntriesResponse::Success, prev, last.or(prev))
-                    }
-                    Err(error) => (Err(error), false),
-                }
-            }
-        });
-        let answers: BoxStream<'s, _> = Box::pin(asked.buffered(APPEND_WINDOW));
-        let until_failure = stream::unfold((answers, true), |(mut answers, continues)| async move {
-            if !continues {
-                return None;
-            }
-            let (result, continues) = answers.next().await?;
-            Some((result, (answers, continues)))
-        });
-        Box::pin(async move { Ok(Box::pin(until_failure) as BoxStream<'s, _>) })
+        let requests = if self.heartbeat { input.boxed() } else { self.paced(input) };
+        Box::pin(std::future::ready(Ok(Session::new(self, requests).boxed())))
     }
 
     async fn vote(
         &mut self,
         request: VoteRequest<Types>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.ask_vote(Kind::RaftVote, &request, &option).await
+        self.ask_vote(Kind::RaftVote, &request).await
     }
 
     async fn pre_vote(
         &mut self,
         request: VoteRequest<Types>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.ask_vote(Kind::RaftPreVote, &request, &option).await
+        if self.network.is_election_young() {
+            return Err(Unreachable::from_string("the last election may still be going on").into());
+        }
+        self.ask_vote(Kind::RaftPreVote, &request).await
     }
 
     async fn full_snapshot(
@@ -477,17 +293,17 @@ impl RaftNetworkV2<Types> for PeerClient {
         tokio::select! {
             biased;
             closed = cancel => Err(closed.into()),
-            sent = self.send_snapshot(vote, snapshot) => sent,
+            sent = self.send_snapshot(vote, snapshot) => Ok(SnapshotResponse::new(sent?)),
         }
     }
 
     async fn transfer_leader(
         &mut self,
         request: TransferLeaderRequest<Types>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<openraft::raft::TransferLeaderResponse<Types>, RPCError<Types>> {
         let body = messages::encode_transfer(self.address(), &request);
-        self.ask(Kind::RaftTransfer, body, option.hard_ttl()).await?;
+        self.ask(Kind::RaftTransfer, body).await?;
         Ok(Ok(()))
     }
 }

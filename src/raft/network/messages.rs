@@ -10,7 +10,7 @@ use crate::types::{
 };
 use bytes::{BufMut as _, Bytes, BytesMut};
 use meridian_base::key::{PartitionId, ReplicaId};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest, VoteResponse};
 
 /// The replicas that send and receive a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -142,27 +142,31 @@ pub(crate) fn decode_append(mut reader: RaftDecoder) -> Result<AppendEntriesRequ
 }
 
 #[must_use]
-pub(crate) fn encode_append_response(response: &AppendEntriesResponse<Types>) -> Bytes {
+/// The answer to an append request. No release has sent outcome 1.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Appended {
+    Success,
+    /// The log lacks the entry before those of the request.
+    Conflict,
+    HigherVote(Vote),
+}
+
+pub(crate) fn encode_append_response(response: &Appended) -> Bytes {
     answer(|out| match response {
-        AppendEntriesResponse::Success => out.put_u8(0),
-        AppendEntriesResponse::PartialSuccess(upto) => {
-            out.put_u8(1);
-            codec::put_log_id_opt(out, upto.as_ref());
-        }
-        AppendEntriesResponse::Conflict => out.put_u8(2),
-        AppendEntriesResponse::HigherVote(vote) => {
+        Appended::Success => out.put_u8(0),
+        Appended::Conflict => out.put_u8(2),
+        Appended::HigherVote(vote) => {
             out.put_u8(3);
             codec::put_vote(out, vote);
         }
     })
 }
 
-pub(crate) fn decode_append_response(mut reader: RaftDecoder) -> Result<AppendEntriesResponse<Types>, DecodeError> {
+pub(crate) fn decode_append_response(mut reader: RaftDecoder) -> Result<Appended, DecodeError> {
     let response = match reader.u8()? {
-        0 => AppendEntriesResponse::Success,
-        1 => AppendEntriesResponse::PartialSuccess(reader.log_id_opt()?),
-        2 => AppendEntriesResponse::Conflict,
-        3 => AppendEntriesResponse::HigherVote(reader.vote()?),
+        0 => Appended::Success,
+        2 => Appended::Conflict,
+        3 => Appended::HigherVote(reader.vote()?),
         _ => return Err(reader.damaged("of an unknown outcome")),
     };
     reader.end()?;
@@ -175,13 +179,15 @@ pub(crate) fn encode_vote(address: Address, request: &VoteRequest<Types>) -> Byt
     let mut out = begin_request(address, 64);
     codec::put_vote(&mut out, &request.vote);
     codec::put_log_id_opt(&mut out, request.last_log_id.as_ref());
-    out.put_u8(u8::from(request.leadership_transfer));
+    out.put_u8(u8::from(request.leadership_transfer_from.is_some()));
     out.freeze()
 }
 
+/// Of the leader that has allowed a transfer, the message tells only the term: the one before the candidate's.
 pub(crate) fn decode_vote(mut reader: RaftDecoder) -> Result<VoteRequest<Types>, DecodeError> {
-    let mut request = VoteRequest::new(reader.vote()?, reader.log_id_opt()?);
-    request.leadership_transfer = reader.bool()?;
+    let mut request = VoteRequest::<Types>::new(reader.vote()?, reader.log_id_opt()?);
+    let term_before = request.vote.leader_id.term.saturating_sub(1);
+    request.leadership_transfer_from = reader.bool()?.then(|| Vote::new_committed(term_before, 0));
     reader.end()?;
     Ok(request)
 }
@@ -375,16 +381,11 @@ mod tests {
         let mut reader = asked(encode_append(ADDRESS, sequence, &request));
         assert_eq!(decode_sequence(&mut reader).unwrap(), sequence);
         assert_eq!(format!("{:?}", decode_append(reader).unwrap()), format!("{request:?}"));
-        for response in [
-            AppendEntriesResponse::Success,
-            AppendEntriesResponse::PartialSuccess(Some(log_id(1, 2, 3))),
-            AppendEntriesResponse::Conflict,
-            AppendEntriesResponse::HigherVote(Vote::new(4, 1)),
-        ] {
+        for response in [Appended::Success, Appended::Conflict, Appended::HigherVote(Vote::new(4, 1))] {
             assert_eq!(decode_append_response(answered(encode_append_response(&response))).unwrap(), response);
         }
-        let mut request = VoteRequest::new(Vote::new(4, 6), Some(log_id(3, 6, 11)));
-        request.leadership_transfer = true;
+        let mut request = VoteRequest::<Types>::new(Vote::new(4, 6), Some(log_id(3, 6, 11)));
+        request.leadership_transfer_from = Some(Vote::new_committed(request.vote.leader_id.term - 1, 0));
         assert_eq!(decode_vote(asked(encode_vote(ADDRESS, &request))).unwrap(), request);
         let response = VoteResponse::new(Vote::new(4, 6), None, true);
         assert_eq!(decode_vote_response(answered(encode_vote_response(&response))).unwrap(), response);

@@ -1,6 +1,7 @@
 //! Requests to the other replicas of a group.
 //!
-//! [`client`] sends the requests that openraft makes, in the form of [`messages`]. The other files decide when:
+//! [`client`] sends the requests that openraft makes, in the form of [`messages`]: entries and heartbeats through
+//! [`appends`], and snapshots through [`pieces`]. The other files decide when:
 //!
 //! * [`fast_quorum`]: which voters get entries at once, and which get them in batches;
 //! * [`pace`]: for how long entries and the news of commits are held back;
@@ -10,11 +11,13 @@
 //! * [`refusals`]: how long to wait after a replica has refused a snapshot;
 //! * [`withheld`]: which nodes get no entries, because their disks are full.
 
+pub(crate) mod appends;
 pub(crate) mod client;
 pub(crate) mod fast_quorum;
 pub(crate) mod messages;
 pub(crate) mod pace;
 pub(crate) mod pauses;
+pub(crate) mod pieces;
 pub(crate) mod quorum_contact;
 pub(crate) mod rate_limit;
 pub(crate) mod refusals;

@@ -4,13 +4,20 @@
 //! an election. So once no quorum has answered for one lease, the leader alternates: it sends nothing for one period,
 //! then sends as usual for one period, and so on. A pause covers heartbeats and entries.
 //!
-//! openraft has a setting for this, `quorum_loss_probe_interval`, but it pauses only heartbeats. It would also keep a
-//! leader that has just woken from sleep from asking its quorum.
+//! While messages still come from the nodes of a quorum, their replicas may only be slow, for example with the syncs of
+//! an election. Then the first pause begins later.
+//!
+//! openraft has a setting for this, `quorum_loss_probe_interval`, but it would keep a leader that has just woken from
+//! sleep from asking its quorum.
 
-use crate::types::{
-    Types,
-    watch::{Receiver, Ref},
+use crate::{
+    storage::vote_times::ELECTION_TIME_MAX,
+    types::{
+        Types, of_quorum,
+        watch::{Receiver, Ref},
+    },
 };
+use meridian_transport::endpoint::Endpoint;
 use openraft::RaftMetrics;
 use parking_lot::Mutex;
 use std::{
@@ -47,16 +54,22 @@ impl LeaderPauses {
 
     /// Whether the leader should hold back a message now. `since` is when the connection was made: the time without
     /// answers counts from then at the earliest.
-    pub(crate) fn is_due(&self, since: Instant) -> bool {
+    pub(crate) fn is_due(&self, since: Instant, endpoint: &Endpoint) -> bool {
         let Some(metrics) = self.metrics.get() else { return false };
         let metrics: Ref<'_, RaftMetrics<Types>> = metrics.borrow();
         if metrics.membership_config.membership().voter_ids().nth(1).is_none() {
             return false; // The only voter is a quorum by itself.
         }
         let acked = metrics.last_quorum_acked.map(|at| openraft::Instant::elapsed(&at.into_inner()));
-        drop(metrics);
+
         let silence = (*self.woke.lock()).map_or(since, |woke| woke.max(since)).elapsed();
-        is_in_pause(acked.map_or(silence, |acked| acked.min(silence)), self.lease, self.period)
+        let silence = acked.map_or(silence, |acked| acked.min(silence));
+        if silence < self.lease {
+            return false;
+        }
+        let nodes_silence = of_quorum(&metrics, endpoint, |node| endpoint.last_contact(node)).flatten();
+        let hears_nodes = nodes_silence.is_some_and(|silence| silence < self.lease);
+        is_in_pause(silence, if hears_nodes { self.lease + ELECTION_TIME_MAX } else { self.lease }, self.period)
     }
 }
 

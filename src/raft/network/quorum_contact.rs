@@ -1,16 +1,8 @@
 //! Records when each follower last answered its leader. The lease rests on this, and so do leadership checks by
 //! heartbeats.
 //!
-//! openraft keeps such times as well, but they can be wrong in two cases:
-//!
-//! * **Old answers.** openraft takes an answer for the latest request that ends at the same entry
-//!   (`InflightAppendQueue::drain_acked` in 0.10.0-alpha.37). A request that only tells what is committed ends at the
-//!   same entry as the request before it. Suppose a leader's process was stopped for a while, the others have elected a
-//!   new leader, and two old answers are waiting. The old leader commits an entry by the first one, and tells its
-//!   followers. openraft then takes the second old answer for the answer to this message, and renews the lease. The old
-//!   leader would serve reads while the new one leads.
-//! * **Suspended machines.** openraft's clock stands still while the machine is suspended. A leader that has just
-//!   resumed would trust a lease that ended long ago. The times here are those of [`Clock::elapsed`], which continues.
+//! openraft keeps such times as well, but its clock stands still while the machine is suspended. A leader that has just
+//! resumed would trust a lease that ended long ago. The times here are those of [`Clock::elapsed`], which continues.
 //!
 //! Invariants:
 //! * a recorded time is from before the request was sent;

@@ -6,6 +6,9 @@ use meridian_base::key::NodeId;
 use parking_lot::RwLock;
 use std::{collections::BTreeSet, sync::atomic::AtomicBool};
 
+/// Why nothing is sent to such a node.
+pub(super) const WITHHELD: &str = "its disk is full";
+
 /// The nodes from which one leader withholds its log.
 #[derive(Default)]
 pub(crate) struct Withheld {

@@ -25,14 +25,14 @@ use crate::{
     network::{client::Network, fast_quorum::Choice, messages::Address},
     reads::shared_checks::SharedChecks,
     storage::{log::Log, machine::AnyMachine, state_machine::Raft},
-    types::{LogId, Vote},
+    types::{LogId, Types, Vote},
 };
 use meridian_base::{
     key::{NodeId, Replica, ReplicaId},
     plant::{Bug, planted},
 };
 use openraft::{
-    LinearizerOption, ReadPolicy, ServerState,
+    LinearizerOption, RaftMetrics, ReadPolicy, ServerState,
     errors::{LinearizableReadError, RaftError},
 };
 use std::{
@@ -85,6 +85,12 @@ pub enum ReadIndexError {
 
 /// A read index, with the leader that confirmed it.
 pub(crate) type ReadIndexResult = Result<LogId, ReadIndexError>;
+
+/// The vote that elected this replica, if it leads and has applied an entry of its own.
+fn established_vote(metrics: &RaftMetrics<Types>) -> Option<Vote> {
+    let has_own_entry = metrics.last_applied.is_some_and(|at| at.leader_id == metrics.vote.leader_id);
+    (metrics.state == ServerState::Leader && has_own_entry).then_some(metrics.vote)
+}
 
 /// Checks whether one replica still leads.
 pub(crate) struct Leader {
@@ -139,11 +145,7 @@ impl Leader {
     /// The voters to ask, and the vote that elected this leader. `None` until it has applied an entry of its own.
     fn voters_to_ask(&self, choice: Choice) -> Option<(Vote, Vec<Replica>)> {
         let metrics = self.network.fast_quorum.metrics()?;
-        let vote = metrics.vote;
-        if metrics.state != ServerState::Leader || metrics.last_applied.is_none_or(|at| at.leader_id != vote.leader_id)
-        {
-            return None;
-        }
+        let vote = established_vote(&metrics)?;
         Some((vote, self.network.fast_quorum.voters(&metrics, choice)?))
     }
 
@@ -152,6 +154,12 @@ impl Leader {
     async fn trust_lease(&self) -> Result<Option<LogId>, ReadIndexError> {
         let trusted = self.lease * LEASE_TENTHS / 10;
         let at = self.ask_openraft(LinearizerOption::new(Some(trusted), true)).await?;
+        // The late successor of an earlier leader may get votes despite this lease: from nodes of 0.4, and if that leader had
+        // the same term. Its log is too old for that once a quorum has an entry of this leader.
+        let vote = self.network.fast_quorum.metrics().and_then(|metrics| established_vote(&metrics));
+        if vote.is_none_or(|vote| vote.leader_id != at.leader_id) {
+            return Ok(None);
+        }
         let now = self.network.contact.now();
         let since = now.checked_sub(trusted).unwrap_or(now);
         Ok(self.network.contact.quorum_since(&self.raft, since).then_some(at))
@@ -160,7 +168,9 @@ impl Leader {
     /// Has openraft send heartbeats, and waits until a quorum has answered requests that were sent from now on.
     pub(crate) async fn send_heartbeats(&self) -> ReadIndexResult {
         let began = self.network.contact.now();
-        let at = self.ask_openraft(ReadPolicy::ReadIndex.into()).await?;
+        // The heartbeat that is under way must be answered first.
+        let patience = self.lease + 2 * self.network.quorum_round_trip();
+        let at = self.ask_openraft(LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(patience)).await?;
         let confirmed = self.network.contact.wait_for_quorum(&self.raft, began, self.lease).await;
         if confirmed { Ok(at) } else { Err(ReadIndexError::NoQuorum) }
     }

@@ -20,10 +20,7 @@
 use crate::{
     idle::Sleeper,
     network::messages::{self, Address, Status},
-    reads::{
-        leadership_check::{Leader, LeadershipCheck, ReadIndexError, ReadIndexResult},
-        shared_checks::VOTER_DEADLINE,
-    },
+    reads::leadership_check::{Leader, LeadershipCheck, ReadIndexError, ReadIndexResult},
     types::{Leadership, codec::DecodeError, watch},
 };
 use bytes::Bytes;
@@ -167,10 +164,13 @@ impl ReadIndexes {
         if let Some(at) = self.leader.unchecked(check) {
             return Ok(at);
         }
+        if self.leader.network.vote_times.is_core_blocked() {
+            return Err(ReadIndexError::NoLeader { hint: None });
+        }
         let slept = self.sleeper.touch();
         if !slept && check == LeadershipCheck::Quorum {
             // The answer comes soon in any case, so only an impatient read needs a timer.
-            let confirmed = match deadline > Instant::now() + 4 * VOTER_DEADLINE {
+            let confirmed = match deadline > Instant::now() + 2 * self.leader.checks.answer_time_max() {
                 true => self.leader.ask_voters().await,
                 false => Box::pin(timeout_at(deadline, self.leader.ask_voters()))
                     .await
@@ -214,7 +214,7 @@ impl ReadIndexes {
                 let address = Address { group: me.network.group, from: me.me.id, to: leader.id };
                 let body = messages::encode_read_index(address, check == LeadershipCheck::Lease);
                 // A round takes about one lease at most, and the leader may first have to finish another one.
-                me.network.endpoint.call(leader.node, Kind::ReadIndex, body, me.lease * 2)
+                me.network.endpoint.call_while_moving(leader.node, Kind::ReadIndex, body, me.lease * 2)
             });
             async move {
                 match answer {

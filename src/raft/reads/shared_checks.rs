@@ -5,7 +5,7 @@
 //!
 //! Invariants:
 //! * a question is answered only by a message that was sent after it was asked;
-//! * a question is answered within twice [`VOTER_DEADLINE`]. Without an answer of the other node, the answer is no.
+//! * a question is answered within [`SharedChecks::answer_time_max`]. Without an answer of the other node, the answer is no.
 
 use crate::{
     network::messages::{self, Address, Status},
@@ -21,11 +21,18 @@ use meridian_base::{
 use meridian_env as env;
 use meridian_transport::{Kind, endpoint::Endpoint};
 use parking_lot::Mutex;
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 use tokio::sync::oneshot;
 
-/// How long a voter may take to say yes. Afterwards the leader sends heartbeats instead.
-pub(crate) const VOTER_DEADLINE: Duration = Duration::from_millis(25);
+/// How long a voter may take to say yes, besides two round trips. Afterwards the leader sends heartbeats instead.
+const VOTER_DEADLINE: Duration = Duration::from_millis(25);
 /// Most questions that wait for the next message to one node.
 const WAITING_MAX: usize = 1 << 14;
 /// A message with this many questions is not held back for more of them on a busy node.
@@ -38,6 +45,8 @@ type Waiter = (Question, oneshot::Sender<bool>);
 
 /// The questions of all leaders on one node.
 pub(crate) struct SharedChecks {
+    /// The longest round trip that a message has been given time for, in microseconds.
+    longest_round_trip: AtomicU64,
     endpoint: Arc<Endpoint>,
     /// A node has an entry while a task asks it.
     waiting: Mutex<BTreeMap<NodeId, Vec<Waiter>>>,
@@ -45,7 +54,12 @@ pub(crate) struct SharedChecks {
 
 impl SharedChecks {
     pub(crate) fn new(endpoint: Arc<Endpoint>) -> Arc<Self> {
-        Arc::new(Self { endpoint, waiting: Mutex::default() })
+        Arc::new(Self { endpoint, waiting: Mutex::default(), longest_round_trip: AtomicU64::new(0) })
+    }
+
+    /// The time for the message that is under way and for the next one, unless a link has just become longer.
+    pub(crate) fn answer_time_max(&self) -> Duration {
+        2 * (VOTER_DEADLINE + 2 * Duration::from_micros(self.longest_round_trip.load(Ordering::Relaxed)))
     }
 
     /// Asks with the next message to `node`. The receiver fails if too many questions wait.
@@ -99,7 +113,9 @@ impl SharedChecks {
     /// One answer for each question, or none at all.
     async fn send(&self, node: NodeId, questions: &[Question]) -> Vec<bool> {
         let is_yes = |status: &u8| *status == Status::Ok as u8;
-        let call = |kind, body| self.endpoint.call(node, kind, body, VOTER_DEADLINE);
+        let round_trip = self.endpoint.link(node).round_trip();
+        self.longest_round_trip.fetch_max(round_trip.as_micros() as u64, Ordering::Relaxed);
+        let call = |kind, body| self.endpoint.call(node, kind, body, VOTER_DEADLINE + 2 * round_trip);
         if self.endpoint.feature_level().is_at_least(Level::FOURTH) {
             let statuses = call(Kind::LeadershipChecks, messages::encode_checks(questions)).await.unwrap_or_default();
             return if statuses.len() == questions.len() { statuses.iter().map(is_yes).collect() } else { Vec::new() };

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 /// The leases that the other followers promised may end this much later than this replica's. Before that, they do not
 /// vote.
 const LATER_MAX: Duration = Duration::from_millis(20);
-/// Time between the campaigns of two followers: enough for an election.
+/// Time between the campaigns of two followers, besides two round trips: enough for an election.
 const TURN: Duration = Duration::from_millis(60);
 
 /// A campaign that this replica begins at `at`, unless the leader is heard from again or is replaced before.
@@ -40,7 +40,7 @@ impl RunningReplica {
         })?;
         // `None` if the lease is over already: then the usual timeout is about to end anyway.
         let lease_left = self.hub.config.lease().checked_sub(self.hub.endpoint.last_contact(node)?)?;
-        let at = (Instant::now() + lease_left + LATER_MAX + TURN * turn).max(self.server.votes_from);
+        let at = Instant::now() + lease_left + LATER_MAX + (TURN + 2 * self.quorum_round_trip()) * turn;
         Some(PlannedCampaign { replaces, at })
     }
 

@@ -89,9 +89,7 @@ pub struct RaftHub {
     pub(crate) room_wanted: Notify,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) config: RaftConfig,
-    /// openraft's settings. The first are for new replicas, the second for those that must wait for a lease to end
-    /// before they campaign.
-    pub(crate) openraft: [Arc<Config>; 2],
+    pub(crate) openraft: Arc<Config>,
     pub(crate) snapshot_slots: Semaphore,
     /// Slots for the first snapshots of seeded replicas. They are separate because the snapshot of a parent waits for
     /// the first snapshot of its child.
@@ -131,7 +129,7 @@ impl RaftHub {
         clock: Arc<dyn Clock>,
         config: RaftConfig,
     ) -> Result<Arc<Self>, String> {
-        let openraft = [Arc::new(config.openraft(true)?), Arc::new(config.openraft(false)?)];
+        let openraft = Arc::new(config.openraft()?);
         let routes = Routes::default();
         for kind in KINDS {
             endpoint.register(kind, Arc::new(RequestRouter { kind, routes: Arc::clone(&routes) }));

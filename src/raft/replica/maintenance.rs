@@ -3,8 +3,7 @@
 //! Each replica has one task that
 //!
 //! * publishes who leads the group;
-//! * lets the replica campaign once the lease that it promised before its restart is over, and when the leader's
-//!   process has died (`campaign`);
+//! * lets the replica campaign when the leader's process has died (`campaign`);
 //! * takes a snapshot when the log has grown enough, and then purges the log.
 //!
 //! # When a snapshot is due
@@ -115,6 +114,7 @@ impl RunningReplica {
         }
         // Requests of other replicas have waited until here; now they are answered.
         running.raft.run();
+        running.end_lease_of_seed(found).await;
         hub.idle.add(group, Arc::clone(&running.reads.sleeper));
         hub.add_voter(group, replica, Voter { log: running.log.clone(), sleeper: Arc::clone(&running.reads.sleeper) });
         env::spawn(server::run(Arc::clone(&running.server), queue));
@@ -124,13 +124,16 @@ impl RunningReplica {
 
     async fn watch_over(self: Arc<Self>) {
         let mut server = self.raft.server_metrics();
-        let mut campaigns_from = Some(self.server.votes_from);
+        // These metrics also have the time of the last append, which would wake this task and one of openraft each time.
+        server.report_only(|now| {
+            let members = (*now.membership_config.log_id(), *now.committed_membership_config.log_id());
+            (now.vote, now.state, now.current_leader, members)
+        });
         let mut maintenance = Instant::now() + MAINTENANCE_EVERY;
         let (mut ended, mut planned) = (self.hub.endpoint.lost_connections(), None);
         let mut last_bytes = 0;
         self.publish(&server);
         while !self.is_stopping() {
-            let campaign_at = campaigns_from.unwrap_or(maintenance);
             tokio::select! {
                 biased;
                 changed = server.changed() => {
@@ -141,10 +144,6 @@ impl RunningReplica {
                 }
                 () = self.snapshots.due.notified() => self.consider_snapshot(false),
                 () = self.hub.room_wanted.notified() => self.make_room().await,
-                () = sleep_until(campaign_at), if campaigns_from.is_some() => {
-                    campaigns_from = None;
-                    self.raft.runtime_config().elect(true);
-                }
                 Ok(node) = ended.recv(), if planned.is_none() => planned = self.plan_campaign(node),
                 () = sleep_until(planned.as_ref().map_or(maintenance, |planned: &PlannedCampaign| planned.at)), if planned.is_some() => {
                     self.campaign_if_silent(planned.take()).await;
@@ -172,7 +171,8 @@ impl RunningReplica {
         let now = {
             let server = server.borrow();
             let membership = server.membership_config.membership();
-            let leader = server.current_leader.and_then(|id| {
+            // The term is that of the durable vote, so the leader must be, too.
+            let leader = server.current_leader.filter(|id| *id == server.vote.leader_id.node_id).and_then(|id| {
                 // While a leader is being added or removed, it may be missing from the membership. It knows its own
                 // node all the same.
                 let node = membership.get_node(&id).copied().or_else(|| (id == self.me.id.0).then_some(self.me.node));

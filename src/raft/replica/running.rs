@@ -35,7 +35,7 @@ use meridian_base::{
 };
 use meridian_env as env;
 use meridian_log::Recovered;
-use openraft::{Config, RaftMetrics, async_runtime::watch::WatchReceiver as _};
+use openraft::{RaftMetrics, async_runtime::watch::WatchReceiver as _, raft::TransferLeaderRequest};
 use parking_lot::Mutex;
 use std::{
     io,
@@ -106,6 +106,7 @@ fn network(
     (group, replica): (PartitionId, ReplicaId),
     snapshots: &Arc<ReplicaSnapshots>,
     pauses: &LeaderPauses,
+    log: &Log,
 ) -> Network {
     let pace = Arc::new(Pace::new(Arc::clone(&hub.load)));
     Network {
@@ -117,7 +118,10 @@ fn network(
         rate_limit: Arc::clone(&hub.snapshot_rate),
         refusals: Arc::default(),
         withheld: Arc::default(),
-        append_deadline: hub.config.append_deadline(),
+        heartbeat: Duration::from_millis(hub.config.heartbeat_ms),
+        lease: hub.config.lease(),
+        vote_times: Arc::clone(log.vote_times()),
+        purge_wanted: Arc::default(),
         pauses: pauses.clone(),
         fast_quorum: Arc::new(FastQuorum::new(replica, Arc::clone(&pace))),
         pace,
@@ -141,9 +145,9 @@ impl RunningReplica {
         snapshots.take_at_bytes.store(hub.config.snapshot_bytes, Ordering::Release);
         let (machine, released) = StateMachine::new(Arc::clone(&cell), Arc::clone(&snapshots), log.clone(), begun);
         let pauses = LeaderPauses::new(hub.config.lease(), hub.config.pause_period());
-        let network = network(hub, (group, replica), &snapshots, &pauses);
+        let network = network(hub, (group, replica), &snapshots, &pauses, &log);
         let (withheld, pace) = (Arc::clone(&network.withheld), Arc::clone(&network.pace));
-        let (votes_from, config) = first_vote(hub, found);
+        let config = Arc::clone(&hub.openraft);
         let raft = Raft::build(replica.0, config, network.clone(), log.clone(), machine)
             .await
             .map_err(|fatal| OpenError::State(fatal.to_string()))?;
@@ -153,7 +157,7 @@ impl RunningReplica {
         let (leadership, _) = watch::channel(Leadership::default());
         let leader = Leader {
             raft: raft.clone(),
-            network,
+            network: network.clone(),
             checks: Arc::clone(&hub.checks),
             me,
             lease: hub.config.lease(),
@@ -168,7 +172,8 @@ impl RunningReplica {
             snapshots: Arc::clone(&snapshots),
             reads: Arc::clone(&reads),
             pace,
-            votes_from,
+            network,
+            leadership: leadership.clone(),
             incoming: Default::default(),
         });
         Ok(Arc::new(Self {
@@ -190,12 +195,26 @@ impl RunningReplica {
         }))
     }
 
-    /// Asks the other voters for their votes, unless a leader is known to be alive. Does nothing while a lease that
-    /// this replica promised before its restart may still hold.
-    pub(crate) async fn campaign(&self) {
-        if Instant::now() < self.server.votes_from {
-            return;
+    /// openraft renews the lease of the stored vote at a start. The vote of a seed belongs to no leader, and its lease
+    /// would only delay the first election. A transfer to another replica ends a lease, and has no other effect here.
+    pub(crate) async fn end_lease_of_seed(&self, found: &Recovered) {
+        if let Some(vote) = self.log.vote().filter(|_| seed::has_only_seed_vote(found)) {
+            let _stopped = self.raft.handle_transfer_leader(TransferLeaderRequest::new(vote, u64::MAX, None)).await;
         }
+    }
+
+    pub(crate) fn quorum_round_trip(&self) -> Duration {
+        self.server.network.quorum_round_trip()
+    }
+
+    /// See [`Group::take_turn`](crate::Group::take_turn).
+    pub(crate) async fn take_turn(&self) {
+        let _stopped = self.raft.with_raft_state(|_| ()).await;
+        let _stopped = self.raft.with_state_machine(|_| Box::pin(async {})).await;
+    }
+
+    /// Asks the other voters for their votes, unless a leader is known to be alive or a lease may still hold.
+    pub(crate) async fn campaign(&self) {
         // Fails if the replica has stopped; then it does not campaign.
         let _ = self.raft.trigger().elect(true).await;
     }
@@ -274,18 +293,19 @@ impl RunningReplica {
         let Some(upto) = snapshot.map(|snapshot| snapshot.min(keep_from).min(needed_by_none)) else { return };
         if purged < Some(upto) {
             invariant!(upto <= self.snapshots.stored_index(), "the log is purged only up to a stored snapshot: {upto}");
+            self.server.network.purge_wanted.store(upto, Ordering::Release);
             // Fails if the replica has stopped; then there is nothing to purge.
             let _ = self.raft.trigger().purge_log(upto).await;
         }
     }
 
-    /// Stops taking part in the group. Returns when openraft has dropped the log and the machine, or after a time
-    /// limit. Idempotent.
+    /// Stops taking part in the group. Returns when the replica writes nothing more, so not while a sync of its vote
+    /// hangs. Idempotent.
     pub(crate) async fn shutdown(self: &Arc<Self>) {
         self.stopping.store(true, Ordering::Release);
         self.hub.remove(self.group, self.me.id);
         let running = Arc::clone(self);
-        // In a task of its own, because openraft panics when a shutdown is cancelled.
+        // In a task of its own, so that it goes on if the caller stops waiting.
         let stopped = env::spawn(async move {
             if running.raft.shutdown().await.is_err() {
                 tracing::warn!(group = %running.group, "openraft's core did not end cleanly");
@@ -326,14 +346,4 @@ impl RunningReplica {
         }
         Ok(())
     }
-}
-
-/// When a replica may vote and campaign, with the settings of openraft that match.
-///
-/// A replica that has voted may have promised a lease, and its leader may still rely on it. A replica that was only
-/// seeded has promised nothing.
-fn first_vote(hub: &RaftHub, found: &Recovered) -> (Instant, Arc<Config>) {
-    let has_voted = found.vote.is_some() && !seed::has_only_seed_vote(found);
-    let wait = if has_voted { hub.config.lease() } else { Duration::ZERO };
-    (Instant::now() + wait, Arc::clone(&hub.openraft[usize::from(has_voted)]))
 }

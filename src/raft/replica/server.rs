@@ -1,21 +1,20 @@
 //! Answers the requests of the other replicas of the group.
 //!
 //! One task per replica begins the requests in the order in which they arrive, and sends each answer when it is ready.
-//! The task never drops a call into openraft, because openraft panics when a call is cancelled while it stops.
 //!
 //! Invariants:
 //! * Append requests of one session reach openraft in order and without a gap.
-//! * A replica that voted before its restart neither votes nor promises to vote until the lease that it may have
-//!   promised is over. A leader that transfers its leadership has given up its lease, so its successor gets the vote at
-//!   once.
+//! * A leader that transfers its leadership has given up its lease, so its successor gets the vote at once. The lease
+//!   of a leader of a later term still holds.
 //! * One snapshot is received at a time: a new transfer replaces the one before it. A transfer that stalls is
 //!   forgotten. A piece that arrives twice is taken once.
 
 use crate::{
     network::{
-        client::PIECE_PATIENCE,
-        messages::{self, Sequence, SnapshotPiece, Status},
+        client::Network,
+        messages::{self, Appended, Sequence, SnapshotPiece, Status},
         pace::Pace,
+        pieces::PIECE_PATIENCE,
     },
     reads::{
         leadership_check::{LeadershipCheck, ReadIndexError},
@@ -27,16 +26,21 @@ use crate::{
         machine::AnyMachine,
         snapshots::{IncomingSnapshot, ReplicaSnapshots, Snapshot},
         state_machine::Raft,
+        vote_times::ELECTION_TIME_MAX,
     },
     types::{
-        LogId, SnapshotMeta, Vote,
+        Leadership, SnapshotMeta, Vote,
         codec::{DecodeError, RaftDecoder},
+        watch,
     },
 };
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use meridian_base::{invariant, key::ReplicaId};
+use meridian_base::{
+    invariant,
+    key::{Replica, ReplicaId},
+};
 use meridian_transport::{Kind, endpoint::Reply};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::{AppendError, TransferLeaderError};
 use std::{collections::BTreeMap, future::Future, io, sync::Arc, time::Duration};
 use tokio::{
     sync::{Mutex, mpsc},
@@ -51,7 +55,7 @@ pub(crate) const QUEUE_REQUESTS: usize = 4096;
 const RUNNING_MAX: usize = 4096;
 
 /// A snapshot transfer is forgotten when no piece has arrived for this long. Until then, the sender may continue it.
-pub(crate) const TRANSFER_IDLE: Duration = PIECE_PATIENCE.saturating_add(Duration::from_secs(10));
+pub(crate) const TRANSFER_IDLE: Duration = PIECE_PATIENCE.saturating_add(Duration::from_secs(40));
 
 /// Time limit for the leader's check of its own leadership. The replica that asked has a deadline of its own.
 const CONFIRM_DEADLINE: Duration = Duration::from_secs(5);
@@ -64,8 +68,8 @@ pub(crate) struct Server {
     pub(crate) snapshots: Arc<ReplicaSnapshots>,
     pub(crate) reads: Arc<ReadIndexes>,
     pub(crate) pace: Arc<Pace>,
-    /// This replica does not vote before this time, except in a transfer of the leadership.
-    pub(crate) votes_from: Instant,
+    pub(crate) network: Network,
+    pub(crate) leadership: watch::Sender<Leadership>,
     pub(crate) incoming: Mutex<Option<Transfer>>,
 }
 
@@ -183,58 +187,83 @@ impl Server {
         if !request.entries.is_empty() && self.cell.is_watched() {
             self.reads.announce_reader();
         }
+        if self.network.vote_times.is_core_blocked() {
+            self.publish_leader(request.vote);
+        }
         let last = request.entries.last().map(|entry| entry.log_id);
         reply.send(match self.raft.append_entries(request).await {
-            Ok(response) => {
+            Ok(Ok(_)) => {
                 invariant!(
-                    !response.is_success() || last.is_none_or(|last| self.log.has_synced(last)),
+                    last.is_none_or(|last| self.log.has_synced(last)),
                     "entries are synced before they are acknowledged: {last:?}"
                 );
-                messages::encode_append_response(&response)
+                messages::encode_append_response(&Appended::Success)
+            }
+            Ok(Err(AppendError::Conflict { .. })) => messages::encode_append_response(&Appended::Conflict),
+            Ok(Err(AppendError::HigherVote(vote))) => messages::encode_append_response(&Appended::HigherVote(vote)),
+            Err(_stopped) => Status::Failed.body(),
+        });
+        Ok(())
+    }
+
+    /// Names the leader that has this vote, if it is a later one. A node whose disk hangs can then redirect its clients.
+    fn publish_leader(&self, vote: Vote) {
+        let id = vote.leader_id.node_id;
+        let node = self.raft.server_metrics().borrow().membership_config.membership().get_node(&id).copied();
+        let later =
+            Leadership { term: vote.leader_id.term, leader: node.map(|node| Replica { id: ReplicaId(id), node }) };
+        self.leadership.modify(|known| {
+            let is_news = (known.term, known.leader.is_some()) < (later.term, later.leader.is_some());
+            if is_news {
+                *known = later;
+            }
+            is_news
+        });
+    }
+
+    async fn vote(&self, body: RaftDecoder, reply: Reply) -> Result<(), DecodeError> {
+        let mut request = messages::decode_vote(body)?;
+        let allowed_in = request.leadership_transfer_from.map(|vote| vote.leader_id.term);
+        request.leadership_transfer_from = self.log.vote().filter(|own| Some(own.leader_id.term) == allowed_in);
+        reply.send(match self.raft.vote(request).await {
+            Ok(response) => {
+                invariant!(
+                    !response.vote_granted || self.log.vote() >= Some(response.vote),
+                    "a vote is synced before it is granted"
+                );
+                messages::encode_vote_response(&response)
             }
             Err(_stopped) => Status::Failed.body(),
         });
         Ok(())
     }
 
-    fn may_vote(&self, leadership_transfer: bool) -> bool {
-        leadership_transfer || Instant::now() >= self.votes_from
-    }
-
-    async fn vote(&self, body: RaftDecoder, reply: Reply) -> Result<(), DecodeError> {
-        let request = messages::decode_vote(body)?;
-        if self.may_vote(request.leadership_transfer) {
-            reply.send(match self.raft.vote(request).await {
-                Ok(response) => {
-                    invariant!(
-                        !response.vote_granted || self.log.vote() >= Some(response.vote),
-                        "a vote is synced before it is granted"
-                    );
-                    messages::encode_vote_response(&response)
-                }
-                Err(_stopped) => Status::Failed.body(),
-            });
-        }
-        Ok(())
-    }
-
     async fn pre_vote(&self, body: RaftDecoder, reply: Reply) -> Result<(), DecodeError> {
         let request = messages::decode_vote(body)?;
-        if self.may_vote(request.leadership_transfer) && !self.reads.sleeper.has_live_leader() {
-            reply.send(match self.raft.pre_vote(request).await {
-                Ok(response) => messages::encode_vote_response(&response),
-                Err(_stopped) => Status::Failed.body(),
-            });
+        if self.reads.sleeper.has_live_leader() {
+            reply.send(Status::Busy.body());
+            return Ok(());
         }
+        reply.send(match self.raft.pre_vote(request).await {
+            Ok(response) if response.vote_granted && self.network.is_election_young() => Status::Busy.body(),
+            Ok(response) => messages::encode_vote_response(&response),
+            Err(_stopped) => Status::Failed.body(),
+        });
         Ok(())
     }
 
     async fn transfer(&self, body: RaftDecoder, reply: Reply) -> Result<(), DecodeError> {
         let request = messages::decode_transfer(body)?;
-        reply.send(match self.raft.handle_transfer_leader(request).await {
-            Ok(Ok(())) => Status::Ok.body(),
-            Ok(Err(_)) | Err(_) => Status::Failed.body(),
-        });
+        let until = Instant::now() + ELECTION_TIME_MAX;
+        let status = loop {
+            match self.raft.handle_transfer_leader(request.clone()).await {
+                Ok(Ok(())) => break Status::Ok,
+                // openraft has waited for one election timeout, and the entries may only be slow.
+                Ok(Err(TransferLeaderError::LogNotFlushed { .. })) if Instant::now() < until => {}
+                Ok(Err(_)) | Err(_) => break Status::Failed,
+            }
+        };
+        reply.send(status.body());
         Ok(())
     }
 
@@ -274,7 +303,7 @@ impl Server {
         match known.map(|transfer| &transfer.stage) {
             Some(Stage::Installing) => return Ok(messages::encode_piece_response(None)),
             Some(Stage::Installed(vote)) => return Ok(messages::encode_piece_response(Some(vote))),
-            Some(Stage::Receiving(receiving)) if receiving.offset == piece.end() && receiving.offset > piece.offset => {
+            Some(Stage::Receiving(receiving)) if receiving.offset >= piece.end() && receiving.offset > piece.offset => {
                 return Ok(messages::encode_piece_response(None));
             }
             Some(Stage::Receiving(receiving)) if receiving.offset == piece.offset => {}
@@ -307,22 +336,8 @@ impl Server {
 
     async fn install(&self, vote: Vote, meta: SnapshotMeta, received: IncomingSnapshot) -> io::Result<Vote> {
         let snapshot = Snapshot { meta, snapshot: received.finish().await? };
-        if self.holds(vote, snapshot.meta.last_log_id).await? {
-            return Ok(vote);
-        }
         let response = self.raft.install_full_snapshot(vote, snapshot).await.map_err(io::Error::other)?;
         Ok(response.vote)
-    }
-
-    /// Whether this replica's log already holds the last entry of a snapshot, durably. If so, the entries up to there
-    /// are known to be committed from now on, and the snapshot adds nothing.
-    ///
-    /// This happens when a leader learns too late that its entries have arrived, and sends a snapshot that ends before
-    /// them. openraft would take this for a log that goes back, and an assertion would fail.
-    async fn holds(&self, vote: Vote, upto: Option<LogId>) -> io::Result<bool> {
-        let append = AppendEntriesRequest { vote, prev_log_id: upto, entries: Vec::new(), leader_commit: upto };
-        let response = self.raft.append_entries(append).await.map_err(io::Error::other)?;
-        Ok(matches!(response, AppendEntriesResponse::Success))
     }
 
     /// Forgets a transfer that has stalled.

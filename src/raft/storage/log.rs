@@ -12,7 +12,10 @@
 //! * An entry can be read when `append` returns, and is acknowledged only when it is durable. A vote can be read only
 //!   when it is durable.
 
-use crate::types::{Entry, LogId, Types, Vote, codec};
+use crate::{
+    storage::vote_times::VoteTimes,
+    types::{Entry, LogId, Types, Vote, codec},
+};
 use bytes::Bytes;
 use futures_util::{Stream, stream};
 use meridian_base::{
@@ -32,8 +35,9 @@ use std::{
     io,
     ops::{Bound, Range, RangeBounds},
     sync::Arc,
+    time::Duration,
 };
-use tokio::sync::oneshot;
+use tokio::{sync::oneshot, time::Instant};
 
 /// Most bytes of entries in one append request. A single entry may be larger.
 pub(crate) const APPEND_BYTES: usize = 1 << 20;
@@ -186,6 +190,9 @@ struct Shared {
     engine: Arc<dyn LogEngine>,
     contents: Mutex<Contents>,
     vote: Mutex<Option<Vote>>,
+    vote_times: Arc<VoteTimes>,
+    /// How long the latest entries took to become durable.
+    sync_time: Arc<Mutex<Duration>>,
     /// The newest entry that has been synced. Only builds with debug assertions keep it up to date.
     synced: Arc<Mutex<Option<LogId>>>,
     /// [`MEMORY_BYTES`], or less if the settings say so.
@@ -212,6 +219,15 @@ impl Log {
     /// the vote for a leader, the replica has not helped to elect a later one.
     pub(crate) fn vote(&self) -> Option<Vote> {
         *self.0.vote.lock()
+    }
+
+    /// How long the latest entries took to become durable.
+    pub(crate) fn sync_time(&self) -> Duration {
+        *self.0.sync_time.lock()
+    }
+
+    pub(crate) fn vote_times(&self) -> &Arc<VoteTimes> {
+        &self.0.vote_times
     }
 
     /// For assertions: whether this entry or a newer one has been synced, or has been replaced by a snapshot.
@@ -263,6 +279,8 @@ impl Log {
             synced: Arc::new(Mutex::new(contents.last())),
             contents: Mutex::new(contents),
             vote: Mutex::new(vote),
+            vote_times: Arc::default(),
+            sync_time: Arc::default(),
             memory_bytes,
         })))
     }
@@ -405,9 +423,11 @@ impl RaftLogStorage<Types> for Log {
         }
         let (durable, wait) = oneshot::channel();
         let done = move |result| drop(durable.send(result));
+        self.0.vote_times.begin();
         self.submit(Record::Vote(codec::encode_vote(vote)), Some(Box::new(done)));
         wait.await.unwrap_or_else(|_| Err(io::Error::other("the log engine has stopped")))?;
         *self.0.vote.lock() = Some(*vote);
+        self.0.vote_times.end();
         Ok(())
     }
 
@@ -446,7 +466,10 @@ impl RaftLogStorage<Types> for Log {
             }
             Some(first) => {
                 let progress = cfg!(debug_assertions).then(|| (Arc::clone(&self.0.synced), self.last()));
+                let sync_time = Arc::clone(&self.0.sync_time);
+                let began = Instant::now();
                 let done = move |result: io::Result<()>| {
+                    *sync_time.lock() = began.elapsed();
                     if let Some((synced, last)) = progress.filter(|_| result.is_ok()) {
                         let mut synced = synced.lock();
                         *synced = last.max(*synced);

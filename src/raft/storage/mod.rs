@@ -9,3 +9,4 @@ pub(crate) mod snapshots;
 pub(crate) mod state_machine;
 pub(crate) mod stored;
 pub(crate) mod unload;
+pub(crate) mod vote_times;

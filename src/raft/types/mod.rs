@@ -11,6 +11,7 @@ pub mod watch;
 use crate::types::runtime::Runtime;
 use bytes::Bytes;
 use meridian_base::key::{NodeId, Replica, ReplicaId};
+use meridian_transport::endpoint::Endpoint;
 use openraft::{
     RaftMetrics, alias,
     raft::{ClientWriteResult, responder::Responder},
@@ -58,6 +59,8 @@ impl openraft::RaftTypeConfig for Types {
     type Term = u64;
     type LeaderId = LeaderId;
     type Vote = Vote;
+    type Membership = Membership;
+    type MembershipEdit = openraft::ChangeMembers<u64, NodeId>;
     type Payload = Payload;
     type Entry = Entry;
     type AsyncRuntime = Runtime;
@@ -76,7 +79,7 @@ impl openraft::RaftTypeConfig for Types {
 pub(crate) type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, u64>;
 pub(crate) type Vote = openraft::impls::Vote<LeaderId>;
 /// The content of a log entry.
-pub(crate) type Payload = openraft::EntryPayload<Cmd, u64, NodeId>;
+pub(crate) type Payload = openraft::EntryPayload<Cmd, Membership>;
 pub(crate) type Entry = openraft::Entry<LeaderId, Payload>;
 /// Position of an entry, with the leader that proposed it.
 pub(crate) type LogId = openraft::LogId<LeaderId>;
@@ -111,6 +114,30 @@ pub(crate) fn replicas(membership: &Membership) -> impl Iterator<Item = Replica>
 pub(crate) fn answered_within(metrics: &RaftMetrics<Types>, member: u64, time: Duration) -> bool {
     let at = metrics.heartbeat.as_ref().and_then(|times| *times.get(&member)?);
     at.is_some_and(|at| openraft::Instant::elapsed(&at.into_inner()) < time)
+}
+
+/// A node that was silent for this long does not count in [`of_quorum`].
+const SILENT_FROM: Duration = Duration::from_secs(2);
+
+/// Ranks the nodes of the other voters by a figure, and returns the figure of the one that completes this replica's
+/// quorum. `None` if it needs no other voter, or too few of them are in contact.
+pub(crate) fn of_quorum<T: Ord>(
+    metrics: &RaftMetrics<Types>,
+    endpoint: &Endpoint,
+    figure: impl Fn(NodeId) -> T,
+) -> Option<T> {
+    let membership = metrics.membership_config.membership();
+    let voters = membership.get_joint_config().last()?;
+    let nodes = voters.iter().filter(|id| **id != metrics.id).filter_map(|id| membership.get_node(id).copied());
+    let in_contact = nodes.filter(|node| endpoint.last_contact(*node).is_some_and(|silence| silence < SILENT_FROM));
+    let mut figures: Vec<T> = in_contact.map(figure).collect();
+    figures.sort_unstable();
+    figures.into_iter().nth((voters.len() / 2).checked_sub(1)?)
+}
+
+/// The round trip to the voter that completes this replica's quorum.
+pub(crate) fn quorum_round_trip(metrics: &RaftMetrics<Types>, endpoint: &Endpoint) -> Duration {
+    of_quorum(metrics, endpoint, |node| endpoint.link(node).round_trip()).unwrap_or_default()
 }
 
 /// Takes the outcome of a write. `None`: openraft has stopped, and the outcome is unknown.

@@ -114,8 +114,8 @@ impl AsyncRuntime for Runtime {
 /// A future that continues in a task of its own if it is dropped before its end.
 pub(crate) struct Detached<T: Send + 'static>(Option<Pin<Box<dyn Future<Output = T> + Send>>>);
 
-/// Lets `future` continue in a task of its own if the caller drops it before its end. Calls into openraft need this:
-/// openraft panics if a call is cancelled while the replica stops.
+/// Lets `future` continue in a task of its own if the caller drops it before its end. A call into openraft that has
+/// several steps, such as a change of members, must not stop between them.
 pub(crate) fn detached<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> Detached<T> {
     Detached(Some(Box::pin(future)))
 }

@@ -15,7 +15,7 @@ use std::{
     future::poll_fn,
     ops::Deref,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicU64, AtomicUsize, Ordering},
     },
     task::{Poll, Waker},
@@ -25,7 +25,11 @@ use std::{
 #[derive(Debug)]
 pub struct OrderedWatch;
 
+/// See [`Receiver::report_only`].
+type Filter<T> = Mutex<Box<dyn FnMut(&T) -> bool + Send>>;
+
 struct Shared<T> {
+    filter: OnceLock<Filter<T>>,
     value: RwLock<T>,
     /// Changed under the write lock of `value`, so that a reader of both gets a matching pair.
     version: AtomicU64,
@@ -80,6 +84,7 @@ pub struct Closed;
 /// A channel with the value `init`, which counts as seen.
 pub fn channel<T>(init: T) -> (Sender<T>, Receiver<T>) {
     let shared = Arc::new(Shared {
+        filter: OnceLock::new(),
         value: RwLock::new(init),
         version: AtomicU64::new(0),
         senders: AtomicUsize::new(1),
@@ -100,11 +105,11 @@ impl<T> Sender<T> {
         });
     }
 
-    /// Changes the value, and wakes the waiters if `modify` returns true. Returns the result of `modify`.
+    /// Changes the value, and wakes the waiters if `modify` returns true. Returns whether it has woken them.
     pub fn modify(&self, modify: impl FnOnce(&mut T) -> bool) -> bool {
         let modified = {
             let mut value = self.0.value.write();
-            let modified = modify(&mut value);
+            let modified = modify(&mut value) && self.0.filter.get().is_none_or(|matters| matters.lock()(&value));
             if modified {
                 self.0.version.fetch_add(1, Ordering::Release);
             }
@@ -145,6 +150,13 @@ impl<T> Drop for Sender<T> {
 }
 
 impl<T> Receiver<T> {
+    /// From now on, all receivers of the channel hear of a change only if `part` of the value has changed.
+    pub(crate) fn report_only<P: PartialEq + Send + 'static>(&self, part: impl Fn(&T) -> P + Send + 'static) {
+        let mut last = None;
+        let matters = move |value: &T| last.replace(part(value)) != last;
+        assert!(self.shared.filter.set(Mutex::new(Box::new(matters))).is_ok(), "a channel has one filter");
+    }
+
     /// Waits for a change that was not seen yet, and marks it as seen.
     ///
     /// # Errors

@@ -45,12 +45,12 @@ async fn settle() {
 async fn a_blocked_link_loses_frames_in_one_direction_until_healed() {
     let (network, [a, b, _], [at_a, at_b, _]) = network(1);
     network.block(A, B);
-    a.send(B, frame(1)).unwrap();
-    b.send(A, frame(2)).unwrap();
+    a.send(B, LaneId::Normal, frame(1)).unwrap();
+    b.send(A, LaneId::Normal, frame(2)).unwrap();
     settle().await;
     assert_eq!((at_b.numbers(A), at_a.numbers(B)), (vec![], vec![2]));
     network.heal(A, B);
-    a.send(B, frame(3)).unwrap();
+    a.send(B, LaneId::Normal, frame(3)).unwrap();
     settle().await;
     assert_eq!(at_b.numbers(A), [3]);
 }
@@ -59,7 +59,7 @@ async fn a_blocked_link_loses_frames_in_one_direction_until_healed() {
 async fn blocking_a_link_loses_frames_that_are_on_their_way() {
     let (network, [a, ..], [_, at_b, _]) = network(1);
     network.shape(A, B, Shape::delay(10 * MS));
-    a.send(B, frame(1)).unwrap();
+    a.send(B, LaneId::Normal, frame(1)).unwrap();
     network.block(A, B);
     settle().await;
     assert_eq!(at_b.numbers(A), Vec::<u64>::new());
@@ -70,8 +70,8 @@ async fn a_delay_applies_to_its_link_only() {
     let (network, [a, _, c], [_, at_b, _]) = network(1);
     network.shape(A, B, Shape::delay(50 * MS));
     let start = Instant::now();
-    a.send(B, frame(1)).unwrap();
-    c.send(B, frame(2)).unwrap();
+    a.send(B, LaneId::Normal, frame(1)).unwrap();
+    c.send(B, LaneId::Normal, frame(2)).unwrap();
     settle().await;
     let arrived = at_b.0.lock().clone();
     assert_eq!(arrived.iter().map(|(from, n, _)| (*from, *n)).collect::<Vec<_>>(), [(C, 2), (A, 1)]);
@@ -84,7 +84,7 @@ async fn random_delays_never_reorder_a_link() {
     let (network, [a, ..], [_, at_b, _]) = network(5);
     network.shape_all(Shape { delay_min: MS, delay_max: 90 * MS, ..Shape::default() });
     for n in 0..500 {
-        a.send(B, frame(n)).unwrap();
+        a.send(B, LaneId::Normal, frame(n)).unwrap();
         if n == 250 {
             network.shape_all(Shape::default());
         }
@@ -99,7 +99,7 @@ async fn losses_follow_from_the_seed() {
         let (network, [a, ..], [_, at_b, _]) = network(seed);
         network.shape_all(Shape::loss(0.3));
         for n in 0..1_000 {
-            a.send(B, frame(n)).unwrap();
+            a.send(B, LaneId::Normal, frame(n)).unwrap();
         }
         settle().await;
         at_b.numbers(A)
@@ -115,13 +115,13 @@ async fn losses_follow_from_the_seed() {
 async fn a_removed_node_neither_receives_nor_sends_until_attached_again() {
     let (network, [a, b, _], [at_a, at_b, _]) = network(1);
     network.shape(A, B, Shape::delay(10 * MS));
-    a.send(B, frame(1)).unwrap();
+    a.send(B, LaneId::Normal, frame(1)).unwrap();
     network.remove(B);
-    assert_eq!(a.send(B, frame(2)), Err(SendError::NotConnected));
-    assert_eq!(b.send(A, frame(3)), Err(SendError::NotConnected));
+    assert_eq!(a.send(B, LaneId::Normal, frame(2)), Err(SendError::NotConnected));
+    assert_eq!(b.send(A, LaneId::Normal, frame(3)), Err(SendError::NotConnected));
     let again = Arc::new(Recorder(Mutex::default()));
     network.attach(B, again.clone());
-    a.send(B, frame(4)).unwrap();
+    a.send(B, LaneId::Normal, frame(4)).unwrap();
     settle().await;
     assert_eq!((at_a.numbers(B), at_b.numbers(A), again.numbers(A)), (vec![], vec![], vec![4]));
 }
@@ -130,12 +130,12 @@ async fn a_removed_node_neither_receives_nor_sends_until_attached_again() {
 async fn a_full_queue_refuses_frames() {
     let (_network, [a, ..], [_, at_b, _]) = network(1);
     for n in 0..MEMORY_QUEUE_FRAMES as u64 {
-        a.send(B, frame(n)).unwrap();
+        a.send(B, LaneId::Normal, frame(n)).unwrap();
     }
-    assert_eq!(a.send(B, frame(0)), Err(SendError::QueueFull));
+    assert_eq!(a.send(B, LaneId::Normal, frame(0)), Err(SendError::QueueFull));
     settle().await;
     assert_eq!(at_b.numbers(A).len(), MEMORY_QUEUE_FRAMES);
-    a.send(B, frame(0)).unwrap();
+    a.send(B, LaneId::Normal, frame(0)).unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -146,7 +146,7 @@ async fn aborting_the_scope_of_a_node_stops_delivery_to_it() {
     scope.enter(|| network.attach(B, recorder.clone()));
     network.attach(A, Arc::new(Recorder(Mutex::default())));
     scope.abort_all();
-    network.port(A).send(B, frame(1)).unwrap();
+    network.port(A).send(B, LaneId::Normal, frame(1)).unwrap();
     settle().await;
     assert_eq!(recorder.numbers(A), Vec::<u64>::new());
 }
@@ -160,11 +160,11 @@ async fn snapshots_delay_no_other_frames_and_stay_in_order() {
     let (network, [a, ..], [_, at_b, _]) = network(1);
     network.shape(A, B, Shape::delay(10 * MS));
     for n in 0..2 {
-        a.send(B, frame_of(Kind::RaftSnapshot, n)).unwrap();
+        a.send(B, LaneId::Bulk, frame_of(Kind::RaftSnapshot, n)).unwrap();
     }
     network.shape(A, B, Shape::default());
-    a.send(B, frame_of(Kind::RaftSnapshot, 2)).unwrap();
-    a.send(B, frame_of(Kind::RaftAppend, 3)).unwrap();
+    a.send(B, LaneId::Bulk, frame_of(Kind::RaftSnapshot, 2)).unwrap();
+    a.send(B, LaneId::Normal, frame_of(Kind::RaftAppend, 3)).unwrap();
     settle().await;
     assert_eq!(at_b.numbers(A), [3, 0, 1, 2]);
 }
@@ -183,7 +183,7 @@ async fn only_frames_whose_order_does_not_matter_are_duplicated_or_reordered() {
         for reply in [false, true] {
             at_b.0.lock().clear();
             for n in 0..200 {
-                a.send(B, Frame { reply, ..frame_of(kind, n) }).unwrap();
+                a.send(B, kind.lane(), Frame { reply, ..frame_of(kind, n) }).unwrap();
             }
             settle().await;
             let arrived = at_b.numbers(A);
@@ -213,18 +213,18 @@ async fn a_paused_link_delivers_everything_in_order_when_resumed() {
     network.shape_all(Shape { delay_min: MS, delay_max: 20 * MS, ..Shape::default() });
     network.pause(A, B);
     for n in 0..50 {
-        a.send(B, frame(n)).unwrap();
-        c.send(B, frame(n)).unwrap();
+        a.send(B, LaneId::Normal, frame(n)).unwrap();
+        c.send(B, LaneId::Normal, frame(n)).unwrap();
     }
     settle().await;
     assert_eq!((at_b.numbers(A).len(), at_b.numbers(C).len()), (0, 50));
-    a.send(B, frame(50)).unwrap();
+    a.send(B, LaneId::Normal, frame(50)).unwrap();
     network.resume(A, B);
-    a.send(B, frame(51)).unwrap();
+    a.send(B, LaneId::Normal, frame(51)).unwrap();
     settle().await;
     assert_eq!(at_b.numbers(A), (0..52).collect::<Vec<_>>());
     network.pause(A, B);
-    a.send(B, frame(52)).unwrap();
+    a.send(B, LaneId::Normal, frame(52)).unwrap();
     settle().await;
     network.heal_all();
     settle().await;
@@ -236,21 +236,21 @@ async fn a_disconnected_link_loses_frames_tells_the_sender_and_refuses_frames_fo
     let (network, [a, b, c], [at_a, at_b, _]) = network(1);
     let lost = Arc::new(Mutex::new(Vec::new()));
     let note = lost.clone();
-    a.on_connection_lost(Box::new(move |to, carried, unsent| {
-        note.lock().push((to, carried(Kind::RaftAppend), unsent.to_vec()));
+    a.on_connection_lost(Box::new(move |to, lane, unsent| {
+        note.lock().push((to, lane.is_none(), unsent.to_vec()));
     }));
     network.shape_all(Shape::delay(10 * MS));
     network.pause(A, B);
-    a.send(B, frame(1)).unwrap();
+    a.send(B, LaneId::Normal, frame(1)).unwrap();
     tokio::time::sleep(20 * MS).await;
-    a.send(B, frame(2)).unwrap();
-    c.send(B, frame(3)).unwrap();
-    b.send(A, frame(4)).unwrap();
+    a.send(B, LaneId::Normal, frame(2)).unwrap();
+    c.send(B, LaneId::Normal, frame(3)).unwrap();
+    b.send(A, LaneId::Normal, frame(4)).unwrap();
     network.disconnect(A, B, 30 * MS);
-    assert_eq!(a.send(B, frame(5)), Err(SendError::NotConnected));
+    assert_eq!(a.send(B, LaneId::Normal, frame(5)), Err(SendError::NotConnected));
     network.resume(A, B);
     tokio::time::sleep(30 * MS).await;
-    a.send(B, frame(6)).unwrap();
+    a.send(B, LaneId::Normal, frame(6)).unwrap();
     settle().await;
     assert_eq!((at_b.numbers(A), at_b.numbers(C), at_a.numbers(B)), (vec![6], vec![3], vec![4]));
     // The first frame was held back by the paused link, so it was never sent. The sender cannot know what happened to

@@ -3,18 +3,19 @@
 use super::{
     BACKOFF, BATCH_BYTES, BATCH_FRAMES, FRAME_BYTES, IDLE_MAX, KEEPALIVE_INTERVAL, QUEUE_BYTES, QUEUE_FRAMES, wire,
 };
-use crate::{Frame, SendError};
+use crate::{Frame, LaneId, SendError, link::Link};
 use bytes::Bytes;
 use meridian_base::{error::Error, key::NodeId};
 use meridian_env as env;
 use parking_lot::Mutex;
-use std::{collections::VecDeque, time::Duration};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 use tokio::{sync::Notify, time::Instant};
 
 /// The queue to one node, and the state of its connection.
 pub(super) struct Lane {
     pub(super) to: NodeId,
-    pub(super) number: u32,
+    pub(super) id: LaneId,
+    pub(super) link: Arc<Link>,
     pub(super) state: Mutex<LaneState>,
     pub(super) has_work: Notify,
     /// Wakes the connection's task when the epoch has changed.
@@ -70,6 +71,7 @@ impl Lane {
             return Err(SendError::QueueFull);
         }
         (state.bytes, state.idle_probes) = (bytes, 0);
+        self.link.count_queued(self.id, wire::HEADER_BYTES + frame.body.len());
         state.queue.push_back(frame);
         if open {
             drop(state);
@@ -79,6 +81,21 @@ impl Lane {
         state.phase = Phase::Open;
         state.epoch += 1;
         Ok(Some(state.epoch))
+    }
+
+    /// Keeps the connection from being closed as idle. If there is none, returns the epoch of one to open.
+    pub(super) fn keep_open(&self) -> Option<u64> {
+        let mut state = self.state.lock();
+        state.idle_probes = 0;
+        match state.phase {
+            Phase::Open => None,
+            Phase::Down(until) if Instant::now() < until => None,
+            Phase::Idle | Phase::Down(_) => {
+                state.phase = Phase::Open;
+                state.epoch += 1;
+                Some(state.epoch)
+            }
+        }
     }
 
     pub(super) fn set_address(&self, address: Option<&String>) {
@@ -132,6 +149,9 @@ impl Lane {
             (count, bytes) = (count + 1, more);
         }
         state.bytes -= bytes;
+        if state.probe {
+            self.link.count_queued(self.id, wire::HEADER_BYTES);
+        }
         let frames = state.queue.drain(..count).collect();
         Some((std::mem::take(&mut state.probe), frames))
     }
@@ -142,7 +162,7 @@ impl Lane {
         let mut state = self.state.lock();
         if state.reported.take().is_some() {
             let address = state.address.as_deref().unwrap_or_default();
-            tracing::info!(to = %self.to, address, lane = self.number, "connected to the node again");
+            tracing::info!(to = %self.to, address, lane = self.id as u32, "connected to the node again");
         }
     }
 
@@ -156,8 +176,9 @@ impl Lane {
     /// Gives up the connection if it is idle, and returns whether it did. The next frame opens another.
     pub(super) fn close_if_idle(&self, epoch: u64) -> bool {
         let mut state = self.state.lock();
-        let is_idle = state.epoch == epoch && KEEPALIVE_INTERVAL * state.idle_probes >= IDLE_MAX;
+        let is_idle = state.epoch == epoch && KEEPALIVE_INTERVAL * state.idle_probes > IDLE_MAX;
         if is_idle {
+            self.link.reset(self.id);
             (state.phase, state.closed_epoch) = (Phase::Idle, epoch);
         }
         is_idle
@@ -177,6 +198,7 @@ impl Lane {
         let unsent = state.queue.drain(..).filter(|frame| !frame.reply && frame.call != 0).map(|frame| frame.call);
         let unsent = unsent.collect();
         state.bytes = 0;
+        self.link.reset(self.id);
         if state.epoch != epoch {
             state.phase = Phase::Idle; // The address has changed, and the new one has not failed.
             return unsent;
@@ -190,7 +212,7 @@ impl Lane {
         }
         if let Some(error) = error.as_ref().filter(|error| state.reported.as_ref() != Some(error)) {
             let address = state.address.as_deref().unwrap_or_default();
-            tracing::warn!(to = %self.to, address, lane = self.number, %error, "no connection to a node");
+            tracing::warn!(to = %self.to, address, lane = self.id as u32, %error, "no connection to a node");
             state.reported = Some(error.clone());
         }
         state.last_error = error;

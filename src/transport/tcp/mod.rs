@@ -1,6 +1,4 @@
-//! Frames over TCP. Two nodes have up to four connections: one per direction for ordinary frames, and one per direction
-//! for long ones such as snapshots, so that these never delay a heartbeat. Such a one-way connection with its queue is
-//! called a lane.
+//! Frames over TCP. Each [lane](LaneId) from one node to another has a queue and a one-way connection.
 //!
 //! This is a protocol of its own and not gRPC, because under puts HTTP/2 would take as much of a leader's CPU time as
 //! the system calls that send. A node listens on one port for both and tells them apart by the first byte.
@@ -14,7 +12,7 @@
 //! * the frames of a lane are never reordered, not even when it reconnects: see [`FrameServer`];
 //! * when a connection ends, all frames that wait for it are dropped. A new connection never carries old frames;
 //! * each lane limits the number and the bytes of waiting frames. Clients' requests and their answers can use only half
-//!   of that. So they cannot fill a lane, and a vote waits behind at most half a queue of them.
+//!   of that. So they cannot fill a lane.
 
 #[cfg(debug_assertions)]
 #[doc(hidden)]
@@ -29,8 +27,14 @@ mod wire;
 pub use serve::{FrameServer, LANES_MAX, refuse};
 pub use wire::GREETING;
 
-use super::{ConnectionLost, Frame, Kind, PROTOCOL_VERSION, SendError, Transport, security::Security, starts::Start};
+use super::{
+    ConnectionLost, Frame, Kind, LaneId, PROTOCOL_VERSION, SendError, Transport,
+    link::{Link, Links},
+    security::Security,
+    starts::Start,
+};
 use futures_util::FutureExt as _;
+
 use lane::Lane;
 use levels::Levels;
 use meridian_base::{
@@ -70,7 +74,8 @@ pub const BATCH_FRAMES: usize = 4096;
 /// Most bytes in one batch, unless a single frame is longer.
 pub const BATCH_BYTES: usize = 1 << 20;
 
-/// Pause between probes. A connection is closed if a probe is not answered within [`KEEPALIVE_TIMEOUT`].
+/// Pause between probes. A connection is closed if a probe has no answer and no byte has arrived for
+/// [`KEEPALIVE_TIMEOUT`] and four round trips.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// See [`KEEPALIVE_INTERVAL`].
@@ -87,6 +92,10 @@ pub const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::
 
 /// What a frame adds to the bytes of a queue or a batch, besides its body.
 const FRAME_BYTES: usize = 32;
+/// Fewer bytes in [`KEEPALIVE_TIMEOUT`] are no progress: the socket of a dead connection still takes the pings.
+const MOVED_BYTES_MIN: u64 = 16 << 10;
+/// From this round trip on, the control lane stays connected: to open it on demand would delay urgent frames.
+const FAR_FROM: Duration = Duration::from_millis(10);
 
 /// What the lanes need to know about this node.
 struct LocalNode {
@@ -104,34 +113,30 @@ struct LocalNode {
 }
 
 /// The lanes to one node.
-struct Peer {
-    /// For ordinary frames.
-    normal: Arc<Lane>,
-    /// For long frames ([`Kind::is_bulk`]).
-    bulk: Arc<Lane>,
-}
+struct Peer([Arc<Lane>; LaneId::ALL.len()]);
 
 impl Peer {
-    fn new(to: NodeId) -> Self {
-        let [normal, bulk] = [0, 1].map(|number| {
+    fn new(to: NodeId, link: &Arc<Link>) -> Self {
+        Self(LaneId::ALL.map(|id| {
             Arc::new(Lane {
                 to,
-                number,
+                id,
+                link: Arc::clone(link),
                 state: Mutex::default(),
                 has_work: Notify::new(),
                 epoch_changed: Notify::new(),
             })
-        });
-        Self { normal, bulk }
+        }))
     }
 
-    fn lane(&self, kind: Kind) -> &Arc<Lane> {
-        if kind.is_bulk() { &self.bulk } else { &self.normal }
+    fn lane(&self, id: LaneId) -> &Arc<Lane> {
+        &self.0[id as usize]
     }
 }
 
 /// Sends frames over TCP.
 pub struct TcpTransport {
+    links: Links,
     peers: RwLock<BTreeMap<NodeId, Arc<Peer>>>,
     /// Lanes to open, with their epochs. A task in the transport's scope opens them, because frames may be sent from
     /// any thread.
@@ -176,7 +181,7 @@ impl TcpTransport {
                 env::spawn(run_connection(lane, epoch, Arc::clone(&shared)));
             }
         });
-        Arc::new(Self { peers: RwLock::default(), opener, local })
+        Arc::new(Self { peers: RwLock::default(), links: Links::default(), opener, local })
     }
 
     /// Sets the node's name, which is sent to the other nodes. Must be called before the first frame is sent.
@@ -187,7 +192,7 @@ impl TcpTransport {
     /// Ends the pause before the next connection to `node`, because `node` has just connected to this one.
     fn retry_now(&self, node: NodeId) {
         let peer = self.peers.read().get(&node).cloned();
-        for lane in peer.iter().flat_map(|peer| [&peer.normal, &peer.bulk]) {
+        for lane in peer.iter().flat_map(|peer| &peer.0) {
             lane.end_backoff();
         }
     }
@@ -196,27 +201,38 @@ impl TcpTransport {
     #[must_use]
     pub fn last_error(&self, node: NodeId) -> Option<Error> {
         let peer = self.peers.read().get(&node).cloned()?;
-        let error = peer.normal.state.lock().last_error.clone();
-        error.or_else(|| peer.bulk.state.lock().last_error.clone())
+        peer.0.iter().find_map(|lane| lane.state.lock().last_error.clone())
+    }
+
+    /// Opens a connection for a lane, if `epoch` asks for one.
+    fn open(&self, lane: &Arc<Lane>, epoch: Option<u64>) -> Result<(), SendError> {
+        epoch.map_or(Ok(()), |epoch| self.opener.send((Arc::clone(lane), epoch)).map_err(|_| SendError::NotConnected))
     }
 }
 
 impl Transport for TcpTransport {
-    fn send(&self, to: NodeId, frame: Frame) -> Result<(), SendError> {
+    fn send(&self, to: NodeId, lane: LaneId, frame: Frame) -> Result<(), SendError> {
         let peers = self.peers.read();
-        let lane = peers.get(&to).ok_or(SendError::NotConnected)?.lane(frame.kind);
-        if let Some(epoch) = lane.push(frame)? {
-            let opening = self.opener.send((Arc::clone(lane), epoch));
-            return opening.map_err(|_| SendError::NotConnected);
+        let peer = peers.get(&to).ok_or(SendError::NotConnected)?;
+        let lane = peer.lane(lane);
+        let is_ping = matches!(frame.kind, Kind::Ping | Kind::Beat);
+        self.open(lane, lane.push(frame)?)?;
+        if is_ping && lane.link.round_trip() >= FAR_FROM && self.feature_level().is_at_least(Level::FIFTH) {
+            let control = peer.lane(LaneId::Control);
+            self.open(control, control.keep_open())?;
         }
         Ok(())
+    }
+
+    fn links(&self) -> &Links {
+        &self.links
     }
 
     fn set_addresses(&self, addresses: &[(NodeId, String)]) {
         let mut peers = self.peers.write();
         for (node, address) in addresses {
-            let peer = peers.entry(*node).or_insert_with(|| Arc::new(Peer::new(*node)));
-            for lane in [&peer.normal, &peer.bulk] {
+            let peer = peers.entry(*node).or_insert_with(|| Arc::new(Peer::new(*node, &self.links.to(*node))));
+            for lane in &peer.0 {
                 lane.set_address(Some(address));
             }
         }
@@ -243,7 +259,7 @@ impl Transport for TcpTransport {
 impl Drop for TcpTransport {
     fn drop(&mut self) {
         for peer in self.peers.write().values() {
-            for lane in [&peer.normal, &peer.bulk] {
+            for lane in &peer.0 {
                 lane.set_address(None);
             }
         }
@@ -264,7 +280,7 @@ async fn run_connection(lane: Arc<Lane>, epoch: u64, local: Arc<LocalNode>) {
         () = lane.epoch_ended(epoch) => Ok(()),
         outcome = connect_and_send(&lane, epoch, &local) => outcome,
     };
-    if lane.number == 0 {
+    if lane.id == LaneId::Normal {
         local.levels.forget(lane.to);
     }
     if lane.state.lock().closed_epoch == epoch {
@@ -273,7 +289,7 @@ async fn run_connection(lane: Arc<Lane>, epoch: u64, local: Arc<LocalNode>) {
     }
     let unsent = lane.connection_ended(epoch, start.elapsed(), outcome);
     if let Some(lost) = local.lost.get() {
-        lost(lane.to, if lane.number == 1 { Kind::is_bulk } else { |kind| !kind.is_bulk() }, &unsent);
+        lost(lane.to, Some(lane.id), &unsent);
     }
 }
 
@@ -321,15 +337,23 @@ async fn send_frames(
     let responded = Notify::new();
     let read = async {
         loop {
-            if let Err(refused) = read_status(&mut statuses).await? {
-                return Ok(Err(refused));
+            let message = wire::read_message(&mut statuses).await?;
+            match wire::decode_progress(&message) {
+                Some(bytes) => lane.link.count_delivered(lane.id, bytes),
+                None if message.is_empty() => responded.notify_one(),
+                None => return refusal(&message).map(Err),
             }
-            responded.notify_one();
+        }
+    };
+    // An older release reports no progress. Then the bytes count as delivered when the socket has taken them.
+    let on_written = |bytes| {
+        if highest < Level::FIFTH {
+            lane.link.count_delivered(lane.id, bytes as u64);
         }
     };
     let write = async {
         while let Some(pieces) = lane.take_batch(epoch).await {
-            if wire::write(&mut out, &pieces).await.is_err() {
+            if wire::write(&mut out, &pieces, on_written).await.is_err() {
                 // The reading side learns the reason.
                 return std::future::pending().await;
             }
@@ -337,6 +361,7 @@ async fn send_frames(
     };
     let keepalive = async {
         loop {
+            probe(lane, &responded).await?;
             sleep(KEEPALIVE_INTERVAL).await;
             lane.connection_lasts();
             // The level may have been raised meanwhile.
@@ -346,8 +371,6 @@ async fn send_frames(
             if levels.cluster.is_at_least(Level::FOURTH) && lane.close_if_idle(epoch) {
                 return Ok(Ok(()));
             }
-            lane.probe();
-            with_timeout(KEEPALIVE_TIMEOUT, responded.notified().map(Ok)).await?;
         }
     };
     tokio::select! {
@@ -355,6 +378,27 @@ async fn send_frames(
         ended = read => ended,
         () = write => Ok(Ok(())),
         silent = keepalive => silent,
+    }
+}
+
+/// Sends a probe, and waits for its answer for as long as the bytes before it move. Measures the round trip.
+async fn probe(lane: &Lane, responded: &Notify) -> io::Result<()> {
+    let link = &lane.link;
+    let sent_at = Instant::now();
+    let waits_behind_data = link.is_backed_up(lane.id);
+    // To an older release, the bytes before the probe may also be in the socket, which takes new ones as they leave.
+    let position = link.position(lane.id) + BATCH_BYTES as u64;
+    lane.probe();
+    loop {
+        let before = link.under_way_before(lane.id, position);
+        let answered = with_timeout(KEEPALIVE_TIMEOUT + 4 * link.round_trip(), responded.notified().map(Ok)).await;
+        if answered.is_ok() && !waits_behind_data {
+            link.record_round_trip(sent_at.elapsed());
+        }
+        let has_moved = before - link.under_way_before(lane.id, position) >= MOVED_BYTES_MIN;
+        if answered.is_ok() || !has_moved {
+            return answered;
+        }
     }
 }
 
@@ -372,7 +416,7 @@ fn hello(lane: &Lane, local: &LocalNode) -> internal::Hello {
         to: lane.to.0,
         life: local.start.process,
         stream: local.connections.fetch_add(1, Ordering::Relaxed) + 1,
-        lane: lane.number,
+        lane: lane.id as u32,
         name: local.name.get().cloned().unwrap_or_default(),
         start: (local.start.count > 0).then(|| internal::Start::from(&local.start)),
         feature_level: Level::LATEST.number(),
@@ -399,13 +443,6 @@ async fn read_hello_reply(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Res
     let reply = internal::HelloReply::decode(message.as_slice()).map_err(io::Error::other)?;
     let is_accepted = message.is_empty() || reply.feature_level > 0;
     if is_accepted { Ok(Ok(reply.feature_level)) } else { refusal(&message).map(Err) }
-}
-
-/// Reads the next message of the other node: an empty one confirms a probe, any other says why it refuses the
-/// connection.
-async fn read_status(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Result<(), Error>> {
-    let message = wire::read_message(from).await?;
-    if message.is_empty() { Ok(Ok(())) } else { refusal(&message).map(Err) }
 }
 
 fn refusal(message: &[u8]) -> io::Result<Error> {

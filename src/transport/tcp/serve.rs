@@ -2,7 +2,8 @@
 
 use super::{
     super::{
-        Frame, Inbox, PROTOCOL_VERSION,
+        Frame, Inbox, LaneId, PROTOCOL_VERSION,
+        link::REPORT_BYTES,
         starts::{ActiveConnection, Conflict, KnownStarts, Start},
     },
     KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, TcpTransport,
@@ -21,7 +22,7 @@ use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     sync::watch,
-    time::timeout,
+    time::{Instant, timeout},
 };
 
 /// A connection on which nothing arrives for this long is closed: its sender would have sent several probes.
@@ -31,7 +32,29 @@ const SILENCE_MAX: Duration = Duration::from_secs(3 * (KEEPALIVE_INTERVAL.as_sec
 pub const LANES_MAX: usize = 1 << 16;
 
 /// Lanes from one node to another.
-const LANES: u32 = 2;
+const LANES: u32 = LaneId::ALL.len() as u32;
+/// While a long frame arrives, its sender hears of that at least this often.
+const REPORT_EVERY: Duration = Duration::from_secs(1);
+
+/// The bytes of a connection that its sender has not heard of.
+struct Unreported {
+    bytes: u64,
+    since: Instant,
+}
+
+impl Unreported {
+    /// The message that tells the sender, if one is due.
+    fn take_report(&mut self, is_within_frame: bool, sender_knows: Level) -> Option<Vec<u8>> {
+        let reads_reports = sender_knows >= Level::FIFTH;
+        let is_due =
+            (reads_reports && self.bytes >= REPORT_BYTES) || (is_within_frame && self.since.elapsed() >= REPORT_EVERY);
+        is_due.then(|| {
+            self.since = Instant::now();
+            let bytes = std::mem::take(&mut self.bytes);
+            if reads_reports { wire::encode_progress(bytes) } else { Vec::new() }
+        })
+    }
+}
 
 /// Identifies a connection: the sender's process, and the connection's number in that process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -142,6 +165,8 @@ impl FrameServer {
         let reply = internal::HelloReply { feature_level };
         with_timeout(wire::write_message(stream, &reply.encode_to_vec())).await?;
         let (mut buffer, mut frames, mut capacity) = (BytesMut::new(), Vec::new(), wire::FIRST_READ_BYTES);
+        let mut unreported = Unreported { bytes: 0, since: Instant::now() };
+        let link = self.outgoing.links.to(accepted.from);
         loop {
             let mut probed = false;
             while let Some(next) = wire::decode_next(&mut buffer)? {
@@ -159,8 +184,15 @@ impl FrameServer {
                 self.outgoing.local.levels.cluster.admit(accepted.from, accepted.highest)?;
                 with_timeout(wire::write_message(stream, &[])).await?;
             }
-            if with_timeout(wire::read_more(stream, &mut buffer, &mut capacity)).await? == 0 {
-                return Ok(());
+            if let Some(call) = wire::begun_answer(&buffer) {
+                link.note_arriving(call);
+            }
+            if let Some(report) = unreported.take_report(!buffer.is_empty(), accepted.highest) {
+                with_timeout(wire::write_message(stream, &report)).await?;
+            }
+            match with_timeout(wire::read_more(stream, &mut buffer, &mut capacity)).await? {
+                0 => return Ok(()),
+                read => unreported.bytes += read as u64,
             }
         }
     }

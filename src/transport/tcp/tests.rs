@@ -132,7 +132,7 @@ fn an_idle_connection_is_closed_without_a_loss_and_the_next_frame_opens_another(
     a.transport.feature_level().raise(Level::FOURTH);
     let mut lost = a.endpoint.lost_connections();
     assert_eq!(a.call(B, "first".into()), Ok("first".into()));
-    let to_b = Arc::clone(&a.transport.peers.read()[&B].normal);
+    let to_b = Arc::clone(&a.transport.peers.read()[&B].lane(LaneId::Normal).clone());
     let closed = async {
         while !matches!(to_b.state.lock().phase, Phase::Idle) {
             sleep(Duration::from_millis(50)).await;
@@ -147,7 +147,7 @@ fn an_idle_connection_is_closed_without_a_loss_and_the_next_frame_opens_another(
 #[test]
 fn a_node_that_reconnects_is_answered_at_once() {
     let (a, b) = pair();
-    let to_b = Arc::clone(&a.transport.peers.read()[&B].normal);
+    let to_b = Arc::clone(&a.transport.peers.read()[&B].lane(LaneId::Normal).clone());
     to_b.state.lock().phase = Phase::Down(Instant::now() + Duration::from_secs(3_600));
     assert_eq!(a.call(B, "not now".into()), Err(CallError::NotConnected));
     assert_eq!(b.call(A, "back".into()), Ok("back".into()));
@@ -321,12 +321,12 @@ async fn a_later_connection_replaces_the_earlier_one() {
         env::spawn(async move { server.serve(theirs, || ()).await });
         ours.write_all(&GREETING).await.unwrap();
         wire::write_message(&mut ours, &hello.encode_to_vec()).await.unwrap();
-        let greeted = read_status(&mut ours).await.unwrap();
+        let greeted = read_hello_reply(&mut ours).await.unwrap().map(drop);
         (ours, greeted)
     };
     let send = async |over: &mut DuplexStream, body: &'static str| {
         let frame = Frame { kind: Kind::ClientRequest, call: 0, reply: false, body: body.into() };
-        wire::write(over, &wire::encode(false, vec![frame])).await.unwrap();
+        wire::write(over, &wire::encode(false, vec![frame]), drop).await.unwrap();
     };
     let arrived = async |count| {
         while recorder.0.lock().len() < count {
@@ -340,7 +340,7 @@ async fn a_later_connection_replaces_the_earlier_one() {
     send(&mut new, "2 new").await;
     arrived(2).await;
     send(&mut old, "old").await;
-    let ended = timeout(SOON, read_status(&mut old)).await.expect("in time");
+    let ended = timeout(SOON, read_hello_reply(&mut old)).await.expect("in time");
     assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
     let (_late, refused) = open(7, 1).await;
     assert_eq!(refused.unwrap_err().reason, Reason::Unreachable);
@@ -381,7 +381,7 @@ async fn a_connection_that_answers_no_probe_is_closed() {
     };
     let started = Instant::now();
     let carried = async {
-        let lane = &Peer::new(B).normal;
+        let lane = &Peer::new(B, &Arc::default()).lane(LaneId::Normal).clone();
         send_frames(lane, 0, &internal::Hello::default(), &Levels::default(), tokio::io::split(ours)).await
     };
     let (probes, ended) = tokio::join!(hangs, carried);
@@ -430,7 +430,7 @@ async fn a_connection_to_an_older_release_ends_when_the_level_has_been_raised() 
             wire::read_message(&mut theirs).await.unwrap();
             wire::write_message(&mut theirs, &reply.encode_to_vec()).await.unwrap();
         };
-        let (lane, hello) = (&Peer::new(B).normal, internal::Hello::default());
+        let (lane, hello) = (&Peer::new(B, &Arc::default()).lane(LaneId::Normal).clone(), internal::Hello::default());
         tokio::join!(answers, send_frames(lane, 0, &hello, levels, tokio::io::split(ours))).1
     };
     let (levels, older) = (Levels::default(), internal::HelloReply::default());

@@ -13,6 +13,10 @@
 //! The receiver answers the greeting with a `HelloReply`, which is empty if the `Hello` has no feature level, and each
 //! probe with an empty message. If it closes the connection, its last message is the reason.
 //!
+//! A probe can wait behind seconds of data. So the receiver also reports its progress: a message with a zero byte, with
+//! which no protobuf begins, and the bytes since its last report as a u64. A sender whose `Hello` knows less than feature
+//! level 5 gets an empty message each second instead, and takes it for the answer to its probe.
+//!
 //! Invariants:
 //! * a long body is copied neither when it is sent nor when it is received;
 //! * a short body does not keep everything in memory that was read with it. Only a body of at least
@@ -32,7 +36,7 @@ pub const GREETING: [u8; 8] = *b"meridian";
 /// Longest message.
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 /// Bytes of a frame without its body.
-const HEADER_BYTES: usize = 14;
+pub(super) const HEADER_BYTES: usize = 14;
 /// Bodies up to this length are copied next to their headers. That costs less than to send them as slices of their own.
 const COPIED_BYTES_MAX: usize = 2 << 10;
 /// Capacity of the read buffer of a busy connection. It is large, because a frame that does not fit into the rest of the buffer must
@@ -113,6 +117,21 @@ pub(super) fn decode_next(buffer: &mut BytesMut) -> Result<Option<Incoming>, Err
     }))
 }
 
+/// The call whose answer begins in the buffer, if one does.
+pub(super) fn begun_answer(buffer: &[u8]) -> Option<u64> {
+    let mut rest_of_header = buffer.get(5..HEADER_BYTES)?;
+    (rest_of_header.get_u8() != 0).then(|| rest_of_header.get_u64())
+}
+
+pub(super) fn encode_progress(bytes: u64) -> Vec<u8> {
+    [&[0], bytes.to_be_bytes().as_slice()].concat()
+}
+
+/// The bytes that a message reports; `None` if it is no report.
+pub(super) fn decode_progress(message: &[u8]) -> Option<u64> {
+    Some(u64::from_be_bytes(message.strip_prefix(&[0])?.try_into().ok()?))
+}
+
 /// Reads more bytes into the buffer. Returns how many: 0 at the end of the connection. `capacity` is what the buffer
 /// gets when it is used up, and grows when a read takes a large part of it.
 pub(super) async fn read_more(
@@ -134,7 +153,11 @@ pub(super) async fn read_more(
 
 /// Writes slices, as many as possible per system call, and flushes. Without that, TLS could keep the end until the next
 /// write.
-pub(super) async fn write(to: &mut (impl AsyncWrite + Unpin), pieces: &[Bytes]) -> io::Result<()> {
+pub(super) async fn write(
+    to: &mut (impl AsyncWrite + Unpin),
+    pieces: &[Bytes],
+    on_written: impl Fn(usize),
+) -> io::Result<()> {
     let mut slices: Vec<IoSlice<'_>> = pieces.iter().map(|piece| IoSlice::new(piece)).collect();
     let mut left = slices.as_mut_slice();
     while !left.is_empty() {
@@ -142,6 +165,7 @@ pub(super) async fn write(to: &mut (impl AsyncWrite + Unpin), pieces: &[Bytes]) 
         if written == 0 {
             return Err(io::ErrorKind::WriteZero.into());
         }
+        on_written(written);
         IoSlice::advance_slices(&mut left, written);
     }
     to.flush().await
@@ -184,7 +208,7 @@ mod tests {
             let got = runtime.block_on(async {
                 let (mut to, mut from) = tokio::io::duplex(takes);
                 let pieces = encode(probe, sent.clone());
-                let writing = async move { write(&mut to, &pieces).await.unwrap() };
+                let writing = async move { write(&mut to, &pieces, drop).await.unwrap() };
                 let reading = async {
                     let (mut buffer, mut got) = (BytesMut::new(), Vec::new());
                     loop {

@@ -54,6 +54,9 @@ use tokio::time::{Instant, timeout_at};
 
 /// A merge that takes longer is cancelled, because clients of the right partition wait meanwhile.
 const MERGE_TIME_MAX: Duration = Duration::from_secs(2);
+/// On long links and slow disks, the limits of a merge grow by the time of this many commits. A thin link needs no more
+/// time: the left leader absorbs a state that is on its way before it looks at a cancellation.
+const COMMITS: u32 = 8;
 /// Most time for a log entry to be applied.
 const ENTRY_DEADLINE: Duration = Duration::from_secs(3);
 /// Most time for the right leader to answer with its state, which it may have to seal first. A leader takes one step at
@@ -192,7 +195,8 @@ async fn ask_state(node: &Node, id: PartitionId, question: Question, timeout: Du
     if matches!(question, Question::Size(Origin::Operator)) {
         body.put_u8(BY_OPERATOR);
     }
-    let mut answer = node.endpoint.call(leader.node, Kind::MergeState, body.freeze(), timeout).await.ok()?;
+    let mut answer =
+        node.endpoint.call_while_moving(leader.node, Kind::MergeState, body.freeze(), timeout).await.ok()?;
     Some((answer.try_get_u64().ok()?, answer))
 }
 
@@ -202,7 +206,11 @@ async fn propose(node: &Node, partition: &placement::Partition, change: kv::Chan
     let here = node.partition(partition.id)?;
     let term = here.group().leadership().term;
     let reshape = kv::Reshape { epoch: partition.epoch.bounds, term, change };
-    match here.group().write(reshape.encode(), Instant::now() + ENTRY_DEADLINE).await {
+    match here
+        .group()
+        .write(reshape.encode(), Instant::now() + ENTRY_DEADLINE + COMMITS * here.group().commit_time())
+        .await
+    {
         Ok(_) => Some(()),
         Err(error) => {
             tracing::info!(partition = %partition.id, ?error, "a step of a merge was not decided yet");
@@ -241,7 +249,8 @@ async fn report(node: &Node, command: &Command) {
 async fn absorb(node: &Node, map: &Map, partition: &placement::Partition) -> Option<()> {
     let (id, merge) = (partition.id, partition.merge.as_ref()?);
     let right = map.partition(merge.with)?;
-    let (bytes, state) = ask_state(node, right.id, Question::State(merge.map_version), STATE_DEADLINE).await?;
+    let patience = STATE_DEADLINE + COMMITS / 2 * node.partition(id)?.group().commit_time();
+    let (bytes, state) = ask_state(node, right.id, Question::State(merge.map_version), patience).await?;
     if bytes > MERGE_BYTES_MAX {
         tracing::info!(partition = %id, right = %right.id, bytes, "the right partition or its history is too large to be merged");
         report(node, &Command::CancelMerge { pair: [id, right.id] }).await;
@@ -433,7 +442,7 @@ impl Timeouts {
         let now = Instant::now();
         group.read(|machine, _| self.update(machine.state().map(), now));
         for (pair, began) in self.merges.values() {
-            if now.duration_since(*began) < MERGE_TIME_MAX {
+            if now.duration_since(*began) < MERGE_TIME_MAX + COMMITS * group.commit_time() {
                 continue;
             }
             tracing::info!(left = %pair[0], right = %pair[1], "a merge takes too long; it is withdrawn");

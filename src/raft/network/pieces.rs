@@ -1,0 +1,141 @@
+//! Sends a snapshot to another replica, with several pieces in flight.
+//!
+//! The receiver takes the pieces in order. When one is lost, the sender goes back to the first piece without an answer,
+//! so a broken connection does not restart the transfer. The last piece is empty. It asks the receiver to install the
+//! snapshot, and is repeated until that is done.
+
+use crate::{
+    network::{
+        client::{PeerClient, accepted},
+        messages::{self, SnapshotPiece, Status},
+        withheld::WITHHELD,
+    },
+    storage::snapshots::{Content, FREEZE_BYTES, Snapshot},
+    types::{Types, Vote},
+};
+use bytes::Bytes;
+use meridian_transport::{Kind, LaneId, endpoint::CallError};
+use openraft::errors::{NetworkError, RPCError, Unreachable};
+use std::{collections::VecDeque, time::Duration};
+use tokio::time::{Instant, sleep};
+
+/// Bytes of one piece.
+const PIECE_BYTES: usize = 4 * FREEZE_BYTES;
+/// Pieces that may wait for an answer. The window of the link may allow fewer.
+const PIECES_IN_FLIGHT_MAX: usize = 16;
+/// A piece counts as lost if it has no answer for this long after it has stopped moving.
+const PIECE_SILENCE: Duration = Duration::from_secs(3);
+/// Pause before a piece is sent again.
+const PIECE_PAUSE: Duration = Duration::from_millis(200);
+/// A transfer is given up when all attempts have failed for this long.
+pub(crate) const PIECE_PATIENCE: Duration = Duration::from_secs(20);
+/// Time limit for the receiver to store and install a snapshot after its last piece, besides the time for its content.
+const INSTALL_DEADLINE: Duration = Duration::from_secs(60);
+/// A receiver is slow if it installs fewer bytes per second than this. It may have to wait for the children of a split,
+/// whose rows it writes to its disk first.
+const INSTALL_BYTES_PER_S: u64 = 8 << 20;
+
+/// Since when the pieces of a transfer have failed.
+#[derive(Default)]
+struct Failures(Option<Instant>);
+
+impl Failures {
+    /// Pauses before the next attempt, or gives up.
+    async fn bear(&mut self, error: CallError) -> Result<(), RPCError<Types>> {
+        if error == CallError::Stopped || self.0.get_or_insert_with(Instant::now).elapsed() >= PIECE_PATIENCE {
+            return Err(Unreachable::new(&error).into());
+        }
+        sleep(PIECE_PAUSE).await;
+        Ok(())
+    }
+}
+
+fn has_status(answer: &Bytes, status: Status) -> bool {
+    answer.first() == Some(&(status as u8))
+}
+
+impl PeerClient {
+    /// Returns the receiver's vote once it has installed the snapshot.
+    pub(super) async fn send_snapshot(&self, vote: Vote, snapshot: Snapshot) -> Result<Vote, RPCError<Types>> {
+        let Content::Stored(handle) = snapshot.snapshot else {
+            return Err(NetworkError::from_string("the snapshot could not be taken, or is not stored yet").into());
+        };
+        if self.network.withheld.contains(self.node) {
+            return Err(Unreachable::from_string(WITHHELD).into());
+        }
+        let transfer = self.network.next_number();
+        let piece = |offset, content: Bytes| SnapshotPiece {
+            transfer,
+            offset,
+            last: content.is_empty(),
+            vote,
+            meta: snapshot.meta.clone(),
+            content,
+        };
+        let mut in_flight = VecDeque::new();
+        let mut failures = Failures::default();
+        let mut taken = 0;
+        let mut sent = 0;
+        loop {
+            // The first piece, and the first after a failure, finds out whether the receiver takes pieces at all.
+            let is_trial = taken == 0 || failures.0.is_some();
+            while sent < handle.len && in_flight.len() < if is_trial { 1 } else { PIECES_IN_FLIGHT_MAX } {
+                let read = self.network.snapshots.read(&handle, sent, PIECE_BYTES).await;
+                let piece = piece(sent, read.map_err(|error| NetworkError::new(&error))?);
+                if piece.last {
+                    return Err(NetworkError::from_string("the snapshot is shorter than it should be").into());
+                }
+                self.network.rate_limit.take(piece.content.len()).await;
+                self.link.room(LaneId::Bulk, piece.content.len()).await;
+                sent = piece.end();
+                in_flight.push_back((sent, self.send_piece(&piece)));
+            }
+            let Some((end, answer)) = in_flight.pop_front() else { break };
+            match answer.await {
+                Ok(answer) if is_trial || !has_status(&answer, Status::Gap) => {
+                    self.read_answer(answer).await?;
+                    failures = Failures::default();
+                    taken = end;
+                }
+                failed => {
+                    failures.bear(failed.err().unwrap_or(CallError::Lost)).await?;
+                    in_flight.clear();
+                    sent = taken;
+                }
+            }
+        }
+        self.have_installed(&piece(taken, Bytes::new())).await
+    }
+
+    fn send_piece(&self, piece: &SnapshotPiece) -> impl Future<Output = Result<Bytes, CallError>> + use<> {
+        let body = messages::encode_piece(self.address(), piece);
+        self.network.endpoint.call_while_moving(self.node, Kind::RaftSnapshot, body, PIECE_SILENCE)
+    }
+
+    /// The receiver's vote if it has installed the snapshot. If it has refused the piece, the error comes after a pause.
+    async fn read_answer(&self, answer: Bytes) -> Result<Option<Vote>, RPCError<Types>> {
+        if has_status(&answer, Status::Failed) {
+            sleep(self.network.refusals.refused(self.to)).await;
+        }
+        Ok(messages::decode_piece_response(accepted(Ok(answer))?).map_err(|damaged| NetworkError::new(&damaged))?)
+    }
+
+    async fn have_installed(&self, last: &SnapshotPiece) -> Result<Vote, RPCError<Types>> {
+        let until = Instant::now() + INSTALL_DEADLINE + Duration::from_secs(last.end() / INSTALL_BYTES_PER_S);
+        let mut failures = Failures::default();
+        while Instant::now() < until {
+            match self.send_piece(last).await {
+                Ok(answer) => {
+                    if let Some(vote) = self.read_answer(answer).await? {
+                        self.network.refusals.installed(self.to);
+                        return Ok(vote);
+                    }
+                    failures = Failures::default();
+                    sleep(PIECE_PAUSE).await;
+                }
+                Err(error) => failures.bear(error).await?,
+            }
+        }
+        Err(NetworkError::from_string("the snapshot was not installed in time").into())
+    }
+}
