@@ -60,6 +60,10 @@ impl Coverage {
         }
         for name in [
             "fault/wrong-start",
+            "fault/all-slow",
+            "slow/bytes-compared",
+            "slow/leaders-compared",
+            "slow/stalls",
             "op/txn/ok",
             "op/lease/ok",
             "op/watch/ok",

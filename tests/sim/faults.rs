@@ -55,6 +55,8 @@ pub(crate) enum Fault {
     BadLinks(Links),
     /// Syncs take this long.
     SlowDisk { target: Target, sync_ms: u64 },
+    /// All links are long or thin, and all disks are slow.
+    AllSlow(crate::slow::Slowness),
     /// Syncs do not end.
     StalledDisk { target: Target },
     /// A sync fails, and the node ends itself.
@@ -111,6 +113,7 @@ impl Fault {
             Self::Disconnect { .. } => "disconnect",
             Self::BadLinks(_) => "bad-links",
             Self::SlowDisk { .. } => "slow-disk",
+            Self::AllSlow(_) => "all-slow",
             Self::StalledDisk { .. } => "stalled-disk",
             Self::SyncError { .. } => "sync-error",
             Self::DiskFull { .. } => "disk-full",

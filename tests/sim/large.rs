@@ -106,6 +106,7 @@ async fn measure_idle(world: &World) -> Traffic {
         frames: median(|one| one.frames),
         bytes: median(|one| one.bytes),
         saved_bytes: median(|one| one.saved_bytes),
+        ..Traffic::default()
     }
 }
 

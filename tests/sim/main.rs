@@ -59,6 +59,7 @@ mod restarts;
 mod room;
 mod run;
 mod shrink;
+mod slow;
 mod splits;
 mod stable;
 mod suite;

@@ -245,6 +245,10 @@ impl Nemesis {
                 world.network().shape_all(links.shape());
                 Active { links: true, nodes: world.all(), ..Active::default() }
             }
+            Fault::AllSlow(slowness) => {
+                slowness.install(world);
+                Active { links: true, disks: world.all(), nodes: world.all(), ..Active::default() }
+            }
             Fault::WallClock { target, jump_ms } => {
                 let n = self.find(target)?;
                 world.clock(n).set_wall_off(*jump_ms);
@@ -675,6 +679,7 @@ impl crate::plan::Links {
             loss: self.loss,
             duplicate: self.duplicate,
             reorder: self.reorder,
+            bytes_per_s: 0,
             reorder_delay_max: Duration::from_micros(self.delay_max_us * 4),
         }
     }

@@ -12,6 +12,7 @@ use crate::{
     faults::{Fault, Target, Way},
     features::Features,
     room::Room,
+    slow::{self, Spell},
     trace::fnv,
 };
 use meridian::{
@@ -73,6 +74,9 @@ pub(crate) struct Plan {
     pub(crate) faults: Vec<Planned>,
     #[serde(default)]
     pub(crate) features: Features,
+    /// Slow links and disks at the end of the run.
+    #[serde(default)]
+    pub(crate) spell: Option<Spell>,
 }
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -227,6 +231,7 @@ impl Plan {
         let workloads = workloads(seed, upgrade_at_ms.is_none());
         let mut faults = timeline(seed, nodes, &workloads, chaos_ms, down_after_ms);
         faults.extend(replica_changes(&mut stream(seed, "replicas"), nodes, &workloads, chaos_ms));
+        faults.extend(slow::faults(seed, chaos_ms));
         faults.extend(wrong_starts(&mut stream(seed, "wrong starts"), nodes, &workloads, chaos_ms));
         faults.sort_by_key(|planned| planned.at_ms);
         let room = Room::of(seed, nodes, chaos_ms);
@@ -237,7 +242,7 @@ impl Plan {
         {
             clocks.iter_mut().skip(1).for_each(|clock| clock.wall_off_ms = 0);
         }
-        Self {
+        let plan = Self {
             form: FORM,
             seed,
             nodes,
@@ -260,7 +265,9 @@ impl Plan {
             workloads,
             chaos_ms,
             features: Features::of(seed, upgrade_at_ms.is_none()),
-        }
+            spell: None,
+        };
+        Self { spell: Spell::of(&plan), ..plan }
     }
 
     /// Whether the cluster replaces replicas of silent nodes within the run.

@@ -15,6 +15,7 @@ use crate::{
     plan::{Disks, Links, NodeClock, Plan, Planned, Raft, Work, fault, stream},
     room::{Holder, Room, SmallDisks},
     run::run,
+    slow::{Slowness, Spell},
     verdict::signature,
     world::expect_panics,
 };
@@ -92,6 +93,7 @@ fn provocation(bug: Bug) -> Provocation {
     let new = |seeds_max, workloads, faults, shape, by| Provocation { seeds_max, workloads, faults, shape, by };
     let nothing: fn(&mut Plan) = |_| {};
     match bug {
+        Bug::LateAnswerEndsSession => new(2, &[Register], &[], thin_links, &["slow: bytes", "slow: call"]),
         Bug::HistoryDroppedEarly => new(5, &[Watch], &[], nothing, &["lost-event"]),
         Bug::TimeNotClosed => new(80, &[Workload::History], &[], slow_links, &["wrong-snapshot"]),
         Bug::SnapshotOpenedEarly => new(10, &[Workload::History], &[], nothing, &["stale-snapshot"]),
@@ -499,6 +501,7 @@ pub(crate) fn plan(bug: Bug, seed: u64) -> Plan {
         backups: None,
         workloads,
         faults: planned,
+        spell: None,
         features: Features::default(),
         ..usual
     };
@@ -597,4 +600,12 @@ pub(crate) fn trials() -> Vec<Trial> {
         trials.push(Trial::test("planted::table", table));
     }
     trials
+}
+
+/// Values of a megabyte cross links of 10 Mbit/s.
+fn thin_links(plan: &mut Plan) {
+    plan.chaos_ms = 1_000;
+    plan.raft = Raft { snapshot_bytes: 16 << 20, log_keep_bytes: 4 << 20, log_bytes_max: 128 << 20, ..plan.raft };
+    let slowness = Slowness { round_trip_ms: 30, bytes_per_s: 1_250_000, sync_ms: 2 };
+    plan.spell = Some(Spell { slowness, value_bytes: 1_000_000, stall_s: 0 });
 }

@@ -3,7 +3,7 @@
 use meridian::{
     feature::{ClusterLevel, Level},
     key::NodeId,
-    transport::{ConnectionLost, Frame, LaneId, SendError, Transport, link::Links},
+    transport::{ConnectionLost, Frame, Kind, LaneId, SendError, Transport, link::Links},
 };
 use std::{
     fmt,
@@ -55,6 +55,8 @@ impl Trace {
 pub(crate) struct Traffic {
     pub(crate) frames: u64,
     pub(crate) bytes: u64,
+    /// Those of them in append requests.
+    pub(crate) appended_bytes: u64,
     pub(crate) saved_bytes: u64,
 }
 
@@ -87,6 +89,9 @@ impl Transport for Tap {
         }
         let mut traffic = self.traffic.lock().unwrap();
         (traffic.frames, traffic.bytes) = (traffic.frames + 1, traffic.bytes + frame.body.len() as u64);
+        if frame.kind == Kind::RaftAppend {
+            traffic.appended_bytes += frame.body.len() as u64;
+        }
         drop(traffic);
         self.port.send(to, lane, frame)
     }

@@ -32,7 +32,7 @@ use std::{
 use tokio::sync::oneshot;
 
 /// How long a voter may take to say yes, besides two round trips. Afterwards the leader sends heartbeats instead.
-const VOTER_DEADLINE: Duration = Duration::from_millis(25);
+pub(crate) const VOTER_DEADLINE: Duration = Duration::from_millis(25);
 /// Most questions that wait for the next message to one node.
 const WAITING_MAX: usize = 1 << 14;
 /// A message with this many questions is not held back for more of them on a busy node.

@@ -157,6 +157,7 @@ async fn acknowledged_writes_survive_loss_delay_and_crashes() {
     let config = RaftConfig { snapshot_bytes: 20_000, log_keep_bytes: 4_000, ..RaftConfig::default() };
     let mut world = World::with_group(3, config).await;
     let rough = Shape {
+        bytes_per_s: 0,
         delay_min: Duration::from_millis(1),
         delay_max: Duration::from_millis(20),
         loss: 0.03,

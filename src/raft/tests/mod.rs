@@ -5,5 +5,6 @@ mod groups;
 mod lifecycle;
 mod seeds;
 mod sleep;
+mod slow;
 mod suite;
 mod world;

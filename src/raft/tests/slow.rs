@@ -1,0 +1,164 @@
+//! Groups on long and thin links and on disks that hang, and transfers of leadership that go wrong.
+
+use super::world::{GROUP, Pairs, World, eventually, pair, replica, within};
+use crate::{
+    Group, LeadershipCheck, OpenError, RaftConfig, WriteError,
+    network::messages::{self, Address},
+    types::{Vote, log_id},
+};
+use meridian_base::key::{NodeId, ReplicaId};
+use meridian_log::snapshots::SnapshotStore as _;
+use meridian_transport::{Kind, memory::Shape};
+use openraft::raft::VoteRequest;
+use std::{sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// A group of three, and its nodes, the leader first.
+async fn three(config: RaftConfig) -> (World, [u64; 3]) {
+    let world = World::with_group(3, config).await;
+    let leader = world.leader().await;
+    world.agree(world.write("x", 0).await).await;
+    (world, [leader, leader % 3 + 1, (leader + 1) % 3 + 1])
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_far_quorum_keeps_its_leader_and_falls_asleep() {
+    let (world, [leader, ..]) = three(RaftConfig::default()).await;
+    let group = &world.groups[&leader];
+    let before = group.leadership();
+    world.network.shape_all(Shape::delay(SECOND / 5));
+    for n in 0..30 {
+        sleep(2 * SECOND).await;
+        group.write(pair("x", n), within(500)).await.unwrap();
+        group.read_index(LeadershipCheck::Quorum, within(500)).await.unwrap();
+    }
+    eventually("all sleep", || world.groups.values().all(Group::is_asleep)).await;
+    sleep(10 * SECOND).await;
+    group.write(pair("x", "woken"), within(1_500)).await.unwrap();
+    assert_eq!(group.leadership(), before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_is_as_slow_as_its_link() {
+    let (world, [leader, ..]) = three(RaftConfig::default()).await;
+    world.network.shape_all(Shape { bytes_per_s: 50_000, ..Shape::delay(SECOND / 50) });
+    world.groups[&leader].write(pair("x", "v".repeat(1_000_000)), within(21_000)).await.unwrap();
+    world.groups[&leader].write(pair("x", 1), within(500)).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_answer_costs_a_reminder_and_not_the_entries() {
+    let (mut world, [leader, follower, dead]) = three(RaftConfig::default()).await;
+    world.crash(dead).await;
+    world.network.shape_all(Shape { bytes_per_s: 500_000, ..Shape::default() });
+    let lose_answer = async {
+        sleep(SECOND * 19 / 10).await;
+        world.network.block(NodeId(follower), NodeId(leader));
+        sleep(SECOND * 3 / 10).await;
+        world.network.heal(NodeId(follower), NodeId(leader));
+    };
+    let write = world.groups[&leader].write(pair("x", "v".repeat(1_000_000)), within(3_000));
+    tokio::join!(biased; write, lose_answer).0.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_snapshot_fills_a_long_link_and_crosses_a_thin_one() {
+    // A piece for each round trip would take 8 s on the first link.
+    for (bytes_per_s, seconds) in [(20 << 20, 5), (200_000, 115)] {
+        let config = RaftConfig { log_keep_bytes: 0, log_bytes_max: 0, ..RaftConfig::default() };
+        let (mut world, [leader, behind, _]) = three(config).await;
+        world.crash(behind).await;
+        for n in 0..100 {
+            world.write(&(n % 80).to_string(), "v".repeat(256 << 10)).await;
+        }
+        let index = world.groups[&leader].snapshot_now(within(60_000)).await.unwrap();
+        eventually("the log is purged", || world.groups[&leader].status().purged == index).await;
+        world.network.shape_all(Shape { bytes_per_s, ..Shape::delay(SECOND / 10) });
+        world.restart(behind).await;
+        world.groups[&behind].wait_applied(index, within(seconds * 1_000)).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_group_works_again_after_all_disks_have_hung_across_an_election() {
+    let (world, [leader, ..]) = three(RaftConfig::default()).await;
+    world.nodes.values().for_each(|node| node.disk.stall(300 * SECOND));
+    world.isolate(leader);
+    sleep(5 * SECOND).await;
+    world.network.heal_all();
+    sleep(295 * SECOND).await;
+    world.agree(world.write("x", 1).await).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_whose_disk_hangs_hands_over_and_names_its_successor() {
+    let (world, [leader, successor, _]) = three(RaftConfig::default()).await;
+    world.nodes[&leader].disk.stall(60 * SECOND);
+    let old = &world.groups[&leader];
+    old.transfer(ReplicaId(successor)).await.unwrap();
+    sleep(SECOND).await;
+    assert_eq!(old.leadership(), world.groups[&successor].leadership());
+    assert!(matches!(old.write(pair("x", 1), within(10)).await, Err(WriteError::NotLeader { .. })));
+    world.groups[&successor].write(pair("x", 2), within(100)).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_transfer_ends_although_no_other_voter_can_win() {
+    let (mut world, [leader, successor, behind]) = three(RaftConfig::default()).await;
+    world.groups[&leader].withhold_from([NodeId(behind)].into());
+    world.write("x", 1).await;
+    world.crash(successor).await;
+    world.groups[&leader].transfer(ReplicaId(successor)).await.unwrap();
+    let term = world.groups[&leader].leadership().term;
+    let began = Instant::now();
+    eventually("a new term", || world.groups[&leader].leadership().term > term).await;
+    world.groups[&leader].withhold_from([].into());
+    assert_eq!(world.leader().await, leader);
+    assert!(began.elapsed() < 5 * SECOND);
+}
+
+/// Otherwise the late candidate could commit writes while the leader serves `lease` reads.
+#[tokio::test(start_paused = true)]
+async fn the_late_successor_of_an_earlier_leader_does_not_end_the_lease_of_this_one() {
+    let (world, [leader, voter, late]) = three(RaftConfig::default()).await;
+    let term = world.groups[&leader].leadership().term;
+    let endpoint = &world.nodes[&late].process.as_ref().unwrap().hub.endpoint;
+    // The first has campaigned for the leader's own term, with a higher id. The second is this leader's successor.
+    for (for_term, is_granted) in [(term, false), (term + 1, true)] {
+        let mut request = VoteRequest::new(Vote::new(for_term, 9), Some(log_id(term, leader, 1_000)));
+        request.leadership_transfer_from = Some(Vote::new_committed(for_term - 1, voter));
+        let body = messages::encode_vote(Address { group: GROUP, from: ReplicaId(9), to: ReplicaId(voter) }, &request);
+        let answer = endpoint.call(NodeId(voter), Kind::RaftVote, body, SECOND).await.unwrap();
+        let response = messages::decode_vote_response(messages::decode_status(answer).unwrap().1).unwrap();
+        assert_eq!(response.vote_granted, is_granted);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_trusts_its_lease_only_after_it_has_committed_an_entry() {
+    let (world, [leader, successor, other]) = three(RaftConfig::default()).await;
+    let new = &world.groups[&successor];
+    new.withhold_from([NodeId(leader), NodeId(other)].into());
+    world.groups[&leader].transfer(ReplicaId(successor)).await.unwrap();
+    eventually("heartbeats give it a lease", || new.status().quorum_acked.is_some()).await;
+    world.isolate(successor);
+    assert!(new.leader_committed(LeadershipCheck::Lease, within(100)).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replica_that_has_lost_its_snapshot_does_not_open_empty() {
+    let (mut world, [_, follower, _]) = three(RaftConfig { log_keep_bytes: 0, ..RaftConfig::default() }).await;
+    world.groups[&follower].snapshot_now(within(5_000)).await.unwrap();
+    world.agree(world.write("x", 1).await).await;
+    sleep(SECOND).await;
+    world.crash(follower).await;
+    world.nodes[&follower].snapshots.remove(GROUP, ReplicaId(follower)).unwrap();
+    world.start(follower);
+    let mut found = world.found(replica(follower));
+    found.committed = None;
+    let hub = Arc::clone(&world.nodes[&follower].process.as_ref().unwrap().hub);
+    let opened = Group::open(&hub, GROUP, ReplicaId(follower), &found, Pairs::default()).await;
+    assert!(matches!(opened, Err(OpenError::State(_))), "{opened:?}");
+}
