@@ -1,5 +1,7 @@
 //! etcd's own command line against a cluster: plain, and with certificates as Kubernetes has them.
 
+use super::wait_until;
+use crate::processes::maps::same_map;
 use serde_json::Value;
 use std::{
     io::{BufRead as _, BufReader, Write as _},
@@ -70,13 +72,16 @@ fn etcdctl_writes_locks_elects_and_mirrors() {
         run(dir, &format!("meridian etcd advance --revision 500 --endpoints {nodes}")).unwrap(),
         "the store has revision 500\n"
     );
+    same_map(&nodes);
     assert_eq!(ok("put from/a 1"), "OK\n");
     assert!(ok("get from/ --prefix -w fields").contains("\"ModRevision\" : 501"));
     let dump = run(dir, &format!("meridian kv dump --keyspace _etcd --format etcd --endpoints {nodes}")).unwrap();
     let keys_of = |json: &str| serde_json::from_str::<Value>(json).unwrap()["kvs"].take();
     assert_eq!(keys_of(&dump), keys_of(&ok("get from/ --prefix -w json")));
     assert_eq!(ok("member list").matches("started").count(), 3);
-    assert_eq!(ok("endpoint status").lines().filter(|status| status.contains(", true, ")).count(), 1);
+    wait_until("one leader", || {
+        ok("endpoint status").lines().filter(|status| status.contains(", true, ")).count() == 1
+    });
     ok("endpoint health");
     assert!(ok("lock the-lock echo held").ends_with("held\n"));
     assert!(run(dir, &line("member remove 1")).unwrap_err().contains("meridian node"));
@@ -90,8 +95,8 @@ fn etcdctl_writes_locks_elects_and_mirrors() {
     assert_eq!(changes.by_ref().take(3).collect::<Vec<_>>(), ["PUT", "to/a", "1"]);
     ok("del from/a");
     assert_eq!(changes.take(2).collect::<Vec<_>>(), ["DELETE", "to/a"]);
-    assert!(metric(&http, "meridian_watch_changes_total") >= 2);
-    assert!(metric(&port, "etcd_debugging_mvcc_current_revision") > 501);
+    wait_until("the changes are counted", || metric(&http, "meridian_watch_changes_total") >= 2);
+    wait_until("the first node has the changes", || metric(&port, "etcd_debugging_mvcc_current_revision") > 501);
 }
 
 #[test]
@@ -141,6 +146,7 @@ fn etcdctl_manages_the_users_and_roles_of_a_named_store() {
     let refused = |user: &str, words: &str, why: &str| assert!(of(user, words).unwrap_err().contains(why), "{words}");
     assert!(meridian("user add t1 --etcd-store t1").unwrap_err().contains("there is no store"));
     meridian("keyspace create _etcd.t1").unwrap();
+    same_map(&nodes);
     let boss = format!("boss:{}", meridian("user add boss --etcd-store t1 --admin *").unwrap());
     meridian("user add t1 --etcd-store t1").unwrap();
     let tenant = format!("t1:{}", meridian("user token t1").unwrap());
@@ -180,6 +186,8 @@ fn etcdctl_manages_the_users_and_roles_of_a_named_store() {
         refused(&boss, what, "not found");
     }
     meridian("etcd advance --store t1 --revision 90").unwrap();
-    let listed: Value = serde_json::from_str(&meridian("etcd list -o json").unwrap()).unwrap();
-    assert!(listed["keyspace"] == "_etcd.t1" && listed["figures"]["revision"] == 90, "{listed}");
+    wait_until("the list has the new revision", || {
+        let listed: Value = serde_json::from_str(&meridian("etcd list -o json").unwrap()).unwrap();
+        listed["keyspace"] == "_etcd.t1" && listed["figures"]["revision"] == 90
+    });
 }

@@ -18,7 +18,11 @@ mod settings;
 mod shell;
 mod targets;
 
-use crate::processes::turns::{self, Share, Turn};
+use crate::processes::{
+    maps::same_map,
+    turns::{self, Share, Turn},
+};
+use meridian::feature::Level;
 use serde_json::Value;
 use std::{
     fs,
@@ -35,6 +39,18 @@ fn wait_until(what: &str, holds: impl Fn() -> bool) {
         holds()
     };
     assert!((0..2_500).any(look), "this did not happen in time: {what}");
+}
+
+/// Whether a command can return before its change of the map has reached all nodes.
+fn changes_map(words: &[&str]) -> bool {
+    matches!(
+        words,
+        ["keyspace", "create" | "alter" | "drop" | "restore", ..]
+            | ["partition", "split" | "merge", ..]
+            | ["node", "drain" | "resume", ..]
+            | ["backup", "restore", ..]
+            | ["bench" | "drill", ..]
+    )
 }
 
 /// A cluster that ends when the test ends.
@@ -60,14 +76,19 @@ impl Cluster {
         Self { endpoints: endpoints.join(","), child, _turn: Some(turn) }
     }
 
+    /// Runs a command. If it has changed the map, waits until all nodes have the change.
     fn run(&self, words: &[&str]) -> Output {
-        Command::new(env!("CARGO_BIN_EXE_meridian"))
+        let output = Command::new(env!("CARGO_BIN_EXE_meridian"))
             .args(words)
             .env("MERIDIAN_ENDPOINTS", &self.endpoints)
             .env_remove("MERIDIAN_OUTPUT")
             .stdin(Stdio::null())
             .output()
-            .unwrap()
+            .unwrap();
+        if changes_map(words) {
+            same_map(&self.endpoints);
+        }
+        output
     }
 
     /// Runs a command line. Returns its exit code and standard output.
@@ -247,21 +268,27 @@ fn a_dump_loads_again_byte_for_byte_in_both_layouts_and_forms() {
 #[test]
 fn the_cluster_and_its_parts_are_shown() {
     let cluster = Cluster::start();
-    let status = cluster.json("cluster status");
-    assert_eq!((status["healthy"].as_bool(), status["nodes_alive"].as_u64()), (Some(true), Some(3)));
-    assert_eq!((&status["feature_level"], &status["feature_level_possible"]), (&4.into(), &4.into()));
-    assert_eq!(cluster.ok("cluster upgrade"), "the cluster has feature level 4, the highest that its nodes know\n");
+    let latest = Level::LATEST.number();
+    wait_until("three healthy nodes at the latest feature level", || {
+        let (code, printed) = cluster.code("cluster status -o json");
+        let status: Value = serde_json::from_str(&printed).unwrap_or_default();
+        let is_latest = status["feature_level"] == latest && status["feature_level_possible"] == latest;
+        code == 0 && status["healthy"] == true && status["nodes_alive"] == 3 && is_latest
+    });
+    assert_eq!(
+        cluster.ok("cluster upgrade"),
+        format!("the cluster has feature level {latest}, the highest that its nodes know\n")
+    );
     assert_eq!(cluster.json("cluster upgrade --dry-run")["changed"], false);
     assert_eq!(cluster.json("init")["created"], false, "`dev` has formed the cluster");
     assert_eq!(cluster.ok("node list -o json").lines().count(), 3);
     cluster.ok("keyspace create names --split-at g,n --tolerate 1");
     assert_eq!(cluster.ok("partition list --keyspace names -o json").lines().count(), 3);
     assert_eq!(cluster.ok("partition list --all -o json").lines().count(), 4);
-    let shown = cluster.json("keyspace show names");
-    assert_eq!(
-        (shown["failures_tolerated_strong"].as_u64(), shown["failures_tolerated_eventual"].as_u64()),
-        (Some(1), Some(2))
-    );
+    wait_until("the failures that three replicas tolerate", || {
+        let shown = cluster.json("keyspace show names");
+        shown["failures_tolerated_strong"] == 1 && shown["failures_tolerated_eventual"] == 2
+    });
     let bench = cluster.json("bench mixed --clients 4 --seconds 1 --warmup 0 --keys 100 --read-percent 50");
     assert_eq!(bench["errors"], 0, "{bench}");
     assert!(

@@ -76,18 +76,18 @@ async fn a_new_node_gets_its_share_and_then_nothing_moves() {
     assert!(share <= 11, "{share} of 36 replicas, 9 are ideal");
 
     let asked = before.partitions[0].id;
-    let why = in_time("a decision is remembered", async || {
+    let is_move = |decision: &v1::Decision| decision.what.starts_with("a replica of") && decision.result == "done";
+    in_time("a finished move is remembered", async || {
         let mut found = None;
         for partition in &before.partitions {
             let request = v1::ExplainPartitionRequest { partition: partition.id };
             let told = cluster.admin(first).await.explain_partition(request).await.unwrap().into_inner();
             assert_eq!(told.keyspace, "wide");
-            found = told.decisions.into_iter().find(|decision| decision.what.starts_with("a replica of")).or(found);
+            found = told.decisions.into_iter().find(is_move).or(found);
         }
         found
     })
     .await;
-    assert_eq!(why.result, "done", "{why:?}");
 
     // Without two of its members, the first partition would have no quorum.
     let members: Vec<u64> = keyspace(&cluster, "wide").await.partitions[0].replicas.iter().map(|r| r.node).collect();

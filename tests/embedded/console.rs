@@ -236,7 +236,8 @@ async fn the_heat_map_has_the_traffic_and_the_splits_also_after_the_driver_has_d
     let other = cluster.running().into_iter().find(|index| *index != leader).unwrap();
     let browser = Browser::new(cluster.dev.http_addresses()[other]);
     // A node notes the changes of the map after its first report.
-    let reported = |overview: &Value| overview["nodes"][other]["figures"]["version"].is_string();
+    let place = cluster.id_of(other) as usize - 1;
+    let reported = |overview: &Value| overview["nodes"][place]["figures"]["version"].is_string();
     browser.event("show=nodes", "overview", reported).await;
     write_some(&client, 0..50).await;
     let split = v1::SplitPartitionRequest { at: "k0025".into(), ..Default::default() };
@@ -251,9 +252,8 @@ async fn the_heat_map_has_the_traffic_and_the_splits_also_after_the_driver_has_d
     cluster.dev.kill(leader);
     let heat = browser.event("show=heat", "heat", |heat| sum(heat) >= 50).await;
     assert_eq!((&heat["keyspace"], &heat["every_ms"]), (&json!("default"), &json!(10_000)));
-    let changes = browser.event("show=heat", "changes", |_| true).await;
-    let split = changes.as_array().unwrap().iter().find(|change| change["kind"] == "split");
-    assert_eq!(split.expect("a split")["at"], "k0025", "{changes}");
+    let is_split = |change: &Value| change["kind"] == "split" && change["at"] == "k0025";
+    browser.event("show=heat", "changes", |changes| changes.as_array().unwrap().iter().any(is_split)).await;
     eventually("the sentence names the dead node", async || {
         let overview = browser.event("show=overview", "overview", |_| true).await;
         (overview["health"]["level"] != "good").then_some(())

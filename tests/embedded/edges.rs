@@ -1,6 +1,8 @@
 //! Edge cases, each with its documented answer.
 
-use crate::support::{Cluster, between, get, increment, keys_of, level, pages, put, reason, refusal, scan, shared};
+use crate::support::{
+    Cluster, between, eventually, get, increment, keys_of, level, pages, put, reason, refusal, scan, shared,
+};
 use bytes::Bytes;
 use meridian::{
     client::{
@@ -218,9 +220,12 @@ async fn more_replicas_than_nodes_work_with_a_warning() {
     let reply = admin.create_keyspace(create(5)).await.unwrap().into_inner();
     assert!(reply.created && reply.warnings.iter().any(|warning| warning.contains('5')), "{:?}", reply.warnings);
     assert!(kv.put(put("wide", "k", "v")).await.unwrap().into_inner().applied);
-    let shown = admin.get_keyspace(v1::GetKeyspaceRequest { name: "wide".into() }).await.unwrap().into_inner();
+    let shown = eventually("the failures that three replicas tolerate", async || {
+        let shown = admin.get_keyspace(v1::GetKeyspaceRequest { name: "wide".into() }).await.unwrap().into_inner();
+        ((shown.failures_tolerated_strong, shown.failures_tolerated_eventual) == (1, 2)).then_some(shown)
+    })
+    .await;
     assert_eq!(shown.partitions[0].replicas.len(), 3, "as many as there are nodes");
-    assert_eq!((shown.failures_tolerated_strong, shown.failures_tolerated_eventual), (1, 2), "of those that are there");
     let status = admin.cluster_status(v1::ClusterStatusRequest {}).await.unwrap().into_inner();
     assert!(status.partitions_underreplicated.contains(&shown.partitions[0].id), "the status says what is missing");
     let many = v1::CreateKeyspaceRequest { name: "wider".into(), ..create(10) };

@@ -84,7 +84,7 @@ async fn eventual_reads_answer_in_time(kv: &mut KvClient<Channel>) {
 
 /// Checks that requests that need a quorum fail in time, with errors that explain what to do.
 async fn the_rest_is_refused_in_time(cluster: &Cluster, kv: &mut KvClient<Channel>, first: bool) {
-    let members = cluster.partitions("rows").await.remove(0).replicas;
+    let members = cluster.known_partitions("rows").await.remove(0).replicas;
     let (mut reader, mut scanner) = (kv.clone(), kv.clone());
     let began = Instant::now();
     let (write, read, ranged) = tokio::join!(

@@ -134,7 +134,9 @@ async fn a_node_leaves_under_load_and_is_refused_when_it_comes_back() {
     })
     .await;
     sum_is(&client, &stop, task).await;
-    assert!(placed(&cluster).unwrap().iter().all(|nodes| !nodes.contains(&id)));
+    cluster.same_map().await;
+    let places = eventually("no change of members", async || placed(&cluster)).await;
+    assert!(places.iter().all(|nodes| !nodes.contains(&id)));
     let node = cluster.dev.node(leaver).unwrap().node().unwrap();
     eventually("a node without replicas that knows it", async || {
         let standing = node.routing().map().node(NodeId(id))?.standing;
@@ -173,6 +175,7 @@ async fn every_node_in_turn_is_drained_restarted_and_resumed_and_no_request_fail
     for index in 0..3 {
         let id = cluster.id_of(index);
         admin.set_node_standing(id, v1::NodeStanding::Draining, false).await.unwrap();
+        cluster.same_map().await;
         eventually("nothing led", async || {
             let now = admin.set_node_standing(id, v1::NodeStanding::Draining, true).await.ok()?;
             (now.leaders == 0).then_some(())
@@ -185,6 +188,7 @@ async fn every_node_in_turn_is_drained_restarted_and_resumed_and_no_request_fail
         cluster.dev.restart(index).await.unwrap();
         cluster.dev.healthy().await.unwrap();
         admin.set_node_standing(id, v1::NodeStanding::Active, false).await.unwrap();
+        cluster.same_map().await;
     }
     sum_is(&client, &stop, task).await;
     cluster.dev.stop().await;

@@ -35,7 +35,12 @@ async fn lose_two_of_three(survivor_led: bool) {
     let first = format!("{all} of {partitions} no quorum: no writes. Start n{a} or n{b}. ");
     assert!(said.problems[0].starts_with(&first), "{:?}", said.problems);
     assert_eq!((said.healthy, said.driver_leader, said.partitions_leaderless.len() as u64), (false, 0, all));
-    assert_eq!(diagnose(&cluster, survivor, Vec::new()).await.problems, said.problems);
+    eventually("the doctor and the status name the same problems", async || {
+        let problems = diagnose(&cluster, survivor, Vec::new()).await.problems;
+        let is_told = problems.first().is_some_and(|problem| problem.starts_with(&first));
+        (is_told && problems == status(&cluster, survivor).await.problems).then_some(())
+    })
+    .await;
     cluster.dev.stop().await;
 }
 

@@ -22,6 +22,7 @@ async fn a_node_that_has_answered_a_command_shows_its_effect() {
             assert_eq!(asked.standing(), standing, "{asked:?}");
             assert!(asked.map_version >= told.map_version);
         }
+        cluster.same_map().await;
     }
     cluster.dev.stop().await;
 }

@@ -46,6 +46,8 @@ async fn a_keyspace_at_its_limit_refuses_every_write_that_can_add_and_nothing_el
             ((quotas[0].rows, quotas[0].bytes) == (10, 60)).then_some(())
         })
         .await;
+    }
+    for index in 0..3 {
         let refused = refusal(cluster.kv(index).await.put(put("rows", "more", "v")).await);
         assert_eq!((refused.kind(), refused.outcome), (ErrorKind::QuotaExceeded, Some(Outcome::NotApplied)));
         assert!(refused.retry_after_ms > 0 && refused.message.contains("has 10 rows"), "{refused:?}");

@@ -148,6 +148,9 @@ async fn partitions_without_a_quorum_leave_the_other_nodes_ready() {
     let lives = |partition: &v1::Partition| partition.replicas.iter().filter(|r| lost.contains(&r.node)).count() < 2;
     assert!(partitions.iter().any(lives), "some partitions go on");
     let last = cluster.index_of(partitions[0].replicas[2].node);
+    for address in cluster.dev.http_addresses() {
+        eventually("readiness", async || (http(*address, "/readyz").await.0 == 200).then_some(())).await;
+    }
     for node in &lost {
         let index = cluster.index_of(*node);
         cluster.dev.kill(index);

@@ -91,8 +91,11 @@ async fn a_partition_without_a_quorum_is_recovered_from_the_remaining_replica() 
     assert_eq!(said.replicas.iter().filter(|replica| replica.runs).count(), 1, "{said:?}");
     assert!(said.losses.iter().any(|loss| loss.contains("are lost")), "{said:?}");
     let mut admin = cluster.admin(left).await;
-    let problems = admin.diagnose(v1::DiagnoseRequest::default()).await.unwrap().into_inner().problems;
-    assert!(problems.iter().any(|problem| problem.contains("partition recover")), "{problems:?}");
+    eventually("the advice to recover", async || {
+        let problems = admin.diagnose(v1::DiagnoseRequest::default()).await.unwrap().into_inner().problems;
+        problems.into_iter().find(|problem| problem.contains("partition recover"))
+    })
+    .await;
     for (partition, from, why) in
         [(99, 0, "no partition"), (0, 0, "placement driver"), (id, cluster.id_of(lost[0]), "no replica of it runs")]
     {

@@ -31,7 +31,7 @@ async fn no_write_is_lost_or_repeated_while_replicas_come_and_go() {
     let cluster = Cluster::start(3, 1).await;
     let client = cluster.client().await;
     let (admin, rows, is_done) = (client.admin().within(PATIENCE), client.keyspace("rows"), AtomicBool::new(false));
-    admin.create_keyspace(keyspace("rows")).await.unwrap();
+    cluster.create(keyspace("rows")).await;
     let count = async |key: &'static str| {
         let mut count = 0;
         while !is_done.load(Ordering::Relaxed) {

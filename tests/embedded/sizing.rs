@@ -75,9 +75,11 @@ async fn grows(layout: v1::Layout, keyspace: &'static str) {
     keys.sort_unstable();
     assert!(keys.len() as u64 >= ROWS_MIN);
     assert!(keys.iter().copied().eq(0..keys.len() as u64), "every row, once");
-    let decisions = decisions(&cluster, keyspace).await;
-    let cut = decisions.iter().find(|decision| decision.why.contains("and is split from 65536 on"));
-    assert!(cut.is_some_and(|cut| cut.result.starts_with("done: the upper half is ")), "{decisions:?}");
+    // Further splits can still be under way.
+    let is_split = |decision: &v1::Decision| {
+        decision.why.contains("and is split from 65536 on") && decision.result.starts_with("done: the upper half is ")
+    };
+    eventually("the reason of a split", async || decisions(&cluster, keyspace).await.into_iter().find(is_split)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

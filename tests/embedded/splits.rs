@@ -99,14 +99,13 @@ async fn split(cluster: &Cluster, keyspace: &'static str) {
         let reply = admin.split_partition(request).await.unwrap().into_inner();
         assert!(reply.partition == partition || partition == 0);
     }
-    assert_eq!(cluster.partitions(keyspace).await.len(), SPLITS + 1);
+    eventually("all splits", async || (cluster.partitions(keyspace).await.len() == SPLITS + 1).then_some(())).await;
 }
 
 /// Merges all partitions into one, some with the next and some with the previous one.
 async fn merge_all(cluster: &Cluster, keyspace: &'static str) {
     let mut admin = cluster.admin(2).await;
     for n in (1..=SPLITS).rev() {
-        // Another node's map may be one step behind.
         let ids = eventually("the last merge is known", async || {
             let ids: Vec<u64> = cluster.partitions(keyspace).await.iter().map(|partition| partition.id).collect();
             (ids.len() == n + 1).then_some(ids)

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use meridian::{
     client::{Client, Reason},
     key::PartitionId,
-    node::config::NodeConfig,
+    node::{Node, config::NodeConfig},
     proto::{
         batch::{Replies, Requests},
         error_of, v1,
@@ -12,7 +12,7 @@ use meridian::{
     server::dev::{DevCluster, DevConfig},
     telemetry::{LogFormat, install_logs},
 };
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tempfile::TempDir;
 use tokio::{
     sync::{RwLock, RwLockReadGuard, RwLockWriteGuard, mpsc},
@@ -61,6 +61,17 @@ pub(crate) async fn equal_digests(cluster: &Cluster, partition: u64, replicas: u
         (held.len() == replicas && held.iter().all(|one| *one == held[0])).then_some(())
     })
     .await;
+}
+
+/// Whether a node knows the leader of each partition of a keyspace, and its own replicas know them, too.
+fn knows_leaders(node: &Node, keyspace: &str) -> bool {
+    let map = node.routing().map();
+    let Some(keyspace) = map.keyspace_by_name(keyspace) else { return false };
+    map.partitions_of(keyspace.id).all(|partition| {
+        let is_member = partition.members.iter().any(|member| member.node == node.id());
+        let replica_knows = node.partition(partition.id).is_some_and(|held| held.group().leadership().leader.is_some());
+        node.routing().leader(partition.id).is_some() && (replica_knows || !is_member)
+    })
 }
 
 /// A cluster.
@@ -139,10 +150,31 @@ impl Cluster {
         self.ids[index]
     }
 
-    /// Creates a keyspace.
+    /// The running nodes that have joined the cluster.
+    fn nodes(&self) -> impl Iterator<Item = Arc<Node>> {
+        (0..self.ids.len()).filter_map(|index| self.dev.node(index)?.node())
+    }
+
+    /// Waits until each running node has the newest map that any of them has now. A node answers a command when its own
+    /// map shows the change, so the maps of the others can be behind. The placement driver needs a quorum for this.
+    pub(crate) async fn same_map(&self) {
+        let newest = self.nodes().map(|node| node.routing().map()).max_by_key(|map| map.version()).unwrap();
+        let is_behind = |node: Arc<Node>| {
+            let is_present = newest.node(node.id()).is_some_and(|known| known.standing.is_present());
+            is_present && node.routing().map().version() < newest.version()
+        };
+        eventually("the newest map at each node", async || (!self.nodes().any(is_behind)).then_some(())).await;
+    }
+
+    /// Creates a keyspace, and waits until each running node knows it and its leaders.
     pub(crate) async fn create(&self, request: v1::CreateKeyspaceRequest) {
         let mut admin = self.admin(self.running()[0]).await;
+        let name = request.name.clone();
         assert!(admin.create_keyspace(request).await.unwrap().into_inner().created);
+        eventually("the new keyspace at each node", async || {
+            self.nodes().all(|node| knows_leaders(&node, &name)).then_some(())
+        })
+        .await;
     }
 
     /// Creates an ordered keyspace that is split at these keys.
@@ -158,8 +190,14 @@ impl Cluster {
         self.create(v1::CreateKeyspaceRequest { name, keys, max, layout, partitions, ..Default::default() }).await;
     }
 
-    /// The partitions of a keyspace, according to the first running node.
+    /// The partitions of a keyspace, with each change that any running node has answered. See [`Self::same_map`].
     pub(crate) async fn partitions(&self, keyspace: &str) -> Vec<v1::Partition> {
+        self.same_map().await;
+        self.known_partitions(keyspace).await
+    }
+
+    /// The partitions of a keyspace, according to the first running node, whose map can be behind.
+    pub(crate) async fn known_partitions(&self, keyspace: &str) -> Vec<v1::Partition> {
         let request = v1::ListPartitionsRequest { keyspace: keyspace.into(), ..Default::default() };
         let mut topology = self.topology(self.running()[0]).await;
         topology.list_partitions(request).await.unwrap().into_inner().partitions

@@ -130,8 +130,6 @@ async fn metrics_and_probes_answer_under_their_documented_names() {
     kv.put(put("default", "k", "v")).await.unwrap();
     kv.get(get("default", "k", None)).await.unwrap();
     kv.scan(crate::support::scan("default", None)).await.unwrap();
-    let (code, text) = http(cluster.dev.http_addresses()[0], "/metrics").await;
-    assert_eq!(code, 200);
     for name in [
         "meridian_rpc_duration_seconds_bucket{method=\"Put\",code=\"OK\"",
         "meridian_read_served_total{consistency=\"linearizable\",role=\"leader\"}",
@@ -147,7 +145,12 @@ async fn metrics_and_probes_answer_under_their_documented_names() {
         "meridian_partitions_without_leader",
         "meridian_partitions_underreplicated",
     ] {
-        assert!(text.contains(name), "{name} is missing from\n{text}");
+        eventually(name, async || {
+            let (code, text) = http(cluster.dev.http_addresses()[0], "/metrics").await;
+            assert_eq!(code, 200);
+            text.contains(name).then_some(())
+        })
+        .await;
     }
     assert_eq!(http(cluster.dev.http_addresses()[0], "/livez").await.0, 200);
     eventually("readiness", async || (http(cluster.dev.http_addresses()[0], "/readyz").await.0 == 200).then_some(()))

@@ -1,6 +1,6 @@
 //! The cluster is upgraded: its feature level is raised while clients work, and older nodes are refused.
 
-use crate::support::{Cluster, PATIENCE, refusal, shared};
+use crate::support::{Cluster, PATIENCE, eventually, refusal, shared};
 use meridian::{
     client::Reason,
     env::spawn,
@@ -24,6 +24,17 @@ const LATEST: u32 = Level::LATEST.number();
 /// The status of the cluster, as the node at `index` sees it.
 async fn status(cluster: &Cluster, index: usize) -> v1::ClusterStatusReply {
     cluster.admin(index).await.cluster_status(v1::ClusterStatusRequest {}).await.unwrap().into_inner()
+}
+
+/// Waits until each node is healthy at this feature level, and knows that all nodes can have the latest one.
+async fn healthy_at_level(cluster: &Cluster, level: u32) {
+    for index in cluster.running() {
+        eventually("the feature level at each node", async || {
+            let now = status(cluster, index).await;
+            (now.healthy && now.feature_level == level && now.feature_level_possible == LATEST).then_some(())
+        })
+        .await;
+    }
 }
 
 /// The request of a process that wants to join, as a release sends it that knows this feature level.
@@ -57,13 +68,15 @@ async fn a_cluster_is_upgraded_under_load_and_then_refuses_older_nodes() {
         }
     });
 
-    let before = status(&cluster, 0).await;
-    assert_eq!((before.feature_level, before.feature_level_possible, before.healthy), (1, LATEST, true));
-    let advice = client.admin().diagnose(&[]).await.unwrap();
+    healthy_at_level(&cluster, 1).await;
+    let advice = eventually("no problems", async || {
+        Some(client.admin().diagnose(&[]).await.unwrap()).filter(|advice| advice.problems.is_empty())
+    })
+    .await;
     // There can be other warnings, for example of the disk of this machine.
     let reminds =
         |found: &v1::DiagnoseReply| found.warnings.iter().any(|warning| warning.contains("`meridian cluster upgrade`"));
-    assert!(advice.problems.is_empty() && reminds(&advice), "{advice:?}");
+    assert!(reminds(&advice), "{advice:?}");
     let asked = client.admin().raise_feature_level(true).await.unwrap();
     assert_eq!((asked.feature_level, asked.possible, asked.changed, asked.behind.len()), (1, LATEST, false, 0));
 
@@ -80,6 +93,7 @@ async fn a_cluster_is_upgraded_under_load_and_then_refuses_older_nodes() {
     for changed in [true, false] {
         let raised = client.admin().raise_feature_level(false).await.unwrap();
         assert_eq!((raised.feature_level, raised.possible, raised.changed), (LATEST, LATEST, changed));
+        healthy_at_level(&cluster, LATEST).await;
     }
     let mut node = InternodeClient::new(cluster.channel(0).await);
     let refused = refusal(node.join(join(0)).await);

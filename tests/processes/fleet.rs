@@ -254,6 +254,11 @@ impl Fleet {
         }
     }
 
+    /// Waits until each node has the newest map that any of them has now. All nodes must run.
+    pub(crate) fn same_map(&self) {
+        super::maps::same_map(&self.addresses().join(","));
+    }
+
     /// Runs a command against all nodes.
     pub(crate) fn run(&self, words: &[&str]) -> std::process::Output {
         meridian().args(words).args(["--endpoints", &self.addresses().join(",")]).output().unwrap()

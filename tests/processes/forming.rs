@@ -37,9 +37,12 @@ async fn init_forms_no_second_cluster_beside_one_that_is_down() {
         assert!(text.contains(part), "{part} in {text}");
     }
     let waits = format!("cannot join through {}: connection refused", fleet.address(1));
-    let ready = readiness(&fleet, 0).await;
-    assert!(ready.contains(&waits) && !ready.contains("meridian init"), "{ready}");
-    assert!(fleet.log_of(0).contains(&waits), "the log says it, too");
+    let ready = eventually(PATIENCE, "the reason in the probe and in the log", || async {
+        let ready = readiness(&fleet, 0).await;
+        if ready.contains(&waits) && fleet.log_of(0).contains(&waits) { Ok(ready) } else { Err(ready) }
+    })
+    .await;
+    assert!(!ready.contains("meridian init"), "{ready}");
 
     fleet.start_all();
     let rows = fleet.client_of(vec![fleet.address(1)]).await.keyspace("default");

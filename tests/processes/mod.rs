@@ -2,7 +2,7 @@
 //!
 //! | module | tests |
 //! |---|---|
-//! | `fleet`, `turns` | none: they start and stop the processes |
+//! | `fleet`, `maps`, `turns` | none: they start and stop the processes, and wait for them |
 //! | `crash` | acknowledged writes survive kill -9 |
 //! | `data` | a file of rows is the same after it was loaded and dumped |
 //! | `disk` | the log does not grow without limit; a full disk refuses writes |
@@ -31,6 +31,7 @@ pub(crate) mod fleet;
 mod forming;
 mod identity;
 mod locks;
+pub(crate) mod maps;
 mod network;
 mod operator;
 mod reach;

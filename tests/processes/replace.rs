@@ -106,6 +106,7 @@ async fn a_directory_may_move_but_only_one_copy_of_it_is_used() {
 async fn an_old_copy_that_lacks_acknowledged_entries_is_refused() {
     let mut fleet = Fleet::start(3, &[]).await;
     fleet.ok(&["keyspace", "create", "spread", "--layout", "hashed", "--partitions", "8"]);
+    fleet.same_map();
     fleet.healthy().await;
     let copy = copied(&fleet, 2);
     // The other two nodes lead most of the partitions, and the third one acknowledges the writes to them.
@@ -113,6 +114,7 @@ async fn an_old_copy_that_lacks_acknowledged_entries_is_refused() {
     for key in 0..64 {
         rows.put(format!("k{key}"), "v").await.unwrap();
     }
+    super::rescue::replicated(&fleet).await;
     fleet.terminate(2).await;
     fs::rename(fleet.data(2), fleet.data(2).with_extension("aside")).unwrap();
     fs::rename(copy, fleet.data(2)).unwrap();

@@ -46,11 +46,12 @@ async fn sigterm_stops_cleanly_and_the_data_is_there_afterwards() {
     assert_eq!(row.unwrap().value, "v");
 
     let again = |log: &str| log.matches("connected to the node again").count();
+    let logged = fleet.log_of(0).len();
     fleet.terminate(2).await;
     let before = again(&fleet.log_of(0));
     eventually(PATIENCE, "a line about the lost node", || async {
         let log = fleet.log_of(0);
-        if log.lines().last().is_some_and(|line| line.contains("no connection to a node")) { Ok(()) } else { Err(log) }
+        if log[logged..].contains("no connection to a node") { Ok(()) } else { Err(log) }
     })
     .await;
     fleet.start_node(2);

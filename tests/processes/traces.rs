@@ -56,8 +56,10 @@ impl Collector {
             let is_of = |(_, span): &&(String, Span)| span.trace_id == id.to_be_bytes();
             let spans: Vec<_> = self.0.lock().iter().filter(is_of).cloned().collect();
             let names: Vec<&str> = spans.iter().map(|(_, span)| span.name.as_str()).collect();
-            // The span of the request ends last.
-            let is_whole = names.contains(&"log round") && spans.iter().any(|(_, span)| span.parent_span_id == CLIENT);
+            // Each node sends its spans by itself, and a span can come in an earlier batch than its parent.
+            let has_parent = |child: &Span| spans.iter().any(|(_, span)| span.span_id == child.parent_span_id);
+            let has_round = spans.iter().any(|(_, span)| span.name == "log round" && has_parent(span));
+            let is_whole = has_round && spans.iter().any(|(_, span)| span.parent_span_id == CLIENT);
             if is_whole { Ok(spans) } else { Err(format!("{names:?}")) }
         };
         eventually(PATIENCE, "the trace arrives", spans_of).await

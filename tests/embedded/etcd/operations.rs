@@ -53,6 +53,7 @@ async fn before_the_upgrade_a_node_without_a_replica_passes_only_requests_on() {
         caller.put(&count.to_string(), "", 0).await.unwrap();
         assert_eq!(caller.read(range("\0", "\0")).await.unwrap().count, count);
     }
+    cluster.followed("_etcd").await;
     let members = callers[0].call::<pb::MemberListResponse>(Method::MemberList, pb::Empty {}).await.unwrap().members;
     assert_eq!(members.len(), 3);
     for (index, (caller, address)) in callers.iter().zip(cluster.dev.etcd_addresses()).enumerate() {
@@ -129,6 +130,7 @@ async fn without_a_quorum_calls_that_require_a_leader_fail() {
     let _shared = shared().await;
     let (mut cluster, mut callers) = start(3).await;
     callers[0].put("a", "1", 0).await.unwrap();
+    equal_digests(&cluster, cluster.followed("_etcd").await.id, 3).await;
     callers[0].headers.push(("hasleader", "true".into()));
     let mut watching = callers[0].watch(watch_of("a", "", 0)).await.unwrap();
     assert!(watching.next().await.unwrap().created);
