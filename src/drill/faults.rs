@@ -8,7 +8,7 @@ use rand::{
     rngs::StdRng,
     seq::{IndexedRandom as _, SliceRandom as _},
 };
-use std::time::Duration;
+use std::{ops::RangeInclusive, time::Duration};
 use tokio::time::sleep;
 
 /// Delay of slow links, in milliseconds.
@@ -17,6 +17,11 @@ const DELAY_MS: std::ops::Range<u64> = 20..300;
 const THROTTLED_BYTES_PER_S: std::ops::Range<u32> = 4_000..64_000;
 /// Duration of a sync on a slow disk, in milliseconds.
 const SLOW_SYNC_MS: std::ops::Range<u64> = 50..500;
+/// The round trip of [`Fault::SlowLinks`] in milliseconds, and its rate in Mbit/s.
+const LINKS_ROUND_TRIP_MS: RangeInclusive<u64> = 30..=400;
+const LINKS_MBIT: RangeInclusive<u32> = 2..=20;
+/// The longest sync of [`Fault::SlowDisks`], in milliseconds.
+const DISKS_SYNC_MS: RangeInclusive<u64> = 300..=1_000;
 /// The share of power losses that hit all nodes.
 const ALL_SHARE: f64 = 0.6;
 /// The share of power losses before which the disks stall, and for how many milliseconds.
@@ -68,6 +73,11 @@ pub(super) async fn install(
         Fault::IsolateLeader => isolate_leader(cluster, rng, false).await?,
         Fault::IsolateDriver => isolate_leader(cluster, rng, true).await?,
         Fault::Slow => Ok(slow_down(cluster, victims[0], rng)?),
+        Fault::SlowLinks | Fault::SlowDisks if cluster.nodes.iter().any(|node| node.command.runs_beside) => {
+            Err("the other release may stop working under this fault".to_owned())
+        }
+        Fault::SlowLinks => slow_down_links(cluster, all, rng),
+        Fault::SlowDisks => Ok(slow_down_disks(cluster, all, rng)?),
         Fault::Stall => Ok(stall(cluster, victims[0], rng)?),
         Fault::Clock => Ok(change_clocks(cluster, rng)?),
         Fault::Split | Fault::Merge | Fault::Drain | Fault::Replace => {
@@ -221,6 +231,29 @@ fn slow_down(cluster: &mut Cluster, victim: usize, rng: &mut StdRng) -> Result<E
         _ => "links throttled:".to_owned(),
     };
     Ok(effect(cluster, vec![victim], &what))
+}
+
+/// Makes all links of these nodes long and thin. This is no outage: the cluster must go on answering.
+fn slow_down_links(cluster: &mut Cluster, nodes: Vec<usize>, rng: &mut StdRng) -> Result<Effect, Skipped> {
+    if !cluster.network().is_some_and(|network| network.can_set_links()) {
+        return Err("only proxies can slow down links".to_owned());
+    }
+    let round_trip_ms = rng.random_range(LINKS_ROUND_TRIP_MS);
+    let mbit = rng.random_range(LINKS_MBIT);
+    let mode = Mode::Shaped { delay: Duration::from_millis(round_trip_ms) / 2, bytes_per_s: mbit * 1_000_000 / 8 };
+    for index in &nodes {
+        set_links(cluster, *index, mode);
+    }
+    Ok(Effect { nodes, what: format!("all links: round trips of {round_trip_ms} ms, {mbit} Mbit/s"), outage: false })
+}
+
+/// Slows down the syncs of these nodes. This is no outage: the cluster must go on answering.
+fn slow_down_disks(cluster: &mut Cluster, nodes: Vec<usize>, rng: &mut StdRng) -> Result<Effect, Error> {
+    let sync_ms = rng.random_range(DISKS_SYNC_MS);
+    for index in &nodes {
+        cluster.nodes[*index].change_orders(|orders| orders.sync_ms = sync_ms)?;
+    }
+    Ok(Effect { nodes, what: format!("all disks: syncs take up to {sync_ms} ms"), outage: false })
 }
 
 /// Refuses the connections of a node, or stalls its disk.

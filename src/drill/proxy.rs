@@ -24,7 +24,7 @@ use tokio::{
         TcpListener, TcpStream,
         tcp::{OwnedReadHalf, OwnedWriteHalf},
     },
-    sync::{mpsc, watch},
+    sync::{Mutex, mpsc, watch},
     time::{Instant, sleep, sleep_until},
 };
 
@@ -55,6 +55,29 @@ pub enum Mode {
         /// The limit.
         bytes_per_s: u32,
     },
+    /// Acts as a long and thin link: all connections share one rate, and their data arrives after a delay.
+    Shaped {
+        /// The delay.
+        delay: Duration,
+        /// The rate of all connections together.
+        bytes_per_s: u32,
+    },
+}
+
+/// The link that the connections of a proxy share in [`Mode::Shaped`]. It carries one chunk at a time.
+#[derive(Debug, Default)]
+struct Wire(Mutex<()>);
+
+impl Wire {
+    /// Waits for the chunks of other connections, and then for as long as these bytes take.
+    async fn carry(&self, bytes: usize, bytes_per_s: u32) {
+        let _turn = self.0.lock().await;
+        sleep(time_for(bytes, bytes_per_s)).await;
+    }
+}
+
+fn time_for(bytes: usize, bytes_per_s: u32) -> Duration {
+    Duration::from_secs(bytes as u64) / bytes_per_s.max(1)
 }
 
 /// A running proxy. It ends when it is dropped.
@@ -102,14 +125,16 @@ async fn closed(mode: &mut watch::Receiver<Mode>) {
 }
 
 async fn accept(listener: TcpListener, target: Arc<str>, mode: watch::Receiver<Mode>) {
+    let wire = Arc::new(Wire::default());
     loop {
         match listener.accept().await {
             Ok((inbound, _)) => {
                 let (target, mode) = (Arc::clone(&target), mode.clone());
+                let wire = Arc::clone(&wire);
                 env::spawn(async move {
                     let (mut refused, mut ended) = (mode.clone(), mode.clone());
                     tokio::select! {
-                        () = connection(inbound, &target, mode) => {}
+                        () = connection(inbound, &target, &wire, mode) => {}
                         _ = refused.wait_for(|mode| *mode == Mode::Refuse) => {}
                         () = closed(&mut ended) => {}
                     }
@@ -121,7 +146,7 @@ async fn accept(listener: TcpListener, target: Arc<str>, mode: watch::Receiver<M
     }
 }
 
-async fn connection(inbound: TcpStream, target: &str, mut mode: watch::Receiver<Mode>) {
+async fn connection(inbound: TcpStream, target: &str, wire: &Wire, mut mode: watch::Receiver<Mode>) {
     wait_connected(&mut mode).await;
     let Ok(outbound) = TcpStream::connect(target).await else { return };
     // Without Nagle's algorithm, the kernel adds no delay of its own.
@@ -130,8 +155,8 @@ async fn connection(inbound: TcpStream, target: &str, mut mode: watch::Receiver<
     let (from_server, to_server) = outbound.into_split();
     let mut after = mode.clone();
     tokio::select! {
-        () = forward(from_client, to_server, mode.clone()) => {}
-        () = forward(from_server, to_client, mode) => {}
+        () = forward(from_client, to_server, wire, mode.clone()) => {}
+        () = forward(from_server, to_client, wire, mode) => {}
     }
     // The end of a connection is not forwarded while the proxy is disconnected.
     wait_connected(&mut after).await;
@@ -144,14 +169,20 @@ async fn wait_connected(mode: &mut watch::Receiver<Mode>) {
 }
 
 /// Forwards data in one direction until either side closes the connection.
-async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mode: watch::Receiver<Mode>) {
+async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, wire: &Wire, mode: watch::Receiver<Mode>) {
     let (queue, mut queued) = mpsc::channel::<(Instant, Bytes)>(CHUNKS_MAX);
     let mut mode_when_writing = mode.clone();
     let reading = async move {
         let mut chunk = BytesMut::with_capacity(COPY_BYTES);
         while matches!(from.read_buf(&mut chunk).await, Ok(1..)) {
-            let delay = match *mode.borrow() {
+            let now = *mode.borrow();
+            let delay = match now {
                 Mode::Delayed { delay } => delay,
+                Mode::Shaped { delay, bytes_per_s } => {
+                    // Without the pause, small chunks would fill the queue, and later ones would be delayed twice.
+                    tokio::join!(wire.carry(chunk.len(), bytes_per_s), sleep(delay / CHUNKS_MAX as u32));
+                    delay
+                }
                 _ => Duration::ZERO,
             };
             if queue.send((Instant::now() + delay, chunk.split().freeze())).await.is_err() {
@@ -187,7 +218,7 @@ async fn write(to: &mut OwnedWriteHalf, mut chunk: Bytes, mode: &mut watch::Rece
             Mode::Throttled { bytes_per_s } => {
                 let part = chunk.split_to(chunk.len().min(THROTTLED_BYTES));
                 to.write_all(&part).await?;
-                sleep(Duration::from_secs(1).mul_f64(part.len() as f64 / f64::from(bytes_per_s.max(1)))).await;
+                sleep(time_for(part.len(), bytes_per_s)).await;
             }
             _ => to.write_all(&std::mem::take(&mut chunk)).await?,
         }
@@ -276,6 +307,18 @@ mod tests {
         assert_eq!(ask(&mut stream, 1).await.unwrap(), 2);
         assert_eq!(ask(&mut stream, 1).await.unwrap(), 2);
         assert!(before.elapsed() >= Duration::from_millis(100));
+    }
+
+    #[tokio::test]
+    async fn the_connections_of_a_shaped_link_share_its_rate_and_are_delayed() {
+        let proxy = Proxy::start(echo().await).await.unwrap();
+        let mut one = TcpStream::connect(proxy.address()).await.unwrap();
+        let mut other = TcpStream::connect(proxy.address()).await.unwrap();
+        proxy.set(Mode::Shaped { delay: MOMENT, bytes_per_s: 10 });
+        let before = Instant::now();
+        let answers = tokio::try_join!(ask(&mut one, 1), ask(&mut other, 5)).unwrap();
+        assert_eq!(answers, (2, 6));
+        assert!(before.elapsed() >= MOMENT * 2 + time_for(3, 10), "the last answer waits for both requests");
     }
 
     #[tokio::test]

@@ -52,6 +52,10 @@ pub enum Fault {
     Drain,
     /// Destroys a node with its disk, and starts a new one at its address.
     Replace,
+    /// Gives all links between nodes a long round trip and a low rate.
+    SlowLinks,
+    /// Slows down the syncs of all nodes.
+    SlowDisks,
     /// Kills a node, and starts it with the program of the other release: see [`Settings::beside`].
     Swap,
 }
@@ -75,7 +79,7 @@ impl Area {
 
 impl Fault {
     /// All kinds of faults, except [`Self::Swap`], which needs a second program.
-    pub const ALL: [Self; 18] = [
+    pub const ALL: [Self; 20] = [
         Self::Kill,
         Self::Pause,
         Self::Partition,
@@ -94,6 +98,8 @@ impl Fault {
         Self::Merge,
         Self::Drain,
         Self::Replace,
+        Self::SlowLinks,
+        Self::SlowDisks,
     ];
 
     /// The name on the command line and in histories.
@@ -118,6 +124,8 @@ impl Fault {
             Self::Merge => "merge",
             Self::Drain => "drain",
             Self::Replace => "replace",
+            Self::SlowLinks => "slow-links",
+            Self::SlowDisks => "slow-disks",
             Self::Swap => "swap",
         }
     }
@@ -140,9 +148,14 @@ impl Fault {
     pub const fn areas(self) -> &'static [Area] {
         match self {
             Self::Kill | Self::Pause | Self::RestartAll | Self::Replace | Self::Swap => &[Area::Processes],
-            Self::Partition | Self::OneWay | Self::Ring | Self::IsolateLeader | Self::IsolateDriver => &[Area::Network],
+            Self::Partition
+            | Self::OneWay
+            | Self::Ring
+            | Self::IsolateLeader
+            | Self::IsolateDriver
+            | Self::SlowLinks => &[Area::Network],
             Self::Slow | Self::Stall => &[Area::Network, Area::Internals],
-            Self::Clock => &[Area::Internals],
+            Self::Clock | Self::SlowDisks => &[Area::Internals],
             // The network is included because a disconnected node writes nothing, and so does not notice that its disk
             // is full.
             Self::DiskFull => &[Area::Processes, Area::Internals, Area::Network],
@@ -156,7 +169,8 @@ impl Fault {
     /// Whether the affected nodes cannot serve, so that the others have to do without them.
     #[must_use]
     pub const fn disables_nodes(self) -> bool {
-        !(self.is_admin_request() || matches!(self, Self::Clock | Self::Ring | Self::RestartAll))
+        !(self.is_admin_request()
+            || matches!(self, Self::Clock | Self::Ring | Self::RestartAll | Self::SlowLinks | Self::SlowDisks))
     }
 
     /// Whether the affected nodes fall so far behind that they need snapshots.

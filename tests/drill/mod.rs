@@ -1,4 +1,4 @@
-//! Tests of `meridian drill` with real processes: four drills that must pass, and drills that must fail.
+//! Tests of `meridian drill` with real processes: five drills that must pass, and drills that must fail.
 
 use crate::processes::turns::{self, Share, Turn};
 use meridian::{
@@ -184,6 +184,20 @@ fn acknowledged_writes_and_users_survive_power_losses() {
     assert!(["power-loss", "disk-full", "disk-nearly-full"].iter().all(|fault| installed(&events, fault) >= 1));
     let at_the_end = |event: &&Event| event.phase == history::Phase::Final && event.kind == Kind::Ok;
     assert!(events.iter().filter(at_the_end).count() > 10);
+}
+
+#[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+fn promises_are_kept_when_all_links_and_disks_are_slow() {
+    let runner = Runner::new();
+    runner.pass(15, &["--nodes", "3", "--faults", "slow-links,slow-disks", "--workload", "register,counter"]);
+    let (_, events) = runner.history("");
+    for fault in ["slow-links", "slow-disks"] {
+        assert!(installed(&events, fault) >= 1, "{fault}");
+        let event = events.iter().find(|event| event.f == fault).unwrap();
+        assert_eq!(event.value["nodes"].as_array().unwrap().len(), 3);
+        assert_eq!(event.value["outage"], false, "clients must get answers meanwhile");
+    }
 }
 
 #[test]

@@ -53,9 +53,9 @@ pub struct Drill {
     #[arg(long, value_name = "HOURS", conflicts_with = "seed", value_parser = amounts::hours)]
     hours: Option<f64>,
     /// Faults to inject: all, none, or some of kill, pause, partition, one-way, ring, isolate-leader, isolate-driver,
-    /// slow, stall, clock, disk-full, disk-nearly-full, power-loss, restart-all, divide, merge, drain, replace, separated by commas
-    /// [default: all; with --endpoints none, and only divide, merge and drain are possible]. With
-    /// --beside there is swap, too
+    /// slow, stall, clock, disk-full, disk-nearly-full, power-loss, restart-all, divide, merge, drain, replace,
+    /// slow-links, slow-disks, separated by commas [default: all; with --endpoints none, and only divide, merge and
+    /// drain are possible]. With --beside there is swap, too
     #[arg(long, value_name = "LIST", value_parser = faults)]
     faults: Option<Faults>,
     /// Workloads to run at the same time: all, or some of register, levels, counter, rows, bank, transfers, transactions, leases,
