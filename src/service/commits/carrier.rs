@@ -13,17 +13,27 @@ use meridian_base::{
     key::{KeyspaceId, NodeId, PartitionId, Span, Version},
 };
 use meridian_kv::{self as kv, Phase, Step, TransactionId, Vote};
-use meridian_node::Node;
+use meridian_node::{Node, Partition};
 use meridian_raft::LogPosition;
-use std::{sync::Arc, time::Duration};
-use tokio::time::{Instant, sleep};
+use std::{pin::pin, sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep, timeout};
 
-/// How long one node has to answer.
-const ATTEMPT_MAX: Duration = Duration::from_secs(1);
+/// How often a step without an answer checks whether its node is alive and still leads.
+const NODE_CHECK_EVERY: Duration = Duration::from_millis(250);
 /// The pause after an attempt doubles from the first of these to the second.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(40));
 /// How long a node tries to bring an outcome to the anchor or to the participants. Then the keeper begins again.
-pub(super) const ENDING_MAX: Duration = Duration::from_secs(3);
+const ENDING_MAX: Duration = Duration::from_secs(3);
+
+/// The time that a step gets in addition for long links and slow disks, judged by a replica on this node.
+pub(super) fn slack(here: &Partition) -> Duration {
+    4 * here.group().commit_time()
+}
+
+/// The deadline of a step that ends a transaction.
+pub(super) fn ending_deadline(here: &Partition) -> Instant {
+    Instant::now() + ENDING_MAX + slack(here)
+}
 
 /// Sends steps on behalf of one node.
 pub(crate) struct Carrier {
@@ -72,7 +82,7 @@ impl Carrier {
                     let member = || partition.members[attempt / 2 % partition.members.len()].node;
                     let node = leader.filter(|leader| failed != Some(*leader)).unwrap_or_else(member);
                     failed = Some(node);
-                    match self.ask(node, partition.id, &step, deadline.min(Instant::now() + ATTEMPT_MAX)).await {
+                    match self.ask_while_leading(node, partition.id, &step, deadline).await {
                         Ok(voted) => return Ok(voted),
                         Err(error) => error,
                     }
@@ -88,6 +98,32 @@ impl Carrier {
             pause = (pause * 2).min(PAUSES.1);
         }
         unreachable!("the deadline ends the attempts")
+    }
+
+    /// Asks one node, and waits for as long as it is alive, leads and has a quorum.
+    async fn ask_while_leading(
+        &self,
+        node: NodeId,
+        id: PartitionId,
+        step: &Step,
+        deadline: Instant,
+    ) -> Result<Voted, Error> {
+        let routing = self.node.routing();
+        let liveness = self.node.liveness();
+        let leader_before = routing.leader(id);
+        let mut asked = pin!(self.ask(node, id, step, deadline));
+        loop {
+            if let Ok(answer) = timeout(NODE_CHECK_EVERY, &mut asked).await {
+                return answer;
+            }
+            if routing.leader(id).is_some_and(|leader| leader.node != node && Some(leader) != leader_before) {
+                return Err(unanswered(node, &"another node leads"));
+            }
+            let is_silent = node != self.node.id() && !liveness.may_answer(node);
+            if is_silent || routing.look().partition(id).is_some_and(|found| liveness.quorum_lost(&found.members)) {
+                return Err(unanswered(node, &"no contact"));
+            }
+        }
     }
 
     async fn ask(&self, node: NodeId, partition: PartitionId, step: &Step, deadline: Instant) -> Result<Voted, Error> {

@@ -8,7 +8,7 @@
 //! * an error says "not applied" only if no attempt of this coordinator can be committed any more.
 
 use super::{
-    carrier::{Carrier, Destination, ENDING_MAX, Transaction},
+    carrier::{Carrier, Destination, Transaction, ending_deadline, slack},
     participant::{self, Voted},
     running::{Listed, RETRY_MS},
 };
@@ -191,7 +191,8 @@ impl Coordinator {
         // If the anchor will probably refuse, it is asked first. So a transaction that has lost a race locks nothing.
         let is_doomed = !group.is_leader() || group.read(|machine, _| machine.store().is_outdated(&first));
         let now = Instant::now();
-        let deadline = now + VOTES_MAX.min(self.request.deadline.saturating_duration_since(now) * 2 / 3);
+        let longest = VOTES_MAX + slack(&self.anchor);
+        let deadline = now + longest.min(self.request.deadline.saturating_duration_since(now) * 2 / 3);
         let anchor = participant::propose(node, &self.anchor, first, deadline);
         let others = || {
             let ask = |(number, part): (usize, &kv::Part)| {
@@ -216,7 +217,7 @@ impl Coordinator {
     /// Logs the commit, and brings it to the participants. If that fails, the keeper goes on.
     async fn complete(&self, attempt: Attempt, verdict: kv::Verdict) {
         let transaction = attempt.transaction();
-        let deadline = Instant::now() + ENDING_MAX;
+        let deadline = ending_deadline(&self.anchor);
         let told = verdict.commit;
         let Ok(Voted { vote: Vote::Committed(version), .. }) =
             self.carrier.decide(transaction, verdict, deadline).await
@@ -225,7 +226,7 @@ impl Coordinator {
         };
         invariant!(told == Some(version), "a transaction has one version: {told:?} and {version}");
         let parts = self.first_unfinished(transaction, Some(version))..transaction.outline.parts.len();
-        if self.carrier.finish(transaction, parts, Some(version), Instant::now() + ENDING_MAX).await.is_ok() {
+        if self.carrier.finish(transaction, parts, Some(version), ending_deadline(&self.anchor)).await.is_ok() {
             attempt.listed.confirmed();
         }
     }

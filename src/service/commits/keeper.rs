@@ -9,7 +9,7 @@
 //! Each of these can fail. A later look then begins again, so no lock stays if the partitions have quorums.
 
 use super::{
-    carrier::{Carrier, Destination, ENDING_MAX, Transaction},
+    carrier::{Carrier, Destination, Transaction, ending_deadline},
     participant,
     running::Listed,
 };
@@ -127,7 +127,7 @@ async fn succeed(carrier: Arc<Carrier>, anchor: Arc<Partition>, listed: Listed, 
             Ok(None) | Err(_) => return,
         },
     };
-    if carrier.finish(transaction, 0..found.outline.parts.len(), commit, Instant::now() + ENDING_MAX).await.is_ok() {
+    if carrier.finish(transaction, 0..found.outline.parts.len(), commit, ending_deadline(&anchor)).await.is_ok() {
         metrics::counter!(telemetry::TRANSACTIONS_TAKEN_OVER_TOTAL).increment(1);
         if commit.is_some() {
             listed.confirmed();
@@ -138,7 +138,7 @@ async fn succeed(carrier: Arc<Carrier>, anchor: Arc<Partition>, listed: Listed, 
 /// Cancels all parts and logs the outcome. Returns the anchor's answer; `None` if the outcome depends on a part that has not
 /// answered.
 async fn decide(carrier: &Carrier, anchor: &Partition, transaction: Transaction<'_>) -> Result<Option<Vote>, Error> {
-    let deadline = Instant::now() + ENDING_MAX;
+    let deadline = ending_deadline(anchor);
     let cancel = async |part: u32, of: &kv::Part| {
         let step = Step { id: transaction.id, position: of.head.clone(), phase: Phase::Cancel { part } };
         let voted = match part {
@@ -149,12 +149,12 @@ async fn decide(carrier: &Carrier, anchor: &Partition, transaction: Transaction<
     };
     let all: Vec<_> = (0..).zip(&transaction.outline.parts).map(|(part, of)| cancel(part, of)).collect();
     let Some(verdict) = transaction.outline.succeed(&join_all(all).await) else { return Ok(None) };
-    Ok(Some(carrier.decide(transaction, verdict, Instant::now() + ENDING_MAX).await?.vote))
+    Ok(Some(carrier.decide(transaction, verdict, ending_deadline(anchor)).await?.vote))
 }
 
 /// Asks the anchor for the outcome of a transaction. If it has one, ends the records of this participant.
 async fn ask(carrier: Arc<Carrier>, partition: Arc<Partition>, listed: Listed, anchor: kv::Anchor) {
-    let (id, deadline) = (listed.id(), Instant::now() + ENDING_MAX);
+    let (id, deadline) = (listed.id(), ending_deadline(&partition));
     let question = Step { id, position: anchor.position, phase: Phase::Cancel { part: 0 } };
     let answer = carrier.send(Destination::of(anchor.keyspace, anchor.map_version), question, deadline).await;
     let commit = match answer.map(|voted| voted.vote) {
@@ -164,12 +164,12 @@ async fn ask(carrier: Arc<Carrier>, partition: Arc<Partition>, listed: Listed, a
     };
     let position = partition.group().read(|machine, _| machine.store().span().start.clone());
     let finish = Step { id, position, phase: Phase::Finish { commit } };
-    let _failed = participant::propose(&carrier.node, &partition, finish, Instant::now() + ENDING_MAX).await;
+    let _failed = participant::propose(&carrier.node, &partition, finish, ending_deadline(&partition)).await;
 }
 
 async fn forget(anchor: Arc<Partition>, confirmed: Vec<Listed>) {
     let write = kv::Write { session: None, op: kv::Op::Forget(confirmed.iter().map(Listed::id).collect()) };
-    let mut permit = anchor.write_permit(Instant::now() + ENDING_MAX);
+    let mut permit = anchor.write_permit(ending_deadline(&anchor));
     if permit.admit(&write, 0).is_ok() {
         anchor.write_all(vec![write], permit).await;
     }

@@ -62,6 +62,7 @@ impl Members {
     pub(super) async fn list(&self, node: &Node, store: &str, call: &Call, reach: &Reach) -> Vec<pb::Member> {
         let (ids, deadline) = (members_of(node, store), Instant::now() + MEMBER_MAX);
         let ask = |id: NodeId| async move {
+            let deadline = deadline + 2 * node.endpoint().link(id).round_trip();
             let (reply, _) = call.send(node, store, id, deadline).await.ok()?.ok()?;
             Some((id, pb::MemberListResponse::decode(reply.get(PREFIX_BYTES..)?).ok()?.members.pop()?))
         };

@@ -31,7 +31,7 @@ use tokio::{
 const PIECE_BYTES: usize = 256 << 10;
 /// A pull is answered after this time, also without bytes. So the puller notices a node that has fallen silent.
 const PULL_WAIT: Duration = Duration::from_secs(2);
-/// Longest wait for an answer.
+/// Longest wait for an answer while none of its bytes move.
 const CALL_MAX: Duration = Duration::from_secs(5);
 /// An outlet that nobody has pulled for this long is removed.
 const IDLE_MAX: Duration = Duration::from_secs(30);
@@ -108,7 +108,7 @@ pub(super) fn write_answer(answer: Result<Bytes, Fault>) -> Bytes {
 pub(super) async fn ask(node: &Node, to: NodeId, id: u64, ask: Ask) -> Result<Bytes, Fault> {
     let answer = node
         .endpoint()
-        .call(to, Kind::EtcdRelay, Question { id, ask: Some(ask) }.encode_to_vec().into(), CALL_MAX)
+        .call_while_moving(to, Kind::EtcdRelay, Question { id, ask: Some(ask) }.encode_to_vec().into(), CALL_MAX)
         .await;
     let answer = answer.map_err(|error| Fault::unavailable(format_args!("node {to}: {error}")))?;
     match Piece::decode(answer).map_err(Fault::unavailable)? {

@@ -44,7 +44,8 @@ use tokio::{
 
 /// The pause before a request is tried again doubles from the first to the second of these.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
-/// How often a request that was passed on checks whether its node still leads. It gives up at the second check that fails.
+/// How often a request that was passed on checks whether its node still leads. It gives up at the second check that fails,
+/// which comes later if commits are slow: a leader that has handed over still answers.
 const LEADER_CHECK_EVERY: Duration = Duration::from_millis(400);
 /// Longest wait of a serializable read for the writes that this node has passed on. Such reads must work without a quorum.
 const OWN_WRITES_MAX: Duration = Duration::from_millis(500);
@@ -259,8 +260,9 @@ impl Etcd {
     async fn pass_on(&self, call: &Call, store: PartitionId, to: NodeId, deadline: Instant) -> Answered {
         let mut sent = pin!(self.bundles.send(&self.node, &self.name, to, call, deadline));
         let mut was_replaced = false;
+        let mut patience = LEADER_CHECK_EVERY;
         loop {
-            if let Ok(answered) = timeout(LEADER_CHECK_EVERY, &mut sent).await {
+            if let Ok(answered) = timeout(patience, &mut sent).await {
                 let Ok(Ok((reply, index))) = &answered else { return answered };
                 {
                     let mut passed_on = self.passed_on.lock();
@@ -274,6 +276,9 @@ impl Etcd {
                 return Err(Error::new(Reason::OutcomeUnknown, message).outcome(Outcome::Unknown));
             }
             was_replaced = self.node.routing().leader(store).is_some_and(|leader| leader.node != to);
+            if was_replaced && let Some(replica) = self.own_replica() {
+                patience += 2 * replica.partition.group().commit_time();
+            }
         }
     }
 
@@ -329,7 +334,8 @@ pub(super) async fn wait_for_writes(replica: &Replica, index: u64, deadline: Ins
     let group = replica.partition.group();
     group.announce_reader();
     if index > group.applied().index {
-        let _late = group.wait_applied(index, deadline.min(Instant::now() + OWN_WRITES_MAX)).await;
+        let longest = OWN_WRITES_MAX + 2 * group.commit_time();
+        let _late = group.wait_applied(index, deadline.min(Instant::now() + longest)).await;
     }
 }
 
