@@ -87,6 +87,11 @@ calls! {
 }
 
 impl Remote {
+    /// The round trip to the cluster.
+    pub(crate) fn round_trip(&self) -> Duration {
+        self.client.router().caller().round_trip()
+    }
+
     async fn run(&self, op: Op) -> Result<Answer, Error> {
         Ok(self.client.run(op, self.deadline).await?)
     }

@@ -16,6 +16,7 @@
 use super::{
     channel::{ConnectLimit, Connector, Target},
     query,
+    router::reminder::{self, REMIND_AFTER},
 };
 use meridian_base::error::{Error, ErrorKind, Outcome, Reason};
 use meridian_env as env;
@@ -36,7 +37,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    sync::{Notify, Semaphore, SemaphorePermit, mpsc, oneshot},
+    sync::{Notify, Semaphore, SemaphorePermit, mpsc},
     time::{Instant, sleep_until, timeout},
 };
 use tokio_stream::wrappers::ReceiverStream;
@@ -121,13 +122,23 @@ struct PendingRequests {
 }
 
 impl PendingRequests {
-    fn add(&mut self, body: Vec<u8>, deadline: Instant, answer: oneshot::Sender<Answer>) -> u64 {
+    fn add(&mut self, body: Vec<u8>, deadline: Instant, answer: reminder::Sender<Answer>) -> u64 {
         self.ids += 1;
         let entry = self.requests.vacant_entry();
         assert!(entry.key() < IN_FLIGHT_MAX, "each request holds a slot, and there are no more slots than that");
         let id = self.ids * IN_FLIGHT_MAX as u64 + entry.key() as u64;
-        entry.insert(Pending { id, unsent: Some(body), deadline, answer });
+        entry.insert(Pending { id, unsent: Some(body), looks: 0, deadline, answer });
         id
+    }
+
+    /// Reminds the requests that were new at the last call.
+    fn remind(&mut self) {
+        for (_, request) in &mut self.requests {
+            request.looks = request.looks.saturating_add(1);
+            if request.looks == 2 {
+                request.answer.remind();
+            }
+        }
     }
 
     fn find(&mut self, id: u64) -> Option<&mut Pending> {
@@ -149,8 +160,10 @@ struct Pending {
     id: u64,
     /// The body, until it is sent. In the queue, it would outlive its caller for as long as the node is frozen.
     unsent: Option<Vec<u8>>,
+    /// How often [`PendingRequests::remind`] has seen it.
+    looks: u8,
     deadline: Instant,
-    answer: oneshot::Sender<Answer>,
+    answer: reminder::Sender<Answer>,
 }
 
 /// The bytes of a reply, or why there is none.
@@ -245,7 +258,7 @@ impl Pipeline {
                 }
             });
         }
-        let Ok(answer) = answer.await else {
+        let Some(answer) = answer.await else {
             return Err(unreachable(&self.address, "the connection was dropped").outcome(Outcome::Unknown));
         };
         // The sender of the answer has already removed the request.
@@ -263,7 +276,7 @@ impl Pipeline {
     async fn slot(&self, deadline: Instant) -> Result<SemaphorePermit<'_>, Error> {
         match self.shared.slots.try_acquire() {
             Ok(slot) => Ok(slot),
-            Err(_none) => Box::pin(self.next_slot(deadline)).await,
+            Err(_none) => Box::pin(reminder::with_timer(self.next_slot(deadline))).await,
         }
     }
 
@@ -310,8 +323,7 @@ impl Pending {
     /// the user of a pipeline does not read its requests.
     fn fail(self, error: Error) {
         let outcome = if self.unsent.is_none() && !is_denied(&error) { Outcome::Unknown } else { Outcome::NotApplied };
-        // This fails if the caller has just stopped waiting.
-        let _ = self.answer.send(Err(error.outcome(outcome)));
+        self.answer.send(Err(error.outcome(outcome)));
     }
 }
 
@@ -336,12 +348,12 @@ impl Shared {
     }
 
     /// Adds a pending request. Returns its id, and where its answer will come.
-    fn begin(&self, body: Vec<u8>, deadline: Instant) -> Result<(u64, oneshot::Receiver<Answer>), Error> {
+    fn begin(&self, body: Vec<u8>, deadline: Instant) -> Result<(u64, reminder::Receiver<Answer>), Error> {
         let mut state = self.state.lock();
         if let Some(why) = state.refusal() {
             return Err(why.outcome(Outcome::NotApplied));
         }
-        let (answer, answered) = oneshot::channel();
+        let (answer, answered) = reminder::channel();
         let id = state.pending.add(body, deadline, answer);
         if state.nearest.is_none_or(|nearest| deadline < nearest) {
             state.nearest = Some(deadline);
@@ -360,8 +372,10 @@ impl Shared {
     }
 
     /// Fails requests at their deadlines. One timer serves all requests. Most are answered long before their deadlines,
-    /// and a timer for each would cost more than everything else that this module does for a request.
+    /// and a timer for each would cost more than everything else that this module does for a request. The same timer
+    /// sends the [reminders](reminder).
     async fn expire(&self, target: &Target) -> Infallible {
+        let mut remind_at = Instant::now();
         loop {
             let nearest = self.state.lock().nearest;
             let Some(nearest) = nearest else {
@@ -370,8 +384,12 @@ impl Shared {
             };
             tokio::select! {
                 biased;
-                () = sleep_until(nearest) => {}
+                () = sleep_until(nearest.min(remind_at)) => {}
                 () = self.nearer_deadline.notified() => continue,
+            }
+            if Instant::now() >= remind_at {
+                self.state.lock().pending.remind();
+                remind_at = Instant::now() + REMIND_AFTER;
             }
             for request in self.take_late() {
                 let message = format!("{} did not answer in time", target.address());
@@ -421,6 +439,7 @@ impl Shared {
         limit: ConnectLimit,
     ) -> Result<(), Error> {
         let channel = target.open(limit).await?;
+        let limit = limit.over(channel.round_trip());
         let (out, outgoing) = mpsc::channel(MESSAGES_QUEUED_MAX);
         let opened = stream::open(channel, ReceiverStream::new(outgoing), RECEIVED_BYTES_MAX);
         let mut answers = limit.run(async { opened.await.map_err(|status| proto::error_of(&status)) }).await?;
@@ -500,8 +519,7 @@ impl Shared {
         }
         drop(state);
         for (request, reply) in answered {
-            // This fails if the caller has just stopped waiting.
-            let _ = request.answer.send(Ok(reply));
+            request.answer.send(Ok(reply));
         }
         Ok(())
     }

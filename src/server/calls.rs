@@ -38,8 +38,9 @@ use std::{
 use tokio::{net::TcpStream, time::timeout};
 use tonic::{Status, body::Body, codegen::Service as _, service::Routes};
 
-/// Bytes that a client can send before they are read: on one stream, and on a whole connection.
-pub(super) const WINDOW_BYTES: (u32, u32) = (1 << 20, 8 << 20);
+/// Bytes that a client can send before they are read: on one stream, and on a whole connection. A stream carries one
+/// window in each round trip. It gets half of the connection's, so that a stream that is not read stops no other.
+pub(super) const WINDOW_BYTES: (u32, u32) = (4 << 20, 8 << 20);
 /// Most calls on a connection that its client gives up before the node has looked at them. With one more, the node closes
 /// the connection, and all other calls on it fail.
 ///

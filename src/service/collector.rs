@@ -16,6 +16,7 @@ use meridian_base::{
     error::{Error, Outcome},
     invariant,
 };
+use meridian_client::router::reminder::{self, REMIND_AFTER};
 use meridian_env as env;
 use parking_lot::Mutex;
 use std::{
@@ -23,7 +24,7 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::{sync::oneshot, time::Instant};
+use tokio::time::{Instant, timeout};
 
 /// Most requests in a bundle.
 pub const BUNDLE_MAX: usize = 256;
@@ -57,14 +58,23 @@ pub(crate) struct Bundle<R, A> {
 }
 
 /// Those who wait for the answers of a bundle, in the order of their requests.
-pub(crate) struct Callers<A>(VecDeque<oneshot::Sender<Result<A, Error>>>);
+pub(crate) struct Callers<A>(VecDeque<reminder::Sender<Result<A, Error>>>);
 
 impl<A> Callers<A> {
     /// Answers the first caller that has no answer yet.
     pub(crate) fn answer(&mut self, answer: Result<A, Error>) {
         if let Some(caller) = self.0.pop_front() {
-            let _given_up = caller.send(answer);
+            caller.send(answer);
         }
+    }
+
+    /// Waits for `work`. If that takes long, the callers get a [reminder].
+    pub(crate) async fn remind_during<F: Future + Unpin>(&mut self, mut work: F) -> F::Output {
+        if let Ok(done) = timeout(REMIND_AFTER, &mut work).await {
+            return done;
+        }
+        self.0.iter_mut().for_each(reminder::Sender::remind);
+        work.await
     }
 
     /// Fails all that have no answer yet.
@@ -104,7 +114,7 @@ impl<K: Ord + Copy + Send + 'static, R: Send + 'static, A: Send + 'static> Colle
         F: Future<Output = ()> + Send + 'static,
     {
         let Joining { request, bytes, deadline, is_write } = joining;
-        let (caller, answer) = oneshot::channel();
+        let (caller, answer) = reminder::channel();
         let mut open = self.0.lock();
         let mut bundles = open.bundles.range_mut((key, 0)..=(key, u64::MAX)).rev().take(BUNDLES_LOOKED_AT_MAX);
         if let Some((_, bundle)) =
@@ -172,7 +182,7 @@ impl<R, A> Bundle<R, A> {
             && self.latest_deadline.max(deadline) - self.deadline.min(deadline) <= self.spread_max
     }
 
-    fn add(&mut self, request: R, caller: oneshot::Sender<Result<A, Error>>, bytes: usize, deadline: Instant) {
+    fn add(&mut self, request: R, caller: reminder::Sender<Result<A, Error>>, bytes: usize, deadline: Instant) {
         self.requests.push(request);
         self.callers.0.push_back(caller);
         self.bytes += bytes;
@@ -184,14 +194,14 @@ impl<R, A> Bundle<R, A> {
 
 /// The answer to a request in a bundle.
 pub(crate) struct Answer<A> {
-    answer: oneshot::Receiver<Result<A, Error>>,
+    answer: reminder::Receiver<Result<A, Error>>,
     is_write: bool,
 }
 
 impl<A> Answer<A> {
     pub(crate) async fn wait(self) -> Result<A, Error> {
         let outcome = self.is_write.then_some(Outcome::Unknown);
-        self.answer.await.unwrap_or_else(|_task_ended| Err(Error { outcome, ..crate::stopping() }))
+        self.answer.await.unwrap_or_else(|| Err(Error { outcome, ..crate::stopping() }))
     }
 }
 

@@ -29,6 +29,7 @@ use meridian_base::{
 };
 use meridian_client::{
     consistency::ReadLevel,
+    router::Outgoing,
     token::{Seen, SessionToken},
 };
 use meridian_kv as kv;
@@ -140,10 +141,10 @@ impl Executor {
             let message = format!("node {} is stopping; ask another", self.node.id());
             return Err(Error::new(Reason::Stopping, message));
         }
+        let route = request.and_then(|request| request.route);
         if let Op::OpenSession(_) = op {
-            return Ok(None);
+            return Outgoing { route, op }.pinged().map_or(Ok(None), |partition| Err(pong(&self.node, partition)));
         }
-        let route = request.and_then(|request| request.route.as_ref());
         let route = route.ok_or_else(|| Error::new(Reason::Internal, "a routed request without a route"))?;
         let id = PartitionId(route.partition);
         let partition = self.node.partition(id).ok_or_else(|| self.not_here(id))?;
@@ -193,6 +194,16 @@ impl Executor {
         Error::new(Reason::WrongPartition, format!("node {} has no replica of partition {id}", self.node.id()))
             .hint(self.node.hint(id))
     }
+}
+
+/// The answer to a ping of a router. Only an error has a place for the leader.
+pub(super) fn pong(node: &Node, id: PartitionId) -> Error {
+    if let Some(partition) = node.routing().look().partition(id)
+        && node.liveness().quorum_lost(&partition.members)
+    {
+        return node.liveness().no_leader(id, &partition.members, None);
+    }
+    Error::new(Reason::NotLeader, "the hint names the leader").hint(node.hint(id))
 }
 
 /// The error of a replica that gets no entries, because the disk of its node is full.

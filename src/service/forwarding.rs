@@ -14,14 +14,15 @@ use super::{
     executor::{self, Executor, alike},
 };
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use meridian_base::{
     error::{Error, Outcome, Reason},
     feature::Level,
-    key::NodeId,
+    key::{NodeId, PartitionId},
     plant::{Bug, planted},
 };
 use meridian_client::{
-    router::{Caller, Outgoing, Question, Reach},
+    router::{Caller, Outgoing, Question, Reach, reminder::with_timer},
     routing::Routing,
 };
 use meridian_node::{Node, SMALL_RESPONSE_BYTES};
@@ -33,7 +34,7 @@ use meridian_proto::{
 use meridian_telemetry::traces::{self, Span};
 use meridian_transport::{Kind, endpoint::CallError};
 use prost::Message as _;
-use std::{fmt::Display, sync::Arc};
+use std::{fmt::Display, pin::pin, sync::Arc};
 use tokio::time::Instant;
 
 type RowBundle = Bundle<op::Request, op::Reply>;
@@ -74,10 +75,13 @@ impl Caller for Forwarder {
     }
 
     async fn send(&self, to: NodeId, request: Outgoing<'_>, deadline: Instant) -> Result<op::Reply, Error> {
+        if let Some(partition) = request.pinged() {
+            return self.answer_ping(to, partition);
+        }
         match request.route.filter(|_| self.may_collect(to, request.op)) {
             Some(route) => self.collect(to, route, request.op, deadline).wait().await,
             // Boxed here once. Otherwise each future that waits for this would hold its state, and move it for every call.
-            None => Box::pin(self.send_alone(to, request.to_request(deadline), deadline)).await,
+            None => with_timer(Box::pin(self.send_alone(to, request.to_request(deadline), deadline))).boxed().await,
         }
     }
 
@@ -88,6 +92,10 @@ impl Caller for Forwarder {
     /// Only waits, because each node is sent new maps without asking for them.
     async fn refresh(&self, than: u64) {
         self.routing().newer_than(than).await;
+    }
+
+    fn reminds(&self) -> bool {
+        true
     }
 
     fn repeats_overloaded(&self) -> bool {
@@ -111,6 +119,15 @@ impl Caller for Forwarder {
 impl Forwarder {
     pub(crate) fn new(executor: Executor) -> Self {
         Self { executor, collector: Arc::default() }
+    }
+
+    /// Answers in the place of another node. Nodes ping each other and announce their leaders anyway.
+    fn answer_ping(&self, to: NodeId, partition: PartitionId) -> Result<op::Reply, Error> {
+        let node = &self.executor.node;
+        if to != node.id() && !node.liveness().may_answer(to) {
+            return Err(Error::new(Reason::Unreachable, format!("{} has no contact with {to}", node.id())));
+        }
+        Ok(reply_of(0, Err(executor::pong(node, partition))))
     }
 
     /// Whether a request can share a bundle with others. The spans of a traced one need its own task.
@@ -213,7 +230,8 @@ fn waits_alike(one: &op::Request, other: &op::Request) -> bool {
 /// Executes a bundle on this node.
 async fn execute(executor: &Executor, Bundle { mut requests, mut callers, deadline, .. }: RowBundle) {
     loop {
-        for answer in executor.execute_alike(&mut requests, deadline).await {
+        let answers = callers.remind_during(pin!(executor.execute_alike(&mut requests, deadline))).await;
+        for answer in answers {
             callers.answer(Ok(reply_of(0, answer)));
         }
         if requests.is_empty() {
@@ -233,7 +251,8 @@ async fn pass_on(node: &Node, to: NodeId, Bundle { mut requests, mut callers, de
             .for_each(|session| *session = None);
     }
     while !requests.is_empty() {
-        match call_with_all(node, to, &requests, deadline).await {
+        let replies = callers.remind_during(pin!(call_with_all(node, to, &requests, deadline))).await;
+        match replies {
             Ok(replies) => {
                 requests.drain(..replies.len());
                 replies.into_iter().for_each(|reply| callers.answer(Ok(reply)));

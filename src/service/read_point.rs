@@ -114,7 +114,8 @@ pub(crate) async fn wait_for_level(
             (v1::Consistency::Lease, Staleness::None)
         }
         ReadLevel::Bounded(bound) => {
-            let staleness = Box::pin(while_quorum(node, partition, group.fresh_within(bound, deadline))).await;
+            let staleness =
+                Box::pin(while_quorum(node, partition, group.fresh_within(bound, halfway_to(deadline)))).await;
             let staleness = staleness.map_err(|error| too_stale(partition.id, bound, &error))?;
             metrics::histogram!(telemetry::READ_STALENESS_SECONDS).record(staleness.as_secs_f64());
             (v1::Consistency::Bounded, Staleness::AtMost(staleness))
@@ -124,7 +125,7 @@ pub(crate) async fn wait_for_level(
             let seen = token.seen(partition.id).filter(|_| !planted(Bug::SessionTokenIgnored));
             // A replica that has applied nothing has no rows yet, for example because it was added after a split.
             let index = seen.map_or(1, |seen| seen.index.max(1));
-            Box::pin(group.wait_applied(index, deadline)).await.map_err(|_| {
+            Box::pin(group.wait_applied(index, halfway_to(deadline))).await.map_err(|_| {
                 let applied = group.applied().index;
                 let message = format!(
                     "this replica of partition {} has applied {applied}, the session has seen {index}; ask another replica",
@@ -137,6 +138,11 @@ pub(crate) async fn wait_for_level(
         ReadLevel::Eventual => (v1::Consistency::Eventual, Staleness::Unknown),
     };
     Ok(Freshness { level, role: role_to_pb(group.role()), staleness, at })
+}
+
+/// The limit of a wait that ends with `TOO_STALE`. That answer must reach the client before its deadline.
+fn halfway_to(deadline: Instant) -> Instant {
+    deadline - deadline.saturating_duration_since(Instant::now()) / 2
 }
 
 /// Waits until the replica has all writes up to a time.

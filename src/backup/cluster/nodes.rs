@@ -53,6 +53,8 @@ pub(crate) trait Link: Send + Sync {
     fn routing(&self) -> &Routing;
 
     fn refresh(&self, than: u64) -> BoxFuture<'_, ()>;
+
+    fn round_trip(&self) -> Duration;
 }
 
 impl<C: Caller> Link for Router<C> {
@@ -71,6 +73,10 @@ impl<C: Caller> Link for Router<C> {
 
     fn refresh(&self, than: u64) -> BoxFuture<'_, ()> {
         Box::pin(self.caller().refresh(than))
+    }
+
+    fn round_trip(&self) -> Duration {
+        self.caller().round_trip()
     }
 }
 
@@ -114,11 +120,13 @@ impl Nodes {
         let mut nodes: Vec<NodeId> = partition.members.iter().map(|member| member.node).collect();
         nodes.sort_by_key(|node| Some(*node) != leader);
         for node in nodes {
-            let error = match self.link.send(node, request, Instant::now() + PROBE_DEADLINE).await {
-                Ok(op::Reply { result: Some(Answer::Error(error)), .. }) => error.into(),
-                Ok(_) => return true,
-                Err(error) => error,
-            };
+            let error =
+                match self.link.send(node, request, Instant::now() + PROBE_DEADLINE + 4 * self.link.round_trip()).await
+                {
+                    Ok(op::Reply { result: Some(Answer::Error(error)), .. }) => error.into(),
+                    Ok(_) => return true,
+                    Err(error) => error,
+                };
             if error.reason == Reason::Overloaded || !may_pass(&error) {
                 return true;
             }

@@ -249,7 +249,8 @@ impl Backup<'_> {
         };
         let reach = if self.options.rate.is_some() { Reach::of(1) } else { self.options.reach };
         let (view, mut is_exact) = (self.view, true);
-        let mut pages = ReadAhead::new(request.clone(), reach);
+        let round_trip = view.nodes().map(|nodes| nodes.link.round_trip()).unwrap_or_default();
+        let mut pages = ReadAhead::new(request.clone(), reach).over(round_trip);
         loop {
             let (file, next, is_of_time) = self.read_file(view, &mut pages, at).await?;
             if !is_of_time && self.options.at.is_some() {

@@ -173,6 +173,10 @@ impl Caller for Filter {
         self.nodes.link.refresh(than).await;
     }
 
+    fn round_trip(&self) -> Duration {
+        self.nodes.link.round_trip()
+    }
+
     fn prefer(&self) -> Option<NodeId> {
         None
     }

@@ -2,7 +2,8 @@
 //!
 //! A [`Loader`] sends several batches at the same time. When the cluster refuses rows because it is busy, the loader
 //! halves the number of batches, pauses, and sends the refused rows again; while all goes well, it adds one batch at a
-//! time. With 8 batches at the start, one refusal leaves 4, and 4 written batches make it 5.
+//! time. With 8 batches at the start, one refusal leaves 4, and 4 written batches make it 5. On a thin link, a [`Window`]
+//! also keeps the batches few enough to meet their deadlines.
 //!
 //! Invariants:
 //! * rows with the same key are written in the order of the file: a batch waits until all earlier rows with one of its
@@ -21,6 +22,7 @@ use meridian_base::{
     error::{Code, Error, Outcome, Reason},
     key::{VERSION_COUNTER_BITS, Version},
 };
+use meridian_client::router::Window;
 use meridian_env::{self as env, Clock as _, SystemClock};
 use meridian_proto::v1;
 use std::{
@@ -42,6 +44,10 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 const MEMORY_PATIENCE: Duration = Duration::from_secs(10);
 /// A load prints a note if it has not written any row for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
+/// Batches in flight before the rate of the link is known.
+const BATCHES_FIRST: usize = 2;
+/// The time that a batch should take, well within the default deadline.
+const BATCH_TIME: Duration = Duration::from_millis(2_500);
 
 /// What the loader receives.
 pub(crate) enum Input {
@@ -58,8 +64,18 @@ pub(crate) enum Input {
 /// Sends a batch to the cluster. Tests replace it.
 type WriteBatch = Box<dyn Fn(v1::BatchRequest) -> BatchAnswer + Send + Sync>;
 type BatchAnswer = Pin<Box<dyn Future<Output = Result<v1::BatchReply, Error>> + Send>>;
-/// Number of the batch, step of the [`Pace`] when it was sent, its rows and the answer.
-type Sent = Pin<Box<dyn Future<Output = (u64, u64, Vec<Row>, Result<v1::BatchReply, Error>)> + Send>>;
+type Sent = Pin<Box<dyn Future<Output = (SentBatch, Result<v1::BatchReply, Error>)> + Send>>;
+
+/// A batch in flight.
+struct SentBatch {
+    number: u64,
+    rows: Vec<Row>,
+    at: Instant,
+    /// The step of the [`Pace`] then.
+    step: u64,
+    /// The batches in flight then, with this one.
+    in_flight: usize,
+}
 
 /// Why a load ended before the end of its file.
 #[derive(Clone, PartialEq, Debug)]
@@ -152,6 +168,7 @@ pub(crate) struct Loader {
     keyspace: String,
     patience: Duration,
     pace: Pace,
+    window: Window,
     in_flight: FuturesUnordered<Sent>,
     /// First line of each batch in flight, by the number of the batch.
     in_flight_lines: BTreeMap<u64, u64>,
@@ -181,7 +198,7 @@ impl Loader {
             let answer: BatchAnswer = Box::pin(async move { remote.write(request).await });
             answer
         });
-        Self::with_writer(write, options, progress)
+        Self { window: Window::new(BATCHES_FIRST, BATCH_TIME), ..Self::with_writer(write, options, progress) }
     }
 
     fn with_writer(write: WriteBatch, options: LoadOptions, progress: ProgressBar) -> Self {
@@ -191,6 +208,7 @@ impl Loader {
             keyspace,
             patience,
             pace: Pace::new(concurrency),
+            window: Window::new(concurrency, BATCH_TIME),
             in_flight: FuturesUnordered::new(),
             in_flight_lines: BTreeMap::new(),
             sent: 0,
@@ -239,9 +257,10 @@ impl Loader {
                         self.progress.suspend(|| print_message("stopping; waiting for the rows that were sent"));
                     }
                 }
-                Some((number, step, rows, answer)) = self.in_flight.next() => {
-                    self.in_flight_lines.remove(&number);
-                    self.on_answer(step, rows, answer);
+                Some((batch, answer)) = self.in_flight.next() => {
+                    self.in_flight_lines.remove(&batch.number);
+                    self.window.record(batch.in_flight, batch.at.elapsed());
+                    self.on_answer(batch.step, batch.rows, answer);
                 }
                 () = sleep_until(self.pace.pause_until), if self.stop.is_none() && has_rows && self.is_pausing() => {}
                 input = rows.recv(), if self.stop.is_none() && !is_at_end && self.next.is_none() => match input {
@@ -270,7 +289,8 @@ impl Loader {
 
     /// Sends refused rows, then new ones, as far as the pace allows.
     fn send(&mut self) {
-        while self.stop.is_none() && self.in_flight.len() < self.pace.batches && !self.is_pausing() {
+        let batches = self.pace.batches.min(self.window.pieces());
+        while self.stop.is_none() && self.in_flight.len() < batches && !self.is_pausing() {
             let rows = match self.refused.pop_front() {
                 Some(rows) => rows,
                 None => {
@@ -286,8 +306,10 @@ impl Loader {
             let now_ms = SystemClock.wall_ms();
             let items = rows.iter().map(|row| item_of(row, now_ms)).collect();
             let request = v1::BatchRequest { keyspace: self.keyspace.clone(), items, ..Default::default() };
-            let (number, step, answer) = (self.sent, self.pace.step, (self.write)(request));
-            self.in_flight.push(Box::pin(async move { (number, step, rows, answer.await) }));
+            let answer = (self.write)(request);
+            let in_flight = self.in_flight.len() + 1;
+            let batch = SentBatch { number: self.sent, rows, at: Instant::now(), step: self.pace.step, in_flight };
+            self.in_flight.push(Box::pin(async move { (batch, answer.await) }));
         }
     }
 

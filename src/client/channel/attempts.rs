@@ -48,6 +48,11 @@ impl ConnectLimit {
         if reason == Reason::DeadlineExceeded { Self((self.0 * 2).min(Self::LONGEST.0)) } else { Self::FIRST }
     }
 
+    /// For a step on a link with this round trip: it has time to send a lost packet again.
+    pub(crate) fn over(self, round_trip: Duration) -> Self {
+        Self(self.0.max(4 * round_trip))
+    }
+
     /// Runs one step.
     pub(crate) async fn run<T>(self, step: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
         let late = |_| Error::new(Reason::DeadlineExceeded, format!("no answer within {} ms", self.0.as_millis()));

@@ -4,6 +4,7 @@
 //! only once the node has answered a request on it.
 
 pub(crate) mod attempts;
+mod watchdog;
 
 pub use attempts::ConnectLimit;
 
@@ -20,14 +21,15 @@ use meridian_proto::stream::PASS_TO_HEADER;
 use meridian_tls::{self as tls, Certificates, Protocol, Stream};
 use std::{
     io,
-    sync::Arc,
+    pin::pin,
+    sync::{Arc, OnceLock},
     task::{Context, Poll},
     time::Duration,
 };
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpStream, lookup_host},
-    time::timeout,
+    time::{Instant, timeout},
 };
 use tonic::{
     body::Body,
@@ -35,6 +37,7 @@ use tonic::{
     transport::{self, Endpoint},
 };
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
+use watchdog::{Keepalive, Watchdog};
 
 /// How long a node may take to say that it refuses plain connections, and how much it may say.
 const REFUSAL_MAX: Duration = Duration::from_secs(1);
@@ -46,6 +49,14 @@ pub struct Channel {
     inner: transport::Channel,
     /// What is added to each call: the token, and the node of [`Target::passing_to`].
     headers: Arc<[(HeaderName, HeaderValue)]>,
+    round_trip: Duration,
+}
+
+impl Channel {
+    /// The round trip when the connection was made.
+    pub(crate) const fn round_trip(&self) -> Duration {
+        self.round_trip
+    }
 }
 
 impl Service<http::Request<Body>> for Channel {
@@ -65,14 +76,12 @@ impl Service<http::Request<Body>> for Channel {
     }
 }
 
-/// A connection without traffic is probed after this time.
-const KEEPALIVE_EVERY: Duration = Duration::from_secs(5);
-/// A probe that is not answered within this time ends the connection.
-const KEEPALIVE_MAX: Duration = Duration::from_secs(3);
-/// The same two times for connections that [`connect_within`] makes. Calls on them can take long, and only these probes
-/// show that their node is frozen.
-const CALL_KEEPALIVE_EVERY: Duration = Duration::from_secs(1);
-const CALL_KEEPALIVE_MAX: Duration = Duration::from_secs(2);
+const KEEPALIVE: Keepalive = Keepalive { every: Duration::from_secs(5), max: Duration::from_secs(3) };
+/// For connections that [`Connector::connect_within`] makes. Calls on them can take long, and only these pings show that
+/// their node is frozen.
+const CALL_KEEPALIVE: Keepalive = Keepalive { every: Duration::from_secs(1), max: Duration::from_secs(2) };
+/// Longest wait for the answer to a ping while other bytes move. The [`Watchdog`] ends a silent connection.
+const PONG_MAX: Duration = Duration::from_secs(120);
 /// Largest HTTP/2 frame that a node may send. The largest page of a scan fits into one frame, and is then read without
 /// a copy.
 const FRAME_BYTES_MAX: u32 = 2 << 20;
@@ -108,6 +117,7 @@ pub struct Target {
     address: String,
     connector: Connector,
     pass_to: Option<NodeId>,
+    keepalive: Keepalive,
 }
 
 impl Connector {
@@ -157,7 +167,13 @@ impl Connector {
         if self.token.is_some() && self.is_plain() {
             user_token::check_plain(address)?;
         }
-        Ok(Target { endpoint, address: address.to_owned(), connector: self.clone(), pass_to: None })
+        Ok(Target {
+            endpoint,
+            address: address.to_owned(),
+            connector: self.clone(),
+            pass_to: None,
+            keepalive: KEEPALIVE,
+        })
     }
 
     /// Connects to a node and waits until it has answered on the connection.
@@ -181,11 +197,14 @@ impl Connector {
 
     async fn open_and_check(&self, address: &str, limit: ConnectLimit) -> Result<Channel, Error> {
         let target = self.target(address)?;
-        let endpoint = target.endpoint.http2_keep_alive_interval(CALL_KEEPALIVE_EVERY);
-        let target = Target { endpoint: endpoint.keep_alive_timeout(CALL_KEEPALIVE_MAX), ..target };
+        let endpoint = target.endpoint.http2_keep_alive_interval(CALL_KEEPALIVE.every);
+        let target = Target { endpoint, keepalive: CALL_KEEPALIVE, ..target };
         let answering = async {
             let channel = target.open(limit).await?;
-            check(&channel, limit).await.map(|()| channel)
+            let asked = Instant::now();
+            check(&channel, limit).await?;
+            // A lost packet or a busy machine delays single measurements.
+            Ok::<_, Error>(Channel { round_trip: channel.round_trip.min(asked.elapsed()), ..channel })
         };
         let error = match answering.await {
             Err(error) if error.message == NO_GRPC && self.is_plain() && refuses_plain(address).await => {
@@ -245,7 +264,7 @@ impl Target {
             let channel = self.open_at(address, credentials, limit).await?;
             check(&channel, limit).await.map(|()| channel)
         };
-        let mut attempts = ConnectionAttempts::new(addresses, limit, open);
+        let mut attempts = ConnectionAttempts::new(addresses, ConnectLimit::LONGEST, open);
         let (mut reason, mut causes) = (Reason::Unreachable, Vec::new());
         while let Some((_, opened)) = attempts.next().await {
             let Err(error) = opened else { return opened };
@@ -261,25 +280,54 @@ impl Target {
 
     /// Opens a connection to one address of the node.
     async fn open_at(&self, at: String, credentials: &Credentials, limit: ConnectLimit) -> Result<Channel, Error> {
-        let (certificates, name) = (credentials.certificates.clone(), self.address.clone());
-        let connect = move |_uri| stream_to(at.clone(), certificates.clone(), name.clone());
-        let opened = self.endpoint.connect_with_connector(tower::service_fn(connect));
-        let inner = limit.run(async { opened.await.map_err(|error| refused(&error)) }).await?;
+        let measured = Arc::new(OnceLock::new());
+        let dialer = Dialer {
+            at,
+            name: self.address.clone(),
+            certificates: credentials.certificates.clone(),
+            keepalive: self.keepalive,
+            round_trip: Arc::clone(&measured),
+        };
+        let round_trip = || measured.get().copied().unwrap_or_default();
+        let opened = self.endpoint.connect_with_connector(tower::service_fn(move |_uri| dialer.clone().connect()));
+        let mut opened = pin!(async { opened.await.map_err(|error| refused(&error)) });
+        let inner = match limit.run(&mut opened).await {
+            // A far node has accepted the connection, and the TLS handshake goes on.
+            Err(late) if late.reason == Reason::DeadlineExceeded => {
+                timeout(4 * round_trip(), opened).await.unwrap_or(Err(late))?
+            }
+            opened => opened?,
+        };
         let token = credentials.token.clone().map(|token| (AUTHORIZATION, token));
         let pass_to = self.pass_to.map(|node| (HeaderName::from_static(PASS_TO_HEADER), node.0.into()));
-        Ok(Channel { inner, headers: token.into_iter().chain(pass_to).collect() })
+        Ok(Channel { inner, headers: token.into_iter().chain(pass_to).collect(), round_trip: round_trip() })
     }
 }
 
-/// Opens a connection to one address of the node called `name`, for tonic.
-async fn stream_to(at: String, certificates: Option<Arc<Certificates>>, name: String) -> io::Result<TokioIo<Stream>> {
-    let stream = TcpStream::connect(at).await?;
-    stream.set_nodelay(true)?;
-    let stream = match certificates {
-        None => Stream::Plain(stream),
-        Some(certificates) => certificates.connect(stream, &name, Protocol::Grpc).await?,
-    };
-    Ok(TokioIo::new(stream))
+/// Opens connections to one address of the node called `name`, for tonic.
+#[derive(Clone)]
+struct Dialer {
+    at: String,
+    name: String,
+    certificates: Option<Arc<Certificates>>,
+    keepalive: Keepalive,
+    /// Gets the time of the first TCP handshake.
+    round_trip: Arc<OnceLock<Duration>>,
+}
+
+impl Dialer {
+    async fn connect(self) -> io::Result<TokioIo<Watchdog<Stream>>> {
+        let began = Instant::now();
+        let stream = TcpStream::connect(self.at).await?;
+        let round_trip = *self.round_trip.get_or_init(|| began.elapsed());
+        stream.set_nodelay(true)?;
+        let stream = match self.certificates {
+            None => Stream::Plain(stream),
+            Some(certificates) => certificates.connect(stream, &self.name, Protocol::Grpc).await?,
+        };
+        let keepalive = Keepalive { max: self.keepalive.max + 4 * round_trip, ..self.keepalive };
+        Ok(TokioIo::new(Watchdog::new(stream, keepalive)))
+    }
 }
 
 /// The settings for connections to a node at `address`, `host:port`.
@@ -301,8 +349,8 @@ pub(crate) fn endpoint(address: &str) -> Result<Endpoint, Error> {
     Ok(endpoint
         .connect_timeout(ConnectLimit::LONGEST.step())
         .tcp_nodelay(true)
-        .http2_keep_alive_interval(KEEPALIVE_EVERY)
-        .keep_alive_timeout(KEEPALIVE_MAX)
+        .http2_keep_alive_interval(KEEPALIVE.every)
+        .keep_alive_timeout(PONG_MAX)
         .keep_alive_while_idle(true)
         .max_frame_size(FRAME_BYTES_MAX)
         .initial_stream_window_size(WINDOW_BYTES)
@@ -328,7 +376,7 @@ pub(crate) async fn check(channel: &Channel, limit: ConnectLimit) -> Result<(), 
             _ => Ok(()),
         }
     };
-    limit.run(answer).await
+    limit.over(channel.round_trip).run(answer).await
 }
 
 /// Whether a node refused the connection of a call because it is not encrypted.

@@ -294,9 +294,9 @@ async fn requests_whose_callers_have_given_up_are_not_sent() {
 #[test]
 fn a_late_answer_is_ignored() {
     let (mut pending, deadline) = (PendingRequests::default(), Instant::now());
-    let gone = pending.add(Vec::new(), deadline, oneshot::channel().0);
+    let gone = pending.add(Vec::new(), deadline, reminder::channel().0);
     assert!(pending.remove(gone).is_some());
-    let next = pending.add(Vec::new(), deadline, oneshot::channel().0);
+    let next = pending.add(Vec::new(), deadline, reminder::channel().0);
     assert_eq!(index_of(next), index_of(gone), "an index is used again");
     assert!(pending.remove(gone).is_none() && pending.find(next).is_some());
 }

@@ -7,17 +7,15 @@
 use super::RemoteCaller;
 use crate::{
     consistency::{self, ReadLevel},
-    pipeline::Pipeline,
-    router::{FirstAttempt, Router, mismatched},
+    router::{Awaited, FirstAttempt, Router, mismatched, reminder::until_reminded},
 };
 use bytes::Bytes;
 use meridian_base::error::Error;
 use meridian_proto::{
-    batch::Part,
     op::{Answer, Op},
     plain, v1,
 };
-use std::sync::Arc;
+use std::{pin::pin, sync::Arc};
 use tokio::time::Instant;
 
 /// A get, with the options that its caller has given.
@@ -40,26 +38,38 @@ impl Router<Arc<RemoteCaller>> {
     /// Reads one row.
     pub(crate) async fn get_row(&self, asked: Asked<'_>) -> Result<v1::GetReply, Error> {
         let chosen = self.first_request(&asked);
-        let pipeline = chosen.as_ref().and_then(|(first, _)| self.caller().nodes.connected(self.routing(), first.node));
+        let pipeline =
+            chosen.as_ref().and_then(|(first, _)| self.caller().nodes.connected(self.routing(), first.to.node));
         let (Some((first, body)), Some(pipeline)) = (chosen, pipeline) else {
             return Box::pin(self.get_by_router(&asked)).await;
         };
-        let answer = pipeline.exchange(body, first.deadline).await;
-        if let Some((_, mut reply)) = answer.as_ref().ok().and_then(plain::read_got)
+        let mut sent = pin!(pipeline.exchange(body, asked.deadline));
+        let answer = until_reminded(sent.as_mut(), asked.began).await;
+        if let Some(Ok(part)) = &answer
+            && let Some((_, mut reply)) = plain::read_got(part)
             && (reply.found || !consistency::confirms_absent(Some(asked.options)))
         {
             self.caller().nodes.see_got(&reply);
             self.accept_first_get(&first, &mut reply);
             return Ok(reply);
         }
-        Box::pin(self.go_on(&asked, first, answer, pipeline)).await
+        let awaited = Box::pin(async {
+            let answer = match answer {
+                Some(answer) => answer,
+                None => sent.await,
+            };
+            let answer = answer.and_then(|part| pipeline.read_reply(part));
+            self.caller().nodes.see(&answer);
+            answer
+        });
+        Box::pin(self.go_on(&asked, first, awaited)).await
     }
 
     /// Chooses the node, and writes the request. `None`: the get is not plain, or the map does not know its row.
     fn first_request(&self, asked: &Asked<'_>) -> Option<(FirstAttempt, Vec<u8>)> {
         let level = ReadLevel::of(Some(asked.options)).ok().filter(|level| !matches!(level, ReadLevel::Session(_)))?;
         let first = self.first_get(asked.keyspace, asked.key, level.serve(), asked.began..asked.deadline)?;
-        let route = v1::Route { partition: first.partition.0, tokens: None };
+        let route = v1::Route { partition: first.to.partition.0, tokens: None };
         Some((first, plain::get_body(&route, asked.keyspace, asked.key, Some(asked.options))?))
     }
 
@@ -70,16 +80,8 @@ impl Router<Arc<RemoteCaller>> {
         }
     }
 
-    /// Goes on after a first answer that is not plain, or not final.
-    async fn go_on(
-        &self,
-        asked: &Asked<'_>,
-        first: FirstAttempt,
-        answer: Result<Part, Error>,
-        pipeline: Arc<Pipeline>,
-    ) -> Result<v1::GetReply, Error> {
-        let answer = answer.and_then(|part| pipeline.read_reply(part));
-        self.caller().nodes.see(&answer);
+    /// Goes on after a first answer that is slow, not plain, or not final.
+    async fn go_on(&self, asked: &Asked<'_>, first: FirstAttempt, answer: Awaited<'_>) -> Result<v1::GetReply, Error> {
         self.get_after(&mut asked.to_op(), (first, answer), asked.deadline).await
     }
 }

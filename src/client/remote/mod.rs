@@ -167,13 +167,16 @@ impl RemoteCaller {
     async fn find_map(&self, last: Option<&str>, limit: ConnectLimit) -> Result<MapStream, Reason> {
         let mut addresses = self.addresses();
         addresses.sort_by_key(|address| Some(address.as_str()) == last);
-        let mut attempts = ConnectionAttempts::new(addresses, limit, |address| self.open_map_stream(address, limit));
+        // Each step of connecting has its own limit. The map can be large, so the whole gets the longest one.
+        let mut attempts =
+            ConnectionAttempts::new(addresses, ConnectLimit::LONGEST, |address| self.open_map_stream(address, limit));
         let mut found = Err(Reason::Unreachable);
         let (mut uninitialized, mut denied) = (false, None);
         while let Some((address, reached)) = attempts.next().await {
             match reached {
                 Ok(stream) => {
                     self.nodes.set_relay(RelayNode { address, message_bytes_max: stream.message_bytes_max });
+                    *self.nodes.round_trip.lock() = stream.channel.round_trip();
                     found = Ok(stream);
                     break;
                 }
@@ -297,7 +300,7 @@ impl RemoteCaller {
         loop {
             let addresses = self.addresses();
             let connect = move |address: String| async move { self.connector.connect_within(&address, limit).await };
-            let mut nodes = ConnectionAttempts::new(addresses.clone(), limit, connect);
+            let mut nodes = ConnectionAttempts::new(addresses.clone(), ConnectLimit::LONGEST, connect);
             let mut uninitialized = None;
             let mut is_late = false;
             while let Ok(Some((address, node))) = timeout_at(deadline, nodes.next()).await {
@@ -396,6 +399,18 @@ impl Caller for Arc<RemoteCaller> {
 
     fn prefer(&self) -> Option<NodeId> {
         None
+    }
+
+    fn reminds(&self) -> bool {
+        true
+    }
+
+    fn round_trip(&self) -> Duration {
+        *self.nodes.round_trip.lock()
+    }
+
+    fn may_omit_route(&self) -> bool {
+        true
     }
 }
 

@@ -21,7 +21,7 @@ use crate::{
     channel::{Connector, Target},
     pipeline::{Pipeline, raise},
     query,
-    router::{Outgoing, newest_version},
+    router::{Outgoing, newest_version, reminder::with_timer},
     routing::Routing,
 };
 use meridian_base::{
@@ -44,7 +44,7 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// How long a request waits for a connection before it goes through the relay.
+/// How long a request waits for a connection before it goes through the relay, besides three round trips.
 const CONNECT_MAX: Duration = Duration::from_millis(500);
 /// How often the client tries to connect to a node that it reaches through the relay.
 const CONNECT_EVERY: Duration = Duration::from_secs(2);
@@ -56,6 +56,8 @@ const REST: Duration = Duration::from_secs(1);
 enum Use {
     Requests,
     Watches,
+    /// Pings must not wait behind the requests that they ask about.
+    Pings,
 }
 
 /// The connections of one client to nodes.
@@ -66,6 +68,8 @@ pub(crate) struct NodeCalls {
     relay: Mutex<Relay>,
     /// The highest version in any answer.
     seen: AtomicU64,
+    /// The round trip to the node that sends the map.
+    pub(super) round_trip: Mutex<Duration>,
 }
 
 /// The node that sends the map, and the requests that it passes on.
@@ -106,7 +110,13 @@ enum DetourState {
 
 impl NodeCalls {
     pub(crate) fn new(connector: Connector) -> Self {
-        Self { connector, pipelines: RwLock::default(), relay: Mutex::default(), seen: AtomicU64::new(0) }
+        Self {
+            connector,
+            pipelines: RwLock::default(),
+            relay: Mutex::default(),
+            seen: AtomicU64::new(0),
+            round_trip: Mutex::default(),
+        }
     }
 
     /// Notes which node sends the map now.
@@ -125,11 +135,16 @@ impl NodeCalls {
         request: Outgoing<'_>,
         deadline: Instant,
     ) -> Result<op::Reply, Error> {
-        let used = if matches!(request.op, Op::Watch(_)) { Use::Watches } else { Use::Requests };
+        let used = match request.op {
+            Op::Watch(_) => Use::Watches,
+            _ if request.pinged().is_some() => Use::Pings,
+            _ => Use::Requests,
+        };
         let pipeline = self.pipeline(routing, to, used).map_err(|error| error.outcome(Outcome::NotApplied))?;
         if !pipeline.is_connected()
             && let Some(detour) = self.detour(to, used, pipeline.address())
-            && let Some(answer) = Box::pin(self.call_unconnected(&pipeline, &detour, request, deadline)).await
+            && let Some(answer) =
+                Box::pin(with_timer(self.call_unconnected(&pipeline, &detour, request, deadline))).await
         {
             return answer;
         }
@@ -174,7 +189,8 @@ impl NodeCalls {
         if detour.is_known_to_work(direct) {
             return detour.call(self.body_of(request), deadline).await;
         }
-        let soon = CONNECT_MAX.min(deadline.saturating_duration_since(Instant::now()) / 2);
+        let longest = CONNECT_MAX + 3 * *self.round_trip.lock();
+        let soon = longest.min(deadline.saturating_duration_since(Instant::now()) / 2);
         if direct.connects_within(soon).await {
             return None;
         }

@@ -19,13 +19,14 @@ use meridian_base::{
     plant::{Bug, planted},
 };
 use meridian_env as env;
+use meridian_proto::op::Op;
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 use tokio::time::Instant;
 
-/// Each attempt gets at least this much time, unless the deadline of the request is nearer.
+/// The shortest turn of an attempt: the time before another node is asked as well.
 pub(super) const ATTEMPT_MIN: Duration = Duration::from_millis(500);
 /// Pause after the first round.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
@@ -42,6 +43,8 @@ const MAP_CHANGES_MAX: u32 = 3;
 /// A request that has met a lock is not sent again with less time than this. Its answer could come too late to say that
 /// nothing was applied.
 const LOCKED_LEFT_MIN: Duration = Duration::from_millis(400);
+/// A request tries this long to reach the leader itself, before a follower forwards it. A dead leader is replaced by then.
+const FORWARD_AFTER: Duration = Duration::from_secs(1);
 
 /// The fact in an error of a coordinator which says that the cause lies in a partition of the transaction, not in the node.
 pub const PARTICIPANT_FACT: &str = "participant";
@@ -50,7 +53,10 @@ pub const PARTICIPANT_FACT: &str = "participant";
 pub(super) struct Attempts {
     /// How many there were.
     count: u32,
-    /// Whether one of them may have written.
+    began: Instant,
+    /// Whether one of them has no answer yet.
+    has_open: bool,
+    /// Whether one of the others may have written.
     may_have_written: bool,
     /// The last error of each node, for the error at the end.
     errors: BTreeMap<NodeId, Error>,
@@ -86,6 +92,8 @@ impl Attempts {
     pub(super) fn new() -> Self {
         Self {
             count: 0,
+            began: Instant::now(),
+            has_open: false,
             may_have_written: false,
             errors: BTreeMap::new(),
             last: None,
@@ -98,20 +106,46 @@ impl Attempts {
 
     /// After one attempt, which began at this time.
     pub(super) fn after_first(began: Instant) -> Self {
-        Self { count: 1, round: Round::new(began), ..Self::new() }
+        Self { count: 1, began, round: Round::new(began), ..Self::new() }
     }
 
     pub(super) fn count(&self) -> u32 {
         self.count
     }
 
-    /// Counts another attempt. Returns its deadline, or an error if no time is left.
-    pub(super) fn begin(&mut self, request: &PartitionRequest<'_>) -> Result<Instant, Error> {
-        let deadline = attempt_deadline(request.timing(), Instant::now(), self.rounds, self.no_quorum().is_some());
-        let late = || Error::new(Reason::DeadlineExceeded, "the deadline passed").outcome(Outcome::NotApplied);
-        let deadline = deadline.ok_or_else(late)?;
+    /// Counts another attempt.
+    pub(super) fn begin(&mut self) {
         self.count += 1;
-        Ok(deadline)
+    }
+
+    /// The end of a turn that begins now; `None` if no time is left.
+    pub(super) fn end_of_turn(&self, request: &PartitionRequest<'_>) -> Option<Instant> {
+        end_of_turn(request.timing(), Instant::now(), self.rounds, self.no_quorum().is_some())
+    }
+
+    /// Notes whether an attempt has no answer yet, and so may still write.
+    pub(super) fn set_open(&mut self, has_open: bool) {
+        self.has_open = has_open;
+    }
+
+    /// Whether this node should forward the request: it has named a leader that the request did not reach.
+    pub(super) fn should_forward(&self, request: &PartitionRequest<'_>, node: NodeId) -> bool {
+        let has_same_answer = match request.op {
+            Op::Write(batch) => batch.atomic && !batch.part,
+            Op::Transact(_) => true,
+            op => op.key().is_some(),
+        };
+        let refusal = self.errors.get(&node).filter(|error| error.reason == Reason::NotLeader);
+        let at_leader = refusal.and_then(|error| self.errors.get(&error.hint?.leader?));
+        let is_unreachable =
+            at_leader.is_some_and(|error| matches!(error.reason, Reason::Unreachable | Reason::DeadlineExceeded));
+        has_same_answer && is_unreachable && self.began.elapsed() >= FORWARD_AFTER
+    }
+
+    /// Takes note of the error of a node that has forwarded the request. It may have made several attempts itself.
+    pub(super) fn note_forwarded(&mut self, error: &Error) {
+        let is_unapplied = error.metadata.iter().any(|(name, _)| name == ATTEMPT_FACT);
+        self.may_have_written |= error.reason == Reason::SessionExpired && !is_unapplied;
     }
 
     /// The nodes that need not be asked again in this round; `None` if the round is over.
@@ -149,6 +183,14 @@ impl Attempts {
         if request.effect != Effect::Read && !has_certainly_not_written(&error) {
             self.may_have_written = true;
         }
+        self.end_turn(request, node, error)
+    }
+
+    /// Ends the turn of a node for this reason. Its attempt may still be open.
+    ///
+    /// # Errors
+    /// As [`Self::fail`].
+    pub(super) fn end_turn(&mut self, request: &PartitionRequest<'_>, node: NodeId, error: Error) -> Result<(), Error> {
         // The message of an error can name a key, which does not belong into a log.
         tracing::debug!(%node, error = error.kind().as_str(), attempt = self.count, "an attempt failed");
         self.errors.insert(node, error.clone());
@@ -253,18 +295,17 @@ impl Attempts {
 
     /// Gives an error the outcome of the write over all attempts: the last attempt alone may know less.
     pub(super) fn final_error(&self, request: &PartitionRequest<'_>, error: Error) -> Error {
+        let may_have_written = self.may_have_written || self.has_open;
         match request.effect {
             Effect::Read => Error { outcome: None, ..error },
             Effect::WriteInSessionOfCaller if error.reason == Reason::SessionExpired => {
                 let error = error.outcome(Outcome::Unknown);
-                if self.may_have_written { error } else { error.with(ATTEMPT_FACT, "not applied") }
+                if may_have_written { error } else { error.with(ATTEMPT_FACT, "not applied") }
             }
             Effect::Write | Effect::WriteInSessionOfCaller if planted(Bug::UnknownToldAsNotApplied) => {
                 error.outcome(Outcome::NotApplied)
             }
-            Effect::Write | Effect::WriteInSessionOfCaller
-                if self.may_have_written && !is_decided_by_log(error.reason) =>
-            {
+            Effect::Write | Effect::WriteInSessionOfCaller if may_have_written && !is_decided_by_log(error.reason) => {
                 outcome_unknown(error)
             }
             Effect::Write | Effect::WriteInSessionOfCaller => error.outcome(Outcome::NotApplied),
@@ -276,8 +317,8 @@ impl Attempts {
 /// because only the caller knows whether it has sent the write before.
 pub(super) const ATTEMPT_FACT: &str = "this_attempt";
 
-/// The deadline of an attempt that begins `now`, after this many `rounds`; `None` if the request has no time left.
-pub(super) fn attempt_deadline(request: Timing, now: Instant, rounds: u32, no_quorum: bool) -> Option<Instant> {
+/// The end of a silent node's turn that begins `now`, after this many `rounds`; `None` if the request has no time left.
+pub(super) fn end_of_turn(request: Timing, now: Instant, rounds: u32, no_quorum: bool) -> Option<Instant> {
     let left = request.deadline.checked_duration_since(now).filter(|left| !left.is_zero())?;
     let share = match request.serve {
         // The members that were not asked yet are lost too, or answer soon.

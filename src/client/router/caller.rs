@@ -5,13 +5,16 @@
 
 use crate::routing::Routing;
 use bytes::Bytes;
-use meridian_base::{error::Error, key::NodeId};
+use meridian_base::{
+    error::Error,
+    key::{NodeId, PartitionId},
+};
 use meridian_proto::{
     batch,
     op::{self, Op},
     v1::{self, request},
 };
-use std::future::Future;
+use std::{future::Future, time::Duration};
 use tokio::time::Instant;
 
 /// A request to one node.
@@ -55,7 +58,27 @@ pub struct Outgoing<'a> {
     pub op: &'a Op,
 }
 
+/// An empty range of tokens, which marks a ping.
+const PING_TOKENS: v1::Tokens = v1::Tokens { first: 1, last: 0 };
+
 impl Outgoing<'_> {
+    /// Asks who leads a partition. Any node answers at once, with `NOT_LEADER` and its hint, or with `NO_QUORUM`.
+    ///
+    /// A ping is an `OpenSession` with a marked route. So it needs no permission, and nodes up to release 0.4 answer it
+    /// too: with a session, which costs them nothing.
+    pub(super) fn ping(partition: PartitionId) -> Self {
+        static OP: Op = Op::OpenSession(v1::OpenSessionRequest {});
+        Self { route: Some(v1::Route { partition: partition.0, tokens: Some(PING_TOKENS) }), op: &OP }
+    }
+
+    /// If this is a ping: the partition whose leader it asks for.
+    #[must_use]
+    #[inline]
+    pub fn pinged(&self) -> Option<PartitionId> {
+        let is_ping = |route: &v1::Route| matches!(self.op, Op::OpenSession(_)) && route.tokens == Some(PING_TOKENS);
+        self.route.filter(is_ping).map(|route| PartitionId(route.partition))
+    }
+
     /// Makes a complete message, which tells the node how much time is left until `deadline`.
     #[must_use]
     pub fn to_request(&self, deadline: Instant) -> op::Request {
@@ -74,7 +97,7 @@ pub trait Caller: Send + Sync + 'static {
     /// Sends a request to a node and waits for the answer, at most until `deadline`.
     ///
     /// With a route, the node answers from its own replica of that partition. Only `OpenSession` comes without a route:
-    /// any node can answer it.
+    /// any node can answer it. With a route, `OpenSession` is a ping.
     ///
     /// An error of the node comes inside the reply. An `Err` means that there is no reply: it is `UNREACHABLE`,
     /// `DEADLINE_EXCEEDED`, `OVERLOADED`, or says that the request is too large. Its outcome is `NotApplied` only if the
@@ -117,6 +140,25 @@ pub trait Caller: Send + Sync + 'static {
 
     /// The nearest node, if there is one: a server names itself. Reads that any replica may serve go there first.
     fn prefer(&self) -> Option<NodeId>;
+
+    /// Whether [`Self::send`] wakes a request that waits for long, with a [reminder](super::reminder). Otherwise the router
+    /// sets a timer for each request.
+    #[doc(hidden)]
+    fn reminds(&self) -> bool {
+        false
+    }
+
+    /// The round trip to the cluster, as far as it is known.
+    #[doc(hidden)]
+    fn round_trip(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    /// Whether a read or write may come without a route, so that the node forwards it. Nodes do that only for clients.
+    #[doc(hidden)]
+    fn may_omit_route(&self) -> bool {
+        false
+    }
 
     /// How far each stream of pages reads ahead. A server has the streams of many clients.
     #[doc(hidden)]

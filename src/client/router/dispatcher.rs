@@ -2,7 +2,7 @@
 //!
 //! Nearly always the first replica answers. Otherwise the error decides what follows: ask the leader that the error
 //! names, fetch a newer map, ask the next replica, or wait for an election to end. See [`Attempts`] for these
-//! decisions.
+//! decisions, and [`OpenAttempts`] for an answer that is only slow.
 //!
 //! Invariants:
 //! * a write is sent again only if the earlier attempts have certainly not been proposed, or if it carries a session:
@@ -14,25 +14,34 @@
 //!   node says, and must fit into the [`RetryBudget`].
 
 use super::{
-    attempts::{Attempts, attempt_deadline},
-    caller::Caller,
+    attempts::{Attempts, end_of_turn},
+    caller::{Caller, Outgoing},
     map_version,
     partition_request::{PartitionReply, PartitionRequest, Timing},
     replicas::{Replicas, outgoing},
+    slow::{
+        open_attempts::{Awaited, Destination, OpenAttempts, TurnEnd},
+        pings::Pings,
+        reminder::until_reminded,
+    },
 };
 use meridian_base::{
     error::{Error, Outcome, Reason},
-    key::{NodeId, PartitionId},
+    key::NodeId,
     plant::{Bug, planted},
 };
 use meridian_placement::{Map, Partition};
 use meridian_proto::{
-    op::{self, Answer, Op},
+    op::{self, Op},
     v1,
 };
 use std::{
     collections::BTreeSet,
-    sync::atomic::{AtomicU64, Ordering},
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 use tokio::time::{Instant, sleep_until};
@@ -75,28 +84,24 @@ impl RetryBudget {
 /// The first attempt at a request.
 #[derive(Clone, Copy)]
 pub(crate) struct FirstAttempt {
-    pub(crate) partition: PartitionId,
-    /// Epoch of the partition's bounds.
-    bounds: u64,
-    pub(crate) node: NodeId,
-    /// Version of the map by which the node was chosen.
-    map_version: u64,
+    pub(crate) to: Destination,
     began: Instant,
-    pub(crate) deadline: Instant,
+    end_of_turn: Instant,
 }
 
-/// A first attempt that was made outside of the router, with its answer.
-pub(crate) type Attempted = (FirstAttempt, Result<op::Reply, Error>);
+/// A first attempt that was sent, with its coming answer.
+pub(crate) type Attempted<'a> = (FirstAttempt, Awaited<'a>);
 
 /// Sends requests to partitions.
 pub(super) struct Dispatcher<C> {
-    replicas: Replicas<C>,
+    replicas: Arc<Replicas<C>>,
+    pings: Arc<Pings>,
     retry_budget: RetryBudget,
 }
 
 impl<C: Caller> Dispatcher<C> {
     pub(super) fn new(caller: C) -> Self {
-        Self { replicas: Replicas::new(caller), retry_budget: RetryBudget::default() }
+        Self { replicas: Arc::new(Replicas::new(caller)), pings: Arc::default(), retry_budget: RetryBudget::default() }
     }
 
     pub(super) fn replicas(&self) -> &Replicas<C> {
@@ -113,44 +118,53 @@ impl<C: Caller> Dispatcher<C> {
     pub(super) async fn send(&self, request: &PartitionRequest<'_>) -> Result<PartitionReply, Error> {
         self.retry_budget.earn();
         let Some(first) = self.choose_first(request) else { return Box::pin(self.retry(request, None)).await };
-        let answer = self.replicas.caller().send(
-            first.node,
-            outgoing(first.partition, request.op, request.tokens),
-            first.deadline,
-        );
-        let error = match self.first_result(&first, answer.await) {
-            Ok(reply) => return Ok(reply),
-            Err(error) => error,
+        let caller = self.replicas.caller();
+        let outgoing = outgoing(first.to.partition, request.op, request.tokens);
+        let mut sent = pin!(caller.send(first.to.node, outgoing, request.deadline));
+        let awaited: Awaited<'_> = if caller.reminds()
+            && let Some(answer) = until_reminded(sent.as_mut(), first.began).await
+        {
+            match self.reply_of(first.to, answer, 1) {
+                Ok(reply) => return Ok(reply),
+                Err(error) => Box::pin(std::future::ready(Err(error))),
+            }
+        } else {
+            Box::pin(sent)
         };
-        Box::pin(self.retry(request, Some((first, error)))).await
+        Box::pin(self.retry(request, Some((first, awaited)))).await
     }
 
-    /// As [`Self::send`], after its first attempt.
+    /// As [`Self::send`], when the first attempt was sent outside of the router.
     pub(super) async fn resume(
         &self,
         request: &PartitionRequest<'_>,
-        (first, answer): Attempted,
+        first: Attempted<'_>,
     ) -> Result<PartitionReply, Error> {
         self.retry_budget.earn();
-        match self.first_result(&first, answer) {
-            Ok(reply) => Ok(reply),
-            Err(error) => self.retry(request, Some((first, error))).await,
-        }
+        self.retry(request, Some(first)).await
     }
 
     #[inline]
-    fn first_result(&self, first: &FirstAttempt, answer: Result<op::Reply, Error>) -> Result<PartitionReply, Error> {
-        let mut result = self.replicas.result_of(first.node, answer)?;
-        map_version::add_to_tokens(&mut result, first.bounds, first.map_version);
-        Ok(PartitionReply { partition: first.partition, node: first.node, result, attempts: 1 })
+    fn reply_of(
+        &self,
+        from: Destination,
+        answer: Result<op::Reply, Error>,
+        attempts: u32,
+    ) -> Result<PartitionReply, Error> {
+        let mut result = self.replicas.result_of(from.node, answer)?;
+        // A node that forwards has completed the tokens by its own map.
+        if !from.is_forwarded {
+            map_version::add_to_tokens(&mut result, from.bounds, from.map_version);
+        }
+        Ok(PartitionReply { partition: from.partition, node: from.node, result, attempts })
     }
 
     /// Does for the first answer to a get what [`Self::send`] does for any.
     pub(super) fn accept_get(&self, first: &FirstAttempt, reply: &mut v1::GetReply) {
         self.retry_budget.earn();
-        self.replicas.note_answer(first.node);
+        self.replicas.note_answer(first.to.node);
         if let Some(read) = &mut reply.read {
-            map_version::add_to_token(&mut read.session_token, first.bounds, first.map_version);
+            map_version::add_to_token(&mut read.session_token, first.to.bounds, first.to.map_version);
         }
     }
 
@@ -171,23 +185,52 @@ impl<C: Caller> Dispatcher<C> {
         began: Instant,
     ) -> Option<FirstAttempt> {
         let node = self.replicas.choose(partition, timing.serve, &BTreeSet::new())?;
-        let deadline = attempt_deadline(timing, began, 0, false)?;
-        let (bounds, map_version) = (partition.epoch.bounds, map.version());
-        Some(FirstAttempt { partition: partition.id, bounds, node, map_version, began, deadline })
+        let end_of_turn = end_of_turn(timing, began, 0, false)?;
+        Some(FirstAttempt { to: destination(map, partition, node), began, end_of_turn })
     }
 
-    /// Makes further attempts, after a first one that has failed or could not be made.
+    /// Goes on after a first attempt that is slow, has failed or could not be made.
     async fn retry(
         &self,
         request: &PartitionRequest<'_>,
-        failed: Option<(FirstAttempt, Error)>,
+        first: Option<Attempted<'_>>,
     ) -> Result<PartitionReply, Error> {
-        let began = failed.as_ref().map(|(first, _)| first.began);
-        let mut attempts = began.map_or_else(Attempts::new, Attempts::after_first);
-        if let Some((first, error)) = failed {
-            self.learn(request, &mut attempts, first.node, error, first.map_version).await?;
+        let mut open = OpenAttempts::default();
+        let mut attempts = first.as_ref().map_or_else(Attempts::new, |(first, _)| Attempts::after_first(first.began));
+        let (mut to, mut until) = if let Some((first, awaited)) = first {
+            open.add(first.to, awaited);
+            (first.to, first.end_of_turn)
+        } else {
+            Box::pin(self.wait_for_needed_map(request)).await?;
+            Box::pin(self.next_turn(request, &mut attempts, &mut open)).await?
+        };
+        loop {
+            let ended = open.wait(&self.replicas, &self.pings, request, to, until).await;
+            attempts.set_open(!open.is_empty());
+            match ended {
+                TurnEnd::Overdue(why) => attempts.end_turn(request, to.node, why)?,
+                TurnEnd::Answered(from, answer) => {
+                    match self.reply_of(from, answer, attempts.count()) {
+                        Ok(reply) => return Ok(reply),
+                        Err(error) => Box::pin(self.learn(request, &mut attempts, from, error)).await?,
+                    }
+                    // The failure of an earlier attempt does not end this turn.
+                    if open.find(to.partition, to.node).is_some() {
+                        continue;
+                    }
+                }
+            }
+            (to, until) = Box::pin(self.next_turn(request, &mut attempts, &mut open)).await?;
         }
-        self.wait_for_needed_map(request).await?;
+    }
+
+    /// Chooses the next node, and sends the request there unless it is open there. Also returns the end of the turn.
+    async fn next_turn<'a>(
+        &'a self,
+        request: &'a PartitionRequest<'_>,
+        attempts: &mut Attempts,
+        open: &mut OpenAttempts<'a>,
+    ) -> Result<(Destination, Instant), Error> {
         loop {
             let map = self.replicas.routing().map();
             let located = (request.locate)(&map, request.op).map_err(|error| attempts.final_error(request, error))?;
@@ -198,43 +241,39 @@ impl<C: Caller> Dispatcher<C> {
             let node = partition.zip(attempts.asked());
             let node = node.and_then(|(partition, asked)| self.replicas.choose(partition, request.serve, asked));
             let (Some(partition), Some(node)) = (partition, node) else {
-                self.next_round(request, &mut attempts, &map).await?;
+                self.next_round(request, attempts, &map).await?;
                 continue;
             };
             // A pause can end a little after the deadline. The errors so far tell more than "the deadline passed".
             if attempts.is_late(request) {
                 return Err(attempts.give_up(request));
             }
-            let error = match self.attempt(request, partition.id, node, &mut attempts).await {
-                Ok(mut result) => {
-                    map_version::add_to_tokens(&mut result, partition.epoch.bounds, map.version());
-                    return Ok(PartitionReply { partition: partition.id, node, result, attempts: attempts.count() });
-                }
-                Err(error) => error,
+            let Some(until) = attempts.end_of_turn(request) else {
+                attempts.end_turn(request, node, Error::new(Reason::DeadlineExceeded, "the deadline passed"))?;
+                continue;
             };
-            self.learn(request, &mut attempts, node, error, map.version()).await?;
-        }
-    }
-
-    async fn attempt(
-        &self,
-        request: &PartitionRequest<'_>,
-        partition: PartitionId,
-        node: NodeId,
-        attempts: &mut Attempts,
-    ) -> Result<Answer, Error> {
-        let deadline = attempts.begin(request)?;
-        if attempts.count() > 1 && planted(Bug::RetryRenumbered) {
-            let mut op = request.op.clone();
-            if let Some(Some(session)) = op.session_mut() {
-                session.sequence += u64::from(attempts.count()) << 32;
+            if let Some(to) = open.find(partition.id, node) {
+                return Ok((to, until));
             }
-            return self.replicas.ask(node, partition, &op, request.tokens, deadline).await;
+            let is_forwarded = self.replicas.caller().may_omit_route() && attempts.should_forward(request, node);
+            let to = Destination { is_forwarded, ..destination(&map, partition, node) };
+            attempts.begin();
+            open.add(to, Box::pin(self.attempt(request, to, attempts.count())));
+            return Ok((to, until));
         }
-        self.replicas.ask(node, partition, request.op, request.tokens, deadline).await
     }
 
-    /// Learns from the error of an attempt, whose node was chosen by this version of the map.
+    async fn attempt(&self, request: &PartitionRequest<'_>, to: Destination, number: u32) -> Result<op::Reply, Error> {
+        let mut renumbered = (number > 1 && planted(Bug::RetryRenumbered)).then(|| request.op.clone());
+        if let Some(Some(session)) = renumbered.as_mut().and_then(Op::session_mut) {
+            session.sequence += u64::from(number) << 32;
+        }
+        let routed = outgoing(to.partition, renumbered.as_ref().unwrap_or(request.op), request.tokens);
+        let route = routed.route.filter(|_| !to.is_forwarded);
+        self.replicas.caller().send(to.node, Outgoing { route, ..routed }, request.deadline).await
+    }
+
+    /// Learns from the error of an attempt.
     ///
     /// # Errors
     /// The final error, if further attempts are of no use.
@@ -242,10 +281,12 @@ impl<C: Caller> Dispatcher<C> {
         &self,
         request: &PartitionRequest<'_>,
         attempts: &mut Attempts,
-        node: NodeId,
+        Destination { node, map_version, is_forwarded, .. }: Destination,
         error: Error,
-        map_version: u64,
     ) -> Result<(), Error> {
+        if is_forwarded {
+            attempts.note_forwarded(&error);
+        }
         let (hint, is_elsewhere) = (error.hint, error.reason == Reason::WrongPartition);
         attempts.fail(request, node, explain_old_node(request.op, node, error))?;
         if let Some(hint) = hint {
@@ -312,6 +353,11 @@ impl<C: Caller> Dispatcher<C> {
         attempts.begin_round();
         Ok(())
     }
+}
+
+fn destination(map: &Map, partition: &Partition, node: NodeId) -> Destination {
+    let bounds = partition.epoch.bounds;
+    Destination { partition: partition.id, node, bounds, map_version: map.version(), is_forwarded: false }
 }
 
 /// Says what to do if the release of a node does not know an operation. Other errors stay as they are.

@@ -13,6 +13,7 @@ use crate::{
 use bytes::Bytes;
 use meridian_base::{
     error::{Error, Hint, Outcome, Reason},
+    feature::Level,
     key::{
         Epoch, KeyKind, KeyspaceId, Layout, NodeId, PartitionId, Replica, ReplicaId, Span, Tokens, position, successor,
         token,
@@ -39,7 +40,7 @@ pub(super) const KEYSPACE: KeyspaceId = KeyspaceId(1);
 pub(super) enum Fault {
     /// The node executes the request. Then the connection is lost, and with it the answer.
     AnswerLost,
-    /// The node executes the request and never answers.
+    /// The node executes the request and does not answer. The connection is lost 1.5 s later.
     AnswerHangs,
     /// The connection is lost after the request was sent. The node does not execute it.
     RequestLost,
@@ -62,6 +63,7 @@ pub(super) struct FakePartition {
 pub(super) struct ClusterState {
     pub(super) layout: Option<Layout>,
     pub(super) kind: Option<KeyKind>,
+    pub(super) level: Level,
     /// Version of the map.
     pub(super) version: u64,
     pub(super) partitions: Vec<FakePartition>,
@@ -85,7 +87,7 @@ pub(super) struct ClusterState {
     pub(super) forgotten: u64,
     /// Nodes that refuse connections.
     pub(super) down: BTreeSet<u64>,
-    /// Nodes that do not answer.
+    /// Nodes that are frozen. Their requests wait.
     pub(super) silent: BTreeSet<u64>,
     /// Rows that the replica on a node does not have yet.
     pub(super) missing: BTreeSet<(u64, Bytes)>,
@@ -208,6 +210,7 @@ impl ClusterState {
         };
         MapDelta {
             cluster_id: "fake".into(),
+            feature_level: self.level,
             to_version: self.version,
             nodes: nodes
                 .map(|n| Node {
@@ -511,12 +514,11 @@ fn name_of(op: &request::Op) -> &'static str {
 impl Caller for Arc<FakeCluster> {
     async fn call(&self, to: NodeId, question: Question<'_>, deadline: Instant) -> Result<v1::Reply, Error> {
         tokio::time::sleep(Duration::from_millis(1)).await;
-        let hang = || async {
-            sleep_until(deadline).await;
-            Error::new(Reason::DeadlineExceeded, "fake: no answer").outcome(Outcome::Unknown)
-        };
-        if self.state.lock().silent.contains(&to.0) {
-            return Err(hang().await);
+        while self.state.lock().silent.contains(&to.0) {
+            if Instant::now() >= deadline {
+                return Err(Error::new(Reason::DeadlineExceeded, "fake: no answer").outcome(Outcome::Unknown));
+            }
+            sleep_until(deadline.min(Instant::now() + Duration::from_millis(100))).await;
         }
         let mut wait = Duration::ZERO;
         let (result, fault) = {
@@ -539,6 +541,13 @@ impl Caller for Arc<FakeCluster> {
                 };
                 return Ok(v1::Reply { id: 0, result: Some(reply::Result::OpenSession(reply)) });
             };
+            if let request::Op::OpenSession(_) = op {
+                let part = state.partitions.iter().find(|part| part.id == route.partition);
+                let reason =
+                    if state.no_quorum.contains(&route.partition) { Reason::NoQuorum } else { Reason::NotLeader };
+                let pong = reply::Result::Error((&state.error(reason, part)).into());
+                return Ok(v1::Reply { id: 0, result: Some(pong) });
+            }
             state.calls.push((to.0, name_of(&op)));
             let fault = if state.faults.is_empty() { None } else { Some(state.faults.remove(0)) };
             match fault {
@@ -551,12 +560,11 @@ impl Caller for Arc<FakeCluster> {
             }
         };
         tokio::time::sleep(wait).await;
-        match fault {
-            Some(Fault::AnswerHangs) => return Err(hang().await),
-            Some(Fault::AnswerLost | Fault::RequestLost) => {
-                return Err(Error::new(Reason::Unreachable, "fake: connection lost").outcome(Outcome::Unknown));
-            }
-            _ => {}
+        if fault == Some(Fault::AnswerHangs) {
+            sleep_until(deadline.min(Instant::now() + Duration::from_millis(1_500))).await;
+        }
+        if matches!(fault, Some(Fault::AnswerHangs | Fault::AnswerLost | Fault::RequestLost)) {
+            return Err(Error::new(Reason::Unreachable, "fake: connection lost").outcome(Outcome::Unknown));
         }
         let result = match result.expect("executed or refused") {
             Ok(result) => result,

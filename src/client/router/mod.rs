@@ -39,6 +39,7 @@ mod ranges;
 mod reach;
 mod replicas;
 mod row;
+mod slow;
 mod suspects;
 #[cfg(test)]
 mod tests;
@@ -57,6 +58,9 @@ pub(crate) use fields::{newest_version, time_of};
 #[doc(hidden)]
 pub use ranges::{ReadAhead, Steps};
 pub use reach::Reach;
+pub(crate) use slow::open_attempts::Awaited;
+#[doc(hidden)]
+pub use slow::{reminder, window::Window};
 #[doc(hidden)]
 pub use transact::positions_of_range;
 #[doc(hidden)]

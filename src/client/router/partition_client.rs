@@ -17,6 +17,7 @@ use crate::{
     consistency::{self, ReadLevel, Serve},
     routing::Routing,
 };
+use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use meridian_base::{
     error::{Error, Outcome, Reason},
     key::{NodeId, PartitionId},
@@ -25,7 +26,7 @@ use meridian_proto::{
     op::{Answer, Op},
     v1,
 };
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 /// A write is tried in this many sessions at most, if partitions refuse one after the other.
 const SESSIONS_PER_WRITE_MAX: u32 = 3;
@@ -107,9 +108,9 @@ impl<C: Caller> PartitionClient<C> {
         Ok(reply)
     }
 
-    /// Asks for a linearizable answer, but tries each replica only once and for a second at most.
+    /// Asks for a linearizable answer, but tries each replica only once and for about a second.
     pub(super) async fn read_once(&self, locate: Locate<'_>, op: &Op, deadline: Instant) -> Result<Answer, Error> {
-        let deadline = deadline.min(Instant::now() + HOPELESS_MAX);
+        let deadline = deadline.min(Instant::now() + HOPELESS_MAX + self.dispatcher.replicas().distance());
         let read = PartitionRequest::read(locate, op, None, Serve::LeaderFirst, deadline);
         let reply = self.dispatcher.send(&PartitionRequest { patience: Patience::OneRound, ..read }).await?;
         Ok(reply.result)
@@ -135,7 +136,9 @@ impl<C: Caller> PartitionClient<C> {
         op: &Op,
         deadline: Instant,
     ) -> Result<Answer, Error> {
-        self.dispatcher.replicas().ask(node, partition, op, None, deadline.min(Instant::now() + ATTEMPT_MIN)).await
+        let replicas = self.dispatcher.replicas();
+        let deadline = deadline.min(Instant::now() + ATTEMPT_MIN + replicas.distance());
+        replicas.ask(node, partition, op, None, deadline).await
     }
 
     /// Writes, in the session that `op` has or else in one of this client.
@@ -198,24 +201,28 @@ impl<C: Caller> PartitionClient<C> {
         ahead: &[NodeId],
         deadline: Instant,
     ) -> Result<(NodeId, v1::OpenSessionReply), Error> {
-        let nodes = self.dispatcher.replicas().session_openers(first, ahead);
+        let replicas = self.dispatcher.replicas();
+        let nodes = replicas.session_openers(first, ahead);
         let mut last = match nodes.is_empty() {
             true => Error::new(Reason::NotInitialized, "no node is known yet"),
             false => Error::new(Reason::DeadlineExceeded, "the deadline passed before the write had a session"),
         };
-        let (count, mut unchecked) = (nodes.len(), None);
-        for (asked, node) in (1..).zip(nodes) {
-            let now = Instant::now();
-            if now >= deadline {
-                break;
-            }
-            // A node opens a session without asking others, so it answers at once or not at all. The last node gets all
-            // the time that is left.
-            let soon = if asked == count && unchecked.is_none() { deadline } else { deadline.min(now + ATTEMPT_MIN) };
-            match self.dispatcher.replicas().open_session(node, soon).await {
-                Ok(reply) if reply.clock_unchecked => unchecked = unchecked.or(Some((node, reply))),
-                Ok(reply) => return Ok((node, reply)),
-                Err(error) => last = error,
+        let mut nodes = nodes.into_iter();
+        let mut open = FuturesUnordered::new();
+        let mut unchecked = None;
+        while Instant::now() < deadline {
+            let asked = nodes.next();
+            open.extend(asked.map(|node| replicas.open_session(node, deadline).map(move |reply| (node, reply))));
+            // A node opens a session without asking others. So the next one is soon asked as well.
+            match timeout(ATTEMPT_MIN, open.next()).await {
+                Ok(Some((node, Ok(reply)))) if reply.clock_unchecked => unchecked = unchecked.or(Some((node, reply))),
+                Ok(Some((node, Ok(reply)))) => return Ok((node, reply)),
+                Ok(Some((_, Err(error)))) => last = error,
+                Ok(None) => break,
+                Err(_slow) if nodes.len() == 0 && unchecked.is_some() => break,
+                // A far node cannot have answered yet.
+                Err(_slow) if replicas.distance() >= ATTEMPT_MIN => {}
+                Err(_slow) => asked.into_iter().for_each(|node| replicas.note_silence(node)),
             }
         }
         unchecked.ok_or_else(|| last.outcome(Outcome::NotApplied))

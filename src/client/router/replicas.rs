@@ -18,6 +18,7 @@ use meridian_proto::{
 use std::{
     collections::BTreeSet,
     sync::atomic::{AtomicUsize, Ordering},
+    time::Duration,
 };
 use tokio::time::{Instant, timeout_at};
 
@@ -103,6 +104,21 @@ impl<C: Caller> Replicas<C> {
         self.suspects.remove(node);
     }
 
+    /// Notes that a node has not answered in its turn.
+    pub(super) fn note_silence(&self, node: NodeId) {
+        self.suspects.add(node);
+    }
+
+    /// The known leader of the partition, unless it did not answer lately.
+    pub(super) fn trusted_leader(&self, partition: PartitionId) -> Option<NodeId> {
+        self.routing().leader(partition).map(|leader| leader.node).filter(|node| !self.suspects.contains(*node))
+    }
+
+    /// The time that short waits get in addition: the round trips of a new connection and of its first request.
+    pub(super) fn distance(&self) -> Duration {
+        3 * self.caller.round_trip()
+    }
+
     /// All nodes in the order in which to ask them for a new session: `first` or else the nearest, then the others,
     /// then those that did not answer lately, and last those in `avoided`.
     pub(super) fn session_openers(&self, first: Option<NodeId>, avoided: &[NodeId]) -> Vec<NodeId> {
@@ -119,7 +135,10 @@ impl<C: Caller> Replicas<C> {
     pub(super) async fn open_session(&self, node: NodeId, deadline: Instant) -> Result<v1::OpenSessionReply, Error> {
         let op = Op::OpenSession(v1::OpenSessionRequest {});
         match self.caller.send(node, Outgoing { route: None, op: &op }, deadline).await.map(|reply| reply.result) {
-            Ok(Some(Answer::OpenSession(reply))) => Ok(reply),
+            Ok(Some(Answer::OpenSession(reply))) => {
+                self.note_answer(node);
+                Ok(reply)
+            }
             Ok(Some(Answer::Error(error))) => Err(error.into()),
             Ok(_) => Err(mismatched()),
             Err(error) => {

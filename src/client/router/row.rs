@@ -84,11 +84,11 @@ impl<C: Caller> Router<C> {
         self.partitions().dispatcher.accept_get(first, reply);
     }
 
-    /// Goes on with such a get after any other answer. Spends `op`.
+    /// Goes on with such a get that is slow, or has any other answer. Spends `op`.
     pub(crate) async fn get_after(
         &self,
         op: &mut Op,
-        attempted: Attempted,
+        attempted: Attempted<'_>,
         deadline: Instant,
     ) -> Result<v1::GetReply, Error> {
         let keyspace = self.keyspace(op.keyspace(), deadline).await?;

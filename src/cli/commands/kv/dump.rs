@@ -167,7 +167,7 @@ async fn dump_rows(
     let is_store = is_etcd_store(&options.keyspace);
     let mut writer = if is_store { RowWriter::of_store(format, keys) } else { RowWriter::new(format, keys) };
     writer.first_line().iter().try_for_each(|line| print(line))?;
-    let mut pages = ReadAhead::new(request, args.parallel.reach());
+    let mut pages = ReadAhead::new(request, args.parallel.reach()).over(remote.round_trip());
     let read = |scan: v1::ScanRequest, is_awaited| match is_awaited {
         true => retry(patience, move || remote.scan(scan.clone())).boxed(),
         false => remote.scan(scan).boxed(),

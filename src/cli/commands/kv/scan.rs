@@ -187,7 +187,7 @@ pub async fn scan(
     let mut missing = Vec::new();
     let mut costs = Costs::default();
     let (mut header, mut lost_ends) = (None, LostEnds::default());
-    let mut pages = ReadAhead::new(request, Reach::default());
+    let mut pages = ReadAhead::new(request, Reach::default()).over(remote.round_trip());
     loop {
         let page = pages.next(&remote.client().router().routing().map(), |scan, _| Box::pin(remote.scan(scan))).await?;
         print_rows(&page.rows, keys, args.keys_only, &mut header, output)?;

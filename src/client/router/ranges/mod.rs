@@ -3,6 +3,7 @@
 //! Several partitions are asked at the same time. [`RangeProgress`] decides what to ask next, by what the answers
 //! covered so far, and puts the rows in order. A stream of pages from large partitions goes on with [`ReadAhead`].
 
+mod key_sampler;
 mod read_ahead;
 mod snapshot;
 mod totals;
@@ -263,7 +264,8 @@ impl<C: Caller> Router<C> {
             return Some((page, Pages::Go(cursor)));
         }
         let rest = v1::ScanRequest { page_token: read.next_page_token.clone(), ..cursor.request };
-        Some((page, Pages::Ahead(Box::new(ReadAhead::of_large(rest, self.caller().reach())))))
+        let ahead = ReadAhead::of_large(rest, self.caller().reach(), read).over(self.caller().round_trip());
+        Some((page, Pages::Ahead(Box::new(ahead))))
     }
 
     /// Page tokens that divide the rest of a scan into at most `parts` scans with about equally many partitions, in its

@@ -10,12 +10,20 @@
 //! The map only decides where lanes end. If a partition is split, merged or moved meanwhile, its lane asks whichever has the
 //! keys. A scan of small partitions has one lane, because its pages span several partitions anyway.
 //!
+//! Over a long link, a [`KeySampler`] divides the rest into lanes of one page each. Over a thin link, a [`Window`] lets fewer
+//! lanes ask at the same time.
+//!
 //! Invariants:
 //! * pages are returned in order, each with a token that continues the whole scan;
 //! * no lane but the first asks while the waiting pages take the budget;
 //! * an error counts only if the caller was waiting for that page from the beginning. Otherwise the page is asked for again.
 
-use crate::{progress::page_token, query, router::reach::Reach};
+use super::key_sampler::KeySampler;
+use crate::{
+    progress::page_token,
+    query,
+    router::{Reach, Window},
+};
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use meridian_base::{
@@ -24,10 +32,17 @@ use meridian_base::{
 };
 use meridian_placement::Map;
 use meridian_proto::v1;
-use std::collections::VecDeque;
+use std::{collections::VecDeque, time::Duration};
+use tokio::time::Instant;
 
 /// Reading ahead begins after this many full pages in a row that each came from one partition.
 pub(super) const LARGE_AFTER_PAGES: usize = 2;
+/// From this round trip on, it pays to sample keys.
+const LONG_LINK: Duration = Duration::from_millis(20);
+/// Pages in flight at first.
+const PAGES_FIRST: usize = 2;
+/// The time that a page should take, besides its round trip.
+const PAGE_TIME: Duration = Duration::from_secs(1);
 
 struct Lane {
     /// Its keys that were not read yet. `None`: all were read.
@@ -47,8 +62,20 @@ impl Lane {
     }
 }
 
-/// The number of a lane, whether the caller waits for the page, and the page.
-type Arrival = (usize, bool, Result<v1::ScanReply, Error>);
+/// The sender of a request.
+#[derive(Clone, Copy)]
+enum Asker {
+    /// `in_flight` counts this request, too.
+    Lane {
+        number: usize,
+        is_awaited: bool,
+        asked: Instant,
+        in_flight: usize,
+    },
+    Sampler,
+}
+
+type Arrival = (Asker, Result<v1::ScanReply, Error>);
 
 /// The pages of one scan.
 pub struct ReadAhead<'a> {
@@ -63,6 +90,11 @@ pub struct ReadAhead<'a> {
     flight: FuturesUnordered<BoxFuture<'a, Arrival>>,
     waiting_bytes: usize,
     large_pages: usize,
+    /// Rows in the last page before the lanes began.
+    page_rows: usize,
+    round_trip: Duration,
+    window: Window,
+    sampler: Option<KeySampler>,
 }
 
 impl std::fmt::Debug for ReadAhead<'_> {
@@ -75,13 +107,31 @@ impl<'a> ReadAhead<'a> {
     /// Begins a scan, or continues it at its token.
     #[must_use]
     pub fn new(request: v1::ScanRequest, reach: Reach) -> Self {
-        let (lanes, whole, flight) = (VecDeque::new(), Span::all(), FuturesUnordered::new());
-        Self { request, reach, lanes, first: 0, whole, flight, waiting_bytes: 0, large_pages: 0 }
+        Self {
+            request,
+            reach,
+            lanes: VecDeque::new(),
+            first: 0,
+            whole: Span::all(),
+            flight: FuturesUnordered::new(),
+            waiting_bytes: 0,
+            large_pages: 0,
+            page_rows: 0,
+            round_trip: Duration::ZERO,
+            window: Window::new(PAGES_FIRST, PAGE_TIME),
+            sampler: None,
+        }
     }
 
     /// The same for a scan whose last pages were [large](is_large).
-    pub(super) fn of_large(request: v1::ScanRequest, reach: Reach) -> Self {
-        Self { large_pages: LARGE_AFTER_PAGES, ..Self::new(request, reach) }
+    pub(super) fn of_large(request: v1::ScanRequest, reach: Reach, last: &v1::ScanReply) -> Self {
+        Self { large_pages: LARGE_AFTER_PAGES, page_rows: rows_of(last), ..Self::new(request, reach) }
+    }
+
+    /// Sets the round trip to the cluster.
+    #[must_use]
+    pub fn over(self, round_trip: Duration) -> Self {
+        Self { round_trip, window: Window::new(PAGES_FIRST, PAGE_TIME + round_trip), ..self }
     }
 
     /// The next page. The last one has no token; after it or an error, this must not be called again.
@@ -102,11 +152,13 @@ impl<'a> ReadAhead<'a> {
         if self.lanes.is_empty() {
             let page = read(self.request.clone(), true).await?;
             self.large_pages = if is_large(&page) { self.large_pages + 1 } else { 0 };
+            self.page_rows = rows_of(&page);
             self.request.page_token = page.next_page_token.clone();
             return Ok(page);
         }
         let mut reads = Vec::new();
         loop {
+            self.add_sampled_lanes();
             self.ask(&read);
             // This also sends the new requests.
             if let Some(arrival) = self.flight.next().now_or_never().flatten() {
@@ -138,41 +190,86 @@ impl<'a> ReadAhead<'a> {
         if self.lanes.is_empty() {
             let Some(rest) = page_token::rest_of(&self.request.page_token) else { return };
             self.whole = rest.clone();
+            let partitions = map.overlapping(keyspace.id, &rest).take(self.reach.partitions).count();
+            self.sampler =
+                self.should_sample(partitions).then(|| KeySampler::new(&self.request, &rest, self.page_rows));
             self.lanes.push_back(Lane::of(rest, reverse));
         }
-        while self.lanes.len() <= self.reach.partitions
-            && let Some(last) = self.lanes.back().filter(|last| !last.is_asking && last.pages.is_empty())
-            && let Some(rest) = last.left.clone()
+        while self.sampler.is_none()
+            && let Some(rest) = self.rest_to_divide()
         {
             let mut partitions = map.overlapping(keyspace.id, &rest);
             let Some(next) = (if reverse { partitions.next_back() } else { partitions.next() }) else { return };
-            let own = rest.intersect(&next.span);
-            let after = if reverse { Span::new(rest.start, Some(own.start.clone())) } else { after(&own, &rest) };
-            self.lanes.pop_back();
-            self.lanes.push_back(Lane::of(own, reverse));
-            // An empty last lane lets the last partition read ahead, too.
-            self.lanes.push_back(Lane {
-                left: Some(after.clone()).filter(|span| !span.is_empty()),
-                ..Lane::of(after, reverse)
-            });
+            self.add_lane(&rest, &next.span);
         }
+    }
+
+    /// Whether sampled keys give at least as many pages in a round trip as this many partitions do. The pages of a
+    /// difference have only a few of the keys.
+    fn should_sample(&self, partitions: usize) -> bool {
+        let pages = (query::PAGE_ROWS_MAX as usize).checked_div(self.page_rows).unwrap_or(0);
+        let has_all_values = !self.request.keys_only && self.request.since.is_none_or(|since| since == 0);
+        self.round_trip >= LONG_LINK && has_all_values && pages >= partitions.max(2)
+    }
+
+    /// Moves the next pages from the last lane into lanes of their own.
+    fn add_sampled_lanes(&mut self) {
+        while let Some(rest) = self.rest_to_divide()
+            && let Some(bound) = self.sampler.as_mut().and_then(KeySampler::next_bound)
+        {
+            let next = if self.is_reverse() { Span::new(bound, None) } else { Span::new(Bytes::new(), Some(bound)) };
+            self.add_lane(&rest, &next);
+        }
+        self.sampler.take_if(|sampler| !sampler.has_more());
+    }
+
+    /// The keys of the last lane, if another lane may take some of them.
+    fn rest_to_divide(&self) -> Option<Span> {
+        let has_room = self.lanes.len() <= self.reach.partitions;
+        self.lanes.back().filter(|last| has_room && !last.is_asking && last.pages.is_empty())?.left.clone()
+    }
+
+    /// Gives the keys of the last lane that lie in `next` a lane of their own.
+    fn add_lane(&mut self, rest: &Span, next: &Span) {
+        let reverse = self.is_reverse();
+        let own = rest.intersect(next);
+        let after = if reverse { Span::new(rest.start.clone(), Some(own.start.clone())) } else { after(&own, rest) };
+        self.lanes.pop_back();
+        self.lanes.push_back(Lane::of(own, reverse));
+        // An empty last lane lets the last partition read ahead, too.
+        let left = Some(after.clone()).filter(|span| !span.is_empty());
+        self.lanes.push_back(Lane { left, ..Lane::of(after, reverse) });
     }
 
     fn ask(&mut self, read: &impl Fn(v1::ScanRequest, bool) -> BoxFuture<'a, Result<v1::ScanReply, Error>>) {
+        if let Some(request) = self.sampler.as_mut().and_then(KeySampler::ask) {
+            self.flight.push(Box::pin(read(request, false).map(|keys| (Asker::Sampler, keys))));
+        }
         let ahead = self.lanes.len() - 1;
-        for (at, lane) in self.lanes.iter_mut().enumerate() {
+        let mut in_flight = self.lanes.iter().filter(|lane| lane.is_asking).count();
+        // The last lane waits for the sampler to divide it.
+        let askers = if self.sampler.is_some() { ahead } else { ahead + 1 };
+        for (at, lane) in self.lanes.iter_mut().enumerate().take(askers) {
             let is_awaited = at == 0 && lane.pages.is_empty();
-            let may_ask = is_awaited || at < ahead && !lane.has_failed && self.waiting_bytes < self.reach.bytes_max;
+            let has_room = self.waiting_bytes < self.reach.bytes_max && in_flight < self.window.pieces();
+            let may_ask = is_awaited || at < ahead && !lane.has_failed && has_room;
             let Some(left) = lane.left.as_ref().filter(|_| may_ask && !lane.is_asking) else { continue };
             let page_token = page_token::with_rest(&self.request.page_token, left);
-            let (number, page) =
-                (self.first + at, read(v1::ScanRequest { page_token, ..self.request.clone() }, is_awaited));
-            (lane.is_asking, lane.has_failed) = (true, false);
-            self.flight.push(Box::pin(page.map(move |page| (number, is_awaited, page))));
+            let page = read(v1::ScanRequest { page_token, ..self.request.clone() }, is_awaited);
+            lane.is_asking = true;
+            lane.has_failed = false;
+            in_flight += 1;
+            let asker = Asker::Lane { number: self.first + at, is_awaited, asked: Instant::now(), in_flight };
+            self.flight.push(Box::pin(page.map(move |page| (asker, page))));
         }
     }
 
-    fn receive(&mut self, (number, was_awaited, page): Arrival) -> Result<(), Error> {
+    fn receive(&mut self, (asker, page): Arrival) -> Result<(), Error> {
+        let Asker::Lane { number, is_awaited, asked, in_flight } = asker else {
+            self.sampler.as_mut().expect("a sampler stays while it asks").receive(page.ok());
+            return Ok(());
+        };
+        self.window.record(in_flight, asked.elapsed());
         let lane = &mut self.lanes[number - self.first];
         lane.is_asking = false;
         match page {
@@ -181,7 +278,7 @@ impl<'a> ReadAhead<'a> {
                 self.waiting_bytes += bytes_of(&page);
                 lane.pages.push_back((page, lane.left.clone()));
             }
-            Err(error) if was_awaited => return Err(error),
+            Err(error) if is_awaited => return Err(error),
             Err(_) => lane.has_failed = true,
         }
         Ok(())
@@ -230,6 +327,12 @@ pub(super) fn may_read_ahead(scan: &v1::ScanRequest, layout: &Layout) -> bool {
 pub(super) fn is_large(page: &v1::ScanReply) -> bool {
     page.reads.first().map(|read| read.partition) == page.reads.last().map(|read| read.partition)
         && !page.next_page_token.is_empty()
+}
+
+/// The rows of a page, which may be packed.
+fn rows_of(page: &v1::ScanReply) -> usize {
+    let counted = page.reads.iter().filter_map(|read| read.scan).map(|cost| cost.rows as usize);
+    page.rows.len().max(counted.sum())
 }
 
 fn bytes_of(page: &v1::ScanReply) -> usize {

@@ -15,6 +15,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 mod ranges;
+mod slow;
 mod watch;
 
 type TestRouter = Router<Arc<FakeCluster>>;

@@ -1,0 +1,77 @@
+//! Finds out where the next pages of a scan begin, so that several pages of one partition can be read at once.
+//!
+//! The request for a page needs the last key of the page before, so a long link carries one page in each round trip. The
+//! sampler goes ahead of the scan and reads only keys, 10,000 at a time. It keeps one key for each page.
+//!
+//! These keys only divide the range. If rows change meanwhile, a part takes two pages, or has fewer rows.
+
+use crate::query;
+use bytes::Bytes;
+use meridian_base::key::Span;
+use meridian_proto::v1;
+use std::collections::VecDeque;
+
+/// The sampler reads on when it knows fewer bounds than this.
+const BOUNDS_AHEAD: usize = 16;
+
+/// The bounds between the next pages of one scan.
+pub(super) struct KeySampler {
+    /// The next request. `None`: there are no more keys, or a request has failed.
+    request: Option<v1::ScanRequest>,
+    is_asking: bool,
+    rows_per_part: usize,
+    /// Rows since the last bound.
+    rows: usize,
+    bounds: VecDeque<Bytes>,
+}
+
+impl KeySampler {
+    /// For the `rest` of a scan whose pages have this many rows.
+    pub(super) fn new(scan: &v1::ScanRequest, rest: &Span, page_rows: usize) -> Self {
+        let eventual = v1::ReadOptions { consistency: v1::Consistency::Eventual as i32, ..Default::default() };
+        let request = v1::ScanRequest {
+            keyspace: scan.keyspace.clone(),
+            range: Some(query::range_of_span(rest)),
+            order: scan.order,
+            keys_only: true,
+            page_rows: query::PAGE_ROWS_MAX,
+            options: Some(eventual),
+            ..Default::default()
+        };
+        // With some room, so that one page reaches the end of its part.
+        let rows_per_part = (page_rows * 9 / 10).max(1);
+        Self { request: Some(request), is_asking: false, rows_per_part, rows: 0, bounds: VecDeque::new() }
+    }
+
+    /// The request to send now, if any. Pass its answer to [`Self::receive`].
+    pub(super) fn ask(&mut self) -> Option<v1::ScanRequest> {
+        let request = self.request.as_ref().filter(|_| !self.is_asking && self.bounds.len() < BOUNDS_AHEAD)?;
+        self.is_asking = true;
+        Some(request.clone())
+    }
+
+    /// Takes the answer, or `None` after an error.
+    pub(super) fn receive(&mut self, page: Option<v1::ScanReply>) {
+        let v1::ScanReply { rows, next_page_token: page_token, .. } = page.unwrap_or_default();
+        for row in rows {
+            if self.rows == self.rows_per_part {
+                self.bounds.push_back(row.key);
+                self.rows = 0;
+            }
+            self.rows += 1;
+        }
+        let request = self.request.take().filter(|_| !page_token.is_empty());
+        self.request = request.map(|request| v1::ScanRequest { page_token, ..request });
+        self.is_asking = false;
+    }
+
+    /// The next bound, in the order of the scan.
+    pub(super) fn next_bound(&mut self) -> Option<Bytes> {
+        self.bounds.pop_front()
+    }
+
+    /// Whether more bounds may follow.
+    pub(super) fn has_more(&self) -> bool {
+        self.request.is_some() || !self.bounds.is_empty()
+    }
+}

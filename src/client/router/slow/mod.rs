@@ -1,0 +1,13 @@
+//! Tells slow nodes and links from dead ones.
+//!
+//! | file | what it does |
+//! |---|---|
+//! | `reminder` | wakes a request that has waited for a while |
+//! | `open_attempts` | waits for a slow attempt, and decides when to ask another node as well |
+//! | `pings` | asks nodes whether they are alive, and who leads |
+//! | `window` | limits the pieces of a transfer that are in flight |
+
+pub(super) mod open_attempts;
+pub(super) mod pings;
+pub mod reminder;
+pub(super) mod window;

@@ -1,0 +1,169 @@
+//! Slow nodes, long links and links that are down.
+
+use super::{FakeCluster, in_5_s, put_of};
+use crate::{
+    router::{Caller, Outgoing, Question, Router},
+    routing::Routing,
+};
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use meridian_base::{
+    error::{Error, Outcome, Reason},
+    key::{Layout, NodeId},
+};
+use meridian_proto::{
+    op::{self, Op},
+    v1,
+};
+use std::{sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// The way to a cluster with one partition, which node 1 leads.
+struct Way {
+    fake: Arc<FakeCluster>,
+    /// Added to each answer.
+    delay: Duration,
+    /// Added to the answers of node 1 to writes.
+    commit_time: Duration,
+    /// What the client has measured.
+    round_trip: Duration,
+    /// Whether only other nodes reach node 1.
+    is_leader_hidden: bool,
+}
+
+impl Way {
+    fn new() -> Self {
+        let fake = FakeCluster::new(Layout::Ordered, &[]);
+        fake.state.lock().level = meridian_base::feature::Level::FIFTH;
+        fake.state.lock().version += 1;
+        fake.publish();
+        let zero = Duration::ZERO;
+        Self { fake, delay: zero, commit_time: zero, round_trip: zero, is_leader_hidden: false }
+    }
+
+    /// Makes a put. Returns the nodes that have got it.
+    async fn put(self) -> Vec<u64> {
+        let router = Router::new(self);
+        router.execute_op(&mut put_of("a").into(), in_5_s()).await.unwrap();
+        let state = router.caller().fake.state.lock();
+        assert_eq!(state.applied[b"a".as_ref()], 1);
+        state.calls.iter().map(|(node, _)| *node).collect()
+    }
+}
+
+impl Caller for Way {
+    async fn call(&self, to: NodeId, question: Question<'_>, deadline: Instant) -> Result<v1::Reply, Error> {
+        question.send_by(self, to, deadline).await
+    }
+
+    async fn send(&self, to: NodeId, request: Outgoing<'_>, deadline: Instant) -> Result<op::Reply, Error> {
+        if self.is_leader_hidden && to == NodeId(1) {
+            return Err(Error::new(Reason::Unreachable, "no route").outcome(Outcome::NotApplied));
+        }
+        let is_put = matches!(request.op, Op::Put(_));
+        if is_put && request.route.is_none() {
+            let route = Some(v1::Route { partition: 1, tokens: None });
+            return self.fake.send(NodeId(1), Outgoing { route, ..request }, deadline).await;
+        }
+        let reply = self.fake.send(to, request, deadline).await;
+        let time = if is_put && to == NodeId(1) { self.delay + self.commit_time } else { self.delay };
+        let late = |_| Error::new(Reason::DeadlineExceeded, "late").outcome(Outcome::Unknown);
+        timeout_at(deadline, sleep(time)).await.map_err(late)?;
+        reply
+    }
+
+    fn routing(&self) -> &Routing {
+        &self.fake.routing
+    }
+
+    async fn refresh(&self, _than: u64) {}
+
+    fn prefer(&self) -> Option<NodeId> {
+        None
+    }
+
+    fn round_trip(&self) -> Duration {
+        self.round_trip
+    }
+
+    fn may_omit_route(&self) -> bool {
+        true
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_leader_gets_a_write_once_and_has_the_whole_deadline() {
+    assert_eq!(Way { commit_time: Duration::from_millis(4_800), ..Way::new() }.put().await, [1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_answers_count_for_a_session_and_a_write() {
+    assert_eq!(Way { delay: Duration::from_secs(2), ..Way::new() }.put().await, [1, 2, 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_far_client_sends_a_write_once() {
+    let round_trip = Duration::from_millis(600);
+    assert_eq!(Way { delay: 3 * round_trip, round_trip, ..Way::new() }.put().await, [1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_follows_the_successor_of_a_frozen_or_a_live_leader() {
+    for is_frozen in [true, false] {
+        let way = Way { commit_time: Duration::from_secs(60), ..Way::new() };
+        let fake = Arc::clone(&way.fake);
+        let began = Instant::now();
+        let elect = async {
+            sleep(Duration::from_millis(100)).await;
+            fake.state.lock().silent.extend(is_frozen.then_some(1));
+            sleep(Duration::from_millis(800)).await;
+            fake.state.lock().lead(0, Some(3));
+        };
+        assert_eq!(tokio::join!(way.put(), elect).0, [1, 3]);
+        assert!(began.elapsed() <= Duration::from_millis(1_250), "{:?}", began.elapsed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_does_not_wait_for_a_live_leader_that_has_lost_its_quorum() {
+    let router = Router::new(Way { commit_time: Duration::from_secs(60), ..Way::new() });
+    router.caller().fake.state.lock().no_quorum.insert(1);
+    router.caller().fake.state.lock().down = [2, 3].into();
+    let began = Instant::now();
+    let error = router.execute_op(&mut put_of("a").into(), in_5_s()).await.unwrap_err();
+    assert_eq!(error.outcome, Some(Outcome::Unknown), "its attempt is still open");
+    assert!(began.elapsed() < Duration::from_secs(2), "{:?}", began.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_forwards_a_write_to_a_leader_that_the_client_cannot_reach() {
+    assert_eq!(Way { is_leader_hidden: true, ..Way::new() }.put().await.last(), Some(&1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_scan_over_a_long_link_reads_several_pages_of_a_partition_at_once() {
+    let round_trip = Duration::from_millis(70);
+    let router = Router::new(Way { delay: round_trip, round_trip, ..Way::new() });
+    let state = &router.caller().fake.state;
+    (0..12_000).for_each(|n| state.lock().put(format!("{n:05}"), ""));
+    for (order, prefix) in [(v1::Order::Ascending, "07000a"), (v1::Order::Descending, "03000a")] {
+        let began = Instant::now();
+        let scan = v1::ScanRequest { page_rows: 100, order: order as i32, ..Default::default() };
+        let mut pages = std::pin::pin!(router.scan_pages(scan, Duration::from_secs(5)).enumerate());
+        let mut keys: Vec<Bytes> = Vec::new();
+        while let Some((number, page)) = pages.next().await {
+            keys.extend(page.unwrap().rows.into_iter().map(|row| row.key));
+            if number == 10 {
+                // The keys of this part were sampled already.
+                (0..300).for_each(|n| state.lock().put(format!("{prefix}{n}"), ""));
+                state.lock().split(&prefix.into(), false);
+                router.caller().fake.publish();
+            }
+        }
+        if order == v1::Order::Descending {
+            keys.reverse();
+        }
+        assert!(keys.iter().eq(state.lock().rows.keys()));
+        assert!(began.elapsed() < 40 * round_trip, "{:?} for 120 pages", began.elapsed());
+    }
+}
