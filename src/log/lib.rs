@@ -12,6 +12,7 @@
 //! | [`memory`] | the log in memory, also as the simulated disk of tests |
 //! | [`snapshots`] | the snapshots, on disk and in memory |
 //! | [`reserve`] | holds room for the time when the disk is full |
+//! | `waits` | tells a disk that hangs from a slow one |
 //! | `pacing` | makes background writes pause, so that the log has the disk for most of the time |
 //!
 //! Invariants:
@@ -29,6 +30,9 @@ pub mod segments;
 pub mod snapshots;
 #[cfg(test)]
 mod testing;
+mod waits;
+
+pub use waits::DiskWait;
 
 use bytes::Bytes;
 use meridian_base::key::{PartitionId, ReplicaId};
@@ -151,6 +155,13 @@ pub trait LogEngine: Send + Sync + 'static {
     /// # Errors
     /// When the stored bytes are damaged or cannot be read. The error names the place.
     fn recover(&self) -> io::Result<BTreeMap<(PartitionId, ReplicaId), Recovered>>;
+
+    /// How long the log has been waiting for its disk.
+    fn disk_wait(&self) -> DiskWait;
+
+    /// Begins a sync unless the log is busy, so that [`Self::disk_wait`] also shows a hung disk of an idle node. Adds no
+    /// record, and does not wait.
+    fn probe(&self);
 
     /// Says whether room on the disk is scarce. The log then gives up all files that it can do without.
     fn set_scarce(&self, _is_scarce: bool) {}

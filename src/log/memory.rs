@@ -15,7 +15,8 @@
 //! * everything follows from the order of calls and the given seeds.
 
 use super::{
-    EntryBytes, LogEngine, NodeMeta, OnDurable, OnRead, Record, Recovered, ReplicaKey, extent::Extent, report,
+    DiskWait, EntryBytes, LogEngine, NodeMeta, OnDurable, OnRead, Record, Recovered, ReplicaKey, extent::Extent,
+    report, waits::Waits,
 };
 use bytes::Bytes;
 use meridian_base::{
@@ -88,6 +89,9 @@ struct Disk {
     full: bool,
     /// No sync ends before this.
     stalled_until: Option<Instant>,
+    waits: Waits,
+    /// Whether the next sync is to run even without records.
+    is_probed: bool,
     failed: Option<Failed>,
     /// What is on the disk without the page cache. Set only with a planted bug: a sync had failed, and the node started
     /// again without writing the records of that sync again.
@@ -187,10 +191,12 @@ impl MemoryLog {
     pub async fn run(&self, time: SyncTime) {
         loop {
             let count = self.ready();
-            if count == 0 {
+            let is_probed = std::mem::take(&mut self.disk.lock().is_probed);
+            if count == 0 && !is_probed {
                 self.submitted.notified().await;
                 continue;
             }
+            self.disk.lock().waits.begin();
             let mut rng = env::ScopeRng;
             let (min, max) = match rng.random_bool(time.slow_share.clamp(0.0, 1.0)) {
                 true => (time.max, time.slow_max),
@@ -200,6 +206,7 @@ impl MemoryLog {
             while let Some(until) = self.stalled_until() {
                 sleep_until(until).await;
             }
+            self.disk.lock().waits.end();
             self.sync_first(count);
         }
     }
@@ -304,6 +311,7 @@ impl MemoryLog {
         let mut disk = self.disk.lock();
         let waiting = std::mem::take(&mut disk.waiting);
         let failed = disk.failed.take();
+        disk.waits = Waits::default();
         (disk.fail_next, disk.stalled_until) = (None, None);
         let (records, dones): (Vec<_>, Vec<_>) =
             waiting.into_iter().map(|Waiting { key, record, done }| ((key, record), done)).unzip();
@@ -397,6 +405,18 @@ impl LogEngine for MemoryLog {
             within(live, bytes_max).cloned().collect()
         };
         done(Ok(entries));
+    }
+
+    fn disk_wait(&self) -> DiskWait {
+        self.disk.lock().waits.current()
+    }
+
+    /// Syncs only a disk that is stalled, because another one has nothing to show.
+    fn probe(&self) {
+        if self.stalled_until().is_some() {
+            self.disk.lock().is_probed = true;
+            self.submitted.notify_one();
+        }
     }
 
     /// A simulated disk returns only the records that were synced.

@@ -213,6 +213,15 @@ impl Files {
         Ok(())
     }
 
+    /// Writes a zero where the next frame will begin, and syncs it. A sync without a write may not reach the disk.
+    pub(super) fn probe(&self) -> io::Result<()> {
+        // Some file systems need room even to overwrite a byte.
+        if self.len() < self.size && !self.is_scarce {
+            self.write_at(&[0], self.len())?;
+        }
+        self.current.sync_data()
+    }
+
     fn sync(&self, began: Instant) -> io::Result<()> {
         self.current.sync_data()?;
         let took = began.elapsed();

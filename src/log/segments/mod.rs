@@ -60,7 +60,7 @@ pub use files::SPARE_FILE;
 pub use queue::{QUEUE_BYTES_MAX, SYNC_BYTES_MAX};
 pub use writer::SEGMENTS_KEPT;
 
-use super::{LogEngine, NodeMeta, OnDurable, OnRead, Record, Recovered, ReplicaKey, reserve::Reserve};
+use super::{DiskWait, LogEngine, NodeMeta, OnDurable, OnRead, Record, Recovered, ReplicaKey, reserve::Reserve};
 use bytes::Bytes;
 use files::Files;
 use meridian_base::key::{PartitionId, ReplicaId};
@@ -151,16 +151,18 @@ impl SegmentLog {
 
     fn start(dir: PathBuf, options: SegmentOptions, files: Files, mut found: LogOnDisk) -> io::Result<Self> {
         let SegmentOptions { segment_bytes, write_stall_max, on_fatal, control, reserve: _ } = options;
-        let on_stall = {
-            let dir = dir.clone();
+        let queue = Arc::new(Queue::new(found.all_recovered()));
+        // A thread, because callers that wait for a full queue can block all threads of the async runtime.
+        thread::Builder::new().name("log-watchdog".into()).spawn({
+            let queue = Arc::clone(&queue);
+            let error = io::Error::new(io::ErrorKind::TimedOut, format!("log in {}: a write hangs", dir.display()));
             move || {
-                let why = format!("log in {}: a write hangs", dir.display());
-                let error = io::Error::new(io::ErrorKind::TimedOut, why);
-                tracing::error!(%error, "the log cannot be written: this node stops");
-                on_fatal(&error);
+                if queue.wait_for_stall(write_stall_max) {
+                    tracing::error!(%error, "the log cannot be written: this node stops");
+                    on_fatal(&error);
+                }
             }
-        };
-        let queue = Arc::new(Queue::new(found.all_recovered(), write_stall_max, Box::new(on_stall)));
+        })?;
         let meta: Meta = Arc::new(Mutex::new(std::mem::take(&mut found.meta)));
         let syncs = Arc::clone(&files.syncs);
         let writer = Writer::new((files, found), Arc::clone(&meta), segment_bytes, on_fatal, control);
@@ -209,6 +211,14 @@ impl LogEngine for SegmentLog {
 
     fn recover(&self) -> io::Result<BTreeMap<ReplicaKey, Recovered>> {
         self.queue.take_recovered().map_or_else(|| self.push_and_wait(Job::Recover), Ok)
+    }
+
+    fn disk_wait(&self) -> DiskWait {
+        self.queue.disk_wait()
+    }
+
+    fn probe(&self) {
+        self.queue.probe();
     }
 
     fn set_scarce(&self, is_scarce: bool) {

@@ -1,13 +1,12 @@
 //! The queue between the callers of the log and the thread that writes it.
 
 use super::{
-    super::{OnDurable, OnRead, Record, ReplicaKey},
+    super::{DiskWait, OnDurable, OnRead, Record, ReplicaKey, waits::Waits},
     read::AllRecovered,
 };
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use std::{collections::VecDeque, io, ops::Range, sync::mpsc::SyncSender, time::Duration};
-use tokio::time::Instant;
 
 /// Most bytes of records that wait for the disk. If there are more, the disk is much too slow, and callers have to
 /// wait.
@@ -18,6 +17,9 @@ pub const SYNC_BYTES_MAX: usize = 16 << 20;
 
 /// Bytes that a job counts besides its payload.
 const JOB_BYTES: usize = 64;
+
+/// How often the writer is checked within the longest time for a batch.
+const STALL_CHECKS: u32 = 30;
 
 /// A task for the writer.
 pub(super) enum Job {
@@ -31,6 +33,8 @@ pub(super) enum Job {
     Recover(SyncSender<io::Result<AllRecovered>>),
     /// Says whether room on the disk is scarce.
     Scarce(bool),
+    /// Finds out whether the disk answers.
+    Probe,
 }
 
 impl Job {
@@ -48,7 +52,7 @@ impl Job {
                 Record::Truncate { .. } | Record::Tombstone => 0,
             },
             Self::Meta { value, .. } => value.len(),
-            Self::Read { .. } | Self::Recover(_) | Self::Scarce(_) => 0,
+            Self::Read { .. } | Self::Recover(_) | Self::Scarce(_) | Self::Probe => 0,
         };
         payload + JOB_BYTES
     }
@@ -61,9 +65,8 @@ pub(super) struct Queue {
     filled: Condvar,
     /// Notified when the writer has taken jobs, or the queue is closed.
     emptied: Condvar,
-    /// If the writer needs longer for a batch, the write counts as failed and `on_stall` runs.
-    write_stall_max: Duration,
-    on_stall: Box<dyn Fn() + Send + Sync>,
+    /// Notified when the writer has done its last job.
+    ended: Condvar,
 }
 
 #[derive(Default)]
@@ -71,30 +74,25 @@ struct State {
     jobs: VecDeque<Job>,
     bytes: usize,
     closed: bool,
-    /// When the writer took the batch that it is working on.
-    busy_since: Option<Instant>,
+    has_ended: bool,
+    /// How long the writer works on its batches.
+    waits: Waits,
     /// What was found when the log was opened, until it is asked for or outdated.
     recovered: Option<AllRecovered>,
 }
 
 impl Queue {
-    pub(super) fn new(
-        recovered: AllRecovered,
-        write_stall_max: Duration,
-        on_stall: Box<dyn Fn() + Send + Sync>,
-    ) -> Self {
+    pub(super) fn new(recovered: AllRecovered) -> Self {
         let state = Mutex::new(State { recovered: Some(recovered), ..State::default() });
-        Self { state, filled: Condvar::new(), emptied: Condvar::new(), write_stall_max, on_stall }
+        Self { state, filled: Condvar::new(), emptied: Condvar::new(), ended: Condvar::new() }
     }
 
     /// Adds a job. If the queue is full and `may_wait`, waits until the writer has taken jobs.
     pub(super) fn push(&self, job: Job, may_wait: bool) {
         let mut state = self.state.lock();
         while may_wait && state.bytes >= QUEUE_BYTES_MAX && !state.closed {
-            self.emptied.wait_for(&mut state, self.write_stall_max);
-            self.check_stall(&mut state);
+            self.emptied.wait(&mut state);
         }
-        self.check_stall(&mut state);
         state.recovered = None;
         state.bytes += job.bytes();
         // A hint is written together with the next other record.
@@ -106,12 +104,32 @@ impl Queue {
         }
     }
 
-    /// Runs `on_stall`, once, if the writer has been busy with one batch for too long.
-    fn check_stall(&self, state: &mut State) {
-        if state.busy_since.is_some_and(|since| since.elapsed() > self.write_stall_max) {
-            state.busy_since = None;
-            (self.on_stall)();
+    /// Adds a probe, unless the writer is busy.
+    pub(super) fn probe(&self) {
+        let mut state = self.state.lock();
+        if state.waits.current().running.is_zero() {
+            state.bytes += Job::Probe.bytes();
+            state.jobs.push_back(Job::Probe);
+            self.filled.notify_one();
         }
+    }
+
+    pub(super) fn disk_wait(&self) -> DiskWait {
+        self.state.lock().waits.current()
+    }
+
+    /// Blocks until the writer has been busy with one batch for `stall_max`, and returns true. Returns false when the
+    /// writer has done its last job.
+    pub(super) fn wait_for_stall(&self, stall_max: Duration) -> bool {
+        let pause = stall_max / STALL_CHECKS;
+        let mut stalled = Duration::ZERO;
+        let mut state = self.state.lock();
+        while !state.has_ended && stalled < stall_max {
+            self.ended.wait_for(&mut state, pause);
+            // Time in which the whole process was paused does not count.
+            stalled = state.waits.current().running.min(stalled + pause);
+        }
+        !state.has_ended
     }
 
     /// What was found when the log was opened, if nothing has been submitted since and nobody has asked before.
@@ -131,9 +149,11 @@ impl Queue {
     /// empty.
     pub(super) fn take(&self, patience: Option<Duration>) -> Option<Vec<Job>> {
         let mut state = self.state.lock();
-        state.busy_since = None;
+        state.waits.end();
         while state.jobs.is_empty() {
             if state.closed {
+                state.has_ended = true;
+                self.ended.notify_all();
                 return None;
             }
             let Some(patience) = patience else {
@@ -153,7 +173,7 @@ impl Queue {
             taken.extend(state.jobs.pop_front());
         }
         state.bytes -= bytes;
-        state.busy_since = Some(Instant::now());
+        state.waits.begin();
         drop(state);
         self.emptied.notify_all();
         Some(taken)

@@ -329,11 +329,23 @@ fn a_write_that_hangs_is_fatal() {
     let hang = move |_| hung.recv().unwrap();
     log.submit(A.0, A.1, append(0, 1), Some(Box::new(hang)));
     while FATAL.load(Ordering::SeqCst) == 0 {
-        log.submit(A.0, A.1, Record::Committed("c".into()), None);
-        thread::yield_now();
+        thread::sleep(Duration::from_millis(1));
     }
     release.send(()).unwrap();
     log.recover().unwrap();
+}
+
+#[test]
+fn probes_change_no_record() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = open(dir.path());
+    for index in 0..20 {
+        put(&log, A, append(index, 1)).unwrap();
+        log.push(Job::Probe);
+        log.recover().unwrap();
+    }
+    drop(log);
+    assert_eq!(open(dir.path()).recover().unwrap()[&A].entries.len(), 20);
 }
 
 #[test]

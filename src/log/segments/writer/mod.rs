@@ -119,6 +119,7 @@ impl Writer {
     fn write(&mut self, jobs: Vec<Job>) {
         let mut follow_ups = Vec::with_capacity(jobs.len());
         let mut sync = false;
+        let is_probed = jobs.iter().any(|job| matches!(job, Job::Probe));
         for job in jobs {
             let (follow_up, wants_sync) = self.stage(job);
             sync |= wants_sync;
@@ -153,7 +154,18 @@ impl Writer {
             // After the callbacks, so that nobody waits for it.
             let result = self.clean_up();
             let _ = self.or_fatal(result);
+        } else if is_probed && !self.failed {
+            self.probe();
         }
+    }
+
+    fn probe(&mut self) {
+        if let Some(control) = &self.control {
+            // A probe needs no room.
+            let _full = control.before_sync();
+        }
+        let probed = self.files.probe();
+        let _ = self.or_fatal(probed);
     }
 
     /// Adds a job to the frame. Returns what to do afterwards, and whether the frame must be synced for it.
@@ -189,6 +201,7 @@ impl Writer {
             }
             Job::Read { key, indexes, bytes_max, done } => (FollowUp::Read { key, indexes, bytes_max, done }, false),
             Job::Recover(to) => (FollowUp::Recover(to), false),
+            Job::Probe => (FollowUp::Record(ReplicaKey::default(), Ok(()), None), false),
             Job::Scarce(is_scarce) => {
                 self.files.is_scarce = is_scarce;
                 self.shrink_if_scarce();
