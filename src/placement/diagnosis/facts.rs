@@ -56,6 +56,14 @@ pub struct NodeFacts {
     pub is_disk_full: bool,
     /// The mean time of its latest syncs, in milliseconds, if it is long enough to slow writes down.
     pub slow_sync_ms: Option<u32>,
+    /// For how many milliseconds a sync has not returned, if its disk hangs.
+    pub hung_sync_ms: Option<u64>,
+    /// Some nodes to which it has more to send than the link carries.
+    pub full_links: BTreeSet<NodeId>,
+    /// The round trip to the quorum of one of its groups, in milliseconds, if that is too long for a leader's lease.
+    pub far_quorum_ms: Option<u32>,
+    /// Some groups whose leadership it has lately lost again and again, without handing it over.
+    pub unsteady: BTreeSet<PartitionId>,
     /// The free part of its disk or of its limit for the disk, in percent, if that is little.
     pub disk_left_percent: Option<u32>,
     /// Whether it has lately shortened a history to make room on its disk.
@@ -81,6 +89,10 @@ impl Default for NodeFacts {
             is_full: false,
             is_disk_full: false,
             slow_sync_ms: None,
+            hung_sync_ms: None,
+            full_links: BTreeSet::new(),
+            far_quorum_ms: None,
+            unsteady: BTreeSet::new(),
             disk_left_percent: None,
             shortens_history: false,
             has_etcd_port: None,

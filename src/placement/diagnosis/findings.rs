@@ -22,7 +22,7 @@ const REPLICAS_SAFE: u32 = 3;
 /// Most findings of the same kind.
 const NODES_MAX: usize = 10;
 /// Most pairs of nodes that are named.
-const PAIRS_MAX: usize = 5;
+pub(super) const PAIRS_MAX: usize = 5;
 
 /// How bad a finding is, the worst first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -62,7 +62,12 @@ impl std::fmt::Display for Finding {
     }
 }
 
-fn finding(level: Level, what: impl Into<String>, action: impl Into<String>, details: impl Into<String>) -> Finding {
+pub(super) fn finding(
+    level: Level,
+    what: impl Into<String>,
+    action: impl Into<String>,
+    details: impl Into<String>,
+) -> Finding {
     Finding { level, what: what.into(), action: action.into(), details: details.into() }
 }
 
@@ -106,6 +111,11 @@ pub(super) fn repair(view: &View<'_>, stopped: &[&Partition]) -> String {
     };
     let missing: Vec<(BTreeSet<NodeId>, usize)> = stopped.iter().map(missing).collect();
     let all: BTreeSet<NodeId> = missing.iter().flat_map(|(dead, _)| dead).copied().collect();
+    let members: BTreeSet<NodeId> = stopped.iter().flat_map(|partition| nodes_of(partition)).collect();
+    let hung = Vec::from_iter(&members & &view.hung);
+    if all.is_empty() && !hung.is_empty() {
+        return format!("Check the {} of {}", verb(hung.len(), "disk", "disks"), words::all_of(&hung));
+    }
     if all.is_empty() {
         let behind: BTreeSet<NodeId> = stopped.iter().flat_map(|partition| view.behind(partition)).collect();
         let behind: Vec<NodeId> = behind.into_iter().collect();
@@ -136,7 +146,8 @@ fn no_quorum(view: &View<'_>, figures: &Figures) -> Option<Finding> {
         _ => format!("EVENTUAL reads only, and none from {}", words::partitions(dead)),
     };
     let details = format!("{reads}: {}", words::partitions(&stopped));
-    let details = match figures.driver.has_quorum {
+    let details = match view.map.driver().is_some_and(|driver| !view.has_lost_majority(driver)) {
+        _ if !partitions.iter().any(|partition| view.has_lost_majority(partition)) => details,
         true => {
             format!("{details}. If the nodes never come back, `meridian partition recover ID` says what can be saved")
         }
@@ -160,7 +171,8 @@ fn driver_stopped(view: &View<'_>, figures: &Figures) -> Option<Finding> {
     let effect = "nothing is repaired, moved or created, and no node can join";
     if !figures.driver.has_quorum {
         let what = format!("the placement driver has no quorum: {effect}");
-        let details = if figures.without_quorum().is_empty() { without_driver(view) } else { String::new() };
+        let needs_way_out = figures.without_quorum().is_empty() && view.has_lost_majority(driver);
+        let details = if needs_way_out { without_driver(view) } else { String::new() };
         return Some(finding(Level::Outage, what, repair(view, &[driver]), details));
     }
     let level = if view.facts.is_starting() { Level::Starting } else { Level::Outage };
@@ -185,7 +197,7 @@ fn no_leader(view: &View<'_>, figures: &Figures) -> Option<Finding> {
 }
 
 /// The live nodes for which this holds.
-fn alive_with(view: &View<'_>, holds: impl Fn(&NodeFacts) -> bool) -> Vec<NodeId> {
+pub(super) fn alive_with(view: &View<'_>, holds: impl Fn(&NodeFacts) -> bool) -> Vec<NodeId> {
     let known = view.facts.nodes.iter().filter(|(id, known)| view.alive.contains(id) && holds(known));
     known.map(|(id, _)| *id).collect()
 }
@@ -282,10 +294,13 @@ fn is_catching_up(view: &View<'_>, node: NodeId) -> bool {
 fn behind(view: &View<'_>, figures: &Figures) -> Vec<Finding> {
     let one = |(node, partitions): (&NodeId, &Vec<PartitionId>)| {
         let what = format!("{node} has not caught up, and cannot take over: {}", words::partitions(partitions));
+        if let Some(cause) = view.slowed_by(*node) {
+            return finding(Level::Problem, what, "", cause);
+        }
         if is_catching_up(view, *node) {
             return finding(Level::Starting, what, "", "It has just started");
         }
-        finding(Level::Problem, what, format!("Look at the log of {node}: its disk may be full"), "")
+        finding(Level::Problem, what, format!("Look at the log of {node}"), "")
     };
     figures.behind.iter().take(NODES_MAX).map(one).collect()
 }

@@ -12,9 +12,11 @@
 //! | [`view`] | which nodes and replicas can do their work |
 //! | [`figures`] | the partitions by what holds for them |
 //! | [`findings`] | the sentences for users |
+//! | `causes` | the findings about hung disks, full and long links, and frequent elections |
 //! | `etcd` | the findings about the port of etcd's API |
 //! | `partition` | the state of one partition, and its reasons |
 
+mod causes;
 mod etcd;
 pub mod facts;
 pub mod figures;
@@ -51,7 +53,9 @@ pub struct Diagnosis {
 pub fn diagnose(map: &Map, facts: &Facts, lost: &BTreeSet<NodeId>) -> Diagnosis {
     let view = View::new(map, facts, lost);
     let figures = Figures::of(&view);
-    let mut findings = findings::all(&view, &figures);
+    // Within a level, causes stand before their effects.
+    let mut findings = causes::all(&view);
+    findings.extend(findings::all(&view, &figures));
     findings.extend(etcd::watches(&view));
     findings.sort_by_key(|finding| finding.level);
     let alive = view.alive.into_iter().filter(|node| facts.contact(*node) != Contact::NotYet).collect();

@@ -84,6 +84,9 @@ fn quorum(view: &View<'_>, partition: &Partition) -> Option<String> {
         let action = if action.is_empty() { action } else { format!(" {action}.") };
         let why =
             format!("it has no quorum, so nothing can be written or changed: {able} of its {all} members can vote");
+        if !view.has_lost_majority(partition) {
+            return Some(format!("{why}.{action}"));
+        }
         return Some(format!("{why}.{action} If the others never come back, {lost}"));
     }
     if silent.is_empty() {
@@ -109,6 +112,9 @@ fn members_at_work(view: &View<'_>, partition: &Partition) -> Vec<String> {
         let Some(known) = view.facts.nodes.get(&node) else { continue };
         if known.is_full {
             found.push(format!("the memory of {node} is full, so only reads and deletes are accepted"));
+        }
+        if let Some(ms) = known.hung_sync_ms {
+            found.push(format!("the disk of {node} hangs: a sync has not returned for {}", words::time(ms)));
         }
         if let Some(ms) = known.slow_sync_ms {
             found.push(format!("the disk of {node} is slow: a sync takes {}", words::time(ms.into())));

@@ -206,6 +206,10 @@ const CASES: &[Case] = &[
         Level::Problem,
         &["disks of n1 and n2 are slow", "writes to 5 partitions wait"],
     ),
+    ("hung disk", |facts| on(facts, 2).hung_sync_ms = Some(3_000), Level::Problem, &["disk of n2 hangs", "for 3 s"]),
+    ("full link", |facts| on(facts, 1).full_links = nodes([2]), Level::Warning, &["link is full: from n1 to n2"]),
+    ("far node", |facts| on(facts, 3).far_quorum_ms = Some(600), Level::Warning, &["n3 is too far", "max_ms=1800"]),
+    ("elections", |facts| on(facts, 3).unsteady = [DRIVER].into(), Level::Warning, &["elections are frequent: n3"]),
     ("disk almost full", |facts| on(facts, 3).disk_left_percent = Some(4), Level::Warning, &["disk of n3", "4 %"]),
     (
         "wrong clock",
@@ -243,6 +247,29 @@ fn each_fault_is_named() {
         assert_eq!((finding.level, found.is_healthy()), (*level, *level >= Level::Warning), "{name}: {found:#?}");
         assert!(found.findings.iter().all(|one| one.level >= *level), "nothing worse is found: {found:#?}");
     }
+}
+
+#[test]
+fn a_cause_on_all_nodes_comes_first_and_no_recovery_is_advised() {
+    let state = cluster_of(3);
+    let check = |cause: &str, level, change: fn(&mut NodeFacts)| {
+        let mut facts = facts(&state);
+        facts.nodes.values_mut().for_each(change);
+        on(&mut facts, 1).behind = state.map().partitions().keys().map(|id| (*id, nodes([2, 3]))).collect();
+        if level == Level::Outage {
+            facts.leaders.clear();
+        }
+        let found = found(&state, &facts);
+        assert!(found.findings[0].what.contains(cause) && found.findings[0].level == level, "{found:#?}");
+        let view = View::new(state.map(), &facts, &BTreeSet::new());
+        for line in data(&state).flat_map(|partition| explain(&view, partition)).chain(found.problems()) {
+            assert!(!["recover", "Lost majority", "may be full"].iter().any(|word| line.contains(word)), "{line}");
+        }
+    };
+    check("n1, n2 and n3 hang", Level::Outage, |known| known.hung_sync_ms = Some(9_000));
+    check("too far", Level::Outage, |known| known.far_quorum_ms = Some(600));
+    check("links are full", Level::Problem, |known| known.full_links = nodes([2, 3]));
+    check("are slow", Level::Problem, |known| known.slow_sync_ms = Some(1_000));
 }
 
 #[test]

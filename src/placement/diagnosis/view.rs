@@ -1,7 +1,8 @@
 //! Which nodes and replicas can do their work, from the point of view of one node.
 //!
-//! A replica counts for a quorum if its node is alive and it has caught up with its leader. A node is alive if the node
-//! that looks hears it, or hears of it from others. So all nodes judge alike, also those that do not reach each other.
+//! A replica counts for a quorum if its node is alive, its disk answers, and it has caught up with its leader. A node is
+//! alive if the node that looks hears it, or hears of it from others.
+//! So all nodes judge alike, also those that do not reach each other.
 
 use super::facts::{Contact, Facts};
 use crate::{map::Map, partition::Partition};
@@ -40,6 +41,10 @@ pub struct View<'a> {
     pub silent: BTreeSet<NodeId>,
     /// Pairs of live nodes that do not reach each other, although others reach both. The lower id is the first.
     pub disconnected: BTreeSet<(NodeId, NodeId)>,
+    /// The live nodes whose disks hang.
+    pub(super) hung: BTreeSet<NodeId>,
+    /// The full links between live nodes, each as sender and receiver.
+    pub(super) full_links: Vec<(NodeId, NodeId)>,
     /// For each group, the members that have not caught up.
     behind: BTreeMap<PartitionId, BTreeSet<NodeId>>,
 }
@@ -56,7 +61,41 @@ impl<'a> View<'a> {
             behind.entry(*id).or_default().extend(nodes);
         }
         let disconnected = disconnected(facts, &alive);
-        Self { map, facts, alive, silent, disconnected, behind }
+        let live = || facts.nodes.iter().filter(|(id, _)| alive.contains(id));
+        let hung = live().filter(|(_, known)| known.hung_sync_ms.is_some()).map(|(id, _)| *id).collect();
+        let links = live().flat_map(|(from, known)| known.full_links.iter().map(|to| (*from, *to)));
+        let full_links = links.filter(|(_, to)| alive.contains(to)).collect();
+        let mut view = Self { map, facts, alive, silent, disconnected, hung, full_links, behind };
+        view.count_slow_quorums();
+        view
+    }
+
+    /// If a quorum needs members that are only slow, the writes wait for them. So they do not count as behind.
+    fn count_slow_quorums(&mut self) {
+        let groups: Vec<&Partition> = self.behind.keys().filter_map(|id| self.map.partition(*id)).collect();
+        for group in groups {
+            if self.able(group).len() < quorum(group) {
+                let stuck = self.behind(group).into_iter().filter(|node| self.slowed_by(*node).is_none()).collect();
+                self.behind.insert(group.id, stuck);
+            }
+        }
+    }
+
+    /// The known reason for which a node gets or stores entries slowly, as a sentence.
+    pub(super) fn slowed_by(&self, node: NodeId) -> Option<&'static str> {
+        let known = self.facts.nodes.get(&node).filter(|known| !known.is_disk_full)?;
+        if known.hung_sync_ms.is_some() {
+            Some("Its disk hangs")
+        } else if self.full_links.iter().any(|(_, to)| *to == node) {
+            Some("The link to it is full")
+        } else {
+            known.slow_sync_ms.map(|_| "Its disk is slow")
+        }
+    }
+
+    /// Whether too few members of a partition are alive for a quorum. Only then can a recovery be needed.
+    pub(super) fn has_lost_majority(&self, partition: &Partition) -> bool {
+        self.live(partition).len() < quorum(partition)
     }
 
     /// The live members of a partition.
@@ -83,7 +122,8 @@ impl<'a> View<'a> {
     #[must_use]
     pub fn able(&self, partition: &Partition) -> Vec<NodeId> {
         let behind = self.behind.get(&partition.id);
-        self.live(partition).into_iter().filter(|node| behind.is_none_or(|behind| !behind.contains(node))).collect()
+        let is_able = |node: &NodeId| !self.hung.contains(node) && behind.is_none_or(|behind| !behind.contains(node));
+        self.live(partition).into_iter().filter(is_able).collect()
     }
 
     /// How many further nodes can fail before any of these partitions stops its writes, and its `EVENTUAL` reads.
