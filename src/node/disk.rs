@@ -28,6 +28,8 @@ const SNAPSHOT_ROW_BYTES: u64 = 16;
 const SYNCS_EVERY: Duration = Duration::from_secs(5);
 /// A disk is slow if its syncs take this long on average.
 const SLOW: Duration = Duration::from_millis(400);
+/// The same for a mean of this many syncs or more.
+const STEADILY_SLOW: (u64, Duration) = (8, Duration::from_millis(200));
 /// Without writes, a slow disk counts as slow for this long.
 const SLOW_FOR: Duration = Duration::from_secs(20);
 /// The disk is almost full if less than this part of it is free.
@@ -48,7 +50,8 @@ impl Slowness {
         let [count, total_us] = std::mem::replace(&mut self.seen, totals);
         if let Some(mean_us) = (totals[1] - total_us).checked_div(totals[0] - count) {
             let mean = Duration::from_micros(mean_us);
-            self.slow = (mean >= SLOW).then(|| (mean.as_millis() as u32, Instant::now()));
+            let limit = if totals[0] - count >= STEADILY_SLOW.0 { STEADILY_SLOW.1 } else { SLOW };
+            self.slow = (mean >= limit).then(|| (mean.as_millis() as u32, Instant::now()));
         }
         self.slow.filter(|(_, at)| at.elapsed() < SLOW_FOR).map(|(ms, _)| ms)
     }
@@ -181,5 +184,7 @@ mod tests {
         assert_eq!(slowness.look([12, 1_810_000]), None);
         assert_eq!(slowness.look([13, 2_810_000]), Some(1_000));
         assert_eq!(slowness.look([99, 2_820_000]), None, "it is fast again");
+        assert_eq!(slowness.look([100, 3_170_000]), None, "one sync says little");
+        assert_eq!(slowness.look([110, 6_670_000]), Some(350));
     }
 }

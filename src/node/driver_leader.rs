@@ -34,7 +34,7 @@ use tokio::{
 const PLAN_EVERY: Duration = Duration::from_millis(200);
 /// Pause before the leader compares the loads of the nodes again.
 const BALANCE_EVERY: Duration = Duration::from_secs(1);
-/// Most time for one command.
+/// Most time for one command, besides the time for links and disks.
 const COMMAND_DEADLINE: Duration = Duration::from_millis(1_500);
 
 /// The task of each replica of the placement driver. It waits until the replica leads.
@@ -66,13 +66,17 @@ pub(super) async fn run(node: Weak<Node>, group: Group<DriverMachine>) {
     }
 }
 
+fn command_deadline(group: &Group<DriverMachine>) -> Instant {
+    Instant::now() + COMMAND_DEADLINE + 3 * group.commit_time()
+}
+
 async fn write_decisions(node: &Node, group: &Group<DriverMachine>, decisions: Vec<Decision>) {
     for decision in decisions {
         tracing::info!(step = ?decision.step, why = %decision.why, "placement");
         let target = |map: &Map| Some(map.partition(decision.partition())?.target.iter().map(|one| one.node).collect());
         let before: Vec<NodeId> = group.read(|machine, _| target(machine.state().map())).unwrap_or_default();
         let command = Command::Step(decision.step.clone()).encode();
-        let written = group.write(command, Instant::now() + COMMAND_DEADLINE).await;
+        let written = group.write(command, command_deadline(group)).await;
         let result = match &written {
             Ok((_at, Ok(_))) => "done".to_owned(),
             // The state has changed meanwhile. The next plan considers that.
@@ -91,7 +95,7 @@ async fn remove_departed(group: &Group<DriverMachine>) {
     for node in group.read(|machine, _| machine.state().departed()) {
         tracing::info!(%node, "the node has no replicas left and is removed from the cluster");
         let command = Command::SetStanding { node, standing: Standing::Removed }.encode();
-        if let Err(error) = group.write(command, Instant::now() + COMMAND_DEADLINE).await {
+        if let Err(error) = group.write(command, command_deadline(group)).await {
             tracing::debug!(?error, "a node was not removed yet");
             return;
         }

@@ -20,6 +20,9 @@ use tokio::time::Instant;
 /// Readers of the metrics share a diagnosis for this long.
 const PUBLISHED_FOR: Duration = Duration::from_secs(1);
 
+/// A node whose disk has hung for this long does not serve.
+const UNREADY_AFTER: Duration = Duration::from_secs(10);
+
 /// What this node knows of the nodes in `map`. It has no leaders: only [`diagnose`] pays for them.
 #[must_use]
 pub fn node_facts(node: &Node, map: &Map) -> Facts {
@@ -85,6 +88,23 @@ pub fn diagnose(node: &Node, lost: &BTreeSet<NodeId>) -> Diagnosis {
     placement::diagnosis::diagnose(&map, &facts(node, &map), lost)
 }
 
+/// Checks that no replica of this node is stuck.
+///
+/// # Errors
+/// Names one that is.
+pub fn check_progress(node: &Node) -> Result<(), String> {
+    node.stuck.lock().first().map_or(Ok(()), |id| Err(format!("the replica of {id} makes no progress")))
+}
+
+/// Checks that the disk of this node has not hung for ten seconds.
+///
+/// # Errors
+/// Says for how long it has.
+pub fn check_disk(node: &Node) -> Result<(), String> {
+    let Some(time) = node.liveness.disk_hung_for().filter(|time| *time >= UNREADY_AFTER) else { return Ok(()) };
+    Err(format!("the disk of this node hangs: a sync has not returned for {} s", time.as_secs()))
+}
+
 /// Checks whether this node can answer requests, itself or by asking other nodes.
 ///
 /// # Errors
@@ -98,10 +118,15 @@ pub fn check_serving(node: &Node) -> Result<(), String> {
         }
         Some(Standing::Active | Standing::Draining | Standing::Leaving) => {}
     }
+    check_disk(node)?;
     let (mut heard, nobody) = (node_facts(node, &map), BTreeSet::new());
     // The diagnosis is patient with a node that has just started. But before the node has heard from a quorum, it cannot
     // reach a leader.
     heard.nodes.retain(|id, _| node.liveness.last_heard(*id).is_some());
+    // A short stall of shared storage must not take all nodes out of a load balancer.
+    for known in heard.nodes.values_mut() {
+        known.hung_sync_ms.take_if(|ms| Duration::from_millis(*ms) < UNREADY_AFTER);
+    }
     let view = View::new(&map, &heard, &nobody);
     let mut partitions = map.partition_table().values().filter(|partition| partition.id != DRIVER).peekable();
     if partitions.peek().is_none() || partitions.any(|one| view.availability(one) >= Availability::Fragile) {

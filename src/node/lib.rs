@@ -23,6 +23,8 @@
 //! | Where is a merge planned, and who carries it out? | `reshape::merge` |
 //! | How does a partition continue after it has lost its quorum? | `reshape::recovery` |
 //! | Who gives up leaderships when a node drains or stops? | `leadership::hand_over` |
+//! | Who gives them up when the disk hangs or a link is lost? | `leadership::evacuation`; `leadership::fitness` decides |
+//! | Who notices hung disks, slow links, frequent elections and stuck replicas? | `upkeep::symptoms`, `elections`, `upkeep::progress` |
 //! | Who moves a leadership to the node that the map prefers? | `leadership::preferred_leader` |
 //! | How do other nodes learn who leads a partition? | `leadership::leaders` |
 //! | How does a write reach the log? | [`partition`] |
@@ -54,6 +56,7 @@ mod cpu;
 mod disk;
 pub mod driver_client;
 mod driver_leader;
+mod elections;
 mod etcd_port;
 mod follow_map;
 mod health;
@@ -81,7 +84,9 @@ mod upkeep;
 
 pub use disk::{DiskBudget, Measured, limit_disk};
 pub use follow_map::apply as apply_map;
-pub use health::{Lag, check_serving, diagnose, facts, lag, node_facts, publish_diagnosis, voters_here};
+pub use health::{
+    Lag, check_disk, check_progress, check_serving, diagnose, facts, lag, node_facts, publish_diagnosis, voters_here,
+};
 pub use leadership::hand_over::hand_over_all;
 pub use limits::admission::{Admission, Budgets, ROW_BYTES, WritePermit};
 pub use limits::full::Full;
@@ -148,6 +153,7 @@ impl Node {
         env::spawn(leadership::preferred_leader::run(Weak::clone(&weak)));
         env::spawn(follow_map::run(Weak::clone(&weak), node.routing.map()));
         env::spawn(reconcile::run(Weak::clone(&weak)));
+        env::spawn(upkeep::progress::run(Weak::clone(&weak)));
         env::spawn(upkeep::expiry::run(Weak::clone(&weak)));
         if let Some(disk) = disk {
             env::spawn(disk::run(Weak::clone(&weak), disk));

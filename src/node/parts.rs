@@ -7,6 +7,7 @@ use super::{
     clock::time::{CLOCK_POLL, NodeTime},
     cpu::CpuUsage,
     driver_client::DriverClient,
+    elections::Elections,
     limits::full::Full,
     limits::{
         admission::{Admission, Budgets},
@@ -114,6 +115,9 @@ pub struct Node {
     /// When the metrics of the whole cluster were set.
     pub(super) published_at: tokio::sync::Mutex<Option<Instant>>,
     pub(super) cpu: CpuUsage,
+    pub(super) elections: Mutex<Elections>,
+    /// The groups whose replicas here make no progress.
+    pub(super) stuck: Mutex<Vec<PartitionId>>,
     pub(super) planner: PlannerSettings,
     /// What this node has measured of its replicas.
     pub(super) figures: Mutex<BTreeMap<PartitionId, ReplicaFigures>>,
@@ -170,6 +174,8 @@ impl Node {
             ended_leases: Mutex::default(),
             published_at: Default::default(),
             cpu: CpuUsage::new(busy_cores),
+            elections: Mutex::default(),
+            stuck: Mutex::default(),
             planner,
             figures: Mutex::default(),
             soft_state: Mutex::new(SoftState::new(&planner)),
@@ -271,6 +277,20 @@ impl Node {
     #[must_use]
     pub fn partition(&self, id: PartitionId) -> Option<Arc<Partition>> {
         self.replicas.partition(id)
+    }
+
+    /// Whether a partition goes on without its replica here, because the disk is full or hangs. Other replicas then answer
+    /// its requests.
+    #[inline]
+    #[must_use]
+    pub fn is_left_behind(&self, partition: &Partition) -> bool {
+        partition.is_left_behind() || self.liveness.disk_hung_for().is_some() && self.works_elsewhere(partition)
+    }
+
+    fn works_elsewhere(&self, partition: &Partition) -> bool {
+        let voters = partition.group().status().voters;
+        let works = |node: NodeId| node != self.id() && self.liveness.is_alive(node) && !self.conditions.is_hung(node);
+        !partition.group().is_leader() && voters.iter().filter(|voter| works(voter.node)).count() > voters.len() / 2
     }
 
     /// Every partition of which this node has a replica.

@@ -3,7 +3,7 @@
 use super::{Budgets, Node, Partition, Parts, PlannerSettings};
 use bytes::Bytes;
 use meridian_base::key::{NodeId, PartitionId, ReplicaId};
-use meridian_env::{Scope, SystemClock};
+use meridian_env::{Clock, Scope, SystemClock};
 use meridian_kv as kv;
 use meridian_log::{
     LogEngine as _,
@@ -72,14 +72,24 @@ pub(super) fn start_in(
     snapshots: FailingSnapshots,
     map: Map,
 ) -> Arc<Node> {
-    let endpoint = Endpoint::new(NodeId(1), network.port(NodeId(1)));
-    network.attach(NodeId(1), Arc::clone(&endpoint) as _);
-    let clock = Arc::new(SystemClock);
+    start_as(NodeId(1), Arc::new(SystemClock), network, log, snapshots, map)
+}
+
+/// The same, with this id and this clock.
+pub(super) fn start_as(
+    id: NodeId,
+    clock: Arc<dyn Clock>,
+    network: &MemoryNetwork,
+    log: &Arc<MemoryLog>,
+    snapshots: FailingSnapshots,
+    map: Map,
+) -> Arc<Node> {
+    let endpoint = Endpoint::new(id, network.port(id));
+    network.attach(id, Arc::clone(&endpoint) as _);
     // A snapshot after every few entries, one at a time.
     let config = RaftConfig { snapshot_bytes: 256, snapshots_at_a_time: 1, ..RaftConfig::default() };
     let engine = Arc::clone(log) as _;
-    let raft =
-        RaftHub::new(Arc::clone(&endpoint), engine, Arc::new(snapshots), Arc::clone(&clock) as _, config).unwrap();
+    let raft = RaftHub::new(Arc::clone(&endpoint), engine, Arc::new(snapshots), Arc::clone(&clock), config).unwrap();
     Node::start(Parts {
         clock,
         endpoint,

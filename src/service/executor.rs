@@ -148,7 +148,7 @@ impl Executor {
         let route = route.ok_or_else(|| Error::new(Reason::Internal, "a routed request without a route"))?;
         let id = PartitionId(route.partition);
         let partition = self.node.partition(id).ok_or_else(|| self.not_here(id))?;
-        if partition.is_left_behind() {
+        if self.node.is_left_behind(&partition) {
             return Err(left_behind(&self.node, id));
         }
         let map = self.node.routing().map();
@@ -206,9 +206,10 @@ pub(super) fn pong(node: &Node, id: PartitionId) -> Error {
     Error::new(Reason::NotLeader, "the hint names the leader").hint(node.hint(id))
 }
 
-/// The error of a replica that gets no entries, because the disk of its node is full.
+/// The error of a replica that gets no entries, because the disk of its node is full or hangs.
 pub(super) fn left_behind(node: &Node, id: PartitionId) -> Error {
-    let message = format!("partition {id} goes on without {}, whose disk is full; ask another replica", node.id());
+    let fault = if node.liveness().disk_hung_for().is_some() { "hangs" } else { "is full" };
+    let message = format!("partition {id} goes on without {}, whose disk {fault}; ask another replica", node.id());
     Error::new(Reason::NotLeader, message).hint(node.hint(id))
 }
 

@@ -86,6 +86,16 @@ pub const REPLICAS_BEHIND: &str = "meridian_replicas_behind";
 /// How far the wall clock of this node is ahead of the median of all nodes; negative if it is behind. Rows and leases do
 /// not depend on it.
 pub const CLOCK_AHEAD_SECONDS: &str = "meridian_clock_ahead_seconds";
+/// Age of the running write or sync of the log; 0 if none runs.
+pub const LOG_SYNC_RUNNING_SECONDS: &str = "meridian_log_sync_running_seconds";
+/// Round trip to another node, by peer; 0 if it is out of contact.
+pub const LINK_ROUND_TRIP_SECONDS: &str = "meridian_link_round_trip_seconds";
+/// For how long the link to another node has been full, by peer.
+pub const LINK_FULL_SECONDS: &str = "meridian_link_full_seconds";
+/// 1 if a quorum is too far away for this node to lead.
+pub const QUORUM_TOO_FAR: &str = "meridian_quorum_too_far";
+/// Groups whose leadership this node has lost four times in two minutes.
+pub const RAFT_GROUPS_UNSTEADY: &str = "meridian_raft_groups_unsteady";
 /// Free space on the disk with the data of this node.
 pub const DISK_FREE_BYTES: &str = "meridian_disk_free_bytes";
 /// Size of the disk with the data of this node.
@@ -171,6 +181,11 @@ fn describe() {
     describe_gauge!(PARTITIONS_WITHOUT_QUORUM, "Partitions without a quorum of reachable replicas.");
     describe_gauge!(REPLICAS_BEHIND, "Replicas in contact that have not caught up, and cannot take over.");
     describe_gauge!(CLOCK_AHEAD_SECONDS, "How far the wall clock is ahead of the median of all nodes.");
+    describe_gauge!(LOG_SYNC_RUNNING_SECONDS, "Age of the running write or sync of the log; 0 if none runs.");
+    describe_gauge!(LINK_ROUND_TRIP_SECONDS, "Round trip to another node, by peer; 0 if it is out of contact.");
+    describe_gauge!(LINK_FULL_SECONDS, "For how long the link to another node has been full, by peer.");
+    describe_gauge!(QUORUM_TOO_FAR, "1 if a quorum is too far away for this node to lead.");
+    describe_gauge!(RAFT_GROUPS_UNSTEADY, "Groups whose leadership this node has lost four times in two minutes.");
     describe_gauge!(DISK_FREE_BYTES, "Free space on the disk with the data.");
     describe_gauge!(DISK_SIZE_BYTES, "Size of the disk with the data.");
     describe_gauge!(RAFT_LOG_LAG_ENTRIES, "Largest number of entries that a replica is behind a leader on this node.");

@@ -86,10 +86,13 @@ impl Led {
         let (full, mut able): (Vec<Replica>, Vec<Replica>) =
             status.voters.iter().partition(|voter| is_full(node, voter));
         able.retain(|voter| {
-            node.liveness.is_alive(voter.node) && behind.is_none_or(|late| !late.contains(&voter.node))
+            node.liveness.is_alive(voter.node)
+                && !node.conditions.is_hung(voter.node)
+                && behind.is_none_or(|late| !late.contains(&voter.node))
         });
         self.joint_since = status.joint.then(|| self.joint_since.unwrap_or(now));
-        let are_spared = self.joint_since.map_or(able.len() > status.voters.len() / 2, |since| now - since < JOINT_MAX);
+        let joint_max = JOINT_MAX + 2 * group.commit_time();
+        let are_spared = self.joint_since.map_or(able.len() > status.voters.len() / 2, |since| now - since < joint_max);
         partition.needs_full_members.store(!are_spared, Ordering::Relaxed);
 
         if full.iter().any(|member| !self.full.contains(member)) {
@@ -115,6 +118,7 @@ impl Led {
         let may_hand_over = are_spared && self.handed_over_at.is_none_or(|at| now - at >= HAND_OVER_EVERY);
         if let Some(to) = able.into_iter().min_by_key(lag).filter(|_| may_hand_over && node.admission.is_disk_full()) {
             self.handed_over_at = Some(now);
+            node.elections.lock().note_hand_over(partition.id);
             let partition = Arc::clone(partition);
             // If it fails, a later look tries again.
             env::spawn(async move { drop(partition.group().transfer(to.id).await) });

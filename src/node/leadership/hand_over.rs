@@ -1,7 +1,8 @@
 //! Hands leaderships over to other nodes, when this node drains, leaves the cluster or stops.
 //!
 //! Invariants:
-//! * a leadership goes to a voter that is in contact. The group itself refuses one that lacks too many entries;
+//! * a leadership goes to a voter that is in contact, and whose disk does not hang. The group itself refuses one that
+//!   lacks too many entries;
 //! * a node that drains or leaves hands nothing to another node that drains or leaves, because that one would hand it
 //!   back.
 
@@ -15,7 +16,7 @@ use tokio::time::timeout;
 
 /// Most time to hand over everything before a stop.
 const HAND_OVER_DEADLINE: Duration = Duration::from_secs(5);
-/// Most time for a successor to be elected.
+/// Most time for a successor to be elected, besides the four syncs and round trips of an election.
 const ELECTION_DEADLINE: Duration = Duration::from_secs(2);
 /// Pause before a successor that lacks entries is asked again.
 const RETRY_EVERY: Duration = Duration::from_millis(50);
@@ -55,11 +56,12 @@ async fn hand_over_group<M: Machine>(node: &Node, group: &Group<M>) {
             return;
         }
         let Some(to) = successor(node, &node.routing.map(), &group.status()) else { return };
+        let election = ELECTION_DEADLINE + 4 * group.commit_time();
         let wait = match leader {
-            None => ELECTION_DEADLINE,
+            None => election,
             Some(_here) => match group.transfer(to.id).await {
                 // `NotLeader`: `crate::reconcile` has transferred it already.
-                Ok(()) | Err(MembersError::NotLeader { .. }) => ELECTION_DEADLINE,
+                Ok(()) | Err(MembersError::NotLeader { .. }) => election,
                 // The successor lacks entries.
                 Err(MembersError::Refused(_)) => RETRY_EVERY,
                 Err(_) => return,
@@ -67,7 +69,7 @@ async fn hand_over_group<M: Machine>(node: &Node, group: &Group<M>) {
         };
         match timeout(wait, leadership.changed()).await {
             Ok(Err(_stopped)) => return,
-            Err(_elapsed) if wait == ELECTION_DEADLINE => return,
+            Err(_elapsed) if wait == election => return,
             Ok(Ok(())) | Err(_) => {}
         }
     }
@@ -87,7 +89,8 @@ pub(crate) fn successor(node: &Node, map: &Map, status: &Status) -> Option<Repli
     // A node that stops cannot get the leadership back. So even a draining node is better than none.
     let accepts_any = node.handing_over.load(Ordering::Acquire);
     let suits = |replica: &&Replica| {
-        replica.node != node.id() && node.liveness.is_alive(replica.node) && (keeps_leading(replica) || accepts_any)
+        let works = node.liveness.is_alive(replica.node) && !node.conditions.is_hung(replica.node);
+        replica.node != node.id() && works && (keeps_leading(replica) || accepts_any)
     };
     let lag = |replica: &Replica| status.lag.get(&replica.id).copied().unwrap_or(u64::MAX);
     status
@@ -98,9 +101,10 @@ pub(crate) fn successor(node: &Node, map: &Map, status: &Status) -> Option<Repli
         .copied()
 }
 
-/// Asks a replica once to take over the leadership of a group. If it does not, [`crate::reconcile`] tries again.
+/// Asks a replica once to take over the leadership of a group. If it does not, the caller tries again later.
 pub(crate) async fn try_transfer(node: &Node, id: PartitionId, to: Replica) {
     tracing::info!(partition = %id, to = %to.node, "handing over its leadership");
+    node.elections.lock().note_hand_over(id);
     let asked = if id == DRIVER {
         let Some(group) = node.driver_group() else { return };
         group.transfer(to.id).await

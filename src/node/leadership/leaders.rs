@@ -62,12 +62,17 @@ pub(crate) fn announce(node: &Node, led: &[(PartitionId, u64)], to: Option<NodeI
 pub(crate) async fn watch<M: Machine>(node: Weak<Node>, group: Group<M>) {
     let id = group.id();
     let mut leadership = group.watch_leadership();
+    let mut led_term = None;
     loop {
         let now = *leadership.borrow_and_update();
         let Some(this) = node.upgrade() else { return };
+        if led_term.take_if(|term| *term < now.term).is_some() {
+            this.elections.lock().note_end_of_term(id);
+        }
         if let Some(leader) = now.leader {
             learn(&this, id, leader.node, now.term);
             if leader == group.replica() {
+                led_term = Some(now.term);
                 metrics::counter!(telemetry::RAFT_LEADER_CHANGES_TOTAL).increment(1);
                 announce(&this, &[(id, now.term)], None);
                 this.reconcile.notify_one();

@@ -4,11 +4,13 @@
 //! Invariants:
 //! * only partitions that are not changing are handed over, and only to a voter that accepts replicas, has room, has been in
 //!   contact for [`STEADY_AFTER`] without a pause, and lacks at most [`LAG_MAX`] entries;
+//! * that voter is [fit to lead](super::fitness), and its disk has not hung for [`STEADY_AFTER`];
 //! * a node keeps a new leadership for [`STEADY_AFTER`], because the node that handed it over may be about to stop;
 //! * this node hands over a partition at most once in [`RETRY_EVERY`], and at most [`TRANSFERS_MAX`] partitions per
 //!   round.
 
-use crate::{Node, Partition, limits::full::Full};
+use super::fitness::Voters;
+use crate::{Node, Partition};
 use meridian_base::key::{NodeId, PartitionId, Replica};
 use meridian_placement::Map;
 use std::{
@@ -41,8 +43,9 @@ pub(crate) async fn run(node: Weak<Node>) {
         let now = ticks.tick().await;
         let Some(this) = node.upgrade() else { return };
         let map = this.routing.map();
-        alive_since.retain(|id, _| this.liveness.is_alive(*id));
-        for id in this.listeners(&map).into_iter().filter(|id| this.liveness.is_alive(*id)) {
+        let works = |id: &NodeId| this.liveness.is_alive(*id) && !this.conditions.is_hung(*id);
+        alive_since.retain(|id, _| works(id));
+        for id in this.listeners(&map).into_iter().filter(works) {
             alive_since.entry(id).or_insert(now);
         }
         tried.retain(|_, at| now.duration_since(*at) < RETRY_EVERY);
@@ -61,6 +64,7 @@ pub(crate) async fn run(node: Weak<Node>) {
             let Some(to) = to.filter(|_| !tried.contains_key(&id) && transfers < TRANSFERS_MAX) else { continue };
             transfers += 1;
             tried.insert(id, now);
+            this.elections.lock().note_hand_over(id);
             tracing::info!(partition = %id, to = %to.node, "leadership returns to the preferred node");
             if let Err(error) = partition.group().transfer(to.id).await {
                 tracing::info!(partition = %id, to = %to.node, %error, "leadership is not handed over yet");
@@ -73,10 +77,8 @@ pub(crate) async fn run(node: Weak<Node>) {
 fn preferred(node: &Node, map: &Map, partition: &Partition) -> Option<Replica> {
     let wanted = map.partition(partition.id).filter(|wanted| wanted.is_stable())?;
     let to = *wanted.target.first().filter(|to| to.node != node.id() && partition.group().is_leader())?;
-    let accepts = map.node(to.node).is_some_and(|node| node.standing.takes_replicas())
-        && node.liveness.full(to.node) != Some(Full::Disk);
     let status = partition.group().status();
     let ready =
         !status.joint && status.voters.contains(&to) && status.lag.get(&to.id).is_some_and(|lag| *lag <= LAG_MAX);
-    (accepts && ready).then_some(to)
+    (ready && Voters::of(node, map, wanted, &status).may_return_to(to.node)).then_some(to)
 }

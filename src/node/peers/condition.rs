@@ -53,6 +53,18 @@ pub(crate) struct Condition {
     /// Whether it may not hear further nodes than `unheard`: it does not watch all, or there are too many to list.
     #[prost(bool, tag = "21")]
     pub(crate) may_miss_more: bool,
+    /// If its disk hangs: its `runs_ms` when the sync began.
+    #[prost(uint64, optional, tag = "22")]
+    pub(crate) hung_since_ms: Option<u64>,
+    /// Nodes to which its links are full.
+    #[prost(uint64, repeated, tag = "23")]
+    pub(crate) full_links: Vec<u64>,
+    /// The round trip to a quorum, if it is too long for a leader's lease.
+    #[prost(uint32, optional, tag = "24")]
+    pub(crate) far_quorum_ms: Option<u32>,
+    /// Groups whose leadership it loses again and again.
+    #[prost(uint64, repeated, tag = "25")]
+    pub(crate) unsteady: Vec<u64>,
 }
 
 /// A partition whose versions lie in the future.
@@ -116,6 +128,10 @@ impl Condition {
             hears_the_rest: !self.may_miss_more,
             behind: self.behind.iter().map(behind).collect(),
             slow_sync_ms: self.slow_sync_ms,
+            hung_sync_ms: self.hung_since_ms.map(|since| self.runs_ms.saturating_sub(since)),
+            full_links: self.full_links.iter().copied().map(NodeId).collect(),
+            far_quorum_ms: self.far_quorum_ms,
+            unsteady: self.unsteady.iter().copied().map(PartitionId).collect(),
             disk_left_percent: self.disk_left_percent,
             versions_ahead_ms: self.ahead.iter().map(|one| (PartitionId(one.partition), one.ahead_ms)).collect(),
             shortens_history: self.shortens_history(),

@@ -48,6 +48,23 @@ impl Conditions {
         Some(Condition { map_version: None, ..condition })
     }
 
+    /// Calls `look` with the latest condition of another node. `None` if it has told none.
+    pub(crate) fn told_by<T>(&self, node: NodeId, look: impl FnOnce(&Condition) -> T) -> Option<T> {
+        self.others.lock().get(&node).map(|(_, condition)| look(condition))
+    }
+
+    /// Whether another node has said that its disk hangs.
+    pub(crate) fn is_hung(&self, node: NodeId) -> bool {
+        self.told_by(node, |told| told.hung_since_ms.is_some()) == Some(true)
+    }
+
+    /// Whether this node, `me`, does not hear another one, or another one does not hear it.
+    pub(crate) fn misses_a_link(&self, me: NodeId) -> bool {
+        let misses_others = !self.own.lock().unheard.is_empty();
+        let misses_me = |(at, told): &(Instant, Condition)| told.unheard.contains(&me.0) && at.elapsed() < REMEMBERED;
+        misses_others || self.others.lock().values().any(misses_me)
+    }
+
     /// Changes the condition of this node.
     pub(crate) fn update(&self, change: impl FnOnce(&mut Condition)) {
         change(&mut self.own.lock());

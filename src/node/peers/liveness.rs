@@ -29,7 +29,10 @@ use meridian_transport::{
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 use tokio::time::{Instant, sleep};
@@ -73,6 +76,8 @@ pub struct Liveness {
     /// Nodes that are full, each with the time at which it last said that its disk is.
     full: Arc<Mutex<BTreeMap<NodeId, Option<Instant>>>>,
     own_pings: Arc<Mutex<OwnPings>>,
+    /// For how long the disk of this node has hung; 0 if it does not hang.
+    hung_ms: Arc<AtomicU64>,
     watched: Arc<Mutex<Watched>>,
     pub(crate) hearsay: Arc<Hearsay>,
 }
@@ -105,13 +110,39 @@ impl Liveness {
     pub fn new(endpoint: Arc<Endpoint>) -> Self {
         let started = Instant::now();
         let own_pings = Arc::new(Mutex::new(OwnPings { last: started, running_since: started }));
-        Self { endpoint, started, full: Arc::default(), own_pings, watched: Arc::default(), hearsay: Arc::default() }
+        Self {
+            endpoint,
+            started,
+            full: Arc::default(),
+            own_pings,
+            hung_ms: Arc::default(),
+            watched: Arc::default(),
+            hearsay: Arc::default(),
+        }
     }
 
     /// Time since the last message from `node`. Zero for this node itself, `None` if there was no message yet.
     #[must_use]
     pub fn contact(&self, node: NodeId) -> Option<Duration> {
         if node == self.endpoint.me() { Some(Duration::ZERO) } else { self.endpoint.last_contact(node) }
+    }
+
+    /// The round trip to another node, if this one hears it.
+    #[must_use]
+    pub fn round_trip(&self, node: NodeId) -> Option<Duration> {
+        self.contact(node).filter(|silence| node != self.endpoint.me() && *silence < CONTACT_LOST_AFTER)?;
+        self.endpoint.link(node).figures().round_trip
+    }
+
+    /// For how long a sync of this node has not returned, if its disk hangs.
+    #[inline]
+    #[must_use]
+    pub fn disk_hung_for(&self) -> Option<Duration> {
+        Some(self.hung_ms.load(Ordering::Relaxed)).filter(|ms| *ms > 0).map(Duration::from_millis)
+    }
+
+    pub(crate) fn set_disk_hung_for(&self, time: Option<Duration>) {
+        self.hung_ms.store(time.unwrap_or_default().as_millis() as u64, Ordering::Relaxed);
     }
 
     /// For how long this node has waited for a message from `node` in vain.
@@ -186,7 +217,8 @@ impl Liveness {
             self.need(*node, EXAMINED_FOR);
         }
         // The last messages of a dead node may still be on their way.
-        sleep(CONTACT_LOST_AFTER / 5).await;
+        let round_trip = nodes.iter().filter_map(|node| self.round_trip(*node)).max().unwrap_or_default();
+        sleep(CONTACT_LOST_AFTER / 5 + round_trip / 2).await;
         let asked = Instant::now();
         let has_sent = |node: &NodeId| self.contact(*node).is_some_and(|silence| silence <= asked.elapsed());
         while nodes.iter().any(|node| !has_sent(node) && self.may_answer(*node)) {
@@ -341,11 +373,12 @@ impl Liveness {
             )
             .retry_after(500)
         } else {
-            Error::new(
-                Reason::LeaderUnknown,
-                format!("partition {partition} has no leader at the moment; an election is under way"),
-            )
-            .retry_after(100)
+            let why = match self.disk_hung_for() {
+                Some(_) => format!("the disk of {} hangs", self.endpoint.me()),
+                None => "an election is under way".to_owned(),
+            };
+            Error::new(Reason::LeaderUnknown, format!("partition {partition} has no leader at the moment; {why}"))
+                .retry_after(100)
         };
         error = error.with("partition", partition.0).with("members", contacts.join(", "));
         error.outcome = outcome;

@@ -7,13 +7,14 @@ use super::{
     news,
     pings::{self, Partners},
     retention,
+    symptoms::Symptoms,
 };
 use crate::{
     Node,
     clock::hlc::AHEAD_MS_MAX,
     disk::FullMembers,
     health,
-    leadership::leaders,
+    leadership::{evacuation::Evacuation, leaders},
     limits::quotas::Size,
     peers::{
         condition::{PartitionAhead, UNHEARD_IN_LARGE_MAX},
@@ -45,6 +46,8 @@ pub(crate) async fn run(node: Weak<Node>) {
     let (mut beats, mut partners) = (0_u64, Partners::default());
     let (mut followers, mut was_full, mut was_wrong) = (Followers::default(), false, false);
     let (mut purger, mut full_members) = (Purger::default(), FullMembers::default());
+    let mut symptoms = Symptoms::default();
+    let mut evacuation = Evacuation::default();
     loop {
         ticks.tick().await;
         let Some(this) = node.upgrade() else { return };
@@ -54,6 +57,8 @@ pub(crate) async fn run(node: Weak<Node>) {
         let is_full = this.admission.is_full();
         warn_once(&mut was_full, is_full, "the memory is full; partitions here accept only reads and deletes");
         watch_others(&this, &map, &partners.nodes, &mut followers);
+        symptoms.look(&this, &partners.nodes);
+        evacuation.look(&this, &map);
         full_members.look(&this, &followers.behind());
         purger.look(&this, &map);
         pings::send(&this, &map, &measure_quotas(&this, &map));

@@ -22,7 +22,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 const REPORT_EVERY: Duration = Duration::from_secs(2);
 /// Most partitions in one message.
 const PARTITIONS_PER_REPORT_MAX: usize = 4_096;
-/// Most time for an answer of the driver's leader.
+/// Longest wait for an answer of the driver's leader that does not move.
 const QUERY_DEADLINE: Duration = Duration::from_millis(1_000);
 
 /// While this node leads the placement driver, receives reports and answers questions about loads and decisions.
@@ -70,7 +70,11 @@ pub async fn query_driver(node: &Node, question: &ExplainQuery) -> Option<Explai
     if leader.node == node.id() {
         return leads_driver(node).then(|| answer(node, question));
     }
-    let answer = node.endpoint.call(leader.node, Kind::DriverQuery, question.encode(), QUERY_DEADLINE).await.ok()?;
+    let answer = node
+        .endpoint
+        .call_while_moving(leader.node, Kind::DriverQuery, question.encode(), QUERY_DEADLINE)
+        .await
+        .ok()?;
     ExplainReply::decode(&answer).ok()
 }
 

@@ -7,4 +7,6 @@ pub(crate) mod heartbeat;
 pub(crate) mod load_reports;
 pub(crate) mod news;
 pub(crate) mod pings;
+pub(crate) mod progress;
 pub(crate) mod retention;
+mod symptoms;

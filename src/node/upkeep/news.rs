@@ -26,7 +26,7 @@ use prost::Message as _;
 use std::{sync::Weak, time::Duration};
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// Pause between two questions of a node, and the deadline of each.
+/// Pause between two questions of a node, and the longest wait for an answer that does not move.
 const ASK_EVERY: Duration = Duration::from_secs(1);
 /// Pause after a member has not answered.
 const NEXT_MEMBER_AFTER: Duration = Duration::from_millis(250);
@@ -99,7 +99,9 @@ pub(crate) async fn run(node: Weak<Node>) {
         // Each member serves an equal part of the nodes.
         let member = (this.id().0 as usize + failures).checked_rem(members.len()).map(|at| members[at].node);
         let answer = match member.filter(|member| this.liveness.may_answer(*member)) {
-            Some(member) => this.endpoint.call(member, Kind::News, cursor.encode_to_vec().into(), ASK_EVERY).await.ok(),
+            Some(member) => {
+                this.endpoint.call_while_moving(member, Kind::News, cursor.encode_to_vec().into(), ASK_EVERY).await.ok()
+            }
             None => None,
         };
         let pause = if let Some(news) = answer.and_then(|answer| News::decode(answer).ok()) {

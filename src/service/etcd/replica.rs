@@ -81,7 +81,7 @@ pub(super) struct Replica {
 impl Replica {
     /// `None` also if the store goes on without this replica.
     pub(super) fn of(node: &Arc<Node>, name: &Arc<str>) -> Option<Self> {
-        node.partition(store_of(node, name)?).filter(|here| !here.is_left_behind()).map(|partition| Self {
+        node.partition(store_of(node, name)?).filter(|here| !node.is_left_behind(here)).map(|partition| Self {
             node: Arc::clone(node),
             partition,
             name: Arc::clone(name),

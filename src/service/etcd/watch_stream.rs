@@ -160,7 +160,7 @@ impl WatchStream {
     fn check(&mut self) -> Result<(), Fault> {
         let (Replica { node, partition, name }, now) = (&self.replica, Instant::now());
         let is_stopping = partition.group().is_stopping() || node.is_stopping();
-        if is_stopping || partition.is_left_behind() || store_of(node, name) != Some(partition.id) {
+        if is_stopping || node.is_left_behind(partition) || store_of(node, name) != Some(partition.id) {
             return Err(Fault::STOPPED);
         }
         if !self.options.requires_leader || self.replica.leader().is_some() {

@@ -127,7 +127,7 @@ impl Call<'_> {
         if self.node.is_stopping() || self.node.hands_over() || self.partition.group().is_stopping() {
             return Err(crate::stopping());
         }
-        if self.partition.is_left_behind() {
+        if self.node.is_left_behind(&self.partition) {
             return Err(left_behind(self.node, self.partition.id));
         }
         let voters = self.partition.group().status().voters;

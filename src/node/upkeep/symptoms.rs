@@ -1,0 +1,113 @@
+//! Looks for a hung disk, full links, a far quorum and frequent elections on this node. It puts them into the node's
+//! condition, its metrics and its log.
+//!
+//! The condition gets only values that stay the same while a symptom lasts, because each change is news in a large cluster.
+
+use crate::{Node, peers::liveness::PING_EVERY};
+use meridian_base::key::NodeId;
+use meridian_telemetry as telemetry;
+use std::{collections::BTreeSet, time::Duration};
+
+/// After this many pings (1 s), the disk is probed and the links are examined.
+const ROUND_EVERY_PINGS: u64 = 4;
+/// A link is reported when it has been full for this long.
+const FULL_LINK_AFTER: Duration = Duration::from_secs(4);
+/// A quorum is reported when it was too far in this many rounds in a row. A busy node delays single round trips.
+const FAR_ROUNDS_MIN: u32 = 8;
+/// The round trip to a far quorum is rounded up to a multiple of this.
+const FAR_STEP_MS: u32 = 100;
+/// Most links and most groups in the condition.
+const REPORTED_MAX: usize = 8;
+
+#[derive(Default)]
+pub(super) struct Symptoms {
+    pings: u64,
+    /// The age of the running sync, without the time in which this process was paused.
+    waited: Duration,
+    far_rounds: u32,
+    /// The nodes whose links are in the metrics.
+    published: BTreeSet<NodeId>,
+}
+
+impl Symptoms {
+    /// To be called with every ping.
+    pub(super) fn look(&mut self, node: &Node, partners: &BTreeSet<NodeId>) {
+        self.look_at_disk(node);
+        self.pings += 1;
+        if self.pings.is_multiple_of(ROUND_EVERY_PINGS) {
+            node.replicas.raft.storage.engine.probe();
+            self.look_at_links(node, partners);
+            self.look_at_quorums(node, partners);
+            look_at_elections(node);
+        }
+    }
+
+    fn look_at_disk(&mut self, node: &Node) {
+        let wait = node.replicas.raft.storage.engine.disk_wait();
+        self.waited = wait.running.min(self.waited + 2 * PING_EVERY);
+        metrics::gauge!(telemetry::LOG_SYNC_RUNNING_SECONDS).set(self.waited);
+        let hung_for = (self.waited >= wait.hung_after).then_some(self.waited);
+        match (node.liveness.disk_hung_for(), hung_for) {
+            (None, Some(time)) => tracing::warn!("the disk hangs: a sync has not returned for {} s", time.as_secs()),
+            (Some(time), None) => tracing::info!("the disk answers again, after {} s", time.as_secs()),
+            _ => {}
+        }
+        node.liveness.set_disk_hung_for(hung_for);
+        let began_ms = hung_for.map(|time| node.liveness.runs_for().saturating_sub(time).as_millis() as u64);
+        node.conditions.update(|own| own.hung_since_ms = began_ms.map(|ms| own.hung_since_ms.unwrap_or(ms)));
+    }
+
+    fn look_at_links(&mut self, node: &Node, partners: &BTreeSet<NodeId>) {
+        let mut links = node.endpoint.transport().links().figures();
+        links.retain(|id, _| partners.contains(id) && node.liveness.is_alive(*id));
+        let before = std::mem::replace(&mut self.published, links.keys().copied().collect());
+        // A gauge cannot be removed, so that of a lost link becomes 0.
+        for id in before.union(&self.published) {
+            let link = links.get(id).copied().unwrap_or_default();
+            let round_trip = link.round_trip.unwrap_or_default();
+            metrics::gauge!(telemetry::LINK_ROUND_TRIP_SECONDS, "peer" => id.to_string()).set(round_trip);
+            metrics::gauge!(telemetry::LINK_FULL_SECONDS, "peer" => id.to_string()).set(link.full_for);
+        }
+        let full = links.iter().filter(|(_, link)| link.full_for >= FULL_LINK_AFTER).take(REPORTED_MAX);
+        node.conditions.update(|own| {
+            for (to, link) in full.clone().filter(|(to, _)| !own.full_links.contains(&to.0)) {
+                tracing::warn!(%to, bytes_per_s = link.bytes_per_s, "the link to a node is full");
+            }
+            own.full_links = full.map(|(to, _)| to.0).collect();
+        });
+    }
+
+    fn look_at_quorums(&mut self, node: &Node, partners: &BTreeSet<NodeId>) {
+        let far = far_quorum(node, partners);
+        self.far_rounds = if far.is_some() { self.far_rounds.saturating_add(1) } else { 0 };
+        let far_ms = far.filter(|_| self.far_rounds >= FAR_ROUNDS_MIN).map(|time| time.as_millis() as u32);
+        if self.far_rounds == FAR_ROUNDS_MIN {
+            tracing::warn!(
+                round_trip_ms = far_ms,
+                "a quorum is too far for this node to lead; see `meridian cluster doctor`"
+            );
+        }
+        metrics::gauge!(telemetry::QUORUM_TOO_FAR).set(u32::from(far_ms.is_some()));
+        node.conditions.update(|own| own.far_quorum_ms = far_ms.map(|ms| ms.next_multiple_of(FAR_STEP_MS)));
+    }
+}
+
+/// The longest round trip from a replica here to its quorum, if two of them do not fit into a leader's lease.
+fn far_quorum(node: &Node, partners: &BTreeSet<NodeId>) -> Option<Duration> {
+    let is_far = |round_trip: &Duration| 2 * *round_trip >= node.replicas.raft.config().lease();
+    let farthest = partners.iter().filter_map(|id| node.liveness.round_trip(*id)).max().filter(is_far)?;
+    let partitions = node.partitions().into_iter().map(|partition| partition.group().quorum_round_trip());
+    let longest = partitions.chain(node.driver_group().map(|group| group.quorum_round_trip())).max()?;
+    Some(longest.min(farthest)).filter(is_far)
+}
+
+fn look_at_elections(node: &Node) {
+    let groups = node.elections.lock().unsteady();
+    metrics::gauge!(telemetry::RAFT_GROUPS_UNSTEADY).set(groups.len() as f64);
+    node.conditions.update(|own| {
+        if own.unsteady.is_empty() && !groups.is_empty() {
+            tracing::warn!(groups = groups.len(), "elections are frequent: this node repeatedly loses leaderships");
+        }
+        own.unsteady = groups.iter().take(REPORTED_MAX).map(|group| group.0).collect();
+    });
+}
