@@ -101,6 +101,33 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} needs {{ $value | humanizeDuration }} to sync the log"
           description: No write is answered before a majority of its replicas has it on disk.
+      - alert: MeridianDiskHangs
+        expr: max_over_time(meridian_log_sync_running_seconds[2m]) > 10
+        labels: { severity: critical }
+        annotations:
+          summary: "A sync on {{ $labels.instance }} has not returned for {{ $value | humanizeDuration }}"
+          description: See "Hung disk" in docs/operate/operations.md.
+      - alert: MeridianLinkFull
+        expr: meridian_link_full_seconds > 4
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The link from {{ $labels.instance }} to {{ $labels.peer }} is full"
+          description: Write less, or get more bandwidth.
+      - alert: MeridianQuorumTooFar
+        expr: meridian_quorum_too_far == 1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is too far from a quorum to lead"
+          description: "`meridian cluster doctor` names the settings for this distance."
+      - alert: MeridianFrequentElections
+        expr: meridian_raft_groups_unsteady > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} repeatedly loses the leadership of {{ $value }} groups"
+          description: Look for lost packets, a lack of CPU, and long round trips.
       - alert: MeridianCertificateExpires
         expr: meridian_certificate_expires_seconds < 14 * 86400
         labels: { severity: warning }

@@ -2882,6 +2882,10 @@ pub struct NodeStatus {
     /// since the answering node started.
     #[prost(string, tag = "10")]
     pub release: ::prost::alloc::string::String,
+    /// Round trip from the answering node to this one, in microseconds. Left out for the answering node itself, and for nodes
+    /// that it does not hear.
+    #[prost(uint64, optional, tag = "11")]
+    pub round_trip_us: ::core::option::Option<u64>,
 }
 /// Changes which part a node takes in the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

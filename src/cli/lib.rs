@@ -15,6 +15,7 @@ pub mod commands;
 mod confirm;
 pub mod failure;
 pub mod files;
+mod forced_stop;
 mod help;
 pub mod kept;
 pub mod names;

@@ -78,8 +78,11 @@ impl Process {
     /// Checks that no other node runs, and that the cluster cannot go on without them.
     async fn check_alone(&self, node: &Node, map: &Map) -> Result<(), String> {
         node.liveness().until_current(&others(map, node.id()).map(|other| other.id).collect::<Vec<_>>()).await;
-        if node::diagnose(node, &BTreeSet::new()).figures.driver.has_quorum && node.liveness().runs_for() >= SILENT_FOR
-        {
+        // Members that are behind, or whose disks hang, are not lost.
+        let alive = node::diagnose(node, &BTreeSet::new()).alive;
+        let members = map.driver().map_or(&[][..], |driver| &driver.members);
+        let has_majority = members.iter().filter(|member| alive.contains(&member.node)).count() > members.len() / 2;
+        if has_majority && node.liveness().runs_for() >= SILENT_FOR {
             return Err(
                 "the placement driver has a quorum, so the cluster needs no recovery; `meridian cluster doctor` says \
                         what is wrong"

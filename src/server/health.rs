@@ -2,6 +2,7 @@
 //!
 //! | check | it succeeds when | used by |
 //! |---|---|---|
+//! | [`Process::lives`] | no replica is stuck, so a restart would repair nothing | `/livez` |
 //! | [`Process::serves`] | clients can send requests to this node | `grpc.health.v1` |
 //! | [`Process::ready`] | the same, and the replicas of this node have caught up since its start | `/readyz` |
 //!
@@ -21,6 +22,11 @@ use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse, health_check_res
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 impl Process {
+    /// Checks that no replica is stuck. The error names one.
+    pub(super) fn lives(&self) -> Result<(), String> {
+        self.running().map_or(Ok(()), |running| node::check_progress(running.responder.node()))
+    }
+
     /// Checks that clients can send requests to this node. The error says why not.
     pub(super) fn serves(&self) -> Result<(), String> {
         if self.lifecycle.is(Stage::Starting) {

@@ -1,6 +1,6 @@
 //! The HTTP port: `/metrics`, `/livez` and `/readyz`, and the web console (`console`).
 //!
-//! `/livez` succeeds while the process runs. `/readyz` succeeds when clients can send requests to the node and its
+//! `/livez` succeeds unless a replica is stuck. `/readyz` succeeds when clients can send requests to the node and its
 //! replicas have caught up since its start; otherwise the answer says why not (see `health`).
 //!
 //! The port accepts plain connections, and encrypted ones if the node has a certificate. It asks nobody for a
@@ -40,7 +40,7 @@ const HEAD_MAX: Duration = Duration::from_secs(60);
 pub(crate) async fn serve(listener: TcpListener, process: Arc<Process>, console: Arc<Console>) {
     let app = Router::new()
         .route("/metrics", get(metrics))
-        .route("/livez", get(|| async { "ok\n" }))
+        .route("/livez", get(livez))
         .route("/readyz", get(readyz))
         .with_state(Arc::clone(&process))
         .fallback(pages)
@@ -104,6 +104,13 @@ async fn metrics(State(process): State<Arc<Process>>) -> impl IntoResponse {
     }
     let handle = meridian_telemetry::install_metrics();
     ([("content-type", "text/plain; version=0.0.4")], handle.render())
+}
+
+async fn livez(State(process): State<Arc<Process>>) -> (StatusCode, String) {
+    match process.lives() {
+        Ok(()) => (StatusCode::OK, "ok\n".to_owned()),
+        Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("not live: {why}\n")),
+    }
 }
 
 async fn readyz(State(process): State<Arc<Process>>) -> (StatusCode, String) {

@@ -29,6 +29,7 @@ pub(crate) mod etcd_json;
 mod events;
 pub(crate) mod fleet;
 mod forming;
+mod hung_disk;
 mod identity;
 mod locks;
 pub(crate) mod maps;

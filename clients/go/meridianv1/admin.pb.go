@@ -815,7 +815,10 @@ type NodeStatus struct {
 	Leaders uint64 `protobuf:"varint,3,opt,name=leaders,proto3" json:"leaders,omitempty"`
 	// The release that the node runs, such as `0.3.0`. Empty: a release before that one, or the node has not been in contact
 	// since the answering node started.
-	Release       string `protobuf:"bytes,10,opt,name=release,proto3" json:"release,omitempty"`
+	Release string `protobuf:"bytes,10,opt,name=release,proto3" json:"release,omitempty"`
+	// Round trip from the answering node to this one, in microseconds. Left out for the answering node itself, and for nodes
+	// that it does not hear.
+	RoundTripUs   *uint64 `protobuf:"varint,11,opt,name=round_trip_us,json=roundTripUs,proto3,oneof" json:"round_trip_us,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -876,6 +879,13 @@ func (x *NodeStatus) GetRelease() string {
 		return x.Release
 	}
 	return ""
+}
+
+func (x *NodeStatus) GetRoundTripUs() uint64 {
+	if x != nil && x.RoundTripUs != nil {
+		return *x.RoundTripUs
+	}
+	return 0
 }
 
 // Changes which part a node takes in the cluster.
@@ -4994,14 +5004,16 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\tsilent_ms\x18\x03 \x01(\x04R\bsilentMs\"\x12\n" +
 	"\x10ListNodesRequest\"?\n" +
 	"\x0eListNodesReply\x12-\n" +
-	"\x05nodes\x18\x01 \x03(\v2\x17.meridian.v1.NodeStatusR\x05nodes\"\x83\x01\n" +
+	"\x05nodes\x18\x01 \x03(\v2\x17.meridian.v1.NodeStatusR\x05nodes\"\xbe\x01\n" +
 	"\n" +
 	"NodeStatus\x12%\n" +
 	"\x04node\x18\x01 \x01(\v2\x11.meridian.v1.NodeR\x04node\x12\x1a\n" +
 	"\breplicas\x18\x02 \x01(\x04R\breplicas\x12\x18\n" +
 	"\aleaders\x18\x03 \x01(\x04R\aleaders\x12\x18\n" +
 	"\arelease\x18\n" +
-	" \x01(\tR\arelease\"|\n" +
+	" \x01(\tR\arelease\x12'\n" +
+	"\rround_trip_us\x18\v \x01(\x04H\x00R\vroundTripUs\x88\x01\x01B\x10\n" +
+	"\x0e_round_trip_us\"|\n" +
 	"\x16SetNodeStandingRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\x04R\x04node\x125\n" +
 	"\bstanding\x18\x02 \x01(\x0e2\x19.meridian.v1.NodeStandingR\bstanding\x12\x17\n" +
@@ -5551,6 +5563,7 @@ func file_meridian_v1_admin_proto_init() {
 	}
 	file_meridian_v1_types_proto_init()
 	file_meridian_v1_topology_proto_init()
+	file_meridian_v1_admin_proto_msgTypes[11].OneofWrappers = []any{}
 	file_meridian_v1_admin_proto_msgTypes[25].OneofWrappers = []any{}
 	file_meridian_v1_admin_proto_msgTypes[31].OneofWrappers = []any{}
 	file_meridian_v1_admin_proto_msgTypes[51].OneofWrappers = []any{}

@@ -143,6 +143,7 @@ impl AdminService {
             replicas: replicas.get(&other.id).copied().unwrap_or(0),
             leaders: leaders.get(&other.id).copied().unwrap_or(0),
             release: self.0.release_of(&node, other.id),
+            round_trip_us: node.liveness().round_trip(other.id).map(|time| time.as_micros() as u64),
         };
         Ok(v1::ListNodesReply { nodes: map.nodes().values().map(status).collect() })
     }

@@ -139,6 +139,10 @@ impl Process {
         let asked = if node.is_large() { map.partners_of(id, 0) } else { map.nodes().keys().copied().collect() };
         let others = asked.into_iter().filter(|other| *other != node.id() && !node.liveness().is_silent(*other));
         let others = others.filter_map(|other| map.node(other));
+        let links = node.endpoint().transport().links().figures();
+        let round_trip = links.values().filter_map(|link| link.round_trip).max().unwrap_or_default();
+        // A new connection with TLS needs three round trips for its first answer.
+        let patience = CONTACT_DEADLINE + 3 * round_trip;
         let mut answers: FuturesUnordered<_> = others
             .take(ASKED_MAX)
             .map(async |other| {
@@ -146,11 +150,11 @@ impl Process {
                     let mut admin = AdminClient::new(self.channel(&other.address).await.ok()?);
                     Some(admin.cluster_status(v1::ClusterStatusRequest {}).await.ok()?.into_inner())
                 };
-                let status = timeout(CONTACT_DEADLINE, asked).await.ok()??;
+                let status = timeout(patience, asked).await.ok()??;
                 status.nodes.iter().any(|node| node.id == id.0 && node.alive).then_some(other.id)
             })
             .collect();
-        let until = Instant::now() + CONTACT_DEADLINE;
+        let until = Instant::now() + patience;
         while let Ok(Some(answer)) = timeout_at(until, answers.next()).await {
             if answer.is_some() {
                 return answer;

@@ -45,7 +45,7 @@ const START_EVERY: Duration = Duration::from_millis(100);
 const DECISIONS_AGAIN_MS: u64 = 1_000;
 /// Most partitions in one message.
 const PARTITIONS_PER_REPORT_MAX: usize = 4_096;
-/// Most time for the answer of a member of the driver.
+/// Longest wait for an answer of a member of the driver that does not move.
 const QUERY_DEADLINE: Duration = Duration::from_secs(1);
 
 /// The reports that this node has, for its pages.
@@ -78,7 +78,8 @@ impl Reports {
         let members = members(node).into_iter().filter(|member| Some(*member) != leader);
         let others = members.filter(|member| node.liveness().is_alive(*member));
         for member in leader.into_iter().chain(others).take(2) {
-            let answer = node.endpoint().call(member, Kind::HistoryQuery, query.clone(), QUERY_DEADLINE).await;
+            let answer =
+                node.endpoint().call_while_moving(member, Kind::HistoryQuery, query.clone(), QUERY_DEADLINE).await;
             if let Some(reply) = answer.ok().and_then(|answer| HistoryReply::decode(answer).ok()) {
                 self.history.lock().merge(reply, node.clock().wall_ms());
                 return;

@@ -257,10 +257,13 @@ fn overview<'a>(
         let is_alive = found.alive.contains(&other.id);
         let silent_s =
             (!is_alive).then(|| node.liveness().last_heard(other.id).map(|silence| silence.as_secs())).flatten();
+        // It changes often, so only the page with the figures of nodes gets it.
+        let round_trip = figures.get(&other.id).and_then(|_| node.liveness().round_trip(other.id));
         json!({
             "id": other.id.0, "name": process.name_of(node, other.id), "address": other.address, "zone": other.zone,
             "is_alive": is_alive, "silent_s": silent_s, "standing": format!("{:?}", other.standing).to_lowercase(),
             "replicas": replicas.get(&other.id).unwrap_or(&0), "leaders": leaders.get(&other.id).unwrap_or(&0),
+            "round_trip_us": round_trip.map(|time| time.as_micros() as u64),
             "figures": figures.get(&other.id).map(|figures| figures_json(figures)),
         })
     });

@@ -14,7 +14,7 @@ pub(super) async fn answer(
 ) -> Option<Result<(), String>> {
     let has = |wanted: &str| uri.query().unwrap_or_default().split('&').any(|pair| pair == wanted);
     let probe = match uri.path() {
-        "/livez" | "/livez/serializable_read" => return Some(Ok(())),
+        "/livez" | "/livez/serializable_read" => return Some(process.lives()),
         "/health" => Probe { space: !has("exclude=NOSPACE"), quorum: !has("serializable=true"), replica: false },
         // A full store is ready, as in etcd: clients must reach it to delete keys.
         "/readyz" => Probe { space: false, quorum: !has("exclude=linearizable_read"), replica: true },
@@ -23,6 +23,12 @@ pub(super) async fn answer(
         "/readyz/data_corruption" => Probe::default(),
         _ => return None,
     };
+    if uri.path() == "/readyz"
+        && let Ok(running) = process.running()
+        && let Err(why) = meridian_node::check_disk(running.responder.node())
+    {
+        return Some(Err(why));
+    }
     // A probe without a user must not count as a program that lacks a token.
     let sender = if rights::has_proof(client, headers) {
         rights::sender_of(process, client, headers)

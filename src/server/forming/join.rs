@@ -50,7 +50,7 @@ const JOIN_DEADLINE: Duration = Duration::from_secs(6);
 /// How long an attempt to connect takes.
 const CONNECT_MAX: Duration = Duration::from_secs(2);
 /// How long a node that is back waits for the placement driver to take its address.
-const ANNOUNCE_DEADLINE: Duration = Duration::from_secs(2);
+const ANNOUNCE_DEADLINE: Duration = Duration::from_secs(4);
 /// How long forming the cluster takes at most.
 const CREATE_DEADLINE: Duration = Duration::from_secs(10);
 /// How long a process with an empty data directory waits for `meridian node replace`, if its address belongs to a node.

@@ -38,8 +38,8 @@ use meridian_proto::{
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 
-/// How long a process has to answer a request for its reservation.
-const RESERVE_DEADLINE: Duration = Duration::from_secs(1);
+/// How long a process has to answer a request for its reservation. With TLS, that takes three round trips.
+const RESERVE_DEADLINE: Duration = Duration::from_secs(2);
 /// How long `init` waits for another process that forms the cluster. The command line waits ten seconds for `init`.
 const INIT_MAX: Duration = Duration::from_secs(8);
 /// How long `init` waits for processes in `--join` that do not answer.

@@ -33,7 +33,7 @@ use tokio::time::{Instant, timeout_at};
 
 /// How long the process waits for answers. A node that is connected to another process of the same identity needs more
 /// than a second to answer, because it first waits to see whether that process ends.
-const RESUME_MAX: Duration = Duration::from_millis(2_500);
+const RESUME_MAX: Duration = Duration::from_secs(3);
 /// Most nodes that are asked.
 const ASKED_MAX: usize = 16;
 /// Most replicas whose logs the request describes, so that it fits into a message.

@@ -198,7 +198,7 @@ impl Process {
 
     pub(super) fn save_identity(&self, identity: &Identity) -> Result<(), Error> {
         let Some(data) = &self.data else { return Ok(()) };
-        data.save_identity(identity).map_err(|error| Error::new(Reason::Internal, error.to_string()))
+        wait_for_disk(|| data.save_identity(identity)).map_err(|error| Error::new(Reason::Internal, error.to_string()))
     }
 
     /// Opens the log and the snapshots, and starts the node. `map` is on disk already, unless it is empty. If the
@@ -222,7 +222,7 @@ impl Process {
         self.names.learn(id, &self.config.name);
         let endpoint = Endpoint::new(id, transport.clone());
         let clock = clock(self.control.as_ref());
-        let (raft::Storage { engine: log, snapshots }, syncs) = self.open_storage()?;
+        let (raft::Storage { engine: log, snapshots }, syncs) = wait_for_disk(|| self.open_storage())?;
         let damaged = |source| StartError::Log { path: self.config.data.display().to_string(), source };
         let mut recovered = log.recover().map_err(damaged)?;
         // On the thread that has read them, so that the allocator can use their memory again at once.
@@ -329,7 +329,7 @@ impl Process {
 
     pub(super) fn save_map(&self, map: &Map) -> io::Result<()> {
         let Some(data) = &self.data else { return Ok(()) };
-        data.save_map(&map.encode()).map_err(io::Error::other)
+        wait_for_disk(|| data.save_map(&map.encode())).map_err(io::Error::other)
     }
 
     /// Saves the latest starts of other nodes whenever they change.
@@ -355,5 +355,13 @@ impl Process {
 
     fn disk(&self, syncs: Arc<SyncTimes>, reserve: Arc<Reserve>) -> node::Disk {
         node::Disk { syncs, reserve, bytes_max: self.config.budgets.disk_bytes_max, control: self.control.clone() }
+    }
+}
+
+/// Runs work that syncs files. Other tasks move to another thread meanwhile, so that connections outlast a slow disk.
+fn wait_for_disk<T>(work: impl FnOnce() -> T) -> T {
+    match tokio::runtime::Handle::current().runtime_flavor() {
+        tokio::runtime::RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
+        _ => work(),
     }
 }

@@ -146,6 +146,9 @@ class NodeStatus:
     #: The release that the node runs, such as `0.3.0`. Empty: a release before that one, or the
     #: node has not been in contact since the answering node started.
     release: str
+    #: Round trip from the answering node to this one, in microseconds. Left out for the answering
+    #: node itself, and for nodes that it does not hear.
+    round_trip_us: int | None
 
 
 @dataclass(frozen=True)

@@ -78,6 +78,7 @@ pub async fn run(args: Dev, options: &Options, output: &mut Output) -> Result<()
     check(&args, base_port)?;
     let above = || if base_port == 0 { 0 } else { base_port.saturating_add(HTTP_PORT_OFFSET) };
     let http_port = args.http_port.unwrap_or_else(above);
+    crate::forced_stop::arm()?;
     telemetry::install_logs(&args.log, LogFormat::Text);
     let (down_after_ms, split_bytes) = (args.down_after, args.split_bytes);
     let (tls_dir, tls_name) = (options.tls_dir.as_ref().map(PathBuf::from), options.tls_name.clone());

@@ -116,6 +116,7 @@ async fn list(remote: &Remote, output: &mut Output) -> Result<(), Failure> {
             let mut object = node_json(&node);
             object["replicas"] = status.replicas.into();
             object["leaders"] = status.leaders.into();
+            object["round_trip_us"] = status.round_trip_us.into();
             object["release"] = Some(&*status.release).filter(|release| !release.is_empty()).into();
             output.json(&object)
         }),
@@ -134,6 +135,7 @@ async fn list(remote: &Remote, output: &mut Output) -> Result<(), Failure> {
                     or_dash(&status.release),
                     or_dash(&node.zone),
                     node.weight.to_string(),
+                    status.round_trip_us.map_or_else(|| "-".to_owned(), |us| format!("{:.1} ms", us as f64 / 1e3)),
                 ];
                 if has_names {
                     line.insert(1, or_dash(&node.name));
@@ -151,11 +153,12 @@ async fn list(remote: &Remote, output: &mut Output) -> Result<(), Failure> {
                 "RELEASE",
                 "ZONE",
                 "WEIGHT",
+                "ROUND TRIP",
             ];
             if has_names {
                 header.insert(1, "NAME");
             }
-            let spare = ["WEIGHT", "LAST CONTACT", "LEADERS", "REPLICAS", "ZONE"];
+            let spare = ["WEIGHT", "LAST CONTACT", "ROUND TRIP", "LEADERS", "REPLICAS", "ZONE"];
             output.table_with_spare_columns(&header, nodes.map(line).collect(), &spare)
         }
     }

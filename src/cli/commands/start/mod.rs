@@ -1,7 +1,7 @@
 //! `meridian start`: runs one node of a cluster until it is told to stop.
 //!
 //! Invariants:
-//! * SIGTERM and Ctrl-C stop the node in an orderly way. A node that ends by itself is an error;
+//! * SIGTERM and Ctrl-C stop the node in an orderly way, or else by force. A node that ends by itself is an error;
 //! * SIGHUP does not end the node, and neither does output that cannot be written.
 
 pub mod config;
@@ -9,6 +9,7 @@ pub mod config;
 use crate::{
     failure::Failure,
     files::text_file,
+    forced_stop,
     output::{Output, announce, print_message},
 };
 use anyhow::Context as _;
@@ -166,6 +167,7 @@ pub async fn run(mut args: Start, output: &mut Output) -> Result<(), Failure> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut hangup = signal(SignalKind::hangup())?;
+    forced_stop::arm()?;
     telemetry::install_logs(&config.log_level, config.log_format);
     telemetry::log_panics();
     prepare_process();
@@ -203,6 +205,9 @@ pub async fn run(mut args: Start, output: &mut Output) -> Result<(), Failure> {
     // Does not wait if nobody reads standard error.
     telemetry::print_line(format_args!("stopping"));
     node.hand_over().await;
+    if node.node().is_some_and(|node| node.liveness().disk_hung_for().is_some()) {
+        forced_stop::exit("its disk hangs");
+    }
     node.stop().await;
     block_in_place(traces::flush);
     Ok(())

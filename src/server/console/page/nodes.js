@@ -36,7 +36,7 @@ export function Nodes({ overview }) {
   const shown = (text) => (node) => (node.figures && node.is_alive ? text(node.figures, node) : html`<span class="dim">not reported</span>`);
   return html`<section class="card">
     <h1>Nodes</h1>
-    <p class="dim">Each node reports its figures every two seconds.</p>
+    <p class="dim">Each node reports its figures every two seconds. Round trips are measured from ${nodeName(overview, overview.node)}.</p>
     <${Table} caption=${many(overview.nodes.length, 'node')} rows=${overview.nodes} columns=${[
       ['Node', (node) => html`<strong>${nodeName(overview, node.id)}</strong><br /><span class="dim">${node.address}${node.zone && `, zone ${node.zone}`}</span>`],
       ['State', (node) => (node.is_alive ? html`<span class="good">in contact</span>${node.standing !== 'active' ? `, ${node.standing}` : ''}`
@@ -46,6 +46,7 @@ export function Nodes({ overview }) {
           <span class="dim whole">${syncs.count ? `sync ${micros(syncs.mean_us)}, longest ${micros(syncs.longest_us)}` : 'no writes'}</span>`))],
       ['Memory', shown((_, node) => html`<${Used} ...${budget(node, 'memory')} text=${bytes} />${node.figures.budgets.filter(matters).map((one) => html`<div class="warn">
         <${Used} ...${one} text=${one.name === 'node_writes' ? (count) => count.toLocaleString('en') : bytes} /> ${BUDGETS[one.name]}</div>`)}`)],
+      ['Round trip', (node) => micros(node.round_trip_us), 'number'],
       ['Leads', (node) => node.leaders, 'number'],
       ['Replicas', (node) => node.replicas, 'number'],
       ['Version', shown(({ version }) => version), 'breaks'],
