@@ -1,4 +1,4 @@
-//! Sends requests to the other replicas of the group, over the node's [`Endpoint`]. openraft calls this.
+//! Sends requests to the other replicas of the group, over the node's [`Endpoint`].
 //!
 //! Invariants:
 //! * Every wait ends when nothing moves.
@@ -9,7 +9,6 @@
 
 use crate::{
     network::{
-        appends::Session,
         fast_quorum::{Choice, FastQuorum, Place},
         messages::{self, Address, Status},
         pace::{Pace, Times},
@@ -20,11 +19,11 @@ use crate::{
         withheld::Withheld,
     },
     storage::{
-        snapshots::{Content, ReplicaSnapshots, Snapshot},
+        snapshots::ReplicaSnapshots,
         vote_times::{ELECTION_TIME_MAX, VoteTimes},
     },
     types::{
-        Types, Vote,
+        Types,
         codec::{self, RaftDecoder},
         quorum_round_trip,
     },
@@ -45,14 +44,12 @@ use meridian_transport::{
     link::Link,
 };
 use openraft::{
-    OptionalSend, RaftNetworkFactory, RaftNetworkV2,
-    base::{BoxFuture, BoxStream},
-    errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
-    network::RPCOption,
-    raft::{AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse},
+    RaftNetworkFactory,
+    base::BoxStream,
+    errors::{NetworkError, RPCError, Unreachable},
+    raft::{AppendEntriesRequest, VoteRequest, VoteResponse},
 };
 use std::{
-    future::Future,
     pin::pin,
     sync::{
         Arc,
@@ -150,11 +147,15 @@ impl PeerClient {
     }
 
     /// Sends a request of an election. A late answer still counts: openraft knows which election it belongs to.
-    async fn ask(&self, kind: Kind, body: Bytes) -> Result<RaftDecoder, RPCError<Types>> {
+    pub(super) async fn ask(&self, kind: Kind, body: Bytes) -> Result<RaftDecoder, RPCError<Types>> {
         accepted(self.network.endpoint.call_while_moving(self.node, kind, body, ELECTION_TIME_MAX).await)
     }
 
-    async fn ask_vote(&self, kind: Kind, request: &VoteRequest<Types>) -> Result<VoteResponse<Types>, RPCError<Types>> {
+    pub(super) async fn ask_vote(
+        &self,
+        kind: Kind,
+        request: &VoteRequest<Types>,
+    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let answer = self.ask(kind, messages::encode_vote(self.address(), request)).await?;
         messages::decode_vote_response(answer).map_err(|damaged| NetworkError::new(&damaged).into())
     }
@@ -203,7 +204,7 @@ impl PeerClient {
     }
 
     /// Fewer append requests, which say the same. Each comes when the link has room for it.
-    fn paced<S>(&self, input: S) -> BoxStream<'_, AppendEntriesRequest<Types>>
+    pub(super) fn paced<S>(&self, input: S) -> BoxStream<'_, AppendEntriesRequest<Types>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
@@ -238,72 +239,5 @@ impl PeerClient {
             }
         }
         Some(request)
-    }
-}
-
-impl RaftNetworkV2<Types> for PeerClient {
-    type SnapshotData = Content;
-
-    async fn append_entries(
-        &mut self,
-        request: AppendEntriesRequest<Types>,
-        _option: RPCOption,
-    ) -> Result<AppendResult<Types>, RPCError<Types>> {
-        Session::new(self, stream::iter([request]).boxed()).next().await.expect("a request has an answer or an error")
-    }
-
-    fn stream_append<'s, S>(
-        &'s mut self,
-        input: S,
-        _option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<Types>, RPCError<Types>>>, RPCError<Types>>>
-    where
-        S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
-    {
-        let requests = if self.heartbeat { input.boxed() } else { self.paced(input) };
-        Box::pin(std::future::ready(Ok(Session::new(self, requests).boxed())))
-    }
-
-    async fn vote(
-        &mut self,
-        request: VoteRequest<Types>,
-        _option: RPCOption,
-    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.ask_vote(Kind::RaftVote, &request).await
-    }
-
-    async fn pre_vote(
-        &mut self,
-        request: VoteRequest<Types>,
-        _option: RPCOption,
-    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        if self.network.is_election_young() {
-            return Err(Unreachable::from_string("the last election may still be going on").into());
-        }
-        self.ask_vote(Kind::RaftPreVote, &request).await
-    }
-
-    async fn full_snapshot(
-        &mut self,
-        vote: Vote,
-        snapshot: Snapshot,
-        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
-        _option: RPCOption,
-    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        tokio::select! {
-            biased;
-            closed = cancel => Err(closed.into()),
-            sent = self.send_snapshot(vote, snapshot) => Ok(SnapshotResponse::new(sent?)),
-        }
-    }
-
-    async fn transfer_leader(
-        &mut self,
-        request: TransferLeaderRequest<Types>,
-        _option: RPCOption,
-    ) -> Result<openraft::raft::TransferLeaderResponse<Types>, RPCError<Types>> {
-        let body = messages::encode_transfer(self.address(), &request);
-        self.ask(Kind::RaftTransfer, body).await?;
-        Ok(Ok(()))
     }
 }

@@ -1,6 +1,6 @@
 //! Requests to the other replicas of a group.
 //!
-//! [`client`] sends the requests that openraft makes, in the form of [`messages`]: entries and heartbeats through
+//! [`client`] sends the requests that openraft makes ([`adapter`]), in the form of [`messages`]: entries and heartbeats through
 //! [`appends`], and snapshots through [`pieces`]. The other files decide when:
 //!
 //! * [`fast_quorum`]: which voters get entries at once, and which get them in batches;
@@ -11,6 +11,7 @@
 //! * [`refusals`]: how long to wait after a replica has refused a snapshot;
 //! * [`withheld`]: which nodes get no entries, because their disks are full.
 
+mod adapter;
 pub(crate) mod appends;
 pub(crate) mod client;
 pub(crate) mod fast_quorum;

@@ -92,9 +92,9 @@ impl PeerClient {
             }
             let Some((end, answer)) = in_flight.pop_front() else { break };
             match answer.await {
-// openraft tries again with the newest snapshot. This one may be out of date when the receiver returns.
-Err(error) if taken == 0 => return Err(Unreachable::new(&error).into()),
-Ok(answer) if is_trial || !has_status(&answer, Status::Gap) => {
+                // openraft tries again with the newest snapshot. This one may be out of date when the receiver returns.
+                Err(error) if taken == 0 => return Err(Unreachable::new(&error).into()),
+                Ok(answer) if is_trial || !has_status(&answer, Status::Gap) => {
                     self.read_answer(answer).await?;
                     failures = Failures::default();
                     taken = end;
