@@ -288,6 +288,11 @@ impl Attempts {
         self.final_error(request, Error { hint: None, ..error }.with("asked", asked).with("attempts", self.count))
     }
 
+    /// Whether the last answer of this node was `NO_QUORUM`.
+    pub(super) fn lacks_quorum(&self, node: NodeId) -> bool {
+        self.errors.get(&node).is_some_and(|error| error.reason == Reason::NoQuorum)
+    }
+
     /// The answer of a member that has no contact with a quorum, if there was one.
     fn no_quorum(&self) -> Option<&Error> {
         self.errors.values().find(|error| error.reason == Reason::NoQuorum)

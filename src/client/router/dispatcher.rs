@@ -205,7 +205,8 @@ impl<C: Caller> Dispatcher<C> {
             Box::pin(self.next_turn(request, &mut attempts, &mut open)).await?
         };
         loop {
-            let ended = open.wait(&self.replicas, &self.pings, request, to, until).await;
+            let ended =
+                open.wait(&self.replicas, &self.pings, request, to, until, |node| attempts.lacks_quorum(node)).await;
             attempts.set_open(!open.is_empty());
             match ended {
                 TurnEnd::Overdue(why) => attempts.end_turn(request, to.node, why)?,

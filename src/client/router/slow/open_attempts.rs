@@ -1,7 +1,7 @@
 //! The attempts at one request that have no answer yet.
 //!
 //! Each attempt has the deadline of its request. It also has a *turn*, in which no other node is asked. The turn ends
-//! early if another node leads and has no copy of the request.
+//! early if another node leads, has no copy of the request, and has not answered `NO_QUORUM`.
 //! It goes on for longer while the node answers [pings](super::pings) and has a quorum:
 //!
 //! | request | a live node has its turn |
@@ -103,6 +103,7 @@ impl<'a> OpenAttempts<'a> {
         request: &PartitionRequest<'_>,
         to: Destination,
         until: Instant,
+        lacks_quorum: impl Fn(NodeId) -> bool,
     ) -> TurnEnd {
         let now = Instant::now();
         let distance = replicas.distance();
@@ -117,7 +118,7 @@ impl<'a> OpenAttempts<'a> {
             if let Ok(answered) = timeout_at(look_at, self.next()).await {
                 return answered;
             }
-            let leader = replicas.trusted_leader(to.partition).filter(|_| needs_leader);
+            let leader = replicas.trusted_leader(to.partition).filter(|leader| needs_leader && !lacks_quorum(*leader));
             if leader.is_some_and(|leader| self.find(to.partition, leader).is_none()) {
                 let message = format!("{} has not answered, and does not lead", to.node);
                 return TurnEnd::Overdue(Error::new(Reason::NotLeader, message));

@@ -167,3 +167,13 @@ async fn a_scan_over_a_long_link_reads_several_pages_of_a_partition_at_once() {
         assert!(began.elapsed() < 40 * round_trip, "{:?} for 120 pages", began.elapsed());
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_read_fails_soon_if_the_leader_and_a_follower_are_slow_to_say_that_they_have_no_quorum() {
+    let router = Router::new(Way { delay: Duration::from_millis(200), ..Way::new() });
+    router.caller().fake.state.lock().no_quorum.extend([1, 2, 3]);
+    let began = Instant::now();
+    let mut get = Op::Get(v1::GetRequest { key: "a".into(), ..Default::default() });
+    assert_eq!(router.execute_op(&mut get, in_5_s()).await.unwrap_err().reason, Reason::NoQuorum);
+    assert!(began.elapsed() < Duration::from_secs(2), "{:?}", began.elapsed());
+}
