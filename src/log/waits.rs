@@ -13,6 +13,8 @@ const HUNG_AFTER: (Duration, Duration) = (Duration::from_secs(2), Duration::from
 pub struct DiskWait {
     /// The age of the running write with its sync; zero if none runs.
     pub running: Duration,
+    /// How long the latest writes took, without a single stall.
+    pub usual: Duration,
     /// From this age on, the write hangs. It is higher on a disk whose latest writes were slow.
     pub hung_after: Duration,
 }
@@ -43,6 +45,7 @@ impl Waits {
         let [.., usual, _longest] = sorted;
         DiskWait {
             running: self.began.map(|began| began.elapsed()).unwrap_or_default(),
+            usual,
             hung_after: (HUNG_FACTOR * usual).clamp(HUNG_AFTER.0, HUNG_AFTER.1),
         }
     }
@@ -62,7 +65,7 @@ mod tests {
             waits.end();
             assert_eq!(
                 waits.current(),
-                DiskWait { running: Duration::ZERO, hung_after: Duration::from_secs(hung_after) }
+                DiskWait { running: Duration::ZERO, hung_after: Duration::from_secs(hung_after), ..waits.current() }
             );
         }
     }

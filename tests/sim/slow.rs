@@ -29,7 +29,10 @@ use meridian::{
 };
 use rand::{RngExt as _, rngs::StdRng};
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 use tokio::time::{Instant, sleep};
 
 const KEYSPACE: &str = "slow";
@@ -109,6 +112,9 @@ impl Spell {
         let before = settled_terms(world).await;
         self.slowness.install(world);
         world.count("slow/spells");
+        // A hand-over may begin until the nodes have seen that their disks are slow.
+        sleep(Duration::from_millis(1_000 + 3 * self.slowness.sync_ms)).await;
+        demand_writes(world, "on slow links and disks", failures).await;
         self.check_load(world, failures).await;
         for (id, (term, target)) in terms(world) {
             // The balancer may choose another leader.
@@ -133,16 +139,25 @@ impl Spell {
         let appended = || world.all().into_iter().map(|n| world.take_traffic(n).appended_bytes).sum::<u64>();
         appended();
         let id = world.partition_of(KEYSPACE);
-        let replicas = || world.map().expect("it runs").partition(id).expect("it is alone").target.clone();
-        let replicas_before = replicas();
+        // The ids of the replicas, unless one is being moved.
+        let replicas = || {
+            let map = world.map()?;
+            let partition = map.partition(id).filter(|partition| partition.is_stable())?;
+            Some(partition.members.iter().map(|replica| replica.id).collect::<BTreeSet<_>>())
+        };
+        let before = replicas();
         let until = Instant::now() + LOAD_TIME;
-        let puts: u64 =
-            join_all((0..WRITERS).map(|_| self.write_until(world, until, failures))).await.into_iter().sum();
-        let needed = puts * self.value_bytes * (replicas_before.len() as u64 - 1);
+        let calls = join_all((0..WRITERS).map(|_| self.write_until(world, until))).await.concat();
+        // A move needs more bytes, and may need an election.
+        let Some(replicas) = before.filter(|before| Some(before) == replicas().as_ref()) else { return };
+        for error in calls.iter().filter_map(|call| call.as_ref().err()) {
+            failures.add(Failure::new("slow: call", error));
+        }
+        let needed = calls.len() as u64 * self.value_bytes * (replicas.len() as u64 - 1);
         let background = world.running().into_iter().map(|n| world.node(n).partitions().len() as u64 + 1).sum::<u64>()
             * BACKGROUND_BYTES;
         let sent = appended();
-        if replicas() == replicas_before && sent.saturating_sub(background) as f64 > BYTES_TIMES_MAX * needed as f64 {
+        if sent.saturating_sub(background) as f64 > BYTES_TIMES_MAX * needed as f64 {
             failures.add(Failure::new("slow: bytes", format!("{sent} bytes were sent for {needed}")));
         }
         if needed > 4 * background {
@@ -150,23 +165,20 @@ impl Spell {
         }
     }
 
-    /// Writes and reads through random nodes. Returns the number of puts.
-    async fn write_until(self, world: &World, until: Instant, failures: &Failures) -> u64 {
+    /// Writes and reads through random nodes. Returns the outcome of each put with its get.
+    async fn write_until(self, world: &World, until: Instant) -> Vec<Result<(), String>> {
         let nodes = members(world);
         // A value crosses two links, each behind the values of the other writers.
         let on_links = Duration::from_secs(2 * WRITERS as u64 * self.value_bytes) / self.slowness.bytes_per_s as u32;
-        let mut puts = 0;
-        while Instant::now() < until && puts < 8 {
+        let mut calls = Vec::new();
+        while Instant::now() < until && calls.len() < 8 {
             let n = nodes[world.draw(nodes.len() as u64) as usize];
             let written = put(world, n, self.value_bytes, DEADLINE_DEFAULT + on_links).await;
             let read =
                 client::get(world, n, KEYSPACE, "absent", &Level::Linearizable, DEADLINE_DEFAULT + on_links).await;
-            if let Some(error) = written.err().or_else(|| read.err()) {
-                failures.add(Failure::new("slow: call", format!("through node {n}: {error}")));
-            }
-            puts += 1;
+            calls.push(read.and(written).map_err(|error| format!("through node {n}: {error}")));
         }
-        puts
+        calls
     }
 
     /// All disks hang across an election.

@@ -5,6 +5,7 @@
 //! * only partitions that are not changing are handed over, and only to a voter that accepts replicas, has room, has been in
 //!   contact for [`STEADY_AFTER`] without a pause, and lacks at most [`LAG_MAX`] entries;
 //! * that voter is [fit to lead](super::fitness), and its disk has not hung for [`STEADY_AFTER`];
+//! * nothing is handed over while syncs take [`SLOW_SYNC`] or longer;
 //! * a node keeps a new leadership for [`STEADY_AFTER`], because the node that handed it over may be about to stop;
 //! * this node hands over a partition at most once in [`RETRY_EVERY`], and at most [`TRANSFERS_MAX`] partitions per
 //!   round.
@@ -26,6 +27,8 @@ const ROUND_EVERY: Duration = Duration::from_secs(1);
 const STEADY_AFTER: Duration = Duration::from_secs(10);
 /// Pause before this node tries again to hand over the same partition.
 const RETRY_EVERY: Duration = Duration::from_secs(30);
+/// Writes pause for five to ten syncs during a hand-over. With such syncs, that is worse than an uneven share.
+const SLOW_SYNC: Duration = Duration::from_millis(250);
 /// Most entries that the next leader may lack. It gets them before it takes over.
 const LAG_MAX: u64 = 256;
 /// Most partitions that are handed over in one round.
@@ -54,6 +57,9 @@ pub(crate) async fn run(node: Weak<Node>) {
         let is_steady = |since: Option<&Instant>| since.is_some_and(|since| now.duration_since(*since) >= STEADY_AFTER);
         for key in led {
             led_since.entry(key).or_insert(now);
+        }
+        if this.replicas.raft.storage.engine.disk_wait().usual >= SLOW_SYNC {
+            continue;
         }
         let mut transfers = 0;
         for partition in this.partitions() {
