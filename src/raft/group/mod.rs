@@ -451,8 +451,8 @@ impl<M: Machine> Group<M> {
             let others = metrics.replication.iter().flatten().filter(|(id, _)| **id != running.me.id.0);
             Status {
                 role,
-                term,
-                leader,
+                term: term.max(metrics.current_term),
+                leader: leader.filter(|_| term >= metrics.current_term),
                 voters,
                 learners,
                 joint: membership.get_joint_config().len() > 1,

@@ -259,9 +259,11 @@ impl Stream for Session<'_> {
     type Item = Answer;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Answer>> {
+        // A request that was lost long ago says nothing against a voter that has been chosen since.
+        let choice = self.sent.front().map_or_else(|| self.client.network.fast_quorum.choice(), |oldest| oldest.choice);
         let answer = ready!(self.poll_session(cx));
         if matches!(answer, Some(Err(_))) {
-            self.client.judge_voter(self.client.network.fast_quorum.choice(), None);
+            self.client.judge_voter(choice, None);
         }
         if !matches!(answer, Some(Ok(Ok(_)))) {
             self.requests = None;

@@ -182,8 +182,11 @@ impl RunningReplica {
             Leadership { term: server.vote.leader_id.term, leader }
         };
         let changed = self.leadership.modify(|current| {
-            let changed = *current != now;
-            *current = now;
+            // While the core was blocked, a later leader may have been published without it.
+            let changed = *current != now && current.term <= now.term;
+            if changed {
+                *current = now;
+            }
             changed
         });
         if changed {

@@ -273,12 +273,16 @@ async fn everything_synced_survives_a_restart_of_all() {
 
 #[tokio::test(start_paused = true)]
 async fn a_restarted_replica_campaigns_only_after_the_lease_it_promised() {
-    let mut world = World::with_group(1, RaftConfig::default()).await;
-    world.leader().await;
-    world.crash(1).await;
+    let mut world = World::with_group(3, RaftConfig::default()).await;
+    let leader = world.leader().await;
+    let follower = leader % 3 + 1;
+    world.agree(world.write("x", 1).await).await;
+    world.crash(leader).await;
+    world.crash(follower).await;
+    sleep(Duration::from_secs(3)).await;
     let began = Instant::now();
-    world.restart(1).await;
-    world.groups[&1].campaign().await;
+    world.restart(follower).await;
+    world.groups[&follower].campaign().await;
     world.leader().await;
     assert!(began.elapsed() >= RaftConfig::default().lease(), "it led after {:?}", began.elapsed());
 }

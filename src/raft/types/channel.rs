@@ -41,6 +41,10 @@ impl Mpsc for Channel {
     type Receiver<T: Send> = Receiver<T>;
     type WeakSender<T: Send> = WeakSender<T>;
 
+    fn buffer_size_range() -> std::ops::RangeInclusive<usize> {
+        1..=Semaphore::MAX_PERMITS
+    }
+
     fn channel<T: Send>(places: usize) -> (Sender<T>, Receiver<T>) {
         let queue = Mutex::new(Queue { messages: VecDeque::new(), receiver: None, senders: 1 });
         let shared = Arc::new(Shared { room: Semaphore::new(places), queue });

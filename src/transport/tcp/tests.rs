@@ -386,7 +386,7 @@ async fn a_connection_that_answers_no_probe_is_closed() {
     };
     let (probes, ended) = tokio::join!(hangs, carried);
     assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::TimedOut);
-    assert_eq!((probes, started.elapsed()), (2, 2 * KEEPALIVE_INTERVAL + KEEPALIVE_TIMEOUT));
+    assert_eq!((probes, started.elapsed()), (2, KEEPALIVE_INTERVAL + KEEPALIVE_TIMEOUT));
 }
 
 #[test]
@@ -442,4 +442,32 @@ async fn a_connection_to_an_older_release_ends_when_the_level_has_been_raised() 
     let newer = internal::HelloReply { feature_level: 2 };
     assert_eq!(connect(&levels, newer).await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof, "it was accepted");
     assert_eq!(levels.known_by(B), Some(Level::SECOND));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_stays_open_while_its_probe_waits_behind_bytes_that_move() {
+    let (ours, mut theirs) = tokio::io::duplex(1 << 10);
+    let lane = Arc::clone(Peer::new(B, &Arc::default()).lane(LaneId::Normal));
+    lane.set_address(Some(&"b".to_owned()));
+    let frame = Frame { kind: Kind::RaftAppend, call: 0, reply: false, body: vec![0; 1 << 20].into() };
+    let epoch = lane.push(frame).unwrap().unwrap();
+    let reads_for_20_s = async {
+        theirs.read_exact(&mut [0; GREETING.len()]).await.unwrap();
+        wire::read_message(&mut theirs).await.unwrap();
+        let reply = internal::HelloReply { feature_level: Level::FIFTH.number() };
+        wire::write_message(&mut theirs, &reply.encode_to_vec()).await.unwrap();
+        for _ in 0..20 {
+            sleep(Duration::from_secs(1)).await;
+            theirs.read_exact(&mut vec![0; 20_000]).await.unwrap();
+            wire::write_message(&mut theirs, &wire::encode_progress(20_000)).await.unwrap();
+        }
+    };
+    let started = Instant::now();
+    let sends = async {
+        send_frames(&lane, epoch, &internal::Hello::default(), &Levels::default(), tokio::io::split(ours)).await
+    };
+    let ((), ended) = tokio::join!(reads_for_20_s, sends);
+    assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::TimedOut);
+    assert!((23..=26).contains(&started.elapsed().as_secs()), "{:?}", started.elapsed());
+    assert_eq!(lane.link.bytes_per_s(LaneId::Normal), Some(20_000));
 }
