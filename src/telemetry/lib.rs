@@ -62,7 +62,7 @@ pub const BACKUP_NEWEST_SECONDS: &str = "meridian_backup_newest_timestamp_second
 pub const WATCH_CHANGES_TOTAL: &str = "meridian_watch_changes_total";
 /// Requests refused because a budget was used up. Label `budget`: `node_writes`, `node_bytes`, `partition_writes`,
 /// `partition_bytes`, `queue_time`, `deadline`, `memory`, `disk` and `quota`, which never refuse deletes; `partition_queue`,
-/// `proposed_bytes` and `rate`, which do; `answer_bytes`, which refuses requests whose answers are large.
+/// `proposed_bytes`, `link` and `rate`, which do; `answer_bytes`, which refuses requests whose answers are large.
 pub const ADMISSION_REJECTED_TOTAL: &str = "meridian_admission_rejected_total";
 /// The used part of a budget. Label `budget`: `node_writes`, `node_bytes`, `answer_bytes`, `memory` and `disk` (bytes).
 pub const ADMISSION_USED: &str = "meridian_admission_used";

@@ -36,7 +36,7 @@ use tokio::time::Instant;
 pub(crate) const QUEUE_MAX: usize = 16_384;
 /// Most unanswered writes of one partition. The other half of its queue is left to deletes.
 const PARTITION_WRITES_MAX: u64 = QUEUE_MAX as u64 / 2;
-/// A write that would wait longer is refused, because its caller would repeat it before the answer came.
+/// A write is refused if it would wait this much longer than links and disks need.
 const WAIT_MAX: Duration = Duration::from_millis(500);
 /// While a node has fewer unanswered writes and bytes than this, it refuses no write for its waiting time. The load is
 /// so low that refusing writes would not make the others faster.
@@ -122,6 +122,8 @@ struct Backlog {
     length: u64,
     /// When a write was last answered, or when the first one was admitted.
     progress_at: Instant,
+    /// The time that links and disks need for these writes.
+    travel_time: Duration,
 }
 
 impl Backlog {
@@ -265,7 +267,13 @@ impl Admission {
 
     /// Admits the writes of a partition.
     pub(crate) fn for_partition(self: &Arc<Self>, id: PartitionId) -> PartitionAdmission {
-        let backlog = Backlog { used: Amount::default(), wait_us: 0, length: 0, progress_at: Instant::now() };
+        let backlog = Backlog {
+            used: Amount::default(),
+            wait_us: 0,
+            length: 0,
+            progress_at: Instant::now(),
+            travel_time: Duration::ZERO,
+        };
         PartitionAdmission { id, node: Arc::clone(self), backlog: Arc::new(Mutex::new(backlog)) }
     }
 }
@@ -276,6 +284,11 @@ const fn memory_bytes(rows: u64, row_bytes: u64, log_bytes: u64) -> u64 {
 }
 
 impl PartitionAdmission {
+    /// Sets the time that links and disks need for the unanswered writes. It does not count as waiting.
+    pub(crate) fn set_travel_time(&self, time: Duration) {
+        self.backlog.lock().travel_time = time;
+    }
+
     /// An empty permit, for writes that must be answered by `deadline`.
     pub(crate) fn permit(&self, deadline: Instant, full_member: Option<(NodeId, Full)>) -> WritePermit {
         let (partition, admitted) = (self.clone(), Amount::default());
@@ -313,12 +326,14 @@ impl PartitionAdmission {
         if low_load || backlog.used.writes < LOW_LOAD_PARTITION_WRITES {
             return Ok(());
         }
-        let (wait, limit) = (backlog.wait(), WAIT_MAX.min(left / 2));
+        let wait = backlog.wait();
+        let wait_max = WAIT_MAX + backlog.travel_time;
+        let limit = wait_max.min(left / 2);
         if wait <= limit {
             return Ok(());
         }
         let (used, limit) = (wait.as_millis() as u64, limit.as_millis() as u64);
-        let (budget, why) = match left / 2 < WAIT_MAX {
+        let (budget, why) = match left / 2 < wait_max {
             true => ("deadline", "half of what is left of this one's deadline"),
             false => ("queue_time", "the limit"),
         };
@@ -535,6 +550,9 @@ mod tests {
             budget(&partition.permit(Instant::now() + Duration::from_millis(900), None).admit(&put(1), 0).unwrap_err()),
             "deadline"
         );
+        partition.set_travel_time(Duration::from_millis(700));
+        backlog.admit(&put(1), 0).expect("slow syncs explain the wait");
+        partition.set_travel_time(Duration::ZERO);
         backlog.admit(&delete(), 0).unwrap();
         tokio::time::sleep(Duration::from_secs(9)).await;
         assert_eq!(

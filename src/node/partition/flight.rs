@@ -48,7 +48,12 @@ impl Links {
 
     /// If the links are full: the time until this many more bytes are replicated.
     pub(super) fn time_for(&self, bytes: usize) -> Option<Duration> {
-        Some(self.capacity.backlog? + self.capacity.time_per_mib?.mul_f64(bytes as f64 / f64::from(1 << 20)))
+        Some(self.capacity.backlog? + self.sending_time(bytes))
+    }
+
+    /// The time in which the links carry this many bytes; zero if they were never busy.
+    pub(super) fn sending_time(&self, bytes: usize) -> Duration {
+        self.capacity.time_per_mib.unwrap_or_default().mul_f64(bytes as f64 / f64::from(1 << 20))
     }
 
     /// Whether to send the waiting writes as an entry now, or to wait for more of them. An entry costs about as much as a

@@ -156,7 +156,7 @@ impl Partition {
         context.time.begin_after(group.read(|machine, _| machine.store().last_version()));
         let admission = context.admission.for_partition(id);
         let reservations = Arc::<Reservations>::default();
-        let queue = WriteQueue::new(group.clone(), context.clone(), Arc::clone(&reservations));
+        let queue = WriteQueue::new(group.clone(), context.clone(), Arc::clone(&reservations), admission.clone());
         let counters = TrafficCounters::default();
         let (hold_use, operator_merges_until, needs_full_members) = Default::default();
         Arc::new(Self {

@@ -11,7 +11,10 @@ use super::{
     reservations::Reservations,
     stopping,
 };
-use crate::{limits::admission::QUEUE_MAX, machines::PartitionMachine};
+use crate::{
+    limits::admission::{PartitionAdmission, QUEUE_MAX},
+    machines::PartitionMachine,
+};
 use meridian_base::{
     error::{Error, Outcome, Reason},
     invariant,
@@ -35,6 +38,7 @@ pub(super) struct WriteQueue {
     group: Group<PartitionMachine>,
     context: PartitionContext,
     reservations: Arc<Reservations>,
+    admission: PartitionAdmission,
     state: Mutex<State>,
 }
 
@@ -86,8 +90,9 @@ impl WriteQueue {
         group: Group<PartitionMachine>,
         context: PartitionContext,
         reservations: Arc<Reservations>,
+        admission: PartitionAdmission,
     ) -> Arc<Self> {
-        Arc::new(Self { group, context, reservations, state: Mutex::default() })
+        Arc::new(Self { group, context, reservations, admission, state: Mutex::default() })
     }
 
     /// Adds writes. They are answered by their deadline.
@@ -150,6 +155,10 @@ impl WriteQueue {
             needed.is_none()
         });
         state.waiting_writes = state.waiting.iter().map(|proposal| proposal.writes.len()).sum();
+        drop(state);
+        // A write can wait for the running sync before its own.
+        let on_links = links.sending_time(bytes_before + self.group.proposed_bytes() as usize);
+        self.admission.set_travel_time(2 * self.group.commit_time() + on_links);
     }
 
     fn links_full(&self, needed: Duration) -> Error {
