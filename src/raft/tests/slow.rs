@@ -139,6 +139,8 @@ async fn the_late_successor_of_an_earlier_leader_does_not_end_the_lease_of_this_
 #[tokio::test(start_paused = true)]
 async fn a_leader_trusts_its_lease_only_after_it_has_committed_an_entry() {
     let (world, [leader, successor, other]) = three(RaftConfig::default()).await;
+    // A node trusts no lease that would have begun before its start.
+    sleep(2 * SECOND).await;
     let new = &world.groups[&successor];
     new.withhold_from([NodeId(leader), NodeId(other)].into());
     world.groups[&leader].transfer(ReplicaId(successor)).await.unwrap();
