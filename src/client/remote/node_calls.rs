@@ -186,13 +186,15 @@ impl NodeCalls {
         deadline: Instant,
     ) -> Option<Result<op::Reply, Error>> {
         let request = if detour.is_exact { request } else { without_route(request)? };
-        if detour.is_known_to_work(direct) {
-            return detour.call(self.body_of(request), deadline).await;
-        }
         let longest = CONNECT_MAX + 3 * *self.round_trip.lock();
         let soon = longest.min(deadline.saturating_duration_since(Instant::now()) / 2);
-        if direct.connects_within(soon).await {
+        if !detour.is_known_to_work(direct) && direct.connects_within(soon).await {
             return None;
+        }
+        // A relay passes on only what the other node answers itself. The router sends the route again in its next round.
+        if detour.is_exact && request.route.is_none() && !matches!(request.op, Op::OpenSession(_)) {
+            let message = format!("no connection to {}, which was to forward the request", direct.address());
+            return Some(Err(Error::new(Reason::Unreachable, message).outcome(Outcome::NotApplied)));
         }
         detour.call(self.body_of(request), deadline).await
     }
