@@ -1,4 +1,4 @@
-//! Calls with deadlines over a [`Transport`], and services that handle incoming frames.
+//! Calls over a [`Transport`], and services that handle incoming frames.
 //!
 //! Invariants:
 //! * a frame is sent when [`Endpoint::call`] or [`Endpoint::cast`] is called, not when the future is first polled. So

@@ -23,7 +23,7 @@
 //! Invariants:
 //! * the frames of one [lane](LaneId) arrive in the order in which they were sent, or not at all. The frames of a kind
 //!   stay on one lane, unless they are [urgent](Kind::is_urgent) or short answers;
-//! * sending never blocks. A full queue or a lost connection drops frames, and every call has a deadline.
+//! * sending never blocks. A full queue or a lost connection drops frames, so every caller limits its wait.
 
 pub mod coalesce;
 pub mod endpoint;

@@ -103,7 +103,7 @@ struct Progress {
     /// Whether the lane was still backed up then. Only then does the time until the next report show the rate.
     was_backed_up: bool,
     samples: VecDeque<(u64, Duration)>,
-    /// The first and the last time of the latest period in which the lane was full.
+    /// Since when the lane is full, and the newest report that shows it.
     full: Option<(Instant, Instant)>,
 }
 

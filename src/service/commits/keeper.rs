@@ -154,7 +154,8 @@ async fn decide(carrier: &Carrier, anchor: &Partition, transaction: Transaction<
 
 /// Asks the anchor for the outcome of a transaction. If it has one, ends the records of this participant.
 async fn ask(carrier: Arc<Carrier>, partition: Arc<Partition>, listed: Listed, anchor: kv::Anchor) {
-    let (id, deadline) = (listed.id(), ending_deadline(&partition));
+    let id = listed.id();
+    let deadline = ending_deadline(&partition);
     let question = Step { id, position: anchor.position, phase: Phase::Cancel { part: 0 } };
     let answer = carrier.send(Destination::of(anchor.keyspace, anchor.map_version), question, deadline).await;
     let commit = match answer.map(|voted| voted.vote) {

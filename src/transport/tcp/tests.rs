@@ -430,7 +430,9 @@ async fn a_connection_to_an_older_release_ends_when_the_level_has_been_raised() 
             wire::read_message(&mut theirs).await.unwrap();
             wire::write_message(&mut theirs, &reply.encode_to_vec()).await.unwrap();
         };
-        let (lane, hello) = (&Peer::new(B, &Arc::default()).lane(LaneId::Normal).clone(), internal::Hello::default());
+        let peer = Peer::new(B, &Arc::default());
+        let lane = peer.lane(LaneId::Normal);
+        let hello = internal::Hello::default();
         tokio::join!(answers, send_frames(lane, 0, &hello, levels, tokio::io::split(ours))).1
     };
     let (levels, older) = (Levels::default(), internal::HelloReply::default());
