@@ -127,6 +127,9 @@ pub struct ReserveReply {
     /// Id of the cluster that the answering process belongs to. Empty: none.
     #[prost(string, tag = "4")]
     pub cluster_id: ::prost::alloc::string::String,
+    /// The address that the answering process tells others. Empty up to release 0.4.
+    #[prost(string, tag = "5")]
+    pub advertised: ::prost::alloc::string::String,
 }
 /// The node that a process has become.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -192,6 +195,9 @@ pub struct Hello {
     /// The release that the caller runs, such as `0.3.0`. Empty: a release before that one.
     #[prost(string, tag = "11")]
     pub release: ::prost::alloc::string::String,
+    /// The address at which the sender is reached now. The map may still have an older one. Empty up to release 0.4.
+    #[prost(string, tag = "12")]
+    pub address: ::prost::alloc::string::String,
 }
 /// The answer to a `Hello` that has a feature level. A caller without one gets an empty message.
 ///

@@ -2020,6 +2020,10 @@ pub struct ListEndpointsReply {
     /// The largest message that this node accepts. A larger one ends the pipeline, with all its requests.
     #[prost(uint64, tag = "3")]
     pub message_bytes_max: u64,
+    /// Id of the cluster; empty up to release 0.4. Send it with each call as the metadata `meridian-cluster`: a node of
+    /// another cluster then refuses the call with CLUSTER_MISMATCH.
+    #[prost(string, tag = "4")]
+    pub cluster_id: ::prost::alloc::string::String,
 }
 /// Asks for the map and its changes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -23,6 +23,10 @@ pub struct Options {
     #[arg(long, global = true, env = "MERIDIAN_ENDPOINTS", value_parser = endpoints)]
     #[arg(default_value = "127.0.0.1:7170", value_name = "HOST:PORT,…", help_heading = "Options of every command")]
     pub endpoints: Vec<String>,
+    /// Accept only the cluster with this id
+    #[arg(long, global = true, env = "MERIDIAN_CLUSTER_ID", value_name = "ID")]
+    #[arg(help_heading = "Options of every command")]
+    pub cluster_id: Option<String>,
     /// Keyspace that the command works on
     #[arg(long, global = true, env = "MERIDIAN_KEYSPACE", default_value = "default", value_name = "NAME")]
     #[arg(help_heading = "Options of every command")]
@@ -71,6 +75,9 @@ impl Options {
     /// A client of the cluster with these options.
     pub fn client(&self) -> Builder {
         let mut client = Client::builder(self.endpoints.clone()).deadline(self.deadline).tls_name(&self.tls_name);
+        if let Some(id) = self.cluster_id.as_ref().filter(|id| !id.is_empty()) {
+            client = client.cluster_id(id);
+        }
         if let Some(folder) = &self.tls_dir {
             client = client.tls_dir(folder);
         }
@@ -92,7 +99,10 @@ impl Options {
         let name = (self.tls_name != tls::NODE_NAME).then(|| self.tls_name.clone());
         let (ca_file, token_file) = (self.ca_file.as_ref().map(path), self.token_file.as_ref().map(path));
         let options = [("--tls", self.tls_dir.clone()), ("--tls-name", name), ("--ca-file", ca_file)];
-        let given = options.into_iter().chain([("--token-file", token_file)]);
+        let given = options.into_iter().chain([
+            ("--token-file", token_file),
+            ("--cluster-id", self.cluster_id.clone().filter(|id| !id.is_empty())),
+        ]);
         given.filter_map(|(option, value)| value.map(|value| format!("{option} {value}"))).collect()
     }
 
@@ -122,10 +132,12 @@ impl Options {
         #[rustfmt::skip]
         let Self {
             endpoints, keyspace, consistency, deadline, output, hex, tls_dir, tls_name, ca_file, token_file, given: _, kept,
+            cluster_id,
         } = base.clone();
         let last = matches.subcommand().map_or(matches, |(_, matches)| matches);
         let inherits = |id| last.value_source(id) != Some(ValueSource::CommandLine);
         inherit(inherits("endpoints"), &mut self.endpoints, endpoints);
+        inherit(inherits("cluster_id"), &mut self.cluster_id, cluster_id);
         inherit(inherits("keyspace"), &mut self.keyspace, keyspace);
         inherit(inherits("consistency"), &mut self.consistency, consistency);
         inherit(inherits("deadline"), &mut self.deadline, deadline);

@@ -83,6 +83,7 @@ pub struct Builder {
     tls: tls::Paths,
     tls_name: String,
     token: Option<TokenSource>,
+    cluster_id: Option<String>,
 }
 
 impl Builder {
@@ -170,6 +171,16 @@ impl Builder {
         self
     }
 
+    /// Accepts only the cluster with this id, which `meridian cluster status -o json` shows. Without this, the client stays
+    /// with the first cluster that answers.
+    ///
+    /// A node of another cluster gets no request, and counts as unreachable. If no other node answers, the error is
+    /// `CLUSTER_MISMATCH`.
+    pub fn cluster_id(mut self, id: impl Into<String>) -> Self {
+        self.cluster_id = Some(id.into());
+        self
+    }
+
     /// The same settings for other nodes.
     #[doc(hidden)]
     pub fn with_addresses(self, addresses: Vec<String>) -> Self {
@@ -186,6 +197,9 @@ impl Builder {
         let certificates = certificates.map_err(|error| error::Error::field("tls", error))?;
         let connector = Connector::new(certificates, self.token.clone(), self.tls_name.clone());
         connector.credentials()?;
+        if let Some(id) = &self.cluster_id {
+            connector.bind_to_cluster(id.trim())?;
+        }
         Ok(connector)
     }
 
@@ -250,6 +264,7 @@ impl Client {
             tls: tls::Paths::default(),
             tls_name: tls::NODE_NAME.to_owned(),
             token: None,
+            cluster_id: None,
         }
     }
 
@@ -275,6 +290,12 @@ impl Client {
     pub fn has_integer_keys(&self, keyspace: &str) -> Option<bool> {
         let map = self.shared.router.routing().look();
         map.keyspace_by_name(keyspace).map(|keyspace| matches!(keyspace.kind, KeyKind::Integer { .. }))
+    }
+
+    /// The id of the cluster. `None`: it was not given, and the cluster is not formed yet.
+    #[must_use]
+    pub fn cluster_id(&self) -> Option<String> {
+        self.remote().cluster_id().map(str::to_owned)
     }
 
     /// Begins a session, so that reads see earlier writes. See [`Session`].

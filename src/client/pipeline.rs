@@ -14,7 +14,7 @@
 //!   it does not work for callers who have given up.
 
 use super::{
-    channel::{ConnectLimit, Connector, Target},
+    channel::{ConnectLimit, Connector, Target, cluster_id},
     query,
     router::reminder::{self, REMIND_AFTER},
 };
@@ -441,8 +441,12 @@ impl Shared {
         let channel = target.open(limit).await?;
         let limit = limit.over(channel.round_trip());
         let (out, outgoing) = mpsc::channel(MESSAGES_QUEUED_MAX);
-        let opened = stream::open(channel, ReceiverStream::new(outgoing), RECEIVED_BYTES_MAX);
-        let mut answers = limit.run(async { opened.await.map_err(|status| proto::error_of(&status)) }).await?;
+        let opened = stream::open(channel.clone(), ReceiverStream::new(outgoing), RECEIVED_BYTES_MAX);
+        let opened = limit.run(async { opened.await.map_err(|status| proto::error_of(&status)) });
+        // Both share a round trip. The stream carries no request before the proof.
+        let (proof, opened) = tokio::join!(cluster_id::prove(&channel, limit), opened);
+        let mut answers = opened?;
+        proof?;
         self.is_connected.store(true, Ordering::Relaxed);
         self.attempted.notify_waiters();
         let read = async {

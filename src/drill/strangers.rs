@@ -102,7 +102,7 @@ impl Stranger {
     async fn is_refused(&self, address: &str, keyspace: &str) -> Option<Result<(), String>> {
         let Ok(channel) = self.access.connector().connect(address).await else {
             // A node closes plain connections before it reads a request.
-            return (self.is_plain && refuses_plain(address).await).then_some(Ok(()));
+            return (self.is_plain && refuses_plain(&Default::default(), address).await).then_some(Ok(()));
         };
         let (mut kv, keyspace) = (KvClient::new(channel), keyspace.to_owned());
         let answer = if self.writes {

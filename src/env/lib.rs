@@ -18,6 +18,9 @@
 //!   virtual machine was cloned. A generator inside of the process would be copied with its state. Then two programs could
 //!   make equal ids, and each would take the lock of the other for its own.
 
+pub mod names;
+pub mod race;
+
 use parking_lot::Mutex;
 use rand::{
     Rng, SeedableRng,

@@ -15,6 +15,7 @@ use futures_util::{Stream, StreamExt as _, stream};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
+use meridian_base::error::{Error, Outcome, Reason};
 use std::{collections::VecDeque, convert::Infallible, future::poll_fn};
 use tonic::{
     Code, Status,
@@ -31,6 +32,16 @@ pub const PASS_TO_HEADER: &str = "meridian-pass-to";
 /// Header of the answer to `Topology.Watch`: the largest message that the node accepts. Nodes that send it also know
 /// [`PASS_TO_HEADER`].
 pub const BYTES_MAX_HEADER: &str = "meridian-message-bytes-max";
+/// The header in which a call names the id of its cluster. A node of another cluster refuses the call. A node of that
+/// cluster repeats the header in its answer to a health check.
+pub const CLUSTER_HEADER: &str = "meridian-cluster";
+
+/// The error of a call for the cluster `expected` at a node of another one.
+#[must_use]
+pub fn other_cluster(expected: &str) -> Error {
+    let message = format!("the node belongs to another cluster than {expected}");
+    Error::new(Reason::ClusterMismatch, message).outcome(Outcome::NotApplied)
+}
 
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 /// Shorter pieces are copied into one frame, because that takes less time than a frame and a system call for each.

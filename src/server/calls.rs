@@ -24,6 +24,7 @@ use futures_util::{StreamExt as _, stream};
 use hyper::{Request, Response, body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use meridian_env as env;
+use meridian_proto::stream::CLUSTER_HEADER;
 use meridian_proto::{HTTP2_FRAME_BYTES, status_of};
 use meridian_telemetry::traces::Span;
 use meridian_tls::Stream;
@@ -167,7 +168,9 @@ async fn answer(
     if let Some(unknown) = needs::unknown_method(&head) {
         return Ok(unknown.into_http());
     }
-    let sender = match kv.0.admit_call(&origin, &head) {
+    let cluster = head.headers.remove(CLUSTER_HEADER);
+    let is_meant = cluster.as_ref().map_or(Ok(()), |id| kv.0.check_cluster(id.to_str().unwrap_or_default()));
+    let sender = match is_meant.and_then(|()| kv.0.admit_call(&origin, &head)) {
         Ok(sender) => sender,
         Err(error) => return Ok(kv_methods::refused(head.uri.path(), error).into_http()),
     };
@@ -177,7 +180,10 @@ async fn answer(
     }
     head.extensions.insert(sender);
     let uri = head.uri.clone();
-    let answer = Box::pin(routed(routes, Request::from_parts(head, Body::new(body)))).await;
+    let mut answer = Box::pin(routed(routes, Request::from_parts(head, Body::new(body)))).await;
+    if let Some(id) = cluster {
+        answer.headers_mut().insert(CLUSTER_HEADER, id);
+    }
     Ok(kv.0.lifecycle.end_when_closing(uri.path(), answer).map(|body| ResponseBody::Stream(body, turn)))
 }
 

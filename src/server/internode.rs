@@ -109,7 +109,8 @@ impl InternodeService {
     }
 
     async fn reserve(&self, request: Request<pb::ReserveRequest>) -> Result<Response<pb::ReserveReply>, Status> {
-        Ok(Response::new(self.0.forming.answer(request.get_ref(), Instant::now())))
+        let reply = self.0.forming.answer(request.get_ref(), Instant::now());
+        Ok(Response::new(pb::ReserveReply { advertised: self.0.advertised.clone(), ..reply }))
     }
 
     async fn digests(&self, _request: Request<pb::DigestsRequest>) -> Result<Response<pb::DigestsReply>, Status> {

@@ -1,26 +1,10 @@
-//! Finds nodes that answer, among addresses of which some may be dead, frozen or wrong.
-//!
-//! The addresses are tried in their order. If the first one has not answered after 150 ms, the second one is tried as
-//! well, 150 ms later two more, then four, as browsers do when a host has several addresses (RFC 8305). When an attempt
-//! fails, the next one begins at once.
-//!
-//! Invariants:
-//! * each address is tried once;
-//! * at most [`AT_ONCE_MAX`] attempts run at the same time, and each has a limit.
+//! The time limits of attempts to connect, and their errors.
 
-use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use meridian_base::error::{Error, Reason};
-use std::{
-    collections::{BTreeMap, VecDeque},
-    future::Future,
-    time::Duration,
-};
-use tokio::time::{Instant, sleep_until, timeout};
+use meridian_env::race::Race;
+use std::{collections::BTreeMap, future::Future, time::Duration};
+use tokio::time::timeout;
 
-/// Time without an answer after which further addresses are tried.
-const STAGGER: Duration = Duration::from_millis(150);
-/// Attempts at the same time.
-const AT_ONCE_MAX: usize = 32;
 /// Addresses that an error names with their causes.
 const NAMED_MAX: usize = 8;
 
@@ -60,76 +44,24 @@ impl ConnectLimit {
     }
 }
 
-/// An address, with what was reached there or why nothing was.
-type Attempt<T> = (String, Result<T, Error>);
-
-/// Attempts to reach nodes, one for each address.
-pub(crate) struct ConnectionAttempts<'a, T> {
-    waiting: VecDeque<String>,
-    under_way: FuturesUnordered<BoxFuture<'a, Attempt<T>>>,
-    attempt: Box<dyn Fn(String) -> BoxFuture<'a, Result<T, Error>> + Send + 'a>,
-    /// Longest time for one attempt.
-    answer_max: Duration,
-    /// When to try more addresses, and how many.
-    more_at: Instant,
-    more: usize,
-}
-
-impl<'a, T: Send + 'a> ConnectionAttempts<'a, T> {
-    /// Prepares attempts at these addresses. They run while [`Self::next`] is awaited. Each may take as long as two
-    /// steps.
-    pub(crate) fn new<F>(addresses: Vec<String>, limit: ConnectLimit, attempt: impl Fn(String) -> F + Send + 'a) -> Self
-    where
-        F: Future<Output = Result<T, Error>> + Send + 'a,
-    {
-        Self {
-            waiting: addresses.into(),
-            under_way: FuturesUnordered::new(),
-            attempt: Box::new(move |address| Box::pin(attempt(address))),
-            answer_max: limit.step() * 2,
-            more_at: Instant::now(),
-            more: 1,
-        }
-    }
-
-    /// Waits for the next attempt to end. Returns `None` after the last one.
-    pub(crate) async fn next(&mut self) -> Option<Attempt<T>> {
-        if self.under_way.is_empty() {
-            self.begin(1);
-        }
-        loop {
-            tokio::select! {
-                biased;
-                ended = self.under_way.next() => {
-                    if matches!(ended, Some((_, Err(_)))) {
-                        self.begin(1);
-                    }
-                    return ended;
-                }
-                () = sleep_until(self.more_at), if !self.waiting.is_empty() => {
-                    self.begin(self.more);
-                    self.more = (self.more * 2).min(AT_ONCE_MAX);
-                }
-            }
-        }
-    }
-
-    fn begin(&mut self, count: usize) {
-        self.more_at = Instant::now() + STAGGER;
-        let count = count.min(AT_ONCE_MAX - self.under_way.len()).min(self.waiting.len());
-        let answer_max = self.answer_max;
-        for address in self.waiting.drain(..count) {
-            let attempt = timeout(answer_max, (self.attempt)(address.clone()));
-            self.under_way.push(Box::pin(async move {
-                let late = |_| {
-                    let message = format!("accepts connections, but gave no answer within {} s", answer_max.as_secs());
-                    Error::new(Reason::DeadlineExceeded, message)
-                };
-                let reached = attempt.await.unwrap_or_else(|elapsed| Err(late(elapsed)));
-                (address, reached)
-            }));
-        }
-    }
+/// Prepares an attempt at each address. Each may take as long as two steps.
+pub(crate) fn race<'a, T: 'a, F>(
+    addresses: Vec<String>,
+    limit: ConnectLimit,
+    attempt: impl Fn(String) -> F + Send + 'a,
+) -> Race<'a, String, T, Error>
+where
+    F: Future<Output = Result<T, Error>> + Send + 'a,
+{
+    let answer_max = limit.step() * 2;
+    let late = move |_| {
+        let message = format!("accepts connections, but gave no answer within {} s", answer_max.as_secs());
+        Error::new(Reason::DeadlineExceeded, message)
+    };
+    Race::new(addresses, move |address| {
+        let attempt = timeout(answer_max, attempt(address));
+        async move { attempt.await.map_err(late)? }
+    })
 }
 
 /// Why addresses were not reached: the latest error of each.
@@ -144,8 +76,17 @@ impl ConnectionErrors {
     /// Whether each of these addresses refused the connection or the request. Then waiting helps only if a node is
     /// about to start there.
     pub(crate) fn are_refusals(&self, addresses: &[String]) -> bool {
-        let refuses = |address| self.0.get(address).is_some_and(|error: &Error| error.reason == Reason::Unreachable);
-        addresses.iter().all(refuses)
+        let is_refusal = |error: &Error| matches!(error.reason, Reason::Unreachable | Reason::ClusterMismatch);
+        addresses.iter().all(|address| self.0.get(address).is_some_and(is_refusal))
+    }
+
+    /// Whether nodes of other clusters are the only ones that answer. A silent address may still be a slow node.
+    pub(crate) fn has_only_strangers(&self, addresses: &[String]) -> bool {
+        let reasons = || {
+            addresses.iter().map(|address| self.0.get(address).map_or(Reason::DeadlineExceeded, |error| error.reason))
+        };
+        reasons().any(|reason| reason == Reason::ClusterMismatch)
+            && reasons().all(|reason| reason != Reason::DeadlineExceeded)
     }
 
     /// The error of a client that reached none of these addresses. Its message names each address with the cause.
@@ -160,13 +101,21 @@ impl ConnectionErrors {
         if addresses.len() > NAMED_MAX {
             causes.push(format!("and {} more", addresses.len() - NAMED_MAX));
         }
-        Error::new(Reason::Unreachable, format!("no node answered ({})", causes.join("; ")))
+        let causes = causes.join("; ");
+        if self.has_only_strangers(addresses) {
+            let next = "check the addresses; if the cluster was formed anew, connect again";
+            return Error::new(Reason::ClusterMismatch, format!("only another cluster answered ({causes})"))
+                .with("next", next);
+        }
+        Error::new(Reason::Unreachable, format!("no node answered ({causes})"))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use meridian_env::race::{AT_ONCE_MAX, STAGGER};
+    use tokio::time::Instant;
 
     fn addresses(count: usize) -> Vec<String> {
         (0..count).map(|n| format!("n{n}:1")).collect()
@@ -176,7 +125,7 @@ mod tests {
     async fn reached_after(count: usize, good: usize) -> Duration {
         let began = Instant::now();
         let wanted = format!("n{good}:1");
-        let mut attempts = ConnectionAttempts::new(addresses(count), ConnectLimit::FIRST, |address| {
+        let mut attempts = race(addresses(count), ConnectLimit::FIRST, |address| {
             let answers = address == wanted;
             async move { if answers { Ok(()) } else { std::future::pending().await } }
         });
@@ -202,7 +151,7 @@ mod tests {
     async fn an_address_that_refuses_costs_nothing_and_each_is_tried_once() {
         let began = Instant::now();
         let refuse = |_| async { Err::<(), _>(Error::new(Reason::Unreachable, "connection refused")) };
-        let mut attempts = ConnectionAttempts::new(addresses(50), ConnectLimit::FIRST, refuse);
+        let mut attempts = race(addresses(50), ConnectLimit::FIRST, refuse);
         let mut tried = Vec::new();
         while let Some((address, _)) = attempts.next().await {
             tried.push(address);
@@ -214,7 +163,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn attempts_at_the_same_time_are_bounded() {
         let under_way = std::sync::atomic::AtomicUsize::new(0);
-        let mut attempts = ConnectionAttempts::new(addresses(200), ConnectLimit::FIRST, |_| {
+        let mut attempts = race(addresses(200), ConnectLimit::FIRST, |_| {
             let now = under_way.fetch_add(1, std::sync::atomic::Ordering::Relaxed) + 1;
             async move { if now > AT_ONCE_MAX { Ok(()) } else { std::future::pending().await } }
         });

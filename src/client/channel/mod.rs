@@ -4,12 +4,12 @@
 //! only once the node has answered a request on it.
 
 pub(crate) mod attempts;
+pub(crate) mod cluster_id;
 mod watchdog;
 
 pub use attempts::ConnectLimit;
 
 use super::user_token::{self, Token, TokenSource};
-use attempts::ConnectionAttempts;
 use futures_util::future::BoxFuture;
 use http::{HeaderName, HeaderValue, header::AUTHORIZATION};
 use hyper_util::rt::TokioIo;
@@ -17,9 +17,14 @@ use meridian_base::{
     error::{Error, Reason},
     key::NodeId,
 };
-use meridian_proto::stream::PASS_TO_HEADER;
+use meridian_env::names::Resolver;
+use meridian_proto::{
+    error_of,
+    stream::{CLUSTER_HEADER, PASS_TO_HEADER, other_cluster},
+};
 use meridian_tls::{self as tls, Certificates, Protocol, Stream};
 use std::{
+    collections::BTreeSet,
     io,
     pin::pin,
     sync::{Arc, OnceLock},
@@ -28,9 +33,10 @@ use std::{
 };
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::{TcpStream, lookup_host},
+    net::TcpStream,
     time::{Instant, timeout},
 };
+use tonic::metadata::MetadataMap;
 use tonic::{
     body::Body,
     codegen::Service,
@@ -42,17 +48,24 @@ use watchdog::{Keepalive, Watchdog};
 /// How long a node may take to say that it refuses plain connections, and how much it may say.
 const REFUSAL_MAX: Duration = Duration::from_secs(1);
 const REFUSAL_BYTES_MAX: u64 = 1 << 10;
+/// Longest text that is taken for the id of a cluster. Nodes make ids of 36 bytes.
+const CLUSTER_ID_BYTES_MAX: usize = 128;
 
 /// A connection for gRPC calls. All clients of the API in this crate use this type.
 #[derive(Clone, Debug)]
 pub struct Channel {
     inner: transport::Channel,
-    /// What is added to each call: the token, and the node of [`Target::passing_to`].
+    /// What is added to each call: the token, the id of the cluster, and the node of [`Target::passing_to`].
     headers: Arc<[(HeaderName, HeaderValue)]>,
     round_trip: Duration,
 }
 
 impl Channel {
+    /// The cluster that the calls name. `None`: the client did not know it when it connected.
+    pub(crate) fn cluster_id(&self) -> Option<&str> {
+        self.headers.iter().find(|(name, _)| name == CLUSTER_HEADER)?.1.to_str().ok()
+    }
+
     /// The round trip when the connection was made.
     pub(crate) const fn round_trip(&self) -> Duration {
         self.round_trip
@@ -102,6 +115,9 @@ pub struct Connector {
     token: Option<TokenSource>,
     /// The name in the certificates of the nodes, for tokens that name a CA.
     tls_name: String,
+    /// The id of the cluster, once it is known. Clones share it.
+    cluster_id: Arc<OnceLock<HeaderValue>>,
+    resolver: Resolver,
 }
 
 /// What one connection uses.
@@ -122,8 +138,25 @@ pub struct Target {
 
 impl Connector {
     /// A connector that adds the token to all calls.
-    pub const fn new(certificates: Option<Arc<Certificates>>, token: Option<TokenSource>, tls_name: String) -> Self {
-        Self { certificates, token, tls_name }
+    pub fn new(certificates: Option<Arc<Certificates>>, token: Option<TokenSource>, tls_name: String) -> Self {
+        Self { certificates, token, tls_name, ..Self::default() }
+    }
+
+    /// From now on, connects only to the cluster with this id.
+    ///
+    /// # Errors
+    /// `CLUSTER_MISMATCH` if the connector is bound to another one; `INVALID_FIELD` if the text is no id.
+    pub(crate) fn bind_to_cluster(&self, id: &str) -> Result<(), Error> {
+        let is_id = (1..=CLUSTER_ID_BYTES_MAX).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_graphic());
+        let malformed = || Error::field("cluster_id", "give the id as `meridian cluster status -o json` shows it");
+        let header = HeaderValue::from_str(id).ok().filter(|_| is_id).ok_or_else(malformed)?;
+        let bound = self.cluster_id.get_or_init(|| header);
+        if bound == id { Ok(()) } else { Err(other_cluster(bound.to_str().unwrap_or_default())) }
+    }
+
+    /// The id that [`Self::bind_to_cluster`] has set.
+    pub(crate) fn cluster_id(&self) -> Option<&str> {
+        self.cluster_id.get()?.to_str().ok()
     }
 
     /// Reads what a new connection uses. A token in a file may have changed since the last one.
@@ -202,12 +235,14 @@ impl Connector {
         let answering = async {
             let channel = target.open(limit).await?;
             let asked = Instant::now();
-            check(&channel, limit).await?;
+            cluster_id::prove(&channel, limit).await?;
             // A lost packet or a busy machine delays single measurements.
             Ok::<_, Error>(Channel { round_trip: channel.round_trip.min(asked.elapsed()), ..channel })
         };
         let error = match answering.await {
-            Err(error) if error.message == NO_GRPC && self.is_plain() && refuses_plain(address).await => {
+            Err(error)
+                if error.message == NO_GRPC && self.is_plain() && refuses_plain(&self.resolver, address).await =>
+            {
                 Error::new(Reason::Unreachable, tls::NEEDS_TLS)
             }
             Err(error) if error.message == NO_GRPC && self.certificates.is_some() => {
@@ -216,7 +251,7 @@ impl Connector {
             Err(error) => error,
             answering => return answering,
         };
-        Err(Error::new(error.reason, format!("{address}: {}", error.message)))
+        Err(Error { message: format!("{address}: {}", error.message).into(), ..error })
     }
 }
 
@@ -245,9 +280,13 @@ impl Target {
         if credentials.token.is_some() && credentials.certificates.is_none() {
             user_token::check_plain(&self.address)?;
         }
-        let found = async { lookup_host(&self.address).await.map_err(|error| refused(&error)) };
-        let addresses = limit.run(found).await?.map(|address| address.to_string()).collect();
-        self.open_any(addresses, &credentials, limit).await
+        let resolver = &self.connector.resolver;
+        let found = resolver.addresses(&self.address, limit.step()).await.map_err(|error| {
+            let is_late = error.kind() == io::ErrorKind::TimedOut;
+            Error::new(if is_late { Reason::DeadlineExceeded } else { Reason::Unreachable }, error.to_string())
+        })?;
+        let opened = self.open_any(found.iter().map(ToString::to_string).collect(), &credentials, limit).await;
+        opened.map_err(|error| Error { message: resolver.explain(&self.address, &error.message).into(), ..error })
     }
 
     /// Opens a connection to one of these addresses of the node.
@@ -262,27 +301,25 @@ impl Target {
         }
         let open = |address| async move {
             let channel = self.open_at(address, credentials, limit).await?;
-            check(&channel, limit).await.map(|()| channel)
+            cluster_id::prove(&channel, limit).await.map(|()| channel)
         };
-        let mut attempts = ConnectionAttempts::new(addresses, ConnectLimit::LONGEST, open);
-        let (mut reason, mut causes) = (Reason::Unreachable, Vec::new());
-        while let Some((_, opened)) = attempts.next().await {
-            let Err(error) = opened else { return opened };
-            if error.reason == Reason::DeadlineExceeded {
-                reason = error.reason;
-            }
-            if !causes.contains(&error.message) {
-                causes.push(error.message);
-            }
-        }
-        Err(Error::new(reason, causes.join("; ")))
+        attempts::race(addresses, ConnectLimit::LONGEST, open).first().await.map_err(|errors| {
+            let causes = BTreeSet::from_iter(errors.iter().map(|error| error.message.as_ref()));
+            let message = Vec::from_iter(causes).join("; ").into();
+            // A slow address deserves another attempt, and an answer says more than a closed port.
+            let weight =
+                |error: &Error| (error.reason == Reason::DeadlineExceeded, error.reason != Reason::Unreachable);
+            Error { message, ..errors.into_iter().max_by_key(weight).expect("a name has an address") }
+        })
     }
 
     /// Opens a connection to one address of the node.
     async fn open_at(&self, at: String, credentials: &Credentials, limit: ConnectLimit) -> Result<Channel, Error> {
         let measured = Arc::new(OnceLock::new());
+        let cluster = self.connector.cluster_id.get().map(|id| (HeaderName::from_static(CLUSTER_HEADER), id.clone()));
         let dialer = Dialer {
             at,
+            may_reconnect: cluster.is_none(),
             name: self.address.clone(),
             certificates: credentials.certificates.clone(),
             keepalive: self.keepalive,
@@ -300,7 +337,11 @@ impl Target {
         };
         let token = credentials.token.clone().map(|token| (AUTHORIZATION, token));
         let pass_to = self.pass_to.map(|node| (HeaderName::from_static(PASS_TO_HEADER), node.0.into()));
-        Ok(Channel { inner, headers: token.into_iter().chain(pass_to).collect(), round_trip: round_trip() })
+        Ok(Channel {
+            inner,
+            headers: token.into_iter().chain(cluster).chain(pass_to).collect(),
+            round_trip: round_trip(),
+        })
     }
 }
 
@@ -308,6 +349,8 @@ impl Target {
 #[derive(Clone)]
 struct Dialer {
     at: String,
+    /// Whether tonic may replace a lost connection by itself. The new one would not prove its cluster.
+    may_reconnect: bool,
     name: String,
     certificates: Option<Arc<Certificates>>,
     keepalive: Keepalive,
@@ -317,6 +360,9 @@ struct Dialer {
 
 impl Dialer {
     async fn connect(self) -> io::Result<TokioIo<Watchdog<Stream>>> {
+        if !self.may_reconnect && self.round_trip.get().is_some() {
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
         let began = Instant::now();
         let stream = TcpStream::connect(self.at).await?;
         let round_trip = *self.round_trip.get_or_init(|| began.elapsed());
@@ -358,10 +404,11 @@ pub(crate) fn endpoint(address: &str) -> Result<Endpoint, Error> {
 }
 
 /// Asks the node at the other end for its health. Any answer will do, even that the node has no such service.
+/// Returns the headers of the answer, or the error that the node has sent.
 ///
 /// # Errors
 /// Why there was no answer.
-pub(crate) async fn check(channel: &Channel, limit: ConnectLimit) -> Result<(), Error> {
+pub(crate) async fn check(channel: &Channel, limit: ConnectLimit) -> Result<Result<MetadataMap, Error>, Error> {
     let answer = async {
         match HealthClient::new(channel.clone()).check(HealthCheckRequest::default()).await {
             // tonic makes a status with a source when the connection fails. A status from a node has none.
@@ -373,7 +420,8 @@ pub(crate) async fn check(channel: &Channel, limit: ConnectLimit) -> Result<(), 
             Err(status) if status.message().starts_with("grpc-status header missing") => {
                 Err(Error::new(Reason::Unreachable, NO_GRPC))
             }
-            _ => Ok(()),
+            Err(status) => Ok(Err(error_of(&status))),
+            Ok(answer) => Ok(Ok(answer.into_parts().0)),
         }
     };
     limit.over(channel.round_trip).run(answer).await
@@ -386,11 +434,12 @@ pub fn needs_tls(status: &tonic::Status) -> bool {
 
 /// Whether the node at `address` refuses plain connections. It says so as soon as a client begins to speak. If that is
 /// before the client has sent its first request, the error of the request does not say why it failed.
-pub async fn refuses_plain(address: &str) -> bool {
+pub async fn refuses_plain(resolver: &Resolver, address: &str) -> bool {
     const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     const GOAWAY: u8 = 7;
     let told = async {
-        let mut stream = TcpStream::connect(address).await?;
+        let addresses = resolver.addresses(address, REFUSAL_MAX).await?;
+        let mut stream = TcpStream::connect(&*addresses).await?;
         stream.write_all(PREFACE).await?;
         // The head of a frame, with its type. Other nodes begin with their settings.
         let mut head = [0; 9];

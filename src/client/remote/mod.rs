@@ -12,7 +12,7 @@ pub(crate) mod unary;
 use super::{
     channel::{
         self, Channel, ConnectLimit, Connector,
-        attempts::{ConnectionAttempts, ConnectionErrors},
+        attempts::{ConnectionErrors, race},
     },
     pipeline::{RECEIVED_BYTES_MAX, is_denied},
     router::{Caller, Outgoing, Question},
@@ -78,6 +78,8 @@ struct Contact {
     refused_since: Option<Instant>,
     /// Why the cluster accepts no request of this client. Waiting does not help then.
     denied: Option<Error>,
+    /// The error of requests while only nodes of other clusters answer.
+    mismatch: Option<Error>,
     errors: ConnectionErrors,
 }
 
@@ -168,8 +170,7 @@ impl RemoteCaller {
         let mut addresses = self.addresses();
         addresses.sort_by_key(|address| Some(address.as_str()) == last);
         // Each step of connecting has its own limit. The map can be large, so the whole gets the longest one.
-        let mut attempts =
-            ConnectionAttempts::new(addresses, ConnectLimit::LONGEST, |address| self.open_map_stream(address, limit));
+        let mut attempts = race(addresses, ConnectLimit::LONGEST, |address| self.open_map_stream(address, limit));
         let mut found = Err(Reason::Unreachable);
         let (mut uninitialized, mut denied) = (false, None);
         while let Some((address, reached)) = attempts.next().await {
@@ -196,14 +197,17 @@ impl RemoteCaller {
         self.contact.lock().denied = denied;
         // A node that has not joined yet says that there is no cluster, even if the others have formed one. So its
         // answer counts only after all addresses were tried.
-        self.note_contact(found.is_ok() || uninitialized);
+        self.note_contact(found.is_ok(), uninitialized);
         found
     }
 
     /// Notes whether any node has answered, after all addresses were tried.
-    fn note_contact(&self, is_made: bool) {
+    fn note_contact(&self, has_map: bool, is_uninitialized: bool) {
+        let addresses = self.addresses();
         let mut contact = self.contact.lock();
-        contact.is_made |= is_made;
+        contact.is_made |= has_map || is_uninitialized;
+        let has_only_strangers = !has_map && contact.errors.has_only_strangers(&addresses);
+        contact.mismatch = has_only_strangers.then(|| contact.errors.unreached(&addresses));
         let is_refused = !contact.is_made && contact.errors.are_refusals(&self.seeds);
         contact.refused_since = is_refused.then(|| contact.refused_since.unwrap_or_else(Instant::now));
         drop(contact);
@@ -247,7 +251,6 @@ impl RemoteCaller {
 
     /// Waits for the next update of the map and applies it. If this future is dropped, nothing is lost.
     async fn take_update(&self, stream: &mut MapStream) -> Result<(), Error> {
-        let address = &stream.address;
         let update = loop {
             let part = match stream.updates.message().await {
                 Ok(Some(part)) => part,
@@ -259,16 +262,30 @@ impl RemoteCaller {
             }
         };
         let version = update.map_version;
-        let cluster_id = update.cluster_id.clone();
+        // Before the map has addresses, so that each connection to them names the cluster.
+        if !update.cluster_id.is_empty() {
+            self.connector.bind_to_cluster(&update.cluster_id)?;
+        }
         match self.routing.apply_update(update, stream.version) {
             DeltaResult::Applied | DeltaResult::Old => stream.version = version,
             DeltaResult::Gap => return Err(Error::new(Reason::Unreachable, "the node left out a change of the map")),
-            DeltaResult::OtherCluster => {
-                tracing::error!(address, cluster_id, "this node belongs to another cluster");
-                return Err(Error::new(Reason::ClusterMismatch, format!("the node belongs to cluster {cluster_id}")));
-            }
+            DeltaResult::OtherCluster => return Err(stream::other_cluster(self.routing.look().cluster_id())),
         }
         Ok(())
+    }
+
+    pub(crate) fn cluster_id(&self) -> Option<&str> {
+        self.connector.cluster_id()
+    }
+
+    /// Turns `UNREACHABLE` into `CLUSTER_MISMATCH` while only nodes of other clusters answer.
+    fn explain(&self, error: Error) -> Error {
+        match &self.contact.lock().mismatch {
+            Some(mismatch) if error.reason == Reason::Unreachable => {
+                Error { outcome: error.outcome, ..mismatch.clone() }
+            }
+            _ => error,
+        }
     }
 
     /// All addresses at which a node may answer: first those that the user gave, then the others in the map.
@@ -300,8 +317,8 @@ impl RemoteCaller {
         loop {
             let addresses = self.addresses();
             let connect = move |address: String| async move { self.connector.connect_within(&address, limit).await };
-            let mut nodes = ConnectionAttempts::new(addresses.clone(), ConnectLimit::LONGEST, connect);
-            let mut uninitialized = None;
+            let mut nodes = race(addresses.clone(), ConnectLimit::LONGEST, connect);
+            let mut refusal = None;
             let mut is_late = false;
             while let Ok(Some((address, node))) = timeout_at(deadline, nodes.next()).await {
                 let error = match node {
@@ -318,15 +335,15 @@ impl RemoteCaller {
                         error
                     }
                 };
-                if error.reason == Reason::NotInitialized {
-                    uninitialized = Some(error);
+                if error.reason == Reason::NotInitialized || is_denied(&error) {
+                    refusal = Some(error);
                 } else {
                     errors.add(&address, error);
                 }
             }
             // A node that did not answer may only be busy: it gets more time.
-            if uninitialized.is_some() || !is_late || Instant::now() >= deadline {
-                return Err(uninitialized.unwrap_or_else(|| errors.unreached(&addresses)));
+            if refusal.is_some() || !is_late || Instant::now() >= deadline {
+                return Err(refusal.unwrap_or_else(|| errors.unreached(&addresses)));
             }
             limit = limit.after(Reason::DeadlineExceeded);
         }
@@ -354,7 +371,7 @@ fn answer_of<T>(answer: Result<tonic::Response<T>, tonic::Status>, repeat: Repea
 
 /// Whether another node may answer a call that ended for this reason.
 const fn is_lost(reason: Reason) -> bool {
-    matches!(reason, Reason::Unreachable | Reason::Stopping | Reason::NotInitialized)
+    matches!(reason, Reason::Unreachable | Reason::Stopping | Reason::NotInitialized | Reason::ClusterMismatch)
 }
 
 /// Adds a part to an update that comes in parts. Returns the update once it is complete.
@@ -385,7 +402,7 @@ impl Caller for Arc<RemoteCaller> {
     }
 
     async fn send(&self, to: NodeId, request: Outgoing<'_>, deadline: Instant) -> Result<op::Reply, Error> {
-        self.nodes.call(&self.routing, to, request, deadline).await
+        self.nodes.call(&self.routing, to, request, deadline).await.map_err(|error| self.explain(error))
     }
 
     fn routing(&self) -> &Routing {

@@ -266,7 +266,7 @@ impl Process {
         // A status with a source says that the connection has failed.
         let is_lost = std::error::Error::source(&status).is_some() && self.security.certificates().is_none();
         let via = self.config.dial.get(address).map_or(address, String::as_str);
-        if needs_tls(&status) || (is_lost && refuses_plain(via).await) {
+        if needs_tls(&status) || (is_lost && refuses_plain(meridian_env::names::of_nodes(), via).await) {
             return Err(Error::new(Reason::Unreachable, format!("{address} {}", tls::NEEDS_TLS)));
         }
         Err(error_of(&status))

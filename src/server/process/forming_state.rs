@@ -55,6 +55,12 @@ impl FormingState {
         cluster_id.clone_into(&mut self.state.lock().cluster_id);
     }
 
+    /// Whether this process belongs to the cluster with this id. `None`: it belongs to none yet.
+    pub(crate) fn belongs_to(&self, cluster_id: &str) -> Option<bool> {
+        let state = self.state.lock();
+        (!state.cluster_id.is_empty()).then(|| state.cluster_id == cluster_id)
+    }
+
     /// Notes which processes will join the cluster that this one forms.
     pub(crate) fn expect(&self, mut addresses: Vec<String>) {
         // By length first, so that `node2` comes before `node10`.
@@ -122,7 +128,13 @@ impl FormingState {
             Some(reserved) => (reserved.uuid.clone(), reserved.address.clone()),
             None => Default::default(),
         };
-        pb::ReserveReply { uuid: self.me.clone(), holder, address, cluster_id: state.cluster_id.clone() }
+        pb::ReserveReply {
+            uuid: self.me.clone(),
+            holder,
+            address,
+            cluster_id: state.cluster_id.clone(),
+            ..Default::default()
+        }
     }
 }
 

@@ -171,6 +171,15 @@ impl Process {
         running.map_err(|error| Error { outcome: is_write(op).then_some(Outcome::NotApplied), ..error })
     }
 
+    /// Checks that this process belongs to the cluster that a call names.
+    pub(super) fn check_cluster(&self, expected: &str) -> Result<(), Error> {
+        match self.forming.belongs_to(expected) {
+            Some(true) => Ok(()),
+            Some(false) => Err(meridian_proto::stream::other_cluster(expected)),
+            None => Err(self.not_running()),
+        }
+    }
+
     /// Counts a request of a client that has failed, for the console.
     pub(crate) fn count_failure(&self, kind: &'static str) {
         if let Some(running) = &*self.running.load() {

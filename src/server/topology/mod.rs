@@ -76,7 +76,12 @@ impl TopologyService {
         others.sort_by_cached_key(|_| meridian_env::fast_random_u64());
         let addresses = others.iter().take(ENDPOINTS_MAX).map(|node| node.address.clone()).collect();
         let trouble = self.0.serves().err().unwrap_or_default();
-        Ok(v1::ListEndpointsReply { addresses, trouble, message_bytes_max: self.0.message_bytes_max() as u64 })
+        Ok(v1::ListEndpointsReply {
+            addresses,
+            trouble,
+            cluster_id: running.cluster_id.clone(),
+            message_bytes_max: self.0.message_bytes_max() as u64,
+        })
     }
 }
 

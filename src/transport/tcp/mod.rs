@@ -421,6 +421,7 @@ fn hello(lane: &Lane, local: &LocalNode) -> internal::Hello {
         start: (local.start.count > 0).then(|| internal::Start::from(&local.start)),
         feature_level: Level::LATEST.number(),
         release: env!("CARGO_PKG_VERSION").to_owned(),
+        address: String::new(),
     }
 }
 
