@@ -117,7 +117,7 @@ def rate(size: float, seconds: float) -> str:
 def plain_tcp(bed: Bed, shape: Shape, size: int) -> str:
     """Sends bytes over one new connection."""
     bed.shape(1, 2, shape)
-    with bed.tcp_socket(2) as listener, bed.tcp_socket(1) as sender, ThreadPoolExecutor(1) as thread:
+    with bed.open_socket(2) as listener, bed.tcp_socket(1) as sender, ThreadPoolExecutor(1) as thread:
         listener.bind((host(2), 0))
         listener.listen()
         sender.connect(listener.getsockname())

@@ -75,7 +75,8 @@ impl Options {
     /// A client of the cluster with these options.
     pub fn client(&self) -> Builder {
         let mut client = Client::builder(self.endpoints.clone()).deadline(self.deadline).tls_name(&self.tls_name);
-        if let Some(id) = self.cluster_id.as_ref().filter(|id| !id.is_empty()) {
+        let earlier = || self.kept.as_ref()?.cluster_at(&self.endpoints);
+        if let Some(id) = self.cluster_id.clone().filter(|id| !id.is_empty()).or_else(earlier) {
             client = client.cluster_id(id);
         }
         if let Some(folder) = &self.tls_dir {

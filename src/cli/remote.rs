@@ -152,7 +152,7 @@ impl Remote {
         let builder = options.client().connect_deadline(deadline.max(CONNECT_MIN)).refused_deadline(refused);
         let client = builder.connect().await?;
         if let Some(kept) = kept {
-            kept.keep(options.connected_with(), client.clone());
+            kept.keep(&options.endpoints, options.connected_with(), client.clone());
         }
         Ok(Self { client, deadline })
     }

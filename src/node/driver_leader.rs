@@ -152,10 +152,9 @@ impl Leader {
         let nodes: Vec<NodeId> = map.nodes().keys().copied().collect();
         let now = Instant::now();
         let led_for = now.duration_since(*self.began.get_or_insert(now));
-        self.alive_since.retain(|id, _| node.liveness.is_alive(*id));
+        self.alive_since.retain(|id, _| node.liveness.absence(*id).is_none());
         let mut health = |id: NodeId| {
-            if !node.liveness.is_alive(id) {
-                let silence = node.liveness.silence(id);
+            if let Some(silence) = node.liveness.absence(id) {
                 if silence.min(led_for) >= node.planner.down_after {
                     return Health::Down;
                 }

@@ -31,9 +31,7 @@ impl Node {
         // The map does not have the default, but `default` was created with it. Missing replicas would be added later.
         let default = || map.keyspace_by_name("default").map_or(REPLICAS_DEFAULT, |keyspace| keyspace.replicas);
         let (replicas, all) = (if replicas == 0 { default() } else { replicas }, map.nodes().keys().copied());
-        let known = Liveness { etcd_ports: self.conditions.etcd_ports(self.id()), ..self.liveness.known(all.clone()) };
-        all.filter(|id| self.liveness.is_silent(*id))
-            .chain(needless_for_etcd(&map, &known, &[], replicas as usize))
-            .collect()
+        let known = Liveness { etcd_ports: self.conditions.etcd_ports(self.id()), ..self.liveness.known(all) };
+        self.unreachable_nodes().into_iter().chain(needless_for_etcd(&map, &known, &[], replicas as usize)).collect()
     }
 }

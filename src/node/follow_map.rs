@@ -105,7 +105,10 @@ pub(super) fn inform_transport(endpoint: &Endpoint, map: &Map, old: &Map) {
     if map.requires_tls() {
         endpoint.transport().require_tls();
     }
-    let addresses: Vec<_> = map.nodes_changed_since(old).map(|node| (node.id, node.address.clone())).collect();
+    // An unchanged address must not replace a newer one that a node has told itself.
+    let is_new = |node: &&placement::Node| old.node(node.id).is_none_or(|before| before.address != node.address);
+    let addresses: Vec<_> =
+        map.nodes_changed_since(old).filter(is_new).map(|node| (node.id, node.address.clone())).collect();
     endpoint.transport().set_addresses(&addresses);
 }
 

@@ -132,6 +132,15 @@ pub fn check_serving(node: &Node) -> Result<(), String> {
     if partitions.peek().is_none() || partitions.any(|one| view.availability(one) >= Availability::Fragile) {
         return Ok(());
     }
+    let is_one_way = |id: &NodeId| {
+        node.liveness.silence(*id) >= UNREADY_AFTER && node.endpoint.transport().highest_level(*id).is_some()
+    };
+    if let Some((other, own)) = map.nodes().keys().find(|id| is_one_way(id)).zip(map.node(node.id())) {
+        return Err(format!(
+            "{other} runs, but does not reach this node at {}. Check `advertise` and the firewall",
+            own.address
+        ));
+    }
     Err(diagnose(node, &nobody).headline().1)
 }
 

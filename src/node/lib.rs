@@ -50,6 +50,7 @@
 //! The parts of a node, such as `replicas`, `liveness` or `driver_client`, have types of their own. `parts` puts them
 //! together as [`Node`]. The tasks and services work with a [`Node`]. This module starts them.
 
+mod addresses;
 mod clock;
 pub mod config;
 mod cpu;
@@ -192,6 +193,7 @@ impl Node {
     /// # Errors
     /// When the driver refuses the process or does not answer in time.
     pub async fn admit(&self, process: RegisterNode, deadline: Instant) -> Result<(NodeId, Arc<Map>), Error> {
+        self.learn_address(&process);
         let id = match self.driver().execute(&Command::RegisterNode(process), deadline).await? {
             Reply::Registered { node, .. } => node,
             other => return Err(Error::new(Reason::Internal, format!("the placement driver answered {other:?}"))),

@@ -222,7 +222,11 @@ pub fn node(id: NodeId, process: &RegisterNode) -> Result<Node, Refusal> {
     Ok(Node { id, uuid, address, zone, weight_milli, ephemeral: process.ephemeral, standing: Standing::Active })
 }
 
-fn check_address(address: &str) -> Result<(), Refusal> {
+/// Checks the address of a node.
+///
+/// # Errors
+/// It is not `host:port`.
+pub fn check_address(address: &str) -> Result<(), Refusal> {
     let sound = address.len() <= ADDRESS_BYTES_MAX
         && !address.chars().any(|c| c.is_control() || c.is_whitespace())
         && address

@@ -35,6 +35,8 @@ pub const BYTES_MAX_HEADER: &str = "meridian-message-bytes-max";
 /// The header in which a call names the id of its cluster. A node of another cluster refuses the call. A node of that
 /// cluster repeats the header in its answer to a health check.
 pub const CLUSTER_HEADER: &str = "meridian-cluster";
+/// The header in which a pipeline names the node that it is meant for. Another node takes it for [`PASS_TO_HEADER`].
+pub const NODE_HEADER: &str = "meridian-node";
 
 /// The error of a call for the cluster `expected` at a node of another one.
 #[must_use]

@@ -65,7 +65,7 @@ impl InternodeService {
             let start = request.start.clone().map(Start::from).unwrap_or_default();
             self.0.check_identity(NodeId(request.node), &request.uuid, &start, !request.ephemeral).await?;
         }
-        learn_address(node, &request);
+        call_back(&self.0, node, &request).await?;
         let address = request.address.clone();
         if request.node == 0 {
             self.0.forming.wait_for_turn(&address).await;
@@ -90,13 +90,33 @@ impl InternodeService {
     }
 }
 
-/// Notes the current address of a node of this cluster. The placement driver will get the address too, but the driver
-/// may have no majority until its members know this address.
-fn learn_address(node: &Node, request: &pb::JoinRequest) {
-    let (id, map) = (NodeId(request.node), node.routing().map());
-    if request.cluster_id == map.cluster_id() && map.node(id).is_some_and(|known| known.uuid == request.uuid) {
-        node.endpoint().transport().set_addresses(&[(id, request.address.clone())]);
+/// Checks that the process that wants to join answers at its address, unless the map has it there already.
+async fn call_back(process: &Process, node: &Node, request: &pb::JoinRequest) -> Result<(), Error> {
+    let pb::JoinRequest { uuid, address, .. } = request;
+    let map = node.routing().map();
+    let member_there = |uuid: &str| map.nodes().values().find(|known| known.uuid == uuid && known.address == *address);
+    if member_there(uuid).is_some() {
+        return Ok(());
     }
+    meridian_placement::limits::check_address(address)?;
+    let cause = match process.identify(address).await {
+        // The first release does not tell its UUID.
+        Ok(there) if there.uuid == *uuid || there.uuid.is_empty() => return Ok(()),
+        Ok(there) => match member_there(&there.uuid).filter(|owner| owner.standing.is_present()) {
+            Some(owner) => {
+                let message =
+                    format!("{} runs at {address}; give this node an address of its own in `advertise`", owner.id);
+                return Err(Error::new(Reason::IdentityMismatch, message).with("node", owner.id));
+            }
+            None => format!("{address}: another process answers there"),
+        },
+        Err(error) => error.message.into_owned(),
+    };
+    let message = format!("the cluster cannot call the node back ({cause}); check its `advertise` and its firewall");
+    if process.waiting.is_news("call back", &message) {
+        tracing::warn!("a node is not admitted: {message}");
+    }
+    Err(Error::new(Reason::NodeNeeded, message))
 }
 
 impl InternodeService {

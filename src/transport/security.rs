@@ -10,11 +10,20 @@
 //! Invariant: in a cluster that requires TLS, nothing is sent on a plain connection, and nothing that comes on one is
 //! read beyond its first byte.
 
+use meridian_env::{names, race::Race};
 use meridian_tls::{Accepted, Certificates, Protocol, Stream, speaks_no_tls};
 use parking_lot::Mutex;
-use std::{collections::BTreeMap, io, net::IpAddr, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    io,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::{net::TcpStream, sync::watch, time::Instant};
 
+/// How long one attempt to connect waits for a look-up. A later answer serves the next attempt.
+const LOOK_UP_MAX: Duration = Duration::from_secs(1);
 /// How long a client that has left still counts as one that uses plain connections.
 const PLAIN_FOR: Duration = Duration::from_secs(60);
 /// Most addresses of such clients that a node remembers. All others count as one without an address.
@@ -129,6 +138,21 @@ impl Security {
     /// # Errors
     /// Why there is no connection.
     pub async fn connect(&self, address: &str, via: &str, protocol: Protocol) -> io::Result<Stream> {
+        let found = names::of_nodes().addresses(via, LOOK_UP_MAX).await?;
+        let connected = Race::new(found, |at| self.connect_at(address, at, protocol)).first().await;
+        connected.map_err(|errors| {
+            let says_more = |error: &io::Error| error.raw_os_error().is_none();
+            let error = errors.into_iter().max_by_key(says_more).expect("a name has an address");
+            let text = error.to_string();
+            io::Error::new(
+                error.kind(),
+                names::of_nodes().explain(via, text.split(" (os error").next().unwrap_or_default()),
+            )
+        })
+    }
+
+    /// The same through one IP address.
+    pub(crate) async fn connect_at(&self, address: &str, via: SocketAddr, protocol: Protocol) -> io::Result<Stream> {
         match &self.certificates {
             Some(certificates) => {
                 match certificates.connect(open(via).await?, address, protocol).await {
@@ -155,7 +179,7 @@ impl Security {
     }
 }
 
-async fn open(address: &str) -> io::Result<TcpStream> {
+async fn open(address: SocketAddr) -> io::Result<TcpStream> {
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     Ok(stream)

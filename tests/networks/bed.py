@@ -143,6 +143,8 @@ class Bed:
 
     def spawn(self, site: int, *command: str | Path, output: int | IO[str] = PIPE) -> Popen[str]:
         """Starts a program in a site. It gets no settings from the environment."""
+        if (servers := self.folder / "resolv.conf").exists():  # `ip netns exec` gives the program its own mounts.
+            command = ("sh", "-c", 'mount --bind "$0" /etc/resolv.conf && exec "$@"', servers, *command)
         words = ["ip", "netns", "exec", self._namespaces[site], *command]
         environment = {"PATH": os.environ["PATH"], "NO_COLOR": "1"}
         process = Popen(words, stdin=subprocess.DEVNULL, stdout=output, stderr=output, text=True, env=environment)
@@ -154,17 +156,17 @@ class Bed:
         with open(self.folder / f"site{site}.log", "a") as log:
             return self.spawn(site, self.folder / "slow_sync", self.folder / f"sync{site}", *command, output=log)
 
-    def tcp_socket(self, site: int) -> socket.socket:
+    def open_socket(self, site: int, kind: int = socket.SOCK_STREAM) -> socket.socket:
         """Makes a socket in a site. A socket stays in the namespace of the thread that has made it."""
         with ThreadPoolExecutor(1, initializer=enter, initargs=(self._namespaces[site],)) as thread:
-            made = thread.submit(socket.socket).result()
+            made = thread.submit(socket.socket, socket.AF_INET, kind).result()
         made.settimeout(PATIENCE_S)
         return made
 
     def metric(self, site: int, port: int, name: str) -> float:
         """The sum of a server's metric over all labels. It is 0 while the server does not listen."""
         connection = HTTPConnection("127.0.0.1", port)
-        with self.tcp_socket(site) as stream:
+        with self.open_socket(site) as stream:
             try:
                 stream.connect(("127.0.0.1", port))
             except ConnectionRefusedError:

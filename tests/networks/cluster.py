@@ -10,6 +10,7 @@ from subprocess import CompletedProcess, Popen
 from typing import Any
 
 from bed import PATIENCE_S, Bed, Failure, eventually, finish, host
+from names import NameServers
 
 PORT = 7170
 HTTP_PORT = 7270
@@ -29,6 +30,7 @@ class Setup:
     settings: tuple[str, ...] = ()
     older: tuple[int, ...] = ()  # These sites run an older release.
     drained: int | None = None  # This site leads no partition.
+    names: str | None = None  # "each": nodes advertise names. "shared": `join` is one name for all nodes.
 
 
 @dataclass(frozen=True)
@@ -86,6 +88,9 @@ class Cluster:
         self.client_site = setup.nodes + 1  # It has no node.
         self.nodes: dict[int, Popen[str]] = {}
         self._tls = ["--tls", f"{bed.folder}/certificates/node"] if setup.tls else []
+        if setup.names:
+            self.names = NameServers(bed)
+            self.names.records["all.test"] = [host(site) for site in self.sites]
 
     def form(self) -> None:
         """Starts the nodes, and waits until each has its replicas and takes writes."""
@@ -116,9 +121,12 @@ class Cluster:
         """Starts or restarts the node of a site."""
         program = self.older if site in self.setup.older else self.program
         assert program
-        join = ",".join(f"{host(other)}:{PORT}" for other in self.sites if other != site)
+        name = "site{}.test".format if self.setup.names == "each" else host
+        others = [name(other) for other in self.sites if other != site]
+        join = ",".join(f"{other}:{PORT}" for other in (["all.test"] if self.setup.names == "shared" else others))
         words = ["start", "--data", f"{self.bed.folder}/data{site}", "--name", f"site{site}", "--zone", f"zone{site}"]
         words += ["--listen", f"{host(site)}:{PORT}", "--http", f"127.0.0.1:{HTTP_PORT}", "--join", join]
+        words += ["--advertise", f"{name(site)}:{PORT}"]
         words += self._tls or ["--insecure"]
         words += [f"--set={setting}" for setting in self.setup.settings]
         self.nodes[site] = self.bed.serve(site, program, *words)

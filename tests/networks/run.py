@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Tests real clusters with slow links and slow disks. Needs root, iproute2, /dev/net/tun and a C compiler."""
+"""Tests real clusters with slow links, disks and name servers. Needs root, iproute2, /dev/net/tun and a C compiler."""
 
 import argparse
 import contextlib
@@ -17,9 +17,11 @@ import traceback
 from pathlib import Path
 
 from bed import HERE, Bed, Failure
-from cases import CASES
+from cases import CASES as SLOW_CASES
 from cluster import Cluster
+from name_cases import NAME_CASES
 
+CASES = SLOW_CASES | NAME_CASES
 TARGET = HERE.parents[1] / "target"
 LOG_LINES_SHOWN = 10
 

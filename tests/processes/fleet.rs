@@ -156,6 +156,15 @@ impl Fleet {
         assert!(self.nodes[index].replace(child).is_none(), "the node runs already");
     }
 
+    /// Starts a node with these flags, and without the addresses of other nodes.
+    pub(crate) fn start_alone(&mut self, index: usize, flags: &[&str]) {
+        let mut command = meridian();
+        command.env("MERIDIAN_LISTEN", self.address(index)).args(["start", "--data"]).arg(self.data(index));
+        let log = File::options().create(true).append(true).open(self.log(index)).unwrap();
+        let child = command.args(flags).stdout(Stdio::null()).stderr(log).spawn().unwrap();
+        assert!(self.nodes[index].replace(child).is_none(), "the node runs already");
+    }
+
     /// The command that starts a node. Its messages go to a log file.
     pub(crate) fn command(&self, index: usize) -> Command {
         let others = (0..self.nodes.len()).filter(|other| *other != index);

@@ -3,6 +3,7 @@
 //! | module | tests |
 //! |---|---|
 //! | `fleet`, `maps`, `turns` | none: they start and stop the processes, and wait for them |
+//! | `addresses` | nodes change their addresses, and clients stay with their cluster |
 //! | `crash` | acknowledged writes survive kill -9 |
 //! | `data` | a file of rows is the same after it was loaded and dumped |
 //! | `disk` | the log does not grow without limit; a full disk refuses writes |
@@ -20,6 +21,7 @@
 //! | `traces` | a collector gets the spans of requests |
 //! | `tutorial` | the commands of docs/use/tutorial.md print what the page shows |
 
+mod addresses;
 mod backups;
 mod crash;
 mod data;

@@ -61,6 +61,7 @@ impl Coverage {
         for name in [
             "fault/wrong-start",
             "fault/all-slow",
+            "fault/swap-addresses",
             "slow/bytes-compared",
             "slow/leaders-compared",
             "slow/stalls",

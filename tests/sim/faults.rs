@@ -55,6 +55,8 @@ pub(crate) enum Fault {
     BadLinks(Links),
     /// Syncs take this long.
     SlowDisk { target: Target, sync_ms: u64 },
+    /// The nodes crash, and each comes back at the address of the next one.
+    SwapAddresses { nodes: Vec<u64> },
     /// All links are long or thin, and all disks are slow.
     AllSlow(crate::slow::Slowness),
     /// Syncs do not end.
@@ -113,6 +115,7 @@ impl Fault {
             Self::Disconnect { .. } => "disconnect",
             Self::BadLinks(_) => "bad-links",
             Self::SlowDisk { .. } => "slow-disk",
+            Self::SwapAddresses { .. } => "swap-addresses",
             Self::AllSlow(_) => "all-slow",
             Self::StalledDisk { .. } => "stalled-disk",
             Self::SyncError { .. } => "sync-error",

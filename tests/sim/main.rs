@@ -28,6 +28,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test stops at what it did not expect")]
 
+mod addresses;
 mod artifacts;
 mod background;
 mod backups;

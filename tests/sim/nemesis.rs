@@ -221,6 +221,7 @@ impl Nemesis {
                 }
                 Active { down: nodes.clone(), nodes, ..Active::default() }
             }
+            Fault::SwapAddresses { nodes } => self.swap_addresses(nodes).await?,
             Fault::Pause { target } => {
                 let n = self.awake(target)?;
                 let scope = world.life(n)?.scope;
@@ -288,6 +289,21 @@ impl Nemesis {
             | Fault::DiskFull { .. }
             | Fault::BitRot { .. } => self.disk(planned).await?,
         })
+    }
+
+    async fn swap_addresses(&self, nodes: &[u64]) -> Option<Active> {
+        let world = &self.0.world;
+        let nodes: Vec<u64> = nodes.iter().filter_map(|n| self.find(&Target::Node(*n))).collect();
+        if nodes.len() < 2 {
+            return None;
+        }
+        let mut down = Vec::new();
+        for n in nodes.iter().filter(|n| world.life(**n).is_some()) {
+            world.crash(*n, Lose::All).await;
+            down.push(*n);
+        }
+        world.addresses().rotate(&nodes);
+        Some(Active { down, nodes, ..Active::default() })
     }
 
     /// Restarts a node with a wrong wall clock, and asks it at once. Nothing is promised if several clocks are that wrong,

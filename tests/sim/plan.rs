@@ -232,12 +232,13 @@ impl Plan {
         let mut faults = timeline(seed, nodes, &workloads, chaos_ms, down_after_ms);
         faults.extend(replica_changes(&mut stream(seed, "replicas"), nodes, &workloads, chaos_ms));
         faults.extend(slow::faults(seed, chaos_ms));
+        faults.extend(crate::addresses::faults(seed, nodes, chaos_ms));
         faults.extend(wrong_starts(&mut stream(seed, "wrong starts"), nodes, &workloads, chaos_ms));
         faults.sort_by_key(|planned| planned.at_ms);
         let room = Room::of(seed, nodes, chaos_ms);
         let mut clocks = clocks(&mut stream(seed, "clocks"), nodes);
         // Leases keep their promise over a restart of all nodes only if most clocks of the nodes that return are right.
-        if faults.iter().any(|planned| matches!(planned.fault, Fault::PowerLoss { .. }))
+        if faults.iter().any(|planned| matches!(planned.fault, Fault::PowerLoss { .. } | Fault::SwapAddresses { .. }))
             && workloads.iter().any(|work| work.workload == Workload::Leases)
         {
             clocks.iter_mut().skip(1).for_each(|clock| clock.wall_off_ms = 0);

@@ -221,6 +221,7 @@ impl Course {
         done && self.demand("the cluster is whole", RESTS_WITHIN, shape).await
             && self.demand("no node that runs counts as dead", RESTS_WITHIN, || self.check_contacts()).await
             && self.demand("the feature level is raised", RESTS_WITHIN, level).await
+            && self.demand("the map has the new addresses", RESTS_WITHIN, || crate::addresses::check(&self.world)).await
             && self.demand("keyspaces have the replicas that were asked for", RESTS_WITHIN, counts).await
     }
 
@@ -351,7 +352,12 @@ impl Course {
             let events = recorder.events();
             let (verdicts, mut failures) = judged(work.workload, &events);
             // Power losses can last so long that no lease is renewed in time. The checker then has nothing to judge.
-            if self.plan.faults.iter().any(|planned| matches!(planned.fault, Fault::PowerLoss { .. })) {
+            if self
+                .plan
+                .faults
+                .iter()
+                .any(|planned| matches!(planned.fault, Fault::PowerLoss { .. } | Fault::SwapAddresses { .. }))
+            {
                 failures.retain(|failure| failure.kind != "undecided: leases");
             }
             // A keyspace that was changed to one replica has no other to compare it with.

@@ -71,6 +71,7 @@ impl Traffic {
 /// Counts each message that a node sends, and adds it to the trace.
 pub(crate) struct Tap {
     pub(crate) from: NodeId,
+    pub(crate) book: Arc<crate::addresses::Book>,
     pub(crate) port: Arc<dyn Transport>,
     pub(crate) trace: Arc<Trace>,
     pub(crate) traffic: Arc<Mutex<Traffic>>,
@@ -82,6 +83,9 @@ impl Transport for Tap {
     }
 
     fn send(&self, to: NodeId, lane: LaneId, frame: Frame) -> Result<(), SendError> {
+        if !self.book.finds(to) {
+            return Err(SendError::NotConnected);
+        }
         if self.trace.lines.is_some() {
             let (from, body) = (self.from, fnv(FNV_OFFSET, &frame.body));
             let (kind, call, reply, len) = (frame.kind, frame.call, frame.reply, frame.body.len());
@@ -101,7 +105,9 @@ impl Transport for Tap {
     }
 
     fn set_addresses(&self, addresses: &[(NodeId, String)]) {
-        self.port.set_addresses(addresses);
+        for (node, address) in addresses {
+            self.book.believed.set(*node, address);
+        }
     }
 
     fn feature_level(&self) -> &ClusterLevel {

@@ -4,6 +4,7 @@
 //! The next start of the node reads what is left on the disk. The time between a start and a crash is called a *life*.
 
 use crate::{
+    addresses::{self, Addresses, Book, Learning},
     faults::Way,
     plan::{NodeClock, Sizing, stream, usual_down_after_ms},
     trace::{Tap, Trace, Traffic},
@@ -207,6 +208,7 @@ pub(crate) struct World(Arc<Inner>);
 
 struct Inner {
     network: MemoryNetwork,
+    addresses: Arc<Addresses>,
     trace: Arc<Trace>,
     machines: Mutex<BTreeMap<u64, Machine>>,
     /// How often things have happened, by name.
@@ -271,6 +273,7 @@ pub(crate) fn simulate_noting_panics<T>(
             network,
             trace: Trace::new(settings.keep_trace),
             machines: Mutex::default(),
+            addresses: Arc::default(),
             counts: Mutex::default(),
             owned: Mutex::default(),
             rng: Mutex::new(stream(seed, "world")),
@@ -339,11 +342,15 @@ impl World {
         &self.0.network
     }
 
-    fn process(&self, n: u64, previous: Option<NodeId>) -> RegisterNode {
+    pub(crate) fn addresses(&self) -> &Addresses {
+        &self.0.addresses
+    }
+
+    pub(crate) fn process(&self, n: u64, previous: Option<NodeId>) -> RegisterNode {
         RegisterNode {
             cluster_id: CLUSTER.to_owned(),
             uuid: format!("00000000-0000-4000-8000-{n:012}"),
-            address: format!("node-{n}:7170"),
+            address: self.addresses().of(n),
             zone: n.checked_rem(self.0.settings.zones).map(|zone| format!("z{zone}")).unwrap_or_default(),
             weight_milli: 1_000,
             previous,
@@ -430,7 +437,14 @@ impl World {
         let scope = Scope::seeded(self.0.seed.wrapping_mul(1_000_000).wrapping_add(n * 1_000 + machine.lives));
         let life = scope.enter(|| {
             let port = self.0.network.port(id);
-            let tap = Tap { from: id, port, trace: Arc::clone(&self.0.trace), traffic: Arc::clone(&machine.traffic) };
+            let book = Arc::new(Book { believed: Addresses::default(), real: Arc::clone(&self.0.addresses) });
+            let tap = Tap {
+                from: id,
+                book: Arc::clone(&book),
+                port,
+                trace: Arc::clone(&self.0.trace),
+                traffic: Arc::clone(&machine.traffic),
+            };
             let endpoint = Endpoint::new(id, Arc::new(tap));
             let syncing = sync(&machine.disk, machine.pace);
             let snapshots = Arc::new(machine.snapshots.clone());
@@ -459,10 +473,11 @@ impl World {
                 disk: None,
             });
             let responder = Responder::start(Arc::clone(&node), Arc::new(Limits::default()), Duration::from_secs(5));
-            self.0.network.attach(id, endpoint);
+            self.0.network.attach(id, Arc::new(Learning(endpoint, book)));
             Life { scope: Arc::clone(&scope), node, responder, syncing }
         });
         machine.life = Some(life.clone());
+        addresses::announce(self, &life);
         spawn(end_with_the_disk(self.clone(), n, machine.lives));
         self.note(format_args!("{id} begins life {}", machine.lives));
         Ok(life)

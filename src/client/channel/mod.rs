@@ -20,7 +20,7 @@ use meridian_base::{
 use meridian_env::names::Resolver;
 use meridian_proto::{
     error_of,
-    stream::{CLUSTER_HEADER, PASS_TO_HEADER, other_cluster},
+    stream::{CLUSTER_HEADER, NODE_HEADER, PASS_TO_HEADER, other_cluster},
 };
 use meridian_tls::{self as tls, Certificates, Protocol, Stream};
 use std::{
@@ -132,7 +132,8 @@ pub struct Target {
     endpoint: Endpoint,
     address: String,
     connector: Connector,
-    pass_to: Option<NodeId>,
+    /// The node that is to answer, and the header that names it.
+    pass_to: Option<(&'static str, NodeId)>,
     keepalive: Keepalive,
 }
 
@@ -258,7 +259,12 @@ impl Connector {
 impl Target {
     /// Lets the node at this address pass the requests of pipelines on to another node.
     pub(super) fn passing_to(self, node: NodeId) -> Self {
-        Self { pass_to: Some(node), ..self }
+        Self { pass_to: Some((PASS_TO_HEADER, node)), ..self }
+    }
+
+    /// Says which node has this address in the map. If another node answers there, it passes the requests on.
+    pub(super) fn meant_for(self, node: NodeId) -> Self {
+        Self { pass_to: Some((NODE_HEADER, node)), ..self }
     }
 
     /// `host:port`.
@@ -336,7 +342,7 @@ impl Target {
             opened => opened?,
         };
         let token = credentials.token.clone().map(|token| (AUTHORIZATION, token));
-        let pass_to = self.pass_to.map(|node| (HeaderName::from_static(PASS_TO_HEADER), node.0.into()));
+        let pass_to = self.pass_to.map(|(name, node)| (HeaderName::from_static(name), node.0.into()));
         Ok(Channel {
             inner,
             headers: token.into_iter().chain(cluster).chain(pass_to).collect(),

@@ -37,6 +37,8 @@ struct Server {
     port: AtomicU64,
     /// Whether the node is of release 0.2: it does not pass requests on to another node.
     is_old: AtomicBool,
+    /// Whether the node belongs to another cluster.
+    is_stranger: AtomicBool,
     /// For each request that came in a pipeline for another node, or without its partition: that node, and the partition.
     passed_on: Mutex<Vec<(Option<String>, Option<u64>)>>,
     /// The number of each write that came.
@@ -142,7 +144,7 @@ impl Topology for Handle {
         let update = v1::TopologyUpdate {
             map_version: 1,
             full: true,
-            cluster_id: "c".into(),
+            cluster_id: if self.0.is_stranger.load(Ordering::Relaxed) { "other" } else { "c" }.into(),
             nodes: vec![v1::Node { id: 1, address, ..Default::default() }],
             keyspaces: vec![v1::Keyspace { id: 1, name: "default".into(), ..Default::default() }],
             partitions: vec![v1::Partition {
@@ -437,4 +439,15 @@ async fn a_node_that_needs_longer_than_the_first_limit_is_reached_in_the_end() {
     // A map may take two steps.
     server.busy_ms.store(slow * 2, Ordering::Relaxed);
     Client::builder([address.to_string()]).connect_deadline(patience).connect().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_stranger_of_an_older_release_gets_no_request() {
+    let (stranger, taken, _also) = serve("127.0.0.1:0").await;
+    stranger.is_stranger.store(true, Ordering::Relaxed);
+    let (server, tunnel, _serving) = serve("127.0.0.1:0").await;
+    server.port.store(taken.port().into(), Ordering::Relaxed);
+    let client = Client::connect([tunnel.to_string()]).await.unwrap();
+    assert!(client.keyspace("default").put("a", "b").await.unwrap().applied);
+    assert_eq!(stranger.requests.load(Ordering::Relaxed), 0);
 }

@@ -234,7 +234,7 @@ impl NodeCalls {
         if let Some(pipeline) = pipelines.get(&(to, used)) {
             return Ok(Arc::clone(pipeline));
         }
-        let pipeline = Arc::new(Pipeline::with(&self.connector, &node.address)?);
+        let pipeline = Arc::new(Pipeline::to(self.connector.target(&node.address)?.meant_for(to)));
         pipelines.insert((to, used), Arc::clone(&pipeline));
         Ok(pipeline)
     }

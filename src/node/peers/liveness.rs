@@ -59,6 +59,10 @@ const NEEDED_FOR: Duration = Duration::from_secs(10);
 /// The same after [`Liveness::until_current`]. Its callers go on to watch the silence.
 const EXAMINED_FOR: Duration = Duration::from_secs(60);
 
+/// A node is out of reach when it has said for this long that it does not hear this one. After a start or a pause, it says so
+/// for about a round trip and the time to connect.
+const UNREACHED_AFTER: Duration = Duration::from_secs(3);
+
 /// What is known of a node.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Presence {
@@ -79,6 +83,8 @@ pub struct Liveness {
     /// For how long the disk of this node has hung; 0 if it does not hang.
     hung_ms: Arc<AtomicU64>,
     watched: Arc<Mutex<Watched>>,
+    /// Nodes that are heard here but do not hear this one, and since when.
+    unreached: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
     pub(crate) hearsay: Arc<Hearsay>,
 }
 
@@ -117,6 +123,7 @@ impl Liveness {
             own_pings,
             hung_ms: Arc::default(),
             watched: Arc::default(),
+            unreached: Arc::default(),
             hearsay: Arc::default(),
         }
     }
@@ -192,6 +199,21 @@ impl Liveness {
     #[must_use]
     pub fn is_silent(&self, node: NodeId) -> bool {
         matches!(self.presence(node), Presence::Silent(_))
+    }
+
+    /// For how long the messages of this node have not reached a node that is heard here, if that is more than a moment.
+    pub(crate) fn unreached_for(&self, node: NodeId) -> Option<Duration> {
+        self.unreached.lock().get(&node).map(Instant::elapsed).filter(|time| *time >= UNREACHED_AFTER)
+    }
+
+    pub(crate) fn set_unreached(&self, nodes: impl Iterator<Item = NodeId>) {
+        let mut unreached = self.unreached.lock();
+        *unreached = nodes.map(|node| (node, unreached.get(&node).copied().unwrap_or_else(Instant::now))).collect();
+    }
+
+    /// For how long `node` has been out of contact in one direction or both. `None`: it can take replicas.
+    pub(crate) fn absence(&self, node: NodeId) -> Option<Duration> {
+        if self.is_alive(node) { self.unreached_for(node) } else { Some(self.silence(node)) }
     }
 
     /// Whether a request to `node` is worth sending. From now on, this node watches it for a while.
@@ -289,9 +311,9 @@ impl Liveness {
     /// The health of these nodes in the form that the planner needs.
     #[must_use]
     pub fn known(&self, nodes: impl IntoIterator<Item = NodeId>) -> placement::Liveness {
-        let health = |id: NodeId| match self.is_alive(id) {
-            true => Health::Alive { for_ms: placement::liveness::ALIVE_AFTER_MS },
-            false => Health::Silent { for_ms: self.silence(id).as_millis() as u64 },
+        let health = |id: NodeId| match self.absence(id) {
+            None => Health::Alive { for_ms: placement::liveness::ALIVE_AFTER_MS },
+            Some(absence) => Health::Silent { for_ms: absence.as_millis() as u64 },
         };
         nodes.into_iter().map(|id| (id, health(id))).collect()
     }

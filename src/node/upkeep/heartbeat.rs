@@ -120,6 +120,7 @@ fn watch_others(node: &Node, map: &placement::Map, others: &BTreeSet<NodeId>, fo
     let mut unheard: Vec<NodeId> = others.iter().copied().filter(|id| node.liveness.is_silent(*id)).collect();
     let may_miss_more = node.needs_news() || node.is_large() && unheard.len() > UNHEARD_IN_LARGE_MAX;
     unheard.truncate(if may_miss_more { UNHEARD_IN_LARGE_MAX } else { usize::MAX });
+    node.note_unreached(others);
     let ahead = partitions_ahead(node);
     node.conditions.update(|own| {
         own.ahead = ahead;

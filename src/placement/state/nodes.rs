@@ -10,6 +10,9 @@
 //!
 //! A node becomes gone when another process registers with its address. If the node keeps data on disk, that process is
 //! refused, until an operator says that the data is lost (`meridian node replace`).
+//!
+//! From feature level 5 on, a known node with its data may take the address of another. Both then have that address in the
+//! map, until the other one registers its new address.
 
 use super::{ChangedIds, State, check_room};
 use crate::{
@@ -18,6 +21,7 @@ use crate::{
     map::{Node, Standing},
     standing::held_by,
 };
+use meridian_base::feature::Level;
 use meridian_base::key::NodeId;
 
 impl State {
@@ -38,14 +42,17 @@ impl State {
         let known = known.cloned();
         let other = |node: &&Node| node.standing.is_present() && node.uuid != fresh.uuid;
         let holds = |node: &&Node| other(node) && node.address == fresh.address;
-        let holder = self.map.nodes().values().find(holds).cloned();
-        if let Some(holder) = holder.as_ref().filter(|holder| !holder.ephemeral) {
+        let holder = self.map.nodes().values().filter(holds).min_by_key(|holder| holder.ephemeral).cloned();
+        let may_share = known.is_some() && self.map.feature_level() >= Level::FIFTH;
+        if let Some(holder) = holder.as_ref().filter(|holder| !holder.ephemeral && !may_share) {
             return Err(Refusal::AddressTaken { address: fresh.address, node: holder.id });
         }
         // All refusals come before the first change.
         let room = known.is_some() || self.map.nodes().len() < limits::NODES_MAX;
         check_room("nodes", room, limits::NODES_MAX)?;
-        if let Some(holder) = holder {
+        // `meridian node replace` registers a dead node at its old address. That says nothing about the process there now.
+        let is_given_up = may_share && fresh.ephemeral;
+        if let Some(holder) = holder.filter(|holder| holder.ephemeral && !is_given_up) {
             self.put_node(Node { standing: Standing::Gone, ..holder }, change);
         }
         if let Some(known) = &known {

@@ -504,3 +504,17 @@ proptest! {
         prop_assert_eq!(state.encode(), twin.encode());
     }
 }
+
+#[test]
+fn a_node_with_its_data_takes_the_address_of_another_from_level_5_on() {
+    let mut state = cluster(3);
+    let at = |id, host| Command::RegisterNode(RegisterNode { address: process(host, "a").address, ..process(id, "a") });
+    state.apply(Command::RaiseFeatureLevel(Level::FOURTH)).unwrap();
+    assert!(matches!(changes_nothing(&mut state, at(2, 3)), Err(Refusal::AddressTaken { .. })));
+    state.apply(Command::RaiseFeatureLevel(Level::FIFTH)).unwrap();
+    state.apply(at(2, 3)).unwrap();
+    assert!(matches!(changes_nothing(&mut state, at(9, 3)), Err(Refusal::AddressTaken { .. })), "an empty process");
+    state.apply(at(3, 2)).unwrap();
+    let nodes: Vec<_> = state.map().nodes().values().map(|node| (node.address.as_str(), node.standing)).collect();
+    assert_eq!(nodes, ["h1:7700", "h3:7700", "h2:7700"].map(|address| (address, Standing::Active)));
+}

@@ -11,7 +11,7 @@
 //! a stranger may have got the address of one of its nodes, and the other nodes may come back.
 
 use crate::{Process, StartError, process::waiting::Answer};
-use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use hyper_util::rt::TokioIo;
 use meridian_base::{
     error::{Error, Reason},
@@ -19,12 +19,12 @@ use meridian_base::{
     key::NodeId,
 };
 use meridian_client::channel::{needs_tls, refused, refuses_plain};
-use meridian_env as env;
+use meridian_env::{self as env, race::Race};
 use meridian_node::{
-    Node, apply_map,
+    Node,
     identity::{DataDirError, Identity},
 };
-use meridian_placement::{Command, Map, RegisterNode};
+use meridian_placement::{Map, RegisterNode};
 use meridian_proto::{
     error_of,
     internal::{self as pb, internode_client::InternodeClient},
@@ -37,7 +37,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::transport::{Channel, Endpoint};
 
 /// Each process in `--join` answers with the whole map. So this many are asked at once, and further ones a little later.
-const ASKED_AT_ONCE: usize = 5;
+pub(super) const ASKED_AT_ONCE: usize = 5;
 const NEXT_ASKED_AFTER: Duration = Duration::from_millis(20);
 /// Largest answer to a process that joins. It holds the whole map.
 const MAP_BYTES_MAX: usize = 32 << 20;
@@ -49,8 +49,6 @@ const JOIN_EVERY_MAX: Duration = Duration::from_secs(2);
 const JOIN_DEADLINE: Duration = Duration::from_secs(6);
 /// How long an attempt to connect takes.
 const CONNECT_MAX: Duration = Duration::from_secs(2);
-/// How long a node that is back waits for the placement driver to take its address.
-const ANNOUNCE_DEADLINE: Duration = Duration::from_secs(4);
 /// How long forming the cluster takes at most.
 const CREATE_DEADLINE: Duration = Duration::from_secs(10);
 /// How long a process with an empty data directory waits for `meridian node replace`, if its address belongs to a node.
@@ -95,7 +93,7 @@ impl Process {
         Ok(())
     }
 
-    fn register(&self, uuid: &str, cluster_id: String, previous: Option<NodeId>) -> RegisterNode {
+    pub(super) fn register(&self, uuid: &str, cluster_id: String, previous: Option<NodeId>) -> RegisterNode {
         RegisterNode {
             cluster_id,
             uuid: uuid.to_owned(),
@@ -168,7 +166,7 @@ impl Process {
             .enumerate()
             .map(async |(place, address)| {
                 sleep(NEXT_ASKED_AFTER * (place / ASKED_AT_ONCE) as u32).await;
-                let answer = self.ask(&address, request.clone()).await;
+                let answer = self.ask_all(&address, &request).await;
                 (address, answer)
             })
             .collect();
@@ -204,6 +202,21 @@ impl Process {
         other_cluster.or(about_tls).map_or(Ok(false), Err)
     }
 
+    /// Asks the processes behind a name until one admits this one. Otherwise returns the error that says the most.
+    async fn ask_all(&self, name: &str, request: &pb::JoinRequest) -> Result<pb::JoinReply, Error> {
+        let ask = |peer: String| async move { self.ask(&peer, request.clone()).await };
+        Race::new(self.peers_at(name).await, ask).first().await.map_err(|errors| {
+            let weight = |error: &Error| match error.reason {
+                Reason::ClusterMismatch => 2,
+                _ if is_final(error) || is_about_tls(error) => 3,
+                Reason::Unreachable => 0,
+                Reason::NotInitialized => 1,
+                _ => 2,
+            };
+            errors.into_iter().max_by_key(weight).unwrap_or_else(|| self.waiting.explain())
+        })
+    }
+
     /// Runs as the node that the cluster has admitted this process as.
     async fn join(self: &Arc<Self>, reply: pb::JoinReply, via: &str) -> Result<(), Error> {
         let map = Map::decode(&reply.map)?;
@@ -225,7 +238,7 @@ impl Process {
         Ok(())
     }
 
-    fn join_request(&self, identity: &Identity) -> pb::JoinRequest {
+    pub(super) fn join_request(&self, identity: &Identity) -> pb::JoinRequest {
         pb::JoinRequest {
             cluster_id: identity.cluster_id.clone().unwrap_or_default(),
             uuid: identity.uuid.clone(),
@@ -256,7 +269,7 @@ impl Process {
         endpoint.connect_with_connector(tower::service_fn(connect)).await.map_err(unreachable)
     }
 
-    async fn ask(&self, address: &str, request: pb::JoinRequest) -> Result<pb::JoinReply, Error> {
+    pub(super) async fn ask(&self, address: &str, request: pb::JoinRequest) -> Result<pb::JoinReply, Error> {
         let channel = self.channel(address).await?;
         let mut client = InternodeClient::new(channel).max_decoding_message_size(MAP_BYTES_MAX);
         let status = match client.join(request).await {
@@ -270,68 +283,6 @@ impl Process {
             return Err(Error::new(Reason::Unreachable, format!("{address} {}", tls::NEEDS_TLS)));
         }
         Err(error_of(&status))
-    }
-
-    /// Tells the cluster that this node is back, and at which address. Returns whether the cluster knows it now.
-    ///
-    /// The node tells the placement driver, at the addresses in its map. It also tells the processes in `--join`, for
-    /// two reasons:
-    ///
-    /// * If many nodes have new addresses, the placement driver cannot be reached at the old ones. The processes in
-    ///   `--join` then learn where this node is, and that connects the nodes again.
-    /// * If one of them belongs to another cluster, the log says so: `--join` is wrong, or a stranger has got the address.
-    ///
-    /// If the driver is not found, that is logged, unless this `is_first` attempt: when all nodes start, they may still be
-    /// electing its leader.
-    async fn announce(&self, node: &Node, is_first: bool) -> Result<bool, Error> {
-        let identity = self.identity.lock().await.clone();
-        let cluster_id = identity.cluster_id.clone().unwrap_or_default();
-        let register = self.register(&identity.uuid, cluster_id, identity.node);
-        let driver = async {
-            match node.driver().execute(&Command::RegisterNode(register), Instant::now() + ANNOUNCE_DEADLINE).await {
-                Ok(_) => Ok(true),
-                Err(error) if is_final(&error) => Err(error),
-                Err(error) => {
-                    if !is_first && self.waiting.is_news("cluster", &error.message) {
-                        tracing::warn!("this node cannot reach its cluster yet: {}; trying again", error.message);
-                    }
-                    Ok(false)
-                }
-            }
-        };
-        // Several at once, because some of them may have been away too, and have an old map.
-        let others = self.config.join.iter().filter(|address| **address != self.advertised);
-        let (count, first) =
-            (others.clone().count(), meridian_env::random_u64() as usize % self.config.join.len().max(1));
-        let others = others.cycle().skip(if count > ASKED_AT_ONCE { first } else { 0 }).take(count.min(ASKED_AT_ONCE));
-        let others = others.map(async |address| {
-            match self.ask(address, self.join_request(&identity)).await {
-                Ok(reply) => {
-                    self.names.learn_missing(&reply.names);
-                    // With this map the node learns early which replicas it has lost while it was away.
-                    if let Ok(map) = Map::decode(&reply.map) {
-                        let _applied = apply_map(node, map.full());
-                    }
-                    Ok(true)
-                }
-                Err(error) if error.reason == Reason::ClusterMismatch => {
-                    self.report_stranger(address, &error);
-                    Ok(false)
-                }
-                Err(error) if is_final(&error) => Err(error),
-                Err(error) => {
-                    tracing::debug!(%address, %error, "a process in --join does not know the address of this node yet");
-                    Ok(false)
-                }
-            }
-        });
-        let (driver, others) = tokio::join!(driver, join_all(others));
-        let driver_knows = driver?;
-        if others.iter().any(|knows| matches!(knows, Ok(true))) {
-            return Ok(true);
-        }
-        // No process in `--join` has accepted this node, so one refusal is enough to end it.
-        others.into_iter().try_fold(driver_knows, |driver_knows, other| other.map(|_not_reached| driver_knows))
     }
 
     /// Logs which addresses in `--join` lead nowhere and belong to no node, for example because of a typing error.
@@ -390,7 +341,7 @@ fn with_tls_advice(error: Error) -> Error {
 }
 
 /// The node that has the address of this process, if that is why the process was refused.
-fn owner_of_address(error: &Error) -> Option<&str> {
+pub(super) fn owner_of_address(error: &Error) -> Option<&str> {
     let fact = |name| error.metadata.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str());
     fact("address").and_then(|_| fact("node")).filter(|_| error.reason == Reason::IdentityMismatch)
 }
@@ -464,7 +415,12 @@ async fn end_if_replaced(process: &Process) {
     loop {
         sleep(PLACE_EVERY).await;
         let Some(running) = process.running.load_full() else { return };
-        let map = running.responder.node().routing().map();
+        let node = running.responder.node();
+        // A request of the previous process may have reached the placement driver late.
+        if node.has_moved_to(&process.advertised) {
+            let _repeated = process.announce(node, false).await;
+        }
+        let map = node.routing().map();
         let present = map.nodes().values().filter(|node| node.standing.is_present()).map(|node| node.id);
         let Some((conflict, error)) = running.frames.conflict(present) else {
             refusals = 0;

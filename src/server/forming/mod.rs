@@ -17,12 +17,15 @@
 //! A reservation ends after `RESERVED_FOR` (15 s). So if a process is restarted while it forms the cluster, it or
 //! another one can begin again after that time.
 
+mod announce;
 pub(crate) mod founder;
 pub(crate) mod join;
+mod peers;
 pub(crate) mod resume;
 
 use super::Process;
 use founder::{Candidate, Founder, Peers};
+use futures_util::future::join_all;
 use join::FOUNDER;
 use meridian_base::{
     error::{Error, Reason},
@@ -142,8 +145,19 @@ impl Process {
             // This process has been admitted to a cluster, and was stopped before it got the map.
             return Founder::Other(others.first().unwrap_or(&self.advertised).clone());
         }
+        let mut peers = Vec::new();
+        let mut unknown = Vec::new();
+        for found in join_all(others.iter().map(|name| self.peers_to_reserve(name))).await {
+            match found {
+                Ok(found) => peers.extend(found),
+                Err(why) => unknown.push(why),
+            }
+        }
+        if !unknown.is_empty() && identity.cluster_id.is_none() {
+            return Founder::Unknown(unknown);
+        }
         let (forming, address, begun) = (&self.forming, self.advertised.as_str(), identity.cluster_id.as_deref());
-        Candidate { forming, address, begun }.reserve(&others, self).await
+        Candidate { forming, address, begun }.reserve(&peers, self).await
     }
 
     /// Asks the process at `address` which process it is, and whether it belongs to a cluster.

@@ -14,6 +14,7 @@ use meridian_base::{
     feature::Level,
     key::{NodeId, PartitionId, ReplicaId},
 };
+use meridian_env::names;
 use meridian_log::Recovered;
 use meridian_node::{Scale, identity::Identity};
 use meridian_placement::{Map, Refusal, Standing, access::Users};
@@ -29,11 +30,13 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::time::{Instant, timeout_at};
+use tokio::time::timeout;
 
 /// How long the process waits for answers. A node that is connected to another process of the same identity needs more
 /// than a second to answer, because it first waits to see whether that process ends.
 const RESUME_MAX: Duration = Duration::from_secs(3);
+/// How long it waits for their addresses before that. A dead name server costs 5 s.
+const LOOK_UP_MAX: Duration = Duration::from_secs(6);
 /// Most nodes that are asked.
 const ASKED_MAX: usize = 16;
 /// Most replicas whose logs the request describes, so that it fits into a message.
@@ -63,13 +66,15 @@ impl Process {
         let request = pb::ResumeRequest { cluster_id, uuid, node: me.0, start, logs, feature_level, users_version };
         // If this node has a new address, the original may still run at the old one. Its answer is waited for.
         let old = map.node(me).map(|known| known.address.clone()).filter(|address| *address != self.advertised);
-        let addresses = self.addresses_to_ask(&map, me, old.as_deref());
+        let addresses = self.addresses_to_ask(&map, me, old.as_deref()).await;
         let enough = addresses.len().div_ceil(2);
-        let until = Instant::now() + RESUME_MAX;
+
         let mut answers: FuturesUnordered<_> = addresses
             .into_iter()
             .map(async |address| {
-                let answer = timeout_at(until, self.ask_one(&address, request.clone())).await;
+                let via = self.config.dial.get(&address).unwrap_or(&address);
+                let _kept = names::of_nodes().addresses(via, LOOK_UP_MAX).await;
+                let answer = timeout(RESUME_MAX, self.ask_one(&address, request.clone())).await;
                 let late = |_| Error::new(Reason::DeadlineExceeded, "no answer in time");
                 (address, answer.unwrap_or_else(|elapsed| Err(late(elapsed))))
             })
@@ -98,14 +103,15 @@ impl Process {
     /// The addresses to ask: the old address of this node, then those in `--join`, then the members of the placement
     /// driver, then all other nodes. In a large cluster only the partners of a node hear it, and the consent of others would
     /// mean nothing.
-    fn addresses_to_ask(&self, map: &Map, me: NodeId, old: Option<&str>) -> Vec<String> {
+    async fn addresses_to_ask(&self, map: &Map, me: NodeId, old: Option<&str>) -> Vec<String> {
+        let joined = self.peers_in_join(|name| map.nodes().values().any(|node| node.address == name)).await;
         let drivers = map.driver().into_iter().flat_map(|driver| driver.members.iter().map(|member| member.node));
         let present = map.nodes().values().filter(|node| node.standing.is_present()).map(|node| node.id);
         let is_large = map.feature_level() >= Level::FOURTH && map.node_count() > Scale::default().all_ping_all_max;
         let known =
             if is_large { map.partners_of(me, Scale::default().neighbours) } else { drivers.chain(present).collect() };
         let known = known.into_iter().filter_map(|id| map.node(id)).map(|node| node.address.as_str());
-        let joined = self.config.join.iter().map(String::as_str).filter(|_| !is_large);
+        let joined = joined.iter().map(String::as_str).filter(|_| !is_large);
         let mut seen = BTreeSet::from([self.advertised.as_str()]);
         let all = old.into_iter().chain(joined).chain(known).filter(|address| seen.insert(address));
         all.take(ASKED_MAX).map(str::to_owned).collect()

@@ -228,6 +228,7 @@ impl Process {
         let (dial, security) = (self.config.dial.clone(), Arc::clone(&self.security));
         let transport = TcpTransport::with_start(cluster_id.clone(), id, dial, start, security);
         transport.set_name(&self.config.name);
+        transport.set_own_address(&self.advertised);
         self.names.learn(id, &self.config.name);
         let endpoint = Endpoint::new(id, transport.clone());
         let clock = clock(self.control.as_ref());

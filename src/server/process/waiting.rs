@@ -36,6 +36,12 @@ impl Answer {
         match (error.reason, error.message.strip_prefix(address)) {
             (Reason::NotInitialized, _) => Self::NoCluster,
             (_, Some(why)) => Self::Failed(why.trim_start_matches([':', ' ']).to_owned()),
+            // One of several addresses of a name.
+            (_, None)
+                if error.message.split(": ").next().is_some_and(|at| at.parse::<std::net::SocketAddr>().is_ok()) =>
+            {
+                Self::Failed(error.message.clone().into_owned())
+            }
             (Reason::Unreachable | Reason::Stopping, None) => Self::Failed("it is starting or stopping".to_owned()),
             (_, None) => Self::Failed(error.message.clone().into_owned()),
         }

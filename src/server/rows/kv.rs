@@ -227,6 +227,10 @@ pub(crate) fn pipelines(process: Arc<Process>) -> routing::MethodRouter {
         let decoder = ProstCodec::<Replies, Requests>::default().decoder();
         let requests = Streaming::new_request(decoder, body, None, Some(process.message_bytes_max()));
         let sender: Sender = head.extensions.remove().unwrap_or_default();
+        let meant: Option<u64> =
+            head.headers.get(stream::NODE_HEADER).and_then(|node| node.to_str().ok()?.parse().ok());
+        let is_other = |meant: &u64| process.running().is_ok_and(|running| running.responder.node().id().0 != *meant);
+        let pass_to = pass_to.or_else(|| meant.filter(is_other));
         let replies = pipeline::serve(process, sender, pass_to.map(NodeId), requests);
         stream::response_of(replies.map(|replies| replies.map(Replies::into_pieces)))
     })

@@ -14,6 +14,7 @@
 //! * each lane limits the number and the bytes of waiting frames. Clients' requests and their answers can use only half
 //!   of that. So they cannot fill a lane.
 
+mod connect;
 #[cfg(debug_assertions)]
 #[doc(hidden)]
 pub mod fuzz;
@@ -28,7 +29,7 @@ pub use serve::{FrameServer, LANES_MAX, refuse};
 pub use wire::GREETING;
 
 use super::{
-    ConnectionLost, Frame, Kind, LaneId, PROTOCOL_VERSION, SendError, Transport,
+    ConnectionLost, Frame, Kind, LaneId, SendError, Transport,
     link::{Link, Links},
     security::Security,
     starts::Start,
@@ -38,26 +39,23 @@ use futures_util::FutureExt as _;
 use lane::Lane;
 use levels::Levels;
 use meridian_base::{
-    error::{Error, Reason},
+    error::Error,
     feature::{ClusterLevel, Level},
     key::NodeId,
 };
 use meridian_env as env;
 use meridian_proto::{internal, v1};
-use meridian_tls::{Protocol, Stream};
+use meridian_tls::Stream;
 use parking_lot::{Mutex, RwLock};
 use prost::Message as _;
 use std::{
     collections::BTreeMap,
     io,
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Arc, OnceLock, atomic::AtomicU64},
     time::Duration,
 };
 use tokio::{
-    io::{AsyncRead, AsyncWrite, AsyncWriteExt as _},
+    io::{AsyncRead, AsyncWrite},
     sync::{Notify, mpsc},
     time::{Instant, sleep, timeout},
 };
@@ -109,6 +107,8 @@ struct LocalNode {
     lost: OnceLock<ConnectionLost>,
     /// The name that the operator gave this node.
     name: OnceLock<String>,
+    /// The address at which other nodes reach this one.
+    address: OnceLock<String>,
     levels: Levels,
 }
 
@@ -170,6 +170,7 @@ impl TcpTransport {
             connections: AtomicU64::new(0),
             lost: OnceLock::new(),
             name: OnceLock::new(),
+            address: OnceLock::new(),
             levels: Levels::default(),
         });
         let shared = Arc::clone(&local);
@@ -187,6 +188,11 @@ impl TcpTransport {
     /// Sets the node's name, which is sent to the other nodes. Must be called before the first frame is sent.
     pub fn set_name(&self, name: &str) {
         let _already_set = self.local.name.set(name.to_owned());
+    }
+
+    /// The same for the address at which other nodes reach this one.
+    pub fn set_own_address(&self, address: &str) {
+        let _already_set = self.local.address.set(address.to_owned());
     }
 
     /// Ends the pause before the next connection to `node`, because `node` has just connected to this one.
@@ -295,44 +301,28 @@ async fn run_connection(lane: Arc<Lane>, epoch: u64, local: Arc<LocalNode>) {
 
 async fn connect_and_send(lane: &Lane, epoch: u64, local: &LocalNode) -> Result<(), Error> {
     let address = lane.state.lock().address.clone().unwrap_or_default();
-    let failed = |error: io::Error| {
-        let why = match error.kind() {
-            io::ErrorKind::UnexpectedEof => "the connection was closed".to_owned(),
-            _ => error.to_string(),
-        };
-        Error::new(Reason::Unreachable, format!("{address}: {why}"))
-    };
-    let via = local.dial.get(&address).unwrap_or(&address);
-    let connecting = local.security.connect(&address, via, Protocol::Frames);
-    let (hello, levels) = (hello(lane, local), &local.levels);
-    let ended = match with_timeout(CONNECT_TIMEOUT, connecting).await.map_err(failed)? {
+    let (stream, level) = connect::connect(lane, &address, local).await?;
+    let levels = &local.levels;
+    let highest = levels.learn(lane.to, level)?;
+    let ended = match stream {
+        Stream::Plain(_) if local.security.requires_tls() => return Ok(()),
         Stream::Plain(mut stream) => {
-            let sent = send_frames(lane, epoch, &hello, levels, stream.split());
+            let sent = send_frames(lane, epoch, highest, levels, stream.split());
             local.security.while_plain(sent).await.unwrap_or(Ok(Ok(())))
         }
-        Stream::Tls(stream) => send_frames(lane, epoch, &hello, levels, tokio::io::split(stream)).await,
+        Stream::Tls(stream) => send_frames(lane, epoch, highest, levels, tokio::io::split(stream)).await,
     };
-    ended.map_err(failed)?
+    ended.map_err(|error| connect::failed(&address, &error))?
 }
 
 /// Sends the frames of a lane until the epoch ends, the connection fails, or the other node refuses it.
 async fn send_frames(
     lane: &Lane,
     epoch: u64,
-    hello: &internal::Hello,
+    highest: Level,
     levels: &Levels,
     (mut statuses, mut out): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
 ) -> io::Result<Result<(), Error>> {
-    let greeted = async {
-        out.write_all(&GREETING).await?;
-        wire::write_message(&mut out, &hello.encode_to_vec()).await?;
-        read_hello_reply(&mut statuses).await
-    };
-    let reply = with_timeout(KEEPALIVE_TIMEOUT, greeted).await?;
-    let highest = match reply.and_then(|number| levels.learn(lane.to, number)) {
-        Ok(highest) => highest,
-        Err(refused) => return Ok(Err(refused)),
-    };
     lane.state.lock().last_error = None;
     let responded = Notify::new();
     let read = async {
@@ -408,23 +398,6 @@ async fn with_timeout<T>(limit: Duration, work: impl Future<Output = io::Result<
     })
 }
 
-fn hello(lane: &Lane, local: &LocalNode) -> internal::Hello {
-    internal::Hello {
-        protocol_version: PROTOCOL_VERSION,
-        cluster_id: local.cluster_id.clone(),
-        from: local.me.0,
-        to: lane.to.0,
-        life: local.start.process,
-        stream: local.connections.fetch_add(1, Ordering::Relaxed) + 1,
-        lane: lane.id as u32,
-        name: local.name.get().cloned().unwrap_or_default(),
-        start: (local.start.count > 0).then(|| internal::Start::from(&local.start)),
-        feature_level: Level::LATEST.number(),
-        release: env!("CARGO_PKG_VERSION").to_owned(),
-        address: String::new(),
-    }
-}
-
 impl From<&Start> for internal::Start {
     fn from(start: &Start) -> Self {
         Self { count: start.count, process: start.process, earlier: start.earlier.clone() }
@@ -435,15 +408,6 @@ impl From<internal::Start> for Start {
     fn from(told: internal::Start) -> Self {
         Self { count: told.count, process: told.process, earlier: told.earlier }
     }
-}
-
-/// Reads the answer to the greeting: the highest feature level that the other node knows, or why it refuses the
-/// connection. The number is 0 if its release knows the first level only.
-async fn read_hello_reply(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Result<u32, Error>> {
-    let message = wire::read_message(from).await?;
-    let reply = internal::HelloReply::decode(message.as_slice()).map_err(io::Error::other)?;
-    let is_accepted = message.is_empty() || reply.feature_level > 0;
-    if is_accepted { Ok(Ok(reply.feature_level)) } else { refusal(&message).map(Err) }
 }
 
 fn refusal(message: &[u8]) -> io::Result<Error> {

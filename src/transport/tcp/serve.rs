@@ -9,6 +9,7 @@ use super::{
     KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, TcpTransport,
     wire::{self, GREETING, Incoming},
 };
+use crate::Transport as _;
 use bytes::BytesMut;
 use meridian_base::{
     error::{Error, Reason},
@@ -180,6 +181,8 @@ impl FrameServer {
                 return Ok(());
             }
             if probed {
+                // A map that was on its way may have brought an older address back.
+                self.learn_address(&hello);
                 // The level may have been raised meanwhile.
                 self.outgoing.local.levels.cluster.admit(accepted.from, accepted.highest)?;
                 with_timeout(wire::write_message(stream, &[])).await?;
@@ -194,6 +197,13 @@ impl FrameServer {
                 0 => return Ok(()),
                 read => unreported.bytes += read as u64,
             }
+        }
+    }
+
+    /// Sends to the address that a node has told. It is newer than that in any map.
+    fn learn_address(&self, hello: &internal::Hello) {
+        if !hello.address.is_empty() {
+            self.outgoing.set_addresses(&[(NodeId(hello.from), hello.address.clone())]);
         }
     }
 
@@ -252,6 +262,7 @@ impl FrameServer {
         }
         *last = id;
         drop(last);
+        self.learn_address(hello);
         self.outgoing.retry_now(from);
         if let Some(on_hello) = &self.on_hello {
             on_hello(from, hello);

@@ -1,15 +1,18 @@
 use super::{
     super::{
+        PROTOCOL_VERSION,
         endpoint::{CallError, Endpoint, Reply, Service, tests::Recorder},
         starts::Conflict,
     },
+    connect::read_hello_reply,
     lane::{Phase, backoff},
     *,
 };
 use bytes::{Bytes, BytesMut};
+use meridian_base::error::Reason;
 use std::{collections::BTreeMap, net::SocketAddr};
 use tokio::{
-    io::{AsyncReadExt as _, DuplexStream},
+    io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream},
     net::TcpListener,
     runtime::Runtime,
 };
@@ -472,4 +475,16 @@ async fn a_connection_stays_open_while_its_probe_waits_behind_bytes_that_move() 
     assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::TimedOut);
     assert!((23..=26).contains(&started.elapsed().as_secs()), "{:?}", started.elapsed());
     assert_eq!(lane.link.bytes_per_s(LaneId::Normal), Some(20_000));
+}
+
+#[test]
+fn a_node_answers_at_the_address_that_the_caller_tells() {
+    let a = Node::start("c", A, 0);
+    let b = Node::start("c", B, 0);
+    a.transport.set_own_address(&a.address.to_string());
+    a.knows(B, b.address);
+    for _old_map in 0..2 {
+        b.knows(A, b.address);
+        a.call_until_answered(B, "moved");
+    }
 }

@@ -246,7 +246,7 @@ impl Session {
         let code = result.as_ref().map_or_else(Failure::exit_code, |()| failure::OK);
         if ![failure::OK, failure::USAGE, failure::NOT_FOUND, failure::CONDITION_NOT_MET].contains(&code) {
             tasks.abort_all();
-            // The connection needs its tasks. And the cluster may have been replaced by another one.
+            // The connection needs its tasks.
             self.kept.forget();
         }
         // Also prints what a command wrote before it failed.
