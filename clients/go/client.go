@@ -39,6 +39,7 @@ type settings struct {
 	timeout                           time.Duration
 	pendingBytesMax                   int64
 	token, tokenFile, caFile, tlsName string
+	cluster                           identity
 }
 
 // Option is a setting of [Connect].
@@ -63,6 +64,10 @@ func CAFile(path string) Option { return func(s *settings) { s.caFile = path } }
 // TLSName is the name that the certificates of nodes must have. The default is "node.meridian".
 func TLSName(name string) Option { return func(s *settings) { s.tlsName = name } }
 
+// ClusterID is the id of the cluster to use, as `meridian cluster status` shows it. By default, it is that of the first
+// node that answers. Nodes of other clusters get no request; if only they answer, calls fail with [ErrClusterMismatch].
+func ClusterID(id string) Option { return func(s *settings) { s.cluster.id.Store(&id) } }
+
 // Connect returns a client as soon as one of these nodes has answered. Addresses have the form host:port. The client
 // learns other nodes by itself. The context limits only this call.
 func Connect(ctx context.Context, addresses []string, options ...Option) (*Client, error) {
@@ -78,6 +83,9 @@ func Connect(ctx context.Context, addresses []string, options ...Option) (*Clien
 			return nil, invalid("addresses", "an address must have the form host:port: "+err.Error())
 		}
 	}
+	if id := c.settings.cluster.id.Load(); id != nil && !clusterIDForm.MatchString(*id) {
+		return nil, invalid("cluster_id", "this is no id of a cluster: `meridian cluster status` shows it")
+	}
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	c.nodes = newNodes(c.ctx, addresses, &c.settings)
 	if err := c.retry(ctx, c.plan(ctx), func(*link, time.Duration) *Error { return nil }); err != nil {
@@ -86,6 +94,9 @@ func Connect(ctx context.Context, addresses []string, options ...Option) (*Clien
 	}
 	return c, nil
 }
+
+// ClusterID returns the id of the client's cluster. It never changes.
+func (c *Client) ClusterID() string { return *c.settings.cluster.id.Load() }
 
 // Close fails all calls, and ends all watches, mirrors and connections. Leases are not renewed any more.
 func (c *Client) Close() { c.cancel() }

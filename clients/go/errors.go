@@ -34,6 +34,7 @@ const (
 	ErrRequirementFailed   Kind = "REQUIREMENT_FAILED"
 	ErrHistoryCompacted    Kind = "HISTORY_COMPACTED"
 	ErrLeaseEnded          Kind = "LEASE_ENDED"
+	ErrClusterMismatch     Kind = "CLUSTER_MISMATCH"
 	// ErrCancelled says that the context was cancelled, or that the client, watch or lock was closed.
 	ErrCancelled Kind = "CANCELLED"
 )
@@ -79,7 +80,7 @@ func (e *Error) Unwrap() error { return e.cause }
 
 // Retryable reports whether the same request may succeed later.
 func (e *Error) Retryable() bool {
-	return e.RetryAfter > 0 || e.blamesNode() || e.Kind == ErrTransactionConflict
+	return e.RetryAfter > 0 || slices.Contains(kindsOfNodes, e.Kind) || e.Kind == ErrTransactionConflict
 }
 
 // After these errors, another node may do better.
@@ -88,7 +89,10 @@ var kindsOfNodes = []Kind{
 	"NOT_INITIALIZED", "NODE_REMOVED", ErrOutcomeUnknown, ErrDeadlineExceeded,
 }
 
-func (e *Error) blamesNode() bool { return slices.Contains(kindsOfNodes, e.Kind) }
+// blamesNode counts a node of another cluster as unreachable.
+func (e *Error) blamesNode() bool {
+	return slices.Contains(kindsOfNodes, e.Kind) || e.Kind == ErrClusterMismatch
+}
 
 // isBrief reports whether the error usually passes within the time of a call. A full disk does not.
 func (e *Error) isBrief() bool {

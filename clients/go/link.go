@@ -31,7 +31,9 @@ const (
 // link is the connection to one node, with one Kv.Pipeline.
 type link struct {
 	address string
-	conn    *grpc.ClientConn
+	// One of the results of resolve for the address.
+	target string
+	conn   *grpc.ClientConn
 	// Carries the token, and ends with the link.
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -63,27 +65,41 @@ type attempt struct {
 	done            chan struct{}
 }
 
-// dial connects to a node, and returns when it has answered. The link ends with ctx.
-func dial(ctx context.Context, address string, s *settings, patience time.Duration) (*link, *Error) {
+// dial connects to a node, and returns when it has proved its cluster. The link ends with ctx.
+func dial(ctx context.Context, address, target string, s *settings, patience time.Duration) (*link, *Error) {
 	security, token, failure := s.secure(address)
 	if failure != nil {
 		return nil, failure
 	}
-	conn, err := grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(security),
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(answerBytesMax)))
+	options := []grpc.DialOption{
+		grpc.WithTransportCredentials(oneConnection{security, new(atomic.Bool)}),
+		grpc.WithPerRPCCredentials(&s.cluster),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(answerBytesMax)),
+	}
+	if target != address {
+		// NO_PROXY may have the name, and not its IP addresses.
+		options = append(options, grpc.WithNoProxy())
+	}
+	if security.Info().SecurityProtocol != "tls" || s.tlsName == "" {
+		options = append(options, grpc.WithAuthority(address))
+	}
+	conn, err := grpc.NewClient("passthrough:///"+target, options...)
 	if err != nil {
 		return nil, invalid("addresses", err.Error())
 	}
 	if token != "" {
 		ctx = metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+token)
 	}
-	l := &link{address: address, conn: conn, wake: make(chan struct{}, 1), pending: map[uint64]*attempt{}}
+	l := &link{address: address, target: target, conn: conn, wake: make(chan struct{}, 1), pending: map[uint64]*attempt{}}
 	l.ctx, l.cancel = context.WithCancel(ctx)
 	context.AfterFunc(l.ctx, func() {
 		l.fail(&Error{Kind: ErrUnreachable, Message: "the connection to " + address + " was closed"})
 		_ = conn.Close()
 	})
-	if l.greeting, failure = l.ping(patience); failure != nil {
+	if l.greeting, failure = l.ping(patience); failure == nil {
+		failure = s.cluster.check(l, patience)
+	}
+	if failure != nil {
 		l.cancel()
 		return nil, failure
 	}
@@ -138,7 +154,8 @@ func (l *link) abandon(a *attempt, err *Error) {
 		return
 	}
 	delete(l.pending, a.id)
-	if a.err = err.with(Unknown); a.body != nil {
+	// A node of another cluster refuses the pipeline before it reads a request.
+	if a.err = err.with(Unknown); a.body != nil || err.Kind == ErrClusterMismatch {
 		a.err.Outcome, a.body = NotApplied, nil
 	}
 	close(a.done)
@@ -151,8 +168,12 @@ func (l *link) run(seen *atomic.Uint64) {
 		go l.send(stream, seen)
 		err = l.receive(stream)
 	}
-	// The status may blame one request, so its kind must not reach the others.
-	l.fail(&Error{Kind: ErrUnreachable, Message: errorOfStatus(l.address, err).Message})
+	failure := errorOfStatus(l.address, err)
+	if failure.Kind != ErrClusterMismatch {
+		// The status may blame one request, so its kind must not reach the others.
+		failure = &Error{Kind: ErrUnreachable, Message: failure.Message}
+	}
+	l.fail(failure)
 }
 
 func (l *link) send(stream pb.Kv_PipelineClient, seen *atomic.Uint64) {

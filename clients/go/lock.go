@@ -65,7 +65,7 @@ func (k Keyspace) take(parent context.Context, key string, lease *Lease) (uint64
 		}
 		var failure *Error
 		if errors.As(err, &failure) && ctx.Err() == nil {
-			if !failure.Retryable() && failure.Kind != ErrHistoryCompacted {
+			if !failure.Retryable() && !failure.blamesNode() && failure.Kind != ErrHistoryCompacted {
 				return 0, err
 			}
 			if watch != nil {

@@ -91,7 +91,7 @@ func (n *nodes) startSearch() *search {
 	n.search = s
 	go func() {
 		defer close(s.done)
-		s.link, s.err = n.race(addresses)
+		s.link, s.err = race(addresses, n.dialName)
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		n.search = nil
@@ -136,8 +136,23 @@ func (n *nodes) candidates() []string {
 	return slices.Concat(all[at+1:], all[:max(at, 0)], []string{n.current.address})
 }
 
+// dialName races the IP addresses of a name, in a ring that begins after the current one.
+func (n *nodes) dialName(address string) (*link, *Error) {
+	targets, err := resolve(n.ctx, address)
+	if err != nil {
+		return nil, err
+	}
+	n.mu.Lock()
+	if n.current != nil {
+		next := slices.Index(targets, n.current.target) + 1
+		targets = slices.Concat(targets[next:], targets[:next])
+	}
+	n.mu.Unlock()
+	return race(targets, func(target string) (*link, *Error) { return dial(n.ctx, address, target, n.settings, dialMax) })
+}
+
 // race returns the first node that serves. If none does, one that has answered can still serve eventual reads.
-func (n *nodes) race(addresses []string) (best *link, err *Error) {
+func race(addresses []string, open func(string) (*link, *Error)) (best *link, err *Error) {
 	type result struct {
 		link *link
 		err  *Error
@@ -161,7 +176,7 @@ func (n *nodes) race(addresses []string) (best *link, err *Error) {
 		if !isLast {
 			waiting++
 			go func(address string) {
-				link, err := dial(n.ctx, address, n.settings, dialMax)
+				link, err := open(address)
 				results <- result{link, err}
 			}(addresses[0])
 			addresses = addresses[1:]
@@ -176,7 +191,7 @@ func (n *nodes) race(addresses []string) (best *link, err *Error) {
 			switch {
 			case r.link == nil:
 				// A refusal says more than silence.
-				if err == nil || !r.err.isBrief() {
+				if err == nil || !r.err.isBrief() || err.isBrief() && r.err.Kind == ErrClusterMismatch {
 					err = r.err
 				}
 			case r.link.greeting.Trouble == "":

@@ -7,6 +7,7 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"os"
 	"regexp"
@@ -20,11 +21,22 @@ import (
 // A token is mrd1.ID.SECRET.PIN. PIN is the SHA-256 of the public key of the CA, and may be missing.
 var tokenForm = regexp.MustCompile(`^mrd1\.[[:alnum:]]+\.[[:alnum:]]+(?:\.([[:xdigit:]]{64})(?:\.[[:graph:]]*)?)?$`)
 
+// The limit for a file with a token or with certificates. A wrong path must not fill the memory.
+const fileBytesMax = 16 << 20
+
 // readText reads a file of ASCII text. Editors may have saved it with a byte order mark, or as UTF-16.
 func readText(field, path string) (string, *Error) {
-	text, err := os.ReadFile(path)
+	file, err := os.Open(path)
 	if err != nil {
 		return "", invalid(field, err.Error())
+	}
+	defer file.Close()
+	text, err := io.ReadAll(io.LimitReader(file, fileBytesMax+1))
+	if err != nil {
+		return "", invalid(field, err.Error())
+	}
+	if len(text) > fileBytesMax {
+		return "", invalid(field, fmt.Sprintf("%s is larger than %d MiB", path, fileBytesMax>>20))
 	}
 	return string(slices.DeleteFunc(text, func(b byte) bool { return b == 0 || b > 0x7f })), nil
 }
@@ -67,15 +79,20 @@ func (s *settings) secure(address string) (_ credentials.TransportCredentials, t
 	return credentials.NewTLS(config), token, nil
 }
 
+// checkPin takes the certificates behind the first in any order.
 func checkPin(state tls.ConnectionState, pin, name string) error {
-	options := x509.VerifyOptions{DNSName: name, Roots: x509.NewCertPool(), Intermediates: x509.NewCertPool()}
-	for _, certificate := range state.PeerCertificates[1:] {
-		if strings.EqualFold(fmt.Sprintf("%x", sha256.Sum256(certificate.RawSubjectPublicKeyInfo)), pin) {
-			options.Roots.AddCert(certificate)
-			_, err := state.PeerCertificates[0].Verify(options)
-			return err
-		}
-		options.Intermediates.AddCert(certificate)
+	issuers := state.PeerCertificates[1:]
+	at := slices.IndexFunc(issuers, func(issuer *x509.Certificate) bool {
+		return strings.EqualFold(fmt.Sprintf("%x", sha256.Sum256(issuer.RawSubjectPublicKeyInfo)), pin)
+	})
+	if at < 0 {
+		return errors.New("the certificate was not issued by the CA that the token names")
 	}
-	return errors.New("the certificate was not issued by the CA that the token names")
+	options := x509.VerifyOptions{DNSName: name, Roots: x509.NewCertPool(), Intermediates: x509.NewCertPool()}
+	options.Roots.AddCert(issuers[at])
+	for _, issuer := range issuers {
+		options.Intermediates.AddCert(issuer)
+	}
+	_, err := state.PeerCertificates[0].Verify(options)
+	return err
 }

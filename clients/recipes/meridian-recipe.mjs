@@ -15,7 +15,7 @@ const { Status, ErrorInfo } = protobuf.parse(`syntax = "proto3";
 
 /** After these errors, the same request may succeed at another node. */
 const PASSING_CODES = [grpc.status.UNAVAILABLE, grpc.status.UNKNOWN, grpc.status.DEADLINE_EXCEEDED];
-const PASSING_KINDS = ['NOT_LEADER', 'WRONG_PARTITION'];
+const PASSING_KINDS = ['NOT_LEADER', 'WRONG_PARTITION', 'CLUSTER_MISMATCH'];
 /** A partition remembers the answers to this many writes of a session. */
 const REMEMBERED = 4096;
 
@@ -52,10 +52,13 @@ export class Client {
   #nodes;
   #attemptMs;
   #retryMs;
+  #metadata = new grpc.Metadata();
   #turn = 0;
   #session;
 
-  constructor(addresses, { attemptMs = 2000, retryMs = 15000 } = {}) {
+  /** With a `clusterId`, nodes of other clusters refuse all calls. */
+  constructor(addresses, { attemptMs = 2000, retryMs = 15000, clusterId } = {}) {
+    if (clusterId) this.#metadata.set('meridian-cluster', clusterId);
     const options = { 'grpc.max_reconnect_backoff_ms': 1000 };
     this.#nodes = addresses.map((address) => new Kv(address, grpc.credentials.createInsecure(), options));
     [this.#attemptMs, this.#retryMs] = [attemptMs, retryMs];
@@ -105,7 +108,7 @@ export class Client {
       try {
         return await new Promise((resolve, reject) => {
           const options = { deadline: Date.now() + this.#attemptMs };
-          node[method](request, options, (error, reply) => (error ? reject(error) : resolve(reply)));
+          node[method](request, this.#metadata, options, (error, reply) => (error ? reject(error) : resolve(reply)));
         });
       } catch (error) {
         const { kind, outcome } = factsOf(error);

@@ -16,7 +16,7 @@ from meridian.v1 import kv_pb2, kv_pb2_grpc
 
 #: After these errors, the same request may succeed at another node.
 PASSING_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.UNKNOWN, grpc.StatusCode.DEADLINE_EXCEEDED)
-PASSING_KINDS = ("NOT_LEADER", "WRONG_PARTITION")
+PASSING_KINDS = ("NOT_LEADER", "WRONG_PARTITION", "CLUSTER_MISMATCH")
 #: A partition remembers the answers to this many writes of a session.
 REMEMBERED = 4096
 
@@ -60,7 +60,11 @@ class _Session:
 class Client:
     """Reads and writes through whichever node answers. All threads of a program can share one client."""
 
-    def __init__(self, addresses: Sequence[str], attempt_seconds: float = 2, retry_seconds: float = 15) -> None:
+    def __init__(
+        self, addresses: Sequence[str], attempt_seconds: float = 2, retry_seconds: float = 15, cluster_id: str = ""
+    ) -> None:
+        """With a `cluster_id`, nodes of other clusters refuse all calls."""
+        self._metadata = (("meridian-cluster", cluster_id),) if cluster_id else ()
         options = [("grpc.max_reconnect_backoff_ms", 1000)]
         self._channels = [grpc.insecure_channel(address, options) for address in addresses]
         self._nodes = [kv_pb2_grpc.KvStub(channel) for channel in self._channels]
@@ -116,8 +120,9 @@ class Client:
         end, attempts, may_be_applied = time.monotonic() + self._retry_seconds, 0, False
         while True:
             turn, attempts = self._turn, attempts + 1
+            call = getattr(self._nodes[turn % len(self._nodes)], method)
             try:
-                return getattr(self._nodes[turn % len(self._nodes)], method)(request, timeout=self._attempt_seconds)
+                return call(request, timeout=self._attempt_seconds, metadata=self._metadata)
             except grpc.RpcError as error:
                 facts = facts_of(error)
                 may_be_applied |= is_write and facts.get("outcome") != "not applied"

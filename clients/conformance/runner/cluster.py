@@ -1,4 +1,4 @@
-"""Three `meridian` processes, and their faults."""
+"""The `meridian` processes of a cluster, and their faults."""
 
 import itertools
 import json
@@ -42,13 +42,13 @@ def reserve_address(stack):
 class Cluster(ExitStack):
     """With `proxied`, each node advertises the address of a `Proxy`."""
 
-    def __init__(self, folder, *, proxied=False, tls=None, settings=()):
+    def __init__(self, folder, *, nodes=3, proxied=False, tls=None, settings=()):
         super().__init__()
         self.folder, self._names = folder, itertools.count()
         self._tls = ["--tls", str(tls)] if tls else []
         self._settings = [f"--set={setting}" for setting in settings]
-        self.listens = [reserve_address(self) for _ in range(3)]
-        self._http = [reserve_address(self) for _ in range(3)]
+        self.listens = [reserve_address(self) for _ in range(nodes)]
+        self._http = [reserve_address(self) for _ in range(nodes)]
         self.proxies = [Proxy(address) for address in self.listens if proxied]
         self.addresses = [proxy.address for proxy in self.proxies] or self.listens
         self._nodes = {}
@@ -56,9 +56,9 @@ class Cluster(ExitStack):
     def __enter__(self):
         self.callback(lambda: [self.kill(node) for node in self._nodes] + [proxy.close() for proxy in self.proxies])
         try:
-            for node in range(3):
+            for node in range(len(self.listens)):
                 self.start(node)
-            self.run("init")
+            self.run("init", "--replicas", len(self.listens))
             self.wait_until_ready()
         except BaseException:
             self.close()
@@ -67,7 +67,8 @@ class Cluster(ExitStack):
 
     def start(self, node):
         others = ",".join(self.addresses[:node] + self.addresses[node + 1 :])
-        command = [os.environ["MERIDIAN_PROGRAM"], "start", "--data", self.folder / f"n{node}", "--join", others]
+        command = [os.environ["MERIDIAN_PROGRAM"], "start", "--data", self.folder / f"n{node}"]
+        command += ["--join", others] if others else []
         command += ["--listen", self.listens[node], "--advertise", self.addresses[node], "--http", self._http[node]]
         with open(self.folder / f"n{node}.log", "ab") as log:
             self._nodes[node] = subprocess.Popen(command + self._tls + self._settings, env={}, stdout=log, stderr=log)
@@ -101,6 +102,9 @@ class Cluster(ExitStack):
         """Runs a command on the cluster, and returns its lines of JSON."""
         fixed = ["--endpoints", ",".join(self.addresses), "--deadline", f"{PATIENCE}s", "-o", "json", *self._tls]
         return [json.loads(line) for line in meridian(*fixed, *arguments).splitlines()]
+
+    def id(self):
+        return self.run("cluster", "status")[0]["cluster_id"]
 
     def keyspace(self, *arguments):
         name = f"rows-{next(self._names)}"

@@ -19,13 +19,13 @@ class Failure(Exception):
 
 
 class Program:
-    def __init__(self, language, command):
+    def __init__(self, language, *command):
         self.language = language
         #: Whether the client has the router of the Rust library, which gives up early if no replica can serve.
         self.has_router = language in ("rust", "python")
         #: The keyspace of requests that name none.
         self.keyspace = "default"
-        self.process = subprocess.Popen([command], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         self._ids, self._waiting, self._writing = itertools.count(1), {}, threading.Lock()
         threading.Thread(target=self._read, daemon=True).start()
 

@@ -1,4 +1,4 @@
-"""A port forward to one node, which can lose the answers to clients."""
+"""A port forward to one node, which can lose the answers to clients, or lead to another node."""
 
 import socket
 import threading
@@ -9,12 +9,13 @@ HTTP2 = b"PRI * HTTP/2"
 
 
 class Proxy:
-    def __init__(self, target):
+    def __init__(self, target, host="127.0.0.1"):
         self._target = target
-        self._listener = socket.create_server(("127.0.0.1", 0), backlog=1024)
+        self._listener = socket.create_server((host, 0), backlog=1024)
         self._clients, self._deaf = set(), set()
         self._refuses_clients = False
-        self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
+        self._connections = set()
+        self.address = f"{host}:{self._listener.getsockname()[1]}"
         threading.Thread(target=self._accept, daemon=True).start()
 
     def lose_answers(self):
@@ -34,6 +35,22 @@ class Proxy:
         finally:
             self._refuses_clients = False
 
+    @contextmanager
+    def leading_to(self, target):
+        """Another node has this address for the time of a block. Both changes end all connections."""
+        own = self._target
+        self._switch(target)
+        try:
+            yield
+        finally:
+            self._switch(own)
+
+    def _switch(self, target):
+        self._target = target
+        for near in list(self._connections):
+            with suppress(OSError):
+                near.shutdown(socket.SHUT_RDWR)
+
     def close(self):
         with suppress(OSError):
             self._listener.shutdown(socket.SHUT_RDWR)
@@ -45,6 +62,7 @@ class Proxy:
                 threading.Thread(target=self._serve, args=[self._listener.accept()[0]], daemon=True).start()
 
     def _serve(self, near):
+        self._connections.add(near)
         host, port = self._target.split(":")
         with suppress(OSError), near, socket.create_connection((host, int(port))) as far:
             for side in near, far:
@@ -58,6 +76,7 @@ class Proxy:
             self._copy(near, far)
             answers.join()
         self._clients.discard(near)
+        self._connections.discard(near)
 
     def _copy(self, source, sink):
         with suppress(OSError):

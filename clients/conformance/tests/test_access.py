@@ -1,5 +1,7 @@
 """TLS, tokens, quotas and port forwards."""
 
+import subprocess
+
 import pytest
 
 from runner.cluster import Cluster, eventually, meridian
@@ -76,3 +78,27 @@ def test_a_rate_limit_says_how_long_to_wait(cluster, programs):
         return ("RATE_LIMITED", "not applied", True) in errors
 
     each(programs, lambda one: eventually(lambda: is_limited(one), "the limit is reached"))
+
+
+def test_a_token_file_without_an_end_is_refused(encrypted, running):
+    for program in running:
+        assert program.fails("connect", addresses=encrypted.addresses, tokenFile="/dev/zero").kind == "INVALID_FIELD"
+
+
+def test_a_chain_may_have_its_root_before_an_intermediate(tmp_path, running):
+    def issue(name, issuer, *extensions):
+        command = "openssl req -x509 -config /dev/null -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+        command += f" -subj /CN={name} -keyout {name}.key -out {name}.crt"
+        command += f" -CA {issuer}.crt -CAkey {issuer}.key" if issuer else ""
+        command += "".join(f" -addext {extension}" for extension in extensions)
+        subprocess.run(command.split(), cwd=tmp_path, check=True)
+        return (tmp_path / f"{name}.crt").read_text()
+
+    authority = ["basicConstraints=critical,CA:TRUE", "keyUsage=keyCertSign"]
+    root = issue("ca", None, *authority)
+    intermediate = issue("middle", "ca", *authority)
+    leaf = issue("tls", "middle", "subjectAltName=DNS:node.meridian", "extendedKeyUsage=serverAuth,clientAuth")
+    (tmp_path / "tls.crt").write_text(leaf + root + intermediate)
+    with Cluster(tmp_path, nodes=1, tls=tmp_path) as cluster:
+        for program in connect(running, cluster.addresses, tokenFile=add_user(cluster, "shop")):
+            assert program("put", key="own", value="")["applied"]

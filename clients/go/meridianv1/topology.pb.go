@@ -880,8 +880,11 @@ type ListEndpointsReply struct {
 	Trouble string `protobuf:"bytes,2,opt,name=trouble,proto3" json:"trouble,omitempty"`
 	// The largest message that this node accepts. A larger one ends the pipeline, with all its requests.
 	MessageBytesMax uint64 `protobuf:"varint,3,opt,name=message_bytes_max,json=messageBytesMax,proto3" json:"message_bytes_max,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Id of the cluster; empty up to release 0.4. Send it with each call as the metadata `meridian-cluster`: a node of
+	// another cluster then refuses the call with CLUSTER_MISMATCH.
+	ClusterId     string `protobuf:"bytes,4,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListEndpointsReply) Reset() {
@@ -933,6 +936,13 @@ func (x *ListEndpointsReply) GetMessageBytesMax() uint64 {
 		return x.MessageBytesMax
 	}
 	return 0
+}
+
+func (x *ListEndpointsReply) GetClusterId() string {
+	if x != nil {
+		return x.ClusterId
+	}
+	return ""
 }
 
 // Asks for the map and its changes.
@@ -1176,11 +1186,13 @@ const file_meridian_v1_topology_proto_rawDesc = "" +
 	"\x03key\x18\x02 \x01(\fR\x03key\"C\n" +
 	"\vLocateReply\x124\n" +
 	"\tpartition\x18\x01 \x01(\v2\x16.meridian.v1.PartitionR\tpartition\"\x16\n" +
-	"\x14ListEndpointsRequest\"x\n" +
+	"\x14ListEndpointsRequest\"\x97\x01\n" +
 	"\x12ListEndpointsReply\x12\x1c\n" +
 	"\taddresses\x18\x01 \x03(\tR\taddresses\x12\x18\n" +
 	"\atrouble\x18\x02 \x01(\tR\atrouble\x12*\n" +
-	"\x11message_bytes_max\x18\x03 \x01(\x04R\x0fmessageBytesMax\"$\n" +
+	"\x11message_bytes_max\x18\x03 \x01(\x04R\x0fmessageBytesMax\x12\x1d\n" +
+	"\n" +
+	"cluster_id\x18\x04 \x01(\tR\tclusterId\"$\n" +
 	"\fWatchRequest\x12\x14\n" +
 	"\x05parts\x18\x01 \x01(\bR\x05parts\"\xc1\x03\n" +
 	"\x0eTopologyUpdate\x12\x1f\n" +

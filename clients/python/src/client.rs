@@ -23,6 +23,8 @@ use tokio::sync::OnceCell;
 #[pyclass(frozen)]
 pub(crate) struct Core {
     builder: Builder,
+    /// The cluster of the first connection. A forked process connects anew, and must find the same one.
+    cluster_id: Arc<OnceCell<String>>,
     is_async: bool,
     /// Locked only while Python is attached. So a fork never finds it locked.
     state: Mutex<State>,
@@ -45,12 +47,25 @@ pub(crate) struct Connection {
 /// The client of the Rust library, once it is connected.
 struct Link {
     builder: Builder,
+    cluster_id: Arc<OnceCell<String>>,
     client: OnceCell<Client>,
 }
 
 impl Link {
     async fn client(&self) -> Result<Client, Error> {
-        self.client.get_or_try_init(|| self.builder.clone().connect()).await.cloned()
+        self.client.get_or_try_init(|| self.connect()).await.cloned()
+    }
+
+    async fn connect(&self) -> Result<Client, Error> {
+        let mut builder = self.builder.clone();
+        if let Some(id) = self.cluster_id.get() {
+            builder = builder.cluster_id(id.clone());
+        }
+        let client = builder.connect().await?;
+        if let Some(id) = client.cluster_id() {
+            let _known_already = self.cluster_id.set(id);
+        }
+        Ok(client)
     }
 }
 
@@ -63,7 +78,8 @@ impl Core {
             State::Open(connection) if connection.get().is_some() => return Ok(Arc::clone(connection)),
             State::New | State::Open(_) => {}
         }
-        let link = Link { builder: self.builder.clone(), client: OnceCell::new() };
+        let link =
+            Link { builder: self.builder.clone(), cluster_id: Arc::clone(&self.cluster_id), client: OnceCell::new() };
         let engine = Engine::new(self.is_async)?;
         let connection = Connection { engine, link: Arc::new(link), mailboxes: Mutex::default() };
         let connection = Arc::new(OfProcess::new(connection));
@@ -245,7 +261,7 @@ macro_rules! set {
 #[pymethods]
 impl Core {
     #[new]
-    fn new(addresses: Vec<String>, settings: Settings, is_async: bool) -> PyResult<Self> {
+    fn new(addresses: Vec<String>, settings: Settings, cluster_id: Option<String>, is_async: bool) -> PyResult<Self> {
         let (deadline, connect_deadline, refused_deadline, ca_file, tls_dir, tls_name, token, token_file) = settings;
         if token.is_some() && token_file.is_some() {
             return Err(errors::value_error("give only one of token and token_file"));
@@ -255,12 +271,17 @@ impl Core {
         let refused_deadline = time(refused_deadline);
         let mut builder = Client::builder(addresses);
         set!(builder, deadline, connect_deadline, refused_deadline, ca_file, tls_dir, tls_name, token, token_file);
-        Ok(Self { builder, is_async, state: Mutex::new(State::New) })
+        set!(builder, cluster_id);
+        Ok(Self { builder, cluster_id: Arc::default(), is_async, state: Mutex::new(State::New) })
     }
 
     /// Connects, if the client is not connected yet.
     fn connect(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         self.run(py, |_client| async { Ok(()) })
+    }
+
+    fn cluster_id(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        self.run(py, |client| async move { Ok(client.cluster_id()) })
     }
 
     fn snapshot(&self, py: Python<'_>, keyspaces: Vec<String>) -> PyResult<Py<PyAny>> {

@@ -27,7 +27,7 @@ macro_rules! plain_output {
     };
 }
 
-plain_output!(bool, u32, u64);
+plain_output!(bool, u32, u64, String);
 
 impl Output for () {
     fn into_python(self, py: Python<'_>) -> PyResult<Py<PyAny>> {

@@ -50,6 +50,12 @@ test('an error has its kind and outcome', async (t) => {
   await assert.rejects(connect(t, addresses).write('Put', { keyspace: 'nothing' }), { kind: 'KEYSPACE_UNKNOWN', mayBeApplied: false });
 });
 
+test('a node of another cluster refuses', async (t) => {
+  const client = new Client(addresses, { attemptMs: PATIENCE_MS, retryMs: 0, clusterId: '0'.repeat(32) });
+  t.after(() => client.close());
+  await assert.rejects(increment(client, 'node/stranger'), { kind: 'CLUSTER_MISMATCH', mayBeApplied: false });
+});
+
 test('joined tokens stay short and keep the latest', async (t) => {
   const client = connect(t, addresses), key = Buffer.from('node/token');
   const put = async (value) => (await client.write('Put', { key, value: Buffer.from(value) })).info.sessionToken;

@@ -64,6 +64,12 @@ def test_an_error_has_its_kind_and_outcome(client: Client) -> None:
     assert (caught.value.kind, caught.value.may_be_applied) == ("KEYSPACE_UNKNOWN", False)
 
 
+def test_a_node_of_another_cluster_refuses(cluster: Cluster) -> None:
+    with closing(Client(cluster.addresses, PATIENCE, 0, "0" * 32)) as client, pytest.raises(MeridianError) as caught:
+        increment(client, b"python/stranger")
+    assert (caught.value.kind, caught.value.may_be_applied) == ("CLUSTER_MISMATCH", False)
+
+
 def test_joined_tokens_stay_short_and_keep_the_latest(client: Client) -> None:
     writes = [kv_pb2.PutRequest(key=b"python/token", value=value) for value in (b"old", b"new")]
     old, new = (client.write("Put", write).info.session_token for write in writes)

@@ -9,6 +9,7 @@ import {
   withOutcome,
 } from './errors.js';
 import { type Reply, Request, type WriteSession } from './generated/meridian/v1/kv.js';
+import { Identity } from './identity.js';
 import type { Link } from './link.js';
 import { Nodes } from './nodes.js';
 import type { CallOptions } from './options.js';
@@ -44,9 +45,9 @@ export class Calls {
 
   constructor(
     addresses: readonly string[],
-    private readonly settings: SecurityOptions & { timeoutMs: number; pendingBytesMax: number },
+    private readonly settings: SecurityOptions & { timeoutMs: number; pendingBytesMax: number; clusterId?: string },
   ) {
-    this.nodes = new Nodes(addresses, settings, this.life.signal);
+    this.nodes = new Nodes(addresses, new Identity(settings.clusterId), settings, this.life.signal);
   }
 
   plan({ timeoutMs = this.settings.timeoutMs, signal }: CallOptions): Plan {

@@ -14,8 +14,14 @@ export interface ClientOptions extends SecurityOptions, CallOptions {
    * `OVERLOADED`. The default is 256 MiB.
    */
   pendingBytesMax?: number;
+  /**
+   * The id of the cluster to use, as `meridian cluster status` shows it. By default, it is that of the first node that
+   * answers. Nodes of other clusters get no request; if only they answer, calls fail with `CLUSTER_MISMATCH`.
+   */
+  clusterId?: string;
 }
 
+const CLUSTER_ID: Rule = ['the id of a cluster', (text) => typeof text === 'string' && /^[!-~]{1,128}$/.test(text)];
 const ADDRESS: Rule = ['host:port', (text) => typeof text === 'string' && /^(\[[\da-f:.]+\]|[\w.-]+):\d+$/i.test(text)];
 
 /**
@@ -23,7 +29,15 @@ const ADDRESS: Rule = ['host:port', (text) => typeof text === 'string' && /^(\[[
  * other nodes by itself.
  */
 export async function connect(addresses: string | readonly string[], options: ClientOptions = {}): Promise<Client> {
-  check(options, { ...CALL, token: TEXT, tokenFile: TEXT, caFile: TEXT, tlsName: TEXT, pendingBytesMax: COUNT });
+  check(options, {
+    ...CALL,
+    token: TEXT,
+    tokenFile: TEXT,
+    caFile: TEXT,
+    tlsName: TEXT,
+    pendingBytesMax: COUNT,
+    clusterId: CLUSTER_ID,
+  });
   const all = typeof addresses === 'string' ? [addresses] : addresses;
   if (all.length === 0) throw new TypeError('name at least one node');
   for (const address of all) checkValue(`the address ${address}`, address, ADDRESS);
@@ -44,6 +58,11 @@ export class Client implements Disposable {
   /** @internal */
   constructor(calls: Calls) {
     this.#calls = calls;
+  }
+
+  /** The id of the client's cluster. It never changes. */
+  get clusterId(): string {
+    return this.#calls.nodes.identity.id!;
   }
 
   /** Returns the rows of a keyspace. It sends no request. */

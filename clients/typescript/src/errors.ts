@@ -77,7 +77,10 @@ export const cancelled = (signal?: AbortSignal): Failure =>
     cause: signal?.reason,
   });
 
-export const blamesNode = (failure: Failure): boolean => KINDS_OF_NODES.has(failure.kind);
+export const isMismatch = ({ kind }: { kind: string }): boolean => kind === 'CLUSTER_MISMATCH';
+
+/** A node of another cluster counts as unreachable. */
+export const blamesNode = (failure: Failure): boolean => KINDS_OF_NODES.has(failure.kind) || isMismatch(failure);
 
 /** Whether the error usually passes within the time of a call. A full disk does not. */
 export const isBrief = (failure: Failure): boolean =>

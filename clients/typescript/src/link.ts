@@ -1,6 +1,6 @@
 import { BinaryWriter } from '@bufbuild/protobuf/wire';
 import * as grpc from '@grpc/grpc-js';
-import { Failure, cancelled, failureOfReply, failureOfStatus, withOutcome } from './errors.js';
+import { Failure, cancelled, failureOfReply, failureOfStatus, isMismatch, withOutcome } from './errors.js';
 import { PipelineReply, type Reply } from './generated/meridian/v1/kv.js';
 import { ListEndpointsReply, ListEndpointsRequest } from './generated/meridian/v1/topology.js';
 import type { Security } from './security.js';
@@ -55,21 +55,26 @@ export class Link {
   #isRetired = false;
   #failure: Failure | undefined;
 
-  /** The link ends with `signal`. `seen` returns the highest version in any answer. */
+  /**
+   * `target` is one IP address of `address`. The link ends with `signal`. `seen` returns the highest version in any
+   * answer.
+   */
   constructor(
     readonly address: string,
+    readonly target: string,
     { credentials, token, name }: Security,
     signal: AbortSignal,
     private readonly seen: () => bigint,
   ) {
-    this.#channel = new grpc.Client(`dns:///${address}`, credentials, {
+    this.#channel = new grpc.Client(`dns:///${target}`, credentials, {
       'grpc.max_receive_message_length': ANSWER_BYTES_MAX,
       // A new link needs a new connection, and nothing repeats its requests behind its back.
       'grpc.use_local_subchannel_pool': 1,
       'grpc.enable_retries': 0,
       'grpc.enable_http_proxy': 0,
       'grpc.service_config_disable_resolution': 1,
-      ...(name && { 'grpc.ssl_target_name_override': name, 'grpc.default_authority': name }),
+      'grpc.default_authority': name || address,
+      ...(name && { 'grpc.ssl_target_name_override': name }),
     });
     if (token) this.#metadata.set('authorization', `Bearer ${token}`);
     this.#life = controllerOf(signal);
@@ -80,6 +85,38 @@ export class Link {
       this.#pipeline?.cancel();
       this.#channel.close();
     });
+    this.#watchConnection(false);
+  }
+
+  /**
+   * Keeps gRPC from reconnecting. The address may have a new owner, which only a new link checks. gRPC reports the end of
+   * a connection in the same turn of the event loop, so no new one can be ready before.
+   */
+  #watchConnection(wasReady: boolean): void {
+    if (this.signal.aborted) return;
+    const channel = this.#channel.getChannel();
+    if (!wasReady) {
+      const state = channel.getConnectivityState(false);
+      const isReady = state === grpc.connectivityState.READY;
+      return channel.watchConnectivityState(state, Infinity, () =>
+        queueMicrotask(() => this.#watchConnection(isReady)),
+      );
+    }
+    this.#failure ??= new Failure('UNREACHABLE', `the connection to ${this.address} has ended`);
+    channel.close();
+    // A node that stops still answers on an open pipeline.
+    if (this.#pipeline) this.retire();
+    else this.close();
+  }
+
+  /** Names the cluster in all further calls. Nodes of other clusters refuse them. */
+  expect(clusterId: string): void {
+    this.#metadata.set('meridian-cluster', clusterId);
+  }
+
+  /** Whether the link takes new calls. */
+  get isUsable(): boolean {
+    return !this.#failure;
   }
 
   /** Aborts when the link has ended. */
@@ -120,7 +157,7 @@ export class Link {
     });
   }
 
-  /** Opens a stream of answers. The link must be alive. */
+  /** Opens a stream of answers. The link must be usable. */
   stream<Q, A>(method: string, ask: Codec<Q>, answer: Codec<A>, request: Q): grpc.ClientReadableStream<A> {
     const [path, body] = [`/meridian.v1.${method}`, ask.encode(request).finish()];
     return this.#channel.makeServerStreamRequest(path, bufferOf, (bytes) => answer.decode(bytes), body, this.#metadata);
@@ -148,7 +185,9 @@ export class Link {
 
   #abandon(attempt: Attempt, failure: Failure): void {
     this.#pending.delete(attempt.id);
-    attempt.resolve(withOutcome(failure, this.#unsent.delete(attempt) ? 'not applied' : 'unknown'));
+    const isUnsent = this.#unsent.delete(attempt);
+    // A node of another cluster refuses the pipeline before it reads a request.
+    attempt.resolve(withOutcome(failure, isUnsent || isMismatch(failure) ? 'not applied' : 'unknown'));
   }
 
   /** Sends the requests of this turn of the event loop, in as few messages as possible. */
@@ -181,9 +220,10 @@ export class Link {
         attempt?.resolve(reply.error ? failureOfReply(reply.error) : reply);
       }
     });
-    // The status may blame one request, so its kind must not reach the others.
     pipeline.on('error', (error: grpc.ServiceError) => {
-      this.#failure ??= new Failure('UNREACHABLE', `${this.address}: ${error.details}`);
+      const failure = failureOfStatus(this.address, error);
+      // Another status may blame one request, so its kind must not reach the others.
+      this.#failure ??= isMismatch(failure) ? failure : new Failure('UNREACHABLE', `${this.address}: ${error.details}`);
     });
     return pipeline.on('status', () => this.close());
   }

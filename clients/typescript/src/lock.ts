@@ -100,7 +100,8 @@ async function write(keyspace: Keyspace, key: Buffer, lease: Lease, signal: Abor
       if (watch) await watch.next();
       else watch = await keyspace.watch({ key, keysOnly: true, signal });
     } catch (error) {
-      if (!(error instanceof MeridianError) || !(error.retryable || error.kind === 'HISTORY_COMPACTED')) throw error;
+      if (!(error instanceof MeridianError)) throw error;
+      if (!error.retryable && !['HISTORY_COMPACTED', 'CLUSTER_MISMATCH'].includes(error.kind)) throw error;
       watch?.close();
       watch = undefined;
       await sleep(PAUSE_MAX_MS, signal);

@@ -1,5 +1,7 @@
-import { Failure, isBrief } from './errors.js';
+import { Failure, isBrief, isMismatch } from './errors.js';
+import type { Identity } from './identity.js';
 import { Link } from './link.js';
+import { resolve } from './names.js';
 import { type SecurityOptions, secure } from './security.js';
 import { sleep, within } from './signals.js';
 
@@ -24,6 +26,7 @@ export class Nodes {
 
   constructor(
     seeds: readonly string[],
+    readonly identity: Identity,
     private readonly security: SecurityOptions,
     private readonly signal: AbortSignal,
   ) {
@@ -38,7 +41,7 @@ export class Nodes {
 
   /** The link to use at once, if any. A retry waits for a search that is under way. */
   ready(isRetry: boolean): Link | undefined {
-    return this.#current?.signal.aborted || (isRetry && this.#search) ? undefined : this.#current;
+    return !this.#current?.isUsable || (isRetry && this.#search) ? undefined : this.#current;
   }
 
   /** Looks for another node, unless that has happened already. */
@@ -47,7 +50,7 @@ export class Nodes {
   }
 
   search(): Promise<Link | Failure> {
-    return (this.#search ??= this.#race().then((found) => {
+    return (this.#search ??= this.#race(this.#candidates(), this.#dialName).then((found) => {
       this.#search = undefined;
       if (found instanceof Failure) return this.ready(false) ?? found;
       this.#current?.retire();
@@ -73,23 +76,30 @@ export class Nodes {
     return [...all.slice(at + 1), ...all.slice(0, Math.max(at, 0)), this.#current.address];
   }
 
-  async #dial(address: string): Promise<Link | Failure> {
-    const security = await secure(address, this.security, DIAL_MS, this.signal);
+  /** Races the IP addresses of a name, in a ring that begins after the current one. */
+  readonly #dialName = async (address: string): Promise<Link | Failure> => {
+    const targets = await resolve(address, this.signal);
+    if (targets instanceof Failure) return targets;
+    const next = targets.findIndex((target) => target === this.#current?.target) + 1;
+    return this.#race([...targets.slice(next), ...targets.slice(0, next)], (target) => this.#dial(address, target));
+  };
+
+  async #dial(address: string, target: string): Promise<Link | Failure> {
+    const security = await secure(address, target, this.security, DIAL_MS, this.signal);
     if (security instanceof Failure) return security;
-    const link = new Link(address, security, this.signal, () => this.#seen);
-    const greeting = await link.ping(DIAL_MS);
-    if (!(greeting instanceof Failure)) return Object.assign(link, { greeting });
-    link.close();
-    return greeting;
+    const link = new Link(address, target, security, this.signal, () => this.#seen);
+    const failure = await this.identity.greet(link, DIAL_MS);
+    if (failure) link.close();
+    return failure ?? link;
   }
 
   /** Returns the first node that serves. If none does, one that has answered can still serve eventual reads. */
-  async #race(): Promise<Link | Failure> {
-    const [addresses, waiting] = [this.#candidates(), new Set<Promise<Link | Failure>>()];
+  async #race(addresses: string[], open: (address: string) => Promise<Link | Failure>): Promise<Link | Failure> {
+    const waiting = new Set<Promise<Link | Failure>>();
     let best: Link | undefined, failure: Failure | undefined;
     while (best?.greeting.trouble !== '' && addresses.length + waiting.size > 0) {
       const address = addresses.shift();
-      if (address) waiting.add(this.#dial(address));
+      if (address) waiting.add(open(address));
       const first = Promise.race([...waiting].map(async (dial) => [dial, await dial] as const));
       const answered = await (address || best ? within(first, NEXT_NODE_MS) : first);
       if (!answered && !address) break;
@@ -98,7 +108,7 @@ export class Nodes {
       waiting.delete(dial);
       if (found instanceof Failure) {
         // A refusal says more than silence.
-        if (!failure || !isBrief(found)) failure = found;
+        if (!failure || !isBrief(found) || (isBrief(failure) && isMismatch(found))) failure = found;
       } else {
         best?.close();
         best = found;

@@ -1,8 +1,10 @@
-import { X509Certificate, createHash } from 'node:crypto';
-import { readFile } from 'node:fs/promises';
+import { createHash } from 'node:crypto';
+import { createReadStream } from 'node:fs';
+import { buffer } from 'node:stream/consumers';
 import tls from 'node:tls';
 import { type ChannelCredentials, credentials } from '@grpc/grpc-js';
 import { Failure } from './errors.js';
+import { partsOf } from './names.js';
 import { within } from './signals.js';
 
 /** How connections are encrypted, and who sends the requests. */
@@ -27,18 +29,26 @@ export interface Security {
 /** A token is mrd1.ID.SECRET.PIN. PIN is the SHA-256 of the public key of the CA, and may be missing. */
 const TOKEN = /^mrd1\.[a-zA-Z\d]+\.[a-zA-Z\d]+(?:\.([a-fA-F\d]{64})(?:\.[!-~]*)?)?$/;
 const LOOPBACK = /^(localhost|127\.\d+\.\d+\.\d+|\[::1\]):\d+$/i;
+/** The limit for a file with a token or with certificates. A wrong path must not fill the memory. */
+const FILE_BYTES_MAX = 16 << 20;
 const invalid = (field: string, message: string): Failure => new Failure('INVALID_FIELD', message, { field });
 
 /** Reads a file of ASCII text. Editors may have saved it with a byte order mark, or as UTF-16. */
-const readText = (field: string, path: string): Promise<string | Failure> =>
-  readFile(path).then(
-    (bytes) => Buffer.from(bytes.filter((byte) => byte > 0 && byte < 0x80)).toString(),
-    (error: Error) => invalid(field, error.message),
-  );
+async function readText(field: string, path: string): Promise<string | Failure> {
+  try {
+    // The byte at `end` is read, too.
+    const bytes = await buffer(createReadStream(path, { end: FILE_BYTES_MAX }));
+    if (bytes.length > FILE_BYTES_MAX) return invalid(field, `${path} is larger than ${FILE_BYTES_MAX >> 20} MiB`);
+    return Buffer.from(bytes.filter((byte) => byte > 0 && byte < 0x80)).toString();
+  } catch (error) {
+    return invalid(field, (error as Error).message);
+  }
+}
 
-/** Prepares a new connection. */
+/** Prepares a new connection to `target`, which is one IP address of `address`. */
 export async function secure(
   address: string,
+  target: string,
   { token: text, tokenFile, caFile, tlsName: name = 'node.meridian' }: SecurityOptions,
   ms: number,
   signal: AbortSignal,
@@ -52,7 +62,7 @@ export async function secure(
     if (!token || LOOPBACK.test(address)) return { credentials: credentials.createInsecure(), token };
     return invalid('token', `the token is not sent to ${address} on a plain connection: name the CA file`);
   }
-  const ca = await (caFile === undefined ? findCa(address, pin!, ms, signal) : readText('ca_file', caFile));
+  const ca = await (caFile === undefined ? findCa(target, pin!, ms, signal) : readText('ca_file', caFile));
   if (ca instanceof Failure) return ca;
   if (!ca.includes('-----BEGIN CERTIFICATE-----'))
     return invalid('ca_file', `${caFile} has no certificate in PEM format`);
@@ -64,24 +74,17 @@ export async function secure(
  * connection then checks the node as if this CA had come from a file.
  */
 async function findCa(address: string, pin: string, ms: number, signal: AbortSignal): Promise<string | Failure> {
-  const [, host, port] = /^\[?(.*?)\]?:(\d+)$/.exec(address)!;
-  const socket = tls.connect({ host, port: Number(port), rejectUnauthorized: false, ALPNProtocols: ['h2'] });
+  const socket = tls.connect({ ...partsOf(address), rejectUnauthorized: false, ALPNProtocols: ['h2'] });
   const handshake = new Promise<string>((resolve) => {
     socket.on('secureConnect', () => resolve('')).on('error', (error: Error) => resolve(error.message));
   });
   try {
     const trouble = (await within(handshake, ms, signal)) ?? 'no answer';
     if (trouble) return new Failure('UNREACHABLE', `${address}: ${trouble}`);
-    const chain = new Set<tls.DetailedPeerCertificate>();
-    for (
-      let one = socket.getPeerCertificate(true).issuerCertificate;
-      one && !chain.has(one);
-      one = one.issuerCertificate
-    ) {
-      chain.add(one);
-      const certificate = new X509Certificate(one.raw);
-      const key = certificate.publicKey.export({ type: 'spki', format: 'der' });
-      if (createHash('sha256').update(key).digest('hex') === pin.toLowerCase()) return certificate.toString();
+    // This visits the certificates as they were sent. `getPeerCertificate` misses a root that stands before an intermediate.
+    for (let one = socket.getPeerX509Certificate()?.issuerCertificate; one; one = one.issuerCertificate) {
+      const key = one.publicKey.export({ type: 'spki', format: 'der' });
+      if (createHash('sha256').update(key).digest('hex') === pin.toLowerCase()) return one.toString();
     }
     return new Failure('UNREACHABLE', `${address}: the certificate was not issued by the CA that the token names`);
   } finally {

@@ -160,7 +160,7 @@ export class Watch implements AsyncIterable<WatchEvent>, Disposable {
 
   #stream(link: Link, life: AbortController): () => Promise<WatchRowsReply | Failure> {
     const ended = new Failure('UNREACHABLE', `${link.address} has ended the watch`);
-    if (life.signal.aborted) return () => Promise.resolve(ended);
+    if (life.signal.aborted || !link.isUsable) return () => Promise.resolve(ended);
     const stream = link.stream('Kv/WatchRows', WatchRowsRequest, WatchRowsReply, this.#request);
     const replies = stream[Symbol.asyncIterator]() as AsyncIterator<WatchRowsReply, undefined>;
     let failure = ended;

@@ -43,7 +43,7 @@ type request struct {
 	ID, Request, Size, Limit, Repeat                      int
 	TimeoutMs, TTLMs, StalenessMs                         time.Duration
 	Op, Keyspace, Name, Session, Lease, Level, Token      string
-	TokenFile, CAFile                                     string
+	TokenFile, CAFile, ClusterID                          string
 	Key, Value, Prefix                                    text
 	IfValue                                               *text
 	At, IfVersion                                         uint64 `json:",string"`
@@ -228,6 +228,9 @@ func connect(ctx context.Context, r request) (err error) {
 	if r.CAFile != "" {
 		options = append(options, meridian.CAFile(r.CAFile))
 	}
+	if r.ClusterID != "" {
+		options = append(options, meridian.ClusterID(r.ClusterID))
+	}
 	if client != nil {
 		client.Close()
 	}
@@ -292,6 +295,8 @@ func run(ctx context.Context, r request) (any, error) {
 		return rows.Count(ctx, r.keys())
 	case "deleteRange":
 		return rows.DeleteRange(ctx, r.keys())
+	case "clusterId":
+		return client.ClusterID(), nil
 	case "snapshot":
 		version, err := client.Snapshot(ctx, rows)
 		return decimal(version), err

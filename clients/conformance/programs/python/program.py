@@ -106,7 +106,8 @@ async def run(r):
     global client
     if r["op"] == "connect":
         limits = {"deadline": seconds(r, "timeoutMs"), "connect_deadline": seconds(r, "timeoutMs")}
-        client = AsyncClient(r["addresses"], token_file=r.get("tokenFile"), ca_file=r.get("caFile"), **limits)
+        files = {"token_file": r.get("tokenFile"), "ca_file": r.get("caFile")}
+        client = AsyncClient(r["addresses"], cluster_id=r.get("clusterId"), **files, **limits)
         return await client.connect()
     rows, key, prefix = client.keyspace(r["keyspace"]), raw(r.get("key")), raw(r.get("prefix"))
     call = {"deadline": seconds(r, "timeoutMs"), "session": held.get(r.get("session"))}
@@ -144,6 +145,8 @@ async def run(r):
             return await rows.count_prefix(prefix)
         case "deleteRange":
             return await rows.delete_prefix(prefix)
+        case "clusterId":
+            return await client.cluster_id()
         case "snapshot":
             return str(await client.snapshot(r["keyspace"]))
     return await run_named(rows, r, r.get("name"))

@@ -29,6 +29,7 @@ struct Request {
     lease: Option<String>,
     token_file: Option<String>,
     ca_file: Option<String>,
+    cluster_id: Option<String>,
     at: Option<String>,
     if_version: Option<String>,
     if_value: Option<String>,
@@ -199,6 +200,7 @@ async fn run(r: &Request) -> Answer {
     if r.op == "connect" {
         let builder = Client::builder(&r.addresses).deadline(r.timeout()).connect_deadline(r.timeout());
         let builder = maybe(builder, r.token_file.as_ref(), |builder, file| builder.token_file(file));
+        let builder = maybe(builder, r.cluster_id.as_ref(), |builder, id| builder.cluster_id(id));
         return Ok(keep(
             "client",
             maybe(builder, r.ca_file.as_ref(), |builder, file| builder.ca_file(file)).connect().await?,
@@ -249,6 +251,7 @@ async fn run(r: &Request) -> Answer {
         "page" => page(&rows, r).await?,
         "count" => json!(rows.count(range).await?),
         "deleteRange" => json!(rows.delete_range(range).await?),
+        "clusterId" => json!(client.cluster_id()),
         "snapshot" => json!(client.snapshot([&r.keyspace]).await?.time().version().to_string()),
         _ => run_named(&client, &rows, r).await?,
     })

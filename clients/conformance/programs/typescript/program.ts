@@ -4,11 +4,11 @@ import { type Client, type Keyspace, MeridianError, type Row, Session, type Writ
 import type { CallOptions, Lease, Lock, Mirror, ReadOptions, Watch, Write } from 'meridian-kv';
 
 type Texts = 'op' | 'keyspace' | 'name' | 'key' | 'value' | 'prefix' | 'delta';
-type MaybeTexts = 'session' | 'lease' | 'level' | 'token' | 'tokenFile' | 'caFile' | 'at' | 'ifVersion' | 'ifValue';
+type MaybeTexts = 'session' | 'lease' | 'level' | 'token' | 'at' | 'ifVersion' | 'ifValue';
 type Request = Record<Texts, string> &
   Record<'id' | 'request' | 'size' | 'timeoutMs' | 'ttlMs', number> &
   Record<'addresses' | 'numbers' | 'keys', string[]> &
-  Partial<Record<MaybeTexts, string>> &
+  Partial<Record<MaybeTexts | 'tokenFile' | 'caFile' | 'clusterId', string>> &
   Partial<Record<'limit' | 'repeat' | 'stalenessMs', number>> &
   Partial<Record<'ifAbsent' | 'ifPresent' | 'atomic' | 'reverse' | 'ordered' | 'weaker', boolean>> & {
     steps: Request[];
@@ -78,7 +78,8 @@ async function transaction(rows: Keyspace, r: Request, call: CallOptions): Promi
 async function run(r: Request, call: CallOptions): Promise<unknown> {
   if (r.op === 'connect') {
     client?.close();
-    return void (client = await connect(r.addresses, { ...call, tokenFile: r.tokenFile, caFile: r.caFile }));
+    const { tokenFile, caFile, clusterId } = r;
+    return void (client = await connect(r.addresses, { ...call, tokenFile, caFile, clusterId }));
   }
   const [rows, key, write] = [client.keyspace(r.keyspace), bytes(r.key ?? ''), { ...call, ...sessionOf(r) }];
   const keep = (made: unknown): void => void held.set(r.name, made);
@@ -119,6 +120,8 @@ async function run(r: Request, call: CallOptions): Promise<unknown> {
       return rows.count({ ...call, prefix: bytes(r.prefix) });
     case 'deleteRange':
       return rows.deleteRange({ ...call, prefix: bytes(r.prefix) });
+    case 'clusterId':
+      return client.clusterId;
     case 'snapshot':
       return client.snapshot([rows], call);
     case 'session':

@@ -62,6 +62,8 @@ class AsyncClient:
         tls_name: The name in all node certificates, if it is not `node.meridian`.
         token: Proves who this program is. It is only sent over encrypted connections, and to this machine.
         token_file: A file with the token. It is read again for each new connection.
+        cluster_id: The id of the cluster to use, as `meridian cluster status` shows it. By default, it is that of the
+            first node that answers. Nodes of other clusters get no request.
     """
 
     def __init__(
@@ -76,12 +78,13 @@ class AsyncClient:
         tls_name: str | None = None,
         token: str | None = None,
         token_file: str | PathLike[str] | None = None,
+        cluster_id: str | None = None,
     ) -> None:
         if isinstance(addresses, str):
             addresses = addresses.split(",")
         deadlines = (deadline, connect_deadline, refused_deadline)
         settings = (*deadlines, ca_file, tls_dir, tls_name, token, token_file)
-        self._core = _Core(list(addresses), settings, is_async=True)
+        self._core = _Core(list(addresses), settings, cluster_id, is_async=True)
 
     async def connect(self) -> None:
         """Connects now, if the client is not connected yet: waits until one of the nodes has answered.
@@ -90,8 +93,14 @@ class AsyncClient:
             UnreachableError: No node answered in time. The message has the cause at each address.
             InvalidFieldError: An address, a file or the token cannot be used.
             UnauthenticatedError: The cluster needs another token.
+            ClusterMismatchError: Only nodes of other clusters answered.
         """
         await self._core.connect()
+
+    async def cluster_id(self) -> str | None:
+        """Connects, and returns the id of the client's cluster. `None`: the nodes have not formed a cluster yet."""
+        found: str | None = await self._core.cluster_id()
+        return found
 
     async def close(self) -> None:
         """Ends all connections. The client cannot be used afterwards."""

@@ -39,7 +39,8 @@ public final class Program {
     private static final class Request {
         int id, request, size, limit, repeat;
         long timeoutMs, ttlMs, stalenessMs, at, ifVersion, delta;
-        String op, keyspace, name, session, lease, level, token, tokenFile, caFile, key, value, prefix, ifValue;
+        String op, keyspace, name, session, lease, level, token, key, value, prefix, ifValue;
+        String tokenFile, caFile, clusterId;
         boolean ifAbsent, ifPresent, atomic, reverse, ordered, weaker;
         List<String> addresses, numbers, keys;
         List<Request> steps;
@@ -146,6 +147,7 @@ public final class Program {
         var builder = Meridian.builder(r.addresses).timeout(Duration.ofMillis(r.timeoutMs));
         Optional.ofNullable(r.tokenFile).map(Path::of).ifPresent(builder::tokenFile);
         Optional.ofNullable(r.caFile).map(Path::of).ifPresent(builder::caFile);
+        Optional.ofNullable(r.clusterId).ifPresent(builder::clusterId);
         Optional.ofNullable(client).ifPresent(Meridian::close);
         client = builder.connect();
     }
@@ -202,6 +204,7 @@ public final class Program {
             }
             case "count" -> rows.count(range(r));
             case "deleteRange" -> rows.deleteRange(range(r));
+            case "clusterId" -> client.clusterId();
             case "snapshot" -> "" + client.snapshot(rows);
             default -> runNamed(rows, r);
         };

@@ -68,7 +68,9 @@ public final class Lock implements AutoCloseable {
                         over.thenRun(watch::close);
                     }
                 } catch (MeridianException error) {
-                    if (!error.isRetryable() && !error.kind().equals("HISTORY_COMPACTED")) {
+                    if (!error.isRetryable()
+                            && !Errors.isMismatch(error)
+                            && !error.kind().equals("HISTORY_COMPACTED")) {
                         throw over.getNow(error);
                     }
                     Optional.ofNullable(watch).ifPresent(Watch::close);

@@ -3,6 +3,7 @@ package io.meridian.client;
 import com.google.protobuf.ByteString;
 import io.meridian.client.internal.Calls;
 import io.meridian.client.internal.Errors;
+import io.meridian.client.internal.Identity;
 import io.meridian.client.internal.Plan;
 import io.meridian.client.internal.Security;
 import io.meridian.client.internal.Threads;
@@ -52,6 +53,7 @@ public final class Meridian implements AutoCloseable {
         private final List<String> addresses;
         private Duration timeout = Duration.ofSeconds(10);
         private long pendingBytesMax = 256 << 20;
+        private String clusterId;
         private String token;
         private Path tokenFile;
         private Path caFile;
@@ -77,6 +79,19 @@ public final class Meridian implements AutoCloseable {
          */
         public Builder pendingBytesMax(long value) {
             pendingBytesMax = value;
+            return this;
+        }
+
+        /**
+         * The id of the cluster to use, as {@code meridian cluster status} shows it. By default, it is that of the first
+         * node that answers. Nodes of other clusters get no request; if only they answer, calls fail with
+         * {@code CLUSTER_MISMATCH}.
+         */
+        public Builder clusterId(String value) {
+            if (!value.matches("\\p{Graph}{1,128}")) {
+                throw new IllegalArgumentException("this is no id of a cluster: `meridian cluster status` shows it");
+            }
+            clusterId = value;
             return this;
         }
 
@@ -106,7 +121,8 @@ public final class Meridian implements AutoCloseable {
 
         /** Returns a client as soon as a node has answered. */
         public Meridian connect() {
-            var calls = new Calls(addresses, new Security(token, tokenFile, caFile, tlsName), timeout, pendingBytesMax);
+            var security = new Security(token, tokenFile, caFile, tlsName);
+            var calls = new Calls(addresses, new Identity(clusterId), security, timeout, pendingBytesMax);
             var plan = new Plan(timeout);
             try {
                 return plan.await(() -> calls.retry(
@@ -116,6 +132,11 @@ public final class Meridian implements AutoCloseable {
                 throw error;
             }
         }
+    }
+
+    /** The id of the client's cluster. It never changes. */
+    public String clusterId() {
+        return calls.nodes.identity.id();
     }
 
     /** Returns the rows of a keyspace, with keys as UTF-8 text. It sends no request. */

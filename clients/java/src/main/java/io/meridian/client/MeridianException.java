@@ -36,7 +36,9 @@ public final class MeridianException extends RuntimeException {
 
     /** Whether the same request may succeed later. */
     public boolean isRetryable() {
-        return error.getRetryAfterMs() > 0 || Errors.blamesNode(this) || kind().equals("TRANSACTION_CONFLICT");
+        return error.getRetryAfterMs() > 0
+                || Errors.blamesNode(this) && !Errors.isMismatch(this)
+                || kind().equals("TRANSACTION_CONFLICT");
     }
 
     /** The time to wait before the request is sent again. Zero: waiting alone does not help. */

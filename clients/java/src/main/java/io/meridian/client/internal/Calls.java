@@ -39,8 +39,8 @@ public final class Calls {
     private final Set<CompletableFuture<MeridianException>> lives = ConcurrentHashMap.newKeySet();
     private volatile boolean isClosed;
 
-    public Calls(List<String> addresses, Security security, Duration timeout, long pendingBytesMax) {
-        this.nodes = new Nodes(addresses, security);
+    public Calls(List<String> addresses, Identity identity, Security security, Duration timeout, long pendingBytesMax) {
+        this.nodes = new Nodes(addresses, identity, security);
         this.timeout = timeout;
         this.pendingBytesMax = pendingBytesMax;
     }

@@ -60,8 +60,13 @@ public final class Errors {
         return error;
     }
 
+    public static boolean isMismatch(MeridianException error) {
+        return error.kind().equals("CLUSTER_MISMATCH");
+    }
+
+    /** A node of another cluster counts as unreachable. */
     public static boolean blamesNode(MeridianException error) {
-        return KINDS_OF_NODES.contains(error.kind());
+        return KINDS_OF_NODES.contains(error.kind()) || isMismatch(error);
     }
 
     /** Whether the error usually passes within the time of a call. A full disk does not. */

@@ -1,9 +1,11 @@
 package io.meridian.client.internal;
 
+import io.grpc.Attributes;
 import io.grpc.CallOptions;
 import io.grpc.Channel;
 import io.grpc.ClientCall;
 import io.grpc.ClientInterceptors;
+import io.grpc.ClientTransportFilter;
 import io.grpc.Context;
 import io.grpc.ManagedChannel;
 import io.grpc.Metadata;
@@ -34,6 +36,7 @@ import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.concurrent.atomic.AtomicLong;
 
@@ -51,7 +54,9 @@ public final class Link {
     private static final long ANSWER_SLACK = Duration.ofMillis(250).toNanos();
 
     public final String address;
-    /** Adds the token to each call. */
+    /** One of the results of {@link Names#resolve} for the address. */
+    final String target;
+    /** Adds the token and the id of the cluster to each call. */
     public final Channel channel;
 
     public final AtomicInteger watches = new AtomicInteger();
@@ -87,13 +92,39 @@ public final class Link {
         }
     }
 
+    /** Keeps gRPC from reconnecting. The address may have a new owner, which only a new link checks. */
+    private final class OneConnection extends ClientTransportFilter {
+        private final AtomicBoolean isUsed = new AtomicBoolean();
+
+        @Override
+        public Attributes transportReady(Attributes attributes) {
+            if (isUsed.getAndSet(true)) {
+                throw Status.UNAVAILABLE
+                        .withDescription("the connection has ended")
+                        .asRuntimeException();
+            }
+            return attributes;
+        }
+
+        @Override
+        public void transportTerminated(Attributes attributes) {
+            if (isUsed.get()) {
+                Threads.CALLBACKS.execute(Link.this::close);
+            }
+        }
+    }
+
     /** {@code seen} has the highest version in any answer. */
-    Link(String address, Security security, AtomicLong seen) {
+    Link(String address, String target, Identity identity, Security security, AtomicLong seen) {
         Metadata headers = new Metadata();
         this.address = address;
+        this.target = target;
         this.seen = seen;
-        connection = security.open(address, headers);
-        channel = ClientInterceptors.intercept(connection, MetadataUtils.newAttachHeadersInterceptor(headers));
+        connection = security.open(address, target, headers)
+                .addTransportFilter(new OneConnection())
+                .build();
+        channel =
+                ClientInterceptors.intercept(connection, identity, MetadataUtils.newAttachHeadersInterceptor(headers));
     }
 
     CompletableFuture<ListEndpointsReply> ping(long limit) {
@@ -212,8 +243,12 @@ public final class Link {
 
         @Override
         public void onClose(Status status, Metadata trailers) {
-            // The status may blame one request, so its kind must not reach the others.
-            end.complete(Errors.of("UNREACHABLE", address + ": " + status.getDescription()));
+            MeridianException error = Errors.ofStatus(address, status.asException(trailers));
+            // Another status may blame one request, so its kind must not reach the others.
+            end.complete(
+                    Errors.isMismatch(error)
+                            ? error
+                            : Errors.of("UNREACHABLE", address + ": " + status.getDescription()));
             close();
         }
     }
@@ -237,7 +272,9 @@ public final class Link {
                 boolean isLate =
                         Math.min(now - one.began, now - heard) > one.limit + ANSWER_SLACK || one.plan.left() < 0;
                 if (isLate || one.plan.isCancelled() || end.isDone()) {
-                    failed.put(one, unsent.remove(one) ? Outcome.NOT_APPLIED : Outcome.UNKNOWN);
+                    boolean isUnsent = unsent.remove(one);
+                    // A node of another cluster refuses the pipeline before it reads a request.
+                    failed.put(one, isUnsent || Errors.isMismatch(error) ? Outcome.NOT_APPLIED : Outcome.UNKNOWN);
                 }
             }
             failed.keySet().forEach(one -> pending.remove(one.id));

@@ -12,6 +12,7 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionException;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.atomic.AtomicLong;
+import java.util.function.Function;
 import java.util.stream.Stream;
 
 /** Chooses the node that gets all requests. */
@@ -27,6 +28,7 @@ public final class Nodes {
     /** Without watches, one of this many pings is sent. */
     private static final int IDLE_PINGS = 30;
 
+    public final Identity identity;
     /** The highest version in any answer. Later writes get higher ones. */
     private final AtomicLong seen = new AtomicLong();
 
@@ -40,8 +42,9 @@ public final class Nodes {
 
     private volatile boolean isClosed;
 
-    Nodes(List<String> seeds, Security security) {
+    Nodes(List<String> seeds, Identity identity, Security security) {
         this.seeds = new ArrayList<>(seeds);
+        this.identity = identity;
         this.security = security;
         // Spreads many clients over the nodes.
         Collections.shuffle(this.seeds);
@@ -68,7 +71,7 @@ public final class Nodes {
 
     synchronized CompletableFuture<Link> search() {
         if (search == null) {
-            search = CompletableFuture.supplyAsync(this::race, Threads.WORKERS)
+            search = CompletableFuture.supplyAsync(() -> race(candidates(), this::dialName), Threads.WORKERS)
                     .handleAsync(this::use, Threads.CALLBACKS);
         }
         return search;
@@ -102,7 +105,7 @@ public final class Nodes {
      * The addresses in a ring that begins after the current one. Seeds come before learned addresses, which may be
      * unreachable behind a port forward.
      */
-    private ArrayDeque<String> candidates() {
+    private List<String> candidates() {
         var all = new ArrayList<>(
                 Stream.concat(seeds.stream(), learned.stream()).distinct().toList());
         if (current != null && all.contains(current.address)) {
@@ -110,38 +113,47 @@ public final class Nodes {
         } else if (current != null) {
             all.add(current.address);
         }
-        return new ArrayDeque<>(all);
+        return all;
     }
 
-    private CompletableFuture<Link> dial(String address) {
-        return CompletableFuture.completedFuture(address).thenCompose(same -> {
-            Link link = new Link(address, security, seen);
-            open.add(link);
-            link.end.thenRun(() -> open.remove(link));
-            if (isClosed) {
-                link.close();
-            }
-            return link.ping(DIAL_MAX).handle((greeting, failure) -> {
-                link.greeting = greeting;
-                if (failure == null) {
-                    return link;
-                }
-                link.close();
-                throw Errors.unwrap(failure);
-            });
-        });
+    /** Races the IP addresses of a name, in a ring that begins after the current one. */
+    private Link dialName(String address) {
+        var targets = new ArrayList<>(Names.resolve(address));
+        if (current != null) {
+            Collections.rotate(targets, -1 - targets.indexOf(current.target));
+        }
+        return race(targets, target -> dial(address, target));
+    }
+
+    /** Returns when the node has proved its cluster. */
+    private Link dial(String address, String target) {
+        Link link = new Link(address, target, identity, security, seen);
+        open.add(link);
+        link.end.thenRun(() -> open.remove(link));
+        if (isClosed) {
+            link.close();
+        }
+        try {
+            link.greeting = link.ping(DIAL_MAX).join();
+            identity.check(link, DIAL_MAX);
+            return link;
+        } catch (RuntimeException failure) {
+            link.close();
+            throw Errors.unwrap(failure);
+        }
     }
 
     /** Returns the first node that serves. If none does, one that has answered can still serve eventual reads. */
-    private Link race() {
-        ArrayDeque<String> addresses = candidates();
+    private static Link race(List<String> candidates, Function<String, Link> open) {
+        var addresses = new ArrayDeque<>(candidates);
         List<CompletableFuture<Link>> waiting = new ArrayList<>();
         Link best = null;
         MeridianException failure = null;
         while ((best == null || !best.greeting.getTrouble().isEmpty()) && addresses.size() + waiting.size() > 0) {
             boolean isLast = addresses.isEmpty();
             if (!isLast) {
-                waiting.add(dial(addresses.remove()));
+                String address = addresses.remove();
+                waiting.add(CompletableFuture.supplyAsync(() -> open.apply(address), Threads.WORKERS));
             }
             Threads.sleep(
                     isLast && best == null ? DIAL_MAX : NEXT_NODE_AFTER,
@@ -161,8 +173,12 @@ public final class Nodes {
                 }
                 best = found;
             } catch (CompletionException thrown) {
+                MeridianException error = Errors.unwrap(thrown);
                 // A refusal says more than silence.
-                failure = failure == null || Errors.isBrief(failure) ? Errors.unwrap(thrown) : failure;
+                if (failure == null
+                        || Errors.isBrief(failure) && (!Errors.isBrief(error) || Errors.isMismatch(error))) {
+                    failure = error;
+                }
             }
         }
         waiting.forEach(late -> late.thenAccept(Link::close));

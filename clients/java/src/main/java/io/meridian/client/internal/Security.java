@@ -3,7 +3,7 @@ package io.meridian.client.internal;
 import io.grpc.ChannelCredentials;
 import io.grpc.Grpc;
 import io.grpc.InsecureChannelCredentials;
-import io.grpc.ManagedChannel;
+import io.grpc.ManagedChannelBuilder;
 import io.grpc.Metadata;
 import io.grpc.TlsChannelCredentials;
 import java.io.ByteArrayInputStream;
@@ -35,17 +35,24 @@ public record Security(String token, Path tokenFile, Path caFile, String tlsName
 
     private static final Pattern LOOPBACK = Pattern.compile("(?i)(localhost|127\\.\\d+\\.\\d+\\.\\d+|\\[::1]):\\d+");
 
+    /** The limit for a file with a token or with certificates. A wrong path must not fill the memory. */
+    private static final int FILE_BYTES_MAX = 16 << 20;
+
     /** Reads a file of ASCII text. Editors may have saved it with a byte order mark, or as UTF-16. */
     private static String readText(String field, Path path) {
-        try {
-            return Files.readString(path, StandardCharsets.ISO_8859_1).replaceAll("[^\\x01-\\x7f]", "");
+        try (var file = Files.newInputStream(path)) {
+            byte[] bytes = file.readNBytes(FILE_BYTES_MAX + 1);
+            if (bytes.length > FILE_BYTES_MAX) {
+                throw Errors.invalid(field, path + " is larger than " + (FILE_BYTES_MAX >> 20) + " MiB");
+            }
+            return new String(bytes, StandardCharsets.ISO_8859_1).replaceAll("[^\\x01-\\x7f]", "");
         } catch (IOException error) {
             throw Errors.invalid(field, error.toString());
         }
     }
 
-    /** Makes a channel, and adds the token to the headers. */
-    ManagedChannel open(String address, Metadata headers) {
+    /** Prepares a channel to {@code target}, one IP address of {@code address}, and adds the token to the headers. */
+    ManagedChannelBuilder<?> open(String address, String target, Metadata headers) {
         String text = tokenFile == null ? token : readText("token", tokenFile);
         String pin = null;
         if (text != null) {
@@ -61,16 +68,19 @@ public record Security(String token, Path tokenFile, Path caFile, String tlsName
             throw Errors.invalid(
                     "token", "the token is not sent to " + address + " on a plain connection: name the CA file");
         }
+        // gRPC reads the target as a URI, whose path needs escapes for an IPv6 address.
+        String path = target.replace("%", "%25").replace("[", "%5B").replace("]", "%5D");
         var channel =
-                Grpc.newChannelBuilder("dns:///" + address, isPlain ? InsecureChannelCredentials.create() : tls(pin));
-        if (!isPlain) {
-            channel.overrideAuthority(tlsName);
+                Grpc.newChannelBuilder("dns:///" + path, isPlain ? InsecureChannelCredentials.create() : tls(pin));
+        if (!target.equals(address)) {
+            // The hosts that need no proxy may have the name, and not its IP addresses.
+            channel.proxyDetector(any -> null);
         }
-        return channel.executor(Threads.CALLBACKS)
+        return channel.overrideAuthority(isPlain ? address : tlsName)
+                .executor(Threads.CALLBACKS)
                 .disableRetry()
                 .disableServiceConfigLookUp()
-                .maxInboundMessageSize(Link.ANSWER_BYTES_MAX)
-                .build();
+                .maxInboundMessageSize(Link.ANSWER_BYTES_MAX);
     }
 
     private ChannelCredentials tls(String pin) {

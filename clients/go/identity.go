@@ -1,0 +1,77 @@
+package meridian
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"regexp"
+	"sync/atomic"
+	"time"
+
+	pb "github.com/meridian-kv/meridian/clients/go/meridianv1"
+	"google.golang.org/grpc/credentials"
+)
+
+var clusterIDForm = regexp.MustCompile(`^[[:graph:]]{1,128}$`)
+
+// identity is the cluster that a client belongs to. As gRPC credentials, it names the cluster in each call.
+type identity struct {
+	// Nil until the first node has answered, unless the user has set it. It never changes afterwards.
+	id atomic.Pointer[string]
+}
+
+func (i *identity) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+	if id := i.id.Load(); id != nil {
+		return map[string]string{"meridian-cluster": *id}, nil
+	}
+	return nil, nil
+}
+
+func (i *identity) RequireTransportSecurity() bool { return false }
+
+// check fails unless the node of a new link belongs to the cluster.
+func (i *identity) check(l *link, patience time.Duration) *Error {
+	theirs, err := clusterOf(l, patience)
+	if err != nil {
+		return errorOfStatus(l.address, err)
+	}
+	i.id.CompareAndSwap(nil, &theirs)
+	if ours := *i.id.Load(); ours != theirs {
+		message := fmt.Sprintf("%s belongs to cluster %s, not to %s", l.address, theirs, ours)
+		return &Error{Kind: ErrClusterMismatch, Message: message}
+	}
+	return nil
+}
+
+func clusterOf(l *link, patience time.Duration) (string, error) {
+	if id := l.greeting.ClusterId; id != "" {
+		return id, nil
+	}
+	// A node of release 0.4 names its cluster only in the map.
+	ctx, cancel := context.WithTimeout(l.ctx, patience)
+	defer cancel()
+	updates, err := pb.NewTopologyClient(l.conn).Watch(ctx, &pb.WatchRequest{Parts: true})
+	if err != nil {
+		return "", err
+	}
+	first, err := updates.Recv()
+	return first.GetClusterId(), err
+}
+
+// oneConnection keeps gRPC from reconnecting a link. The address may have a new owner, which only a new link checks.
+type oneConnection struct {
+	credentials.TransportCredentials
+	isUsed *atomic.Bool
+}
+
+func (o oneConnection) ClientHandshake(ctx context.Context, name string, conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	if o.isUsed.Swap(true) {
+		return nil, nil, errors.New("the connection has ended")
+	}
+	return o.TransportCredentials.ClientHandshake(ctx, name, conn)
+}
+
+func (o oneConnection) Clone() credentials.TransportCredentials {
+	return oneConnection{o.TransportCredentials.Clone(), o.isUsed}
+}
