@@ -19,6 +19,7 @@
 //!   have a note.
 
 mod cell;
+mod comments;
 mod document;
 mod fields;
 mod head;

@@ -2,6 +2,7 @@
 
 use super::{
     LineError, Parsed, ReadOptions, RecordFormat, Step,
+    comments::Comments,
     document::{Found, Shape},
     fields::Dialect,
     objects, shown,
@@ -56,6 +57,14 @@ impl RowReader {
             first.pop(); // it may go on behind the head
         }
         let mut start = Start::default();
+        let options = &mut options.clone();
+        if let Some(comments) = Comments::of(&first, options) {
+            first[..comments.lines].fill(b"");
+            let next_line = comments.lines as u64 + 1;
+            options.from_line = options.from_line.max(next_line);
+            options.header = comments.has_header.then_some(next_line).or(options.header);
+            start.notes = comments.notes();
+        }
         let source = match options.format.unwrap_or_else(|| format_of(head, &first, options)) {
             RecordFormat::Tsv => Source::Lines(lines, start.tsv(&beginning, &first, keys, options).map_err(of_file)?),
             RecordFormat::Csv => Source::Lines(lines, start.csv(&first, keys, options).map_err(of_file)?),

@@ -163,3 +163,23 @@ fn a_row_is_refused_before_all_its_cells_are_held() {
     assert!(read(format!("[{}1]\n", "1,".repeat(70_000))).error.ends_with("more than 65536 items"));
     assert!(read(format!("[{{{}\"a\":1}}]\n", "\"a\":1,".repeat(70_000))).error.ends_with("more than 65536 fields"));
 }
+
+#[test]
+fn comments_above_a_table_are_not_loaded() {
+    let comments = "# Codes, \"names; and more\n#\n".repeat(70);
+    let countries = format!("{comments}#country-\n#code\tcountry, or area\nAD\tAndorra\nAE\tEmirates\n");
+    loads(&countries, "AD=Andorra|AE=Emirates", "taken for comments");
+    for format in [RecordFormat::Csv, RecordFormat::Tsv] {
+        assert_eq!(read_with(BYTES, &of(format), &countries).rows, "AD=Andorra|AE=Emirates");
+    }
+    loads(format!("{comments}\n# By Anna, in May\nid,name\n1,a\n2,b\n"), "1=a|2=b", "taken for comments");
+}
+
+#[test]
+fn keys_that_look_like_comments_are_loaded() {
+    loads("# a\tx\n#b\ty\nc\tz\n", "# a=x|#b=y|c=z", "");
+    loads("# Colours\n#\n#fff\twhite\n#aaa\tgrey\nred\tred\n", "#fff=white|#aaa=grey|red=red", "taken for comments");
+    loads("#1,a\n#2,b\n3,c\n", "#1=a|#2=b|3=c", "is loaded as a row");
+    let list = ReadOptions { key_column: Some("1".to_owned()), header: Some(0), ..of(RecordFormat::Csv) };
+    assert_eq!(read_with(BYTES, &list, "#one\n#two\nthree\n").rows, "#one=|#two=|three=");
+}
