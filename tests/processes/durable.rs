@@ -28,6 +28,27 @@ fn unread() -> std::io::PipeWriter {
     std::io::pipe().unwrap().1
 }
 
+/// Both ends of a pipe that has no room.
+fn full_pipe() -> (std::io::PipeReader, std::io::PipeWriter) {
+    let (reader, writer) = std::io::pipe().unwrap();
+    rustix::io::ioctl_fionbio(&writer, true).unwrap();
+    while rustix::io::write(&writer, &[0; 512]).is_ok() {}
+    rustix::io::ioctl_fionbio(&writer, false).unwrap();
+    (reader, writer)
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+async fn a_node_whose_output_is_full_stops_cleanly() {
+    let mut fleet = Fleet::start(1, &[]).await;
+    assert_eq!(fleet.terminate(0).await.code(), Some(0));
+    let (_reader, writer) = full_pipe();
+    let mut node = Running(fleet.command(0).stdout(writer).spawn().unwrap());
+    fleet.healthy().await;
+    kill_process(Pid::from_child(&node.0), Signal::TERM).unwrap();
+    assert_eq!(ended(&mut node.0).await.code(), Some(0));
+}
+
 #[tokio::test]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_node_works_although_its_output_cannot_be_written_and_survives_sighup() {

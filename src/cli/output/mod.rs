@@ -13,12 +13,19 @@ pub mod views;
 use super::{failure::Failure, options::Format, text::visible};
 use comfy_table::{ColumnConstraint, ContentArrangement, Table, Width, presets};
 use serde::Serialize;
-use std::io::{self, BufWriter, Write};
+use std::{
+    io::{self, BufWriter, Write},
+    sync::mpsc,
+    thread,
+    time::Duration,
+};
 
 /// Blanks between two columns of a table.
 const GAP: u16 = 2;
 /// Narrowest terminal. Some report a smaller width because nothing has set their size; that is ignored.
 const WIDTH_MIN: u16 = 20;
+/// How long a server waits until its first lines are written, so that they come before later ones.
+const ANNOUNCE_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Prints results in one format.
 pub struct Output {
@@ -177,9 +184,14 @@ pub fn print_message(text: &str) {
 }
 
 /// Prints the first lines of a server to standard output. The server goes on if they cannot be written, so this does
-/// not use an [`Output`], whose errors end the command.
+/// not use an [`Output`], whose errors end the command. If a pipe is full, a thread writes them when it has room.
 pub fn announce(text: &str) {
-    let _not_written = rustix::io::write(io::stdout(), text.as_bytes());
+    let text = text.to_owned();
+    let (done, written) = mpsc::sync_channel(1);
+    // Takes no lock of standard output, which the command needs at its end.
+    let write = move || done.send(rustix::io::write(io::stdout(), text.as_bytes()));
+    let _detached = thread::Builder::new().name("announce".to_owned()).spawn(write);
+    let _not_written = written.recv_timeout(ANNOUNCE_WAIT_MAX);
 }
 
 /// A line of text in lines of at most this many characters, broken between words. Only a word that is longer by itself
