@@ -12,6 +12,7 @@ mod files;
 mod follow;
 mod keyspaces;
 mod leases;
+mod oversized;
 mod quotas;
 mod restores;
 mod settings;

@@ -96,7 +96,7 @@ fn unreadable(path: &Path, why: &impl std::fmt::Display) -> Failure {
 }
 
 fn judge(file: &Path, workload: Option<&str>) -> Result<Vec<Judged>, Failure> {
-    let bytes = without_returns(text_file::read(file).map_err(|error| unreadable(file, &error))?);
+    let bytes = without_returns(text_file::read_large(file).map_err(|error| unreadable(file, &error))?);
     let events = history::read(bytes.as_slice()).map_err(|error| unreadable(file, &error))?;
     if events.is_empty() {
         return Err(unreadable(file, &"there are no events in it"));
@@ -128,7 +128,7 @@ fn without_returns(text: Vec<u8>) -> Vec<u8> {
 fn workload_of(file: &Path, events: &[Event]) -> Result<String, Failure> {
     let beside = file.with_file_name(RUN);
     if file.file_name().is_some_and(|name| name == HISTORY) && beside.exists() {
-        let bytes = text_file::read(&beside).map_err(|error| unreadable(&beside, &error))?;
+        let bytes = text_file::read_large(&beside).map_err(|error| unreadable(&beside, &error))?;
         let run: RunInfo = serde_json::from_slice(&bytes).map_err(|error| unreadable(&beside, &error))?;
         if run.schema != SCHEMA {
             return Err(unreadable(&beside, &format!("its schema is {:?}, this reads {SCHEMA:?}", run.schema)));

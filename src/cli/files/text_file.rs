@@ -15,6 +15,8 @@ use std::{
 const HEAD_BYTES: usize = 64 << 10;
 /// Longest line. It has room for a value of the largest size with every byte escaped.
 pub(crate) const LINE_BYTES_MAX: u64 = 16 << 20;
+/// Largest file with settings or secrets. A wrong path must not fill the memory.
+const SETTINGS_BYTES_MAX: u64 = 16 << 20;
 
 /// How the lines of a file end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -145,11 +147,25 @@ fn line_end(head: &[u8], has_lines: impl Fn(&[u8]) -> bool) -> LineEnd {
     if is_windows { LineEnd::CrLf } else { LineEnd::Lf }
 }
 
-/// Reads the whole text of a file, and converts it to UTF-8 if it has a byte-order mark.
+/// Reads the whole text of a file with settings or secrets, and converts it to UTF-8 if it has a byte-order mark.
+///
+/// # Errors
+/// When the file cannot be read, is no text, or is too large.
+pub fn read(path: &Path) -> io::Result<Vec<u8>> {
+    let mut text = Vec::new();
+    decoded(std::fs::File::open(path)?)?.0.take(SETTINGS_BYTES_MAX + 1).read_to_end(&mut text)?;
+    if text.len() as u64 > SETTINGS_BYTES_MAX {
+        let message = format!("the file is larger than {} MiB", SETTINGS_BYTES_MAX >> 20);
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
+    }
+    Ok(text)
+}
+
+/// The same as [`read`], for a file of any size.
 ///
 /// # Errors
 /// When the file cannot be read, or is no text.
-pub fn read(path: &Path) -> io::Result<Vec<u8>> {
+pub fn read_large(path: &Path) -> io::Result<Vec<u8>> {
     let mut text = Vec::new();
     decoded(std::fs::File::open(path)?)?.0.read_to_end(&mut text)?;
     Ok(text)

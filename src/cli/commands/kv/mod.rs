@@ -23,6 +23,8 @@ use crate::{
 };
 use bytes::Bytes;
 use clap::{ArgGroup, Args, Subcommand};
+use meridian_base::error::{Error, Outcome, Reason};
+use meridian_client::query::VALUE_BYTES_SET_MAX;
 use meridian_env::{Clock as _, SystemClock};
 use meridian_node::config::units::duration_ms;
 use meridian_proto::v1;
@@ -147,14 +149,20 @@ impl Value {
 
 /// The bytes of a file, or of stdin when the path is `-`.
 fn read_file(path: &PathBuf) -> Result<Bytes, Failure> {
+    let most = VALUE_BYTES_SET_MAX as u64 + 1;
+    let mut bytes = Vec::new();
     let read = if path.as_os_str() == "-" {
-        let mut bytes = Vec::new();
-        io::stdin().read_to_end(&mut bytes).map(|_| bytes)
+        io::stdin().take(most).read_to_end(&mut bytes)
     } else {
-        std::fs::read(path)
+        std::fs::File::open(path).and_then(|file| file.take(most).read_to_end(&mut bytes))
     };
-    read.map(Bytes::from)
-        .map_err(|error| Failure::Other(anyhow::Error::new(error).context(format!("cannot read {}", path.display()))))
+    read.map_err(|error| anyhow::Error::new(error).context(format!("cannot read {}", path.display())))?;
+    if bytes.len() > VALUE_BYTES_SET_MAX {
+        let message = format!("the value has more than {VALUE_BYTES_SET_MAX} bytes, which no node accepts");
+        let error = Error::new(Reason::ValueTooLarge, message).with("limit", VALUE_BYTES_SET_MAX).in_field("value");
+        return Err(error.outcome(Outcome::NotApplied).into());
+    }
+    Ok(bytes.into())
 }
 
 /// Reads a time to live in milliseconds. Scripts compute what is left of a time, so it can be over: the API would take 0
