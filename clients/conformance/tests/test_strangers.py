@@ -1,5 +1,6 @@
 """A second cluster, the stranger, answers at an address that the clients know."""
 
+import itertools
 import time
 from contextlib import ExitStack, closing, contextmanager
 
@@ -8,7 +9,6 @@ import pytest
 from runner.cluster import PATIENCE, Cluster, eventually, meridian
 from runner.fixtures import connect, each
 from runner.old_node import OldNode
-from runner.program import results
 from runner.proxy import Proxy
 
 
@@ -39,12 +39,25 @@ def taken_over(cluster, stranger):
 
 def wait_for_mismatch(program, op, outcome=None, **fields):
     """No call may succeed. On a busy machine, one can end before the stranger has answered."""
+    limits = itertools.count(1500, 1500)
 
     def is_mismatch():
-        error = program.fails(op, timeoutMs=1500, **fields)
+        error = program.fails(op, timeoutMs=next(limits), **fields)
         return error.kind == "CLUSTER_MISMATCH" and outcome in (None, error.outcome)
 
     eventually(is_mismatch, f"{program.language} reports the stranger")
+
+
+def wait_until_back(programs, calls):
+    """Calls that began during a takeover succeed after it, unless the router has given up early."""
+    for program, call in zip(programs, calls, strict=True):
+        error = call.exception(2 * PATIENCE)
+        assert not error or program.has_router, error
+
+    def reads(program):
+        return not program.send("get", key="seen").exception(2 * PATIENCE)
+
+    each(programs, lambda one: eventually(lambda: reads(one), f"{one.language} is back"))
 
 
 def test_a_client_can_be_told_its_cluster(pair, running):
@@ -72,22 +85,27 @@ def test_a_client_waits_for_its_own_cluster(pair, running):
         assert program("clusterId") == cluster_id
         program("watch", name="w", prefix="seen")
         program("mirror", name="m", prefix="seen")
+        program("lease", name="lease", ttlMs=3_600_000)
         program("lock", name="l", key=f"lock/{program.language}", ttlMs=3_600_000)
+    began = time.monotonic()
     with taken_over(ours, theirs.addresses[0]):
         theirs.run("kv", "put", "seen", "theirs")
         events = [one.send("next", name="w") for one in running]
-        leases = [one.send("lease", name="lease", ttlMs=3_600_000) for one in running]
+        leases = [one.send("lease", name="later", ttlMs=3_600_000) for one in running]
         each(running, lambda one: wait_for_mismatch(one, "put", "not applied", key="stray", value=""))
         each(running, lambda one: wait_for_mismatch(one, "get", key="seen"))
-    results(leases)
+    wait_until_back(running, leases)
     version = running[0]("put", key="seen", value="ours")["version"]
     for program, waiting in zip(running, events, strict=True):
         # A watch reports an outage of 30 seconds, and then continues.
-        batch = program("next", name="w") if waiting.exception(PATIENCE) else waiting.result()
+        is_reported = waiting.exception(PATIENCE) and time.monotonic() - began >= 25
+        batch = program("next", name="w") if is_reported else waiting.result()
         assert batch["events"] == [["seen", "ours"]]
         assert program("mirrored", name="m", at=version) == [["seen", "ours"]]
         assert program("held", name="l")["held"]
         assert program("put", key="leased", value="", lease="lease")["applied"]
+        program("unlock", name="l")
+        program("revoke", name="lease")
     theirs.run("kv", "del", "seen")
     assert not theirs.run("kv", "scan")
 
@@ -103,7 +121,7 @@ def test_a_stranger_of_an_older_release_gets_no_request(tmp_path, start, stack):
         snapshots = [one.send("snapshot") for one in programs]
         each(programs, lambda one: wait_for_mismatch(one, "put", key="stray", value=""))
     assert not stranger.requests
-    results(snapshots)
+    wait_until_back(programs, snapshots)
 
 
 def test_an_older_node_tells_its_cluster(packaged, running):

@@ -155,7 +155,11 @@ impl<K: KeyType> Lock<K> {
                 }
                 Ok(Err(obstacle)) => (obstacle.error(), true),
                 // The lease tells when to give up.
-                Err(error) if error.is_retryable() || error.outcome() == Some(Outcome::Unknown) => {
+                Err(error)
+                    if error.is_retryable()
+                        || error.kind() == ErrorKind::ClusterMismatch
+                        || error.outcome() == Some(Outcome::Unknown) =>
+                {
                     attempt.may_hold |= error.outcome() == Some(Outcome::Unknown);
                     let message = format!("the lock could not be taken in time: {}", error.message());
                     (error::Error::new(Reason::DeadlineExceeded, message), false)

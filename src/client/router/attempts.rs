@@ -276,7 +276,8 @@ impl Attempts {
             (None, _) => Error::new(Reason::LeaderUnknown, "no node is known that holds this part of the keyspace"),
             (_, Some(error)) if all_lost => error.clone().with("still_possible", "EVENTUAL reads"),
             (Some(last), _) if all_lost && last.reason != Reason::NotInitialized => {
-                let reason = if last.reason == Reason::DeadlineExceeded { last.reason } else { Reason::Unreachable };
+                let is_telling = matches!(last.reason, Reason::DeadlineExceeded | Reason::ClusterMismatch);
+                let reason = if is_telling { last.reason } else { Reason::Unreachable };
                 Error::new(reason, format!("no member of the partition answered ({asked}): {}", last.message))
             }
             (Some(last), _) if matches!(last.reason, Reason::NotLeader | Reason::WrongPartition) => Error::new(

@@ -160,7 +160,14 @@ pub(super) fn outgoing(partition: PartitionId, op: &Op, tokens: Option<v1::Token
 
 /// Whether an error says that the node cannot serve anybody now, whatever the partition.
 pub(super) const fn is_contact_lost(reason: Reason) -> bool {
-    matches!(reason, Reason::Unreachable | Reason::Stopping | Reason::DeadlineExceeded | Reason::NotInitialized)
+    matches!(
+        reason,
+        Reason::Unreachable
+            | Reason::Stopping
+            | Reason::DeadlineExceeded
+            | Reason::NotInitialized
+            | Reason::ClusterMismatch
+    )
 }
 
 /// Whether a read may be answered in a weaker way after this error, or a scan may leave the partition out.

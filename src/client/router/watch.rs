@@ -421,7 +421,8 @@ impl<C: Caller> RowWatch<C> {
             return Err(Error::new(Reason::KeyspaceUnknown, "the keyspace was dropped while it was watched"));
         }
         let since = *self.failing.entry(cell).or_insert_with(Instant::now);
-        if (error.is_retryable() || error.reason == Reason::DeadlineExceeded) && since.elapsed() < FAILING_MAX {
+        let is_unreached = matches!(error.reason, Reason::DeadlineExceeded | Reason::ClusterMismatch);
+        if (error.is_retryable() || is_unreached) && since.elapsed() < FAILING_MAX {
             tracing::debug!(%error, "a partition does not answer a watcher; asking again");
             return Ok(());
         }
