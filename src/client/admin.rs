@@ -55,6 +55,18 @@ impl Admin {
         Self { deadline, ..self }
     }
 
+    /// The map of this client.
+    #[doc(hidden)]
+    pub fn map(&self) -> std::sync::Arc<meridian_placement::Map> {
+        self.client.router().caller().routing().map()
+    }
+
+    /// Connects to one node, for calls that no other node can answer.
+    #[doc(hidden)]
+    pub async fn connect_to(&self, address: &str) -> Result<super::channel::Channel, error::Error> {
+        self.client.remote().connector.connect_within(address, super::channel::ConnectLimit::LONGEST).await
+    }
+
     /// Forms the cluster. If there is one already, returns that.
     ///
     /// `replicas` is the number of replicas for keyspaces that do not set their own; 0 means 3.

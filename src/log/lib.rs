@@ -12,6 +12,7 @@
 //! | [`memory`] | the log in memory, also as the simulated disk of tests |
 //! | [`snapshots`] | the snapshots, on disk and in memory |
 //! | [`reserve`] | holds room for the time when the disk is full |
+//! | [`inventory`] | notices files that were removed while the node runs |
 //! | `waits` | tells a disk that hangs from a slow one |
 //! | `pacing` | makes background writes pause, so that the log has the disk for most of the time |
 //!
@@ -19,10 +20,12 @@
 //! * changes take effect in the order in which they are submitted; the callback of a change runs once the change and
 //!   all before it are durable;
 //! * after a failed write or sync no change is acknowledged any more (in production the process ends);
+//! * after the loss of a file no change is acknowledged either, but the process goes on, because it still has the rows;
 //! * the entries of a replica are contiguous after recovery: there is no gap between the purge point and the last
 //!   entry.
 
 mod extent;
+pub mod inventory;
 pub mod memory;
 mod pacing;
 pub mod reserve;

@@ -177,6 +177,11 @@ define_settings! {
         #[setting("tls.name", flag = "tls-name", value = "NAME")]
         tls_name: String = tls::NODE_NAME.to_owned(),
 
+        /// Lets certificates count as nodes that match `tls.name` only by a wildcard. Needed only on a node that never had
+        /// such a certificate, while other nodes have one.
+        #[setting("tls.accept_wildcards")]
+        tls_accept_wildcards: bool = false,
+
         /// Further host names under which browsers reach the web console of this node, for example through a proxy. It
         /// always answers to `localhost`, loopback addresses and the host of `advertise`.
         #[setting("console.hosts")]

@@ -1,18 +1,20 @@
-//! Watches the disk of this node: how long the log waits for it, and how much room is left.
+//! Watches the disk of this node: how long the log waits for it, how much room is left, and whether the files are there.
 
 mod budget;
 mod full_members;
+mod measure;
 
 pub use budget::{DiskBudget, Measured};
 pub(super) use full_members::FullMembers;
 
-use super::{Node, Partition, parts::Disk};
+use super::{Node, Partition, identity::LOCK_FILE, parts::Disk};
 use budget::ReplicaSize;
+use measure::FileSystem;
 use meridian_base::plant::{Bug, planted};
-use meridian_log::{reserve::RESERVE_FILE, segments::SPARE_FILE, snapshots::UNFINISHED};
+use meridian_placement::diagnosis::HostFault;
 use meridian_raft::Room;
 use meridian_telemetry as telemetry;
-use std::{fs, io, sync::Weak, time::Duration};
+use std::{io, sync::Weak, time::Duration};
 use tokio::time::{Instant, sleep};
 
 /// The node looks again before writes at this rate could have filled the disk.
@@ -34,6 +36,8 @@ const STEADILY_SLOW: (u64, Duration) = (8, Duration::from_millis(200));
 const SLOW_FOR: Duration = Duration::from_secs(20);
 /// The disk is almost full if less than this part of it is free.
 const LEFT_PERCENT_MIN: u64 = 10;
+/// A check that fails is reported when it has failed this often in a row.
+const FAILURES_MIN: u64 = 3;
 
 /// Whether syncs are slow.
 #[derive(Default)]
@@ -62,6 +66,7 @@ impl Slowness {
 pub(super) async fn run(node: Weak<Node>, disk: Disk) {
     let (mut slowness, mut slow, mut syncs_at) = (Slowness::default(), None, Instant::now());
     let mut room = Room::Enough;
+    let mut failures = 0;
     loop {
         if syncs_at.elapsed() >= SYNCS_EVERY {
             syncs_at = Instant::now();
@@ -71,23 +76,47 @@ pub(super) async fn run(node: Weak<Node>, disk: Disk) {
             }
         }
         let measuring = disk.clone();
-        let found = tokio::task::spawn_blocking(move || measure(&measuring)).await;
+        let found = tokio::task::spawn_blocking(move || examine(&measuring)).await;
+        let (systems, checked) = found.unwrap_or_else(|error| (Vec::new(), Err(error.into())));
         let Some(this) = node.upgrade() else { return };
+        failures = if checked.is_err() { failures + 1 } else { 0 };
+        let failure = checked.err().filter(|_| failures >= FAILURES_MIN).map(|error| error.to_string());
+        this.set_host_fault(HostFault::DiskUnchecked, failure.as_deref());
         this.conditions.update(|own| own.slow_sync_ms = slow);
         let mut pause = LOOK_EVERY_MAX;
-        if let Ok(Ok((found, free_percent))) = found {
-            let (budget, replicas) = (limit_disk(&this, &found, disk.bytes_max), this.partitions().len());
+        if let Some(fullest) = systems.iter().min_by_key(|system| system.free_percent()) {
+            metrics::gauge!(telemetry::DISK_FREE_BYTES).set(fullest.found.free.min(fullest.size) as f64);
+            metrics::gauge!(telemetry::DISK_SIZE_BYTES).set(fullest.size as f64);
+            let others: Vec<Measured> = systems[1..].iter().map(|system| system.found).collect();
+            let budget = limit_disks(&this, &systems[0].found, &others, disk.bytes_max);
+            let replicas = this.partitions().len();
             let left = budget.limit.saturating_sub(budget.used);
-            let left_percent = free_percent.min(left.saturating_mul(100) / budget.limit);
+            let left_percent = fullest.free_percent().min(left.saturating_mul(100) / budget.limit);
             this.conditions
                 .update(|own| own.disk_left_percent = (left_percent < LEFT_PERCENT_MIN).then_some(left_percent as u32));
             report(std::mem::replace(&mut room, budget.room), &budget);
+            let left = systems.iter().map(|system| system.found.free).fold(left, u64::min);
             let until_full = if disk.control.is_some() { 0.0 } else { left as f64 / FILLED_BYTES_PER_S };
             let least = LOOK_EVERY_MIN.max(LOOK_PER_REPLICA * replicas as u32);
             pause = Duration::from_secs_f64(until_full).min(LOOK_EVERY_MAX).max(least);
         }
         drop(this);
         sleep(pause).await;
+    }
+}
+
+/// Checks the files, and measures the file systems. Also returns the first check that could not be made.
+fn examine(disk: &Disk) -> (Vec<FileSystem>, io::Result<()>) {
+    let checked = disk.inventory.check();
+    if disk.inventory.loss().is_some() {
+        return (Vec::new(), Ok(()));
+    }
+    let [top, ..] = &disk.folders;
+    let unlocked = || io::Error::other("LOCK is missing, so another process may use it; restart the node");
+    let locked = top.path.join(LOCK_FILE).exists().then_some(()).ok_or_else(unlocked);
+    match measure::all(disk) {
+        Ok(systems) => (systems, checked.and(locked)),
+        Err(error) => (Vec::new(), Err(error)),
     }
 }
 
@@ -107,6 +136,13 @@ fn report(before: Room, &DiskBudget { used, limit, room }: &DiskBudget) {
 /// Acts on what was found on the disk: shortens the history, lets logs shrink, and refuses writes, as far as needed.
 /// `bytes_max` is the setting `disk.bytes_max`.
 pub fn limit_disk(node: &Node, found: &Measured, bytes_max: Option<u64>) -> DiskBudget {
+    limit_disks(node, found, &[], bytes_max)
+}
+
+/// As [`limit_disk`], for a node that also has files on `others` than the file system of its snapshots.
+fn limit_disks(node: &Node, found: &Measured, others: &[Measured], bytes_max: Option<u64>) -> DiskBudget {
+    // The setting limits all files together.
+    let found = &Measured { kept: found.kept + others.iter().map(|other| other.kept).sum::<u64>(), ..*found };
     let partitions = node.partitions();
     let sizes: Vec<ReplicaSize> = partitions.iter().map(|partition| size_of(partition)).collect();
     let budget_with = |history_max: u64| {
@@ -126,6 +162,7 @@ pub fn limit_disk(node: &Node, found: &Measured, bytes_max: Option<u64>) -> Disk
         });
         budget = budget_with(most);
     }
+    let budget = budget.or_tighter(others);
     node.admission.set_disk(budget.used, budget.limit);
     node.replicas.raft.set_room(budget.room);
     budget
@@ -138,35 +175,6 @@ fn size_of(partition: &Partition) -> ReplicaSize {
         let rows = store.bytes() + store.rows() * SNAPSHOT_ROW_BYTES + store.session_bytes();
         ReplicaSize { stored, rows, history: store.history_bytes() }
     })
-}
-
-/// Measures the files of the node and the disk, and maintains the reserve. Also returns the free percent of the disk.
-fn measure(disk: &Disk) -> io::Result<(Measured, u64)> {
-    let (dir, mut found) = (disk.reserve.dir(), Measured::default());
-    for folder in [dir.to_owned(), dir.join("log"), dir.join("snapshots")] {
-        for file in fs::read_dir(folder)?.flatten() {
-            // A file may be removed meanwhile.
-            let bytes = file.metadata().ok().filter(fs::Metadata::is_file).map_or(0, |file| file.len());
-            *match file.file_name().to_string_lossy() {
-                name if name.starts_with(SPARE_FILE) => &mut found.spare,
-                name if name.starts_with(RESERVE_FILE) || name.ends_with(UNFINISHED) => &mut found.others,
-                _ => &mut found.kept,
-            } += bytes;
-        }
-    }
-    let room = rustix::fs::statvfs(dir)?;
-    // As `df` does. The whole file system can be larger than what this user may fill.
-    let used = room.f_blocks.saturating_sub(room.f_bfree);
-    let [free, size] = [room.f_bavail, used + room.f_bavail].map(|blocks| blocks.saturating_mul(room.f_frsize));
-    let is_simulated_full =
-        disk.control.as_ref().is_some_and(|control| control.disk() == meridian_faults::Disk::NearlyFull);
-    found.free = if is_simulated_full { 0 } else { free };
-    found.reserve = disk.reserve.maintain(found.kept)?;
-    metrics::gauge!(telemetry::DISK_FREE_BYTES).set(found.free as f64);
-    metrics::gauge!(telemetry::DISK_SIZE_BYTES).set(size as f64);
-    // A file system that tells no size has no known limit.
-    let unknown = (Measured { free: u64::MAX / 256, ..found }, 100);
-    Ok(found.free.saturating_mul(100).checked_div(size).map_or(unknown, |percent| (found, percent)))
 }
 
 #[cfg(test)]

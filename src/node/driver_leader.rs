@@ -152,9 +152,10 @@ impl Leader {
         let nodes: Vec<NodeId> = map.nodes().keys().copied().collect();
         let now = Instant::now();
         let led_for = now.duration_since(*self.began.get_or_insert(now));
-        self.alive_since.retain(|id, _| node.liveness.absence(*id).is_none());
+        let absence = |id| node.conditions.without_files_for(id).max(node.liveness.absence(id));
+        self.alive_since.retain(|id, _| absence(*id).is_none());
         let mut health = |id: NodeId| {
-            if let Some(silence) = node.liveness.absence(id) {
+            if let Some(silence) = absence(id) {
                 if silence.min(led_for) >= node.planner.down_after {
                     return Health::Down;
                 }

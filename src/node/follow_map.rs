@@ -146,7 +146,8 @@ pub(super) async fn run(node: Weak<Node>, mut map: Arc<Map>) {
 
 /// Saves the map and makes the replicas on this node match it. False if something must be tried again.
 async fn follow(node: &Arc<Node>, map: &Arc<Map>) -> bool {
-    if map.version() == 0 || node.is_stopping() {
+    // Without its files, a replica that is opened again would lose the rows in its memory.
+    if map.version() == 0 || node.is_stopping() || node.lost_files().is_some() {
         return true;
     }
     if let Err(error) = node.saved_map.update(node.id(), map).await {

@@ -96,11 +96,14 @@ pub fn check_progress(node: &Node) -> Result<(), String> {
     node.stuck.lock().first().map_or(Ok(()), |id| Err(format!("the replica of {id} makes no progress")))
 }
 
-/// Checks that the disk of this node has not hung for ten seconds.
+/// Checks that the disk of this node has not hung for ten seconds, and has lost no file.
 ///
 /// # Errors
-/// Says for how long it has.
+/// Says what is wrong.
 pub fn check_disk(node: &Node) -> Result<(), String> {
+    if let Some(loss) = node.lost_files() {
+        return Err(format!("this node has lost files: {loss}; run `meridian cluster doctor` before you stop it"));
+    }
     let Some(time) = node.liveness.disk_hung_for().filter(|time| *time >= UNREADY_AFTER) else { return Ok(()) };
     Err(format!("the disk of this node hangs: a sync has not returned for {} s", time.as_secs()))
 }

@@ -17,14 +17,14 @@
 //! * a file is replaced as a whole: temporary file, fsync, rename, fsync of the directory.
 
 use meridian_base::key::NodeId;
-use meridian_log::reserve::Reserve;
+use meridian_log::{inventory::Inventory, reserve::Reserve};
 use meridian_transport::starts::Start;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{
     collections::BTreeMap,
     fs::{self, File},
     io,
-    os::unix::fs::{DirBuilderExt as _, PermissionsExt as _},
+    os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -32,12 +32,14 @@ use std::{
 /// Version of `identity.json`.
 const FORMAT: u32 = 1;
 const IDENTITY_FILE: &str = "identity.json";
-const LOCK_FILE: &str = "LOCK";
+pub(crate) const LOCK_FILE: &str = "LOCK";
 const MAP_FILE: &str = "map.bin";
 /// The latest start of this node. The first release ignores this file and `starts-seen.json`.
 const START_FILE: &str = "start.json";
 /// The latest start of every other node.
 const SEEN_FILE: &str = "starts-seen.json";
+/// The small files without which the node cannot start again as itself.
+const NEEDED_FILES: [&str; 3] = [IDENTITY_FILE, START_FILE, MAP_FILE];
 
 /// Why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -97,11 +99,31 @@ impl Identity {
     }
 }
 
+/// A folder with files of a node.
+#[derive(Clone, Debug)]
+pub struct Folder {
+    /// Its path.
+    pub path: PathBuf,
+    /// The room for the time when its disk is full. Folders on one file system share it.
+    pub reserve: Arc<Reserve>,
+}
+
+impl Folder {
+    fn at(path: PathBuf, others: &[&Self]) -> Self {
+        let device = |path: &Path| fs::metadata(path).ok().map(|found| found.dev());
+        // A folder that does not exist yet is created in the first of the others.
+        let beside = others.iter().find(|other| device(&path).is_none_or(|own| device(&other.path) == Some(own)));
+        let reserve = beside.map_or_else(|| Arc::new(Reserve::open(&path)), |other| Arc::clone(&other.reserve));
+        Self { path, reserve }
+    }
+}
+
 /// A locked data directory.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
-    reserve: Arc<Reserve>,
+    folders: [Folder; 3],
+    inventory: Arc<Inventory>,
     _lock: File,
 }
 
@@ -134,7 +156,16 @@ impl DataDir {
 
     fn lock(path: &Path, lock: File) -> Result<Self, DataDirError> {
         match lock.try_lock() {
-            Ok(()) => Ok(Self { path: path.to_owned(), reserve: Arc::new(Reserve::open(path)), _lock: lock }),
+            Ok(()) => {
+                let top = Folder::at(path.to_owned(), &[]);
+                let log = Folder::at(path.join("log"), &[&top]);
+                let snapshots = Folder::at(path.join("snapshots"), &[&top, &log]);
+                let inventory = Arc::new(Inventory::of(path));
+                for file in NEEDED_FILES.map(|name| path.join(name)).iter().filter(|file| file.exists()) {
+                    inventory.add(file, 1);
+                }
+                Ok(Self { path: path.to_owned(), folders: [top, log, snapshots], inventory, _lock: lock })
+            }
             Err(fs::TryLockError::WouldBlock) => Err(DataDirError::InUse(path.to_owned())),
             Err(fs::TryLockError::Error(source)) => Err(DataDirError::Io { path: path.join(LOCK_FILE), source }),
         }
@@ -146,10 +177,16 @@ impl DataDir {
         &self.path
     }
 
-    /// The room that the directory holds for the time when the disk is full.
+    /// The directory itself, `log/` and `snapshots/`. Each may be on a file system of its own.
     #[must_use]
-    pub const fn reserve(&self) -> &Arc<Reserve> {
-        &self.reserve
+    pub const fn folders(&self) -> &[Folder; 3] {
+        &self.folders
+    }
+
+    /// The files that the node needs.
+    #[must_use]
+    pub const fn inventory(&self) -> &Arc<Inventory> {
+        &self.inventory
     }
 
     /// The path of a file or folder in the directory.
@@ -234,7 +271,12 @@ impl DataDir {
 
     fn replace(&self, name: &str, bytes: &[u8]) -> Result<(), DataDirError> {
         let path = self.join(name);
-        self.reserve.replace_file(&path, bytes).map_err(io_at(&path))
+        let [top, ..] = &self.folders;
+        top.reserve.replace_file(&path, bytes).map_err(io_at(&path))?;
+        if NEEDED_FILES.contains(&name) {
+            self.inventory.add(&path, 1);
+        }
+        Ok(())
     }
 }
 

@@ -8,6 +8,7 @@ use super::{
     cpu::CpuUsage,
     driver_client::DriverClient,
     elections::Elections,
+    identity::Folder,
     limits::full::Full,
     limits::{
         admission::{Admission, Budgets},
@@ -30,7 +31,7 @@ use meridian_client::routing::Routing;
 use meridian_env::Clock;
 use meridian_faults::Control;
 use meridian_log::Recovered;
-use meridian_log::{reserve::Reserve, segments::SyncTimes};
+use meridian_log::{inventory::Inventory, segments::SyncTimes};
 use meridian_placement::{Map, ring::SMALL_CLUSTER_MAX};
 use meridian_raft::{Group, RaftHub};
 use meridian_transport::endpoint::Endpoint;
@@ -132,12 +133,13 @@ pub struct Node {
     pub(super) stopping: AtomicBool,
     pub(super) time: Arc<NodeTime>,
     driver: Arc<DriverClient>,
+    inventory: Option<Arc<Inventory>>,
 }
 
 impl Node {
     /// Puts the parts together. Starts only the proposer: see [`Node::start`].
     pub(super) fn assemble(parts: Parts) -> Self {
-        let Parts { clock, endpoint, raft, recovered, map, save_map, budgets, busy_cores, planner, scale, disk: _ } =
+        let Parts { clock, endpoint, raft, recovered, map, save_map, budgets, busy_cores, planner, scale, disk } =
             parts;
         let (follow_map, reconcile) = <(Arc<Notify>, Arc<Notify>)>::default();
         let liveness = Liveness::new(Arc::clone(&endpoint));
@@ -185,6 +187,7 @@ impl Node {
             stopping: AtomicBool::new(false),
             time,
             driver: Arc::new(driver),
+            inventory: disk.map(|disk| disk.inventory),
         }
     }
 
@@ -224,6 +227,12 @@ impl Node {
         }
         let others = map.nodes().values().filter(|other| other.id != self.id() && self.liveness.listens(other));
         others.map(|other| other.id).collect()
+    }
+
+    /// Which file this node has lost, if any. It then behaves as if its disk hung, but keeps running.
+    #[must_use]
+    pub fn lost_files(&self) -> Option<&str> {
+        self.inventory.as_ref()?.loss()
     }
 
     /// What is full on this node.
@@ -430,8 +439,10 @@ impl std::fmt::Debug for Node {
 pub struct Disk {
     /// How long the log waits for it.
     pub syncs: Arc<SyncTimes>,
-    /// The reserve in the data directory.
-    pub reserve: Arc<Reserve>,
+    /// See [`DataDir::folders`](crate::identity::DataDir::folders).
+    pub folders: [Folder; 3],
+    /// The files that the node needs.
+    pub inventory: Arc<Inventory>,
     /// The setting `disk.bytes_max`.
     pub bytes_max: Option<u64>,
     /// Lets a drill pretend that it is full.

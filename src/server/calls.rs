@@ -12,6 +12,7 @@ use super::{
     access::{Origin, needs},
     internode,
     port::{
+        guests,
         kv_methods::{self, Method},
         listen::{Caller, Connection, Opened},
         newcomers::Expired,
@@ -90,7 +91,7 @@ async fn serve_connection(
 ) {
     let lifecycle = kv.0.lifecycle.clone();
     let open = lifecycle.open();
-    let (from, newcomer) = (connection.peer(), kv.0.newcomers.admit());
+    let (from, newcomer) = (connection.peer(), connection.admit(&kv.0.newcomers));
     let opened = tokio::select! {
         biased;
         opened = Box::pin(connection.open(&kv.0.security, Arc::clone(&newcomer))) => opened,
@@ -167,6 +168,11 @@ async fn answer(
     }
     if let Some(unknown) = needs::unknown_method(&head) {
         return Ok(unknown.into_http());
+    }
+    if origin.newcomer.is_guest
+        && let Err(error) = Box::pin(guests::admit_call(&origin.newcomer, origin.from, head.uri.path())).await
+    {
+        return Ok(kv_methods::refused(head.uri.path(), error).into_http());
     }
     let cluster = head.headers.remove(CLUSTER_HEADER);
     let is_meant = cluster.as_ref().map_or(Ok(()), |id| kv.0.check_cluster(id.to_str().unwrap_or_default()));

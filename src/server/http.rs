@@ -9,7 +9,7 @@
 use super::{
     Process,
     console::{Console, Reach},
-    port::accept::Acceptor,
+    port::{accept::Acceptor, refusals},
 };
 use axum::{
     Extension, Router,
@@ -45,10 +45,19 @@ pub(crate) async fn serve(listener: TcpListener, process: Arc<Process>, console:
         .with_state(Arc::clone(&process))
         .fallback(pages)
         .with_state(console);
-    let mut acceptor = Acceptor::for_operators(listener);
+    let acceptor = Acceptor::new(listener);
     loop {
-        let (stream, _from) = acceptor.accept().await;
-        env::spawn(serve_connection(stream, app.clone(), Arc::clone(&process)));
+        let (stream, guests_max) = acceptor.accept().await;
+        let guest = guests_max.map(|places| process.newcomers.admit_guest(places));
+        let served = serve_connection(stream, app.clone(), Arc::clone(&process));
+        env::spawn(async move {
+            let Some(guest) = guest else { return served.await };
+            guest.limit_stay();
+            tokio::select! {
+                () = served => {}
+                _ = guest.expired() => {}
+            }
+        });
     }
 }
 
@@ -82,11 +91,12 @@ async fn open(stream: TcpStream, process: &Process) -> Option<(tls::Stream, Reac
     if !is_encrypted {
         return Some((tls::Stream::Plain(stream), reach));
     }
-    let accepted = timeout(HEAD_MAX, process.security.certificates()?.accept_web(stream)).await.ok()?;
-    accepted
-        .inspect_err(|error| tracing::debug!(%error, "an encrypted HTTP connection was refused"))
-        .ok()
-        .map(|s| (s, reach))
+    let Some(certificates) = process.security.certificates() else {
+        refusals::no_certificate(from);
+        return None;
+    };
+    let accepted = timeout(HEAD_MAX, certificates.accept_web(stream)).await.ok()?;
+    accepted.inspect_err(|error| refusals::handshake(from, error)).ok().map(|s| (s, reach))
 }
 
 /// Counts the samples of histograms regularly, until the task is aborted.

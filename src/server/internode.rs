@@ -1,14 +1,14 @@
 //! Answers other nodes: the internal gRPC service, and the connections that carry frames.
 
 use super::{
-    Process,
+    Process, from_memory,
     port::{methods::methods, newcomers::Newcomer},
     respond,
 };
 use meridian_base::{
     error::{Error, Reason},
     feature::Level,
-    key::NodeId,
+    key::{NodeId, PartitionId},
 };
 use meridian_node::{Node, Partition};
 use meridian_placement::{Refusal, RegisterNode};
@@ -143,6 +143,21 @@ impl InternodeService {
         Ok(Response::new(pb::DigestsReply { replicas }))
     }
 
+    async fn list_replicas(
+        &self,
+        _request: Request<pb::ListReplicasRequest>,
+    ) -> Result<Response<pb::ListReplicasReply>, Status> {
+        respond(self.0.running().map(|running| from_memory::list(running.responder.node())))
+    }
+
+    async fn copy_replica(
+        &self,
+        request: Request<pb::CopyReplicaRequest>,
+    ) -> Result<Response<from_memory::Chunks>, Status> {
+        let running = self.0.running().map_err(|error| status_of(&error))?;
+        respond(from_memory::chunks(running.responder.node(), PartitionId(request.get_ref().partition)).await)
+    }
+
     async fn plain_clients(
         &self,
         _request: Request<pb::PlainClientsRequest>,
@@ -153,11 +168,15 @@ impl InternodeService {
 }
 
 impl Internode for InternodeService {
+    type CopyReplicaStream = from_memory::Chunks;
+
     methods! { InternodeService:
         join(pb::JoinRequest) -> pb::JoinReply,
         resume(pb::ResumeRequest) -> pb::ResumeReply,
         reserve(pb::ReserveRequest) -> pb::ReserveReply,
         digests(pb::DigestsRequest) -> pb::DigestsReply,
+        list_replicas(pb::ListReplicasRequest) -> pb::ListReplicasReply,
+        copy_replica(pb::CopyReplicaRequest) -> from_memory::Chunks,
         plain_clients(pb::PlainClientsRequest) -> pb::PlainClientsReply,
     }
 }

@@ -15,6 +15,7 @@
 //! | continuing from one node; reading the directories of stopped nodes | `cluster_recovery`, [`stopped`] |
 //! | the `Topology` service | `topology` |
 //! | certificates; who sends a request, and whether they may | `access` |
+//! | the checks of the surroundings; saving rows after files are lost | `host`, `from_memory` |
 //! | health checks and metrics | `health`, `http` |
 //! | etcd's API | `etcd_port` |
 //! | the web console | `console` |
@@ -36,7 +37,9 @@ pub mod dev;
 mod dropped;
 mod etcd_port;
 mod forming;
+mod from_memory;
 mod health;
+mod host;
 mod http;
 mod internode;
 mod port;
@@ -50,6 +53,7 @@ pub mod stopped;
 mod topology;
 
 pub use console::calls::etcd_store_json;
+pub use host::memory::warning as memory_warning;
 pub use meridian_kv::etcd_key_value;
 pub use meridian_placement::{ETCD_KEYSPACE, etcd_keyspace, etcd_store_name, is_etcd_store};
 pub use meridian_service::etcd::{Etcd, WatchOptions};
@@ -394,7 +398,7 @@ async fn serve(handle: ServerHandle, socket: TcpSocket, etcd: Vec<TcpSocket>) ->
                     env::spawn(etcd_port::serve(Arc::clone(process), listener, port.clone(), switch.clone()));
                 }
                 env::spawn(forming::join::run(Arc::clone(process)));
-                env::spawn(access::encryption::follow_files(Arc::clone(&process.security)));
+                env::spawn(host::run(Arc::clone(process)));
             });
         }
         // `ServerHandle::failed` reports this, as it does when the cluster refuses the node later.
@@ -457,5 +461,5 @@ async fn serve_grpc(process: Arc<Process>, listener: TcpListener, switch: KillSw
         .add_service(v1::topology_server::TopologyServer::new(topology::TopologyService(Arc::clone(&process))))
         .add_service(v1::admin_server::AdminServer::new(admin::AdminService(Arc::clone(&process))))
         .add_service(InternodeServer::new(internode::InternodeService(Arc::clone(&process))));
-    calls::serve(port::listen::incoming(listener, switch), kv, routes.prepare()).await;
+    calls::serve(port::listen::incoming(port::accept::Acceptor::new(listener), switch), kv, routes.prepare()).await;
 }

@@ -44,21 +44,23 @@ impl StoppedRows {
         Box::pin(async move {
             let dirs: Result<Vec<_>, _> = paths.iter().map(|path| DataDir::open_existing(path)).collect();
             let dirs = dirs.map_err(|error| Error::field("data", error.to_string()))?;
-            let Stopped { map, mut pieces, gaps, faults, .. } = Stopped::read(&Vec::from_iter(&dirs)).await?;
-            kv::end_transactions(
-                &mut pieces.iter_mut().map(|piece| (piece.keyspace, &mut piece.store)).collect::<Vec<_>>(),
-            );
-            let at = pieces.iter().map(|piece| piece.store.last_version()).max().filter(|at| *at > 0);
-            let empty =
-                |layout| kv::Store::new(kv::StoreConfig { layout, span: Span::all(), limits: Default::default() });
-            let mut stores: BTreeMap<_, _> =
-                map.keyspaces().values().map(|found| (found.id, empty(found.layout))).collect();
-            for piece in pieces {
-                let before = stores.remove(&piece.keyspace).expect("each piece belongs to a keyspace of the map");
-                stores.insert(piece.keyspace, before.with_rows_of(piece.store));
-            }
-            Ok(Self { map, stores, gaps, faults, at: at.unwrap_or_else(|| version_at(SystemClock.wall_ms())) })
+            Stopped::read(&Vec::from_iter(&dirs)).await.map(Self::of)
         })
+    }
+
+    pub(super) fn of(Stopped { map, mut pieces, gaps, faults, .. }: Stopped) -> Self {
+        kv::end_transactions(
+            &mut pieces.iter_mut().map(|piece| (piece.keyspace, &mut piece.store)).collect::<Vec<_>>(),
+        );
+        let at = pieces.iter().map(|piece| piece.store.last_version()).max().filter(|at| *at > 0);
+        let empty = |layout| kv::Store::new(kv::StoreConfig { layout, span: Span::all(), limits: Default::default() });
+        let mut stores: BTreeMap<_, _> =
+            map.keyspaces().values().map(|found| (found.id, empty(found.layout))).collect();
+        for piece in pieces {
+            let before = stores.remove(&piece.keyspace).expect("each piece belongs to a keyspace of the map");
+            stores.insert(piece.keyspace, before.with_rows_of(piece.store));
+        }
+        Self { map, stores, gaps, faults, at: at.unwrap_or_else(|| version_at(SystemClock.wall_ms())) }
     }
 
     /// The newest map in the directories.

@@ -208,7 +208,7 @@ pub(super) fn pong(node: &Node, id: PartitionId) -> Error {
 
 /// The error of a replica that gets no entries, because the disk of its node is full or hangs.
 pub(super) fn left_behind(node: &Node, id: PartitionId) -> Error {
-    let fault = if node.liveness().disk_hung_for().is_some() { "hangs" } else { "is full" };
+    let fault = if node.liveness().disk_hung_for().is_some() { "hangs or has lost files" } else { "is full" };
     let message = format!("partition {id} goes on without {}, whose disk {fault}; ask another replica", node.id());
     Error::new(Reason::NotLeader, message).hint(node.hint(id))
 }

@@ -108,8 +108,16 @@ pub const RAFT_SNAPSHOTS_INSTALLED_TOTAL: &str = "meridian_raft_snapshots_instal
 pub const SNAPSHOT_INSTALLED: &str = "a snapshot of the leader's is in force";
 /// Largest number of log entries that a replica is behind, over all groups whose leader is on this node.
 pub const RAFT_LOG_LAG_ENTRIES: &str = "meridian_raft_log_lag_entries";
-/// Time until the certificate of this node expires; negative afterwards. Only nodes with `tls.dir` have it.
+/// Time until the certificate of this node or its CA expires; negative afterwards. Only nodes with `tls.dir` have it.
 pub const CERTIFICATE_EXPIRES_SECONDS: &str = "meridian_certificate_expires_seconds";
+/// 1 while this node has a fault in its surroundings, by kind. docs/operate/host-checks.md lists the kinds.
+pub const HOST_FAULT: &str = "meridian_host_fault";
+/// File descriptors in use.
+pub const OPEN_FILES: &str = "meridian_open_files";
+/// Most file descriptors that the system allows.
+pub const OPEN_FILES_LIMIT: &str = "meridian_open_files_limit";
+/// Connections that were refused, by kind: `handshake`, `plain` or `descriptors`.
+pub const CONNECTIONS_REFUSED_TOTAL: &str = "meridian_connections_refused_total";
 /// Requests without a token.
 pub const REQUESTS_ANONYMOUS_TOTAL: &str = "meridian_requests_anonymous_total";
 /// 1 if strangers can use the cluster, else 0. Label `by`: `plain` (it accepts plain connections), `anonymous` (it
@@ -189,7 +197,11 @@ fn describe() {
     describe_gauge!(DISK_FREE_BYTES, "Free space on the disk with the data.");
     describe_gauge!(DISK_SIZE_BYTES, "Size of the disk with the data.");
     describe_gauge!(RAFT_LOG_LAG_ENTRIES, "Largest number of entries that a replica is behind a leader on this node.");
-    describe_gauge!(CERTIFICATE_EXPIRES_SECONDS, "Time until the certificate of this node expires.");
+    describe_gauge!(CERTIFICATE_EXPIRES_SECONDS, "Time until the certificate of this node or its CA expires.");
+    describe_gauge!(HOST_FAULT, "1 while this node has a fault in its surroundings, by kind.");
+    describe_gauge!(OPEN_FILES, "File descriptors in use.");
+    describe_gauge!(OPEN_FILES_LIMIT, "Most file descriptors that the system allows.");
+    describe_counter!(CONNECTIONS_REFUSED_TOTAL, "Connections that were refused, by kind.");
     describe_counter!(REQUESTS_ANONYMOUS_TOTAL, "Requests without a token.");
     describe_gauge!(CLUSTER_OPEN, "1 if plain connections or requests without a token are accepted.");
     describe_counter!(LOG_LINES_LOST_TOTAL, "Log lines that could not be written to standard error.");

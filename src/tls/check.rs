@@ -2,11 +2,14 @@
 //!
 //! The other end is a node if it shows a certificate that a trusted CA has issued for the name of nodes. Both ends of a
 //! connection use this check.
+//!
+//! For nodes, a wildcard does not stand for that name, because a company's CA also issues wildcards to web servers. Clients
+//! accept one, as every TLS library does: they cannot know whether the nodes have one.
 
 use super::Names;
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering};
 use tokio_rustls::rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore, SignatureScheme,
     client::{
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
         verify_server_cert_signed_by_trust_anchor, verify_server_name,
@@ -50,31 +53,31 @@ impl NodeCheck {
     /// Checks whether the chain can be used by both ends at this moment.
     pub(super) fn check_own(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Result<(), Error> {
         let (first, others) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
-        self.verify_server_cert(first, others, &self.names.node, &[], now)?;
-        self.verify_client_cert(first, others, now).map(|_valid| ())
-    }
-
-    /// The last moment at which the chain is valid.
-    pub(super) fn valid_until(&self, chain: &[CertificateDer<'_>]) -> Option<UnixTime> {
-        /// The end of the year 9999, the latest moment that a certificate can name.
-        const FAR_S: u64 = 253_402_300_799;
-        let mut time = UnixTime::since_unix_epoch(std::time::Duration::from_secs(FAR_S));
-        // rustls tells the end of a certificate only in the error for a later time. Each certificate of the chain may
-        // end earlier than those before it.
-        for _ in 0..=chain.len() {
-            match self.check_own(chain, time) {
-                Ok(()) => return Some(time),
-                Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) => time = not_after,
-                Err(_) => return None,
-            }
-        }
-        None
+        check_node((first, others), &self.names.node, now, &self.names, &self.roots, &self.provider)?;
+        self.callers.verify_client_cert(first, others, now).map(|_valid| ())
     }
 }
 
-/// Whether a certificate that was checked already is that of a node.
-pub(super) fn has_name(certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> bool {
-    ParsedCertificate::try_from(certificate).and_then(|parsed| verify_server_name(&parsed, name)).is_ok()
+/// What is wrong with a certificate that has the name of nodes only by a wildcard.
+#[derive(Debug, thiserror::Error)]
+#[error("matches the name {0} only by a wildcard, and a node certificate must have this exact name")]
+struct OnlyWildcard(String);
+
+/// Checks that a certificate has the name of nodes.
+pub(super) fn check_name(certificate: &CertificateDer<'_>, names: &Names) -> Result<(), Error> {
+    verify_server_name(&ParsedCertificate::try_from(certificate)?, &names.node)?;
+    if names.accepts_wildcards.load(Ordering::Acquire) || !needs_wildcard(certificate, &names.node) {
+        return Ok(());
+    }
+    let fault = OnlyWildcard(names.node.to_str().into_owned());
+    Err(CertificateError::Other(OtherError(Arc::new(fault))).into())
+}
+
+/// Whether a certificate that is valid for a name lacks this exact name.
+pub(super) fn needs_wildcard(certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> bool {
+    let ServerName::DnsName(name) = name else { return false };
+    let is_exact = |shown: &str| shown.eq_ignore_ascii_case(name.as_ref().trim_end_matches('.'));
+    !webpki::EndEntityCert::try_from(certificate).is_ok_and(|parsed| parsed.valid_dns_names().any(is_exact))
 }
 
 /// Checks a certificate that the accepting end shows, together with the certificates that follow it. The CA must be among
@@ -107,6 +110,9 @@ impl ServerCertVerifier for NodeCheck {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         check_node((end_entity, intermediates), host, now, &self.names, &self.roots, &self.provider)?;
+        if !self.names.or_host {
+            check_name(end_entity, &self.names)?;
+        }
         Ok(ServerCertVerified::assertion())
     }
 
@@ -150,7 +156,7 @@ impl ClientCertVerifier for NodeCheck {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let verified = self.callers.verify_client_cert(end_entity, intermediates, now)?;
-        verify_server_name(&ParsedCertificate::try_from(end_entity)?, &self.names.node)?;
+        check_name(end_entity, &self.names)?;
         Ok(verified)
     }
 
@@ -193,7 +199,26 @@ pub(super) fn fault(error: &Error, name: &ServerName<'_>) -> String {
         E::UnsupportedSignatureAlgorithmContext { .. } | E::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
             format!("was signed with a kind of key that cannot be checked: the key of the CA must be {CA_KEYS}")
         }
-        E::Other(fault) => fault.0.to_string(),
+        E::Other(fault) => fault.0.downcast_ref().map_or_else(|| fault.0.to_string(), structural_fault),
         other => format!("cannot be used: {other}"),
     }
+}
+
+/// As [`fault`], for the errors that rustls passes on without a text.
+fn structural_fault(error: &webpki::Error) -> String {
+    use webpki::Error as E;
+    let text = match error {
+        E::CaUsedAsEndEntity => {
+            "is that of a CA (CA:TRUE): let a CA issue another one, and put that one first in the file, before those of CAs"
+        }
+        E::EndEntityUsedAsCa => "was issued with a certificate that is no CA (it lacks CA:TRUE)",
+        E::UnsupportedCertVersion => {
+            "is not of X.509 version 3: issue it again with an extension, such as extendedKeyUsage"
+        }
+        E::UnsupportedCriticalExtension => "has a critical extension that cannot be checked",
+        E::PathLenConstraintViolated => "has more intermediate certificates than its CA allows (pathlen)",
+        E::NameConstraintViolation => "has a name that its CA may not issue (nameConstraints)",
+        other => return format!("cannot be used: {other}"),
+    };
+    text.to_owned()
 }

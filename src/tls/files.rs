@@ -2,7 +2,8 @@
 
 use super::{
     Names, Paths, Protocol, WEB,
-    check::{KEYS, NodeCheck, check_node, fault},
+    check::{KEYS, NodeCheck, check_node, fault, needs_wildcard},
+    expiry::{self, Expiry},
     pin::{Pin, PinCheck},
     text,
 };
@@ -52,19 +53,35 @@ impl PemFile {
     }
 
     fn private_key(&self) -> Result<PrivateKeyDer<'static>, String> {
+        // Both forms have this word: "BEGIN ENCRYPTED PRIVATE KEY", and the older "Proc-Type: 4,ENCRYPTED".
+        let has_password = String::from_utf8_lossy(&self.bytes).contains("ENCRYPTED");
         PrivateKeyDer::from_pem_slice(&self.bytes).map_err(|error| match error {
-            pem::Error::NoItemsFound => {
-                format!("{} has no private key in PEM form, or one with a password, which cannot be used", self.path)
-            }
-            error => format!("{}: {error}", self.path),
+            _ if has_password => format!(
+                "{0} has a private key with a password, which cannot be used: remove it with `openssl pkey -in {0} -out NEW`",
+                self.path
+            ),
+            pem::Error::NoItemsFound => format!("{} has no private key in PEM form", self.path),
+            error => self.damaged(&error),
         })
+    }
+
+    fn damaged(&self, error: &pem::Error) -> String {
+        let fault = match error {
+            pem::Error::MissingSectionEnd { .. } => "a line \"-----END …-----\" is missing".to_owned(),
+            pem::Error::IllegalSectionStart { .. } => {
+                "a line \"-----BEGIN …\" does not end with five dashes".to_owned()
+            }
+            pem::Error::Base64Decode(_) => "the text between BEGIN and END is not Base64".to_owned(),
+            other => other.to_string(),
+        };
+        format!("{} is damaged: {fault}", self.path)
     }
 
     fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
         let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&self.bytes).collect();
         match found {
             Ok(found) if found.is_empty() => Err(format!("{} has no certificate in PEM form", self.path)),
-            found => found.map_err(|error| format!("{}: {error}", self.path)),
+            found => found.map_err(|error| self.damaged(&error)),
         }
     }
 }
@@ -88,7 +105,9 @@ pub(super) struct Loaded {
     pub(super) web_acceptor: Option<TlsAcceptor>,
     /// Accepts clients of etcd's API, whose certificates may be those of users.
     pub(super) etcd_acceptor: Option<TlsAcceptor>,
-    pub(super) valid_until: Option<UnixTime>,
+    pub(super) expiry: Option<Expiry>,
+    /// Whether the certificate has the name of nodes only by a wildcard.
+    pub(super) is_wildcard: bool,
     /// The CA of the nodes. `None`: the files have several, and do not tell which one it is.
     pub(super) pin: Option<Pin>,
 }
@@ -106,7 +125,8 @@ impl Loaded {
             acceptor: None,
             web_acceptor: None,
             etcd_acceptor: None,
-            valid_until: None,
+            expiry: None,
+            is_wildcard: false,
             pin: Some(pin),
         })
     }
@@ -137,14 +157,14 @@ impl Files {
         let Some((certificate, key)) = &self.own else {
             let connector = connector(config.with_no_client_auth());
             let pin = if let [only] = authorities.as_slice() { Pin::of(only) } else { None };
-            let (files, valid_until) = (Some(self), None);
             return Ok(Loaded {
-                files,
+                files: Some(self),
                 connector,
                 acceptor: None,
                 web_acceptor: None,
                 etcd_acceptor: None,
-                valid_until,
+                expiry: None,
+                is_wildcard: false,
                 pin,
             });
         };
@@ -157,9 +177,10 @@ impl Files {
         }
         let unfit = |error| format!("{} does not belong to {}: {error}", key.path, certificate.path);
         let config = config.with_client_auth_cert(chain.clone(), key_der.clone_key()).map_err(unfit)?;
-        let (valid_until, mut sent) = (check.valid_until(&chain), chain);
+        let is_wildcard = needs_wildcard(&chain[0], &names.node);
+        let mut sent = chain;
         let web_acceptor = web_acceptor(&provider, &time, (sent.clone(), key_der.clone_key())).map_err(unfit)?;
-        let ca = authorities.iter().find(|ca| has_issued(ca, &sent, names, &provider, time.now()));
+        let (ca, expiry) = issuer_of(&sent, &authorities, names, &provider, time.now());
         let pin = ca.and_then(Pin::of);
         // Clients that know only the key of the CA need its certificate, too.
         sent.extend(ca.filter(|ca| !sent.contains(ca)).cloned());
@@ -175,10 +196,27 @@ impl Files {
             acceptor,
             web_acceptor,
             etcd_acceptor,
-            valid_until,
+            expiry,
+            is_wildcard,
             pin,
         })
     }
+}
+
+/// The CA to which a chain leads, and when the chain ends. Of several CAs it is the first, in its latest renewal.
+fn issuer_of<'a>(
+    chain: &[CertificateDer<'_>],
+    authorities: &'a [CertificateDer<'static>],
+    names: &Names,
+    provider: &CryptoProvider,
+    now: UnixTime,
+) -> (Option<&'a CertificateDer<'static>>, Option<Expiry>) {
+    let issuers = authorities.iter().filter(|ca| has_issued(ca, chain, names, provider, now));
+    let ends: Vec<_> =
+        issuers.filter_map(|ca| Some((ca, expiry::of_chain(chain, ca, authorities, provider)?))).collect();
+    let renewals = ends.iter().filter(|(ca, _)| Pin::of(ca) == Pin::of(ends[0].0));
+    let ca = renewals.max_by_key(|(_, end)| end.at).map(|(ca, _)| *ca);
+    (ca, ends.iter().map(|(_, end)| *end).max_by_key(|end| end.at))
 }
 
 /// Whether a chain of certificates leads to this CA.

@@ -24,12 +24,14 @@
 //! * no gRPC connection is resumed, so the certificates are checked for each connection.
 
 mod check;
+mod expiry;
 mod files;
 mod pin;
 mod read_ahead;
 mod stream;
 pub mod text;
 
+pub use expiry::Expiry;
 pub use pin::Pin;
 pub use stream::Stream;
 
@@ -38,7 +40,15 @@ use files::{Files, Loaded};
 use meridian_env::{Clock, SystemClock};
 use parking_lot::Mutex;
 use read_ahead::ReadAhead;
-use std::{io, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    io,
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 use tokio::{net::TcpStream, time::Instant};
 use tokio_rustls::rustls::{self, pki_types::ServerName};
 
@@ -119,12 +129,14 @@ struct Names {
     node: ServerName<'static>,
     /// Whether a node may also show a certificate for the host name at which it was called.
     or_host: bool,
+    /// Whether a wildcard may stand for `node`.
+    accepts_wildcards: Arc<AtomicBool>,
 }
 
 impl Names {
     fn new(node: &str, or_host: bool) -> Result<Self, String> {
         let node = ServerName::try_from(node.to_owned()).map_err(|_| format!("{node:?} is not a host name"))?;
-        Ok(Self { node, or_host })
+        Ok(Self { node, or_host, accepts_wildcards: Arc::default() })
     }
 }
 
@@ -173,6 +185,7 @@ impl Certificates {
     }
 
     fn new(paths: Option<Paths>, names: Names, clock: Arc<dyn Clock>, loaded: Loaded) -> Arc<Self> {
+        names.accepts_wildcards.store(loaded.is_wildcard, Ordering::Release);
         let (current, looked) = (ArcSwap::from_pointee(loaded), Mutex::new(Instant::now()));
         Arc::new(Self { paths, names, clock, current, looked })
     }
@@ -188,7 +201,9 @@ impl Certificates {
         if self.current.load().files.as_ref() == Some(&files) {
             return Ok(false);
         }
-        self.current.store(Arc::new(files.load(&self.names, &self.clock)?));
+        let loaded = files.load(&self.names, &self.clock)?;
+        self.names.accepts_wildcards.fetch_or(loaded.is_wildcard, Ordering::AcqRel);
+        self.current.store(Arc::new(loaded));
         Ok(true)
     }
 
@@ -203,10 +218,33 @@ impl Certificates {
         }
     }
 
-    /// Seconds until the certificate of this process expires; negative afterwards. `None`: it has none.
+    /// Whether the certificate of this process has the name of nodes only by a wildcard.
+    #[must_use]
+    pub fn is_wildcard(&self) -> bool {
+        self.current.load().is_wildcard
+    }
+
+    /// Whether wildcard certificates count as nodes. They do once this process has had one itself.
+    #[must_use]
+    pub fn accepts_wildcards(&self) -> bool {
+        self.names.accepts_wildcards.load(Ordering::Acquire)
+    }
+
+    /// Says whether wildcard certificates count as nodes on later connections. They always do while this process has one.
+    pub fn accept_wildcards(&self, accepts: bool) {
+        self.names.accepts_wildcards.store(accepts || self.is_wildcard(), Ordering::Release);
+    }
+
+    /// Which certificate [`Self::expires_in`] is about.
+    #[must_use]
+    pub fn expiry(&self) -> Option<Expiry> {
+        self.current.load().expiry
+    }
+
+    /// Seconds until the certificate of this process or one of its CAs expires; negative afterwards. `None`: it has none.
     #[must_use]
     pub fn expires_in(&self) -> Option<i64> {
-        let until = self.current.load().valid_until?;
+        let until = self.expiry()?.at;
         Some(until.as_secs().cast_signed() - (self.clock.wall_ms() / 1_000).cast_signed())
     }
 
@@ -285,7 +323,7 @@ impl Certificates {
         let session = stream.get_mut().1;
         session.set_buffer_limit(Some(BUFFER_BYTES));
         let shown = session.peer_certificates().and_then(<[_]>::first);
-        let is_node = shown.is_some_and(|shown| check::has_name(shown, &self.names.node));
+        let is_node = shown.is_some_and(|shown| check::check_name(shown, &self.names).is_ok());
         let certificate = shown.map(|shown| shown.to_vec());
         let host = session.server_name().map(str::to_ascii_lowercase);
         Ok(EtcdAccepted { stream: Stream::Tls(Box::new(stream.into())), certificate, is_node, host })
@@ -300,7 +338,10 @@ impl Certificates {
         match error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()) {
             Some(rustls::Error::InvalidMessage(_)) => io::Error::other(NoTls::Other),
             Some(rustls::Error::AlertReceived(alert)) => io::Error::other(format!("refuses the connection: {alert:?}")),
-            Some(cause) => io::Error::other(format!("its certificate {}", check::fault(cause, &self.names.node))),
+            Some(cause @ rustls::Error::InvalidCertificate(_)) => {
+                io::Error::other(format!("its certificate {}", check::fault(cause, &self.names.node)))
+            }
+            Some(cause) => io::Error::other(format!("the handshake has failed: {cause}")),
             None => error,
         }
     }
@@ -330,5 +371,13 @@ pub fn speaks_no_tls(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|cause| cause.is::<NoTls>())
 }
 
+/// Whether a handshake failed because the other end closed the connection without a reason.
+#[must_use]
+pub fn has_left(error: &io::Error) -> bool {
+    matches!(error.get_ref().and_then(|cause| cause.downcast_ref()), Some(NoTls::Closed))
+}
+
+#[cfg(test)]
+mod expiry_tests;
 #[cfg(test)]
 mod tests;

@@ -116,6 +116,15 @@ fn wrong_files_are_refused_with_their_paths() {
     assert!(error.contains("tls.key does not belong to"), "{error}");
     let error = with(&|folder| fs::write(folder.join("ca.crt"), "").unwrap());
     assert!(error.contains("ca.crt has no certificate in PEM form"), "{error}");
+    let error = with(&|folder| copy(&folder.join("ca.crt"), &folder.join("tls.crt")));
+    assert!(error.contains("the certificate is that of a CA"), "{error}");
+    let error = with(&|folder| {
+        let key = fs::read_to_string(folder.join("tls.key")).unwrap();
+        fs::write(folder.join("tls.key"), key.replacen('\n', "\nProc-Type: 4,ENCRYPTED\n", 1)).unwrap();
+    });
+    assert!(error.contains("tls.key has a private key with a password"), "{error}");
+    let error = with(&|folder| fs::File::create(folder.join("ca.crt")).unwrap().set_len(17 << 20).unwrap());
+    assert!(error.contains("ca.crt: the file has more than 16 MiB"), "{error}");
     let elsewhere = Pki::new();
     let error = with(&|folder| copy(&elsewhere.path("ca.crt"), &folder.join("ca.crt")));
     assert!(error.contains("was not issued by a CA in ca.crt"), "{error}");
@@ -181,6 +190,27 @@ async fn nobody_with_a_wrong_certificate_gets_through() {
             assert_eq!(connected.unwrap_err().to_string(), format!("its certificate {fault}"));
             accepted.unwrap_err();
         }
+    }
+}
+
+#[tokio::test]
+async fn a_wildcard_is_a_node_only_where_that_is_accepted() {
+    const NAME: &str = "node.corp.test";
+    let pki = Pki::new();
+    let [exact, wildcard] = [("exact", NAME), ("wildcard", "*.corp.test")].map(|(folder, name)| {
+        Certificates::of_node(pki.issue(folder, Wanted { name, ..NODE }), NAME, Arc::new(SystemClock)).unwrap()
+    });
+    handshake(&wildcard, "n1:1", Protocol::Frames, &wildcard).await.0.unwrap();
+    handshake(&client(None, Some(pki.path("ca.crt")), NAME), "n1:1", Protocol::Grpc, &wildcard).await.0.unwrap();
+    for accepts in [false, true] {
+        assert_eq!(handshake(&wildcard, "n1:1", Protocol::Grpc, &exact).await.1.is_ok(), accepts);
+        assert_eq!(handshake(&exact, "n1:1", Protocol::Frames, &wildcard).await.0.is_ok(), accepts);
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let at_etcd_port = exact.accept_etcd(listener.accept().await.unwrap().0);
+        let (_connected, accepted) = tokio::join!(wildcard.connect(stream, "n1:1", Protocol::Grpc), at_etcd_port);
+        assert_eq!(accepted.unwrap().is_node, accepts);
+        exact.accept_wildcards(true);
     }
 }
 

@@ -3,14 +3,27 @@
 //! All these files are ASCII text. PowerShell writes such text in UTF-16 with `>`, and Notepad puts a byte-order mark before
 //! it. Both are read as if the file was plain.
 
-use std::{fs, io, path::Path};
+use std::{
+    fs::File,
+    io::{self, Read as _},
+    path::Path,
+};
+
+/// Largest file. All public CAs together take about 250 KiB.
+const BYTES_MAX: u64 = 16 << 20;
 
 /// Reads a file.
 ///
 /// # Errors
-/// When the file cannot be read, or is damaged UTF-16.
+/// When the file cannot be read, is too large, or is damaged UTF-16.
 pub fn read(path: &Path) -> io::Result<Vec<u8>> {
-    plain(fs::read(path)?)
+    let mut bytes = Vec::new();
+    File::open(path)?.take(BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > BYTES_MAX {
+        let message = format!("the file has more than {} MiB, so it is no certificate, key or token", BYTES_MAX >> 20);
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
+    }
+    plain(bytes)
 }
 
 /// The text of a file in UTF-8, without a byte-order mark. A file that is not text stays as it is.

@@ -10,6 +10,7 @@
 //! | `durable` | files are private, and a node works although its output cannot be written |
 //! | `events` | a watch continues after each kind of end |
 //! | `forming` | a cluster is formed only where there is none |
+//! | `host` | nodes notice lost files, a lack of descriptors, and faults of certificates |
 //! | `identity`, `replace` | which process may join as which node |
 //! | `locks` | a command ends before somebody else gets its lock |
 //! | `network` | encrypted clusters and their users; tokens do not leak |
@@ -31,6 +32,7 @@ pub(crate) mod etcd_json;
 mod events;
 pub(crate) mod fleet;
 mod forming;
+mod host;
 mod hung_disk;
 mod identity;
 mod locks;

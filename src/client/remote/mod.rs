@@ -60,7 +60,7 @@ pub(crate) enum Repeat {
 pub struct RemoteCaller {
     /// The addresses that the user gave.
     seeds: Vec<String>,
-    connector: Connector,
+    pub(crate) connector: Connector,
     routing: Routing,
     nodes: NodeCalls,
     contact: Mutex<Contact>,

@@ -20,6 +20,7 @@
 
 use super::{
     super::{
+        inventory::Inventory,
         pacing,
         reserve::{Reserve, is_full, write_zeros},
     },
@@ -34,7 +35,7 @@ use meridian_telemetry as telemetry;
 use std::{
     collections::BTreeMap,
     fs::{self, File, TryLockError},
-    io,
+    io::{self, Seek as _},
     os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
     sync::Arc,
@@ -95,6 +96,7 @@ pub(super) struct Files {
     /// While room on the disk is scarce, there are no spare files.
     pub(super) is_scarce: bool,
     reserve: Option<Arc<Reserve>>,
+    inventory: Option<Arc<Inventory>>,
     /// How long the last writes took.
     pub(super) syncs: Arc<SyncTimes>,
     #[cfg(test)]
@@ -158,11 +160,44 @@ impl Files {
             spare_failed: false,
             is_scarce: false,
             reserve,
+            inventory: None,
             syncs: Arc::default(),
             #[cfg(test)]
             trace: super::tests::crash::Trace { ops: None },
         };
         Ok((files, found))
+    }
+
+    /// Lists the segments in an inventory, now and whenever they change.
+    pub(super) fn list_in(&mut self, inventory: Arc<Inventory>) -> io::Result<()> {
+        for (segment, _) in self.segments.range(..self.last()) {
+            let path = path_of(&self.dir, *segment);
+            inventory.add(&path, fs::metadata(&path)?.len());
+        }
+        inventory.add_open(path_of(&self.dir, self.last()), &self.current)?;
+        self.inventory = Some(inventory);
+        Ok(())
+    }
+
+    /// Fails if the node has lost files. Looks only at the current segment, before each write: a write would hide a truncation.
+    fn ensure_whole(&self) -> io::Result<()> {
+        let Some(inventory) = &self.inventory else { return Ok(()) };
+        let path = path_of(&self.dir, self.last());
+        // Not `stat`: after it, Linux gives the file a new time with the next write, which costs more.
+        if rustix::fs::access(&path, rustix::fs::Access::EXISTS) == Err(rustix::io::Errno::NOENT) {
+            inventory.note_loss(&path, "is missing");
+        } else if (&self.current).seek(io::SeekFrom::End(0))? < self.offset {
+            inventory.note_loss(&path, "was truncated");
+        }
+        inventory.ensure_whole()
+    }
+
+    /// Looks at all files of the node, and returns whether one is lost.
+    pub(super) fn are_lost(&self) -> bool {
+        self.inventory.as_ref().is_some_and(|inventory| {
+            let _no_loss = inventory.check();
+            inventory.loss().is_some()
+        })
     }
 
     /// Number of the segment that is being written.
@@ -183,6 +218,7 @@ impl Files {
     /// Writes a frame, and waits until it is on the disk. Returns false instead if the segment cannot grow: then a spare
     /// file is ready that has room for the frame, and the caller must begin a new segment.
     pub(super) fn append(&mut self, frame: &mut [u8], number: u64) -> io::Result<bool> {
+        self.ensure_whole()?;
         frame::finish(frame, self.id, number, self.oldest);
         let (began, end) = (Instant::now(), self.offset + frame.len() as u64);
         let is_written = self.with_room(frame.len() + GROWTH_BYTES, |files| {
@@ -215,6 +251,7 @@ impl Files {
 
     /// Writes a zero where the next frame will begin, and syncs it. A sync without a write may not reach the disk.
     pub(super) fn probe(&self) -> io::Result<()> {
+        self.ensure_whole()?;
         // Some file systems need room even to overwrite a byte.
         if self.len() < self.size && !self.is_scarce {
             self.write_at(&[0], self.len())?;
@@ -302,6 +339,12 @@ impl Files {
         let began = Instant::now();
         self.with_room(end.len(), |files| files.write_at(&end, files.offset))?;
         self.sync(began)?;
+        if let Some(inventory) = &self.inventory {
+            let ended = path_of(&self.dir, self.last());
+            inventory.check_file(&ended)?;
+            inventory.add(&ended, self.offset + end.len() as u64);
+            inventory.add_open(path_of(&self.dir, head.segment), &next)?;
+        }
         (self.size, self.current, self.offset) = (next.metadata()?.len(), next, HEAD_BYTES as u64);
         self.segments.insert(head.segment, head.first);
         Ok(())
@@ -351,6 +394,9 @@ impl Files {
             let spare = replaced.unwrap_or_else(|| self.dir.join(format!("{SPARE_FILE}-{}", oldest.key())));
             #[cfg(test)]
             self.trace.rename(&path, &spare);
+            if let Some(inventory) = &self.inventory {
+                inventory.remove(&path);
+            }
             fs::rename(path, &spare)?;
             self.dir_handle.sync_all()?;
             self.spares.push(spare);

@@ -60,7 +60,10 @@ pub use files::SPARE_FILE;
 pub use queue::{QUEUE_BYTES_MAX, SYNC_BYTES_MAX};
 pub use writer::SEGMENTS_KEPT;
 
-use super::{DiskWait, LogEngine, NodeMeta, OnDurable, OnRead, Record, Recovered, ReplicaKey, reserve::Reserve};
+use super::{
+    DiskWait, LogEngine, NodeMeta, OnDurable, OnRead, Record, Recovered, ReplicaKey, inventory::Inventory,
+    reserve::Reserve,
+};
 use bytes::Bytes;
 use files::Files;
 use meridian_base::key::{PartitionId, ReplicaId};
@@ -105,6 +108,8 @@ pub struct SegmentOptions {
     pub control: Option<Arc<Control>>,
     /// Where a write gets room if the disk is full.
     pub reserve: Option<Arc<Reserve>>,
+    /// Gets the list of segments. Once it has found a loss, the log answers nothing, as if its disk hung.
+    pub inventory: Option<Arc<Inventory>>,
 }
 
 impl Default for SegmentOptions {
@@ -115,6 +120,7 @@ impl Default for SegmentOptions {
             on_fatal: |_| telemetry::abort(),
             control: None,
             reserve: None,
+            inventory: None,
         }
     }
 }
@@ -149,8 +155,11 @@ impl SegmentLog {
         Self::start(dir, options, files, found)
     }
 
-    fn start(dir: PathBuf, options: SegmentOptions, files: Files, mut found: LogOnDisk) -> io::Result<Self> {
-        let SegmentOptions { segment_bytes, write_stall_max, on_fatal, control, reserve: _ } = options;
+    fn start(dir: PathBuf, options: SegmentOptions, mut files: Files, mut found: LogOnDisk) -> io::Result<Self> {
+        let SegmentOptions { segment_bytes, write_stall_max, on_fatal, control, inventory, reserve: _ } = options;
+        if let Some(inventory) = inventory {
+            files.list_in(inventory)?;
+        }
         let queue = Arc::new(Queue::new(found.all_recovered()));
         // A thread, because callers that wait for a full queue can block all threads of the async runtime.
         thread::Builder::new().name("log-watchdog".into()).spawn({
@@ -165,11 +174,9 @@ impl SegmentLog {
         })?;
         let meta: Meta = Arc::new(Mutex::new(std::mem::take(&mut found.meta)));
         let syncs = Arc::clone(&files.syncs);
-        let writer = Writer::new((files, found), Arc::clone(&meta), segment_bytes, on_fatal, control);
-        let thread = thread::Builder::new().name("log-writer".into()).spawn({
-            let queue = Arc::clone(&queue);
-            move || writer.run(&queue)
-        })?;
+        let writer =
+            Writer::new((files, found), Arc::clone(&queue), Arc::clone(&meta), segment_bytes, on_fatal, control);
+        let thread = thread::Builder::new().name("log-writer".into()).spawn(move || writer.run())?;
         Ok(Self { queue, syncs, meta, dir, writer: thread.thread().id(), thread: Mutex::new(Some(thread)) })
     }
 

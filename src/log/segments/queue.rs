@@ -75,6 +75,8 @@ struct State {
     bytes: usize,
     closed: bool,
     has_ended: bool,
+    /// The writer takes no more jobs, because the node has lost files.
+    is_parked: bool,
     /// How long the writer works on its batches.
     waits: Waits,
     /// What was found when the log was opened, until it is asked for or outdated.
@@ -91,6 +93,10 @@ impl Queue {
     pub(super) fn push(&self, job: Job, may_wait: bool) {
         let mut state = self.state.lock();
         while may_wait && state.bytes >= QUEUE_BYTES_MAX && !state.closed {
+            if state.is_parked {
+                // There will never be room. Dropping the job fails its caller.
+                return;
+            }
             self.emptied.wait(&mut state);
         }
         state.recovered = None;
@@ -119,7 +125,7 @@ impl Queue {
     }
 
     /// Blocks until the writer has been busy with one batch for `stall_max`, and returns true. Returns false when the
-    /// writer has done its last job.
+    /// writer has done its last job, or is parked.
     pub(super) fn wait_for_stall(&self, stall_max: Duration) -> bool {
         let pause = stall_max / STALL_CHECKS;
         let mut stalled = Duration::ZERO;
@@ -129,7 +135,15 @@ impl Queue {
             // Time in which the whole process was paused does not count.
             stalled = state.waits.current().running.min(stalled + pause);
         }
-        !state.has_ended
+        !state.has_ended && !state.is_parked
+    }
+
+    /// For the writer: blocks until the queue is closed. This does not count as a stall.
+    pub(super) fn park(&self) {
+        let mut state = self.state.lock();
+        state.is_parked = true;
+        self.emptied.notify_all();
+        self.filled.wait_while(&mut state, |state| !state.closed);
     }
 
     /// What was found when the log was opened, if nothing has been submitted since and nobody has asked before.

@@ -2,6 +2,7 @@
 
 pub(super) mod crash;
 mod full_disk;
+mod lost_files;
 
 use super::{
     super::{
@@ -27,6 +28,7 @@ const TINY: SegmentOptions = SegmentOptions {
     on_fatal: |error| panic!("{error}"),
     control: None,
     reserve: None,
+    inventory: None,
 };
 
 fn open(dir: &Path) -> SegmentLog {

@@ -19,6 +19,7 @@
 
 use super::{Content, SnapshotHandle, SnapshotStore, SnapshotWriter};
 use crate::{
+    inventory::Inventory,
     pacing::sync_and_pause,
     reserve::{self, Reserve},
 };
@@ -61,6 +62,7 @@ pub struct FileSnapshots {
     dir: PathBuf,
     control: Option<Arc<Control>>,
     reserve: Option<Arc<Reserve>>,
+    inventory: Arc<Inventory>,
     /// Each open snapshot has a weak reference to this, from before its file is opened.
     readers: Arc<()>,
 }
@@ -101,13 +103,26 @@ impl FileSnapshots {
     /// The snapshots in a directory, which is not changed and need not exist.
     #[must_use]
     pub fn for_reading(dir: PathBuf) -> Self {
-        Self { dir, control: None, reserve: None, readers: Arc::default() }
+        Self { dir, control: None, reserve: None, inventory: Arc::default(), readers: Arc::default() }
     }
 
     /// Lets a drill inject faults into the disk.
     #[must_use]
     pub fn controlled(self, control: Option<Arc<Control>>) -> Self {
         Self { control, ..self }
+    }
+
+    /// Lists the snapshots in the inventory of the node. Once that has found a loss, no snapshot is stored.
+    ///
+    /// # Errors
+    /// When the directory cannot be read.
+    pub fn listed_in(self, inventory: Arc<Inventory>) -> io::Result<Self> {
+        inventory.add(&self.dir, 0);
+        for (group, replica) in self.list()? {
+            let path = self.path(group, replica);
+            inventory.add(&path, fs::metadata(&path)?.len());
+        }
+        Ok(Self { inventory, ..self })
     }
 
     fn path(&self, group: PartitionId, replica: ReplicaId) -> PathBuf {
@@ -117,6 +132,7 @@ impl FileSnapshots {
 
 impl SnapshotStore for FileSnapshots {
     fn create(&self, group: PartitionId, replica: ReplicaId) -> io::Result<Box<dyn SnapshotWriter>> {
+        self.inventory.ensure_whole()?;
         let id = env::random_u64();
         let path = self.path(group, replica);
         let unfinished = self.dir.join(format!("{}-{}-{id:016x}{UNFINISHED}", group.0, replica.0));
@@ -127,6 +143,7 @@ impl SnapshotStore for FileSnapshots {
             control,
             reserve,
             readers: Arc::clone(&self.readers),
+            inventory: Arc::clone(&self.inventory),
             is_own: false,
             unfinished,
             path,
@@ -141,6 +158,7 @@ impl SnapshotStore for FileSnapshots {
 
     fn latest(&self, group: PartitionId, replica: ReplicaId) -> io::Result<Option<SnapshotHandle>> {
         let (path, reader) = (self.path(group, replica), Arc::downgrade(&self.readers));
+        self.inventory.check_file(&path).map_err(|error| at(&path, error))?;
         match File::open(&path) {
             Ok(file) => FileContent::open(file, &path, reader).map(Some),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -149,6 +167,7 @@ impl SnapshotStore for FileSnapshots {
     }
 
     fn remove(&self, group: PartitionId, replica: ReplicaId) -> io::Result<()> {
+        self.inventory.remove(&self.path(group, replica));
         match fs::remove_file(self.path(group, replica)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             Err(error) => Err(error),
@@ -179,6 +198,7 @@ struct FileWriter {
     control: Option<Arc<Control>>,
     reserve: Option<Arc<Reserve>>,
     readers: Arc<()>,
+    inventory: Arc<Inventory>,
     /// Whether it may take room from the reserve.
     is_own: bool,
     unfinished: PathBuf,
@@ -267,6 +287,11 @@ impl SnapshotWriter for FileWriter {
         }
         self.control.as_ref().map_or(Ok(()), |control| control.before_sync())?;
         self.file.sync_all()?;
+        self.inventory.ensure_whole()?;
+        if self.inventory.remove(&self.path) {
+            // The name stays while the snapshot is replaced, but the new one may be shorter.
+            self.inventory.add(&self.path, 0);
+        }
         // After the exchange, `unfinished` is the last snapshot, which may have readers. So `drop` must not overwrite it.
         let (reserve, file) = (self.reserve.take().filter(|_| self.piece_bytes > 0), self.file.try_clone()?);
         let reader = Arc::downgrade(&self.readers);
@@ -282,6 +307,7 @@ impl SnapshotWriter for FileWriter {
                 File::open(dir)?.sync_all()?;
             }
         }
+        self.inventory.add(&self.path, self.end);
         FileContent::open(file, &self.path, reader)
     }
 }

@@ -59,6 +59,12 @@ impl DiskBudget {
         // In the metrics, 0 would mean that there is no limit.
         Self { used, limit: limit.max(1), room }
     }
+
+    /// This budget, or that of a file system without snapshots if it has less room.
+    pub(super) fn or_tighter(self, others: &[Measured]) -> Self {
+        let all = others.iter().map(|found| Self::of(found, 0, None)).chain([self]);
+        all.max_by_key(|budget| (budget.room, budget.used.saturating_mul(1_000) / budget.limit)).unwrap_or(self)
+    }
 }
 
 /// What one replica takes on the disk, in bytes.
@@ -117,6 +123,14 @@ mod tests {
         assert_eq!(budget([400, 32, 504], 200, None), (664, 900, Room::Scarce), "spare files go first");
         assert_eq!(budget([500, 0, 436], 335, None), (899, 900, Room::Scarce));
         assert_eq!(budget([500, 0, 436], 336, None), (900, 900, Room::Full), "the next snapshot must fit");
+    }
+
+    #[test]
+    fn the_fullest_file_system_counts() {
+        let disk = |kept, free| Measured { kept: kept * MIB, free: free * MIB, ..Measured::default() };
+        let snapshots = DiskBudget::of(&disk(10_000, 90_000), 5_000 * MIB, None);
+        let rooms = [500, 50, 20].map(|free| snapshots.or_tighter(&[disk(100, free)]).room);
+        assert_eq!(rooms, [Room::Enough, Room::Scarce, Room::Full]);
     }
 
     /// The history that each replica may keep. Sizes are stored, rows and history, and all numbers are MiB.

@@ -38,7 +38,8 @@ impl Evacuation {
             env::spawn(async move { try_transfer(&node, id, to).await });
         }
         if groups > 0 {
-            let why = if is_hung { "its disk hangs" } else { "it does not reach a node that others reach" };
+            let why =
+                if is_hung { "its disk hangs or has lost files" } else { "it does not reach a node that others reach" };
             tracing::warn!(groups, "this node hands over leaderships, because {why}");
         }
     }

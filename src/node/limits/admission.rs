@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! * a write counts until it is answered or dropped, even if no caller waits for the answer any more;
-//! * deletes that return no rows are counted but never refused here, so that a full node can be emptied. Only the
+//! * deletes that return no rows are counted but exceed no limit here, so that a full node can be emptied. Only the
 //!   partition's queue ([`QUEUE_MAX`]) limits them;
 //! * a write that returns the previous rows counts with their bytes, which are in memory until the answer is sent;
 //! * one partition can use at most half of the node's budgets, so that a partition without a leader leaves room for
@@ -17,7 +17,7 @@
 use super::response_budget::ResponseBudget;
 use crate::limits::full::Full;
 use meridian_base::{
-    error::{Error, ErrorKind, Outcome},
+    error::{Error, ErrorKind, Outcome, Reason},
     key::{NodeId, PartitionId},
 };
 use meridian_kv as kv;
@@ -102,13 +102,18 @@ impl Amount {
 /// The unanswered writes and the memory of a node.
 #[derive(Debug)]
 pub struct Admission {
+    /// The budgets at the start. The next two fields replace theirs, because they follow the memory of the machine.
     budgets: Budgets,
+    /// 0: no limit.
+    memory_bytes_max: AtomicU64,
+    history_bytes_max: AtomicU64,
     used: Mutex<Amount>,
     /// Bytes of rows and logs.
     memory: AtomicU64,
     /// Bytes that the node needs on its disk, and its limit. 0 if it has no disk.
     disk: Mutex<(u64, u64)>,
     is_disk_full: AtomicBool,
+    has_lost_files: AtomicBool,
     responses: Arc<ResponseBudget>,
 }
 
@@ -185,8 +190,30 @@ impl Admission {
     #[must_use]
     pub fn new(budgets: Budgets) -> Arc<Self> {
         let responses = ResponseBudget::new(budgets.bytes_max);
-        let (used, memory, disk, is_disk_full) = Default::default();
-        Arc::new(Self { budgets, used, memory, disk, is_disk_full, responses })
+        let (used, memory, disk, is_disk_full, has_lost_files) = Default::default();
+        let memory_bytes_max = budgets.memory_bytes_max.unwrap_or(0).into();
+        let history_bytes_max = budgets.history_bytes_max.into();
+        Arc::new(Self {
+            budgets,
+            memory_bytes_max,
+            history_bytes_max,
+            used,
+            memory,
+            disk,
+            is_disk_full,
+            has_lost_files,
+            responses,
+        })
+    }
+
+    /// Takes new limits for the memory and the history.
+    pub(crate) fn resize(&self, new: &Budgets) {
+        self.memory_bytes_max.store(new.memory_bytes_max.unwrap_or(0), Ordering::Relaxed);
+        self.history_bytes_max.store(new.history_bytes_max, Ordering::Relaxed);
+    }
+
+    fn memory_bytes_max(&self) -> Option<u64> {
+        Some(self.memory_bytes_max.load(Ordering::Relaxed)).filter(|limit| *limit > 0)
     }
 
     /// The budget of answers that clients have not read yet. It has as many bytes as the one of writes.
@@ -209,17 +236,22 @@ impl Admission {
         self.is_disk_full.store(used >= limit, Ordering::Relaxed);
     }
 
+    /// Refuses all writes from now on, also deletes.
+    pub(crate) fn set_files_lost(&self) {
+        self.has_lost_files.store(true, Ordering::Relaxed);
+    }
+
     /// Each budget with its name in the metrics, the part that is used, and its limit. 0 means no limit.
     pub(crate) fn used(&self) -> [(&'static str, u64, u64); 5] {
         let Amount { writes, bytes } = *self.used.lock();
-        let Budgets { writes_max, bytes_max, memory_bytes_max, .. } = self.budgets;
+        let Budgets { writes_max, bytes_max, .. } = self.budgets;
         let (answer_bytes, answer_bytes_max) = self.responses.used();
         let memory = self.memory.load(Ordering::Relaxed);
         let (disk, disk_max) = *self.disk.lock();
         [
             ("node_writes", writes, writes_max),
             ("node_bytes", bytes, bytes_max),
-            ("memory", memory, memory_bytes_max.unwrap_or(0)),
+            ("memory", memory, self.memory_bytes_max().unwrap_or(0)),
             ("answer_bytes", answer_bytes, answer_bytes_max),
             ("disk", disk, disk_max),
         ]
@@ -227,21 +259,21 @@ impl Admission {
 
     /// How many bytes of logs may stay in memory. `None`: all of them, because these rows and logs leave enough room.
     pub(crate) fn log_bytes_max(&self, rows: u64, row_bytes: u64, log_bytes: u64) -> Option<u64> {
-        let limit = self.budgets.memory_bytes_max?;
+        let limit = self.memory_bytes_max()?;
         let is_scarce = memory_bytes(rows, row_bytes, log_bytes) >= limit - limit / 8;
         is_scarce.then_some(limit / 16)
     }
 
     /// The bytes that these rows leave below the memory limit, if there is one.
     pub(crate) fn memory_beside(&self, rows: u64, row_bytes: u64) -> Option<u64> {
-        Some(self.budgets.memory_bytes_max?.saturating_sub(memory_bytes(rows, row_bytes, 0)))
+        Some(self.memory_bytes_max()?.saturating_sub(memory_bytes(rows, row_bytes, 0)))
     }
 
     /// How many bytes of replaced rows may be remembered. If rows and logs leave little room, it is less: history goes
     /// before a write is refused.
     pub(crate) fn history_bytes_max(&self, rows: u64, row_bytes: u64, log_bytes: u64) -> u64 {
-        let Budgets { memory_bytes_max, history_bytes_max, .. } = self.budgets;
-        let left = memory_bytes_max.map(|limit| limit.saturating_sub(memory_bytes(rows, row_bytes, log_bytes)));
+        let history_bytes_max = self.history_bytes_max.load(Ordering::Relaxed);
+        let left = self.memory_bytes_max().map(|limit| limit.saturating_sub(memory_bytes(rows, row_bytes, log_bytes)));
         left.map_or(history_bytes_max, |left| history_bytes_max.min(left / 2))
     }
 
@@ -252,12 +284,12 @@ impl Admission {
 
     /// Whether the memory limit is reached.
     pub(crate) fn is_full(&self) -> bool {
-        self.budgets.memory_bytes_max.is_some_and(|most| self.memory.load(Ordering::Relaxed) >= most)
+        self.memory_bytes_max().is_some_and(|most| self.memory.load(Ordering::Relaxed) >= most)
     }
 
     /// Whether less than a sixteenth of the memory is left.
     pub(crate) fn is_almost_full(&self) -> bool {
-        self.budgets.memory_bytes_max.is_some_and(|most| self.memory.load(Ordering::Relaxed) >= most - most / 16)
+        self.memory_bytes_max().is_some_and(|most| self.memory.load(Ordering::Relaxed) >= most - most / 16)
     }
 
     /// Whether the limit of the disk is reached.
@@ -365,7 +397,12 @@ impl WritePermit {
     ///
     /// # Errors
     /// `MEMORY_FULL`, `DISK_FULL` or `OVERLOADED`: the write must not be queued. Never for deletes that return no rows.
+    /// `LEADER_UNKNOWN` for every write if the node has lost files: another node may soon lead.
     pub fn admit(&mut self, write: &kv::Write, previous_bytes: u64) -> Result<(), Error> {
+        if self.partition.node.has_lost_files.load(Ordering::Relaxed) {
+            let message = format!("this member of {} has lost files; see `meridian cluster doctor`", self.partition.id);
+            return Err(Error::new(Reason::LeaderUnknown, message).outcome(Outcome::NotApplied).retry_after(100));
+        }
         if write.op.adds() {
             self.check_memory()?;
             self.check_disk()?;
@@ -392,7 +429,7 @@ impl WritePermit {
 
     fn check_memory(&self) -> Result<(), Error> {
         let node = &self.partition.node;
-        let limit = node.budgets.memory_bytes_max.unwrap_or(u64::MAX);
+        let limit = node.memory_bytes_max().unwrap_or(u64::MAX);
         let used = node.memory.load(Ordering::Relaxed);
         let advice = "delete rows, add nodes or raise memory.bytes_max; deletes and reads go on";
         let message = match self.full_member {
@@ -573,5 +610,15 @@ mod tests {
         }
         let mut backlog = partition.permit(soon(), None);
         (0..PARTITION_WRITES_MAX).for_each(|_| backlog.admit(&put(1), 0).unwrap());
+    }
+
+    #[test]
+    fn a_new_memory_limit_takes_effect() {
+        let admission = Admission::new(Budgets::default());
+        admission.set_memory(0, 500, 0);
+        for (limit, is_full) in [(400, true), (600, false)] {
+            admission.resize(&Budgets { memory_bytes_max: Some(limit), ..Budgets::default() });
+            assert_eq!(admission.is_full(), is_full);
+        }
     }
 }

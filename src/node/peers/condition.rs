@@ -5,7 +5,7 @@
 //! clocks, and ignores what follows them. The fields from 10 to 19 belong to `quotas`.
 
 use meridian_base::key::{NodeId, PartitionId};
-use meridian_placement::diagnosis::NodeFacts;
+use meridian_placement::diagnosis::{HostFault, NodeFacts};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Most nodes and most groups in a message.
@@ -65,6 +65,12 @@ pub(crate) struct Condition {
     /// Groups whose leadership it loses again and again.
     #[prost(uint64, repeated, tag = "25")]
     pub(crate) unsteady: Vec<u64>,
+    /// The faults of its surroundings, by [name](HostFault::name), with their causes.
+    #[prost(btree_map = "string, string", tag = "30")]
+    pub(crate) host_faults: BTreeMap<String, String>,
+    /// Whether it has checked its surroundings since its start.
+    #[prost(bool, tag = "31")]
+    pub(crate) is_host_checked: bool,
 }
 
 /// A partition whose versions lie in the future.
@@ -122,6 +128,7 @@ impl Condition {
 
     pub(crate) fn facts(&self) -> NodeFacts {
         let behind = |one: &GroupBehind| (PartitionId(one.group), one.nodes.iter().copied().map(NodeId).collect());
+        let told = |fault: HostFault| Some((fault, self.host_faults.get(fault.name())?.clone()));
         NodeFacts {
             runs_ms: self.runs_ms,
             unheard: Some(self.unheard.iter().copied().map(NodeId).collect()),
@@ -137,6 +144,7 @@ impl Condition {
             shortens_history: self.shortens_history(),
             has_etcd_port: self.has_etcd_port,
             refuses_watches: self.refuses_watches(),
+            host: self.is_host_checked.then(|| HostFault::ALL.into_iter().filter_map(told).collect()),
             ..NodeFacts::default()
         }
     }

@@ -5,7 +5,7 @@ use super::{
     hearsay::Hearsay,
 };
 use meridian_base::key::{NodeId, PartitionId};
-use meridian_placement::diagnosis::NodeFacts;
+use meridian_placement::diagnosis::{HostFault, NodeFacts};
 use parking_lot::Mutex;
 use prost::Message as _;
 use std::{
@@ -56,6 +56,14 @@ impl Conditions {
     /// Whether another node has said that its disk hangs.
     pub(crate) fn is_hung(&self, node: NodeId) -> bool {
         self.told_by(node, |told| told.hung_since_ms.is_some()) == Some(true)
+    }
+
+    /// For how long another node has run without its files. The planner treats it as absent.
+    pub(crate) fn without_files_for(&self, node: NodeId) -> Option<Duration> {
+        self.told_by(node, |told| {
+            let since_ms = told.hung_since_ms.filter(|_| told.host_faults.contains_key(HostFault::FilesLost.name()))?;
+            Some(Duration::from_millis(told.runs_ms.saturating_sub(since_ms)))
+        })?
     }
 
     /// Whether this node, `me`, does not hear another one, or another one does not hear it.

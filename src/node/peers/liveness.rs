@@ -396,7 +396,7 @@ impl Liveness {
             .retry_after(500)
         } else {
             let why = match self.disk_hung_for() {
-                Some(_) => format!("the disk of {} hangs", self.endpoint.me()),
+                Some(_) => format!("the disk of {} hangs or has lost files", self.endpoint.me()),
                 None => "an election is under way".to_owned(),
             };
             Error::new(Reason::LeaderUnknown, format!("partition {partition} has no leader at the moment; {why}"))

@@ -3,6 +3,7 @@
 //! | module | job |
 //! |---|---|
 //! | `directory` | builds the state of each replica in one directory |
+//! | `copies` | takes replicas from the memory of nodes that have lost their files |
 //! | `tiling` | chooses the newest replica for each position of a keyspace |
 //! | `survivor` | lets a cluster continue from one directory |
 //!
@@ -10,6 +11,7 @@
 //! count, not those in the map. All entries of a log are applied, also those that the node does not know to be committed:
 //! nobody was told that their writes had failed.
 
+mod copies;
 mod directory;
 mod rebuild;
 mod tiling;

@@ -4,6 +4,7 @@ pub(crate) mod dropped;
 pub(crate) mod expiry;
 pub(crate) mod followers;
 pub(crate) mod heartbeat;
+mod host;
 pub(crate) mod load_reports;
 pub(crate) mod news;
 pub(crate) mod pings;

@@ -40,6 +40,10 @@ pub(crate) async fn run(node: Weak<Node>) {
     loop {
         sleep(CHECK_EVERY).await;
         let Some(this) = node.upgrade() else { return };
+        if this.lost_files().is_some() {
+            // A supervisor would restart the node, whose memory may have the only copy of rows.
+            return this.stuck.lock().clear();
+        }
         turns.retain(|_, turn| !turn.task.is_finished());
         let mut stuck = Vec::from_iter(this.driver_group().and_then(|group| check(&mut turns, &group)));
         stuck.extend(this.partitions().iter().filter_map(|partition| check(&mut turns, partition.group())));

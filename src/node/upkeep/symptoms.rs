@@ -5,6 +5,7 @@
 
 use crate::{Node, peers::liveness::PING_EVERY};
 use meridian_base::key::NodeId;
+use meridian_placement::diagnosis::HostFault;
 use meridian_telemetry as telemetry;
 use std::{collections::BTreeSet, time::Duration};
 
@@ -45,10 +46,18 @@ impl Symptoms {
     fn look_at_disk(&mut self, node: &Node) {
         let wait = node.replicas.raft.storage.engine.disk_wait();
         self.waited = wait.running.min(self.waited + 2 * PING_EVERY);
-        metrics::gauge!(telemetry::LOG_SYNC_RUNNING_SECONDS).set(self.waited);
-        let hung_for = (self.waited >= wait.hung_after).then_some(self.waited);
+        // After a loss the log answers nothing. All nodes treat that as a hung disk, but operators get the real cause.
+        let loss = node.lost_files();
+        node.set_host_fault(HostFault::FilesLost, loss);
+        if loss.is_some() {
+            node.admission.set_files_lost();
+        }
+        metrics::gauge!(telemetry::LOG_SYNC_RUNNING_SECONDS).set(loss.map_or(self.waited, |_| Duration::ZERO));
+        let hung_for = (loss.is_some() || self.waited >= wait.hung_after).then_some(self.waited);
         match (node.liveness.disk_hung_for(), hung_for) {
-            (None, Some(time)) => tracing::warn!("the disk hangs: a sync has not returned for {} s", time.as_secs()),
+            (None, Some(time)) if loss.is_none() => {
+                tracing::warn!("the disk hangs: a sync has not returned for {} s", time.as_secs())
+            }
             (Some(time), None) => tracing::info!("the disk answers again, after {} s", time.as_secs()),
             _ => {}
         }

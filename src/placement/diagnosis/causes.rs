@@ -14,7 +14,7 @@ pub(super) fn all(view: &View<'_>) -> Vec<Finding> {
 }
 
 fn hung_disks(view: &View<'_>) -> Option<Finding> {
-    let hung = Vec::from_iter(view.hung.iter().copied());
+    let hung = Vec::from_iter(view.hung.iter().copied().filter(|node| !view.has_lost_files(*node)));
     let longest_ms = hung.iter().filter_map(|node| view.facts.nodes.get(node)?.hung_sync_ms).max()?;
     let disk = verb(hung.len(), "disk", "disks");
     let what = format!(

@@ -113,6 +113,9 @@ pub(super) fn repair(view: &View<'_>, stopped: &[&Partition]) -> String {
     let all: BTreeSet<NodeId> = missing.iter().flat_map(|(dead, _)| dead).copied().collect();
     let members: BTreeSet<NodeId> = stopped.iter().flat_map(|partition| nodes_of(partition)).collect();
     let hung = Vec::from_iter(&members & &view.hung);
+    if all.is_empty() && hung.iter().any(|node| view.has_lost_files(*node)) {
+        return "See \"Lost files\" in docs/operate/host-checks.md".to_owned();
+    }
     if all.is_empty() && !hung.is_empty() {
         return format!("Check the {} of {}", verb(hung.len(), "disk", "disks"), words::all_of(&hung));
     }

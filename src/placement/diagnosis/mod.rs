@@ -13,6 +13,7 @@
 //! | [`figures`] | the partitions by what holds for them |
 //! | [`findings`] | the sentences for users |
 //! | `causes` | the findings about hung disks, full and long links, and frequent elections |
+//! | `host` | the findings about the surroundings of nodes |
 //! | `etcd` | the findings about the port of etcd's API |
 //! | `partition` | the state of one partition, and its reasons |
 
@@ -21,13 +22,14 @@ mod etcd;
 pub mod facts;
 pub mod figures;
 pub mod findings;
+mod host;
 mod partition;
 #[cfg(test)]
 mod tests;
 pub mod view;
 mod words;
 
-pub use facts::{Contact, Facts, NodeFacts};
+pub use facts::{Contact, Facts, HostFault, NodeFacts};
 pub use figures::Figures;
 pub use findings::{Finding, Level, RESTARTING_MS};
 pub use partition::{explain, state_of};
@@ -54,7 +56,8 @@ pub fn diagnose(map: &Map, facts: &Facts, lost: &BTreeSet<NodeId>) -> Diagnosis 
     let view = View::new(map, facts, lost);
     let figures = Figures::of(&view);
     // Within a level, causes stand before their effects.
-    let mut findings = causes::all(&view);
+    let mut findings = host::all(&view);
+    findings.extend(causes::all(&view));
     findings.extend(findings::all(&view, &figures));
     findings.extend(etcd::watches(&view));
     findings.sort_by_key(|finding| finding.level);

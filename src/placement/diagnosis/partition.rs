@@ -113,7 +113,9 @@ fn members_at_work(view: &View<'_>, partition: &Partition) -> Vec<String> {
         if known.is_full {
             found.push(format!("the memory of {node} is full, so only reads and deletes are accepted"));
         }
-        if let Some(ms) = known.hung_sync_ms {
+        if view.has_lost_files(node) {
+            found.push(format!("{node} has lost files, and acknowledges nothing"));
+        } else if let Some(ms) = known.hung_sync_ms {
             found.push(format!("the disk of {node} hangs: a sync has not returned for {}", words::time(ms)));
         }
         if let Some(ms) = known.slow_sync_ms {

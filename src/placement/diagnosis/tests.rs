@@ -250,6 +250,18 @@ fn each_fault_is_named() {
 }
 
 #[test]
+fn each_fault_of_a_host_is_named_with_its_cause() {
+    let state = cluster_of(3);
+    for fault in HostFault::ALL {
+        let mut facts = facts(&state);
+        on(&mut facts, 2).host = Some([(fault, "the cause".to_owned())].into());
+        let worst = found(&state, &facts).findings.remove(0);
+        assert_eq!(worst.what, format!("n2 has {}: the cause", fault.description()));
+        assert!(worst.level > Level::Outage);
+    }
+}
+
+#[test]
 fn a_cause_on_all_nodes_comes_first_and_no_recovery_is_advised() {
     let state = cluster_of(3);
     let check = |cause: &str, level, change: fn(&mut NodeFacts)| {
@@ -267,6 +279,7 @@ fn a_cause_on_all_nodes_comes_first_and_no_recovery_is_advised() {
         }
     };
     check("n1, n2 and n3 hang", Level::Outage, |known| known.hung_sync_ms = Some(9_000));
+    check("have lost files", Level::Outage, |known| known.host = Some([(HostFault::FilesLost, String::new())].into()));
     check("too far", Level::Outage, |known| known.far_quorum_ms = Some(600));
     check("links are full", Level::Problem, |known| known.full_links = nodes([2, 3]));
     check("are slow", Level::Problem, |known| known.slow_sync_ms = Some(1_000));

@@ -4,7 +4,7 @@
 //! alive if the node that looks hears it, or hears of it from others.
 //! So all nodes judge alike, also those that do not reach each other.
 
-use super::facts::{Contact, Facts};
+use super::facts::{Contact, Facts, HostFault};
 use crate::{map::Map, partition::Partition};
 use meridian_base::key::{NodeId, PartitionId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,7 +41,7 @@ pub struct View<'a> {
     pub silent: BTreeSet<NodeId>,
     /// Pairs of live nodes that do not reach each other, although others reach both. The lower id is the first.
     pub disconnected: BTreeSet<(NodeId, NodeId)>,
-    /// The live nodes whose disks hang.
+    /// The live nodes whose disks hang, or that have lost files.
     pub(super) hung: BTreeSet<NodeId>,
     /// The full links between live nodes, each as sender and receiver.
     pub(super) full_links: Vec<(NodeId, NodeId)>,
@@ -62,7 +62,8 @@ impl<'a> View<'a> {
         }
         let disconnected = disconnected(facts, &alive);
         let live = || facts.nodes.iter().filter(|(id, _)| alive.contains(id));
-        let hung = live().filter(|(_, known)| known.hung_sync_ms.is_some()).map(|(id, _)| *id).collect();
+        let hung = live().filter(|(_, known)| known.hung_sync_ms.is_some() || known.has(HostFault::FilesLost));
+        let hung = hung.map(|(id, _)| *id).collect();
         let links = live().flat_map(|(from, known)| known.full_links.iter().map(|to| (*from, *to)));
         let full_links = links.filter(|(_, to)| alive.contains(to)).collect();
         let mut view = Self { map, facts, alive, silent, disconnected, hung, full_links, behind };
@@ -84,13 +85,20 @@ impl<'a> View<'a> {
     /// The known reason for which a node gets or stores entries slowly, as a sentence.
     pub(super) fn slowed_by(&self, node: NodeId) -> Option<&'static str> {
         let known = self.facts.nodes.get(&node).filter(|known| !known.is_disk_full)?;
-        if known.hung_sync_ms.is_some() {
+        if known.has(HostFault::FilesLost) {
+            Some("It has lost files")
+        } else if known.hung_sync_ms.is_some() {
             Some("Its disk hangs")
         } else if self.full_links.iter().any(|(_, to)| *to == node) {
             Some("The link to it is full")
         } else {
             known.slow_sync_ms.map(|_| "Its disk is slow")
         }
+    }
+
+    /// Whether a node is alive, and has lost files.
+    pub(super) fn has_lost_files(&self, node: NodeId) -> bool {
+        self.alive.contains(&node) && self.facts.nodes.get(&node).is_some_and(|known| known.has(HostFault::FilesLost))
     }
 
     /// Whether too few members of a partition are alive for a quorum. Only then can a recovery be needed.

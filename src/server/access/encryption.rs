@@ -20,19 +20,18 @@ use meridian_proto::{
     internal::{PlainClientsRequest, internode_client::InternodeClient},
     v1::{self, admin_client::AdminClient},
 };
-use meridian_telemetry as telemetry;
-use meridian_tls::{Certificates, LOOK_EVERY};
-use meridian_transport::security::{NO_CERTIFICATE, Security};
-use metrics::gauge;
+use meridian_tls::Certificates;
+use meridian_transport::security::Security;
 use std::{path::PathBuf, sync::Arc, time::Duration};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
-/// A certificate that ends within this time is reported: in the log every time the files are read, and by `doctor`.
-const EXPIRES_SOON_S: i64 = 14 * 24 * 3_600;
 /// How long a node waits for the others before it lets the cluster require TLS.
 const ASK_MAX: Duration = Duration::from_secs(2);
 /// Most addresses of clients that an error names.
 const CLIENTS_SHOWN: usize = 10;
+
+/// This file is in the data directory from the time when the node has a wildcard certificate until no node has one.
+pub(crate) const WILDCARDS_FILE: &str = "WILDCARDS";
 
 /// Reads the certificates that the configuration names.
 pub(crate) fn open(
@@ -43,56 +42,16 @@ pub(crate) fn open(
     let fault = |message| StartError::Config(vec![SettingError { setting: "tls.dir".to_owned(), message }]);
     let read = |folder: &PathBuf| Certificates::of_node(folder.clone(), &config.tls_name, clock);
     let certificates = config.tls_dir.as_ref().map(read).transpose().map_err(fault)?;
+    if let Some(certificates) = &certificates {
+        let had_wildcard = data.is_some_and(|data| data.join(WILDCARDS_FILE).exists());
+        certificates.accept_wildcards(had_wildcard || config.tls_accept_wildcards);
+    }
     let has_map = data.map(DataDir::map).transpose()?.flatten().is_some();
     let requires_tls = certificates.is_some() && !has_map;
     Ok(Arc::new(Security::new(certificates, requires_tls)))
 }
 
-/// Reads the certificates again every minute, until the task is aborted. New files that cannot be used are reported, and
-/// the old ones stay in use.
-pub(crate) async fn follow_files(security: Arc<Security>) {
-    let mut reported = None;
-    loop {
-        let requires_tls = security.requires_tls();
-        match security.certificates() {
-            Some(certificates) => look_again(certificates, &mut reported),
-            None if requires_tls => tracing::error!("{NO_CERTIFICATE}"),
-            None => {}
-        }
-        sleep(LOOK_EVERY).await;
-    }
-}
-
-/// Reads the files again. Reports an error once, until it is another one.
-fn look_again(certificates: &Certificates, reported: &mut Option<String>) {
-    let error = match certificates.reload() {
-        Ok(false) => None,
-        Ok(true) => {
-            tracing::info!("new connections use the new TLS files");
-            None
-        }
-        Err(error) => Some(error),
-    };
-    if let Some(error) = error.as_ref().filter(|error| reported.as_ref() != Some(error)) {
-        tracing::error!(%error, "the new TLS files cannot be used; the old ones stay in use");
-    }
-    *reported = error;
-    if let Some(left_s) = certificates.expires_in() {
-        gauge!(telemetry::CERTIFICATE_EXPIRES_SECONDS).set(left_s as f64);
-        if left_s < EXPIRES_SOON_S {
-            tracing::warn!(hours = left_s / 3_600, "the certificate of this node expires soon: renew it");
-        }
-    }
-}
-
 impl Process {
-    /// What `meridian cluster doctor` says about a certificate of this node that expires soon.
-    pub(crate) fn certificate_warning(&self) -> Option<String> {
-        let left_s = self.security.certificates()?.expires_in().filter(|left_s| *left_s < EXPIRES_SOON_S)?;
-        let days = left_s.max(0) / (24 * 3_600);
-        Some(format!("the certificate of {} expires in {days} days: renew it", self.advertised))
-    }
-
     /// Lets the cluster accept only encrypted connections from now on.
     pub(crate) async fn require_tls(
         &self,

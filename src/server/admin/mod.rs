@@ -386,7 +386,6 @@ impl AdminService {
         let mut found = respond(self.node().and_then(|node| explain::diagnose(&node, &request.into_inner().if_lost)))?;
         let warnings = &mut found.get_mut().warnings;
         warnings.extend(self.0.openness_warnings());
-        warnings.extend(self.0.certificate_warning());
         Ok(found)
     }
 

@@ -12,6 +12,7 @@ use crate::{
     access::{Origin, Proof},
     calls::{self, GIVEN_UP_MAX, WINDOW_BYTES},
     port::{
+        accept::Acceptor,
         listen::{self, Caller, Connection, KillSwitch},
         response::ResponseBody,
     },
@@ -53,7 +54,7 @@ pub(crate) async fn serve(process: Arc<Process>, listener: TcpListener, port: Et
         .max_local_error_reset_streams(GIVEN_UP_MAX)
         .auto_date_header(false);
     let closing = Box::pin(process.lifecycle.reached(Stage::Closing));
-    let mut connections = pin!(listen::incoming(listener, switch).take_until(closing));
+    let mut connections = pin!(listen::incoming(Acceptor::for_clients(listener), switch).take_until(closing));
     while let Some(connection) = connections.next().await {
         // An error means that the client has left already.
         let Ok(connection) = connection else { continue };

@@ -1,83 +1,89 @@
-//! Accepts connections, and keeps some file descriptors free for the node's own files.
+//! Accepts connections, and keeps file descriptors free for the node's own files and for other nodes.
 //!
-//! The system limits the number of open files of a process, and connections count as files. A node that cannot open the
-//! next file of its log has to stop. So when only a few descriptors are left, new connections are closed at once.
+//! The system limits the number of open files of a process, and connections count as files. It always uses the lowest free
+//! descriptor, so the number of a new one tells how many are left:
 //!
-//! Invariants:
-//! * connections never use the descriptors that are kept for files;
-//! * while connections are refused, the loop pauses after each, and logs at most one line per [`LOG_EVERY`].
+//! | descriptors | a new connection |
+//! |---|---|
+//! | the lowest | is accepted |
+//! | the next eighth, up to [`FOR_NODES`] | is a *guest*: it stays only if it is that of a node (see `newcomers`) |
+//! | the last eighth, up to [`FOR_FILES`] | is closed, because a node that cannot open the next file of its log has to stop |
 
+use super::refusals;
 use rustix::process::{Resource, getrlimit};
-use std::{fmt, io, net::SocketAddr, os::fd::AsRawFd as _, time::Duration};
+use std::{io, os::fd::AsRawFd as _, time::Duration};
 use tokio::{
     net::{TcpListener, TcpStream},
-    time::{Instant, sleep},
+    time::sleep,
 };
 
 /// Descriptors that are kept for files and for connections to other nodes.
-const KEPT: u64 = 64;
-/// If the system allows few open files, fewer are kept: at most one in this many.
-const KEPT_SHARE: u64 = 8;
+const FOR_FILES: u64 = 64;
+/// Descriptors that are kept for connections from other nodes.
+const FOR_NODES: u64 = 1_024;
 /// Pause after a connection that was refused.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Time between two log lines about refused connections.
-const LOG_EVERY: Duration = Duration::from_secs(10);
+/// The cause of a refusal for lack of descriptors.
+pub(crate) const NO_ROOM: &str = "too many open files";
+
+/// Who may use which descriptors.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Shares {
+    pub(crate) limit: u64,
+    /// Clients get descriptors below this number.
+    pub(crate) clients: u64,
+    /// Guests get descriptors below this number.
+    guests: u64,
+}
+
+impl Shares {
+    /// The shares of the present limit, which `prlimit` can change at any time.
+    pub(crate) fn now() -> Self {
+        let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        let guests = limit - FOR_FILES.min(limit / 8);
+        Self { limit, clients: guests - FOR_NODES.min(limit / 8), guests }
+    }
+}
 
 /// A listener that refuses connections when few descriptors are left.
 pub(crate) struct Acceptor {
     listener: TcpListener,
-    /// A connection is accepted if its descriptor is below this number. The system always uses the lowest free number,
-    /// so a higher one means that few are left.
-    descriptors: u64,
-    /// Connections refused since the last log line.
-    refused: u64,
-    logged: Option<Instant>,
+    takes_guests: bool,
 }
 
 impl Acceptor {
-    /// An acceptor for clients and nodes.
-    pub(crate) fn new(listener: TcpListener) -> Self {
-        Self::keeping(listener, KEPT)
+    /// For a port that nodes or operators need.
+    pub(crate) const fn new(listener: TcpListener) -> Self {
+        Self { listener, takes_guests: true }
     }
 
-    /// An acceptor for metrics, health checks and the web console. It still accepts connections when those of clients
-    /// are refused.
-    pub(crate) fn for_operators(listener: TcpListener) -> Self {
-        Self::keeping(listener, KEPT / 2)
+    /// For a port that only clients use.
+    pub(crate) const fn for_clients(listener: TcpListener) -> Self {
+        Self { listener, takes_guests: false }
     }
 
-    fn keeping(listener: TcpListener, kept: u64) -> Self {
-        let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-        let descriptors = limit - kept.min(limit / (KEPT_SHARE * KEPT / kept));
-        Self { listener, descriptors, refused: 0, logged: None }
-    }
-
-    /// Waits for the next connection.
-    pub(crate) async fn accept(&mut self) -> (TcpStream, SocketAddr) {
+    /// Waits for the next connection. If it is a guest, also returns how many guests there may be.
+    pub(crate) async fn accept(&self) -> (TcpStream, Option<usize>) {
         loop {
             match self.listener.accept().await {
-                Ok((stream, from)) if u64::try_from(stream.as_raw_fd()).is_ok_and(|fd| fd < self.descriptors) => {
-                    return (stream, from);
+                Ok((stream, from)) => {
+                    let Shares { clients, guests, .. } = Shares::now();
+                    let descriptor = u64::from(stream.as_raw_fd().unsigned_abs());
+                    if descriptor < clients {
+                        return (stream, None);
+                    }
+                    if self.takes_guests && descriptor < guests {
+                        // Lets displaced guests close their connections before the next one is accepted.
+                        tokio::task::yield_now().await;
+                        return (stream, Some((guests - clients).div_ceil(3) as usize));
+                    }
+                    refusals::descriptors(Some(from), NO_ROOM);
                 }
-                Ok(_closed) => self.pause_after_refusal(&"too many open files").await,
-                Err(error) if is_of_one_connection(&error) => {}
-                Err(error) => self.pause_after_refusal(&error).await,
+                Err(error) if is_of_one_connection(&error) => continue,
+                Err(error) => refusals::descriptors(None, &error.to_string()),
             }
+            sleep(PAUSE).await;
         }
-    }
-
-    /// Counts a refused connection, logs now and then, and pauses.
-    async fn pause_after_refusal(&mut self, cause: &(dyn fmt::Display + Sync)) {
-        self.refused += 1;
-        if self.logged.is_none_or(|logged| logged.elapsed() >= LOG_EVERY) {
-            tracing::warn!(
-                refused = self.refused,
-                limit = self.descriptors,
-                "connections are refused: {cause}; close some, or allow more open files (ulimit -n, LimitNOFILE=)"
-            );
-            (self.refused, self.logged) = (0, Some(Instant::now()));
-        }
-        sleep(PAUSE).await;
     }
 }
 
@@ -85,31 +91,4 @@ impl Acceptor {
 fn is_of_one_connection(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
     matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use tokio::{io::AsyncReadExt as _, time::timeout};
-
-    #[tokio::test(start_paused = true)]
-    async fn without_descriptors_connections_are_closed_until_there_are_some() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        let mut acceptor = Acceptor { descriptors: 0, ..Acceptor::new(listener) };
-        let mut refused = Vec::new();
-        for _ in 0..3 {
-            refused.push(TcpStream::connect(address).await.unwrap());
-        }
-        let began = Instant::now();
-        let accepted = timeout(LOG_EVERY / 2, acceptor.accept()).await;
-        assert!(accepted.is_err() && began.elapsed() >= 3 * PAUSE);
-        assert_eq!(acceptor.refused, 2, "one line was logged, for the first");
-        for mut connection in refused {
-            assert!(matches!(connection.read(&mut [0]).await, Ok(0) | Err(_)));
-        }
-        acceptor.descriptors = u64::MAX;
-        let connection = TcpStream::connect(address).await.unwrap();
-        assert_eq!(acceptor.accept().await.1, connection.local_addr().unwrap());
-    }
 }

@@ -12,7 +12,11 @@
 //! connections. So [`KillSwitch`] makes every later read and write of a connection fail, before a node that is being
 //! killed can answer anything.
 
-use super::{accept::Acceptor, newcomers::Newcomer};
+use super::{
+    accept::Acceptor,
+    newcomers::{Newcomer, Newcomers},
+    refusals,
+};
 use futures_util::{StreamExt as _, stream};
 use meridian_base::error::{Error, ErrorKind};
 use meridian_tls::{self as tls, Protocol, Stream};
@@ -31,7 +35,7 @@ use std::{
 };
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf},
-    net::{TcpListener, TcpStream},
+    net::TcpStream,
     sync::watch,
     time::timeout,
 };
@@ -57,14 +61,11 @@ impl KillSwitch {
 
 /// Accepts connections. Each of them ends when the switch is used.
 pub(crate) fn incoming(
-    listener: TcpListener,
+    acceptor: Acceptor,
     switch: KillSwitch,
 ) -> impl stream::Stream<Item = io::Result<Connection<TcpStream>>> {
-    let accepted = stream::unfold(Acceptor::new(listener), |mut acceptor| async move {
-        let (stream, _from) = acceptor.accept().await;
-        Some((stream, acceptor))
-    });
-    accepted.map(move |stream| {
+    let accepted = stream::unfold(acceptor, |acceptor| async move { Some((acceptor.accept().await, acceptor)) });
+    accepted.map(move |(stream, guests_max)| {
         stream.set_nodelay(true)?;
         let mut killed = switch.0.subscribe();
         let killed = Box::pin(async move {
@@ -73,7 +74,7 @@ pub(crate) fn incoming(
                 std::future::pending::<()>().await;
             }
         });
-        Ok(Connection { stream: CoalescedStream::new(stream), killed, dead: false, newcomer: None })
+        Ok(Connection { stream: CoalescedStream::new(stream), killed, dead: false, newcomer: None, guests_max })
     })
 }
 
@@ -103,20 +104,34 @@ pub(crate) struct Connection<S> {
     dead: bool,
     /// Limits what is read. `None`: there is no limit.
     newcomer: Option<Arc<Newcomer>>,
+    /// If it is a guest: how many guests there may be.
+    guests_max: Option<usize>,
 }
 
 impl Connection<TcpStream> {
+    /// Gives the connection a place among the newcomers.
+    pub(crate) fn admit(&self, newcomers: &Newcomers) -> Arc<Newcomer> {
+        self.guests_max.map_or_else(|| newcomers.admit(), |places| newcomers.admit_guest(places))
+    }
+
     /// Finds out what the connection speaks, and encrypts it if the client wants that. `None`: it was refused, or the
     /// client has left.
     pub(crate) async fn open(mut self, security: &Security, newcomer: Arc<Newcomer>) -> Option<Opened> {
         let first = self.first_byte().await?;
-        let Self { stream, killed, dead, .. } = self;
+        let from = self.peer();
+        let Self { stream, killed, dead, guests_max, .. } = self;
         let stream = stream.into_inner();
-        let calls =
-            |stream| Connection { stream: CoalescedStream::new(stream), killed, dead, newcomer: Some(newcomer) };
+        let calls = |stream| Connection {
+            stream: CoalescedStream::new(stream),
+            killed,
+            dead,
+            newcomer: Some(newcomer),
+            guests_max,
+        };
         if first != tls::FIRST_BYTE {
             let is_frames = first == GREETING[0];
             if security.requires_tls() {
+                refusals::plain(from);
                 refuse_plain(stream, first).await;
                 return None;
             }
@@ -129,9 +144,12 @@ impl Connection<TcpStream> {
                 Some(Opened::Calls(calls(stream), caller))
             }
             Ok(tls::Accepted { stream, is_node: true, .. }) => Some(Opened::Frames(stream)),
-            Ok(_) => None,
+            Ok(_) => {
+                refusals::handshake(from, &io::Error::other("it calls as a node, and shows no certificate"));
+                None
+            }
             Err(error) => {
-                tracing::debug!(%error, "an encrypted connection was refused");
+                refusals::handshake(from, &error);
                 None
             }
         }
@@ -145,14 +163,20 @@ impl Connection<TcpStream> {
         newcomer: Arc<Newcomer>,
     ) -> Option<(Connection<Stream>, Caller, Option<Vec<u8>>, Option<String>)> {
         let first = self.first_byte().await?;
-        let Self { stream, killed, dead, .. } = self;
+        let from = self.peer();
+        let Self { stream, killed, dead, guests_max, .. } = self;
         let stream = stream.into_inner();
         let (stream, caller, certificate, host) = if first == tls::FIRST_BYTE {
-            let accepted = security.certificates()?.accept_etcd(stream).await;
+            let Some(certificates) = security.certificates() else {
+                refusals::no_certificate(from);
+                return None;
+            };
+            let accepted = certificates.accept_etcd(stream).await;
             let tls::EtcdAccepted { stream, certificate, is_node, host } =
-                accepted.inspect_err(|error| tracing::debug!(%error, "an encrypted connection was refused")).ok()?;
+                accepted.inspect_err(|error| refusals::handshake(from, error)).ok()?;
             (stream, if is_node { Caller::Node } else { Caller::Encrypted }, certificate, host)
         } else if security.requires_tls() {
+            refusals::plain(from);
             // HTTP/2 begins with "PRI", and a request with JSON with "POST".
             let mut two = [0; 2];
             let is_http2 = stream.peek(&mut two).await.is_ok() && two == *b"PR";
@@ -167,7 +191,7 @@ impl Connection<TcpStream> {
             (Stream::Plain(stream), Caller::Plain, None, None)
         };
         Some((
-            Connection { stream: CoalescedStream::new(stream), killed, dead, newcomer: Some(newcomer) },
+            Connection { stream: CoalescedStream::new(stream), killed, dead, newcomer: Some(newcomer), guests_max },
             caller,
             certificate,
             host,
@@ -291,14 +315,14 @@ fn goaway(reason: &str) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::port::newcomers::Newcomers;
     use futures_util::FutureExt as _;
+    use tokio::net::TcpListener;
 
     #[tokio::test]
     async fn looking_at_the_first_byte_does_not_consume_it() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let mut connections = Box::pin(incoming(listener, KillSwitch::default()));
+        let mut connections = Box::pin(incoming(Acceptor::new(listener), KillSwitch::default()));
         for speaks in ["PRI", "meridian"] {
             let mut client = TcpStream::connect(address).await.unwrap();
             client.write_all(speaks.as_bytes()).await.unwrap();
@@ -317,7 +341,7 @@ mod tests {
     async fn of_a_stranger_only_the_first_bytes_are_read() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let mut connections = Box::pin(incoming(listener, KillSwitch::default()));
+        let mut connections = Box::pin(incoming(Acceptor::new(listener), KillSwitch::default()));
         let sent: Vec<u8> = (0..100_000_u32).map(|n| b'P'.wrapping_add((n / 7) as u8)).collect();
         let sending = sent.clone();
         let sending = meridian_env::spawn(async move { client.write_all(&sending).await.map(|()| client) });
@@ -338,7 +362,7 @@ mod tests {
     async fn in_a_cluster_that_requires_tls_plain_clients_learn_why_they_are_refused() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let mut connections = Box::pin(incoming(listener, KillSwitch::default()));
+        let mut connections = Box::pin(incoming(Acceptor::new(listener), KillSwitch::default()));
         for speaks in ["PRI * HTTP/2.0", "meridian", "GET / HTTP/1.1"] {
             let mut client = TcpStream::connect(address).await.unwrap();
             client.write_all(speaks.as_bytes()).await.unwrap();

@@ -1,9 +1,11 @@
 //! Accepts connections, and reads and writes the messages of gRPC calls.
 
 pub(crate) mod accept;
+pub(crate) mod guests;
 pub(crate) mod kv_methods;
 pub(crate) mod listen;
 pub(crate) mod message;
 pub(crate) mod methods;
 pub(crate) mod newcomers;
+pub(crate) mod refusals;
 pub(crate) mod response;

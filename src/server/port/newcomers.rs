@@ -13,6 +13,9 @@
 //! They end when the node recognizes the client: by a node certificate, or by the first call with a valid token. If the
 //! cluster accepts requests without a token, any call will do. Real clients make it at once. When all places are taken,
 //! the connection that has waited longest is closed, so that real clients still get one.
+//!
+//! A *guest* has a descriptor that is kept for nodes (see `accept`). Guests have few places of their own. One that turns out
+//! to be a client keeps its time limit even if it is recognized, and is the first to lose its place.
 
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
@@ -21,7 +24,7 @@ use std::{
     future::pending,
     sync::{
         Arc, Weak,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     task::{Context, Poll},
     time::Duration,
@@ -50,11 +53,17 @@ struct Waiting {
     time_max: Duration,
     /// The oldest is the first. Those that have left stay in the list until there is no room.
     connections: VecDeque<Weak<Newcomer>>,
+    guests: VecDeque<Weak<Newcomer>>,
 }
 
 impl Default for Newcomers {
     fn default() -> Self {
-        Self(Mutex::new(Waiting { places: PLACES, time_max: TIME_MAX, connections: VecDeque::new() }))
+        Self(Mutex::new(Waiting {
+            places: PLACES,
+            time_max: TIME_MAX,
+            connections: VecDeque::new(),
+            guests: VecDeque::new(),
+        }))
     }
 }
 
@@ -68,7 +77,7 @@ impl Newcomers {
     /// A place for a new connection. If all are taken, the oldest connection loses its place.
     pub(crate) fn admit(&self) -> Arc<Newcomer> {
         let mut waiting = self.0.lock();
-        let Waiting { places, time_max, connections } = &mut *waiting;
+        let Waiting { places, time_max, connections, .. } = &mut *waiting;
         if connections.len() >= *places {
             connections.retain(|other| other.upgrade().is_some_and(|other| !other.is_recognized()));
         }
@@ -82,6 +91,21 @@ impl Newcomers {
         let newcomer = Arc::new(Newcomer::new(Instant::now() + *time_max));
         connections.push_back(Arc::downgrade(&newcomer));
         newcomer
+    }
+
+    /// As [`Self::admit`], for one of at most `places` guests.
+    pub(crate) fn admit_guest(&self, places: usize) -> Arc<Newcomer> {
+        let guests = &mut self.0.lock().guests;
+        guests.retain(|guest| guest.upgrade().is_some_and(|guest| !guest.may_stay()));
+        if guests.len() >= places {
+            let client = guests.iter().position(|guest| guest.upgrade().is_some_and(|guest| guest.must_leave()));
+            if let Some(guest) = guests.remove(client.unwrap_or(0)).and_then(|guest| guest.upgrade()) {
+                guest.displaced.notify_one();
+            }
+        }
+        let guest = Arc::new(Newcomer { is_guest: true, ..Newcomer::new(Instant::now() + TIME_MAX) });
+        guests.push_back(Arc::downgrade(&guest));
+        guest
     }
 }
 
@@ -97,6 +121,8 @@ pub(crate) enum Expired {
 /// A connection, and what is left of its limits.
 #[derive(Debug)]
 pub(crate) struct Newcomer {
+    pub(crate) is_guest: bool,
+    must_leave: AtomicBool,
     until: Instant,
     displaced: Notify,
     /// It is closed when the client is recognized.
@@ -112,6 +138,8 @@ impl Newcomer {
     fn new(until: Instant) -> Self {
         let (displaced, calls) = (Notify::new(), Arc::new(Semaphore::new(CALLS_MAX)));
         Self {
+            is_guest: false,
+            must_leave: AtomicBool::new(false),
             until,
             displaced,
             calls,
@@ -123,6 +151,19 @@ impl Newcomer {
 
     pub(crate) fn is_recognized(&self) -> bool {
         self.calls.is_closed()
+    }
+
+    /// Notes that a guest is no node.
+    pub(crate) fn limit_stay(&self) {
+        self.must_leave.store(true, Ordering::Relaxed);
+    }
+
+    fn must_leave(&self) -> bool {
+        self.must_leave.load(Ordering::Relaxed)
+    }
+
+    fn may_stay(&self) -> bool {
+        self.is_recognized() && !self.must_leave()
     }
 
     /// Ends all limits of the connection.
@@ -144,7 +185,7 @@ impl Newcomer {
             () = self.displaced.notified() => Expired::Displaced,
             () = sleep_until(self.until) => Expired::Late,
         };
-        if self.is_recognized() { pending().await } else { why }
+        if self.may_stay() { pending().await } else { why }
     }
 
     /// Waits until a call may begin. The call is counted until the result is dropped. `None`: there is no limit.
@@ -195,6 +236,22 @@ mod tests {
         let expired: Vec<_> = all.iter().map(|newcomer| newcomer.expired().now_or_never()).collect();
         assert_eq!(expired, [None, Some(Expired::Displaced), None, None, None]);
         assert_eq!(newcomers.0.lock().connections.len(), 3);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn of_the_guests_only_nodes_stay_and_clients_leave_first() {
+        let newcomers = Newcomers::default();
+        let [node, unknown, client] = [(); 3].map(|()| newcomers.admit_guest(3));
+        node.recognize();
+        let last = newcomers.admit_guest(3);
+        for guest in [&client, &last] {
+            guest.limit_stay();
+            guest.recognize();
+        }
+        let _next = newcomers.admit_guest(3);
+        assert_eq!([client, unknown].map(|guest| guest.expired().now_or_never()), [Some(Expired::Displaced), None]);
+        assert_eq!(last.expired().await, Expired::Late);
+        assert_eq!(node.expired().now_or_never(), None);
     }
 
     #[tokio::test]

@@ -1,4 +1,4 @@
-//! Finds out how much memory this process may use. This is read once, when the node starts.
+//! Finds out how much memory this process may use.
 //!
 //! The limit is the memory of the machine, or less if the process belongs to a control group (cgroup) with a limit, as
 //! in a container. Linux has two versions of control groups, and a process can belong to a group of each.
@@ -6,7 +6,7 @@
 //! groups count as well.
 
 use std::{
-    fs,
+    fs, io,
     path::{Component, Path, PathBuf},
 };
 
@@ -18,14 +18,27 @@ const LIMITS_V2: &[&str] = &["memory.max", "memory.high"];
 /// The memory that the process may use, in bytes. `None`: not known. `root` is the root directory of the machine's
 /// files.
 pub(crate) fn machine_bytes(root: &Path) -> Option<u64> {
-    let read = |path: &Path| fs::read_to_string(root.join(path.strip_prefix("/").unwrap_or(path))).ok();
-    let read_proc = |path: &str| read(Path::new(path)).unwrap_or_default();
+    read_limit(root).0
+}
+
+/// As [`machine_bytes`]. Also names a file that exists and cannot be read: the real limit may then be lower.
+pub(crate) fn read_limit(root: &Path) -> (Option<u64>, Option<String>) {
+    let mut failure = None;
+    let mut read = |path: &Path| match fs::read(root.join(path.strip_prefix("/").unwrap_or(path))) {
+        Ok(bytes) => Some(String::from_utf8_lossy(&bytes).into_owned()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        Err(error) => {
+            failure = Some(format!("{}: {error}", path.display()));
+            None
+        }
+    };
+    let mut read_proc = |path: &str| read(Path::new(path)).unwrap_or_default();
     let total = total_bytes(&read_proc("/proc/meminfo"));
     let files = limit_files(&read_proc("/proc/self/cgroup"), &read_proc("/proc/self/mountinfo"));
     // A group without a limit has "max" (version 2) or a huge number (version 1). A limit of 0 does not limit anything
     // either: it is written for a moment to make the kernel reclaim memory.
     let limits = files.iter().filter_map(|file| read(file)?.trim().parse::<u64>().ok()).filter(|limit| *limit > 0);
-    limits.chain(total).min()
+    (limits.chain(total).min(), failure)
 }
 
 /// `MemTotal` of `/proc/meminfo`.

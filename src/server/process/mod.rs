@@ -27,7 +27,6 @@ use meridian_env::{self as env, Clock, Scope, SystemClock};
 use meridian_faults::{Control, ControlledClock};
 use meridian_log::{
     memory::MemoryLog,
-    reserve::Reserve,
     segments::{SegmentLog, SegmentOptions, SyncTimes},
     snapshots::{FileSnapshots, MemorySnapshots},
 };
@@ -79,17 +78,19 @@ pub(super) fn open_storage(
     data: &DataDir,
     control: Option<Arc<Control>>,
 ) -> Result<(raft::Storage, Arc<SyncTimes>), StartError> {
-    let (log, snapshots) = (data.join("log"), data.join("snapshots"));
+    let [_, log, snapshots] = data.folders();
     let at = |path: &Path| {
         let path = path.display().to_string();
         |source| StartError::Log { path, source }
     };
-    let reserve = Some(Arc::clone(data.reserve()));
     // First, because it removes unfinished snapshots, whose room the log may need.
-    let store = FileSnapshots::open_with_reserve(&snapshots, reserve.clone()).map_err(at(&snapshots))?;
+    let store = FileSnapshots::open_with_reserve(&snapshots.path, Some(Arc::clone(&snapshots.reserve)));
+    let store = store.and_then(|store| store.listed_in(Arc::clone(data.inventory()))).map_err(at(&snapshots.path))?;
     let snapshots = Arc::new(store.controlled(control.clone()));
-    let engine =
-        SegmentLog::open(&log, SegmentOptions { control, reserve, ..SegmentOptions::default() }).map_err(at(&log))?;
+    let reserve = Some(Arc::clone(&log.reserve));
+    let inventory = Some(Arc::clone(data.inventory()));
+    let options = SegmentOptions { control, reserve, inventory, ..SegmentOptions::default() };
+    let engine = SegmentLog::open(&log.path, options).map_err(at(&log.path))?;
     let syncs = Arc::clone(engine.sync_times());
     Ok((raft::Storage { engine: Arc::new(engine), snapshots }, syncs))
 }
@@ -259,10 +260,7 @@ impl Process {
             busy_cores: (cores() / 2.0).min(BUSY_CORES_MAX),
             planner: PlannerSettings { down_after, split_bytes, merge_after },
             scale: node::Scale::default(),
-            disk: syncs
-                .clone()
-                .zip(self.data.as_ref())
-                .map(|(syncs, data)| self.disk(syncs, Arc::clone(data.reserve()))),
+            disk: syncs.clone().zip(self.data.as_ref()).map(|(syncs, data)| self.disk(syncs, data)),
         };
         let node = Node::start(parts);
         node.set_label(&self.config.name, releases::OWN_RELEASE);
@@ -363,8 +361,14 @@ impl Process {
         open_storage(data, self.control.clone()).map(|(storage, syncs)| (storage, Some(syncs)))
     }
 
-    fn disk(&self, syncs: Arc<SyncTimes>, reserve: Arc<Reserve>) -> node::Disk {
-        node::Disk { syncs, reserve, bytes_max: self.config.budgets.disk_bytes_max, control: self.control.clone() }
+    fn disk(&self, syncs: Arc<SyncTimes>, data: &DataDir) -> node::Disk {
+        node::Disk {
+            syncs,
+            folders: data.folders().clone(),
+            inventory: Arc::clone(data.inventory()),
+            bytes_max: self.config.budgets.disk_bytes_max,
+            control: self.control.clone(),
+        }
     }
 }
 

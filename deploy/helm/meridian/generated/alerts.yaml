@@ -132,8 +132,76 @@ groups:
         expr: meridian_certificate_expires_seconds < 14 * 86400
         labels: { severity: warning }
         annotations:
-          summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          summary: "The certificate of {{ $labels.instance }} or its CA expires in {{ $value | humanizeDuration }}"
           description: "`meridian cert renew` makes a new one. Nodes read it without a restart."
+      - alert: MeridianFilesLost
+        expr: meridian_host_fault{kind="files_lost"} == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has lost files, and acknowledges nothing"
+          description: Do not restart it before you have run `meridian cluster doctor`. Its memory may have the only copy of rows.
+      - alert: MeridianDescriptorsUsedUp
+        expr: meridian_host_fault{kind="descriptors_used_up"} == 1
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} refuses clients, because it has too many open files"
+          description: "`meridian cluster doctor` names the cause. See docs/operate/host-checks.md."
+      - alert: MeridianDescriptorsLow
+        expr: meridian_host_fault{kind="descriptors_low"} == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has few file descriptors left"
+          description: "`meridian cluster doctor` names the cause. See docs/operate/host-checks.md."
+      - alert: MeridianCertificateExpired
+        expr: meridian_host_fault{kind="certificate_expired"} == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has an expired certificate or CA"
+          description: "`meridian cluster doctor` names the cause. See docs/operate/host-checks.md."
+      - alert: MeridianTlsFilesUnusable
+        expr: meridian_host_fault{kind="tls_files_unusable"} == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} could not start again with its TLS files"
+          description: "`meridian cluster doctor` names the cause. See docs/operate/host-checks.md."
+      - alert: MeridianWildcardCertificate
+        expr: meridian_host_fault{kind=~"wildcard_certificate|wildcards_accepted"} == 1
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} takes wildcard certificates for nodes"
+          description: "`meridian cluster doctor` names the cause. See docs/operate/host-checks.md."
+      - alert: MeridianNameLookups
+        expr: meridian_host_fault{kind="name_lookups"} == 1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has slow or failing look-ups of names"
+          description: "`meridian cluster doctor` names the cause. See docs/operate/host-checks.md."
+      - alert: MeridianMemoryLimit
+        expr: meridian_host_fault{kind="memory_limit"} == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has less memory than memory.bytes_max"
+          description: "`meridian cluster doctor` names the cause. See docs/operate/host-checks.md."
+      - alert: MeridianCheckFailed
+        expr: meridian_host_fault{kind=~"disk_unchecked|check_failed"} == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot check its surroundings ({{ $labels.kind }})"
+          description: "`meridian cluster doctor` names the cause. See docs/operate/host-checks.md."
+      - alert: MeridianConnectionsRefused
+        expr: rate(meridian_connections_refused_total[5m]) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} keeps refusing connections ({{ $labels.kind }})"
+          description: Its log has the addresses and the reasons.
       - alert: MeridianClusterOpen
         expr: max by (by) (meridian_cluster_open) == 1
         for: 15m

@@ -50,10 +50,13 @@ pub struct Create {
     #[arg(long, value_name = "FILE")]
     metrics_file: Option<PathBuf>,
     /// Read the data directory of a stopped node instead of a cluster, and make a full backup; can be repeated
-    #[arg(long, value_name = "DIR", conflicts_with = "at")]
+    #[arg(long, value_name = "DIR", conflicts_with = "at", group = "rescue")]
     data: Vec<PathBuf>,
-    /// With --data: copy what is there, although partitions are missing or damaged
-    #[arg(long, requires = "data")]
+    /// Read the memory of nodes that have lost their files, and make a full backup; needs no quorum
+    #[arg(long, conflicts_with = "at", group = "rescue")]
+    from_memory: bool,
+    /// With --data or --from-memory: copy what is there, although partitions are missing or damaged
+    #[arg(long, requires = "rescue")]
     skip_unavailable: bool,
     #[command(flatten)]
     effort: Effort,
@@ -70,6 +73,12 @@ impl Create {
             return Ok((Box::new(stopped), users));
         }
         let cluster = self.effort.connect(options).await?;
+        if self.from_memory {
+            let copied =
+                Directories::from_memory(&cluster.client.admin(), &keyspaces(options), self.skip_unavailable).await?;
+            let users = self.users.then(|| copied.0.users());
+            return Ok((Box::new(copied), users));
+        }
         let users = if self.users {
             Some(cluster.client.admin().users_and_roles().await.map_err(BackupError::from)?)
         } else {
@@ -83,7 +92,7 @@ pub(super) async fn create(args: &Create, options: &Options, output: &mut Output
     begin_metric(Writer::Create, args.metrics_file.as_deref(), &args.place.target);
     let keep_ms = args.keep.map(Keep::announce);
     let (key, (cluster, users)) = (args.place.key()?, args.source(options).await?);
-    let full_every_ms = if args.full || !args.data.is_empty() { 0 } else { args.full_every };
+    let full_every_ms = if args.full || args.from_memory || !args.data.is_empty() { 0 } else { args.full_every };
     let asked = CreateOptions {
         reach: args.parallel.reach(),
         keyspaces: keyspaces(options),

@@ -1,9 +1,10 @@
-//! The source of `meridian backup create --data`: the data directories of stopped nodes.
+//! The source of `meridian backup create --data`: the data directories of stopped nodes. Also that of `--from-memory`.
 
 use crate::{failure::Failure, output::print_message};
 use futures_util::future::{BoxFuture, ready};
 use meridian_backup::{Cluster, SavedQuota, Shape};
 use meridian_base::error::{Error, Reason};
+use meridian_client::Admin;
 use meridian_proto::op::{Answer, Op};
 use meridian_server::stopped::StoppedRows;
 use std::path::PathBuf;
@@ -18,16 +19,7 @@ impl Directories {
             Reason::InvalidField => Failure::Usage(format!("error: --data: {}", error.message)),
             _ => Failure::Other(anyhow::Error::msg(error.message)),
         })?;
-        let missing = rows.missing(keyspaces);
-        if !missing.is_empty() && !skips {
-            let next = "add --data for the directories of other nodes, or --skip-unavailable to copy what is there";
-            return Err(anyhow::anyhow!(
-                "no backup was made, because rows are missing:\n  {}\n  next: {next}",
-                missing.join("\n  ")
-            )
-            .into());
-        }
-        missing.iter().for_each(|line| print_message(&format!("warning: {line}")));
+        check_whole(&rows, keyspaces, skips, "add --data for the directories of other nodes, or")?;
         let nodes = rows.map().nodes().values().filter(|node| node.standing.is_present()).count();
         if paths.len() < nodes {
             let read = paths.len();
@@ -37,6 +29,27 @@ impl Directories {
         }
         Ok(Self(rows))
     }
+
+    /// As [`Self::read`], from the memory of running nodes.
+    pub(super) async fn from_memory(admin: &Admin, keyspaces: &[String], skips: bool) -> Result<Self, Failure> {
+        let rows = StoppedRows::from_memory(admin).await?;
+        check_whole(&rows, keyspaces, skips, "try again when all nodes answer, or add")?;
+        Ok(Self(rows))
+    }
+}
+
+/// Fails if rows are missing, or warns if the user `skips` them.
+fn check_whole(rows: &StoppedRows, keyspaces: &[String], skips: bool, advice: &str) -> Result<(), Failure> {
+    let missing = rows.missing(keyspaces);
+    if !missing.is_empty() && !skips {
+        let next = format!("{advice} --skip-unavailable to copy what is there");
+        let missing = missing.join("\n  ");
+        return Err(
+            anyhow::anyhow!("no backup was made, because rows are missing:\n  {missing}\n  next: {next}").into()
+        );
+    }
+    missing.iter().for_each(|line| print_message(&format!("warning: {line}")));
+    Ok(())
 }
 
 impl Cluster for Directories {

@@ -162,6 +162,9 @@ pub async fn run(mut args: Start, output: &mut Output) -> Result<(), Failure> {
         if let Some(fault) = unusable_certificates(&config) {
             print_message(&format!("warning: tls.dir: {fault}; without it, the node does not start on this machine"));
         }
+        if let Some(excess) = server::memory_warning(&config) {
+            print_message(&format!("warning: {excess} on this machine; the kernel would kill a full node"));
+        }
         return output.line("the configuration is valid");
     }
     let mut terminate = signal(SignalKind::terminate())?;
@@ -205,6 +208,9 @@ pub async fn run(mut args: Start, output: &mut Output) -> Result<(), Failure> {
     // Does not wait if nobody reads standard error.
     telemetry::print_line(format_args!("stopping"));
     node.hand_over().await;
+    if node.node().is_some_and(|node| node.lost_files().is_some()) {
+        forced_stop::exit("it has lost files");
+    }
     if node.node().is_some_and(|node| node.liveness().disk_hung_for().is_some()) {
         forced_stop::exit("its disk hangs");
     }

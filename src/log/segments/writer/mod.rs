@@ -38,6 +38,7 @@ pub(super) type Meta = Arc<Mutex<BTreeMap<String, SmallValue>>>;
 
 pub(super) struct Writer {
     files: Files,
+    queue: Arc<Queue>,
     /// Size at which a segment ends.
     segment_bytes: u64,
     /// Number of the next frame.
@@ -67,6 +68,7 @@ enum FollowUp {
 impl Writer {
     pub(super) fn new(
         (files, found): (Files, LogOnDisk),
+        queue: Arc<Queue>,
         meta: Meta,
         segment_bytes: u64,
         on_fatal: fn(&io::Error),
@@ -78,6 +80,7 @@ impl Writer {
         frame::begin(&mut frame);
         Self {
             files,
+            queue,
             segment_bytes,
             number: found.next,
             frame,
@@ -92,12 +95,12 @@ impl Writer {
     }
 
     /// Does the jobs of the queue until it is closed and empty.
-    pub(super) fn run(mut self, queue: &Queue) {
+    pub(super) fn run(mut self) {
         let mut patience = IDLE;
         loop {
             let shrinks = self.is_shrinking();
             let has_time = !self.failed && (shrinks || self.files.wants_spare(self.segment_bytes));
-            match queue.take(has_time.then_some(patience)) {
+            match self.queue.take(has_time.then_some(patience)) {
                 None => return self.close(),
                 Some(jobs) if jobs.is_empty() && shrinks => {
                     // Compaction goes on with each frame, and a node with a full disk gets few writes.
@@ -285,8 +288,13 @@ impl Writer {
     /// Ends the use of the log: nothing is written, read or acknowledged any more.
     fn fatal(&mut self, error: &io::Error) -> io::Error {
         let error = io::Error::new(error.kind(), format!("log in {}: {error}", self.files.dir.display()));
-        tracing::error!(%error, "the log cannot be used: this node stops");
         self.failed = true;
+        if self.files.are_lost() {
+            // The rows may now exist only in memory. An abort would lose them, and an error would stop their replicas.
+            self.queue.park();
+            return error;
+        }
+        tracing::error!(%error, "the log cannot be used: this node stops");
         (self.on_fatal)(&error);
         error
     }

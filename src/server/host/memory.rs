@@ -1,0 +1,80 @@
+//! Follows the memory that the process may use, which changes when a container is resized.
+
+use super::blocking;
+use crate::process::memory::{machine_bytes, read_limit};
+use meridian_node::{Budgets, config::NodeConfig};
+use meridian_placement::diagnosis::HostFault;
+use std::path::Path;
+
+pub(super) struct Check {
+    /// The budgets for the last limit that could be read.
+    pub(super) budgets: Budgets,
+}
+
+impl Check {
+    pub(super) const fn new(budgets: Budgets) -> Self {
+        Self { budgets }
+    }
+
+    /// Reads the limit again. `root` is the root directory of the machine's files.
+    pub(super) async fn look(&mut self, config: &NodeConfig, root: &Path) -> Option<(HostFault, String)> {
+        let root = root.to_owned();
+        let unknown = |why: &str| (HostFault::CheckFailed, format!("the memory limit cannot be read: {why}"));
+        let bytes = match blocking(move || read_limit(&root)).await {
+            Ok((Some(bytes), None)) => bytes,
+            Ok((None, None)) => return cfg!(target_os = "linux").then(|| unknown("/proc/meminfo is missing")),
+            Ok((_, Some(why))) | Err(why) => return Some(unknown(&why)),
+        };
+        let budgets = config.budgets.for_machine(Some(bytes));
+        if budgets.memory_bytes_max != self.budgets.memory_bytes_max {
+            tracing::info!(bytes, for_rows = budgets.memory_bytes_max, "the memory limit has changed");
+        }
+        self.budgets = budgets;
+        excess(config, bytes).map(|cause| (HostFault::MemoryLimit, cause))
+    }
+}
+
+/// A warning if `memory.bytes_max` is more than a process may use on this machine.
+#[must_use]
+pub fn warning(config: &NodeConfig) -> Option<String> {
+    excess(config, machine_bytes(Path::new("/"))?)
+}
+
+fn excess(config: &NodeConfig, machine_bytes: u64) -> Option<String> {
+    let setting = config.budgets.memory_bytes_max.filter(|setting| *setting >= machine_bytes)?;
+    Some(format!(
+        "memory.bytes_max is {} MiB, and the whole process may use {} MiB",
+        setting >> 20,
+        machine_bytes >> 20
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs;
+
+    #[tokio::test]
+    async fn the_budget_follows_the_limit_and_stays_if_that_cannot_be_read() {
+        let root = tempfile::tempdir().unwrap();
+        let root = root.path();
+        fs::create_dir_all(root.join("proc/self")).unwrap();
+        fs::write(root.join("proc/meminfo"), "MemTotal: 99999999 kB").unwrap();
+        fs::write(root.join("proc/self/cgroup"), "0::/").unwrap();
+        fs::write(root.join("proc/self/mountinfo"), "2 0 0:2 / / rw - cgroup2 cgroup2 rw").unwrap();
+        let limit = root.join("memory.max");
+        let mut config = NodeConfig::default();
+        let mut check = Check::new(Budgets::default());
+        for (bytes, for_rows) in [("5000000", 4_000_000), ("9000000", 7_200_000), ("1000000", 800_000)] {
+            fs::write(&limit, bytes).unwrap();
+            assert_eq!(check.look(&config, root).await, None);
+            assert_eq!(check.budgets.memory_bytes_max, Some(for_rows));
+        }
+        config.budgets.memory_bytes_max = Some(16_000_000);
+        assert_eq!(check.look(&config, root).await.unwrap().0, HostFault::MemoryLimit);
+        fs::remove_file(&limit).unwrap();
+        fs::create_dir(&limit).unwrap();
+        assert_eq!(check.look(&NodeConfig::default(), root).await.unwrap().0, HostFault::CheckFailed);
+        assert_eq!(check.budgets.memory_bytes_max, Some(16_000_000));
+    }
+}

@@ -1,0 +1,65 @@
+//! Checks the surroundings of the process regularly. The node itself checks its data directory.
+//!
+//! Each check returns the faults that it finds. They go to all nodes with the pings, and
+//! [`meridian_placement::diagnosis`] turns them into findings.
+//!
+//! Invariant: a check that cannot be made is a fault.
+
+mod certificates;
+mod descriptors;
+pub(crate) mod memory;
+mod names;
+
+use crate::Process;
+use meridian_placement::diagnosis::HostFault;
+use std::{path::Path, sync::Arc, time::Duration};
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, sleep},
+};
+
+/// Pause between two rounds of checks.
+const CHECK_EVERY: Duration = Duration::from_secs(2);
+/// The pause is also this many times as long as counting the descriptors took, up to [`CHECK_EVERY_MAX`].
+const PAUSE_FACTOR: u32 = 100;
+const CHECK_EVERY_MAX: Duration = Duration::from_secs(15);
+/// How often a process that is no node yet looks whether it has become one.
+const WAIT_EVERY: Duration = Duration::from_millis(200);
+/// The faults that the node sets itself.
+const OF_DISK: [HostFault; 2] = [HostFault::FilesLost, HostFault::DiskUnchecked];
+
+/// Faults with their causes.
+type Faults = Vec<(HostFault, String)>;
+
+/// Checks until the task is aborted.
+pub(crate) async fn run(process: Arc<Process>) {
+    let mut certificates = certificates::Check::default();
+    let mut memory = memory::Check::new(process.budgets);
+    let mut names = names::Check::default();
+    loop {
+        let mut faults = certificates.look(&process).await;
+        let Ok(node) = process.running().map(|running| Arc::clone(running.responder.node())) else {
+            sleep(WAIT_EVERY).await;
+            continue;
+        };
+        let began = Instant::now();
+        faults.extend(blocking(descriptors::look).await.unwrap_or_else(|why| Some((HostFault::CheckFailed, why))));
+        let pause = (PAUSE_FACTOR * began.elapsed()).clamp(CHECK_EVERY, CHECK_EVERY_MAX);
+        faults.extend(memory.look(&process.config, Path::new("/")).await);
+        node.resize_memory(&memory.budgets);
+        faults.extend(names.look(&node));
+        for fault in HostFault::ALL.into_iter().filter(|fault| !OF_DISK.contains(fault)) {
+            let causes: Vec<&str> =
+                faults.iter().filter(|(kind, _)| *kind == fault).map(|(_, cause)| &**cause).collect();
+            node.set_host_fault(fault, (!causes.is_empty()).then(|| causes.join("; ")).as_deref());
+        }
+        node.set_host_checked();
+        drop(node);
+        sleep(pause).await;
+    }
+}
+
+/// Runs work that reads files on another thread.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
+    spawn_blocking(work).await.map_err(|error| error.to_string())
+}
