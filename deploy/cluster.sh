@@ -298,7 +298,7 @@ await_health() {
     done
     status=$(meridian cluster status -o json --deadline 2s 2>/dev/null || true)
     case $status in
-      *'"healthy":true'*)
+      *'"healthy":true'* | *'"lacks_only_rows":true'*)
         note_removed
         case $status in *"\"nodes_alive\":$(members | wc -l | tr -d ' '),"*) return ;; esac
         ;;

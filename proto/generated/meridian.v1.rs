@@ -2069,6 +2069,9 @@ pub struct TopologyUpdate {
     /// The feature level of the cluster, in every update that changes the map. 0: the node is of a release before 0.3.
     #[prost(uint32, tag = "11")]
     pub feature_level: u32,
+    /// From feature level 5 on, in every update that changes the map: no partition was recovered after this version of the map.
+    #[prost(uint64, tag = "40")]
+    pub last_recovery_version: u64,
 }
 /// The kind of keys that a keyspace has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -2809,6 +2812,18 @@ pub struct ClusterStatusReply {
     /// True if the cluster is not healthy only because something has just started. That takes some seconds.
     #[prost(bool, tag = "23")]
     pub starting: bool,
+    /// The newest moment of which all keyspaces can be restored whole, in milliseconds since 1970. 0: none is known.
+    #[prost(uint64, tag = "40")]
+    pub backup_unix_ms: u64,
+    /// The same for people, with its age and its target.
+    #[prost(string, tag = "41")]
+    pub backup: ::prost::alloc::string::String,
+    /// The targets of backups. Empty unless the caller may read every keyspace.
+    #[prost(message, repeated, tag = "42")]
+    pub backup_targets: ::prost::alloc::vec::Vec<BackupTarget>,
+    /// True if the cluster is not healthy only because stores of etcd's API refuse calls until they are restored.
+    #[prost(bool, tag = "43")]
+    pub lacks_only_rows: bool,
 }
 /// Lets the cluster accept only encrypted connections.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3091,6 +3106,9 @@ pub struct RecoverPartitionReply {
     /// What is lost or may be lost, for people: one line for each loss.
     #[prost(string, repeated, tag = "4")]
     pub losses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Commands that bring back from a backup what may be lost.
+    #[prost(string, repeated, tag = "5")]
+    pub restore_commands: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// What a replica of a partition without a majority holds.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3130,6 +3148,9 @@ pub struct ListKeyspacesReply {
     /// The dropped keyspaces that can be restored, the oldest first.
     #[prost(message, repeated, tag = "2")]
     pub dropped: ::prost::alloc::vec::Vec<DroppedKeyspace>,
+    /// The keyspaces that lack rows, ordered by name. A restore may not have created some of them yet.
+    #[prost(message, repeated, tag = "3")]
+    pub incomplete: ::prost::alloc::vec::Vec<IncompleteKeyspace>,
 }
 /// A keyspace that was dropped and can be restored.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3577,6 +3598,9 @@ pub struct RecoverClusterReply {
     /// Version of the survivor's map.
     #[prost(uint64, tag = "7")]
     pub map_version: u64,
+    /// Commands that bring back from a backup the partitions that the survivor lacks.
+    #[prost(string, repeated, tag = "8")]
+    pub restore_commands: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// What a node has of a keyspace.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3733,6 +3757,145 @@ pub struct SetEtcdRoleRequest {
     /// `EtcdRole.version` of the record that is replaced. 0: the role is new.
     #[prost(uint64, tag = "3")]
     pub was: u64,
+}
+/// A folder or a bucket with backups, as the commands that write to it have reported.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupTarget {
+    /// An absolute path, or `s3://BUCKET/PATH`.
+    #[prost(string, tag = "1")]
+    pub target: ::prost::alloc::string::String,
+    /// Its newest moment that can be restored whole, in milliseconds since 1970. 0: none.
+    #[prost(uint64, tag = "2")]
+    pub newest_whole_unix_ms: u64,
+    /// False if its backups have only chosen keyspaces.
+    #[prost(bool, tag = "3")]
+    pub has_all_keyspaces: bool,
+    /// Time between two runs of `backup create`. 0: it has no schedule.
+    #[prost(uint64, tag = "4")]
+    pub create_every_ms: u64,
+    /// Time between two reports of `backup follow`. 0: it is not expected to run.
+    #[prost(uint64, tag = "5")]
+    pub follow_every_ms: u64,
+    /// Whether one of these has stopped or fails.
+    #[prost(bool, tag = "6")]
+    pub is_late: bool,
+}
+/// Tells the cluster of a backup or of its schedule. What is left out stays as it is.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportBackupRequest {
+    /// As in `BackupTarget`. With `ends_schedules`, empty stands for all targets.
+    #[prost(string, tag = "1")]
+    pub target: ::prost::alloc::string::String,
+    /// Whether this is about `backup follow`. Otherwise it is about `backup create`.
+    #[prost(bool, tag = "2")]
+    pub follows: bool,
+    /// The command is expected to succeed this often from now on.
+    #[prost(uint64, tag = "3")]
+    pub every_ms: u64,
+    /// As in `BackupTarget`. Without a `failure`, it says that the command has just succeeded.
+    #[prost(uint64, optional, tag = "4")]
+    pub newest_whole_unix_ms: ::core::option::Option<u64>,
+    /// With `newest_whole_unix_ms`: as in `BackupTarget`.
+    #[prost(bool, tag = "5")]
+    pub has_all_keyspaces: bool,
+    /// Why the command has stored no whole moment, for people.
+    #[prost(string, tag = "6")]
+    pub failure: ::prost::alloc::string::String,
+    /// Expect no more backups in the target. All other fields are ignored.
+    #[prost(bool, tag = "7")]
+    pub ends_schedules: bool,
+}
+/// The cluster has noted the report.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportBackupReply {
+    /// Whether this request changed something.
+    #[prost(bool, tag = "1")]
+    pub changed: bool,
+}
+/// Some rows of a keyspace. Without bounds: all.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyspacePart {
+    /// The first key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub start: ::prost::bytes::Bytes,
+    /// The key behind the last one. Empty: there is no end.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub end: ::prost::bytes::Bytes,
+    /// Whether the bounds are hashes of keys, of 8 bytes with the highest first.
+    #[prost(bool, tag = "3")]
+    pub is_of_hashes: bool,
+}
+/// A keyspace whose restore has not finished, or that has lost rows in a recovery.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct IncompleteKeyspace {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The rows that it may lack. All, if the caller may not read all keys.
+    #[prost(message, repeated, tag = "2")]
+    pub parts: ::prost::alloc::vec::Vec<KeyspacePart>,
+    /// True if the restore only adds rows to a keyspace in use, or makes a copy. Otherwise backups of the keyspace are partial,
+    /// and a store of etcd's API refuses calls.
+    #[prost(bool, tag = "3")]
+    pub is_usable: bool,
+    /// What is the case and what to do, for people.
+    #[prost(string, tag = "4")]
+    pub advice: ::prost::alloc::string::String,
+}
+/// Tells the cluster how far the restore of a keyspace has come. Set one of `begins`, `ended` and `accepts_loss`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReportRestoreRequest {
+    /// Name of the keyspace. It need not exist yet.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// The rows that are restored. Left out: all.
+    #[prost(message, optional, tag = "2")]
+    pub part: ::core::option::Option<KeyspacePart>,
+    /// The restore begins.
+    #[prost(message, optional, tag = "3")]
+    pub begins: ::core::option::Option<RestoreBegin>,
+    /// The restore has written its last row.
+    #[prost(message, optional, tag = "4")]
+    pub ended: ::core::option::Option<RestoreEnd>,
+    /// The keyspace counts as whole from now on, with the rows that it has.
+    #[prost(bool, tag = "5")]
+    pub accepts_loss: bool,
+}
+/// Where the rows of a restore come from.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RestoreBegin {
+    /// As in `BackupTarget`.
+    #[prost(string, tag = "1")]
+    pub target: ::prost::alloc::string::String,
+    /// Id of the backup.
+    #[prost(string, tag = "2")]
+    pub backup: ::prost::alloc::string::String,
+    /// The version up to which later changes are restored. 0: none are.
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
+    /// Name of the keyspace in the backup.
+    #[prost(string, tag = "4")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// As in `IncompleteKeyspace`.
+    #[prost(bool, tag = "5")]
+    pub is_usable: bool,
+}
+/// What a restore has brought back.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RestoreEnd {
+    /// The moment of its rows, in milliseconds since 1970.
+    #[prost(uint64, tag = "1")]
+    pub unix_ms: u64,
+    /// The rows that the backup lacks.
+    #[prost(message, repeated, tag = "2")]
+    pub lost: ::prost::alloc::vec::Vec<KeyspacePart>,
+}
+/// The cluster has noted the report.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportRestoreReply {
+    /// Whether this request changed something.
+    #[prost(bool, tag = "1")]
+    pub changed: bool,
 }
 /// What a grant allows. Each right includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -4607,6 +4770,58 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("meridian.v1.Admin", "RecoverCluster"));
             self.inner.unary(req, path, codec).await
         }
+        /// Tells the cluster of a backup or of its schedule. Needs the right read on every keyspace, and feature level 5. Can be
+        /// repeated safely.
+        pub async fn report_backup(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReportBackupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReportBackupReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/meridian.v1.Admin/ReportBackup",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("meridian.v1.Admin", "ReportBackup"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Tells the cluster that the restore of a keyspace begins or has ended, or that its missing rows are given up. Needs the
+        /// right admin on the keyspace, and feature level 5. Can be repeated safely.
+        pub async fn report_restore(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReportRestoreRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReportRestoreReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/meridian.v1.Admin/ReportRestore",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("meridian.v1.Admin", "ReportRestore"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -4847,6 +5062,24 @@ pub mod admin_server {
             request: tonic::Request<super::RecoverClusterRequest>,
         ) -> std::result::Result<
             tonic::Response<super::RecoverClusterReply>,
+            tonic::Status,
+        >;
+        /// Tells the cluster of a backup or of its schedule. Needs the right read on every keyspace, and feature level 5. Can be
+        /// repeated safely.
+        async fn report_backup(
+            &self,
+            request: tonic::Request<super::ReportBackupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReportBackupReply>,
+            tonic::Status,
+        >;
+        /// Tells the cluster that the restore of a keyspace begins or has ended, or that its missing rows are given up. Needs the
+        /// right admin on the keyspace, and feature level 5. Can be repeated safely.
+        async fn report_restore(
+            &self,
+            request: tonic::Request<super::ReportRestoreRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReportRestoreReply>,
             tonic::Status,
         >;
     }
@@ -6239,6 +6472,96 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RecoverClusterSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/meridian.v1.Admin/ReportBackup" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReportBackupSvc<T: Admin>(pub Arc<T>);
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::ReportBackupRequest>
+                    for ReportBackupSvc<T> {
+                        type Response = super::ReportBackupReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReportBackupRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::report_backup(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReportBackupSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/meridian.v1.Admin/ReportRestore" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReportRestoreSvc<T: Admin>(pub Arc<T>);
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::ReportRestoreRequest>
+                    for ReportRestoreSvc<T> {
+                        type Response = super::ReportRestoreReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReportRestoreRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::report_restore(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReportRestoreSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

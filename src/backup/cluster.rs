@@ -6,7 +6,7 @@ pub use nodes::Nodes;
 pub(crate) use nodes::{insist, may_pass};
 
 use super::{
-    SavedQuota,
+    Missing, SavedQuota,
     manifest::{Binary, Shape},
 };
 use futures_util::future::BoxFuture;
@@ -15,7 +15,7 @@ use meridian_base::{
     key::{KeyspaceId, VERSION_COUNTER_BITS},
 };
 use meridian_client::Client;
-use meridian_placement::Map;
+use meridian_placement::{Map, backups::Part};
 use meridian_proto::{
     op::{Answer, Op},
     v1,
@@ -33,6 +33,11 @@ pub trait Cluster: Send + Sync {
     /// The quotas that the user sees.
     fn quotas(&self) -> BoxFuture<'_, Result<Vec<SavedQuota>, Error>> {
         Box::pin(std::future::ready(Ok(Vec::new())))
+    }
+
+    /// The rows that it knows to lack, in the keyspaces that the user sees.
+    fn absent(&self) -> BoxFuture<'_, Result<Vec<Missing>, Error>> {
+        Box::pin(async { Ok(Vec::new()) })
     }
 
     /// Its nodes, if it runs. Without them, a backup knows nothing of partitions, and no changes can be followed.
@@ -107,6 +112,21 @@ impl Connected {
 }
 
 impl Cluster for Connected {
+    fn absent(&self) -> BoxFuture<'_, Result<Vec<Missing>, Error>> {
+        Box::pin(async move {
+            let admin = self.client.admin();
+            let incomplete = self.insist(|| admin.incomplete_keyspaces()).await?;
+            let map = self.client.router().routing().map();
+            let mut absent = Vec::new();
+            for keyspace in incomplete.into_iter().filter(|keyspace| !keyspace.is_usable) {
+                for v1::KeyspacePart { start, end, is_of_hashes } in keyspace.parts {
+                    absent.push(Missing::absent(&map, &keyspace.name, &Part { start, end, is_of_hashes }));
+                }
+            }
+            Ok(absent)
+        })
+    }
+
     fn quotas(&self) -> BoxFuture<'_, Result<Vec<SavedQuota>, Error>> {
         Box::pin(async move {
             let admin = self.client.admin();

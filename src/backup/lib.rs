@@ -1,6 +1,6 @@
 //! Backups: copies of all rows as they were at one moment, in a folder or an object store.
 //!
-//! Nodes know nothing of backups. This crate reads and writes rows as any client does ([`Cluster`]).
+//! Nodes never open a target. This crate reads and writes rows as any client does ([`Cluster`]).
 //!
 //! A backup has a stack of *layers* for each keyspace. The lowest has all rows, and each of the others a difference: what
 //! has changed since the time of the layer below. An incremental backup puts new layers on those of the backup before.
@@ -55,9 +55,10 @@ pub use key::Key;
 pub use loss::{Cause, Fault, Loss};
 pub use manifest::{Manifest, Missing, SavedKeyspace, Shape, Summary};
 pub use merge::Rows;
+pub use meridian_placement::backups::{Part, RestoreLine, moment_options, range_options, shell_word};
 pub use progress::Progress;
 pub use quota::SavedQuota;
 pub use restore::{RestoreOptions, Restored, restore, restore_users};
 pub use series::Series;
 pub use storage::Target;
-pub use timeline::{Chosen, Outdated, Period, Timeline, Wanted};
+pub use timeline::{Chosen, Earlier, Outdated, Period, Timeline, Wanted};

@@ -1,7 +1,9 @@
 //! The rows that a restore cannot bring back, and why.
 
 use super::{BackupError, Manifest, Missing, Shape};
-use meridian_base::key::{Span, Version};
+use bytes::Bytes;
+use meridian_base::key::{Layout, Span, Version, first_u64, integer_key};
+use meridian_placement::backups::Part;
 
 /// A range of keys of which rows may be absent after a restore. The rows that were restored in it are right.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -67,6 +69,21 @@ impl Cause {
 }
 
 impl Loss {
+    /// The rows, with bounds that the options of a restore can express. `manifest` is the backup that lacks them.
+    #[must_use]
+    pub fn part(&self, manifest: &Manifest) -> Part {
+        if let Cause::NotCopied(missing) = &self.cause {
+            return missing.part();
+        }
+        let has_integers = manifest.keyspace(&self.keyspace).is_some_and(|saved| saved.shape.integers_below.is_some());
+        // A file ends right behind its last key: at that key with a zero byte added.
+        let exact = |bound: &Bytes| match has_integers && bound.len() > size_of::<u64>() {
+            true => integer_key(first_u64(bound).saturating_add(1)),
+            false => bound.clone(),
+        };
+        Part::new(Layout::Ordered, Span::new(exact(&self.keys.start), self.keys.end.as_ref().map(exact)))
+    }
+
     /// The rows among these keys that a backup has never had.
     #[must_use]
     pub fn not_copied(manifest: &Manifest, keys: &Span) -> Vec<Self> {

@@ -405,6 +405,43 @@ impl Admin {
         Ok(reply.quotas)
     }
 
+    /// Lets the cluster expect a backup in a target this often, and warn if there is none.
+    #[doc(hidden)]
+    pub async fn schedule_backups(&self, target: &str, every: Duration) -> Result<bool, Error> {
+        let every_ms = every.as_millis().try_into().unwrap_or(u64::MAX);
+        self.report_backup(v1::ReportBackupRequest { target: target.into(), every_ms, ..Default::default() }).await
+    }
+
+    /// Lets the cluster expect no more backups in a target. An empty one stands for all.
+    #[doc(hidden)]
+    pub async fn end_backup_schedules(&self, target: &str) -> Result<bool, Error> {
+        let request = v1::ReportBackupRequest { target: target.into(), ends_schedules: true, ..Default::default() };
+        self.report_backup(request).await
+    }
+
+    /// Tells the cluster of a backup. Returns whether that has changed something.
+    #[doc(hidden)]
+    pub async fn report_backup(&self, request: v1::ReportBackupRequest) -> Result<bool, Error> {
+        let reply: v1::ReportBackupReply = self.call(Unary::new("Admin/ReportBackup", &request).with_timeout()).await?;
+        Ok(reply.changed)
+    }
+
+    /// Tells the cluster how far a restore has come. Returns whether that has changed something.
+    #[doc(hidden)]
+    pub async fn report_restore(&self, request: v1::ReportRestoreRequest) -> Result<bool, Error> {
+        let reply: v1::ReportRestoreReply =
+            self.call(Unary::new("Admin/ReportRestore", &request).with_timeout()).await?;
+        Ok(reply.changed)
+    }
+
+    /// The keyspaces whose restore has not finished, or that have lost rows in a recovery.
+    #[doc(hidden)]
+    pub async fn incomplete_keyspaces(&self) -> Result<Vec<v1::IncompleteKeyspace>, Error> {
+        let reply: v1::ListKeyspacesReply =
+            self.call(Unary::new("Admin/ListKeyspaces", &v1::ListKeyspacesRequest {})).await?;
+        Ok(reply.incomplete)
+    }
+
     /// One request of `meridian cluster recover`.
     #[doc(hidden)]
     pub async fn recover_cluster(&self, request: v1::RecoverClusterRequest) -> Result<v1::RecoverClusterReply, Error> {

@@ -222,7 +222,7 @@ fn hint_of(partition: &v1::Partition, map_version: u64) -> Hint {
 fn delta_of(update: v1::TopologyUpdate, from_version: u64) -> MapDelta {
     MapDelta {
         history_ms: BTreeMap::new(),
-        policies: Default::default(),
+        policies: meridian_placement::policies::Policies::of_client(update.last_recovery_version),
         cluster_id: update.cluster_id,
         from_version: (!update.full).then_some(from_version),
         to_version: update.map_version,

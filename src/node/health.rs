@@ -78,6 +78,11 @@ pub async fn publish_diagnosis(node: &Arc<Node>) {
     metrics::gauge!(telemetry::PARTITIONS_LEADERLESS).set(figures.leaderless.len() as f64);
     metrics::gauge!(telemetry::PARTITIONS_UNDERREPLICATED).set(figures.underreplicated.len() as f64);
     metrics::gauge!(telemetry::REPLICAS_BEHIND).set(behind as f64);
+    let policies = map.policies();
+    let backup_ms = policies.newest_backup().map_or(0, |(_, ms)| ms);
+    metrics::gauge!(telemetry::CLUSTER_BACKUP_SECONDS).set((backup_ms / 1_000) as f64);
+    metrics::gauge!(telemetry::BACKUP_SCHEDULES_LATE).set(policies.late_schedules(node.now_ms()) as f64);
+    metrics::gauge!(telemetry::KEYSPACES_INCOMPLETE).set(policies.incomplete().count() as f64);
     *published_at = Some(Instant::now());
 }
 

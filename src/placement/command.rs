@@ -21,6 +21,7 @@ pub use encoding::{decode_answer, encode_answer};
 
 use super::{
     access::{SetRole, SetUser},
+    backups::{MarkKeyspace, ReportBackup},
     map::{Keyspace, Standing},
     policies::{Dropped, SetQuota},
 };
@@ -176,6 +177,12 @@ pub enum Command {
     /// Changes a role of etcd's API.
     #[serde(skip)]
     SetRole(SetRole),
+    /// Notes a backup or its schedule.
+    #[serde(skip)]
+    ReportBackup(ReportBackup),
+    /// Notes that a keyspace lacks rows, or has them again.
+    #[serde(skip)]
+    MarkKeyspace(MarkKeyspace),
 }
 
 /// Recovers a partition from a single replica, the survivor.

@@ -24,6 +24,7 @@
 //! | What is wrong with the cluster? | [`diagnosis`] |
 //! | Can this node be drained or removed? | `standing` |
 //! | How does a partition continue without its quorum? | [`recovery`] |
+//! | When was the last backup? Which keyspaces lack rows? | [`backups`] |
 //! | Who may do what? | [`access`] |
 //!
 //! This module is pure: it has no clock, no randomness, no input or output. Times and outside ids are arguments.
@@ -38,6 +39,7 @@
 //!   more members than it should: a user has lowered the number of replicas, or nodes have left the driver's own group.
 
 pub mod access;
+pub mod backups;
 mod codec;
 pub mod command;
 pub mod decisions;

@@ -258,7 +258,7 @@ impl Map {
         self.history_ms.get(&keyspace.0).copied().unwrap_or(0)
     }
 
-    /// The quotas and the dropped keyspaces. Clients are not told them.
+    /// The quotas, the dropped keyspaces and the backups. Clients are told only [`Policies::of_client`].
     #[must_use]
     pub const fn policies(&self) -> &Policies {
         &self.policies

@@ -10,6 +10,7 @@
 
 use super::{
     access::{SetRole, SetUser, UsersMessage},
+    backups::{MarkKeyspace, ReportBackup},
     policies::{Dropped, Policies, SetQuota},
 };
 use bytes::Bytes;
@@ -66,7 +67,7 @@ pub(super) struct CommandMessage {
     /// Of `Bootstrap`: whether every request needs a token.
     #[prost(bool, tag = "11")]
     pub(super) is_closed: bool,
-    #[prost(oneof = "NewCommand", tags = "3, 4, 10, 12, 13, 14, 15, 16, 17, 18")]
+    #[prost(oneof = "NewCommand", tags = "3, 4, 10, 12, 13, 14, 15, 16, 17, 18, 19, 20")]
     pub(super) new: Option<NewCommand>,
     /// Of `Bootstrap`: whether the new cluster accepts only encrypted connections.
     #[prost(bool, tag = "5")]
@@ -96,6 +97,10 @@ pub(super) enum NewCommand {
     SetReplicas(SetReplicas),
     #[prost(message, tag = "18")]
     SetRole(SetRole),
+    #[prost(message, tag = "19")]
+    ReportBackup(ReportBackup),
+    #[prost(message, tag = "20")]
+    MarkKeyspace(MarkKeyspace),
 }
 
 /// Lets the cluster accept only encrypted connections.

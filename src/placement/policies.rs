@@ -1,17 +1,20 @@
-//! What the map says about keyspaces and users from feature level 3 on: quotas, and dropped keyspaces.
+//! What the map says about keyspaces and users from feature level 3 on: quotas, and dropped keyspaces. From level 5
+//! on it also has what is known of [backups](crate::backups).
 //!
 //! A dropped keyspace keeps its partitions, and gets an internal name (`dropped_name`). So clients do not see it, and
 //! its old name is free. It is *purged* when its time is over, or when a node needs its room.
 //!
 //! All types here are stored as protobuf messages. Never change the number or the type of a field.
 
+use crate::backups::{BackupTarget, Incomplete};
 use meridian_base::key::KeyspaceId;
 use std::{collections::BTreeMap, fmt};
 
 /// For how many milliseconds a dropped keyspace can be restored: a day.
 pub const DROPPED_KEPT_MS: u64 = 86_400_000;
+const DROPPED_PREFIX: &str = "_dropped.";
 
-/// The quotas and the dropped keyspaces of a cluster.
+/// The quotas, the dropped keyspaces and the backups of a cluster.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Policies {
     /// By the name of the keyspace. Like a grant, a quota also holds for a later keyspace of that name.
@@ -22,6 +25,15 @@ pub struct Policies {
     /// By the id of the keyspace.
     #[prost(btree_map = "uint64, message", tag = "3")]
     pub(super) dropped: BTreeMap<u64, Dropped>,
+    /// By the folder or bucket.
+    #[prost(btree_map = "string, message", tag = "4")]
+    pub(super) backups: BTreeMap<String, BackupTarget>,
+    /// By the name of the keyspace.
+    #[prost(btree_map = "string, message", tag = "5")]
+    pub(super) incomplete: BTreeMap<String, Incomplete>,
+    /// From feature level 5 on: no partition was recovered after this version of the map.
+    #[prost(uint64, tag = "6")]
+    pub last_recovery_version: u64,
 }
 
 /// The limits of a keyspace or a user. A limit of 0 is none.
@@ -107,10 +119,48 @@ pub struct Dropped {
 
 /// The internal name of a dropped keyspace.
 pub(super) fn dropped_name(id: KeyspaceId) -> String {
-    format!("_dropped.{}", id.0)
+    format!("{DROPPED_PREFIX}{}", id.0)
 }
 
 impl Policies {
+    /// All that clients are told.
+    #[must_use]
+    pub fn of_client(last_recovery_version: u64) -> Self {
+        Self { last_recovery_version, ..Self::default() }
+    }
+
+    /// The targets of backups.
+    #[must_use]
+    pub const fn backups(&self) -> &BTreeMap<String, BackupTarget> {
+        &self.backups
+    }
+
+    /// The target and the time of the newest moment of which all keyspaces can be restored whole.
+    #[must_use]
+    pub fn newest_backup(&self) -> Option<(&str, u64)> {
+        let whole = self.backups.iter().filter(|(_, known)| known.has_all_keyspaces && known.newest_whole_ms > 0);
+        whole.map(|(target, known)| (target.as_str(), known.newest_whole_ms)).max_by_key(|(_, ms)| *ms)
+    }
+
+    /// The number of scheduled commands that have stopped or fail.
+    #[must_use]
+    pub fn late_schedules(&self, now_ms: u64) -> usize {
+        self.backups.values().flat_map(|known| known.late(now_ms)).count()
+    }
+
+    /// The keyspaces that lack rows and are not dropped, by name.
+    pub fn incomplete(&self) -> impl Iterator<Item = (&str, &Incomplete)> {
+        let all = self.incomplete.iter().map(|(name, mark)| (name.as_str(), mark));
+        all.filter(|(name, _)| !name.starts_with(DROPPED_PREFIX))
+    }
+
+    /// The mark of a keyspace that must not be taken for whole.
+    #[inline]
+    #[must_use]
+    pub fn unusable(&self, keyspace: &str) -> Option<&Incomplete> {
+        self.incomplete.get(keyspace).filter(|mark| !mark.is_usable)
+    }
+
     /// The quota of a keyspace or a user. Without one, all its limits are 0.
     #[must_use]
     pub fn quota(&self, owner: Owner<'_>) -> Quota {

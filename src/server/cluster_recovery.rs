@@ -4,7 +4,7 @@
 //! within its process, rewrites its data directory ([`meridian_node::stopped`]), and starts again. The operator's command
 //! repeats its request until then, and gets the result.
 
-use super::{Process, process::open_storage, stopped::gap_names};
+use super::{Process, admin::restores, process::open_storage, stopped::gap_names};
 use futures_util::future::join_all;
 use meridian_base::{
     error::{Error, Outcome, Reason},
@@ -16,7 +16,12 @@ use meridian_node::{
     identity::{DataDir, DataDirError},
     stopped::{self, Stopped},
 };
-use meridian_placement::{self as placement, Map, map::DRIVER_KEYSPACE, state::is_recovered_since};
+use meridian_placement::{
+    self as placement, Map,
+    backups::{Incomplete, Part},
+    map::DRIVER_KEYSPACE,
+    state::is_recovered_since,
+};
 use meridian_proto::v1;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -72,7 +77,8 @@ impl Process {
         if request.accept_data_loss {
             self.recovery_asked.send_replace(true);
         }
-        Ok(describe(&map, node.id(), &rows, &gaps))
+        let restore_commands = restore_commands(&map, &gaps, node.now_ms());
+        Ok(v1::RecoverClusterReply { restore_commands, ..describe(&map, node.id(), &rows, &gaps) })
     }
 
     /// Checks that no other node runs, and that the cluster cannot go on without them.
@@ -159,7 +165,19 @@ fn describe(
         users: map.users().accounts().filter(|account| !account.user.tokens.is_empty()).count() as u64,
         losses,
         map_version: map.version(),
+        restore_commands: Vec::new(),
     }
+}
+
+/// The commands that bring back these positions as they were before a time.
+fn restore_commands(map: &Map, losses: &[(KeyspaceId, Span)], before_ms: u64) -> Vec<String> {
+    let target = map.policies().newest_backup().map(|(target, _)| target);
+    let of_keyspace = |keyspace: &placement::Keyspace| {
+        let own = losses.iter().filter(|(id, _)| *id == keyspace.id);
+        let parts = own.map(|(_, span)| Part::new(keyspace.layout, span.clone())).collect();
+        restores::commands(map, &keyspace.name, &Incomplete::lost(parts, before_ms), target)
+    };
+    map.keyspaces().values().filter(|keyspace| !keyspace.is_internal()).flat_map(of_keyspace).collect()
 }
 
 /// Makes the node that has just stopped in this directory the only one of its cluster.
@@ -185,7 +203,9 @@ pub(super) async fn recover_directory(path: &Path) -> Recovery {
         found.pieces.iter().for_each(|piece| *rows.entry(piece.keyspace).or_default() += piece.store.rows());
         let mut reply = describe(&found.map, survivor, &rows, &found.gaps);
         reply.losses.extend(found.faults.iter().cloned());
-        stopped::continue_alone((&data, &storage), survivor, found, SystemClock.wall_ms()).await?;
+        let wall_ms = SystemClock.wall_ms();
+        reply.restore_commands = restore_commands(&found.map, &found.losses, wall_ms);
+        stopped::continue_alone((&data, &storage), survivor, found, wall_ms).await?;
         Ok(reply)
     };
     tracing::warn!("the cluster continues from this node alone; it stops, rewrites its replicas, and starts again");

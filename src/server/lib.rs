@@ -356,7 +356,7 @@ async fn start_process(
     let switch = KillSwitch::default();
     // Health checks are answered while the log is read, because that can take long.
     scope.enter(|| {
-        let console = console::Console::new(Arc::clone(&process));
+        let console = console::Console::new(Arc::clone(&process), http);
         env::spawn(http::serve(http_listener, Arc::clone(&process), console));
         env::spawn(http::upkeep());
         env::spawn(access::openness::publish(Arc::clone(&process)));

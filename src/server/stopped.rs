@@ -29,6 +29,8 @@ pub struct StoppedRows {
     map: Map,
     stores: BTreeMap<KeyspaceId, kv::Store>,
     gaps: Vec<(KeyspaceId, Span)>,
+    /// The positions of which rows may be missing.
+    pub losses: Vec<(KeyspaceId, Span)>,
     faults: Vec<String>,
     /// The version of the last write.
     at: Version,
@@ -48,7 +50,7 @@ impl StoppedRows {
         })
     }
 
-    pub(super) fn of(Stopped { map, mut pieces, gaps, faults, .. }: Stopped) -> Self {
+    pub(super) fn of(Stopped { map, mut pieces, gaps, losses, faults, .. }: Stopped) -> Self {
         kv::end_transactions(
             &mut pieces.iter_mut().map(|piece| (piece.keyspace, &mut piece.store)).collect::<Vec<_>>(),
         );
@@ -60,7 +62,7 @@ impl StoppedRows {
             let before = stores.remove(&piece.keyspace).expect("each piece belongs to a keyspace of the map");
             stores.insert(piece.keyspace, before.with_rows_of(piece.store));
         }
-        Self { map, stores, gaps, faults, at: at.unwrap_or_else(|| version_at(SystemClock.wall_ms())) }
+        Self { map, stores, gaps, losses, faults, at: at.unwrap_or_else(|| version_at(SystemClock.wall_ms())) }
     }
 
     /// The newest map in the directories.

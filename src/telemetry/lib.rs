@@ -58,6 +58,12 @@ pub const LOCK_WAITS_TOTAL: &str = "meridian_lock_waits_total";
 /// When the newest backup was made, in seconds since 1970. Label `target`. Nodes do not have it: `meridian backup create`
 /// writes it to a file for the node exporter.
 pub const BACKUP_NEWEST_SECONDS: &str = "meridian_backup_newest_timestamp_seconds";
+/// The newest moment that can be restored whole; 0 if none is known.
+pub const CLUSTER_BACKUP_SECONDS: &str = "meridian_cluster_backup_timestamp_seconds";
+/// Scheduled backup commands that have stopped or fail.
+pub const BACKUP_SCHEDULES_LATE: &str = "meridian_backup_schedules_late";
+/// Keyspaces whose restore has not finished, or that have lost rows.
+pub const KEYSPACES_INCOMPLETE: &str = "meridian_keyspaces_incomplete";
 /// Changes sent to watchers.
 pub const WATCH_CHANGES_TOTAL: &str = "meridian_watch_changes_total";
 /// Requests refused because a budget was used up. Label `budget`: `node_writes`, `node_bytes`, `partition_writes`,
@@ -187,6 +193,9 @@ fn describe() {
     describe_gauge!(PARTITIONS_LEADERLESS, "Partitions without a known leader.");
     describe_gauge!(PARTITIONS_UNDERREPLICATED, "Partitions with fewer replicas than their keyspace asks for.");
     describe_gauge!(PARTITIONS_WITHOUT_QUORUM, "Partitions without a quorum of reachable replicas.");
+    describe_gauge!(CLUSTER_BACKUP_SECONDS, "The newest moment that can be restored whole; 0 if none is known.");
+    describe_gauge!(BACKUP_SCHEDULES_LATE, "Scheduled backup commands that have stopped or fail.");
+    describe_gauge!(KEYSPACES_INCOMPLETE, "Keyspaces whose restore has not finished, or that have lost rows.");
     describe_gauge!(REPLICAS_BEHIND, "Replicas in contact that have not caught up, and cannot take over.");
     describe_gauge!(CLOCK_AHEAD_SECONDS, "How far the wall clock is ahead of the median of all nodes.");
     describe_gauge!(LOG_SYNC_RUNNING_SECONDS, "Age of the running write or sync of the log; 0 if none runs.");

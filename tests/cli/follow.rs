@@ -31,6 +31,10 @@ impl Follower {
         lines.find(|line| line["kind"] == kind).unwrap_or_else(|| panic!("no line of the kind {kind}"))
     }
 
+    fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.0.0), signal).unwrap();
+    }
+
     /// Waits until the write with this version is stored.
     fn stored(&mut self, version: u64) {
         assert!((0..100).any(|_| version_of(&self.next("changes")) >= version));
@@ -227,4 +231,40 @@ fn a_restart_leaves_no_gap_before_a_backup_of_another_command() {
     cluster.ok(&format!("backup create {target}"));
     let mut follower = Follower::start(&cluster, &target);
     assert_eq!(follower.next("gap")["why"], "nobody followed the changes");
+}
+
+#[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+fn follow_goes_on_when_create_has_finished_its_first_backup() {
+    let cluster = Cluster::start();
+    let dir = tempfile::tempdir().unwrap();
+    let target = dir.path().to_str().unwrap();
+    cluster.ok("keyspace create a");
+    cluster.ok(&format!("kv put slow {}", "v".repeat(3_000)));
+    let mut follower = Follower::start(&cluster, &format!("{target} --rate 1KB/s"));
+    wait_until("the first keyspace is copied", || !files(target, ".json").is_empty());
+    follower.signal(Signal::STOP);
+    cluster.ok(&format!("backup create {target}"));
+    follower.signal(Signal::CONT);
+    follower.stored(version_of(&cluster.json("kv put later 1")));
+    assert_eq!(cluster.json(&format!("backup verify {target}"))["rows"]["default"], 2);
+}
+
+#[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+fn merges_that_follow_has_not_seen_one_by_one_leave_no_gap() {
+    let cluster = Cluster::start();
+    let dir = tempfile::tempdir().unwrap();
+    let target = dir.path().to_str().unwrap();
+    cluster.ok("keyspace create shop --split-at b,c,d");
+    cluster.ok("kv put d gone --keyspace shop");
+    Follower::start(&cluster, target).next("changes");
+    cluster.ok("kv del d --keyspace shop");
+    for key in ["a", "b", "c"] {
+        cluster.ok(&format!("kv put {key} 1 --keyspace shop"));
+        cluster.ok("partition merge p2");
+    }
+    Follower::start(&cluster, target).stored(version_of(&cluster.json("kv put e 1 --keyspace shop")));
+    assert_eq!(kinds(&cluster, target), ["full", "changes"]);
+    assert_eq!(cluster.json(&format!("backup verify {target}"))["rows"]["shop"], 4);
 }

@@ -15,6 +15,7 @@ mod leases;
 mod oversized;
 mod quotas;
 mod restores;
+mod schedules;
 mod settings;
 mod shell;
 mod targets;

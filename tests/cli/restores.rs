@@ -52,6 +52,8 @@ fn a_missing_file_costs_only_its_rows_and_an_older_backup_fills_the_range() {
     assert_eq!(cluster.ok("kv dump --keyspace part-logs"), "3\tnew\n");
 
     let fill = format!("backup restore {target} --id {older} --missing --keyspace logs --as part-logs");
+    refuses(&cluster, &format!("backup restore {target} --missing --as part-{{}}"), 8, &fill);
+    refuses(&cluster, &format!("{fill} --hashes 7-3"), 2, "16 digits");
     assert_eq!(cluster.json(&format!("{fill} --from-key 0 --to-key 1"))["keyspaces"][0]["written"], 0);
     cluster.ok(&format!("{fill} --from 1 --to 1 --inclusive"));
     assert_eq!(cluster.ok("kv dump --keyspace part-logs"), "1\told\n3\tnew\n");

@@ -272,6 +272,9 @@ try {
     await please('kill the chosen node');
     await page.getByRole('button', { name: 'Restart n3' }).waitFor();
     await page.getByRole('heading', { name: /n\d is out of contact. All rows can still be read and written/ }).waitFor();
+    await page.getByRole('cell', { name: 'only 2 in contact' }).first().waitFor();
+    await page.getByRole('cell', { name: /n\d went out of contact/ }).first().waitFor();
+    await page.getByText('No backup is known.').waitFor();
     await keep(page, 'down overview');
     for (const name of PAGES.slice(1)) {
       await go(page, name);
@@ -284,7 +287,7 @@ try {
     const names = ['a-long-name-of-an-empty-keyspace', 'default', 'shop'];
     const events = {
       overview: { node: 1, health: { level: 'good', sentence: 'All is well.', problems: [] }, nodes: [{ id: 1, address: '', is_alive: true }],
-        keyspaces: names.map((name, at) => ({ id: at + 1, name })) },
+        backup: {}, events: [], consoles: [], keyspaces: names.map((name, at) => ({ id: at + 1, name })) },
       partitions: { order: [1, 2, 3], set: [0, 0, 1e6].map((size, at) => [at + 1, at + 1, 1, [1], size, 0, '', true]) },
     };
     const body = Object.entries(events).map(([name, value]) => `event: ${name}\ndata: ${JSON.stringify(value)}\n\n`).join('');
@@ -321,6 +324,7 @@ try {
     await please('kill another node');
     await page.getByRole('heading', { name: /no quorum: no writes. Start n\d or n\d/ }).waitFor();
     await page.getByText('a partition had no quorum').nth(2).waitFor();
+    await page.getByRole('cell', { name: '1 in contact; no writes in' }).first().waitFor();
     await keep(page, 'no quorum');
     await go(page, 'data?begin=user/11&level=eventual');
     await page.getByRole('button', { name: 'user/110' }).waitFor();
@@ -329,6 +333,7 @@ try {
     await page.getByText(/Last news \d+ seconds? ago/).waitFor();
     await page.getByRole('heading', { name: 'Last known: ' }).waitFor();
     assert.equal(await page.locator('.health.good').count(), 0);
+    assert.equal(await page.locator('.others').getByRole('link').count(), 2);
     await check(page, 'no news');
   });
 } catch (error) {

@@ -4,21 +4,21 @@ use super::fleet::{Fleet, PATIENCE, eventually, meridian};
 use serde_json::Value;
 use std::{fs, process::Child};
 
-fn ok(fleet: &Fleet, line: &str) -> String {
+pub(super) fn ok(fleet: &Fleet, line: &str) -> String {
     String::from_utf8(fleet.ok(&line.split(' ').collect::<Vec<_>>())).unwrap()
 }
 
 /// Runs a command that prints JSON. Returns its exit code, too.
-fn json(fleet: &Fleet, line: &str) -> (Option<i32>, Value) {
+pub(super) fn json(fleet: &Fleet, line: &str) -> (Option<i32>, Value) {
     let output = fleet.run(&format!("{line} -o json").split(' ').collect::<Vec<_>>());
     (output.status.code(), serde_json::from_slice(&output.stdout).unwrap_or_default())
 }
 
 /// A running `backup follow`.
-struct Follower(Child);
+pub(super) struct Follower(Child);
 
 impl Follower {
-    fn start(fleet: &Fleet, arguments: &str) -> Self {
+    pub(super) fn start(fleet: &Fleet, arguments: &str) -> Self {
         let line = format!("backup follow {arguments} --every 100ms --endpoints {}", fleet.addresses().join(","));
         Self(meridian().args(line.split(' ')).stdout(std::process::Stdio::null()).spawn().unwrap())
     }
@@ -31,7 +31,7 @@ impl Drop for Follower {
 }
 
 /// Waits until the latest moment of a target has so many rows of a keyspace, and `verify` ends with this code.
-async fn verified(fleet: &Fleet, target: &str, (keyspace, rows): (&str, u64), code: i32) {
+pub(super) async fn verified(fleet: &Fleet, target: &str, (keyspace, rows): (&str, u64), code: i32) {
     eventually(PATIENCE, "the rows are in the target", || async {
         let found = json(fleet, &format!("backup verify {target}"));
         if found.0 == Some(code) && found.1["rows"][keyspace] == rows { Ok(()) } else { Err(format!("{found:?}")) }
@@ -124,5 +124,20 @@ async fn follow_ends_when_another_cluster_has_the_addresses() {
     })
     .await;
     assert_eq!(super::fleet::ended(&mut follower.0).await.code(), Some(2));
+    verified(&fleet, target, ("default", 1), 0).await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+async fn follow_waits_for_a_cluster_that_is_away_at_its_start() {
+    let mut fleet = Fleet::start(1, &[]).await;
+    let dir = tempfile::tempdir().unwrap();
+    let target = dir.path().to_str().unwrap();
+    ok(&fleet, "kv put a 1");
+    fleet.kill_all();
+    let _follower = Follower::start(&fleet, target);
+    let impatient = fleet.run(&["backup", "follow", target, "--every", "1s", "--behind-max", "3s"]);
+    assert_eq!(impatient.status.code(), Some(5));
+    fleet.start_all();
     verified(&fleet, target, ("default", 1), 0).await;
 }

@@ -22,7 +22,8 @@ pub(crate) fn call(address: &str, method: &str, request: &Value) -> Value {
     }
 }
 
-fn post(address: &str, method: &str, body: &str) -> io::Result<String> {
+/// Calls a method once, and returns the whole response.
+pub(crate) fn post(address: &str, method: &str, body: &str) -> io::Result<String> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(PATIENCE))?;
     let length = body.len();

@@ -13,6 +13,7 @@
 //! | `host` | nodes notice lost files, a lack of descriptors, and faults of certificates |
 //! | `identity`, `replace` | which process may join as which node |
 //! | `locks` | a command ends before somebody else gets its lock |
+//! | `losses` | lost rows never look like no rows; the printed commands bring them back |
 //! | `network` | encrypted clusters and their users; tokens do not leak |
 //! | `operator` | commands that change nodes and partitions |
 //! | `reach` | clients avoid nodes that hang |
@@ -36,6 +37,7 @@ mod host;
 mod hung_disk;
 mod identity;
 mod locks;
+mod losses;
 pub(crate) mod maps;
 mod network;
 mod operator;

@@ -271,7 +271,15 @@ type ClusterStatusReply struct {
 	// What should be done although the cluster is healthy, for people: one line each.
 	Warnings []string `protobuf:"bytes,22,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	// True if the cluster is not healthy only because something has just started. That takes some seconds.
-	Starting      bool `protobuf:"varint,23,opt,name=starting,proto3" json:"starting,omitempty"`
+	Starting bool `protobuf:"varint,23,opt,name=starting,proto3" json:"starting,omitempty"`
+	// The newest moment of which all keyspaces can be restored whole, in milliseconds since 1970. 0: none is known.
+	BackupUnixMs uint64 `protobuf:"varint,40,opt,name=backup_unix_ms,json=backupUnixMs,proto3" json:"backup_unix_ms,omitempty"`
+	// The same for people, with its age and its target.
+	Backup string `protobuf:"bytes,41,opt,name=backup,proto3" json:"backup,omitempty"`
+	// The targets of backups. Empty unless the caller may read every keyspace.
+	BackupTargets []*BackupTarget `protobuf:"bytes,42,rep,name=backup_targets,json=backupTargets,proto3" json:"backup_targets,omitempty"`
+	// True if the cluster is not healthy only because stores of etcd's API refuse calls until they are restored.
+	LacksOnlyRows bool `protobuf:"varint,43,opt,name=lacks_only_rows,json=lacksOnlyRows,proto3" json:"lacks_only_rows,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -442,6 +450,34 @@ func (x *ClusterStatusReply) GetWarnings() []string {
 func (x *ClusterStatusReply) GetStarting() bool {
 	if x != nil {
 		return x.Starting
+	}
+	return false
+}
+
+func (x *ClusterStatusReply) GetBackupUnixMs() uint64 {
+	if x != nil {
+		return x.BackupUnixMs
+	}
+	return 0
+}
+
+func (x *ClusterStatusReply) GetBackup() string {
+	if x != nil {
+		return x.Backup
+	}
+	return ""
+}
+
+func (x *ClusterStatusReply) GetBackupTargets() []*BackupTarget {
+	if x != nil {
+		return x.BackupTargets
+	}
+	return nil
+}
+
+func (x *ClusterStatusReply) GetLacksOnlyRows() bool {
+	if x != nil {
+		return x.LacksOnlyRows
 	}
 	return false
 }
@@ -1731,9 +1767,11 @@ type RecoverPartitionReply struct {
 	// What its replicas held before the recovery. Empty if an earlier request has recovered the partition.
 	Replicas []*SurveyedReplica `protobuf:"bytes,3,rep,name=replicas,proto3" json:"replicas,omitempty"`
 	// What is lost or may be lost, for people: one line for each loss.
-	Losses        []string `protobuf:"bytes,4,rep,name=losses,proto3" json:"losses,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Losses []string `protobuf:"bytes,4,rep,name=losses,proto3" json:"losses,omitempty"`
+	// Commands that bring back from a backup what may be lost.
+	RestoreCommands []string `protobuf:"bytes,5,rep,name=restore_commands,json=restoreCommands,proto3" json:"restore_commands,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *RecoverPartitionReply) Reset() {
@@ -1790,6 +1828,13 @@ func (x *RecoverPartitionReply) GetReplicas() []*SurveyedReplica {
 func (x *RecoverPartitionReply) GetLosses() []string {
 	if x != nil {
 		return x.Losses
+	}
+	return nil
+}
+
+func (x *RecoverPartitionReply) GetRestoreCommands() []string {
+	if x != nil {
+		return x.RestoreCommands
 	}
 	return nil
 }
@@ -1938,7 +1983,9 @@ type ListKeyspacesReply struct {
 	// The keyspaces, ordered by name.
 	Keyspaces []*Keyspace `protobuf:"bytes,1,rep,name=keyspaces,proto3" json:"keyspaces,omitempty"`
 	// The dropped keyspaces that can be restored, the oldest first.
-	Dropped       []*DroppedKeyspace `protobuf:"bytes,2,rep,name=dropped,proto3" json:"dropped,omitempty"`
+	Dropped []*DroppedKeyspace `protobuf:"bytes,2,rep,name=dropped,proto3" json:"dropped,omitempty"`
+	// The keyspaces that lack rows, ordered by name. A restore may not have created some of them yet.
+	Incomplete    []*IncompleteKeyspace `protobuf:"bytes,3,rep,name=incomplete,proto3" json:"incomplete,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1983,6 +2030,13 @@ func (x *ListKeyspacesReply) GetKeyspaces() []*Keyspace {
 func (x *ListKeyspacesReply) GetDropped() []*DroppedKeyspace {
 	if x != nil {
 		return x.Dropped
+	}
+	return nil
+}
+
+func (x *ListKeyspacesReply) GetIncomplete() []*IncompleteKeyspace {
+	if x != nil {
+		return x.Incomplete
 	}
 	return nil
 }
@@ -4068,9 +4122,11 @@ type RecoverClusterReply struct {
 	// What is lost or may be lost, a sentence each.
 	Losses []string `protobuf:"bytes,6,rep,name=losses,proto3" json:"losses,omitempty"`
 	// Version of the survivor's map.
-	MapVersion    uint64 `protobuf:"varint,7,opt,name=map_version,json=mapVersion,proto3" json:"map_version,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	MapVersion uint64 `protobuf:"varint,7,opt,name=map_version,json=mapVersion,proto3" json:"map_version,omitempty"`
+	// Commands that bring back from a backup the partitions that the survivor lacks.
+	RestoreCommands []string `protobuf:"bytes,8,rep,name=restore_commands,json=restoreCommands,proto3" json:"restore_commands,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *RecoverClusterReply) Reset() {
@@ -4150,6 +4206,13 @@ func (x *RecoverClusterReply) GetMapVersion() uint64 {
 		return x.MapVersion
 	}
 	return 0
+}
+
+func (x *RecoverClusterReply) GetRestoreCommands() []string {
+	if x != nil {
+		return x.RestoreCommands
+	}
+	return nil
 }
 
 // What a node has of a keyspace.
@@ -4948,6 +5011,646 @@ func (x *SetEtcdRoleRequest) GetWas() uint64 {
 	return 0
 }
 
+// A folder or a bucket with backups, as the commands that write to it have reported.
+type BackupTarget struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// An absolute path, or `s3://BUCKET/PATH`.
+	Target string `protobuf:"bytes,1,opt,name=target,proto3" json:"target,omitempty"`
+	// Its newest moment that can be restored whole, in milliseconds since 1970. 0: none.
+	NewestWholeUnixMs uint64 `protobuf:"varint,2,opt,name=newest_whole_unix_ms,json=newestWholeUnixMs,proto3" json:"newest_whole_unix_ms,omitempty"`
+	// False if its backups have only chosen keyspaces.
+	HasAllKeyspaces bool `protobuf:"varint,3,opt,name=has_all_keyspaces,json=hasAllKeyspaces,proto3" json:"has_all_keyspaces,omitempty"`
+	// Time between two runs of `backup create`. 0: it has no schedule.
+	CreateEveryMs uint64 `protobuf:"varint,4,opt,name=create_every_ms,json=createEveryMs,proto3" json:"create_every_ms,omitempty"`
+	// Time between two reports of `backup follow`. 0: it is not expected to run.
+	FollowEveryMs uint64 `protobuf:"varint,5,opt,name=follow_every_ms,json=followEveryMs,proto3" json:"follow_every_ms,omitempty"`
+	// Whether one of these has stopped or fails.
+	IsLate        bool `protobuf:"varint,6,opt,name=is_late,json=isLate,proto3" json:"is_late,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BackupTarget) Reset() {
+	*x = BackupTarget{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[75]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BackupTarget) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BackupTarget) ProtoMessage() {}
+
+func (x *BackupTarget) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[75]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BackupTarget.ProtoReflect.Descriptor instead.
+func (*BackupTarget) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{75}
+}
+
+func (x *BackupTarget) GetTarget() string {
+	if x != nil {
+		return x.Target
+	}
+	return ""
+}
+
+func (x *BackupTarget) GetNewestWholeUnixMs() uint64 {
+	if x != nil {
+		return x.NewestWholeUnixMs
+	}
+	return 0
+}
+
+func (x *BackupTarget) GetHasAllKeyspaces() bool {
+	if x != nil {
+		return x.HasAllKeyspaces
+	}
+	return false
+}
+
+func (x *BackupTarget) GetCreateEveryMs() uint64 {
+	if x != nil {
+		return x.CreateEveryMs
+	}
+	return 0
+}
+
+func (x *BackupTarget) GetFollowEveryMs() uint64 {
+	if x != nil {
+		return x.FollowEveryMs
+	}
+	return 0
+}
+
+func (x *BackupTarget) GetIsLate() bool {
+	if x != nil {
+		return x.IsLate
+	}
+	return false
+}
+
+// Tells the cluster of a backup or of its schedule. What is left out stays as it is.
+type ReportBackupRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// As in `BackupTarget`. With `ends_schedules`, empty stands for all targets.
+	Target string `protobuf:"bytes,1,opt,name=target,proto3" json:"target,omitempty"`
+	// Whether this is about `backup follow`. Otherwise it is about `backup create`.
+	Follows bool `protobuf:"varint,2,opt,name=follows,proto3" json:"follows,omitempty"`
+	// The command is expected to succeed this often from now on.
+	EveryMs uint64 `protobuf:"varint,3,opt,name=every_ms,json=everyMs,proto3" json:"every_ms,omitempty"`
+	// As in `BackupTarget`. Without a `failure`, it says that the command has just succeeded.
+	NewestWholeUnixMs *uint64 `protobuf:"varint,4,opt,name=newest_whole_unix_ms,json=newestWholeUnixMs,proto3,oneof" json:"newest_whole_unix_ms,omitempty"`
+	// With `newest_whole_unix_ms`: as in `BackupTarget`.
+	HasAllKeyspaces bool `protobuf:"varint,5,opt,name=has_all_keyspaces,json=hasAllKeyspaces,proto3" json:"has_all_keyspaces,omitempty"`
+	// Why the command has stored no whole moment, for people.
+	Failure string `protobuf:"bytes,6,opt,name=failure,proto3" json:"failure,omitempty"`
+	// Expect no more backups in the target. All other fields are ignored.
+	EndsSchedules bool `protobuf:"varint,7,opt,name=ends_schedules,json=endsSchedules,proto3" json:"ends_schedules,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReportBackupRequest) Reset() {
+	*x = ReportBackupRequest{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[76]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReportBackupRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReportBackupRequest) ProtoMessage() {}
+
+func (x *ReportBackupRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[76]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReportBackupRequest.ProtoReflect.Descriptor instead.
+func (*ReportBackupRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{76}
+}
+
+func (x *ReportBackupRequest) GetTarget() string {
+	if x != nil {
+		return x.Target
+	}
+	return ""
+}
+
+func (x *ReportBackupRequest) GetFollows() bool {
+	if x != nil {
+		return x.Follows
+	}
+	return false
+}
+
+func (x *ReportBackupRequest) GetEveryMs() uint64 {
+	if x != nil {
+		return x.EveryMs
+	}
+	return 0
+}
+
+func (x *ReportBackupRequest) GetNewestWholeUnixMs() uint64 {
+	if x != nil && x.NewestWholeUnixMs != nil {
+		return *x.NewestWholeUnixMs
+	}
+	return 0
+}
+
+func (x *ReportBackupRequest) GetHasAllKeyspaces() bool {
+	if x != nil {
+		return x.HasAllKeyspaces
+	}
+	return false
+}
+
+func (x *ReportBackupRequest) GetFailure() string {
+	if x != nil {
+		return x.Failure
+	}
+	return ""
+}
+
+func (x *ReportBackupRequest) GetEndsSchedules() bool {
+	if x != nil {
+		return x.EndsSchedules
+	}
+	return false
+}
+
+// The cluster has noted the report.
+type ReportBackupReply struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Whether this request changed something.
+	Changed       bool `protobuf:"varint,1,opt,name=changed,proto3" json:"changed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReportBackupReply) Reset() {
+	*x = ReportBackupReply{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[77]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReportBackupReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReportBackupReply) ProtoMessage() {}
+
+func (x *ReportBackupReply) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[77]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReportBackupReply.ProtoReflect.Descriptor instead.
+func (*ReportBackupReply) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{77}
+}
+
+func (x *ReportBackupReply) GetChanged() bool {
+	if x != nil {
+		return x.Changed
+	}
+	return false
+}
+
+// Some rows of a keyspace. Without bounds: all.
+type KeyspacePart struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The first key.
+	Start []byte `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
+	// The key behind the last one. Empty: there is no end.
+	End []byte `protobuf:"bytes,2,opt,name=end,proto3" json:"end,omitempty"`
+	// Whether the bounds are hashes of keys, of 8 bytes with the highest first.
+	IsOfHashes    bool `protobuf:"varint,3,opt,name=is_of_hashes,json=isOfHashes,proto3" json:"is_of_hashes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyspacePart) Reset() {
+	*x = KeyspacePart{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[78]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyspacePart) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyspacePart) ProtoMessage() {}
+
+func (x *KeyspacePart) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[78]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyspacePart.ProtoReflect.Descriptor instead.
+func (*KeyspacePart) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{78}
+}
+
+func (x *KeyspacePart) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *KeyspacePart) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+func (x *KeyspacePart) GetIsOfHashes() bool {
+	if x != nil {
+		return x.IsOfHashes
+	}
+	return false
+}
+
+// A keyspace whose restore has not finished, or that has lost rows in a recovery.
+type IncompleteKeyspace struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Its name.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The rows that it may lack. All, if the caller may not read all keys.
+	Parts []*KeyspacePart `protobuf:"bytes,2,rep,name=parts,proto3" json:"parts,omitempty"`
+	// True if the restore only adds rows to a keyspace in use, or makes a copy. Otherwise backups of the keyspace are partial,
+	// and a store of etcd's API refuses calls.
+	IsUsable bool `protobuf:"varint,3,opt,name=is_usable,json=isUsable,proto3" json:"is_usable,omitempty"`
+	// What is the case and what to do, for people.
+	Advice        string `protobuf:"bytes,4,opt,name=advice,proto3" json:"advice,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *IncompleteKeyspace) Reset() {
+	*x = IncompleteKeyspace{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[79]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *IncompleteKeyspace) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*IncompleteKeyspace) ProtoMessage() {}
+
+func (x *IncompleteKeyspace) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[79]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use IncompleteKeyspace.ProtoReflect.Descriptor instead.
+func (*IncompleteKeyspace) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{79}
+}
+
+func (x *IncompleteKeyspace) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *IncompleteKeyspace) GetParts() []*KeyspacePart {
+	if x != nil {
+		return x.Parts
+	}
+	return nil
+}
+
+func (x *IncompleteKeyspace) GetIsUsable() bool {
+	if x != nil {
+		return x.IsUsable
+	}
+	return false
+}
+
+func (x *IncompleteKeyspace) GetAdvice() string {
+	if x != nil {
+		return x.Advice
+	}
+	return ""
+}
+
+// Tells the cluster how far the restore of a keyspace has come. Set one of `begins`, `ended` and `accepts_loss`.
+type ReportRestoreRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name of the keyspace. It need not exist yet.
+	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// The rows that are restored. Left out: all.
+	Part *KeyspacePart `protobuf:"bytes,2,opt,name=part,proto3" json:"part,omitempty"`
+	// The restore begins.
+	Begins *RestoreBegin `protobuf:"bytes,3,opt,name=begins,proto3" json:"begins,omitempty"`
+	// The restore has written its last row.
+	Ended *RestoreEnd `protobuf:"bytes,4,opt,name=ended,proto3" json:"ended,omitempty"`
+	// The keyspace counts as whole from now on, with the rows that it has.
+	AcceptsLoss   bool `protobuf:"varint,5,opt,name=accepts_loss,json=acceptsLoss,proto3" json:"accepts_loss,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReportRestoreRequest) Reset() {
+	*x = ReportRestoreRequest{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[80]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReportRestoreRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReportRestoreRequest) ProtoMessage() {}
+
+func (x *ReportRestoreRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[80]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReportRestoreRequest.ProtoReflect.Descriptor instead.
+func (*ReportRestoreRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{80}
+}
+
+func (x *ReportRestoreRequest) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
+func (x *ReportRestoreRequest) GetPart() *KeyspacePart {
+	if x != nil {
+		return x.Part
+	}
+	return nil
+}
+
+func (x *ReportRestoreRequest) GetBegins() *RestoreBegin {
+	if x != nil {
+		return x.Begins
+	}
+	return nil
+}
+
+func (x *ReportRestoreRequest) GetEnded() *RestoreEnd {
+	if x != nil {
+		return x.Ended
+	}
+	return nil
+}
+
+func (x *ReportRestoreRequest) GetAcceptsLoss() bool {
+	if x != nil {
+		return x.AcceptsLoss
+	}
+	return false
+}
+
+// Where the rows of a restore come from.
+type RestoreBegin struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// As in `BackupTarget`.
+	Target string `protobuf:"bytes,1,opt,name=target,proto3" json:"target,omitempty"`
+	// Id of the backup.
+	Backup string `protobuf:"bytes,2,opt,name=backup,proto3" json:"backup,omitempty"`
+	// The version up to which later changes are restored. 0: none are.
+	Version uint64 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`
+	// Name of the keyspace in the backup.
+	Keyspace string `protobuf:"bytes,4,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// As in `IncompleteKeyspace`.
+	IsUsable      bool `protobuf:"varint,5,opt,name=is_usable,json=isUsable,proto3" json:"is_usable,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RestoreBegin) Reset() {
+	*x = RestoreBegin{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[81]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RestoreBegin) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RestoreBegin) ProtoMessage() {}
+
+func (x *RestoreBegin) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[81]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RestoreBegin.ProtoReflect.Descriptor instead.
+func (*RestoreBegin) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{81}
+}
+
+func (x *RestoreBegin) GetTarget() string {
+	if x != nil {
+		return x.Target
+	}
+	return ""
+}
+
+func (x *RestoreBegin) GetBackup() string {
+	if x != nil {
+		return x.Backup
+	}
+	return ""
+}
+
+func (x *RestoreBegin) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *RestoreBegin) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
+func (x *RestoreBegin) GetIsUsable() bool {
+	if x != nil {
+		return x.IsUsable
+	}
+	return false
+}
+
+// What a restore has brought back.
+type RestoreEnd struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The moment of its rows, in milliseconds since 1970.
+	UnixMs uint64 `protobuf:"varint,1,opt,name=unix_ms,json=unixMs,proto3" json:"unix_ms,omitempty"`
+	// The rows that the backup lacks.
+	Lost          []*KeyspacePart `protobuf:"bytes,2,rep,name=lost,proto3" json:"lost,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RestoreEnd) Reset() {
+	*x = RestoreEnd{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[82]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RestoreEnd) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RestoreEnd) ProtoMessage() {}
+
+func (x *RestoreEnd) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[82]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RestoreEnd.ProtoReflect.Descriptor instead.
+func (*RestoreEnd) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{82}
+}
+
+func (x *RestoreEnd) GetUnixMs() uint64 {
+	if x != nil {
+		return x.UnixMs
+	}
+	return 0
+}
+
+func (x *RestoreEnd) GetLost() []*KeyspacePart {
+	if x != nil {
+		return x.Lost
+	}
+	return nil
+}
+
+// The cluster has noted the report.
+type ReportRestoreReply struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Whether this request changed something.
+	Changed       bool `protobuf:"varint,1,opt,name=changed,proto3" json:"changed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReportRestoreReply) Reset() {
+	*x = ReportRestoreReply{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[83]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReportRestoreReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReportRestoreReply) ProtoMessage() {}
+
+func (x *ReportRestoreReply) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[83]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReportRestoreReply.ProtoReflect.Descriptor instead.
+func (*ReportRestoreReply) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{83}
+}
+
+func (x *ReportRestoreReply) GetChanged() bool {
+	if x != nil {
+		return x.Changed
+	}
+	return false
+}
+
 var File_meridian_v1_admin_proto protoreflect.FileDescriptor
 
 const file_meridian_v1_admin_proto_rawDesc = "" +
@@ -4960,7 +5663,7 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x18\n" +
 	"\acreated\x18\x02 \x01(\bR\acreated\"\x16\n" +
-	"\x14ClusterStatusRequest\"\xb8\x06\n" +
+	"\x14ClusterStatusRequest\"\xe0\a\n" +
 	"\x12ClusterStatusReply\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x12\n" +
@@ -4986,7 +5689,11 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\x15has_anonymous_clients\x18\x14 \x01(\bR\x13hasAnonymousClients\x12:\n" +
 	"\x19partitions_without_quorum\x18\x15 \x03(\x04R\x17partitionsWithoutQuorum\x12\x1a\n" +
 	"\bwarnings\x18\x16 \x03(\tR\bwarnings\x12\x1a\n" +
-	"\bstarting\x18\x17 \x01(\bR\bstarting\"+\n" +
+	"\bstarting\x18\x17 \x01(\bR\bstarting\x12$\n" +
+	"\x0ebackup_unix_ms\x18( \x01(\x04R\fbackupUnixMs\x12\x16\n" +
+	"\x06backup\x18) \x01(\tR\x06backup\x12@\n" +
+	"\x0ebackup_targets\x18* \x03(\v2\x19.meridian.v1.BackupTargetR\rbackupTargets\x12&\n" +
+	"\x0flacks_only_rows\x18+ \x01(\bR\rlacksOnlyRows\"+\n" +
 	"\x11RequireTlsRequest\x12\x16\n" +
 	"\x06anyway\x18\x01 \x01(\bR\x06anyway\"+\n" +
 	"\x0fRequireTlsReply\x12\x18\n" +
@@ -5070,12 +5777,13 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\x17RecoverPartitionRequest\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\x04R\tpartition\x12(\n" +
 	"\x10accept_data_loss\x18\x02 \x01(\bR\x0eacceptDataLoss\x12\x12\n" +
-	"\x04from\x18\x03 \x01(\x04R\x04from\"\xa3\x01\n" +
+	"\x04from\x18\x03 \x01(\x04R\x04from\"\xce\x01\n" +
 	"\x15RecoverPartitionReply\x12\x1c\n" +
 	"\trecovered\x18\x01 \x01(\bR\trecovered\x12\x1a\n" +
 	"\bsurvivor\x18\x02 \x01(\x04R\bsurvivor\x128\n" +
 	"\breplicas\x18\x03 \x03(\v2\x1c.meridian.v1.SurveyedReplicaR\breplicas\x12\x16\n" +
-	"\x06losses\x18\x04 \x03(\tR\x06losses\"\xdc\x01\n" +
+	"\x06losses\x18\x04 \x03(\tR\x06losses\x12)\n" +
+	"\x10restore_commands\x18\x05 \x03(\tR\x0frestoreCommands\"\xdc\x01\n" +
 	"\x0fSurveyedReplica\x12\x18\n" +
 	"\areplica\x18\x01 \x01(\x04R\areplica\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\x04R\x04node\x12\x12\n" +
@@ -5087,10 +5795,13 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"silence_ms\x18\a \x01(\x04H\x00R\tsilenceMs\x88\x01\x01B\r\n" +
 	"\v_silence_ms\"\x16\n" +
-	"\x14ListKeyspacesRequest\"\x81\x01\n" +
+	"\x14ListKeyspacesRequest\"\xc2\x01\n" +
 	"\x12ListKeyspacesReply\x123\n" +
 	"\tkeyspaces\x18\x01 \x03(\v2\x15.meridian.v1.KeyspaceR\tkeyspaces\x126\n" +
-	"\adropped\x18\x02 \x03(\v2\x1c.meridian.v1.DroppedKeyspaceR\adropped\"q\n" +
+	"\adropped\x18\x02 \x03(\v2\x1c.meridian.v1.DroppedKeyspaceR\adropped\x12?\n" +
+	"\n" +
+	"incomplete\x18\x03 \x03(\v2\x1f.meridian.v1.IncompleteKeyspaceR\n" +
+	"incomplete\"q\n" +
 	"\x0fDroppedKeyspace\x121\n" +
 	"\bkeyspace\x18\x01 \x01(\v2\x15.meridian.v1.KeyspaceR\bkeyspace\x12+\n" +
 	"\x12kept_until_unix_ms\x18\x02 \x01(\x04R\x0fkeptUntilUnixMs\"(\n" +
@@ -5239,7 +5950,7 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\x15RecoverClusterRequest\x12(\n" +
 	"\x10accept_data_loss\x18\x01 \x01(\bR\x0eacceptDataLoss\x12\x1f\n" +
 	"\vmap_version\x18\x02 \x01(\x04R\n" +
-	"mapVersion\"\xf1\x01\n" +
+	"mapVersion\"\x9c\x02\n" +
 	"\x13RecoverClusterReply\x12\x1c\n" +
 	"\trecovered\x18\x01 \x01(\bR\trecovered\x12\x1a\n" +
 	"\bsurvivor\x18\x02 \x01(\x04R\bsurvivor\x12\x18\n" +
@@ -5248,7 +5959,8 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\x05users\x18\x05 \x01(\x04R\x05users\x12\x16\n" +
 	"\x06losses\x18\x06 \x03(\tR\x06losses\x12\x1f\n" +
 	"\vmap_version\x18\a \x01(\x04R\n" +
-	"mapVersion\"Q\n" +
+	"mapVersion\x12)\n" +
+	"\x10restore_commands\x18\b \x03(\tR\x0frestoreCommands\"Q\n" +
 	"\fKeptKeyspace\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04rows\x18\x02 \x01(\x04R\x04rows\x12\x19\n" +
@@ -5298,13 +6010,59 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\x12SetEtcdRoleRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12)\n" +
 	"\x04role\x18\x02 \x01(\v2\x15.meridian.v1.EtcdRoleR\x04role\x12\x10\n" +
-	"\x03was\x18\x03 \x01(\x04R\x03was*P\n" +
+	"\x03was\x18\x03 \x01(\x04R\x03was\"\xec\x01\n" +
+	"\fBackupTarget\x12\x16\n" +
+	"\x06target\x18\x01 \x01(\tR\x06target\x12/\n" +
+	"\x14newest_whole_unix_ms\x18\x02 \x01(\x04R\x11newestWholeUnixMs\x12*\n" +
+	"\x11has_all_keyspaces\x18\x03 \x01(\bR\x0fhasAllKeyspaces\x12&\n" +
+	"\x0fcreate_every_ms\x18\x04 \x01(\x04R\rcreateEveryMs\x12&\n" +
+	"\x0ffollow_every_ms\x18\x05 \x01(\x04R\rfollowEveryMs\x12\x17\n" +
+	"\ais_late\x18\x06 \x01(\bR\x06isLate\"\x9e\x02\n" +
+	"\x13ReportBackupRequest\x12\x16\n" +
+	"\x06target\x18\x01 \x01(\tR\x06target\x12\x18\n" +
+	"\afollows\x18\x02 \x01(\bR\afollows\x12\x19\n" +
+	"\bevery_ms\x18\x03 \x01(\x04R\aeveryMs\x124\n" +
+	"\x14newest_whole_unix_ms\x18\x04 \x01(\x04H\x00R\x11newestWholeUnixMs\x88\x01\x01\x12*\n" +
+	"\x11has_all_keyspaces\x18\x05 \x01(\bR\x0fhasAllKeyspaces\x12\x18\n" +
+	"\afailure\x18\x06 \x01(\tR\afailure\x12%\n" +
+	"\x0eends_schedules\x18\a \x01(\bR\rendsSchedulesB\x17\n" +
+	"\x15_newest_whole_unix_ms\"-\n" +
+	"\x11ReportBackupReply\x12\x18\n" +
+	"\achanged\x18\x01 \x01(\bR\achanged\"X\n" +
+	"\fKeyspacePart\x12\x14\n" +
+	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x02 \x01(\fR\x03end\x12 \n" +
+	"\fis_of_hashes\x18\x03 \x01(\bR\n" +
+	"isOfHashes\"\x8e\x01\n" +
+	"\x12IncompleteKeyspace\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12/\n" +
+	"\x05parts\x18\x02 \x03(\v2\x19.meridian.v1.KeyspacePartR\x05parts\x12\x1b\n" +
+	"\tis_usable\x18\x03 \x01(\bR\bisUsable\x12\x16\n" +
+	"\x06advice\x18\x04 \x01(\tR\x06advice\"\xe6\x01\n" +
+	"\x14ReportRestoreRequest\x12\x1a\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12-\n" +
+	"\x04part\x18\x02 \x01(\v2\x19.meridian.v1.KeyspacePartR\x04part\x121\n" +
+	"\x06begins\x18\x03 \x01(\v2\x19.meridian.v1.RestoreBeginR\x06begins\x12-\n" +
+	"\x05ended\x18\x04 \x01(\v2\x17.meridian.v1.RestoreEndR\x05ended\x12!\n" +
+	"\faccepts_loss\x18\x05 \x01(\bR\vacceptsLoss\"\x91\x01\n" +
+	"\fRestoreBegin\x12\x16\n" +
+	"\x06target\x18\x01 \x01(\tR\x06target\x12\x16\n" +
+	"\x06backup\x18\x02 \x01(\tR\x06backup\x12\x18\n" +
+	"\aversion\x18\x03 \x01(\x04R\aversion\x12\x1a\n" +
+	"\bkeyspace\x18\x04 \x01(\tR\bkeyspace\x12\x1b\n" +
+	"\tis_usable\x18\x05 \x01(\bR\bisUsable\"T\n" +
+	"\n" +
+	"RestoreEnd\x12\x17\n" +
+	"\aunix_ms\x18\x01 \x01(\x04R\x06unixMs\x12-\n" +
+	"\x04lost\x18\x02 \x03(\v2\x19.meridian.v1.KeyspacePartR\x04lost\".\n" +
+	"\x12ReportRestoreReply\x12\x18\n" +
+	"\achanged\x18\x01 \x01(\bR\achanged*P\n" +
 	"\x05Right\x12\x15\n" +
 	"\x11RIGHT_UNSPECIFIED\x10\x00\x12\x0e\n" +
 	"\n" +
 	"RIGHT_READ\x10\x01\x12\x0f\n" +
 	"\vRIGHT_WRITE\x10\x02\x12\x0f\n" +
-	"\vRIGHT_ADMIN\x10\x032\x96\x13\n" +
+	"\vRIGHT_ADMIN\x10\x032\xbd\x14\n" +
 	"\x05Admin\x128\n" +
 	"\x04Init\x12\x18.meridian.v1.InitRequest\x1a\x16.meridian.v1.InitReply\x12S\n" +
 	"\rClusterStatus\x12!.meridian.v1.ClusterStatusRequest\x1a\x1f.meridian.v1.ClusterStatusReply\x12G\n" +
@@ -5337,7 +6095,9 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\x0eListEtcdStores\x12\".meridian.v1.ListEtcdStoresRequest\x1a .meridian.v1.ListEtcdStoresReply\x12I\n" +
 	"\vSetEtcdUser\x12\x1f.meridian.v1.SetEtcdUserRequest\x1a\x19.meridian.v1.SetUserReply\x12I\n" +
 	"\vSetEtcdRole\x12\x1f.meridian.v1.SetEtcdRoleRequest\x1a\x19.meridian.v1.SetUserReply\x12V\n" +
-	"\x0eRecoverCluster\x12\".meridian.v1.RecoverClusterRequest\x1a .meridian.v1.RecoverClusterReplyBI\n" +
+	"\x0eRecoverCluster\x12\".meridian.v1.RecoverClusterRequest\x1a .meridian.v1.RecoverClusterReply\x12P\n" +
+	"\fReportBackup\x12 .meridian.v1.ReportBackupRequest\x1a\x1e.meridian.v1.ReportBackupReply\x12S\n" +
+	"\rReportRestore\x12!.meridian.v1.ReportRestoreRequest\x1a\x1f.meridian.v1.ReportRestoreReplyBI\n" +
 	"\x0eio.meridian.v1P\x01Z5github.com/meridian-kv/meridian/clients/go/meridianv1b\x06proto3"
 
 var (
@@ -5353,7 +6113,7 @@ func file_meridian_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_meridian_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_meridian_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 77)
+var file_meridian_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 86)
 var file_meridian_v1_admin_proto_goTypes = []any{
 	(Right)(0),                       // 0: meridian.v1.Right
 	(*InitRequest)(nil),              // 1: meridian.v1.InitRequest
@@ -5431,129 +6191,149 @@ var file_meridian_v1_admin_proto_goTypes = []any{
 	(*EtcdRole)(nil),                 // 73: meridian.v1.EtcdRole
 	(*EtcdPermission)(nil),           // 74: meridian.v1.EtcdPermission
 	(*SetEtcdRoleRequest)(nil),       // 75: meridian.v1.SetEtcdRoleRequest
-	nil,                              // 76: meridian.v1.ListUsersReply.EtcdUsersEntry
-	nil,                              // 77: meridian.v1.ListUsersReply.EtcdRolesEntry
-	(*Replica)(nil),                  // 78: meridian.v1.Replica
-	(*Node)(nil),                     // 79: meridian.v1.Node
-	(NodeStanding)(0),                // 80: meridian.v1.NodeStanding
-	(KeyKind)(0),                     // 81: meridian.v1.KeyKind
-	(Layout)(0),                      // 82: meridian.v1.Layout
-	(*Keyspace)(nil),                 // 83: meridian.v1.Keyspace
-	(*Partition)(nil),                // 84: meridian.v1.Partition
+	(*BackupTarget)(nil),             // 76: meridian.v1.BackupTarget
+	(*ReportBackupRequest)(nil),      // 77: meridian.v1.ReportBackupRequest
+	(*ReportBackupReply)(nil),        // 78: meridian.v1.ReportBackupReply
+	(*KeyspacePart)(nil),             // 79: meridian.v1.KeyspacePart
+	(*IncompleteKeyspace)(nil),       // 80: meridian.v1.IncompleteKeyspace
+	(*ReportRestoreRequest)(nil),     // 81: meridian.v1.ReportRestoreRequest
+	(*RestoreBegin)(nil),             // 82: meridian.v1.RestoreBegin
+	(*RestoreEnd)(nil),               // 83: meridian.v1.RestoreEnd
+	(*ReportRestoreReply)(nil),       // 84: meridian.v1.ReportRestoreReply
+	nil,                              // 85: meridian.v1.ListUsersReply.EtcdUsersEntry
+	nil,                              // 86: meridian.v1.ListUsersReply.EtcdRolesEntry
+	(*Replica)(nil),                  // 87: meridian.v1.Replica
+	(*Node)(nil),                     // 88: meridian.v1.Node
+	(NodeStanding)(0),                // 89: meridian.v1.NodeStanding
+	(KeyKind)(0),                     // 90: meridian.v1.KeyKind
+	(Layout)(0),                      // 91: meridian.v1.Layout
+	(*Keyspace)(nil),                 // 92: meridian.v1.Keyspace
+	(*Partition)(nil),                // 93: meridian.v1.Partition
 }
 var file_meridian_v1_admin_proto_depIdxs = []int32{
-	78, // 0: meridian.v1.ClusterStatusReply.driver_members:type_name -> meridian.v1.Replica
-	79, // 1: meridian.v1.ClusterStatusReply.nodes:type_name -> meridian.v1.Node
-	9,  // 2: meridian.v1.RaiseFeatureLevelReply.behind:type_name -> meridian.v1.NodeFeatureLevel
-	12, // 3: meridian.v1.ListNodesReply.nodes:type_name -> meridian.v1.NodeStatus
-	79, // 4: meridian.v1.NodeStatus.node:type_name -> meridian.v1.Node
-	80, // 5: meridian.v1.SetNodeStandingRequest.standing:type_name -> meridian.v1.NodeStanding
-	80, // 6: meridian.v1.SetNodeStandingReply.standing:type_name -> meridian.v1.NodeStanding
-	17, // 7: meridian.v1.SetNodeStandingReply.refused:type_name -> meridian.v1.NodeBlocker
-	17, // 8: meridian.v1.SetNodeStandingReply.waiting:type_name -> meridian.v1.NodeBlocker
-	80, // 9: meridian.v1.ReplaceNodeReply.standing:type_name -> meridian.v1.NodeStanding
-	17, // 10: meridian.v1.ReplaceNodeReply.refused:type_name -> meridian.v1.NodeBlocker
-	81, // 11: meridian.v1.CreateKeyspaceRequest.keys:type_name -> meridian.v1.KeyKind
-	82, // 12: meridian.v1.CreateKeyspaceRequest.layout:type_name -> meridian.v1.Layout
-	83, // 13: meridian.v1.CreateKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
-	26, // 14: meridian.v1.RecoverPartitionReply.replicas:type_name -> meridian.v1.SurveyedReplica
-	83, // 15: meridian.v1.ListKeyspacesReply.keyspaces:type_name -> meridian.v1.Keyspace
-	29, // 16: meridian.v1.ListKeyspacesReply.dropped:type_name -> meridian.v1.DroppedKeyspace
-	83, // 17: meridian.v1.DroppedKeyspace.keyspace:type_name -> meridian.v1.Keyspace
-	83, // 18: meridian.v1.GetKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
-	84, // 19: meridian.v1.GetKeyspaceReply.partitions:type_name -> meridian.v1.Partition
-	32, // 20: meridian.v1.GetKeyspaceReply.statuses:type_name -> meridian.v1.PartitionStatus
-	33, // 21: meridian.v1.PartitionStatus.load:type_name -> meridian.v1.PartitionLoad
-	84, // 22: meridian.v1.ExplainPartitionReply.partition:type_name -> meridian.v1.Partition
-	32, // 23: meridian.v1.ExplainPartitionReply.status:type_name -> meridian.v1.PartitionStatus
-	36, // 24: meridian.v1.ExplainPartitionReply.decisions:type_name -> meridian.v1.Decision
-	83, // 25: meridian.v1.RestoreKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
-	46, // 26: meridian.v1.User.grants:type_name -> meridian.v1.Grant
-	47, // 27: meridian.v1.User.tokens:type_name -> meridian.v1.UserToken
-	0,  // 28: meridian.v1.Grant.right:type_name -> meridian.v1.Right
-	45, // 29: meridian.v1.ListUsersReply.users:type_name -> meridian.v1.User
-	76, // 30: meridian.v1.ListUsersReply.etcd_users:type_name -> meridian.v1.ListUsersReply.EtcdUsersEntry
-	77, // 31: meridian.v1.ListUsersReply.etcd_roles:type_name -> meridian.v1.ListUsersReply.EtcdRolesEntry
-	45, // 32: meridian.v1.SetUserRequest.user:type_name -> meridian.v1.User
-	83, // 33: meridian.v1.AlterKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
-	83, // 34: meridian.v1.SetReplicasReply.keyspace:type_name -> meridian.v1.Keyspace
-	60, // 35: meridian.v1.SetQuotaReply.quota:type_name -> meridian.v1.Quota
-	60, // 36: meridian.v1.ListQuotasReply.quotas:type_name -> meridian.v1.Quota
-	63, // 37: meridian.v1.RecoverClusterReply.keyspaces:type_name -> meridian.v1.KeptKeyspace
-	69, // 38: meridian.v1.ListEtcdStoresReply.stores:type_name -> meridian.v1.EtcdStore
-	70, // 39: meridian.v1.EtcdStore.figures:type_name -> meridian.v1.EtcdFigures
-	50, // 40: meridian.v1.SetEtcdUserRequest.change:type_name -> meridian.v1.SetUserRequest
-	71, // 41: meridian.v1.SetEtcdUserRequest.etcd:type_name -> meridian.v1.EtcdUser
-	74, // 42: meridian.v1.EtcdRole.permissions:type_name -> meridian.v1.EtcdPermission
-	0,  // 43: meridian.v1.EtcdPermission.right:type_name -> meridian.v1.Right
-	73, // 44: meridian.v1.SetEtcdRoleRequest.role:type_name -> meridian.v1.EtcdRole
-	71, // 45: meridian.v1.ListUsersReply.EtcdUsersEntry.value:type_name -> meridian.v1.EtcdUser
-	73, // 46: meridian.v1.ListUsersReply.EtcdRolesEntry.value:type_name -> meridian.v1.EtcdRole
-	1,  // 47: meridian.v1.Admin.Init:input_type -> meridian.v1.InitRequest
-	3,  // 48: meridian.v1.Admin.ClusterStatus:input_type -> meridian.v1.ClusterStatusRequest
-	10, // 49: meridian.v1.Admin.ListNodes:input_type -> meridian.v1.ListNodesRequest
-	13, // 50: meridian.v1.Admin.SetNodeStanding:input_type -> meridian.v1.SetNodeStandingRequest
-	15, // 51: meridian.v1.Admin.ReplaceNode:input_type -> meridian.v1.ReplaceNodeRequest
-	7,  // 52: meridian.v1.Admin.RaiseFeatureLevel:input_type -> meridian.v1.RaiseFeatureLevelRequest
-	5,  // 53: meridian.v1.Admin.RequireTls:input_type -> meridian.v1.RequireTlsRequest
-	18, // 54: meridian.v1.Admin.CreateKeyspace:input_type -> meridian.v1.CreateKeyspaceRequest
-	27, // 55: meridian.v1.Admin.ListKeyspaces:input_type -> meridian.v1.ListKeyspacesRequest
-	30, // 56: meridian.v1.Admin.GetKeyspace:input_type -> meridian.v1.GetKeyspaceRequest
-	20, // 57: meridian.v1.Admin.SplitPartition:input_type -> meridian.v1.SplitPartitionRequest
-	22, // 58: meridian.v1.Admin.MergePartition:input_type -> meridian.v1.MergePartitionRequest
-	24, // 59: meridian.v1.Admin.RecoverPartition:input_type -> meridian.v1.RecoverPartitionRequest
-	34, // 60: meridian.v1.Admin.ExplainPartition:input_type -> meridian.v1.ExplainPartitionRequest
-	37, // 61: meridian.v1.Admin.Diagnose:input_type -> meridian.v1.DiagnoseRequest
-	48, // 62: meridian.v1.Admin.ListUsers:input_type -> meridian.v1.ListUsersRequest
-	50, // 63: meridian.v1.Admin.SetUser:input_type -> meridian.v1.SetUserRequest
-	39, // 64: meridian.v1.Admin.DropKeyspace:input_type -> meridian.v1.DropKeyspaceRequest
-	43, // 65: meridian.v1.Admin.RestoreKeyspace:input_type -> meridian.v1.RestoreKeyspaceRequest
-	41, // 66: meridian.v1.Admin.PurgeKeyspace:input_type -> meridian.v1.PurgeKeyspaceRequest
-	52, // 67: meridian.v1.Admin.AlterKeyspace:input_type -> meridian.v1.AlterKeyspaceRequest
-	54, // 68: meridian.v1.Admin.SetReplicas:input_type -> meridian.v1.SetReplicasRequest
-	56, // 69: meridian.v1.Admin.SetQuota:input_type -> meridian.v1.SetQuotaRequest
-	58, // 70: meridian.v1.Admin.ListQuotas:input_type -> meridian.v1.ListQuotasRequest
-	64, // 71: meridian.v1.Admin.AdvanceEtcd:input_type -> meridian.v1.AdvanceEtcdRequest
-	66, // 72: meridian.v1.Admin.AdvanceEtcdStore:input_type -> meridian.v1.AdvanceEtcdStoreRequest
-	67, // 73: meridian.v1.Admin.ListEtcdStores:input_type -> meridian.v1.ListEtcdStoresRequest
-	72, // 74: meridian.v1.Admin.SetEtcdUser:input_type -> meridian.v1.SetEtcdUserRequest
-	75, // 75: meridian.v1.Admin.SetEtcdRole:input_type -> meridian.v1.SetEtcdRoleRequest
-	61, // 76: meridian.v1.Admin.RecoverCluster:input_type -> meridian.v1.RecoverClusterRequest
-	2,  // 77: meridian.v1.Admin.Init:output_type -> meridian.v1.InitReply
-	4,  // 78: meridian.v1.Admin.ClusterStatus:output_type -> meridian.v1.ClusterStatusReply
-	11, // 79: meridian.v1.Admin.ListNodes:output_type -> meridian.v1.ListNodesReply
-	14, // 80: meridian.v1.Admin.SetNodeStanding:output_type -> meridian.v1.SetNodeStandingReply
-	16, // 81: meridian.v1.Admin.ReplaceNode:output_type -> meridian.v1.ReplaceNodeReply
-	8,  // 82: meridian.v1.Admin.RaiseFeatureLevel:output_type -> meridian.v1.RaiseFeatureLevelReply
-	6,  // 83: meridian.v1.Admin.RequireTls:output_type -> meridian.v1.RequireTlsReply
-	19, // 84: meridian.v1.Admin.CreateKeyspace:output_type -> meridian.v1.CreateKeyspaceReply
-	28, // 85: meridian.v1.Admin.ListKeyspaces:output_type -> meridian.v1.ListKeyspacesReply
-	31, // 86: meridian.v1.Admin.GetKeyspace:output_type -> meridian.v1.GetKeyspaceReply
-	21, // 87: meridian.v1.Admin.SplitPartition:output_type -> meridian.v1.SplitPartitionReply
-	23, // 88: meridian.v1.Admin.MergePartition:output_type -> meridian.v1.MergePartitionReply
-	25, // 89: meridian.v1.Admin.RecoverPartition:output_type -> meridian.v1.RecoverPartitionReply
-	35, // 90: meridian.v1.Admin.ExplainPartition:output_type -> meridian.v1.ExplainPartitionReply
-	38, // 91: meridian.v1.Admin.Diagnose:output_type -> meridian.v1.DiagnoseReply
-	49, // 92: meridian.v1.Admin.ListUsers:output_type -> meridian.v1.ListUsersReply
-	51, // 93: meridian.v1.Admin.SetUser:output_type -> meridian.v1.SetUserReply
-	40, // 94: meridian.v1.Admin.DropKeyspace:output_type -> meridian.v1.DropKeyspaceReply
-	44, // 95: meridian.v1.Admin.RestoreKeyspace:output_type -> meridian.v1.RestoreKeyspaceReply
-	42, // 96: meridian.v1.Admin.PurgeKeyspace:output_type -> meridian.v1.PurgeKeyspaceReply
-	53, // 97: meridian.v1.Admin.AlterKeyspace:output_type -> meridian.v1.AlterKeyspaceReply
-	55, // 98: meridian.v1.Admin.SetReplicas:output_type -> meridian.v1.SetReplicasReply
-	57, // 99: meridian.v1.Admin.SetQuota:output_type -> meridian.v1.SetQuotaReply
-	59, // 100: meridian.v1.Admin.ListQuotas:output_type -> meridian.v1.ListQuotasReply
-	65, // 101: meridian.v1.Admin.AdvanceEtcd:output_type -> meridian.v1.AdvanceEtcdReply
-	65, // 102: meridian.v1.Admin.AdvanceEtcdStore:output_type -> meridian.v1.AdvanceEtcdReply
-	68, // 103: meridian.v1.Admin.ListEtcdStores:output_type -> meridian.v1.ListEtcdStoresReply
-	51, // 104: meridian.v1.Admin.SetEtcdUser:output_type -> meridian.v1.SetUserReply
-	51, // 105: meridian.v1.Admin.SetEtcdRole:output_type -> meridian.v1.SetUserReply
-	62, // 106: meridian.v1.Admin.RecoverCluster:output_type -> meridian.v1.RecoverClusterReply
-	77, // [77:107] is the sub-list for method output_type
-	47, // [47:77] is the sub-list for method input_type
-	47, // [47:47] is the sub-list for extension type_name
-	47, // [47:47] is the sub-list for extension extendee
-	0,  // [0:47] is the sub-list for field type_name
+	87, // 0: meridian.v1.ClusterStatusReply.driver_members:type_name -> meridian.v1.Replica
+	88, // 1: meridian.v1.ClusterStatusReply.nodes:type_name -> meridian.v1.Node
+	76, // 2: meridian.v1.ClusterStatusReply.backup_targets:type_name -> meridian.v1.BackupTarget
+	9,  // 3: meridian.v1.RaiseFeatureLevelReply.behind:type_name -> meridian.v1.NodeFeatureLevel
+	12, // 4: meridian.v1.ListNodesReply.nodes:type_name -> meridian.v1.NodeStatus
+	88, // 5: meridian.v1.NodeStatus.node:type_name -> meridian.v1.Node
+	89, // 6: meridian.v1.SetNodeStandingRequest.standing:type_name -> meridian.v1.NodeStanding
+	89, // 7: meridian.v1.SetNodeStandingReply.standing:type_name -> meridian.v1.NodeStanding
+	17, // 8: meridian.v1.SetNodeStandingReply.refused:type_name -> meridian.v1.NodeBlocker
+	17, // 9: meridian.v1.SetNodeStandingReply.waiting:type_name -> meridian.v1.NodeBlocker
+	89, // 10: meridian.v1.ReplaceNodeReply.standing:type_name -> meridian.v1.NodeStanding
+	17, // 11: meridian.v1.ReplaceNodeReply.refused:type_name -> meridian.v1.NodeBlocker
+	90, // 12: meridian.v1.CreateKeyspaceRequest.keys:type_name -> meridian.v1.KeyKind
+	91, // 13: meridian.v1.CreateKeyspaceRequest.layout:type_name -> meridian.v1.Layout
+	92, // 14: meridian.v1.CreateKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	26, // 15: meridian.v1.RecoverPartitionReply.replicas:type_name -> meridian.v1.SurveyedReplica
+	92, // 16: meridian.v1.ListKeyspacesReply.keyspaces:type_name -> meridian.v1.Keyspace
+	29, // 17: meridian.v1.ListKeyspacesReply.dropped:type_name -> meridian.v1.DroppedKeyspace
+	80, // 18: meridian.v1.ListKeyspacesReply.incomplete:type_name -> meridian.v1.IncompleteKeyspace
+	92, // 19: meridian.v1.DroppedKeyspace.keyspace:type_name -> meridian.v1.Keyspace
+	92, // 20: meridian.v1.GetKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	93, // 21: meridian.v1.GetKeyspaceReply.partitions:type_name -> meridian.v1.Partition
+	32, // 22: meridian.v1.GetKeyspaceReply.statuses:type_name -> meridian.v1.PartitionStatus
+	33, // 23: meridian.v1.PartitionStatus.load:type_name -> meridian.v1.PartitionLoad
+	93, // 24: meridian.v1.ExplainPartitionReply.partition:type_name -> meridian.v1.Partition
+	32, // 25: meridian.v1.ExplainPartitionReply.status:type_name -> meridian.v1.PartitionStatus
+	36, // 26: meridian.v1.ExplainPartitionReply.decisions:type_name -> meridian.v1.Decision
+	92, // 27: meridian.v1.RestoreKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	46, // 28: meridian.v1.User.grants:type_name -> meridian.v1.Grant
+	47, // 29: meridian.v1.User.tokens:type_name -> meridian.v1.UserToken
+	0,  // 30: meridian.v1.Grant.right:type_name -> meridian.v1.Right
+	45, // 31: meridian.v1.ListUsersReply.users:type_name -> meridian.v1.User
+	85, // 32: meridian.v1.ListUsersReply.etcd_users:type_name -> meridian.v1.ListUsersReply.EtcdUsersEntry
+	86, // 33: meridian.v1.ListUsersReply.etcd_roles:type_name -> meridian.v1.ListUsersReply.EtcdRolesEntry
+	45, // 34: meridian.v1.SetUserRequest.user:type_name -> meridian.v1.User
+	92, // 35: meridian.v1.AlterKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	92, // 36: meridian.v1.SetReplicasReply.keyspace:type_name -> meridian.v1.Keyspace
+	60, // 37: meridian.v1.SetQuotaReply.quota:type_name -> meridian.v1.Quota
+	60, // 38: meridian.v1.ListQuotasReply.quotas:type_name -> meridian.v1.Quota
+	63, // 39: meridian.v1.RecoverClusterReply.keyspaces:type_name -> meridian.v1.KeptKeyspace
+	69, // 40: meridian.v1.ListEtcdStoresReply.stores:type_name -> meridian.v1.EtcdStore
+	70, // 41: meridian.v1.EtcdStore.figures:type_name -> meridian.v1.EtcdFigures
+	50, // 42: meridian.v1.SetEtcdUserRequest.change:type_name -> meridian.v1.SetUserRequest
+	71, // 43: meridian.v1.SetEtcdUserRequest.etcd:type_name -> meridian.v1.EtcdUser
+	74, // 44: meridian.v1.EtcdRole.permissions:type_name -> meridian.v1.EtcdPermission
+	0,  // 45: meridian.v1.EtcdPermission.right:type_name -> meridian.v1.Right
+	73, // 46: meridian.v1.SetEtcdRoleRequest.role:type_name -> meridian.v1.EtcdRole
+	79, // 47: meridian.v1.IncompleteKeyspace.parts:type_name -> meridian.v1.KeyspacePart
+	79, // 48: meridian.v1.ReportRestoreRequest.part:type_name -> meridian.v1.KeyspacePart
+	82, // 49: meridian.v1.ReportRestoreRequest.begins:type_name -> meridian.v1.RestoreBegin
+	83, // 50: meridian.v1.ReportRestoreRequest.ended:type_name -> meridian.v1.RestoreEnd
+	79, // 51: meridian.v1.RestoreEnd.lost:type_name -> meridian.v1.KeyspacePart
+	71, // 52: meridian.v1.ListUsersReply.EtcdUsersEntry.value:type_name -> meridian.v1.EtcdUser
+	73, // 53: meridian.v1.ListUsersReply.EtcdRolesEntry.value:type_name -> meridian.v1.EtcdRole
+	1,  // 54: meridian.v1.Admin.Init:input_type -> meridian.v1.InitRequest
+	3,  // 55: meridian.v1.Admin.ClusterStatus:input_type -> meridian.v1.ClusterStatusRequest
+	10, // 56: meridian.v1.Admin.ListNodes:input_type -> meridian.v1.ListNodesRequest
+	13, // 57: meridian.v1.Admin.SetNodeStanding:input_type -> meridian.v1.SetNodeStandingRequest
+	15, // 58: meridian.v1.Admin.ReplaceNode:input_type -> meridian.v1.ReplaceNodeRequest
+	7,  // 59: meridian.v1.Admin.RaiseFeatureLevel:input_type -> meridian.v1.RaiseFeatureLevelRequest
+	5,  // 60: meridian.v1.Admin.RequireTls:input_type -> meridian.v1.RequireTlsRequest
+	18, // 61: meridian.v1.Admin.CreateKeyspace:input_type -> meridian.v1.CreateKeyspaceRequest
+	27, // 62: meridian.v1.Admin.ListKeyspaces:input_type -> meridian.v1.ListKeyspacesRequest
+	30, // 63: meridian.v1.Admin.GetKeyspace:input_type -> meridian.v1.GetKeyspaceRequest
+	20, // 64: meridian.v1.Admin.SplitPartition:input_type -> meridian.v1.SplitPartitionRequest
+	22, // 65: meridian.v1.Admin.MergePartition:input_type -> meridian.v1.MergePartitionRequest
+	24, // 66: meridian.v1.Admin.RecoverPartition:input_type -> meridian.v1.RecoverPartitionRequest
+	34, // 67: meridian.v1.Admin.ExplainPartition:input_type -> meridian.v1.ExplainPartitionRequest
+	37, // 68: meridian.v1.Admin.Diagnose:input_type -> meridian.v1.DiagnoseRequest
+	48, // 69: meridian.v1.Admin.ListUsers:input_type -> meridian.v1.ListUsersRequest
+	50, // 70: meridian.v1.Admin.SetUser:input_type -> meridian.v1.SetUserRequest
+	39, // 71: meridian.v1.Admin.DropKeyspace:input_type -> meridian.v1.DropKeyspaceRequest
+	43, // 72: meridian.v1.Admin.RestoreKeyspace:input_type -> meridian.v1.RestoreKeyspaceRequest
+	41, // 73: meridian.v1.Admin.PurgeKeyspace:input_type -> meridian.v1.PurgeKeyspaceRequest
+	52, // 74: meridian.v1.Admin.AlterKeyspace:input_type -> meridian.v1.AlterKeyspaceRequest
+	54, // 75: meridian.v1.Admin.SetReplicas:input_type -> meridian.v1.SetReplicasRequest
+	56, // 76: meridian.v1.Admin.SetQuota:input_type -> meridian.v1.SetQuotaRequest
+	58, // 77: meridian.v1.Admin.ListQuotas:input_type -> meridian.v1.ListQuotasRequest
+	64, // 78: meridian.v1.Admin.AdvanceEtcd:input_type -> meridian.v1.AdvanceEtcdRequest
+	66, // 79: meridian.v1.Admin.AdvanceEtcdStore:input_type -> meridian.v1.AdvanceEtcdStoreRequest
+	67, // 80: meridian.v1.Admin.ListEtcdStores:input_type -> meridian.v1.ListEtcdStoresRequest
+	72, // 81: meridian.v1.Admin.SetEtcdUser:input_type -> meridian.v1.SetEtcdUserRequest
+	75, // 82: meridian.v1.Admin.SetEtcdRole:input_type -> meridian.v1.SetEtcdRoleRequest
+	61, // 83: meridian.v1.Admin.RecoverCluster:input_type -> meridian.v1.RecoverClusterRequest
+	77, // 84: meridian.v1.Admin.ReportBackup:input_type -> meridian.v1.ReportBackupRequest
+	81, // 85: meridian.v1.Admin.ReportRestore:input_type -> meridian.v1.ReportRestoreRequest
+	2,  // 86: meridian.v1.Admin.Init:output_type -> meridian.v1.InitReply
+	4,  // 87: meridian.v1.Admin.ClusterStatus:output_type -> meridian.v1.ClusterStatusReply
+	11, // 88: meridian.v1.Admin.ListNodes:output_type -> meridian.v1.ListNodesReply
+	14, // 89: meridian.v1.Admin.SetNodeStanding:output_type -> meridian.v1.SetNodeStandingReply
+	16, // 90: meridian.v1.Admin.ReplaceNode:output_type -> meridian.v1.ReplaceNodeReply
+	8,  // 91: meridian.v1.Admin.RaiseFeatureLevel:output_type -> meridian.v1.RaiseFeatureLevelReply
+	6,  // 92: meridian.v1.Admin.RequireTls:output_type -> meridian.v1.RequireTlsReply
+	19, // 93: meridian.v1.Admin.CreateKeyspace:output_type -> meridian.v1.CreateKeyspaceReply
+	28, // 94: meridian.v1.Admin.ListKeyspaces:output_type -> meridian.v1.ListKeyspacesReply
+	31, // 95: meridian.v1.Admin.GetKeyspace:output_type -> meridian.v1.GetKeyspaceReply
+	21, // 96: meridian.v1.Admin.SplitPartition:output_type -> meridian.v1.SplitPartitionReply
+	23, // 97: meridian.v1.Admin.MergePartition:output_type -> meridian.v1.MergePartitionReply
+	25, // 98: meridian.v1.Admin.RecoverPartition:output_type -> meridian.v1.RecoverPartitionReply
+	35, // 99: meridian.v1.Admin.ExplainPartition:output_type -> meridian.v1.ExplainPartitionReply
+	38, // 100: meridian.v1.Admin.Diagnose:output_type -> meridian.v1.DiagnoseReply
+	49, // 101: meridian.v1.Admin.ListUsers:output_type -> meridian.v1.ListUsersReply
+	51, // 102: meridian.v1.Admin.SetUser:output_type -> meridian.v1.SetUserReply
+	40, // 103: meridian.v1.Admin.DropKeyspace:output_type -> meridian.v1.DropKeyspaceReply
+	44, // 104: meridian.v1.Admin.RestoreKeyspace:output_type -> meridian.v1.RestoreKeyspaceReply
+	42, // 105: meridian.v1.Admin.PurgeKeyspace:output_type -> meridian.v1.PurgeKeyspaceReply
+	53, // 106: meridian.v1.Admin.AlterKeyspace:output_type -> meridian.v1.AlterKeyspaceReply
+	55, // 107: meridian.v1.Admin.SetReplicas:output_type -> meridian.v1.SetReplicasReply
+	57, // 108: meridian.v1.Admin.SetQuota:output_type -> meridian.v1.SetQuotaReply
+	59, // 109: meridian.v1.Admin.ListQuotas:output_type -> meridian.v1.ListQuotasReply
+	65, // 110: meridian.v1.Admin.AdvanceEtcd:output_type -> meridian.v1.AdvanceEtcdReply
+	65, // 111: meridian.v1.Admin.AdvanceEtcdStore:output_type -> meridian.v1.AdvanceEtcdReply
+	68, // 112: meridian.v1.Admin.ListEtcdStores:output_type -> meridian.v1.ListEtcdStoresReply
+	51, // 113: meridian.v1.Admin.SetEtcdUser:output_type -> meridian.v1.SetUserReply
+	51, // 114: meridian.v1.Admin.SetEtcdRole:output_type -> meridian.v1.SetUserReply
+	62, // 115: meridian.v1.Admin.RecoverCluster:output_type -> meridian.v1.RecoverClusterReply
+	78, // 116: meridian.v1.Admin.ReportBackup:output_type -> meridian.v1.ReportBackupReply
+	84, // 117: meridian.v1.Admin.ReportRestore:output_type -> meridian.v1.ReportRestoreReply
+	86, // [86:118] is the sub-list for method output_type
+	54, // [54:86] is the sub-list for method input_type
+	54, // [54:54] is the sub-list for extension type_name
+	54, // [54:54] is the sub-list for extension extendee
+	0,  // [0:54] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_admin_proto_init() }
@@ -5568,13 +6348,14 @@ func file_meridian_v1_admin_proto_init() {
 	file_meridian_v1_admin_proto_msgTypes[31].OneofWrappers = []any{}
 	file_meridian_v1_admin_proto_msgTypes[51].OneofWrappers = []any{}
 	file_meridian_v1_admin_proto_msgTypes[55].OneofWrappers = []any{}
+	file_meridian_v1_admin_proto_msgTypes[76].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_admin_proto_rawDesc), len(file_meridian_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   77,
+			NumMessages:   86,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -51,6 +51,8 @@ const (
 	Admin_SetEtcdUser_FullMethodName       = "/meridian.v1.Admin/SetEtcdUser"
 	Admin_SetEtcdRole_FullMethodName       = "/meridian.v1.Admin/SetEtcdRole"
 	Admin_RecoverCluster_FullMethodName    = "/meridian.v1.Admin/RecoverCluster"
+	Admin_ReportBackup_FullMethodName      = "/meridian.v1.Admin/ReportBackup"
+	Admin_ReportRestore_FullMethodName     = "/meridian.v1.Admin/ReportRestore"
 )
 
 // AdminClient is the client API for Admin service.
@@ -140,6 +142,12 @@ type AdminClient interface {
 	// writes that this node does not have are lost. Without `accept_data_loss` it changes nothing and describes what would
 	// be lost. The node does not answer while it recovers: repeat the request until `recovered` is true.
 	RecoverCluster(ctx context.Context, in *RecoverClusterRequest, opts ...grpc.CallOption) (*RecoverClusterReply, error)
+	// Tells the cluster of a backup or of its schedule. Needs the right read on every keyspace, and feature level 5. Can be
+	// repeated safely.
+	ReportBackup(ctx context.Context, in *ReportBackupRequest, opts ...grpc.CallOption) (*ReportBackupReply, error)
+	// Tells the cluster that the restore of a keyspace begins or has ended, or that its missing rows are given up. Needs the
+	// right admin on the keyspace, and feature level 5. Can be repeated safely.
+	ReportRestore(ctx context.Context, in *ReportRestoreRequest, opts ...grpc.CallOption) (*ReportRestoreReply, error)
 }
 
 type adminClient struct {
@@ -450,6 +458,26 @@ func (c *adminClient) RecoverCluster(ctx context.Context, in *RecoverClusterRequ
 	return out, nil
 }
 
+func (c *adminClient) ReportBackup(ctx context.Context, in *ReportBackupRequest, opts ...grpc.CallOption) (*ReportBackupReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReportBackupReply)
+	err := c.cc.Invoke(ctx, Admin_ReportBackup_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) ReportRestore(ctx context.Context, in *ReportRestoreRequest, opts ...grpc.CallOption) (*ReportRestoreReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReportRestoreReply)
+	err := c.cc.Invoke(ctx, Admin_ReportRestore_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // AdminServer is the server API for Admin service.
 // All implementations must embed UnimplementedAdminServer
 // for forward compatibility.
@@ -537,6 +565,12 @@ type AdminServer interface {
 	// writes that this node does not have are lost. Without `accept_data_loss` it changes nothing and describes what would
 	// be lost. The node does not answer while it recovers: repeat the request until `recovered` is true.
 	RecoverCluster(context.Context, *RecoverClusterRequest) (*RecoverClusterReply, error)
+	// Tells the cluster of a backup or of its schedule. Needs the right read on every keyspace, and feature level 5. Can be
+	// repeated safely.
+	ReportBackup(context.Context, *ReportBackupRequest) (*ReportBackupReply, error)
+	// Tells the cluster that the restore of a keyspace begins or has ended, or that its missing rows are given up. Needs the
+	// right admin on the keyspace, and feature level 5. Can be repeated safely.
+	ReportRestore(context.Context, *ReportRestoreRequest) (*ReportRestoreReply, error)
 	mustEmbedUnimplementedAdminServer()
 }
 
@@ -636,6 +670,12 @@ func (UnimplementedAdminServer) SetEtcdRole(context.Context, *SetEtcdRoleRequest
 }
 func (UnimplementedAdminServer) RecoverCluster(context.Context, *RecoverClusterRequest) (*RecoverClusterReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method RecoverCluster not implemented")
+}
+func (UnimplementedAdminServer) ReportBackup(context.Context, *ReportBackupRequest) (*ReportBackupReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReportBackup not implemented")
+}
+func (UnimplementedAdminServer) ReportRestore(context.Context, *ReportRestoreRequest) (*ReportRestoreReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReportRestore not implemented")
 }
 func (UnimplementedAdminServer) mustEmbedUnimplementedAdminServer() {}
 func (UnimplementedAdminServer) testEmbeddedByValue()               {}
@@ -1198,6 +1238,42 @@ func _Admin_RecoverCluster_Handler(srv interface{}, ctx context.Context, dec fun
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Admin_ReportBackup_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReportBackupRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).ReportBackup(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_ReportBackup_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).ReportBackup(ctx, req.(*ReportBackupRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_ReportRestore_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReportRestoreRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).ReportRestore(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_ReportRestore_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).ReportRestore(ctx, req.(*ReportRestoreRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Admin_ServiceDesc is the grpc.ServiceDesc for Admin service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -1324,6 +1400,14 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RecoverCluster",
 			Handler:    _Admin_RecoverCluster_Handler,
+		},
+		{
+			MethodName: "ReportBackup",
+			Handler:    _Admin_ReportBackup_Handler,
+		},
+		{
+			MethodName: "ReportRestore",
+			Handler:    _Admin_ReportRestore_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -1016,9 +1016,11 @@ type TopologyUpdate struct {
 	// With `WatchRequest.parts`: the next message continues this update. Append its lists to those of this message.
 	More bool `protobuf:"varint,10,opt,name=more,proto3" json:"more,omitempty"`
 	// The feature level of the cluster, in every update that changes the map. 0: the node is of a release before 0.3.
-	FeatureLevel  uint32 `protobuf:"varint,11,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	FeatureLevel uint32 `protobuf:"varint,11,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
+	// From feature level 5 on, in every update that changes the map: no partition was recovered after this version of the map.
+	LastRecoveryVersion uint64 `protobuf:"varint,40,opt,name=last_recovery_version,json=lastRecoveryVersion,proto3" json:"last_recovery_version,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *TopologyUpdate) Reset() {
@@ -1128,6 +1130,13 @@ func (x *TopologyUpdate) GetFeatureLevel() uint32 {
 	return 0
 }
 
+func (x *TopologyUpdate) GetLastRecoveryVersion() uint64 {
+	if x != nil {
+		return x.LastRecoveryVersion
+	}
+	return 0
+}
+
 var File_meridian_v1_topology_proto protoreflect.FileDescriptor
 
 const file_meridian_v1_topology_proto_rawDesc = "" +
@@ -1194,7 +1203,7 @@ const file_meridian_v1_topology_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x04 \x01(\tR\tclusterId\"$\n" +
 	"\fWatchRequest\x12\x14\n" +
-	"\x05parts\x18\x01 \x01(\bR\x05parts\"\xc1\x03\n" +
+	"\x05parts\x18\x01 \x01(\bR\x05parts\"\xf5\x03\n" +
 	"\x0eTopologyUpdate\x12\x1f\n" +
 	"\vmap_version\x18\x01 \x01(\x04R\n" +
 	"mapVersion\x12\x12\n" +
@@ -1211,7 +1220,8 @@ const file_meridian_v1_topology_proto_rawDesc = "" +
 	"\aleaders\x18\t \x03(\v2\x16.meridian.v1.RouteHintR\aleaders\x12\x12\n" +
 	"\x04more\x18\n" +
 	" \x01(\bR\x04more\x12#\n" +
-	"\rfeature_level\x18\v \x01(\rR\ffeatureLevel*M\n" +
+	"\rfeature_level\x18\v \x01(\rR\ffeatureLevel\x122\n" +
+	"\x15last_recovery_version\x18( \x01(\x04R\x13lastRecoveryVersion*M\n" +
 	"\aKeyKind\x12\x18\n" +
 	"\x14KEY_KIND_UNSPECIFIED\x10\x00\x12\x12\n" +
 	"\x0eKEY_KIND_BYTES\x10\x01\x12\x14\n" +

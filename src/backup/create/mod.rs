@@ -9,12 +9,15 @@
 //!
 //! A difference is wrong for *stale* positions: where the layers below lack a partition that did not answer, or where a recovery
 //! may have undone writes. There it only removes the rows below, and one more layer has all rows of these positions.
+//!
+//! A target has no lock, so a command can take a running backup for an interrupted one. The first of the two to finish writes
+//! the manifest. The other then makes an incremental backup on top.
 
 mod options;
 mod start;
 
 pub use options::CreateOptions;
-pub(crate) use options::{check_same_series, chosen_shapes, new_summary};
+pub(crate) use options::{check_same_series, chosen_absent, chosen_shapes, new_summary};
 
 use super::{
     BackupError, Cluster, Manifest, Missing, Moment, Progress, SavedKeyspace, Summary, Target, Timeline,
@@ -42,6 +45,8 @@ use start::Start;
 use std::collections::{BTreeMap, BTreeSet};
 
 const PASSES_MAX: usize = 8;
+/// How often a backup is begun while other commands get in its way.
+const ATTEMPTS_MAX: usize = 3;
 
 /// Makes a backup, or continues one that was interrupted. The future may be dropped at any time.
 ///
@@ -69,22 +74,33 @@ pub(crate) fn create_without<'a>(
     progress: &'a Progress,
 ) -> BoxFuture<'a, Result<Manifest, BackupError>> {
     Box::pin(async move {
-        let Start { manifest, is_interrupted, is_first, expected } = Start::find(cluster, target, options).await?;
-        let (pace, view) = (Pace::new(options.rate), &View::new(cluster, holes));
-        let mut backup = Backup { cluster, view, target, options, progress, pace, manifest, is_first, expected };
-        if is_interrupted {
-            backup.finish_layers().await?;
-        }
-        for _ in 0..PASSES_MAX {
-            if backup.pass().await? || planted(Bug::BackupOfTwoTimes) {
-                return backup.complete().await;
+        let view = &View::new(cluster, holes);
+        let mut obstacle = String::new();
+        for _ in 0..ATTEMPTS_MAX {
+            let Start { manifest, is_interrupted, is_first, expected } = Start::find(cluster, target, options).await?;
+            let pace = Pace::new(options.rate);
+            let mut backup = Backup {
+                cluster,
+                view,
+                target,
+                options,
+                progress,
+                pace,
+                manifest,
+                is_first,
+                expected,
+                absent: Vec::new(),
+            };
+            if is_interrupted {
+                backup.finish_layers().await?;
+            }
+            backup.copy_one_moment().await?;
+            match backup.complete().await? {
+                None => return Ok(backup.manifest),
+                Some(why) => obstacle = why,
             }
         }
-        let message = format!(
-            "rows change faster than they are copied: {PASSES_MAX} passes each took longer than nodes remember changes"
-        );
-        let next = "raise --rate, the setting history.bytes_max, or `meridian keyspace alter --history`";
-        Err(Error::of_kind(ErrorKind::HistoryCompacted, message).with("next", next).into())
+        Err(BackupError::Store(obstacle))
     })
 }
 
@@ -111,9 +127,24 @@ struct Backup<'a> {
     is_first: bool,
     /// As [`Start::expected`].
     expected: BTreeSet<String>,
+    /// The rows that the cluster lacked during the last pass.
+    absent: Vec<Missing>,
 }
 
 impl Backup<'_> {
+    async fn copy_one_moment(&mut self) -> Result<(), BackupError> {
+        for _ in 0..PASSES_MAX {
+            if self.pass().await? || planted(Bug::BackupOfTwoTimes) {
+                return Ok(());
+            }
+        }
+        let message = format!(
+            "rows change faster than they are copied: {PASSES_MAX} passes each took longer than nodes remember changes"
+        );
+        let next = "raise --rate, the setting history.bytes_max, or `meridian keyspace alter --history`";
+        Err(Error::of_kind(ErrorKind::HistoryCompacted, message).with("next", next).into())
+    }
+
     /// Lets the manifest have the keyspaces and partitions that exist now. Returns whether the keyspaces are the same as
     /// before, and no further positions are stale.
     async fn choose_keyspaces(&mut self) -> Result<bool, BackupError> {
@@ -153,7 +184,12 @@ impl Backup<'_> {
     /// Copies one more difference of each keyspace. Returns whether they show one moment.
     async fn pass(&mut self) -> Result<bool, BackupError> {
         self.choose_keyspaces().await?;
+        self.absent = chosen_absent(self.cluster, &self.options.keyspaces).await?;
         let Moment { time_ms, version: at } = self.open_snapshot().await?;
+        // A restore may have begun just before the snapshot.
+        let mut newly_absent = chosen_absent(self.cluster, &self.options.keyspaces).await?;
+        newly_absent.retain(|missing| !self.absent.contains(missing));
+        self.absent.extend(newly_absent);
         (self.manifest.summary.version, self.manifest.summary.time_ms) = (at, time_ms);
         let (content, revision) = (&mut self.manifest.content, self.view.revision());
         for (saved, lineage) in content.keyspaces.iter_mut().zip(&mut content.lineages) {
@@ -191,7 +227,9 @@ impl Backup<'_> {
         let last = self.manifest.keyspaces().iter().filter_map(|saved| saved.layers.last()).map(|layer| layer.at);
         let now = Moment { version: last.fold(snapshot.at, Version::max), time_ms: now_ms(self.cluster).await? };
         let is_touched = |lineage: &Lineage| lineage.has_recovered() || !lineage.stale.is_empty();
-        if self.view.holes().is_empty() && !self.manifest.content.lineages.iter().any(is_touched) {
+        let lacks_rows =
+            !(self.view.holes().is_empty() && self.absent.is_empty() && self.manifest.missing().is_empty());
+        if !lacks_rows && !self.manifest.content.lineages.iter().any(is_touched) {
             return Ok(now);
         }
         // A recovery sets versions back. No file of changes from before it may lead to this moment, or begin there.
@@ -333,20 +371,22 @@ impl Backup<'_> {
         Ok(denied)
     }
 
-    async fn complete(mut self) -> Result<Manifest, BackupError> {
-        self.manifest.content.missing = [self.view.holes(), self.denied().await?].concat();
+    /// Writes the manifest. If another command has made that impossible, returns the reason.
+    async fn complete(&mut self) -> Result<Option<String>, BackupError> {
+        self.manifest.content.missing = [self.view.holes(), self.denied().await?, self.absent.clone()].concat();
         self.manifest.summary.is_partial = !self.manifest.missing().is_empty();
         let users = self.options.users.clone();
         self.manifest.content.users = users.map(|users| Binary(users.encode_to_vec().into()));
         self.manifest.set_quotas(self.cluster.quotas().await?);
         // The target may have been emptied meanwhile, or another command may have removed the backup that this one builds on.
         if let Some(path) = find_lost_rows(self.target, &self.manifest).await? {
-            return Err(BackupError::Store(format!("it has lost {path} while the backup was made; make another one")));
+            return Ok(Some(format!("it has lost {path} while the backup was made; make another one")));
         }
         let id = &self.manifest.summary.id;
-        self.target.put_new(&manifest_path(id), self.manifest.encode(self.options.key.as_ref())).await?;
+        let is_written =
+            self.target.put_new(&manifest_path(id), self.manifest.encode(self.options.key.as_ref())).await?;
         // The backup is complete, also in a bucket that lets nobody remove files.
         let _stays = self.target.remove(&progress_path(id)).await;
-        Ok(self.manifest)
+        Ok((!is_written).then(|| format!("another command has written {} meanwhile", manifest_path(id))))
     }
 }

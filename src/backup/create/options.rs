@@ -1,6 +1,6 @@
 //! What to back up, and whether that fits the cluster and the backups in the target.
 
-use crate::{BackupError, Cluster, Key, Shape, Summary};
+use crate::{BackupError, Cluster, Key, Missing, Shape, Summary};
 use meridian_base::error::Error;
 use meridian_client::{Time, router::Reach};
 use meridian_proto::v1;
@@ -73,6 +73,13 @@ pub(crate) async fn chosen_shapes(
         }
         _ => Ok(shapes),
     }
+}
+
+/// The rows that the cluster lacks in the keyspaces with these names; in all if there are none.
+pub(crate) async fn chosen_absent(cluster: &dyn Cluster, chosen: &[String]) -> Result<Vec<Missing>, Error> {
+    let mut absent = cluster.absent().await?;
+    absent.retain(|missing| chosen.is_empty() || chosen.contains(&missing.keyspace));
+    Ok(absent)
 }
 
 /// Checks that a new backup may lie beside an old one.

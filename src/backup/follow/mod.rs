@@ -19,7 +19,7 @@ use super::{
     BackupError, Cluster, CreateOptions, Manifest, Missing, Moment, Progress, Series, Shape, Target, Timeline,
     changes::{ChangesFile, EPOCHS},
     cluster::{may_pass, mismatched, now_ms},
-    create::{check_same_series, chosen_shapes, create_without, new_summary},
+    create::{check_same_series, chosen_absent, chosen_shapes, create_without, new_summary},
     key::sha256,
     manifest::{Lineage, partial_id},
     view::View,
@@ -65,6 +65,7 @@ const UNUSABLE: &str = "the last backup or its changes are damaged, or have anot
 const FORGOTTEN: &str = "the nodes no longer remember the changes";
 const OTHER_KEYSPACES: &str = "a keyspace was created or dropped";
 const OTHER_HOLES: &str = "a partition has stopped answering, or answers again";
+const OTHER_ABSENT: &str = "a restore has begun or ended, or rows were lost";
 const RECOVERED: &str = "a partition was recovered, or was merged unseen";
 
 /// What to follow, and how.
@@ -84,6 +85,14 @@ pub struct FollowOptions {
     pub keep_ms: Option<u64>,
 }
 
+impl FollowOptions {
+    /// The time between two files of changes while nothing changes.
+    #[must_use]
+    pub fn quiet_max(&self) -> Duration {
+        self.every * QUIET_ROUNDS
+    }
+}
+
 /// Copies changes until the future is dropped, which may happen at any time.
 ///
 /// # Errors
@@ -98,7 +107,7 @@ pub fn follow<'a>(
     Box::pin(async move {
         let (view, (lineages, backing_up)) = (View::new(cluster, Vec::new()), Default::default());
         let follower = Follower { cluster, view, target, options, reports, lineages, backing_up };
-        let place = follower.begin().await?;
+        let place = follower.begin_when_cluster_answers().await?;
         Ok(try_join4(follower.rounds(place), follower.backups(), follower.maps(), follower.holes()).await?.0)
     })
 }
@@ -145,6 +154,21 @@ impl Follower<'_> {
 
     fn lineages(&self) -> MutexGuard<'_, Vec<Lineage>> {
         self.lineages.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn begin_when_cluster_answers(&self) -> Result<Place, BackupError> {
+        let FollowOptions { every, behind_max, .. } = *self.options;
+        let mut first_failure = None;
+        loop {
+            let error = match self.begin().await {
+                Err(error @ BackupError::Cluster(_)) => self.report_failure(error).await?,
+                result => return result,
+            };
+            if first_failure.get_or_insert_with(Instant::now).elapsed() >= behind_max {
+                return Err(too_far_behind(behind_max, Some(error)));
+            }
+            sleep(every.min(BACKUP_RETRY_MAX)).await;
+        }
     }
 
     /// Goes on from the end of the files of changes, or else from the newest backup, or else from a new one.
@@ -335,7 +359,7 @@ impl Follower<'_> {
     }
 
     fn check_every(&self) -> Duration {
-        CHECK_EVERY_MAX.min(self.options.every * QUIET_ROUNDS)
+        CHECK_EVERY_MAX.min(self.options.quiet_max())
     }
 
     /// Checks that the latest moment can still be restored. If not, returns the reason for the gap.
@@ -372,6 +396,10 @@ impl Follower<'_> {
         }
         if let Some(why) = self.obstacle(place) {
             return Ok(Some(why));
+        }
+        let absent = chosen_absent(self.cluster, &self.options.create.keyspaces).await?;
+        if !absent.iter().eq(place.missing.iter().filter(|missing| missing.is_absent)) {
+            return Ok(Some(OTHER_ABSENT));
         }
         let Answer::Snapshot(snapshot) = snapshot? else { return Err(mismatched().into()) };
         // If the snapshot has waited for a node, it has later writes, too.
@@ -484,7 +512,7 @@ impl Follower<'_> {
 
     async fn remove_outdated(&self) -> Result<(), BackupError> {
         let Some(keep_ms) = self.options.keep_ms else { return Ok(()) };
-        for id in Timeline::read(self.target).await?.while_followed().remove_outdated(self.target, keep_ms).await? {
+        for id in Timeline::read(self.target).await?.remove_outdated(self.target, keep_ms).await? {
             self.report(Report::Removed(id.to_owned())).await;
         }
         Ok(())

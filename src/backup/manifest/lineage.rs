@@ -5,10 +5,12 @@
 //!
 //! A recovery raises the *generation* of a partition: the upper half of the epoch of its members. A split leaves it with the
 //! left part, and the right part begins with generation 0. A merge loses the generation of the right partition. So the rows
-//! of a merge are in doubt, too, unless the map has changed too few times for a recovery and a merge.
+//! of a merge are in doubt, too, unless the map says that nothing was recovered in between. Below feature level 5 it does not
+//! say so. There a merge is trusted only if the map has changed too few times for a recovery and a merge.
 
 use super::Binary;
 use meridian_base::{
+    feature::Level,
     key::{KeyspaceId, Span},
     plant::{Bug, planted},
 };
@@ -74,7 +76,13 @@ impl Lineage {
             return false;
         }
         let is_of_survivor = !self.partitions.is_empty() && is_recovered_since(map, self.map_version);
-        let mut doubts = if is_of_survivor { vec![Span::all()] } else { self.doubts(&now) };
+        let mut doubts = if is_of_survivor {
+            vec![Span::all()]
+        } else if self.has_seen_all_recoveries(map) {
+            Vec::new()
+        } else {
+            self.doubts(&now)
+        };
         if !doubts.is_empty() && planted(Bug::BackupBridgesRecovery) {
             doubts.clear();
         }
@@ -82,6 +90,11 @@ impl Lineage {
         let has_doubts = !doubts.is_empty();
         self.stale.extend(doubts);
         has_doubts
+    }
+
+    fn has_seen_all_recoveries(&self, map: &Map) -> bool {
+        let since_last = map.policies().last_recovery_version..=map.version();
+        map.feature_level() >= Level::FIFTH && !self.partitions.is_empty() && since_last.contains(&self.map_version)
     }
 
     /// Whether it shows that a partition was ever recovered.

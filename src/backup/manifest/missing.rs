@@ -2,22 +2,25 @@
 
 use super::Binary;
 use meridian_base::key::{KeyKind, Layout, Span, Tokens, first_u64, integer_of_key, printable};
-use meridian_placement::{Keyspace, Partition};
+use meridian_placement::{Keyspace, Map, Partition, backups::Part};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::fmt;
 
-/// The rows of one partition, or of a whole keyspace, that could not be read when a backup was made.
+/// The rows that could not be read when a backup was made.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Missing {
     /// The name of the keyspace.
     pub keyspace: String,
-    /// The partition that did not answer. `None`: the user may no longer read the keyspace, so the backup does not have it.
+    /// The partition that did not answer. `None`: the cluster lacked the rows, or the user may no longer read the keyspace.
     pub partition: Option<u64>,
     positions: Positions,
     start: Binary,
     end: Option<Binary>,
+    /// Whether the cluster itself lacked the rows. The backup has those of the range that were there.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_absent: bool,
 }
 
 /// What the bounds of a partition are.
@@ -37,12 +40,56 @@ impl Missing {
             (Layout::Ordered, KeyKind::Bytes) => Positions::Keys,
         };
         let (start, end) = (Binary(partition.span.start.clone()), partition.span.end.clone().map(Binary));
-        Self { keyspace: keyspace.name.clone(), partition: Some(partition.id.0), positions, start, end }
+        Self {
+            keyspace: keyspace.name.clone(),
+            partition: Some(partition.id.0),
+            positions,
+            start,
+            end,
+            is_absent: false,
+        }
     }
 
     /// A keyspace that the user may no longer read.
     pub(crate) fn of_keyspace(keyspace: String) -> Self {
-        Self { keyspace, partition: None, positions: Positions::Keys, start: Binary::default(), end: None }
+        Self {
+            keyspace,
+            partition: None,
+            positions: Positions::Keys,
+            start: Binary::default(),
+            end: None,
+            is_absent: false,
+        }
+    }
+
+    /// Rows that the cluster lacks, because their restore has not finished or a recovery has lost them.
+    #[must_use]
+    pub fn absent(map: &Map, keyspace: &str, part: &Part) -> Self {
+        let positions = match map.keyspace_by_name(keyspace).map(|found| found.kind) {
+            _ if part.is_of_hashes => Positions::Tokens,
+            Some(KeyKind::Integer { .. }) if !part.is_all() => Positions::Integers,
+            _ => Positions::Keys,
+        };
+        let Span { start, end } = part.span();
+        Self {
+            keyspace: keyspace.to_owned(),
+            partition: None,
+            positions,
+            start: Binary(start),
+            end: end.map(Binary),
+            is_absent: true,
+        }
+    }
+
+    /// All rows that are absent by the map of a node.
+    #[must_use]
+    pub fn all_absent_in(map: &Map) -> Vec<Self> {
+        let marks = map.policies().incomplete().filter(|(_, mark)| !mark.is_usable);
+        marks.flat_map(|(name, mark)| mark.parts.iter().map(move |part| Self::absent(map, name, part))).collect()
+    }
+
+    pub(crate) fn part(&self) -> Part {
+        Part::new(if self.positions == Positions::Tokens { Layout::Hashed } else { Layout::Ordered }, self.span())
     }
 
     /// The positions of the rows: their keys, or in a hashed keyspace their tokens.
@@ -80,7 +127,9 @@ impl Missing {
 /// The id of the frames of changes of a keyspace, if they lack these partitions. So they are never applied to a backup
 /// that has rows there. `None`: all partitions of this keyspace were followed.
 pub(crate) fn partial_id(keyspace: u64, name: &str, missing: &[Missing]) -> Option<u64> {
-    let own: Vec<&Missing> = missing.iter().filter(|missing| missing.keyspace == name).collect();
+    // Release 0.4 does not know `is_absent`, and must find the same id.
+    let own = missing.iter().filter(|missing| missing.keyspace == name);
+    let own: Vec<Missing> = own.map(|missing| Missing { is_absent: false, ..missing.clone() }).collect();
     let checksum = digest(&SHA256, json!([keyspace, own]).to_string().as_bytes());
     (!own.is_empty()).then(|| first_u64(checksum.as_ref()) | 1 << 63)
 }
@@ -90,6 +139,7 @@ impl fmt::Display for Missing {
         write!(f, "{} of the keyspace {}: ", self.keys(), self.keyspace)?;
         match self.partition {
             Some(id) => write!(f, "the partition p{id} did not answer"),
+            None if self.is_absent => f.write_str("they were lost or not yet restored"),
             None => f.write_str("the user of the backup may no longer read it"),
         }
     }

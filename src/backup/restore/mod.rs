@@ -4,15 +4,18 @@
 //!
 //! Invariants:
 //! * no row is ever replaced: each is written on the condition that its key is free. So a batch can be sent again;
-//! * all names are checked before anything is created or written.
+//! * all names are checked before anything is created or written;
+//! * all keyspaces are marked as incomplete before the first is created, and each stays so until it has its last row.
 //!
 //! | module | job |
 //! |---|---|
+//! | `marks` | tells the cluster which keyspaces lack rows |
 //! | `writer` | writes the rows of one keyspace |
 //! | `settings` | users, quotas and histories |
 //! | `revisions` | raises the revision of etcd's API |
 //! | `too_large` | names the rows above the cluster's limits |
 
+mod marks;
 mod revisions;
 mod settings;
 mod too_large;
@@ -27,9 +30,15 @@ use super::{
     progress::Pace,
 };
 use futures_util::future::{LocalBoxFuture, try_join_all};
-use meridian_base::{error::Error, feature::Level, key::Span};
+use marks::Marks;
+use meridian_base::{
+    error::Error,
+    feature::Level,
+    key::{Layout, Span},
+};
 use meridian_client::query::split_span;
 use meridian_placement::{
+    backups::Part,
     is_etcd_store,
     limits::{self, PARTITIONS_PER_CREATE_MAX, SPLIT_POINT_BYTES_MAX},
 };
@@ -39,7 +48,7 @@ use meridian_proto::{
 };
 use revisions::Revisions;
 use settings::Filled;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use tokio::time::Instant;
 use too_large::TooLarge;
 use writer::Writer;
@@ -53,6 +62,10 @@ pub struct RestoreOptions {
     pub rename: Option<String>,
     /// Only the rows with these keys.
     pub keys: Span,
+    /// Only the rows whose keys have these hashes. `keys` must have all keys then.
+    pub hashes: Option<Part>,
+    /// The folder or bucket, for the advice of the doctor.
+    pub target_name: String,
     /// Whether a keyspace may have rows already.
     pub missing: bool,
     /// Replicas of new keyspaces. By default as in the backup, if the cluster has enough nodes.
@@ -63,6 +76,20 @@ pub struct RestoreOptions {
     pub rate: Option<u64>,
     /// Most parts of an ordered keyspace that are restored at the same time. 0 counts as 1.
     pub parts: usize,
+}
+
+impl RestoreOptions {
+    /// The rows to restore of each keyspace.
+    #[must_use]
+    pub fn part(&self) -> Part {
+        self.hashes.clone().unwrap_or_else(|| Part::new(Layout::Ordered, self.keys.clone()))
+    }
+
+    /// The name in the cluster of a keyspace of the backup.
+    #[must_use]
+    pub fn name_of(&self, saved: &str) -> String {
+        self.rename.as_deref().unwrap_or("{}").replace("{}", saved)
+    }
 }
 
 /// Restores keyspaces, without the rows that need a damaged file. After an interruption, the same call with `missing` completes them.
@@ -84,8 +111,9 @@ pub fn restore<'a>(
             if let Some(found) = found(name) {
                 check_existing(cluster, &saved.shape, found, options).await?;
             }
-            progress.expect(if options.keys == Span::all() { saved.rows_estimate() } else { 0 });
+            progress.expect(if options.part().is_all() { saved.rows_estimate() } else { 0 });
         }
+        let marks = mark_all(cluster, manifest, options, &chosen, &existing).await?;
         let (mut all, too_large) = (Vec::new(), RefCell::new(TooLarge::default()));
         for (saved, name) in chosen {
             let is_new = found(&name).is_none() || !options.missing;
@@ -98,6 +126,7 @@ pub fn restore<'a>(
                 cluster,
                 saved: &saved.shape.name,
                 keyspace: &name,
+                hashes: options.hashes.as_ref(),
                 clock: (now_ms(cluster).await?, Instant::now()),
                 progress,
                 revisions: is_etcd_store(&name).then(|| Revisions::new(cluster, &name, manifest.moment().time_ms)),
@@ -111,15 +140,61 @@ pub fn restore<'a>(
             let parts = split_span(&options.keys, &starts.collect::<Vec<_>>(), options.parts);
             let rate = options.rate.map(|rate| rate / parts.len() as u64);
             let write = |keys| writer.write_all(Rows::new(target, options.key.as_ref(), saved, keys), Pace::new(rate));
+            let refused_before = too_large.borrow().count;
             let restored = Restored::sum(try_join_all(parts.into_iter().map(write)).await?);
             let quota = manifest.content.quotas.iter().find(|quota| !quota.is_user && quota.name == saved.shape.name);
             let has_chosen_replicas = options.replicas.is_some() && found(&name).is_none();
             let filled = Filled { saved: &saved.shape, quota, now: &now, is_new, has_chosen_replicas, was_limited };
-            all.push(Restored { warnings: filled.restore_settings(cluster).await?, ..restored });
+            let warnings = filled.restore_settings(cluster).await?;
+            if too_large.borrow().count == refused_before {
+                marks.end(&saved.shape.name, &restored.losses).await?;
+            }
+            all.push(Restored { warnings, ..restored });
         }
         too_large.take().check()?;
         Ok(all)
     })
+}
+
+/// Marks the keyspaces as incomplete. Those in use that only get missing rows back stay usable, and so do plain copies.
+async fn mark_all<'a>(
+    cluster: &'a Connected,
+    manifest: &'a Manifest,
+    options: &'a RestoreOptions,
+    chosen: &[(&SavedKeyspace, String)],
+    existing: &[Shape],
+) -> Result<Marks<'a>, Error> {
+    let exists = |name: &str| existing.iter().any(|shape| shape.name == name);
+    let mut planned = Vec::new();
+    let mut needs_no_driver = true;
+    for (saved, name) in chosen {
+        let is_in_use = options.missing && exists(name);
+        let is_usable = match is_etcd_store(name) {
+            true => is_in_use && has_rows(cluster, name).await?,
+            false => is_in_use || *name != saved.shape.name,
+        };
+        needs_no_driver &= exists(name) && (is_usable || !is_etcd_store(name));
+        planned.push((&saved.shape.name, is_usable));
+    }
+    // A keyspace that the backup lacks altogether is not created. A client of etcd's API must not create it either.
+    if options.rename.is_none() && options.keyspaces.is_empty() {
+        let lacking = manifest.missing().iter().map(|missing| &missing.keyspace);
+        planned.extend(
+            lacking.filter(|name| manifest.keyspace(name).is_none() && !exists(name)).map(|name| (name, false)),
+        );
+    }
+    let marks = Marks { cluster, manifest, options, needs_no_driver, is_driver_away: Cell::new(false) };
+    for (saved, is_usable) in planned {
+        marks.begin(saved, is_usable).await?;
+    }
+    Ok(marks)
+}
+
+async fn has_rows(cluster: &Connected, name: &str) -> Result<bool, Error> {
+    match cluster.execute(Op::Count(v1::CountRequest { keyspace: name.to_owned(), ..Default::default() })).await? {
+        Answer::Count(rows) => Ok(rows.count > 0),
+        _ => Err(mismatched()),
+    }
 }
 
 /// The keyspaces to restore, each with its new name.
@@ -141,7 +216,7 @@ fn choose<'a>(
                 "several keyspaces need several names: write --as 'check-{}', or choose one with --keyspace".to_owned(),
             ));
         }
-        let name = pattern.replace("{}", old);
+        let name = options.name_of(old);
         limits::check_name(&name, Level::LATEST).map_err(|refusal| BackupError::Usage(refusal.to_string()))?;
         if is_etcd_store(&name) && !is_etcd_store(old) {
             return Err(BackupError::Usage(format!(
@@ -166,15 +241,12 @@ async fn check_existing(
             "the keyspace {name} exists with another kind of keys: choose another name with --as"
         )));
     }
-    if options.missing {
+    if options.missing || !has_rows(cluster, name).await? {
         return Ok(());
     }
-    match cluster.execute(Op::Count(v1::CountRequest { keyspace: name.clone(), ..Default::default() })).await? {
-        Answer::Count(rows) if rows.count == 0 => Ok(()),
-        _ => Err(BackupError::Usage(format!(
-            "the keyspace {name} has rows: add --missing to write only those that it lacks, or restore beside it with --as 'old-{{}}'"
-        ))),
-    }
+    Err(BackupError::Usage(format!(
+        "the keyspace {name} has rows: add --missing to write only those that it lacks, or restore beside it with --as 'old-{{}}'"
+    )))
 }
 
 async fn create_keyspace(

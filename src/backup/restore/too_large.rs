@@ -10,7 +10,7 @@ use meridian_proto::v1;
 /// The rows that a restore has left out so far.
 #[derive(Default)]
 pub(super) struct TooLarge {
-    count: u64,
+    pub(super) count: u64,
     /// The first one: why the cluster has refused it, and where it belongs.
     first: Option<(Error, String)>,
     /// Whether any is a row of etcd's API that gets another keyspace.

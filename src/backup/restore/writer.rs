@@ -7,6 +7,7 @@ use futures_util::{
     stream::{self, StreamExt as _},
 };
 use meridian_base::error::{Error, Reason};
+use meridian_placement::backups::Part;
 use meridian_proto::{
     op::{Answer, Op},
     v1::{self, batch_item, batch_item_reply},
@@ -63,6 +64,8 @@ pub(super) struct Writer<'a> {
     /// The name of the keyspace in the backup.
     pub(super) saved: &'a str,
     pub(super) keyspace: &'a str,
+    /// As `RestoreOptions::hashes`.
+    pub(super) hashes: Option<&'a Part>,
     /// The time of the cluster in milliseconds since 1970, and when it was that.
     pub(super) clock: (u64, Instant),
     pub(super) progress: &'a Progress,
@@ -78,7 +81,8 @@ impl Writer<'_> {
 
     pub(super) async fn write_all(&self, mut rows: Rows<'_>, pace: Pace) -> Result<Restored, BackupError> {
         let batches = stream::try_unfold((&mut rows, pace), |(rows, mut pace)| async move {
-            let Some(next) = rows.next_intact().await? else { return Ok::<_, BackupError>(None) };
+            let Some(mut next) = rows.next_intact().await? else { return Ok::<_, BackupError>(None) };
+            next.retain(|row| self.hashes.is_none_or(|hashes| hashes.contains(&row.key)));
             pace.wait(next.iter().map(bytes_of).sum()).await;
             Ok(Some((stream::iter(batches(next)).map(Ok::<_, BackupError>), (rows, pace))))
         });

@@ -79,17 +79,14 @@ impl Target {
         }
     }
 
-    /// Writes a file that must not exist with another content.
-    pub(crate) async fn put_new(&self, path: &str, bytes: Bytes) -> Result<(), BackupError> {
+    /// Writes a file unless it exists. Returns whether it has this content now.
+    pub(crate) async fn put_new(&self, path: &str, bytes: Bytes) -> Result<bool, BackupError> {
         let is_written = match &self.0 {
             Store::Folder(folder) => folder.put_if_absent(path, bytes.clone()).await?,
             Store::Bucket(bucket) => bucket.put_if_absent(path, bytes.clone()).await?,
         };
         // The content is equal if the answer to an earlier attempt was lost.
-        if is_written || self.get(path).await? == bytes {
-            return Ok(());
-        }
-        Err(BackupError::Store(format!("another command has written {path} meanwhile")))
+        Ok(is_written || self.get(path).await? == bytes)
     }
 
     /// Reads a file. It counts as damaged if it is missing, or if the target works but cannot read this file.

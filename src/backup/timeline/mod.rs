@@ -6,14 +6,17 @@
 //! | module | job |
 //! |---|---|
 //! | `choice` | opens a moment for a restore, in spite of damage and other keys |
+//! | `earlier` | finds the last moment with the rows that another one lacks |
 //! | `prune` | removes what is no longer needed |
 
 mod choice;
 #[cfg(test)]
 mod damage_tests;
+mod earlier;
 mod prune;
 
 pub use choice::{Chosen, Wanted};
+pub use earlier::Earlier;
 pub use prune::Outdated;
 
 use super::{
@@ -37,8 +40,6 @@ pub struct Timeline {
     files: BTreeMap<ChangesFile, u64>,
     /// Why the folder of changes cannot be listed.
     unlisted: Option<String>,
-    /// Whether more changes are known to come.
-    is_followed: bool,
 }
 
 /// The way from a backup to a later moment.
@@ -97,12 +98,7 @@ impl Timeline {
             Err(error) => (BTreeMap::new(), Some(error.to_string())),
         };
         let files = files.into_iter().filter_map(|(path, bytes)| Some((ChangesFile::of_path(&path)?, bytes))).collect();
-        Ok(Self { series: Series::read(target).await?, files, unlisted, is_followed: false })
-    }
-
-    /// The same timeline for `follow`, which is going to write more changes.
-    pub(crate) fn while_followed(self) -> Self {
-        Self { is_followed: true, ..self }
+        Ok(Self { series: Series::read(target).await?, files, unlisted })
     }
 
     /// Fails if the files of changes are not known.

@@ -15,6 +15,7 @@ use crate::{
     series::{REQUESTS_AT_ONCE, begun_ms, manifest_path, progress_path},
 };
 use futures_util::{TryStreamExt as _, stream};
+use meridian_placement::limits::HISTORY_MS_MAX;
 use std::{cmp::Reverse, collections::BTreeSet};
 
 /// What is not needed to go back some time.
@@ -80,9 +81,10 @@ impl Timeline {
         let overtakes_kept = |backup: &&Summary| {
             complete.iter().any(|kept| (kept.time_ms >= from_ms || Some(kept) == before) && overtakes(backup, kept))
         };
-        // `follow` may be behind, and still write the changes that lead there.
-        let is_behind = self.is_followed && self.followed_until().is_some_and(|until| until.time_ms < from_ms);
-        let base = before.filter(|backup| self.unlisted.is_some() || is_behind || leads_there(backup));
+        // `follow` may be behind, and still write the changes that lead there. Only its last file tells other commands so.
+        let may_catch_up = newest.time_ms.saturating_sub(HISTORY_MS_MAX)..from_ms;
+        let behind = self.last_file().filter(|file| may_catch_up.contains(&file.to.time_ms));
+        let base = before.filter(|backup| self.unlisted.is_some() || behind.is_some() || leads_there(backup));
         let asked = complete
             .iter()
             .filter(|backup| backup.time_ms >= from_ms)
@@ -98,8 +100,11 @@ impl Timeline {
         // An unreadable backup may be the one from which the first moments are restored.
         let unreadable = self.series.unreadable.iter().filter(|(id, _)| before.is_none_or(|before| before.id < *id));
         let held_from_ms = unreadable.filter_map(|(id, _)| begun_ms(id)).min().unwrap_or(u64::MAX);
-        let is_outdated =
-            |file: &ChangesFile| oldest.is_some_and(|oldest| oldest.reaches(file.to)) && file.to.time_ms < held_from_ms;
+        let is_outdated = |file: &ChangesFile| {
+            oldest.is_some_and(|oldest| oldest.reaches(file.to))
+                && file.to.time_ms < held_from_ms
+                && Some(*file) != behind
+        };
         let (changes, sizes): (Vec<ChangesFile>, Vec<u64>) =
             self.files.iter().filter(|(file, _)| is_outdated(file)).map(|(file, bytes)| (*file, *bytes)).unzip();
         Outdated { backups, changes_bytes: sizes.iter().sum(), changes }
@@ -190,8 +195,11 @@ mod tests {
     fn the_backup_before_the_kept_time_stays_while_the_changes_are_behind() {
         let mut timeline = followed();
         timeline.files.retain(|file, _| file.to.time_ms <= 50);
-        assert_eq!(outdated(&timeline, None, 5).0, [20, 10, 50, 40, 30, 5, 35], "nobody follows any more");
-        assert_eq!(outdated(&timeline.while_followed(), None, 5), (vec![20, 10, 5], 30));
+        assert_eq!(outdated(&timeline, None, 5), (vec![20, 10, 5], 30));
+        timeline.files.retain(|file, _| file.to.time_ms <= 20);
+        assert_eq!(outdated(&timeline, None, 5), (vec![20, 10, 5], 15), "the last file stays for the next command");
+        timeline.series.complete[5].time_ms += HISTORY_MS_MAX;
+        assert_eq!(outdated(&timeline, None, 5), (vec![20, 10, 50, 40, 30, 5, 35], 20), "no history reaches that far");
     }
 
     #[test]

@@ -69,6 +69,12 @@ pub enum Command {
         #[arg(long = "as", value_name = "NAME")]
         new_name: Option<String>,
     },
+    /// Go on without the rows that a restore or a recovery has not brought back; a store of etcd's API then answers again
+    AcceptLoss {
+        /// Name of the keyspace
+        #[arg(value_name = "KEYSPACE")]
+        name: String,
+    },
 }
 
 /// Kind of keys.
@@ -199,6 +205,22 @@ pub async fn run(command: Command, options: &Options, output: &mut Output) -> Re
             drop(v1::DropKeyspaceRequest { name, now }, yes, options, output).await
         }
         Command::Restore { name, new_name } => restore(&name, &new_name.unwrap_or_default(), options, output).await,
+        Command::AcceptLoss { name } => accept_loss(&name, options, output).await,
+    }
+}
+
+async fn accept_loss(name: &str, options: &Options, output: &mut Output) -> Result<(), Failure> {
+    let admin = Remote::connect(options).await?.admin();
+    let request = v1::ReportRestoreRequest { keyspace: name.to_owned(), accepts_loss: true, ..Default::default() };
+    let changed = admin.report_restore(request).await?;
+    if !changed {
+        // Fails if the name is mistyped.
+        admin.partitions(name).await?;
+    }
+    match output.format {
+        Format::Json => output.json(&json!({ "keyspace": name, "changed": changed })),
+        _ if changed => output.line(&format!("{name} goes on with the rows that it has")),
+        _ => output.line(&format!("{name} is not known to lack rows")),
     }
 }
 

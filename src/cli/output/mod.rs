@@ -197,6 +197,10 @@ pub fn announce(text: &str) {
 /// A line of text in lines of at most this many characters, broken between words. Only a word that is longer by itself
 /// exceeds it. The lines after the first are indented by two more blanks.
 fn wrapped(text: &str, width: usize) -> Vec<String> {
+    // Pasted in pieces, this command would run without its range.
+    if text.contains("meridian backup restore ") {
+        return vec![text.to_owned()];
+    }
     let (indent, text) = text.split_at(text.len() - text.trim_start_matches(' ').len());
     let mut lines = vec![indent.to_owned()];
     for word in text.split(' ') {

@@ -25,6 +25,14 @@ impl Stopped {
         }
         let index = replicas.iter().map(|found| found.last.index).max().unwrap_or(0) + INDEX_GAP;
         let (pieces, gaps) = tiling::choose(&map, replicas, index);
-        Self { map, pieces, gaps, faults, beyond: LogPosition { index, term: 0 }, read: Vec::new() }
+        Self {
+            map,
+            pieces,
+            losses: gaps.clone(),
+            gaps,
+            faults,
+            beyond: LogPosition { index, term: 0 },
+            read: Vec::new(),
+        }
     }
 }

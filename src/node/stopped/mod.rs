@@ -41,6 +41,8 @@ pub struct Stopped {
     pub pieces: Vec<Piece>,
     /// The positions of which the directories have no rows.
     pub gaps: Vec<(KeyspaceId, Span)>,
+    /// The gaps, and the positions of replicas that were still being copied.
+    pub losses: Vec<(KeyspaceId, Span)>,
     /// What could not be read, a sentence each.
     pub faults: Vec<String>,
     /// A position that no log of the cluster can have reached.
@@ -77,12 +79,15 @@ impl Stopped {
             }
         }
         let copying = newest.values().filter(|found| found.is_copying);
+        let mut losses: Vec<_> = copying.clone().map(|found| (found.keyspace, found.store.span().clone())).collect();
         faults.extend(
             copying.map(|found| format!("{} was still being copied to this node, and may lack many rows", found.id)),
         );
         let index = map.partition_table().values().map(|partition| partition.epoch.members).fold(last.index, u64::max);
         let beyond = LogPosition { index: index + INDEX_GAP, term: last.term + TERM_GAP };
         let (pieces, gaps) = tiling::choose(&map, newest.into_values().collect(), beyond.index);
-        Ok(Self { map, pieces, gaps, faults, beyond, read })
+        losses.retain(|(id, _)| map.keyspaces().contains_key(id));
+        losses.extend(gaps.iter().cloned());
+        Ok(Self { map, pieces, gaps, losses, faults, beyond, read })
     }
 }

@@ -38,7 +38,7 @@ pub async fn continue_alone(
         let message = format!("the cluster was not recovered, and nothing was changed: {why}");
         Error::new(Reason::Corrupt, message).outcome(Outcome::NotApplied)
     };
-    let Stopped { map, mut pieces, gaps, beyond, read, .. } = stopped;
+    let Stopped { map, mut pieces, gaps, losses, beyond, read, .. } = stopped;
     pieces.extend(gaps.into_iter().map(|(keyspace, span)| {
         let layout = map.keyspaces()[&keyspace].layout;
         let mut store = kv::Store::new(kv::StoreConfig { layout, span: span.clone(), limits: Default::default() });
@@ -55,7 +55,7 @@ pub async fn continue_alone(
     let highest = highest_ids(storage).map_err(|error| failed(error.to_string()))?;
     let survival =
         Survival { node, partitions: pieces.iter().map(kept).collect(), highest, index: beyond.index, wall_ms };
-    let state = State::of_survivor(&map, &survival).map_err(failed)?;
+    let state = State::of_survivor(&map, &survival).map_err(failed)?.with_losses(&losses, wall_ms);
     let map = state.map().clone();
     if let Err(error) = seed_all(storage, state, pieces, beyond).await {
         destroy(storage, map.partition_table().values().map(|new| (new.id, new.initializer)).collect()).await;

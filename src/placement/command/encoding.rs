@@ -28,6 +28,8 @@ impl Command {
             }
             Self::SetUser(asked) => NewCommand::SetUser(asked.clone()),
             Self::SetRole(asked) => NewCommand::SetRole(asked.clone()),
+            Self::ReportBackup(report) => NewCommand::ReportBackup(report.clone()),
+            Self::MarkKeyspace(asked) => NewCommand::MarkKeyspace(asked.clone()),
             Self::SetQuota(asked) => NewCommand::SetQuota(asked.clone()),
             Self::DropAndKeep(dropped) => NewCommand::DropAndKeep(dropped.clone()),
             Self::RestoreKeyspace { keyspace, name } => {
@@ -52,6 +54,7 @@ impl Command {
             Self::SetHistory { .. } | Self::SetQuota(_) => Level::THIRD,
             Self::DropAndKeep(_) | Self::RestoreKeyspace { .. } | Self::PurgeKeyspace(_) => Level::THIRD,
             Self::SetReplicas { .. } | Self::SetRole(_) => Level::FOURTH,
+            Self::ReportBackup(_) | Self::MarkKeyspace(_) => Level::FIFTH,
             _ => Level::FIRST,
         }
     }
@@ -74,6 +77,8 @@ impl Command {
                 }
                 NewCommand::RequireTls(_) => Self::RequireTls,
                 NewCommand::SetRole(asked) => Self::SetRole(asked),
+                NewCommand::ReportBackup(report) => Self::ReportBackup(report),
+                NewCommand::MarkKeyspace(asked) => Self::MarkKeyspace(asked),
                 NewCommand::SetQuota(asked) => Self::SetQuota(asked),
                 NewCommand::DropAndKeep(dropped) => Self::DropAndKeep(dropped),
                 NewCommand::RestoreKeyspace(restore) => {

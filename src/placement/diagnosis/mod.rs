@@ -34,6 +34,7 @@ pub use figures::Figures;
 pub use findings::{Finding, Level, RESTARTING_MS};
 pub use partition::{explain, state_of};
 pub use view::{Availability, View};
+pub use words::time as duration_text;
 
 use super::map::Map;
 use meridian_base::key::NodeId;

@@ -46,7 +46,8 @@ pub(super) const fn verb<'a>(number: usize, one: &'a str, more: &'a str) -> &'a 
 }
 
 /// A time in the largest unit of which it has at least two: `800 ms`, `90 s`, `5 min`, `3 days`.
-pub(super) fn time(ms: u64) -> String {
+#[must_use]
+pub fn time(ms: u64) -> String {
     let units = [(86_400_000, "days"), (3_600_000, "h"), (60_000, "min"), (1_000, "s")];
     let unit = units.into_iter().find(|(unit, _)| ms >= 2 * unit);
     unit.map_or_else(|| format!("{ms} ms"), |(unit, name)| format!("{} {name}", (ms + unit / 2) / unit))

@@ -198,6 +198,8 @@ impl State {
         for partition in &change.partitions {
             self.map.remove_partition(*partition);
         }
+        let name = self.map.keyspaces()[&keyspace].name.clone();
+        self.map.policies.incomplete.remove(&name);
         self.map.remove_keyspace(keyspace);
     }
 }

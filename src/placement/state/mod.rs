@@ -16,6 +16,7 @@
 //!   history, [`State::delta_since`] returns `None`, and the caller sends the whole map.
 
 mod audit;
+mod backups;
 mod keyspaces;
 mod last_node;
 mod members;
@@ -207,6 +208,8 @@ impl State {
                 change.settings = to > self.map.feature_level();
                 if change.settings {
                     self.map.set_feature_level(to);
+                    // Lower levels have not noted their recoveries.
+                    self.note_recovery();
                 }
                 Ok(Reply::Reported { changed: change.settings })
             }
@@ -221,6 +224,8 @@ impl State {
             Command::SetHistory { keyspace, history_ms } => Ok(self.set_history(keyspace, history_ms, change)),
             Command::SetUser(asked) => self.set_user(asked, change),
             Command::SetRole(asked) => self.set_role(asked, change),
+            Command::ReportBackup(report) => Ok(self.report_backup(report, change)),
+            Command::MarkKeyspace(asked) => self.mark_keyspace(asked, change),
             Command::SetQuota(asked) => self.set_quota(&asked, change),
             Command::DropAndKeep(dropped) => self.drop_and_keep(dropped, change),
             Command::RestoreKeyspace { keyspace, name } => self.restore_keyspace(keyspace, name, change),

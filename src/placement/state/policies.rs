@@ -35,6 +35,7 @@ impl State {
             return Ok(Reply::KeyspaceDropped { dropped: false });
         };
         let id = keyspace.id;
+        self.move_mark(&keyspace.name, &dropped_name(id));
         self.put_keyspace(Keyspace { name: dropped_name(id), ..keyspace }, change);
         self.map.policies.dropped.insert(id.0, dropped);
         Ok(Reply::KeyspaceDropped { dropped: true })
@@ -59,6 +60,7 @@ impl State {
             return Ok(Reply::KeyspaceDropped { dropped: true });
         };
         self.limit_store(&name, self.map.policies.quota(Owner::Keyspace(&dropped.name)).bytes_max, change);
+        self.move_mark(&dropped_name(id), &name);
         self.put_keyspace(Keyspace { name, ..self.map.keyspaces()[&id].clone() }, change);
         self.forget_store_quota(&dropped.name, change);
         Ok(Reply::Reported { changed: true })

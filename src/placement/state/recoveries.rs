@@ -40,6 +40,7 @@ impl State {
             ..known
         };
         self.put_partition(recovered, change);
+        self.note_recovery();
         if self.recoveries.len() >= RECOVERIES_MAX {
             self.recoveries.remove(0);
         }

@@ -41,8 +41,8 @@ pub(crate) fn need_of(path: &str) -> Option<Need> {
             }
             "SetNodeStanding" | "ReplaceNode" | "RaiseFeatureLevel" => Need::Everything,
             "RequireTls" | "ListUsers" | "SetUser" | "SetQuota" | "RecoverCluster" => Need::Everything,
-            "ListEtcdStores" => Need::User,
-            "AdvanceEtcdStore" => Need::SomeAdmin,
+            "ListEtcdStores" | "ReportBackup" => Need::User,
+            "AdvanceEtcdStore" | "ReportRestore" => Need::SomeAdmin,
             "SetEtcdUser" | "SetEtcdRole" => Need::Everything,
             "Init" => Need::Certificate,
             _ => return None,

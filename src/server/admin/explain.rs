@@ -1,7 +1,10 @@
 //! Explains the state of partitions, and what would be lost if nodes failed, for the `Admin` service.
 
-use super::upgrade;
-use crate::topology::{keyspace_to_pb, partition_to_pb};
+use super::{backups, restores, upgrade};
+use crate::{
+    access::Sender,
+    topology::{keyspace_to_pb, partition_to_pb},
+};
 use meridian_base::{
     error::{Error, Reason},
     key::{NodeId, PartitionId},
@@ -10,7 +13,7 @@ use meridian_node::{self as node, Node, ROW_BYTES, query_driver};
 use meridian_placement::{
     self as placement, PartitionLoad,
     decisions::{DecisionRecord, ExplainQuery},
-    diagnosis::{self, Availability, View},
+    diagnosis::{self, Availability, Diagnosis, View},
 };
 use meridian_proto::v1;
 use meridian_service::commits;
@@ -89,13 +92,23 @@ pub(crate) async fn partition(
     })
 }
 
+/// Adds the findings about backups and restores. They name keyspaces and targets, so they depend on who asks.
+pub(crate) fn with_backups(mut found: Diagnosis, node: &Node, sender: &Sender) -> Diagnosis {
+    let map = node.routing().map();
+    found.findings.extend(restores::findings(&map, sender));
+    found.findings.extend(backups::findings(&map, sender, node.now_ms()));
+    found.findings.sort_by_key(|finding| finding.level);
+    found
+}
+
 /// What is wrong in the cluster, or would be wrong if the nodes `if_lost` failed too.
-pub(crate) fn diagnose(node: &Node, if_lost: &[u64]) -> Result<v1::DiagnoseReply, Error> {
+pub(crate) fn diagnose(node: &Node, sender: &Sender, if_lost: &[u64]) -> Result<v1::DiagnoseReply, Error> {
     let map = node.routing().map();
     if let Some(unknown) = if_lost.iter().find(|id| map.node(NodeId(**id)).is_none()) {
         return Err(Error::field("if_lost", format!("there is no node n{unknown}; `meridian node list` shows all")));
     }
     let found = node::diagnose(node, &if_lost.iter().copied().map(NodeId).collect());
+    let found = with_backups(found, node, sender);
     let (problems, mut warnings) = (found.problems(), found.warnings());
     warnings.extend(upgrade::reminder(node));
     let figures = found.figures;

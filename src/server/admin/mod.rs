@@ -4,10 +4,13 @@
 //! that the caller's next request to this node finds it.
 
 pub(crate) mod alter;
+pub(crate) mod backups;
+mod create;
 pub(crate) mod explain;
 pub(crate) mod recover;
 pub(crate) mod replace;
 pub(crate) mod reshape;
+pub(crate) mod restores;
 pub(crate) mod standing;
 pub(crate) mod upgrade;
 pub(crate) mod users;
@@ -23,14 +26,11 @@ use super::{
 };
 use meridian_base::{
     error::{Error, Reason},
-    feature::Level,
-    key::{DRIVER, KeyKind, Layout, NodeId, PartitionId},
+    key::{DRIVER, NodeId, PartitionId},
 };
 use meridian_client::query;
 use meridian_node::{self as node, Node, Upgrade};
-use meridian_placement::{
-    self as placement, Command, CreateKeyspace, Reply, SplitPoints, access::ALL, diagnosis::Diagnosis,
-};
+use meridian_placement::{self as placement, Command, Reply, access::ALL, diagnosis::Diagnosis};
 use meridian_proto::{status_of, v1};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -68,7 +68,7 @@ impl AdminService {
         deadline: Instant,
     ) -> Result<v1::CreateKeyspaceReply, Error> {
         let node = self.node()?;
-        let create = create_of(request, &node)?;
+        let create = create::create_of(request, &node)?;
         let command = Command::CreateKeyspace(create);
         match node.driver().execute(&command, deadline).await? {
             Reply::KeyspaceCreated { keyspace, created, warnings, .. } => {
@@ -89,7 +89,7 @@ impl AdminService {
         }
     }
 
-    fn status(&self) -> v1::ClusterStatusReply {
+    fn status(&self, sender: &Sender) -> v1::ClusterStatusReply {
         let Ok(node) = self.node() else {
             return v1::ClusterStatusReply {
                 problems: vec![self.0.not_running().message.into_owned()],
@@ -98,6 +98,8 @@ impl AdminService {
         };
         let map = node.routing().map();
         let found = node::diagnose(&node, &BTreeSet::new());
+        let has_healthy_nodes = found.is_healthy();
+        let found = explain::with_backups(found, &node, sender);
         let figures = &found.figures;
         let ids = |partitions: &[PartitionId]| partitions.iter().map(|id| id.0).collect();
         let replica =
@@ -124,6 +126,10 @@ impl AdminService {
             has_certificate: self.0.security.certificates().is_some(),
             has_plain_clients: self.0.security.has_plain_clients(),
             has_anonymous_clients: self.0.audit.is_anonymous_used(),
+            backup_unix_ms: map.policies().newest_backup().map_or(0, |(_, ms)| ms),
+            backup: backups::newest_text(&map, sender, node.now_ms()),
+            backup_targets: backups::targets(&map, sender, node.now_ms()),
+            lacks_only_rows: has_healthy_nodes && !found.is_healthy(),
         }
     }
 
@@ -162,7 +168,11 @@ impl AdminService {
         let mut keyspaces: Vec<_> =
             visible_keyspaces(&map, sender).map(|keyspace| keyspace_to_pb(keyspace, &map)).collect();
         keyspaces.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(v1::ListKeyspacesReply { keyspaces, dropped: dropped::list(&map, sender) })
+        Ok(v1::ListKeyspacesReply {
+            keyspaces,
+            dropped: dropped::list(&map, sender),
+            incomplete: restores::list(&map, sender),
+        })
     }
 
     async fn keyspace(&self, name: &str) -> Result<v1::GetKeyspaceReply, Error> {
@@ -192,47 +202,6 @@ fn unexpected(reply: &Reply) -> Error {
     Error::new(Reason::Internal, format!("the placement driver answered {reply:?}"))
 }
 
-fn create_of(request: v1::CreateKeyspaceRequest, node: &Node) -> Result<CreateKeyspace, Error> {
-    let kind = match v1::KeyKind::try_from(request.keys) {
-        Ok(v1::KeyKind::Unspecified | v1::KeyKind::Bytes) if request.max != 0 => {
-            return Err(Error::field("max", "is for integer keys only"));
-        }
-        Ok(v1::KeyKind::Unspecified | v1::KeyKind::Bytes) => KeyKind::Bytes,
-        Ok(v1::KeyKind::Integer) => KeyKind::Integer { max: if request.max == 0 { u64::MAX } else { request.max } },
-        Err(_) => return Err(Error::field("keys", format!("{} is no kind that this server knows", request.keys))),
-    };
-    let layout = match v1::Layout::try_from(request.layout) {
-        Ok(v1::Layout::Unspecified | v1::Layout::Ordered) => Layout::Ordered,
-        Ok(v1::Layout::Hashed) => Layout::Hashed,
-        Err(_) => {
-            return Err(Error::field("layout", format!("{} is no layout that this server knows", request.layout)));
-        }
-    };
-    if request.partitions > 1 && !request.split_at.is_empty() {
-        return Err(Error::field("partitions", "give a number of partitions or the keys to split at, not both"));
-    }
-    let split_points = if request.split_at.is_empty() {
-        SplitPoints::Even(request.partitions)
-    } else {
-        SplitPoints::At(request.split_at)
-    };
-    // Internal keyspaces are not created by users.
-    placement::limits::check_name(&request.name, Level::LATEST)?;
-    if placement::etcd_store_name(&request.name).is_some() {
-        node.feature_level().require(Level::FOURTH, "a named store of etcd's API")?;
-    }
-    let avoid = if request.name == placement::ETCD_KEYSPACE {
-        node.feature_level().require(Level::THIRD, "etcd's API")?;
-        node.avoided_by_etcd(request.replicas)
-    } else {
-        node.routing().map().nodes().keys().copied().filter(|id| node.liveness().is_silent(*id)).collect()
-    };
-    // A program that creates its keyspace at every start, without a number, must go on working after `SetReplicas`.
-    let existing = || node.routing().map().keyspace_by_name(&request.name).map_or(0, |keyspace| keyspace.replicas);
-    let replicas = if request.replicas == 0 { existing() } else { request.replicas };
-    Ok(CreateKeyspace { name: request.name, kind, layout, replicas, split_points, avoid })
-}
-
 impl AdminService {
     async fn init(&self, request: Request<v1::InitRequest>) -> Result<Response<v1::InitReply>, Status> {
         let sender = Sender::of(&request);
@@ -245,9 +214,9 @@ impl AdminService {
 
     async fn cluster_status(
         &self,
-        _request: Request<v1::ClusterStatusRequest>,
+        request: Request<v1::ClusterStatusRequest>,
     ) -> Result<Response<v1::ClusterStatusReply>, Status> {
-        Ok(Response::new(self.status()))
+        Ok(Response::new(self.status(&Sender::of(&request))))
     }
 
     async fn list_nodes(
@@ -364,7 +333,7 @@ impl AdminService {
         let deadline = Instant::now() + DRIVER_DEADLINE;
         let recovery = async {
             let node = self.node()?;
-            recover::partition(&node, &self.0.changes, request, deadline).await
+            recover::partition(&node, &sender, &self.0.changes, request, deadline).await
         };
         self.0.change(&sender, &self.keyspace_of(request.partition), what, recovery).await
     }
@@ -383,7 +352,9 @@ impl AdminService {
     }
 
     async fn diagnose(&self, request: Request<v1::DiagnoseRequest>) -> Result<Response<v1::DiagnoseReply>, Status> {
-        let mut found = respond(self.node().and_then(|node| explain::diagnose(&node, &request.into_inner().if_lost)))?;
+        let sender = Sender::of(&request);
+        let mut found =
+            respond(self.node().and_then(|node| explain::diagnose(&node, &sender, &request.get_ref().if_lost)))?;
         let warnings = &mut found.get_mut().warnings;
         warnings.extend(self.0.openness_warnings());
         Ok(found)
@@ -524,6 +495,29 @@ impl AdminService {
         respond(self.node().map(|node| quotas::list(&node, &Sender::of(&request))))
     }
 
+    async fn report_backup(
+        &self,
+        request: Request<v1::ReportBackupRequest>,
+    ) -> Result<Response<v1::ReportBackupReply>, Status> {
+        let sender = Sender::of(&request);
+        let asked = request.get_ref();
+        let noted =
+            async { backups::report(&*self.node()?, &sender, asked.clone(), deadline_of(&request)).await }.await;
+        if asked.ends_schedules {
+            self.0.audit.change(sender.who(), "end the schedules of backups", &noted);
+        }
+        respond(noted)
+    }
+
+    async fn report_restore(
+        &self,
+        request: Request<v1::ReportRestoreRequest>,
+    ) -> Result<Response<v1::ReportRestoreReply>, Status> {
+        let asked = request.get_ref();
+        let note = async { restores::report(&*self.node()?, asked.clone(), deadline_of(&request)).await };
+        self.0.change(&Sender::of(&request), &asked.keyspace, &restores::action_of(asked), note).await
+    }
+
     async fn recover_cluster(
         &self,
         request: Request<v1::RecoverClusterRequest>,
@@ -566,5 +560,7 @@ impl Admin for AdminService {
         set_etcd_role(v1::SetEtcdRoleRequest) -> v1::SetUserReply,
         list_quotas(v1::ListQuotasRequest) -> v1::ListQuotasReply,
         recover_cluster(v1::RecoverClusterRequest) -> v1::RecoverClusterReply,
+        report_backup(v1::ReportBackupRequest) -> v1::ReportBackupReply,
+        report_restore(v1::ReportRestoreRequest) -> v1::ReportRestoreReply,
     }
 }

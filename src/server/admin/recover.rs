@@ -4,13 +4,22 @@
 //! been recovered and have a quorum again. The second node then does not recover it once more, but answers with the
 //! recovery that was done (see `changes`).
 
-use crate::process::finished::PastChanges;
+use super::{
+    backups::{change_policies, newest_target},
+    restores,
+};
+use crate::{access::Sender, process::finished::PastChanges};
 use meridian_base::{
     error::{Error, Reason},
+    feature::Level,
     key::{NodeId, PartitionId},
 };
 use meridian_node::{Node, Survey, recover_partition, survey_partition};
-use meridian_placement::{Partition, Phase, recovery::silence_ms};
+use meridian_placement::{
+    Command, Partition, Phase,
+    backups::{Incomplete, MarkKeyspace, Marking, Part},
+    recovery::silence_ms,
+};
 use meridian_proto::v1;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -22,6 +31,7 @@ const MISSED_BY_ALL_AFTER: Duration = Duration::from_millis(meridian_placement::
 /// request accepts the loss.
 pub(crate) async fn partition(
     node: &Node,
+    sender: &Sender,
     changes: &PastChanges,
     request: v1::RecoverPartitionRequest,
     deadline: Instant,
@@ -31,7 +41,11 @@ pub(crate) async fn partition(
         let from = (request.from != 0).then_some(NodeId(request.from));
         until_losses_are_known(node, id).await;
         let survey = survey_partition(node, id, from).await?;
+        let (restore_commands, mark) = way_back(node, sender, &survey);
         if request.accept_data_loss {
+            if let Some(mark) = mark.filter(|_| node.feature_level().is_at_least(Level::FIFTH)) {
+                change_policies(node, &Command::MarkKeyspace(mark), deadline).await?;
+            }
             recover_partition(node, &survey, deadline).await?;
         }
         Ok::<_, Error>(v1::RecoverPartitionReply {
@@ -39,6 +53,7 @@ pub(crate) async fn partition(
             survivor: survey.choice.survivor.node.0,
             replicas: replicas(&survey),
             losses: losses(&survey),
+            restore_commands,
         })
     };
     match recovery.await {
@@ -49,6 +64,29 @@ pub(crate) async fn partition(
         }
         answer => answer,
     }
+}
+
+/// Whether the survivor was still being filled. It may lack any row then, and not only the last writes.
+fn was_being_filled(survey: &Survey) -> bool {
+    !survey.partition.members.contains(&survey.choice.survivor) || survey.choice.held.last_index == 0
+}
+
+/// The commands that get lost rows from a backup, and the mark for a keyspace that is not whole without them.
+///
+/// A backup may be older than a survivor that lacks only the last writes. So it is restored beside the keyspace then.
+fn way_back(node: &Node, sender: &Sender, survey: &Survey) -> (Vec<String>, Option<MarkKeyspace>) {
+    let map = node.routing().map();
+    let Some(keyspace) = map.keyspaces().get(&survey.partition.keyspace).filter(|found| !found.is_internal()) else {
+        return (Vec::new(), None);
+    };
+    let part = Part::new(keyspace.layout, survey.partition.span.clone());
+    let target = newest_target(&map, sender);
+    if !was_being_filled(survey) {
+        return (vec![restores::copy_command(keyspace, &part, node.now_ms(), target)], None);
+    }
+    let mark = Incomplete::lost(vec![part], node.now_ms());
+    let commands = restores::commands(&map, &keyspace.name, &mark, target);
+    (commands, Some(MarkKeyspace { name: keyspace.name.clone(), marking: Some(Marking::Lacks(mark)) }))
 }
 
 /// Waits until members that have died a moment ago count as lost. Until then, the partition seems to have a quorum.
@@ -95,7 +133,7 @@ async fn done_before(
         recovered.survivor
     );
     let (survivor, losses) = (recovered.survivor.0, vec![loss]);
-    Some(v1::RecoverPartitionReply { recovered: true, survivor, replicas: Vec::new(), losses })
+    Some(v1::RecoverPartitionReply { recovered: true, survivor, losses, ..Default::default() })
 }
 
 fn replicas(survey: &Survey) -> Vec<v1::SurveyedReplica> {
@@ -133,6 +171,9 @@ fn losses(survey: &Survey) -> Vec<String> {
         ),
         format!("acknowledged writes that {node} does not have are lost; it is not known how many these are"),
     ];
+    if was_being_filled(survey) {
+        losses.push(format!("the replica on {node} was still being filled, and may lack any row"));
+    }
     let unsure = held.last_index.saturating_sub(held.applied);
     if unsure > 0 {
         losses.push(format!(

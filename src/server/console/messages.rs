@@ -43,6 +43,9 @@ pub(super) struct NodeFigures {
     /// Left out by nodes before 0.4.
     #[prost(message, optional, tag = "8")]
     pub(super) requests: Option<RequestFigures>,
+    /// The address of its HTTP port. Left out by nodes before 0.5.
+    #[prost(string, tag = "9")]
+    pub(super) http: String,
 }
 
 /// The requests of clients.

@@ -27,6 +27,7 @@ mod figures;
 mod guard;
 mod heat;
 mod messages;
+mod node_events;
 mod recent;
 #[cfg(test)]
 mod released_tests;
@@ -115,8 +116,8 @@ impl From<Error> for Refusal {
 type Answer = Result<Response<Body>, Refusal>;
 
 impl Console {
-    pub(crate) fn new(process: Arc<Process>) -> Arc<Self> {
-        let reports = Reports::start(Arc::clone(&process));
+    pub(crate) fn new(process: Arc<Process>, http: std::net::SocketAddr) -> Arc<Self> {
+        let reports = Reports::start(Arc::clone(&process), http);
         let streams = Arc::new(Semaphore::new(STREAMS_MAX));
         Arc::new(Self { process, sessions: Sessions::default(), reports, streams })
     }

@@ -10,6 +10,7 @@ use super::{
         ChangeMessage, DecisionMessage, HistoryQuery, HistoryReply, NodeFigures, NodeReport, PartitionFigures,
         RequestFigures,
     },
+    node_events::NodeEvents,
     traffic::Traffic,
 };
 use bytes::Bytes;
@@ -84,6 +85,7 @@ pub(super) struct History {
     pub(super) traffic: Traffic,
     pub(super) decisions: Notes<DecisionMessage>,
     pub(super) changes: Notes<ChangeMessage>,
+    pub(super) node_events: NodeEvents,
     /// The partitions of the last map.
     known: BTreeMap<PartitionId, Known>,
 }

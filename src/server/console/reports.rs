@@ -16,6 +16,7 @@ use super::{
         BudgetFigures, DecisionMessage, HistoryQuery, HistoryReply, NodeFigures, NodeReport, PartitionFigures,
         ReadFigures, RequestFigures, SyncFigures,
     },
+    node_events::Sighting,
     recent::{History, REPORT_EVERY},
 };
 use bytes::Bytes;
@@ -33,7 +34,8 @@ use meridian_transport::{
 use parking_lot::Mutex;
 use prost::Message as _;
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -57,9 +59,9 @@ pub(super) struct Reports {
 
 impl Reports {
     /// Begins to send and receive reports, until the task is aborted.
-    pub(super) fn start(process: Arc<Process>) -> Arc<Self> {
+    pub(super) fn start(process: Arc<Process>, http: SocketAddr) -> Arc<Self> {
         let history = Arc::<Mutex<History>>::default();
-        env::spawn(run(process, Arc::clone(&history)));
+        env::spawn(run(process, http, Arc::clone(&history)));
         Arc::new(Self { history, asked: tokio::sync::Mutex::default() })
     }
 
@@ -94,7 +96,7 @@ fn members(node: &Node) -> Vec<NodeId> {
     map.driver().map(|driver| driver.members.iter().map(|member| member.node).collect()).unwrap_or_default()
 }
 
-async fn run(process: Arc<Process>, history: Arc<Mutex<History>>) {
+async fn run(process: Arc<Process>, http: SocketAddr, history: Arc<Mutex<History>>) {
     let mut ticks = interval(REPORT_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut last, mut last_ms) = (Instant::now(), 0_u64);
@@ -113,7 +115,7 @@ async fn run(process: Arc<Process>, history: Arc<Mutex<History>>) {
                 node.endpoint().register(kind, Arc::new(service));
             }
         }
-        let mut figures = figures(&process, now.duration_since(last));
+        let mut figures = figures(&process, http, now.duration_since(last));
         let now_ms = node.clock().wall_ms();
         let made = decisions_since(node, last_ms.saturating_sub(DECISIONS_AGAIN_MS));
         let decisions: Vec<DecisionMessage> = made.into_iter().map(|one| decision(node, one)).collect();
@@ -131,6 +133,8 @@ async fn run(process: Arc<Process>, history: Arc<Mutex<History>>) {
                 let _lost = node.endpoint().cast(*to, Kind::NodeReport, report.clone());
             }
         }
+        let nodes = sightings(node);
+        history.lock().node_events.follow(nodes, now_ms);
         if node.driver_group().is_some() || !is_new {
             let changes = node.routing().changes();
             let (map, is_outage) = (node.routing().map(), is_outage(node));
@@ -143,6 +147,15 @@ async fn run(process: Arc<Process>, history: Arc<Mutex<History>>) {
     }
 }
 
+fn sightings(node: &Node) -> BTreeMap<NodeId, Sighting> {
+    let liveness = node.liveness();
+    let sighting = |other: &meridian_placement::Node| {
+        let silent_ms = liveness.is_silent(other.id).then(|| liveness.silence(other.id).as_millis() as u64);
+        (other.id, Sighting { standing: other.standing, silent_ms })
+    };
+    node.routing().map().nodes().values().map(sighting).collect()
+}
+
 /// Whether a partition is without a quorum. The diagnosis looks at every partition, so it is made only if a node is silent.
 fn is_outage(node: &Node) -> bool {
     let map = node.routing().map();
@@ -151,7 +164,7 @@ fn is_outage(node: &Node) -> bool {
 }
 
 /// What this node reports of itself. `None` if it does not run.
-fn figures(process: &Process, elapsed: Duration) -> Option<NodeFigures> {
+fn figures(process: &Process, http: SocketAddr, elapsed: Duration) -> Option<NodeFigures> {
     let running = process.running().ok()?;
     let sync = |[count, total_us, longest_us]: [u64; 3]| SyncFigures { count, total_us, longest_us };
     let budget = |(name, used, limit): (&str, u64, u64)| BudgetFigures { name: name.to_owned(), used, limit };
@@ -161,6 +174,7 @@ fn figures(process: &Process, elapsed: Duration) -> Option<NodeFigures> {
         ReadFigures { level, by_leaders, by_followers, by_learners, times, staleness_us }
     });
     Some(NodeFigures {
+        http: http.to_string(),
         version: meridian_base::version::of_build().to_owned(),
         elapsed_ms: elapsed.as_millis() as u64,
         syncs: running.syncs.as_ref().map(|syncs| sync(syncs.take())),

@@ -4,7 +4,11 @@
 //! with 10,000 partitions.
 
 use super::{
-    super::{Process, access::Sender},
+    super::{
+        Process,
+        access::Sender,
+        admin::{backups::newest_target, explain::with_backups},
+    },
     figures::{pulse, reads, traffic},
     heat::{Band, TIERS},
     messages::{ChangeMessage, NodeFigures},
@@ -77,9 +81,12 @@ impl View {
         let seen = Seen::of(&map, sender);
         let mut events = Vec::new();
         let has_figures = self.show == "nodes";
-        let found = node::diagnose(node, &BTreeSet::new());
+        let found = with_backups(node::diagnose(node, &BTreeSet::new()), node, sender);
         let figures = history.nodes.iter().filter(|_| has_figures);
-        let overview = overview((process, node), &map, &seen, &found, figures);
+        let mut overview = overview((process, node), &map, &seen, &found, figures);
+        overview["backup"] = backup(&map, sender, node.now_ms());
+        overview["events"] = json!(history.node_events.list);
+        overview["consoles"] = consoles(history);
         let hash = hash_of(&overview.to_string());
         if std::mem::replace(&mut self.overview, hash) != hash {
             events.push(("overview", overview));
@@ -267,6 +274,9 @@ fn overview<'a>(
             "figures": figures.get(&other.id).map(|figures| figures_json(figures)),
         })
     });
+    let stopped = BTreeSet::from_iter(found.figures.without_quorum());
+    let alive =
+        |one: &placement::Partition| one.members.iter().filter(|member| found.alive.contains(&member.node)).count();
     let keyspaces = seen.keyspaces.iter().map(|keyspace| {
         let kind = if keyspace.kind == KeyKind::Bytes { "bytes" } else { "integers" };
         let layout = if keyspace.layout == Layout::Hashed { "hashed" } else { "ordered" };
@@ -277,6 +287,9 @@ fn overview<'a>(
         json!({
             "id": keyspace.id.0, "name": keyspace.name, "keys": kind, "layout": layout, "replicas": keyspace.replicas,
             "partitions": partitions, "partitions_with_replicas": with_replicas,
+            "replicas_alive": map.partitions_of(keyspace.id).map(alive).min(),
+            "partitions_without_quorum": map.partitions_of(keyspace.id).filter(|one| stopped.contains(&one.id)).count(),
+            "lacks_rows": map.policies().unusable(&keyspace.name).is_some(),
             "quota": { "bytes": quota.bytes_max, "rows": quota.rows_max, "requests": quota.requests_per_s_max },
         })
     });
@@ -287,6 +300,17 @@ fn overview<'a>(
         "has_switches": process.switches.get().is_some(), "needs_token": needs_token,
         "nodes": nodes.collect::<Vec<_>>(), "keyspaces": keyspaces.collect::<Vec<_>>(),
     })
+}
+
+fn backup(map: &Map, sender: &Sender, now_ms: u64) -> Value {
+    let ms = map.policies().newest_backup().map(|(_, ms)| ms);
+    json!({ "ms": ms, "target": newest_target(map, sender), "is_late": map.policies().late_schedules(now_ms) > 0 })
+}
+
+/// Where each node has its console. A page needs that when its own node dies.
+fn consoles(history: &History) -> Value {
+    let known = history.nodes.iter().filter(|(_, (_, figures))| !figures.http.is_empty());
+    known.map(|(id, (_, of))| json!({ "id": id.0, "http": of.http, "has_tls": of.certificate_s.is_some() })).collect()
 }
 
 /// The state of the cluster in one sentence, with the details.

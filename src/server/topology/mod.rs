@@ -186,6 +186,7 @@ impl Watcher {
             map_version: map.version(),
             full: true,
             feature_level: map.feature_level().number(),
+            last_recovery_version: map.policies().last_recovery_version,
             cluster_id: map.cluster_id().to_owned(),
             nodes: map.nodes().values().map(|node| node_to_pb(node, &self.node)).collect(),
             keyspaces: visible_keyspaces(map, &self.sender).map(|keyspace| keyspace_to_pb(keyspace, map)).collect(),
@@ -250,6 +251,7 @@ impl Watcher {
             leaders,
             more: false,
             feature_level: new.feature_level().number(),
+            last_recovery_version: new.policies().last_recovery_version,
         })
     }
 }

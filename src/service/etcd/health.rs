@@ -33,6 +33,7 @@ pub struct Probe {
 impl Etcd {
     /// Answers a probe. The error is the reason for its failure.
     pub async fn probe(&self, probe: Probe) -> Result<(), String> {
+        self.check_whole().map_err(|fault| fault.to_string())?;
         if probe.space && !full_members(&self.node, &self.name).is_empty() {
             // The text of etcd.
             return Err("ALARM NOSPACE".to_owned());

@@ -4,7 +4,8 @@
 //!
 //! Invariants:
 //! * a write whose outcome is unknown is not sent again, because etcd's clients have no sessions. Only renewals are;
-//! * a client that stays with one node reads its own writes, also in serializable reads and new watches, as with etcd.
+//! * a client that stays with one node reads its own writes, also in serializable reads and new watches, as with etcd;
+//! * a store that [lacks keys](meridian_placement::backups) answers no client.
 
 use super::{
     bundles::Bundles,
@@ -131,6 +132,7 @@ impl Etcd {
 
     /// The reply to a call, as a message of gRPC with its prefix.
     pub async fn answer(&self, call: &Call, reach: &Reach, deadline: Instant) -> Result<Bytes, Fault> {
+        self.wait_until_whole(deadline).await?;
         let (reply, _) = self.insist(call, deadline).await??;
         match call.request {
             Request::Members => {
@@ -144,6 +146,38 @@ impl Etcd {
             }
             _ => Ok(reply),
         }
+    }
+
+    /// Checks that the store has all its keys. Kubernetes would take a part of them for the truth.
+    pub(super) fn check_whole(&self) -> Result<(), Fault> {
+        let map = self.node.routing().look();
+        let Some(mark) = map.policies().unusable(&self.name) else { return Ok(()) };
+        let why = if mark.lost_ms.is_some() { "a recovery has lost them" } else { "its restore has not finished" };
+        Err(Fault::unavailable(format!(
+            "the store lacks keys, because {why}: `meridian cluster doctor` says what to do"
+        )))
+    }
+
+    /// As [`Self::check_whole`], but waits a little: another node may have just seen the end of the restore.
+    pub(super) async fn wait_until_whole(&self, deadline: Instant) -> Result<(), Fault> {
+        if self.check_whole().is_ok() {
+            return Ok(());
+        }
+        Box::pin(self.wait_for_map(deadline, |map| map.policies().unusable(&self.name).is_none())).await;
+        self.check_whole()
+    }
+
+    /// Waits a little for a map for which `holds` is true. Returns whether it has come.
+    async fn wait_for_map(&self, deadline: Instant, holds: impl Fn(&Map) -> bool) -> bool {
+        let routing = self.node.routing();
+        let come = async {
+            while let map = routing.map()
+                && !holds(&map)
+            {
+                routing.newer_than(map.version()).await;
+            }
+        };
+        timeout(NEW_STORE_MAX.min(deadline.saturating_duration_since(Instant::now()) / 2), come).await.is_ok()
     }
 
     /// This node's replica, if its own clients should use it. A new one may take minutes to catch up, so it has to be a member.
@@ -225,6 +259,12 @@ impl Etcd {
 
     /// Executes a request on this node. `member` is the node that the client has asked.
     async fn execute(&self, replica: &Replica, request: &Request, member: NodeId, deadline: Instant) -> Answered {
+        // The first node may have had an older map. A restore itself needs these two requests.
+        if !matches!(request, Request::Nothing | Request::Write(Action::Advance(_)))
+            && let Err(fault) = self.wait_until_whole(deadline).await
+        {
+            return Ok(Err(fault));
+        }
         self.requests.0.fetch_add(1, Relaxed);
         let (mut reply, index) = match replica.execute(request, &self.bundles, deadline).await? {
             Ok(executed) => executed,
@@ -298,17 +338,9 @@ impl Etcd {
         if store_of(node, &self.name).is_some() {
             return self.attempt(&Call::of_action(Action::Advance(0)), true, deadline).await.map(drop);
         }
-        if *self.name != *ETCD_KEYSPACE {
-            let known = async {
-                while let map = node.routing().map()
-                    && map.etcd_store(&self.name).is_none()
-                {
-                    node.routing().newer_than(map.version()).await;
-                }
-            };
-            if timeout(NEW_STORE_MAX.min(deadline.saturating_duration_since(Instant::now()) / 2), known).await.is_ok() {
-                return Ok(());
-            }
+        let is_known = |map: &Map| map.etcd_store(&self.name).is_some();
+        if *self.name != *ETCD_KEYSPACE && self.wait_for_map(deadline, is_known).await {
+            return Ok(());
         }
         check_may_create(&map, &self.name)?;
         let create = CreateKeyspace {

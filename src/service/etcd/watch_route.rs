@@ -61,6 +61,7 @@ impl Etcd {
         WatchOptions { requires_leader, progress_every, may_read }: WatchOptions,
         deadline: Instant,
     ) -> Result<Replies, Fault> {
+        self.wait_until_whole(deadline).await?;
         self.insist(&Call::nothing(), deadline).await??;
         let (store, etcd) = (store_of(&self.node, &self.name).ok_or_else(not_open)?, Arc::clone(&self));
         let check = move |request: pb::WatchRequest| {

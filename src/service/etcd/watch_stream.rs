@@ -140,6 +140,7 @@ impl WatchStream {
 
     /// Gives the watches one turn. Returns whether all have caught up.
     fn serve(&mut self) -> Result<bool, Fault> {
+        self.etcd.check_whole()?;
         let Self { replica, watches, watchers, .. } = self;
         let served = replica.partition.group().read(|machine, _| {
             let view = machine.store().etcd()?;

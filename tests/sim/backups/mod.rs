@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `source` | the simulated cluster, as a backup sees it |
 //! | `compare` | checks that a moment of the target has the rows and settings of the cluster |
-//! | `trials` | after the faults: a recovery that undoes writes, and a partition that does not answer |
+//! | `trials` | after the faults: a recovery that undoes writes, an unfinished restore, and a partition that does not answer |
 
 mod compare;
 mod source;
@@ -20,6 +20,7 @@ use meridian::{
     backup::{self, BackupError, CreateOptions, FollowOptions, Manifest, Moment, Progress, Report, Target, Timeline},
     client::Time,
     env::spawn,
+    feature::Level,
     key::Version,
 };
 use rand::RngExt as _;
@@ -240,7 +241,13 @@ impl Backups {
                     }
                 }
                 Report::Backup(backup) => self.note_backup(&backup),
-                Report::Gap { .. } => {
+                Report::Gap { why, .. } => {
+                    let map = self.source.map();
+                    let had_no_recovery =
+                        map.feature_level() >= Level::FIFTH && map.policies().last_recovery_version == 0;
+                    if had_no_recovery && why.contains("merged unseen") {
+                        self.fail("backup-gap-at-merge", why.to_owned());
+                    }
                     self.world.count("backups/gaps");
                     before = None;
                 }

@@ -6,7 +6,7 @@ use crate::{
 };
 use futures_util::future::BoxFuture;
 use meridian::{
-    backup::{Cluster, Nodes, SavedQuota, Shape},
+    backup::{Cluster, Missing, Nodes, SavedQuota, Shape},
     client::Router,
     error::Error,
     key::{KeyKind, Layout, PartitionId},
@@ -110,6 +110,10 @@ impl Cluster for Source {
 
     fn quotas(&self) -> BoxFuture<'_, Result<Vec<SavedQuota>, Error>> {
         Box::pin(async { Ok(SavedQuota::all_in(&self.map())) })
+    }
+
+    fn absent(&self) -> BoxFuture<'_, Result<Vec<Missing>, Error>> {
+        Box::pin(async { Ok(Missing::all_absent_in(&self.map())) })
     }
 
     fn nodes(&self) -> Option<Nodes> {

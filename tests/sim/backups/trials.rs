@@ -5,12 +5,18 @@ use super::{Backups, Then};
 use crate::{faults::Way, nemesis::split_points, verdict::Failure};
 use meridian::{
     backup::{Cluster as _, Manifest, Timeline},
+    etcd::{Method, pb},
+    feature::Level,
     key::{DRIVER, KeyKind, Layout, NodeId},
     log::memory::Lose,
     node::{SplitAt, merge_partitions, split_partition},
-    placement::{Command, CreateKeyspace, Partition, RecoverPartition, SplitBy},
+    placement::{
+        Command, CreateKeyspace, Partition, RecoverPartition, SplitBy, SplitPoints,
+        backups::{Incomplete, MarkKeyspace, Marking, Part},
+    },
     proto::{op::Op, v1},
 };
+use prost::Message as _;
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -23,6 +29,8 @@ const ROWS: u32 = 12;
 const UNDONE: &str = "undone";
 /// Its partitions have one replica.
 const SINGLE: &str = "single";
+/// A store whose restore does not finish.
+const UNFINISHED: &str = "_etcd.unfinished";
 
 /// The partitions that do not answer.
 #[derive(Default)]
@@ -30,19 +38,26 @@ struct Silent {
     surely: BTreeSet<u64>,
     /// Also those that were moving to or from the dead node. The map does not tell whether it had a vote.
     perhaps: BTreeSet<u64>,
+    /// Whether the cluster knows that it lacks rows.
+    has_absent: bool,
 }
 
 impl Silent {
     fn without(dead: NodeId, partitions: &[Partition]) -> Self {
         let affected = || partitions.iter().filter(|one| one.replicas().any(|replica| replica.node == dead));
         let only_there = affected().filter(|one| one.replicas().all(|replica| replica.node == dead));
-        Self { surely: only_there.map(|one| one.id.0).collect(), perhaps: affected().map(|one| one.id.0).collect() }
+        Self {
+            surely: only_there.map(|one| one.id.0).collect(),
+            perhaps: affected().map(|one| one.id.0).collect(),
+            has_absent: false,
+        }
     }
 
     /// Whether a backup lacks just these.
     fn explains(&self, manifest: &Manifest) -> bool {
         let lacks = manifest.missing().iter().filter_map(|missing| missing.partition).collect();
-        self.surely.is_subset(&lacks) && self.perhaps.is_superset(&lacks)
+        let has_absent = manifest.missing().iter().any(|missing| missing.is_absent);
+        has_absent == self.has_absent && self.surely.is_subset(&lacks) && self.perhaps.is_superset(&lacks)
     }
 }
 
@@ -60,6 +75,11 @@ impl Backups {
             self.create_keyspace(SINGLE, 1).await;
             self.silence_a_node().await;
             self.drive(self.world.running()[0], Command::DropKeyspace { name: SINGLE.to_owned() }).await;
+        }
+        // The plans with the other trials take long enough.
+        if self.plan.recovery.is_none() && self.can_spare_a_node() && self.source.map().feature_level() >= Level::FIFTH
+        {
+            self.leave_restore_unfinished().await;
         }
     }
 
@@ -91,13 +111,16 @@ impl Backups {
     /// Creates a keyspace with two partitions and some rows. 0 replicas: the default.
     async fn create_keyspace(&self, name: &str, replicas: u32) {
         let layout = if self.plan.hashed { Layout::Hashed } else { Layout::Ordered };
-        let (split_points, avoid) =
-            (split_points(self.plan.hashed, 2), self.world.lost().into_iter().map(NodeId).collect());
+        self.create_empty(name, layout, split_points(self.plan.hashed, 2), replicas).await;
+        self.write(name, 0).await;
+    }
+
+    async fn create_empty(&self, name: &str, layout: Layout, split_points: SplitPoints, replicas: u32) {
+        let avoid = self.world.lost().into_iter().map(NodeId).collect();
         let create =
             CreateKeyspace { name: name.to_owned(), kind: KeyKind::Bytes, layout, replicas, split_points, avoid };
         self.drive(self.world.running()[0], Command::CreateKeyspace(create)).await;
         self.settle().await;
-        self.write(name, 0).await;
     }
 
     /// Writes all rows, and from the second round on deletes some. A refused write only makes a trial easier.
@@ -169,6 +192,31 @@ impl Backups {
         self.world.restart(node.0);
         self.settle().await;
         self.demand_backup("the next backup has the partitions that answer again", &Silent::default()).await;
+    }
+
+    /// A restore has marked and created a store. No node may serve it, and no backup is whole until the store is dropped.
+    async fn leave_restore_unfinished(&self) {
+        let via = self.world.running()[0];
+        let mark = Incomplete { parts: vec![Part::default()], ..Incomplete::default() };
+        let mark = MarkKeyspace { name: UNFINISHED.to_owned(), marking: Some(Marking::Lacks(mark)) };
+        if !self.drive(via, Command::MarkKeyspace(mark)).await {
+            return;
+        }
+        self.create_empty(UNFINISHED, Layout::Ordered, SplitPoints::Even(1), 0).await;
+        for n in self.world.awake() {
+            let Some(store) = self.world.life(n).map(|life| life.responder.etcd().store(UNFINISHED)) else { continue };
+            let read = pb::RangeRequest { key: "k".into(), ..Default::default() }.encode_to_vec();
+            let call = async move { store.call(Method::Range, read.into(), Instant::now() + LOOK_EVERY).await };
+            if self.world.on(n, call).await.is_ok() {
+                self.fail("store-answers-without-keys", format!("at n{n}"));
+            }
+        }
+        self.demand_backup("a backup names an unfinished restore", &Silent { has_absent: true, ..Silent::default() })
+            .await;
+        self.world.count("backups/unfinished-restores");
+        if self.drive(via, Command::DropKeyspace { name: UNFINISHED.to_owned() }).await {
+            self.demand_backup("backups are whole again after the drop", &Silent::default()).await;
+        }
     }
 
     /// Waits for a backup that lacks exactly these partitions, and then for followed changes after it.

@@ -87,6 +87,16 @@ class ClusterStatusReply:
     #: True if the cluster is not healthy only because something has just started. That takes some
     #: seconds.
     starting: bool
+    #: The newest moment of which all keyspaces can be restored whole, in milliseconds since 1970.
+    #: 0: none is known.
+    backup_unix_ms: int
+    #: The same for people, with its age and its target.
+    backup: str
+    #: The targets of backups. Empty unless the caller may read every keyspace.
+    backup_targets: list[BackupTarget]
+    #: True if the cluster is not healthy only because stores of etcd's API refuse calls until they
+    #: are restored.
+    lacks_only_rows: bool
 
 
 @dataclass(frozen=True)
@@ -250,6 +260,8 @@ class RecoverPartitionReply:
     replicas: list[SurveyedReplica]
     #: What is lost or may be lost, for people: one line for each loss.
     losses: list[str]
+    #: Commands that bring back from a backup what may be lost.
+    restore_commands: list[str]
 
 
 @dataclass(frozen=True)
@@ -281,6 +293,9 @@ class ListKeyspacesReply:
     keyspaces: list[Keyspace]
     #: The dropped keyspaces that can be restored, the oldest first.
     dropped: list[DroppedKeyspace]
+    #: The keyspaces that lack rows, ordered by name. A restore may not have created some of them
+    #: yet.
+    incomplete: list[IncompleteKeyspace]
 
 
 @dataclass(frozen=True)
@@ -573,6 +588,8 @@ class RecoverClusterReply:
     losses: list[str]
     #: Version of the survivor's map.
     map_version: int
+    #: Commands that bring back from a backup the partitions that the survivor lacks.
+    restore_commands: list[str]
 
 
 @dataclass(frozen=True)
@@ -676,6 +693,93 @@ class EtcdPermission:
     start: bytes
     #: The key behind the last one. Empty: there is no end.
     end: bytes
+
+
+@dataclass(frozen=True)
+class BackupTarget:
+    """A folder or a bucket with backups, as the commands that write to it have reported."""
+
+    #: An absolute path, or `s3://BUCKET/PATH`.
+    target: str
+    #: Its newest moment that can be restored whole, in milliseconds since 1970. 0: none.
+    newest_whole_unix_ms: int
+    #: False if its backups have only chosen keyspaces.
+    has_all_keyspaces: bool
+    #: Time between two runs of `backup create`. 0: it has no schedule.
+    create_every_ms: int
+    #: Time between two reports of `backup follow`. 0: it is not expected to run.
+    follow_every_ms: int
+    #: Whether one of these has stopped or fails.
+    is_late: bool
+
+
+@dataclass(frozen=True)
+class ReportBackupReply:
+    """The cluster has noted the report."""
+
+    #: Whether this request changed something.
+    changed: bool
+
+
+@dataclass(frozen=True)
+class KeyspacePart:
+    """Some rows of a keyspace. Without bounds: all."""
+
+    #: The first key.
+    start: bytes
+    #: The key behind the last one. Empty: there is no end.
+    end: bytes
+    #: Whether the bounds are hashes of keys, of 8 bytes with the highest first.
+    is_of_hashes: bool
+
+
+@dataclass(frozen=True)
+class IncompleteKeyspace:
+    """A keyspace whose restore has not finished, or that has lost rows in a recovery."""
+
+    #: Its name.
+    name: str
+    #: The rows that it may lack. All, if the caller may not read all keys.
+    parts: list[KeyspacePart]
+    #: True if the restore only adds rows to a keyspace in use, or makes a copy. Otherwise backups
+    #: of the keyspace are partial, and a store of etcd's API refuses calls.
+    is_usable: bool
+    #: What is the case and what to do, for people.
+    advice: str
+
+
+@dataclass(frozen=True)
+class RestoreBegin:
+    """Where the rows of a restore come from."""
+
+    #: As in `BackupTarget`.
+    target: str
+    #: Id of the backup.
+    backup: str
+    #: The version up to which later changes are restored. 0: none are.
+    version: int
+    #: Name of the keyspace in the backup.
+    keyspace: str
+    #: As in `IncompleteKeyspace`.
+    is_usable: bool
+
+
+@dataclass(frozen=True)
+class RestoreEnd:
+    """What a restore has brought back."""
+
+    #: The moment of its rows, in milliseconds since 1970.
+    unix_ms: int
+    #: The rows that the backup lacks.
+    lost: list[KeyspacePart]
+
+
+@dataclass(frozen=True)
+class ReportRestoreReply:
+    """The cluster has noted the report."""
+
+    #: Whether this request changed something.
+    changed: bool
 
 
 @dataclass(frozen=True)

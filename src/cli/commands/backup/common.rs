@@ -5,7 +5,7 @@ use crate::{
     row_end::utc_text,
 };
 use clap::Args;
-use meridian_backup::{BackupError, Chosen, Connected, Key, Manifest, Summary, Target, Timeline, Wanted};
+use meridian_backup::{BackupError, Chosen, Connected, Key, Manifest, Summary, Target, Timeline, Wanted, shell_word};
 use meridian_client::Time;
 use meridian_node::config::units;
 use serde_json::{Value, json};
@@ -27,6 +27,12 @@ pub(super) struct Place {
 }
 
 impl Place {
+    /// The options with which a printed command opens this target and reaches the same cluster, each after a space.
+    pub(super) fn further_options(&self, options: &Options) -> String {
+        let key = self.key.as_ref().map(|path| format!(" --key {}", shell_word(&path.to_string_lossy())));
+        key.unwrap_or_default() + &connection_options(options)
+    }
+
     pub(super) fn key(&self) -> Result<Option<Key>, BackupError> {
         self.key.as_deref().map(Key::read).transpose()
     }
@@ -47,11 +53,24 @@ pub(super) fn open_target(place: &str, creates: bool, patience: Duration) -> Res
     Ok(target)
 }
 
+/// A target as the cluster knows it. The name of a folder does not depend on the working directory.
+pub(super) fn target_name(place: &str) -> String {
+    let path = std::path::absolute(place).ok().filter(|_| !place.contains("://"));
+    path.map_or_else(|| place.to_owned(), |path| path.display().to_string())
+}
+
+/// The options that let a printed command reach the same cluster, each after a space.
+pub(crate) fn connection_options(options: &Options) -> String {
+    let endpoints = options.given.endpoints.then(|| format!("--endpoints {}", options.endpoints.join(",")));
+    let quoted = |option: String| option.split_once(' ').map(|(name, value)| format!(" {name} {}", shell_word(value)));
+    endpoints.into_iter().chain(options.connection()).filter_map(quoted).collect()
+}
+
 /// One of the moments in a target.
 #[derive(Args, Debug)]
 pub struct Choice {
     #[command(flatten)]
-    place: Place,
+    pub(super) place: Place,
     /// The last moment up to this time that was backed up or followed: 2026-12-23T06:00:00Z, -2h, or a version; by default the newest
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = past::time)]
     at: Option<Time>,
@@ -63,6 +82,7 @@ pub struct Choice {
 /// The moment that was chosen.
 pub(super) struct Opened {
     pub(super) target: Target,
+    pub(super) timeline: Timeline,
     pub(super) manifest: Manifest,
     pub(super) key: Option<Key>,
     /// They are printed already.
@@ -83,7 +103,7 @@ impl Choice {
             let (asked, found) = (utc_text(at.unix_ms()), utc_text(moment.time_ms));
             print_message(&format!("the changes up to {asked} were not followed; the last moment before is {found}"));
         }
-        Ok(Opened { target, manifest, key, warnings })
+        Ok(Opened { target, timeline, manifest, key, warnings })
     }
 }
 
@@ -103,6 +123,12 @@ impl Effort {
         let client = Remote::connect(options).await?.client().clone();
         Ok(Connected { client, deadline: options.deadline, patience: self.patience })
     }
+}
+
+pub(super) fn period(text: &str) -> Result<Duration, String> {
+    const YEAR_MS: u64 = 365 * 86_400_000;
+    let ms = Some(units::duration_ms(text)?).filter(|ms| (10..=YEAR_MS).contains(ms));
+    ms.map(Duration::from_millis).ok_or_else(|| "write a time from 10ms to 365d".to_owned())
 }
 
 fn rate(text: &str) -> Result<u64, String> {

@@ -1,10 +1,11 @@
 //! `meridian backup create`.
 
 use super::{
-    common::{Effort, Place, json_of, keyspaces, kind_of},
+    common::{Effort, Place, json_of, keyspaces, kind_of, period},
     keep::Keep,
     metrics_file::{Writer, begin_metric, write_metric},
     running,
+    schedule::{News, Reporter},
     stopped::Directories,
 };
 use crate::{
@@ -16,12 +17,11 @@ use crate::{
 use anyhow::Context as _;
 use clap::Args;
 use indicatif::{HumanBytes, HumanCount};
-use meridian_backup::{BackupError, Cluster, CreateOptions, Manifest, Missing, Progress, Timeline};
+use meridian_backup::{Cluster, CreateOptions, Key, Manifest, Missing, Progress, Target, Timeline};
 use meridian_client::Time;
 use meridian_node::config::units;
-use meridian_proto::v1;
 use serde_json::{Value, json};
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
 /// Make a backup.
 #[derive(Args, Debug)]
@@ -49,6 +49,9 @@ pub struct Create {
     /// Write the time of the backup to this file, for the textfile collector of Prometheus' node exporter
     #[arg(long, value_name = "FILE")]
     metrics_file: Option<PathBuf>,
+    /// Tell the cluster that this command runs so often, such as 6h; the cluster warns when it stops or fails
+    #[arg(long, value_name = "DURATION", env = "MERIDIAN_BACKUP_SCHEDULE", value_parser = period)]
+    schedule: Option<Duration>,
     /// Read the data directory of a stopped node instead of a cluster, and make a full backup; can be repeated
     #[arg(long, value_name = "DIR", conflicts_with = "at", group = "rescue")]
     data: Vec<PathBuf>,
@@ -64,34 +67,40 @@ pub struct Create {
     parallel: crate::options::ParallelArgs,
 }
 
-impl Create {
-    /// Where the rows come from, and the users if they are asked for.
-    async fn source(&self, options: &Options) -> Result<(Box<dyn Cluster>, Option<v1::ListUsersReply>), Failure> {
-        if !self.data.is_empty() {
-            let stopped = Directories::read(&self.data, &keyspaces(options), self.skip_unavailable).await?;
-            let users = self.users.then(|| stopped.0.users());
-            return Ok((Box::new(stopped), users));
-        }
-        let cluster = self.effort.connect(options).await?;
-        if self.from_memory {
-            let copied =
-                Directories::from_memory(&cluster.client.admin(), &keyspaces(options), self.skip_unavailable).await?;
-            let users = self.users.then(|| copied.0.users());
-            return Ok((Box::new(copied), users));
-        }
-        let users = if self.users {
-            Some(cluster.client.admin().users_and_roles().await.map_err(BackupError::from)?)
-        } else {
-            None
-        };
-        Ok((Box::new(cluster), users))
-    }
+/// A backup that was made.
+struct Made {
+    target: Target,
+    manifest: Manifest,
+    /// The newest whole moment of the target.
+    whole_ms: u64,
 }
 
-pub(super) async fn create(args: &Create, options: &Options, output: &mut Output) -> Result<(), Failure> {
-    begin_metric(Writer::Create, args.metrics_file.as_deref(), &args.place.target);
-    let keep_ms = args.keep.map(Keep::announce);
-    let (key, (cluster, users)) = (args.place.key()?, args.source(options).await?);
+/// Makes a backup of a running cluster, and tells the cluster the result.
+async fn make_and_report(args: &Create, options: &Options) -> Result<Made, Failure> {
+    // The cluster must also learn of a schedule whose key cannot be read.
+    let key = match args.place.key() {
+        Err(error) if args.schedule.is_none() => return Err(error.into()),
+        key => key,
+    };
+    let cluster = args.effort.connect(options).await?;
+    let work = async { make(args, key?, &cluster, options).await };
+    if args.at.is_some() {
+        return work.await;
+    }
+    let reporter = Reporter::of_create(&cluster.client, &args.place.target, options, args.schedule);
+    reporter.tell(News::default()).await;
+    let made = work.await;
+    match &made {
+        Ok(made) if made.manifest.summary.is_partial => reporter.tell(News::partial(made.whole_ms)).await,
+        Ok(made) => reporter.tell(News::success(made.whole_ms)).await,
+        Err(failure) if failure.is_silent() => {}
+        Err(failure) => reporter.tell(News::of_failure(failure)).await,
+    }
+    made
+}
+
+async fn make(args: &Create, key: Option<Key>, cluster: &dyn Cluster, options: &Options) -> Result<Made, Failure> {
+    let users = if args.users { Some(cluster.users().await?) } else { None };
     let full_every_ms = if args.full || args.from_memory || !args.data.is_empty() { 0 } else { args.full_every };
     let asked = CreateOptions {
         reach: args.parallel.reach(),
@@ -105,21 +114,39 @@ pub(super) async fn create(args: &Create, options: &Options, output: &mut Output
         ..CreateOptions::default()
     };
     let (target, progress) = (args.place.create(&args.effort)?, Progress::default());
-    let work = meridian_backup::create(&*cluster, &target, &asked, &progress);
+    let work = meridian_backup::create(cluster, &target, &asked, &progress);
     let to_continue =
         if args.at.is_some() { "a backup with --at is not continued" } else { "the same command continues" };
     let manifest = running::show(&progress, to_continue, work).await?;
+    let mut whole_ms = manifest.summary.time_ms;
+    if manifest.summary.is_partial {
+        let whole = Timeline::read(&target).await?.newest_whole(&target, asked.key.as_ref()).await?;
+        whole_ms = whole.unwrap_or_default().time_ms;
+    }
+    Ok(Made { target, manifest, whole_ms })
+}
+
+pub(super) async fn create(args: &Create, options: &Options, output: &mut Output) -> Result<(), Failure> {
+    begin_metric(Writer::Create, args.metrics_file.as_deref(), &args.place.target);
+    let keep_ms = args.keep.map(Keep::announce);
+    let Made { target, manifest, whole_ms } = if args.from_memory {
+        let key = args.place.key()?;
+        let admin = args.effort.connect(options).await?.client.admin();
+        let copied = Directories::from_memory(&admin, &keyspaces(options), args.skip_unavailable).await?;
+        make(args, key, &copied, options).await?
+    } else if args.data.is_empty() {
+        make_and_report(args, options).await?
+    } else {
+        let key = args.place.key()?;
+        let stopped = Directories::read(&args.data, &keyspaces(options), args.skip_unavailable).await?;
+        make(args, key, &stopped, options).await?
+    };
     print_backup(&manifest, output)?;
     for name in manifest.dropped() {
         print_message(&format!("warning: the keyspace {name} no longer exists; going on without it"));
     }
     if let Some(path) = &args.metrics_file {
-        let mut time_ms = manifest.summary.time_ms;
-        if manifest.summary.is_partial {
-            let whole = Timeline::read(&target).await?.newest_whole(&target, asked.key.as_ref()).await?;
-            time_ms = whole.unwrap_or_default().time_ms;
-        }
-        write_metric(Writer::Create, path, &args.place.target, time_ms)
+        write_metric(Writer::Create, path, &args.place.target, whole_ms)
             .with_context(|| format!("cannot write {}", path.display()))?;
     }
     if let Some(keep_ms) = keep_ms {
@@ -129,7 +156,7 @@ pub(super) async fn create(args: &Create, options: &Options, output: &mut Output
             print_message(&format!("removed {id}"));
         }
     }
-    if manifest.summary.is_partial {
+    if manifest.summary.is_partial && !args.skip_unavailable {
         return Err(Failure::Partial(format!(
             "the backup {} lacks {}",
             manifest.summary.id,
@@ -148,7 +175,10 @@ pub(super) fn explain(missing: &[Missing]) -> String {
             "next: run `meridian cluster doctor`; the first backup after a partition is back has its rows".to_owned(),
         );
     }
-    if missing.iter().any(|missing| missing.partition.is_none()) {
+    if missing.iter().any(|missing| missing.is_absent) {
+        lines.push("next: `meridian cluster doctor` says how to restore them, or how to give them up".to_owned());
+    }
+    if missing.iter().any(|missing| missing.partition.is_none() && !missing.is_absent) {
         lines.push("next: grant the right `read` again, or give up the keyspace with --forget KEYSPACE".to_owned());
     }
     lines.join("\n  ")

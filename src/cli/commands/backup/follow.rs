@@ -1,14 +1,15 @@
 //! `meridian backup follow`.
 
 use super::{
-    common::{Effort, Place, json_of, keyspaces, kind_of},
+    common::{Effort, Place, json_of, keyspaces, kind_of, period},
     create::{explain, missing_json},
     keep::Keep,
     metrics_file::{Writer, begin_metric, write_metric},
+    schedule::{News, Reporter},
 };
 use crate::{
     commands::kv::load::signals,
-    failure::Failure,
+    failure::{Failure, UNAVAILABLE, exit_code_of},
     options::{Format, Options},
     output::{Output, print_message},
     row_end::utc_text,
@@ -16,14 +17,21 @@ use crate::{
 use clap::Args;
 use futures_util::StreamExt as _;
 use indicatif::{HumanBytes, HumanCount};
-use meridian_backup::{CreateOptions, FollowOptions, Report};
+use meridian_backup::{Connected, CreateOptions, FollowOptions, Report};
 use meridian_node::config::units;
 use serde_json::json;
-use std::{path::PathBuf, time::Duration};
-use tokio::{sync::mpsc, time::Instant};
+use std::{path::PathBuf, pin::pin, time::Duration};
+use tokio::{
+    sync::{mpsc, watch},
+    time::{Instant, sleep, timeout},
+};
 
 /// Least time between two lines about changes, for people.
 const PRINT_EVERY: Duration = Duration::from_secs(60);
+/// Time between two reports to the cluster. Each changes its map.
+const TELL_EVERY: Duration = Duration::from_secs(60);
+/// Pause between two attempts to connect.
+const CONNECT_EVERY: Duration = Duration::from_secs(1);
 
 /// Copy every change.
 #[derive(Args, Debug)]
@@ -58,10 +66,37 @@ pub struct Follow {
     effort: Effort,
 }
 
-fn period(text: &str) -> Result<Duration, String> {
-    const YEAR_MS: u64 = 365 * 86_400_000;
-    let ms = Some(units::duration_ms(text)?).filter(|ms| (10..=YEAR_MS).contains(ms));
-    ms.map(Duration::from_millis).ok_or_else(|| "write a time from 10ms to 365d".to_owned())
+/// Connects to the cluster. Waits for one that is away as long as a running command would.
+async fn connect(args: &Follow, options: &Options) -> Result<Connected, Failure> {
+    let until = Instant::now() + args.behind_max;
+    let mut warn_at = Instant::now();
+    loop {
+        let error = match args.effort.connect(options).await {
+            Err(Failure::Api(error)) if exit_code_of(&error) == UNAVAILABLE && Instant::now() < until => error,
+            result => return result,
+        };
+        if warn_at <= Instant::now() {
+            print_message(&format!("warning: {}; trying again", error.message));
+            warn_at += PRINT_EVERY;
+        }
+        sleep(CONNECT_EVERY).await;
+    }
+}
+
+/// Announces the command to the cluster, and then passes on its latest news. A command that is refused at once, as
+/// with the target of a lost cluster, announces nothing.
+async fn tell_cluster(reporter: &Reporter, mut news: watch::Receiver<News>) {
+    if timeout(TELL_EVERY, news.clone().changed()).await.is_err() {
+        reporter.tell(News::default()).await;
+    }
+    while news.changed().await.is_ok() {
+        let latest = news.borrow_and_update().clone();
+        let has_failed = !latest.failure.is_empty();
+        reporter.tell(latest).await;
+        // The beginning and the end of a failure are told at once.
+        let mut turn = news.clone();
+        let _no_turn = timeout(TELL_EVERY, turn.wait_for(|now| now.failure.is_empty() == has_failed)).await.is_err();
+    }
 }
 
 pub(super) async fn follow(args: &Follow, options: &Options, output: &mut Output) -> Result<(), Failure> {
@@ -69,7 +104,7 @@ pub(super) async fn follow(args: &Follow, options: &Options, output: &mut Output
     if args.behind_max < 2 * args.every {
         return Err(Failure::Usage("error: --behind-max must be at least twice as long as --every".to_owned()));
     }
-    let (key, cluster) = (args.place.key()?, args.effort.connect(options).await?);
+    let key = args.place.key()?;
     let asked = FollowOptions {
         create: CreateOptions {
             keyspaces: keyspaces(options),
@@ -85,18 +120,29 @@ pub(super) async fn follow(args: &Follow, options: &Options, output: &mut Output
         backup_every: args.backup_every,
         keep_ms: args.keep.map(Keep::announce),
     };
-    let (target, (sender, mut reports)) = (args.place.create(&args.effort)?, mpsc::channel(16));
-    let (mut work, mut signals) = (meridian_backup::follow(&cluster, &target, &asked, sender), signals()?);
-    let mut printer = Printer { args, output, printed: None };
+    let cluster = connect(args, options).await?;
+    let reporter = Reporter::of_follow(&cluster.client, &args.place.target, options, asked.quiet_max().max(TELL_EVERY));
+    let (news, latest) = watch::channel(News::default());
+    let mut telling = pin!(tell_cluster(&reporter, latest));
+    let (sender, mut reports) = mpsc::channel(16);
+    let mut work =
+        pin!(async { meridian_backup::follow(&cluster, &args.place.create(&args.effort)?, &asked, sender).await });
+    let mut signals = signals()?;
+    let mut printer = Printer { args, output, printed: None, news };
     let failure = loop {
         tokio::select! {
             Err(error) = &mut work => break error.into(),
             signal = signals.next() => break Failure::Command(128 + signal.unwrap_or_default()),
             Some(report) = reports.recv() => printer.print(&report)?,
+            () = &mut telling => unreachable!("the printer keeps the channel open"),
         }
     };
     while let Ok(report) = reports.try_recv() {
         printer.print(&report)?;
+    }
+    // After wrong usage, the target or the cluster that answers may be the wrong one.
+    if matches!(failure, Failure::Other(_)) {
+        reporter.tell(News::of_failure(&failure)).await;
     }
     Err(failure)
 }
@@ -106,14 +152,20 @@ struct Printer<'a> {
     output: &'a mut Output,
     /// When the last line about changes was printed.
     printed: Option<Instant>,
+    /// For the cluster.
+    news: watch::Sender<News>,
 }
 
 impl Printer<'_> {
     fn print(&mut self, report: &Report) -> Result<(), Failure> {
         let (object, line) = match report {
             Report::Changes { to, count, bytes, behind, is_partial } => {
-                if !is_partial {
+                if *is_partial {
+                    // Repeats the last news, which may have found the placement driver without a leader.
+                    self.news.send_modify(|_| {});
+                } else {
                     self.write_metric(to.time_ms);
+                    self.news.send_replace(News::success(to.time_ms));
                 }
                 let (time, behind_ms) = (utc_text(to.time_ms), behind.as_millis() as u64);
                 let is_due = self.printed.is_none_or(|at| at.elapsed() >= PRINT_EVERY);
@@ -146,6 +198,7 @@ impl Printer<'_> {
             }
             Report::WholeUntil(time_ms) => {
                 self.write_metric(*time_ms);
+                self.news.send_replace(News::partial(*time_ms));
                 return Ok(());
             }
             Report::Warning(text) => {

@@ -1,23 +1,65 @@
-//! Names the rows that `restore` and `verify` cannot read, in the same way for both.
+//! Names the rows that `restore` and `verify` cannot read, in the same way for both, and the commands that bring them back.
 
+use super::common::{Opened, Place};
 use crate::{
     failure::Failure,
+    options::Options,
+    row_end::utc_text,
     text::{KeyText, to_json},
 };
-use meridian_backup::{Cause, Loss, Manifest};
-use meridian_base::key::{KeyKind, Span, first_u64, hex};
+use meridian_backup::{BackupError, Cause, Earlier, Loss, Manifest, Part, RestoreLine, RestoreOptions, range_options};
+use meridian_base::key::{KeyKind, Span, first_u64};
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 
 /// The rows of a backup that cannot be restored.
 pub(super) struct Lost<'a> {
     manifest: &'a Manifest,
     losses: Vec<Loss>,
+    /// The commands that fill the ranges from earlier moments.
+    pub(super) commands: Vec<String>,
+    /// What to do, a line each.
+    advice: Vec<String>,
 }
 
 impl<'a> Lost<'a> {
-    /// `losses` are those that reading has found. The rows among `keys` that were never copied are added.
-    pub(super) fn new(manifest: &'a Manifest, keys: &Span, losses: impl IntoIterator<Item = Loss>) -> Self {
-        Self { manifest, losses: losses.into_iter().chain(Loss::not_copied(manifest, keys)).collect() }
+    /// `found` are the losses that reading has found. The asked rows that were never copied are added.
+    pub(super) async fn new(
+        opened: &'a Opened,
+        place: &Place,
+        options: &Options,
+        asked: &RestoreOptions,
+        found: impl IntoIterator<Item = Loss>,
+    ) -> Result<Self, BackupError> {
+        let Opened { target, timeline, manifest, key, .. } = opened;
+        let part_of = |loss: &Loss| asked.part().within(&loss.part(manifest));
+        let all = found.into_iter().chain(Loss::not_copied(manifest, &asked.keys));
+        let losses: Vec<Loss> = all.filter(|loss| part_of(loss).is_some()).collect();
+        let mut fills = BTreeMap::<(Option<Earlier>, &str), Vec<Part>>::new();
+        for (loss, earlier) in losses.iter().zip(timeline.last_with(target, key.as_ref(), manifest, &losses).await?) {
+            fills.entry((earlier, &loss.keyspace)).or_default().extend(part_of(loss));
+        }
+        let mut commands = Vec::new();
+        let mut advice = Vec::new();
+        // A restore replaces no row, so the newest moment comes first.
+        for ((earlier, saved), parts) in fills.into_iter().rev() {
+            let Some(Earlier { time_ms, options: moment }) = &earlier else {
+                advice.push(format!("next: no earlier backup here has those of {saved}; `restore --missing` takes them from another target"));
+                continue;
+            };
+            let name = &asked.name_of(saved);
+            let line = RestoreLine { target: &place.target, moment, saved, name, kind: kind_of(manifest, saved) };
+            advice.push(format!("next: bring back those of {saved} as they were at {}:", utc_text(*time_ms)));
+            for part in Part::bounded(parts) {
+                let command = line.of(&part) + &place.further_options(options);
+                advice.push(format!("  {command}"));
+                commands.push(command);
+            }
+        }
+        if let Some(whole) = timeline.last_whole_before(manifest).filter(|_| manifest.summary.is_partial) {
+            advice.push(format!("the last whole moment is {}: {}", utc_text(whole.time_ms), whole.options));
+        }
+        Ok(Self { manifest, losses, commands, advice })
     }
 
     pub(super) const fn is_empty(&self) -> bool {
@@ -25,8 +67,7 @@ impl<'a> Lost<'a> {
     }
 
     fn range_of<'b>(&self, loss: &'b Loss) -> Range<'b> {
-        let kind = self.manifest.keyspace(&loss.keyspace).map_or(KeyKind::Bytes, |saved| saved.shape.key_kind());
-        Range { span: &loss.keys, text: KeyText::new(kind) }
+        Range { span: &loss.keys, text: KeyText::new(kind_of(self.manifest, &loss.keyspace)) }
     }
 
     pub(super) fn json(&self) -> Value {
@@ -48,27 +89,12 @@ impl<'a> Lost<'a> {
             return Ok(());
         }
         let lines: Vec<String> = self.losses.iter().map(|loss| self.line(loss)).collect();
-        let whole_until = self.losses.iter().filter_map(|loss| match loss.cause {
-            Cause::Changes { whole_until, .. } => Some(whole_until),
-            _ => None,
-        });
-        let older = match whole_until.min() {
-            Some(version) => format!("--id {} --at {version} is the last moment before the damaged changes", self.id()),
-            None => "`meridian backup list` shows older backups for --id".to_owned(),
-        };
-        let text = format!(
-            "rows with these keys {verb}:\n  {}\n  next: {older}; `restore --missing` fills a range from there, with older rows",
-            lines.join("\n  ")
-        );
+        let text = format!("rows with these keys {verb}:\n  {}\n  {}", lines.join("\n  "), self.advice.join("\n  "));
         let has_loss = |name: &String| self.losses.iter().any(|loss| loss.keyspace == *name);
         if rows == 0 && self.manifest.keyspaces().iter().all(|saved| has_loss(&saved.shape.name)) {
             return Err(Failure::Other(anyhow::Error::msg(format!("nothing is whole; {text}"))));
         }
         Err(Failure::Partial(format!("in part: {text}")))
-    }
-
-    fn id(&self) -> &str {
-        &self.manifest.summary.id
     }
 
     fn line(&self, loss: &Loss) -> String {
@@ -79,8 +105,12 @@ impl<'a> Lost<'a> {
             }
             Cause::NotCopied(missing) => format!("{missing} when the backup was made"),
         };
-        format!("{what}\n    range: --keyspace {name}{}", range.options())
+        format!("{what}\n    range: --keyspace {name}{}", range_options(&loss.part(self.manifest), range.text.kind))
     }
+}
+
+fn kind_of(manifest: &Manifest, keyspace: &str) -> KeyKind {
+    manifest.keyspace(keyspace).map_or(KeyKind::Bytes, |saved| saved.shape.key_kind())
 }
 
 /// A range of keys, as users write it.
@@ -116,18 +146,6 @@ impl Range<'_> {
             (Some(bound), None) | (None, Some(bound)) => format!("the keys{bound}"),
         }
     }
-
-    /// The options of `restore` for exactly these keys, each after a space.
-    fn options(&self) -> String {
-        let is_integer = self.text.is_integer();
-        let option = |name: &str, bound: Option<&[u8]>| match bound {
-            None => String::new(),
-            Some(bound) if is_integer => format!(" --{name} {}", integer(bound)),
-            Some(bound) => format!(" --{name} 0x{}", hex(bound)),
-        };
-        let bounds = option("from", self.from()) + &option("to", self.to());
-        if is_integer || bounds.is_empty() { bounds } else { format!(" --hex{bounds}") }
-    }
 }
 
 /// The first integer key that is not below a bound.
@@ -145,15 +163,12 @@ mod tests {
         let written = |kind, start: &[u8], end: &[u8]| {
             let span = Span::new(successor(start), Some(successor(end)));
             let range = Range { span: &span, text: KeyText::new(kind) };
-            range.words() + &range.options()
+            range.words()
         };
-        assert_eq!(
-            written(KeyKind::Bytes, b"a", b"m"),
-            r#"the keys after "a" and up to and with "m" --hex --from 0x6100 --to 0x6d00"#
-        );
+        assert_eq!(written(KeyKind::Bytes, b"a", b"m"), r#"the keys after "a" and up to and with "m""#);
         assert_eq!(
             written(KeyKind::Integer { max: 999 }, &integer_key(7), &integer_key(255)),
-            "the keys from 8 and below 256 --from 8 --to 256"
+            "the keys from 8 and below 256"
         );
     }
 }

@@ -10,8 +10,11 @@ mod metrics_file;
 mod prune;
 mod restore;
 mod running;
+mod schedule;
 mod stopped;
 mod verify;
+
+pub(super) use common::connection_options;
 
 use crate::{failure::Failure, options::Options, output::Output};
 use clap::Subcommand;
@@ -45,6 +48,8 @@ pub enum Command {
     ///
     /// A full backup goes together with all that build on it. The newest backup stays, and so does the newest whole one.
     Prune(prune::Prune),
+    /// Say how often the cluster is to expect a backup, so that it warns when there is none; this makes no backups
+    Schedule(schedule::Schedule),
 }
 
 /// Runs `meridian backup`.
@@ -59,5 +64,6 @@ pub async fn run(command: &Command, options: &Options, output: &mut Output) -> R
         Command::Verify(choice) => verify::verify(choice, options, output).await,
         Command::Restore(args) => restore::restore(args, options, output).await,
         Command::Prune(args) => prune::prune(args, output).await,
+        Command::Schedule(args) => schedule::schedule(args, options, output).await,
     }
 }

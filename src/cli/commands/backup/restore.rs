@@ -1,7 +1,7 @@
 //! `meridian backup restore`.
 
 use super::{
-    common::{Choice, Effort, Opened, keyspaces, source_of},
+    common::{Choice, Effort, Opened, keyspaces, source_of, target_name},
     lost::Lost,
     running,
 };
@@ -15,9 +15,16 @@ use crate::{
 };
 use clap::Args;
 use indicatif::HumanCount;
-use meridian_backup::{Manifest, Progress, RestoreOptions, Restored, restore_users};
-use meridian_base::key::{KeyKind, Span};
+use meridian_backup::{
+    Connected, Manifest, Part, Progress, RestoreOptions, Restored, moment_options, range_options, restore_users,
+    shell_word,
+};
+use meridian_base::{
+    feature::Level,
+    key::{KeyKind, Layout, Span, position_of_token},
+};
 use meridian_client::query::span_of_range;
+use meridian_server::is_etcd_store;
 use serde_json::json;
 
 /// Restore a backup.
@@ -30,6 +37,9 @@ pub struct Restore {
     rename: Option<String>,
     #[command(flatten)]
     range: RangeArgs,
+    /// Only the rows whose keys have these hashes, in hexadecimal: a lost partition of a hashed keyspace
+    #[arg(long, value_name = "FIRST-LAST", value_parser = hashes, conflicts_with_all = ["from", "to", "prefix"])]
+    hashes: Option<Part>,
     /// Accept keyspaces that have rows, and write only those that they lack
     #[arg(long)]
     missing: bool,
@@ -44,6 +54,61 @@ pub struct Restore {
     parallel: u16,
     #[command(flatten)]
     effort: Effort,
+}
+
+fn hashes(text: &str) -> Result<Part, String> {
+    let hash = |digits: &str| u64::from_str_radix(digits, 16).ok().filter(|_| digits.len() == 16);
+    let bounds = text.split_once('-').and_then(|(first, last)| hash(first).zip(hash(last)));
+    let (first, last) = bounds
+        .filter(|(first, last)| first <= last)
+        .ok_or("write two hashes of 16 digits, the lower first: 4000000000000000-7fffffffffffffff")?;
+    Ok(Part::new(Layout::Hashed, Span::new(position_of_token(first), last.checked_add(1).map(position_of_token))))
+}
+
+impl Restore {
+    /// The command that completes this restore after an interruption.
+    fn continuation(&self, manifest: &Manifest, asked: &RestoreOptions, options: &Options) -> String {
+        let place = &self.choice.place;
+        let moment = moment_options(&manifest.summary.id, manifest.followed.map_or(0, |moment| moment.version));
+        let kind = manifest.keyspaces().first().map_or(KeyKind::Bytes, |saved| saved.shape.key_kind());
+        let choices = [
+            (!asked.keyspaces.is_empty()).then(|| format!(" --keyspace {}", asked.keyspaces.join(","))),
+            self.rename.as_deref().map(|name| format!(" --as {}", shell_word(name))),
+            Some(range_options(&asked.part(), kind)),
+            self.replicas.map(|replicas| format!(" --replicas {replicas}")),
+            self.effort.rate.map(|rate| format!(" --rate {rate}")),
+            self.users.then(|| " --users".to_owned()),
+            Some(place.further_options(options)),
+        ];
+        let choices: String = choices.into_iter().flatten().collect();
+        format!("meridian backup restore {} --missing {moment}{choices}", shell_word(&place.target))
+    }
+}
+
+/// Warns if a store of etcd's API is going to answer while it is filled.
+async fn warn_of_open_stores(cluster: &Connected, manifest: &Manifest, asked: &RestoreOptions) {
+    if manifest.keyspaces().iter().any(|saved| is_etcd_store(&asked.name_of(&saved.shape.name)))
+        && cluster.client.admin().status().await.is_ok_and(|status| status.feature_level < Level::FIFTH.number())
+    {
+        print_message(
+            "warning: below feature level 5, a store of etcd's API answers while it lacks keys; keep its clients away",
+        );
+    }
+}
+
+/// Says which of the restored keyspaces the cluster still takes for incomplete.
+async fn note_incomplete(cluster: &Connected, restored: &[Restored], has_losses: bool) {
+    let incomplete = cluster.client.admin().incomplete_keyspaces().await.unwrap_or_default();
+    for keyspace in incomplete.iter().filter(|keyspace| restored.iter().any(|done| done.keyspace == keyspace.name)) {
+        let name = &keyspace.name;
+        let state = if is_etcd_store(name) && !keyspace.is_usable { "refuses calls" } else { "counts as incomplete" };
+        print_message(&match has_losses {
+            true => {
+                format!("note: {name} {state} until it has the rest, or until `meridian keyspace accept-loss {name}`")
+            }
+            false => format!("note: {}", keyspace.advice),
+        });
+    }
 }
 
 /// The keys that the options choose. They must mean the same in all keyspaces.
@@ -71,30 +136,36 @@ fn chosen_keys(range: &RangeArgs, manifest: &Manifest, hex: bool) -> Result<Span
 }
 
 pub(super) async fn restore(args: &Restore, options: &Options, output: &mut Output) -> Result<(), Failure> {
-    let Opened { target, manifest, key, mut warnings } =
-        args.choice.open(&keyspaces(options), args.effort.patience).await?;
+    let opened = args.choice.open(&keyspaces(options), args.effort.patience).await?;
+    let Opened { target, manifest, .. } = &opened;
     if args.users && !manifest.has_users() {
         return Err(Failure::Usage("error: the backup was made without --users".to_owned()));
     }
     let asked = RestoreOptions {
         keyspaces: keyspaces(options),
         rename: args.rename.clone(),
-        keys: chosen_keys(&args.range, &manifest, options.hex)?,
+        keys: chosen_keys(&args.range, manifest, options.hex)?,
         missing: args.missing,
         replicas: args.replicas,
-        key,
+        key: opened.key.clone(),
+        hashes: args.hashes.clone(),
+        target_name: target_name(&args.choice.place.target),
         rate: args.effort.rate,
         parts: args.parallel.into(),
     };
     let (cluster, progress) = (args.effort.connect(options).await?, Progress::default());
     let (id, time) = (&manifest.summary.id, utc_text(manifest.moment().time_ms));
-    let at = manifest.followed.map_or_else(String::new, |moment| format!(" --at {}", moment.version));
+    warn_of_open_stores(&cluster, manifest, &asked).await;
     let work = async {
-        let restored = meridian_backup::restore(&cluster, &target, &manifest, &asked, &progress).await?;
-        Ok((restored, if args.users { restore_users(&cluster, &manifest).await? } else { Vec::new() }))
+        let restored = meridian_backup::restore(&cluster, target, manifest, &asked, &progress).await?;
+        Ok((restored, if args.users { restore_users(&cluster, manifest).await? } else { Vec::new() }))
     };
-    let (restored, users) = running::show(&progress, &format!("continue with --missing --id {id}{at}"), work).await?;
-    let lost = Lost::new(&manifest, &asked.keys, restored.iter().flat_map(|done| done.losses.clone()));
+    let to_continue = format!("continue with `{}`", args.continuation(manifest, &asked, options));
+    let (restored, users) = running::show(&progress, &to_continue, work).await?;
+    let losses = restored.iter().flat_map(|done| done.losses.clone());
+    let lost = Lost::new(&opened, &args.choice.place, options, &asked, losses).await?;
+    note_incomplete(&cluster, &restored, !lost.is_empty()).await;
+    let mut warnings = opened.warnings.clone();
     for warning in restored.iter().flat_map(|done| &done.warnings) {
         print_message(&format!("warning: {warning}"));
         warnings.push(warning.clone());
@@ -102,6 +173,7 @@ pub(super) async fn restore(args: &Restore, options: &Options, output: &mut Outp
     match output.format {
         Format::Json => output.json(&json!({
             "id": id, "time": time, "keyspaces": restored, "users": users, "lost": lost.json(), "warnings": warnings,
+            "restore_commands": lost.commands,
         }))?,
         Format::Plain => restored.iter().try_for_each(|done| output.line(&done.keyspace))?,
         Format::Table => {
@@ -119,7 +191,7 @@ pub(super) async fn restore(args: &Restore, options: &Options, output: &mut Outp
                 output.line(&format!("added users: {}", users.join(", ")))?;
             }
             let part = if lost.is_empty() { "" } else { "a part of " };
-            output.line(&format!("restored {part}the rows of {time} from {}", source_of(&manifest)))?;
+            output.line(&format!("restored {part}the rows of {time} from {}", source_of(manifest)))?;
         }
     }
     lost.check(progress.get().0, "may be missing")

@@ -2,15 +2,18 @@
 
 use crate::{failure::Failure, output::print_message};
 use futures_util::future::{BoxFuture, ready};
-use meridian_backup::{Cluster, SavedQuota, Shape};
+use meridian_backup::{Cluster, Missing, Part, SavedQuota, Shape};
 use meridian_base::error::{Error, Reason};
 use meridian_client::Admin;
-use meridian_proto::op::{Answer, Op};
+use meridian_proto::{
+    op::{Answer, Op},
+    v1,
+};
 use meridian_server::stopped::StoppedRows;
 use std::path::PathBuf;
 
 /// Data directories, which answer as a cluster would.
-pub(super) struct Directories(pub(super) StoppedRows);
+pub(super) struct Directories(StoppedRows);
 
 impl Directories {
     /// Reads the directories, and checks that they have all rows of these keyspaces, unless the user skips the others.
@@ -55,6 +58,22 @@ fn check_whole(rows: &StoppedRows, keyspaces: &[String], skips: bool, advice: &s
 impl Cluster for Directories {
     fn execute(&self, op: Op) -> BoxFuture<'_, Result<Answer, Error>> {
         Box::pin(ready(self.0.execute(&op)))
+    }
+
+    fn users(&self) -> BoxFuture<'_, Result<v1::ListUsersReply, Error>> {
+        Box::pin(ready(Ok(self.0.users())))
+    }
+
+    fn absent(&self) -> BoxFuture<'_, Result<Vec<Missing>, Error>> {
+        let map = self.0.map();
+        let mut absent = Missing::all_absent_in(map);
+        for (id, span) in &self.0.losses {
+            let keyspace = &map.keyspaces()[id];
+            if !keyspace.is_internal() {
+                absent.push(Missing::absent(map, &keyspace.name, &Part::new(keyspace.layout, span.clone())));
+            }
+        }
+        Box::pin(ready(Ok(absent)))
     }
 
     fn quotas(&self) -> BoxFuture<'_, Result<Vec<SavedQuota>, Error>> {

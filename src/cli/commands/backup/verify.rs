@@ -12,19 +12,20 @@ use crate::{
     row_end::utc_text,
 };
 use indicatif::HumanCount;
-use meridian_backup::{Progress, Rows};
+use meridian_backup::{Progress, RestoreOptions, Rows};
 use meridian_base::key::Span;
 use serde_json::json;
 use std::collections::BTreeMap;
 
 pub(super) async fn verify(choice: &Choice, options: &Options, output: &mut Output) -> Result<(), Failure> {
-    let Opened { target, manifest, key, warnings } = choice.open(&keyspaces(options), VERIFY_PATIENCE).await?;
+    let opened = choice.open(&keyspaces(options), VERIFY_PATIENCE).await?;
+    let Opened { target, manifest, key, warnings, .. } = &opened;
     let progress = Progress::default();
     manifest.keyspaces().iter().for_each(|saved| progress.expect(saved.rows_estimate()));
     let read = async {
         let (mut counts, mut losses) = (BTreeMap::new(), Vec::new());
         for saved in manifest.keyspaces() {
-            let mut rows = Rows::new(&target, key.as_ref(), saved, Span::all());
+            let mut rows = Rows::new(target, key.as_ref(), saved, Span::all());
             while let Some(rows) = rows.next_intact().await? {
                 *counts.entry(&saved.shape.name).or_insert(0) += rows.len() as u64;
                 progress.add(rows.len(), rows.iter().map(|row| row.key.len() + row.value.len()).sum());
@@ -35,7 +36,7 @@ pub(super) async fn verify(choice: &Choice, options: &Options, output: &mut Outp
     };
     let (counts, losses) = running::show(&progress, "the rest was not checked", read).await?;
     let (id, time) = (&manifest.summary.id, utc_text(manifest.moment().time_ms));
-    let lost = Lost::new(&manifest, &Span::all(), losses);
+    let lost = Lost::new(&opened, &choice.place, options, &RestoreOptions::default(), losses).await?;
     match output.format {
         Format::Json => output
             .json(&json!({ "id": id, "time": time, "rows": counts, "lost": lost.json(), "warnings": warnings }))?,
@@ -45,7 +46,7 @@ pub(super) async fn verify(choice: &Choice, options: &Options, output: &mut Outp
             let lines = counts.into_iter().map(|(name, rows)| vec![name.clone(), HumanCount(rows).to_string()]);
             output.table(&["KEYSPACE", "ROWS"], lines.collect())?;
             let has = if lost.is_empty() { "is whole, and has" } else { "has only a part of" };
-            output.line(&format!("{} {has} the rows of {time}", source_of(&manifest)))?;
+            output.line(&format!("{} {has} the rows of {time}", source_of(manifest)))?;
         }
     }
     lost.check(progress.get().0, "cannot be restored")

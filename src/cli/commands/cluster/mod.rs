@@ -9,6 +9,7 @@ use crate::{
     options::{Format, Options},
     output::{Output, views::node_json},
     remote::Remote,
+    row_end::utc_text,
 };
 use clap::{Args, Subcommand};
 use meridian_proto::v1;
@@ -83,7 +84,7 @@ pub async fn run(command: &Command, options: &Options, output: &mut Output) -> R
         Command::Doctor(args) => doctor(args, &remote, output).await,
         Command::Upgrade(args) => upgrade::run(args, &remote, output).await,
         Command::Encrypt(args) => encrypt(args, &remote, output).await,
-        Command::Recover(args) => recover::run(args, &remote, output).await,
+        Command::Recover(args) => recover::run(args, &remote, options, output).await,
     }
 }
 
@@ -122,6 +123,7 @@ async fn status(remote: &Remote, output: &mut Output) -> Result<(), Failure> {
                 ("without a leader", ids(&status.partitions_leaderless, "p")),
                 ("under-replicated", ids(&status.partitions_underreplicated, "p")),
                 ("driver", driver(&status, &names)),
+                ("newest backup", if status.backup.is_empty() { "not known" } else { &status.backup }.to_owned()),
                 ("feature level", upgrade::level_of(&status)),
                 ("connections", if status.requires_tls { "only with TLS" } else { "also without TLS" }.to_owned()),
                 ("map version", format!("{} (as {} sees it)", status.map_version, names.label(status.node))),
@@ -133,7 +135,13 @@ async fn status(remote: &Remote, output: &mut Output) -> Result<(), Failure> {
 }
 
 fn print_lines(kind: &str, lines: &[String], names: &Names, output: &mut Output) -> Result<(), Failure> {
-    lines.iter().try_for_each(|line| output.sentence(&format!("{kind}: {}", names.annotate(line))))
+    lines.iter().try_for_each(|line| output.sentence(&format!("{kind}: {}", annotate(names, line))))
+}
+
+/// Adds the names of nodes to a sentence. The commands in it stay as they are.
+fn annotate(names: &Names, sentence: &str) -> String {
+    let piece = |(at, piece): (usize, &str)| if at % 2 == 0 { names.annotate(piece) } else { piece.to_owned() };
+    sentence.split('`').enumerate().map(piece).collect::<Vec<_>>().join("`")
 }
 
 fn driver(status: &v1::ClusterStatusReply, names: &Names) -> String {
@@ -168,6 +176,21 @@ fn status_json(status: &v1::ClusterStatusReply) -> Value {
         "feature_level": status.feature_level,
         "feature_level_possible": status.feature_level_possible,
         "requires_tls": status.requires_tls,
+        "lacks_only_rows": status.lacks_only_rows,
+        "newest_backup": time_json(status.backup_unix_ms),
+        "backup_targets": status.backup_targets.iter().map(target_json).collect::<Vec<_>>(),
+    })
+}
+
+fn time_json(unix_ms: u64) -> Value {
+    json!((unix_ms > 0).then(|| utc_text(unix_ms)))
+}
+
+fn target_json(known: &v1::BackupTarget) -> Value {
+    json!({
+        "target": known.target, "newest_whole": time_json(known.newest_whole_unix_ms), "late": known.is_late,
+        "all_keyspaces": known.has_all_keyspaces, "create_every_ms": known.create_every_ms,
+        "follow_every_ms": known.follow_every_ms,
     })
 }
 
@@ -189,6 +212,7 @@ async fn doctor(args: &Doctor, remote: &Remote, output: &mut Output) -> Result<(
         if_lost.push(node.id(remote).await?);
     }
     let found = remote.diagnose(&if_lost).await?;
+    let status = remote.cluster_status().await.unwrap_or_default();
     match output.format {
         Format::Json => output.json(&json!({
             "problems": found.problems,
@@ -202,16 +226,21 @@ async fn doctor(args: &Doctor, remote: &Remote, output: &mut Output) -> Result<(
             "driver_live": found.driver_live,
             "driver_members": found.driver_members,
             "warnings": found.warnings,
+            "newest_backup": time_json(status.backup_unix_ms),
         })),
         Format::Plain | Format::Table => {
             let names = Names::ask(remote).await;
             if found.problems.is_empty() {
                 output.line("no problems")?;
             }
-            found.problems.iter().try_for_each(|problem| output.sentence(&names.annotate(problem)))?;
+            found.problems.iter().try_for_each(|problem| output.sentence(&annotate(&names, problem)))?;
             // Scripts compare the plain output with "no problems".
             let warnings = if output.format == Format::Table { &*found.warnings } else { &[] };
-            print_lines("warning", warnings, &names, output)
+            print_lines("warning", warnings, &names, output)?;
+            if output.format == Format::Table && status.backup_unix_ms > 0 {
+                output.line(&format!("newest backup: {}", status.backup))?;
+            }
+            Ok(())
         }
     }
 }

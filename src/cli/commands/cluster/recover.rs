@@ -1,8 +1,9 @@
 //! `meridian cluster recover`: lets the cluster continue from the only node that is left.
 
 use crate::{
+    commands::backup::connection_options,
     failure::Failure,
-    options::Format,
+    options::{Format, Options},
     output::{Output, print_message},
     remote::Remote,
 };
@@ -36,7 +37,7 @@ pub struct Recover {
 ///
 /// # Errors
 /// A usage error without a flag, because nothing was changed, or an error of the cluster.
-pub async fn run(args: &Recover, remote: &Remote, output: &mut Output) -> Result<(), Failure> {
+pub async fn run(args: &Recover, remote: &Remote, options: &Options, output: &mut Output) -> Result<(), Failure> {
     let admin = remote.client().admin().within(REQUEST_DEADLINE);
     let mut reply = admin.recover_cluster(v1::RecoverClusterRequest::default()).await?;
     if args.accept_data_loss {
@@ -45,6 +46,7 @@ pub async fn run(args: &Recover, remote: &Remote, output: &mut Output) -> Result
         // Only the survivor knows the details. A node that has just joined it may have answered.
         reply = if done.survivor == 0 { v1::RecoverClusterReply { recovered: true, ..reply } } else { done };
     }
+    reply.restore_commands.iter_mut().for_each(|command| *command += &connection_options(options));
     print(&reply, output)?;
     if !reply.recovered && !args.dry_run {
         let next = "if the other nodes never come back, repeat the command with --accept-data-loss";
@@ -72,14 +74,15 @@ async fn recover(admin: &Admin, map_version: u64) -> Result<v1::RecoverClusterRe
 }
 
 fn print(reply: &v1::RecoverClusterReply, output: &mut Output) -> Result<(), Failure> {
-    let v1::RecoverClusterReply { recovered, survivor, address, keyspaces, users, losses, .. } = reply;
+    let v1::RecoverClusterReply { recovered, survivor, address, keyspaces, users, losses, restore_commands, .. } =
+        reply;
     match output.format {
         Format::Json => {
             let kept =
                 |kept: &v1::KeptKeyspace| json!({ "keyspace": kept.name, "rows": kept.rows, "whole": kept.is_whole });
             output.json(&json!({
                 "recovered": recovered, "survivor": survivor, "address": address, "users": users, "losses": losses,
-                "keyspaces": keyspaces.iter().map(kept).collect::<Vec<_>>(),
+                "keyspaces": keyspaces.iter().map(kept).collect::<Vec<_>>(), "restore_commands": restore_commands,
             }))
         }
         Format::Plain => output.line(&survivor.to_string()),
@@ -91,6 +94,10 @@ fn print(reply: &v1::RecoverClusterReply, output: &mut Output) -> Result<(), Fai
             output.table(&["KEYSPACE", "ROWS KEPT", "PARTITIONS KEPT"], keyspaces.iter().map(row).collect())?;
             output.sentence(&format!("users kept, with their tokens: {users}"))?;
             losses.iter().try_for_each(|loss| output.sentence(&format!("loss: {loss}")))?;
+            if !restore_commands.is_empty() {
+                output.sentence("after the recovery, these commands bring the lost partitions back from a backup:")?;
+                restore_commands.iter().try_for_each(|command| output.line(&format!("  {command}")))?;
+            }
             if !recovered {
                 return output.sentence(&format!("the cluster can continue from n{survivor} at {address}"));
             }

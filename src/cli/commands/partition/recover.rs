@@ -1,6 +1,7 @@
 //! `meridian partition recover`: recovers a partition that has lost its majority for good, from one remaining replica.
 
 use crate::{
+    commands::backup::connection_options,
     failure::Failure,
     names::{self, NodeRef, keyspace_of, partition_id},
     options::{Format, Options},
@@ -40,7 +41,8 @@ pub async fn run(args: &Recover, options: &Options, output: &mut Output) -> Resu
         None => 0,
     };
     let request = v1::RecoverPartitionRequest { partition, accept_data_loss, from };
-    let reply = remote.admin().recover_partition(request).await?;
+    let mut reply = remote.admin().recover_partition(request).await?;
+    reply.restore_commands.iter_mut().for_each(|command| *command += &connection_options(options));
     match output.format {
         Format::Json => output.json(&json!({
             "partition": partition,
@@ -48,12 +50,19 @@ pub async fn run(args: &Recover, options: &Options, output: &mut Output) -> Resu
             "survivor": reply.survivor,
             "replicas": reply.replicas.iter().map(replica_json).collect::<Vec<_>>(),
             "losses": reply.losses,
+            "restore_commands": reply.restore_commands,
         }))?,
         Format::Plain => output.line(&reply.survivor.to_string())?,
         Format::Table => {
             let header = ["REPLICA", "NODE", "STATE", "LAST ENTRY", "TERM", "APPLIED"];
             output.table(&header, reply.replicas.iter().map(row).collect())?;
             reply.losses.iter().try_for_each(|loss| output.sentence(&format!("loss: {loss}")))?;
+            for command in &reply.restore_commands {
+                output.sentence(
+                    "a backup may still have these writes; after the recovery, this command gets its rows:",
+                )?;
+                output.line(&format!("  {command}"))?;
+            }
         }
     }
     if !reply.recovered {

@@ -1,6 +1,6 @@
 // What the placement driver did, why, and with which result.
 import { html, useState } from './view.js';
-import { choose, decisionColumns, moment, PartitionDialog, Table } from './parts.js';
+import { choose, decisionColumns, moment, named, PartitionDialog, Table } from './parts.js';
 
 /** Most lines that the page keeps. */
 const KEPT = 4000;
@@ -44,7 +44,7 @@ export function Decisions({ overview, shown, choices }) {
       <h2>What has changed</h2>
       <${Table} caption="Changes, also by operators, the latest first" rows=${(shown.changes ?? []).filter(isWanted)} columns=${[
         ['Time', (one) => moment(one.ms), 'time'], partition, ['Keyspace', (one) => one.keyspace],
-        ['Change', (one) => KINDS[one.kind] ?? one.kind, 'time'], ['What', (one) => one.what, 'text'],
+        ['Change', (one) => KINDS[one.kind] ?? one.kind, 'time'], ['What', (one) => named(overview, one.what), 'text'],
         ['First key', (one) => html`<span class="data">${one.at || 'first key'}</span>`, 'text'],
       ]} empty="Nothing has changed since the members of the placement driver started." />
     </section>

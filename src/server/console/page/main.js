@@ -1,9 +1,9 @@
 // The frame around all pages: the links between them, the login, and the state of the connection.
 import { html, render, useEffect, useErrorBoundary, useMemo, useRef, useState } from './view.js';
 import { logIn, logOut, useStream } from './net.js';
-import { many, Message } from './parts.js';
+import { many, Message, nodeName } from './parts.js';
 import { Overview, overviewEvents } from './overview.js';
-import { Health } from './health.js';
+import { Health, OtherConsoles } from './health.js';
 import { Heat, heatEvents } from './heat.js';
 import { Reads, readsEvents } from './reads.js';
 import { Browse } from './data.js';
@@ -114,12 +114,13 @@ function App() {
       <nav aria-label="Pages">${PAGES.map(([one, text]) => html`
         <a href=${`#/${one}`} aria-current=${one === name ? 'page' : undefined}>${text}</a>`)}</nav>
       <div class="state" role="status">${link.state === 'live'
-        ? html`<span>${overview && `n${overview.node}`} · ${link.text}</span>
+        ? html`<span>${overview && nodeName(overview, overview.node)} · ${link.text}</span>
           ${link.text !== 'anonymous' && html`<button onClick=${leave}>Log out</button>`}`
         : html`<span class="bad">${link.text}</span>`}</div>
     </header>
     <main class=${overview && isOld ? 'old' : ''}>
       ${overview && isOld && html`<p class="card news"><strong>Last news ${age ? many(age, 'second') : 'a moment'} ago</strong>: <span role="alert">${why}</span></p>`}
+      ${overview && isOld && html`<${OtherConsoles} overview=${overview} />`}
       ${overview ? html`<${Drawn} key=${name}><${Health} overview=${known} isTitle=${name === 'overview'} />
         <${Page} overview=${known} shown=${shown} choices=${choices} /><//>`
       : html`<p class="card">${link.state === 'waiting' ? link.text : 'Waiting for the node …'}</p>`}</main>`;

@@ -2,7 +2,7 @@
 import { html, useEffect, useMemo, useState } from './view.js';
 import { Connect, Figures, figuresEvents, Switches, Traffic } from './figures.js';
 import { call } from './net.js';
-import { bytes, Choice, colour, many, Message, nodeName, PartitionDialog, Picture, rate, Table, Used } from './parts.js';
+import { bytes, Choice, colour, machineOf, many, Message, moment, named, nodeName, PartitionDialog, Picture, rate, Table, Used } from './parts.js';
 
 /** Keeps the partitions by id, and their order by keyspace and key. */
 export const overviewEvents = {
@@ -96,7 +96,7 @@ function drawMap(context, width, { list, nodes, keyspaces, lost }) {
       }
     }
     context.fillStyle = text;
-    context.fillText(`${node.is_alive ? '' : '✕ '}${node.name || `n${node.id}`}`, 2, y + ROW / 2 + 4, NAMES - 8);
+    context.fillText(`${node.is_alive ? '' : '✕ '}${machineOf(nodes, node) || `n${node.id}`}`, 2, y + ROW / 2 + 4, NAMES - 8);
     context.fillStyle = line;
     context.fillRect(0, y + ROW - 1, width, 1);
   });
@@ -160,9 +160,25 @@ function Loss({ overview, shown, lost, onChoose }) {
         : 'All rows could still be read and written.'}</strong>
         ${' '}${led ? `${many(led, 'partition')} would get another leader within about a second.` : 'It leads no partition.'}
         ${' '}${held.length ? `If it stayed away, its ${many(held.length, 'copy', 'copies')} (about ${bytes(size)}) would be made again on other nodes, if there are enough.` : ''}</p>
-      ${found.problems.length > 0 && html`<details><summary>All consequences</summary><ul>${found.problems.map((line) => html`<li>${line}</li>`)}</ul></details>`}`}
+      ${found.problems.length > 0 && html`<details><summary>All consequences</summary><ul>${found.problems.map((line) => html`<li>${named(overview, line)}</li>`)}</ul></details>`}`}
     </div>
   </section>`;
+}
+
+/** The replicas of a keyspace, and what its worst partition lacks. */
+function replicasOf({ replicas, partitions, partitions_with_replicas: done, replicas_alive: alive, partitions_without_quorum: stopped }) {
+  const wanted = done === partitions ? replicas : `${replicas} (reached by ${done} of ${many(partitions, 'partition')})`;
+  if (stopped) return html`${wanted}<div class="bad">${`${alive} in contact; no writes in ${stopped} of ${many(partitions, 'partition')}`}</div>`;
+  return html`${wanted}${alive < replicas && html`<div class="warn">${`only ${alive} in contact`}</div>`}`;
+}
+
+/** When nodes were lost, came back, joined or left. */
+function Events({ overview }) {
+  const events = [...overview.events].sort(([a], [b]) => b - a);
+  return html`<section class="card"><h2>Recent events</h2>
+    <${Table} caption=${`As ${nodeName(overview, overview.node)} has seen them, the latest first`} rows=${events}
+      empty="No node has come or gone since this one started."
+      columns=${[['Time', ([ms]) => moment(ms), 'time'], ['Event', ([, what]) => named(overview, what), 'text']]} /></section>`;
 }
 
 /** What each keyspace holds and is asked, and how much of its quota that is. */
@@ -172,9 +188,8 @@ function Keyspaces({ overview, pulse }) {
   const used = (name, text) => known((now, quota) => html`<${Used} used=${now[name]} limit=${quota[name]} text=${text} />`);
   return html`<section class="card"><h2>Keyspaces</h2>
     <${Table} caption="Their rows and requests, how much of their quotas they use, and their replicas" rows=${overview.keyspaces} empty="There is no keyspace that you may see." columns=${[
-      ['Keyspace', ({ name }) => name],
-      ['Replicas', ({ replicas, partitions, partitions_with_replicas: done }) => (done === partitions
-        ? replicas : `${replicas} (reached by ${done} of ${many(partitions, 'partition')})`)],
+      ['Keyspace', ({ name, lacks_rows: lacksRows }) => html`${name}${lacksRows && html`<div class="bad">lacks rows</div>`}`],
+      ['Replicas', replicasOf],
       ['Size', used('bytes', bytes)],
       ['Rows', used('rows', count)],
       ['Requests per second', known((now) => rate(now.per_s))],
@@ -192,6 +207,7 @@ export function Overview({ overview, shown, choices }) {
       <${PartitionMap} overview=${overview} shown=${shown} lost=${lost} onPick=${setPicked} /></section>
     ${overview.has_switches && html`<${Switches} overview=${overview} />`}
     <${Keyspaces} overview=${overview} pulse=${shown.pulse} />
+    <${Events} overview=${overview} />
     <${Connect} overview=${overview} />
     <${Loss} overview=${overview} shown=${shown} lost=${lost} onChoose=${setLost} />
     ${picked && html`<${PartitionDialog} id=${picked} overview=${overview} onClose=${() => setPicked()} />`}`;

@@ -144,8 +144,20 @@ export function Dialog({ title, onClose, children }) {
 
 export const nodeName = (overview, id) => {
   const node = overview?.nodes.find((one) => one.id === id);
-  return node?.name ? `${node.name} (n${id})` : `n${id}`;
+  const machine = node && machineOf(overview.nodes, node);
+  return machine ? `${machine} (n${id})` : `n${id}`;
 };
+
+/** `HOST:PORT` without the port. */
+export const hostOf = (address) => address.replace(/:\d+$/, '');
+
+/** The name of a node, or else its host. Empty if all nodes share that host. */
+export const machineOf = (nodes, node) => node.name
+  || (nodes.some((other) => hostOf(other.address) !== hostOf(node.address)) ? hostOf(node.address) : '');
+
+/** A sentence with the machines of its nodes. Its commands stay as they are. */
+export const named = (overview, text) => text.split('`').map((piece, at) => (at % 2
+  ? html`<code>${piece}</code>` : piece.replace(/(?<![\w/.-])n(\d+)\b/g, (_, id) => nodeName(overview, Number(id)))));
 
 /** A partition, and the reasons of the placement driver. */
 export function PartitionDialog({ id, overview, onClose }) {

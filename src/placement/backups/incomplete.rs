@@ -1,0 +1,122 @@
+//! Keyspaces that lack rows: their restore has not finished, or a recovery has found no replica of a partition.
+//!
+//! The mark belongs to a name, so a restore sets it before it creates the keyspace. It names the missing parts, and each
+//! restore takes away those that it has filled.
+//!
+//! Invariant: a mark goes only with its last part, with its keyspace, or when an operator accepts the loss.
+
+use super::Part;
+
+/// The mark of a keyspace that lacks rows.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Incomplete {
+    /// The rows that it may lack.
+    #[prost(message, repeated, tag = "1")]
+    pub parts: Vec<Part>,
+    /// Whether a restore only adds rows to a keyspace in use, or makes a copy. Otherwise backups of the keyspace are
+    /// partial, and a store of etcd's API refuses calls.
+    #[prost(bool, tag = "2")]
+    pub is_usable: bool,
+    /// The restore that has not finished.
+    #[prost(message, optional, tag = "3")]
+    pub source: Option<Source>,
+    /// When a recovery has lost the rows, in milliseconds since 1970. A later backup cannot have them.
+    #[prost(uint64, optional, tag = "4")]
+    pub lost_ms: Option<u64>,
+}
+
+/// Where the rows of a restore come from.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Source {
+    /// The folder or bucket.
+    #[prost(string, tag = "1")]
+    pub target: String,
+    /// The id of the backup.
+    #[prost(string, tag = "2")]
+    pub backup: String,
+    /// The version up to which later changes are restored. 0: none are.
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
+    /// The name of the keyspace in the backup.
+    #[prost(string, tag = "4")]
+    pub keyspace: String,
+}
+
+/// Changes the mark of a keyspace.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct MarkKeyspace {
+    /// The name of the keyspace.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// `None`: an operator accepts the loss.
+    #[prost(oneof = "Marking", tags = "2, 3")]
+    pub marking: Option<Marking>,
+}
+
+/// What has happened to the rows of a keyspace.
+#[derive(Clone, PartialEq, Eq, prost::Oneof)]
+pub enum Marking {
+    /// A restore begins, or rows are lost.
+    #[prost(message, tag = "2")]
+    Lacks(Incomplete),
+    /// A restore has written its last row.
+    #[prost(message, tag = "3")]
+    Restored(RestoreEnd),
+}
+
+/// What a restore has brought back.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct RestoreEnd {
+    /// The rows that were asked for.
+    #[prost(message, required, tag = "1")]
+    pub part: Part,
+    /// Those of them that the backup lacks.
+    #[prost(message, repeated, tag = "2")]
+    pub lost: Vec<Part>,
+    /// The moment of the rows, in milliseconds since 1970.
+    #[prost(uint64, tag = "3")]
+    pub saved_ms: u64,
+}
+
+impl Incomplete {
+    /// The mark for rows that a recovery has lost at this time.
+    #[must_use]
+    pub fn lost(parts: Vec<Part>, wall_ms: u64) -> Self {
+        Self { parts: Part::bounded(parts), lost_ms: Some(wall_ms), ..Self::default() }
+    }
+
+    /// The mark when `new` is missing, too.
+    fn and(self, new: Self) -> Self {
+        let is_repair = new.lost_ms.is_none() && (self.lost_ms.is_some() || new.is_usable && !self.is_usable);
+        if is_repair {
+            return self;
+        }
+        let mut parts = new.parts;
+        if self.is_usable == new.is_usable {
+            parts.extend(self.parts);
+        }
+        Self { parts, ..new }
+    }
+
+    fn after(self, end: &RestoreEnd) -> Self {
+        if self.lost_ms.is_some_and(|lost_ms| lost_ms < end.saved_ms) {
+            return self;
+        }
+        let untouched = self.parts.iter().flat_map(|part| part.without(&end.part));
+        let lost = self.parts.iter().flat_map(|part| end.lost.iter().filter_map(|lost| part.within(lost)));
+        Self { parts: untouched.chain(lost).collect(), ..self }
+    }
+}
+
+impl Marking {
+    /// The mark after this change. `None`: the keyspace is whole.
+    pub(crate) fn applied_to(self, old: Option<Incomplete>) -> Option<Incomplete> {
+        let mut mark = match (self, old) {
+            (Self::Lacks(new), None) => new,
+            (Self::Lacks(new), Some(old)) => old.and(new),
+            (Self::Restored(end), old) => old?.after(&end),
+        };
+        mark.parts = Part::bounded(mark.parts);
+        (!mark.parts.is_empty()).then_some(mark)
+    }
+}

@@ -1,0 +1,51 @@
+//! Turns a request for a new keyspace into a command of the placement driver.
+
+use meridian_base::{
+    error::Error,
+    feature::Level,
+    key::{KeyKind, Layout},
+};
+use meridian_node::Node;
+use meridian_placement::{self as placement, CreateKeyspace, SplitPoints};
+use meridian_proto::v1;
+
+pub(super) fn create_of(request: v1::CreateKeyspaceRequest, node: &Node) -> Result<CreateKeyspace, Error> {
+    let kind = match v1::KeyKind::try_from(request.keys) {
+        Ok(v1::KeyKind::Unspecified | v1::KeyKind::Bytes) if request.max != 0 => {
+            return Err(Error::field("max", "is for integer keys only"));
+        }
+        Ok(v1::KeyKind::Unspecified | v1::KeyKind::Bytes) => KeyKind::Bytes,
+        Ok(v1::KeyKind::Integer) => KeyKind::Integer { max: if request.max == 0 { u64::MAX } else { request.max } },
+        Err(_) => return Err(Error::field("keys", format!("{} is no kind that this server knows", request.keys))),
+    };
+    let layout = match v1::Layout::try_from(request.layout) {
+        Ok(v1::Layout::Unspecified | v1::Layout::Ordered) => Layout::Ordered,
+        Ok(v1::Layout::Hashed) => Layout::Hashed,
+        Err(_) => {
+            return Err(Error::field("layout", format!("{} is no layout that this server knows", request.layout)));
+        }
+    };
+    if request.partitions > 1 && !request.split_at.is_empty() {
+        return Err(Error::field("partitions", "give a number of partitions or the keys to split at, not both"));
+    }
+    let split_points = if request.split_at.is_empty() {
+        SplitPoints::Even(request.partitions)
+    } else {
+        SplitPoints::At(request.split_at)
+    };
+    // Internal keyspaces are not created by users.
+    placement::limits::check_name(&request.name, Level::LATEST)?;
+    if placement::etcd_store_name(&request.name).is_some() {
+        node.feature_level().require(Level::FOURTH, "a named store of etcd's API")?;
+    }
+    let avoid = if request.name == placement::ETCD_KEYSPACE {
+        node.feature_level().require(Level::THIRD, "etcd's API")?;
+        node.avoided_by_etcd(request.replicas)
+    } else {
+        node.routing().map().nodes().keys().copied().filter(|id| node.liveness().is_silent(*id)).collect()
+    };
+    // A program that creates its keyspace at every start, without a number, must go on working after `SetReplicas`.
+    let existing = || node.routing().map().keyspace_by_name(&request.name).map_or(0, |keyspace| keyspace.replicas);
+    let replicas = if request.replicas == 0 { existing() } else { request.replicas };
+    Ok(CreateKeyspace { name: request.name, kind, layout, replicas, split_points, avoid })
+}
