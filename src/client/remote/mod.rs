@@ -445,7 +445,7 @@ mod tests {
             for _ in 0..5 {
                 sleep(second * 2).await;
                 remote.contact.lock().errors.add(&seeds[0], Error::new(Reason::Unreachable, "connection refused"));
-                remote.note_contact(false);
+                remote.note_contact(false, false);
             }
         };
         let waiting = async {

@@ -303,14 +303,14 @@ async fn connect_and_send(lane: &Lane, epoch: u64, local: &LocalNode) -> Result<
     let address = lane.state.lock().address.clone().unwrap_or_default();
     let (stream, level) = connect::connect(lane, &address, local).await?;
     let levels = &local.levels;
-    let highest = levels.learn(lane.to, level)?;
+
     let ended = match stream {
         Stream::Plain(_) if local.security.requires_tls() => return Ok(()),
         Stream::Plain(mut stream) => {
-            let sent = send_frames(lane, epoch, highest, levels, stream.split());
+            let sent = send_frames(lane, epoch, level, levels, stream.split());
             local.security.while_plain(sent).await.unwrap_or(Ok(Ok(())))
         }
-        Stream::Tls(stream) => send_frames(lane, epoch, highest, levels, tokio::io::split(stream)).await,
+        Stream::Tls(stream) => send_frames(lane, epoch, level, levels, tokio::io::split(stream)).await,
     };
     ended.map_err(|error| connect::failed(&address, &error))?
 }
@@ -319,10 +319,14 @@ async fn connect_and_send(lane: &Lane, epoch: u64, local: &LocalNode) -> Result<
 async fn send_frames(
     lane: &Lane,
     epoch: u64,
-    highest: Level,
+    level_told: u32,
     levels: &Levels,
     (mut statuses, mut out): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
 ) -> io::Result<Result<(), Error>> {
+    let highest = match levels.learn(lane.to, level_told) {
+        Ok(highest) => highest,
+        Err(refused) => return Ok(Err(refused)),
+    };
     lane.state.lock().last_error = None;
     let responded = Notify::new();
     let read = async {

@@ -369,10 +369,8 @@ fn pauses_between_connections_grow_up_to_a_limit() {
 async fn a_connection_that_answers_no_probe_is_closed() {
     let (ours, mut theirs) = tokio::io::duplex(1 << 10);
     let hangs = async move {
-        theirs.read_exact(&mut [0; GREETING.len()]).await.unwrap();
-        wire::read_message(&mut theirs).await.unwrap();
-        // Confirms the greeting and the first probe.
-        theirs.write_all(&[0; 8]).await.unwrap();
+        // Confirms the first probe.
+        theirs.write_all(&[0; 4]).await.unwrap();
         let (mut arrived, mut probes) = (BytesMut::new(), 0);
         while wire::read_more(&mut theirs, &mut arrived, &mut 4_096).await.unwrap() > 0 {
             while let Some(next) = wire::decode_next(&mut arrived).unwrap() {
@@ -385,7 +383,7 @@ async fn a_connection_that_answers_no_probe_is_closed() {
     let started = Instant::now();
     let carried = async {
         let lane = &Peer::new(B, &Arc::default()).lane(LaneId::Normal).clone();
-        send_frames(lane, 0, &internal::Hello::default(), &Levels::default(), tokio::io::split(ours)).await
+        send_frames(lane, 0, 0, &Levels::default(), tokio::io::split(ours)).await
     };
     let (probes, ended) = tokio::join!(hangs, carried);
     assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::TimedOut);
@@ -427,16 +425,10 @@ async fn a_node_of_the_first_release_is_refused_when_the_level_has_been_raised()
 #[tokio::test]
 async fn a_connection_to_an_older_release_ends_when_the_level_has_been_raised() {
     let connect = async |levels: &Levels, reply: internal::HelloReply| {
-        let (ours, mut theirs) = tokio::io::duplex(1 << 10);
-        let answers = async move {
-            theirs.read_exact(&mut [0; GREETING.len()]).await.unwrap();
-            wire::read_message(&mut theirs).await.unwrap();
-            wire::write_message(&mut theirs, &reply.encode_to_vec()).await.unwrap();
-        };
+        let (ours, _) = tokio::io::duplex(1 << 10);
         let peer = Peer::new(B, &Arc::default());
         let lane = peer.lane(LaneId::Normal);
-        let hello = internal::Hello::default();
-        tokio::join!(answers, send_frames(lane, 0, &hello, levels, tokio::io::split(ours))).1
+        send_frames(lane, 0, reply.feature_level, levels, tokio::io::split(ours)).await
     };
     let (levels, older) = (Levels::default(), internal::HelloReply::default());
     assert_eq!(connect(&levels, older).await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof, "it was accepted");
@@ -457,10 +449,6 @@ async fn a_connection_stays_open_while_its_probe_waits_behind_bytes_that_move() 
     let frame = Frame { kind: Kind::RaftAppend, call: 0, reply: false, body: vec![0; 1 << 20].into() };
     let epoch = lane.push(frame).unwrap().unwrap();
     let reads_for_20_s = async {
-        theirs.read_exact(&mut [0; GREETING.len()]).await.unwrap();
-        wire::read_message(&mut theirs).await.unwrap();
-        let reply = internal::HelloReply { feature_level: Level::FIFTH.number() };
-        wire::write_message(&mut theirs, &reply.encode_to_vec()).await.unwrap();
         for _ in 0..20 {
             sleep(Duration::from_secs(1)).await;
             theirs.read_exact(&mut vec![0; 20_000]).await.unwrap();
@@ -468,9 +456,8 @@ async fn a_connection_stays_open_while_its_probe_waits_behind_bytes_that_move() 
         }
     };
     let started = Instant::now();
-    let sends = async {
-        send_frames(&lane, epoch, &internal::Hello::default(), &Levels::default(), tokio::io::split(ours)).await
-    };
+    let sends =
+        async { send_frames(&lane, epoch, Level::FIFTH.number(), &Levels::default(), tokio::io::split(ours)).await };
     let ((), ended) = tokio::join!(reads_for_20_s, sends);
     assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::TimedOut);
     assert!((23..=26).contains(&started.elapsed().as_secs()), "{:?}", started.elapsed());
