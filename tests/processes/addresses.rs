@@ -83,7 +83,7 @@ async fn a_member_that_sends_but_cannot_be_reached_gets_no_replicas() {
     let admin = fleet.client().await.admin();
     eventually(PATIENCE, "a finding", || async {
         let said = String::from_utf8(fleet.run(&["cluster", "doctor"]).stdout).unwrap();
-        if said.contains("do not reach each other") { Ok(()) } else { Err(said) }
+        if said.contains(&format!("no node reaches n{id} at {address}")) { Ok(()) } else { Err(said) }
     })
     .await;
     // The node that answers needs three seconds of pings for its own verdict, and begins again after a gap.

@@ -1,4 +1,4 @@
-//! The findings about nodes that are alive but hindered: hung disks, full and long links, and frequent elections.
+//! The findings about nodes that are alive but hindered: closed ports, hung disks, full and long links, and frequent elections.
 
 use super::{
     findings::{Finding, Level, PAIRS_MAX, alive_with, finding},
@@ -10,7 +10,17 @@ use meridian_base::key::{NodeId, PartitionId};
 use std::collections::BTreeSet;
 
 pub(super) fn all(view: &View<'_>) -> Vec<Finding> {
-    [hung_disks(view), far_quorums(view), full_links(view), frequent_elections(view)].into_iter().flatten().collect()
+    [unreached(view), hung_disks(view), far_quorums(view), full_links(view), frequent_elections(view)]
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+fn unreached(view: &View<'_>) -> Option<Finding> {
+    let nodes = view.alive.iter().filter(|node| view.is_unreached(**node)).filter_map(|node| view.map.node(*node));
+    let named: Vec<String> = nodes.take(PAIRS_MAX).map(|node| format!("{} at {}", node.id, node.address)).collect();
+    let what = format!("no node reaches {}, although {}", named.join(", "), verb(named.len(), "it runs", "they run"));
+    (!named.is_empty()).then(|| finding(Level::Problem, what, "Check `advertise` and the firewall there", ""))
 }
 
 fn hung_disks(view: &View<'_>) -> Option<Finding> {

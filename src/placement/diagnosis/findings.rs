@@ -282,8 +282,9 @@ fn out_of_contact(view: &View<'_>, figures: &Figures) -> Option<Finding> {
 
 fn disconnected(view: &View<'_>) -> Option<Finding> {
     let pair = |(a, b): &(NodeId, NodeId)| format!("{a} and {b}");
-    let pairs: Vec<String> = view.disconnected.iter().take(PAIRS_MAX).map(pair).collect();
-    let more = if view.disconnected.len() > PAIRS_MAX { ", …" } else { "" };
+    let mut all = view.disconnected.iter().filter(|(a, b)| !view.is_unreached(*a) && !view.is_unreached(*b));
+    let pairs: Vec<String> = all.by_ref().take(PAIRS_MAX).map(pair).collect();
+    let more = if all.next().is_some() { ", …" } else { "" };
     let what = format!("these nodes do not reach each other, though others reach them: {}{more}", pairs.join(", "));
     (!pairs.is_empty()).then(|| finding(Level::Problem, what, "Check the network between them", ""))
 }

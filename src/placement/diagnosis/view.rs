@@ -175,6 +175,14 @@ impl<'a> View<'a> {
             && self.able(partition).iter().filter(|node| !is_full(node)).count() < quorum(partition)
     }
 
+    /// Whether a node sends but receives nothing: it is heard here, and says that it hears none of several live nodes.
+    pub(super) fn is_unreached(&self, node: NodeId) -> bool {
+        let known = self.facts.nodes.get(&node).filter(|known| known.contact == Contact::Heard);
+        let Some(unheard) = known.and_then(|known| known.unheard.as_ref()) else { return false };
+        let hears_none = || self.alive.iter().all(|other| *other == node || unheard.contains(other));
+        self.alive.len() > 2 && !self.are_connected(self.facts.me, node) && hears_none()
+    }
+
     fn are_connected(&self, a: NodeId, b: NodeId) -> bool {
         !self.disconnected.contains(&(a.min(b), a.max(b)))
     }

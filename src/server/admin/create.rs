@@ -42,7 +42,7 @@ pub(super) fn create_of(request: v1::CreateKeyspaceRequest, node: &Node) -> Resu
         node.feature_level().require(Level::THIRD, "etcd's API")?;
         node.avoided_by_etcd(request.replicas)
     } else {
-        node.routing().map().nodes().keys().copied().filter(|id| node.liveness().is_silent(*id)).collect()
+        node.unreachable_nodes()
     };
     // A program that creates its keyspace at every start, without a number, must go on working after `SetReplicas`.
     let existing = || node.routing().map().keyspace_by_name(&request.name).map_or(0, |keyspace| keyspace.replicas);

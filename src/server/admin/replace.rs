@@ -150,7 +150,8 @@ impl Process {
                     let mut admin = AdminClient::new(self.channel(&other.address).await.ok()?);
                     Some(admin.cluster_status(v1::ClusterStatusRequest {}).await.ok()?.into_inner())
                 };
-                let status = timeout(patience, asked).await.ok()??;
+                let status =
+                    timeout(patience, asked).await.ok()?.filter(|status| status.cluster_id == map.cluster_id())?;
                 status.nodes.iter().any(|node| node.id == id.0 && node.alive).then_some(other.id)
             })
             .collect();

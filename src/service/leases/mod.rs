@@ -92,7 +92,7 @@ impl Leases {
                 layout: Layout::Ordered,
                 replicas: 0,
                 split_points: SplitPoints::Even(1),
-                avoid: BTreeSet::new(),
+                avoid: node.unreachable_nodes(),
             };
             node.driver().execute(&Command::CreateKeyspace(create), deadline).await?;
         }
