@@ -173,6 +173,24 @@ async fn a_wildcard_counts_as_a_node_until_the_last_node_has_the_exact_name() {
     shows(r#"meridian_connections_refused_total{kind="handshake"}"#, || page(&fleet, 0, "/metrics")).await;
 }
 
+#[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+async fn an_upgrade_locks_out_no_node_with_a_wildcard() {
+    let pki = Pki::new();
+    let [exact, wildcard] = [("exact", "node.corp.test"), ("wildcard", "*.corp.test")].map(|(folder, name)| {
+        format!("--tls-name node.corp.test --tls {}", pki.issue(folder, Wanted { name, ..NODE }).display())
+    });
+    let mut fleet = Fleet::unformed(2, &Vec::from_iter(exact.split(' '))).await;
+    succeeds(&fleet, &format!("init --replicas 2 --feature-level 4 {exact}")).await;
+    shows("200 OK", || page(&fleet, 1, "/readyz")).await;
+    shows("no problems", || run(&fleet, &format!("cluster doctor -o plain {exact}")).unwrap_or_default()).await;
+    fleet.kill_all();
+    fleet.start_node(0);
+    fleet.start_alone(1, &Vec::from_iter(wildcard.split(' ')));
+    shows("200 OK", || page(&fleet, 1, "/readyz")).await;
+    succeeds(&fleet, &format!("kv put k 1 {exact}")).await;
+}
+
 fn openssl(folder: &Path, line: &str) -> bool {
     Command::new("openssl").args(line.split(' ')).current_dir(folder).output().expect("needs openssl").status.success()
 }

@@ -80,6 +80,12 @@ impl Process {
             None => Map::default(),
         };
         map.feature_level().ensure_known().map_err(StartError::Refused)?;
+        // Other nodes of an older release may have a wildcard certificate. They count until all have told that they have none.
+        if let Some(certificates) =
+            self.security.certificates().filter(|_| map.version() > 0 && map.feature_level() < Level::FIFTH)
+        {
+            certificates.accept_wildcards(true);
+        }
         let is_half_formed = identity.founder && map.version() == 0;
         if !is_half_formed {
             self.forming.set_cluster(&cluster_id);
