@@ -28,6 +28,22 @@ groups:
         annotations:
           summary: "{{ $value }} partitions have no quorum: they accept no writes"
           description: "`meridian cluster status` names the nodes to start."
+      - alert: MeridianKeyspaceIncomplete
+        expr: max(meridian_keyspaces_incomplete) > 0
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} keyspaces lack rows after a restore or a recovery"
+          description: "`meridian cluster doctor` has the command that brings them back."
+
+      - alert: MeridianBackupScheduleLate
+        expr: max(meridian_backup_schedules_late) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: A scheduled backup has stopped or fails
+          description: "`meridian cluster doctor` names the target."
+
       - alert: MeridianReplicasBehind
         expr: max(meridian_replicas_behind) > 0
         for: 5m
