@@ -73,5 +73,5 @@ pub use partition::{MergeTask, Partition, PendingMerge, PendingSplit, Phase};
 pub use planner::{Balancer, MergePlanner, MergeProposal, SplitBy, SplitPlanner, SplitProposal};
 pub use recovery::Recovery;
 pub use ring::{Placer, Ring};
-pub use standing::{Assessment, Blocker, assess};
+pub use standing::{Assessment, Blocker, assess, check_follows};
 pub use state::State;

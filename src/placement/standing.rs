@@ -3,14 +3,19 @@
 //! [`assess`] answers two questions for a node. Before a drain or decommission: would a partition lose its quorum, or
 //! have no node for its replica? Then the request is refused. Afterwards: what does the node still wait for?
 //!
+//! "May this node stop now?" is the question before a drain. `node drain`, the console, `deploy roll` and `deploy stop` all
+//! ask it here. Kubernetes cannot ask, and counts ready pods instead, so [`check_follows`] fails the readiness of a member
+//! on which the others cannot count. [`View`] alone decides which members can follow a leader.
+//!
 //! The answer uses only what is known now. Another node may fail a moment later.
 
 use super::{
-    liveness::Liveness,
+    diagnosis::{Availability, Contact, Facts, View},
     map::{Map, Node, Standing},
     partition::Partition,
 };
 use meridian_base::key::{DRIVER, NodeId, PartitionId};
+use std::collections::BTreeSet;
 
 /// A partition that prevents something, and why.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -34,73 +39,134 @@ pub struct Assessment {
     pub waiting: Vec<Blocker>,
 }
 
-/// Partitions that have a replica on this node.
-pub(super) fn held_by(map: &Map, node: NodeId) -> impl Iterator<Item = &Partition> {
-    map.partitions_on(node)
-}
-
 /// What `node` has, and what prevents the standing `asked`. `leads` says whether the node leads a partition.
 #[must_use]
 pub fn assess(
     map: &Map,
     node: NodeId,
     asked: Standing,
-    liveness: &Liveness,
+    facts: &Facts,
     leads: impl Fn(PartitionId) -> bool,
 ) -> Assessment {
+    // The diagnosis is patient with a node of which there is no news yet. A stop must not rely on such a node.
+    let is_unknown = |id: &NodeId| matches!(facts.contact(*id), Contact::NotYet | Contact::Unwatched);
+    let mut absent: BTreeSet<NodeId> = map.nodes().keys().copied().filter(is_unknown).collect();
+    let now = View::new(map, facts, &absent);
+    // Other draining nodes will probably be stopped soon.
+    absent.extend(map.nodes().values().filter(|other| other.standing == Standing::Draining).map(|other| other.id));
+    absent.insert(node);
+    let after = View::new(map, facts, &absent);
     let mut assessment = Assessment::default();
-    for partition in held_by(map, node) {
+    for partition in map.partitions_on(node) {
         let leads = leads(partition.id);
         assessment.replicas += 1;
         assessment.leaders += u64::from(leads);
         let blocker = |why| Blocker { partition: partition.id, why };
-        assessment.refused.extend(obstacle(map, partition, node, asked, liveness).map(blocker));
+        let obstacle = match asked {
+            Standing::Draining => obstacle_to_stop(&now, &after, partition, node),
+            Standing::Leaving => obstacle_to_leave(&now, partition, node),
+            _ => None,
+        };
+        assessment.refused.extend(obstacle.map(blocker));
         assessment.waiting.extend(pending(partition, node, asked, leads).map(blocker));
     }
     assessment
 }
 
-/// Why a partition cannot do without `node`.
-fn obstacle(map: &Map, partition: &Partition, node: NodeId, asked: Standing, liveness: &Liveness) -> Option<String> {
+fn has_quorum(view: &View<'_>, partition: &Partition) -> bool {
+    view.availability(partition) >= Availability::Fragile
+}
+
+/// Why a partition would do less `after` the stop of `node` than it does `now`. Other troubles, such as full memory, are no
+/// obstacle: the restart may be their cure.
+fn obstacle_to_stop(now: &View<'_>, after: &View<'_>, partition: &Partition, node: NodeId) -> Option<String> {
     let members = partition.members.len();
     let quorum = members / 2 + 1;
-    let standing = |node| map.node(node).map_or(Standing::Gone, |node: &Node| node.standing);
-    let live = || partition.members.iter().map(|member| member.node).filter(|node| liveness.is_alive(*node));
-    // Other draining nodes do not count: they will probably be stopped soon.
-    let can_stand_in = |other| other != node && liveness.is_alive(other) && standing(other) != Standing::Draining;
-    let others = live().filter(|other| can_stand_in(*other)).count();
     let is_member = partition.members.iter().any(|member| member.node == node);
-    match asked {
-        Standing::Draining if is_member && others < quorum => Some(format!(
-            "it needs {quorum} of its {members} members, and without {node} {others} are in contact and not draining"
-        )),
-        Standing::Draining if partition.is_shrinking() => {
-            let staying = || partition.target.iter().map(|member| member.node);
-            let others = staying().filter(|other| can_stand_in(*other)).count();
-            let (members, quorum) = (staying().count(), staying().count() / 2 + 1);
-            (staying().any(|other| other == node) && others < quorum)
-                .then(|| format!("it is being lowered to {members} members, and needs {node} for their quorum"))
-        }
-        Standing::Leaving if live().count() < quorum => Some(format!(
-            "it needs {quorum} of its {members} members to change them, and {} are in contact",
-            live().count()
-        )),
-        Standing::Leaving if partition.id != DRIVER => {
-            let stays = |other: &&Node| {
-                let holds = partition.replica_on(other.id).is_some();
-                let standing = other.standing;
-                other.id != node
-                    && liveness.is_alive(other.id)
-                    && (standing.takes_replicas() || (holds && standing.keeps_replicas()))
-            };
-            let left = map.nodes().values().filter(stays).count();
-            let wanted = members.min(map.keyspaces()[&partition.keyspace].replicas as usize);
-            (left < wanted).then(|| {
-                format!("it has {wanted} members, and without {node} {left} nodes are left for them; add a node first, or lower the replicas of its keyspace")
-            })
-        }
-        _ => None,
+    // The restart of a member that is behind may bring the quorum back. Any other member may have rows that exist only there.
+    if !has_quorum(now, partition) && now.behind(partition).contains(&node) {
+        return None;
     }
+    let loses_writes = after.lacks_room(partition) && !now.lacks_room(partition);
+    if is_member && (loses_writes || !has_quorum(after, partition)) {
+        let others = after.live(partition);
+        let reasons = Vec::from_iter(others.iter().filter_map(|other| why_not_following(after, partition, *other)));
+        let lack = if others.len() < quorum {
+            format!("{} are in contact and not draining", others.len())
+        } else if reasons.is_empty() {
+            "the others do not reach each other".to_owned()
+        } else {
+            format!("too few can follow: {}", reasons.join(", "))
+        };
+        return Some(format!("it needs {quorum} of its {members} members, and without {node} {lack}"));
+    }
+    if !partition.is_shrinking() || !partition.target.iter().any(|member| member.node == node) {
+        return None;
+    }
+    let lowered = Partition { members: partition.target.clone(), ..partition.clone() };
+    let loses_writes = after.lacks_room(&lowered) && !now.lacks_room(&lowered);
+    (loses_writes || !has_quorum(after, &lowered))
+        .then(|| format!("it is being lowered to {} members, and needs {node} for their quorum", lowered.members.len()))
+}
+
+/// Why a live member does not store new rows of a partition.
+fn why_not_following(view: &View<'_>, partition: &Partition, member: NodeId) -> Option<String> {
+    if view.facts.nodes.get(&member).is_some_and(|known| known.is_disk_full) {
+        Some(format!("the disk of {member} is full"))
+    } else if view.able(partition).contains(&member) {
+        None
+    } else if view.behind(partition).contains(&member) {
+        Some(format!("{member} has not caught up"))
+    } else {
+        Some(format!("{member} cannot write to its disk"))
+    }
+}
+
+/// Why a partition cannot move its replica away from `node`.
+fn obstacle_to_leave(view: &View<'_>, partition: &Partition, node: NodeId) -> Option<String> {
+    let members = partition.members.len();
+    let quorum = members / 2 + 1;
+    let live = view.live(partition).len();
+    if live < quorum {
+        return Some(format!("it needs {quorum} of its {members} members to change them, and {live} are in contact"));
+    }
+    if partition.id == DRIVER {
+        return None;
+    }
+    let stays = |other: &&Node| {
+        let holds = partition.replica_on(other.id).is_some();
+        let standing = other.standing;
+        other.id != node
+            && view.alive.contains(&other.id)
+            && (standing.takes_replicas() || (holds && standing.keeps_replicas()))
+    };
+    let left = view.map.nodes().values().filter(stays).count();
+    let wanted = members.min(view.map.keyspaces()[&partition.keyspace].replicas as usize);
+    (left < wanted).then(|| {
+        format!("it has {wanted} members, and without {node} {left} nodes are left for them; add a node first, or lower the replicas of its keyspace")
+    })
+}
+
+/// Checks that no partition goes on without the node that looks. A node that is only slow passes. If half of the nodes or
+/// more would fail, all pass, because a load balancer must keep nodes for reads and deletes.
+///
+/// # Errors
+/// Names such a partition, and the reason.
+pub fn check_follows(map: &Map, facts: &Facts) -> Result<(), String> {
+    let view = View::new(map, facts, &BTreeSet::new());
+    let left_behind = |node: NodeId| {
+        if view.slowed_by(node).is_some() {
+            return None;
+        }
+        map.partitions_on(node).filter(|partition| view.live(partition).contains(&node)).find_map(|partition| {
+            let why = why_not_following(&view, partition, node)?;
+            let goes_on = has_quorum(&view, partition) && !view.lacks_room(partition);
+            goes_on.then(|| format!("{} goes on without this node: {why}", partition.id))
+        })
+    };
+    let Some(why) = left_behind(facts.me) else { return Ok(()) };
+    let failing = view.alive.iter().filter(|node| left_behind(**node).is_some()).count();
+    if 2 * failing < view.alive.len() { Err(why) } else { Ok(()) }
 }
 
 /// What a draining or leaving `node` still waits for in a partition.
@@ -126,4 +192,4 @@ fn pending(partition: &Partition, node: NodeId, asked: Standing, leads: bool) ->
 
 #[cfg(test)]
 #[path = "tests/standing.rs"]
-mod tests;
+pub(crate) mod tests;

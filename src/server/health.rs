@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | [`Process::lives`] | no replica is stuck, so a restart would repair nothing | `/livez` |
 //! | [`Process::serves`] | clients can send requests to this node | `grpc.health.v1` |
-//! | [`Process::ready`] | the same, and the replicas of this node have caught up since its start | `/readyz` |
+//! | [`Process::ready`] | the same, and the replicas of this node have caught up since its start and follow their leaders | `/readyz` |
 //!
 //! A partition without a quorum does not make a check fail as long as another partition works, because no other node
 //! could serve the partition either.
@@ -39,10 +39,14 @@ impl Process {
         node::check_serving(running.responder.node())
     }
 
-    /// Checks that the node serves and that its replicas have caught up. The error says why not.
+    /// Checks that the node serves and that other nodes can count on its replicas. The error says why not.
     pub(super) fn ready(&self) -> Result<(), String> {
         self.serves()?;
-        self.running().map_err(|error| error.message.into_owned())?.catch_up.check()
+        let running = self.running().map_err(|error| error.message.into_owned())?;
+        running.catch_up.check()?;
+        let node = running.responder.node();
+        let map = node.routing().map();
+        meridian_placement::check_follows(&map, &node::node_facts(node, &map))
     }
 }
 

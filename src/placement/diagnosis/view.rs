@@ -83,7 +83,7 @@ impl<'a> View<'a> {
     }
 
     /// The known reason for which a node gets or stores entries slowly, as a sentence.
-    pub(super) fn slowed_by(&self, node: NodeId) -> Option<&'static str> {
+    pub(crate) fn slowed_by(&self, node: NodeId) -> Option<&'static str> {
         let known = self.facts.nodes.get(&node).filter(|known| !known.is_disk_full)?;
         if known.has(HostFault::FilesLost) {
             Some("It has lost files")

@@ -113,8 +113,9 @@ fn a_member_that_is_to_stay_alone_is_not_drained() {
     ask(&mut state, keyspace, 1).unwrap();
     begin(&mut state, &alive);
     let Partition { target, members, .. } = first(&state, keyspace);
+    let facts = crate::standing::tests::alive(&[1, 2, 3]);
     for member in members {
-        let refused = assess(state.map(), member.node, Standing::Draining, &alive, |_| false).refused;
+        let refused = assess(state.map(), member.node, Standing::Draining, &facts, |_| false).refused;
         assert_eq!(refused.len(), usize::from(target.contains(&member)), "{refused:?}");
     }
 }

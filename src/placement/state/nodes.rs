@@ -19,7 +19,6 @@ use crate::{
     command::{Answer, Refusal, RegisterNode, Reply},
     limits,
     map::{Node, Standing},
-    standing::held_by,
 };
 use meridian_base::feature::Level;
 use meridian_base::key::NodeId;
@@ -88,7 +87,7 @@ impl State {
                 return refuse("it has to leave first, see `meridian node decommission`".to_owned());
             }
             (Standing::Leaving, Standing::Draining) => return refuse("resume it first".to_owned()),
-            (Standing::Leaving | Standing::Gone, Standing::Removed) => match held_by(self.map(), id).next() {
+            (Standing::Leaving | Standing::Gone, Standing::Removed) => match self.map().partitions_on(id).next() {
                 Some(partition) => return refuse(format!("it still has a replica of {}", partition.id)),
                 None => asked,
             },

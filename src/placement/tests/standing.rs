@@ -1,10 +1,12 @@
-use super::super::liveness::{ALIVE_AFTER_MS, Health};
+use super::super::diagnosis::NodeFacts;
 use super::super::state::tests::{cluster, create, created};
 use super::super::{Answer, Command, Refusal, Reply, State, Step};
 use super::*;
 
-fn alive(ids: &[u64]) -> Liveness {
-    ids.iter().map(|id| (NodeId(*id), Health::Alive { for_ms: ALIVE_AFTER_MS })).collect()
+/// The facts of n1, which hears these nodes.
+pub(crate) fn alive(ids: &[u64]) -> Facts {
+    let nodes = ids.iter().map(|id| (NodeId(*id), NodeFacts::default())).collect();
+    Facts { me: NodeId(1), down_after_ms: 60_000, nodes, leaders: [].into() }
 }
 
 fn set(state: &mut State, node: u64, standing: Standing) -> Answer {
@@ -17,7 +19,10 @@ fn stands(state: &State, node: u64) -> Option<Standing> {
 
 /// Four nodes and a keyspace of three replicas, its groups formed.
 fn formed() -> State {
-    let mut state = cluster(4);
+    formed_of(cluster(4))
+}
+
+fn formed_of(mut state: State) -> State {
     created(state.apply(create("x", 3, 8)));
     let partitions: Vec<Partition> = state.map().partitions().values().filter(|p| p.id != DRIVER).cloned().collect();
     for partition in partitions {
@@ -116,4 +121,57 @@ fn the_assessment_says_what_a_leaving_node_waits_for() {
     let step = Step::SetTarget { partition: partition.id, epoch: partition.epoch, nodes };
     state.apply(Command::Step(step)).expect("the partition is stable");
     assert_eq!(why(&state), Some(format!("{other} is being brought up to date")));
+}
+
+/// Gives the `sick` ones of three nodes a trouble. Returns the nodes that may stop, and those that are not ready.
+fn verdicts(sick: &[u64], is_behind: bool, trouble: fn(&mut NodeFacts)) -> (Vec<u64>, Vec<u64>) {
+    let state = formed_of(cluster(3));
+    let mut facts = alive(&[1, 2, 3]);
+    for id in sick {
+        trouble(facts.nodes.get_mut(&NodeId(*id)).unwrap());
+    }
+    if is_behind {
+        let late = |partition| (partition, sick.iter().copied().map(NodeId).collect());
+        facts.nodes.get_mut(&NodeId(1)).unwrap().behind = holders(state.map(), 3).into_iter().map(late).collect();
+    }
+    // The placement driver and the first keyspace of this state are only on n1.
+    let replicated = holders(state.map(), 3);
+    let may_stop = |id: &u64| {
+        let refused = assess(state.map(), NodeId(*id), Standing::Draining, &facts, |_| false).refused;
+        refused.iter().all(|blocker| !replicated.contains(&blocker.partition))
+    };
+    let is_unready = |id: &u64| check_follows(state.map(), &Facts { me: NodeId(*id), ..facts.clone() }).is_err();
+    ((1..=3).filter(may_stop).collect(), (1..=3).filter(is_unready).collect())
+}
+
+#[test]
+fn beside_a_member_that_cannot_follow_only_that_member_may_stop() {
+    assert_eq!(verdicts(&[3], false, |node| node.is_disk_full = true), (vec![3], vec![3]));
+    assert_eq!(verdicts(&[3], true, |_| {}), (vec![3], vec![3]));
+    assert_eq!(verdicts(&[3], false, |node| node.hung_sync_ms = Some(3_000)).0, [3]);
+    assert_eq!(verdicts(&[3], false, |node| node.contact = Contact::NotYet).0, [3]);
+}
+
+#[test]
+fn the_only_link_between_two_members_may_not_stop() {
+    assert_eq!(verdicts(&[3], false, |node| node.unheard = Some([NodeId(2)].into())).0, [2, 3]);
+}
+
+#[test]
+fn a_trouble_that_a_stop_does_not_worsen_is_no_obstacle() {
+    let all = (vec![1, 2, 3], vec![]);
+    assert_eq!(verdicts(&[1, 2, 3], false, |node| node.is_full = true), all);
+    assert_eq!(verdicts(&[2, 3], false, |node| node.is_disk_full = true), all);
+    assert_eq!(verdicts(&[3], true, |node| node.slow_sync_ms = Some(300)), all, "slow is not dead");
+    assert_eq!(verdicts(&[2, 3], true, |node| node.is_disk_full = true), (vec![2, 3], vec![]));
+}
+
+#[test]
+fn nodes_stay_ready_if_most_of_them_are_behind_somewhere() {
+    let state = formed_of(cluster(3));
+    let mut facts = alive(&[1, 2, 3]);
+    for (node, partition) in (1..=2).zip(holders(state.map(), 3)) {
+        facts.nodes.get_mut(&NodeId(3)).unwrap().behind.insert(partition, [NodeId(node)].into());
+        assert_eq!(check_follows(state.map(), &facts).is_ok(), node == 2);
+    }
 }

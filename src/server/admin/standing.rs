@@ -5,18 +5,20 @@ use meridian_base::{
     error::{Error, Outcome, Reason},
     key::{NodeId, reasons},
 };
-use meridian_node::Node;
+use meridian_node::{Node, node_facts};
 use meridian_placement::{Assessment, Blocker, Command, Partition, Refusal, Reply, Standing, assess};
 use meridian_proto::v1;
 use std::{sync::Arc, time::Duration};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// How long a request waits for the placement driver.
 const DRIVER_DEADLINE: Duration = Duration::from_secs(10);
 /// How long an answer waits until this node's own map shows the change.
 const MAP_DEADLINE: Duration = Duration::from_secs(5);
-/// How long a request to drain or remove a node waits for a newer map that allows it, before it is refused.
+/// How long a request to drain or remove a node waits for news that allow it, before it is refused.
 const REFUSED_AFTER: Duration = Duration::from_secs(2);
+/// Pause between two assessments during that wait.
+const ASSESS_EVERY: Duration = Duration::from_millis(100);
 /// Most partitions that an answer about a node names.
 const BLOCKERS_MAX: usize = 1_000;
 
@@ -38,10 +40,10 @@ impl Process {
             return Ok(v1::SetNodeStandingReply { standing, changed: true, ..Default::default() });
         }
         if is_refused {
-            // This node's map may be old: another node may be active again, and allow the change.
+            // This node's news may be old: another node may be active again, or may have caught up.
             let allowed = async {
                 while !found.refused.is_empty() {
-                    node.routing().newer_than(node.routing().map().version()).await;
+                    sleep(ASSESS_EVERY).await;
                     (now, found) = assessed(&node, id, asked)?;
                 }
                 Ok::<(), Error>(())
@@ -107,8 +109,7 @@ pub(crate) fn assessed(node: &Node, id: NodeId, asked: Standing) -> Result<(Stan
     let map = node.routing().map();
     let now = map.node(id).ok_or(Refusal::NodeUnknown(id))?.standing;
     let leads = |partition| node.routing().leader(partition).is_some_and(|leader| leader.node == id);
-    let liveness = node.liveness().known(map.nodes().keys().copied());
-    let mut found = assess(&map, id, asked, &liveness, leads);
+    let mut found = assess(&map, id, asked, &node_facts(node, &map), leads);
     if asked == Standing::Draining {
         // The node may lead the partitions whose leader is not known here, so these are not reported as handed over.
         let held = map.partitions_on(id);

@@ -38,6 +38,8 @@ const POLL_EVERY: Duration = Duration::from_millis(250);
 /// Nodes of the first release do not say how old their map is. If they show for this long that there is no drain, it is
 /// believed.
 const BELIEVED_AFTER: Duration = Duration::from_secs(5);
+/// A drained node counts as needed if all answers say so for this long. A single answer may come from an old map.
+const NEEDED_AFTER: Duration = Duration::from_secs(5);
 /// The wait ends when no node has answered for this long. The drain itself continues.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
@@ -180,7 +182,27 @@ async fn leave(remote: &Remote, args: &Leave, target: v1::NodeStanding, output: 
         return report(&node, &reply, output);
     }
     let reply = wait(remote, (&node, args.wait_max), target, reply).await?;
+    if reply.standing() == v1::NodeStanding::Draining {
+        check_may_stop(remote, &node).await?;
+    }
     report(&node, &reply, output)
+}
+
+/// Fails if a drained node is needed. Another node may have failed since the drain was accepted, perhaps hours ago.
+async fn check_may_stop(remote: &Remote, node: &Found) -> Result<(), Failure> {
+    let deadline = Instant::now() + NEEDED_AFTER;
+    loop {
+        let reply = remote.admin().set_node_standing(node.id, v1::NodeStanding::Draining, true).await?;
+        if reply.refused.is_empty() {
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            let message =
+                format!("{node} is drained, but must not stop: {}", distinct_reasons(&reply.refused).join("; "));
+            return Err(Error::new(Reason::NodeNeeded, message).into());
+        }
+        sleep(POLL_EVERY).await;
+    }
 }
 
 fn removed() -> v1::SetNodeStandingReply {
