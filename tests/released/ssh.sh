@@ -34,7 +34,8 @@ answer() {
     restart) [ ! -e "$host.broken" ] && note "started $1" 'unit active' 'enabled meridian.service' "identity $identity" ;;
     backups) for unit in "${@:2}"; do note "enabled $unit"; done ;;
     http) echo 'HTTP/1.1 200 OK' ;;
-    reach) ;;
+    record) note "description $1" ;;
+    claim | reach) ;;
     meridian) echo "$*" >>commands && cat status.json ;;
     *) echo "ssh.sh does not know the request $request" && false ;;
   esac

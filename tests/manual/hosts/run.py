@@ -185,7 +185,7 @@ def three():
         script("remove h4")
         assert h4.holds("test -e /var/lib/meridian/identity.json -a ! -e /etc/meridian/tls/tls.key") and h4.sh(PID) == "0\n"
         script("up", "nothing was changed")
-        script("up --hosts h1,h2,h3,h4", "removed from the cluster for good", "healthy: 3")
+        script("up --hosts h1,h2,h3,h4", "removed from the cluster for good", "--delete-data", code=1)
         check(3)
         script("wipe --delete-data")
         assert not any(host.sh("ls /var/lib/meridian") for host in machines)

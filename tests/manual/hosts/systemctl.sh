@@ -18,10 +18,25 @@ stop() {
   return 1
 }
 
+file_of() {
+  local file
+  for file in {/etc,/usr/lib}/systemd/system/"$1"{,.service}; do
+    [ ! -e "$file" ] || { echo "$file"; return; }
+  done
+  return 1
+}
+
+enable_unit() {
+  local file wants
+  file=$(file_of "$1")
+  wants=/etc/systemd/system/$(sed -n 's/^WantedBy=//p' "$file").wants
+  mkdir -p "$wants"
+  ln -sf "$file" "$wants"
+}
+
 start() {
-  local unit=/etc/systemd/system/meridian.service command
-  [ -e $unit ] || unit=/usr/lib/systemd/system/meridian.service
-  read -ra command < <(sed -n 's/^ExecStart=//p' $unit)
+  local command
+  read -ra command < <(sed -n 's/^ExecStart=//p' "$(file_of meridian)")
   install -d -o meridian -g meridian -m 0700 /var/lib/meridian
   # A child of systemd would not inherit the caller's lock, which is file 9.
   setsid setpriv --reuid meridian --regid meridian --clear-groups "${command[@]}" >>/var/log/node 2>&1 </dev/null 9>&- &
@@ -35,8 +50,8 @@ case $* in
   'restart meridian') stop TERM; start ;;
   'stop meridian') stop TERM ;;
   'kill --signal KILL meridian') stop KILL ;;
-  daemon-reload | 'restart meridian-backup-follow') ;;
-  *' enable '*) /usr/bin/systemctl --quiet --root / --force enable "${!#}" ;;
-  *' disable '*) /usr/bin/systemctl --quiet --root / disable "${!#}" ;;
+  daemon-reload | 'restart meridian-backup-follow' | 'start --no-block meridian-backup') ;;
+  *' enable '*) enable_unit "${!#}" ;;
+  *' disable '*) rm -f /etc/systemd/system/*.wants/"${!#}"{,.service} ;;
   *) echo "the stand-in for systemctl does not know: $*" >&2; exit 1 ;;
 esac

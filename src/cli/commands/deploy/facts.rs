@@ -61,6 +61,17 @@ pub(super) struct Facts {
     pub by_hand: Vec<String>,
     /// The digest of each file, by its path.
     pub files: BTreeMap<String, String>,
+    /// The description of the cluster, as JSON. Empty if only release 0.4 has worked on the host.
+    pub description: String,
+    /// The texts of `ca.crt` and `tls.crt`.
+    pub authorities: String,
+    pub certificate: String,
+    /// Whether it has settings for backups that are not known to work.
+    pub has_untried_target: bool,
+    pub systemd: Option<u32>,
+    /// Whether sudo logs what the host receives, and what it sends.
+    pub logs_input: bool,
+    pub logs_output: bool,
 }
 
 impl Facts {
@@ -85,11 +96,26 @@ impl Facts {
                 "enabled" => facts.enabled.push(value.into()),
                 "by_hand" => facts.by_hand.push(value.into()),
                 "file" => facts.files.extend(value.split_once("  ").map(|(digest, path)| (path.into(), digest.into()))),
+                "description" => facts.description = value.into(),
+                "ca.crt" => facts.authorities += &format!("{value}\n"),
+                "tls.crt" => facts.certificate += &format!("{value}\n"),
+                "untried" => facts.has_untried_target = true,
+                "systemd" => facts.systemd = value.parse().ok(),
+                "sudo" => match value.trim_start_matches('!') {
+                    "log_input" | "log_stdin" => facts.logs_input = !value.starts_with('!'),
+                    "log_output" | "log_stdout" => facts.logs_output = !value.starts_with('!'),
+                    _ => {}
+                },
                 // A warning of some tool.
                 _ => {}
             }
         }
         Ok(facts)
+    }
+
+    /// The digest of a file of settings, if this command has written it.
+    pub(super) fn written(&self, path: &str) -> Option<&String> {
+        self.files.get(path).filter(|_| !self.by_hand.iter().any(|other| other == path))
     }
 }
 
@@ -104,6 +130,10 @@ pub(super) struct Status {
     pub warnings: Vec<String>,
     pub feature_level: u32,
     pub feature_level_possible: u32,
+    /// Whether the only problem is an etcd store that waits for a restore.
+    pub lacks_only_rows: bool,
+    /// The newest moment that can be restored whole, in UTC.
+    pub newest_backup: Option<String>,
 }
 
 #[derive(Clone, Default, Debug, Deserialize)]
@@ -115,6 +145,16 @@ pub(super) struct Node {
 }
 
 impl Status {
+    /// Whether nothing is wrong with the nodes. They must be added and replaced before a restore.
+    pub(super) const fn has_healthy_nodes(&self) -> bool {
+        self.healthy || self.lacks_only_rows
+    }
+
+    /// Whether all nodes run release 0.5 or a later one, for good.
+    pub(super) const fn has_fifth_level(&self) -> bool {
+        self.feature_level >= 5
+    }
+
     pub(super) fn node(&self, id: u64) -> Option<&Node> {
         self.nodes.iter().find(|node| node.id == id)
     }

@@ -11,8 +11,9 @@ use super::{
     spec::read_text,
     ssh::Session,
 };
-use crate::output::print_message;
-use anyhow::{Context as _, anyhow, bail};
+use crate::{output::print_message, row_end::utc_text};
+use anyhow::{Context as _, anyhow, bail, ensure};
+use meridian_base::key::{PartitionId, reasons};
 use meridian_env::{Clock as _, SystemClock};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
@@ -26,18 +27,24 @@ use tokio::time::Instant;
 
 /// Time between two lines of progress during a wait or an upload.
 pub(super) const REPORT_EVERY: Duration = Duration::from_secs(5);
+/// Longest wait for the lock of a host. An interrupted command keeps it until its last step has ended.
+const CLAIM_WAIT_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy)]
 pub(super) struct Limits {
     pub parallel: usize,
     pub wait_max: Duration,
+    /// Whether private keys may pass through a sudo that logs them.
+    pub allows_sudo_log: bool,
 }
 
 pub(super) struct Fleet {
     pub folder: Folder,
     pub survey: Survey,
+    /// The description that the folder had before this command.
+    pub saved: State,
     sessions: Vec<Option<Mutex<Session>>>,
-    limits: Limits,
+    pub limits: Limits,
 }
 
 /// Runs `work` for each host, on a bounded number of threads. The results have the order of the hosts.
@@ -66,8 +73,23 @@ pub(super) fn fail_with(headline: &str, lines: &[String]) -> anyhow::Result<()> 
     bail!("{headline}:{}", String::from_iter(lines.iter().map(|line| format!("\n  {}", line.replace('\n', "\n    ")))))
 }
 
-fn examine(state: &State, at: usize) -> anyhow::Result<(Session, Facts)> {
+/// Another command has the lock of a host. The text names it.
+#[derive(Debug)]
+struct Claimed(String);
+
+impl std::fmt::Display for Claimed {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "its lock is {}", self.0)
+    }
+}
+
+/// Connects to a host, and asks for its state. With a `claim`, first takes its lock.
+fn examine(state: &State, at: usize, claim: Option<&[&str]>) -> anyhow::Result<(Session, Facts)> {
     let mut session = Session::open(&state.spec.hosts[at].ssh, state.ssh_config.as_deref())?;
+    if let Some(claim) = claim {
+        let holder = session.call(claim)?;
+        ensure!(holder.is_empty(), Claimed(holder));
+    }
     let names =
         state.spec.hosts.iter().map(|host| host.address.as_str()).filter(|name| name.parse::<IpAddr>().is_err());
     let mut facts = Facts::parse(&session.call(&Vec::from_iter(["facts"].into_iter().chain(names)))?)?;
@@ -79,23 +101,50 @@ fn examine(state: &State, at: usize) -> anyhow::Result<(Session, Facts)> {
 }
 
 impl Fleet {
-    /// Connects to all hosts, and asks them and the cluster for their state. Changes nothing.
-    pub(super) fn connect(folder: Folder, state: State, limits: Limits) -> Self {
+    /// Connects to all hosts, and asks them and the cluster for their state. Changes nothing. With `locks`, no other command
+    /// can change these hosts until the fleet is dropped.
+    pub(super) fn connect(folder: Folder, state: State, limits: Limits, locks: bool) -> anyhow::Result<Self> {
+        let saved = folder.load()?.unwrap_or_default();
+        let since = utc_text(SystemClock.wall_ms());
+        let command = format!("process {} with {}, since {since}", std::process::id(), folder.path.display());
+        let seconds = limits.wait_max.min(CLAIM_WAIT_MAX).as_secs().to_string();
+        let claim = ["claim", &command, &seconds];
         let hosts = Vec::from_iter(0..state.spec.hosts.len());
-        let found = in_parallel(&hosts, limits.parallel, |at| match examine(&state, at) {
+        let found = in_parallel(&hosts, limits.parallel, |at| examine(&state, at, locks.then_some(&claim)));
+        let claimed = found.iter().zip(&state.spec.hosts).filter_map(|(found, host)| {
+            let claimed = found.as_ref().err()?.downcast_ref::<Claimed>()?;
+            Some(format!("{}: {claimed}", host.name()))
+        });
+        fail_with("nothing was changed, because another command is changing the cluster", &Vec::from_iter(claimed))?;
+        let found = found.into_iter().map(|found| match found {
             Ok((session, facts)) => (Some(Mutex::new(session)), Ok(facts)),
             Err(error) => (None, Err(format!("{error:#}"))),
         });
-        let (sessions, facts) = found.into_iter().unzip();
+        let (sessions, facts) = found.unzip();
         let mut survey = Survey { state, facts, status: Status::default() };
         survey.learn(read_text(&folder.certs().join("node/ca.crt")).ok().map(digest).as_ref());
-        let mut fleet = Self { folder, survey, sessions, limits };
+        let mut fleet = Self { folder, survey, saved, sessions, limits };
         fleet.survey.status = fleet.status().unwrap_or_default();
-        fleet
+        Ok(fleet)
     }
 
-    pub(super) fn save(&self) -> anyhow::Result<()> {
-        self.folder.save(&self.survey.state)
+    /// Saves the description: first in the folder, so that an interruption leaves no host ahead of it, then on the members.
+    pub(super) fn save(&mut self) -> anyhow::Result<()> {
+        self.survey.state.advance()?;
+        self.folder.save(&self.survey.state)?;
+        let text = serde_json::to_string(&self.survey.state)?;
+        let mut behind = Vec::new();
+        for (at, _) in self.survey.members() {
+            if let Some(facts) = self.survey.facts[at].as_mut().ok().filter(|facts| facts.description != text) {
+                facts.description.clone_from(&text);
+                behind.push(at);
+            }
+        }
+        // A full disk must not keep the nodes from being started.
+        if let Err(error) = self.each(&behind, |at| self.call(at, &["record", &text])) {
+            print_message(&format!("warning: some hosts keep an older description of the cluster, because {error:#}"));
+        }
+        Ok(())
     }
 
     /// Takes a host out of the description. Later hosts move up.
@@ -164,6 +213,25 @@ impl Fleet {
         self.ask(&[&["node", verb, &node.to_string()], flags].concat())
     }
 
+    /// Why the cluster would refuse `meridian node VERB ID`.
+    pub(super) fn refusals(&self, verb: &str, node: u64) -> anyhow::Result<Vec<String>> {
+        let answer = self.change_node(verb, node, &["--dry-run"])?;
+        let blockers = answer["refused"].as_array().into_iter().flatten();
+        Ok(reasons(blockers.filter_map(|one| Some((PartitionId(one["partition"].as_u64()?), one["why"].as_str()?)))))
+    }
+
+    /// Why a node must not stop now. Empty if it may.
+    pub(super) fn why_needed(&self, node: u64) -> anyhow::Result<Vec<String>> {
+        let refusals = self.refusals("drain", node)?;
+        if !refusals.is_empty() || self.survey.status.has_fifth_level() {
+            return Ok(refusals);
+        }
+        // Before release 0.5, a drain counts all members in contact. Only the doctor knows which of them can follow.
+        let doctor: Value = self.ask(&["cluster", "doctor", "--if-lost", &node.to_string()])?;
+        let stopped = doctor["without_quorum"].as_array().into_iter().flatten();
+        Ok(reasons(stopped.filter_map(|id| Some((PartitionId(id.as_u64()?), "too few other members can follow")))))
+    }
+
     pub(super) fn status(&self) -> anyhow::Result<Status> {
         self.ask(&["cluster", "status"])
     }
@@ -214,7 +282,7 @@ impl Fleet {
             let status = self.status().map_err(|error| format!("{error:#}"))?;
             match members.iter().find(|(_, node)| !status.is_alive(*node) && !status.is_removed(*node)) {
                 Some((at, node)) => Err(format!("n{node} on {} is out of contact", self.survey.name(*at))),
-                None if status.healthy => Ok(status),
+                None if status.has_healthy_nodes() => Ok(status),
                 None => Err(status.problems.first().map_or("the cluster is starting", String::as_str).to_owned()),
             }
         };

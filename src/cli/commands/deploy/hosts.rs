@@ -3,9 +3,15 @@
 use super::{
     apply::Work,
     fleet::{Fleet, fail_with},
-    plan::{Role, Step, Survey},
+    folder::State,
+    plan::{NODE_TOML, Role, Step, Survey},
 };
 use anyhow::{Context as _, bail, ensure};
+use std::{io::IsTerminal as _, time::Duration};
+use tokio::time::Instant;
+
+/// Longest wait until the cluster misses a stopped node.
+const NOTICED_AFTER_MAX: Duration = Duration::from_secs(10);
 
 /// The host with this name, or with the node of this id.
 pub(super) fn find(survey: &Survey, word: &str) -> anyhow::Result<usize> {
@@ -37,8 +43,36 @@ pub(super) fn call(fleet: &Fleet, hosts: &[usize], calls: &[(&str, &str)], dry_r
     fail_with("hosts were left out", &Vec::from_iter(others.into_iter().filter_map(|at| fleet.survey.trouble(at))))
 }
 
+pub(super) const STOP: (&str, &str) = ("stop", "stop the node");
 const RETIRE: (&str, &str) = ("retire", "stop the node for good");
 const DELETE_DATA: (&str, &str) = ("delete_data", "delete the data in /var/lib/meridian");
+
+/// Gives the cluster some seconds to notice the nodes that have just been stopped.
+fn await_news_of_stops(fleet: &Fleet) {
+    let mut stopped = fleet.survey.members();
+    stopped.retain(|(at, _)| fleet.survey.facts[*at].as_ref().is_ok_and(|facts| !facts.runs));
+    let deadline = Instant::now() + NOTICED_AFTER_MAX;
+    let mut status = fleet.survey.status.clone();
+    while stopped.iter().any(|(_, node)| status.is_alive(*node)) && Instant::now() < deadline {
+        std::thread::sleep(Duration::from_millis(200));
+        status = fleet.status().unwrap_or_default();
+    }
+}
+
+/// Warns if the cluster needs the node of a host. At a terminal, refuses unless `goes_on`. Scripts are never refused.
+pub(super) fn check_stop(fleet: &Fleet, at: usize, goes_on: bool) -> anyhow::Result<()> {
+    let Role::Member(node) = fleet.survey.role(at) else { return Ok(()) };
+    if !fleet.survey.status.is_alive(node) {
+        return Ok(());
+    }
+    await_news_of_stops(fleet);
+    let reasons = fleet.why_needed(node).unwrap_or_else(|error| vec![format!("{error:#}")]).join("; ");
+    if !reasons.is_empty() {
+        fleet.say(at, format!("warning: requests can fail without n{node}: {reasons}"));
+        ensure!(goes_on || !std::io::stdin().is_terminal(), "NODE_NEEDED: nothing was stopped; to go on, add --anyway");
+    }
+    Ok(())
+}
 
 pub(super) fn start(fleet: &Fleet, at: usize, dry_run: bool) -> anyhow::Result<()> {
     fail_with("nothing was started", fleet.survey.trouble(at).as_slice())?;
@@ -46,22 +80,31 @@ pub(super) fn start(fleet: &Fleet, at: usize, dry_run: bool) -> anyhow::Result<(
     if dry_run { Ok(()) } else { fleet.await_http(at, "/livez") }
 }
 
-pub(super) fn wipe(fleet: &Fleet, dry_run: bool) -> anyhow::Result<()> {
+pub(super) fn wipe(fleet: &mut Fleet, dry_run: bool) -> anyhow::Result<()> {
     if !dry_run {
         // Without their certificates, only the saved id tells that the hosts are ours.
         fleet.save()?;
     }
     call(fleet, &Vec::from_iter(fleet.survey.hosts()), &[RETIRE, DELETE_DATA], dry_run)?;
-    if dry_run { Ok(()) } else { fleet.folder.forget() }
+    if dry_run {
+        return Ok(());
+    }
+    let State { spec, ssh_config, package, generation, digests, last_backup, .. } = fleet.survey.state.clone();
+    fleet.folder.save(&State {
+        spec,
+        ssh_config,
+        package,
+        generation,
+        digests,
+        last_backup,
+        is_wiped: true,
+        ..State::default()
+    })
 }
 
 /// Asks the cluster whether it would accept `meridian node VERB`.
 fn rehearse(fleet: &Fleet, verb: &str, node: u64) -> anyhow::Result<()> {
-    let answer = fleet.change_node(verb, node, &["--dry-run"])?;
-    let refused = answer["refused"].as_array().into_iter().flatten().filter_map(|blocker| blocker["why"].as_str());
-    let mut reasons = Vec::from_iter(refused.map(str::to_owned));
-    reasons.dedup();
-    fail_with(&format!("the cluster would refuse to {verb} n{node}"), &reasons)
+    fail_with(&format!("the cluster would refuse to {verb} n{node}"), &fleet.refusals(verb, node)?)
 }
 
 pub(super) fn remove(fleet: &mut Fleet, at: usize, delete_data: bool, dry_run: bool) -> anyhow::Result<()> {
@@ -101,6 +144,13 @@ pub(super) fn remove(fleet: &mut Fleet, at: usize, delete_data: bool, dry_run: b
     let update = |mut work: Work| {
         // A host that has no program yet is left to `up`.
         work.plan.steps.iter_mut().filter(|steps| steps.contains(&Step::Install)).for_each(Vec::clear);
+        for (at, steps) in work.plan.steps.iter_mut().enumerate() {
+            // A stopped member gets new settings only from a command that starts it.
+            if let Some(Step::Write(paths)) = steps.first_mut().filter(|_| !fleet.survey.has_wanted_settings(at)) {
+                paths.retain(|path| path != NODE_TOML);
+            }
+            steps.retain(|step| *step != Step::Write(Vec::new()));
+        }
         work.only(fleet, |step| matches!(step, Step::Write(_) | Step::Backups(_)))
     };
     let updated = Work::prepare(fleet, None, false).and_then(update);

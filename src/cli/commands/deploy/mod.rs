@@ -1,19 +1,26 @@
 //! `meridian deploy`: sets up and runs a cluster on other machines, over ssh. `deploy/cluster.sh` calls it.
 //!
-//! A command reads the description of the cluster (`spec`, `folder`), asks each host for its state (`fleet`, `facts`),
-//! computes the missing steps (`plan`), and carries them out (`apply`, `hosts`). The steps follow from the state of the hosts,
+//! A command reads the description of the cluster (`spec`, `folder`, `description`), locks each host and asks for its state
+//! (`fleet`, `facts`), checks that the folder is not older than the hosts (`generation`, `certificates`), computes the missing
+//! steps (`plan`), and carries them out (`apply`, `backups`, `hosts`). The steps follow from the state of the hosts,
 //! so a repeated command does nothing, and an interrupted one continues.
 //!
 //! Invariants:
 //! * a cluster is formed only if the folder knows none, all hosts answer, and none has data;
 //! * data is deleted only with `--delete-data`, and never that of another cluster;
-//! * the key of the CA stays in the folder;
-//! * `up` restarts no running member.
+//! * the key of the CA stays in the folder, and is never deleted;
+//! * a folder that is older than the hosts changes nothing, until `fetch`;
+//! * `up` restarts no running member, and changes none of its settings.
 
 mod apply;
+mod backups;
+mod certificates;
+mod description;
 mod facts;
+mod fetch;
 mod fleet;
 mod folder;
+mod generation;
 mod hosts;
 mod package;
 mod plan;
@@ -27,13 +34,13 @@ use crate::{
     failure::Failure,
     output::{Output, print_message},
 };
-use anyhow::Context as _;
 use apply::Work;
 use clap::{Args, Subcommand};
+use description::Description;
 use fleet::{Fleet, Limits, fail_with};
 use folder::{Folder, State};
 use meridian_node::config::{list, units};
-use spec::{Host, Spec};
+use spec::Host;
 use std::{path::PathBuf, time::Duration};
 
 /// Set up and run a cluster on other machines, over ssh
@@ -56,6 +63,12 @@ pub struct Deploy {
     /// Longest wait for a node to be ready or to leave, and for the cluster to be healthy
     #[arg(long, global = true, default_value = "5m", value_name = "DURATION", value_parser = units::duration_ms)]
     wait_max: u64,
+    /// Use a folder of release 0.4, or one without a description, although the hosts have other settings
+    #[arg(long, global = true)]
+    take_over: bool,
+    /// Send and fetch private keys although sudo logs them
+    #[arg(long, global = true)]
+    allow_sudo_log: bool,
 }
 
 #[derive(Subcommand, Debug)]
@@ -64,6 +77,12 @@ enum Command {
     Up(Description),
     /// Show each host, and whether the cluster is healthy
     Status,
+    /// Bring an older or lost folder up to date from the hosts
+    Fetch {
+        /// Some hosts of the cluster, as ssh knows them [default: those in the folder]
+        #[arg(long, value_name = "HOST,…")]
+        hosts: Vec<String>,
+    },
     /// Restart one node after the other while clients work, also with another package or other settings
     Roll(Description),
     /// Move the replicas of a host to the others, and stop its node for good
@@ -77,9 +96,9 @@ enum Command {
     /// Put a new node on a host that has lost its data
     Replace(OneHost),
     /// Stop the node of a host
-    Stop(OneHost),
+    Stop(Stop),
     /// Stop the node of a host with SIGKILL
-    Kill(OneHost),
+    Kill(Stop),
     /// Start the node of a host
     Start(OneHost),
     /// Stop all nodes, and keep their data
@@ -98,85 +117,50 @@ struct OneHost {
     host: String,
 }
 
-/// Changes to the saved description. A file replaces it, and flags win over both.
 #[derive(Args, Debug)]
-struct Description {
-    /// All hosts, as ssh knows them: h1,admin@h2,10.0.0.3
-    #[arg(long, value_name = "HOST,…")]
-    hosts: Vec<String>,
-    /// TOML file with hosts, zones, settings and backups, such as deploy/hosts.example.toml
+struct Stop {
+    #[command(flatten)]
+    host: OneHost,
+    /// Go on although the cluster needs the node. Scripts only get a warning
     #[arg(long)]
-    file: Option<PathBuf>,
-    /// Binary, .tar.gz or .deb to install [default: that of the cluster, at first this program]
-    #[arg(long, value_name = "FILE")]
-    package: Option<PathBuf>,
-    /// Replicas of each partition in a new cluster [default: 3]
-    #[arg(long)]
-    replicas: Option<u32>,
-    /// Port for clients and nodes [default: 7170]
-    #[arg(long, alias = "base-port")]
-    port: Option<u16>,
-    /// Port for etcd's API
-    #[arg(long, value_name = "PORT|off")]
-    etcd_port: Option<String>,
-    /// A setting of all nodes, or NAME= for its default; can be repeated
-    #[arg(long, value_name = "NAME=VALUE")]
-    set: Vec<String>,
-    /// Target of scheduled backups: s3://BUCKET/PATH, or a folder on the first host
-    #[arg(long, value_name = "TARGET|off")]
-    backup: Option<String>,
-}
-
-impl Description {
-    fn applied_to(&self, state: &State) -> anyhow::Result<Spec> {
-        let mut spec = self.file.as_deref().map_or_else(|| Ok(state.spec.clone()), Spec::read)?;
-        if !self.hosts.is_empty() {
-            let host = |ssh: String| {
-                let known = spec.position(&ssh).map(|at| spec.hosts[at].clone());
-                Host { ssh, ..known.unwrap_or_default() }
-            };
-            spec.hosts = self.hosts.iter().flat_map(|text| list(text)).map(host).collect();
-        }
-        (spec.replicas, spec.port) = (self.replicas.or(spec.replicas), self.port.or(spec.port));
-        match self.etcd_port.as_deref() {
-            Some("off") => spec.etcd_port = None,
-            Some(port) => spec.etcd_port = Some(port.parse().ok().context("--etcd-port must be a port, or off")?),
-            None => {}
-        }
-        match self.backup.as_deref() {
-            Some("off") => spec.backup = None,
-            Some(target) => spec.backup.get_or_insert_default().target = target.to_owned(),
-            None => {}
-        }
-        for pair in &self.set {
-            match pair.split_once('=').with_context(|| format!("--set {pair}: must be NAME=VALUE"))? {
-                (name, "") => spec.settings.remove(name),
-                (name, value) => spec.settings.insert(name.to_owned(), value.into()),
-            };
-        }
-        spec.continue_from(&state.spec, state.cluster_id.is_some())?;
-        spec.complete(|destination| ssh::host_name(destination, state.ssh_config.as_deref()))?;
-        Ok(spec)
-    }
+    anyway: bool,
 }
 
 impl Deploy {
-    fn connect(&self) -> Result<Fleet, Failure> {
-        if Folder::open(&self.dir, false)?.load()?.is_none() && !matches!(self.command, Command::Up(_)) {
-            let dir = self.dir.display();
-            return Err(
-                anyhow::anyhow!("there is no cluster in {dir}; give its --dir, or begin with `up --hosts`").into()
-            );
-        }
-        let is_status = matches!(self.command, Command::Status);
-        let folder = Folder::open(&self.dir, !self.dry_run && !is_status)?;
-        let mut state = folder.load()?.unwrap_or_default();
+    /// Changes the saved description as the command line says.
+    fn describe(&self, state: &mut State) -> anyhow::Result<()> {
         if let Some(config) = &self.ssh_config {
             state.ssh_config = Some(std::path::absolute(config)?);
         }
-        if let Command::Up(description) | Command::Roll(description) = &self.command {
-            state.spec = description.applied_to(&state).map_err(usage)?;
+        match &self.command {
+            Command::Up(description) => description.apply(state, false)?,
+            Command::Roll(description) => description.apply(state, true)?,
+            Command::Replace(_) => description::withdraw_failed_settings(state),
+            Command::Fetch { hosts } => {
+                for ssh in hosts.iter().flat_map(|text| list(text)) {
+                    match state.spec.position(&ssh) {
+                        Some(at) => state.spec.hosts[at].ssh = ssh,
+                        None => state.spec.hosts.push(Host { ssh, ..Host::default() }),
+                    }
+                }
+                state.spec.complete(|destination| ssh::host_name(destination, state.ssh_config.as_deref()))?;
+            }
+            _ => {}
         }
+        Ok(())
+    }
+
+    fn connect(&self) -> Result<Fleet, Failure> {
+        let is_status = matches!(self.command, Command::Status);
+        let is_fetch = matches!(self.command, Command::Fetch { .. });
+        if Folder::open(&self.dir, false)?.load()?.is_none() && !is_fetch && !matches!(self.command, Command::Up(_)) {
+            let dir = self.dir.display();
+            let advice = "give its --dir, get it back with `fetch --hosts`, or begin with `up --hosts`";
+            return Err(anyhow::anyhow!("there is no cluster in {dir}; {advice}").into());
+        }
+        let folder = Folder::open(&self.dir, !self.dry_run && !is_status)?;
+        let mut state = folder.load()?.unwrap_or_default();
+        self.describe(&mut state).map_err(usage)?;
         let names = Vec::from_iter(state.spec.hosts.iter().map(Host::name)).join(", ");
         if matches!(self.command, Command::Wipe { delete_data: false }) && !self.dry_run {
             return Err(Failure::Usage(format!(
@@ -186,8 +170,17 @@ impl Deploy {
         if !is_status {
             print_message(&format!("checking {names}"));
         }
-        let limits = Limits { parallel: self.parallel.into(), wait_max: Duration::from_millis(self.wait_max) };
-        Ok(Fleet::connect(folder, state, limits))
+        let limits = Limits {
+            parallel: self.parallel.into(),
+            wait_max: Duration::from_millis(self.wait_max),
+            allows_sudo_log: self.allow_sudo_log,
+        };
+        let changes_hosts = !is_status && !is_fetch;
+        let mut fleet = Fleet::connect(folder, state, limits, changes_hosts && !self.dry_run)?;
+        if changes_hosts {
+            generation::check(&mut fleet, self.take_over)?;
+        }
+        Ok(fleet)
     }
 }
 
@@ -200,11 +193,21 @@ fn usage(error: anyhow::Error) -> Failure {
 /// # Errors
 /// When the description is wrong, a check or a step fails, or a host had to be left out.
 pub fn run(args: &Deploy, output: &mut Output) -> Result<(), Failure> {
-    const STOP: [(&str, &str); 1] = [("stop", "stop the node")];
-    let (mut fleet, dry_run) = (args.connect()?, args.dry_run);
+    // The hosts may have another use by now.
+    if matches!(args.command, Command::Wipe { .. })
+        && Folder::open(&args.dir, false)?.load()?.is_some_and(|state| state.is_wiped)
+    {
+        print_message(&format!("nothing to wipe in {}", args.dir.display()));
+        return Ok(());
+    }
+    let mut fleet = args.connect()?;
+    let dry_run = args.dry_run;
     let find = |one: &OneHost| hosts::find(&fleet.survey, &one.host).map_err(usage);
     match &args.command {
         Command::Up(description) | Command::Roll(description) => {
+            if !description.no_backup_key {
+                backups::check_encryption(&fleet)?;
+            }
             let work = Work::prepare(&fleet, description.package.as_deref(), matches!(args.command, Command::Roll(_)))?;
             carry_out(work, &mut fleet, dry_run, output)?;
         }
@@ -216,14 +219,28 @@ pub fn run(args: &Deploy, output: &mut Output) -> Result<(), Failure> {
             let at = find(host)?;
             hosts::remove(&mut fleet, at, *delete_data, dry_run)?;
         }
-        Command::Status => report::status(&fleet.survey, output)?,
-        Command::Stop(host) => hosts::call(&fleet, &[find(host)?], &STOP, dry_run)?,
-        Command::Kill(host) => hosts::call(&fleet, &[find(host)?], &[("kill", "kill the node")], dry_run)?,
+        Command::Status => status(fleet, output)?,
+        Command::Fetch { .. } => fetch::run(fleet, dry_run)?,
+        Command::Stop(stop) | Command::Kill(stop) => {
+            let at = find(&stop.host)?;
+            hosts::check_stop(&fleet, at, stop.anyway || dry_run)?;
+            let step = if matches!(args.command, Command::Kill(_)) { ("kill", "kill the node") } else { hosts::STOP };
+            hosts::call(&fleet, &[at], &[step], dry_run)?;
+        }
         Command::Start(host) => hosts::start(&fleet, find(host)?, dry_run)?,
-        Command::Down => hosts::call(&fleet, &Vec::from_iter(fleet.survey.hosts()), &STOP, dry_run)?,
-        Command::Wipe { .. } => hosts::wipe(&fleet, dry_run)?,
+        Command::Down => hosts::call(&fleet, &Vec::from_iter(fleet.survey.hosts()), &[hosts::STOP], dry_run)?,
+        Command::Wipe { .. } => hosts::wipe(&mut fleet, dry_run)?,
     }
     Ok(())
+}
+
+/// Shows the cluster by its newest description.
+fn status(mut fleet: Fleet, output: &mut Output) -> Result<(), Failure> {
+    if generation::is_folder_older(&fleet)? {
+        fleet = fetch::follow(fleet)?;
+        fleet.survey.status.warnings.push("this folder is older than the hosts; `fetch` brings it up to date".into());
+    }
+    report::status(&fleet.survey, output)
 }
 
 fn carry_out(mut work: Work, fleet: &mut Fleet, dry_run: bool, output: &mut Output) -> Result<(), Failure> {

@@ -16,6 +16,8 @@ const DISK_MIB_MIN: u64 = 512;
 const MEMORY_MIB_MIN: u64 = 256;
 /// Largest distance of a clock from the median. Nodes tolerate more, but such a host has no working time service.
 const CLOCK_SKEW_MS_MAX: i64 = 5_000;
+/// Older versions refuse `Restart=` in a unit of the type `oneshot`.
+const SYSTEMD_FOR_BACKUPS_MIN: u32 = 244;
 
 /// The content of each file that a host should have, by its path.
 pub(super) type Files = BTreeMap<String, String>;
@@ -154,7 +156,9 @@ impl Survey {
             Role::New | Role::Member(_) => return None,
             Role::Unreachable => self.facts[at].clone().err()?,
             Role::Removed(node) => {
-                format!("n{node} was removed from the cluster for good; `remove {name}` forgets the host")
+                format!(
+                    "n{node} was removed from the cluster for good; `remove {name}` forgets the host, and with --delete-data it can join again"
+                )
             }
             Role::Lost(node) => {
                 format!("the data of n{node} is missing; mount its disk, or if it is lost, run `replace {name}`")
@@ -162,7 +166,9 @@ impl Survey {
             Role::Damaged => {
                 "/var/lib/meridian has files, but no readable identity.json; repair it, or move them away".into()
             }
-            Role::Foreign => "/var/lib/meridian has the data of another cluster; use the --dir of that cluster".into(),
+            Role::Foreign => {
+                "/var/lib/meridian has the data of another cluster; use its --dir, or `fetch` it into a new one".into()
+            }
         };
         Some(format!("{name}: {text}"))
     }
@@ -170,6 +176,11 @@ impl Survey {
     /// Changes whenever a node needs a restart.
     pub(super) fn revision(&self, at: usize, package_digest: &str) -> String {
         digest(self.state.spec.settings_of(&self.state.spec.hosts[at]) + package_digest)
+    }
+
+    /// Whether the node of a host was last started with the settings of the description.
+    pub(super) fn has_wanted_settings(&self, at: usize) -> bool {
+        self.facts[at].as_ref().is_ok_and(|facts| facts.started == self.revision(at, &facts.installed))
     }
 
     /// The plan of `up`, or with `rolls` that of `roll`.
@@ -187,6 +198,12 @@ impl Survey {
                     let list = if role == Role::New { &mut plan.faults } else { &mut plan.notes };
                     list.extend(self.shortcomings(facts).into_iter().map(named));
                     steps = self.steps(at, facts, package, &files[at], rolls);
+                    let old_systemd = facts.systemd.filter(|version| *version < SYSTEMD_FOR_BACKUPS_MIN);
+                    if let Some(version) = old_systemd.filter(|_| self.state.spec.backup_on(at).is_some()) {
+                        plan.notes.push(named(format!(
+                            "scheduled backups need systemd {SYSTEMD_FOR_BACKUPS_MIN}, and it has {version}"
+                        )));
+                    }
                     if !rolls && !steps.contains(&Step::Start) && facts.started != self.revision(at, &package.digest) {
                         plan.notes.push(format!("{name}: the node keeps its old settings and program until `roll`"));
                     }
@@ -287,8 +304,14 @@ impl Survey {
             steps.extend((facts.uploaded != package.digest).then_some(Step::Upload));
             steps.push(Step::Install);
         }
-        let changed = changed_files(facts, files);
-        let changes_backups = changed.iter().any(|path| path == BACKUP_ENV);
+        let mut changed = changed_files(facts, files);
+        // New settings in the file of a running member would wait there for its next restart, and might end it then.
+        let is_other_drained = self.state.drained.is_some_and(|node| role != Role::Member(node));
+        let keeps_settings = !rolls && role != Role::New && (facts.runs || is_other_drained);
+        if keeps_settings && facts.files.contains_key(NODE_TOML) && !self.has_wanted_settings(at) {
+            changed.retain(|path| path != NODE_TOML);
+        }
+        let changes_backups = facts.has_untried_target || changed.iter().any(|path| path == BACKUP_ENV);
         steps.extend((!changed.is_empty()).then_some(Step::Write(changed)));
         let is_rolled = self.state.rolled.iter().any(|name| name == self.name(at))
             && steps.is_empty()
@@ -309,7 +332,7 @@ impl Survey {
             if changes_backups || has_others || !units.iter().all(|unit| is_enabled(unit)) {
                 steps.push(Step::Backups(units));
             }
-        } else if facts.files.contains_key(BACKUP_ENV) && !facts.by_hand.iter().any(|path| path == BACKUP_ENV) {
+        } else if facts.written(BACKUP_ENV).is_some() {
             steps.push(Step::Backups(Vec::new()));
         }
         steps

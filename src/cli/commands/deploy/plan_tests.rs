@@ -22,7 +22,7 @@ fn up(survey: &Survey) -> Plan {
     plan(survey, "old", false)
 }
 
-fn host(survey: &mut Survey, at: usize) -> &mut Facts {
+pub(super) fn host(survey: &mut Survey, at: usize) -> &mut Facts {
     survey.facts[at].as_mut().unwrap()
 }
 
@@ -40,7 +40,7 @@ fn empty() -> Survey {
 }
 
 /// The same hosts after `up` with the package "old".
-fn running() -> Survey {
+pub(super) fn running() -> Survey {
     let mut survey = empty();
     for (at, id) in (0..3).zip(1..) {
         survey.facts[at] = Ok(Facts {
@@ -141,12 +141,15 @@ fn up_leaves_out_a_silent_or_emptied_member_and_roll_refuses() {
 }
 
 #[test]
-fn up_writes_new_settings_but_restarts_and_upgrades_no_member() {
+fn up_gives_new_settings_only_to_the_members_that_it_starts() {
     let mut survey = running();
     survey.state.spec.etcd_port = Some(2379);
+    host(&mut survey, 2).runs = false;
     let plan = plan(&survey, "new", false);
-    assert_eq!(plan.steps, vec![[Step::Write(vec![NODE_TOML.into()])]; 3]);
+    assert_eq!(plan.steps, [vec![], vec![], vec![Step::Write(vec![NODE_TOML.into()]), Step::Start]]);
     assert!(plan.notes[0].contains("until `roll`"));
+    survey.state.drained = Some(1);
+    assert_eq!(up(&survey).steps.concat(), [Step::Start], "a roll has stopped at h1");
 }
 
 #[test]

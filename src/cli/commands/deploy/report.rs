@@ -1,11 +1,15 @@
 //! Prints plans, results and the status, for people and as JSON.
 
 use super::{
+    facts::Status,
     fleet::Fleet,
     plan::{Plan, Role, Survey},
 };
-use crate::{failure::Failure, options::Format, output::Output};
+use crate::{failure::Failure, options::Format, output::Output, row_end::utc_ms};
+use indicatif::HumanDuration;
+use meridian_env::{Clock as _, SystemClock};
 use serde_json::json;
+use std::time::Duration;
 
 pub(super) fn plan(survey: &Survey, plan: &Plan, output: &mut Output) -> Result<(), Failure> {
     let steps = |at: usize| Vec::from_iter(plan.steps[at].iter().map(ToString::to_string));
@@ -39,7 +43,8 @@ pub(super) fn result(fleet: &Fleet, plan: &Plan, output: &mut Output) -> Result<
             let program = quoted(&std::env::args_os().next().unwrap_or_default().to_string_lossy());
             let unchanged = if changed { "" } else { "; nothing was changed" };
             let plural = if nodes == 1 { "" } else { "s" };
-            output.line(&format!("healthy: {nodes} node{plural}{unchanged}. To connect:"))?;
+            let health = if status.healthy { "healthy" } else { "ready for a restore" };
+            output.line(&format!("{health}: {nodes} node{plural}{unchanged}. To connect:"))?;
             output.line(&format!(
                 "  export MERIDIAN_ENDPOINTS={} MERIDIAN_TLS_DIR={}",
                 quoted(&endpoints.join(",")),
@@ -84,11 +89,24 @@ fn state_of(survey: &Survey, at: usize) -> &'static str {
     }
 }
 
+fn newest_backup(status: &Status) -> String {
+    let Some(time) = &status.newest_backup else { return "none is known".to_owned() };
+    let age = utc_ms(time).and_then(|ms| SystemClock.wall_ms().checked_sub(ms)).map(Duration::from_millis);
+    age.map_or_else(|| time.clone(), |age| format!("{time} ({} ago)", HumanDuration(age)))
+}
+
 /// Prints the hosts and the health. As `cluster status`, fails only if the cluster does not answer.
 pub(super) fn status(survey: &Survey, output: &mut Output) -> Result<(), Failure> {
     let Survey { state, status, facts } = survey;
     let problems = Vec::from_iter(survey.hosts().filter_map(|at| survey.trouble(at)).chain(status.problems.clone()));
     let (mut objects, mut rows, mut warnings) = (Vec::new(), Vec::new(), status.warnings.clone());
+    if state.trial.is_some() && state.proven.is_some() {
+        warnings.push("new settings have not worked yet; `roll` tries them again, and `up` takes them back".to_owned());
+    }
+    let present = status.nodes.iter().filter(|node| !status.is_removed(node.id));
+    for node in present.filter(|node| survey.hosts().all(|at| survey.node(at) != Some(node.id))) {
+        warnings.push(format!("n{} at {} is on none of these hosts", node.id, node.address));
+    }
     for (at, host) in state.spec.hosts.iter().enumerate() {
         let (name, node, address) = (host.name(), survey.node(at), host.endpoint(state.spec.port()));
         let (facts, condition) = (facts[at].as_ref().ok(), state_of(survey, at));
@@ -97,6 +115,9 @@ pub(super) fn status(survey: &Survey, output: &mut Output) -> Result<(), Failure
         let needs_roll = facts.is_some_and(|facts| facts.runs && Some(&facts.started) != revision.as_ref());
         warnings
             .extend(needs_roll.then(|| format!("{name}: the node keeps its old settings and program until `roll`")));
+        if facts.is_some_and(|facts| facts.has_untried_target) {
+            warnings.push(format!("{name}: the target of the backups is not known to work; `up` tries it"));
+        }
         objects.push(json!({
             "host": name, "node": node, "address": address, "zone": host.zone, "state": condition, "installed": release,
             "needs_roll": needs_roll,
@@ -108,11 +129,13 @@ pub(super) fn status(survey: &Survey, output: &mut Output) -> Result<(), Failure
     match output.format {
         Format::Json => output.json(&json!({
             "healthy": status.healthy, "cluster_id": state.cluster_id, "hosts": objects, "problems": problems, "warnings": warnings,
+            "generation": state.generation, "newest_backup": status.newest_backup,
         }))?,
         Format::Plain => output.line(if status.healthy { "healthy" } else { "unhealthy" })?,
         Format::Table => {
             output.table(&["HOST", "NODE", "ADDRESS", "ZONE", "STATE", "INSTALLED"], rows)?;
             output.line(if status.healthy { "healthy" } else { "NOT healthy" })?;
+            output.line(&format!("newest backup: {}", newest_backup(status)))?;
             problems.iter().try_for_each(|line| output.sentence(&format!("problem: {line}")))?;
             warnings.iter().try_for_each(|line| output.sentence(&format!("warning: {line}")))?;
         }

@@ -8,7 +8,7 @@ use crate::{
     files::text_file,
 };
 use anyhow::{Context as _, anyhow, bail, ensure};
-use meridian_node::config::{NodeConfig, PORT_DEFAULT, Storage, units};
+use meridian_node::config::{NodeConfig, PORT_DEFAULT, Storage, is_node_name, units};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeMap,
@@ -220,7 +220,7 @@ impl Spec {
         self.backup.as_ref().map_or(Ok(()), |backup| backup.check(self))
     }
 
-    /// The text of `node.toml` without `join`. A node needs a restart when this text changes.
+    /// The text of `node.toml` without `join` and the name of the machine. A node needs a restart when this text changes.
     pub(super) fn settings_of(&self, host: &Host) -> String {
         let any = if host.address.contains(':') { "[::]" } else { "0.0.0.0" };
         let mut all = BTreeMap::<&str, Value>::new();
@@ -233,6 +233,38 @@ impl Spec {
     }
 
     pub(super) fn node_toml(&self, host: &Host) -> String {
+        let name = self.node_name(host).map(|name| format!("name = {}\n", Value::from(name)));
+        self.unnamed_node_toml(host) + &name.unwrap_or_default()
+    }
+
+    /// The name of the machine as that of its node, unless the settings give one. `10.0.0.1` and `n1` need a prefix.
+    fn node_name(&self, host: &Host) -> Option<String> {
+        let is_taken = |name: &str| {
+            self.hosts.iter().any(|other| other.settings.get("name").and_then(Value::as_str) == Some(name))
+        };
+        let names = [host.name().to_owned(), format!("host-{}", host.name().replace(':', "-"))];
+        names.into_iter().find(|name| !host.settings.contains_key("name") && is_node_name(name) && !is_taken(name))
+    }
+
+    /// Whether the hosts that are in both descriptions have the same settings.
+    pub(super) fn has_settings_of(&self, other: &Self) -> bool {
+        let is_same = |host: &Host, at: usize| self.settings_of(host) == other.settings_of(&other.hosts[at]);
+        self.hosts.iter().all(|host| other.position(host.name()).is_none_or(|at| is_same(host, at)))
+    }
+
+    /// Takes the settings of the nodes from another description. The hosts and the backups stay.
+    pub(super) fn take_settings_of(&mut self, other: &Self) {
+        self.etcd_port = other.etcd_port;
+        self.settings.clone_from(&other.settings);
+        for host in &mut self.hosts {
+            let Some(at) = other.position(host.name()) else { continue };
+            host.zone.clone_from(&other.hosts[at].zone);
+            host.settings.clone_from(&other.hosts[at].settings);
+        }
+    }
+
+    /// The `node.toml` of release 0.4.
+    pub(super) fn unnamed_node_toml(&self, host: &Host) -> String {
         let mut join = self.endpoints();
         join.retain(|endpoint| *endpoint != host.endpoint(self.port()));
         format!("{HEADER}{}join = {}\n", self.settings_of(host), Value::from(join))
@@ -274,6 +306,24 @@ pub(super) fn ports(config: &NodeConfig) -> Vec<u16> {
     [config.listen, config.http].into_iter().chain(for_etcd).map(|address| address.port()).collect()
 }
 
+/// The lines of an `env_file` in the form that systemd reads.
+pub(super) fn variables(file: &str) -> anyhow::Result<String> {
+    let mut text = String::new();
+    let lines = file.lines().map(str::trim).enumerate();
+    for (at, line) in lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#')) {
+        // The line may have a secret, so the error does not show it.
+        ensure!(line.contains('='), "line {} of backup.env_file must be NAME=VALUE", at + 1);
+        text += &format!("{}\n", line.trim_start_matches("export "));
+    }
+    Ok(text)
+}
+
+/// The part of a `backup.env` that has come from `env_file`.
+pub(super) fn variables_in(environment: &str) -> &str {
+    let options = environment.split_once("\nOPTIONS=").unwrap_or_default().1;
+    options.split_once('\n').unwrap_or_default().1
+}
+
 impl Backup {
     fn check(&self, spec: &Spec) -> anyhow::Result<()> {
         let target = &self.target;
@@ -299,8 +349,8 @@ impl Backup {
         }
     }
 
-    /// The text of `backup.env`. `more` is the text of `env_file`.
-    pub(super) fn environment(&self, spec: &Spec, more: &str) -> anyhow::Result<String> {
+    /// The text of `backup.env`. `more` has the [`variables`] of `env_file`.
+    pub(super) fn environment(&self, spec: &Spec, more: &str) -> String {
         let target = self.target.replace('\\', "\\\\").replace('"', "\\\"").replace('$', "\\$").replace('`', "\\`");
         let keep = self.keep.as_deref().unwrap_or("30d").replace(char::is_whitespace, "");
         let endpoints = spec.endpoints().join(",");
@@ -311,15 +361,7 @@ impl Backup {
             options += &format!(" --key {BACKUP_KEY}");
             text += &format!("MERIDIAN_BACKUP_KEY_FILE={BACKUP_KEY}\nVERIFY_OPTIONS=\"--key {BACKUP_KEY}\"\n");
         }
-        text += &format!("OPTIONS=\"{options}\"\n");
-        for (at, line) in
-            more.lines().map(str::trim).enumerate().filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
-        {
-            // The line may have a secret, so the error does not show it.
-            ensure!(line.contains('='), "line {} of backup.env_file must be NAME=VALUE", at + 1);
-            text += &format!("{}\n", line.trim_start_matches("export "));
-        }
-        Ok(text)
+        text + &format!("OPTIONS=\"{options}\"\n{more}")
     }
 
     pub(super) fn units(&self) -> Vec<&'static str> {
@@ -349,7 +391,14 @@ mod tests {
         let [first, second] = [0, 1].map(|at| spec.config(&spec.hosts[at]).unwrap());
         assert_eq!((&*first.log_level, &*second.log_level, &*second.zone), ("warn", "debug", "a\"$(b)"));
         assert_eq!((ports(&first), second.listen.to_string()), (vec![7170, 7270, 2379], "[::]:7170".to_owned()));
-        assert!(spec.node_toml(&spec.hosts[0]).ends_with("join = [\"[fd00::2]:7170\"]\n"));
+        assert!(spec.node_toml(&spec.hosts[0]).ends_with("join = [\"[fd00::2]:7170\"]\nname = \"h1\"\n"));
+    }
+
+    #[test]
+    fn nodes_are_named_after_their_machines() {
+        let spec = spec("hosts = ['a@h1', 'n2', 'fd00::3', 'h4', { ssh = 'h5', settings.name = 'h4' }]").unwrap();
+        let name = |host| spec.node_toml(host).parse::<Table>().unwrap()["name"].as_str().unwrap().to_owned();
+        assert_eq!(Vec::from_iter(spec.hosts.iter().map(name)), ["h1", "host-n2", "host-fd00--3", "host-h4", "h4"]);
     }
 
     #[test]
@@ -411,7 +460,7 @@ mod tests {
     #[test]
     fn each_release_gets_the_key_of_the_backups() {
         let spec = spec("hosts = ['h1']\nbackup = { target = '/b', key_file = 'key' }").unwrap();
-        let text = spec.backup_on(0).unwrap().environment(&spec, "").unwrap();
+        let text = spec.backup_on(0).unwrap().environment(&spec, "");
         for name in ["OPTIONS=", "VERIFY_OPTIONS="] {
             let line = text.lines().find(|line| line.starts_with(name)).unwrap();
             assert!(line.contains("--key /etc/meridian/backup.key"), "{text}");
@@ -422,7 +471,8 @@ mod tests {
     fn one_host_makes_the_backups() {
         let spec = spec("hosts = ['h1', 'h2']\nbackup = { target = '/a \"$b', host = 'h2', keep = '7 days' }").unwrap();
         assert!(spec.backup_on(0).is_none());
-        let text = spec.backup_on(1).unwrap().environment(&spec, "# keys\nexport A=b\n").unwrap();
+        let text = spec.backup_on(1).unwrap().environment(&spec, &variables("# keys\nexport A=b\n").unwrap());
+        assert_eq!(variables_in(&text), "A=b\n");
         assert!(
             text.contains(r#"TARGET="/a \"\$b""#) && text.contains("--keep 7days ") && text.ends_with("\nA=b\n"),
             "{text}"

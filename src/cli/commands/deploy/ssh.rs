@@ -135,9 +135,10 @@ pub(super) fn request(words: &[&str]) -> anyhow::Result<Vec<u8>> {
 
 /// Adds advice to the last words of ssh.
 fn explain(said: &str) -> String {
-    const ADVICE: [(&str, &str); 3] = [
+    const ADVICE: [(&str, &str); 4] = [
         ("Host key verification failed", "log in once with ssh, and check the key of the host"),
         ("Permission denied (", "ssh must log in without a prompt: use ssh-add or ssh-copy-id"),
+        ("must have a tty", "log in as root, or add `Defaults:USER !requiretty` to the sudoers file"),
         ("sudo:", "log in as root, or as a user who may use sudo without a password"),
     ];
     match ADVICE.iter().find(|(sign, _)| said.contains(sign)) {
