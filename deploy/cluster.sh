@@ -6,6 +6,7 @@
 #   deploy/cluster.sh kill N | stop N | start N       [--dir D]
 #   deploy/cluster.sh up --hosts h1,h2,h3 | --file F  [--dir D] [--package P] [--dry-run] [--help]
 #   deploy/cluster.sh remove HOST | replace HOST      [--dir D]
+#   deploy/cluster.sh fetch [--hosts h1]              [--dir D]
 #
 # With --hosts or --file, and from then on for that --dir, `meridian deploy` does the work: see docs/operate/hosts.md. The rest
 # of this text is about a cluster on this machine.
@@ -36,7 +37,7 @@ NODES='' REPLICAS='' BASE_PORT='' ETCD_PORT='' SAVED_ETCD_PORT=''
 
 say() { printf '%s\n' "$*" >&2; }
 die() { say "error: $*"; exit 1; }
-usage() { sed -n '4,8s/^#  *//p' "${BASH_SOURCE[0]}" >&2; exit 2; }
+usage() { sed -n '4,9s/^#  *//p' "${BASH_SOURCE[0]}" >&2; exit 2; }
 
 is_number() { case $1 in '' | *[!0-9]*) return 1 ;; esac; }
 
@@ -286,7 +287,7 @@ signal_node() {
   say "$(name_of "$node"): SIG$signal to pid $pid"
 }
 
-# Waits until the cluster is healthy and all its members are alive.
+# Waits until the cluster is healthy and all its members are alive. With the argument `sick`, waits only for the members.
 await_health() {
   local deadline=$((SECONDS + HEALTHY_S_MAX)) status='' i
   while [ "$SECONDS" -lt "$deadline" ]; do
@@ -297,8 +298,8 @@ await_health() {
       is_removed "$i" || { tail -n 5 "$(node_dir "$i")/log" >&2; die "$(name_of "$i") ended; see $(node_dir "$i")/log"; }
     done
     status=$(meridian cluster status -o json --deadline 2s 2>/dev/null || true)
-    case $status in
-      *'"healthy":true'* | *'"lacks_only_rows":true'*)
+    case ${1:-}$status in
+      *'"healthy":true'* | *'"lacks_only_rows":true'* | sick*'"starting":false'*)
         note_removed
         case $status in *"\"nodes_alive\":$(members | wc -l | tr -d ' '),"*) return ;; esac
         ;;
@@ -328,6 +329,10 @@ up() {
     [ "$BASE_PORT" = "$SAVED_BASE_PORT" ] || die "the cluster in $DIR has --base-port $SAVED_BASE_PORT"
     [ "$REPLICAS" = "$SAVED_REPLICAS" ] || die "the cluster in $DIR has --replicas $SAVED_REPLICAS"
     [ "$NODES" -ge "$SAVED_NODES" ] || die "the cluster in $DIR has $SAVED_NODES nodes; it can only grow"
+  elif [ -e "$DIR/certs/ca.key" ] || [ -e "$DIR/certs/node" ]; then
+    die "$DIR has the certificates of a cluster on other machines; give --hosts for that, or another --dir for one on this machine"
+  else
+    say "forming a new cluster on this machine, in $DIR; for an existing one, give its --dir"
   fi
   NODES=${NODES:-5} REPLICAS=${REPLICAS:-3} BASE_PORT=${BASE_PORT:-7170} ETCD_PORT=${ETCD_PORT:-$SAVED_ETCD_PORT}
   for i in "$NODES" "$REPLICAS" "$BASE_PORT"; do is_number "$i" || usage; done
@@ -376,6 +381,15 @@ down() {
   for ((i = 1; i <= NODES; i++)); do await_end "$i"; done
 }
 
+# Deletes only what this script has made: the folder may also have the key of a CA.
+wipe() {
+  local i
+  down
+  for ((i = 1; i <= NODES; i++)); do rm -rf "$(node_dir "$i")"; done
+  rm -f "$DIR"/{formed,removed,drained,settings}
+  if rmdir "$DIR" 2>/dev/null; then say "removed $DIR"; else say "removed the cluster; other files stay in $DIR"; fi
+}
+
 # Starts the nodes that an interrupted `roll` has left stopped, and resumes the one that it has left drained.
 finish_last_roll() {
   local i
@@ -383,7 +397,7 @@ finish_last_roll() {
     [ -n "$(id_at "$i")" ] || die "$(name_of "$i") has not joined the cluster yet"
     start_node "$i"
   done
-  await_health
+  await_health sick
   stop_removed
   if [ -s "$DIR/drained" ]; then
     meridian node resume "n$(cat "$DIR/drained")" >/dev/null
@@ -391,25 +405,41 @@ finish_last_roll() {
   fi
 }
 
+# The members in the order of their restarts. Beside a node that cannot follow, only that node may stop, so it comes first.
+sick_first() {
+  local i ready=''
+  for i in $(members); do
+    if [ "$(readiness "$i")" = 200 ]; then ready+=" $i"; else printf '%s\n' "$i"; fi
+  done
+  printf '%s\n' "$ready"
+}
+
 roll() {
-  local i id
+  local i id order state=''
   trap 'say "not every node was restarted. To go on, run this again. To go back, run it with the old program in MERIDIAN_BIN"' EXIT
   finish_last_roll
-  for i in $(members); do
-    await_health
+  order=$(members)
+  # A healthy cluster must be so after each restart. For a sick one, the restarts may be the cure.
+  if [[ $(meridian cluster status -o json) != *'"healthy":true'* ]]; then
+    state=sick
+    order=$(sick_first)
+  fi
+  for i in $order; do
+    await_health "$state"
     id=$(id_at "$i")
     printf '%s\n' "$id" >"$DIR/drained"
     meridian node drain "n$id" --wait-max "${STOP_S_MAX}s" >/dev/null
     signal_node TERM "$i"
     await_end "$i"
     start_node "$i"
-    await_health
+    await_health "$state"
     meridian node resume "n$id" >/dev/null
     rm "$DIR/drained"
     await_ready "$i"
   done
   trap - EXIT
   say "every node was restarted"
+  await_health
 }
 
 # Hands the command line over to `meridian deploy` if it is about other machines. Otherwise returns.
@@ -424,7 +454,7 @@ deploy_to_hosts() {
     esac
     last=$word
   done
-  case ${1:-} in up | roll) ;; remove | replace) remote=yes package='' ;; *) package='' ;; esac
+  case ${1:-} in up | roll) ;; remove | replace | fetch) remote=yes package='' ;; *) package='' ;; esac
   [ -n "$remote" ] || [ -e "$dir/hosts.json" ] || return 0
   need_binary
   # Releases before 0.4 can be installed, but lack the command. So may a program for another processor.
@@ -477,7 +507,7 @@ case $COMMAND in
   status) need_binary; status ;;
   down) down ;;
   roll) need_binary; roll ;;
-  wipe) down; rm -rf "$DIR"; say "removed $DIR" ;;
+  wipe) wipe ;;
   kill) signal_node KILL "$PLACE"; await_end "$PLACE" ;;
   stop) signal_node TERM "$PLACE"; await_end "$PLACE" ;;
   start)

@@ -432,3 +432,17 @@ fn the_units_for_backups_have_valid_commands_and_do_not_repeat_what_cannot_help(
         }
     }
 }
+
+#[test]
+fn the_cluster_script_never_deletes_the_key_of_a_ca() {
+    let dir = tempfile::tempdir().unwrap();
+    let script = Script::new(dir.path());
+    let up = "up --nodes 3 --base-port 17570";
+    script.ok(up);
+    let certs = dir.path().join("cluster/certs");
+    fs::create_dir(&certs).unwrap();
+    fs::write(certs.join("ca.key"), "key").unwrap();
+    script.ok("wipe --delete-data");
+    assert!(certs.join("ca.key").exists() && !dir.path().join("cluster/n1").exists());
+    assert_eq!(script.run(up).status.code(), Some(1), "the folder belongs to a cluster on other machines");
+}
