@@ -63,6 +63,9 @@ spec:
                 - --endpoints=meridian-client:7170
                 - --tls
                 - /etc/meridian/tls
+              env:
+                - name: MERIDIAN_BACKUP_SCHEDULE # the longest time between two jobs; the cluster warns when backups stop
+                  value: 6h
               envFrom:
                 - secretRef:
                     name: "meridian-backup"

@@ -52,6 +52,8 @@ metadata:
   labels:
     app.kubernetes.io/name: meridian
     app.kubernetes.io/instance: "meridian"
+  annotations:
+    meridian/pod-digest: "fa2418dd033dc457" # tells the chart whether an upgrade restarts the nodes
 spec:
   serviceName: "meridian"
   replicas: 3

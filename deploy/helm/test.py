@@ -2,9 +2,14 @@
 """Checks the Helm chart without Kubernetes. Needs helm and PyYAML; .ci/lint installs both."""
 
 import json
+import os
 import re
+import shutil
 import subprocess
+import tempfile
+import threading
 import unittest
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +30,9 @@ EVERYTHING = {
 def helm(command: str, values: dict[str, Any]) -> subprocess.CompletedProcess[str]:
     arguments = ["helm", *command.split(), CHART, "--namespace=store", "--kube-version=1.34.0", "--values=-"]
     text = json.dumps({"image": "meridian:1", **values})
-    return subprocess.run(arguments, input=text, capture_output=True, encoding="utf-8", check=False)
+    with tempfile.TemporaryDirectory() as cache:
+        env = os.environ | {"KUBECACHEDIR": cache}
+        return subprocess.run(arguments, input=text, env=env, capture_output=True, encoding="utf-8", check=False)
 
 
 def render(**values: Any) -> dict[str, Any]:
@@ -82,6 +89,63 @@ class Released(unittest.TestCase):
                 self.assertEqual(now.get(key), before, key)
 
 
+class Kubernetes(BaseHTTPRequestHandler):
+    """Stands in for the API server, with the objects in `server.objects`."""
+
+    def do_GET(self) -> None:
+        found = self.server.objects.get(self.path.partition("?")[0])
+        self.send_response(200 if found else 404)
+        self.send_header("Content-Type", "application/json")
+        self.end_headers()
+        self.wfile.write(json.dumps(found or {}).encode())
+
+    def log_message(self, *_: Any) -> None:
+        pass
+
+
+def discovery() -> dict[str, Any]:
+    """The answers from which Helm learns the kinds of objects, by their paths."""
+    kinds = {"v1": ["Pod", "Service"], "apps/v1": ["StatefulSet"], "batch/v1": ["Job"], "policy/v1": ["PodDisruptionBudget"]}
+    groups = [{"name": name.split("/")[0], "versions": [{"groupVersion": name, "version": "v1"}]} for name in kinds if name != "v1"]
+    answers = {"/version": {"gitVersion": "v1.34.0"}, "/api": {"versions": ["v1"]}, "/apis": {"groups": groups}}
+    for name, names in kinds.items():
+        resources = [{"name": f"{kind.lower()}s", "kind": kind, "namespaced": True} for kind in names]
+        answers["/api/v1" if name == "v1" else f"/apis/{name}"] = {"groupVersion": name, "resources": resources}
+    return answers
+
+
+class Upgrade(unittest.TestCase):
+    def refusal(self, pods: str, **values: Any) -> str:
+        """Applies values to a running cluster. `pods` has a sign for each: + is ready, - is not, and ? is missing."""
+        objects = discovery()
+        objects["/apis/apps/v1/namespaces/store/statefulsets/shop"] = render(nodes=len(pods))["StatefulSet/shop"]
+        for number, sign in enumerate(pods):
+            conditions = [{"type": "Ready", "status": str(sign == "+")}, {"type": "PodScheduled", "status": "True"}]
+            item = {"apiVersion": "v1", "kind": "Pod", "status": {"conditions": conditions}}
+            objects[f"/api/v1/namespaces/store/pods/shop-{number}"] = None if sign == "?" else item
+        with ThreadingHTTPServer(("127.0.0.1", 0), Kubernetes) as server:
+            server.objects = objects
+            threading.Thread(target=server.serve_forever, args=[0.01], daemon=True).start()
+            flags = f"--dry-run=server --kubeconfig=/dev/null --kube-apiserver=http://127.0.0.1:{server.server_port}"
+            done = helm(f"template shop --is-upgrade --disable-openapi-validation {flags}", {"nodes": len(pods), **values})
+            server.shutdown()
+        return done.stderr if done.returncode else ""
+
+    def test_no_node_restarts_beside_one_that_is_not_ready(self) -> None:
+        self.assertIn("shop-1 would restart while shop-0 is not ready", self.refusal("-++", image="meridian:2"))
+        self.assertIn("shop-2 would restart while shop-1 is not ready", self.refusal("+?+", image="meridian:2"))
+        self.assertEqual(self.refusal("-++", image="meridian:2", skipUpgradeCheck=True), "")
+
+    def test_a_sick_cluster_can_be_cured(self) -> None:
+        for pods in ["+++", "++-", "---"]:
+            self.assertEqual(self.refusal(pods, image="meridian:2"), "", pods)
+        self.assertEqual(self.refusal("-++", nodes=4), "", "no pod restarts")
+
+    def test_only_decommissioned_nodes_are_removed(self) -> None:
+        self.assertIn("node decommission shop-3", self.refusal("++++-", nodes=3))
+        self.assertEqual(self.refusal("++++-", nodes=4), "")
+
+
 class Chart(unittest.TestCase):
     def test_lint_passes(self) -> None:
         for values in [{}, EVERYTHING]:
@@ -134,6 +198,32 @@ class Chart(unittest.TestCase):
             self.assertIn(f"--set={setting}", flags)
         self.assertIn("--etcd-listen=[::]:2379", flags)
 
+    def test_lists_and_numbers_become_arguments(self) -> None:
+        backup = {"target": "s3://bucket", "follow": {**ON, "options": ["--rate", 16000000]}}
+        objects = render(settings={"console": {"hosts": ["a", "b"]}}, backup=backup)
+        self.assertIn("--set=console.hosts=a,b", arguments(objects["StatefulSet/shop"]))
+        self.assertIn("16000000", arguments(objects["Deployment/shop-backup-follow"]))
+
+    def test_the_user_can_be_chosen(self) -> None:
+        for given, expected in [(None, 7170), (1000680000, 1000680000), ("auto", None)]:
+            context = pod(render(userId=given)["StatefulSet/shop"])["spec"]["securityContext"]
+            self.assertEqual([context.get(field) for field in ["runAsUser", "runAsGroup", "fsGroup"]], [expected] * 3)
+
+    def test_backups_announce_their_schedule(self) -> None:
+        pauses = {"0 */6 * * *": "6h", "*/15 * * * *": "15m", "*/5 9-17 * * *": "1d", "0 3 * * 1-5": "7d", "@weekly": "7d"}
+        for schedule, pause in pauses.items():
+            job = render(backup={"target": "s3://bucket", "scheduled": {**ON, "schedule": schedule}})["CronJob/shop-backup"]
+            self.assertEqual(pod(job)["spec"]["containers"][0]["env"], [{"name": "MERIDIAN_BACKUP_SCHEDULE", "value": pause}])
+
+    def test_a_new_subchart_needs_a_name(self) -> None:
+        with tempfile.TemporaryDirectory() as parent:
+            Path(parent, "Chart.yaml").write_text("{apiVersion: v2, name: shop, version: 1.0.0}")
+            shutil.copytree(CHART, Path(parent, "charts/meridian"))
+            command = ["helm", "template", "shop", parent, "--kube-version=1.34.0", "--set=meridian.image=meridian"]
+            for flags, is_refused in [([], True), (["--set=meridian.name=store"], False), (["--is-upgrade"], False)]:
+                done = subprocess.run(command + flags, capture_output=True, encoding="utf-8", check=False)
+                self.assertEqual((done.returncode != 0, "name is missing" in done.stderr), (is_refused, is_refused), done.stderr)
+
     def test_values_stay_text(self) -> None:
         for text in ["007", "true", "a: \"b' #c\\", "ä\n---\nkind: Pod", "{{ .Release.Name }}", "$(NAMESPACE) $$"]:
             with self.subTest(text):
@@ -182,6 +272,8 @@ class Chart(unittest.TestCase):
             ("etcd.port", {"etcd": {"port": 7170}}),
             ("podLabels.app", {"podLabels": {"app": "other"}}),
             ("settings.tls.dir", {"settings": {"tls": {"dir": "/other"}}}),
+            ("settings.storage", {"settings": {"storage": "memory"}}),
+            ("userId", {"userId": 0}),
             ("issuerRef", {"tls": {"certManager": {"issuerRef": {"kind": "Issuer"}}}}),
             ("backup.target", {"backup": {"follow": ON}}),
             ("target", {"backup": {"target": "s3:/bucket"}}),

@@ -218,6 +218,7 @@ scale() {
   eventually is_healthy
   step "removing it"
   in_pod node decommission shop-3
+  kube wait --for=condition=Ready=false pod/shop-3 --timeout=60s >/dev/null
   release --reuse-values --set nodes=3
   kube delete pvc data-shop-3 >/dev/null
   eventually is_healthy

@@ -1,6 +1,7 @@
 # docs/operate/kubernetes.md has examples. NAME below stands for the name of the cluster.
 
 # Name of the cluster, with which the names of all objects begin. By default that of the Helm release. It cannot change later.
+# A subchart needs one, because its parent uses the name of the release.
 name: ""
 
 # Required: the image that you have built from deploy/Dockerfile, with its tag or digest.
@@ -41,7 +42,11 @@ spread:
 disruptionBudget:
   enabled: true
   maxUnavailable: 1
+# Upgrade although that restarts or removes a node which the cluster may need. Pass it with --set, for one upgrade.
+skipUpgradeCheck: false
 
+# The user and the group of all pods. `auto` leaves them to the platform, which must also set `fsGroup`. Choose before you install.
+userId: 7170
 # For all pods, as in Kubernetes.
 nodeSelector: {}
 tolerations: []

@@ -23,9 +23,13 @@ spec:
   {{- end }}
   securityContext:
     runAsNonRoot: true
-    runAsUser: 7170
-    runAsGroup: 7170
-    fsGroup: 7170 # may read the secrets
+    {{- /* `helm upgrade --reuse-values` passes no default for a value that is newer than the release. */}}
+    {{- $id := $values.userId | default 7170 }}
+    {{- if not (kindIs "string" $id) }}
+    runAsUser: {{ int $id }}
+    runAsGroup: {{ int $id }}
+    fsGroup: {{ int $id }} # may read the secrets
+    {{- end }}
     fsGroupChangePolicy: OnRootMismatch
     seccompProfile:
       type: RuntimeDefault
@@ -94,6 +98,11 @@ securityContext:
         - --tls
         - /etc/meridian/tls
         {{- end }}
+      {{- if eq .verb "create" }}
+      env:
+        - name: MERIDIAN_BACKUP_SCHEDULE # the longest time between two jobs; the cluster warns when backups stop
+          value: {{ include "meridian.longestPause" $backup.scheduled.schedule }}
+      {{- end }}
       {{- with $backup.secret }}
       envFrom:
         - secretRef:
