@@ -75,6 +75,11 @@ backups_work_on_a_fresh_disk_and_keep_their_key() {
   mv backup.key away.key
   gives 0 'schedule backups' deploy up --backup /mnt/disk
   gives 0 '"encrypted":true' on h1 /run/meridian backup list /mnt/disk -o json
+  eventually gives 0 'newest backup: 2' deploy status
+  gives 0 '"changed":false' meridian backup schedule /mnt/disk --every 6h -o json
+  gives 0 'turn backups off' deploy up --backup off
+  gives 0 '"changed":false' meridian backup schedule --off -o json
+  gives 0 'schedule backups' deploy up --backup /mnt/disk
 }
 
 an_older_folder_changes_nothing_until_it_fetches() {
