@@ -89,6 +89,12 @@ class Released(unittest.TestCase):
                 self.assertEqual(now.get(key), before, key)
 
 
+def notes(chart: str | Path, values: str) -> str:
+    """What Helm prints after an installation."""
+    flags = ["--dry-run=client", "--kubeconfig=/dev/null", "--render-subchart-notes", f"--set={values}"]
+    return subprocess.check_output(["helm", "install", "shop", chart, *flags], encoding="utf-8").split("NOTES:")[1]
+
+
 class Kubernetes(BaseHTTPRequestHandler):
     """Stands in for the API server, with the objects in `server.objects`."""
 
@@ -215,14 +221,16 @@ class Chart(unittest.TestCase):
             job = render(backup={"target": "s3://bucket", "scheduled": {**ON, "schedule": schedule}})["CronJob/shop-backup"]
             self.assertEqual(pod(job)["spec"]["containers"][0]["env"], [{"name": "MERIDIAN_BACKUP_SCHEDULE", "value": pause}])
 
-    def test_a_new_subchart_needs_a_name(self) -> None:
+    def test_storage_in_memory_gets_a_warning(self) -> None:
+        for storage in ["memory", "disk"]:
+            self.assertEqual("WARNING" in notes(CHART, f"image=meridian,settings.storage={storage}"), storage == "memory")
+
+    def test_a_new_subchart_without_a_name_gets_a_warning(self) -> None:
         with tempfile.TemporaryDirectory() as parent:
             Path(parent, "Chart.yaml").write_text("{apiVersion: v2, name: shop, version: 1.0.0}")
             shutil.copytree(CHART, Path(parent, "charts/meridian"))
-            command = ["helm", "template", "shop", parent, "--kube-version=1.34.0", "--set=meridian.image=meridian"]
-            for flags, is_refused in [([], True), (["--set=meridian.name=store"], False), (["--is-upgrade"], False)]:
-                done = subprocess.run(command + flags, capture_output=True, encoding="utf-8", check=False)
-                self.assertEqual((done.returncode != 0, "name is missing" in done.stderr), (is_refused, is_refused), done.stderr)
+            self.assertIn("Set name to shop-meridian", notes(parent, "meridian.image=meridian"))
+            self.assertNotIn("WARNING", notes(parent, "meridian.image=meridian,meridian.name=store"))
 
     def test_values_stay_text(self) -> None:
         for text in ["007", "true", "a: \"b' #c\\", "ä\n---\nkind: Pod", "{{ .Release.Name }}", "$(NAMESPACE) $$"]:
@@ -272,7 +280,6 @@ class Chart(unittest.TestCase):
             ("etcd.port", {"etcd": {"port": 7170}}),
             ("podLabels.app", {"podLabels": {"app": "other"}}),
             ("settings.tls.dir", {"settings": {"tls": {"dir": "/other"}}}),
-            ("settings.storage", {"settings": {"storage": "memory"}}),
             ("userId", {"userId": 0}),
             ("issuerRef", {"tls": {"certManager": {"issuerRef": {"kind": "Issuer"}}}}),
             ("backup.target", {"backup": {"follow": ON}}),

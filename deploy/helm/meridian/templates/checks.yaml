@@ -6,10 +6,6 @@
 {{- if not (regexMatch "^[a-z]([a-z0-9-]{0,36}[a-z0-9])?$" $name) }}
   {{- fail (printf "%q cannot name a cluster: set name to at most 38 small letters, digits and hyphens, with a letter first" $name) }}
 {{- end }}
-{{- /* Another default would leave the volumes of existing clusters behind. */}}
-{{- if and .Release.IsInstall (contains "/charts/" .Template.BasePath) (not .Values.name) }}
-  {{- fail (printf "name is missing: as a subchart, set it to %s-meridian, or to %s for a cluster that exists under that name" $name $name) }}
-{{- end }}
 {{- if not .Values.image }}
   {{- fail "image is missing: build deploy/Dockerfile, push the image to your registry, and pass --set image=IMAGE:TAG" }}
 {{- end }}
@@ -28,12 +24,9 @@
 {{- if hasKey (.Values.podLabels | default dict) "app" }}
   {{- fail "podLabels.app is set by the chart: the services select pods by it" }}
 {{- end }}
-{{- range $setting, $value := include "meridian.settings" . | fromJson }}
+{{- range $setting, $_ := include "meridian.settings" . | fromJson }}
   {{- if has $setting (list "data" "listen" "advertise" "join" "http" "name" "zone" "tls.dir" "tls.name" "etcd.listen") }}
     {{- fail (printf "settings.%s is set by the chart: remove it" $setting) }}
-  {{- end }}
-  {{- if and (eq $setting "storage") (eq (trim $value | lower) "memory") }}
-    {{- fail "settings.storage must be disk, because restarts would lose rows" }}
   {{- end }}
 {{- end }}
 {{- if and (or $backup.scheduled.enabled $backup.follow.enabled) (not (or $backup.target $backup.secret)) }}
