@@ -85,6 +85,7 @@ impl Coverage {
             "upgraded",
             "small-disks/refused",
             "small-disks/spared",
+            "small-disks/stop-refused",
             "past/read",
             "backups/compared",
             "backups/moments-compared",

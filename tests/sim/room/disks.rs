@@ -11,7 +11,8 @@ use meridian::{
     env::spawn,
     error::ErrorKind,
     key::NodeId,
-    node::{Measured, Node, Partition, limit_disk},
+    node::{Measured, Node, Partition, limit_disk, node_facts},
+    placement,
     proto::{op::Op, v1},
     raft::Room,
 };
@@ -192,6 +193,9 @@ impl Running {
                 break;
             }
         }
+        if let Err(why) = within(SPARED_WITHIN, || async { check_needed(&world, full) }).await {
+            failures.add(Failure::new("needed-node-may-stop", why));
+        }
         world.count("small-disks/spared");
         disks.lock().unwrap().filled = None;
         sleep(Duration::from_secs(1)).await;
@@ -204,6 +208,24 @@ fn spare_member(world: &World) -> Option<u64> {
     let members = &map.locate(map.keyspace_by_name(KEYSPACE)?.id, b"k")?.members;
     let can_spare = members.len() >= 3 && members.iter().all(|member| world.running().contains(&member.node.0));
     can_spare.then(|| members[world.draw(members.len() as u64) as usize].node.0)
+}
+
+/// Of three members, the two whose disks have room must not be allowed to stop.
+fn check_needed(world: &World, full: u64) -> Result<(), String> {
+    for node in world.running().into_iter().filter(|n| *n != full).map(|n| world.node(n)) {
+        let map = node.routing().map();
+        let is_shared = |partition: &&placement::Partition| {
+            partition.is_stable() && partition.members.len() == 3 && partition.replica_on(NodeId(full)).is_some()
+        };
+        let Some(partition) = map.partitions_on(node.id()).find(is_shared) else { continue };
+        let found =
+            placement::assess(&map, node.id(), placement::Standing::Draining, &node_facts(&node, &map), |_| false);
+        if found.refused.is_empty() {
+            return Err(format!("{} may stop, although {} has a full disk on {full}", node.id(), partition.id));
+        }
+        world.count("small-disks/stop-refused");
+    }
+    Ok(())
 }
 
 /// Writes a row through a node, and reads it. On the full node, even an eventual read must not stay behind.
