@@ -243,7 +243,9 @@ fn a_backup_to_s3_continues_after_the_store_has_failed() {
     wait_until("changes are stored", || files(&folder, ".changes").len() >= 2);
     drop(follower);
     ["verify", "restore --as new-{}", "create --full --keep 1ms", "list --max-age 1h"].into_iter().for_each(ok);
-    assert_eq!(files(&folder, ".changes").len(), 0);
     assert!(dumps(&cluster, "new-") == dumps(&cluster, ""));
-    assert_eq!(files(&folder, "manifest.json").len(), 1);
+    // `follow` may only be behind. So its last file stays, and so does the last backup before the time to keep.
+    ok("create --full --keep 1ms");
+    assert_eq!(files(&folder, ".changes").len(), 1);
+    assert_eq!(files(&folder, "manifest.json").len(), 2);
 }
