@@ -405,3 +405,13 @@ fn a_recovered_cluster_asks_for_nodes_at_once() {
         assert_eq!((worst, sentence.contains("Add nodes")), (Some(level), level == Level::Problem), "{sentence}");
     }
 }
+
+#[test]
+fn a_node_that_sends_but_receives_nothing_is_named_and_counts_for_no_quorum() {
+    let state = cluster_of(3);
+    let mut facts = facts(&state);
+    on(&mut facts, 3).unheard = Some(nodes([1, 2]));
+    let problems = found(&state, &facts).problems().join("\n");
+    assert!(problems.starts_with("no node reaches n3 at h3:7700"), "{problems}");
+    assert!(problems.contains("if n1 or n2 fails too") && !problems.contains("each other"), "{problems}");
+}

@@ -131,7 +131,7 @@ impl<'a> View<'a> {
     pub fn able(&self, partition: &Partition) -> Vec<NodeId> {
         let behind = self.behind.get(&partition.id);
         let is_able = |node: &NodeId| !self.hung.contains(node) && behind.is_none_or(|behind| !behind.contains(node));
-        self.live(partition).into_iter().filter(is_able).collect()
+        self.live(partition).into_iter().filter(is_able).filter(|node| !self.is_unreached(*node)).collect()
     }
 
     /// How many further nodes can fail before any of these partitions stops its writes, and its `EVENTUAL` reads.
@@ -176,11 +176,13 @@ impl<'a> View<'a> {
     }
 
     /// Whether a node sends but receives nothing: it is heard here, and says that it hears none of several live nodes.
-    pub(super) fn is_unreached(&self, node: NodeId) -> bool {
+    pub(crate) fn is_unreached(&self, node: NodeId) -> bool {
+        if self.alive.len() < 3 || self.are_connected(self.facts.me, node) {
+            return false;
+        }
         let known = self.facts.nodes.get(&node).filter(|known| known.contact == Contact::Heard);
         let Some(unheard) = known.and_then(|known| known.unheard.as_ref()) else { return false };
-        let hears_none = || self.alive.iter().all(|other| *other == node || unheard.contains(other));
-        self.alive.len() > 2 && !self.are_connected(self.facts.me, node) && hears_none()
+        self.alive.iter().all(|other| *other == node || unheard.contains(other))
     }
 
     fn are_connected(&self, a: NodeId, b: NodeId) -> bool {
