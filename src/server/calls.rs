@@ -91,7 +91,8 @@ async fn serve_connection(
 ) {
     let lifecycle = kv.0.lifecycle.clone();
     let open = lifecycle.open();
-    let (from, newcomer) = (connection.peer(), connection.admit(&kv.0.newcomers));
+    let from = connection.peer();
+    let newcomer = connection.admit(&kv.0.newcomers);
     let opened = tokio::select! {
         biased;
         opened = Box::pin(connection.open(&kv.0.security, Arc::clone(&newcomer))) => opened,

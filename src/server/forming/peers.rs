@@ -28,7 +28,11 @@ impl Process {
         if peers.is_empty() {
             peers.push(name.to_owned());
         }
-        peers.retain(|peer| *peer != self.advertised);
+        // If no other address is of the same version of IP, the name means this machine. Its own answer then says so.
+        let own = found.iter().find(|at| at.to_string() == self.advertised);
+        if own.is_some_and(|own| found.iter().any(|at| at != own && at.is_ipv4() == own.is_ipv4())) {
+            peers.retain(|peer| *peer != self.advertised);
+        }
         peers
     }
 
