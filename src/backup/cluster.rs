@@ -181,7 +181,7 @@ impl Cluster for Connected {
                 Ok((keyspaces, answering))
             });
             let ((keyspaces, answering), map) = (listed.await?, self.client.router().routing().map());
-            // Requests name no cluster. A new one at the same addresses answers them, and its rows must not go into this target.
+            // Nodes of 0.4 behind a load balancer answer for any cluster. Their rows must not go into this target.
             if !answering.is_empty() && answering != map.cluster_id() {
                 let message = format!("another cluster answers at these addresses now: {answering}");
                 return Err(Error::new(Reason::ClusterMismatch, message));

@@ -123,6 +123,8 @@ async fn commands_through_a_tunnel_leave_the_cluster_on_its_near_side_alone() {
     let client = Client::builder([&laptop, &tunnel]).cluster_id(&server).connect().await.unwrap();
     assert_eq!(client.admin().status().await.unwrap().cluster_id, server);
     assert_eq!(run(&laptop, "kv get who"), "laptop");
+    let mixed = run(&format!("{tunnel},{laptop}"), "bench put --unary --seconds 1 --keyspace default");
+    assert!(mixed.contains("CLUSTER_MISMATCH"), "{mixed}");
 }
 
 #[tokio::test]

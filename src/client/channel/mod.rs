@@ -118,6 +118,8 @@ pub struct Connector {
     /// The id of the cluster, once it is known. Clones share it.
     cluster_id: Arc<OnceLock<HeaderValue>>,
     resolver: Resolver,
+    /// See [`Self::reconnecting`].
+    reconnects: bool,
 }
 
 /// What one connection uses.
@@ -141,6 +143,13 @@ impl Connector {
     /// A connector that adds the token to all calls.
     pub fn new(certificates: Option<Arc<Certificates>>, token: Option<TokenSource>, tls_name: String) -> Self {
         Self { certificates, token, tls_name, ..Self::default() }
+    }
+
+    /// Lets channels replace a lost connection by themselves. Their calls still name the cluster, but a node of release 0.4
+    /// on a later connection is not asked for its id.
+    #[must_use]
+    pub fn reconnecting(self) -> Self {
+        Self { reconnects: true, ..self }
     }
 
     /// From now on, connects only to the cluster with this id.
@@ -325,7 +334,7 @@ impl Target {
         let cluster = self.connector.cluster_id.get().map(|id| (HeaderName::from_static(CLUSTER_HEADER), id.clone()));
         let dialer = Dialer {
             at,
-            may_reconnect: cluster.is_none(),
+            may_reconnect: cluster.is_none() || self.connector.reconnects,
             name: self.address.clone(),
             certificates: credentials.certificates.clone(),
             keepalive: self.keepalive,

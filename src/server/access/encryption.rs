@@ -16,9 +16,8 @@ use meridian_node::{
 };
 use meridian_placement::{self as placement, Command, Reply};
 use meridian_proto::{
-    error_of,
     internal::{PlainClientsRequest, internode_client::InternodeClient},
-    v1::{self, admin_client::AdminClient},
+    v1,
 };
 use meridian_tls::Certificates;
 use meridian_transport::security::Security;
@@ -120,13 +119,11 @@ impl Process {
     /// Asks the node at `address` whether it has a certificate, and which clients were connected to it without TLS in the
     /// last minute. `None`: none.
     async fn ask_about_tls(&self, address: &str) -> Result<(bool, Option<Vec<String>>), Error> {
-        let channel = self.channel(address).await?;
-        let status = AdminClient::new(channel.clone()).cluster_status(v1::ClusterStatusRequest {}).await;
-        let status = status.map_err(|status| error_of(&status))?.into_inner();
+        let status = self.status_at(address).await?;
         if !status.has_plain_clients {
             return Ok((status.has_certificate, None));
         }
-        let named = InternodeClient::new(channel).plain_clients(PlainClientsRequest {}).await;
+        let named = InternodeClient::new(self.channel(address).await?).plain_clients(PlainClientsRequest {}).await;
         // Release 0.2 does not name them.
         let addresses = named.map(|reply| reply.into_inner().addresses).unwrap_or_default();
         Ok((status.has_certificate, Some(addresses)))

@@ -14,10 +14,7 @@ use meridian_base::{
 };
 use meridian_node::Node;
 use meridian_placement::{self as placement, Command, Map, Refusal, RegisterNode};
-use meridian_proto::{
-    internal::ReserveReply,
-    v1::{self, admin_client::AdminClient},
-};
+use meridian_proto::{internal::ReserveReply, v1};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -146,12 +143,7 @@ impl Process {
         let mut answers: FuturesUnordered<_> = others
             .take(ASKED_MAX)
             .map(async |other| {
-                let asked = async {
-                    let mut admin = AdminClient::new(self.channel(&other.address).await.ok()?);
-                    Some(admin.cluster_status(v1::ClusterStatusRequest {}).await.ok()?.into_inner())
-                };
-                let status =
-                    timeout(patience, asked).await.ok()?.filter(|status| status.cluster_id == map.cluster_id())?;
+                let status = timeout(patience, self.status_at(&other.address)).await.ok()?.ok()?;
                 status.nodes.iter().any(|node| node.id == id.0 && node.alive).then_some(other.id)
             })
             .collect();

@@ -14,7 +14,7 @@ use meridian_placement::{
     Command, Map, Reply,
     access::{ALL, ANONYMOUS, EtcdUser, Grant, Right, Role, SetRole, SetUser, Token, User},
 };
-use meridian_proto::v1::{self, admin_client::AdminClient};
+use meridian_proto::v1;
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -118,12 +118,8 @@ async fn may_close(process: &Process, node: &Node, anyway: bool) -> Result<(), E
     let map = node.routing().map();
     let others = map.nodes().values().filter(|other| other.id != node.id() && !node.liveness().is_silent(other.id));
     let asked = others.map(async |other| {
-        let status = async {
-            let channel = process.channel(&other.address).await.ok()?;
-            AdminClient::new(channel).cluster_status(v1::ClusterStatusRequest {}).await.ok()
-        };
-        let status = timeout(ASK_MAX, status).await.ok().flatten();
-        status.is_some_and(|status| status.get_ref().has_anonymous_clients).then_some(other.id)
+        let status = timeout(ASK_MAX, process.status_at(&other.address)).await.ok().and_then(Result::ok);
+        status.is_some_and(|status| status.has_anonymous_clients).then_some(other.id)
     });
     let mut used: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
     used.extend(process.audit.is_anonymous_used().then_some(node.id()));

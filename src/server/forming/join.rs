@@ -275,6 +275,17 @@ impl Process {
         endpoint.connect_with_connector(tower::service_fn(connect)).await.map_err(unreachable)
     }
 
+    /// Asks the node at an address for its status. A node of another cluster counts as unreachable.
+    pub(crate) async fn status_at(&self, address: &str) -> Result<v1::ClusterStatusReply, Error> {
+        let mut admin = v1::admin_client::AdminClient::new(self.channel(address).await?);
+        let status =
+            admin.cluster_status(v1::ClusterStatusRequest {}).await.map_err(|status| error_of(&status))?.into_inner();
+        if !status.cluster_id.is_empty() && self.forming.belongs_to(&status.cluster_id) != Some(true) {
+            return Err(Error::new(Reason::Unreachable, format!("{address}: a node of another cluster answers")));
+        }
+        Ok(status)
+    }
+
     pub(super) async fn ask(&self, address: &str, request: pb::JoinRequest) -> Result<pb::JoinReply, Error> {
         let channel = self.channel(address).await?;
         let mut client = InternodeClient::new(channel).max_decoding_message_size(MAP_BYTES_MAX);

@@ -51,8 +51,10 @@ impl BenchClient {
     ///
     /// # Errors
     /// `UNREACHABLE` naming the endpoint that does not answer.
-    pub(crate) async fn unary(options: &Options) -> Result<Vec<Self>, Error> {
-        let (connector, mut clients) = (options.client().connector()?, Vec::new());
+    pub(crate) async fn unary(options: &Options, remote: &Remote) -> Result<Vec<Self>, Error> {
+        let options = Options { cluster_id: remote.client().cluster_id(), ..options.clone() };
+        let connector = options.client().connector()?.reconnecting();
+        let mut clients = Vec::new();
         for address in &options.endpoints {
             let node = KvClient::new(connector.connect(address).await?);
             let node = node.max_decoding_message_size(RECEIVED_BYTES_MAX);

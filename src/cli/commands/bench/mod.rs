@@ -454,7 +454,8 @@ async fn measure(command: Command, options: &Options, output: &mut Output) -> Re
         print_message(&format!("writing {} keys", load.keys));
         workload.write_keys(&remote, options).await?;
     }
-    let clients = if load.unary { BenchClient::unary(options).await? } else { vec![BenchClient::Library(remote)] };
+    let clients =
+        if load.unary { BenchClient::unary(options, &remote).await? } else { vec![BenchClient::Library(remote)] };
     let from = Instant::now() + Duration::from_secs(load.warmup.into());
     let until = from + Duration::from_secs(load.seconds.into());
     let measured = if let Some(rate) = load.rate {
