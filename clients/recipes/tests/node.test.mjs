@@ -75,5 +75,6 @@ test('the traps are as the document describes them', async (t) => {
   assert.notEqual((await get()).row.expires, '0');
   const LINEARIZABLE = 1;
   assert.equal((await get({ consistency: 'EVENTUAL' })).read.consistency, LINEARIZABLE);
-  assert.notEqual((await get({ consistency: 'CONSISTENCY_EVENTUAL' })).read.consistency, LINEARIZABLE);
+  // A follower that lacks the row yet would ask the leader, whose answer is linearizable.
+  assert.notEqual((await get({ consistency: 'CONSISTENCY_EVENTUAL', confirmAbsent: false })).read.consistency, LINEARIZABLE);
 });
