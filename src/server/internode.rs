@@ -24,6 +24,8 @@ use tonic::{Request, Response, Status};
 
 /// How long a process that joins waits for the placement driver.
 const JOIN_DEADLINE: Duration = Duration::from_secs(5);
+/// How long it may take to answer the call back. That needs three round trips with TLS, and a new node may be far away.
+const CALL_BACK_MAX: Duration = Duration::from_secs(4);
 
 /// Receives the frames of another node until the connection ends.
 pub(super) async fn take_frames(process: &Process, stream: impl AsyncRead + AsyncWrite + Unpin, newcomer: &Newcomer) {
@@ -99,7 +101,7 @@ async fn call_back(process: &Process, node: &Node, request: &pb::JoinRequest) ->
         return Ok(());
     }
     meridian_placement::limits::check_address(address)?;
-    let cause = match process.identify(address).await {
+    let cause = match process.identify_within(address, CALL_BACK_MAX).await {
         // The first release does not tell its UUID.
         Ok(there) if there.uuid == *uuid || there.uuid.is_empty() => return Ok(()),
         Ok(there) => match member_there(&there.uuid).filter(|owner| owner.standing.is_present()) {

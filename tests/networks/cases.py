@@ -204,7 +204,16 @@ def fail_over(cluster: Cluster, victim: int) -> None:
 
 
 # The longest cases come first.
+def far_node_joins(cluster: Cluster) -> None:
+    """Only a quorum must be near. The call back to this node takes more than two seconds."""
+    site = cluster.client_site
+    cluster.bed.shape_site(site, Shape(rtt_ms=700))
+    cluster.start(site)
+    eventually("a further node", lambda: len(cluster.json(1, "node list")) > cluster.setup.nodes)
+
+
 CASES: dict[str, tuple[Callable[[Cluster], None], Setup]] = {
+    "far-node-joins": (far_node_joins, Setup(tls=True)),
     "all-disks-hung": (all_disks_hung, Setup(settings=("raft.heartbeat_ms=50",))),
     "hung-disk": (hung_disk, Setup()),
     "long-link": (long_link, Setup()),

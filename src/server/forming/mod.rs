@@ -165,13 +165,22 @@ impl Process {
     /// # Errors
     /// Why it does not answer.
     pub(super) async fn identify(&self, address: &str) -> Result<ReserveReply, Error> {
-        let (uuid, own) = (self.forming.me.clone(), self.advertised.clone());
-        self.ask_to_reserve(address, ReserveRequest { uuid, address: own, want: Reservation::Unspecified.into() }).await
+        self.identify_within(address, RESERVE_DEADLINE).await
     }
-}
 
-impl Peers for Process {
-    async fn ask_to_reserve(&self, address: &str, request: ReserveRequest) -> Result<ReserveReply, Error> {
+    /// The same with another time limit.
+    pub(super) async fn identify_within(&self, address: &str, limit: Duration) -> Result<ReserveReply, Error> {
+        let want = Reservation::Unspecified.into();
+        let request = ReserveRequest { uuid: self.forming.me.clone(), address: self.advertised.clone(), want };
+        self.call_reserve(address, request, limit).await
+    }
+
+    async fn call_reserve(
+        &self,
+        address: &str,
+        request: ReserveRequest,
+        limit: Duration,
+    ) -> Result<ReserveReply, Error> {
         let asked = async {
             let channel = self.channel(address).await?;
             match InternodeClient::new(channel).reserve(request).await {
@@ -184,7 +193,13 @@ impl Peers for Process {
             }
         };
         let late = |_elapsed| Err(Error::new(Reason::DeadlineExceeded, format!("{address}: no answer")));
-        timeout(RESERVE_DEADLINE, asked).await.unwrap_or_else(late)
+        timeout(limit, asked).await.unwrap_or_else(late)
+    }
+}
+
+impl Peers for Process {
+    async fn ask_to_reserve(&self, address: &str, request: ReserveRequest) -> Result<ReserveReply, Error> {
+        self.call_reserve(address, request, RESERVE_DEADLINE).await
     }
 }
 
