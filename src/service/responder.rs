@@ -218,22 +218,18 @@ impl Responder {
 
     /// Has another node answer a request, for a client that cannot connect to that node.
     pub async fn pass_on(&self, to: NodeId, request: op::Request) -> op::Reply {
-        if to == self.node().id() {
+        // A request without a route asks a node to find the leader. This node can do that as well as another.
+        if to == self.node().id() || !is_answered_here(&request) {
             return self.reply(request).await;
         }
         let (id, deadline) = (request.id, Instant::now() + self.patience(&request));
         let Some(op) = &request.op else { return reply_of(id, Err(op::unknown())) };
-        let refusal = if !is_answered_here(&request) {
-            Some(Error::field("route", "a request for another node must name its partition"))
-        } else if !self.node().liveness().may_answer(to) {
-            // Otherwise the request could wait for an answer until its deadline, and nobody would know its outcome.
-            Some(Error::new(Reason::Unreachable, format!("{} has no contact with {to}", self.node().id())))
+        let answer = if self.node().liveness().may_answer(to) {
+            self.0.router.caller().send(to, Outgoing { route: request.route, op }, deadline).await
         } else {
-            None
-        };
-        let answer = match refusal {
-            Some(error) => Err(Error { outcome: op.is_write().then_some(Outcome::NotApplied), ..error }),
-            None => self.0.router.caller().send(to, Outgoing { route: request.route, op }, deadline).await,
+            // The request would wait for an answer until its deadline, and nobody would know its outcome.
+            let error = Error::new(Reason::Unreachable, format!("{} has no contact with {to}", self.node().id()));
+            Err(Error { outcome: op.is_write().then_some(Outcome::NotApplied), ..error })
         };
         answer.map_or_else(|error| reply_of(id, Err(error)), |reply| op::Reply { id, ..reply })
     }

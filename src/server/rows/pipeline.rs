@@ -317,10 +317,6 @@ async fn answer(
         let (mut items, before) = (Items::default(), requests.len());
         let first = requests.first();
         let is_write = is_write(first.and_then(|request| request.op.as_ref()));
-        // A request without a route asks a node to find the leader. This node can do that as well as another.
-        let needs_that_node =
-            |request: &op::Request| request.route.is_some() || matches!(request.op, Some(Op::OpenSession(_)));
-        let pass_to = pass_to.filter(|_| first.is_some_and(needs_that_node));
         // A node that stops sends clients that know the map to other nodes. A client that needs it to reach them stays.
         let is_routed = pass_to.is_none() && first.is_some_and(|request| request.route.is_some());
         let replies = match process.admit(first.and_then(|request| request.op.as_ref()), is_routed) {
