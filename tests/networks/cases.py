@@ -203,7 +203,6 @@ def fail_over(cluster: Cluster, victim: int) -> None:
     cluster.start(victim)
 
 
-# The longest cases come first.
 def far_node_joins(cluster: Cluster) -> None:
     """Only a quorum must be near. The call back to this node takes more than two seconds."""
     site = cluster.client_site
@@ -212,8 +211,8 @@ def far_node_joins(cluster: Cluster) -> None:
     eventually("a further node", lambda: len(cluster.json(1, "node list")) > cluster.setup.nodes)
 
 
+# The longest cases come first.
 CASES: dict[str, tuple[Callable[[Cluster], None], Setup]] = {
-    "far-node-joins": (far_node_joins, Setup(tls=True)),
     "all-disks-hung": (all_disks_hung, Setup(settings=("raft.heartbeat_ms=50",))),
     "hung-disk": (hung_disk, Setup()),
     "long-link": (long_link, Setup()),
@@ -239,4 +238,5 @@ CASES: dict[str, tuple[Callable[[Cluster], None], Setup]] = {
         lambda cluster: snapshot(cluster, Shape(rtt_ms=30)),
         Setup(settings=SHORT_LOG, older=(2, 3), drained=1),
     ),
+    "far-node-joins": (far_node_joins, Setup(tls=True)),
 }
