@@ -7,10 +7,14 @@ import signal
 import socket
 import subprocess
 import time
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from urllib.request import ProxyHandler, build_opener
 
+import grpc
+
+from runner.api import channel_to, kv, kv_services, types
 from runner.proxy import Proxy
+from runner.tap import Traffic
 
 #: Longer than anything takes, also on a busy machine. In seconds.
 PATIENCE = 90
@@ -29,6 +33,24 @@ def eventually(holds, what):
     while not holds():
         assert time.monotonic() < end, f"waited in vain until {what}"
         time.sleep(0.05)
+
+
+def in_one_of_three_tries(check):
+    """For a check that a stall of the machine can fail, because clients rightly take a stall for a fault.
+
+    Use it only if a wrong client fails the check each time. `check` gets the number of the try.
+    """
+    for number in range(2):
+        try:
+            return check(number)
+        except AssertionError as error:
+            print("a try has failed:", error)
+    return check(2)
+
+
+def fetch(url):
+    with build_opener(ProxyHandler({})).open(url, timeout=PATIENCE) as answer:
+        return answer.read().decode()
 
 
 def reserve_address(stack):
@@ -52,6 +74,8 @@ class Cluster(ExitStack):
         self.proxies = [Proxy(address) for address in self.listens if proxied]
         self.addresses = [proxy.address for proxy in self.proxies] or self.listens
         self._nodes = {}
+        self._down = set()
+        self._addresses_by_id = {}
 
     def __enter__(self):
         self.callback(lambda: [self.kill(node) for node in self._nodes] + [proxy.close() for proxy in self.proxies])
@@ -76,7 +100,7 @@ class Cluster(ExitStack):
     def wait_until_ready(self):
         def is_ready():
             try:
-                return all(build_opener(ProxyHandler({})).open(f"http://{at}/readyz", timeout=5) for at in self._http)
+                return all(fetch(f"http://{at}/readyz") is not None for at in self._http)
             except OSError:
                 return False
 
@@ -91,9 +115,11 @@ class Cluster(ExitStack):
         """Kills, stops or freezes nodes for the time of a block."""
         for node in nodes:
             self._nodes[node].send_signal(how) if how == signal.SIGSTOP else self.kill(node, how)
+        self._down.update(nodes)
         try:
             yield
         finally:
+            self._down.difference_update(nodes)
             for node in nodes:
                 self._nodes[node].send_signal(signal.SIGCONT) if how == signal.SIGSTOP else self.start(node)
             self.wait_until_ready()
@@ -110,3 +136,45 @@ class Cluster(ExitStack):
         name = f"rows-{next(self._names)}"
         self.run("keyspace", "create", name, *arguments)
         return name
+
+    def _up(self, addresses):
+        return [address for node, address in enumerate(addresses) if node not in self._down]
+
+    @contextmanager
+    def plain(self):
+        """Yields the generated stub of `Kv`, for a node that is up."""
+        with channel_to(self._up(self.listens)[0]) as channel:
+            yield kv_services.KvStub(channel)
+
+    def leader(self, keyspace, key):
+        """The index of the node that leads the partition of a key."""
+        if not self._addresses_by_id:
+            self._addresses_by_id = {
+                int(str(one["id"]).lstrip("n")): one["address"] for one in self.run("node", "list")
+            }
+        answers = []
+
+        def is_answered_by_leader():
+            with suppress(grpc.RpcError), self.plain() as stub:
+                answers.append(stub.Get(kv.GetRequest(keyspace=keyspace, key=key.encode()), timeout=PATIENCE).read)
+            return answers and answers[-1].role == types.ROLE_LEADER
+
+        eventually(is_answered_by_leader, "the partition has a leader")
+        return self.addresses.index(self._addresses_by_id[answers[-1].node])
+
+    def metric(self, name):
+        """The sum of a metric over its labels, and over the nodes that are up."""
+        lines = [line for at in self._up(self._http) for line in fetch(f"http://{at}/metrics").splitlines()]
+        return sum(float(line.split()[-1]) for line in lines if line.startswith((name + " ", name + "{")))
+
+    @contextmanager
+    def recording(self):
+        """Yields the `Traffic` of all proxies."""
+        traffic = Traffic()
+        for proxy in self.proxies:
+            proxy.traffic = traffic
+        try:
+            yield traffic
+        finally:
+            for proxy in self.proxies:
+                proxy.traffic = None

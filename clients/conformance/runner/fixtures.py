@@ -1,12 +1,13 @@
 """The options and fixtures of the suite. `clients/test.sh` installs the programs, and sets the options."""
 
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
 
 from runner.cluster import Cluster
+from runner.collector import Collector
 from runner.history import SPLITS
 from runner.program import Program, results
 
@@ -73,9 +74,32 @@ def direct(tmp_path_factory):
 
 
 @pytest.fixture(scope="session")
+def collector():
+    with closing(Collector()) as started:
+        yield started
+
+
+@pytest.fixture(scope="session")
+def single(tmp_path_factory, collector):
+    """One node behind a proxy, for tests that need many requests or bytes. It traces what clients ask it to."""
+    settings = [f"otlp.endpoint={collector.endpoint}", "otlp.share=0", "history.bytes_max=256MiB"]
+    with Cluster(tmp_path_factory.mktemp("single"), nodes=1, proxied=True, settings=settings) as started:
+        yield started
+
+
+@pytest.fixture(scope="session")
 def running(start):
     with ExitStack() as exits:
         yield start(exits)
+
+
+@pytest.fixture
+def thin(running):
+    """The programs of Go, TypeScript and Java, whose clients leave routing to the nodes."""
+    chosen = [one for one in running if not one.has_router]
+    if not chosen:
+        pytest.skip("only for Go, TypeScript and Java")
+    return chosen
 
 
 def connect(programs, addresses, keyspace="default", **fields):

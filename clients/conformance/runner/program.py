@@ -9,6 +9,9 @@ from pathlib import Path
 
 from runner.cluster import PATIENCE
 
+#: A TTL or a timeout that does not end during a test.
+HOUR_MS = 3_600_000
+
 
 class Failure(Exception):
     """The error of a client."""
@@ -16,6 +19,7 @@ class Failure(Exception):
     def __init__(self, language, answer):
         super().__init__(f"{language}: {answer}")
         self.kind, self.outcome, self.waits = answer["kind"], answer["outcome"], answer["waits"]
+        self.message = answer["message"]
 
 
 class Program:
@@ -27,6 +31,7 @@ class Program:
         self.keyspace = "default"
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         self._ids, self._waiting, self._writing = itertools.count(1), {}, threading.Lock()
+        self._is_killed = False
         threading.Thread(target=self._read, daemon=True).start()
 
     def send(self, op, **fields):
@@ -49,6 +54,17 @@ class Program:
         assert isinstance(error, Failure), f"{self.language}: {op} has not failed: {error}"
         return error
 
+    def error(self, op, **fields):
+        """Returns the error of a request, or None."""
+        error = self.send(op, **fields).exception(2 * PATIENCE)
+        assert error is None or isinstance(error, Failure), error
+        return error
+
+    def kill(self):
+        self._is_killed = True
+        self.process.kill()
+        self.process.wait(PATIENCE)
+
     def memory(self):
         """The most bytes that the process has had in memory."""
         status = Path(f"/proc/{self.process.pid}/status").read_text()
@@ -58,7 +74,7 @@ class Program:
         """The program closes its client, and must then end by itself."""
         self.process.stdin.close()
         try:
-            assert self.process.wait(PATIENCE) == 0, f"{self.language} has failed"
+            assert self.process.wait(PATIENCE) == 0 or self._is_killed, f"{self.language} has failed"
         finally:
             self.process.kill()
 
@@ -89,3 +105,8 @@ def put(key, value="", **fields):
 
 def step(op, key="", **fields):
     return {"op": op, "key": key, **fields}
+
+
+def interfere(*steps, always=False):
+    """Writes outside the transaction, in its first run or in each."""
+    return step("interfere", steps=steps, atomic=True, always=always)

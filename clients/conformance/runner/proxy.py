@@ -1,11 +1,22 @@
-"""A port forward to one node, which can lose the answers to clients, or lead to another node."""
+"""A port forward to one node. It can record, slow down or lose the traffic of clients, or lead to another node."""
 
 import socket
 import threading
 from contextlib import contextmanager, suppress
 
-#: The beginning of a plain gRPC connection. Connections between nodes begin otherwise.
-HTTP2 = b"PRI * HTTP/2"
+from runner.tap import PREFACE, Tap, requests_of
+from runner.wire import Wire
+
+
+def disconnect(sockets):
+    for one in list(sockets):
+        with suppress(OSError):
+            one.shutdown(socket.SHUT_RDWR)
+
+
+def pieces_of(source):
+    while piece := source.recv(1 << 16):
+        yield piece
 
 
 class Proxy:
@@ -15,6 +26,9 @@ class Proxy:
         self._clients, self._deaf = set(), set()
         self._refuses_clients = False
         self._connections = set()
+        self._wires = (None, None)
+        #: The `Traffic` that records what plain clients do.
+        self.traffic = None
         self.address = f"{host}:{self._listener.getsockname()[1]}"
         threading.Thread(target=self._accept, daemon=True).start()
 
@@ -23,9 +37,10 @@ class Proxy:
         self._deaf = set(self._clients)
 
     def disconnect_deaf(self):
-        for near in self._deaf:
-            with suppress(OSError):
-                near.shutdown(socket.SHUT_RDWR)
+        disconnect(self._deaf)
+
+    def disconnect_clients(self):
+        disconnect(self._clients)
 
     @contextmanager
     def refusing_clients(self):
@@ -34,6 +49,16 @@ class Proxy:
             yield
         finally:
             self._refuses_clients = False
+
+    @contextmanager
+    def slowed(self, **limits):
+        """Clients that connect in this block get a `Wire` to the node and one back. Yields these."""
+        self._wires = (Wire(**limits), Wire(**limits))
+        try:
+            yield self._wires
+        finally:
+            self._wires = (None, None)
+            self.disconnect_clients()
 
     @contextmanager
     def leading_to(self, target):
@@ -47,13 +72,10 @@ class Proxy:
 
     def _switch(self, target):
         self._target = target
-        for near in list(self._connections):
-            with suppress(OSError):
-                near.shutdown(socket.SHUT_RDWR)
+        disconnect(self._connections)
 
     def close(self):
-        with suppress(OSError):
-            self._listener.shutdown(socket.SHUT_RDWR)
+        disconnect([self._listener])
         self._listener.close()
 
     def _accept(self):
@@ -67,22 +89,49 @@ class Proxy:
         with suppress(OSError), near, socket.create_connection((host, int(port))) as far:
             for side in near, far:
                 side.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            if near.recv(len(HTTP2), socket.MSG_PEEK) == HTTP2:
-                if self._refuses_clients:
-                    return
-                self._clients.add(near)
-            answers = threading.Thread(target=self._copy, args=[far, near], daemon=True)
-            answers.start()
-            self._copy(near, far)
-            answers.join()
+            if near.recv(len(PREFACE), socket.MSG_PEEK) == PREFACE:
+                self._serve_client(near, far)
+            else:
+                self._join(near, far, pieces_of(near), pieces_of(far), (None, None))
         self._clients.discard(near)
         self._connections.discard(near)
 
-    def _copy(self, source, sink):
+    def _serve_client(self, near, far):
+        if traffic := self.traffic:
+            traffic.connections.append(self.address)
+        if not self._refuses_clients:
+            self._clients.add(near)
+            self._join(near, far, self._tapped_requests(near), self._counted_answers(far), self._wires)
+
+    def _tapped_requests(self, near):
+        tap = Tap()
+        for piece in pieces_of(near):
+            for method, message in tap.messages(piece):
+                if traffic := self.traffic:
+                    traffic.requests.extend(requests_of(self.address, method, message))
+            yield piece
+
+    def _counted_answers(self, far):
+        for piece in pieces_of(far):
+            if traffic := self.traffic:
+                traffic.answered.append(len(piece))
+            yield piece
+
+    def _join(self, near, far, requests, answers, wires):
+        answering = threading.Thread(target=self._copy, args=[answers, far, near, wires[1]], daemon=True)
+        answering.start()
+        self._copy(requests, near, far, wires[0])
+        answering.join()
+
+    def _copy(self, pieces, source, sink, wire):
+        def deliver(piece):
+            if sink not in self._deaf:
+                sink.sendall(piece)
+
         with suppress(OSError):
-            while data := source.recv(1 << 16):
-                if sink not in self._deaf:
-                    sink.sendall(data)
-        for side in source, sink:
-            with suppress(OSError):
-                side.shutdown(socket.SHUT_RDWR)
+            if wire:
+                wire.carry(pieces, deliver)
+            else:
+                for piece in pieces:
+                    deliver(piece)
+        disconnect([source, sink])

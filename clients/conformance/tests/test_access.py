@@ -1,13 +1,15 @@
-"""TLS, tokens, quotas and port forwards."""
+"""TLS, tokens, permissions and quotas."""
 
 import subprocess
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
 from runner.cluster import Cluster, eventually, meridian
 from runner.fixtures import connect, each
-from runner.program import Failure
-from runner.proxy import Proxy
+from runner.program import HOUR_MS, Failure, interfere, put, result, results, step
 
 
 @pytest.fixture(scope="module")
@@ -17,10 +19,6 @@ def encrypted(tmp_path_factory):
         meridian("cert", "new", folder / name, "localhost")
     with Cluster(folder, tls=folder / "certs/node") as cluster:
         yield cluster
-
-
-def failure(program, op, **fields):
-    return program.send(op, **fields).exception(60)
 
 
 def add_user(cluster, name):
@@ -38,7 +36,7 @@ def test_a_token_encrypts_connections_until_it_is_revoked(encrypted, start, stac
     encrypted.run("user", "revoke", "shop")
 
     def test(program):
-        eventually(lambda: failure(program, "get", key="own"), "the token is refused")
+        eventually(lambda: program.error("get", key="own"), "the token is refused")
         assert program.fails("get", key="own").kind == "UNAUTHENTICATED"
 
     each(programs, test)
@@ -58,15 +56,85 @@ def test_only_the_right_ca_is_trusted(encrypted, running):
         assert all(isinstance(error.exception(60), Failure) for error in errors), wrong
 
 
-def test_a_port_forward_to_one_node_is_enough(cluster, running, stack):
-    """No client can connect to the addresses that the nodes advertise."""
-    forward, keyspace = Proxy(cluster.listens[0]), cluster.keyspace("--layout", "hashed", "--partitions", "6")
-    stack.callback(forward.close)
-    for proxy in cluster.proxies:
-        stack.enter_context(proxy.refusing_clients())
-    for program in connect(running, [forward.address], keyspace):
-        assert all(program("put", key=f"{program.language}{n}", value="")["applied"] for n in range(12))
-        assert program("count", prefix=program.language) == 12
+def test_a_ca_can_come_from_memory(encrypted, running):
+    """The token names another CA, so only the text can make the client trust the nodes."""
+    token = Path(add_user(encrypted, "embedded"))
+    token.write_text(token.read_text().rsplit(".", 1)[0] + "." + "0" * 64)
+    right, wrong = ((encrypted.folder / name / "node/ca.crt").read_text() for name in ("certs", "other"))
+    programs = connect(running, encrypted.addresses, tokenFile=str(token), caPem=right)
+    each(programs, lambda one: one("put", key="own", value=""))
+    fields = {"addresses": encrypted.addresses, "tokenFile": add_user(encrypted, "misled"), "timeoutMs": 1000}
+    each(running, lambda one: one.fails("connect", caPem=wrong, **fields))
+
+
+def change_token(cluster, user):
+    """The steps of docs/operate/security.md."""
+    file = cluster.folder / user
+    old = file.read_text().split(".")[1]
+    cluster.run("user", "token", user, "--save", file, "--overwrite")
+    cluster.run("user", "revoke", user, "--token", old)
+
+
+def test_a_change_of_the_token_ends_nothing(encrypted, running, start, stack):
+    """Half of the clients read the file themselves, and half have a callback."""
+    ttl = 15
+    file = add_user(encrypted, "changing")
+    programs = connect(running, encrypted.addresses, tokenFile=file)
+    programs = programs + connect(start(stack), encrypted.addresses, tokenFile=file, tokenCallback=True)
+    own = {program: f"own/changing/{number}/" for number, program in enumerate(programs)}
+
+    # The clients make no other call, so the renewal of the lease is the first to be refused.
+    results(one.send("lease", name="brief", ttlMs=ttl * 1000) for one in programs)
+    change_token(encrypted, "changing")
+    time.sleep(ttl + 1)
+    for program in programs:
+        assert program("leaseValid", name="brief"), program.language
+        assert program("put", key=own[program] + "leased", value="", lease="brief")["applied"]
+        program("revoke", name="brief")
+        program("watch", name="w", prefix=own[program] + "watched")
+        program("mirror", name="m", prefix=own[program] + "watched")
+        program("lock", name="l", key=own[program] + "lock", ttlMs=HOUR_MS)
+
+    def test(program):
+        event = program.send("next", name="w")
+        number = 0
+        is_over = False
+        while not is_over:
+            is_over = change.done()
+            number += 1
+            assert program("increment", key=own[program] + "count", delta="1")["number"] == str(number)
+        row = [own[program] + "watched", ""]
+        program("transaction", steps=[step("require", name="l"), put(*row)])
+        assert result(event)["events"] == [row]
+        assert program("mirrored", name="m", at=program("get", key=row[0])["version"]) == [row]
+        assert program("held", name="l")["held"]
+        program("unlock", name="l")
+
+    with ThreadPoolExecutor(1) as thread:
+        change = thread.submit(change_token, encrypted, "changing")
+        each(programs, test)
+        change.result()
+
+
+@pytest.mark.parametrize("grant", ["default", "default/own"])
+def test_a_long_transaction_is_right_with_or_without_the_permission_for_a_snapshot(grant, encrypted, running):
+    """Each absent row is read after a write, so the client checks so often that it asks for a snapshot."""
+    user = f"reader-{len(grant)}"
+    encrypted.run("user", "add", user, "--write", grant, "--save", encrypted.folder / user)
+
+    def test(program):
+        own = f"own/{user}/{program.language}/"
+        program("batch", steps=[put(own + "a", "old"), put(own + "x", "old")], atomic=True)
+        steps = [step("get", own + "a")]
+        for number in range(60):
+            steps += [interfere(put(own + "other")), step("get", f"{own}{number}")]
+        steps += [interfere(put(own + "a", "new"), put(own + "x", "new")), step("get", own + "x"), put(own + "done")]
+        runs = program("transaction", steps=steps)
+        values = [[value for value in seen if value] for seen in runs]
+        assert all(len(set(seen)) == 1 for seen in values) and values[-1] == ["new", "new"], values
+        assert program("get", key=own + "done")["value"] == ""
+
+    each(connect(running, encrypted.addresses, tokenFile=str(encrypted.folder / user)), test)
 
 
 def test_a_rate_limit_says_how_long_to_wait(cluster, programs):

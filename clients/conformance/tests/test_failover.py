@@ -1,15 +1,18 @@
 """Nodes are killed, frozen and restarted. All languages run at the same time."""
 
 import signal
+import time
 
 import pytest
 
 from runner.cluster import PATIENCE, eventually
 from runner.fixtures import connect, each
 from runner.history import SPLITS, Load
-from runner.program import results
+from runner.program import HOUR_MS, result, results
 
 FAULTS = {"killed": signal.SIGKILL, "frozen": signal.SIGSTOP, "restarted": signal.SIGTERM}
+#: The kinds of errors with which clients report a cluster that does not answer.
+OUTAGES = ("UNREACHABLE", "DEADLINE_EXCEEDED")
 
 
 @pytest.mark.parametrize("fault", ["killed", "frozen", pytest.param("restarted", marks=pytest.mark.long)])
@@ -29,6 +32,83 @@ def test_no_call_fails_and_the_histories_are_right(fault, direct, running, pytes
         load.progress()
     print("longest calls:", {language: round(seconds, 1) for language, seconds in load.longest.items()})
     assert max(load.longest.values()) <= (pytestconfig.getoption("pause_max") or PATIENCE)
+
+
+@pytest.mark.parametrize("limit_ms", [300, 1000, 10_000])
+def test_calls_with_any_limit_leave_a_frozen_node(limit_ms, direct, running, pytestconfig):
+    """The node is the only one that the clients were told, and leads the partition."""
+    keyspace = direct.keyspace()
+    node = direct.leader(keyspace, "a")
+    programs = connect(running, [direct.addresses[node]], keyspace)
+    results(one.send("put", key=one.language, value="0") for one in programs)
+
+    def test(program):
+        successes = [frozen_at]
+        outcomes = []
+
+        def has_recovered():
+            error = program.error("increment", key=program.language, delta="1", timeoutMs=limit_ms)
+            outcomes.append(error.outcome if error else "applied")
+            if not error:
+                successes.append(time.monotonic())
+            return len(successes) > 2
+
+        eventually(has_recovered, f"calls of {program.language} succeed again")
+        return successes[1] - frozen_at, outcomes
+
+    with direct.down(node, how=signal.SIGSTOP):
+        frozen_at = time.monotonic()
+        ends = dict(zip(programs, each(programs, test), strict=True))
+    pauses = {program.language: round(pause, 1) for program, (pause, _) in ends.items()}
+    print(f"pauses with a limit of {limit_ms} ms:", pauses)
+    # A client that relies on the ping of an idle connection needs half a minute.
+    assert max(pauses.values()) <= (pytestconfig.getoption("pause_max") or 20)
+    for program, (_, outcomes) in ends.items():
+        unexplained = int(program("get", key=program.language)["value"]) - outcomes.count("applied")
+        assert 0 <= unexplained <= outcomes.count("unknown"), program.language
+
+
+def test_a_silent_cluster_is_reported_and_everything_continues_afterwards(direct, running):
+    """The nodes are frozen, so no connection ends. Watches and mirrors report an outage after 30 seconds."""
+    programs = connect(running, direct.addresses, direct.keyspace())
+    # The lease of a lock is the caller's in Rust and Python, and its end also ends the wait.
+    waiters = [one for one in programs if not one.has_router]
+    for program in programs:
+        program("watch", name="w", prefix="seen")
+        program("mirror", name="m", prefix="seen")
+        assert program("mirrorState", name="m")["error"] is None
+        program("lease", name="brief", ttlMs=10_000)
+        program("put", key=f"lock/{program.language}", value="", ttlMs=HOUR_MS)
+    locks = [one.send("lock", name="l", key=f"lock/{one.language}", ttlMs=10_000, timeoutMs=HOUR_MS) for one in waiters]
+    eventually(lambda: direct.metric("meridian_lock_waiters") >= len(waiters), "all wait for their locks")
+
+    def notice(program):
+        assert program.fails("next", name="w", timeoutMs=HOUR_MS).kind in OUTAGES
+        eventually(lambda: program("mirrorState", name="m")["error"] in OUTAGES, "the mirror reports the outage")
+        silent_ms = (time.monotonic() - frozen_at) * 1000
+        # The mirror may have handled its last reply late.
+        assert program("mirrorState", name="m")["ageMs"] >= silent_ms / 2 >= 5000
+        assert not program("leaseValid", name="brief")
+
+    with direct.down(0, 1, 2, how=signal.SIGSTOP):
+        frozen_at = time.monotonic()
+        each(programs, notice)
+    thawed_at = time.monotonic()
+    direct.run("kv", "put", "seen", "1", "--keyspace", programs[0].keyspace)
+
+    def go_on(program):
+        def is_fresh():
+            state = program("mirrorState", name="m")
+            return state["error"] is None and state["ageMs"] <= (time.monotonic() - thawed_at) * 1000
+
+        assert program("next", name="w")["events"] == [["seen", "1"]]
+        eventually(lambda: is_fresh() and program("mirrored", name="m") == [["seen", "1"]], "the mirror is fresh")
+        program("delete", key=f"lock/{program.language}")
+
+    each(programs, go_on)
+    for program, lock in zip(waiters, locks, strict=True):
+        result(lock)
+        program("unlock", name="l")
 
 
 @pytest.mark.parametrize("fault", ["killed", "frozen"])

@@ -1,14 +1,30 @@
 """A write is applied once, however often it is sent."""
 
 import signal
+from contextlib import contextmanager
 
-import grpc
 import pytest
 
+from runner.api import kv
 from runner.cluster import PATIENCE, eventually
 from runner.fixtures import connect, each
 from runner.history import SPLITS
 from runner.program import put, result, results, step
+from runner.routes import ROUTED, wait_until_direct
+
+
+@contextmanager
+def losing_answers(cluster, programs):
+    """The connections of the clients get no answers, and end with the block."""
+    # A connection to a leader that is made later would get its answers.
+    wait_until_direct(cluster, programs, ROUTED, lambda key: [step("get", key)])
+    for proxy in cluster.proxies:
+        proxy.lose_answers()
+    try:
+        yield
+    finally:
+        for proxy in cluster.proxies:
+            proxy.disconnect_deaf()
 
 
 def lose_the_answer_to_each_kind_of_write(cluster, programs):
@@ -35,18 +51,12 @@ def lose_the_answer_to_each_kind_of_write(cluster, programs):
         ]
 
     for program in programs:
-        # Afterwards the client has its session, and connections to all leaders.
         program("batch", steps=[put(key + program.language) for key in ("c", "d", "h-", "t-")])
         program("batch", steps=[step("delete", key + program.language) for key in ("h-", "t-")])
-    for proxy in cluster.proxies:
-        proxy.lose_answers()
     expected = {key + one.language: "1" for one in programs for key in "abenfxg"}
-    try:
+    with losing_answers(cluster, programs):
         sent = [(one, write, one.send(**write), test) for one in programs for write, test in writes(one.language)]
         eventually(lambda: rows().keys() == expected.keys(), "all writes are applied")
-    finally:
-        for proxy in cluster.proxies:
-            proxy.disconnect_deaf()
     wrong = {one.language: [] for one in programs}
     for program, write, future, test in sent:
         if not test(result(future)):
@@ -65,24 +75,54 @@ def test_the_suite_finds_a_retry_without_its_session(cluster, start, stack):
     assert all((wrong := lose_the_answer_to_each_kind_of_write(cluster, planted)).values()), wrong
 
 
+def test_large_previous_rows_do_not_displace_the_answers_to_other_writes(cluster, programs):
+    """A partition remembers 2 MiB of answers for each session. The previous rows of each client have 3 MiB."""
+    count = 24
+    keyspace = programs[0].keyspace
+
+    def swaps(program):
+        return [put(f"a/{program.language}/{n}", returnPrevious=True) for n in range(count)]
+
+    def wait_until_all_are(prefix, value):
+        def values():
+            with cluster.plain() as stub:
+                request = kv.ScanRequest(keyspace=keyspace, prefix=prefix)
+                return [row.value for page in stub.ScanStream(request, timeout=PATIENCE) for row in page.rows]
+
+        eventually(lambda: set(values()) == {value}, "all writes are applied")
+
+    for program in programs:
+        results(program.send(**swap | {"value": "x", "repeat": 128 << 10}) for swap in swaps(program))
+        program("put", key="b" + program.language, value="0")
+    with losing_answers(cluster, programs):
+        increments = [
+            [one.send("increment", key="b" + one.language, delta="1") for _ in range(count)] for one in programs
+        ]
+        swapped = [one.send(**swap) for one in programs for swap in swaps(one)]
+        wait_until_all_are(b"b", b"%d" % count)
+        wait_until_all_are(b"a", b"")
+    for answers in increments:
+        assert sorted(int(one["number"]) for one in results(answers)) == list(range(1, count + 1))
+    errors = {(error.kind, error.outcome) for swap in swapped if (error := swap.exception(PATIENCE))}
+    assert errors <= {("SESSION_EXPIRED", "unknown")}
+
+
 def test_a_client_opens_a_new_session_when_a_partition_has_forgotten_its_old_one(cluster, programs):
     def increment(program):
         return program("increment", key="n" + program.language, delta="1")["number"]
 
     each(programs, increment)
-    messages, services = grpc.protos_and_services("meridian/v1/kv.proto")
-    with grpc.insecure_channel(cluster.listens[0], [("grpc.enable_http_proxy", 0)]) as channel:
-        kv = services.KvStub(channel)
-        opened = kv.OpenSession(messages.OpenSessionRequest(), timeout=PATIENCE)
+    with cluster.plain() as stub:
+        opened = stub.OpenSession(kv.OpenSessionRequest(), timeout=PATIENCE)
 
         def errors(numbers, op, **fields):
             """Makes a write in a session of its own for each number."""
-            message = messages.PipelineRequest()
+            message = kv.PipelineRequest()
             for number in numbers:
                 session = {"client_id": number.to_bytes(16, "big"), "opened": opened.opened, "sequence": 1}
                 request = {"keyspace": programs[0].keyspace, "session": session, **fields}
                 message.requests.add(id=number, deadline_ms=PATIENCE * 1000, **{op: request})
-            answers = kv.Pipeline(iter([message]), timeout=2 * PATIENCE)
+            answers = stub.Pipeline(iter([message]), timeout=2 * PATIENCE)
             return {(r.error.reason, r.error.metadata.get("this_attempt")) for one in answers for r in one.replies}
 
         # A partition remembers 16,384 sessions. The last writes find that their own ones are too old by then.

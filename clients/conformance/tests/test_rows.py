@@ -1,8 +1,12 @@
 """Rows, conditions, batches, ranges, read levels and errors."""
 
+import itertools
+import json
+import time
+
 from runner.cluster import eventually
 from runner.fixtures import each
-from runner.program import put, results, step
+from runner.program import HOUR_MS, put, results, step
 
 
 def test_keys_and_values_are_any_bytes(program):
@@ -102,3 +106,36 @@ def test_rows_expire_with_their_ttl_or_lease(programs):
         assert (error.kind, error.outcome) == ("LEASE_ENDED", "not applied")
 
     each(programs, test)
+
+
+def test_the_first_increment_starts_the_ttl(programs):
+    def test(program):
+        def increment(key, **ttl):
+            number = program("increment", key=program.language + key, delta="1", **ttl)["number"]
+            return number, int(program("expires", key=program.language + key))
+
+        number, expires = increment("/a", ttlMs=HOUR_MS)
+        assert number == "1" and abs(expires - time.time() * 1000 - HOUR_MS) < HOUR_MS / 2
+        assert increment("/a", ttlMs=5 * HOUR_MS) == ("2", expires)
+        assert increment("/a") == ("3", expires)
+        assert increment("/b") == ("1", 0)
+        assert increment("/b", ttlMs=HOUR_MS)[1] >= expires
+        # A longer TTL does not keep the counter alive.
+        increment("/c", ttlMs=200)
+        eventually(lambda: increment("/c", ttlMs=HOUR_MS)[0] == "1", "the counter has begun again")
+
+    each(programs, test)
+
+
+def test_json_values_pass_between_languages(programs):
+    values = [{"name": 'Zoë "☃" 😀', "tags": ["a", None, True], "price": 1.5, "more": {}}, [1, -2], "text", 0, False]
+    for program, (number, value) in itertools.product(programs, enumerate(values)):
+        program("putJson", key=f"{program.language}{number}", json=value)
+    for reader, writer in itertools.product(programs, programs):
+        assert results(reader.send("getJson", key=f"{writer.language}{n}") for n in range(len(values))) == values
+    programs[0]("put", key="broken/row", value="{secret")
+    for program in programs:
+        stored = program("get", key=f"{program.language}0")["value"].encode("latin-1")
+        assert json.loads(stored.decode()) == values[0]
+        assert program("getJson", key="none") is None
+        assert "broken/row" in program.fails("getJson", key="broken/row").message

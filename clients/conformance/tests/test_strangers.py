@@ -124,6 +124,24 @@ def test_a_stranger_of_an_older_release_gets_no_request(tmp_path, start, stack):
     wait_until_back(programs, snapshots)
 
 
+def test_a_stranger_at_the_address_of_a_leader_gets_no_request(single, running, stack):
+    """A stranger of release 0.4 would not refuse it. The clients reach their own node through a tunnel."""
+    keyspace = single.keyspace()
+    tunnel = stack.enter_context(closing(Proxy(single.listens[0])))
+    # Earlier clients must not be the ones that ask.
+    connect(running, [tunnel.address], keyspace)
+
+    def write(program):
+        return all(program("put", key="a", value="")["applied"] for _ in range(10))
+
+    for program in running:
+        with closing(OldNode("0" * 32)) as stranger, taken_over(single, stranger.address):
+            connect([program], [tunnel.address], keyspace)
+            eventually(lambda: write(program) and stranger.was_asked, "the client has met the stranger")  # noqa: B023
+            assert write(program)
+        assert not stranger.requests, program.language
+
+
 def test_an_older_node_tells_its_cluster(packaged, running):
     with closing(OldNode("0" * 32)) as node:
         (program,) = connect([one for one in running if one.language == packaged], [node.address])

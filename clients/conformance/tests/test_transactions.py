@@ -1,11 +1,17 @@
 """Transactions over three partitions."""
 
-from runner.program import put, results, step
+import itertools
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, nullcontext
 
+import pytest
 
-def interfere(*steps):
-    """Writes outside the transaction, in its first run."""
-    return step("interfere", steps=steps, atomic=True)
+from runner.api import kv
+from runner.cluster import PATIENCE, eventually, in_one_of_three_tries
+from runner.fixtures import connect, each
+from runner.history import SPLITS
+from runner.program import interfere, put, results, step
 
 
 def test_a_transaction_reads_its_own_writes(program):
@@ -36,3 +42,102 @@ def test_all_languages_append_to_the_same_rows(programs):
     results(one.send("transaction", steps=steps[element]) for element, one in elements.items())
     first, second = programs[0]("getMany", keys=["a", "x"])
     assert first == second and sorted(first.split()) == sorted(elements)
+
+
+def test_rows_share_no_bytes(programs):
+    def test(program):
+        written, stored = program.language + "/written", program.language + "/stored"
+        program("put", key=stored, value="AAA")
+        steps = [put(written, "AAA"), step("spoil", written), step("spoil", stored)]
+        runs = program("transaction", steps=[*steps, step("get", written), step("get", stored)])
+        assert runs[-1] == ["AAA", "AAA"]
+        assert program("get", key=written)["value"] == "AAA"
+
+    each(programs, test)
+
+
+@contextmanager
+def writing(cluster, keyspace, keys):
+    """Writes some rows again and again, for the time of a block."""
+    is_over = threading.Event()
+
+    def write():
+        with cluster.plain() as stub:
+            for key in itertools.cycle(keys):
+                stub.Put(kv.PutRequest(keyspace=keyspace, key=key.encode()), timeout=PATIENCE)
+                if is_over.wait(0.005):
+                    return
+
+    with ThreadPoolExecutor(1) as thread:
+        writer = thread.submit(write)
+        try:
+            yield
+        finally:
+            is_over.set()
+        writer.result()
+
+
+@pytest.mark.parametrize("rows", ["written at different times", "absent beside writes"])
+def test_single_gets_cost_one_request_each(rows, single, running):
+    """A client that checks all earlier reads after each get sends 2,000 requests with 500,000 keys."""
+    size = 1000
+
+    def test(program):
+        prefix = program.language + "/"
+        keyspace = single.keyspace("--split-at", f"{prefix}3,{prefix}6")
+        numbers = range(size) if rows == "written at different times" else range(0, size, 250)
+        # In the order of the reads, so that each partition has ever newer rows.
+        for first in range(0, len(numbers), 10):
+            steps = [put(f"{prefix}{n}", str(n)) for n in numbers[first : first + 10]]
+            program("batch", keyspace=keyspace, steps=steps, atomic=True)
+
+        def check(_):
+            before = len(traffic.naming(prefix))
+            runs = program("transaction", keyspace=keyspace, steps=[step("gets", prefix=prefix, size=size)])
+            requests = traffic.naming(prefix)[before:]
+            keys = sum(request.count(prefix) for request in requests)
+            print(program.language, "has sent", len(requests), "requests with", keys, "keys")
+            assert runs == [[sum(numbers)]]
+            assert size <= len(requests) <= 1.2 * size and keys <= 10 * size, program.language
+
+        others = [f"{prefix}{first}-other" for first in "147"]
+        with writing(single, keyspace, others) if rows == "absent beside writes" else nullcontext():
+            in_one_of_three_tries(check)
+
+    with single.recording() as traffic:
+        each(connect(running, single.addresses), test)
+
+
+@pytest.mark.parametrize("read", ["get", "scan"])
+def test_a_reader_finishes_although_each_run_is_disturbed(read, single, running):
+    def test(program):
+        first, second = "a" + program.language, "x" + program.language
+        count = interfere(step("increment", first, delta="1"), step("increment", second, delta="1"), always=True)
+        program("batch", steps=[put(first, "0"), put(second, "0")], atomic=True)
+        steps = [step(read, first, prefix=first), count, step(read, second, prefix=second)]
+
+        def check(_):
+            """A client gives its snapshot little time, and does not try it again."""
+            answer = program.send("transaction", steps=steps, timeoutMs=20_000)
+            assert not answer.exception(2 * PATIENCE)
+            return answer.result()
+
+        runs = in_one_of_three_tries(check)
+        values = [[one if read == "get" else one[0][1] for one in seen] for seen in runs]
+        assert all(len(set(seen)) == 1 for seen in values) and len(values[-1]) == 2, runs
+        assert len(runs) <= 3, runs
+
+    each(connect(running, single.addresses, single.keyspace("--split-at", SPLITS)), test)
+
+
+def test_a_short_deadline_allows_a_second_run(single, running):
+    """On a busy machine, many tries may run out of time. A client that wants 125 ms for a run fails all."""
+
+    def has_run_twice(program):
+        steps = [step("get", program.language), interfere(put(program.language)), put("x" + program.language)]
+        answer = program.send("transaction", steps=steps, timeoutMs=120)
+        return not answer.exception(PATIENCE) and len(answer.result()) >= 2
+
+    for program in connect(running, single.addresses, single.keyspace()):
+        program("put", key=program.language, value="")
+        eventually(lambda: has_run_twice(program), f"{program.language} has run twice")  # noqa: B023

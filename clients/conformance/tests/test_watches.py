@@ -69,3 +69,19 @@ def test_readers_that_fall_behind_the_history_are_told(mebibytes, tmp_path, star
         mirrors,
         lambda one: eventually(lambda: one("mirrored", name="m") == [["last", ""]], "the mirror has loaded again"),
     )
+
+
+def test_a_change_may_be_larger_than_a_message(single, running):
+    """Clients accept messages of 64 MiB. The deletion is one change, which has all previous rows."""
+    programs = connect(running, single.addresses, single.keyspace())
+    keys = [f"large{n:02}" for n in range(66)]
+    for key in keys:
+        programs[0]("put", key=key, value="x", repeat=1 << 20)
+    with single.recording() as traffic:
+        each(programs, lambda one: one("watch", name="w", prefix="", ordered=True, previous=True))
+        assert programs[0]("deleteRange", prefix="large") == len(keys)
+        for batch in results(one.send("next", name="w") for one in programs):
+            assert sorted(batch["events"]) == [[key, None] for key in keys]
+    assert sum(traffic.answered) > len(programs) * len(keys) << 20, "the previous rows were sent"
+    programs[0]("put", key="last", value="")
+    assert all(one("next", name="w")["events"] == [["last", ""]] for one in programs)

@@ -1,0 +1,33 @@
+"""Clients create and list keyspaces."""
+
+from runner.cluster import in_one_of_three_tries
+from runner.fixtures import each
+
+
+def test_a_client_creates_keyspaces_and_all_list_them(cluster, programs):
+    def partitions(name):
+        return cluster.run("partition", "list", "--keyspace", name)
+
+    def test(program):
+        def create(number):
+            """A repeated attempt finds the keyspace of the first one."""
+            name = f"ordered-{program.language}-{number}"
+            assert program("createKeyspace", name=name, splitAt=["m"]) is True
+            return name
+
+        ordered = in_one_of_three_tries(create)
+        assert program("createKeyspace", name=ordered, splitAt=["m"]) is False
+        hashed = f"hashed-{program.language}"
+        program("createKeyspace", name=hashed, hashed=True, partitions=3, replicas=1)
+        for name in ordered, hashed:
+            assert program("put", keyspace=name, key="a", value="")["applied"]
+        assert program.fails("createKeyspace", name="no name!").kind == "INVALID_FIELD"
+        return ordered, hashed
+
+    made = each(programs, test)
+    known = {one["name"]: one for one in cluster.run("keyspace", "list")}
+    for ordered, hashed in made:
+        assert (known[ordered]["layout"], known[ordered]["replicas"], len(partitions(ordered))) == ("ordered", 3, 2)
+        assert (known[hashed]["layout"], known[hashed]["replicas"], len(partitions(hashed))) == ("hashed", 1, 3)
+    for program in programs:
+        assert program("keyspaces") == sorted(known)
