@@ -39,9 +39,19 @@ pub struct ReadOptions {
     /// is only advice: it keeps nobody from writing. Needs the right to write the row. Releases before 0.4 ignore it.
     #[prost(fixed64, tag = "7")]
     pub reserve_for: u64,
-    /// Ends the turn of `reserve_for` instead. For a transaction that does not write the row after all.
+    /// Ends the turn of `reserve_for` instead, for a transaction that does not write the row after all. With `lock_waiter`:
+    /// leaves the queue.
     #[prost(bool, tag = "8")]
     pub release: bool,
+    /// For `Get` of a lock's row: wait in its queue as this waiter, a random number of the caller. It is the caller's turn to
+    /// write the row if the answer has no row and `ReadInfo.is_reserved` is false. Otherwise ask again at once. The first get is
+    /// answered at once. A later one waits for the turn, at most 2 s and a fifth of its deadline. The queue is only advice: it
+    /// keeps nobody from writing. Needs the right to write the row.
+    #[prost(fixed64, tag = "9")]
+    pub lock_waiter: u64,
+    /// With `lock_waiter`: the last `ReadInfo.waits_since` other than 0. It keeps the waiter's place, also at a new leader.
+    #[prost(fixed64, tag = "10")]
+    pub waits_since: u64,
 }
 /// Which replica served a read, and how fresh the answer is.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -88,8 +98,13 @@ pub struct ReadInfo {
     pub has_locks: bool,
     /// For `Get`: whether the row is reserved for another owner. A transaction that writes it should reserve it first. After
     /// `reserve_for`, this means that the queue was too long, and the read has not had its turn.
+    /// After `lock_waiter`, it means that it is not the caller's turn.
     #[prost(bool, tag = "14")]
     pub is_reserved: bool,
+    /// For `Get` with `lock_waiter`: the place in the queue. 0: the caller is in no queue, so it should pause before it asks
+    /// again. That happens if the queue is full, and with nodes before release 0.5.
+    #[prost(fixed64, tag = "15")]
+    pub waits_since: u64,
 }
 /// What reading one partition cost, for one page of a scan.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -610,6 +625,10 @@ pub struct IncrementRequest {
     /// Makes it safe to repeat the request.
     #[prost(message, optional, tag = "5")]
     pub session: ::core::option::Option<WriteSession>,
+    /// Gives the row this time to live in milliseconds, unless it expires already. So the first increment of a counter starts
+    /// its time. Needs feature level 5. Nodes before release 0.5 ignore it: check `ListEndpointsReply.feature_level` first.
+    #[prost(uint64, tag = "6")]
+    pub ttl_ms: u64,
 }
 /// What became of a write of one row.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1030,6 +1049,10 @@ pub struct WatchRowsRequest {
     /// reply. No change comes while one of the partitions has no quorum. Needs feature level 3.
     #[prost(bool, tag = "7")]
     pub ordered: bool,
+    /// True: many changes are sent in several replies (see `WatchRowsReply.more`). False: all changes with the same version
+    /// are one message, whatever its size. Nodes before release 0.5 ignore it.
+    #[prost(bool, tag = "8")]
+    pub parts: bool,
 }
 /// Changes of the watched rows.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1049,6 +1072,10 @@ pub struct WatchRowsReply {
     /// reply as `ReadOptions.at` returns the rows to which the changes apply. Nodes before release 0.4 leave it out.
     #[prost(fixed64, tag = "4")]
     pub resolved: u64,
+    /// With `WatchRowsRequest.parts`: the next reply continues this one, which has no token. Append its changes to these. If the
+    /// stream ends before the last part, discard them.
+    #[prost(bool, tag = "5")]
+    pub more: bool,
 }
 /// A change of one row.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1203,6 +1230,19 @@ pub struct LeaseReply {
     /// 0: the lease has ended. It cannot be renewed any more, and its rows are removed.
     #[prost(uint64, tag = "2")]
     pub ttl_ms: u64,
+}
+/// The trace to which a request of a pipeline belongs. Other calls send the same headers of W3C Trace Context as metadata.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RequestTrace {
+    /// `Request.id` of a request in the same message.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// The header `traceparent`.
+    #[prost(string, tag = "2")]
+    pub traceparent: ::prost::alloc::string::String,
+    /// The header `tracestate`.
+    #[prost(string, tag = "3")]
+    pub tracestate: ::prost::alloc::string::String,
 }
 /// One request of a pipeline.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1827,6 +1867,10 @@ pub mod kv_client {
         }
         /// Carries many requests and their answers over one stream. Answers are sent as soon as they are ready, so their order
         /// can differ from that of the requests. `Reply.id` tells which request an answer belongs to.
+        ///
+        /// With the metadata `meridian-heartbeats: 1`, the node sends a message without answers about every 250 ms while it receives
+        /// or executes requests and has no answer to send. So a client can tell a slow node or link from a frozen one. Nodes before
+        /// release 0.5 send none.
         pub async fn pipeline(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = crate::batch::Requests>,
@@ -2024,6 +2068,42 @@ pub struct ListEndpointsReply {
     /// another cluster then refuses the call with CLUSTER_MISMATCH.
     #[prost(string, tag = "4")]
     pub cluster_id: ::prost::alloc::string::String,
+    /// The feature level of the cluster; 0 up to release 0.4.
+    #[prost(uint32, tag = "5")]
+    pub feature_level: u32,
+}
+/// Asks which nodes lead a keyspace.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListLeadersRequest {
+    /// Name of the keyspace. Empty: `default`.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+}
+/// Which nodes lead a keyspace. Ask again if `ReadInfo.node` or `WriteInfo.node` names another node.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListLeadersReply {
+    /// False: the position of a row is its key. True: it is the first 8 bytes of the SHA-256 hash of its key.
+    #[prost(bool, tag = "1")]
+    pub hashed: bool,
+    /// The ranges, in ascending order. The first one has an empty `start`, and each ends where the next one begins.
+    #[prost(message, repeated, tag = "2")]
+    pub ranges: ::prost::alloc::vec::Vec<LeaderRange>,
+    /// The address of each node that `ranges` names, as host:port.
+    #[prost(btree_map = "uint64, string", tag = "3")]
+    pub addresses: ::prost::alloc::collections::BTreeMap<
+        u64,
+        ::prost::alloc::string::String,
+    >,
+}
+/// Neighbouring partitions with the same leader.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaderRange {
+    /// The first position in the range.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub start: ::prost::bytes::Bytes,
+    /// Id of the leader's node. 0: no leader is known, or the answering node has no contact with it.
+    #[prost(uint64, tag = "2")]
+    pub node: u64,
 }
 /// Asks for the map and its changes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2377,6 +2457,32 @@ pub mod topology_client {
                 .insert(GrpcMethod::new("meridian.v1.Topology", "ListEndpoints"));
             self.inner.unary(req, path, codec).await
         }
+        /// Says which node leads which keys of a keyspace. A request that goes to that node needs no forwarding. The answer is
+        /// only a hint: every node still answers every request. Nodes before release 0.5 answer UNIMPLEMENTED.
+        pub async fn list_leaders(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListLeadersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListLeadersReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/meridian.v1.Topology/ListLeaders",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("meridian.v1.Topology", "ListLeaders"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -2425,6 +2531,15 @@ pub mod topology_server {
             request: tonic::Request<super::ListEndpointsRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ListEndpointsReply>,
+            tonic::Status,
+        >;
+        /// Says which node leads which keys of a keyspace. A request that goes to that node needs no forwarding. The answer is
+        /// only a hint: every node still answers every request. Nodes before release 0.5 answer UNIMPLEMENTED.
+        async fn list_leaders(
+            &self,
+            request: tonic::Request<super::ListLeadersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListLeadersReply>,
             tonic::Status,
         >;
     }
@@ -2669,6 +2784,51 @@ pub mod topology_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListEndpointsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/meridian.v1.Topology/ListLeaders" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListLeadersSvc<T: Topology>(pub Arc<T>);
+                    impl<
+                        T: Topology,
+                    > tonic::server::UnaryService<super::ListLeadersRequest>
+                    for ListLeadersSvc<T> {
+                        type Response = super::ListLeadersReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListLeadersRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Topology>::list_leaders(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListLeadersSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -135,10 +135,7 @@ impl Op {
     /// Whether the first release cannot read the operation.
     #[must_use]
     pub fn is_new(&self) -> bool {
-        let is_new = |item: &Item| {
-            matches!(item.action, Action::PutFor { .. } | Action::Touch { .. })
-                || matches!(item.condition, Condition::Ends(_))
-        };
+        let is_new = |item: &Item| item.action.lifetime().is_some() || matches!(item.condition, Condition::Ends(_));
         match self {
             Self::Single(item) => is_new(item),
             Self::Batch(items) => items.iter().any(is_new),
@@ -161,8 +158,7 @@ impl Op {
     /// Whether the operation gives a row a time to live.
     #[must_use]
     pub fn has_lifetime(&self) -> bool {
-        let has_lifetime = |item: &Item| matches!(item.action, Action::PutFor { .. } | Action::Touch { .. });
-        self.items().iter().any(has_lifetime)
+        self.items().iter().any(|item| item.action.lifetime().is_some())
     }
 
     /// Whether the operation can add rows or make them longer. Otherwise it only deletes rows, or renews leases.

@@ -73,6 +73,13 @@ pub enum Action {
         /// The number to add.
         delta: i64,
     },
+    /// As `Increment`. A row that does not expire yet gets the lifetime. Needs feature level 5.
+    IncrementFor {
+        /// The number to add.
+        delta: i64,
+        /// How long the row stays.
+        lifetime: Lifetime,
+    },
 }
 
 const WITH_SESSION: u8 = 1;
@@ -130,6 +137,17 @@ pub(super) fn decode_items(reader: &mut Reader<'_>, buffer: &Bytes) -> Result<Ve
     Ok(items)
 }
 
+impl Action {
+    pub(super) const fn lifetime(&self) -> Option<Lifetime> {
+        match self {
+            Self::PutFor { lifetime, .. } | Self::Touch { lifetime } | Self::IncrementFor { lifetime, .. } => {
+                Some(*lifetime)
+            }
+            Self::Put { .. } | Self::Delete { .. } | Self::Increment { .. } => None,
+        }
+    }
+}
+
 impl Item {
     pub(super) fn bytes_max(&self) -> usize {
         let action =
@@ -142,12 +160,9 @@ impl Item {
             Action::Put { .. } | Action::PutFor { .. } => (ACTION_PUT, false),
             Action::Touch { .. } => (ACTION_TOUCH, false),
             Action::Delete { must_exist } => (ACTION_DELETE, must_exist),
-            Action::Increment { .. } => (ACTION_INCREMENT, false),
+            Action::Increment { .. } | Action::IncrementFor { .. } => (ACTION_INCREMENT, false),
         };
-        let lifetime = match self.action {
-            Action::PutFor { lifetime, .. } | Action::Touch { lifetime } => Some(lifetime),
-            Action::Put { .. } | Action::Delete { .. } | Action::Increment { .. } => None,
-        };
+        let lifetime = self.action.lifetime();
         let flag = |set: bool, bit: u8| if set { bit } else { 0 };
         let flags = flag(self.return_previous, RETURN_PREVIOUS)
             | flag(must_exist, MUST_EXIST)
@@ -158,7 +173,7 @@ impl Item {
         match &self.action {
             Action::Put { value } | Action::PutFor { value, .. } => put_bytes(out, value),
             Action::Delete { .. } | Action::Touch { .. } => {}
-            Action::Increment { delta } => put_u64(out, delta.cast_unsigned()),
+            Action::Increment { delta } | Action::IncrementFor { delta, .. } => put_u64(out, delta.cast_unsigned()),
         }
         if let Some(Lifetime { ms, lease }) = lifetime {
             put_varint(out, ms);
@@ -170,7 +185,7 @@ impl Item {
         let [action, condition, flags] = reader.array()?;
         let flags_known = match action {
             ACTION_DELETE => RETURN_PREVIOUS | MUST_EXIST,
-            ACTION_PUT | ACTION_TOUCH => RETURN_PREVIOUS | WITH_LIFETIME,
+            ACTION_PUT | ACTION_TOUCH | ACTION_INCREMENT => RETURN_PREVIOUS | WITH_LIFETIME,
             _ => RETURN_PREVIOUS,
         };
         if flags & !flags_known != 0 {
@@ -188,6 +203,9 @@ impl Item {
             ACTION_PUT => Action::Put { value: buffer.slice_ref(reader.bytes()?) },
             ACTION_TOUCH if flags & WITH_LIFETIME != 0 => Action::Touch { lifetime: lifetime(reader)? },
             ACTION_DELETE => Action::Delete { must_exist: flags & MUST_EXIST != 0 },
+            ACTION_INCREMENT if flags & WITH_LIFETIME != 0 => {
+                Action::IncrementFor { delta: reader.u64()?.cast_signed(), lifetime: lifetime(reader)? }
+            }
             ACTION_INCREMENT => Action::Increment { delta: reader.u64()?.cast_signed() },
             _ => return reader.fail("an unknown action"),
         };

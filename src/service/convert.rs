@@ -125,7 +125,11 @@ impl<'a> Rules<'a> {
     }
 
     fn increment(&self, increment: v1::IncrementRequest) -> Result<kv::Item, Error> {
-        let action = kv::Action::Increment { delta: increment.delta };
+        let delta = increment.delta;
+        let action = match lifetime(increment.ttl_ms, 0)? {
+            Some(lifetime) => kv::Action::IncrementFor { delta, lifetime },
+            None => kv::Action::Increment { delta },
+        };
         self.item(increment.key, kv::Condition::Any, action, increment.return_previous)
     }
 

@@ -173,8 +173,8 @@ impl Writer {
             keyspace: keyspace.into(),
             key: key.to_owned().into(),
             delta: 1,
-            return_previous: false,
             session: Some(self.next()),
+            ..Default::default()
         })
     }
 }

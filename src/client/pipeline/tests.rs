@@ -172,6 +172,10 @@ impl Topology for Handle {
         Err(Status::unimplemented(""))
     }
 
+    async fn list_leaders(&self, _: Request<v1::ListLeadersRequest>) -> Result<Response<v1::ListLeadersReply>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn list_partitions(
         &self,
         _: Request<v1::ListPartitionsRequest>,

@@ -186,7 +186,8 @@ impl<C: Caller> Router<C> {
     pub(super) async fn watch_once(&self, watch: op::Watch, deadline: Instant) -> Result<v1::ScanReply, Error> {
         let op::Watch { keyspace, range, prefix, token, query, page_bytes: _ } = watch;
         let v1::ChangesQuery { previous, keys_only, .. } = query;
-        let request = v1::WatchRowsRequest { keyspace, range, prefix, token, previous, keys_only, ordered: false };
+        let request =
+            v1::WatchRowsRequest { keyspace, range, prefix, token, previous, keys_only, ..Default::default() };
         let is_new = request.token.is_empty();
         let mut watch = self.watch(request).await?;
         // The empty batch that says that the watch has begun.
@@ -318,7 +319,9 @@ impl<C: Caller> RowWatch<C> {
         self.failing.remove(&cell);
         self.current.insert(cell);
         self.was_quiet = before.is_some() && changes.is_empty();
-        let is_due = self.returned_at.is_some_and(|at| has_caught_up || at.elapsed() >= TOKEN_EVERY);
+        // An empty batch says that the watcher is up to date, which is unknown while a partition fails.
+        let is_due =
+            self.failing.is_empty() && self.returned_at.is_some_and(|at| has_caught_up || at.elapsed() >= TOKEN_EVERY);
         let Some(order) = &mut self.order else {
             return Ok((!changes.is_empty() || is_due).then(|| self.batch(changes, index, before)));
         };

@@ -41,7 +41,7 @@ const ETCD_REPLY_BYTES_MAX: u64 = if cfg!(test) { 1 << 20 } else { 256 << 20 };
 pub(super) enum Edit<'a> {
     Put(&'a [u8], Expiry),
     Delete,
-    /// The row keeps its expiry.
+    /// A row that expires keeps its expiry.
     Increment(i64, Expiry),
     /// The row keeps its value and this version.
     Touch(Version, Expiry),
@@ -309,13 +309,15 @@ impl Store {
             },
             Action::Delete { must_exist: true } if row.is_none() => return Err(Refusal::NotFound { key: key() }),
             Action::Delete { .. } => Edit::Delete,
-            Action::Increment { delta } => {
+            Action::Increment { delta } | Action::IncrementFor { delta, .. } => {
                 let number = match row {
                     None => 0,
                     Some(row) => parse_number(row.value).ok_or_else(|| Refusal::NotANumber { key: key() })?,
                 };
                 let sum = number.checked_add(*delta).ok_or_else(|| Refusal::NumberOverflow { key: key() })?;
-                Edit::Increment(sum, row.map_or(Expiry::NEVER, |row| row.expiry))
+                let kept = row.map(|row| row.expiry).filter(|expiry| *expiry != Expiry::NEVER);
+                let asked = item.action.lifetime().as_ref().map(expiry);
+                Edit::Increment(sum, kept.or(asked).unwrap_or(Expiry::NEVER))
             }
         }))
     }

@@ -56,6 +56,30 @@ fn a_later_write_decides_how_long_the_row_stays() {
 }
 
 #[test]
+fn only_the_first_increment_starts_the_time_of_a_counter() {
+    let count =
+        |key: &'static str| item(key, Action::IncrementFor { delta: 1, lifetime: Lifetime { ms: 10, lease: 0 } });
+    let mut log = Log::all();
+    log.single(put("old", "7"));
+    assert_eq!(log.single(count("new")).number, Some(1));
+    log.now_ms += 9;
+    assert_eq!(log.single(count("new")).number, Some(2));
+    assert_eq!(log.single(count("old")).number, Some(8));
+    log.now_ms += 1;
+    assert_eq!(log.single(count("new")).number, Some(1), "it has expired, and begins again");
+    log.now_ms += 9;
+    log.command(Vec::new());
+    assert_eq!(keys(&log), ["new"]);
+}
+
+#[test]
+fn an_increment_with_a_lifetime_has_these_bytes() {
+    let mut bytes = Vec::new();
+    item("k", Action::IncrementFor { delta: 2, lifetime: Lifetime { ms: 10, lease: 0 } }).encode(&mut bytes);
+    assert_eq!(meridian_base::key::hex(&bytes), "030004016b02000000000000000a0000000000000000");
+}
+
+#[test]
 fn one_entry_removes_a_limited_number_of_rows_in_key_order() {
     let mut log = Log::all();
     let more = 10;

@@ -197,6 +197,7 @@ fn any_item() -> impl Strategy<Value = Item> {
         2 => any::<bool>().prop_map(|must_exist| Action::Delete { must_exist }),
         2 => any::<i8>().prop_map(|delta| Action::Increment { delta: delta.into() }),
         1 => any::<i64>().prop_map(|delta| Action::Increment { delta }),
+        1 => (any::<i8>(), any_lifetime()).prop_map(|(delta, lifetime)| Action::IncrementFor { delta: delta.into(), lifetime }),
     ];
     (any_key(), condition, action, any::<bool>()).prop_map(|(key, condition, action, return_previous)| Item {
         key,

@@ -86,7 +86,7 @@ impl Model {
             let key = item.key.clone();
             match (&item.action, self.rows.get(&key)) {
                 (Action::Delete { must_exist: true }, None) => return Some(Err(Refusal::NotFound { key })),
-                (Action::Increment { delta }, row) => {
+                (Action::Increment { delta } | Action::IncrementFor { delta, .. }, row) => {
                     let text =
                         row.map_or_else(|| "0".to_owned(), |row| String::from_utf8_lossy(&row.value).into_owned());
                     let Ok(number) = text.parse::<i64>() else { return Some(Err(Refusal::NotANumber { key })) };
@@ -119,7 +119,12 @@ impl Model {
                 }
                 Action::Touch { lifetime } => before.clone().map(|row| Row { expiry: expiry(lifetime), ..row }),
                 Action::Delete { .. } => None,
-                Action::Increment { .. } => Some(Row {
+                Action::IncrementFor { lifetime, .. }
+                    if before.as_ref().is_none_or(|row| row.expiry == Expiry::NEVER) =>
+                {
+                    Some(Row { value: number.unwrap().to_string().into(), version, expiry: expiry(lifetime) })
+                }
+                Action::Increment { .. } | Action::IncrementFor { .. } => Some(Row {
                     value: number.unwrap().to_string().into(),
                     version,
                     expiry: before.as_ref().map_or(Expiry::NEVER, |row| row.expiry),

@@ -52,6 +52,8 @@ pub fn get_body(route: &v1::Route, keyspace: &str, key: &[u8], options: Option<&
             at: 0,
             reserve_for: 0,
             release: false,
+            lock_waiter: 0,
+            waits_since: 0,
         } = options
         else {
             return None;
@@ -157,6 +159,7 @@ fn read_info_of(message: &Bytes, mut read: Fields<'_>) -> Option<v1::ReadInfo> {
         at: 0,
         has_locks: false,
         is_reserved: false,
+        waits_since: 0,
     })
 }
 

@@ -106,6 +106,7 @@ impl Call<'_> {
             return Err(Error::new(Reason::WrongPartition, message).hint(self.node.hint(id)));
         }
         self.node.feature_level().require(Level::THIRD, "writing to several partitions at once")?;
+        self.check_increments(&write.op)?;
         let homes =
             |of: Vec<&Keyspace>| of.iter().map(|found| kv::Home { keyspace: found.id, layout: found.layout }).collect();
         let homes = kv::Homes { rows: homes(rows), ranges: homes(ranges), items: homes(items) };

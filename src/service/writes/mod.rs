@@ -100,6 +100,7 @@ impl Call<'_> {
             let what = if is_transaction { "a transaction" } else { "a time to live or a lease" };
             self.node.feature_level().require(Level::SECOND, what)?;
         }
+        self.check_increments(&write.op)?;
         if let kv::Op::DeleteRange { versioned, .. } = &mut write.op {
             let level = self.node.feature_level();
             *versioned = level.is_at_least(Level::SECOND);
@@ -112,6 +113,14 @@ impl Call<'_> {
         permit.admit(&write, previous_bytes)?;
         let keys = convert::keys_of(&write.op);
         Ok((AskedWrite { keys }, write, previous_bytes))
+    }
+
+    /// Refuses an increment with a TTL while some replica may be unable to read it.
+    fn check_increments(&self, op: &kv::Op) -> Result<(), Error> {
+        if op.items().iter().any(|item| matches!(item.action, kv::Action::IncrementFor { .. })) {
+            self.node.feature_level().require(Level::FIFTH, "an increment with a TTL")?;
+        }
+        Ok(())
     }
 
     /// Whether a write is one item of a batch that is not atomic.

@@ -298,7 +298,7 @@ pub async fn run(command: Command, options: &Options, output: &mut Output) -> Re
                 key: key.clone(),
                 delta: args.delta,
                 return_previous: args.return_previous,
-                session: None,
+                ..Default::default()
             };
             print_written(keys, &key, &remote.increment(request).await?, output)
         }
