@@ -89,6 +89,11 @@ impl Caller for Forwarder {
         self.executor.node.routing()
     }
 
+    fn has_lost(&self, partition: PartitionId) -> bool {
+        let map = self.routing().map();
+        map.partition(partition).is_some_and(|partition| self.executor.node.liveness().quorum_lost(&partition.members))
+    }
+
     /// Only waits, because each node is sent new maps without asking for them.
     async fn refresh(&self, than: u64) {
         self.routing().newer_than(than).await;
@@ -221,9 +226,13 @@ pub(super) fn is_single(op: &Op) -> bool {
     op.key().is_some() && !op.reserves() && op.leases().next().is_none()
 }
 
-/// Whether two requests can share a bundle. A put with a time to live can have to wait for the clock of the node.
+/// Whether two requests can share a bundle. A write with a time to live can have to wait for the clock of the node.
 fn waits_alike(one: &op::Request, other: &op::Request) -> bool {
-    let has_ttl = |request: &op::Request| matches!(&request.op, Some(Op::Put(put)) if put.ttl_ms > 0 || put.touch);
+    let has_ttl = |request: &op::Request| match &request.op {
+        Some(Op::Put(put)) => put.ttl_ms > 0 || put.touch,
+        Some(Op::Increment(increment)) => increment.ttl_ms > 0,
+        _ => false,
+    };
     alike(one, other) && has_ttl(one) == has_ttl(other)
 }
 

@@ -11,6 +11,7 @@
 use super::{
     partition_request::{Effect, PartitionRequest, Patience, Timing},
     replicas::is_contact_lost,
+    slow::lost::Waiting,
 };
 use crate::consistency::Serve;
 use meridian_base::{
@@ -68,6 +69,8 @@ pub(super) struct Attempts {
     /// Since when every round was hopeless.
     hopeless_since: Option<Instant>,
     round: Round,
+    /// Its permit to wait for a partition without a quorum.
+    pub(super) waiting: Option<Waiting>,
 }
 
 /// One pass over the replicas.
@@ -101,6 +104,7 @@ impl Attempts {
             rounds: 0,
             hopeless_since: None,
             round: Round::new(Instant::now()),
+            waiting: None,
         }
     }
 
@@ -239,6 +243,11 @@ impl Attempts {
         self.hopeless_since.is_some_and(|since| now.saturating_duration_since(since) >= longest)
     }
 
+    /// Whether every replica that was asked is out of contact or lacks a quorum.
+    pub(super) fn is_partition_lost(&self) -> bool {
+        !self.errors.is_empty() && self.errors.values().all(|error| is_lost(error) && !is_same_everywhere(error))
+    }
+
     /// Whether the last attempt was refused because the node is overloaded.
     pub(super) fn is_overloaded(&self) -> bool {
         self.last.as_ref().is_some_and(|error| error.reason == Reason::Overloaded)
@@ -264,7 +273,11 @@ impl Attempts {
 
     /// The final error of a request that no replica could serve. It has the answers of all replicas in its facts.
     pub(super) fn give_up(&self, request: &PartitionRequest<'_>) -> Error {
-        let is_lost = |error: &Error| error.reason == Reason::NoQuorum || is_contact_lost(error.reason);
+        self.final_error(request, self.cause())
+    }
+
+    /// As [`Self::give_up`], without the outcome of a write.
+    pub(super) fn cause(&self) -> Error {
         let all_lost = self.errors.values().all(is_lost);
         let asked: Vec<String> =
             self.errors.iter().map(|(node, error)| format!("{node}: {}", error.kind().as_str())).collect();
@@ -286,7 +299,7 @@ impl Attempts {
             ),
             (Some(last), _) => last.clone(),
         };
-        self.final_error(request, Error { hint: None, ..error }.with("asked", asked).with("attempts", self.count))
+        Error { hint: None, ..error }.with("asked", asked).with("attempts", self.count)
     }
 
     /// Whether the last answer of this node was `NO_QUORUM`.
@@ -336,6 +349,10 @@ pub(super) fn end_of_turn(request: Timing, now: Instant, rounds: u32, no_quorum:
         Serve::Leader | Serve::LeaderFirst => left / 4,
     };
     Some((now + share.max(ATTEMPT_MIN)).min(request.deadline))
+}
+
+fn is_lost(error: &Error) -> bool {
+    error.reason == Reason::NoQuorum || is_contact_lost(error.reason)
 }
 
 /// Whether a request has failed because of a transaction over several partitions, so that another replica cannot help.

@@ -127,6 +127,12 @@ pub trait Caller: Send + Sync + 'static {
     /// The map of the cluster and the known leaders.
     fn routing(&self) -> &Routing;
 
+    /// Whether the caller knows by itself that a quorum of the partition is out of contact. Only nodes do.
+    #[doc(hidden)]
+    fn has_lost(&self, _partition: PartitionId) -> bool {
+        false
+    }
+
     /// Asks for a map that is newer than version `than`. Returns when [`Self::routing`] has one, or when none can be
     /// had. It may take any time: the router limits the wait itself.
     fn refresh(&self, than: u64) -> impl Future<Output = ()> + Send;

@@ -11,7 +11,8 @@
 //!   the write;
 //! * every wait has a limit of its own and ends with the deadline;
 //! * retries do not keep a node overloaded: a refused write does not go to other members, waits at least as long as the
-//!   node says, and must fit into the [`RetryBudget`].
+//!   node says, and must fit into the [`RetryBudget`];
+//! * only some requests wait for a partition without a quorum ([`LostPartitions`]).
 
 use super::{
     attempts::{Attempts, end_of_turn},
@@ -20,6 +21,7 @@ use super::{
     partition_request::{PartitionReply, PartitionRequest, Timing},
     replicas::{Replicas, outgoing},
     slow::{
+        lost::LostPartitions,
         open_attempts::{Awaited, Destination, OpenAttempts, TurnEnd},
         pings::Pings,
         reminder::until_reminded,
@@ -27,7 +29,7 @@ use super::{
 };
 use meridian_base::{
     error::{Error, Outcome, Reason},
-    key::NodeId,
+    key::{NodeId, PartitionId},
     plant::{Bug, planted},
 };
 use meridian_placement::{Map, Partition};
@@ -97,11 +99,17 @@ pub(super) struct Dispatcher<C> {
     replicas: Arc<Replicas<C>>,
     pings: Arc<Pings>,
     retry_budget: RetryBudget,
+    lost: LostPartitions,
 }
 
 impl<C: Caller> Dispatcher<C> {
     pub(super) fn new(caller: C) -> Self {
-        Self { replicas: Arc::new(Replicas::new(caller)), pings: Arc::default(), retry_budget: RetryBudget::default() }
+        Self {
+            replicas: Arc::new(Replicas::new(caller)),
+            pings: Arc::default(),
+            retry_budget: RetryBudget::default(),
+            lost: LostPartitions::default(),
+        }
     }
 
     pub(super) fn replicas(&self) -> &Replicas<C> {
@@ -118,6 +126,9 @@ impl<C: Caller> Dispatcher<C> {
     pub(super) async fn send(&self, request: &PartitionRequest<'_>) -> Result<PartitionReply, Error> {
         self.retry_budget.earn();
         let Some(first) = self.choose_first(request) else { return Box::pin(self.retry(request, None)).await };
+        if let Some(refusal) = self.refusal(request, first.to.partition) {
+            return Err(Attempts::new().final_error(request, refusal));
+        }
         let caller = self.replicas.caller();
         let outgoing = outgoing(first.to.partition, request.op, request.tokens);
         let mut sent = pin!(caller.send(first.to.node, outgoing, request.deadline));
@@ -132,6 +143,25 @@ impl<C: Caller> Dispatcher<C> {
             Box::pin(sent)
         };
         Box::pin(self.retry(request, Some((first, awaited)))).await
+    }
+
+    /// The error for a request that must not wait for its partition, because many others do.
+    #[inline]
+    fn refusal(&self, request: &PartitionRequest<'_>, partition: PartitionId) -> Option<Error> {
+        self.lost.refusal(partition).filter(|_| request.needs_quorum())
+    }
+
+    /// Tells other requests what a round has shown of the partition.
+    fn note_round(&self, request: &PartitionRequest<'_>, attempts: &mut Attempts, partition: PartitionId) {
+        if !request.needs_quorum() {
+            return;
+        }
+        if attempts.is_partition_lost() && self.replicas.caller().has_lost(partition) {
+            let permit = self.lost.note_lost(partition, attempts.cause());
+            attempts.waiting = permit.or(attempts.waiting.take());
+        } else {
+            self.lost.note_alive(partition);
+        }
     }
 
     /// As [`Self::send`], when the first attempt was sent outside of the router.
@@ -212,7 +242,12 @@ impl<C: Caller> Dispatcher<C> {
                 TurnEnd::Overdue(why) => attempts.end_turn(request, to.node, why)?,
                 TurnEnd::Answered(from, answer) => {
                     match self.reply_of(from, answer, attempts.count()) {
-                        Ok(reply) => return Ok(reply),
+                        Ok(reply) => {
+                            if request.needs_quorum() {
+                                self.lost.note_alive(from.partition);
+                            }
+                            return Ok(reply);
+                        }
                         Err(error) => Box::pin(self.learn(request, &mut attempts, from, error)).await?,
                     }
                     // The failure of an earlier attempt does not end this turn.
@@ -242,9 +277,15 @@ impl<C: Caller> Dispatcher<C> {
             let node = partition.zip(attempts.asked());
             let node = node.and_then(|(partition, asked)| self.replicas.choose(partition, request.serve, asked));
             let (Some(partition), Some(node)) = (partition, node) else {
+                if let Some(partition) = partition {
+                    self.note_round(request, attempts, partition.id);
+                }
                 self.next_round(request, attempts, &map).await?;
                 continue;
             };
+            if let Some(refusal) = self.refusal(request, partition.id).filter(|_| attempts.waiting.is_none()) {
+                return Err(attempts.final_error(request, refusal));
+            }
             // A pause can end a little after the deadline. The errors so far tell more than "the deadline passed".
             if attempts.is_late(request) {
                 return Err(attempts.give_up(request));

@@ -65,6 +65,12 @@ impl<'a> PartitionRequest<'a> {
         Timing { serve: self.serve, is_long: self.is_long, deadline: self.deadline }
     }
 
+    /// Whether only a partition with a quorum can answer. Any replica can continue a watch.
+    #[inline]
+    pub(super) fn needs_quorum(&self) -> bool {
+        self.serve != Serve::NearestFirst && !matches!(self.op, Op::Watch(_))
+    }
+
     /// A read that waits for an election if it has to.
     pub(super) fn read(
         locate: Locate<'a>,
