@@ -146,6 +146,8 @@ bugs! {
     CollectedWriteLosesSession = "collected-write-loses-session", "a proxy that drops a field", "counter (applied twice)";
     /// A row stays reserved if its transaction neither writes nor releases it.
     ReservationNeverEnds = "reservation-never-ends", "a lock without a timeout", "recovery after the faults (a row stays reserved)";
+    /// A client that has died stays the first in the queue of a lock.
+    DeadLockWaiterStays = "dead-lock-waiter-stays", "a queue without a timeout", "recovery after the faults (a free lock is not taken)";
     /// A write whose outcome is unknown is reported as not applied.
     UnknownToldAsNotApplied = "unknown-told-as-not-applied", "P18; openraft's ForwardToLeader, Redis-Raft", "register, counter (a failed write is seen)";
     /// Conditions of writes are ignored.

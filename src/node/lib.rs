@@ -97,6 +97,7 @@ pub use machines::lock_waits::{LockWaiter, LockWaits, lock_deadline};
 pub use machines::watchers::{Watcher, WatcherSet, Watchers};
 pub use machines::{DriverMachine, PartitionMachine};
 pub use maps::copies::nodes_behind;
+pub use partition::lock_queues::{LockQueues, Place as LockPlace, Waited};
 pub use partition::traffic::ReplicaFigures;
 pub use partition::{CommittedWrite, Partition, reservations::Reservations};
 pub use parts::{Disk, Node, Parts, Scale};

@@ -328,6 +328,7 @@ impl Call<'_> {
             degraded: false,
             has_locks,
             is_reserved: false,
+            waits_since: 0,
             scan: None,
             at: point.at.unwrap_or(0),
         };

@@ -234,9 +234,9 @@ impl Responder {
         answer.map_or_else(|error| reply_of(id, Err(error)), |reply| op::Reply { id, ..reply })
     }
 
-    /// Answers a request that waits for changes. Boxed, so that waiting takes little memory.
+    /// Answers a request that waits for changes or for a lock. Boxed, so that waiting takes little memory.
     pub async fn reply_to_watch(&self, request: Box<op::Request>) -> op::Reply {
-        if request.route.is_none() {
+        if request.route.is_none() || !matches!(request.op, Some(Op::Watch(_))) {
             return Box::pin(self.reply(*request)).await;
         }
         let (id, began, received) = (request.id, Instant::now(), Received::new(request.op.as_ref(), true));

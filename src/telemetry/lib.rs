@@ -42,6 +42,8 @@ pub const READ_STALENESS_SECONDS: &str = "meridian_read_staleness_seconds";
 pub const SCAN_ROWS_RETURNED_TOTAL: &str = "meridian_scan_rows_returned_total";
 /// Requests that wait for changes of rows on this node.
 pub const WATCHERS: &str = "meridian_watchers";
+/// Clients in the queues of the locks that this node leads.
+pub const LOCK_WAITERS: &str = "meridian_lock_waiters";
 /// How far back the shortest history of this node's replicas reaches. 0 if none keeps one.
 pub const HISTORY_REACH_SECONDS: &str = "meridian_history_reach_seconds";
 /// Attempts at transactions over several partitions that this node has coordinated. Label `outcome`: `committed`;
@@ -171,6 +173,7 @@ fn describe() {
     describe_gauge!(TRANSACTIONS_OPEN, "Parts of transactions that lock rows in the partitions that this node leads.");
     describe_gauge!(TRANSACTION_OLDEST_SECONDS, "Age of the oldest transaction that locks rows there.");
     describe_counter!(LOCK_WAITS_TOTAL, "Requests that had to wait for a locked row.");
+    describe_gauge!(LOCK_WAITERS, "Clients that wait in the queue of a lock.");
     describe_gauge!(WATCHERS, "Requests that wait for changes of rows.");
     describe_counter!(WATCH_CHANGES_TOTAL, "Changes sent to watchers.");
     describe_counter!(RAFT_LEADER_CHANGES_TOTAL, "Elections won by replicas of this node.");

@@ -18,6 +18,7 @@
 //! * writes wait while [`ENTRIES_IN_FLIGHT_MAX`] entries of their partition are in flight, and at most 16,384 wait.
 
 mod flight;
+pub(crate) mod lock_queues;
 pub(crate) mod proposer;
 mod queue;
 pub(crate) mod reservations;
@@ -34,6 +35,7 @@ use super::{
     },
     peers::liveness::Liveness,
 };
+use lock_queues::LockQueues;
 use meridian_base::{
     error::{Error, Hint, Outcome, Reason},
     key::{PartitionId, Version},
@@ -104,6 +106,8 @@ pub struct Partition {
     counters: TrafficCounters,
     /// The queues for hot rows, while this replica leads.
     pub reservations: Arc<Reservations>,
+    /// The queues for locks, while this replica leads.
+    pub lock_queues: Arc<LockQueues>,
     pub(super) hold_use: HoldUse,
     /// Until then, a merge counts as one that an operator has asked for.
     pub(super) operator_merges_until: Mutex<Option<Instant>>,
@@ -156,7 +160,14 @@ impl Partition {
         context.time.begin_after(group.read(|machine, _| machine.store().last_version()));
         let admission = context.admission.for_partition(id);
         let reservations = Arc::<Reservations>::default();
-        let queue = WriteQueue::new(group.clone(), context.clone(), Arc::clone(&reservations), admission.clone());
+        let lock_queues = Arc::<LockQueues>::default();
+        let queue = WriteQueue::new(
+            group.clone(),
+            context.clone(),
+            Arc::clone(&reservations),
+            Arc::clone(&lock_queues),
+            admission.clone(),
+        );
         let counters = TrafficCounters::default();
         let (hold_use, operator_merges_until, needs_full_members) = Default::default();
         Arc::new(Self {
@@ -168,6 +179,7 @@ impl Partition {
             context,
             counters,
             reservations,
+            lock_queues,
             hold_use,
             operator_merges_until,
             needs_full_members,

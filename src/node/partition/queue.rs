@@ -7,6 +7,7 @@ use super::{
     PartitionContext, Proposal, ProposalResult, explain_write_error, fits,
     flight::{Flight, Links},
     lock_of,
+    lock_queues::LockQueues,
     proposer::{COLLECTED_WRITES, Queue, SWEEP_EVERY},
     reservations::Reservations,
     stopping,
@@ -38,6 +39,7 @@ pub(super) struct WriteQueue {
     group: Group<PartitionMachine>,
     context: PartitionContext,
     reservations: Arc<Reservations>,
+    lock_queues: Arc<LockQueues>,
     admission: PartitionAdmission,
     state: Mutex<State>,
 }
@@ -90,9 +92,10 @@ impl WriteQueue {
         group: Group<PartitionMachine>,
         context: PartitionContext,
         reservations: Arc<Reservations>,
+        lock_queues: Arc<LockQueues>,
         admission: PartitionAdmission,
     ) -> Arc<Self> {
-        Arc::new(Self { group, context, reservations, admission, state: Mutex::default() })
+        Arc::new(Self { group, context, reservations, lock_queues, admission, state: Mutex::default() })
     }
 
     /// Adds writes. They are answered by their deadline.
@@ -294,6 +297,7 @@ impl WriteQueue {
         let entry = self.take_entries(&mut state, |entry| entry.number == number).pop();
         drop(state);
         self.reservations.end_written(writes, &replies);
+        self.lock_queues.note_written(writes, &replies);
         let Some(entry) = entry else { return };
         telemetry::observe(telemetry::RAFT_PROPOSE_TO_APPLY_SECONDS, entry.proposed_at.elapsed().as_secs_f64());
         assert_eq!(replies.len(), entry.writes(), "kv replies to every write of a command");

@@ -164,7 +164,8 @@ impl Reservations {
     }
 }
 
-fn has_written(reply: &kv::Reply) -> bool {
+/// Whether a write has changed or locked its rows just now.
+pub(super) fn has_written(reply: &kv::Reply) -> bool {
     !reply.replayed
         && match &reply.answer {
             Ok(kv::Effect::Single(kv::ItemResult { applied, .. }) | kv::Effect::Batch { applied, .. }) => *applied,

@@ -201,6 +201,7 @@ fn measure_quotas(node: &Node, map: &placement::Map) -> Vec<u8> {
 fn publish_metrics(node: &Node) {
     let (mut leaders, mut followers, mut asleep, mut bytes, mut rows) = (0_u32, 0_u32, 0_u32, 0, 0);
     let (mut history_bytes, mut watchers, mut horizon) = (0, 0, None);
+    let mut lock_waiters = 0;
     for partition in node.partitions() {
         if partition.group().is_asleep() {
             asleep += 1;
@@ -216,6 +217,8 @@ fn publish_metrics(node: &Node) {
         history_bytes += more_history;
         horizon = horizon.max(partition.group().read(|machine, _| machine.store().history_horizon()));
         watchers += partition.watchers().len();
+        partition.lock_queues.forget_absent();
+        lock_waiters += partition.lock_queues.waiters();
     }
     metrics::gauge!(telemetry::RAFT_GROUPS, "state" => "leader").set(leaders);
     metrics::gauge!(telemetry::RAFT_GROUPS, "state" => "follower").set(followers);
@@ -224,6 +227,7 @@ fn publish_metrics(node: &Node) {
     metrics::gauge!(telemetry::ROWS).set(rows as f64);
     metrics::gauge!(telemetry::MEM_BYTES, "kind" => "history").set(history_bytes as f64);
     metrics::gauge!(telemetry::WATCHERS).set(watchers as f64);
+    metrics::gauge!(telemetry::LOCK_WAITERS).set(lock_waiters as f64);
     let reach_ms = horizon.map_or(0, |horizon| node.now_ms().saturating_sub(horizon >> VERSION_COUNTER_BITS));
     metrics::gauge!(telemetry::HISTORY_REACH_SECONDS).set(reach_ms as f64 / 1_000.0);
 }

@@ -112,11 +112,19 @@ impl Op {
         if let Mode::Read(options) = self.facts().mode { options.as_ref() } else { None }
     }
 
-    /// Whether it is a get that reserves or releases its row.
+    /// Whether it is a get that enters or leaves a queue of its row: that of transactions, or that of a lock.
     #[inline]
     #[must_use]
     pub const fn reserves(&self) -> bool {
         matches!(self, Self::Get(v1::GetRequest { options: Some(options), .. }) if options.reserve_for != 0)
+            || self.waits_for_lock()
+    }
+
+    /// Whether it is a get that enters or leaves the queue of a lock.
+    #[inline]
+    #[must_use]
+    pub const fn waits_for_lock(&self) -> bool {
+        matches!(self, Self::Get(v1::GetRequest { options: Some(options), .. }) if options.lock_waiter != 0)
     }
 
     /// The field with the options of a read.

@@ -5,6 +5,7 @@
 
 pub(crate) mod locks;
 pub(crate) mod polls;
+mod queues;
 pub(crate) mod scans;
 
 use super::{
@@ -17,12 +18,11 @@ use locks::ReadLocks;
 use meridian_base::{error::Error, key::Version};
 use meridian_client::query;
 use meridian_kv as kv;
-use meridian_node::{SMALL_RESPONSE_BYTES, lock_deadline};
+use meridian_node::SMALL_RESPONSE_BYTES;
 use meridian_proto::{
     op::{self, Answer, Op},
     v1,
 };
-use meridian_telemetry as telemetry;
 use std::collections::BTreeMap;
 
 /// The requests of a bundle are answered together until their rows have this many bytes. The others are answered with
@@ -49,11 +49,16 @@ impl Call<'_> {
             _ => None,
         });
         let owner = options.as_ref().map_or(0, |options| options.reserve_for);
-        if let (Some(options), [Ok(key)]) = (options.as_ref().filter(|_| owner != 0), keys.as_slice()) {
-            Box::pin(self.reserve(key, options)).await;
-        }
-        let point = match self.wait_until_fresh(options).await {
-            Ok(point) => point,
+        let ready = async {
+            let queued = options.as_ref().filter(|options| owner != 0 || options.lock_waiter != 0);
+            let waited = match (queued, keys.as_slice()) {
+                (Some(options), [Ok(key)]) => Box::pin(self.wait_for_turn(key, options)).await?,
+                _ => None,
+            };
+            Ok::<_, Error>((waited, self.wait_until_fresh(options).await?))
+        };
+        let (waited, point) = match ready.await {
+            Ok(ready) => ready,
             Err(error) => {
                 requests.clear();
                 return keys.into_iter().map(|key| Err(key.err().unwrap_or_else(|| error.clone()))).collect();
@@ -84,23 +89,14 @@ impl Call<'_> {
             self.partition.counters().read(&key, row.as_ref().map_or(0, value_bytes));
             served += 1;
             let mut info = later.remove(&at).unwrap_or_else(|| info.clone());
-            info.is_reserved = self.partition.reservations.is_reserved(&key, owner);
+            info.is_reserved =
+                waited.map_or_else(|| self.partition.reservations.is_reserved(&key, owner), |waited| !waited.has_turn);
+            info.waits_since = waited.map_or(0, |waited| waited.since);
             Ok(Answer::Get(get_reply(key, row, info)))
         };
         let answers = keys.into_iter().zip(rows).enumerate().map(answer).collect();
         self.count_reads(&point, served);
         answers
-    }
-
-    /// Waits for the turn of a transaction at a hot row, or ends it. The row is read in any case.
-    async fn reserve(&self, key: &Bytes, options: &v1::ReadOptions) {
-        let reservations = &self.partition.reservations;
-        if options.release {
-            reservations.release(key, options.reserve_for);
-        } else if self.partition.group().is_leader() {
-            metrics::counter!(telemetry::LOCK_WAITS_TOTAL, "kind" => "reservation").increment(1);
-            reservations.reserve(key, options.reserve_for, lock_deadline(self.deadline, true)).await;
-        }
     }
 
     /// Reads each row that was locked again, when its lock has ended. Returns the state of the replica for each of them, by

@@ -40,7 +40,9 @@ impl Call<'_> {
             let (page, read) = self.read_store(&point, |store| {
                 let (past, packed) = pack(store, &spec, point.at, scan.since, &mut turn.memory)?;
                 locks.check(store, Keys::Range(&past.page.covered))?;
-                let read_at = scan.with_checks.then(|| final_until(store, &past.page.covered));
+                // The check of an earlier time must fail for each change since then.
+                let read_at =
+                    scan.with_checks.then(|| point.at.unwrap_or_else(|| final_until(store, &past.page.covered)));
                 Ok((past, packed, read_at))
             });
             let page = page.map(|(page, packed, read_at)| (page, self.answers.count(packed), read_at));

@@ -1,0 +1,65 @@
+//! Gets that wait for a turn before they read their row: at a hot row of transactions, or at a lock.
+
+use crate::executor::{Call, pong};
+use bytes::Bytes;
+use meridian_base::error::Error;
+use meridian_node::{LockPlace, Waited, lock_deadline};
+use meridian_proto::v1;
+use meridian_telemetry as telemetry;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Longest wait of one request for a lock. The place of a dead client is free soon after its last request.
+const LOCK_WAIT_MAX: Duration = Duration::from_secs(2);
+/// A request waits for a lock for this part of its time at most. After a quarter, a router would ask another replica.
+const LOCK_WAIT_PART: u32 = 5;
+
+impl Call<'_> {
+    /// Waits in the queue that the options name. Only that of a lock has a result.
+    pub(super) async fn wait_for_turn(&self, key: &Bytes, options: &v1::ReadOptions) -> Result<Option<Waited>, Error> {
+        if options.lock_waiter != 0 {
+            return self.wait_for_lock(key, options).await;
+        }
+        self.reserve(key, options).await;
+        Ok(None)
+    }
+
+    /// Waits for the turn of a transaction at a hot row, or ends it. The row is read in any case.
+    async fn reserve(&self, key: &Bytes, options: &v1::ReadOptions) {
+        let reservations = &self.partition.reservations;
+        if options.release {
+            reservations.release(key, options.reserve_for);
+        } else if self.partition.group().is_leader() {
+            metrics::counter!(telemetry::LOCK_WAITS_TOTAL, "kind" => "reservation").increment(1);
+            reservations.reserve(key, options.reserve_for, lock_deadline(self.deadline, true)).await;
+        }
+    }
+
+    /// Waits in the queue of a lock, or leaves it. `None`: the waiter is in no queue.
+    ///
+    /// # Errors
+    /// This replica does not lead. Its answer would let the waiter pass the queue.
+    async fn wait_for_lock(&self, key: &Bytes, options: &v1::ReadOptions) -> Result<Option<Waited>, Error> {
+        let group = self.partition.group();
+        if !group.is_leader() {
+            // The read wakes a group that sleeps, and waits for its election.
+            self.wait_until_fresh(None).await?;
+        }
+        if !group.is_leader() {
+            return Err(pong(self.node, self.partition.id));
+        }
+        let queues = &self.partition.lock_queues;
+        if options.release {
+            queues.leave(key, options.lock_waiter);
+            return Ok(None);
+        }
+        let now = Instant::now();
+        // The first request returns at once, so that the waiter knows its place if this leader fails.
+        let (since, wait) = match options.waits_since {
+            0 => (self.node.stamp(), Duration::ZERO),
+            since => (since, LOCK_WAIT_MAX.min(self.deadline.saturating_duration_since(now) / LOCK_WAIT_PART)),
+        };
+        let is_free = || group.read(|machine, _| matches!(machine.store().get_within(key, None, 0), Ok(Ok(None))));
+        Ok(queues.wait(key, LockPlace { since, waiter: options.lock_waiter }, now + wait, is_free).await)
+    }
+}
