@@ -122,6 +122,19 @@ impl Requests {
         }
         0
     }
+
+    /// The field `traces`; empty if the message is damaged.
+    #[must_use]
+    pub fn traces(&self) -> Vec<v1::RequestTrace> {
+        /// A `PipelineRequest` without its other fields.
+        #[derive(Clone, PartialEq, Message)]
+        struct Traces {
+            #[prost(message, repeated, tag = "3")]
+            traces: Vec<v1::RequestTrace>,
+        }
+        let message: &[u8] = self.pieces.first().map_or(&[], |piece| piece);
+        Traces::decode(message).unwrap_or_default().traces
+    }
 }
 
 /// Bytes that [`put_seen`] writes.

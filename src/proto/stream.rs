@@ -37,6 +37,8 @@ pub const BYTES_MAX_HEADER: &str = "meridian-message-bytes-max";
 pub const CLUSTER_HEADER: &str = "meridian-cluster";
 /// The header in which a pipeline names the node that it is meant for. Another node takes it for [`PASS_TO_HEADER`].
 pub const NODE_HEADER: &str = "meridian-node";
+/// The header with which a pipeline asks for heartbeats.
+pub const HEARTBEATS_HEADER: &str = "meridian-heartbeats";
 
 /// The error of a call for the cluster `expected` at a node of another one.
 #[must_use]

@@ -135,6 +135,13 @@ impl Span {
         Self(Some(Box::new(TraceContextPropagator::new().extract_with_context(&Context::new(), &Headers(headers)))))
     }
 
+    /// The span of the client that sent one request of a pipeline. `None`: that request is not to be traced.
+    #[must_use]
+    pub fn of_sampled_client(traceparent: &str, tracestate: &str) -> Option<Self> {
+        let span = Self::of_node(traceparent, tracestate);
+        span.0.as_ref().is_some_and(|context| context.span().span_context().is_sampled()).then_some(span)
+    }
+
     /// The span of the node that passed a request on, by its [`Self::headers`]. Without them the request is not traced
     /// here either.
     #[must_use]

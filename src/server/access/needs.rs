@@ -31,7 +31,7 @@ pub(crate) fn need_of(path: &str) -> Option<Need> {
         ("grpc.health.v1.Health", _) => Need::Nothing,
         ("grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection", _) => Need::Nothing,
         ("meridian.v1.Kv", _) if method == "Pipeline" || Method::at(path).is_some() => Need::User,
-        ("meridian.v1.Topology", "ListPartitions" | "Locate" | "Watch" | "ListEndpoints") => Need::User,
+        ("meridian.v1.Topology", "ListPartitions" | "Locate" | "Watch" | "ListEndpoints" | "ListLeaders") => Need::User,
         ("meridian.v1.Admin", method) => match method {
             "ClusterStatus" | "ListNodes" | "Diagnose" => Need::User,
             "ListKeyspaces" | "GetKeyspace" | "ExplainPartition" | "ListQuotas" => Need::User,

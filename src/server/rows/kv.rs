@@ -5,7 +5,7 @@
 //! The service does not use the server that tonic generates. tonic's part of a unary call (a router, layers, streams of one
 //! message in buffers of 8 KiB, four boxes) takes as much time as the read of a row.
 
-use super::{pipeline, row_watch};
+use super::{heartbeats::Heartbeats, pipeline, row_watch};
 use crate::{
     Process,
     access::Sender,
@@ -20,6 +20,7 @@ use axum::{extract, routing};
 use bytes::Bytes;
 use futures_util::{FutureExt as _, Stream, StreamExt as _, future};
 use http::{Response, request::Parts};
+use http_body_util::BodyExt as _;
 use hyper::{HeaderMap, body::Incoming};
 use meridian_base::{
     error::{Error, Outcome, Reason},
@@ -224,6 +225,12 @@ pub(crate) fn pipelines(process: Arc<Process>) -> routing::MethodRouter {
         let Ok(pass_to) = pass_to.transpose() else {
             return status_of(&Error::field(stream::PASS_TO_HEADER, "the header is not the id of a node")).into_http();
         };
+        let heartbeats = head.headers.contains_key(stream::HEARTBEATS_HEADER).then(Heartbeats::default);
+        let noting = heartbeats.clone();
+        let body = body.map_frame(move |frame| {
+            noting.iter().for_each(Heartbeats::note_received);
+            frame
+        });
         let decoder = ProstCodec::<Replies, Requests>::default().decoder();
         let requests = Streaming::new_request(decoder, body, None, Some(process.message_bytes_max()));
         let sender: Sender = head.extensions.remove().unwrap_or_default();
@@ -231,7 +238,7 @@ pub(crate) fn pipelines(process: Arc<Process>) -> routing::MethodRouter {
             head.headers.get(stream::NODE_HEADER).and_then(|node| node.to_str().ok()?.parse().ok());
         let is_other = |meant: &u64| process.running().is_ok_and(|running| running.responder.node().id().0 != *meant);
         let pass_to = pass_to.or_else(|| meant.filter(is_other));
-        let replies = pipeline::serve(process, sender, pass_to.map(NodeId), requests);
+        let replies = pipeline::serve(process, sender, pass_to.map(NodeId), heartbeats, requests);
         stream::response_of(replies.map(|replies| replies.map(Replies::into_pieces)))
     })
 }

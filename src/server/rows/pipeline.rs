@@ -1,6 +1,6 @@
 //! Pipelines: a client sends many requests over one stream and gets the answers in any order.
 //!
-//! A message of the stream holds many requests. Those that are [`alike`], such as reads of rows in one partition, form
+//! A message of the stream holds many requests. Those that are [`alike`](meridian_service::executor::alike), such as reads of rows in one partition, form
 //! a bundle and are executed together. They share one task, one check that the leader still leads (reads) or one place
 //! in the partition's queue (writes), and one message for their answers. So each further request costs little more than
 //! the work on its row. A bundle that does not have to wait for anything is answered at once, without a task.
@@ -12,35 +12,33 @@
 //!   it;
 //! * at most [`EXECUTING_MAX`] requests of a pipeline are executed at a time. Further requests are not read from the
 //!   connection, so the client's flow control stops it from sending more;
-//! * requests that wait for changes do not count there, or many watches would block everything else. There are at most
+//! * requests that wait for changes or locks do not count there, or many watches would block everything else. There are at most
 //!   [`WATCHES_MAX`] of them. Further ones are refused.
 //!
 //! When the node stops, requests that name their partition fail with `STOPPING`, and writes have the outcome "not
 //! applied". So the client library sends them to other nodes. The node stops reading requests when the client has sent
 //! nothing for [`QUIET`], and after [`CLOSE_MAX`] at the latest. The stream ends after the last answer.
 
+use super::{
+    bundles::{bundles, client_spans, is_watch},
+    heartbeats::Heartbeats,
+};
 use crate::{Process, access::Sender, process::lifecycle::Stage, quotas};
-use bytes::{Buf as _, Bytes};
+use bytes::Bytes;
 use futures_util::{FutureExt as _, Stream, StreamExt as _, stream::FuturesUnordered};
 use meridian_base::{
     error::{Error, Reason},
     key::NodeId,
 };
-use meridian_placement::Map;
 use meridian_proto::{
     self as proto,
     batch::{Items, Replies, Requests},
-    op::{self, Answer, Op},
-    plain,
+    op::{self, Answer},
 };
 use meridian_service::{
-    collector::BUNDLE_MAX,
-    executor::{alike, is_write},
-    forwarding::reply_of,
-    request_counts::is_redirection,
-    writes::across::is_across,
+    collector::BUNDLE_MAX, executor::is_write, forwarding::reply_of, request_counts::is_redirection,
 };
-use prost::{DecodeError, Message as _};
+use prost::DecodeError;
 use std::{pin::pin, sync::Arc, time::Duration};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot},
@@ -50,10 +48,8 @@ use tonic::{Status, Streaming};
 
 /// Most requests of one pipeline that are executed at a time.
 pub(crate) const EXECUTING_MAX: usize = 4_096;
-/// Most requests of one pipeline that wait for changes.
+/// Most requests of one pipeline that wait for changes or locks.
 const WATCHES_MAX: usize = 65_536;
-/// A request is compared with this many bundles, the latest first, before it begins a new one.
-const BUNDLES_LOOKED_AT_MAX: usize = 128;
 /// Most answers in one message.
 const REPLIES_MAX: usize = 512;
 /// A message with this many bytes is sent without waiting for more answers, while its bytes are still in the CPU's
@@ -74,31 +70,69 @@ struct Answered {
     permits: OwnedSemaphorePermit,
 }
 
+/// The places for the requests of one pipeline.
+#[derive(Clone)]
+struct Places {
+    executing: Arc<Semaphore>,
+    watches: Arc<Semaphore>,
+}
+
+impl Places {
+    fn new() -> Self {
+        Self { executing: Arc::new(Semaphore::new(EXECUTING_MAX)), watches: Arc::new(Semaphore::new(WATCHES_MAX)) }
+    }
+
+    fn is_any_taken(&self) -> bool {
+        self.executing.available_permits() < EXECUTING_MAX || self.watches.available_permits() < WATCHES_MAX
+    }
+}
+
 /// Executes the requests of a stream, and returns the stream of the answers. With `pass_to`, that node executes them.
 pub(crate) fn serve(
     process: Arc<Process>,
     sender: Sender,
     pass_to: Option<NodeId>,
+    heartbeats: Option<Heartbeats>,
     requests: Streaming<Requests>,
 ) -> impl Stream<Item = Result<Replies, Status>> + Send {
     // Only answers to watchers ever wait for room: each other message holds at least one of the `EXECUTING_MAX` permits.
     let (answers, ready) = mpsc::channel(EXECUTING_MAX);
     let scope = Arc::clone(&process.scope);
     let (end, ended) = oneshot::channel();
+    let places = Places::new();
     scope.enter(|| {
+        let places = places.clone();
         meridian_env::spawn(async move {
-            if let Err(error) = read(process, sender, pass_to, requests, answers).await {
+            if let Err(error) = read(process, sender, pass_to, places, requests, answers).await {
                 // Fails if the client has left.
                 let _ = end.send(proto::status_of(&error));
             }
         })
     });
-    let answered = futures_util::stream::unfold((ready, None), |(mut ready, mut next)| async move {
-        let pieces = collect(&mut ready, &mut next).await?;
-        Some((Ok(Replies::of_pieces(pieces)), (ready, next)))
+    let outbox = Outbox { ready, next: None, heartbeats, places };
+    let answered = futures_util::stream::unfold(outbox, |mut outbox| async move {
+        let pieces = outbox.next_message().await?;
+        Some((Ok(Replies::of_pieces(pieces)), outbox))
     });
     // The error comes after the last answer.
     answered.chain(ended.into_stream().filter_map(async |ended| ended.ok().map(Err)))
+}
+
+/// Makes the messages of a pipeline from its answers.
+struct Outbox {
+    ready: mpsc::Receiver<Answered>,
+    next: Option<Answered>,
+    heartbeats: Option<Heartbeats>,
+    places: Places,
+}
+
+impl Outbox {
+    /// The pieces of the next message. A heartbeat has none. `None`: all requests have been answered.
+    async fn next_message(&mut self) -> Option<Vec<Bytes>> {
+        let answers = collect(&mut self.ready, &mut self.next);
+        let Some(heartbeats) = &self.heartbeats else { return answers.await };
+        heartbeats.unless_due(answers, || self.places.is_any_taken()).await.unwrap_or(Some(Vec::new()))
+    }
 }
 
 /// Waits for an answer, and takes all others that are ready with it. One that would make the message too long is left
@@ -132,11 +166,10 @@ async fn read(
     process: Arc<Process>,
     sender: Sender,
     pass_to: Option<NodeId>,
+    places: Places,
     mut messages: Streaming<Requests>,
     answers: mpsc::Sender<Answered>,
 ) -> Result<(), Error> {
-    let in_flight = Arc::new(Semaphore::new(EXECUTING_MAX));
-    let watches = Arc::new(Semaphore::new(WATCHES_MAX));
     let mut closing = pin!(process.lifecycle.reached(Stage::Closing));
     let (mut ends, mut quiet_at) = (None, Instant::now());
     let bundle_max = if pass_to.is_some() { 1 } else { BUNDLE_MAX };
@@ -163,18 +196,19 @@ async fn read(
             running.responder.node().routing().map()
         });
         let sender = Arc::new(sender.now(&process));
-        for bundle in bundles(message, bundle_max, map.as_deref()).map_err(unreadable)? {
+        let mut spans = client_spans(&message);
+        for bundle in bundles(message, bundle_max, map.as_deref(), &spans).map_err(unreadable)? {
             if sender.is_anonymous() {
                 process.audit.count_anonymous(bundle.len());
             }
             if is_watch(&bundle)
-                && let Ok(permit) = Arc::clone(&watches).try_acquire_owned()
+                && let Ok(permit) = Arc::clone(&places.watches).try_acquire_owned()
             {
                 let (process, sender, answers) = (Arc::clone(&process), sender.clone(), answers.clone());
                 meridian_env::spawn(answer_watch(process, sender, pass_to, bundle, permit, answers));
                 continue;
             }
-            let permits = Arc::clone(&in_flight).acquire_many_owned(bundle.len() as u32).await;
+            let permits = Arc::clone(&places.executing).acquire_many_owned(bundle.len() as u32).await;
             let permits = permits.expect("the semaphore is never closed");
             if is_watch(&bundle) {
                 let replies = replies_of([reply_of(bundle[0].id, Err(too_many_watches()))]);
@@ -184,7 +218,8 @@ async fn read(
                 continue;
             }
             let (process, sender, answers) = (Arc::clone(&process), sender.clone(), answers.clone());
-            let mut work = Box::pin(answer(process, sender, pass_to, bundle, permits, answers));
+            let span = spans.remove(&bundle[0].id).unwrap_or_default();
+            let mut work = Box::pin(span.run(answer(process, sender, pass_to, bundle, permits, answers)));
             match work.as_mut().now_or_never() {
                 Some(Ok(())) => {}
                 Some(Err(ClientLeft)) => return Ok(()),
@@ -194,16 +229,6 @@ async fn read(
             }
         }
     }
-}
-
-/// Whether the node finds the partition of this request for one row.
-fn is_unrouted_row(request: &op::Request) -> bool {
-    request.route.is_none() && request.op.as_ref().is_some_and(|op| op.key().is_some())
-}
-
-/// Whether this is a request that waits for changes. It is always alone.
-fn is_watch(bundle: &[op::Request]) -> bool {
-    matches!(bundle, [op::Request { op: Some(Op::Watch(_)), .. }])
 }
 
 fn too_many_watches() -> Error {
@@ -218,43 +243,6 @@ fn unreadable(error: DecodeError) -> Error {
     Error::field("requests", format!("a message of the pipeline cannot be read: {error}"))
 }
 
-/// Divides the requests of a message into bundles of at most `bundle_max`, in the order of the first request of each. A
-/// write to several partitions of the map stays alone, because it can wait for long.
-///
-/// # Errors
-/// When a request cannot be read.
-fn bundles(message: Requests, bundle_max: usize, map: Option<&Map>) -> Result<Vec<Vec<op::Request>>, DecodeError> {
-    let mut bundles: Vec<Vec<op::Request>> = Vec::new();
-    let (all_bytes, mut alone, mut partitions) = (message.encoded_len(), Vec::new(), Vec::new());
-    for part in message.parts() {
-        let part = part?;
-        let bytes = part.remaining();
-        let request = plain::read_request(part)?;
-        if map.is_some_and(|map| is_across(map, &request)) {
-            alone.push(vec![request]);
-            continue;
-        }
-        let partition = request.route.map(|route| route.partition);
-        let fits = |first: &op::Request| alike(first, &request) || is_unrouted_row(first) && is_unrouted_row(&request);
-        let open = bundles.iter_mut().zip(&partitions).rev().take(BUNDLES_LOOKED_AT_MAX);
-        let mut open = open.filter(|(_, of_bundle)| **of_bundle == partition).map(|(bundle, _)| bundle);
-        match open.find(|bundle| bundle.len() < bundle_max && fits(&bundle[0])) {
-            Some(bundle) => bundle.push(request),
-            None => {
-                // Allocates once if all requests are alike and equally long. `bytes` is not 0 then, because a request
-                // that can be bundled has an operation. With many bundles, each gets less.
-                let room = if fits(&request) { (all_bytes / bytes).min(bundle_max) / (1 + bundles.len()) } else { 1 };
-                let mut bundle = Vec::with_capacity(room);
-                bundle.push(request);
-                bundles.push(bundle);
-                partitions.push(partition);
-            }
-        }
-    }
-    bundles.append(&mut alone);
-    Ok(bundles)
-}
-
 /// The client has closed its stream, so nobody reads the answers.
 struct ClientLeft;
 
@@ -264,7 +252,7 @@ fn replies_of(replies: impl IntoIterator<Item = op::Reply>) -> Vec<Bytes> {
     items.finish(|written| written)
 }
 
-/// Answers a request that waits for changes. There can be many, so this holds less memory than [`answer`].
+/// Answers a request that waits for changes or for a lock. There can be many, so this holds less memory than [`answer`].
 async fn answer_watch(
     process: Arc<Process>,
     sender: Arc<Sender>,
@@ -420,59 +408,4 @@ fn refuse_some(process: &Process, sender: &Sender, requests: &mut Vec<op::Reques
         }
     });
     if requests.len() < count { items.finish(|written| written) } else { Vec::new() }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use meridian_proto::{
-        batch::Batch,
-        v1::{self, Consistency},
-    };
-
-    fn request(id: u64, partition: u64, op: Op) -> op::Request {
-        op::Request { id, deadline_ms: 0, route: Some(v1::Route { partition, tokens: None }), op: Some(op) }
-    }
-
-    fn get(consistency: Consistency) -> Op {
-        let options = v1::ReadOptions { consistency: consistency as i32, ..Default::default() };
-        Op::Get(v1::GetRequest { options: Some(options), ..Default::default() })
-    }
-
-    #[test]
-    fn a_bundle_holds_reads_with_the_same_options_or_writes_of_one_partition() {
-        let put = || Op::Put(v1::PutRequest::default());
-        let elsewhere = Op::Put(v1::PutRequest { keyspace: "other".into(), ..Default::default() });
-        let requests = vec![
-            request(1, 1, get(Consistency::Linearizable)),
-            request(2, 2, get(Consistency::Linearizable)),
-            request(3, 1, put()),
-            request(4, 1, get(Consistency::Eventual)),
-            request(5, 1, get(Consistency::Linearizable)),
-            request(6, 1, Op::Delete(v1::DeleteRequest::default())),
-            request(7, 1, elsewhere),
-            request(8, 1, Op::Scan(v1::ScanRequest::default())),
-            request(9, 1, Op::Scan(v1::ScanRequest::default())),
-            op::Request { route: None, ..request(10, 1, put()) },
-            op::Request { route: None, ..request(11, 1, put()) },
-        ];
-        let ids: Vec<Vec<u64>> = bundles(Requests::of_pieces(Batch::of(&requests).into_pieces()), BUNDLE_MAX, None)
-            .unwrap()
-            .iter()
-            .map(|bundle| bundle.iter().map(|request| request.id).collect())
-            .collect();
-        let want: [&[u64]; 8] = [&[1, 5], &[2], &[3, 6], &[4], &[7], &[8], &[9], &[10, 11]];
-        assert_eq!(ids, want);
-    }
-
-    #[test]
-    fn bundles_are_bounded() {
-        let requests: Vec<_> = (0..BUNDLE_MAX as u64 + 1).map(|id| request(id, 1, get(Consistency::Lease))).collect();
-        let sizes: Vec<usize> = bundles(Requests::of_pieces(Batch::of(&requests).into_pieces()), BUNDLE_MAX, None)
-            .unwrap()
-            .iter()
-            .map(Vec::len)
-            .collect();
-        assert_eq!(sizes, [BUNDLE_MAX, 1]);
-    }
 }

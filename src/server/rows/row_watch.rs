@@ -4,14 +4,18 @@
 //! later: nothing is queued for it, because the next question is only sent after the last reply was taken.
 
 use crate::{Process, access::Sender};
-use futures_util::{Stream, stream};
+use futures_util::{Stream, StreamExt as _, stream};
 use meridian_base::error::Error;
 use meridian_proto::{
     op::{self, Op},
     status_of, v1,
 };
+use prost::Message as _;
 use std::sync::Arc;
 use tonic::Status;
+
+/// A part of a reply takes no further change once it has this many bytes.
+const PART_BYTES: usize = 256 << 10;
 
 /// Watches rows, until the caller leaves or loses the right to read them.
 pub(crate) async fn watch_rows(
@@ -19,13 +23,13 @@ pub(crate) async fn watch_rows(
     sender: Sender,
     request: v1::WatchRowsRequest,
 ) -> Result<impl Stream<Item = Result<v1::WatchRowsReply, Status>> + Send + use<>, Status> {
-    let v1::WatchRowsRequest { keyspace, range, prefix, ordered, .. } = request.clone();
+    let v1::WatchRowsRequest { keyspace, range, prefix, ordered, parts, .. } = request.clone();
     let read = Op::Watch(op::Watch { keyspace, range, prefix, ..Default::default() });
     let told = |error: Error| status_of(&error);
     let running = process.admit(None, false).map_err(told)?;
     process.check_rows(&sender, Some(&read), false).map_err(told)?;
     let watch = running.responder.watch(request).await.map_err(told)?;
-    Ok(stream::unfold(Some(watch), move |watch| {
+    let replies = stream::unfold(Some(watch), move |watch| {
         let (process, sender, read) = (Arc::clone(&process), sender.clone(), read.clone());
         async move {
             let mut watch = watch?;
@@ -35,7 +39,7 @@ pub(crate) async fn watch_rows(
                 let token = batch.token(None).unwrap_or_default();
                 // As the time of a read, 0 would ask for the present.
                 let resolved = if ordered { batch.resolved.max(1) } else { 0 };
-                Ok::<_, Error>(v1::WatchRowsReply { changes: batch.changes, token, ordered, resolved })
+                Ok::<_, Error>(v1::WatchRowsReply { changes: batch.changes, token, ordered, resolved, more: false })
             };
             match next.await {
                 Ok(reply) => Some((Ok(reply), Some(watch))),
@@ -43,5 +47,45 @@ pub(crate) async fn watch_rows(
                 Err(error) => Some((Err(status_of(&error)), None)),
             }
         }
+    });
+    Ok(replies.flat_map(move |reply| {
+        stream::iter(match reply {
+            Ok(reply) if parts => parts_of(reply).into_iter().map(Ok).collect(),
+            whole => vec![whole],
+        })
     }))
+}
+
+/// Divides a reply, so that no client has to accept a message of any size. The last part has the token.
+fn parts_of(mut reply: v1::WatchRowsReply) -> Vec<v1::WatchRowsReply> {
+    let mut parts = Vec::new();
+    let mut bytes = 0;
+    for change in std::mem::take(&mut reply.changes) {
+        if bytes >= PART_BYTES {
+            let changes = std::mem::take(&mut reply.changes);
+            parts.push(v1::WatchRowsReply { changes, ordered: reply.ordered, more: true, ..Default::default() });
+            bytes = 0;
+        }
+        bytes += change.encoded_len();
+        reply.changes.push(change);
+    }
+    parts.push(reply);
+    parts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_last_part_has_the_token() {
+        let change = |version| v1::RowChange { version, value: vec![0; PART_BYTES / 2].into(), ..Default::default() };
+        let reply =
+            v1::WatchRowsReply { changes: (1..=5).map(change).collect(), token: "t".into(), ..Default::default() };
+        let parts = parts_of(reply.clone());
+        let shapes: Vec<_> = parts.iter().map(|part| (part.changes.len(), part.more, part.token.len())).collect();
+        assert_eq!(shapes, [(2, true, 0), (2, true, 0), (1, false, 1)]);
+        assert_eq!(parts.into_iter().flat_map(|part| part.changes).collect::<Vec<_>>(), reply.changes);
+        assert_eq!(parts_of(v1::WatchRowsReply::default()).len(), 1);
+    }
 }

@@ -1,5 +1,6 @@
 //! The `Topology` service: the map of nodes, keyspaces and partitions, and every change of it.
 
+mod leaders;
 pub(crate) mod partitions;
 
 use super::{Process, access::Sender, port::methods::methods, respond};
@@ -65,6 +66,15 @@ impl TopologyService {
         Ok(v1::LocateReply { partition: partition.map(|partition| partition_to_pb(partition, routing)) })
     }
 
+    fn leaders(&self, sender: &Sender, request: &v1::ListLeadersRequest) -> Result<v1::ListLeadersReply, Error> {
+        let name = query::keyspace_name(&request.keyspace);
+        self.0.check_sees(sender, name)?;
+        let running = self.0.running()?;
+        let here = running.responder.node();
+        let map = here.routing().map();
+        Ok(leaders::of_keyspace(here, &map, visible(&map, name)?))
+    }
+
     fn endpoints(&self) -> Result<v1::ListEndpointsReply, Error> {
         let running = self.0.running()?;
         let here = running.responder.node();
@@ -81,6 +91,7 @@ impl TopologyService {
             trouble,
             cluster_id: running.cluster_id.clone(),
             message_bytes_max: self.0.message_bytes_max() as u64,
+            feature_level: map.feature_level().number(),
         })
     }
 }
@@ -105,6 +116,13 @@ impl TopologyService {
         _: Request<v1::ListEndpointsRequest>,
     ) -> Result<Response<v1::ListEndpointsReply>, Status> {
         respond(self.endpoints())
+    }
+
+    async fn list_leaders(
+        &self,
+        request: Request<v1::ListLeadersRequest>,
+    ) -> Result<Response<v1::ListLeadersReply>, Status> {
+        respond(self.leaders(&Sender::of(&request), request.get_ref()))
     }
 
     async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<WatchStream>, Status> {
@@ -137,6 +155,7 @@ impl Topology for TopologyService {
         locate(v1::LocateRequest) -> v1::LocateReply,
         watch(v1::WatchRequest) -> WatchStream,
         list_endpoints(v1::ListEndpointsRequest) -> v1::ListEndpointsReply,
+        list_leaders(v1::ListLeadersRequest) -> v1::ListLeadersReply,
     }
 }
 

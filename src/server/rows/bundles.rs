@@ -1,0 +1,153 @@
+//! Divides a message of a pipeline into bundles: the requests that are executed together.
+
+use bytes::Buf as _;
+use meridian_placement::Map;
+use meridian_proto::{
+    batch::Requests,
+    op::{self, Op},
+    plain,
+};
+use meridian_service::{executor::alike, writes::across::is_across};
+use meridian_telemetry::traces::{self, Span};
+use prost::{DecodeError, Message as _};
+use std::collections::BTreeMap;
+
+/// A request is compared with this many bundles, the latest first, before it begins a new one.
+const BUNDLES_LOOKED_AT_MAX: usize = 128;
+
+/// The spans of a client, by the ids of its requests.
+pub(super) type ClientSpans = BTreeMap<u64, Span>;
+
+/// The spans of the requests in a message that their client wants to have traced.
+pub(super) fn client_spans(message: &Requests) -> ClientSpans {
+    if !traces::is_installed() {
+        return ClientSpans::new();
+    }
+    let traces = message.traces().into_iter();
+    traces
+        .filter_map(|trace| Some((trace.id, Span::of_sampled_client(&trace.traceparent, &trace.tracestate)?)))
+        .collect()
+}
+
+/// Whether the node finds the partition of this request for one row.
+fn is_unrouted_row(request: &op::Request) -> bool {
+    request.route.is_none() && request.op.as_ref().is_some_and(|op| op.key().is_some() && !op.waits_for_lock())
+}
+
+/// Whether this is a request that waits for changes or for a lock. It is always alone.
+pub(super) fn is_watch(bundle: &[op::Request]) -> bool {
+    matches!(bundle, [op::Request { op: Some(op), .. }] if matches!(op, Op::Watch(_)) || op.waits_for_lock())
+}
+
+/// Divides the requests of a message into bundles of at most `bundle_max`, in the order of the first request of each. A
+/// write to several partitions of the map stays alone, because it can wait for long. So does a request with a span.
+///
+/// # Errors
+/// When a request cannot be read.
+pub(super) fn bundles(
+    message: Requests,
+    bundle_max: usize,
+    map: Option<&Map>,
+    spans: &ClientSpans,
+) -> Result<Vec<Vec<op::Request>>, DecodeError> {
+    let mut bundles: Vec<Vec<op::Request>> = Vec::new();
+    let (all_bytes, mut alone, mut partitions) = (message.encoded_len(), Vec::new(), Vec::new());
+    for part in message.parts() {
+        let part = part?;
+        let bytes = part.remaining();
+        let request = plain::read_request(part)?;
+        if spans.contains_key(&request.id) || map.is_some_and(|map| is_across(map, &request)) {
+            alone.push(vec![request]);
+            continue;
+        }
+        let partition = request.route.map(|route| route.partition);
+        let fits = |first: &op::Request| alike(first, &request) || is_unrouted_row(first) && is_unrouted_row(&request);
+        let open = bundles.iter_mut().zip(&partitions).rev().take(BUNDLES_LOOKED_AT_MAX);
+        let mut open = open.filter(|(_, of_bundle)| **of_bundle == partition).map(|(bundle, _)| bundle);
+        match open.find(|bundle| bundle.len() < bundle_max && fits(&bundle[0])) {
+            Some(bundle) => bundle.push(request),
+            None => {
+                // Allocates once if all requests are alike and equally long. `bytes` is not 0 then, because a request
+                // that can be bundled has an operation. With many bundles, each gets less.
+                let room = if fits(&request) { (all_bytes / bytes).min(bundle_max) / (1 + bundles.len()) } else { 1 };
+                let mut bundle = Vec::with_capacity(room);
+                bundle.push(request);
+                bundles.push(bundle);
+                partitions.push(partition);
+            }
+        }
+    }
+    bundles.append(&mut alone);
+    Ok(bundles)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use meridian_proto::{
+        batch::Batch,
+        v1::{self, Consistency},
+    };
+    use meridian_service::collector::BUNDLE_MAX;
+
+    fn request(id: u64, partition: u64, op: Op) -> op::Request {
+        op::Request { id, deadline_ms: 0, route: Some(v1::Route { partition, tokens: None }), op: Some(op) }
+    }
+
+    fn get(consistency: Consistency) -> Op {
+        let options = v1::ReadOptions { consistency: consistency as i32, ..Default::default() };
+        Op::Get(v1::GetRequest { options: Some(options), ..Default::default() })
+    }
+
+    #[test]
+    fn a_bundle_holds_reads_with_the_same_options_or_writes_of_one_partition() {
+        let put = || Op::Put(v1::PutRequest::default());
+        let elsewhere = Op::Put(v1::PutRequest { keyspace: "other".into(), ..Default::default() });
+        let requests = vec![
+            request(1, 1, get(Consistency::Linearizable)),
+            request(2, 2, get(Consistency::Linearizable)),
+            request(3, 1, put()),
+            request(4, 1, get(Consistency::Eventual)),
+            request(5, 1, get(Consistency::Linearizable)),
+            request(6, 1, Op::Delete(v1::DeleteRequest::default())),
+            request(7, 1, elsewhere),
+            request(8, 1, Op::Scan(v1::ScanRequest::default())),
+            request(9, 1, Op::Scan(v1::ScanRequest::default())),
+            op::Request { route: None, ..request(10, 1, put()) },
+            op::Request { route: None, ..request(11, 1, put()) },
+        ];
+        let ids: Vec<Vec<u64>> =
+            bundles(Requests::of_pieces(Batch::of(&requests).into_pieces()), BUNDLE_MAX, None, &ClientSpans::new())
+                .unwrap()
+                .iter()
+                .map(|bundle| bundle.iter().map(|request| request.id).collect())
+                .collect();
+        let want: [&[u64]; 8] = [&[1, 5], &[2], &[3, 6], &[4], &[7], &[8], &[9], &[10, 11]];
+        assert_eq!(ids, want);
+    }
+
+    #[test]
+    fn traced_requests_and_waits_for_locks_stay_alone() {
+        let options = Some(v1::ReadOptions { lock_waiter: 7, ..Default::default() });
+        let wait = Op::Get(v1::GetRequest { options, ..Default::default() });
+        let ops = [get(Consistency::Lease), wait.clone(), get(Consistency::Lease), wait, get(Consistency::Lease)];
+        let requests: Vec<_> =
+            (1..).zip(ops).map(|(id, op)| op::Request { route: None, ..request(id, 0, op) }).collect();
+        let message = Requests::of_pieces(Batch::of(&requests).into_pieces());
+        let bundles = bundles(message, BUNDLE_MAX, None, &[(3, Span::default())].into()).unwrap();
+        let shapes: Vec<_> = bundles.iter().map(|bundle| (bundle[0].id, bundle.len(), is_watch(bundle))).collect();
+        assert_eq!(shapes, [(1, 2, false), (2, 1, true), (4, 1, true), (3, 1, false)]);
+    }
+
+    #[test]
+    fn bundles_are_bounded() {
+        let requests: Vec<_> = (0..BUNDLE_MAX as u64 + 1).map(|id| request(id, 1, get(Consistency::Lease))).collect();
+        let sizes: Vec<usize> =
+            bundles(Requests::of_pieces(Batch::of(&requests).into_pieces()), BUNDLE_MAX, None, &ClientSpans::new())
+                .unwrap()
+                .iter()
+                .map(Vec::len)
+                .collect();
+        assert_eq!(sizes, [BUNDLE_MAX, 1]);
+    }
+}
