@@ -16,8 +16,8 @@
   </properties>
 
   <dependencies>
-    <!-- Shaded, so that it does not conflict with the Netty of a web server. -->
-    <dependency><groupId>io.grpc</groupId><artifactId>grpc-netty-shaded</artifactId><version>${grpc.version}</version><scope>runtime</scope></dependency>
+    <!-- Shaded, so that it does not conflict with the Netty of a web server. The client counts the bytes of its sockets. -->
+    <dependency><groupId>io.grpc</groupId><artifactId>grpc-netty-shaded</artifactId><version>${grpc.version}</version></dependency>
     <dependency><groupId>io.grpc</groupId><artifactId>grpc-protobuf</artifactId><version>${grpc.version}</version></dependency>
     <dependency><groupId>io.grpc</groupId><artifactId>grpc-stub</artifactId><version>${grpc.version}</version></dependency>
   </dependencies>
@@ -53,7 +53,7 @@
         <artifactId>maven-javadoc-plugin</artifactId>
         <version>3.12.0</version>
         <configuration>
-          <excludePackageNames>io.meridian.v1:io.meridian.client.internal</excludePackageNames>
+          <excludePackageNames>io.meridian.v1:io.meridian.client.internal:io.meridian.client.internal.*</excludePackageNames>
           <doclint>all,-missing</doclint>
         </configuration>
       </plugin>

@@ -11,19 +11,25 @@ maven --file source/clients/java spotless:check install javadoc:javadoc
 
 cp -R "$here" user
 cp "$root/benches/clients/Gets.java" user/src/main/java
-program_of_page java java >user/src/main/java/Shop.java
-maven --file user spotless:check dependency:build-classpath -Dmdep.outputFile="$PWD/classpath"
+# Each example of the page with a public type becomes a file with its name.
+awk '/^```/ { if (name) printf "%s", text >("user/src/main/java/" name ".java"); name = text = ""; next }
+  { text = text $0 "\n" }
+  /^public (class|record) / { name = $3; sub(/[<(].*/, "", name) }' "$root/docs/use/java.md"
+maven --file user spotless:check dependency:build-classpath compiler:compile jar:jar shade:shade \
+  -Dmdep.outputFile="$PWD/classpath" -DcreateDependencyReducedPom=false
 libraries=$(cat classpath)
-javac -J-XX:TieredStopAtLevel=1 -encoding UTF-8 -Xlint:all,-classfile -Werror -cp "$libraries" -d classes user/src/main/java/*.java
+classes=$PWD/user/target/classes:$libraries
 
 calls=source/clients/java/src/main/java/io/meridian/client/internal/Calls.java
 planted "$calls" 's/request.apply(number)/request.apply(WriteSession.getDefaultInstance())/' >Calls.java
 javac -J-XX:TieredStopAtLevel=1 -cp "$libraries" -d classes-planted Calls.java
 
-java=(java -XX:TieredStopAtLevel=1 -XX:+UseSerialGC -Xmx384m -cp)
-"${java[@]}" "classes:$libraries" PublicInterface source/clients/java/target/classes >interface.txt
-command_of program "${java[@]}" "$PWD/classes:$libraries" Program
-command_of planted "${java[@]}" "$PWD/classes-planted:$PWD/classes:$libraries" Program
-command_of page "${java[@]}" "$PWD/classes:$libraries" Shop
-command_of gets java -cp "$PWD/classes:$libraries" Gets
-command_of native "${java[@]}" "$PWD/classes:$libraries" Native
+java=(java -XX:TieredStopAtLevel=1 -XX:+UseSerialGC -Xmx384m)
+echo '127.0.0.1 localhost my_node' >hosts
+"${java[@]}" -cp "$classes" PublicInterface source/clients/java/target/classes >interface.txt
+command_of program "${java[@]}" -cp "$classes" Program
+command_of planted "${java[@]}" -cp "$PWD/classes-planted:$classes" Program
+command_of page "${java[@]}" -cp "$PWD/user/target/conformance-0.jar" Shop
+command_of traced "${java[@]}" -cp "$classes" Traced
+command_of gets java -cp "$classes" Gets
+command_of native "${java[@]}" -Djdk.net.hosts.file="$PWD/hosts" -cp "$classes" Native

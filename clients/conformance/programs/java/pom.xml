@@ -5,12 +5,28 @@
   <artifactId>conformance</artifactId>
   <version>0</version>
 
+  <properties>
+    <maven.compiler.release>17</maven.compiler.release>
+    <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
+  </properties>
+
   <dependencies>
     <dependency><groupId>io.meridian</groupId><artifactId>meridian-client</artifactId><version>0.5.0</version></dependency>
+    <!-- For the examples of the page. -->
+    <dependency><groupId>com.google.code.gson</groupId><artifactId>gson</artifactId><version>2.14.0</version></dependency>
+    <dependency><groupId>io.opentelemetry</groupId><artifactId>opentelemetry-sdk</artifactId><version>1.68.0</version><scope>provided</scope></dependency>
   </dependencies>
 
   <build>
     <plugins>
+      <plugin>
+        <artifactId>maven-compiler-plugin</artifactId>
+        <version>3.16.0</version>
+        <configuration><compilerArgs><arg>-Xlint:all,-classfile</arg><arg>-Werror</arg></compilerArgs></configuration>
+      </plugin>
+      <plugin><artifactId>maven-jar-plugin</artifactId><version>3.5.1</version></plugin>
+      <!-- With its defaults, as the page promises. -->
+      <plugin><artifactId>maven-shade-plugin</artifactId><version>3.6.2</version></plugin>
       <plugin><artifactId>maven-dependency-plugin</artifactId><version>3.8.1</version></plugin>
       <plugin>
         <groupId>com.diffplug.spotless</groupId>

@@ -3,8 +3,12 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 
 import com.google.gson.Gson;
 import com.google.gson.GsonBuilder;
+import com.google.gson.JsonElement;
+import com.google.gson.JsonNull;
 import com.google.protobuf.ByteString;
+import io.meridian.client.Codec;
 import io.meridian.client.Keyspace;
+import io.meridian.client.KeyspaceSettings;
 import io.meridian.client.Lease;
 import io.meridian.client.Lock;
 import io.meridian.client.Meridian;
@@ -14,14 +18,17 @@ import io.meridian.client.Range;
 import io.meridian.client.Read;
 import io.meridian.client.Row;
 import io.meridian.client.Session;
+import io.meridian.client.Transaction;
 import io.meridian.client.Watch;
 import io.meridian.client.Write;
 import java.io.BufferedReader;
 import java.io.IOException;
 import java.io.InputStreamReader;
 import java.io.PrintStream;
+import java.nio.file.Files;
 import java.nio.file.Path;
 import java.time.Duration;
+import java.time.Instant;
 import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.HashMap;
@@ -33,16 +40,20 @@ import java.util.concurrent.CompletionException;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
+import java.util.stream.IntStream;
+import java.util.stream.Stream;
 
 /** The Java program of the conformance suite. clients/conformance/README.md describes its operations. */
 public final class Program {
     private static final class Request {
-        int id, request, size, limit, repeat;
+        int id, request, size, limit, repeat, replicas, partitions;
         long timeoutMs, ttlMs, stalenessMs, at, ifVersion, delta;
         String op, keyspace, name, session, lease, level, token, key, value, prefix, ifValue;
-        String tokenFile, caFile, clusterId;
+        String tokenFile, caFile, caPem, clusterId, traceparent;
         boolean ifAbsent, ifPresent, atomic, reverse, ordered, weaker;
-        List<String> addresses, numbers, keys;
+        boolean tokenCallback, oneConnection, hashed, returnPrevious, sizes, previous, always;
+        List<String> addresses, numbers, keys, splitAt;
+        JsonElement json;
         List<Request> steps;
     }
 
@@ -50,7 +61,10 @@ public final class Program {
     /** Sessions, watches, mirrors, leases and locks by their names, and the futures of requests by their ids. */
     private static final Map<Object, Object> HELD = new ConcurrentHashMap<>();
 
+    private static final Codec<JsonElement> JSON_VALUES = new GsonCodec<>(JsonElement.class);
+
     private static volatile Meridian client;
+    private static volatile Observed observed;
 
     private Program() {}
 
@@ -102,6 +116,7 @@ public final class Program {
         write = r.ifVersion != 0 ? write.ifVersion(r.ifVersion) : write;
         write = r.ifValue != null ? write.ifValue(bytes(r.ifValue)) : write;
         write = r.ttlMs != 0 ? write.ttl(Duration.ofMillis(r.ttlMs)) : write;
+        write = r.returnPrevious ? write.returnPrevious() : write;
         return r.lease != null ? write.lease(named(r.lease)) : write;
     }
 
@@ -113,14 +128,43 @@ public final class Program {
         return results.map(one -> one.applied()).toList();
     }
 
+    private static long sum(Transaction t, Keyspace<ByteString> rows, Request s) {
+        return IntStream.range(0, s.size)
+                .mapToObj(number -> t.get(rows, bytes(s.prefix + number)))
+                .mapToLong(row -> Long.parseLong(row.map(Row::text).orElse("0")))
+                .sum();
+    }
+
+    private static KeyspaceSettings settings(Request r) {
+        var settings = KeyspaceSettings.defaults();
+        settings = r.replicas != 0 ? settings.replicas(r.replicas) : settings;
+        settings = r.partitions != 0 ? settings.partitions(r.partitions) : settings;
+        settings = r.hashed ? settings.hashed() : settings;
+        return r.splitAt != null
+                ? settings.splitAt(r.splitAt.stream().map(Program::bytes).toList())
+                : settings;
+    }
+
+    private static Object scan(Keyspace<ByteString> rows, Request r) {
+        var found = rows.scan(range(r), read(r));
+        return r.sizes
+                ? found.map(row -> List.of(
+                                row.key().toString(ISO_8859_1), row.value().size()))
+                        .toList()
+                : pairs(found.toList());
+    }
+
     private static Object transaction(Keyspace<ByteString> rows, Request r) {
         var runs = new ArrayList<List<Object>>();
-        client.transact(t -> {
+        client.transact(Duration.ofMillis(r.timeoutMs), t -> {
             var seen = new ArrayList<>();
             runs.add(seen);
             for (Request s : r.steps) {
                 switch (s.op) {
                     case "get" -> seen.add(text(t.get(rows, bytes(s.key))));
+                    case "gets" -> seen.add(sum(t, rows, s));
+                    // A ByteString cannot be changed.
+                    case "spoil" -> t.get(rows, bytes(s.key));
                     case "append" ->
                         t.put(
                                 rows,
@@ -132,7 +176,7 @@ public final class Program {
                     case "scan" -> seen.add(pairs(t.scan(rows, range(s))));
                     case "require" -> t.require(named(s.name));
                     case "interfere" -> {
-                        if (runs.size() == 1) {
+                        if (runs.size() == 1 || s.always) {
                             batch(rows, s);
                         }
                     }
@@ -145,7 +189,14 @@ public final class Program {
 
     private static void connect(Request r) {
         var builder = Meridian.builder(r.addresses).timeout(Duration.ofMillis(r.timeoutMs));
-        Optional.ofNullable(r.tokenFile).map(Path::of).ifPresent(builder::tokenFile);
+        observed = new Observed();
+        builder.onCall(observed).onConnection(observed::onConnection);
+        builder.caPem(r.caPem).oneConnection(r.oneConnection);
+        if (r.tokenCallback) {
+            builder.tokenSource(() -> Files.readString(Path.of(r.tokenFile)));
+        } else if (r.tokenFile != null) {
+            builder.tokenFile(Path.of(r.tokenFile));
+        }
         Optional.ofNullable(r.caFile).map(Path::of).ifPresent(builder::caFile);
         Optional.ofNullable(r.clusterId).ifPresent(builder::clusterId);
         Optional.ofNullable(client).ifPresent(Meridian::close);
@@ -157,6 +208,7 @@ public final class Program {
             connect(r);
             return null;
         }
+        Observed.TRACEPARENT.set(r.traceparent == null ? "" : r.traceparent);
         var plain = client.byteKeyspace(r.keyspace).withTimeout(Duration.ofMillis(r.timeoutMs));
         var rows = r.session == null ? plain : plain.in(named(r.session));
         return switch (r.op) {
@@ -197,13 +249,28 @@ public final class Program {
                         .map(row -> Long.toUnsignedString(row.key()))
                         .toList();
             }
-            case "scan" -> pairs(rows.scan(range(r), read(r)).toList());
+            case "scan" -> scan(rows, r);
             case "page" -> {
                 var page = rows.page(range(r), r.size, r.token);
                 yield Map.of("rows", pairs(page.rows()), "token", page.next());
             }
             case "count" -> rows.count(range(r));
             case "deleteRange" -> rows.deleteRange(range(r));
+            case "createKeyspace" -> client.createKeyspace(r.name, settings(r));
+            case "keyspaces" -> client.keyspaces();
+            case "expires" ->
+                ""
+                        + rows.get(bytes(r.key))
+                                .flatMap(Row::expires)
+                                .map(Instant::toEpochMilli)
+                                .orElse(0L);
+            case "putJson" -> {
+                rows.put(bytes(r.key), r.json == null ? JsonNull.INSTANCE : r.json, JSON_VALUES);
+                yield null;
+            }
+            case "getJson" ->
+                rows.get(bytes(r.key)).map(row -> row.decode(JSON_VALUES)).orElse(null);
+            case "observed" -> observed.take();
             case "clusterId" -> client.clusterId();
             case "snapshot" -> "" + client.snapshot(rows);
             default -> runNamed(rows, r);
@@ -219,7 +286,9 @@ public final class Program {
                 return Program.<Session>named(r.name).token();
             }
             case "watch" -> {
-                var options = r.ordered ? new Watch.Option[] {Watch.Option.ORDERED} : new Watch.Option[0];
+                var options = Stream.of(Watch.Option.values())
+                        .filter(option -> option == Watch.Option.ORDERED ? r.ordered : r.previous)
+                        .toArray(Watch.Option[]::new);
                 HELD.put(r.name, rows.watchAfter(r.token == null ? "" : r.token, range(r), options));
             }
             case "next" -> {
@@ -234,6 +303,21 @@ public final class Program {
                 Mirror<ByteString> mirror = named(r.name);
                 mirror.waitFor(r.at);
                 return pairs(mirror.rows());
+            }
+            case "mirrorState" -> {
+                Mirror<ByteString> mirror = named(r.name);
+                var state = new HashMap<String, Object>();
+                state.put("ageMs", mirror.age().toMillis());
+                state.put("error", mirror.error().map(MeridianException::kind).orElse(null));
+                return state;
+            }
+            case "leaseValid" -> {
+                return Program.<Lease>named(r.name).isValid();
+            }
+            case "tryLock" -> {
+                var lock = rows.tryLock(bytes(r.key), Duration.ofMillis(r.ttlMs));
+                lock.ifPresent(taken -> HELD.put(r.name, taken));
+                return lock.isPresent();
             }
             case "lease" -> HELD.put(r.name, client.lease(Duration.ofMillis(r.ttlMs)));
             case "revoke" -> Program.<Lease>named(r.name).close();

@@ -1,28 +1,42 @@
 package io.meridian.client;
 
+import io.meridian.client.internal.Errors;
 import io.meridian.client.internal.Plan;
+import io.meridian.client.internal.Threads;
 import java.time.Duration;
 import java.util.List;
 import java.util.Optional;
+import java.util.Queue;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CompletionException;
+import java.util.concurrent.ConcurrentLinkedQueue;
+import java.util.function.Consumer;
 import java.util.function.Function;
 
 /**
- * The calls of a {@link Keyspace} that do not block. Calls that are made at the same time travel together.
+ * The calls of a {@link Keyspace} that do not block. Calls that are made at the same time travel together, and
+ * have no order: a get can miss a put that is not complete yet.
  *
  * <p>The futures complete on a thread that all answers share. So a callback must not block: use {@code thenApplyAsync}
  * for such work. Cancelling a future ends its retries; a write that was sent may still be applied.
  */
 public final class AsyncKeyspace<K> {
+    /** This many writes of one {@link #writeEach} are under way at a time. */
+    private static final int WINDOW = 1000;
+
     private final Rows<K> rows;
 
     AsyncKeyspace(Rows<K> rows) {
         this.rows = rows;
     }
 
-    static <T> CompletableFuture<T> start(Duration timeout, Function<Plan, CompletableFuture<T>> call) {
-        var plan = new Plan(timeout);
-        CompletableFuture<T> future = call.apply(plan);
+    private <T> CompletableFuture<T> start(String operation, Function<Plan, CompletableFuture<T>> call) {
+        var plan = new Plan(rows.timeout());
+        return cancelling(plan, rows.observe(operation, plan, () -> call.apply(plan)));
+    }
+
+    /** Cancels the plan when the caller cancels or completes the future. */
+    static <T> CompletableFuture<T> cancelling(Plan plan, CompletableFuture<T> future) {
         future.whenComplete((result, thrown) -> plan.cancel());
         return future;
     }
@@ -34,13 +48,12 @@ public final class AsyncKeyspace<K> {
 
     /** As {@link Keyspace#get(Object, Read)}. */
     public CompletableFuture<Optional<Row<K>>> get(K key, Read read) {
-        return start(
-                rows.timeout(), plan -> rows.get(plan, Range.encode(key), read).thenApply(rows::row));
+        return start("get", plan -> rows.get(plan, Range.encode(key), read).thenApply(rows::row));
     }
 
     /** As {@link Keyspace#getMany(List, Read)}. */
     public CompletableFuture<List<Optional<Row<K>>>> getMany(List<K> keys, Read read) {
-        return start(rows.timeout(), plan -> rows.getRows(plan, keys, read));
+        return start("getMany", plan -> rows.getRows(plan, keys, read));
     }
 
     /** As {@link Keyspace#put(Object, String)}. */
@@ -50,31 +63,83 @@ public final class AsyncKeyspace<K> {
 
     /** Makes any write of one row. */
     public CompletableFuture<Written<K>> write(Write<K> write) {
-        return start(rows.timeout(), plan -> rows.write(plan, write));
+        return start(write.operation(), plan -> rows.write(plan, write));
     }
 
-    /** Makes writes at the same time, in any order. Each is applied or fails on its own. */
+    /**
+     * Makes writes in any order, up to 1,000 at a time. Each is applied or fails on its own, and its timeout begins with
+     * its turn.
+     */
     public List<CompletableFuture<Written<K>>> writeEach(List<Write<K>> writes) {
-        return writes.stream().map(this::write).toList();
+        var turns = new ConcurrentLinkedQueue<CompletableFuture<Void>>();
+        var results = writes.stream().map(write -> writeInTurn(write, turns)).toList();
+        for (int count = 0; count < Math.min(writes.size(), WINDOW); count++) {
+            beginNext(turns);
+        }
+        return results;
+    }
+
+    private CompletableFuture<Written<K>> writeInTurn(Write<K> write, Queue<CompletableFuture<Void>> turns) {
+        var turn = new CompletableFuture<Void>();
+        turns.add(turn);
+        return start(write.operation(), plan -> {
+            var written = turn.thenCompose(begun -> {
+                plan.restart(rows.timeout());
+                return rows.write(plan, write);
+            });
+            written.whenCompleteAsync((result, thrown) -> beginNext(turns), Threads.CALLBACKS);
+            return written.copy();
+        });
+    }
+
+    private static void beginNext(Queue<CompletableFuture<Void>> turns) {
+        Optional.ofNullable(turns.poll()).ifPresent(turn -> turn.complete(null));
     }
 
     /** As {@link Keyspace#batch}. */
     public CompletableFuture<List<Written<K>>> batch(List<Write<K>> writes) {
-        return start(rows.timeout(), plan -> rows.batch(plan, writes));
+        return start("batch", plan -> rows.batch(plan, writes));
     }
 
     /** As {@link Keyspace#page(Range, int, String, Read)}. */
     public CompletableFuture<Page<K>> page(Range<K> range, int size, String cursor, Read read) {
-        return start(rows.timeout(), plan -> rows.page(plan, range, size, cursor, read));
+        return start("page", plan -> rows.page(plan, range, size, cursor, read));
     }
 
     /** As {@link Keyspace#count(Range, Read)}. */
     public CompletableFuture<Long> count(Range<K> range, Read read) {
-        return start(rows.timeout(), plan -> rows.count(plan, range, read));
+        return start("count", plan -> rows.count(plan, range, read));
     }
 
     /** As {@link Keyspace#deleteRange}. */
     public CompletableFuture<Long> deleteRange(Range<K> range) {
-        return start(rows.timeout(), plan -> rows.deleteRange(plan, range));
+        return start("deleteRange", plan -> rows.deleteRange(plan, range));
+    }
+
+    /** As {@link Keyspace#lock(Object, Duration, Duration)}. Release the lock with {@link Lock#closeAsync}. */
+    public CompletableFuture<Lock> lock(K key, Duration ttl, Duration wait) {
+        var plan = new Plan(wait);
+        var taken = rows.observe("lock", plan, () -> new LockWaiter(rows, Range.encode(key), ttl, plan).take());
+        return cancelling(plan, handOver(taken, Lock::closeAsync));
+    }
+
+    /** As {@link Keyspace#tryLock}. */
+    public CompletableFuture<Optional<Lock>> tryLock(K key, Duration ttl) {
+        var plan = new Plan(rows.timeout());
+        var taken = rows.observe("tryLock", plan, () -> new LockWaiter(rows, Range.encode(key), ttl, plan).tryOnce());
+        return cancelling(plan, handOver(taken, lock -> lock.ifPresent(Lock::closeAsync)));
+    }
+
+    /** Returns a copy of the future. A result that comes after the caller has cancelled the copy is released. */
+    private static <T> CompletableFuture<T> handOver(CompletableFuture<T> taken, Consumer<T> release) {
+        var copy = new CompletableFuture<T>();
+        taken.whenComplete((result, thrown) -> {
+            if (thrown != null) {
+                copy.completeExceptionally(new CompletionException(Errors.unwrap(thrown)));
+            } else if (!copy.complete(result)) {
+                release.accept(result);
+            }
+        });
+        return copy;
     }
 }

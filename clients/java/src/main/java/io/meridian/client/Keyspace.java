@@ -1,7 +1,6 @@
 package io.meridian.client;
 
 import com.google.protobuf.ByteString;
-import io.meridian.client.internal.Plan;
 import io.meridian.v1.GetReply;
 import java.time.Duration;
 import java.util.List;
@@ -46,7 +45,7 @@ public final class Keyspace<K> {
 
     /** Reads one row at a level. */
     public Optional<Row<K>> get(K key, Read read) {
-        GetReply reply = rows.await(plan -> rows.get(plan, Range.encode(key), read));
+        GetReply reply = rows.await("get", plan -> rows.get(plan, Range.encode(key), read));
         return rows.row(reply);
     }
 
@@ -57,7 +56,7 @@ public final class Keyspace<K> {
 
     /** Reads rows at a level. */
     public List<Optional<Row<K>>> getMany(List<K> keys, Read read) {
-        return rows.await(plan -> rows.getRows(plan, keys, read));
+        return rows.await("getMany", plan -> rows.getRows(plan, keys, read));
     }
 
     /** Sets the value of a row to UTF-8 text. */
@@ -70,6 +69,11 @@ public final class Keyspace<K> {
         return write(Write.put(key, value));
     }
 
+    /** Sets the value of a row to an object. {@link Row#decode} returns it again. */
+    public <V> Written<K> put(K key, V value, Codec<V> codec) {
+        return write(Write.put(key, value, codec));
+    }
+
     /** Removes a row, if there is one. */
     public Written<K> delete(K key) {
         return write(Write.delete(key));
@@ -80,14 +84,19 @@ public final class Keyspace<K> {
         return write(Write.increment(key, delta)).number();
     }
 
+    /** As {@link #increment(Object, long)}, and gives the row this TTL unless it expires already. Needs feature level 5. */
+    public long increment(K key, long delta, Duration ttl) {
+        return write(Write.increment(key, delta).ttl(ttl)).number();
+    }
+
     /** Makes a write that has a condition or other options. */
     public Written<K> write(Write<K> write) {
-        return rows.await(plan -> rows.write(plan, write));
+        return rows.await(write.operation(), plan -> rows.write(plan, write));
     }
 
     /** Applies all writes or none. If one condition does not hold, no result is applied. The keys must be distinct. */
     public List<Written<K>> batch(List<Write<K>> writes) {
-        return rows.await(plan -> rows.batch(plan, writes));
+        return rows.await("batch", plan -> rows.batch(plan, writes));
     }
 
     /** Returns the rows of a range in the order of their keys. It fetches them page by page, each at a moment of its own. */
@@ -112,7 +121,7 @@ public final class Keyspace<K> {
 
     /** Returns the next rows of a range at a level. */
     public Page<K> page(Range<K> range, int size, String cursor, Read read) {
-        return rows.await(plan -> rows.page(plan, range, size, cursor, read));
+        return rows.await("page", plan -> rows.page(plan, range, size, cursor, read));
     }
 
     /** Returns the number of rows in a range. */
@@ -122,12 +131,12 @@ public final class Keyspace<K> {
 
     /** Returns the number of rows in a range at a level. */
     public long count(Range<K> range, Read read) {
-        return rows.await(plan -> rows.count(plan, range, read));
+        return rows.await("count", plan -> rows.count(plan, range, read));
     }
 
     /** Removes the rows of a range, and returns their number. It is atomic in each partition, but not across partitions. */
     public long deleteRange(Range<K> range) {
-        return rows.await(plan -> rows.deleteRange(plan, range));
+        return rows.await("deleteRange", plan -> rows.deleteRange(plan, range));
     }
 
     /** Returns when the watch has begun: from then on it misses no change. */
@@ -145,14 +154,21 @@ public final class Keyspace<K> {
         return new Mirror<>(rows, range);
     }
 
-    /** Waits until it holds the lock with this key. If this program dies, the lock is free after the TTL. */
+    /**
+     * Waits until it holds the lock with this key. Waiters are served in their order. If this program dies, the lock is free
+     * after the TTL.
+     */
     public Lock lock(K key, Duration ttl) {
         return lock(key, ttl, Duration.ofSeconds(Long.MAX_VALUE));
     }
 
     /** As {@link #lock(Object, Duration)}, but fails with {@code DEADLINE_EXCEEDED} after a time. */
     public Lock lock(K key, Duration ttl, Duration wait) {
-        var raw = new Keyspace<ByteString>(new Rows<>(rows.calls(), name(), bytes -> bytes, null, rows.timeout()));
-        return new Lock(raw, Range.encode(key), ttl, new Plan(wait));
+        return rows.await("lock", wait, plan -> new LockWaiter(rows, Range.encode(key), ttl, plan).take());
+    }
+
+    /** Takes the lock if it is free now, also ahead of waiters. */
+    public Optional<Lock> tryLock(K key, Duration ttl) {
+        return rows.await("tryLock", plan -> new LockWaiter(rows, Range.encode(key), ttl, plan).tryOnce());
     }
 }

@@ -2,62 +2,114 @@ package io.meridian.client;
 
 import io.meridian.client.internal.Calls;
 import io.meridian.client.internal.Errors;
+import io.meridian.client.internal.Hooks;
+import io.meridian.client.internal.Link;
 import io.meridian.client.internal.Plan;
 import io.meridian.client.internal.Threads;
 import io.meridian.v1.KvGrpc;
 import io.meridian.v1.LeaseReply;
 import io.meridian.v1.LeaseRequest;
+import java.lang.System.Logger.Level;
 import java.time.Duration;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicInteger;
 
 /**
  * Lasts while this program renews it, which the client does in the background. When it ends, the rows that were written
  * with it are removed.
  */
 public final class Lease implements AutoCloseable {
-    final CompletableFuture<MeridianException> life;
+    /** The first attempt of a renewal has this time and three round trips, so that another one can follow in time. */
+    private static final long ATTEMPT_FIRST = Duration.ofSeconds(1).toNanos();
+    /** The limit of an attempt doubles after each timeout, at most this often. */
+    private static final int DOUBLINGS_MAX = 10;
+
+    private final CompletableFuture<MeridianException> life;
+    /** Only serves to cancel renewals and their pauses. */
+    private final Plan renewals = new Plan(Duration.ZERO);
+
     private final Calls calls;
     private final long ttl;
     private final long id;
     /** The lease is sure to last until then, by {@link System#nanoTime}. */
     private volatile long until;
 
-    Lease(Calls calls, Duration time) {
+    private Lease(Calls calls, long id, long ttl, long asked) {
         this.calls = calls;
-        ttl = time.toNanos();
-        id = call(LeaseRequest.newBuilder().setTtlMs(Write.millis(time)), calls.timeout)
-                .getId();
+        this.id = id;
+        this.ttl = ttl;
+        until = asked + ttl;
         life = calls.newLife();
-        Threads.WORKERS.execute(this::renew);
+        life.thenRun(renewals::cancel);
+        renewLater();
     }
 
-    /** Grants, renews or revokes the lease. Its attempts are short, so that another node can renew it in time. */
-    private LeaseReply call(LeaseRequest.Builder request, Duration timeout) {
-        var plan = new Plan(timeout, Math.min(Plan.ATTEMPT_FIRST, Math.max(ttl, 1_000_000_000) / 4));
-        return plan.await(() -> calls.retry(plan, false, (link, limit) -> {
+    static CompletableFuture<Lease> grant(Calls calls, Plan plan, Duration ttl) {
+        var request = LeaseRequest.newBuilder().setTtlMs(Write.millis(ttl)).build();
+        return calls.retry(plan, link -> {
             long asked = System.nanoTime();
-            return link.unary(KvGrpc.getLeaseMethod(), request.build(), limit).thenApply(reply -> {
-                until = reply.getTtlMs() > 0 ? asked + ttl : asked;
-                return reply;
-            });
-        }));
+            return link.unary(KvGrpc.getLeaseMethod(), request, plan)
+                    .thenApply(reply -> new Lease(calls, reply.getId(), ttl.toNanos(), asked));
+        });
     }
 
     private long left() {
         return until - System.nanoTime();
     }
 
+    private void renewLater() {
+        calls.pause(renewals, left() - ttl / 3 * 2).thenRun(this::renew);
+    }
+
+    /** Tries again after any error, until the time of the lease is over. */
     private void renew() {
-        try {
-            while (Threads.sleep(left() - ttl / 3 * 2, life)) {
-                if (call(LeaseRequest.newBuilder().setId(id), Duration.ofNanos(left()))
-                                .getTtlMs()
-                        == 0) {
-                    life.complete(Errors.of("LEASE_ENDED", "the lease has ended"));
-                }
+        if (calls.isCancelled(renewals)) {
+            return;
+        }
+        Plan plan = renewals.step(Duration.ofNanos(left()));
+        var timeouts = new AtomicInteger();
+        calls.retry(plan, link -> attempt(link, plan, timeouts)).whenComplete((reply, thrown) -> {
+            if (thrown == null && reply.getTtlMs() > 0) {
+                renewLater();
+            } else if (thrown == null) {
+                lose("the lease has ended");
+            } else {
+                retryOrLose(Errors.unwrap(thrown));
             }
-        } catch (MeridianException error) {
-            life.complete(Errors.of("LEASE_ENDED", "the lease could not be renewed in time: " + error.getMessage()));
+        });
+    }
+
+    private CompletableFuture<LeaseReply> attempt(Link link, Plan plan, AtomicInteger timeouts) {
+        long limit = (ATTEMPT_FIRST + 3 * link.roundTrip()) << Math.min(timeouts.get(), DOUBLINGS_MAX);
+        Plan step = plan.step(Duration.ofNanos(Math.min(limit, plan.left())));
+        long asked = System.nanoTime();
+        return link.unary(
+                        KvGrpc.getLeaseMethod(),
+                        LeaseRequest.newBuilder().setId(id).build(),
+                        step)
+                .whenComplete((reply, thrown) -> {
+                    if (thrown == null) {
+                        until = reply.getTtlMs() > 0 ? asked + ttl : asked;
+                    } else if (Errors.isTimeout(Errors.unwrap(thrown))) {
+                        timeouts.incrementAndGet();
+                    }
+                });
+    }
+
+    private void retryOrLose(MeridianException error) {
+        calls.pause(renewals, Math.min(Calls.PAUSE_MAX, left())).thenRun(() -> {
+            if (left() > 0) {
+                renew();
+            } else {
+                lose("the lease could not be renewed in time: " + error.getMessage());
+            }
+        });
+    }
+
+    /** Ends the lease, although the program has not asked for that. */
+    void lose(String message) {
+        if (!calls.isCancelled(renewals) && life.complete(Errors.of("LEASE_ENDED", message))) {
+            Hooks.LOG.log(Level.WARNING, () -> "the lease %016x is lost, and so are its rows and locks".formatted(id));
         }
     }
 
@@ -76,10 +128,21 @@ public final class Lease implements AutoCloseable {
         return life.copy();
     }
 
-    /** Revokes the lease, and removes its rows. If that fails, the lease ends after its TTL. */
+    CompletableFuture<LeaseReply> revoke(Plan plan) {
+        life.complete(Errors.of("LEASE_ENDED", "the lease was revoked"));
+        var request = LeaseRequest.newBuilder().setId(id).setRevoke(true).build();
+        return calls.unary(plan, KvGrpc.getLeaseMethod(), request);
+    }
+
+    /**
+     * Revokes the lease, and removes its rows. If that fails, the lease ends after its TTL. An interrupt does not cancel
+     * this call.
+     */
     @Override
     public void close() {
-        life.complete(Errors.of("LEASE_ENDED", "the lease was revoked"));
-        call(LeaseRequest.newBuilder().setId(id).setRevoke(true), calls.timeout);
+        var plan = new Plan(calls.timeout);
+        var revoked = calls.nodes.hooks.observe("revoke", "", plan, () -> revoke(plan));
+        Threads.checkMayBlock();
+        Plan.join(revoked);
     }
 }

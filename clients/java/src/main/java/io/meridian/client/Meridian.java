@@ -1,20 +1,30 @@
 package io.meridian.client;
 
 import com.google.protobuf.ByteString;
+import io.meridian.client.MeridianException.Outcome;
+import io.meridian.client.hooks.CallHook;
+import io.meridian.client.hooks.ConnectionEvent;
 import io.meridian.client.internal.Calls;
 import io.meridian.client.internal.Errors;
+import io.meridian.client.internal.Hooks;
 import io.meridian.client.internal.Identity;
+import io.meridian.client.internal.Nodes;
 import io.meridian.client.internal.Plan;
-import io.meridian.client.internal.Security;
 import io.meridian.client.internal.Threads;
+import io.meridian.client.internal.security.Security;
+import io.meridian.client.internal.security.Tokens;
+import io.meridian.v1.AdminGrpc;
 import io.meridian.v1.KvGrpc;
+import io.meridian.v1.ListKeyspacesRequest;
 import io.meridian.v1.SnapshotRequest;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.util.List;
+import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.Consumer;
 import java.util.function.Function;
+import java.util.function.Supplier;
 import java.util.stream.Stream;
 
 /**
@@ -27,9 +37,9 @@ import java.util.stream.Stream;
  * }
  * }</pre>
  *
- * <p>A client sends all requests to one node, which finds their partitions. It leaves a node that is dead, frozen or
- * disconnected, and retries each call until its timeout. A retried write is applied once. An interrupt cancels a
- * blocking call.
+ * <p>A client sends gets and writes straight to the leaders of their partitions, and all else to one node, its home. It
+ * leaves a node that is dead, frozen or disconnected, and retries each call until its timeout. A retried write is
+ * applied once. An interrupt cancels a blocking call.
  */
 public final class Meridian implements AutoCloseable {
     private final Calls calls;
@@ -56,8 +66,13 @@ public final class Meridian implements AutoCloseable {
         private String clusterId;
         private String token;
         private Path tokenFile;
+        private Callable<String> tokenSource;
         private Path caFile;
+        private String caPem;
         private String tlsName = "node.meridian";
+        private boolean isOneConnection;
+        private CallHook onCall;
+        private Consumer<ConnectionEvent> onConnection;
 
         private Builder(List<String> addresses) {
             if (addresses.isEmpty()
@@ -101,9 +116,24 @@ public final class Meridian implements AutoCloseable {
             return this;
         }
 
-        /** A file with a token. It is read for each new connection, so the token can be replaced. */
+        /** A file with a token. It is read for each new connection and when a node refuses the token, so that can change. */
         public Builder tokenFile(Path value) {
             tokenFile = value;
+            return this;
+        }
+
+        /**
+         * A function that returns the token, in place of {@link #tokenFile}. It may block, and runs in one thread at a time.
+         * If it throws, the client calls it again until the timeout of the call.
+         */
+        public Builder tokenSource(Callable<String> value) {
+            tokenSource = value;
+            return this;
+        }
+
+        /** As {@link #caFile}, with the text of the certificates. */
+        public Builder caPem(String value) {
+            caPem = value;
             return this;
         }
 
@@ -119,14 +149,35 @@ public final class Meridian implements AutoCloseable {
             return this;
         }
 
+        /** With true, all requests go to one node, which forwards them. By default, the client also connects to leaders. */
+        public Builder oneConnection(boolean value) {
+            isOneConnection = value;
+            return this;
+        }
+
+        /** A hook that sees the start and the end of each call. */
+        public Builder onCall(CallHook value) {
+            onCall = value;
+            return this;
+        }
+
+        /** A hook that sees the changes of connections. It runs in any thread, and must not block. */
+        public Builder onConnection(Consumer<ConnectionEvent> value) {
+            onConnection = value;
+            return this;
+        }
+
         /** Returns a client as soon as a node has answered. */
         public Meridian connect() {
-            var security = new Security(token, tokenFile, caFile, tlsName);
-            var calls = new Calls(addresses, new Identity(clusterId), security, timeout, pendingBytesMax);
+            var tokens = new Tokens(tokenSource, tokenFile, token);
+            var security = new Security(caPem, caFile, tlsName);
+            var hooks = new Hooks(onCall, onConnection);
+            var nodes = new Nodes(addresses, new Identity(clusterId), tokens, security, hooks);
+            var calls = new Calls(nodes, timeout, pendingBytesMax, isOneConnection);
             var plan = new Plan(timeout);
             try {
-                return plan.await(() -> calls.retry(
-                        plan, false, (link, limit) -> CompletableFuture.completedFuture(new Meridian(calls))));
+                return plan.await(
+                        () -> calls.retry(plan, link -> CompletableFuture.completedFuture(new Meridian(calls))));
             } catch (RuntimeException error) {
                 calls.close();
                 throw error;
@@ -137,6 +188,38 @@ public final class Meridian implements AutoCloseable {
     /** The id of the client's cluster. It never changes. */
     public String clusterId() {
         return calls.nodes.identity.id();
+    }
+
+    /** The address of the home node, or of the last one while the client has none. */
+    public String address() {
+        return calls.nodes.address();
+    }
+
+    /** Creates a keyspace with the default settings, as {@link #createKeyspace(String, KeyspaceSettings)} does. */
+    public boolean createKeyspace(String name) {
+        return createKeyspace(name, KeyspaceSettings.defaults());
+    }
+
+    /**
+     * Creates a keyspace. Returns false if it exists with the same settings, also if an attempt whose answer was lost has
+     * created it. With other settings, the error is {@code KEYSPACE_EXISTS}.
+     */
+    public boolean createKeyspace(String name, KeyspaceSettings settings) {
+        var request = settings.request.toBuilder().setName(name).build();
+        return await("createKeyspace", name, plan -> calls.unary(plan, AdminGrpc.getCreateKeyspaceMethod(), request))
+                .getCreated();
+    }
+
+    /** Returns the names of the keyspaces, sorted. */
+    public List<String> keyspaces() {
+        var request = ListKeyspacesRequest.getDefaultInstance();
+        var reply = await("keyspaces", "", plan -> calls.unary(plan, AdminGrpc.getListKeyspacesMethod(), request));
+        return reply.getKeyspacesList().stream().map(one -> one.getName()).toList();
+    }
+
+    private <T> T await(String operation, String keyspace, Function<Plan, CompletableFuture<T>> call) {
+        var plan = new Plan(calls.timeout);
+        return plan.await(() -> calls.nodes.hooks.observe(operation, keyspace, plan, () -> call.apply(plan)));
     }
 
     /** Returns the rows of a keyspace, with keys as UTF-8 text. It sends no request. */
@@ -171,22 +254,52 @@ public final class Meridian implements AutoCloseable {
      * must not have other effects. If it throws, nothing is written.
      */
     public <T> T transactAndGet(Function<Transaction, T> body) {
-        return Transaction.run(calls, new Plan(calls.timeout), body);
+        return transactAndGet(calls.timeout, body);
     }
 
-    /** As {@link #transactAndGet}, without a result. */
+    /** As {@link #transactAndGet(Function)}, with another limit for all runs together. */
+    public <T> T transactAndGet(Duration timeout, Function<Transaction, T> body) {
+        var plan = new Plan(timeout);
+        CallHook.Observer observer = calls.nodes.hooks.start("transaction", "", plan);
+        T result;
+        try {
+            result = Transaction.run(calls, plan, body);
+        } catch (Throwable thrown) {
+            calls.nodes.hooks.end(observer, plan, thrown);
+            throw thrown;
+        }
+        calls.nodes.hooks.end(observer, plan, null);
+        return result;
+    }
+
+    /** As {@link #transactAndGet(Function)}, without a result. */
     public void transact(Consumer<Transaction> body) {
-        transactAndGet(t -> {
+        transact(calls.timeout, body);
+    }
+
+    /** As {@link #transactAndGet(Duration, Function)}, without a result. */
+    public void transact(Duration timeout, Consumer<Transaction> body) {
+        transactAndGet(timeout, t -> {
             body.accept(t);
             return null;
         });
     }
 
-    /** As {@link #transactAndGet}. The function runs on a thread of the client, where it may block. */
+    /**
+     * As {@link #transactAndGet(Function)}. The function runs on a thread of the client, where it may block. 64 such
+     * transactions run at a time, and the wait of the others counts towards their timeouts. More threads start if the
+     * functions wait for something else than their own reads, such as for another transaction.
+     */
     public <T> CompletableFuture<T> transactAsync(Function<Transaction, T> body) {
-        return AsyncKeyspace.start(
-                calls.timeout,
-                plan -> CompletableFuture.supplyAsync(() -> Transaction.run(calls, plan, body), Threads.WORKERS));
+        return transactAsync(calls.timeout, body);
+    }
+
+    /** As {@link #transactAsync(Function)}, with another limit for all runs together. */
+    public <T> CompletableFuture<T> transactAsync(Duration timeout, Function<Transaction, T> body) {
+        var plan = new Plan(timeout);
+        Supplier<CompletableFuture<T>> run = () -> Threads.transact(() -> Transaction.run(calls, plan, body));
+        var result = calls.nodes.hooks.observe("transaction", "", plan, () -> calls.admit(0, Outcome.NOT_APPLIED, run));
+        return AsyncKeyspace.cancelling(plan, result.copy());
     }
 
     /**
@@ -197,15 +310,13 @@ public final class Meridian implements AutoCloseable {
         var request = SnapshotRequest.newBuilder()
                 .addAllKeyspaces(Stream.of(keyspaces).map(Keyspace::name).toList())
                 .build();
-        var plan = new Plan(calls.timeout);
-        return plan.await(() -> calls.retry(
-                        plan, false, (link, limit) -> link.unary(KvGrpc.getSnapshotMethod(), request, limit)))
+        return await("snapshot", "", plan -> calls.unary(plan, KvGrpc.getSnapshotMethod(), request))
                 .getAt();
     }
 
     /** Grants a lease, which lasts for this time after each renewal: from a second to a day. */
     public Lease lease(Duration ttl) {
-        return new Lease(calls, ttl);
+        return await("lease", "", plan -> Lease.grant(calls, plan, ttl));
     }
 
     /** Fails all calls, and ends all watches, mirrors and connections. Leases are not renewed any more. */

@@ -34,7 +34,10 @@ public final class MeridianException extends RuntimeException {
         return number == 0 ? Optional.empty() : Optional.of(Outcome.values()[number - 1]);
     }
 
-    /** Whether the same request may succeed later. */
+    /**
+     * Whether the same request may succeed later. Check {@link #outcome} before you repeat a write: if that is
+     * {@code UNKNOWN}, the write can be applied twice.
+     */
     public boolean isRetryable() {
         return error.getRetryAfterMs() > 0
                 || Errors.blamesNode(this) && !Errors.isMismatch(this)

@@ -2,9 +2,11 @@ package io.meridian.client;
 
 import com.google.protobuf.ByteString;
 import io.meridian.client.internal.Errors;
+import io.meridian.client.internal.Hooks;
 import io.meridian.client.internal.Plan;
 import io.meridian.client.internal.Threads;
 import io.meridian.v1.RowChange;
+import java.lang.System.Logger.Level;
 import java.time.Duration;
 import java.util.List;
 import java.util.Map;
@@ -27,6 +29,9 @@ public final class Mirror<K> implements AutoCloseable {
     private final CompletableFuture<MeridianException> life;
     private volatile Watch<K> watch;
     private volatile MeridianException error;
+    /** When the copy was last known to be up to date, by {@link System#nanoTime}. */
+    private volatile long confirmed;
+
     private Map<ByteString, Row<K>> rows;
     private long version;
 
@@ -61,6 +66,7 @@ public final class Mirror<K> implements AutoCloseable {
     private synchronized void change(Runnable apply) {
         apply.run();
         version = watch.resolved;
+        confirmed = System.nanoTime();
         error = null;
         notifyAll();
     }
@@ -72,15 +78,29 @@ public final class Mirror<K> implements AutoCloseable {
                     load();
                 }
                 while (!life.isDone()) {
-                    List<RowChange> changes = watch.nextChanges(false);
-                    change(() -> changes.forEach(one ->
-                            rows.compute(one.getKey(), (key, old) -> one.getRemoved() ? null : watch.rowOf(one))));
+                    apply(watch.receive());
                 }
             } catch (MeridianException failure) {
-                error = failure;
+                fail(failure);
             }
             watch.close();
         } while (Threads.sleep(ThreadLocalRandom.current().nextLong(RELOAD_WITHIN), life));
+    }
+
+    private void apply(List<RowChange> changes) {
+        if (changes.isEmpty()) {
+            confirmed = System.nanoTime();
+            return;
+        }
+        change(() -> changes.forEach(
+                one -> rows.compute(one.getKey(), (key, old) -> one.getRemoved() ? null : watch.rowOf(one))));
+    }
+
+    private void fail(MeridianException failure) {
+        if (error == null && !life.isDone()) {
+            Hooks.LOG.log(Level.WARNING, () -> "a mirror of " + source.name() + " is behind: " + failure.kind());
+        }
+        error = failure;
     }
 
     /** Returns a row of the copy. It sends no request. */
@@ -96,6 +116,11 @@ public final class Mirror<K> implements AutoCloseable {
     /** A version at which the rows were as in the copy. */
     public synchronized long version() {
         return version;
+    }
+
+    /** The time since the cluster has last confirmed the copy. It does so at least every 10 seconds. */
+    public Duration age() {
+        return Duration.ofNanos(System.nanoTime() - confirmed);
     }
 
     /**

@@ -67,6 +67,11 @@ public final class Read {
         return new Read(options, listener);
     }
 
+    /** Waits in the queue of a lock, or leaves it. */
+    static Read waiting(long waiter, long since, boolean leaves) {
+        return DEFAULT.with(o -> o.setLockWaiter(waiter).setWaitsSince(since).setRelease(leaves));
+    }
+
     static Read reserving(long owner) {
         return DEFAULT.with(o -> o.setReserveFor(owner));
     }

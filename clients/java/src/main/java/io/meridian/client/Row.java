@@ -1,6 +1,7 @@
 package io.meridian.client;
 
 import com.google.protobuf.ByteString;
+import io.meridian.client.internal.Errors;
 import java.time.Instant;
 import java.util.Optional;
 
@@ -15,5 +16,14 @@ public record Row<K>(K key, ByteString value, long version, Optional<Instant> ex
     /** The value, decoded as UTF-8. */
     public String text() {
         return value.toStringUtf8();
+    }
+
+    /** The value as an object. If the codec refuses it, the error is {@code INVALID_FIELD}, and names the key. */
+    public <V> V decode(Codec<V> codec) {
+        try {
+            return codec.decode(value);
+        } catch (Exception cause) {
+            throw Errors.ofCodec("decoded", key, cause);
+        }
     }
 }

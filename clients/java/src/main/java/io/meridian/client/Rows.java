@@ -13,10 +13,12 @@ import io.meridian.v1.GetReply;
 import io.meridian.v1.GetRequest;
 import io.meridian.v1.ReadInfo;
 import io.meridian.v1.ReadOptions;
+import io.meridian.v1.Reply;
 import io.meridian.v1.Request;
 import io.meridian.v1.ScanReply;
 import io.meridian.v1.ScanRequest;
 import io.meridian.v1.WriteReply;
+import io.meridian.v1.WriteSession;
 import java.time.Duration;
 import java.time.Instant;
 import java.util.ArrayDeque;
@@ -28,6 +30,7 @@ import java.util.NoSuchElementException;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.Function;
+import java.util.function.Supplier;
 import java.util.stream.IntStream;
 import java.util.stream.Stream;
 
@@ -37,6 +40,8 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
     private static final int KEYS_MAX = 1000;
     /** The most rows in one answer. */
     private static final int PAGE_ROWS_MAX = 10_000;
+    /** The feature level from which an increment can have a TTL. */
+    private static final int LEVEL_OF_INCREMENT_TTL = 5;
 
     Rows<K> with(Session other, Duration time) {
         return new Rows<>(calls, name, keys, other, time);
@@ -172,7 +177,7 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
             @Override
             public boolean hasNext() {
                 while (page == null || !page.hasNext() && !scan.getPageToken().isEmpty()) {
-                    page = await(plan -> nextPage(plan, scan, read))
+                    page = await("scan", plan -> nextPage(plan, scan, read))
                             .getRowsList()
                             .iterator();
                 }
@@ -207,7 +212,26 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
     }
 
     CompletableFuture<Written<K>> write(Plan plan, Write<K> write) {
-        return calls.write(plan, number -> write.toRequest(name, number)).thenApply(reply -> written(reply.getWrite()));
+        return send(plan, List.of(write), number -> write.toRequest(name, number))
+                .thenApply(reply -> written(reply.getWrite()));
+    }
+
+    private CompletableFuture<Reply> send(
+            Plan plan, List<Write<K>> writes, Function<WriteSession, Request.Builder> request) {
+        long bytes = 0;
+        boolean returnsRows = false;
+        boolean needsLevel = false;
+        for (Write<K> write : writes) {
+            bytes += write.item.getSerializedSize();
+            returnsRows |= Write.returnsRow(write.item);
+            needsLevel |= write.isIncrementWithTtl();
+        }
+        var outgoing = new Calls.Outgoing(bytes, returnsRows, request);
+        if (!needsLevel) {
+            return calls.write(plan, outgoing);
+        }
+        return calls.requireLevel(plan, LEVEL_OF_INCREMENT_TTL, "an increment with a TTL")
+                .thenCompose(none -> calls.write(plan, outgoing));
     }
 
     CompletableFuture<List<Written<K>>> batch(Plan plan, List<Write<K>> writes) {
@@ -216,7 +240,7 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
         }
         var batch = BatchRequest.newBuilder().setKeyspace(name).setAtomic(true);
         writes.forEach(write -> batch.addItems(write.item));
-        return calls.write(plan, number -> Request.newBuilder().setWrite(batch.setSession(number)))
+        return send(plan, writes, number -> Request.newBuilder().setWrite(batch.setSession(number)))
                 .thenApply(reply -> reply.getBatch().getItemsList().stream()
                         .map(item -> written(item.getWrite()))
                         .toList());
@@ -224,17 +248,29 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
 
     CompletableFuture<Long> deleteRange(Plan plan, Range<K> range) {
         var deletion = DeleteRangeRequest.newBuilder().setKeyspace(name).setRange(range.keys());
-        return calls.write(plan, number -> Request.newBuilder().setDeleteRange(deletion.setSession(number)))
-                .thenApply(reply -> {
-                    reply.getDeleteRange()
-                            .getInfosList()
-                            .forEach(info -> Session.observe(calls, session, info.getSessionToken()));
-                    return reply.getDeleteRange().getDeleted();
-                });
+        var outgoing = new Calls.Outgoing(
+                deletion.getRange().getSerializedSize(),
+                false,
+                number -> Request.newBuilder().setDeleteRange(deletion.setSession(number)));
+        return calls.write(plan, outgoing).thenApply(reply -> {
+            reply.getDeleteRange()
+                    .getInfosList()
+                    .forEach(info -> Session.observe(calls, session, info.getSessionToken()));
+            return reply.getDeleteRange().getDeleted();
+        });
     }
 
-    <T> T await(Function<Plan, CompletableFuture<T>> call) {
-        var plan = new Plan(timeout);
-        return plan.await(() -> call.apply(plan));
+    <T> CompletableFuture<T> observe(String operation, Plan plan, Supplier<CompletableFuture<T>> call) {
+        return calls.nodes.hooks.observe(operation, name, plan, call);
+    }
+
+    /** Makes a blocking call of the program. */
+    <T> T await(String operation, Function<Plan, CompletableFuture<T>> call) {
+        return await(operation, timeout, call);
+    }
+
+    <T> T await(String operation, Duration limit, Function<Plan, CompletableFuture<T>> call) {
+        var plan = new Plan(limit);
+        return plan.await(() -> observe(operation, plan, () -> call.apply(plan)));
     }
 }

@@ -5,26 +5,29 @@ import io.meridian.client.MeridianException.Outcome;
 import io.meridian.client.internal.Calls;
 import io.meridian.client.internal.Errors;
 import io.meridian.client.internal.Plan;
+import io.meridian.client.internal.Reads;
+import io.meridian.client.internal.Reads.Place;
 import io.meridian.client.internal.Threads;
 import io.meridian.v1.BatchItem;
 import io.meridian.v1.BatchRequest;
-import io.meridian.v1.Condition;
 import io.meridian.v1.GetReply;
 import io.meridian.v1.KeyedItem;
+import io.meridian.v1.KvGrpc;
 import io.meridian.v1.Order;
-import io.meridian.v1.RangeCheck;
 import io.meridian.v1.Reply;
 import io.meridian.v1.Request;
 import io.meridian.v1.RowCheck;
 import io.meridian.v1.ScanReply;
+import io.meridian.v1.SnapshotRequest;
 import io.meridian.v1.TransactReply;
 import io.meridian.v1.TransactRequest;
+import java.time.Duration;
 import java.util.ArrayList;
 import java.util.Comparator;
-import java.util.HashMap;
 import java.util.HashSet;
 import java.util.List;
 import java.util.Map;
+import java.util.NavigableMap;
 import java.util.Optional;
 import java.util.Set;
 import java.util.TreeMap;
@@ -35,10 +38,10 @@ import java.util.function.Supplier;
 
 /**
  * One run of a transaction. Its writes stay in this process until the end, and its reads see them. Only one thread may
- * use it at a time.
+ * use it at a time, and only until its function returns: later calls throw {@link IllegalStateException}.
  *
- * <p>Each read but the first takes a second request, which checks that all rows read so far still exist together. So
- * prefer one {@link #getMany} to many {@link #get}.
+ * <p>The function never sees two moments. A read takes a second request, which checks the earlier ones, only if its rows
+ * may be newer than those. A run that would need many checks reads from a snapshot instead.
  */
 public final class Transaction {
     /** This many runs give way to another transaction whose turn it is. Later ones try their luck. */
@@ -46,42 +49,67 @@ public final class Transaction {
     /** Most rows that a run reserves. Each takes a round trip, while the earlier ones are held. */
     private static final int RESERVED_MAX = 8;
 
+    /** A run takes a snapshot when it has sent more checks than this, plus {@link #CHECKS_PER_READ} for each read. */
+    private static final int CHECKS_FREE = 1000;
+
+    private static final int CHECKS_PER_READ = 4;
+    /** A transaction that has not written takes a snapshot when this many runs have lost in a check. */
+    private static final int LOSSES_MAX = 2;
+
+    private static final long SNAPSHOT_MAX = Duration.ofSeconds(2).toNanos();
+    /** Another run needs as much time as the last one took, but no more than this. */
+    private static final long RUN_RESERVE_MAX = Duration.ofMillis(125).toNanos();
+
     private static final Comparator<Place> ORDER =
             Comparator.comparing(Place::keyspace).thenComparing(Place::key, Range.ORDER);
 
-    private record Place(String keyspace, ByteString key) {}
+    /** What the runs of a transaction have learnt. */
+    private static final class Past {
+        final Set<String> keyspaces = new HashSet<>();
+        List<Place> hot = List.of();
+        int losses;
+        boolean hasWritten;
+        boolean hasSnapshotFailed;
+    }
 
     private final Calls calls;
     private final Plan plan;
-    private final Map<Place, GetReply> reads = new HashMap<>();
-    private final List<RangeCheck> ranges = new ArrayList<>();
-    private final Map<Place, BatchItem> writes = new TreeMap<>(ORDER);
+    private final Past past;
+    private final Reads reads = new Reads();
+    private final NavigableMap<Place, BatchItem> writes = new TreeMap<>(ORDER);
     private final List<RowCheck> required = new ArrayList<>();
     /** The rows at which another transaction had its turn. */
     private final Set<Place> taken = new HashSet<>();
 
     private Session session;
+    /** The time of the snapshot from which the run reads, or 0. */
+    private long pinned;
+
+    private long checksSent;
     private boolean isConflict;
     /** The first error. The run cannot commit then, whatever the function does with it. */
     private MeridianException failure;
 
-    private Transaction(Calls calls, Plan plan) {
+    private volatile boolean isOver;
+
+    private Transaction(Calls calls, Plan plan, Past past) {
         this.calls = calls;
         this.plan = plan;
+        this.past = past;
     }
 
     static <T> T run(Calls calls, Plan plan, Function<Transaction, T> body) {
-        List<Place> hot = List.of();
+        var past = new Past();
         for (int run = 1; ; run++) {
-            var t = new Transaction(calls, plan);
+            long began = System.nanoTime();
+            var t = new Transaction(calls, plan, past);
             try {
-                t.reserve(hot);
-                T result = body.apply(t);
+                T result = t.apply(body);
                 if (t.commit(run <= RUNS_THAT_YIELD)) {
                     return result;
                 }
-                hot = t.writes.keySet().stream()
-                        .filter(t.reads::containsKey)
+                past.hot = t.writes.keySet().stream()
+                        .filter(at -> t.reads.get(at) != null)
                         .limit(RESERVED_MAX)
                         .toList();
             } catch (RuntimeException error) {
@@ -91,12 +119,28 @@ public final class Transaction {
             }
             long pause = ThreadLocalRandom.current().nextLong(1_000_000L << Math.min(run - 1, 6));
             // A run that the deadline interrupts could end with an unknown outcome.
-            if (plan.left() < pause + Calls.PAUSE_MAX / 2) {
+            if (plan.left() <= pause + Math.min(RUN_RESERVE_MAX, System.nanoTime() - began)) {
                 throw conflict();
             }
-            if (!Threads.sleep(pause, new CompletableFuture<>()) || plan.isCancelled()) {
+            if (!Threads.awaitCluster(() -> Threads.sleep(pause, new CompletableFuture<>())) || plan.isCancelled()) {
                 throw Errors.with(Errors.cancelled(), Outcome.NOT_APPLIED);
             }
+        }
+    }
+
+    private <T> T apply(Function<Transaction, T> body) {
+        if (calls.isCancelled(plan)) {
+            throw Errors.with(Errors.cancelled(), Outcome.NOT_APPLIED);
+        }
+        try {
+            // Writers wait for their turns instead: a snapshot would turn the history of their hot rows on.
+            if (past.losses >= LOSSES_MAX && !past.hasWritten) {
+                pin();
+            }
+            reserve(past.hot);
+            return body.apply(this);
+        } finally {
+            isOver = true;
         }
     }
 
@@ -113,30 +157,17 @@ public final class Transaction {
 
     /** Reads rows as {@link #get} does. Returns them in the order of the keys. */
     public <K> List<Optional<Row<K>>> getMany(Keyspace<K> keyspace, List<K> keys) {
-        if (failure != null) {
-            throw failure;
-        }
+        checkOpen();
+        checkNoFailure();
         List<Place> places = keys.stream()
                 .map(key -> new Place(keyspace.name(), Range.encode(key)))
                 .toList();
         List<ByteString> missing = places.stream()
-                .filter(at -> !reads.containsKey(at) && !writes.containsKey(at))
+                .filter(at -> reads.get(at) == null && !writes.containsKey(at))
                 .map(Place::key)
                 .toList();
         if (!missing.isEmpty()) {
-            Rows<?> rows = leaders(keyspace.name());
-            // Only the answer to a single get says whether the row is reserved.
-            List<GetReply> replies = await(() -> missing.size() == 1
-                    ? rows.get(plan, missing.get(0), Read.DEFAULT).thenApply(List::of)
-                    : rows.getMany(plan, missing, Read.DEFAULT));
-            for (int index = 0; index < missing.size(); index++) {
-                Place at = new Place(keyspace.name(), missing.get(index));
-                reads.put(at, replies.get(index));
-                if (replies.get(index).getRead().getIsReserved()) {
-                    taken.add(at);
-                }
-            }
-            verify();
+            fetch(keyspace.name(), missing);
         }
         return places.stream()
                 .map(at -> writes.containsKey(at)
@@ -145,28 +176,59 @@ public final class Transaction {
                 .toList();
     }
 
+    private void fetch(String keyspace, List<ByteString> keys) {
+        Read read = prepareRead(keyspace);
+        Rows<?> rows = leaders(keyspace);
+        // Only the answer to a single get says whether the row is reserved.
+        List<GetReply> replies = await(() -> keys.size() == 1
+                ? rows.get(plan, keys.get(0), read).thenApply(List::of)
+                : rows.getMany(plan, keys, read));
+        for (int index = 0; index < keys.size(); index++) {
+            Place at = new Place(keyspace, keys.get(index));
+            reads.addRow(at, replies.get(index), pinned);
+            if (replies.get(index).getRead().getIsReserved()) {
+                taken.add(at);
+            }
+        }
+        prove();
+    }
+
     /** Reads the rows of a range. The transaction also runs again if a row is added there. Its ranges can have 16,384 rows. */
     public <K> List<Row<K>> scan(Keyspace<K> keyspace, Range<K> range) {
+        checkOpen();
+        Read read = prepareRead(keyspace.name());
+        List<Map.Entry<Place, BatchItem>> own = writesIn(keyspace.name(), range);
         var scan = range.scan.toBuilder().setWithChecks(true);
         long limit = scan.hasLimit() ? scan.getLimit() : Long.MAX_VALUE;
         if (scan.hasLimit()) {
             // Each write can hide one row.
-            scan.setLimit(limit + writes.size());
+            scan.setLimit(Math.min(limit, Long.MAX_VALUE - own.size()) + own.size());
         }
         var rows = new TreeMap<ByteString, io.meridian.v1.Row>(
                 scan.getOrder() == Order.ORDER_DESCENDING ? Range.ORDER.reversed() : Range.ORDER);
         do {
-            ScanReply page = await(() -> leaders(keyspace.name()).nextPage(plan, scan, Read.DEFAULT));
-            ranges.addAll(page.getChecksList());
+            ScanReply page = await(() -> leaders(keyspace.name()).nextPage(plan, scan, read));
+            reads.addPage(page, pinned);
             page.getRowsList().forEach(row -> rows.put(row.getKey(), row));
         } while (!scan.getPageToken().isEmpty());
-        verify();
-        writes.forEach((at, item) -> {
-            if (at.keyspace.equals(keyspace.name()) && range.contains(at.key)) {
-                rows.compute(at.key, (key, row) -> rowOf(item).orElse(null));
-            }
-        });
+        prove();
+        own.forEach(write -> rows.compute(
+                write.getKey().key(), (key, row) -> rowOf(write.getValue()).orElse(null)));
         return rows.values().stream().limit(limit).map(keyspace.rows::row).toList();
+    }
+
+    private List<Map.Entry<Place, BatchItem>> writesIn(String keyspace, Range<?> range) {
+        var start = new Place(keyspace, range.scan.getRange().getLower().getKey());
+        // A stream of a part of a TreeMap would count all its entries first.
+        List<Map.Entry<Place, BatchItem>> inside = new ArrayList<>();
+        for (var write : writes.tailMap(start, true).entrySet()) {
+            if (!write.getKey().keyspace().equals(keyspace)
+                    || !range.contains(write.getKey().key())) {
+                break;
+            }
+            inside.add(write);
+        }
+        return inside;
     }
 
     /** Sets the value of a row to UTF-8 text when the transaction ends. */
@@ -181,12 +243,14 @@ public final class Transaction {
 
     /** Makes a put or a delete when the transaction ends. It can have a TTL or a lease, but no condition. */
     public <K> void write(Keyspace<K> keyspace, Write<K> write) {
+        checkOpen();
         if (write.hasCondition()
                 || write.item.hasIncrement()
                 || write.item.getPut().getTouch()) {
             throw new IllegalArgumentException("a transaction takes only puts and deletes without conditions");
         }
         writes.put(new Place(keyspace.name(), write.key), write.item);
+        past.hasWritten = true;
     }
 
     /**
@@ -194,17 +258,32 @@ public final class Transaction {
      * {@code REQUIREMENT_FAILED}, and the function does not run again.
      */
     public <K> void requireVersion(Keyspace<K> keyspace, K key, long version) {
-        required.add(check(new Place(keyspace.name(), Range.encode(key)), version));
+        checkOpen();
+        required.add(Reads.check(new Place(keyspace.name(), Range.encode(key)), version)
+                .build());
     }
 
     /** Lets the transaction end only if the lock is still held. So a holder that was paused changes nothing. */
     public void require(Lock lock) {
-        requireVersion(lock.keyspace, lock.key, lock.version());
+        requireVersion(new Keyspace<>(lock.rows), lock.key, lock.version());
     }
 
     /** Makes later reads in this session see the writes of the transaction. */
     public void in(Session value) {
+        checkOpen();
         session = value;
+    }
+
+    private void checkOpen() {
+        if (isOver) {
+            throw new IllegalStateException("the transaction has ended: use it only within its function");
+        }
+    }
+
+    private void checkNoFailure() {
+        if (failure != null) {
+            throw failure;
+        }
     }
 
     private static Optional<io.meridian.v1.Row> rowOf(BatchItem item) {
@@ -214,31 +293,19 @@ public final class Transaction {
         return item.hasPut() ? Optional.of(row.build()) : Optional.empty();
     }
 
-    private static RowCheck check(Place at, long version) {
-        var condition = version == 0
-                ? Condition.newBuilder().setAbsent(true)
-                : Condition.newBuilder().setVersion(version);
-        return RowCheck.newBuilder()
-                .setKeyspace(at.keyspace)
-                .setKey(at.key)
-                .setCondition(condition)
-                .build();
-    }
-
     /** The rows without a session, so that reads are linearizable. */
     private Rows<ByteString> leaders(String keyspace) {
         return new Rows<>(calls, keyspace, key -> key, null, calls.timeout);
     }
 
     private <T> T await(Supplier<CompletableFuture<T>> call) {
-        if (failure != null) {
-            throw failure;
-        }
+        checkNoFailure();
         try {
-            return plan.await(call);
+            return Threads.awaitCluster(() -> plan.await(call));
         } catch (MeridianException error) {
-            failure = error;
-            throw error;
+            isConflict = pinned != 0 && error.kind().equals("HISTORY_COMPACTED");
+            failure = isConflict ? conflict() : error;
+            throw failure;
         }
     }
 
@@ -251,39 +318,84 @@ public final class Transaction {
         for (Place at : hot) {
             // The function gets an error when it reads the row itself.
             GetReply reply =
-                    await(() -> leaders(at.keyspace).get(plan, at.key, read).exceptionally(error -> null));
+                    await(() -> leaders(at.keyspace()).get(plan, at.key(), read).exceptionally(error -> null));
             if (reply == null) {
                 break;
             }
-            reads.put(at, reply);
+            reads.addRow(at, reply, 0);
         }
-        verify();
+        prove();
     }
 
-    /** Adds the checks of all reads to a request, and sends it. */
-    private TransactReply end(TransactRequest.Builder transaction) {
-        reads.forEach(
-                (at, reply) -> transaction.addChecks(check(at, reply.getRow().getVersion())));
-        var batch = BatchRequest.newBuilder().setAtomic(true).setTransaction(transaction.addAllRanges(ranges));
-        Reply reply = await(() -> transaction.getWritesCount() == 0
-                ? calls.read(plan, Request.newBuilder().setWrite(batch))
-                : calls.write(
-                        plan,
-                        number -> Request.newBuilder()
-                                .setWrite(batch.setKeyspace(
-                                                transaction.getWrites(0).getKeyspace())
-                                        .setSession(number))));
-        return reply.getBatch().getTransaction();
+    /** Returns how to read from a keyspace. A snapshot holds only for the keyspaces that it has named. */
+    private Read prepareRead(String keyspace) {
+        if (past.keyspaces.add(keyspace) && pinned != 0) {
+            pin();
+        }
+        return pinned == 0 ? Read.DEFAULT : Read.at(pinned);
     }
 
-    /** Checks that all reads hold at one moment, so that the function never sees two. */
+    /** Makes sure that all reads hold at one moment, so that the function never sees two. */
+    private void prove() {
+        if (reads.isProved()) {
+            return;
+        }
+        if (checksSent > CHECKS_FREE + (long) CHECKS_PER_READ * reads.size()) {
+            pin();
+        }
+        if (pinned == 0 && reads.size() > 1) {
+            verify();
+        }
+        reads.prove();
+    }
+
+    /** Lets the run read from a snapshot. Rows that are unchanged after the snapshot was taken are the same in it. */
+    private void pin() {
+        pinned = past.hasSnapshotFailed ? 0 : await(this::snapshot);
+        past.hasSnapshotFailed = pinned == 0;
+        if (pinned != 0 && reads.size() > 0) {
+            verify();
+        }
+    }
+
+    /** Makes one attempt, and returns 0 if that fails. A user may lack the right to read a whole keyspace. */
+    private CompletableFuture<Long> snapshot() {
+        var request =
+                SnapshotRequest.newBuilder().addAllKeyspaces(past.keyspaces).build();
+        Plan step = plan.step(Duration.ofNanos(Math.min(plan.left() / 4, SNAPSHOT_MAX)));
+        return calls.retry(
+                        step,
+                        link -> link.unary(KvGrpc.getSnapshotMethod(), request, step)
+                                .handle((reply, thrown) -> thrown == null ? reply.getAt() : 0))
+                .exceptionally(thrown -> 0L);
+    }
+
+    /** Ends the run unless all its reads still hold. */
     private void verify() {
-        if (reads.size() + ranges.size() > 1
-                && !end(TransactRequest.newBuilder()).getApplied()) {
+        checksSent += reads.size();
+        var batch = BatchRequest.newBuilder()
+                .setAtomic(true)
+                .setTransaction(reads.addChecks(TransactRequest.newBuilder(), pinned != 0));
+        Reply reply = await(() -> calls.read(plan, Request.newBuilder().setWrite(batch)));
+        if (!reply.getBatch().getTransaction().getApplied()) {
+            past.losses++;
             isConflict = true;
             failure = conflict();
             throw failure;
         }
+    }
+
+    private CompletableFuture<Reply> send(TransactRequest transaction) {
+        var batch = BatchRequest.newBuilder().setAtomic(true).setTransaction(transaction);
+        if (writes.isEmpty()) {
+            return calls.read(plan, Request.newBuilder().setWrite(batch));
+        }
+        batch.setKeyspace(writes.firstKey().keyspace());
+        var outgoing = new Calls.Outgoing(
+                transaction.getSerializedSize(),
+                writes.values().stream().anyMatch(Write::returnsRow),
+                number -> Request.newBuilder().setWrite(batch.setSession(number)));
+        return calls.write(plan, outgoing);
     }
 
     /** Returns false if the function must run again. */
@@ -299,8 +411,9 @@ public final class Transaction {
         }
         var transaction = TransactRequest.newBuilder().addAllChecks(required);
         writes.forEach((at, item) -> transaction.addWrites(
-                KeyedItem.newBuilder().setKeyspace(at.keyspace).setItem(item)));
-        TransactReply reply = end(transaction);
+                KeyedItem.newBuilder().setKeyspace(at.keyspace()).setItem(item)));
+        reads.addChecks(transaction, false);
+        TransactReply reply = await(() -> send(transaction.build())).getBatch().getTransaction();
         if (reply.getChangedRowsList().stream().anyMatch(index -> index < required.size())) {
             throw Errors.with(
                     Errors.of("REQUIREMENT_FAILED", "a required row or lock has changed"), Outcome.NOT_APPLIED);

@@ -1,31 +1,27 @@
 package io.meridian.client;
 
-import io.grpc.Context;
-import io.grpc.StatusRuntimeException;
+import com.google.protobuf.ByteString;
 import io.meridian.client.internal.Errors;
-import io.meridian.client.internal.Link;
+import io.meridian.client.internal.Feed;
 import io.meridian.client.internal.Plan;
 import io.meridian.client.internal.Threads;
-import io.meridian.v1.KvGrpc;
 import io.meridian.v1.RowChange;
 import io.meridian.v1.WatchRowsReply;
 import io.meridian.v1.WatchRowsRequest;
 import java.time.Duration;
 import java.util.HexFormat;
-import java.util.Iterator;
 import java.util.List;
-import java.util.Map;
-import java.util.NoSuchElementException;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Executor;
+import java.util.function.Consumer;
 
 /**
  * Returns every change of some rows, once. It moves to another node by itself, and a slow reader needs no more memory.
  * Only one thread may read it at a time.
  */
 public final class Watch<K> implements AutoCloseable {
-    /** A watch throws the error of its nodes when none has served it for this long. */
-    private static final Duration FAILING_MAX = Duration.ofSeconds(30);
+    private static final Duration FOREVER = Duration.ofSeconds(Long.MAX_VALUE);
 
     /** The options of a watch. */
     public enum Option {
@@ -43,61 +39,96 @@ public final class Watch<K> implements AutoCloseable {
      */
     public record Event<K>(Row<K> row, boolean removed, Optional<Row<K>> previous) {}
 
-    /** The replies of one node. */
-    private record Source(Link link, Context.CancellableContext call, Iterator<WatchRowsReply> replies) {}
-
     private final Rows<K> rows;
-    private final WatchRowsRequest.Builder request;
+    private final Feed feed;
     private final CompletableFuture<MeridianException> life;
-    /** The parent of all its streams. */
-    private final Context.CancellableContext calls = Context.ROOT.withCancellation();
-    /** Null after an error. */
-    private Source source;
-    /** The first reply, until it is returned. */
-    private WatchRowsReply first;
+    /** The fetch that the last call has not waited for, or null. The next call continues it. */
+    private CompletableFuture<WatchRowsReply> fetch;
 
-    private volatile Plan opening;
+    private volatile ByteString token;
     /** In an ordered watch: the last batch ends with this version. */
     long resolved;
 
     Watch(Rows<K> rows, String token, Range<K> range, List<Option> options) {
         this.rows = rows;
-        request = WatchRowsRequest.newBuilder()
+        this.token = Rows.tokenOf(token);
+        var request = WatchRowsRequest.newBuilder()
                 .setKeyspace(rows.name())
                 .setRange(range.keys())
                 .setKeysOnly(range.scan.getKeysOnly())
                 .setOrdered(options.contains(Option.ORDERED))
                 .setPrevious(options.contains(Option.PREVIOUS))
-                .setToken(Rows.tokenOf(token));
+                .setToken(this.token);
+        feed = new Feed(rows.calls(), request);
         life = rows.calls().newLife();
-        life.thenRun(() -> {
-            calls.cancel(null);
-            Optional.ofNullable(opening).ifPresent(Plan::cancel);
-        });
+        life.thenRun(feed::close);
         try {
-            first = open(rows.timeout());
+            Optional.ofNullable(rows.await("watch", feed::begin)).ifPresent(this::accept);
         } catch (RuntimeException error) {
             close();
             throw error;
-        }
-        if (first.getChangesCount() == 0) {
-            nextChanges(true);
         }
     }
 
     /** The token for {@link Keyspace#watchAfter}. It lies behind the events that {@link #next} has returned. */
     public String token() {
-        return HexFormat.of().formatHex(request.getToken().toByteArray());
+        return HexFormat.of().formatHex(token.toByteArray());
     }
 
     /**
      * Waits for the next batch of events. Store {@link #token} together with their effect, and each takes effect once.
      *
      * <p>{@code HISTORY_COMPACTED} says that the changes are no longer known: read the rows again, and begin a new watch.
-     * After other errors, the next call continues at the same place.
+     * After other errors, the next call continues at the same place. The error is {@code UNREACHABLE} if no node has served
+     * the watch for 30 seconds.
      */
     public List<Event<K>> next() {
-        return nextChanges(false).stream()
+        return poll(FOREVER);
+    }
+
+    /** As {@link #next}, but returns no events when it has waited for this long. */
+    public List<Event<K>> poll(Duration wait) {
+        var plan = new Plan(wait);
+        List<RowChange> changes;
+        do {
+            changes = receive(plan);
+        } while (changes.isEmpty() && plan.left() > 0);
+        return eventsOf(changes);
+    }
+
+    /**
+     * Gives each batch of events to a listener, one after the other, and needs no thread in between. The future fails with
+     * the first error of {@link #next} or of the listener. Cancelling it closes the watch.
+     */
+    public CompletableFuture<Void> listen(Executor executor, Consumer<List<Event<K>>> listener) {
+        var end = new CompletableFuture<Void>();
+        end.whenComplete((none, thrown) -> {
+            if (end.isCancelled()) {
+                close();
+            }
+        });
+        listenOnce(executor, listener, end);
+        return end;
+    }
+
+    private void listenOnce(Executor executor, Consumer<List<Event<K>>> listener, CompletableFuture<Void> end) {
+        var reply = fetch == null ? feed.next() : fetch;
+        fetch = null;
+        reply.thenApply(whole -> eventsOf(accept(whole)))
+                .thenCompose(events -> events.isEmpty()
+                        ? CompletableFuture.<Void>completedFuture(null)
+                        : CompletableFuture.runAsync(() -> listener.accept(events), executor))
+                .whenComplete((none, thrown) -> {
+                    if (thrown != null) {
+                        end.completeExceptionally(thrown);
+                    } else if (!end.isDone()) {
+                        listenOnce(executor, listener, end);
+                    }
+                });
+    }
+
+    private List<Event<K>> eventsOf(List<RowChange> changes) {
+        return changes.stream()
                 .map(change -> new Event<>(
                         rowOf(change),
                         change.getRemoved(),
@@ -115,77 +146,37 @@ public final class Watch<K> implements AutoCloseable {
                 .build());
     }
 
-    List<RowChange> nextChanges(boolean mayBeNone) {
+    /** Waits for the next reply, which may have no changes. */
+    List<RowChange> receive() {
+        return receive(new Plan(FOREVER));
+    }
+
+    /** Also returns no changes when the time of the plan is over. */
+    private List<RowChange> receive(Plan plan) {
         Threads.checkMayBlock();
-        while (true) {
-            WatchRowsReply reply = first == null ? receive() : first;
-            first = null;
-            request.setToken(reply.getToken());
-            resolved = reply.getResolved();
-            reply.getChangesList().forEach(change -> rows.calls().nodes.see(change.getVersion()));
-            if (mayBeNone || reply.getChangesCount() > 0) {
-                return reply.getChangesList();
-            }
-        }
-    }
-
-    /** Returns the next reply of any node. */
-    private WatchRowsReply receive() {
-        if (source != null) {
-            try {
-                return read(source);
-            } catch (MeridianException error) {
-                source = null;
-                if (!Errors.isBrief(error)) {
-                    throw error;
-                }
-                // A node that ends each stream after its first reply must not cause a busy loop.
-                Threads.sleep(Link.SWEEP_EVERY, life);
-            }
-        }
-        return open(FAILING_MAX);
-    }
-
-    private static WatchRowsReply read(Source from) {
-        try {
-            return from.replies.next();
-        } catch (StatusRuntimeException | NoSuchElementException ended) {
-            from.call.cancel(null);
-            throw Errors.ofStatus(from.link.address, ended);
-        }
-    }
-
-    /** Begins a stream at the last token, and returns its first reply. */
-    private WatchRowsReply open(Duration timeout) {
-        Plan plan = new Plan(timeout);
-        opening = plan;
         if (life.isDone()) {
-            plan.cancel();
+            throw Errors.cancelled();
         }
-        WatchRowsRequest asked = request.build();
-        return plan.await(() -> rows.calls().retry(plan, false, (link, limit) -> {
-            Context.CancellableContext call = calls.withCancellation();
-            link.watches.incrementAndGet();
-            call.addListener(cancelled -> link.watches.decrementAndGet(), Runnable::run);
-            var answer = CompletableFuture.supplyAsync(
-                    () -> {
-                        Context outer = call.attach();
-                        var opened = new Source(
-                                link, call, KvGrpc.newBlockingStub(link.channel).watchRows(asked));
-                        call.detach(outer);
-                        return Map.entry(opened, read(opened));
-                    },
-                    Threads.WORKERS);
-            Threads.after(limit, () -> {
-                if (answer.completeExceptionally(Errors.of("DEADLINE_EXCEEDED", "the watch has not begun in time"))) {
-                    call.cancel(null);
-                }
-            });
-            return answer.thenApply(opened -> {
-                source = opened.getKey();
-                return opened.getValue();
-            });
-        }));
+        if (fetch == null) {
+            fetch = feed.next();
+        }
+        Threads.sleep(plan.left(), fetch);
+        if (Thread.currentThread().isInterrupted()) {
+            throw Errors.cancelled();
+        } else if (!fetch.isDone()) {
+            return List.of();
+        }
+        var done = fetch;
+        fetch = null;
+        return accept(Plan.join(done));
+    }
+
+    /** Moves the watch behind a reply. */
+    private List<RowChange> accept(WatchRowsReply reply) {
+        token = reply.getToken();
+        resolved = reply.getResolved();
+        reply.getChangesList().forEach(change -> rows.calls().nodes.see(change.getVersion()));
+        return reply.getChangesList();
     }
 
     /** Ends the watch. Any thread may call it; a waiting {@link #next} then fails with {@code CANCELLED}. */

@@ -1,6 +1,7 @@
 package io.meridian.client;
 
 import com.google.protobuf.ByteString;
+import io.meridian.client.internal.Errors;
 import io.meridian.v1.BatchItem;
 import io.meridian.v1.Condition;
 import io.meridian.v1.DeleteRequest;
@@ -33,6 +34,17 @@ public final class Write<K> {
     /** Sets the value of a row to UTF-8 text. */
     public static <K> Write<K> put(K key, String value) {
         return put(key, ByteString.copyFromUtf8(value));
+    }
+
+    /** Sets the value of a row to an object. If the codec refuses it, the error is {@code INVALID_FIELD}. */
+    public static <K, V> Write<K> put(K key, V value, Codec<V> codec) {
+        ByteString bytes;
+        try {
+            bytes = codec.encode(value);
+        } catch (Exception cause) {
+            throw Errors.with(Errors.ofCodec("encoded", key, cause), MeridianException.Outcome.NOT_APPLIED);
+        }
+        return put(key, bytes);
     }
 
     /** Removes a row, if there is one. */
@@ -83,8 +95,17 @@ public final class Write<K> {
         return ifValue(ByteString.copyFromUtf8(value));
     }
 
-    /** Makes the row expire after this time, unless it is written again. */
+    /**
+     * Makes the row expire after this time, unless it is written again. An increment sets the time only if the row does not
+     * expire yet, and needs feature level 5.
+     */
     public Write<K> ttl(Duration ttl) {
+        if (item.hasIncrement()) {
+            return new Write<>(
+                    key,
+                    item.toBuilder()
+                            .setIncrement(item.getIncrement().toBuilder().setTtlMs(millis(ttl))));
+        }
         return changePut(put -> put.setTtlMs(millis(ttl)));
     }
 
@@ -104,6 +125,25 @@ public final class Write<K> {
         return new Write<>(key, changed);
     }
 
+    /** The name for hooks. */
+    String operation() {
+        return switch (item.getOpCase()) {
+            case PUT -> item.getPut().getTouch() ? "touch" : "put";
+            case DELETE -> "delete";
+            default -> "increment";
+        };
+    }
+
+    static boolean returnsRow(BatchItem item) {
+        return item.getPut().getReturnPrevious()
+                || item.getDelete().getReturnPrevious()
+                || item.getIncrement().getReturnPrevious();
+    }
+
+    boolean isIncrementWithTtl() {
+        return item.getIncrement().getTtlMs() != 0;
+    }
+
     boolean hasCondition() {
         return item.getPut().hasCondition() || item.getDelete().hasCondition();
     }
@@ -121,7 +161,7 @@ public final class Write<K> {
 
     private Write<K> changePut(UnaryOperator<PutRequest.Builder> change) {
         if (!item.hasPut()) {
-            throw new IllegalStateException("only a put can have a TTL or a lease");
+            throw new IllegalStateException("only a put can have a lease, and a delete can have no TTL");
         }
         return new Write<>(key, item.toBuilder().setPut(change.apply(item.getPut().toBuilder())));
     }

@@ -1,48 +1,51 @@
 package io.meridian.client.internal;
 
+import io.grpc.MethodDescriptor;
 import io.meridian.client.MeridianException;
 import io.meridian.client.MeridianException.Outcome;
-import io.meridian.v1.OpenSessionRequest;
 import io.meridian.v1.Reply;
 import io.meridian.v1.Request;
 import io.meridian.v1.WriteSession;
 import java.time.Duration;
-import java.util.List;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
-import java.util.concurrent.ThreadLocalRandom;
+import java.util.concurrent.Future;
 import java.util.concurrent.atomic.AtomicLong;
-import java.util.concurrent.atomic.AtomicReference;
-import java.util.function.BiFunction;
 import java.util.function.Function;
+import java.util.function.Supplier;
 
-/** Makes calls, with retries. */
+/** Makes the calls of one client, and the waits between them. */
 public final class Calls {
+    /** The longest pause before a retry, unless a node asks for more. */
     public static final long PAUSE_MAX = Duration.ofMillis(250).toNanos();
-    private static final long PAUSE_STEP = Duration.ofMillis(10).toNanos();
-    private static final long ATTEMPT_MAX = Duration.ofHours(1).toNanos();
     /** What a call needs beside its request, for {@link #pendingBytesMax}. */
     private static final int CALL_BYTES = 1 << 10;
     /** A write tries this many sessions. Partitions refuse old ones, and those of a node with a wrong clock. */
     private static final int SESSIONS_MAX = 3;
 
-    private static final Request OPEN = Request.newBuilder()
-            .setOpenSession(OpenSessionRequest.getDefaultInstance())
-            .build();
+    /** A write that has no number yet, with its approximate size. */
+    public record Outgoing(long bytes, boolean returnsRows, Function<WriteSession, Request.Builder> request) {}
 
     public final Nodes nodes;
     public final Duration timeout;
     private final long pendingBytesMax;
     private final AtomicLong pendingBytes = new AtomicLong();
-    private final AtomicReference<Numbers> numbers = new AtomicReference<>();
+    /** Null if all requests go home. */
+    private final Leaders leaders;
+
+    private final Sessions plainSessions = new Sessions();
+    /** A partition keeps 2 MiB of answers for a session. Previous rows must not push out the answers of other writes. */
+    private final Sessions sessionsWithRows = new Sessions();
+
     private final Set<CompletableFuture<MeridianException>> lives = ConcurrentHashMap.newKeySet();
     private volatile boolean isClosed;
 
-    public Calls(List<String> addresses, Identity identity, Security security, Duration timeout, long pendingBytesMax) {
-        this.nodes = new Nodes(addresses, identity, security);
+    public Calls(Nodes nodes, Duration timeout, long pendingBytesMax, boolean isOneConnection) {
+        this.nodes = nodes;
         this.timeout = timeout;
         this.pendingBytesMax = pendingBytesMax;
+        leaders = isOneConnection ? null : new Leaders(this);
     }
 
     /** Returns the future of some work in the background. It completes with the reason for its end, or with the client. */
@@ -62,166 +65,130 @@ public final class Calls {
         nodes.close();
     }
 
-    /** Makes attempts until one succeeds, an error is final, or the deadline passes. Each gets a link and its limit. */
-    public <T> CompletableFuture<T> retry(
-            Plan plan, boolean isWrite, BiFunction<Link, Long, CompletableFuture<T>> attempt) {
-        var call = new Call<>(plan, isWrite, attempt);
-        call.next();
+    /** Whether the call is cancelled, or the client is closed. */
+    public boolean isCancelled(Plan plan) {
+        return isClosed || plan.isCancelled();
+    }
+
+    /** Completes after some nanoseconds, or when the call is cancelled. */
+    public CompletableFuture<?> pause(Plan plan, long nanos) {
+        CompletableFuture<?> pause = newLife();
+        Future<?> timer = Threads.after(nanos, () -> pause.complete(null));
+        pause.thenRun(() -> timer.cancel(false));
+        plan.endOnCancel(pause);
+        return pause;
+    }
+
+    /** Waits for work that others may share, until the call is over. The work goes on. */
+    public <T> CompletableFuture<T> within(Plan plan, CompletableFuture<T> work) {
+        CompletableFuture<?> pause = pause(plan, plan.left());
+        work.whenComplete((result, thrown) -> pause.complete(null));
+        return pause.thenComposeAsync(
+                over -> {
+                    if (work.isDone()) {
+                        return work;
+                    }
+                    throw isCancelled(plan) ? Errors.cancelled() : Errors.late();
+                },
+                Threads.CALLBACKS);
+    }
+
+    /** Makes attempts of a call that may be repeated, at home. */
+    public <T> CompletableFuture<T> retry(Plan plan, Function<Link, CompletableFuture<T>> attempt) {
+        return retry(plan, false, null, attempt);
+    }
+
+    /** The first attempt uses {@code first}, unless that is null. */
+    <T> CompletableFuture<T> retry(
+            Plan plan, boolean isWrite, Link first, Function<Link, CompletableFuture<T>> attempt) {
+        var call = new Call<>(this, plan, isWrite, attempt);
+        call.next(first);
         return call;
     }
 
-    private final class Call<T> extends CompletableFuture<T> {
-        private final Plan plan;
-        private final boolean isWrite;
-        private final BiFunction<Link, Long, CompletableFuture<T>> attempt;
-        private long limit;
-        private int failures;
-        private MeridianException last;
-        private Outcome outcome = Outcome.NOT_APPLIED;
-
-        Call(Plan plan, boolean isWrite, BiFunction<Link, Long, CompletableFuture<T>> attempt) {
-            this.plan = plan;
-            this.isWrite = isWrite;
-            this.attempt = attempt;
-            limit = plan.attempt;
-        }
-
-        boolean isOver() {
-            return isClosed || plan.isCancelled() || plan.left() <= 0;
-        }
-
-        void next() {
-            Link link = nodes.ready(failures > 0);
-            if (isOver()) {
-                giveUp();
-            } else if (link == null) {
-                await(nodes.search());
-            } else {
-                attemptAt(link);
-            }
-        }
-
-        /** Polls, so that the deadline and a cancellation end the wait, too. */
-        void await(CompletableFuture<Link> search) {
-            if (isOver()) {
-                giveUp();
-            } else if (!search.isDone()) {
-                Threads.after(PAUSE_STEP, () -> await(search));
-            } else {
-                search.whenComplete((link, thrown) -> {
-                    if (thrown == null) {
-                        attemptAt(link);
-                    } else {
-                        pause(Errors.unwrap(thrown));
-                    }
-                });
-            }
-        }
-
-        void attemptAt(Link link) {
-            // The node gives up a little earlier than the client, so that its error arrives.
-            attempt.apply(link, Math.min(limit, plan.left() / 10 * 9)).whenComplete((result, thrown) -> {
-                if (thrown == null) {
-                    complete(result);
-                    return;
-                }
-                MeridianException error = Errors.unwrap(thrown);
-                Outcome told = error.outcome().orElse(Outcome.UNKNOWN);
-                // The outcome of SESSION_EXPIRED allows for earlier attempts, which this client has counted itself.
-                boolean wasRefused =
-                        "not applied".equals(error.details().getMetadataMap().get("this_attempt"));
-                outcome = told == Outcome.NOT_APPLIED || wasRefused ? outcome : told;
-                // A new connection reads the token file again.
-                if (Errors.blamesNode(error) && !plan.isCancelled()
-                        || error.kind().equals("UNAUTHENTICATED")) {
-                    nodes.leave(link);
-                }
-                pause(error);
-            });
-        }
-
-        void pause(MeridianException error) {
-            boolean isTimeout =
-                    error.kind().equals("DEADLINE_EXCEEDED") || error.kind().equals("OUTCOME_UNKNOWN");
-            limit = isTimeout ? Math.min(2 * limit, ATTEMPT_MAX) : limit;
-            // NO_QUORUM tells the caller more than the timeout of the last attempt.
-            last = last == null || !isTimeout ? error : last;
-            long pause = Math.max(error.retryAfter().toNanos(), Math.min(++failures * PAUSE_STEP, PAUSE_MAX));
-            pause += ThreadLocalRandom.current().nextLong(pause / 2);
-            if (Errors.isBrief(error) && pause < plan.left() && !isOver()) {
-                Threads.after(pause, this::next);
-            } else {
-                giveUp();
-            }
-        }
-
-        void giveUp() {
-            if (isClosed || plan.isCancelled()) {
-                last = Errors.cancelled();
-            } else if (last == null) {
-                last = Errors.of("DEADLINE_EXCEEDED", "the timeout has passed");
-            } else if (isWrite && outcome == Outcome.UNKNOWN && last.kind().equals("DEADLINE_EXCEEDED")) {
-                last = Errors.of("OUTCOME_UNKNOWN", last.details().getMessage());
-            }
-            completeExceptionally(Errors.with(last, isWrite ? outcome : null));
-        }
+    /** Makes a call outside the pipeline that may be repeated. */
+    public <Q, A> CompletableFuture<A> unary(Plan plan, MethodDescriptor<Q, A> method, Q request) {
+        return retry(plan, link -> link.unary(method, request, plan));
     }
 
     /** Sends a read over the pipeline. */
-    public CompletableFuture<Reply> read(Plan plan, Request.Builder request) {
-        return send(plan, request.build(), false);
+    public CompletableFuture<Reply> read(Plan plan, Request.Builder builder) {
+        Request request = builder.build();
+        return admit(request.getSerializedSize(), null, () -> send(plan, request, false, true));
     }
 
-    private CompletableFuture<Reply> send(Plan plan, Request request, boolean isWrite) {
-        long bytes = request.getSerializedSize() + CALL_BYTES;
+    /** Makes a call unless too many bytes wait already. The outcome of that refusal is null for reads. */
+    public <T> CompletableFuture<T> admit(long requestBytes, Outcome outcome, Supplier<CompletableFuture<T>> call) {
+        long bytes = requestBytes + CALL_BYTES;
         if (pendingBytes.addAndGet(bytes) > pendingBytesMax) {
             pendingBytes.addAndGet(-bytes);
-            var error = Errors.builder("OVERLOADED", "too many calls of this client wait for answers")
-                    .setRetryAfterMs((int) (PAUSE_MAX / 1_000_000));
-            return CompletableFuture.failedFuture(
-                    Errors.with(new MeridianException(error.build()), isWrite ? Outcome.NOT_APPLIED : null));
+            var error = Errors.passing("OVERLOADED", "too many calls of this client wait for answers");
+            return CompletableFuture.failedFuture(Errors.with(error, outcome));
         }
-        return retry(plan, isWrite, (link, limit) -> link.call(request, limit, plan))
-                .whenComplete((reply, thrown) -> pendingBytes.addAndGet(-bytes));
+        return call.get().whenComplete((reply, thrown) -> pendingBytes.addAndGet(-bytes));
+    }
+
+    private CompletableFuture<Reply> send(Plan plan, Request request, boolean isWrite, boolean isFirst) {
+        Leaders.Route route = leaders != null && isFirst ? leaders.route(request) : null;
+        var answer = retry(plan, isWrite, route == null ? null : route.link(), link -> link.call(request, plan));
+        return route == null ? answer : answer.thenApply(route::confirm);
     }
 
     /** Sends a write under one sequence number, so that it is applied once. */
-    public CompletableFuture<Reply> write(Plan plan, Function<WriteSession, Request.Builder> request) {
-        return write(plan, request, 1);
+    public CompletableFuture<Reply> write(Plan plan, Outgoing write) {
+        Sessions sessions = write.returnsRows ? sessionsWithRows : plainSessions;
+        return admit(write.bytes, Outcome.NOT_APPLIED, () -> write(plan, sessions, write.request, 1));
     }
 
-    private CompletableFuture<Reply> write(Plan plan, Function<WriteSession, Request.Builder> request, int count) {
-        Numbers session = numbers.get();
+    private CompletableFuture<Reply> write(
+            Plan plan, Sessions sessions, Function<WriteSession, Request.Builder> request, int count) {
+        Numbers session = sessions.current();
         WriteSession number = session == null ? null : session.next();
         if (number == null) {
-            return send(plan, OPEN, false)
-                    .exceptionally(thrown -> {
-                        throw Errors.with(Errors.unwrap(thrown), Outcome.NOT_APPLIED);
-                    })
-                    .thenCompose(reply -> {
-                        // Another write may have opened a session meanwhile.
-                        numbers.updateAndGet(
-                                now -> now != null && now.isUsable() ? now : new Numbers(reply.getOpenSession()));
-                        return write(plan, request, count);
-                    });
+            return beforeWrite(plan, sessions::open).thenCompose(opened -> write(plan, sessions, request, count));
         }
-        return send(plan, request.apply(number).build(), true)
+        return send(plan, request.apply(number).build(), true, count == 1)
                 .whenComplete(
                         (reply, thrown) -> session.finish(number, thrown != null && isRefusal(Errors.unwrap(thrown))))
                 .exceptionallyCompose(thrown -> {
                     MeridianException error = Errors.unwrap(thrown);
-                    // A new session knows nothing of earlier attempts, so it may repeat only a write that was not
-                    // applied.
+                    // A new session knows nothing of earlier attempts. It may repeat only a write that was not applied.
                     if (!isRefusal(error)
                             || error.outcome().orElseThrow() != Outcome.NOT_APPLIED
                             || count == SESSIONS_MAX) {
                         throw error;
                     }
                     CompletableFuture<Link> moved = error.kind().equals("SESSION_AHEAD")
-                            ? nodes.search()
+                            ? within(plan, nodes.search())
                             : CompletableFuture.completedFuture(null);
-                    return moved.exceptionally(failure -> null).thenCompose(link -> write(plan, request, count + 1));
+                    return moved.exceptionally(failure -> null)
+                            .thenCompose(link -> write(plan, sessions, request, count + 1));
                 });
+    }
+
+    /** Fails with VERSION_MISMATCH unless the cluster has a feature level. An older node would ignore the feature. */
+    public CompletableFuture<?> requireLevel(Plan plan, int level, String feature) {
+        Link home = nodes.home();
+        if (home != null && home.greeting.getFeatureLevel() >= level) {
+            return CompletableFuture.completedFuture(null);
+        }
+        return beforeWrite(
+                plan,
+                link -> link.ping(Duration.ofNanos(plan.left())).thenAccept(reply -> {
+                    if (reply.getFeatureLevel() < level) {
+                        throw Errors.of(
+                                "VERSION_MISMATCH",
+                                feature + " needs feature level " + level
+                                        + ": upgrade all nodes, then run `meridian cluster upgrade`");
+                    }
+                }));
+    }
+
+    /** Retries a step that a write needs first. */
+    private <T> CompletableFuture<T> beforeWrite(Plan plan, Function<Link, CompletableFuture<T>> step) {
+        return retry(plan, link -> within(plan, step.apply(link))).exceptionally(thrown -> {
+            throw Errors.with(Errors.unwrap(thrown), Outcome.NOT_APPLIED);
+        });
     }
 
     private static boolean isRefusal(MeridianException error) {

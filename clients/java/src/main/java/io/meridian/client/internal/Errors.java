@@ -1,7 +1,9 @@
 package io.meridian.client.internal;
 
 import com.google.protobuf.Any;
+import com.google.protobuf.ByteString;
 import com.google.protobuf.InvalidProtocolBufferException;
+import com.google.protobuf.TextFormat;
 import com.google.rpc.BadRequest;
 import com.google.rpc.ErrorInfo;
 import com.google.rpc.RetryInfo;
@@ -21,6 +23,10 @@ public final class Errors {
                             + "NODE_REMOVED OUTCOME_UNKNOWN DEADLINE_EXCEEDED")
                     .split(" "));
 
+    /** These errors are about the node itself, and not about a partition. */
+    private static final Set<String> KINDS_OF_TROUBLE =
+            Set.of("STOPPING", "NOT_INITIALIZED", "NODE_REMOVED", "CLUSTER_MISMATCH");
+
     private Errors() {}
 
     static io.meridian.v1.Error.Builder builder(String kind, String message) {
@@ -31,20 +37,43 @@ public final class Errors {
         return new MeridianException(builder(kind, message).build());
     }
 
+    /** An error that may pass after {@link Calls#PAUSE_MAX}. */
+    public static MeridianException passing(String kind, String message) {
+        int millis = (int) (Calls.PAUSE_MAX / 1_000_000);
+        return new MeridianException(
+                builder(kind, message).setRetryAfterMs(millis).build());
+    }
+
     public static MeridianException invalid(String field, String message) {
         return new MeridianException(
                 builder("INVALID_FIELD", message).setField(field).build());
+    }
+
+    /** {@code step} is "encoded" or "decoded". */
+    public static MeridianException ofCodec(String step, Object key, Exception cause) {
+        String name = key instanceof ByteString bytes ? TextFormat.escapeBytes(bytes) : key.toString();
+        // The message of the cause may quote the value.
+        String why = cause.getClass().getSimpleName();
+        var error = invalid("value", "the value of the row \"" + name + "\" cannot be " + step + ": " + why);
+        error.initCause(cause);
+        return error;
     }
 
     public static MeridianException cancelled() {
         return of("CANCELLED", "the call was cancelled, or the client is closed");
     }
 
+    static MeridianException late() {
+        return of("DEADLINE_EXCEEDED", "the timeout has passed");
+    }
+
     /** Returns a copy. The outcome is null for reads. */
     public static MeridianException with(MeridianException error, Outcome outcome) {
-        return new MeridianException(error.details().toBuilder()
+        var copy = new MeridianException(error.details().toBuilder()
                 .setOutcomeValue(outcome == null ? 0 : outcome.ordinal() + 1)
                 .build());
+        copy.initCause(error.getCause());
+        return copy;
     }
 
     /** The error with which a future has failed. */
@@ -64,6 +93,19 @@ public final class Errors {
         return error.kind().equals("CLUSTER_MISMATCH");
     }
 
+    public static boolean isTimeout(MeridianException error) {
+        return error.kind().equals("DEADLINE_EXCEEDED") || error.kind().equals("OUTCOME_UNKNOWN");
+    }
+
+    static boolean isTrouble(MeridianException error) {
+        return KINDS_OF_TROUBLE.contains(error.kind());
+    }
+
+    /** Whether a node has refused the token. A source of tokens that has failed asks for a retry instead. */
+    static boolean refusesToken(MeridianException error) {
+        return error.kind().equals("UNAUTHENTICATED") && error.retryAfter().isZero();
+    }
+
     /** A node of another cluster counts as unreachable. */
     public static boolean blamesNode(MeridianException error) {
         return KINDS_OF_NODES.contains(error.kind()) || isMismatch(error);
@@ -72,16 +114,21 @@ public final class Errors {
     /** Whether the error usually passes within the time of a call. A full disk does not. */
     public static boolean isBrief(MeridianException error) {
         return blamesNode(error)
-                || Set.of("OVERLOADED", "RATE_LIMITED", "ROW_LOCKED").contains(error.kind());
+                || Set.of("OVERLOADED", "RATE_LIMITED", "ROW_LOCKED").contains(error.kind())
+                || error.kind().equals("UNAUTHENTICATED") && !refusesToken(error);
     }
 
-    /** Reads the error of a gRPC call. One that no node has made is UNREACHABLE. */
+    /** Reads the error of a gRPC call. One that no node has made is UNREACHABLE, unless a limit has caused it. */
     public static MeridianException ofStatus(String address, Throwable thrown) {
         Status status = Status.fromThrowable(thrown);
         if (status.getCode() == Status.Code.UNIMPLEMENTED) {
             return of("VERSION_MISMATCH", address + " is no node of Meridian 0.4 or newer");
         }
-        String kind = status.getCode() == Status.Code.DEADLINE_EXCEEDED ? "DEADLINE_EXCEEDED" : "UNREACHABLE";
+        String kind = switch (status.getCode()) {
+            case DEADLINE_EXCEEDED -> "DEADLINE_EXCEEDED";
+            case RESOURCE_EXHAUSTED -> "BATCH_TOO_LARGE";
+            default -> "UNREACHABLE";
+        };
         var error = builder(
                 kind,
                 address + ": "

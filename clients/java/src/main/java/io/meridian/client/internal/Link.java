@@ -11,86 +11,72 @@ import io.grpc.ManagedChannel;
 import io.grpc.Metadata;
 import io.grpc.MethodDescriptor;
 import io.grpc.Status;
-import io.grpc.stub.ClientCalls;
 import io.grpc.stub.MetadataUtils;
-import io.grpc.stub.StreamObserver;
 import io.meridian.client.MeridianException;
-import io.meridian.client.MeridianException.Outcome;
-import io.meridian.v1.KvGrpc;
+import io.meridian.client.hooks.ConnectionEvent;
+import io.meridian.client.internal.security.Tokens.Token;
 import io.meridian.v1.ListEndpointsReply;
 import io.meridian.v1.ListEndpointsRequest;
-import io.meridian.v1.PipelineReply;
-import io.meridian.v1.PipelineRequest;
 import io.meridian.v1.Reply;
 import io.meridian.v1.Request;
+import io.meridian.v1.RequestTrace;
 import io.meridian.v1.TopologyGrpc;
 import java.time.Duration;
-import java.util.ArrayList;
-import java.util.Arrays;
-import java.util.Collections;
-import java.util.HashMap;
-import java.util.Iterator;
-import java.util.LinkedHashSet;
-import java.util.List;
-import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicInteger;
-import java.util.concurrent.atomic.AtomicLong;
 
-/** The connection to one node, with one Kv.Pipeline. Futures are never completed while its monitor is held. */
+/** The connection to one node. It pings the node, and tells {@link Nodes} when that is silent or has trouble. */
 public final class Link {
-    /** The largest answer is a batch of gets, or the changes of one transaction with their previous rows. */
-    static final int ANSWER_BYTES_MAX = 64 << 20;
-    /** One timer for all attempts costs less than one for each. */
-    public static final long SWEEP_EVERY = Duration.ofMillis(50).toNanos();
-    /** A message takes further requests while it stays below this size. */
-    private static final int MESSAGE_BYTES = 256 << 10;
-    /** Room in a message for the fields around a request. */
-    private static final int ENVELOPE_BYTES = 64;
-    /** A node answers when the limit of an attempt has passed. This is the time for that answer to arrive. */
-    private static final long ANSWER_SLACK = Duration.ofMillis(250).toNanos();
+    /** The longest deadline that a node is told. */
+    static final long ATTEMPT_MAX = Duration.ofHours(1).toNanos();
+    /** A link pings when it has waited for this long. It is also the shortest time between two pings. */
+    private static final long PING_AFTER = Duration.ofMillis(500).toNanos();
 
-    public final String address;
+    private static final Duration PING_MAX = Duration.ofSeconds(30);
+    /** A watch is quiet for seconds, so only pings show that its node is frozen. */
+    private static final long PING_EVERY = Duration.ofSeconds(1).toNanos();
+    /** Without watches, one of this many pings is sent. */
+    private static final int IDLE_PINGS = 30;
+    /** The time for the attempts at a node with trouble to end. */
+    private static final long GRACE = Duration.ofSeconds(2).toNanos();
+
+    private static final Metadata.Key<String> AUTHORIZATION = header("authorization");
+    private static final Metadata.Key<String> TRACEPARENT = header("traceparent");
+    private static final Metadata.Key<String> TRACESTATE = header("tracestate");
+
+    final String address;
     /** One of the results of {@link Names#resolve} for the address. */
     final String target;
-    /** Adds the token and the id of the cluster to each call. */
-    public final Channel channel;
 
-    public final AtomicInteger watches = new AtomicInteger();
-    final long opened = System.nanoTime();
+    final Token token;
+    /** Adds the token and the id of the cluster to each call. */
+    final Channel channel;
+
+    final Health health = new Health();
+    final AtomicInteger watches = new AtomicInteger();
     /** Completes with the reason when the link has ended. */
     final CompletableFuture<MeridianException> end = new CompletableFuture<>();
-    /** The first answer of the node. */
+    /** The latest answer to a ping. */
     volatile ListEndpointsReply greeting;
+    /** Whether the node has said that it cannot serve, or a ping has failed. */
+    volatile boolean hasTrouble;
 
+    private final Nodes nodes;
     private final ManagedChannel connection;
-    private final AtomicLong seen;
-    private final Map<Long, Attempt> pending = new HashMap<>();
-    private final Set<Attempt> unsent = new LinkedHashSet<>();
-    private ClientCall<PipelineRequest, PipelineReply> pipeline;
-    private long lastId;
-    private long heard = opened;
-    private boolean isFlushing;
-    private boolean isSweeping;
-    private boolean isRetired;
+    private final Pipeline pipeline;
+    private final Set<Unary<?, ?>> unaries = ConcurrentHashMap.newKeySet();
+    /** Stays set until {@link #begin}, because a dial has a limit of its own. */
+    private final AtomicBoolean isSweeping = new AtomicBoolean(true);
 
-    /** A request that waits for its answer. */
-    private static final class Attempt extends CompletableFuture<Reply> {
-        final long began = System.nanoTime();
-        final Request request;
-        final long limit;
-        final Plan plan;
-        long id;
-
-        Attempt(Request request, long limit, Plan plan) {
-            this.request = request;
-            this.limit = limit;
-            this.plan = plan;
-        }
-    }
+    private final AtomicBoolean isRetired = new AtomicBoolean();
+    private volatile boolean isDraining;
+    private volatile boolean wantsPing;
+    private volatile boolean isPinging;
+    private volatile long pinged;
 
     /** Keeps gRPC from reconnecting. The address may have a new owner, which only a new link checks. */
     private final class OneConnection extends ClientTransportFilter {
@@ -109,196 +95,257 @@ public final class Link {
         @Override
         public void transportTerminated(Attributes attributes) {
             if (isUsed.get()) {
-                Threads.CALLBACKS.execute(Link.this::close);
+                Threads.CALLBACKS.execute(() -> close("has ended"));
             }
         }
     }
 
-    /** {@code seen} has the highest version in any answer. */
-    Link(String address, String target, Identity identity, Security security, AtomicLong seen) {
-        Metadata headers = new Metadata();
-        this.address = address;
-        this.target = target;
-        this.seen = seen;
-        connection = security.open(address, target, headers)
-                .addTransportFilter(new OneConnection())
-                .build();
-        channel =
-                ClientInterceptors.intercept(connection, identity, MetadataUtils.newAttachHeadersInterceptor(headers));
-    }
+    /** A call with one request and one answer, outside the pipeline. */
+    private final class Unary<Q, A> extends ClientCall.Listener<A> {
+        final long began = System.nanoTime();
+        final CompletableFuture<A> answer = new CompletableFuture<>();
+        final ClientCall<Q, A> call;
+        final Plan plan;
+        private A reply;
 
-    CompletableFuture<ListEndpointsReply> ping(long limit) {
-        return unary(TopologyGrpc.getListEndpointsMethod(), ListEndpointsRequest.getDefaultInstance(), limit);
-    }
-
-    public <Q, A> CompletableFuture<A> unary(MethodDescriptor<Q, A> method, Q request, long limit) {
-        var answer = new CompletableFuture<A>();
-        var options = CallOptions.DEFAULT.withDeadlineAfter(limit, TimeUnit.NANOSECONDS);
-        // The caller may itself serve a gRPC call, whose end must not cancel this one.
-        Context.ROOT.run(() ->
-                ClientCalls.asyncUnaryCall(channel.newCall(method, options), request, new StreamObserver<A>() {
-                    @Override
-                    public void onNext(A reply) {
-                        answer.complete(reply);
-                    }
-
-                    @Override
-                    public void onError(Throwable error) {
-                        answer.completeExceptionally(Errors.ofStatus(address, error));
-                    }
-
-                    @Override
-                    public void onCompleted() {}
-                }));
-        return answer;
-    }
-
-    /** Makes one attempt, which may take {@code limit}. An error has the outcome that a write would have. */
-    CompletableFuture<Reply> call(Request request, long limit, Plan plan) {
-        if (request.getSerializedSize() + ENVELOPE_BYTES > greeting.getMessageBytesMax()) {
-            String message = "the request has " + request.getSerializedSize() + " bytes, and a node accepts "
-                    + greeting.getMessageBytesMax();
-            return CompletableFuture.failedFuture(
-                    Errors.with(Errors.of("BATCH_TOO_LARGE", message), Outcome.NOT_APPLIED));
-        }
-        var attempt = new Attempt(request, limit, plan);
-        synchronized (this) {
-            if (end.isDone()) {
-                return CompletableFuture.failedFuture(Errors.with(end.join(), Outcome.NOT_APPLIED));
-            }
-            attempt.id = ++lastId;
-            pending.put(attempt.id, attempt);
-            unsent.add(attempt);
-            sweepLater();
-            flushLater();
-        }
-        return attempt;
-    }
-
-    private synchronized void flushLater() {
-        if (!isFlushing) {
-            isFlushing = true;
-            Threads.CALLBACKS.execute(this::flush);
-        }
-    }
-
-    private void flush() {
-        if (pipeline == null) {
-            pipeline = channel.newCall(KvGrpc.getPipelineMethod(), CallOptions.DEFAULT);
-            pipeline.start(new Answers(), new Metadata());
-            pipeline.request(Integer.MAX_VALUE);
-        }
-        for (List<Attempt> attempts = take(); !attempts.isEmpty(); attempts = take()) {
-            var message = PipelineRequest.newBuilder().setSeen(seen.get());
-            for (Attempt attempt : attempts) {
-                message.addRequests(
-                        attempt.request.toBuilder().setId(attempt.id).setDeadlineMs((int)
-                                Math.max(1, attempt.limit / 1_000_000)));
-            }
-            pipeline.sendMessage(message.build());
-        }
-    }
-
-    /** Returns the requests of the next message. With none, the flush is over. */
-    private synchronized List<Attempt> take() {
-        List<Attempt> attempts = new ArrayList<>();
-        long bytes = 0;
-        for (Iterator<Attempt> all = pipeline.isReady() ? unsent.iterator() : Collections.emptyIterator();
-                all.hasNext();
-                all.remove()) {
-            Attempt attempt = all.next();
-            bytes += attempt.request.getSerializedSize() + ENVELOPE_BYTES;
-            if (bytes > MESSAGE_BYTES && !attempts.isEmpty()) {
-                break;
-            }
-            attempts.add(attempt);
-        }
-        isFlushing = !attempts.isEmpty();
-        return attempts;
-    }
-
-    private final class Answers extends ClientCall.Listener<PipelineReply> {
-        @Override
-        public void onReady() {
-            flushLater();
+        Unary(MethodDescriptor<Q, A> method, Plan plan) {
+            this.plan = plan;
+            long limit = Math.min(plan.left(), ATTEMPT_MAX);
+            call = newCall(method, CallOptions.DEFAULT.withDeadlineAfter(limit, TimeUnit.NANOSECONDS));
         }
 
         @Override
-        public void onMessage(PipelineReply message) {
-            Attempt[] answered = new Attempt[message.getRepliesCount()];
-            synchronized (Link.this) {
-                heard = System.nanoTime();
-                Arrays.setAll(
-                        answered, at -> pending.remove(message.getReplies(at).getId()));
-            }
-            for (int at = 0; at < answered.length; at++) {
-                Reply reply = message.getReplies(at);
-                if (answered[at] != null && reply.hasError()) {
-                    answered[at].completeExceptionally(new MeridianException(reply.getError()));
-                } else if (answered[at] != null) {
-                    answered[at].complete(reply);
-                }
-            }
+        public void onMessage(A message) {
+            reply = message;
         }
 
         @Override
         public void onClose(Status status, Metadata trailers) {
-            MeridianException error = Errors.ofStatus(address, status.asException(trailers));
-            // Another status may blame one request, so its kind must not reach the others.
-            end.complete(
-                    Errors.isMismatch(error)
-                            ? error
-                            : Errors.of("UNREACHABLE", address + ": " + status.getDescription()));
-            close();
-        }
-    }
-
-    private void sweepLater() {
-        if (!isSweeping) {
-            isSweeping = true;
-            Threads.after(SWEEP_EVERY, this::sweep);
-        }
-    }
-
-    /** Fails the attempts that are late, cancelled, or on a link that has ended. */
-    private void sweep() {
-        MeridianException error = end.getNow(Errors.of("DEADLINE_EXCEEDED", address + " has not answered in time"));
-        Map<Attempt, Outcome> failed = new HashMap<>();
-        boolean isOver;
-        synchronized (this) {
-            long now = System.nanoTime();
-            for (Attempt one : pending.values()) {
-                // While a node answers other requests, it is busy and not frozen.
-                boolean isLate =
-                        Math.min(now - one.began, now - heard) > one.limit + ANSWER_SLACK || one.plan.left() < 0;
-                if (isLate || one.plan.isCancelled() || end.isDone()) {
-                    boolean isUnsent = unsent.remove(one);
-                    // A node of another cluster refuses the pipeline before it reads a request.
-                    failed.put(one, isUnsent || Errors.isMismatch(error) ? Outcome.NOT_APPLIED : Outcome.UNKNOWN);
-                }
-            }
-            failed.keySet().forEach(one -> pending.remove(one.id));
-            isSweeping = false;
-            isOver = isRetired && pending.isEmpty();
-            if (!pending.isEmpty()) {
-                sweepLater();
+            unaries.remove(this);
+            if (reply != null) {
+                answer.complete(reply);
+            } else {
+                answer.completeExceptionally(Errors.ofStatus(address, status.asException(trailers)));
             }
         }
-        if (isOver) {
-            close();
-        }
-        failed.forEach((one, outcome) -> one.completeExceptionally(Errors.with(error, outcome)));
     }
 
-    /** Closes the link when its attempts have ended. */
-    synchronized void retire() {
-        isRetired = true;
+    Link(Nodes nodes, Sockets sockets, String address, String target, Token token) {
+        this.nodes = nodes;
+        this.address = address;
+        this.target = target;
+        this.token = token;
+        connection = sockets.open(address, target, token, health.received)
+                .addTransportFilter(new OneConnection())
+                .build();
+        var headers = new Metadata();
+        if (token.text() != null) {
+            headers.put(AUTHORIZATION, "Bearer " + token.text());
+        }
+        channel = ClientInterceptors.intercept(
+                connection, nodes.identity, MetadataUtils.newAttachHeadersInterceptor(headers));
+        pipeline = new Pipeline(this, nodes.seen);
+    }
+
+    static Metadata.Key<String> header(String name) {
+        return Metadata.Key.of(name, Metadata.ASCII_STRING_MARSHALLER);
+    }
+
+    /** Starts to judge the node, which has proved its cluster. */
+    void begin() {
+        isSweeping.set(false);
+        pingAndJudge();
+        Threads.after(PING_EVERY, () -> monitor(0));
+    }
+
+    /** Nanoseconds. */
+    public long roundTrip() {
+        return health.roundTrip();
+    }
+
+    boolean isUsable() {
+        return !end.isDone() && !isRetired.get();
+    }
+
+    /** Makes one attempt over the pipeline. An error has the outcome that a write would have. */
+    CompletableFuture<Reply> call(Request request, Plan plan) {
+        plan.countAttempt(address);
+        CompletableFuture<Reply> answer = pipeline.call(request, plan);
+        sweepLater();
+        return answer;
+    }
+
+    /** Makes one attempt with a stream of its own. */
+    public <Q, A> CompletableFuture<A> unary(MethodDescriptor<Q, A> method, Q request, Plan plan) {
+        var unary = new Unary<>(method, plan);
+        // gRPC allows no cancellation beside a send.
+        synchronized (unary) {
+            unaries.add(unary);
+            start(unary.call, unary, request, plan);
+            unary.call.request(1);
+        }
+        return unary.answer;
+    }
+
+    <Q, A> ClientCall<Q, A> newCall(MethodDescriptor<Q, A> method, CallOptions options) {
+        // The caller may itself serve a gRPC call, whose end must not cancel this one.
+        Context outer = Context.ROOT.attach();
+        try {
+            return channel.newCall(method, options);
+        } finally {
+            Context.ROOT.detach(outer);
+        }
+    }
+
+    /** Starts a call with its only request. */
+    <Q, A> void start(ClientCall<Q, A> call, ClientCall.Listener<A> listener, Q request, Plan plan) {
+        plan.countAttempt(address);
+        var headers = new Metadata();
+        RequestTrace trace = plan.trace();
+        if (trace != null) {
+            headers.put(TRACEPARENT, trace.getTraceparent());
+            if (!trace.getTracestate().isEmpty()) {
+                headers.put(TRACESTATE, trace.getTracestate());
+            }
+        }
+        noteSend();
+        call.start(listener, headers);
+        call.sendMessage(request);
+        call.halfClose();
+    }
+
+    void noteSend() {
+        health.noteSend();
         sweepLater();
     }
 
-    /** The next sweep fails its attempts. */
-    void close() {
-        end.complete(Errors.of("UNREACHABLE", "the connection to " + address + " was closed"));
-        connection.shutdownNow();
+    CompletableFuture<ListEndpointsReply> ping(Duration timeout) {
+        long began = System.nanoTime();
+        var request = ListEndpointsRequest.getDefaultInstance();
+        return unary(TopologyGrpc.getListEndpointsMethod(), request, new Plan(timeout))
+                .thenApply(reply -> {
+                    health.notePing(System.nanoTime() - began);
+                    greeting = reply;
+                    return reply;
+                });
+    }
+
+    void pingSoon() {
+        wantsPing = true;
+        sweepLater();
+    }
+
+    private void pingAndJudge() {
+        isPinging = true;
+        wantsPing = false;
+        pinged = System.nanoTime();
+        ping(PING_MAX).whenComplete((reply, thrown) -> {
+            isPinging = false;
+            MeridianException error = thrown == null ? null : Errors.unwrap(thrown);
+            if (error == null && reply.getTrouble().isEmpty()) {
+                hasTrouble = false;
+                nodes.learn(this);
+            } else if (error != null && Errors.refusesToken(error)) {
+                nodes.replaceToken(this);
+            } else if (error == null || Errors.blamesNode(error) && !Errors.isTimeout(error)) {
+                nodes.onTrouble(this);
+            }
+        });
+    }
+
+    private void monitor(long count) {
+        if (end.isDone()) {
+            return;
+        }
+        if (watches.get() > 0 || count % IDLE_PINGS == 0) {
+            pingSoon();
+        }
+        Threads.after(PING_EVERY, () -> monitor(count + 1));
+    }
+
+    private void sweepLater() {
+        if (!isSweeping.get() && !isSweeping.getAndSet(true)) {
+            long since = System.nanoTime();
+            Threads.after(Health.TICK, () -> sweep(since));
+        }
+    }
+
+    private boolean hasAttempts() {
+        return !pipeline.isIdle() || !unaries.isEmpty();
+    }
+
+    /** Ends the attempts that nobody waits for, and judges the node. One timer for all costs less than one for each. */
+    private void sweep(long since) {
+        if (end.isDone()) {
+            return;
+        }
+        Pipeline.Load load = pipeline.sweep();
+        long oldest = Math.max(load.oldest(), sweepUnaries());
+        if (!hasAttempts() && (isRetired.get() || isDraining && watches.get() == 0)) {
+            close("is not needed any more");
+            return;
+        }
+        long now = System.nanoTime();
+        boolean wasSilent = health.isSilent();
+        // A node of release 0.4 names no feature level, and sends no heartbeats.
+        health.tick(now - since, hasAttempts(), greeting.getFeatureLevel() == 0 ? load.sentBytes() : 0);
+        boolean needsPing = wantsPing || Math.max(oldest, health.silence()) >= PING_AFTER;
+        if (needsPing && !isPinging && now - pinged >= PING_AFTER) {
+            pingAndJudge();
+        }
+        if (health.isSilent()) {
+            if (!wasSilent) {
+                nodes.hooks.tell(ConnectionEvent.Kind.SILENT, address, reason("is silent"));
+            }
+            nodes.onSilent(this);
+        }
+        isSweeping.set(false);
+        if (hasAttempts() || health.isOwed() || health.silence() > 0 || wantsPing || isDraining) {
+            sweepLater();
+        }
+    }
+
+    /** Returns the age of the oldest call. */
+    private long sweepUnaries() {
+        long oldest = 0;
+        for (Unary<?, ?> unary : unaries) {
+            oldest = Math.max(oldest, System.nanoTime() - unary.began);
+            if (unary.plan.isCancelled()) {
+                synchronized (unary) {
+                    unary.call.cancel("the call was cancelled", null);
+                }
+            }
+        }
+        return oldest;
+    }
+
+    /** Closes the link when its attempts and watches have ended. */
+    void drain() {
+        isDraining = true;
+        sweepLater();
+    }
+
+    /** Closes the link when its attempts have ended, or after a short time. */
+    void retire() {
+        if (!isRetired.getAndSet(true)) {
+            drain();
+            Threads.after(GRACE, () -> close("was left, because the node has trouble"));
+        }
+    }
+
+    private MeridianException reason(String why) {
+        return Errors.of("UNREACHABLE", "the connection to " + address + " " + why);
+    }
+
+    void close(String why) {
+        close(reason(why));
+    }
+
+    /** Fails all attempts. */
+    void close(MeridianException reason) {
+        if (end.complete(reason)) {
+            connection.shutdownNow();
+            pipeline.sweep();
+        }
     }
 }

@@ -1,51 +1,55 @@
 package io.meridian.client.internal;
 
 import io.meridian.client.MeridianException;
+import io.meridian.client.internal.security.Security;
+import io.meridian.client.internal.security.Tokens;
 import io.meridian.v1.ListEndpointsReply;
+import java.lang.System.Logger.Level;
 import java.time.Duration;
-import java.util.ArrayDeque;
 import java.util.ArrayList;
 import java.util.Collections;
 import java.util.List;
-import java.util.Set;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.CompletionException;
-import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.atomic.AtomicLong;
-import java.util.function.Function;
 import java.util.stream.Stream;
 
-/** Chooses the node that gets all requests. */
+/** Chooses the home node, which gets all requests that do not go straight to a leader. */
 public final class Nodes {
-    /** A search asks the next node when the last one has not answered for this long. */
-    private static final long NEXT_NODE_AFTER = Duration.ofMillis(250).toNanos();
-    /** The time for a node to accept a connection and to answer. */
-    private static final long DIAL_MAX = Duration.ofSeconds(5).toNanos();
-    /** A link that works is kept for this long. Otherwise a partition without a quorum would cause a storm of connections. */
-    private static final long LINK_AGE_MIN = Duration.ofSeconds(1).toNanos();
-    /** A watch is silent for seconds, so only pings show that its node is frozen. */
-    private static final long PING_EVERY = Duration.ofSeconds(1).toNanos();
-    /** Without watches, one of this many pings is sent. */
-    private static final int IDLE_PINGS = 30;
+    /** The time for a node to accept a connection and to answer. It doubles after a search that only timed out. */
+    private static final Duration DIAL_FIRST = Duration.ofSeconds(5);
+
+    private static final Duration DIAL_MAX = Duration.ofSeconds(20);
+    /** The pause after a search that has found nothing, for a client without a home. */
+    private static final long PAUSE_WITHOUT_HOME = Duration.ofMillis(100).toNanos();
+    /** The pause between searches while the home node is silent or has trouble. */
+    private static final long PAUSE_IN_TROUBLE = Duration.ofSeconds(1).toNanos();
+    /** The pause between searches while a partition fails. Another node seldom does better. */
+    private static final long PAUSE_IN_DOUBT = Duration.ofSeconds(10).toNanos();
 
     public final Identity identity;
+    public final Hooks hooks;
     /** The highest version in any answer. Later writes get higher ones. */
-    private final AtomicLong seen = new AtomicLong();
+    final AtomicLong seen = new AtomicLong();
 
-    private final Set<Link> open = ConcurrentHashMap.newKeySet();
     private final List<String> seeds;
-    private final Security security;
+    private final Tokens tokens;
+    private final Dialer dialer;
     private volatile List<String> learned = List.of();
-    private volatile Link current;
+    private volatile Duration patience = DIAL_FIRST;
+    private volatile Link home;
     /** The work of finding a node. All calls share it. */
-    private volatile CompletableFuture<Link> search;
+    private CompletableFuture<Link> search;
+    /** When the last search ended. */
+    private long searched = System.nanoTime();
 
-    private volatile boolean isClosed;
+    private volatile boolean hasFailed;
 
-    Nodes(List<String> seeds, Identity identity, Security security) {
+    public Nodes(List<String> seeds, Identity identity, Tokens tokens, Security security, Hooks hooks) {
         this.seeds = new ArrayList<>(seeds);
         this.identity = identity;
-        this.security = security;
+        this.tokens = tokens;
+        this.hooks = hooks;
+        dialer = new Dialer(this, tokens, security);
         // Spreads many clients over the nodes.
         Collections.shuffle(this.seeds);
     }
@@ -56,157 +60,163 @@ public final class Nodes {
         }
     }
 
-    /** The link to use at once, or null. A retry waits for a search that is under way. */
-    Link ready(boolean isRetry) {
-        Link link = isRetry && search != null ? null : current;
+    /** The address of the latest home. */
+    public String address() {
+        return home.address;
+    }
+
+    /** Null if there is no link that works. */
+    Link home() {
+        Link link = home;
         return link == null || link.end.isDone() ? null : link;
     }
 
-    /** Looks for another node, unless that has happened already. */
-    synchronized void leave(Link link) {
-        if (link == current && System.nanoTime() - link.opened > LINK_AGE_MIN) {
+    /** Notes the error of an attempt. */
+    void onError(Link link, MeridianException error) {
+        if (link.end.isDone() || !Errors.blamesNode(error)) {
+            return;
+        }
+        if (Errors.isTrouble(error)) {
+            onTrouble(link);
+            return;
+        }
+        link.pingSoon();
+        if (link == home) {
+            searchUnlessWithin(PAUSE_IN_DOUBT);
+        }
+    }
+
+    void onTrouble(Link link) {
+        if (link.end.isDone()) {
+            return;
+        }
+        link.hasTrouble = true;
+        if (link == home) {
+            searchUnlessWithin(PAUSE_IN_TROUBLE);
+        } else if (!isSearching()) {
+            // A search may still need the link: without a better node, it becomes the home.
+            link.retire();
+        }
+    }
+
+    void onSilent(Link link) {
+        if (link == home) {
+            searchUnlessWithin(PAUSE_IN_TROUBLE);
+        } else {
+            leaveSilent(link);
+        }
+    }
+
+    private static void leaveSilent(Link link) {
+        Hooks.LOG.log(Level.WARNING, () -> "leaving the node " + link.address + ", which is silent");
+        link.close("is silent");
+    }
+
+    /** Reads the token again after a node has refused it. If it has changed, closes its links and returns true. */
+    CompletableFuture<Boolean> replaceToken(Link link) {
+        return tokens.read().thenApply(token -> {
+            if (token.equals(link.token)) {
+                return false;
+            }
+            dialer.closeAllWith(link.token);
+            return true;
+        });
+    }
+
+    private synchronized boolean isSearching() {
+        return search != null;
+    }
+
+    private synchronized void searchUnlessWithin(long pause) {
+        if (System.nanoTime() - searched >= pause) {
             search();
         }
     }
 
+    /** Looks for a new home. The result is the old one if that works and there is no better one. */
     synchronized CompletableFuture<Link> search() {
         if (search == null) {
-            search = CompletableFuture.supplyAsync(() -> race(candidates(), this::dialName), Threads.WORKERS)
+            search = CompletableFuture.supplyAsync(this::find, Threads.WORKERS)
                     .handleAsync(this::use, Threads.CALLBACKS);
         }
         return search;
     }
 
-    private synchronized Link use(Link found, Throwable failure) {
-        Link old = ready(false);
-        if (found != null) {
-            if (old != null) {
-                old.retire();
-            }
-            current = found;
-            learn(found.greeting);
-            Threads.WORKERS.execute(() -> monitor(found));
-        }
-        search = null;
-        if (found == null && old == null) {
-            throw Errors.unwrap(failure);
-        }
-        return current;
+    /** Returns the home, and searches only if there is none. */
+    synchronized CompletableFuture<Link> awaitHome() {
+        Link link = home();
+        return link == null ? search() : CompletableFuture.completedFuture(link);
     }
 
-    /** Keeps the known addresses if the node reaches no other. */
-    private void learn(ListEndpointsReply reply) {
-        if (reply.getAddressesCount() > 0) {
+    private Link find() {
+        if (hasFailed) {
+            Threads.sleep(PAUSE_WITHOUT_HOME, new CompletableFuture<>());
+        }
+        return dialer.dial(candidates(), home == null ? null : home.target, patience);
+    }
+
+    /** Makes a link that is not the home. It blocks. */
+    Link dial(String address) {
+        return dialer.dial(List.of(address), null, patience);
+    }
+
+    private Link use(Link found, Throwable failure) {
+        boolean isLate = found == null && Errors.isTimeout(Errors.unwrap(failure));
+        patience = isLate ? Collections.min(List.of(patience.multipliedBy(2), DIAL_MAX)) : DIAL_FIRST;
+        hasFailed = found == null;
+        Link old = home();
+        boolean wasSilent = old != null && old.health.isSilent();
+        boolean moves = found != null
+                && (old == null || wasSilent || found.greeting.getTrouble().isEmpty());
+        synchronized (this) {
+            home = moves ? found : home;
+            search = null;
+            searched = System.nanoTime();
+        }
+        if (found == null && old == null) {
+            throw Errors.unwrap(failure);
+        } else if (!moves) {
+            if (found != null) {
+                Dialer.close(found);
+            }
+            return old;
+        }
+        learn(found);
+        if (wasSilent) {
+            leaveSilent(old);
+        } else if (old != null && old.hasTrouble) {
+            old.retire();
+        } else if (old != null) {
+            old.drain();
+        }
+        return found;
+    }
+
+    /** Takes the addresses that the home names. Keeps the known ones if that reaches no other node. */
+    void learn(Link link) {
+        ListEndpointsReply reply = link.greeting;
+        if (link == home && reply.getAddressesCount() > 0) {
             learned = reply.getAddressesList();
         }
     }
 
     /**
-     * The addresses in a ring that begins after the current one. Seeds come before learned addresses, which may be
-     * unreachable behind a port forward.
+     * The addresses in a ring that begins after the home. Seeds come before learned addresses, which may be unreachable
+     * behind a port forward.
      */
     private List<String> candidates() {
         var all = new ArrayList<>(
                 Stream.concat(seeds.stream(), learned.stream()).distinct().toList());
-        if (current != null && all.contains(current.address)) {
-            Collections.rotate(all, -1 - all.indexOf(current.address));
-        } else if (current != null) {
-            all.add(current.address);
+        Link last = home;
+        if (last != null && all.contains(last.address)) {
+            Collections.rotate(all, -1 - all.indexOf(last.address));
+        } else if (last != null) {
+            all.add(last.address);
         }
         return all;
     }
 
-    /** Races the IP addresses of a name, in a ring that begins after the current one. */
-    private Link dialName(String address) {
-        var targets = new ArrayList<>(Names.resolve(address));
-        if (current != null) {
-            Collections.rotate(targets, -1 - targets.indexOf(current.target));
-        }
-        return race(targets, target -> dial(address, target));
-    }
-
-    /** Returns when the node has proved its cluster. */
-    private Link dial(String address, String target) {
-        Link link = new Link(address, target, identity, security, seen);
-        open.add(link);
-        link.end.thenRun(() -> open.remove(link));
-        if (isClosed) {
-            link.close();
-        }
-        try {
-            link.greeting = link.ping(DIAL_MAX).join();
-            identity.check(link, DIAL_MAX);
-            return link;
-        } catch (RuntimeException failure) {
-            link.close();
-            throw Errors.unwrap(failure);
-        }
-    }
-
-    /** Returns the first node that serves. If none does, one that has answered can still serve eventual reads. */
-    private static Link race(List<String> candidates, Function<String, Link> open) {
-        var addresses = new ArrayDeque<>(candidates);
-        List<CompletableFuture<Link>> waiting = new ArrayList<>();
-        Link best = null;
-        MeridianException failure = null;
-        while ((best == null || !best.greeting.getTrouble().isEmpty()) && addresses.size() + waiting.size() > 0) {
-            boolean isLast = addresses.isEmpty();
-            if (!isLast) {
-                String address = addresses.remove();
-                waiting.add(CompletableFuture.supplyAsync(() -> open.apply(address), Threads.WORKERS));
-            }
-            Threads.sleep(
-                    isLast && best == null ? DIAL_MAX : NEXT_NODE_AFTER,
-                    CompletableFuture.anyOf(waiting.toArray(CompletableFuture<?>[]::new)));
-            var answered = waiting.stream().filter(CompletableFuture::isDone).findFirst();
-            if (answered.isEmpty() && isLast && best != null) {
-                break;
-            }
-            if (answered.isEmpty()) {
-                continue;
-            }
-            waiting.remove(answered.get());
-            try {
-                Link found = answered.get().join();
-                if (best != null) {
-                    best.close();
-                }
-                best = found;
-            } catch (CompletionException thrown) {
-                MeridianException error = Errors.unwrap(thrown);
-                // A refusal says more than silence.
-                if (failure == null
-                        || Errors.isBrief(failure) && (!Errors.isBrief(error) || Errors.isMismatch(error))) {
-                    failure = error;
-                }
-            }
-        }
-        waiting.forEach(late -> late.thenAccept(Link::close));
-        if (best == null) {
-            throw failure;
-        }
-        return best;
-    }
-
-    /** Leaves a node that does not answer pings, and keeps the learned addresses up to date. */
-    private void monitor(Link link) {
-        for (long count = 1; Threads.sleep(PING_EVERY, link.end); count++) {
-            if (link.watches.get() == 0 && count % IDLE_PINGS != 0) {
-                continue;
-            }
-            var reply =
-                    link.ping(Plan.ATTEMPT_FIRST).exceptionally(failure -> null).join();
-            if (reply != null) {
-                learn(reply);
-            }
-            if ((reply == null || !reply.getTrouble().isEmpty()) && !link.end.isDone()) {
-                leave(link);
-            }
-        }
-    }
-
     void close() {
-        isClosed = true;
-        open.forEach(Link::close);
+        dialer.close();
     }
 }

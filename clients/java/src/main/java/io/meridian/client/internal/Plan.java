@@ -1,30 +1,48 @@
 package io.meridian.client.internal;
 
 import io.meridian.client.MeridianException;
+import io.meridian.v1.RequestTrace;
 import java.time.Duration;
+import java.util.ArrayList;
+import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionException;
 import java.util.concurrent.ExecutionException;
 import java.util.function.Supplier;
 
-/** The limits of one call. All times are nanoseconds. */
+/** The limits of one call, and what its hook learns. All times are nanoseconds. */
 public final class Plan {
-    /** The limit of the first attempt. It doubles after each timeout, so that slow requests end, too. */
-    public static final long ATTEMPT_FIRST = Duration.ofSeconds(2).toNanos();
-
     private static final Duration LONGEST = Duration.ofDays(3650);
 
-    final long attempt;
-    private final long deadline;
+    /** Null unless this is the plan of one step of a call. */
+    private final Plan parent;
+
+    private volatile long deadline;
     private volatile boolean isCancelled;
+    /** The pauses that a cancellation ends. Null until there is one. */
+    private List<CompletableFuture<?>> pauses;
+
+    private volatile RequestTrace trace;
+    private int attempts;
+    private String address = "";
 
     public Plan(Duration timeout) {
-        this(timeout, ATTEMPT_FIRST);
+        this(timeout, null);
     }
 
-    public Plan(Duration timeout, long attempt) {
-        this.deadline = System.nanoTime() + (timeout.compareTo(LONGEST) < 0 ? timeout : LONGEST).toNanos();
-        this.attempt = attempt;
+    private Plan(Duration timeout, Plan parent) {
+        this.parent = parent;
+        restart(timeout);
+    }
+
+    /** The plan of one step, with a timeout of its own. Cancelling this plan cancels the step, too. */
+    public Plan step(Duration timeout) {
+        return new Plan(timeout, this);
+    }
+
+    /** Sets the deadline anew. */
+    public void restart(Duration timeout) {
+        deadline = System.nanoTime() + (timeout.compareTo(LONGEST) < 0 ? timeout : LONGEST).toNanos();
     }
 
     public long left() {
@@ -33,30 +51,89 @@ public final class Plan {
 
     /** The call notices this within about 50 ms. */
     public void cancel() {
-        isCancelled = true;
+        List<CompletableFuture<?>> ended;
+        synchronized (this) {
+            isCancelled = true;
+            ended = pauses == null ? List.of() : List.copyOf(pauses);
+        }
+        ended.forEach(pause -> pause.complete(null));
     }
 
     public boolean isCancelled() {
-        return isCancelled;
+        return isCancelled || parent != null && parent.isCancelled();
+    }
+
+    /** Makes a cancellation complete the pause. */
+    void endOnCancel(CompletableFuture<?> pause) {
+        synchronized (this) {
+            if (pauses == null) {
+                pauses = new ArrayList<>();
+            }
+            pauses.removeIf(CompletableFuture::isDone);
+            pauses.add(pause);
+        }
+        if (isCancelled) {
+            pause.complete(null);
+        } else if (parent != null) {
+            parent.endOnCancel(pause);
+        }
+    }
+
+    void observe(RequestTrace value) {
+        trace = value;
+    }
+
+    /** Null if the call has no trace. */
+    RequestTrace trace() {
+        return parent == null ? trace : parent.trace();
+    }
+
+    synchronized void countAttempt(String node) {
+        attempts++;
+        address = node;
+        if (parent != null) {
+            parent.countAttempt(node);
+        }
+    }
+
+    synchronized int attempts() {
+        return attempts;
+    }
+
+    synchronized String address() {
+        return address;
     }
 
     /** Waits for the result of the call. An interrupt cancels it, and stays set. */
     public <T> T await(Supplier<CompletableFuture<T>> call) {
         Threads.checkMayBlock();
-        isCancelled |= Thread.currentThread().isInterrupted();
+        if (Thread.currentThread().isInterrupted()) {
+            cancel();
+        }
         CompletableFuture<T> future = call.get();
         try {
-            try {
-                return future.get();
-            } catch (InterruptedException interrupted) {
-                cancel();
-                Thread.currentThread().interrupt();
-                // Only the call knows the outcome of a write.
-                return future.join();
-            }
-        } catch (ExecutionException | CompletionException failed) {
-            // The trace of this thread shows the caller.
-            throw (MeridianException) Errors.unwrap(failed).fillInStackTrace();
+            return future.get();
+        } catch (InterruptedException interrupted) {
+            cancel();
+            Thread.currentThread().interrupt();
+        } catch (ExecutionException failed) {
+            throw thrownHere(failed);
         }
+        // Only the call knows the outcome of a write.
+        return join(future);
+    }
+
+    /** Waits for a result, also if the thread is interrupted. The interrupt stays set. */
+    public static <T> T join(CompletableFuture<T> future) {
+        try {
+            return future.join();
+        } catch (CompletionException failed) {
+            throw thrownHere(failed);
+        }
+    }
+
+    /** The trace of this thread shows the caller. */
+    private static MeridianException thrownHere(Exception failed) {
+        return (MeridianException) Errors.unwrap(failed).fillInStackTrace();
     }
 }

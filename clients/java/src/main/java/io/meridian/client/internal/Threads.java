@@ -4,16 +4,34 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Executor;
 import java.util.concurrent.Executors;
+import java.util.concurrent.Future;
+import java.util.concurrent.ScheduledThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
+import java.util.function.Supplier;
 
 /** The threads of all clients. They are daemons, and end when they have no work. */
 public final class Threads {
+    /** Only hands work to other threads. */
+    static final ScheduledThreadPoolExecutor TIMER = newTimer();
+
+    /** The number of threads for work that does not block. */
+    static final int CORES = Math.max(2, Math.min(Runtime.getRuntime().availableProcessors(), 8));
+
     /** For answers and timers. Their callbacks must not block, because further answers wait for them. */
-    public static final Executor CALLBACKS = Executors.newCachedThreadPool(work -> daemon(new CallbackThread(work)));
-    /** For work that blocks. */
+    public static final Executor CALLBACKS = new Pool(CORES, work -> daemon(new CallbackThread(work)));
+    /** For dials, tokens and mirrors, which block. */
     public static final Executor WORKERS =
             Executors.newCachedThreadPool(work -> daemon(new Thread(work, "meridian-worker")));
+
+    /** This many asynchronous transactions run at a time. */
+    private static final int TRANSACTIONS_MAX = 64;
+
+    private static final Pool TRANSACTIONS = newTransactionPool();
+    /** For transactions that the function of another one starts. It may wait for them, so they skip the queue. */
+    private static final Pool NESTED = newTransactionPool();
+    /** The pool of a thread, while that runs a transaction. */
+    private static final ThreadLocal<Pool> RUNNING_IN = new ThreadLocal<>();
 
     private static final class CallbackThread extends Thread {
         CallbackThread(Runnable work) {
@@ -28,10 +46,42 @@ public final class Threads {
         return thread;
     }
 
-    /** Runs a callback after some nanoseconds. */
-    public static void after(long nanos, Runnable callback) {
-        CompletableFuture.delayedExecutor(nanos, TimeUnit.NANOSECONDS, CALLBACKS)
-                .execute(callback);
+    private static ScheduledThreadPoolExecutor newTimer() {
+        var timer = new ScheduledThreadPoolExecutor(1, work -> daemon(new Thread(work, "meridian-timer")));
+        timer.setRemoveOnCancelPolicy(true);
+        timer.setKeepAliveTime(10, TimeUnit.SECONDS);
+        timer.allowCoreThreadTimeOut(true);
+        return timer;
+    }
+
+    private static Pool newTransactionPool() {
+        return new Pool(TRANSACTIONS_MAX, work -> daemon(new Thread(work, "meridian-transaction")));
+    }
+
+    /** Runs a callback after some nanoseconds, unless the result is cancelled. */
+    public static Future<?> after(long nanos, Runnable callback) {
+        return TIMER.schedule(() -> CALLBACKS.execute(callback), nanos, TimeUnit.NANOSECONDS);
+    }
+
+    /** Runs a transaction in the background. */
+    public static <T> CompletableFuture<T> transact(Supplier<T> transaction) {
+        Pool pool = RUNNING_IN.get() == null ? TRANSACTIONS : NESTED;
+        return CompletableFuture.supplyAsync(
+                () -> {
+                    RUNNING_IN.set(pool);
+                    try {
+                        return transaction.get();
+                    } finally {
+                        RUNNING_IN.remove();
+                    }
+                },
+                pool);
+    }
+
+    /** Runs a wait of a transaction for its own request or pause, which is no reason for more threads. */
+    public static <T> T awaitCluster(Supplier<T> wait) {
+        Pool pool = RUNNING_IN.get();
+        return pool == null ? wait.get() : pool.awaitCluster(wait);
     }
 
     public static void checkMayBlock() {

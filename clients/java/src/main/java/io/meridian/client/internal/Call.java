@@ -1,0 +1,118 @@
+package io.meridian.client.internal;
+
+import io.meridian.client.MeridianException;
+import io.meridian.client.MeridianException.Outcome;
+import java.lang.System.Logger.Level;
+import java.time.Duration;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ThreadLocalRandom;
+import java.util.function.Function;
+
+/** Makes attempts until one succeeds, an error is final, or the deadline passes. Each has all the time that is left. */
+final class Call<T> extends CompletableFuture<T> {
+    private static final long PAUSE_STEP = Duration.ofMillis(10).toNanos();
+
+    private final Calls calls;
+    private final Plan plan;
+    private final boolean isWrite;
+    private final Function<Link, CompletableFuture<T>> attempt;
+    private int failures;
+    private MeridianException last;
+    private Outcome outcome = Outcome.NOT_APPLIED;
+
+    Call(Calls calls, Plan plan, boolean isWrite, Function<Link, CompletableFuture<T>> attempt) {
+        this.calls = calls;
+        this.plan = plan;
+        this.isWrite = isWrite;
+        this.attempt = attempt;
+    }
+
+    /** Makes the next attempt over a link, or with null, at home. */
+    void next(Link preferred) {
+        Link link = preferred != null ? preferred : calls.nodes.home();
+        if (isOver()) {
+            giveUp();
+        } else if (link != null) {
+            attemptAt(link);
+        } else {
+            calls.within(plan, calls.nodes.awaitHome()).whenComplete((found, thrown) -> {
+                if (thrown == null) {
+                    next(found);
+                } else {
+                    pause(Errors.unwrap(thrown));
+                }
+            });
+        }
+    }
+
+    private boolean isOver() {
+        return calls.isCancelled(plan) || plan.left() <= 0;
+    }
+
+    private void attemptAt(Link link) {
+        CompletableFuture<T> answer;
+        try {
+            answer = attempt.apply(link);
+        } catch (RuntimeException thrown) {
+            answer = failedFuture(thrown);
+        }
+        answer.whenComplete((result, thrown) -> {
+            if (thrown == null) {
+                complete(result);
+            } else {
+                onError(link, Errors.unwrap(thrown));
+            }
+        });
+    }
+
+    private void onError(Link link, MeridianException error) {
+        Outcome told = error.outcome().orElse(Outcome.UNKNOWN);
+        // The outcome of SESSION_EXPIRED allows for earlier attempts, which this client has counted itself.
+        boolean wasRefused =
+                "not applied".equals(error.details().getMetadataMap().get("this_attempt"));
+        outcome = told == Outcome.NOT_APPLIED || wasRefused ? outcome : told;
+        Hooks.LOG.log(Level.DEBUG, () -> "an attempt at " + link.address + " has failed: " + error.kind());
+        if (Errors.refusesToken(error)) {
+            calls.within(plan, calls.nodes.replaceToken(link)).whenComplete((hasChanged, thrown) -> {
+                if (thrown == null) {
+                    pause(error, hasChanged);
+                } else {
+                    pause(Errors.unwrap(thrown));
+                }
+            });
+            return;
+        }
+        if (!calls.isCancelled(plan)) {
+            calls.nodes.onError(link, error);
+        }
+        pause(error);
+    }
+
+    private void pause(MeridianException error) {
+        pause(error, Errors.isBrief(error));
+    }
+
+    private void pause(MeridianException error, boolean mayPass) {
+        // NO_QUORUM tells the caller more than the timeout of the last attempt.
+        last = last == null || !Errors.isTimeout(error) ? error : last;
+        failures++;
+        long pause = Math.max(error.retryAfter().toNanos(), Math.min(failures * PAUSE_STEP, Calls.PAUSE_MAX));
+        pause += ThreadLocalRandom.current().nextLong(pause / 2);
+        if (mayPass && pause < plan.left() && !isOver()) {
+            calls.pause(plan, pause).thenRunAsync(() -> next(null), Threads.CALLBACKS);
+        } else {
+            giveUp();
+        }
+    }
+
+    private void giveUp() {
+        if (calls.isCancelled(plan)) {
+            last = Errors.cancelled();
+        } else if (last == null) {
+            last = Errors.late();
+        } else if (isWrite && outcome == Outcome.UNKNOWN && last.kind().equals("DEADLINE_EXCEEDED")) {
+            last = Errors.of("OUTCOME_UNKNOWN", last.details().getMessage());
+        }
+        completeExceptionally(Errors.with(last, isWrite ? outcome : null));
+    }
+}
