@@ -3,43 +3,61 @@ package meridian
 import (
 	"cmp"
 	"context"
+	"log/slog"
 	"math/rand/v2"
 	"time"
 
-	pb "github.com/meridian-kv/meridian/clients/go/meridianv1"
-	"google.golang.org/protobuf/proto"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 )
 
 const (
-	// The limit of the first attempt. It doubles after each timeout, so that slow requests end, too.
-	attemptFirst, attemptMax = 2 * time.Second, time.Hour
-	pauseMax                 = 250 * time.Millisecond
-	// What a call needs beside its request, for PendingBytesMax.
-	callBytes = 1 << 10
-	// A write tries this many sessions. Partitions refuse old ones, and those of a node with a wrong clock.
-	sessionsMax = 3
+	// The longest time that a node is given for one attempt.
+	attemptMax = time.Hour
+	// The longest pause between two attempts, unless the node asks for more.
+	pauseMax = 250 * time.Millisecond
 )
 
-// plan has the limits of one call.
-type plan struct {
+// call has the limits of one operation. Each of its requests works on a copy.
+type call struct {
+	client   *Client
+	ctx      context.Context
 	deadline time.Time
-	attempt  time.Duration
+	// The link for the first attempt. Nil: the home link.
+	first *link
+	// Nil unless a hook observes the call.
+	observed *observation
 	isWrite  bool
+	// Whether the first error is final.
+	isSingle bool
 }
 
-func (c *Client) plan(ctx context.Context) plan {
+// newCall returns a call that no hook sees.
+func (c *Client) newCall(ctx context.Context) call {
 	deadline, ok := ctx.Deadline()
 	if !ok {
 		deadline = time.Now().Add(c.settings.timeout)
 	}
-	return plan{deadline: deadline, attempt: attemptFirst}
+	return call{client: c, ctx: ctx, deadline: deadline}
+}
+
+// within returns the same call with a deadline that begins now.
+func (c call) within(limit time.Duration) call {
+	c.deadline = time.Now().Add(limit)
+	return c
+}
+
+// afresh returns the same call with a new default timeout, unless its context has a deadline.
+func (c call) afresh() call {
+	c.deadline = c.client.newCall(c.ctx).deadline
+	return c
 }
 
 func errorOfContext(ctx context.Context) *Error {
 	if ctx.Err() == context.Canceled {
 		return &Error{Kind: ErrCancelled, Message: "the call was cancelled", cause: ctx.Err()}
 	}
-	return &Error{Kind: ErrDeadlineExceeded, Message: "the deadline has passed", cause: context.DeadlineExceeded}
+	return &Error{Kind: ErrDeadlineExceeded, Message: "the deadline has passed", cause: context.DeadlineExceeded, isLocal: true}
 }
 
 // sleep reports whether the context is still alive afterwards.
@@ -51,55 +69,106 @@ func sleep(ctx context.Context, pause time.Duration) bool {
 	return ctx.Err() == nil
 }
 
+// isAlive reports whether neither the context nor the client has ended.
+func (c *call) isAlive() bool { return c.ctx.Err() == nil && c.client.ctx.Err() == nil }
+
+// await waits until the channel is closed, or the time has passed. It reports whether the channel was closed.
+func (c *call) await(done <-chan struct{}, limit time.Duration) bool {
+	select {
+	case <-done:
+		return true
+	case <-c.ctx.Done():
+	case <-c.client.ctx.Done():
+	case <-time.After(limit):
+	}
+	return false
+}
+
+// pause reports whether the call is still alive afterwards.
+func (c *call) pause(length time.Duration) bool {
+	c.await(nil, length)
+	return c.isAlive()
+}
+
 // retry makes attempts until one succeeds, an error is final, or the deadline passes.
-func (c *Client) retry(ctx context.Context, p plan, try func(l *link, limit time.Duration) *Error) *Error {
+func (c *call) retry(try func(*link) *Error) *Error {
 	var last *Error
 	outcome := NotApplied
-	for count := 1; ctx.Err() == nil && c.ctx.Err() == nil && time.Now().Before(p.deadline); count++ {
-		l, err := c.nodes.link(ctx, p.deadline, count > 1)
+	for count := 1; c.isAlive(); count++ {
+		l, err := c.nextLink()
 		if err == nil {
-			// The node gives up a little earlier than the client, so that its error arrives.
-			if err = try(l, min(p.attempt, time.Until(p.deadline)*9/10)); err == nil {
+			c.observed.attempt(l)
+			if err = try(l); err == nil {
 				return nil
 			}
 			// The outcome of SESSION_EXPIRED allows for earlier attempts, which this client has counted itself.
 			if err.Outcome != NotApplied && err.Metadata["this_attempt"] != string(NotApplied) {
 				outcome = cmp.Or(err.Outcome, Unknown)
 			}
-			// A new connection reads the token file again.
-			if err.blamesNode() && time.Until(p.deadline) > 0 || err.Kind == ErrUnauthenticated {
-				c.nodes.leave(l)
-			}
-		}
-		isTimeout := err.Kind == ErrDeadlineExceeded || err.Kind == ErrOutcomeUnknown
-		if isTimeout {
-			p.attempt = min(2*p.attempt, attemptMax)
 		}
 		// NO_QUORUM tells the caller more than the timeout of the last attempt.
-		if last == nil || !isTimeout {
+		if last == nil || err.Kind != ErrDeadlineExceeded && err.Kind != ErrOutcomeUnknown {
 			last = err
 		}
-		pause := max(err.RetryAfter, min(time.Duration(count)*10*time.Millisecond, pauseMax))
-		pause += rand.N(pause / 2)
-		if !err.isBrief() || pause >= time.Until(p.deadline) || !sleep(ctx, pause) {
+		if !c.mayRetry(l, err) || !c.backOff(count, err) {
 			break
 		}
 	}
-	return c.final(ctx, p, last, outcome)
+	return c.final(last, outcome)
+}
+
+func (c *call) nextLink() (*link, *Error) {
+	if l := c.first; l != nil {
+		c.first = nil
+		return l, nil
+	}
+	return c.client.nodes.home(c)
+}
+
+// mayRetry acts on what an error says about its link, and reports whether another attempt can succeed. The link is nil
+// if the call has found none.
+func (c *call) mayRetry(l *link, err *Error) bool {
+	switch {
+	case l == nil:
+	case err.Kind == ErrUnauthenticated:
+		return c.client.nodes.rereadToken(c, l) && !c.isSingle
+	case err.isOfNode():
+		c.client.nodes.leave(l)
+	case err.blamesNode():
+		l.askForPing()
+		if !err.isLocal {
+			c.client.nodes.lookAround(l)
+		}
+	}
+	return err.isBrief() && !c.isSingle
+}
+
+// backOff pauses before the next attempt. It returns false at once if the call has not enough time for that.
+func (c *call) backOff(count int, err *Error) bool {
+	pause := max(err.RetryAfter, min(time.Duration(count)*10*time.Millisecond, pauseMax))
+	spare := time.Until(c.deadline) - pause
+	if spare <= 0 {
+		return false
+	}
+	pause += rand.N(min(pause, spare)/2 + 1)
+	if log := c.client.settings.log(); log.Enabled(c.ctx, slog.LevelDebug) {
+		log.DebugContext(c.ctx, "meridian: retrying", "kind", string(err.Kind), "attempts", count, "pause", pause)
+	}
+	return c.pause(pause) && time.Now().Before(c.deadline)
 }
 
 // final makes the error of a call from that of its last attempt.
-func (c *Client) final(ctx context.Context, p plan, last *Error, outcome Outcome) *Error {
-	if c.ctx.Err() != nil {
+func (c *call) final(last *Error, outcome Outcome) *Error {
+	if c.client.ctx.Err() != nil {
 		last = closed("client")
-	} else if last == nil || ctx.Err() == context.Canceled {
-		last = errorOfContext(ctx)
+	} else if last == nil || c.ctx.Err() == context.Canceled {
+		last = errorOfContext(c.ctx)
 	}
-	if !p.isWrite {
+	if !c.isWrite {
 		outcome = ""
 	}
 	last = last.with(outcome)
-	if last.isBrief() {
+	if last.isBrief() && last.cause == nil {
 		last.cause = context.DeadlineExceeded
 	}
 	if last.Kind == ErrDeadlineExceeded && outcome == Unknown {
@@ -108,64 +177,34 @@ func (c *Client) final(ctx context.Context, p plan, last *Error, outcome Outcome
 	return last
 }
 
-// send sends a request over the pipeline, with retries.
-func (c *Client) send(ctx context.Context, p plan, request *pb.Request) (reply *pb.Reply, err *Error) {
-	body, wrong := proto.Marshal(request)
-	if wrong != nil {
-		return nil, c.final(ctx, p, invalid("keyspace", wrong.Error()), NotApplied)
-	}
-	bytes := int64(len(body) + callBytes)
-	defer c.pendingBytes.Add(-bytes)
-	if c.pendingBytes.Add(bytes) > c.settings.pendingBytesMax {
-		err = &Error{Kind: ErrOverloaded, Message: "too many calls of this client wait for answers", RetryAfter: pauseMax}
-		if p.isWrite {
-			err.Outcome = NotApplied
-		}
-		return nil, err
-	}
-	err = c.retry(ctx, p, func(l *link, limit time.Duration) *Error {
-		reply, err = l.call(ctx, body, limit, p.deadline)
-		return err
-	})
-	return reply, err
+// method is a call of gRPC that the pipeline does not carry.
+type method func(context.Context, *grpc.ClientConn) error
+
+// unary calls a method, with retries.
+func (c call) unary(m method) *Error {
+	return c.retry(func(l *link) *Error { return c.invoke(l, attemptMax, m) })
 }
 
-// write sends a write under one sequence number, so that it is applied once. `session` points into the request.
-func (c *Client) write(ctx context.Context, p plan, request *pb.Request, session **pb.WriteSession) (*pb.Reply, *Error) {
-	for count := 1; ; count++ {
-		ticket, ok := c.sessions.next(nil)
-		for !ok {
-			open := &pb.Request{Op: &pb.Request_OpenSession{OpenSession: &pb.OpenSessionRequest{}}}
-			reply, err := c.send(ctx, p, open)
-			if err != nil {
-				return nil, err.with(NotApplied)
-			}
-			ticket, ok = c.sessions.next(reply.GetOpenSession())
-		}
-		*session = ticket.number
-		reply, err := c.send(ctx, plan{p.deadline, p.attempt, true}, request)
-		isRefused := err != nil && (err.Kind == "SESSION_EXPIRED" || err.Kind == "SESSION_AHEAD")
-		c.sessions.finish(ticket, isRefused)
-		// A new session knows nothing of earlier attempts, so it may repeat only a write that was not applied.
-		if !isRefused || err.Outcome != NotApplied || count == sessionsMax {
-			return reply, err
-		}
-		if l, _ := c.nodes.link(ctx, p.deadline, false); l != nil && err.Kind == "SESSION_AHEAD" {
-			c.nodes.leave(l)
-			_, _ = c.nodes.link(ctx, p.deadline, true)
-		}
+// invoke makes one attempt. It ends with the call, with the link, or after the limit.
+func (c *call) invoke(l *link, limit time.Duration, m method) *Error {
+	ctx, cancel := context.WithTimeout(c.traced(l.ctx), min(limit, time.Until(c.deadline)))
+	defer cancel()
+	defer context.AfterFunc(c.ctx, cancel)()
+	err := l.invoke(ctx, m)
+	if err != nil && err.isLocal && c.ctx.Err() != nil {
+		return errorOfContext(c.ctx)
 	}
+	return err
 }
 
-// unary calls a method that the pipeline does not carry, with retries.
-func (c *Client) unary(ctx context.Context, p plan, call func(context.Context, pb.KvClient) error) error {
-	return c.retry(ctx, p, func(l *link, limit time.Duration) *Error {
-		attempt, cancel := context.WithTimeout(l.ctx, limit)
-		defer cancel()
-		defer context.AfterFunc(ctx, cancel)()
-		if err := call(attempt, pb.NewKvClient(l.conn)); err != nil {
-			return errorOfStatus(l.address, err)
-		}
-		return nil
-	}).orNil()
+// traced adds the trace context of the call to the metadata of a context.
+func (c *call) traced(ctx context.Context) context.Context {
+	trace := c.observed.trace()
+	if trace == nil {
+		return ctx
+	}
+	if trace.State != "" {
+		ctx = metadata.AppendToOutgoingContext(ctx, "tracestate", trace.State)
+	}
+	return metadata.AppendToOutgoingContext(ctx, "traceparent", trace.Parent)
 }

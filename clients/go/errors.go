@@ -35,6 +35,7 @@ const (
 	ErrHistoryCompacted    Kind = "HISTORY_COMPACTED"
 	ErrLeaseEnded          Kind = "LEASE_ENDED"
 	ErrClusterMismatch     Kind = "CLUSTER_MISMATCH"
+	ErrVersionMismatch     Kind = "VERSION_MISMATCH"
 	// ErrCancelled says that the context was cancelled, or that the client, watch or lock was closed.
 	ErrCancelled Kind = "CANCELLED"
 )
@@ -61,6 +62,8 @@ type Error struct {
 	// Metadata has the facts of the message, such as "limit".
 	Metadata map[string]string
 	cause    error
+	// Whether the client or gRPC has made the error, and no node.
+	isLocal bool
 }
 
 func (e *Error) Error() string {
@@ -75,10 +78,11 @@ func (e *Error) Is(target error) bool {
 	return target == e.Kind || target == ErrOutcomeUnknown && e.Outcome == Unknown
 }
 
-// Unwrap returns the error of the context, if the context has ended the call.
+// Unwrap returns the error of the context, if the context has ended the call; or that of a [TokenFunc], or of JSON.
 func (e *Error) Unwrap() error { return e.cause }
 
-// Retryable reports whether the same request may succeed later.
+// Retryable reports whether the same request may succeed later. Look at the outcome, too: if it is [Unknown], the write
+// may have been applied, and a new call can apply it a second time.
 func (e *Error) Retryable() bool {
 	return e.RetryAfter > 0 || slices.Contains(kindsOfNodes, e.Kind) || e.Kind == ErrTransactionConflict
 }
@@ -94,9 +98,15 @@ func (e *Error) blamesNode() bool {
 	return slices.Contains(kindsOfNodes, e.Kind) || e.Kind == ErrClusterMismatch
 }
 
+// isOfNode reports whether the node can serve no partition at all.
+func (e *Error) isOfNode() bool {
+	return e.Kind == "STOPPING" || e.Kind == "NOT_INITIALIZED" || e.Kind == "NODE_REMOVED" || e.Kind == ErrClusterMismatch
+}
+
 // isBrief reports whether the error usually passes within the time of a call. A full disk does not.
 func (e *Error) isBrief() bool {
-	return e.blamesNode() || e.Kind == ErrOverloaded || e.Kind == ErrRateLimited || e.Kind == "ROW_LOCKED"
+	isOfTokenFunc := e.Kind == ErrUnauthenticated && e.isLocal
+	return e.blamesNode() || e.Kind == ErrOverloaded || e.Kind == ErrRateLimited || e.Kind == "ROW_LOCKED" || isOfTokenFunc
 }
 
 // with returns a copy, because many calls share the error of a connection.
@@ -142,17 +152,22 @@ func errorOfReply(e *pb.Error) *Error {
 // errorOfStatus reads the error of a gRPC call. One that no node has made is UNREACHABLE.
 func errorOfStatus(address string, err error) *Error {
 	s := status.Convert(err)
-	e := &Error{Kind: ErrUnreachable, Message: address + ": " + s.Message()}
+	e := &Error{Kind: ErrUnreachable, Message: address + ": " + s.Message(), isLocal: true}
 	switch s.Code() {
 	case codes.DeadlineExceeded:
 		e.Kind = ErrDeadlineExceeded
+	case codes.ResourceExhausted:
+		e.Kind = "BATCH_TOO_LARGE"
 	case codes.Unimplemented:
-		e.Kind, e.Message = "VERSION_MISMATCH", address+" is no node of Meridian 0.4 or newer"
+		e.Kind, e.Message = ErrVersionMismatch, address+" is no node of Meridian 0.4 or newer"
 	}
 	for _, detail := range s.Details() {
 		switch detail := detail.(type) {
 		case *errdetails.ErrorInfo:
-			e.Kind, e.Message, e.Metadata = kindOf(detail.Reason, detail.Metadata), s.Message(), maps.Clone(detail.Metadata)
+			e.Kind = kindOf(detail.Reason, detail.Metadata)
+			e.Message = s.Message()
+			e.Metadata = maps.Clone(detail.Metadata)
+			e.isLocal = false
 		case *errdetails.RetryInfo:
 			e.RetryAfter = detail.RetryDelay.AsDuration()
 		case *errdetails.BadRequest:

@@ -8,11 +8,22 @@ module=$(go list -m)
 
 GOBIN=$tools go install google.golang.org/protobuf/cmd/protoc-gen-go@v1.36.12
 GOBIN=$tools go install google.golang.org/grpc/cmd/protoc-gen-go-grpc@v1.6.2
+# gRPC requires this version of vtprotobuf, which is newer than its last release.
+GOBIN=$tools go install github.com/planetscale/vtprotobuf/cmd/protoc-gen-go-vtproto@v0.6.1-0.20240319094008-0393e58bdf10
 npm install --silent --prefix "$tools" --no-audit --no-fund @bufbuild/buf@1.76.0
-plugin() { printf '{"local": "protoc-gen-%s", "out": ".", "opt": "module=%s"}' "$1" "$module"; }
+
+# Runs a plugin with further options. The other arguments tell buf the files.
+generate() {
+  local plugin="{\"local\": \"$tools/protoc-gen-$1\", \"out\": \".\", \"opt\": \"module=$module$2\"}"
+  "$tools/node_modules/.bin/buf" generate ../../proto "${@:3}" --output "$tools" \
+    --template "{\"version\": \"v2\", \"plugins\": [$plugin]}"
+}
 rm -rf "$tools/meridianv1"
-PATH=$tools:$PATH "$tools/node_modules/.bin/buf" generate ../../proto --path ../../proto/meridian/v1 --output "$tools" \
-  --template "{\"version\": \"v2\", \"plugins\": [$(plugin go), $(plugin go-grpc)]}"
+v1=../../proto/meridian/v1
+generate go "" --path $v1
+generate go-grpc "" --path $v1
+# vtprotobuf encodes the messages of the pipeline without reflection, and decodes into messages that the client reuses.
+generate go-vtproto ,features=marshal+unmarshal+size --path $v1/kv.proto --path $v1/types.proto
 
 if [ "${1-}" = --check ]; then
   diff -rq "$tools/meridianv1" meridianv1 || { echo "error: run clients/go/generate.sh" >&2; exit 1; }

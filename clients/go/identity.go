@@ -2,15 +2,12 @@ package meridian
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"net"
 	"regexp"
 	"sync/atomic"
 	"time"
 
 	pb "github.com/meridian-kv/meridian/clients/go/meridianv1"
-	"google.golang.org/grpc/credentials"
 )
 
 var clusterIDForm = regexp.MustCompile(`^[[:graph:]]{1,128}$`)
@@ -57,21 +54,4 @@ func clusterOf(l *link, patience time.Duration) (string, error) {
 	}
 	first, err := updates.Recv()
 	return first.GetClusterId(), err
-}
-
-// oneConnection keeps gRPC from reconnecting a link. The address may have a new owner, which only a new link checks.
-type oneConnection struct {
-	credentials.TransportCredentials
-	isUsed *atomic.Bool
-}
-
-func (o oneConnection) ClientHandshake(ctx context.Context, name string, conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	if o.isUsed.Swap(true) {
-		return nil, nil, errors.New("the connection has ended")
-	}
-	return o.TransportCredentials.ClientHandshake(ctx, name, conn)
-}
-
-func (o oneConnection) Clone() credentials.TransportCredentials {
-	return oneConnection{o.TransportCredentials.Clone(), o.isUsed}
 }

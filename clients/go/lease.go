@@ -6,7 +6,11 @@ import (
 	"time"
 
 	pb "github.com/meridian-kv/meridian/clients/go/meridianv1"
+	"google.golang.org/grpc"
 )
+
+// The limit of the first attempt of a renewal, beside the round trips. It is short, so that there is time for another.
+const renewalMin = time.Second
 
 // Lease lasts while this program renews it, which the client does in the background. When it ends, the rows that were
 // written [WithLease] are removed.
@@ -22,37 +26,66 @@ type Lease struct {
 
 // Lease grants a lease, which lasts for ttl after each renewal: from a second to a day. The context limits only this call.
 func (c *Client) Lease(ctx context.Context, ttl time.Duration) (*Lease, error) {
-	l := &Lease{client: c, ttl: time.Duration(millis(ttl)) * time.Millisecond}
-	reply, err := l.call(ctx, c.plan(ctx).deadline, &pb.LeaseRequest{TtlMs: millis(ttl)})
-	if err != nil {
+	grant := c.begin(ctx, "lease", "")
+	l, err := grant.grantLease(ttl)
+	return l, grant.end(err)
+}
+
+func (c call) grantLease(ttl time.Duration) (*Lease, *Error) {
+	l := &Lease{client: c.client, ttl: time.Duration(millis(ttl)) * time.Millisecond}
+	var reply *pb.LeaseReply
+	if err := c.unary(l.method(&pb.LeaseRequest{TtlMs: millis(ttl)}, &reply)); err != nil {
 		return nil, err
 	}
 	l.id = reply.Id
-	l.ctx, l.end = context.WithCancelCause(c.ctx)
-	go l.renew()
+	l.ctx, l.end = context.WithCancelCause(c.client.ctx)
+	go l.keep()
 	return l, nil
 }
 
-// call grants, renews or revokes the lease. Its attempts are short, so that another node can renew it in time.
-func (l *Lease) call(ctx context.Context, deadline time.Time, request *pb.LeaseRequest) (reply *pb.LeaseReply, err error) {
-	p := plan{deadline: deadline, attempt: min(attemptFirst, max(l.ttl, time.Second)/4)}
-	err = l.client.unary(ctx, p, func(ctx context.Context, kv pb.KvClient) (err error) {
+// method grants, renews or revokes the lease.
+func (l *Lease) method(request *pb.LeaseRequest, reply **pb.LeaseReply) method {
+	return func(ctx context.Context, conn *grpc.ClientConn) (err error) {
 		until := time.Now().Add(l.ttl)
-		if reply, err = kv.Lease(ctx, request); reply.GetTtlMs() > 0 {
+		if *reply, err = pb.NewKvClient(conn).Lease(ctx, request); (*reply).GetTtlMs() > 0 {
 			l.until.Store(&until)
 		}
 		return err
-	})
-	return reply, err
+	}
 }
 
-func (l *Lease) renew() {
+// keep renews the lease after each third of its TTL, until it ends.
+func (l *Lease) keep() {
 	for sleep(l.ctx, time.Until(*l.until.Load())-l.ttl*2/3) {
-		reply, err := l.call(l.ctx, *l.until.Load(), &pb.LeaseRequest{Id: l.id})
-		if err != nil {
-			l.end(&Error{Kind: ErrLeaseEnded, Message: "the lease could not be renewed in time: " + err.Error()})
-		} else if reply.TtlMs == 0 {
-			l.end(&Error{Kind: ErrLeaseEnded, Message: "the lease has ended"})
+		if err := l.renew(); err != nil && l.ctx.Err() == nil {
+			l.client.settings.log().Warn("meridian: a lease is lost", "lease", l.id, "cause", err.Message)
+			l.end(err)
+		}
+	}
+}
+
+// renew tries again after any error, until the time of the lease is over.
+func (l *Lease) renew() *Error {
+	c := call{client: l.client, ctx: l.ctx, deadline: *l.until.Load()}
+	var reply *pb.LeaseReply
+	renewal := l.method(&pb.LeaseRequest{Id: l.id}, &reply)
+	limit := renewalMin
+	for {
+		err := c.retry(func(link *link) *Error {
+			err := c.invoke(link, limit+link.roundTrips(), renewal)
+			if err != nil && err.Kind == ErrDeadlineExceeded {
+				limit = min(2*limit, attemptMax)
+			}
+			return err
+		})
+		if err == nil && reply.TtlMs > 0 {
+			return nil
+		} else if err == nil || err.Kind == ErrLeaseEnded {
+			return &Error{Kind: ErrLeaseEnded, Message: "the lease has ended"}
+		}
+		pause := max(err.RetryAfter, min(l.ttl/10, renewalMin))
+		if !c.pause(min(pause, time.Until(c.deadline))) || !time.Now().Before(c.deadline) {
+			return &Error{Kind: ErrLeaseEnded, Message: "the lease could not be renewed in time: " + err.Error()}
 		}
 	}
 }
@@ -68,7 +101,12 @@ func (l *Lease) Context() context.Context { return l.ctx }
 
 // Revoke ends the lease now, and removes its rows. If that fails, the lease ends after its TTL.
 func (l *Lease) Revoke(ctx context.Context) error {
+	c := l.client.begin(ctx, "revoke", "")
+	return c.end(l.revoke(c))
+}
+
+func (l *Lease) revoke(c call) *Error {
 	l.end(&Error{Kind: ErrLeaseEnded, Message: "the lease was revoked"})
-	_, err := l.call(ctx, l.client.plan(ctx).deadline, &pb.LeaseRequest{Id: l.id, Revoke: true})
-	return err
+	var reply *pb.LeaseReply
+	return c.unary(l.method(&pb.LeaseRequest{Id: l.id, Revoke: true}, &reply))
 }

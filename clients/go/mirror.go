@@ -22,42 +22,51 @@ type Mirror struct {
 	rows    map[string]Row
 	version uint64
 	err     error
+	// When the copy was last known to be up to date.
+	confirmed time.Time
 	// Closed and replaced at each change.
 	changed chan struct{}
 }
 
 // Mirror reads the rows of a range, and follows them until Close. The context limits only this call.
 func (k Keyspace) Mirror(ctx context.Context, keys Range) (*Mirror, error) {
+	c := k.begin(ctx, "mirror")
 	m := &Mirror{keyspace: k, keys: keys, changed: make(chan struct{})}
 	m.ctx, m.cancel = context.WithCancel(k.client.ctx)
 	stop := context.AfterFunc(ctx, m.cancel)
-	watch, err := m.load()
+	c.ctx = m.ctx
+	watch, err := m.load(c)
 	if !stop() {
 		err = errorOfContext(ctx)
 	}
 	if err != nil {
 		m.cancel()
-		return nil, err
+		return nil, c.end(err)
 	}
 	go m.follow(watch)
-	return m, nil
+	return m, c.end(nil)
 }
 
 // load begins a watch, and reads the rows as they were at that moment.
-func (m *Mirror) load() (*Watch, error) {
-	watch, err := m.keyspace.Watch(m.ctx, m.keys, Ordered())
+func (m *Mirror) load(c call) (*Watch, *Error) {
+	watch, err := m.keyspace.watch(c, m.keys, Ordered())
 	if err != nil {
 		return nil, err
 	}
 	rows := map[string]Row{}
-	for row, err := range m.keyspace.Scan(m.ctx, m.keys, At(watch.resolved)) {
-		if err != nil {
-			watch.Close()
-			return nil, err
-		}
+	err = m.keyspace.scan(c, m.keys, []ReadOption{At(watch.resolved)}, func(row Row) bool {
 		rows[row.Key] = row
+		return true
+	})
+	if err != nil {
+		watch.Close()
+		return nil, err
 	}
-	m.change(func() { m.rows, m.version, m.err = rows, watch.resolved, nil })
+	m.change(func() {
+		m.rows = rows
+		m.version = watch.resolved
+		m.err = nil
+	})
 	return watch, nil
 }
 
@@ -65,6 +74,7 @@ func (m *Mirror) change(apply func()) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	apply()
+	m.confirmed = time.Now()
 	close(m.changed)
 	m.changed = make(chan struct{})
 }
@@ -72,6 +82,9 @@ func (m *Mirror) change(apply func()) {
 func (m *Mirror) follow(watch *Watch) {
 	for {
 		err := m.apply(watch)
+		if m.ctx.Err() == nil {
+			m.keyspace.client.settings.log().Warn("meridian: a mirror is not up to date", "keyspace", m.keyspace.name, "kind", string(err.Kind))
+		}
 		for err != nil {
 			m.mu.Lock()
 			m.err = err
@@ -79,18 +92,24 @@ func (m *Mirror) follow(watch *Watch) {
 			if !sleep(m.ctx, rand.N(reloadWithin)) {
 				return
 			}
-			watch, err = m.load()
+			watch, err = m.load(m.keyspace.client.newCall(m.ctx))
 		}
 	}
 }
 
 // apply applies the changes of a watch until it fails.
-func (m *Mirror) apply(watch *Watch) error {
+func (m *Mirror) apply(watch *Watch) *Error {
 	defer watch.Close()
 	for {
-		events, err := watch.Next()
+		events, err := watch.advance()
 		if err != nil {
 			return err
+		}
+		if len(events) == 0 {
+			m.mu.Lock()
+			m.confirmed = time.Now()
+			m.mu.Unlock()
+			continue
 		}
 		m.change(func() {
 			for _, event := range events {
@@ -125,6 +144,14 @@ func (m *Mirror) Version() uint64 {
 	return m.version
 }
 
+// Age returns the time since the cluster has last confirmed the copy. It does so with each change, and at least every
+// 10 seconds while all partitions of the range serve.
+func (m *Mirror) Age() time.Duration {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	return time.Since(m.confirmed)
+}
+
 // Err says why the copy is not up to date: the cluster has refused, or has not answered for half a minute. The mirror
 // keeps trying, and this is nil again when it has succeeded.
 func (m *Mirror) Err() error {
@@ -142,7 +169,7 @@ func (m *Mirror) Changed() <-chan struct{} {
 
 // WaitFor waits until the copy has the write with this version, which must have changed one of its rows.
 func (m *Mirror) WaitFor(ctx context.Context, version uint64) error {
-	ctx, cancel := context.WithDeadline(ctx, m.keyspace.client.plan(ctx).deadline)
+	ctx, cancel := context.WithDeadline(ctx, m.keyspace.client.newCall(ctx).deadline)
 	defer cancel()
 	for changed := m.Changed(); m.Version() < version; changed = m.Changed() {
 		select {

@@ -10,42 +10,47 @@ import (
 )
 
 const (
-	// A search asks the next node when the last one has not answered for this long.
-	nextNodeAfter = 250 * time.Millisecond
-	// The time for a node to accept a connection and to answer.
-	dialMax = 5 * time.Second
-	// A link that works is kept for this long. Otherwise a partition without a quorum would cause a storm of connections.
-	linkAgeMin = time.Second
-	// A watch is silent for seconds, so only pings show that its node is frozen. Without watches, every 30th is sent.
-	pingEvery, idlePings = time.Second, 30
+	// The time for a node to accept a connection and to answer. It doubles after a search in which it was too short.
+	dialMin, dialMax = 5 * time.Second, 20 * time.Second
+	// The time between two searches while the home link is open.
+	searchEvery = time.Second
+	// The same if only errors of partitions speak against the home node. Other nodes will probably have them, too.
+	lookAroundEvery = 10 * time.Second
+	// The time for the attempts on a link whose node cannot serve.
+	retireWithin = 2 * time.Second
 )
 
-// nodes chooses the node that gets all requests.
+// nodes chooses the home node, which gets all requests that do not go straight to a leader.
 type nodes struct {
+	client   *Client
 	ctx      context.Context
 	settings *settings
 	seeds    []string
 	// The highest version in any answer. Later writes get higher ones.
 	seen atomic.Uint64
+	// The home link. It changes under the mutex.
+	current atomic.Pointer[link]
 
-	mu      sync.Mutex
-	current *link
-	learned []string
-	search  *search
+	mu       sync.Mutex
+	learned  []string
+	patience time.Duration
+	search   *search
+	// When the last search has ended, and when lookAround has last begun.
+	searchedAt, lookedAt time.Time
 }
 
-// search is the work of finding a node. All calls share it.
+// search is the work of finding a home node. All calls share it.
 type search struct {
 	done chan struct{}
 	link *link
 	err  *Error
 }
 
-func newNodes(ctx context.Context, seeds []string, s *settings) *nodes {
+func newNodes(c *Client, seeds []string) *nodes {
 	seeds = slices.Clone(seeds)
 	// Spreads many clients over the nodes.
 	rand.Shuffle(len(seeds), func(i, j int) { seeds[i], seeds[j] = seeds[j], seeds[i] })
-	return &nodes{ctx: ctx, settings: s, seeds: seeds}
+	return &nodes{client: c, ctx: c.ctx, settings: &c.settings, seeds: seeds, patience: dialMin}
 }
 
 func (n *nodes) see(version uint64) {
@@ -54,74 +59,155 @@ func (n *nodes) see(version uint64) {
 	}
 }
 
-// link returns the link to use. A retry waits for a search that is under way.
-func (n *nodes) link(ctx context.Context, deadline time.Time, isRetry bool) (*link, *Error) {
+// home returns the home link. If there is none, it waits for a search.
+func (n *nodes) home(c *call) (*link, *Error) {
+	if l := n.current.Load(); l.isUsable() {
+		return l, nil
+	}
 	n.mu.Lock()
-	if l := n.current; l != nil && l.ctx.Err() == nil && (n.search == nil || !isRetry) {
+	if l := n.current.Load(); l.isUsable() {
 		n.mu.Unlock()
 		return l, nil
 	}
 	s := n.startSearch()
 	n.mu.Unlock()
-	ctx, cancel := context.WithDeadline(ctx, deadline)
-	defer cancel()
-	select {
-	case <-s.done:
-		return s.link, s.err
-	case <-ctx.Done():
-		return nil, errorOfContext(ctx)
+	if !c.await(s.done, time.Until(c.deadline)) {
+		return nil, errorOfContext(c.ctx)
+	}
+	return s.link, s.err
+}
+
+// leave gives up a link whose node is silent or cannot serve. The home link stays until a search has found another
+// one; leave returns that search if it is under way.
+func (n *nodes) leave(l *link) *search {
+	n.mu.Lock()
+	if l != n.current.Load() {
+		n.mu.Unlock()
+		n.drop(l)
+		return nil
+	}
+	defer n.mu.Unlock()
+	if l.ctx.Err() == nil && (time.Since(n.searchedAt) > searchEvery || l.hasOldToken.Load()) {
+		n.startSearch()
+	}
+	return n.search
+}
+
+// drop closes a link that is not the home link.
+func (n *nodes) drop(l *link) {
+	if !l.isSilent.Load() {
+		l.retire(retireWithin)
+	} else if l.ctx.Err() == nil {
+		n.settings.log().Warn("meridian: leaving a silent node", "address", l.address)
+		l.close("was silent")
 	}
 }
 
-// leave looks for another node, unless that has happened already.
-func (n *nodes) leave(l *link) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	if l == n.current && time.Since(l.opened) > linkAgeMin {
-		n.startSearch()
+// rereadToken is called when a node has refused the token of a link. It reports whether a retry may have another one.
+func (n *nodes) rereadToken(c *call, l *link) bool {
+	if l.hasOldToken.Load() {
+		return true
 	}
+	token, err := n.settings.tokens.read(c)
+	if err != nil {
+		return err.isBrief()
+	} else if token == l.token {
+		return false
+	}
+	if !l.hasOldToken.Swap(true) {
+		n.leave(l)
+	}
+	return true
 }
 
 // startSearch returns the search that is under way, or a new one. The caller holds the mutex.
 func (n *nodes) startSearch() *search {
-	if n.search != nil {
-		return n.search
+	if n.search == nil {
+		n.search = &search{done: make(chan struct{})}
+		go n.runSearch(n.search, n.candidates())
 	}
-	s, addresses := &search{done: make(chan struct{})}, n.candidates()
-	n.search = s
-	go func() {
-		defer close(s.done)
-		s.link, s.err = race(addresses, n.dialName)
-		n.mu.Lock()
-		defer n.mu.Unlock()
-		n.search = nil
-		old := n.current
-		if s.link == nil {
-			if old != nil && old.ctx.Err() == nil {
-				s.link, s.err = old, nil
-			}
-			return
-		}
-		if old != nil {
-			old.retire()
-		}
-		n.current = s.link
-		n.learn(s.link.greeting.Addresses)
-		go s.link.run(&n.seen)
-		go n.monitor(s.link)
-	}()
-	return s
+	return n.search
 }
 
-// learn keeps what it knows if the node reaches no other. The caller holds the mutex.
+func (n *nodes) runSearch(s *search, addresses []string) {
+	defer close(s.done)
+	d := n.newDialer()
+	found, err := race(addresses, d.dialName)
+
+	n.mu.Lock()
+	n.search = nil
+	n.searchedAt = time.Now()
+	if found != nil {
+		n.patience = min(max(dialMin, 2*found.dialTook), dialMax)
+	} else if d.hasTimedOut.Load() {
+		n.patience = min(2*n.patience, dialMax)
+	}
+	old := n.current.Load()
+	isBetter := found != nil && (!old.isUsable() || old.isSilent.Load() || found.greeting.Trouble == "")
+	if isBetter {
+		n.current.Store(found)
+	}
+	n.mu.Unlock()
+
+	if !isBetter {
+		if found != nil {
+			found.cancel()
+		}
+		if found != nil || old.isUsable() {
+			s.link = old
+		} else {
+			s.err = err
+		}
+		return
+	}
+	s.link = found
+	n.learn(found.greeting.Addresses)
+	found.start()
+	if old != nil {
+		n.drop(old)
+	}
+}
+
+// lookAround moves to another home node, if there is one, after an error of a partition. The node may lack contact with
+// the replicas. No call waits for this, and the old link finishes its work.
+func (n *nodes) lookAround(old *link) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if old != n.current.Load() || n.search != nil || time.Since(n.lookedAt) < lookAroundEvery {
+		return
+	}
+	n.lookedAt = time.Now()
+	addresses := n.candidates()
+	go func() {
+		d := n.newDialer()
+		d.skipped = old.target
+		found, _ := race(addresses, d.dialName)
+		if found == nil {
+			return
+		}
+		n.mu.Lock()
+		isBetter := found.greeting.Trouble == "" && n.search == nil && n.current.CompareAndSwap(old, found)
+		n.mu.Unlock()
+		if isBetter {
+			found.start()
+			old.retire(0)
+		} else {
+			found.cancel()
+		}
+	}()
+}
+
+// learn keeps what it knows if the node reaches no other.
 func (n *nodes) learn(addresses []string) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
 	if len(addresses) > 0 {
 		n.learned = addresses
 	}
 }
 
 // candidates returns the addresses in a ring that begins after the current one. Seeds come before learned addresses,
-// which may be unreachable behind a port forward.
+// which may be unreachable behind a port forward. The caller holds the mutex.
 func (n *nodes) candidates() []string {
 	all := slices.Clone(n.seeds)
 	for _, address := range n.learned {
@@ -129,101 +215,10 @@ func (n *nodes) candidates() []string {
 			all = append(all, address)
 		}
 	}
-	if n.current == nil {
+	current := n.current.Load()
+	if current == nil {
 		return all
 	}
-	at := slices.Index(all, n.current.address)
-	return slices.Concat(all[at+1:], all[:max(at, 0)], []string{n.current.address})
-}
-
-// dialName races the IP addresses of a name, in a ring that begins after the current one.
-func (n *nodes) dialName(address string) (*link, *Error) {
-	targets, err := resolve(n.ctx, address)
-	if err != nil {
-		return nil, err
-	}
-	n.mu.Lock()
-	if n.current != nil {
-		next := slices.Index(targets, n.current.target) + 1
-		targets = slices.Concat(targets[next:], targets[:next])
-	}
-	n.mu.Unlock()
-	return race(targets, func(target string) (*link, *Error) { return dial(n.ctx, address, target, n.settings, dialMax) })
-}
-
-// race returns the first node that serves. If none does, one that has answered can still serve eventual reads.
-func race(addresses []string, open func(string) (*link, *Error)) (best *link, err *Error) {
-	type result struct {
-		link *link
-		err  *Error
-	}
-	results, waiting := make(chan result, len(addresses)), 0
-	defer func() {
-		go func() {
-			for ; waiting > 0; waiting-- {
-				if late := <-results; late.link != nil {
-					late.link.cancel()
-				}
-			}
-		}()
-	}()
-	for len(addresses) > 0 || waiting > 0 {
-		var next <-chan time.Time
-		isLast := len(addresses) == 0
-		if !isLast || best != nil {
-			next = time.After(nextNodeAfter)
-		}
-		if !isLast {
-			waiting++
-			go func(address string) {
-				link, err := open(address)
-				results <- result{link, err}
-			}(addresses[0])
-			addresses = addresses[1:]
-		}
-		select {
-		case <-next:
-			if isLast {
-				return best, nil
-			}
-		case r := <-results:
-			waiting--
-			switch {
-			case r.link == nil:
-				// A refusal says more than silence.
-				if err == nil || !r.err.isBrief() || err.isBrief() && r.err.Kind == ErrClusterMismatch {
-					err = r.err
-				}
-			case r.link.greeting.Trouble == "":
-				if best != nil {
-					best.cancel()
-				}
-				return r.link, nil
-			case best == nil:
-				best = r.link
-			default:
-				r.link.cancel()
-			}
-		}
-	}
-	if best != nil {
-		return best, nil
-	}
-	return nil, err
-}
-
-// monitor leaves a node that does not answer pings, and keeps the learned addresses up to date.
-func (n *nodes) monitor(l *link) {
-	for count := 1; sleep(l.ctx, pingEvery); count++ {
-		if l.watches.Load() == 0 && count%idlePings != 0 {
-			continue
-		}
-		reply, err := l.ping(attemptFirst)
-		n.mu.Lock()
-		n.learn(reply.GetAddresses())
-		n.mu.Unlock()
-		if err != nil || reply.Trouble != "" {
-			n.leave(l)
-		}
-	}
+	at := slices.Index(all, current.address)
+	return slices.Concat(all[at+1:], all[:max(at, 0)], []string{current.address})
 }

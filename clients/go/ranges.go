@@ -94,8 +94,8 @@ func (k Keyspace) scanRequest(keys Range, r *reading) *pb.ScanRequest {
 }
 
 // nextPage reads a page, and moves the request on to the next one.
-func (r *reading) nextPage(ctx context.Context, p plan, scan *pb.ScanRequest) (*pb.ScanReply, *Error) {
-	reply, err := r.client.send(ctx, p, &pb.Request{Op: &pb.Request_Scan{Scan: scan}})
+func (r *reading) nextPage(c call, scan *pb.ScanRequest) (*pb.ScanReply, *Error) {
+	reply, err := c.ask(&pb.Request{Op: &pb.Request_Scan{Scan: scan}})
 	if err != nil {
 		return nil, err
 	}
@@ -108,24 +108,32 @@ func (r *reading) nextPage(ctx context.Context, p plan, scan *pb.ScanRequest) (*
 // unless you pass [At]. It ends after an error.
 func (k Keyspace) Scan(ctx context.Context, keys Range, options ...ReadOption) iter.Seq2[Row, error] {
 	return func(yield func(Row, error) bool) {
-		if err := keys.check(true); err != nil {
+		c := k.begin(ctx, "scan")
+		if err := c.end(k.scan(c, keys, options, func(row Row) bool { return yield(row, nil) })); err != nil {
 			yield(Row{}, err)
-			return
 		}
-		r := k.reading(options)
-		for scan, hasMore := k.scanRequest(keys, r), true; hasMore; hasMore = len(scan.PageToken) > 0 {
-			page, err := r.nextPage(ctx, k.client.plan(ctx), scan)
-			if err != nil {
-				yield(Row{}, err)
-				return
-			}
-			for _, row := range page.Rows {
-				if !yield(rowOf(row), nil) {
-					return
-				}
+	}
+}
+
+// scan passes rows to a function until that returns false.
+func (k Keyspace) scan(c call, keys Range, options []ReadOption, take func(Row) bool) *Error {
+	if err := keys.check(true); err != nil {
+		return err
+	}
+	r := k.reading(options)
+	scan := k.scanRequest(keys, r)
+	for hasMore := true; hasMore; hasMore = len(scan.PageToken) > 0 {
+		page, err := r.nextPage(c.afresh(), scan)
+		if err != nil {
+			return err
+		}
+		for _, row := range page.Rows {
+			if !take(rowOf(row)) {
+				return nil
 			}
 		}
 	}
+	return nil
 }
 
 // Page is a part of a scan.
@@ -138,6 +146,12 @@ type Page struct {
 // Page returns the next rows of a range: exactly `size`, unless the range ends. The cursor is empty for the first page,
 // and [Page.Next] for the others. Programs in other languages can continue it.
 func (k Keyspace) Page(ctx context.Context, keys Range, size int, cursor string, options ...ReadOption) (Page, error) {
+	c := k.begin(ctx, "page")
+	page, err := k.page(c, keys, size, cursor, k.reading(options))
+	return page, c.end(err)
+}
+
+func (k Keyspace) page(c call, keys Range, size int, cursor string, r *reading) (Page, *Error) {
 	token, wrong := hex.DecodeString(cursor)
 	if err := keys.check(true); err != nil {
 		return Page{}, err
@@ -146,13 +160,12 @@ func (k Keyspace) Page(ctx context.Context, keys Range, size int, cursor string,
 	} else if wrong != nil {
 		return Page{}, &Error{Kind: "PAGE_TOKEN_INVALID", Message: "the cursor is damaged"}
 	}
-	r, p := k.reading(options), k.client.plan(ctx)
 	scan := k.scanRequest(keys, r)
 	scan.PageToken = token
 	var rows []Row
 	for hasMore := true; hasMore; hasMore = len(scan.PageToken) > 0 && len(rows) < size {
 		scan.PageRows = uint32(min(size-len(rows), pageRowsMax))
-		page, err := r.nextPage(ctx, p, scan)
+		page, err := r.nextPage(c, scan)
 		if err != nil {
 			return Page{}, err
 		}
@@ -165,30 +178,33 @@ func (k Keyspace) Page(ctx context.Context, keys Range, size int, cursor string,
 
 // Count returns the number of rows in a range.
 func (k Keyspace) Count(ctx context.Context, keys Range, options ...ReadOption) (uint64, error) {
+	c := k.begin(ctx, "count")
 	if err := keys.check(false); err != nil {
-		return 0, err
+		return 0, c.end(err)
 	}
 	r := k.reading(options)
 	count := &pb.CountRequest{Keyspace: k.name, Range: keys.keys, Options: &r.options}
-	reply, err := k.client.send(ctx, k.client.plan(ctx), &pb.Request{Op: &pb.Request_Count{Count: count}})
+	reply, err := c.ask(&pb.Request{Op: &pb.Request_Count{Count: count}})
 	r.observe(reply.GetCount().GetReads()...)
-	return reply.GetCount().GetCount(), err.orNil()
+	return reply.GetCount().GetCount(), c.end(err)
 }
 
 // DeleteRange removes the rows of a range, and returns their number. It is atomic in each partition, but not across
-// partitions. Later reads in the sessions see it.
+// partitions. Later reads in the sessions see it. An empty [Prefix] has all keys.
 func (k Keyspace) DeleteRange(ctx context.Context, keys Range, sessions ...*Session) (uint64, error) {
+	c := k.begin(ctx, "deleteRange")
 	if err := keys.check(false); err != nil {
-		return 0, err.with(NotApplied)
+		return 0, c.end(err.with(NotApplied))
 	}
-	deletion := &pb.DeleteRangeRequest{Keyspace: k.name, Range: keys.keys}
+	deletion := &pb.DeleteRangeRequest{Keyspace: k.name, Range: keys.keys, Session: &pb.WriteSession{}}
 	request := &pb.Request{Op: &pb.Request_DeleteRange{DeleteRange: deletion}}
-	reply, err := k.client.write(ctx, k.client.plan(ctx), request, &deletion.Session)
+	reply := &pb.Reply{}
+	err := c.write(&k.client.sessions, request, deletion.Session, reply)
 	for _, info := range reply.GetDeleteRange().GetInfos() {
 		k.client.observe(nil, info.SessionToken)
 		for _, session := range sessions {
-			session.join(info.SessionToken)
+			k.client.observe(session, info.SessionToken)
 		}
 	}
-	return reply.GetDeleteRange().GetDeleted(), err.orNil()
+	return reply.GetDeleteRange().GetDeleted(), c.end(err)
 }

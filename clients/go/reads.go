@@ -3,6 +3,7 @@ package meridian
 import (
 	"context"
 	"encoding/binary"
+	"sync"
 	"time"
 
 	pb "github.com/meridian-kv/meridian/clients/go/meridianv1"
@@ -10,15 +11,6 @@ import (
 
 // The most keys in one BatchGet.
 const keysMax = 1000
-
-// Keyspace is a named collection of rows. Make it with [Client.Keyspace].
-type Keyspace struct {
-	client *Client
-	name   string
-}
-
-// Name returns the name of the keyspace.
-func (k Keyspace) Name() string { return k.name }
 
 // Row is a key with its value.
 type Row struct {
@@ -43,8 +35,10 @@ func (r Row) IntKey() (uint64, bool) {
 	return binary.BigEndian.Uint64([]byte(r.Key)), true
 }
 
-func rowOf(row *pb.Row) Row {
-	r := Row{Key: string(row.GetKey()), Value: row.GetValue(), Version: row.GetVersion(), Lease: row.GetLease()}
+func rowOf(row *pb.Row) Row { return rowWithKey(string(row.GetKey()), row) }
+
+func rowWithKey(key string, row *pb.Row) Row {
+	r := Row{Key: key, Value: row.GetValue(), Version: row.GetVersion(), Lease: row.GetLease()}
 	if row.GetExpires() != 0 {
 		r.Expires = time.UnixMilli(int64(row.Expires))
 	}
@@ -118,14 +112,28 @@ type reading struct {
 }
 
 func (k Keyspace) reading(options []ReadOption) *reading {
-	r := &reading{client: k.client}
+	r := &reading{}
+	r.prepare(k.client, options)
+	return r
+}
+
+func (r *reading) prepare(client *Client, options []ReadOption) {
+	r.client = client
 	for _, option := range options {
 		option.applyToRead(r)
 	}
 	if r.options.Consistency == pb.Consistency_CONSISTENCY_SESSION {
 		r.options.SessionToken = r.session.encode()
 	}
-	return r
+}
+
+// needsLeader reports whether only the leader can serve the read.
+func (r *reading) needsLeader() bool {
+	switch r.options.Consistency {
+	case pb.Consistency_CONSISTENCY_UNSPECIFIED, pb.Consistency_CONSISTENCY_LINEARIZABLE, pb.Consistency_CONSISTENCY_LEASE:
+		return r.options.At == 0
+	}
+	return false
 }
 
 func (r *reading) observe(infos ...*pb.ReadInfo) {
@@ -137,36 +145,101 @@ func (r *reading) observe(infos ...*pb.ReadInfo) {
 	}
 }
 
-// Get reads one row.
-func (k Keyspace) Get(ctx context.Context, key string, options ...ReadOption) (row Row, found bool, err error) {
-	reply, failure := k.get(ctx, k.client.plan(ctx), key, k.reading(options))
-	return rowOf(reply.GetRow()), reply.GetFound(), failure.orNil()
+// getter has all messages of one get, so that they take one allocation, or none if it is reused.
+type getter struct {
+	reading
+	request pb.Request
+	op      pb.Request_Get
+	get     pb.GetRequest
+
+	reply     pb.Reply
+	result    pb.Reply_Get
+	answer    pb.GetReply
+	row       pb.Row
+	info      pb.ReadInfo
+	epoch     pb.Epoch
+	staleness pb.Staleness
 }
 
-func (k Keyspace) get(ctx context.Context, p plan, key string, r *reading) (*pb.GetReply, *Error) {
-	get := &pb.GetRequest{Keyspace: k.name, Key: []byte(key), Options: &r.options}
-	reply, err := k.client.send(ctx, p, &pb.Request{Op: &pb.Request_Get{Get: get}})
+var getters = sync.Pool{New: func() any { return &getter{} }}
+
+// release keeps the buffers that the caller has not seen.
+func (g *getter) release() {
+	asked := reusable(g.get.Key)
+	answered := g.row.Key[:0]
+	token := reusable(g.info.SessionToken)
+	*g = getter{}
+	g.get.Key = asked
+	g.row.Key = answered
+	g.info.SessionToken = token
+	getters.Put(g)
+}
+
+// Get reads one row.
+func (k Keyspace) Get(ctx context.Context, key string, options ...ReadOption) (row Row, found bool, err error) {
+	c := k.begin(ctx, "get")
+	g := getters.Get().(*getter)
+	g.prepare(k.client, options)
+	reply, failure := k.get(c, key, g)
+	if found = reply.GetFound(); found {
+		row = rowWithKey(key, reply.Row)
+	}
+	// The function of OnRead may keep its message.
+	if g.report == nil {
+		g.release()
+	}
+	return row, found, c.end(failure)
+}
+
+func (k Keyspace) newGetter() *getter { return &getter{reading: reading{client: k.client}} }
+
+// get returns an answer that lies in the getter.
+func (k Keyspace) get(c call, key string, g *getter) (*pb.GetReply, *Error) {
+	g.request.Op = &g.op
+	g.op.Get = &g.get
+	g.get.Keyspace = k.name
+	g.get.Key = append(g.get.Key, key...)
+	g.get.Options = &g.options
+
+	g.reply.Result = &g.result
+	g.result.Get = &g.answer
+	g.answer.Row = &g.row
+	g.answer.Read = &g.info
+	g.info.Epoch = &g.epoch
+	g.info.Staleness = &g.staleness
+
+	var way route
+	if g.needsLeader() {
+		way = k.client.leaders.route(k.name, g.get.Key)
+		c.first = way.link
+	}
+	err := c.send(&g.request, &g.reply)
+	way.confirm(g.info.Node, err)
 	if err != nil {
 		return nil, err
 	}
-	r.observe(reply.GetGet().GetRead())
-	return reply.GetGet(), nil
+	if !g.answer.Found {
+		g.answer.Row = nil
+	}
+	g.observe(&g.info)
+	return &g.answer, nil
 }
 
 // GetMany reads rows, each at a moment of its own. It returns them in the order of the keys, with nil for an absent one.
 func (k Keyspace) GetMany(ctx context.Context, keys []string, options ...ReadOption) ([]*Row, error) {
-	replies, err := k.getMany(ctx, k.client.plan(ctx), keys, k.reading(options))
+	c := k.begin(ctx, "getMany")
+	replies, err := k.getMany(c, keys, k.reading(options))
 	if err != nil {
-		return nil, err
+		return nil, c.end(err)
 	}
 	rows := make([]*Row, len(keys))
 	for index, reply := range replies {
 		rows[index] = optionalRow(reply.Row)
 	}
-	return rows, nil
+	return rows, c.end(nil)
 }
 
-func (k Keyspace) getMany(ctx context.Context, p plan, keys []string, r *reading) ([]*pb.GetReply, *Error) {
+func (k Keyspace) getMany(c call, keys []string, r *reading) ([]*pb.GetReply, *Error) {
 	replies, missing := make([]*pb.GetReply, len(keys)), make([]int, len(keys))
 	for index := range missing {
 		missing[index] = index
@@ -178,7 +251,7 @@ func (k Keyspace) getMany(ctx context.Context, p plan, keys []string, r *reading
 		for _, index := range asked {
 			get.Keys = append(get.Keys, []byte(keys[index]))
 		}
-		reply, err := k.client.send(ctx, p, &pb.Request{Op: &pb.Request_BatchGet{BatchGet: get}})
+		reply, err := c.ask(&pb.Request{Op: &pb.Request_BatchGet{BatchGet: get}})
 		if err != nil {
 			return nil, err
 		}

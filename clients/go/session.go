@@ -15,7 +15,8 @@ import (
 const recordBytes = 25
 
 // Session remembers what one user has written and read. Pass it as an option to writes and reads: a read then sees at
-// least that, and any replica can serve it. The zero value has seen nothing. Goroutines can share a session.
+// least that, and any replica can serve it. The zero value has seen nothing. Goroutines can share a session. A nil
+// session is no option: the read keeps its level.
 type Session struct {
 	mu   sync.Mutex
 	seen map[uint64][2]uint64
@@ -42,10 +43,17 @@ func (s *Session) Token() string { return hex.EncodeToString(s.encode()) }
 func (s *Session) applyToWrite(w *Write) { w.session = s }
 
 func (s *Session) applyToRead(r *reading) {
-	r.session, r.options.Consistency, r.options.MaxStalenessMs = s, pb.Consistency_CONSISTENCY_SESSION, 0
+	if s != nil {
+		r.session = s
+		r.options.Consistency = pb.Consistency_CONSISTENCY_SESSION
+		r.options.MaxStalenessMs = 0
+	}
 }
 
 func (s *Session) encode() (token []byte) {
+	if s == nil {
+		return nil
+	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, partition := range slices.Sorted(maps.Keys(s.seen)) {
@@ -67,6 +75,16 @@ func (s *Session) join(token []byte) {
 		known := s.seen[number(token[1:])]
 		s.seen[number(token[1:])] = [2]uint64{max(known[0], number(token[9:])), max(known[1], number(token[17:]))}
 	}
+}
+
+// partitionTime returns the version that the partition of a read had reached, or 0 if the answer does not say.
+func partitionTime(info *pb.ReadInfo) uint64 {
+	for token := info.GetSessionToken(); len(token) >= recordBytes; token = token[recordBytes:] {
+		if binary.BigEndian.Uint64(token[1:]) == info.Partition {
+			return binary.BigEndian.Uint64(token[17:])
+		}
+	}
+	return 0
 }
 
 // observe takes note of the token of an answer. The session may be nil.

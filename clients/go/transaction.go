@@ -4,40 +4,67 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"errors"
 	"maps"
 	"math/rand/v2"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	pb "github.com/meridian-kv/meridian/clients/go/meridianv1"
 )
 
-// This many runs give way to another transaction whose turn it is. Later ones try their luck.
-const runsThatYield = 2
+const (
+	// This many runs give way to another transaction whose turn it is. Later ones try their luck.
+	runsThatYield = 2
+	// Most rows that a run reserves. Each takes a round trip, while the earlier ones are held.
+	reservedMax = 8
+	// Another run needs as much time as the last one took, but at most this.
+	runMarginMax = 125 * time.Millisecond
+)
 
-// Most rows that a run reserves. Each takes a round trip, while the earlier ones are held.
-const reservedMax = 8
+// transaction is what the runs of one Transact share.
+type transaction struct {
+	call
+	// The keyspaces that any run has read.
+	keyspaces map[string]bool
+	// The number of runs that a verify has ended.
+	lostVerifies int
+	hasWritten   bool
+	// Whether a snapshot has failed.
+	cannotPin bool
+}
 
-// Txn is one run of a transaction. Its writes stay in this process until the end, and its reads see them. Only one
-// goroutine may use it at a time.
-//
-// Each read but the first takes a second request, which checks that all rows read so far still exist together. So
-// prefer one [Txn.GetMany] to many [Txn.Get].
+// Txn is one run of a transaction. Its writes stay in this process until the end, and its reads see them. All its reads
+// show the rows of one moment. It copies the values that it takes and returns. Only one goroutine may use it at a time,
+// and only until the function returns.
 type Txn struct {
-	client *Client
-	ctx    context.Context
-	plan   plan
-	// The rows that were read; nil for absent ones.
-	rows     map[place]*pb.Row
-	ranges   []*pb.RangeCheck
-	writes   map[place]Write
+	shared *transaction
+	moment moment
+	// The rows and ranges that were read.
+	rows   map[place]readRow
+	ranges []*pb.RangeCheck
+	writes map[place]Write
+	// The places of the writes. The first `sorted` of them are in order.
+	places   []place
+	sorted   int
 	required []*pb.RowCheck
-	// The rows at which another transaction had its turn.
-	taken      []place
-	session    *Session
+	session  *Session
+
 	isConflict bool
+	isOver     atomic.Bool
 	// The first error. The run cannot commit then.
 	err *Error
+}
+
+type readRow struct {
+	value                   []byte
+	version, expires, lease uint64
+	isFound                 bool
+	// Whether another transaction had its turn at the row.
+	isTaken bool
+	// The partition time of the read.
+	readAt uint64
 }
 
 type place struct{ keyspace, key string }
@@ -54,90 +81,108 @@ func conflict() *Error {
 // partitions and keyspaces.
 //
 // If a row that the function has read changes before the end, the function runs again, until the deadline. So it must
-// not have other effects. If it returns an error, nothing is written.
+// not have other effects. If it returns an error, nothing is written. A transaction that only reads takes a snapshot
+// for its third run, so writers cannot starve it.
 func (c *Client) Transact(ctx context.Context, body func(*Txn) error) error {
-	p := c.plan(ctx)
+	shared := &transaction{call: c.begin(ctx, "transaction", ""), keyspaces: map[string]bool{}}
+	err := shared.runAll(body)
+	if failure, isOurs := errors.AsType[*Error](err); isOurs {
+		_ = shared.end(failure)
+	} else {
+		shared.observed.finish(err)
+	}
+	return err
+}
+
+func (s *transaction) runAll(body func(*Txn) error) error {
 	var hot []place
 	for run := 1; ; run++ {
-		t := &Txn{client: c, ctx: ctx, plan: p, rows: map[place]*pb.Row{}, writes: map[place]Write{}}
-		if t.reserve(hot); !t.isConflict {
-			if err := body(t); err != nil && !t.isConflict {
-				return err
-			}
+		began := time.Now()
+		t := &Txn{shared: s, moment: newMoment(), rows: map[place]readRow{}, writes: map[place]Write{}}
+		if err := t.run(hot, body); err != nil && !t.isConflict {
+			return err
 		}
 		if !t.isConflict {
 			if err := t.commit(run <= runsThatYield); !t.isConflict {
 				return err.orNil()
 			}
-			hot = slices.DeleteFunc(slices.SortedFunc(maps.Keys(t.writes), comparePlaces), func(at place) bool {
+			hot = slices.DeleteFunc(t.places, func(at place) bool {
 				_, isRead := t.rows[at]
 				return !isRead
 			})
 		}
 		pause := rand.N(time.Millisecond << min(run-1, 6))
 		// A run that the deadline interrupts could end with an unknown outcome.
-		if time.Until(p.deadline) < pause+pauseMax/2 || !sleep(ctx, pause) {
-			return c.final(ctx, plan{isWrite: true}, conflict(), NotApplied)
+		if time.Until(s.deadline) < pause+min(runMarginMax, time.Since(began)) || !s.pause(pause) {
+			return s.final(conflict(), "").with(NotApplied)
 		}
 	}
+}
+
+func (t *Txn) run(hot []place, body func(*Txn) error) error {
+	defer t.isOver.Store(true)
+	if t.shared.lostVerifies >= lossesBeforePin && !t.shared.hasWritten {
+		t.pin()
+	}
+	if t.reserve(hot); t.isConflict {
+		return nil
+	}
+	return body(t)
 }
 
 // reserve reads the rows that the last run wanted to change, each when it is the turn of this run. The leaders keep
 // the queues. A turn ends with the write, or after 50 ms.
 func (t *Txn) reserve(hot []place) {
-	r := &reading{client: t.client}
-	r.options.ReserveFor = rand.Uint64() | 1
+	owner := rand.Uint64() | 1
 	for _, at := range hot[:min(len(hot), reservedMax)] {
-		reply, err := t.client.Keyspace(at.keyspace).get(t.ctx, t.plan, at.key, r)
+		k := t.shared.client.Keyspace(at.keyspace)
+		g := k.newGetter()
+		g.options.ReserveFor = owner
+		reply, err := k.get(t.shared.call, at.key, g)
 		if err != nil {
 			// The function gets the error when it reads the row itself.
 			break
 		}
-		t.rows[at] = reply.Row
+		// A queue that was too long is no reason to give way.
+		reply.Read.IsReserved = false
+		t.addRow(at, reply)
 	}
-	_ = t.verify()
+	t.settle()
 }
 
 // fail ends the run, whatever the function does with the error.
-func (t *Txn) fail(err *Error) error {
-	t.err = cmp.Or(t.err, err)
-	return t.err
+func (t *Txn) fail(err *Error) { t.err = cmp.Or(t.err, err) }
+
+// checks returns the request that checks what the run has read, after the required rows. With `sinceRead`, an absent
+// row also fails its check if it has existed in the meantime.
+func (t *Txn) checks(required []*pb.RowCheck, sinceRead bool) *pb.TransactRequest {
+	request := &pb.TransactRequest{Checks: slices.Clone(required), Ranges: t.ranges}
+	for at, row := range t.rows {
+		check := &pb.RowCheck{Keyspace: at.keyspace, Key: []byte(at.key)}
+		if row.isFound {
+			check.Condition = hasVersion(row.version)
+		} else {
+			check.Condition = isAbsent()
+		}
+		if sinceRead && !row.isFound {
+			check.ReadAt = row.readAt
+		}
+		request.Checks = append(request.Checks, check)
+	}
+	return request
 }
 
-// end sends the checks with these writes.
-func (t *Txn) end(required []*pb.RowCheck, writes []*pb.KeyedItem) (*pb.TransactReply, *Error) {
-	transaction := &pb.TransactRequest{Checks: slices.Clone(required), Ranges: t.ranges, Writes: writes}
-	for at, row := range t.rows {
-		check := &pb.RowCheck{Keyspace: at.keyspace, Key: []byte(at.key), Condition: isAbsent()}
-		if row != nil {
-			check.Condition = hasVersion(row.Version)
-		}
-		transaction.Checks = append(transaction.Checks, check)
-	}
-	batch := &pb.BatchRequest{Atomic: true, Transaction: transaction}
-	request := &pb.Request{Op: &pb.Request_Write{Write: batch}}
-	if len(writes) == 0 {
-		reply, err := t.client.send(t.ctx, t.plan, request)
+// send sends checks, with the writes that they may have.
+func (t *Txn) send(request *pb.TransactRequest) (*pb.TransactReply, *Error) {
+	batch := &pb.BatchRequest{Atomic: true, Transaction: request}
+	if len(request.Writes) == 0 {
+		reply, err := t.shared.ask(&pb.Request{Op: &pb.Request_Write{Write: batch}})
 		return reply.GetBatch().GetTransaction(), err
 	}
-	batch.Keyspace = writes[0].Keyspace
-	reply, err := t.client.write(t.ctx, t.plan, request, &batch.Session)
-	return reply.GetBatch().GetTransaction(), err
-}
-
-// verify checks that all reads hold at one moment, so that the function never sees two.
-func (t *Txn) verify() error {
-	if len(t.rows)+len(t.ranges) < 2 {
-		return nil
-	}
-	reply, err := t.end(nil, nil)
-	if err != nil {
-		return t.fail(err)
-	} else if !reply.GetApplied() {
-		t.isConflict = true
-		return t.fail(conflict())
-	}
-	return nil
+	lowest := t.places[0]
+	batch.Keyspace = lowest.keyspace
+	reply, err := t.shared.writeAtomically(&t.shared.client.sessions, batch, lowest.key)
+	return reply.GetTransaction(), err
 }
 
 func (t *Txn) commit(yields bool) *Error {
@@ -146,16 +191,17 @@ func (t *Txn) commit(yields bool) *Error {
 	} else if len(t.writes) == 0 && len(t.required) == 0 {
 		return nil
 	}
-	var writes []*pb.KeyedItem
-	for _, at := range slices.SortedFunc(maps.Keys(t.writes), comparePlaces) {
-		w := t.writes[at]
-		writes = append(writes, &pb.KeyedItem{Keyspace: at.keyspace, Item: w.item("")})
-		t.isConflict = t.isConflict || yields && slices.Contains(t.taken, at)
-	}
-	if t.isConflict {
+	slices.SortFunc(t.places, comparePlaces)
+	if yields && slices.ContainsFunc(t.places, func(at place) bool { return t.rows[at].isTaken }) {
+		t.isConflict = true
 		return nil
 	}
-	reply, err := t.end(t.required, writes)
+	request := t.checks(t.required, false)
+	for _, at := range t.places {
+		w := t.writes[at]
+		request.Writes = append(request.Writes, &pb.KeyedItem{Keyspace: at.keyspace, Item: w.item()})
+	}
+	reply, err := t.send(request)
 	if err != nil {
 		return err
 	}
@@ -163,9 +209,17 @@ func (t *Txn) commit(yields bool) *Error {
 		return &Error{Kind: ErrRequirementFailed, Outcome: NotApplied, Message: "a required row or lock has changed"}
 	}
 	t.isConflict = !reply.GetApplied()
-	t.client.observe(t.session, reply.GetInfo().GetSessionToken())
-	t.client.nodes.see(reply.GetVersion())
+	t.shared.client.observe(t.session, reply.GetInfo().GetSessionToken())
+	t.shared.client.nodes.see(reply.GetVersion())
 	return nil
+}
+
+// readable returns why the run cannot read, if it cannot.
+func (t *Txn) readable() *Error {
+	if t.isOver.Load() {
+		return closed("transaction")
+	}
+	return t.err
 }
 
 // Get reads a row. One that this transaction has written has the version 0. Return any error from the function: after
@@ -178,85 +232,82 @@ func (t *Txn) Get(k Keyspace, key string) (row Row, found bool, err error) {
 	return *rows[0], true, nil
 }
 
-// GetMany reads rows as [Txn.Get] does. It returns them in the order of the keys, with nil for an absent one.
+// GetMany reads rows as [Txn.Get] does, with one request. It returns them in the order of the keys, with nil for an
+// absent one.
 func (t *Txn) GetMany(k Keyspace, keys ...string) ([]*Row, error) {
-	if t.err != nil {
-		return nil, t.err
+	if err := t.readable(); err != nil {
+		return nil, err
 	}
 	missing := slices.DeleteFunc(slices.Clone(keys), func(key string) bool {
 		_, isRead := t.rows[place{k.name, key}]
 		_, isWritten := t.writes[place{k.name, key}]
 		return isRead || isWritten
 	})
-	if err := t.read(k, missing); err != nil {
-		return nil, err
+	if len(missing) > 0 {
+		t.read(k, func() *Error { return t.fetchRows(k, missing) })
+	}
+	if t.err != nil {
+		return nil, t.err
 	}
 	rows := make([]*Row, len(keys))
 	for index, key := range keys {
-		if w, isWritten := t.writes[place{k.name, key}]; !isWritten {
-			rows[index] = optionalRow(t.rows[place{k.name, key}])
+		w, isWritten := t.writes[place{k.name, key}]
+		if read := t.rows[place{k.name, key}]; read.isFound && !isWritten {
+			row := rowWithKey(key, &pb.Row{Value: bytes.Clone(read.value), Version: read.version, Expires: read.expires, Lease: read.lease})
+			rows[index] = &row
 		} else if w.isPut {
-			rows[index] = &Row{Key: key, Value: w.value}
+			rows[index] = &Row{Key: key, Value: bytes.Clone(w.value)}
 		}
 	}
 	return rows, nil
 }
 
-func (t *Txn) read(k Keyspace, keys []string) error {
-	replies, err := make([]*pb.GetReply, 1), (*Error)(nil)
-	switch len(keys) {
-	case 0:
-		return nil
-	case 1:
+func (t *Txn) fetchRows(k Keyspace, keys []string) *Error {
+	g := k.newGetter()
+	g.options.At = t.moment.pinnedAt
+	if len(keys) == 1 {
 		// Only this answer says whether the row is reserved.
-		replies[0], err = k.get(t.ctx, t.plan, keys[0], k.reading(nil))
-	default:
-		replies, err = k.getMany(t.ctx, t.plan, keys, k.reading(nil))
-	}
-	if err != nil {
-		return t.fail(err)
-	}
-	for index, reply := range replies {
-		at := place{k.name, keys[index]}
-		if t.rows[at] = reply.Row; reply.Read.GetIsReserved() {
-			t.taken = append(t.taken, at)
+		reply, err := k.get(t.shared.call, keys[0], g)
+		if err == nil {
+			t.addRow(place{k.name, keys[0]}, reply)
 		}
+		return err
 	}
-	return t.verify()
+	replies, err := k.getMany(t.shared.call, keys, &g.reading)
+	for index, reply := range replies {
+		t.addRow(place{k.name, keys[index]}, reply)
+	}
+	return err
+}
+
+func (t *Txn) addRow(at place, reply *pb.GetReply) {
+	row := readRow{
+		value: reply.Row.GetValue(), version: reply.Row.GetVersion(), expires: reply.Row.GetExpires(), lease: reply.Row.GetLease(),
+		isFound: reply.Row != nil, isTaken: reply.Read.GetIsReserved(), readAt: cmp.Or(t.moment.pinnedAt, partitionTime(reply.Read)),
+	}
+	t.rows[at] = row
+	t.moment.note(reply.Read, cmp.Or(row.version, row.readAt))
 }
 
 // Scan reads the rows of a range. The transaction also runs again if a row is added there. All its ranges together can
 // have 16,384 rows.
 func (t *Txn) Scan(k Keyspace, keys Range) ([]Row, error) {
-	if err := cmp.Or(t.err, keys.check(true)); err != nil {
-		return nil, t.fail(err)
-	}
-	r, rows := k.reading(nil), map[string]Row{}
-	scan := k.scanRequest(keys, r)
-	scan.WithChecks = true
-	if keys.limit != nil {
-		// Each write can hide one row.
-		limit := *keys.limit + uint64(len(t.writes))
-		scan.Limit = &limit
-	}
-	for hasMore := true; hasMore; hasMore = len(scan.PageToken) > 0 {
-		page, err := r.nextPage(t.ctx, t.plan, scan)
-		if err != nil {
-			return nil, t.fail(err)
-		}
-		t.ranges = append(t.ranges, page.Checks...)
-		for _, row := range page.Rows {
-			rows[string(row.Key)] = rowOf(row)
-		}
-	}
-	if err := t.verify(); err != nil {
+	if err := t.readable(); err != nil {
 		return nil, err
 	}
-	for at, w := range t.writes {
-		if at.keyspace == k.name && keys.contains(at.key) {
-			if delete(rows, at.key); w.isPut {
-				rows[at.key] = Row{Key: at.key, Value: w.value}
-			}
+	if t.fail(keys.check(true)); t.err != nil {
+		return nil, t.err
+	}
+	written := t.writtenIn(k, keys)
+	rows := map[string]Row{}
+	if t.read(k, func() *Error { return t.fetchRange(k, keys, len(written), rows) }); t.err != nil {
+		return nil, t.err
+	}
+	for _, at := range written {
+		if w := t.writes[at]; w.isPut {
+			rows[at.key] = Row{Key: at.key, Value: bytes.Clone(w.value)}
+		} else {
+			delete(rows, at.key)
 		}
 	}
 	sorted := sortedRows(rows)
@@ -269,25 +320,98 @@ func (t *Txn) Scan(k Keyspace, keys Range) ([]Row, error) {
 	return sorted, nil
 }
 
+// fetchRange adds the rows of a range to a map. It reads `spare` rows beyond the limit, which writes may hide.
+func (t *Txn) fetchRange(k Keyspace, keys Range, spare int, rows map[string]Row) *Error {
+	r := k.reading(nil)
+	r.options.At = t.moment.pinnedAt
+	scan := k.scanRequest(keys, r)
+	scan.WithChecks = true
+	if keys.limit != nil {
+		scan.Limit = new(*keys.limit + uint64(spare))
+	}
+	for hasMore := true; hasMore; hasMore = len(scan.PageToken) > 0 {
+		page, err := r.nextPage(t.shared.call, scan)
+		if err != nil {
+			return err
+		}
+		for _, check := range page.Checks {
+			check.ReadAt = cmp.Or(t.moment.pinnedAt, check.ReadAt)
+			t.ranges = append(t.ranges, check)
+		}
+		for _, info := range page.Reads {
+			t.moment.note(info, partitionTime(info))
+		}
+		for _, row := range page.Rows {
+			rows[string(row.Key)] = rowOf(row)
+		}
+	}
+	return nil
+}
+
+// writtenIn returns the places of the writes in a range. It finds them without looking at the other writes.
+func (t *Txn) writtenIn(k Keyspace, keys Range) []place {
+	for ; t.sorted < len(t.places); t.sorted++ {
+		next := t.places[t.sorted]
+		at, _ := slices.BinarySearchFunc(t.places[:t.sorted], next, comparePlaces)
+		copy(t.places[at+1:], t.places[at:t.sorted])
+		t.places[at] = next
+	}
+	first, _ := slices.BinarySearchFunc(t.places, place{k.name, string(keys.keys.Lower.GetKey())}, comparePlaces)
+	end := first
+	for end < len(t.places) && t.places[end].keyspace == k.name && keys.contains(t.places[end].key) {
+		end++
+	}
+	return t.places[first:end]
+}
+
 func sortedRows(rows map[string]Row) []Row {
 	return slices.SortedFunc(maps.Values(rows), func(a, b Row) int { return cmp.Compare(a.Key, b.Key) })
 }
 
+// isLate logs an error if the function has returned already. These methods have no result that could say so.
+func (t *Txn) isLate(method string) bool {
+	if !t.isOver.Load() {
+		return false
+	}
+	t.shared.client.settings.log().Error("meridian: a transaction was used after its end, without effect", "method", method)
+	return true
+}
+
+func (t *Txn) write(k Keyspace, w Write) {
+	at := place{k.name, w.key}
+	if _, isWritten := t.writes[at]; !isWritten {
+		t.places = append(t.places, at)
+	}
+	t.writes[at] = w
+	t.shared.hasWritten = true
+	t.fail(w.err)
+}
+
 // Put sets the value of a row when the transaction ends. The options can be [TTL] and [WithLease].
 func (t *Txn) Put(k Keyspace, key string, value []byte, options ...WriteOption) {
+	if t.isLate("Put") {
+		return
+	}
 	w := Put(key, bytes.Clone(value), options...)
 	if w.condition != nil || w.previous || w.session != nil {
 		w.err = invalid("options", "a put in a transaction can only have a TTL or a lease")
 	}
-	t.writes[place{k.name, key}], t.err = w, cmp.Or(t.err, w.err)
+	t.write(k, w)
 }
 
 // Delete removes a row when the transaction ends, if there is one.
-func (t *Txn) Delete(k Keyspace, key string) { t.writes[place{k.name, key}] = Delete(key) }
+func (t *Txn) Delete(k Keyspace, key string) {
+	if !t.isLate("Delete") {
+		t.write(k, Delete(key))
+	}
+}
 
 // RequireVersion lets the transaction end only if a row has this version, or with 0, if it is absent. Otherwise the
 // error is [ErrRequirementFailed], and the function does not run again.
 func (t *Txn) RequireVersion(k Keyspace, key string, version uint64) {
+	if t.isLate("RequireVersion") {
+		return
+	}
 	check := &pb.RowCheck{Keyspace: k.name, Key: []byte(key), Condition: hasVersion(version)}
 	if version == 0 {
 		check.Condition = isAbsent()
@@ -299,4 +423,8 @@ func (t *Txn) RequireVersion(k Keyspace, key string, version uint64) {
 func (t *Txn) Require(lock *Lock) { t.RequireVersion(lock.keyspace, lock.key, lock.version) }
 
 // Session makes later reads in this session see the writes of the transaction.
-func (t *Txn) Session(session *Session) { t.session = session }
+func (t *Txn) Session(session *Session) {
+	if !t.isLate("Session") {
+		t.session = session
+	}
+}

@@ -7,10 +7,15 @@ import (
 	"time"
 
 	pb "github.com/meridian-kv/meridian/clients/go/meridianv1"
+	"google.golang.org/protobuf/proto"
 )
 
-// A watch returns the error of its nodes when none has served it for this long.
-const watchFailingMax = 30 * time.Second
+const (
+	// A watch returns an error when its caller has waited this long without progress. Nodes reply at least every 10 s.
+	stalledMax = 30 * time.Second
+	// If its link has received this much in that time, a large reply may be on its way. Then the watch waits again.
+	progressBytes, extensionsMax = 256 << 10, 4
+)
 
 // WatchOption is an option of [Keyspace.Watch].
 type WatchOption func(*Watch)
@@ -43,21 +48,37 @@ type Watch struct {
 	request *pb.WatchRowsRequest
 	token   string
 	// Nil until the stream is opened, and after an error.
-	stream pb.Kv_WatchRowsClient
-	link   *link
-	end    context.CancelFunc
+	stream *watchStream
 	// In an ordered watch: the last reply ends with this version.
 	resolved uint64
 	// The events of the last reply that Events has not returned yet.
 	rest []Event
 }
 
+// watchStream is one call of Kv.WatchRows.
+type watchStream struct {
+	link *link
+	end  context.CancelFunc
+	// Closed when the stream has ended, after `err` is set.
+	replies chan *pb.WatchRowsReply
+	err     error
+	// Whether the first reply has come.
+	hasBegun bool
+}
+
 // Watch returns when the watch has begun: from then on it misses no change. It ends with the context, or with Close.
 func (k Keyspace) Watch(ctx context.Context, keys Range, options ...WatchOption) (*Watch, error) {
+	c := k.begin(ctx, "watch")
+	w, err := k.watch(c, keys, options...)
+	return w, c.end(err)
+}
+
+func (k Keyspace) watch(c call, keys Range, options ...WatchOption) (*Watch, *Error) {
 	if err := keys.check(false); err != nil {
 		return nil, err
 	}
-	w := &Watch{client: k.client, request: &pb.WatchRowsRequest{Keyspace: k.name, Range: keys.keys, KeysOnly: keys.keysOnly}}
+	request := &pb.WatchRowsRequest{Keyspace: k.name, Range: keys.keys, KeysOnly: keys.keysOnly, Parts: true}
+	w := &Watch{client: k.client, request: request}
 	for _, option := range options {
 		option(w)
 	}
@@ -65,8 +86,9 @@ func (k Keyspace) Watch(ctx context.Context, keys Range, options ...WatchOption)
 	if w.request.Token, wrong = hex.DecodeString(w.token); wrong != nil {
 		return nil, &Error{Kind: "PAGE_TOKEN_INVALID", Message: "the token of the watch is damaged"}
 	}
-	w.ctx, w.cancel = context.WithCancel(ctx)
-	first, err := w.open(k.client.plan(context.Background()))
+	w.ctx, w.cancel = context.WithCancel(c.ctx)
+	c.ctx = w.ctx
+	first, err := w.receive(c.within(k.client.settings.timeout), true)
 	if err != nil {
 		w.Close()
 		return nil, err
@@ -82,46 +104,110 @@ func (w *Watch) Close() { w.cancel() }
 // it moves with the last event of each batch, so a continued watch may repeat the events before.
 func (w *Watch) Token() string { return w.token }
 
-// open begins a stream at the last token, and returns its first reply.
-func (w *Watch) open(p plan) (reply *pb.WatchRowsReply, err *Error) {
-	err = w.client.retry(w.ctx, p, func(l *link, limit time.Duration) *Error {
-		ctx, end := context.WithCancel(l.ctx)
-		stop := context.AfterFunc(w.ctx, end)
-		l.watches.Add(1)
-		context.AfterFunc(ctx, func() { l.watches.Add(-1); stop() })
-		late := time.AfterFunc(limit, end)
-		stream, err := pb.NewKvClient(l.conn).WatchRows(ctx, w.request)
-		if err == nil {
-			reply, err = stream.Recv()
+// open begins a stream at the last token.
+func (w *Watch) open(c *call, l *link) *watchStream {
+	ctx, end := context.WithCancel(c.traced(l.ctx))
+	s := &watchStream{link: l, end: end, replies: make(chan *pb.WatchRowsReply)}
+	request := proto.CloneOf(w.request)
+	l.watches.Add(1)
+	go func() {
+		defer close(s.replies)
+		defer l.watches.Add(-1)
+		defer end()
+		defer context.AfterFunc(w.ctx, end)()
+		stream, err := pb.NewKvClient(l.conn).WatchRows(ctx, request)
+		for err == nil {
+			var reply *pb.WatchRowsReply
+			if reply, err = stream.Recv(); err == nil {
+				select {
+				case s.replies <- reply:
+				case <-ctx.Done():
+					// The stream must not go on behind a reply that was dropped.
+					err = ctx.Err()
+				}
+			}
 		}
-		if !late.Stop() {
-			return &Error{Kind: ErrDeadlineExceeded, Message: "the watch has not begun in time"}
-		} else if err != nil {
-			end()
-			return errorOfStatus(l.address, err)
+		s.err = err
+	}()
+	return s
+}
+
+// next returns the next message of the stream. It can move the deadline of the call.
+func (s *watchStream) next(c *call) (*pb.WatchRowsReply, *Error) {
+	for extensions := 0; ; extensions++ {
+		received := s.link.received.Load()
+		select {
+		case reply, isOpen := <-s.replies:
+			if !isOpen {
+				return nil, errorOfStatus(s.link.address, s.err)
+			}
+			return reply, nil
+		case <-time.After(time.Until(c.deadline)):
 		}
-		w.stream, w.link, w.end = stream, l, end
-		return nil
+		if !s.hasBegun || extensions == extensionsMax || s.link.received.Load()-received < progressBytes {
+			return nil, &Error{Kind: ErrDeadlineExceeded, Message: s.link.address + " has not served the watch in time", isLocal: true}
+		}
+		c.deadline = time.Now().Add(stalledMax)
+	}
+}
+
+// whole returns the next reply with all its parts. The empty first reply of a stream is no progress, so it is returned
+// only if the watch is new.
+func (s *watchStream) whole(c *call, isNew bool) (*pb.WatchRowsReply, *Error) {
+	var changes []*pb.RowChange
+	for {
+		reply, err := s.next(c)
+		if err != nil {
+			return nil, err
+		}
+		isProgress := isNew || s.hasBegun || len(reply.Changes) > 0
+		s.hasBegun = true
+		if !isProgress {
+			continue
+		}
+		changes = append(changes, reply.Changes...)
+		if !reply.More {
+			reply.Changes = changes
+			return reply, nil
+		}
+		c.deadline = time.Now().Add(stalledMax)
+	}
+}
+
+// receive returns the next reply of the open stream, or of new ones.
+func (w *Watch) receive(c call, isNew bool) (reply *pb.WatchRowsReply, err *Error) {
+	if w.stream != nil {
+		c.first = w.stream.link
+	}
+	err = c.retry(func(l *link) *Error {
+		if w.stream == nil {
+			w.stream = w.open(&c, l)
+		}
+		if reply, err = w.stream.whole(&c, isNew); err != nil {
+			w.stream.end()
+			w.stream = nil
+		}
+		return err
 	})
+	if err != nil && w.ctx.Err() != nil {
+		return nil, c.final(nil, "")
+	}
 	return reply, err
 }
 
-// receive returns the next reply of any stream.
-func (w *Watch) receive() (*pb.WatchRowsReply, *Error) {
-	if w.stream != nil {
-		reply, failure := w.stream.Recv()
-		if failure == nil {
-			return reply, nil
-		}
-		w.end()
-		w.stream = nil
-		if err := errorOfStatus(w.link.address, failure); !err.isBrief() {
-			return nil, err
-		}
-		// A node that ends each stream after its first reply must not cause a busy loop.
-		sleep(w.ctx, sweepEvery)
+// advance returns the events that are left, or waits for progress. That may have no events.
+func (w *Watch) advance() ([]Event, *Error) {
+	if len(w.rest) > 0 {
+		return w.take(len(w.rest)), nil
 	}
-	return w.open(plan{deadline: time.Now().Add(watchFailingMax), attempt: attemptFirst})
+	reply, err := w.receive(w.client.newCall(w.ctx).within(stalledMax), false)
+	if err != nil {
+		if err.Kind == ErrDeadlineExceeded && w.ctx.Err() == nil {
+			err.Kind = ErrUnreachable
+		}
+		return nil, err
+	}
+	return w.accept(reply), nil
 }
 
 // accept moves the watch behind a reply, and returns its events.
@@ -142,11 +228,10 @@ func (w *Watch) accept(reply *pb.WatchRowsReply) []Event {
 // fill waits until there are events to return.
 func (w *Watch) fill() error {
 	for len(w.rest) == 0 {
-		reply, err := w.receive()
-		if err != nil {
+		var err *Error
+		if w.rest, err = w.advance(); err != nil {
 			return err
 		}
-		w.rest = w.accept(reply)
 	}
 	return nil
 }
@@ -162,8 +247,9 @@ func (w *Watch) take(count int) []Event {
 
 // Next waits for the next batch of events. Store [Watch.Token] together with their effect, and each takes effect once.
 //
-// [ErrHistoryCompacted] says that the changes are no longer known: read the rows again, and begin a new watch. After
-// other errors, the next call continues at the same place.
+// [ErrHistoryCompacted] says that the changes are no longer known: read the rows again, and begin a new watch.
+// [ErrUnreachable], or the error of a node, comes after 30 seconds without progress. Then, and after other errors, the
+// next call continues at the same place.
 func (w *Watch) Next() ([]Event, error) {
 	if err := w.fill(); err != nil {
 		return nil, err

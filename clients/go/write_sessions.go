@@ -19,47 +19,71 @@ const sessionAgeMax = 30 * time.Minute
 type writeSessions struct {
 	mu      sync.Mutex
 	current *writeSession
+	// Not nil while a call opens a session. It is closed when that has succeeded or failed.
+	opening chan struct{}
 }
 
 type writeSession struct {
 	opened *pb.OpenSessionReply
 	began  time.Time
-	// The writes below `lowest` have ended. `isOver` tells that for each number from there on.
-	lowest uint64
-	isOver []bool
+	// The writes from `lowest` up to `next` may still be sent. `isOver` is a ring that marks those that have ended.
+	lowest, next uint64
+	isOver       [numbersMax]bool
 }
 
-type ticket struct {
-	session *writeSession
-	number  *pb.WriteSession
+func (s *writeSession) hasRoom() bool {
+	return s != nil && s.next-s.lowest < numbersMax && time.Since(s.began) < sessionAgeMax
 }
 
-// next returns the next number. If the current session has none, it begins `opened`, or fails if that is nil.
-func (w *writeSessions) next(opened *pb.OpenSessionReply) (ticket, bool) {
+// next sets the next number. If there is no session with room, one call opens one, and the others wait for it.
+func (w *writeSessions) next(c *call, number *pb.WriteSession) (*writeSession, *Error) {
+	w.mu.Lock()
+	for !w.current.hasRoom() {
+		opening := w.opening
+		if opening == nil {
+			w.opening = make(chan struct{})
+		}
+		w.mu.Unlock()
+		if opening == nil {
+			if err := w.open(c); err != nil {
+				return nil, err
+			}
+		} else if !c.await(opening, time.Until(c.deadline)) {
+			return nil, c.final(nil, NotApplied)
+		}
+		w.mu.Lock()
+	}
+	defer w.mu.Unlock()
+	s := w.current
+	number.ClientId = s.opened.GetClientId()
+	number.Opened = s.opened.GetOpened()
+	number.Sequence = s.next
+	number.AcknowledgedBelow = s.lowest
+	s.next++
+	return s, nil
+}
+
+func (w *writeSessions) open(write *call) *Error {
+	c := call{client: write.client, ctx: write.ctx, deadline: write.deadline}
+	reply, err := c.ask(&pb.Request{Op: &pb.Request_OpenSession{OpenSession: &pb.OpenSessionRequest{}}})
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if w.current == nil || len(w.current.isOver) >= numbersMax || time.Since(w.current.began) > sessionAgeMax {
-		if opened == nil {
-			return ticket{}, false
-		}
-		w.current = &writeSession{opened: opened, began: time.Now(), lowest: 1}
+	if err == nil {
+		w.current = &writeSession{opened: reply.GetOpenSession(), began: time.Now(), lowest: 1, next: 1}
 	}
-	s := w.current
-	sequence := s.lowest + uint64(len(s.isOver))
-	s.isOver = append(s.isOver, false)
-	return ticket{s, &pb.WriteSession{
-		ClientId: s.opened.ClientId, Opened: s.opened.Opened, Sequence: sequence, AcknowledgedBelow: s.lowest,
-	}}, true
+	close(w.opening)
+	w.opening = nil
+	return err
 }
 
 // finish notes that the write will not be sent again. If a partition has refused its session, later writes get a new one.
-func (w *writeSessions) finish(t ticket, isRefused bool) {
+func (w *writeSessions) finish(s *writeSession, sequence uint64, isRefused bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	s := t.session
-	s.isOver[t.number.Sequence-s.lowest] = true
-	for len(s.isOver) > 0 && s.isOver[0] {
-		s.lowest, s.isOver = s.lowest+1, s.isOver[1:]
+	s.isOver[sequence%numbersMax] = true
+	for s.isOver[s.lowest%numbersMax] {
+		s.isOver[s.lowest%numbersMax] = false
+		s.lowest++
 	}
 	if isRefused && w.current == s {
 		w.current = nil

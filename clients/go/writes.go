@@ -2,15 +2,24 @@ package meridian
 
 import (
 	"context"
+	"fmt"
 	"sync"
 	"time"
 
 	pb "github.com/meridian-kv/meridian/clients/go/meridianv1"
 )
 
+const (
+	// Older nodes ignore the TTL of an increment.
+	incrementTTLLevel = 5
+	// WriteEach has this many writes under way.
+	writesAtOnce = 1000
+)
+
 // Write is a change of one row, for [Keyspace.Batch]. Make it with [Put], [Delete] or [Increment].
 type Write struct {
-	key, value        []byte
+	key               string
+	value             []byte
 	isPut, isDelete   bool
 	isTouch, previous bool
 	delta             int64
@@ -73,7 +82,8 @@ func IfValue(value []byte) WriteOption {
 // ReturnPrevious asks for [Written.Previous].
 func ReturnPrevious() WriteOption { return writeOption(func(w *Write) { w.previous = true }) }
 
-// TTL makes the row expire after this time, unless it is written again.
+// TTL makes the row expire after this time, unless it is written again. An increment sets it only if the row does not
+// expire yet, so the first increment of a counter starts its time. That needs feature level 5.
 func TTL(ttl time.Duration) WriteOption {
 	return writeOption(func(w *Write) {
 		if w.ttlMs = millis(ttl); w.ttlMs == 0 {
@@ -85,48 +95,110 @@ func TTL(ttl time.Duration) WriteOption {
 // WithLease makes the row expire with the lease.
 func WithLease(lease *Lease) WriteOption { return writeOption(func(w *Write) { w.lease = lease.id }) }
 
+func (w *Write) isIncrement() bool { return !w.isPut && !w.isDelete }
+
 func (w Write) with(options []WriteOption) Write {
+	if len(options) == 0 {
+		return w
+	}
+	// Options make their write escape to the heap, so writes without them return before this copy.
+	changed := w
 	for _, option := range options {
-		option.applyToWrite(&w)
+		option.applyToWrite(&changed)
 	}
-	if !w.isPut && (w.ttlMs != 0 || w.lease != 0) {
-		w.err = invalid("ttl_ms", "only a put can have a TTL or a lease")
-	} else if !w.isPut && !w.isDelete && w.condition != nil {
-		w.err = invalid("condition", "an increment can have no condition")
+	if w.isDelete && changed.ttlMs != 0 || !w.isPut && changed.lease != 0 {
+		changed.err = invalid("ttl_ms", "only a put can have a lease, and only a put or an increment a TTL")
+	} else if w.isIncrement() && changed.condition != nil {
+		changed.err = invalid("condition", "an increment can have no condition")
 	}
-	return w
+	return changed
 }
 
 // Put sets the value of a row.
 func Put(key string, value []byte, options ...WriteOption) Write {
-	return Write{key: []byte(key), value: value, isPut: true}.with(options)
+	return Write{key: key, value: value, isPut: true}.with(options)
 }
 
 // Delete removes a row, if there is one.
 func Delete(key string, options ...WriteOption) Write {
-	return Write{key: []byte(key), isDelete: true}.with(options)
+	return Write{key: key, isDelete: true}.with(options)
 }
 
 // Increment adds to a number that is stored as decimal text. An absent row counts as 0.
 func Increment(key string, delta int64, options ...WriteOption) Write {
-	return Write{key: []byte(key), delta: delta}.with(options)
+	return Write{key: key, delta: delta}.with(options)
 }
 
-func (w *Write) item(keyspace string) *pb.BatchItem {
+// fill makes a message the request of this put. It reuses the buffer of the key.
+func (w *Write) fill(put *pb.PutRequest) {
+	put.Key = append(put.Key, w.key...)
+	put.Value = w.value
+	put.Condition = w.condition
+	put.ReturnPrevious = w.previous
+	put.TtlMs = w.ttlMs
+	put.Lease = w.lease
+	put.Touch = w.isTouch
+}
+
+func (w *Write) deletion(keyspace string, session *pb.WriteSession) *pb.DeleteRequest {
+	return &pb.DeleteRequest{
+		Keyspace: keyspace, Key: []byte(w.key), Condition: w.condition, ReturnPrevious: w.previous, Session: session,
+	}
+}
+
+func (w *Write) increment(keyspace string, session *pb.WriteSession) *pb.IncrementRequest {
+	return &pb.IncrementRequest{
+		Keyspace: keyspace, Key: []byte(w.key), Delta: w.delta, ReturnPrevious: w.previous, TtlMs: w.ttlMs, Session: session,
+	}
+}
+
+func (w *Write) item() *pb.BatchItem {
 	switch {
 	case w.isPut:
-		return &pb.BatchItem{Op: &pb.BatchItem_Put{Put: &pb.PutRequest{
-			Keyspace: keyspace, Key: w.key, Value: w.value, Condition: w.condition, ReturnPrevious: w.previous,
-			TtlMs: w.ttlMs, Lease: w.lease, Touch: w.isTouch,
-		}}}
+		put := &pb.PutRequest{}
+		w.fill(put)
+		return &pb.BatchItem{Op: &pb.BatchItem_Put{Put: put}}
 	case w.isDelete:
-		return &pb.BatchItem{Op: &pb.BatchItem_Delete{Delete: &pb.DeleteRequest{
-			Keyspace: keyspace, Key: w.key, Condition: w.condition, ReturnPrevious: w.previous,
-		}}}
+		return &pb.BatchItem{Op: &pb.BatchItem_Delete{Delete: w.deletion("", nil)}}
 	}
-	return &pb.BatchItem{Op: &pb.BatchItem_Increment{Increment: &pb.IncrementRequest{
-		Keyspace: keyspace, Key: w.key, Delta: w.delta, ReturnPrevious: w.previous,
-	}}}
+	return &pb.BatchItem{Op: &pb.BatchItem_Increment{Increment: w.increment("", nil)}}
+}
+
+// check refuses a write that is wrong, or that the cluster would apply without its TTL.
+func (w *Write) check(c *call) *Error {
+	err := w.err
+	if err == nil && w.ttlMs != 0 && w.isIncrement() {
+		err = c.requireLevel(incrementTTLLevel, "an increment with a TTL")
+	}
+	if err != nil {
+		return err.with(NotApplied)
+	}
+	return nil
+}
+
+// requireLevel fails unless the cluster has a feature level. It asks again if the latest ping has named a lower one.
+func (c *call) requireLevel(level uint32, feature string) *Error {
+	ping := call{client: c.client, ctx: c.ctx, deadline: c.deadline}
+	return ping.retry(func(l *link) *Error {
+		if l.featureLevel.Load() >= level {
+			return nil
+		}
+		var reply *pb.ListEndpointsReply
+		if err := ping.invoke(l, attemptMax, l.listEndpoints(&reply)); err != nil || reply.FeatureLevel >= level {
+			return err
+		}
+		message := fmt.Sprintf("%s needs feature level %d: upgrade all nodes, then run `meridian cluster upgrade`", feature, level)
+		return &Error{Kind: ErrVersionMismatch, Message: message}
+	})
+}
+
+// sessionsFor keeps writes that return previous rows apart. A partition remembers 2 MiB of the answers of a session, so
+// large rows would push out the answers that other writes need for their retries.
+func (c *Client) sessionsFor(returnsPrevious bool) *writeSessions {
+	if returnsPrevious {
+		return &c.previousSessions
+	}
+	return &c.sessions
 }
 
 func (k Keyspace) written(w *Write, reply *pb.WriteReply) Written {
@@ -137,45 +209,108 @@ func (k Keyspace) written(w *Write, reply *pb.WriteReply) Written {
 	}
 }
 
-func (k Keyspace) write(ctx context.Context, w Write) (Written, error) {
-	if w.err != nil {
-		return Written{}, w.err.with(NotApplied)
+// writer has the messages of one write, so that they can be reused.
+type writer struct {
+	request pb.Request
+	op      pb.Request_Put
+	put     pb.PutRequest
+	number  pb.WriteSession
+
+	reply  pb.Reply
+	result pb.Reply_Write
+	answer pb.WriteReply
+	info   pb.WriteInfo
+	epoch  pb.Epoch
+}
+
+var writers = sync.Pool{New: func() any { return &writer{} }}
+
+// prepare makes the request, and the messages for its answer. It returns the key.
+func (m *writer) prepare(keyspace string, w *Write) []byte {
+	m.reply.Result = &m.result
+	m.result.Write = &m.answer
+	m.answer.Info = &m.info
+	m.info.Epoch = &m.epoch
+	switch {
+	case w.isPut:
+		w.fill(&m.put)
+		m.put.Keyspace = keyspace
+		m.put.Session = &m.number
+		m.op.Put = &m.put
+		m.request.Op = &m.op
+		return m.put.Key
+	case w.isDelete:
+		deletion := w.deletion(keyspace, &m.number)
+		m.request.Op = &pb.Request_Delete{Delete: deletion}
+		return deletion.Key
 	}
-	var request pb.Request
-	var session **pb.WriteSession
-	switch op := w.item(k.name).Op.(type) {
-	case *pb.BatchItem_Put:
-		request.Op, session = &pb.Request_Put{Put: op.Put}, &op.Put.Session
-	case *pb.BatchItem_Delete:
-		request.Op, session = &pb.Request_Delete{Delete: op.Delete}, &op.Delete.Session
-	case *pb.BatchItem_Increment:
-		request.Op, session = &pb.Request_Increment{Increment: op.Increment}, &op.Increment.Session
+	increment := w.increment(keyspace, &m.number)
+	m.request.Op = &pb.Request_Increment{Increment: increment}
+	return increment.Key
+}
+
+func (m *writer) release() {
+	key := reusable(m.put.Key)
+	token := reusable(m.info.SessionToken)
+	*m = writer{}
+	m.put.Key = key
+	m.info.SessionToken = token
+	writers.Put(m)
+}
+
+func (k Keyspace) write(c call, w *Write) (Written, *Error) {
+	if err := w.check(&c); err != nil {
+		return Written{}, err
 	}
-	reply, err := k.client.write(ctx, k.client.plan(ctx), &request, session)
+	m := writers.Get().(*writer)
+	defer m.release()
+	way := k.client.leaders.route(k.name, m.prepare(k.name, w))
+	c.first = way.link
+	err := c.write(k.client.sessionsFor(w.previous), &m.request, &m.number, &m.reply)
+	way.confirm(m.info.Node, err)
 	if err != nil {
 		return Written{}, err
 	}
-	return k.written(&w, reply.GetWrite()), nil
+	return k.written(w, &m.answer), nil
+}
+
+func (w *Write) operation() string {
+	switch {
+	case w.isTouch:
+		return "touch"
+	case w.isPut:
+		return "put"
+	case w.isDelete:
+		return "delete"
+	}
+	return "increment"
+}
+
+// writeOne makes a write as a call of its own.
+func (k Keyspace) writeOne(ctx context.Context, w Write) (Written, error) {
+	c := k.begin(ctx, w.operation())
+	written, err := k.write(c, &w)
+	return written, c.end(err)
 }
 
 // Put sets the value of a row.
 func (k Keyspace) Put(ctx context.Context, key string, value []byte, options ...WriteOption) (Written, error) {
-	return k.write(ctx, Put(key, value, options...))
+	return k.writeOne(ctx, Put(key, value, options...))
 }
 
 // Delete removes a row, if there is one.
 func (k Keyspace) Delete(ctx context.Context, key string, options ...WriteOption) (Written, error) {
-	return k.write(ctx, Delete(key, options...))
+	return k.writeOne(ctx, Delete(key, options...))
 }
 
-// Increment adds to a number that is stored as decimal text. An absent row counts as 0.
+// Increment adds to a number that is stored as decimal text. An absent row counts as 0. It can have a [TTL].
 func (k Keyspace) Increment(ctx context.Context, key string, delta int64, options ...WriteOption) (Written, error) {
-	return k.write(ctx, Increment(key, delta, options...))
+	return k.writeOne(ctx, Increment(key, delta, options...))
 }
 
 // Touch gives a row a new [TTL] or lease, and keeps its value and version. With neither, the row stays for good.
 func (k Keyspace) Touch(ctx context.Context, key string, options ...WriteOption) (Written, error) {
-	return k.write(ctx, Write{key: []byte(key), isPut: true, isTouch: true}.with(options))
+	return k.writeOne(ctx, Write{key: key, isPut: true, isTouch: true}.with(options))
 }
 
 // Batch applies all writes or none. If one condition does not hold, no result is Applied. The keys must be distinct.
@@ -183,37 +318,57 @@ func (k Keyspace) Batch(ctx context.Context, writes ...Write) ([]Written, error)
 	if len(writes) == 0 {
 		return nil, nil
 	}
-	batch := &pb.BatchRequest{Keyspace: k.name, Atomic: true}
+	c := k.begin(ctx, "batch")
+	batch := &pb.BatchRequest{Keyspace: k.name}
+	lowest := writes[0].key
+	returnsPrevious := false
 	for _, w := range writes {
-		if w.err != nil {
-			return nil, w.err.with(NotApplied)
+		if err := w.check(&c); err != nil {
+			return nil, c.end(err)
 		}
-		batch.Items = append(batch.Items, w.item(""))
+		batch.Items = append(batch.Items, w.item())
+		lowest = min(lowest, w.key)
+		returnsPrevious = returnsPrevious || w.previous
 	}
-	request := &pb.Request{Op: &pb.Request_Write{Write: batch}}
-	reply, err := k.client.write(ctx, k.client.plan(ctx), request, &batch.Session)
+	reply, err := c.writeAtomically(k.client.sessionsFor(returnsPrevious), batch, lowest)
 	if err != nil {
-		return nil, err
+		return nil, c.end(err)
 	}
 	results := make([]Written, len(writes))
-	for index, item := range reply.GetBatch().GetItems() {
+	for index, item := range reply.GetItems() {
 		results[index] = k.written(&writes[index], item.GetWrite())
 	}
-	return results, nil
+	return results, c.end(nil)
+}
+
+// writeAtomically sends a batch or a commit to the leader of its lowest key.
+func (c call) writeAtomically(sessions *writeSessions, batch *pb.BatchRequest, lowest string) (*pb.BatchReply, *Error) {
+	batch.Atomic = true
+	batch.Session = &pb.WriteSession{}
+	way := c.client.leaders.route(batch.Keyspace, []byte(lowest))
+	c.first = way.link
+	reply := &pb.Reply{}
+	err := c.write(sessions, &pb.Request{Op: &pb.Request_Write{Write: batch}}, batch.Session, reply)
+	info := reply.GetBatch().GetTransaction().GetInfo()
+	if items := reply.GetBatch().GetItems(); len(items) > 0 {
+		info = items[0].GetWrite().GetInfo()
+	}
+	way.confirm(info.GetNode(), err)
+	return reply.GetBatch(), err
 }
 
 // WriteEach makes writes at the same time, in any order. Each is applied or fails on its own, and has its result and its
-// error at its index. [errors.Join] combines the errors.
+// error at its index. [errors.Join] combines the errors. Each write has a default timeout of its own.
 func (k Keyspace) WriteEach(ctx context.Context, writes ...Write) ([]Written, []error) {
 	results, failures := make([]Written, len(writes)), make([]error, len(writes))
 	var running sync.WaitGroup
-	slots := make(chan struct{}, keysMax)
+	slots := make(chan struct{}, writesAtOnce)
 	for index, w := range writes {
 		slots <- struct{}{}
 		running.Add(1)
 		go func() {
 			defer running.Done()
-			results[index], failures[index] = k.write(ctx, w)
+			results[index], failures[index] = k.writeOne(ctx, w)
 			<-slots
 		}()
 	}

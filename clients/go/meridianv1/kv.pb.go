@@ -988,7 +988,10 @@ type IncrementRequest struct {
 	// Return the row as it was before the write.
 	ReturnPrevious bool `protobuf:"varint,4,opt,name=return_previous,json=returnPrevious,proto3" json:"return_previous,omitempty"`
 	// Makes it safe to repeat the request.
-	Session       *WriteSession `protobuf:"bytes,5,opt,name=session,proto3" json:"session,omitempty"`
+	Session *WriteSession `protobuf:"bytes,5,opt,name=session,proto3" json:"session,omitempty"`
+	// Gives the row this time to live in milliseconds, unless it expires already. So the first increment of a counter starts
+	// its time. Needs feature level 5. Nodes before release 0.5 ignore it: check `ListEndpointsReply.feature_level` first.
+	TtlMs         uint64 `protobuf:"varint,6,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1056,6 +1059,13 @@ func (x *IncrementRequest) GetSession() *WriteSession {
 		return x.Session
 	}
 	return nil
+}
+
+func (x *IncrementRequest) GetTtlMs() uint64 {
+	if x != nil {
+		return x.TtlMs
+	}
+	return 0
 }
 
 // What became of a write of one row.
@@ -2656,7 +2666,10 @@ type WatchRowsRequest struct {
 	KeysOnly bool `protobuf:"varint,6,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
 	// Return the changes of all partitions in the order of their versions, and all changes with the same version in one
 	// reply. No change comes while one of the partitions has no quorum. Needs feature level 3.
-	Ordered       bool `protobuf:"varint,7,opt,name=ordered,proto3" json:"ordered,omitempty"`
+	Ordered bool `protobuf:"varint,7,opt,name=ordered,proto3" json:"ordered,omitempty"`
+	// True: many changes are sent in several replies (see `WatchRowsReply.more`). False: all changes with the same version
+	// are one message, whatever its size. Nodes before release 0.5 ignore it.
+	Parts         bool `protobuf:"varint,8,opt,name=parts,proto3" json:"parts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2740,6 +2753,13 @@ func (x *WatchRowsRequest) GetOrdered() bool {
 	return false
 }
 
+func (x *WatchRowsRequest) GetParts() bool {
+	if x != nil {
+		return x.Parts
+	}
+	return false
+}
+
 // Changes of the watched rows.
 type WatchRowsReply struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2753,7 +2773,10 @@ type WatchRowsReply struct {
 	Ordered bool `protobuf:"varint,3,opt,name=ordered,proto3" json:"ordered,omitempty"`
 	// With `ordered`: all changes up to this version have been sent, and no later one. A scan with the `resolved` of the first
 	// reply as `ReadOptions.at` returns the rows to which the changes apply. Nodes before release 0.4 leave it out.
-	Resolved      uint64 `protobuf:"fixed64,4,opt,name=resolved,proto3" json:"resolved,omitempty"`
+	Resolved uint64 `protobuf:"fixed64,4,opt,name=resolved,proto3" json:"resolved,omitempty"`
+	// With `WatchRowsRequest.parts`: the next reply continues this one, which has no token. Append its changes to these. If the
+	// stream ends before the last part, discard them.
+	More          bool `protobuf:"varint,5,opt,name=more,proto3" json:"more,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2814,6 +2837,13 @@ func (x *WatchRowsReply) GetResolved() uint64 {
 		return x.Resolved
 	}
 	return 0
+}
+
+func (x *WatchRowsReply) GetMore() bool {
+	if x != nil {
+		return x.More
+	}
+	return false
 }
 
 // A change of one row.
@@ -3584,7 +3614,9 @@ type PipelineRequest struct {
 	Requests []*Request `protobuf:"bytes,1,rep,name=requests,proto3" json:"requests,omitempty"`
 	// The highest version that the client has seen in an answer. Its writes get higher ones, so that a snapshot with one of
 	// them has what the client did before. 0: the client does not say.
-	Seen          uint64 `protobuf:"fixed64,2,opt,name=seen,proto3" json:"seen,omitempty"`
+	Seen uint64 `protobuf:"fixed64,2,opt,name=seen,proto3" json:"seen,omitempty"`
+	// The traces to which some of these requests belong. Nodes before release 0.5 ignore them.
+	Traces        []*RequestTrace `protobuf:"bytes,3,rep,name=traces,proto3" json:"traces,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3633,6 +3665,77 @@ func (x *PipelineRequest) GetSeen() uint64 {
 	return 0
 }
 
+func (x *PipelineRequest) GetTraces() []*RequestTrace {
+	if x != nil {
+		return x.Traces
+	}
+	return nil
+}
+
+// The trace to which a request of a pipeline belongs. Other calls send the same headers of W3C Trace Context as metadata.
+type RequestTrace struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// `Request.id` of a request in the same message.
+	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	// The header `traceparent`.
+	Traceparent string `protobuf:"bytes,2,opt,name=traceparent,proto3" json:"traceparent,omitempty"`
+	// The header `tracestate`.
+	Tracestate    string `protobuf:"bytes,3,opt,name=tracestate,proto3" json:"tracestate,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RequestTrace) Reset() {
+	*x = RequestTrace{}
+	mi := &file_meridian_v1_kv_proto_msgTypes[44]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RequestTrace) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RequestTrace) ProtoMessage() {}
+
+func (x *RequestTrace) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_kv_proto_msgTypes[44]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RequestTrace.ProtoReflect.Descriptor instead.
+func (*RequestTrace) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{44}
+}
+
+func (x *RequestTrace) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *RequestTrace) GetTraceparent() string {
+	if x != nil {
+		return x.Traceparent
+	}
+	return ""
+}
+
+func (x *RequestTrace) GetTracestate() string {
+	if x != nil {
+		return x.Tracestate
+	}
+	return ""
+}
+
 // Answers that are sent together.
 type PipelineReply struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3644,7 +3747,7 @@ type PipelineReply struct {
 
 func (x *PipelineReply) Reset() {
 	*x = PipelineReply{}
-	mi := &file_meridian_v1_kv_proto_msgTypes[44]
+	mi := &file_meridian_v1_kv_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3656,7 +3759,7 @@ func (x *PipelineReply) String() string {
 func (*PipelineReply) ProtoMessage() {}
 
 func (x *PipelineReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_kv_proto_msgTypes[44]
+	mi := &file_meridian_v1_kv_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3669,7 +3772,7 @@ func (x *PipelineReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PipelineReply.ProtoReflect.Descriptor instead.
 func (*PipelineReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{44}
+	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *PipelineReply) GetReplies() []*Reply {
@@ -3713,7 +3816,7 @@ type Request struct {
 
 func (x *Request) Reset() {
 	*x = Request{}
-	mi := &file_meridian_v1_kv_proto_msgTypes[45]
+	mi := &file_meridian_v1_kv_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3725,7 +3828,7 @@ func (x *Request) String() string {
 func (*Request) ProtoMessage() {}
 
 func (x *Request) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_kv_proto_msgTypes[45]
+	mi := &file_meridian_v1_kv_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3738,7 +3841,7 @@ func (x *Request) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Request.ProtoReflect.Descriptor instead.
 func (*Request) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{45}
+	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *Request) GetId() uint64 {
@@ -3963,7 +4066,7 @@ type Route struct {
 
 func (x *Route) Reset() {
 	*x = Route{}
-	mi := &file_meridian_v1_kv_proto_msgTypes[46]
+	mi := &file_meridian_v1_kv_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3975,7 +4078,7 @@ func (x *Route) String() string {
 func (*Route) ProtoMessage() {}
 
 func (x *Route) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_kv_proto_msgTypes[46]
+	mi := &file_meridian_v1_kv_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3988,7 +4091,7 @@ func (x *Route) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Route.ProtoReflect.Descriptor instead.
 func (*Route) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{46}
+	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *Route) GetPartition() uint64 {
@@ -4018,7 +4121,7 @@ type Tokens struct {
 
 func (x *Tokens) Reset() {
 	*x = Tokens{}
-	mi := &file_meridian_v1_kv_proto_msgTypes[47]
+	mi := &file_meridian_v1_kv_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4030,7 +4133,7 @@ func (x *Tokens) String() string {
 func (*Tokens) ProtoMessage() {}
 
 func (x *Tokens) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_kv_proto_msgTypes[47]
+	mi := &file_meridian_v1_kv_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4043,7 +4146,7 @@ func (x *Tokens) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Tokens.ProtoReflect.Descriptor instead.
 func (*Tokens) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{47}
+	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *Tokens) GetFirst() uint64 {
@@ -4085,7 +4188,7 @@ type Reply struct {
 
 func (x *Reply) Reset() {
 	*x = Reply{}
-	mi := &file_meridian_v1_kv_proto_msgTypes[48]
+	mi := &file_meridian_v1_kv_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4097,7 +4200,7 @@ func (x *Reply) String() string {
 func (*Reply) ProtoMessage() {}
 
 func (x *Reply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_kv_proto_msgTypes[48]
+	mi := &file_meridian_v1_kv_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4110,7 +4213,7 @@ func (x *Reply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reply.ProtoReflect.Descriptor instead.
 func (*Reply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{48}
+	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *Reply) GetId() uint64 {
@@ -4343,13 +4446,14 @@ const file_meridian_v1_kv_proto_rawDesc = "" +
 	"\x05value\x18\x04 \x01(\fH\x00R\x05value\x88\x01\x01\x12'\n" +
 	"\x0freturn_previous\x18\x05 \x01(\bR\x0ereturnPrevious\x123\n" +
 	"\asession\x18\x06 \x01(\v2\x19.meridian.v1.WriteSessionR\asessionB\b\n" +
-	"\x06_value\"\xb4\x01\n" +
+	"\x06_value\"\xcb\x01\n" +
 	"\x10IncrementRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
 	"\x05delta\x18\x03 \x01(\x12R\x05delta\x12'\n" +
 	"\x0freturn_previous\x18\x04 \x01(\bR\x0ereturnPrevious\x123\n" +
-	"\asession\x18\x05 \x01(\v2\x19.meridian.v1.WriteSessionR\asession\"\x88\x02\n" +
+	"\asession\x18\x05 \x01(\v2\x19.meridian.v1.WriteSessionR\asession\x12\x15\n" +
+	"\x06ttl_ms\x18\x06 \x01(\x04R\x05ttlMs\"\x88\x02\n" +
 	"\n" +
 	"WriteReply\x12\x18\n" +
 	"\aapplied\x18\x01 \x01(\bR\aapplied\x12\x18\n" +
@@ -4471,7 +4575,7 @@ const file_meridian_v1_kv_proto_rawDesc = "" +
 	"\x05error\x18\x03 \x01(\v2\x12.meridian.v1.ErrorR\x05error\"c\n" +
 	"\aCovered\x12+\n" +
 	"\x05range\x18\x01 \x01(\v2\x15.meridian.v1.KeyRangeR\x05range\x12+\n" +
-	"\x06tokens\x18\x02 \x01(\v2\x13.meridian.v1.TokensR\x06tokens\"\xdc\x01\n" +
+	"\x06tokens\x18\x02 \x01(\v2\x13.meridian.v1.TokensR\x06tokens\"\xf2\x01\n" +
 	"\x10WatchRowsRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12+\n" +
 	"\x05range\x18\x02 \x01(\v2\x15.meridian.v1.KeyRangeR\x05range\x12\x16\n" +
@@ -4479,12 +4583,14 @@ const file_meridian_v1_kv_proto_rawDesc = "" +
 	"\x05token\x18\x04 \x01(\fR\x05token\x12\x1a\n" +
 	"\bprevious\x18\x05 \x01(\bR\bprevious\x12\x1b\n" +
 	"\tkeys_only\x18\x06 \x01(\bR\bkeysOnly\x12\x18\n" +
-	"\aordered\x18\a \x01(\bR\aordered\"\x8e\x01\n" +
+	"\aordered\x18\a \x01(\bR\aordered\x12\x14\n" +
+	"\x05parts\x18\b \x01(\bR\x05parts\"\xa2\x01\n" +
 	"\x0eWatchRowsReply\x120\n" +
 	"\achanges\x18\x01 \x03(\v2\x16.meridian.v1.RowChangeR\achanges\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\fR\x05token\x12\x18\n" +
 	"\aordered\x18\x03 \x01(\bR\aordered\x12\x1a\n" +
-	"\bresolved\x18\x04 \x01(\x06R\bresolved\"\xc5\x01\n" +
+	"\bresolved\x18\x04 \x01(\x06R\bresolved\x12\x12\n" +
+	"\x04more\x18\x05 \x01(\bR\x04more\"\xc5\x01\n" +
 	"\tRowChange\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x06R\aversion\x12\x18\n" +
@@ -4534,10 +4640,17 @@ const file_meridian_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"LeaseReply\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x06R\x02id\x12\x15\n" +
-	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\"W\n" +
+	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\"\x8a\x01\n" +
 	"\x0fPipelineRequest\x120\n" +
 	"\brequests\x18\x01 \x03(\v2\x14.meridian.v1.RequestR\brequests\x12\x12\n" +
-	"\x04seen\x18\x02 \x01(\x06R\x04seen\"=\n" +
+	"\x04seen\x18\x02 \x01(\x06R\x04seen\x121\n" +
+	"\x06traces\x18\x03 \x03(\v2\x19.meridian.v1.RequestTraceR\x06traces\"`\n" +
+	"\fRequestTrace\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\x12 \n" +
+	"\vtraceparent\x18\x02 \x01(\tR\vtraceparent\x12\x1e\n" +
+	"\n" +
+	"tracestate\x18\x03 \x01(\tR\n" +
+	"tracestate\"=\n" +
 	"\rPipelineReply\x12,\n" +
 	"\areplies\x18\x01 \x03(\v2\x12.meridian.v1.ReplyR\areplies\"\xec\x05\n" +
 	"\aRequest\x12\x0e\n" +
@@ -4619,7 +4732,7 @@ func file_meridian_v1_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_meridian_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_meridian_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 49)
+var file_meridian_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
 var file_meridian_v1_kv_proto_goTypes = []any{
 	(Order)(0),                   // 0: meridian.v1.Order
 	(OnPartitionFailure)(0),      // 1: meridian.v1.OnPartitionFailure
@@ -4667,23 +4780,24 @@ var file_meridian_v1_kv_proto_goTypes = []any{
 	(*LeaseRequest)(nil),         // 43: meridian.v1.LeaseRequest
 	(*LeaseReply)(nil),           // 44: meridian.v1.LeaseReply
 	(*PipelineRequest)(nil),      // 45: meridian.v1.PipelineRequest
-	(*PipelineReply)(nil),        // 46: meridian.v1.PipelineReply
-	(*Request)(nil),              // 47: meridian.v1.Request
-	(*Route)(nil),                // 48: meridian.v1.Route
-	(*Tokens)(nil),               // 49: meridian.v1.Tokens
-	(*Reply)(nil),                // 50: meridian.v1.Reply
-	(*ReadOptions)(nil),          // 51: meridian.v1.ReadOptions
-	(*Row)(nil),                  // 52: meridian.v1.Row
-	(*ReadInfo)(nil),             // 53: meridian.v1.ReadInfo
-	(*Epoch)(nil),                // 54: meridian.v1.Epoch
-	(*Error)(nil),                // 55: meridian.v1.Error
-	(*KeyRange)(nil),             // 56: meridian.v1.KeyRange
+	(*RequestTrace)(nil),         // 46: meridian.v1.RequestTrace
+	(*PipelineReply)(nil),        // 47: meridian.v1.PipelineReply
+	(*Request)(nil),              // 48: meridian.v1.Request
+	(*Route)(nil),                // 49: meridian.v1.Route
+	(*Tokens)(nil),               // 50: meridian.v1.Tokens
+	(*Reply)(nil),                // 51: meridian.v1.Reply
+	(*ReadOptions)(nil),          // 52: meridian.v1.ReadOptions
+	(*Row)(nil),                  // 53: meridian.v1.Row
+	(*ReadInfo)(nil),             // 54: meridian.v1.ReadInfo
+	(*Epoch)(nil),                // 55: meridian.v1.Epoch
+	(*Error)(nil),                // 56: meridian.v1.Error
+	(*KeyRange)(nil),             // 57: meridian.v1.KeyRange
 }
 var file_meridian_v1_kv_proto_depIdxs = []int32{
-	51,  // 0: meridian.v1.GetRequest.options:type_name -> meridian.v1.ReadOptions
-	52,  // 1: meridian.v1.GetReply.row:type_name -> meridian.v1.Row
-	53,  // 2: meridian.v1.GetReply.read:type_name -> meridian.v1.ReadInfo
-	51,  // 3: meridian.v1.BatchGetRequest.options:type_name -> meridian.v1.ReadOptions
+	52,  // 0: meridian.v1.GetRequest.options:type_name -> meridian.v1.ReadOptions
+	53,  // 1: meridian.v1.GetReply.row:type_name -> meridian.v1.Row
+	54,  // 2: meridian.v1.GetReply.read:type_name -> meridian.v1.ReadInfo
+	52,  // 3: meridian.v1.BatchGetRequest.options:type_name -> meridian.v1.ReadOptions
 	19,  // 4: meridian.v1.BatchGetRequest.verify:type_name -> meridian.v1.TransactRequest
 	5,   // 5: meridian.v1.BatchGetReply.items:type_name -> meridian.v1.GetReply
 	8,   // 6: meridian.v1.BatchGetReply.unanswered:type_name -> meridian.v1.Unanswered
@@ -4695,9 +4809,9 @@ var file_meridian_v1_kv_proto_depIdxs = []int32{
 	3,   // 12: meridian.v1.CompareAndSetRequest.condition:type_name -> meridian.v1.Condition
 	2,   // 13: meridian.v1.CompareAndSetRequest.session:type_name -> meridian.v1.WriteSession
 	2,   // 14: meridian.v1.IncrementRequest.session:type_name -> meridian.v1.WriteSession
-	52,  // 15: meridian.v1.WriteReply.previous:type_name -> meridian.v1.Row
+	53,  // 15: meridian.v1.WriteReply.previous:type_name -> meridian.v1.Row
 	14,  // 16: meridian.v1.WriteReply.info:type_name -> meridian.v1.WriteInfo
-	54,  // 17: meridian.v1.WriteInfo.epoch:type_name -> meridian.v1.Epoch
+	55,  // 17: meridian.v1.WriteInfo.epoch:type_name -> meridian.v1.Epoch
 	9,   // 18: meridian.v1.BatchItem.put:type_name -> meridian.v1.PutRequest
 	10,  // 19: meridian.v1.BatchItem.delete:type_name -> meridian.v1.DeleteRequest
 	11,  // 20: meridian.v1.BatchItem.compare_and_set:type_name -> meridian.v1.CompareAndSetRequest
@@ -4708,7 +4822,7 @@ var file_meridian_v1_kv_proto_depIdxs = []int32{
 	18,  // 25: meridian.v1.BatchReply.items:type_name -> meridian.v1.BatchItemReply
 	23,  // 26: meridian.v1.BatchReply.transaction:type_name -> meridian.v1.TransactReply
 	13,  // 27: meridian.v1.BatchItemReply.write:type_name -> meridian.v1.WriteReply
-	55,  // 28: meridian.v1.BatchItemReply.error:type_name -> meridian.v1.Error
+	56,  // 28: meridian.v1.BatchItemReply.error:type_name -> meridian.v1.Error
 	20,  // 29: meridian.v1.TransactRequest.checks:type_name -> meridian.v1.RowCheck
 	21,  // 30: meridian.v1.TransactRequest.ranges:type_name -> meridian.v1.RangeCheck
 	22,  // 31: meridian.v1.TransactRequest.writes:type_name -> meridian.v1.KeyedItem
@@ -4718,101 +4832,102 @@ var file_meridian_v1_kv_proto_depIdxs = []int32{
 	15,  // 35: meridian.v1.KeyedItem.item:type_name -> meridian.v1.BatchItem
 	13,  // 36: meridian.v1.TransactReply.writes:type_name -> meridian.v1.WriteReply
 	14,  // 37: meridian.v1.TransactReply.info:type_name -> meridian.v1.WriteInfo
-	53,  // 38: meridian.v1.TransactReply.reads:type_name -> meridian.v1.ReadInfo
-	56,  // 39: meridian.v1.DeleteRangeRequest.range:type_name -> meridian.v1.KeyRange
+	54,  // 38: meridian.v1.TransactReply.reads:type_name -> meridian.v1.ReadInfo
+	57,  // 39: meridian.v1.DeleteRangeRequest.range:type_name -> meridian.v1.KeyRange
 	2,   // 40: meridian.v1.DeleteRangeRequest.session:type_name -> meridian.v1.WriteSession
 	14,  // 41: meridian.v1.DeleteRangeReply.infos:type_name -> meridian.v1.WriteInfo
 	30,  // 42: meridian.v1.DeleteRangeReply.covered:type_name -> meridian.v1.Covered
-	56,  // 43: meridian.v1.ScanRequest.range:type_name -> meridian.v1.KeyRange
+	57,  // 43: meridian.v1.ScanRequest.range:type_name -> meridian.v1.KeyRange
 	0,   // 44: meridian.v1.ScanRequest.order:type_name -> meridian.v1.Order
-	51,  // 45: meridian.v1.ScanRequest.options:type_name -> meridian.v1.ReadOptions
+	52,  // 45: meridian.v1.ScanRequest.options:type_name -> meridian.v1.ReadOptions
 	1,   // 46: meridian.v1.ScanRequest.on_partition_failure:type_name -> meridian.v1.OnPartitionFailure
 	34,  // 47: meridian.v1.ScanRequest.changes:type_name -> meridian.v1.ChangesQuery
-	52,  // 48: meridian.v1.PackedRows.rows:type_name -> meridian.v1.Row
-	52,  // 49: meridian.v1.ScanReply.rows:type_name -> meridian.v1.Row
-	53,  // 50: meridian.v1.ScanReply.reads:type_name -> meridian.v1.ReadInfo
+	53,  // 48: meridian.v1.PackedRows.rows:type_name -> meridian.v1.Row
+	53,  // 49: meridian.v1.ScanReply.rows:type_name -> meridian.v1.Row
+	54,  // 50: meridian.v1.ScanReply.reads:type_name -> meridian.v1.ReadInfo
 	29,  // 51: meridian.v1.ScanReply.missing:type_name -> meridian.v1.MissingRange
 	30,  // 52: meridian.v1.ScanReply.covered:type_name -> meridian.v1.Covered
 	21,  // 53: meridian.v1.ScanReply.checks:type_name -> meridian.v1.RangeCheck
 	36,  // 54: meridian.v1.ScanReply.changes:type_name -> meridian.v1.Changes
 	30,  // 55: meridian.v1.ScanReply.listed:type_name -> meridian.v1.Covered
-	56,  // 56: meridian.v1.MissingRange.range:type_name -> meridian.v1.KeyRange
-	55,  // 57: meridian.v1.MissingRange.error:type_name -> meridian.v1.Error
-	56,  // 58: meridian.v1.Covered.range:type_name -> meridian.v1.KeyRange
-	49,  // 59: meridian.v1.Covered.tokens:type_name -> meridian.v1.Tokens
-	56,  // 60: meridian.v1.WatchRowsRequest.range:type_name -> meridian.v1.KeyRange
+	57,  // 56: meridian.v1.MissingRange.range:type_name -> meridian.v1.KeyRange
+	56,  // 57: meridian.v1.MissingRange.error:type_name -> meridian.v1.Error
+	57,  // 58: meridian.v1.Covered.range:type_name -> meridian.v1.KeyRange
+	50,  // 59: meridian.v1.Covered.tokens:type_name -> meridian.v1.Tokens
+	57,  // 60: meridian.v1.WatchRowsRequest.range:type_name -> meridian.v1.KeyRange
 	33,  // 61: meridian.v1.WatchRowsReply.changes:type_name -> meridian.v1.RowChange
-	52,  // 62: meridian.v1.RowChange.previous:type_name -> meridian.v1.Row
+	53,  // 62: meridian.v1.RowChange.previous:type_name -> meridian.v1.Row
 	35,  // 63: meridian.v1.ChangesQuery.after:type_name -> meridian.v1.ChangesPosition
 	33,  // 64: meridian.v1.Changes.changes:type_name -> meridian.v1.RowChange
 	35,  // 65: meridian.v1.Changes.position:type_name -> meridian.v1.ChangesPosition
-	56,  // 66: meridian.v1.CountRequest.range:type_name -> meridian.v1.KeyRange
-	51,  // 67: meridian.v1.CountRequest.options:type_name -> meridian.v1.ReadOptions
-	53,  // 68: meridian.v1.CountReply.reads:type_name -> meridian.v1.ReadInfo
+	57,  // 66: meridian.v1.CountRequest.range:type_name -> meridian.v1.KeyRange
+	52,  // 67: meridian.v1.CountRequest.options:type_name -> meridian.v1.ReadOptions
+	54,  // 68: meridian.v1.CountReply.reads:type_name -> meridian.v1.ReadInfo
 	30,  // 69: meridian.v1.CountReply.covered:type_name -> meridian.v1.Covered
-	47,  // 70: meridian.v1.PipelineRequest.requests:type_name -> meridian.v1.Request
-	50,  // 71: meridian.v1.PipelineReply.replies:type_name -> meridian.v1.Reply
-	48,  // 72: meridian.v1.Request.route:type_name -> meridian.v1.Route
-	4,   // 73: meridian.v1.Request.get:type_name -> meridian.v1.GetRequest
-	6,   // 74: meridian.v1.Request.batch_get:type_name -> meridian.v1.BatchGetRequest
-	9,   // 75: meridian.v1.Request.put:type_name -> meridian.v1.PutRequest
-	10,  // 76: meridian.v1.Request.delete:type_name -> meridian.v1.DeleteRequest
-	11,  // 77: meridian.v1.Request.compare_and_set:type_name -> meridian.v1.CompareAndSetRequest
-	12,  // 78: meridian.v1.Request.increment:type_name -> meridian.v1.IncrementRequest
-	16,  // 79: meridian.v1.Request.write:type_name -> meridian.v1.BatchRequest
-	24,  // 80: meridian.v1.Request.delete_range:type_name -> meridian.v1.DeleteRangeRequest
-	26,  // 81: meridian.v1.Request.scan:type_name -> meridian.v1.ScanRequest
-	37,  // 82: meridian.v1.Request.count:type_name -> meridian.v1.CountRequest
-	41,  // 83: meridian.v1.Request.open_session:type_name -> meridian.v1.OpenSessionRequest
-	49,  // 84: meridian.v1.Route.tokens:type_name -> meridian.v1.Tokens
-	55,  // 85: meridian.v1.Reply.error:type_name -> meridian.v1.Error
-	5,   // 86: meridian.v1.Reply.get:type_name -> meridian.v1.GetReply
-	7,   // 87: meridian.v1.Reply.batch_get:type_name -> meridian.v1.BatchGetReply
-	13,  // 88: meridian.v1.Reply.write:type_name -> meridian.v1.WriteReply
-	17,  // 89: meridian.v1.Reply.batch:type_name -> meridian.v1.BatchReply
-	25,  // 90: meridian.v1.Reply.delete_range:type_name -> meridian.v1.DeleteRangeReply
-	28,  // 91: meridian.v1.Reply.scan:type_name -> meridian.v1.ScanReply
-	38,  // 92: meridian.v1.Reply.count:type_name -> meridian.v1.CountReply
-	42,  // 93: meridian.v1.Reply.open_session:type_name -> meridian.v1.OpenSessionReply
-	4,   // 94: meridian.v1.Kv.Get:input_type -> meridian.v1.GetRequest
-	6,   // 95: meridian.v1.Kv.BatchGet:input_type -> meridian.v1.BatchGetRequest
-	9,   // 96: meridian.v1.Kv.Put:input_type -> meridian.v1.PutRequest
-	10,  // 97: meridian.v1.Kv.Delete:input_type -> meridian.v1.DeleteRequest
-	11,  // 98: meridian.v1.Kv.CompareAndSet:input_type -> meridian.v1.CompareAndSetRequest
-	12,  // 99: meridian.v1.Kv.Increment:input_type -> meridian.v1.IncrementRequest
-	16,  // 100: meridian.v1.Kv.Write:input_type -> meridian.v1.BatchRequest
-	19,  // 101: meridian.v1.Kv.Transact:input_type -> meridian.v1.TransactRequest
-	24,  // 102: meridian.v1.Kv.DeleteRange:input_type -> meridian.v1.DeleteRangeRequest
-	26,  // 103: meridian.v1.Kv.Scan:input_type -> meridian.v1.ScanRequest
-	26,  // 104: meridian.v1.Kv.ScanStream:input_type -> meridian.v1.ScanRequest
-	37,  // 105: meridian.v1.Kv.Count:input_type -> meridian.v1.CountRequest
-	31,  // 106: meridian.v1.Kv.WatchRows:input_type -> meridian.v1.WatchRowsRequest
-	39,  // 107: meridian.v1.Kv.Snapshot:input_type -> meridian.v1.SnapshotRequest
-	41,  // 108: meridian.v1.Kv.OpenSession:input_type -> meridian.v1.OpenSessionRequest
-	43,  // 109: meridian.v1.Kv.Lease:input_type -> meridian.v1.LeaseRequest
-	45,  // 110: meridian.v1.Kv.Pipeline:input_type -> meridian.v1.PipelineRequest
-	5,   // 111: meridian.v1.Kv.Get:output_type -> meridian.v1.GetReply
-	7,   // 112: meridian.v1.Kv.BatchGet:output_type -> meridian.v1.BatchGetReply
-	13,  // 113: meridian.v1.Kv.Put:output_type -> meridian.v1.WriteReply
-	13,  // 114: meridian.v1.Kv.Delete:output_type -> meridian.v1.WriteReply
-	13,  // 115: meridian.v1.Kv.CompareAndSet:output_type -> meridian.v1.WriteReply
-	13,  // 116: meridian.v1.Kv.Increment:output_type -> meridian.v1.WriteReply
-	17,  // 117: meridian.v1.Kv.Write:output_type -> meridian.v1.BatchReply
-	23,  // 118: meridian.v1.Kv.Transact:output_type -> meridian.v1.TransactReply
-	25,  // 119: meridian.v1.Kv.DeleteRange:output_type -> meridian.v1.DeleteRangeReply
-	28,  // 120: meridian.v1.Kv.Scan:output_type -> meridian.v1.ScanReply
-	28,  // 121: meridian.v1.Kv.ScanStream:output_type -> meridian.v1.ScanReply
-	38,  // 122: meridian.v1.Kv.Count:output_type -> meridian.v1.CountReply
-	32,  // 123: meridian.v1.Kv.WatchRows:output_type -> meridian.v1.WatchRowsReply
-	40,  // 124: meridian.v1.Kv.Snapshot:output_type -> meridian.v1.SnapshotReply
-	42,  // 125: meridian.v1.Kv.OpenSession:output_type -> meridian.v1.OpenSessionReply
-	44,  // 126: meridian.v1.Kv.Lease:output_type -> meridian.v1.LeaseReply
-	46,  // 127: meridian.v1.Kv.Pipeline:output_type -> meridian.v1.PipelineReply
-	111, // [111:128] is the sub-list for method output_type
-	94,  // [94:111] is the sub-list for method input_type
-	94,  // [94:94] is the sub-list for extension type_name
-	94,  // [94:94] is the sub-list for extension extendee
-	0,   // [0:94] is the sub-list for field type_name
+	48,  // 70: meridian.v1.PipelineRequest.requests:type_name -> meridian.v1.Request
+	46,  // 71: meridian.v1.PipelineRequest.traces:type_name -> meridian.v1.RequestTrace
+	51,  // 72: meridian.v1.PipelineReply.replies:type_name -> meridian.v1.Reply
+	49,  // 73: meridian.v1.Request.route:type_name -> meridian.v1.Route
+	4,   // 74: meridian.v1.Request.get:type_name -> meridian.v1.GetRequest
+	6,   // 75: meridian.v1.Request.batch_get:type_name -> meridian.v1.BatchGetRequest
+	9,   // 76: meridian.v1.Request.put:type_name -> meridian.v1.PutRequest
+	10,  // 77: meridian.v1.Request.delete:type_name -> meridian.v1.DeleteRequest
+	11,  // 78: meridian.v1.Request.compare_and_set:type_name -> meridian.v1.CompareAndSetRequest
+	12,  // 79: meridian.v1.Request.increment:type_name -> meridian.v1.IncrementRequest
+	16,  // 80: meridian.v1.Request.write:type_name -> meridian.v1.BatchRequest
+	24,  // 81: meridian.v1.Request.delete_range:type_name -> meridian.v1.DeleteRangeRequest
+	26,  // 82: meridian.v1.Request.scan:type_name -> meridian.v1.ScanRequest
+	37,  // 83: meridian.v1.Request.count:type_name -> meridian.v1.CountRequest
+	41,  // 84: meridian.v1.Request.open_session:type_name -> meridian.v1.OpenSessionRequest
+	50,  // 85: meridian.v1.Route.tokens:type_name -> meridian.v1.Tokens
+	56,  // 86: meridian.v1.Reply.error:type_name -> meridian.v1.Error
+	5,   // 87: meridian.v1.Reply.get:type_name -> meridian.v1.GetReply
+	7,   // 88: meridian.v1.Reply.batch_get:type_name -> meridian.v1.BatchGetReply
+	13,  // 89: meridian.v1.Reply.write:type_name -> meridian.v1.WriteReply
+	17,  // 90: meridian.v1.Reply.batch:type_name -> meridian.v1.BatchReply
+	25,  // 91: meridian.v1.Reply.delete_range:type_name -> meridian.v1.DeleteRangeReply
+	28,  // 92: meridian.v1.Reply.scan:type_name -> meridian.v1.ScanReply
+	38,  // 93: meridian.v1.Reply.count:type_name -> meridian.v1.CountReply
+	42,  // 94: meridian.v1.Reply.open_session:type_name -> meridian.v1.OpenSessionReply
+	4,   // 95: meridian.v1.Kv.Get:input_type -> meridian.v1.GetRequest
+	6,   // 96: meridian.v1.Kv.BatchGet:input_type -> meridian.v1.BatchGetRequest
+	9,   // 97: meridian.v1.Kv.Put:input_type -> meridian.v1.PutRequest
+	10,  // 98: meridian.v1.Kv.Delete:input_type -> meridian.v1.DeleteRequest
+	11,  // 99: meridian.v1.Kv.CompareAndSet:input_type -> meridian.v1.CompareAndSetRequest
+	12,  // 100: meridian.v1.Kv.Increment:input_type -> meridian.v1.IncrementRequest
+	16,  // 101: meridian.v1.Kv.Write:input_type -> meridian.v1.BatchRequest
+	19,  // 102: meridian.v1.Kv.Transact:input_type -> meridian.v1.TransactRequest
+	24,  // 103: meridian.v1.Kv.DeleteRange:input_type -> meridian.v1.DeleteRangeRequest
+	26,  // 104: meridian.v1.Kv.Scan:input_type -> meridian.v1.ScanRequest
+	26,  // 105: meridian.v1.Kv.ScanStream:input_type -> meridian.v1.ScanRequest
+	37,  // 106: meridian.v1.Kv.Count:input_type -> meridian.v1.CountRequest
+	31,  // 107: meridian.v1.Kv.WatchRows:input_type -> meridian.v1.WatchRowsRequest
+	39,  // 108: meridian.v1.Kv.Snapshot:input_type -> meridian.v1.SnapshotRequest
+	41,  // 109: meridian.v1.Kv.OpenSession:input_type -> meridian.v1.OpenSessionRequest
+	43,  // 110: meridian.v1.Kv.Lease:input_type -> meridian.v1.LeaseRequest
+	45,  // 111: meridian.v1.Kv.Pipeline:input_type -> meridian.v1.PipelineRequest
+	5,   // 112: meridian.v1.Kv.Get:output_type -> meridian.v1.GetReply
+	7,   // 113: meridian.v1.Kv.BatchGet:output_type -> meridian.v1.BatchGetReply
+	13,  // 114: meridian.v1.Kv.Put:output_type -> meridian.v1.WriteReply
+	13,  // 115: meridian.v1.Kv.Delete:output_type -> meridian.v1.WriteReply
+	13,  // 116: meridian.v1.Kv.CompareAndSet:output_type -> meridian.v1.WriteReply
+	13,  // 117: meridian.v1.Kv.Increment:output_type -> meridian.v1.WriteReply
+	17,  // 118: meridian.v1.Kv.Write:output_type -> meridian.v1.BatchReply
+	23,  // 119: meridian.v1.Kv.Transact:output_type -> meridian.v1.TransactReply
+	25,  // 120: meridian.v1.Kv.DeleteRange:output_type -> meridian.v1.DeleteRangeReply
+	28,  // 121: meridian.v1.Kv.Scan:output_type -> meridian.v1.ScanReply
+	28,  // 122: meridian.v1.Kv.ScanStream:output_type -> meridian.v1.ScanReply
+	38,  // 123: meridian.v1.Kv.Count:output_type -> meridian.v1.CountReply
+	32,  // 124: meridian.v1.Kv.WatchRows:output_type -> meridian.v1.WatchRowsReply
+	40,  // 125: meridian.v1.Kv.Snapshot:output_type -> meridian.v1.SnapshotReply
+	42,  // 126: meridian.v1.Kv.OpenSession:output_type -> meridian.v1.OpenSessionReply
+	44,  // 127: meridian.v1.Kv.Lease:output_type -> meridian.v1.LeaseReply
+	47,  // 128: meridian.v1.Kv.Pipeline:output_type -> meridian.v1.PipelineReply
+	112, // [112:129] is the sub-list for method output_type
+	95,  // [95:112] is the sub-list for method input_type
+	95,  // [95:95] is the sub-list for extension type_name
+	95,  // [95:95] is the sub-list for extension extendee
+	0,   // [0:95] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_kv_proto_init() }
@@ -4841,7 +4956,7 @@ func file_meridian_v1_kv_proto_init() {
 	}
 	file_meridian_v1_kv_proto_msgTypes[24].OneofWrappers = []any{}
 	file_meridian_v1_kv_proto_msgTypes[33].OneofWrappers = []any{}
-	file_meridian_v1_kv_proto_msgTypes[45].OneofWrappers = []any{
+	file_meridian_v1_kv_proto_msgTypes[46].OneofWrappers = []any{
 		(*Request_Get)(nil),
 		(*Request_BatchGet)(nil),
 		(*Request_Put)(nil),
@@ -4854,7 +4969,7 @@ func file_meridian_v1_kv_proto_init() {
 		(*Request_Count)(nil),
 		(*Request_OpenSession)(nil),
 	}
-	file_meridian_v1_kv_proto_msgTypes[48].OneofWrappers = []any{
+	file_meridian_v1_kv_proto_msgTypes[49].OneofWrappers = []any{
 		(*Reply_Error)(nil),
 		(*Reply_Get)(nil),
 		(*Reply_BatchGet)(nil),
@@ -4871,7 +4986,7 @@ func file_meridian_v1_kv_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_kv_proto_rawDesc), len(file_meridian_v1_kv_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   49,
+			NumMessages:   50,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

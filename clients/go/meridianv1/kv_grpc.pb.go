@@ -90,6 +90,10 @@ type KvClient interface {
 	Lease(ctx context.Context, in *LeaseRequest, opts ...grpc.CallOption) (*LeaseReply, error)
 	// Carries many requests and their answers over one stream. Answers are sent as soon as they are ready, so their order
 	// can differ from that of the requests. `Reply.id` tells which request an answer belongs to.
+	//
+	// With the metadata `meridian-heartbeats: 1`, the node sends a message without answers about every 250 ms while it receives
+	// or executes requests and has no answer to send. So a client can tell a slow node or link from a frozen one. Nodes before
+	// release 0.5 send none.
 	Pipeline(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[PipelineRequest, PipelineReply], error)
 }
 
@@ -342,6 +346,10 @@ type KvServer interface {
 	Lease(context.Context, *LeaseRequest) (*LeaseReply, error)
 	// Carries many requests and their answers over one stream. Answers are sent as soon as they are ready, so their order
 	// can differ from that of the requests. `Reply.id` tells which request an answer belongs to.
+	//
+	// With the metadata `meridian-heartbeats: 1`, the node sends a message without answers about every 250 ms while it receives
+	// or executes requests and has no answer to send. So a client can tell a slow node or link from a frozen one. Nodes before
+	// release 0.5 send none.
 	Pipeline(grpc.BidiStreamingServer[PipelineRequest, PipelineReply]) error
 	mustEmbedUnimplementedKvServer()
 }

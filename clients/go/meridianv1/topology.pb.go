@@ -882,7 +882,9 @@ type ListEndpointsReply struct {
 	MessageBytesMax uint64 `protobuf:"varint,3,opt,name=message_bytes_max,json=messageBytesMax,proto3" json:"message_bytes_max,omitempty"`
 	// Id of the cluster; empty up to release 0.4. Send it with each call as the metadata `meridian-cluster`: a node of
 	// another cluster then refuses the call with CLUSTER_MISMATCH.
-	ClusterId     string `protobuf:"bytes,4,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	ClusterId string `protobuf:"bytes,4,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	// The feature level of the cluster; 0 up to release 0.4.
+	FeatureLevel  uint32 `protobuf:"varint,5,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -945,6 +947,178 @@ func (x *ListEndpointsReply) GetClusterId() string {
 	return ""
 }
 
+func (x *ListEndpointsReply) GetFeatureLevel() uint32 {
+	if x != nil {
+		return x.FeatureLevel
+	}
+	return 0
+}
+
+// Asks which nodes lead a keyspace.
+type ListLeadersRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name of the keyspace. Empty: `default`.
+	Keyspace      string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListLeadersRequest) Reset() {
+	*x = ListLeadersRequest{}
+	mi := &file_meridian_v1_topology_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListLeadersRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListLeadersRequest) ProtoMessage() {}
+
+func (x *ListLeadersRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_topology_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListLeadersRequest.ProtoReflect.Descriptor instead.
+func (*ListLeadersRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *ListLeadersRequest) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
+// Which nodes lead a keyspace. Ask again if `ReadInfo.node` or `WriteInfo.node` names another node.
+type ListLeadersReply struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// False: the position of a row is its key. True: it is the first 8 bytes of the SHA-256 hash of its key.
+	Hashed bool `protobuf:"varint,1,opt,name=hashed,proto3" json:"hashed,omitempty"`
+	// The ranges, in ascending order. The first one has an empty `start`, and each ends where the next one begins.
+	Ranges []*LeaderRange `protobuf:"bytes,2,rep,name=ranges,proto3" json:"ranges,omitempty"`
+	// The address of each node that `ranges` names, as host:port.
+	Addresses     map[uint64]string `protobuf:"bytes,3,rep,name=addresses,proto3" json:"addresses,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListLeadersReply) Reset() {
+	*x = ListLeadersReply{}
+	mi := &file_meridian_v1_topology_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListLeadersReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListLeadersReply) ProtoMessage() {}
+
+func (x *ListLeadersReply) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_topology_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListLeadersReply.ProtoReflect.Descriptor instead.
+func (*ListLeadersReply) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *ListLeadersReply) GetHashed() bool {
+	if x != nil {
+		return x.Hashed
+	}
+	return false
+}
+
+func (x *ListLeadersReply) GetRanges() []*LeaderRange {
+	if x != nil {
+		return x.Ranges
+	}
+	return nil
+}
+
+func (x *ListLeadersReply) GetAddresses() map[uint64]string {
+	if x != nil {
+		return x.Addresses
+	}
+	return nil
+}
+
+// Neighbouring partitions with the same leader.
+type LeaderRange struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The first position in the range.
+	Start []byte `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
+	// Id of the leader's node. 0: no leader is known, or the answering node has no contact with it.
+	Node          uint64 `protobuf:"varint,2,opt,name=node,proto3" json:"node,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LeaderRange) Reset() {
+	*x = LeaderRange{}
+	mi := &file_meridian_v1_topology_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LeaderRange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LeaderRange) ProtoMessage() {}
+
+func (x *LeaderRange) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_topology_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LeaderRange.ProtoReflect.Descriptor instead.
+func (*LeaderRange) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *LeaderRange) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *LeaderRange) GetNode() uint64 {
+	if x != nil {
+		return x.Node
+	}
+	return 0
+}
+
 // Asks for the map and its changes.
 type WatchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -957,7 +1131,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[10]
+	mi := &file_meridian_v1_topology_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -969,7 +1143,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[10]
+	mi := &file_meridian_v1_topology_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -982,7 +1156,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{10}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *WatchRequest) GetParts() bool {
@@ -1025,7 +1199,7 @@ type TopologyUpdate struct {
 
 func (x *TopologyUpdate) Reset() {
 	*x = TopologyUpdate{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[11]
+	mi := &file_meridian_v1_topology_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1037,7 +1211,7 @@ func (x *TopologyUpdate) String() string {
 func (*TopologyUpdate) ProtoMessage() {}
 
 func (x *TopologyUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[11]
+	mi := &file_meridian_v1_topology_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1050,7 +1224,7 @@ func (x *TopologyUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopologyUpdate.ProtoReflect.Descriptor instead.
 func (*TopologyUpdate) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{11}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *TopologyUpdate) GetMapVersion() uint64 {
@@ -1195,13 +1369,26 @@ const file_meridian_v1_topology_proto_rawDesc = "" +
 	"\x03key\x18\x02 \x01(\fR\x03key\"C\n" +
 	"\vLocateReply\x124\n" +
 	"\tpartition\x18\x01 \x01(\v2\x16.meridian.v1.PartitionR\tpartition\"\x16\n" +
-	"\x14ListEndpointsRequest\"\x97\x01\n" +
+	"\x14ListEndpointsRequest\"\xbc\x01\n" +
 	"\x12ListEndpointsReply\x12\x1c\n" +
 	"\taddresses\x18\x01 \x03(\tR\taddresses\x12\x18\n" +
 	"\atrouble\x18\x02 \x01(\tR\atrouble\x12*\n" +
 	"\x11message_bytes_max\x18\x03 \x01(\x04R\x0fmessageBytesMax\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\x04 \x01(\tR\tclusterId\"$\n" +
+	"cluster_id\x18\x04 \x01(\tR\tclusterId\x12#\n" +
+	"\rfeature_level\x18\x05 \x01(\rR\ffeatureLevel\"0\n" +
+	"\x12ListLeadersRequest\x12\x1a\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\"\xe6\x01\n" +
+	"\x10ListLeadersReply\x12\x16\n" +
+	"\x06hashed\x18\x01 \x01(\bR\x06hashed\x120\n" +
+	"\x06ranges\x18\x02 \x03(\v2\x18.meridian.v1.LeaderRangeR\x06ranges\x12J\n" +
+	"\taddresses\x18\x03 \x03(\v2,.meridian.v1.ListLeadersReply.AddressesEntryR\taddresses\x1a<\n" +
+	"\x0eAddressesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"7\n" +
+	"\vLeaderRange\x12\x14\n" +
+	"\x05start\x18\x01 \x01(\fR\x05start\x12\x12\n" +
+	"\x04node\x18\x02 \x01(\x04R\x04node\"$\n" +
 	"\fWatchRequest\x12\x14\n" +
 	"\x05parts\x18\x01 \x01(\bR\x05parts\"\xf5\x03\n" +
 	"\x0eTopologyUpdate\x12\x1f\n" +
@@ -1236,12 +1423,13 @@ const file_meridian_v1_topology_proto_rawDesc = "" +
 	"\x16NODE_STANDING_DRAINING\x10\x02\x12\x19\n" +
 	"\x15NODE_STANDING_LEAVING\x10\x03\x12\x19\n" +
 	"\x15NODE_STANDING_REMOVED\x10\x04\x12\x16\n" +
-	"\x12NODE_STANDING_GONE\x10\x052\xba\x02\n" +
+	"\x12NODE_STANDING_GONE\x10\x052\x89\x03\n" +
 	"\bTopology\x12V\n" +
 	"\x0eListPartitions\x12\".meridian.v1.ListPartitionsRequest\x1a .meridian.v1.ListPartitionsReply\x12>\n" +
 	"\x06Locate\x12\x1a.meridian.v1.LocateRequest\x1a\x18.meridian.v1.LocateReply\x12A\n" +
 	"\x05Watch\x12\x19.meridian.v1.WatchRequest\x1a\x1b.meridian.v1.TopologyUpdate0\x01\x12S\n" +
-	"\rListEndpoints\x12!.meridian.v1.ListEndpointsRequest\x1a\x1f.meridian.v1.ListEndpointsReplyBI\n" +
+	"\rListEndpoints\x12!.meridian.v1.ListEndpointsRequest\x1a\x1f.meridian.v1.ListEndpointsReply\x12M\n" +
+	"\vListLeaders\x12\x1f.meridian.v1.ListLeadersRequest\x1a\x1d.meridian.v1.ListLeadersReplyBI\n" +
 	"\x0eio.meridian.v1P\x01Z5github.com/meridian-kv/meridian/clients/go/meridianv1b\x06proto3"
 
 var (
@@ -1257,7 +1445,7 @@ func file_meridian_v1_topology_proto_rawDescGZIP() []byte {
 }
 
 var file_meridian_v1_topology_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_meridian_v1_topology_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
+var file_meridian_v1_topology_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_meridian_v1_topology_proto_goTypes = []any{
 	(KeyKind)(0),                  // 0: meridian.v1.KeyKind
 	(Layout)(0),                   // 1: meridian.v1.Layout
@@ -1272,37 +1460,45 @@ var file_meridian_v1_topology_proto_goTypes = []any{
 	(*LocateReply)(nil),           // 10: meridian.v1.LocateReply
 	(*ListEndpointsRequest)(nil),  // 11: meridian.v1.ListEndpointsRequest
 	(*ListEndpointsReply)(nil),    // 12: meridian.v1.ListEndpointsReply
-	(*WatchRequest)(nil),          // 13: meridian.v1.WatchRequest
-	(*TopologyUpdate)(nil),        // 14: meridian.v1.TopologyUpdate
-	(*Epoch)(nil),                 // 15: meridian.v1.Epoch
-	(*RouteHint)(nil),             // 16: meridian.v1.RouteHint
+	(*ListLeadersRequest)(nil),    // 13: meridian.v1.ListLeadersRequest
+	(*ListLeadersReply)(nil),      // 14: meridian.v1.ListLeadersReply
+	(*LeaderRange)(nil),           // 15: meridian.v1.LeaderRange
+	(*WatchRequest)(nil),          // 16: meridian.v1.WatchRequest
+	(*TopologyUpdate)(nil),        // 17: meridian.v1.TopologyUpdate
+	nil,                           // 18: meridian.v1.ListLeadersReply.AddressesEntry
+	(*Epoch)(nil),                 // 19: meridian.v1.Epoch
+	(*RouteHint)(nil),             // 20: meridian.v1.RouteHint
 }
 var file_meridian_v1_topology_proto_depIdxs = []int32{
 	0,  // 0: meridian.v1.Keyspace.keys:type_name -> meridian.v1.KeyKind
 	1,  // 1: meridian.v1.Keyspace.layout:type_name -> meridian.v1.Layout
-	15, // 2: meridian.v1.Partition.epoch:type_name -> meridian.v1.Epoch
+	19, // 2: meridian.v1.Partition.epoch:type_name -> meridian.v1.Epoch
 	4,  // 3: meridian.v1.Partition.replicas:type_name -> meridian.v1.Replica
 	2,  // 4: meridian.v1.Node.standing:type_name -> meridian.v1.NodeStanding
 	5,  // 5: meridian.v1.ListPartitionsReply.partitions:type_name -> meridian.v1.Partition
 	3,  // 6: meridian.v1.ListPartitionsReply.keyspaces:type_name -> meridian.v1.Keyspace
 	5,  // 7: meridian.v1.LocateReply.partition:type_name -> meridian.v1.Partition
-	6,  // 8: meridian.v1.TopologyUpdate.nodes:type_name -> meridian.v1.Node
-	3,  // 9: meridian.v1.TopologyUpdate.keyspaces:type_name -> meridian.v1.Keyspace
-	5,  // 10: meridian.v1.TopologyUpdate.partitions:type_name -> meridian.v1.Partition
-	16, // 11: meridian.v1.TopologyUpdate.leaders:type_name -> meridian.v1.RouteHint
-	7,  // 12: meridian.v1.Topology.ListPartitions:input_type -> meridian.v1.ListPartitionsRequest
-	9,  // 13: meridian.v1.Topology.Locate:input_type -> meridian.v1.LocateRequest
-	13, // 14: meridian.v1.Topology.Watch:input_type -> meridian.v1.WatchRequest
-	11, // 15: meridian.v1.Topology.ListEndpoints:input_type -> meridian.v1.ListEndpointsRequest
-	8,  // 16: meridian.v1.Topology.ListPartitions:output_type -> meridian.v1.ListPartitionsReply
-	10, // 17: meridian.v1.Topology.Locate:output_type -> meridian.v1.LocateReply
-	14, // 18: meridian.v1.Topology.Watch:output_type -> meridian.v1.TopologyUpdate
-	12, // 19: meridian.v1.Topology.ListEndpoints:output_type -> meridian.v1.ListEndpointsReply
-	16, // [16:20] is the sub-list for method output_type
-	12, // [12:16] is the sub-list for method input_type
-	12, // [12:12] is the sub-list for extension type_name
-	12, // [12:12] is the sub-list for extension extendee
-	0,  // [0:12] is the sub-list for field type_name
+	15, // 8: meridian.v1.ListLeadersReply.ranges:type_name -> meridian.v1.LeaderRange
+	18, // 9: meridian.v1.ListLeadersReply.addresses:type_name -> meridian.v1.ListLeadersReply.AddressesEntry
+	6,  // 10: meridian.v1.TopologyUpdate.nodes:type_name -> meridian.v1.Node
+	3,  // 11: meridian.v1.TopologyUpdate.keyspaces:type_name -> meridian.v1.Keyspace
+	5,  // 12: meridian.v1.TopologyUpdate.partitions:type_name -> meridian.v1.Partition
+	20, // 13: meridian.v1.TopologyUpdate.leaders:type_name -> meridian.v1.RouteHint
+	7,  // 14: meridian.v1.Topology.ListPartitions:input_type -> meridian.v1.ListPartitionsRequest
+	9,  // 15: meridian.v1.Topology.Locate:input_type -> meridian.v1.LocateRequest
+	16, // 16: meridian.v1.Topology.Watch:input_type -> meridian.v1.WatchRequest
+	11, // 17: meridian.v1.Topology.ListEndpoints:input_type -> meridian.v1.ListEndpointsRequest
+	13, // 18: meridian.v1.Topology.ListLeaders:input_type -> meridian.v1.ListLeadersRequest
+	8,  // 19: meridian.v1.Topology.ListPartitions:output_type -> meridian.v1.ListPartitionsReply
+	10, // 20: meridian.v1.Topology.Locate:output_type -> meridian.v1.LocateReply
+	17, // 21: meridian.v1.Topology.Watch:output_type -> meridian.v1.TopologyUpdate
+	12, // 22: meridian.v1.Topology.ListEndpoints:output_type -> meridian.v1.ListEndpointsReply
+	14, // 23: meridian.v1.Topology.ListLeaders:output_type -> meridian.v1.ListLeadersReply
+	19, // [19:24] is the sub-list for method output_type
+	14, // [14:19] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_topology_proto_init() }
@@ -1318,7 +1514,7 @@ func file_meridian_v1_topology_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_topology_proto_rawDesc), len(file_meridian_v1_topology_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   12,
+			NumMessages:   16,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

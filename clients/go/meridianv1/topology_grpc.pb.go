@@ -28,6 +28,7 @@ const (
 	Topology_Locate_FullMethodName         = "/meridian.v1.Topology/Locate"
 	Topology_Watch_FullMethodName          = "/meridian.v1.Topology/Watch"
 	Topology_ListEndpoints_FullMethodName  = "/meridian.v1.Topology/ListEndpoints"
+	Topology_ListLeaders_FullMethodName    = "/meridian.v1.Topology/ListLeaders"
 )
 
 // TopologyClient is the client API for Topology service.
@@ -46,6 +47,9 @@ type TopologyClient interface {
 	// Names a few nodes that a client can use, and says whether this one serves. For clients that do not follow the map.
 	// Nodes before release 0.4 answer UNIMPLEMENTED.
 	ListEndpoints(ctx context.Context, in *ListEndpointsRequest, opts ...grpc.CallOption) (*ListEndpointsReply, error)
+	// Says which node leads which keys of a keyspace. A request that goes to that node needs no forwarding. The answer is
+	// only a hint: every node still answers every request. Nodes before release 0.5 answer UNIMPLEMENTED.
+	ListLeaders(ctx context.Context, in *ListLeadersRequest, opts ...grpc.CallOption) (*ListLeadersReply, error)
 }
 
 type topologyClient struct {
@@ -105,6 +109,16 @@ func (c *topologyClient) ListEndpoints(ctx context.Context, in *ListEndpointsReq
 	return out, nil
 }
 
+func (c *topologyClient) ListLeaders(ctx context.Context, in *ListLeadersRequest, opts ...grpc.CallOption) (*ListLeadersReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListLeadersReply)
+	err := c.cc.Invoke(ctx, Topology_ListLeaders_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // TopologyServer is the server API for Topology service.
 // All implementations must embed UnimplementedTopologyServer
 // for forward compatibility.
@@ -121,6 +135,9 @@ type TopologyServer interface {
 	// Names a few nodes that a client can use, and says whether this one serves. For clients that do not follow the map.
 	// Nodes before release 0.4 answer UNIMPLEMENTED.
 	ListEndpoints(context.Context, *ListEndpointsRequest) (*ListEndpointsReply, error)
+	// Says which node leads which keys of a keyspace. A request that goes to that node needs no forwarding. The answer is
+	// only a hint: every node still answers every request. Nodes before release 0.5 answer UNIMPLEMENTED.
+	ListLeaders(context.Context, *ListLeadersRequest) (*ListLeadersReply, error)
 	mustEmbedUnimplementedTopologyServer()
 }
 
@@ -142,6 +159,9 @@ func (UnimplementedTopologyServer) Watch(*WatchRequest, grpc.ServerStreamingServ
 }
 func (UnimplementedTopologyServer) ListEndpoints(context.Context, *ListEndpointsRequest) (*ListEndpointsReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListEndpoints not implemented")
+}
+func (UnimplementedTopologyServer) ListLeaders(context.Context, *ListLeadersRequest) (*ListLeadersReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListLeaders not implemented")
 }
 func (UnimplementedTopologyServer) mustEmbedUnimplementedTopologyServer() {}
 func (UnimplementedTopologyServer) testEmbeddedByValue()                  {}
@@ -229,6 +249,24 @@ func _Topology_ListEndpoints_Handler(srv interface{}, ctx context.Context, dec f
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Topology_ListLeaders_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListLeadersRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(TopologyServer).ListLeaders(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Topology_ListLeaders_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(TopologyServer).ListLeaders(ctx, req.(*ListLeadersRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Topology_ServiceDesc is the grpc.ServiceDesc for Topology service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -247,6 +285,10 @@ var Topology_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListEndpoints",
 			Handler:    _Topology_ListEndpoints_Handler,
+		},
+		{
+			MethodName: "ListLeaders",
+			Handler:    _Topology_ListLeaders_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

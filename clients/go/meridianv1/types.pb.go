@@ -346,8 +346,16 @@ type ReadOptions struct {
 	// answer comes when the earlier owners have had their turns. The turn ends when the row is written, or after 50 ms. It
 	// is only advice: it keeps nobody from writing. Needs the right to write the row. Releases before 0.4 ignore it.
 	ReserveFor uint64 `protobuf:"fixed64,7,opt,name=reserve_for,json=reserveFor,proto3" json:"reserve_for,omitempty"`
-	// Ends the turn of `reserve_for` instead. For a transaction that does not write the row after all.
-	Release       bool `protobuf:"varint,8,opt,name=release,proto3" json:"release,omitempty"`
+	// Ends the turn of `reserve_for` instead, for a transaction that does not write the row after all. With `lock_waiter`:
+	// leaves the queue.
+	Release bool `protobuf:"varint,8,opt,name=release,proto3" json:"release,omitempty"`
+	// For `Get` of a lock's row: wait in its queue as this waiter, a random number of the caller. It is the caller's turn to
+	// write the row if the answer has no row and `ReadInfo.is_reserved` is false. Otherwise ask again at once. The first get is
+	// answered at once. A later one waits for the turn, at most 2 s and a fifth of its deadline. The queue is only advice: it
+	// keeps nobody from writing. Needs the right to write the row.
+	LockWaiter uint64 `protobuf:"fixed64,9,opt,name=lock_waiter,json=lockWaiter,proto3" json:"lock_waiter,omitempty"`
+	// With `lock_waiter`: the last `ReadInfo.waits_since` other than 0. It keeps the waiter's place, also at a new leader.
+	WaitsSince    uint64 `protobuf:"fixed64,10,opt,name=waits_since,json=waitsSince,proto3" json:"waits_since,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -438,6 +446,20 @@ func (x *ReadOptions) GetRelease() bool {
 	return false
 }
 
+func (x *ReadOptions) GetLockWaiter() uint64 {
+	if x != nil {
+		return x.LockWaiter
+	}
+	return 0
+}
+
+func (x *ReadOptions) GetWaitsSince() uint64 {
+	if x != nil {
+		return x.WaitsSince
+	}
+	return 0
+}
+
 // Which replica served a read, and how fresh the answer is.
 type ReadInfo struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -470,7 +492,11 @@ type ReadInfo struct {
 	HasLocks bool `protobuf:"varint,13,opt,name=has_locks,json=hasLocks,proto3" json:"has_locks,omitempty"`
 	// For `Get`: whether the row is reserved for another owner. A transaction that writes it should reserve it first. After
 	// `reserve_for`, this means that the queue was too long, and the read has not had its turn.
-	IsReserved    bool `protobuf:"varint,14,opt,name=is_reserved,json=isReserved,proto3" json:"is_reserved,omitempty"`
+	// After `lock_waiter`, it means that it is not the caller's turn.
+	IsReserved bool `protobuf:"varint,14,opt,name=is_reserved,json=isReserved,proto3" json:"is_reserved,omitempty"`
+	// For `Get` with `lock_waiter`: the place in the queue. 0: the caller is in no queue, so it should pause before it asks
+	// again. That happens if the queue is full, and with nodes before release 0.5.
+	WaitsSince    uint64 `protobuf:"fixed64,15,opt,name=waits_since,json=waitsSince,proto3" json:"waits_since,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -601,6 +627,13 @@ func (x *ReadInfo) GetIsReserved() bool {
 		return x.IsReserved
 	}
 	return false
+}
+
+func (x *ReadInfo) GetWaitsSince() uint64 {
+	if x != nil {
+		return x.WaitsSince
+	}
+	return 0
 }
 
 // What reading one partition cost, for one page of a scan.
@@ -1178,7 +1211,7 @@ const file_meridian_v1_types_proto_rawDesc = "" +
 	"\x17meridian/v1/types.proto\x12\vmeridian.v1\"9\n" +
 	"\x05Epoch\x12\x16\n" +
 	"\x06bounds\x18\x01 \x01(\x04R\x06bounds\x12\x18\n" +
-	"\amembers\x18\x02 \x01(\x04R\amembers\"\xe5\x02\n" +
+	"\amembers\x18\x02 \x01(\x04R\amembers\"\xa7\x03\n" +
 	"\vReadOptions\x12:\n" +
 	"\vconsistency\x18\x01 \x01(\x0e2\x18.meridian.v1.ConsistencyR\vconsistency\x12(\n" +
 	"\x10max_staleness_ms\x18\x02 \x01(\x04R\x0emaxStalenessMs\x12#\n" +
@@ -1188,8 +1221,13 @@ const file_meridian_v1_types_proto_rawDesc = "" +
 	"\x02at\x18\x06 \x01(\x06R\x02at\x12\x1f\n" +
 	"\vreserve_for\x18\a \x01(\x06R\n" +
 	"reserveFor\x12\x18\n" +
-	"\arelease\x18\b \x01(\bR\areleaseB\x11\n" +
-	"\x0f_confirm_absent\"\x80\x04\n" +
+	"\arelease\x18\b \x01(\bR\arelease\x12\x1f\n" +
+	"\vlock_waiter\x18\t \x01(\x06R\n" +
+	"lockWaiter\x12\x1f\n" +
+	"\vwaits_since\x18\n" +
+	" \x01(\x06R\n" +
+	"waitsSinceB\x11\n" +
+	"\x0f_confirm_absent\"\xa1\x04\n" +
 	"\bReadInfo\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\x04R\tpartition\x12(\n" +
 	"\x05epoch\x18\x02 \x01(\v2\x12.meridian.v1.EpochR\x05epoch\x12\x12\n" +
@@ -1206,7 +1244,9 @@ const file_meridian_v1_types_proto_rawDesc = "" +
 	"\x02at\x18\f \x01(\x06R\x02at\x12\x1b\n" +
 	"\thas_locks\x18\r \x01(\bR\bhasLocks\x12\x1f\n" +
 	"\vis_reserved\x18\x0e \x01(\bR\n" +
-	"isReservedB\a\n" +
+	"isReserved\x12\x1f\n" +
+	"\vwaits_since\x18\x0f \x01(\x06R\n" +
+	"waitsSinceB\a\n" +
 	"\x05_scan\"\x8c\x01\n" +
 	"\bScanCost\x12\x12\n" +
 	"\x04rows\x18\x01 \x01(\x04R\x04rows\x12\x14\n" +

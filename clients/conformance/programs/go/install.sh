@@ -15,8 +15,10 @@ git -C source add .
 GIT_AUTHOR_DATE='1700000000 +0000' GIT_COMMITTER_DATE='1700000000 +0000' \
   git -C source -c user.name=test -c user.email=test@example.com -c commit.gpgsign=false commit --quiet --message test
 mkdir -p user/page
-cp -R "$here"/*.go "$here/interface" user
+cp -R "$here"/*.go "$here/interface" "$here/traced" user
 program_of_page go go >user/page/main.go
+# The second program of the page is the hook for OpenTelemetry.
+awk '$0 == "```go" { count++; next } count == 2 && /^```/ { exit } count == 2' "$root/docs/use/go.md" >user/traced/hook.go
 unformatted=$(gofmt -d source user)
 [ -z "$unformatted" ] || { echo "$unformatted"; exit 1; }
 
@@ -25,12 +27,15 @@ export GIT_CONFIG_COUNT=1 GIT_CONFIG_KEY_0=url.file://$PWD/source.insteadOf GIT_
 cd user
 go mod init example.com/user 2>/dev/null
 go get "$module/clients/go@$(git -C ../source rev-parse HEAD)"
+# The module of gRPC names the version of OpenTelemetry.
+go get ./traced
 go vet ./...
 go build -o ../program .
 go build -o ../page ./page
+go build -o ../traced ./traced
 go test -c -o ../native .
 go run ./interface ../source/clients/go >../interface.txt
 
-planted "$root/clients/go/calls.go" '/session = ticket.number/d' >../source/clients/go/calls.go
+planted "$root/clients/go/write_sessions.go" '/number.ClientId = /d' >../source/clients/go/write_sessions.go
 go mod edit -replace "$module/clients/go=../source/clients/go"
 go build -o ../planted .

@@ -52,11 +52,20 @@ type request struct {
 	Addresses, Numbers                                    []string
 	Keys                                                  []text
 	Steps                                                 []request
+	CAPem, Traceparent                                    string
+	TokenCallback, OneConnection, Hashed, Sizes           bool
+	ReturnPrevious, Previous, Always                      bool
+	Replicas, Partitions                                  uint32
+	SplitAt                                               []text
+	JSON                                                  json.RawMessage
 }
 
 type object = map[string]any
 
 var client *meridian.Client
+
+// The hooks of that client.
+var hooks *observer
 
 // Sessions, watches, mirrors, leases and locks by their names, and the functions that cancel requests by their ids.
 var held sync.Map
@@ -76,12 +85,21 @@ func pairs(rows []meridian.Row) [][]text {
 	return all
 }
 
+func stringsOf(keys []text) (all []string) {
+	for _, key := range keys {
+		all = append(all, string(key))
+	}
+	return all
+}
+
 func valueOf(row meridian.Row, found bool) any {
 	if !found {
 		return nil
 	}
 	return text(row.Value)
 }
+
+func (r request) value() []byte { return []byte(strings.Repeat(string(r.Value), max(r.Repeat, 1))) }
 
 func (r request) keys() meridian.Range {
 	keys := meridian.Prefix(string(r.Prefix))
@@ -127,6 +145,9 @@ func (r request) writeOptions() (options []meridian.WriteOption) {
 	if r.TTLMs != 0 {
 		options = append(options, meridian.TTL(r.TTLMs*time.Millisecond))
 	}
+	if r.ReturnPrevious {
+		options = append(options, meridian.ReturnPrevious())
+	}
 	if r.Lease != "" {
 		options = append(options, meridian.WithLease(named[*meridian.Lease](r.Lease)))
 	}
@@ -144,9 +165,9 @@ func batch(ctx context.Context, rows meridian.Keyspace, r request) (applied []bo
 	var writes []meridian.Write
 	for _, s := range r.Steps {
 		writes = append(writes, map[string]meridian.Write{
-			"put":       meridian.Put(string(s.Key), []byte(s.Value), s.writeOptions()...),
+			"put":       meridian.Put(string(s.Key), s.value(), s.writeOptions()...),
 			"delete":    meridian.Delete(string(s.Key)),
-			"increment": meridian.Increment(string(s.Key), s.Delta),
+			"increment": meridian.Increment(string(s.Key), s.Delta, s.writeOptions()...),
 		}[s.Op])
 	}
 	var results []meridian.Written
@@ -161,6 +182,33 @@ func batch(ctx context.Context, rows meridian.Keyspace, r request) (applied []bo
 		applied = append(applied, result.Applied)
 	}
 	return applied, err
+}
+
+// sum reads rows one after the other, and adds their numbers.
+func sum(t *meridian.Txn, rows meridian.Keyspace, r request) (total int, err error) {
+	for index := range r.Size {
+		row, _, err := t.Get(rows, string(r.Prefix)+strconv.Itoa(index))
+		if err != nil {
+			return 0, err
+		}
+		number, _ := strconv.Atoi(string(row.Value))
+		total += number
+	}
+	return total, nil
+}
+
+func scan(ctx context.Context, rows meridian.Keyspace, r request) (any, error) {
+	found := [][]any{}
+	for row, err := range rows.Scan(ctx, r.keys(), r.readOptions()...) {
+		if err != nil {
+			return nil, err
+		} else if r.Sizes {
+			found = append(found, []any{text(row.Key), len(row.Value)})
+		} else {
+			found = append(found, []any{text(row.Key), text(row.Value)})
+		}
+	}
+	return found, nil
 }
 
 func transaction(ctx context.Context, rows meridian.Keyspace, r request) (runs [][]any, err error) {
@@ -178,6 +226,18 @@ func transaction(ctx context.Context, rows meridian.Keyspace, r request) (runs [
 				} else {
 					t.Put(rows, key, []byte(strings.TrimSpace(string(row.Value)+" "+string(s.Value))))
 				}
+			case "gets":
+				total, err := sum(t, rows, s)
+				if err != nil {
+					return err
+				}
+				*seen = append(*seen, total)
+			case "spoil":
+				row, _, err := t.Get(rows, key)
+				if err != nil {
+					return err
+				}
+				copy(row.Value, strings.Repeat("B", len(row.Value)))
 			case "scan":
 				found, err := t.Scan(rows, s.keys())
 				if err != nil {
@@ -191,7 +251,7 @@ func transaction(ctx context.Context, rows meridian.Keyspace, r request) (runs [
 			case "require":
 				t.Require(named[*meridian.Lock](s.Name))
 			case "interfere":
-				if len(runs) == 1 {
+				if len(runs) == 1 || s.Always {
 					if _, err := batch(ctx, rows, s); err != nil {
 						return err
 					}
@@ -221,9 +281,21 @@ func integers(ctx context.Context, rows meridian.Keyspace, r request) (found []s
 }
 
 func connect(ctx context.Context, r request) (err error) {
-	var options []meridian.Option
-	if r.TokenFile != "" {
+	hooks = &observer{}
+	options := []meridian.Option{meridian.OnCall(hooks.onCall), meridian.OnConnection(hooks.onConnection)}
+	if r.TokenCallback {
+		options = append(options, meridian.TokenFunc(func(context.Context) (string, error) {
+			token, err := os.ReadFile(r.TokenFile)
+			return string(token), err
+		}))
+	} else if r.TokenFile != "" {
 		options = append(options, meridian.TokenFile(r.TokenFile))
+	}
+	if r.CAPem != "" {
+		options = append(options, meridian.CA([]byte(r.CAPem)))
+	}
+	if r.OneConnection {
+		options = append(options, meridian.OneConnection())
 	}
 	if r.CAFile != "" {
 		options = append(options, meridian.CAFile(r.CAFile))
@@ -253,11 +325,7 @@ func run(ctx context.Context, r request) (any, error) {
 		row, found, err := rows.Get(ctx, key, append(r.readOptions(), onRead)...)
 		return object{"value": valueOf(row, found), "version": decimal(row.Version), "level": strings.TrimPrefix(level, "consistency_")}, err
 	case "getMany":
-		var keys []string
-		for _, key := range r.Keys {
-			keys = append(keys, string(key))
-		}
-		found, err := rows.GetMany(ctx, keys)
+		found, err := rows.GetMany(ctx, stringsOf(r.Keys))
 		values := make([]any, len(found))
 		for index, row := range found {
 			if row != nil {
@@ -266,7 +334,7 @@ func run(ctx context.Context, r request) (any, error) {
 		}
 		return values, err
 	case "put":
-		return written(rows.Put(ctx, key, []byte(strings.Repeat(string(r.Value), max(r.Repeat, 1))), r.writeOptions()...))
+		return written(rows.Put(ctx, key, r.value(), r.writeOptions()...))
 	case "delete":
 		return written(rows.Delete(ctx, key, r.writeOptions()...))
 	case "increment":
@@ -280,14 +348,28 @@ func run(ctx context.Context, r request) (any, error) {
 	case "integers":
 		return integers(ctx, rows, r)
 	case "scan":
-		var found []meridian.Row
-		for row, err := range rows.Scan(ctx, r.keys(), r.readOptions()...) {
-			if err != nil {
-				return nil, err
-			}
-			found = append(found, row)
+		return scan(ctx, rows, r)
+	case "expires":
+		row, _, err := rows.Get(ctx, key)
+		if row.Expires.IsZero() {
+			return "0", err
 		}
-		return pairs(found), nil
+		return strconv.FormatInt(row.Expires.UnixMilli(), 10), err
+	case "putJson":
+		_, err := rows.PutJSON(ctx, key, r.JSON)
+		return nil, err
+	case "getJson":
+		var value json.RawMessage
+		_, _, err := rows.GetJSON(ctx, key, &value)
+		return value, err
+	case "createKeyspace":
+		return client.CreateKeyspace(ctx, r.Name, meridian.KeyspaceSettings{
+			Replicas: r.Replicas, Hashed: r.Hashed, Partitions: r.Partitions, SplitAt: stringsOf(r.SplitAt),
+		})
+	case "keyspaces":
+		return client.Keyspaces(ctx)
+	case "observed":
+		return hooks.take(), nil
 	case "page":
 		page, err := rows.Page(ctx, r.keys(), r.Size, r.Token)
 		return object{"rows": pairs(page.Rows), "token": page.Next}, err
@@ -320,7 +402,10 @@ func runNamed(ctx context.Context, rows meridian.Keyspace, r request) (any, erro
 		if r.Ordered {
 			options = append(options, meridian.Ordered())
 		}
-		return keep(rows.Watch(context.Background(), r.keys(), options...))
+		if r.Previous {
+			options = append(options, meridian.WithPrevious())
+		}
+		return keep(rows.Watch(context.WithoutCancel(ctx), r.keys(), options...))
 	case "next":
 		watch := named[*meridian.Watch](r.Name)
 		events, err := watch.Next()
@@ -335,6 +420,21 @@ func runNamed(ctx context.Context, rows meridian.Keyspace, r request) (any, erro
 		mirror := named[*meridian.Mirror](r.Name)
 		err := mirror.WaitFor(ctx, r.At)
 		return pairs(mirror.Rows()), err
+	case "mirrorState":
+		mirror := named[*meridian.Mirror](r.Name)
+		state := object{"ageMs": mirror.Age().Milliseconds(), "error": nil}
+		if err := mirror.Err(); err != nil {
+			state["error"] = kindOf(err)
+		}
+		return state, nil
+	case "leaseValid":
+		return named[*meridian.Lease](r.Name).Valid(), nil
+	case "tryLock":
+		lock, taken, err := rows.TryLock(ctx, string(r.Key), r.TTLMs*time.Millisecond)
+		if taken {
+			held.Store(r.Name, lock)
+		}
+		return taken, err
 	case "lease":
 		return keep(client.Lease(ctx, r.TTLMs*time.Millisecond))
 	case "revoke":
@@ -368,7 +468,8 @@ func main() {
 		if err := input.Decode(&r); err != nil {
 			log.Fatal(err)
 		}
-		ctx, cancel := context.WithTimeout(context.Background(), r.TimeoutMs*time.Millisecond)
+		traced := context.WithValue(context.Background(), traceparent{}, r.Traceparent)
+		ctx, cancel := context.WithTimeout(traced, r.TimeoutMs*time.Millisecond)
 		held.Store(r.ID, cancel)
 		go func() {
 			defer cancel()

@@ -74,4 +74,18 @@ func TestWhatOnlyGoHas(t *testing.T) {
 			t.Error(err)
 		}
 	})
+	for name, test := range map[string]func(*testing.T, *meridiantest.Cluster){
+		"a nil session is no option":                   testNilSession,
+		"WithLock reports a lock that was lost":        testLostLock,
+		"a transaction with little time runs again":    testShortDeadline,
+		"rows of a transaction share no bytes":         testSharedBytes,
+		"reused messages share no bytes with results":  testReusedMessages,
+		"a transaction cannot be used after its end":   testLateUse,
+		"errors of JSON name the key":                  testJSON,
+		"logs and hooks have no keys and values":       testLog,
+		"a token function that fails is called again":  testTokenFunc,
+		"text that gRPC refuses does not end the link": testWrongText,
+	} {
+		t.Run(name, func(t *testing.T) { test(t, cluster) })
+	}
 }

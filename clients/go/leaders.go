@@ -1,0 +1,203 @@
+package meridian
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"sort"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	pb "github.com/meridian-kv/meridian/clients/go/meridianv1"
+	"google.golang.org/grpc"
+)
+
+const (
+	keyspacesMax, peersMax = 1024, 64
+	// The pause after a fetch of leaders, or after a link to one has ended. It doubles with each failure.
+	leaderPauseMin, leaderPauseMax = time.Second, time.Minute
+)
+
+// leaders sends the first attempt of a request to the node that leads its row. That is only a hint: every node still
+// routes and retries. So no call waits for a list of leaders, or for a link to one.
+type leaders struct {
+	client *Client
+
+	mu        sync.RWMutex
+	keyspaces map[string]*leaderList
+	peers     map[string]*peer
+}
+
+// leaderList has the leaders of one keyspace.
+type leaderList struct {
+	client   *Client
+	keyspace string
+	// Nil until the first fetch has succeeded.
+	known atomic.Pointer[pb.ListLeadersReply]
+	// Set during a fetch and the pause after it. Only that goroutine uses `pause`.
+	isBusy atomic.Bool
+	pause  time.Duration
+}
+
+// peer is a node that leads some rows.
+type peer struct {
+	link atomic.Pointer[link]
+	// Gets a signal when a call has found no link.
+	wanted chan struct{}
+}
+
+// route is the way of one request. The zero value leads home.
+type route struct {
+	// Nil: the home link.
+	link *link
+	list *leaderList
+	node uint64
+}
+
+func newLeaders(c *Client) *leaders {
+	return &leaders{client: c, keyspaces: map[string]*leaderList{}, peers: map[string]*peer{}}
+}
+
+func (ls *leaders) route(keyspace string, key []byte) route {
+	if ls.client.settings.isOneConnection {
+		return route{}
+	}
+	way := route{list: ls.list(keyspace)}
+	known := way.list.known.Load()
+	if way.node = leaderOf(known, key); way.node == 0 {
+		way.list.refresh()
+		return way
+	}
+	address := known.Addresses[way.node]
+	if home := ls.client.nodes.current.Load(); address == home.address || address == home.target {
+		return way
+	}
+	p := ls.peer(address)
+	if p == nil {
+		return way
+	}
+	if l := p.link.Load(); l.isUsable() {
+		way.link = l
+	} else if notify(p.wanted) && l != nil {
+		// The link has failed, so the node may lead no more.
+		way.list.refresh()
+	}
+	return way
+}
+
+// confirm fetches the leaders again if another node has answered, or if the leader may have failed.
+func (r route) confirm(node uint64, err *Error) {
+	if r.node != 0 && (node != 0 && node != r.node || err != nil && err.blamesNode()) {
+		r.list.refresh()
+	}
+}
+
+// leaderOf returns the node that leads a key, or 0.
+func leaderOf(known *pb.ListLeadersReply, key []byte) uint64 {
+	ranges := known.GetRanges()
+	if len(ranges) == 0 {
+		return 0
+	}
+	position := key
+	if known.Hashed && len(ranges) > 1 {
+		hash := sha256.Sum256(key)
+		position = hash[:8]
+	}
+	// The first range begins with the lowest position.
+	at := sort.Search(len(ranges)-1, func(at int) bool { return bytes.Compare(position, ranges[at+1].Start) < 0 })
+	return ranges[at].Node
+}
+
+func (ls *leaders) list(keyspace string) *leaderList {
+	ls.mu.RLock()
+	list := ls.keyspaces[keyspace]
+	ls.mu.RUnlock()
+	if list != nil {
+		return list
+	}
+	ls.mu.Lock()
+	defer ls.mu.Unlock()
+	if ls.keyspaces[keyspace] == nil {
+		if len(ls.keyspaces) == keyspacesMax {
+			// Forgets a random one.
+			for name := range ls.keyspaces {
+				delete(ls.keyspaces, name)
+				break
+			}
+		}
+		ls.keyspaces[keyspace] = &leaderList{client: ls.client, keyspace: keyspace}
+	}
+	return ls.keyspaces[keyspace]
+}
+
+// refresh fetches the leaders in the background, unless that has just happened.
+func (list *leaderList) refresh() {
+	if !list.isBusy.Load() && !list.isBusy.Swap(true) {
+		go list.fetch()
+	}
+}
+
+func (list *leaderList) fetch() {
+	defer list.isBusy.Store(false)
+	ctx := list.client.ctx
+	err := list.client.newCall(ctx).within(dialMax).unary(func(ctx context.Context, conn *grpc.ClientConn) error {
+		reply, err := pb.NewTopologyClient(conn).ListLeaders(ctx, &pb.ListLeadersRequest{Keyspace: list.keyspace})
+		if err == nil {
+			list.known.Store(reply)
+		}
+		return err
+	})
+	if err == nil || err.isBrief() {
+		list.pause = 0
+	}
+	list.pause = min(max(2*list.pause, leaderPauseMin), leaderPauseMax)
+	sleep(ctx, list.pause)
+}
+
+// peer returns nil if the client has too many.
+func (ls *leaders) peer(address string) *peer {
+	ls.mu.RLock()
+	p := ls.peers[address]
+	isFull := len(ls.peers) >= peersMax
+	ls.mu.RUnlock()
+	if p != nil || isFull {
+		return p
+	}
+	ls.mu.Lock()
+	defer ls.mu.Unlock()
+	if ls.peers[address] == nil && len(ls.peers) < peersMax {
+		ls.peers[address] = &peer{wanted: make(chan struct{}, 1)}
+		go ls.keep(address, ls.peers[address])
+	}
+	return ls.peers[address]
+}
+
+// keep connects to a peer whenever calls want that. It forgets the peer when none has done so for a while.
+func (ls *leaders) keep(address string, p *peer) {
+	defer func() {
+		ls.mu.Lock()
+		defer ls.mu.Unlock()
+		delete(ls.peers, address)
+	}()
+	c := ls.client.newCall(ls.client.ctx)
+	for pause := leaderPauseMin; c.await(p.wanted, unusedMax); pause = min(2*pause, leaderPauseMax) {
+		l, _ := ls.client.nodes.newDialer().dialName(address)
+		if l != nil && l.greeting.Trouble != "" {
+			l.cancel()
+		} else if l != nil {
+			l.start()
+			p.link.Store(l)
+			// Calls have asked for this link during the dial.
+			select {
+			case <-p.wanted:
+			default:
+			}
+			<-l.ctx.Done()
+			pause = leaderPauseMin
+		}
+		if !c.pause(pause) {
+			return
+		}
+	}
+}

@@ -1,0 +1,304 @@
+package meridian
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"runtime"
+	"slices"
+	"sync"
+	"time"
+
+	pb "github.com/meridian-kv/meridian/clients/go/meridianv1"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/mem"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/encoding/protowire"
+)
+
+const (
+	// A message takes further requests while it stays below this size.
+	messageBytes = 256 << 10
+	// Room in a message for the fields around a request.
+	envelopeBytes = 64
+	// Larger buffers are not kept for later calls.
+	reusedBytesMax = 16 << 10
+)
+
+// Callers encode their own requests and decode their own answers. The pipeline only joins and splits them, with the
+// numbers of these fields of kv.proto.
+const (
+	fieldRequests, fieldReplies protowire.Number = 1, 1
+	fieldID, fieldDeadlineMs    protowire.Number = 1, 2
+)
+
+// attempt is a request that waits for its answer. A call uses the same one for its retries.
+type attempt struct {
+	// The encoded Request, without id and deadline.
+	body     []byte
+	trace    *Trace
+	deadline time.Time
+	id       uint64
+	// As the monitor counts it.
+	age time.Duration
+	// The encoded Reply.
+	answer []byte
+	err    *Error
+	// Gets one signal when the attempt has left `link.pending`.
+	done chan struct{}
+}
+
+var attempts = sync.Pool{New: func() any { return &attempt{done: make(chan struct{}, 1)} }}
+
+func newAttempt(size int) *attempt {
+	a := attempts.Get().(*attempt)
+	a.body = slices.Grow(a.body, size)[:size]
+	return a
+}
+
+func (a *attempt) release() {
+	*a = attempt{body: reusable(a.body), done: a.done}
+	attempts.Put(a)
+}
+
+// reusable returns the buffer without its content, or nil if it is too large to keep.
+func reusable(buffer []byte) []byte {
+	if cap(buffer) > reusedBytesMax {
+		return nil
+	}
+	return buffer[:0]
+}
+
+// size is the most that the attempt adds to a message.
+func (a *attempt) size() int {
+	if a.trace != nil {
+		return len(a.body) + envelopeBytes + len(a.trace.Parent) + len(a.trace.State)
+	}
+	return len(a.body) + envelopeBytes
+}
+
+// exchange makes one attempt. An error has the outcome that a write would have.
+func (l *link) exchange(ctx context.Context, a *attempt) *Error {
+	if most := l.greeting.MessageBytesMax; uint64(a.size()) > most {
+		message := fmt.Sprintf("the request has %d bytes, and a node accepts %d", len(a.body), most)
+		return &Error{Kind: "BATCH_TOO_LARGE", Outcome: NotApplied, Message: message}
+	}
+	if err := l.enqueue(a); err != nil {
+		return err
+	}
+	// A receive costs less than a select.
+	if cancelled := ctx.Done(); cancelled != nil {
+		select {
+		case <-a.done:
+			return a.err
+		case <-cancelled:
+		}
+		l.mu.Lock()
+		l.abandon(a, errorOfContext(ctx))
+		l.mu.Unlock()
+	}
+	<-a.done
+	return a.err
+}
+
+func (l *link) enqueue(a *attempt) *Error {
+	a.age = 0
+	a.err = nil
+	l.mu.Lock()
+	if l.failure != nil {
+		defer l.mu.Unlock()
+		return l.failure.with(NotApplied)
+	}
+	isFirst := l.lastID == l.sentID
+	l.lastID++
+	a.id = l.lastID
+	l.pending[a.id] = a
+	l.expectBytes()
+	l.mu.Unlock()
+	if isFirst {
+		notify(l.wake)
+	}
+	return nil
+}
+
+// abandon fails an attempt unless it has ended. The caller holds the mutex.
+func (l *link) abandon(a *attempt, err *Error) {
+	if l.pending[a.id] == nil {
+		return
+	}
+	delete(l.pending, a.id)
+	a.err = err.with(Unknown)
+	// A node of another cluster refuses the pipeline before it reads a request.
+	if a.id > l.sentID || err.Kind == ErrClusterMismatch {
+		a.err.Outcome = NotApplied
+	}
+	a.done <- struct{}{}
+}
+
+// expire fails an attempt whose deadline has passed. The caller holds the mutex.
+func (l *link) expire(a *attempt) {
+	l.abandon(a, &Error{Kind: ErrDeadlineExceeded, Message: l.address + " has not answered in time", isLocal: true})
+}
+
+// encodedCodec passes on messages that are encoded already. It is an option of the pipeline alone.
+type encodedCodec struct{}
+
+// Name is empty, so that the content type stays application/grpc.
+func (encodedCodec) Name() string { return "" }
+
+func (encodedCodec) Marshal(message any) (mem.BufferSlice, error) {
+	return mem.BufferSlice{message.(mem.SliceBuffer)}, nil
+}
+
+func (encodedCodec) Unmarshal(data mem.BufferSlice, message any) error {
+	*message.(*[]byte) = data.Materialize()
+	return nil
+}
+
+// run carries requests and answers until the stream ends.
+func (l *link) run() {
+	ctx := metadata.AppendToOutgoingContext(l.ctx, "meridian-heartbeats", "1")
+	stream, err := pb.NewKvClient(l.conn).Pipeline(ctx, grpc.ForceCodecV2(encodedCodec{}))
+	if err == nil {
+		go l.send(stream)
+		err = l.receive(stream)
+	}
+	failure := errorOfStatus(l.address, err)
+	if failure.Kind != ErrClusterMismatch {
+		// The status may blame one request, so its kind must not reach the others.
+		failure = &Error{Kind: ErrUnreachable, Message: failure.Message, isLocal: true}
+	}
+	if l.ctx.Err() != nil {
+		l.close("was closed")
+	} else {
+		l.fail(failure)
+	}
+	// The first error of a link never changes.
+	l.nodes.settings.report(Closed, l.address, l.failure)
+}
+
+func (l *link) send(stream grpc.ClientStream) {
+	var buffer []byte
+	for {
+		select {
+		case <-l.ctx.Done():
+			return
+		case <-l.wake:
+		}
+		// Callers that have just got their answers add their next requests to this message.
+		runtime.Gosched()
+		for hasMore := true; hasMore; {
+			buffer, hasMore = l.take(buffer[:0])
+			// gRPC keeps a message until it is written.
+			if len(buffer) > 0 && stream.SendMsg(mem.SliceBuffer(bytes.Clone(buffer))) != nil {
+				return
+			}
+		}
+		if cap(buffer) > messageBytes {
+			buffer = nil
+		}
+	}
+}
+
+// take appends a PipelineRequest with the next requests, if there are any. It reports whether further ones wait.
+func (l *link) take(message []byte) (_ []byte, hasMore bool) {
+	now := time.Now()
+	rest := pb.PipelineRequest{Seen: l.nodes.seen.Load()}
+	size := 0
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for ; l.sentID < l.lastID; l.sentID++ {
+		a := l.pending[l.sentID+1]
+		if a == nil {
+			continue
+		}
+		left := a.deadline.Sub(now)
+		if left <= 0 {
+			l.expire(a)
+			continue
+		}
+		if size += a.size(); size > messageBytes && len(message) > 0 {
+			break
+		}
+		// The node gives up a little earlier than the client, so that its error arrives.
+		message = a.appendTo(message, min(left, attemptMax)*9/10)
+		if a.trace != nil {
+			rest.Traces = append(rest.Traces, &pb.RequestTrace{Id: a.id, Traceparent: a.trace.Parent, Tracestate: a.trace.State})
+		}
+	}
+	if len(message) > 0 {
+		// Protobuf merges messages that follow each other. These fields cannot fail to encode.
+		encoded, _ := rest.MarshalVT()
+		message = append(message, encoded...)
+	}
+	return message, l.sentID < l.lastID
+}
+
+// appendTo appends the attempt as an element of PipelineRequest.requests.
+func (a *attempt) appendTo(message []byte, limit time.Duration) []byte {
+	head := protowire.AppendTag(make([]byte, 0, 24), fieldID, protowire.VarintType)
+	head = protowire.AppendVarint(head, a.id)
+	head = protowire.AppendTag(head, fieldDeadlineMs, protowire.VarintType)
+	head = protowire.AppendVarint(head, uint64(max(1, limit.Milliseconds())))
+	message = protowire.AppendTag(message, fieldRequests, protowire.BytesType)
+	message = protowire.AppendVarint(message, uint64(len(head)+len(a.body)))
+	message = append(message, head...)
+	return append(message, a.body...)
+}
+
+func (l *link) receive(stream grpc.ClientStream) error {
+	var message []byte
+	var answered []*attempt
+	for {
+		err := stream.RecvMsg(&message)
+		if err != nil {
+			return err
+		}
+		answered, err = l.match(message, answered[:0])
+		// Callers wake when the mutex is free, because they need it for their next requests.
+		for _, a := range answered {
+			a.done <- struct{}{}
+		}
+		if err != nil {
+			return err
+		}
+	}
+}
+
+// match gives the replies of a PipelineReply to their attempts, and appends those.
+func (l *link) match(message []byte, answered []*attempt) ([]*attempt, error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for len(message) > 0 {
+		number, kind, length := protowire.ConsumeField(message)
+		if length < 0 {
+			return answered, errors.New("an answer is damaged")
+		}
+		if number == fieldReplies && kind == protowire.BytesType {
+			reply, _ := protowire.ConsumeBytes(message[protowire.SizeTag(number):])
+			if a := l.pending[idOf(reply)]; a != nil {
+				delete(l.pending, a.id)
+				a.answer = reply
+				answered = append(answered, a)
+			}
+		}
+		message = message[length:]
+	}
+	return answered, nil
+}
+
+// idOf returns the id of an encoded Reply, or 0.
+func idOf(reply []byte) uint64 {
+	for {
+		number, kind, length := protowire.ConsumeField(reply)
+		if length < 0 {
+			return 0
+		}
+		if number == fieldID && kind == protowire.VarintType {
+			id, _ := protowire.ConsumeVarint(reply[protowire.SizeTag(number):])
+			return id
+		}
+		reply = reply[length:]
+	}
+}

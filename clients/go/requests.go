@@ -1,0 +1,85 @@
+package meridian
+
+import (
+	"time"
+
+	pb "github.com/meridian-kv/meridian/clients/go/meridianv1"
+)
+
+const (
+	// What a call needs beside its request, for PendingBytesMax.
+	callBytes = 1 << 10
+	// A write tries this many sessions. Partitions refuse old ones, and those of a node with a wrong clock.
+	sessionsMax = 3
+)
+
+// send sends a request over a pipeline, with retries. It decodes the answer into the messages that `reply` has already.
+func (c call) send(request *pb.Request, reply *pb.Reply) *Error {
+	size := request.SizeVT()
+	bytes := int64(size + callBytes)
+	defer c.client.pendingBytes.Add(-bytes)
+	if c.client.pendingBytes.Add(bytes) > c.client.settings.pendingBytesMax {
+		err := &Error{Kind: ErrOverloaded, Message: "too many calls of this client wait for answers", RetryAfter: pauseMax}
+		if c.isWrite {
+			err.Outcome = NotApplied
+		}
+		return err
+	}
+	a := newAttempt(size)
+	defer a.release()
+	if _, err := request.MarshalToSizedBufferVT(a.body); err != nil {
+		return c.final(invalid("request", err.Error()), NotApplied)
+	}
+	a.trace = c.observed.trace()
+	a.deadline = c.deadline
+	return c.retry(func(l *link) *Error {
+		if err := l.exchange(c.ctx, a); err != nil {
+			return err
+		}
+		return decode(a.answer, reply)
+	})
+}
+
+func decode(answer []byte, reply *pb.Reply) *Error {
+	prepared := reply.Result
+	if err := reply.UnmarshalVT(answer); err != nil {
+		return &Error{Kind: "INTERNAL", Message: "the answer of the node is damaged: " + err.Error()}
+	}
+	if failure := reply.GetError(); failure != nil {
+		reply.Result = prepared
+		return errorOfReply(failure)
+	}
+	return nil
+}
+
+// ask sends a request that is no write, and returns its answer.
+func (c call) ask(request *pb.Request) (*pb.Reply, *Error) {
+	reply := &pb.Reply{}
+	return reply, c.send(request, reply)
+}
+
+// write sends a write under one sequence number, so that it is applied once. `number` is the session in the request.
+func (c call) write(sessions *writeSessions, request *pb.Request, number *pb.WriteSession, reply *pb.Reply) *Error {
+	c.isWrite = true
+	for count := 1; ; count++ {
+		session, err := sessions.next(&c, number)
+		if err != nil {
+			return err.with(NotApplied)
+		}
+		sequence := number.Sequence
+		err = c.send(request, reply)
+		isRefused := err != nil && (err.Kind == "SESSION_EXPIRED" || err.Kind == "SESSION_AHEAD")
+		sessions.finish(session, sequence, isRefused)
+		// A new session knows nothing of earlier attempts, so it may repeat only a write that was not applied.
+		if !isRefused || err.Outcome != NotApplied || count == sessionsMax {
+			return err
+		}
+		c.first = nil
+		if err.Kind == "SESSION_AHEAD" {
+			// The home node has opened the session, so its clock is wrong.
+			if s := c.client.nodes.leave(c.client.nodes.current.Load()); s != nil {
+				c.await(s.done, time.Until(c.deadline))
+			}
+		}
+	}
+}
