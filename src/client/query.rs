@@ -366,9 +366,6 @@ pub fn check_scan(scan: &v1::ScanRequest) -> Result<(), Error> {
         return Err(Error::field("on_partition_failure", "not a value of OnPartitionFailure; use FAIL or SKIP"));
     }
     let at = scan.options.as_ref().map_or(0, |options| options.at);
-    if scan.with_checks && at != 0 {
-        return Err(Error::field("with_checks", "a transaction cannot depend on rows of the past"));
-    }
     let is_whole = scan.limit.is_none()
         && scan.order() != v1::Order::Descending
         && scan.on_partition_failure() != v1::OnPartitionFailure::Skip;

@@ -4,33 +4,34 @@
 //! partitions compare all that was read with their rows, and make the writes if nothing has changed. Otherwise the code
 //! runs again. Before that, it waits for its turn at the rows that others want, too ([`HotRows`]).
 //!
-//! [`Reads`] decides without any request whether all rows read so far belong together. If it cannot tell, the
-//! transaction checks them at once. So the code never sees rows that did not exist at the same time.
+//! The code never sees rows that did not exist at the same time: [`Run`] proves each read before the code gets it.
 
 mod hot_rows;
+mod pinning;
 #[doc(hidden)]
 pub mod reads;
+mod run;
 
 use super::{
     Client, Error, Expected, Keyspace, Session,
     keys::{IntoBytes, IntoKey, IntoRange, KeyType, Row},
-    router::{mismatched, outcome_unknown},
+    router::outcome_unknown,
 };
 use bytes::Bytes;
-use futures_util::TryStreamExt as _;
-use hot_rows::{HotRows, Place};
+use hot_rows::Place;
 use meridian_base::{
     error::{ErrorKind, Outcome, Reason},
-    key::printable,
+    key::Span,
 };
 use meridian_env as env;
 use meridian_proto::{
-    op::{Answer, Op},
+    op::Op,
     v1::{self, batch_item},
 };
-use parking_lot::Mutex;
+use pinning::Pinning;
 use reads::Reads;
-use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
+use run::{Run, changed_rows, name_of_change, name_of_row};
+use std::{fmt, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// After this many runs, the client pauses before the next one.
@@ -42,6 +43,9 @@ const RUNS_THAT_YIELD: u32 = 2;
 const PAUSE_FIRST: Duration = Duration::from_millis(1);
 /// Longest pause.
 const PAUSE_MAX: Duration = Duration::from_millis(64);
+/// Another run needs as much time as the last one took, but at most this. A commit that the deadline cuts off has an unknown
+/// outcome.
+const RUN_NEEDS_MAX: Duration = Duration::from_millis(125);
 /// Time limit for ending a turn. It has ended by itself long before.
 const RELEASE_MAX: Duration = Duration::from_secs(1);
 
@@ -50,30 +54,7 @@ const RELEASE_MAX: Duration = Duration::from_secs(1);
 /// Its writes are kept in this process until the transaction ends. Its reads see them.
 #[derive(Clone)]
 pub struct Transaction {
-    shared: Arc<Shared>,
-}
-
-struct Shared {
-    client: Client,
-    deadline: Instant,
-    state: Mutex<State>,
-}
-
-#[derive(Default)]
-struct State {
-    reads: Reads,
-    /// Values of rows that were read; `None` for those that do not exist. A row is read once.
-    rows: BTreeMap<Place, Option<v1::Row>>,
-    /// New values, each with its time to live in milliseconds or 0; `None` for rows that are deleted.
-    writes: BTreeMap<Place, Option<(Bytes, u64)>>,
-    /// Conditions of the caller. If one does not hold, running again does not help.
-    required: Vec<v1::RowCheck>,
-    /// What has changed, so that this run is in vain.
-    conflict: Option<String>,
-    session: Option<Session>,
-    hot: HotRows,
-    /// The rows that the commit has written. That has ended their reservations.
-    committed: Vec<Place>,
+    run: Arc<Run>,
 }
 
 /// The turns of one run at hot rows. Dropping this ends those that no write has ended.
@@ -89,7 +70,7 @@ impl Drop for Reserved {
         if tokio::runtime::Handle::try_current().is_err() {
             return;
         }
-        let Shared { client, state, .. } = &*self.transaction.shared;
+        let Run { client, state, .. } = &*self.transaction.run;
         let committed = std::mem::take(&mut state.lock().committed);
         for (keyspace, key) in self.rows.drain(..).filter(|place| !committed.contains(place)) {
             let options = Some(v1::ReadOptions { reserve_for: self.owner, release: true, ..Default::default() });
@@ -101,7 +82,7 @@ impl Drop for Reserved {
 
 impl fmt::Debug for Transaction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Transaction").field("deadline", &self.shared.deadline).finish_non_exhaustive()
+        f.debug_struct("Transaction").field("deadline", &self.run.deadline).finish_non_exhaustive()
     }
 }
 
@@ -129,7 +110,8 @@ impl Client {
     /// # }
     /// ```
     ///
-    /// The rows can lie in any partitions and keyspaces.
+    /// The rows can lie in any partitions and keyspaces. If `body` only reads and has lost twice, it reads a
+    /// [snapshot](Self::snapshot), so that writers cannot starve it.
     ///
     /// # Errors
     /// Those of `body`; `TRANSACTION_CONFLICT` if rows kept changing until the deadline; `ROW_LOCKED` if another
@@ -154,11 +136,12 @@ impl Client {
         F: Future<Output = Result<T, Error>>,
     {
         let deadline = Instant::now() + deadline;
-        let (mut conflict, mut hot) = (None, Vec::new());
+        let mut conflict = None;
+        let mut hot = Vec::new();
+        let mut pinning = Pinning::default();
         for run in 1_u32.. {
-            let state = Mutex::default();
-            let shared = Shared { client: self.clone(), deadline, state };
-            let transaction = Transaction { shared: Arc::new(shared) };
+            let began = Instant::now();
+            let transaction = Transaction { run: Run::new(self.clone(), deadline, pinning) };
             let reserved = match hot.is_empty() {
                 true => None,
                 false => Some(Box::pin(transaction.reserve(hot)).await),
@@ -167,7 +150,9 @@ impl Client {
                 Some(conflict) => Err(conflict),
                 None if reserved.is_some() && Instant::now() >= deadline => break,
                 None => {
-                    let Ok(result) = timeout_at(deadline, body(transaction.clone())).await else { break };
+                    let result = timeout_at(deadline, body(transaction.clone())).await;
+                    transaction.run.state.lock().has_ended = true;
+                    let Ok(result) = result else { break };
                     match (transaction.conflict(), result) {
                         (None, Ok(value)) => transaction.commit(run <= RUNS_THAT_YIELD).await?.map(|()| value),
                         (None, Err(error)) => return Err(error),
@@ -180,9 +165,10 @@ impl Client {
                 Ok(value) => return Ok(value),
                 Err(changed) => conflict = Some(changed),
             }
-            hot = transaction.shared.state.lock().hot.to_reserve();
+            hot = transaction.run.state.lock().hot.to_reserve();
+            pinning = transaction.run.state.lock().pinning.clone();
             let pause = pause_after(run);
-            if Instant::now() + pause >= deadline {
+            if Instant::now() + pause + began.elapsed().min(RUN_NEEDS_MAX) >= deadline {
                 break;
             }
             if !pause.is_zero() {
@@ -227,32 +213,16 @@ impl Transaction {
     /// Return it: the transaction then runs again.
     pub async fn get<K: KeyType>(&self, keyspace: &Keyspace<K>, key: impl IntoKey<K>) -> Result<Option<Row<K>>, Error> {
         let place = (keyspace.name(), key.into_key());
-        if let Some(written) = self.shared.state.lock().writes.get(&place) {
+        if let Some(written) = self.run.state.lock().writes.get(&place) {
             return written.clone().map(|(value, _)| written_row(place.1.clone(), value)).transpose();
         }
-        if let Some(row) = self.shared.state.lock().rows.get(&place) {
-            return row.clone().map(Row::of_pb).transpose();
-        }
-        let row = self.read(place, 0).await?;
-        self.check_if_torn().await?;
-        row.map(Row::of_pb).transpose()
-    }
-
-    /// Reads a row from its leader. With an `owner` other than 0, waits for its turn at the row.
-    async fn read(&self, place: Place, owner: u64) -> Result<Option<v1::Row>, Error> {
-        let (name, key) = place.clone();
-        let options = (owner != 0).then(|| v1::ReadOptions { reserve_for: owner, ..Default::default() });
-        let mut op = Op::Get(v1::GetRequest { keyspace: name, key, options });
-        let Answer::Get(reply) = self.shared.client.execute_op(&mut op, self.left()).await? else {
-            return Err(mismatched().into());
+        let known = self.run.state.lock().rows.get(&place).cloned();
+        let read = match known {
+            Some(read) => read,
+            None => self.run.read_row(place, 0).await?,
         };
-        let mut state = self.shared.state.lock();
-        state.reads.add_row(&place.0, &place.1, &reply)?;
-        if owner == 0 && reply.read.is_some_and(|read| read.is_reserved) {
-            state.hot.of_others.insert(place.clone());
-        }
-        state.rows.insert(place, reply.row.clone());
-        Ok(reply.row)
+        self.run.prove(read.checks).await?;
+        read.row.map(Row::of_pb).transpose()
     }
 
     /// Reads hot rows before the code runs, each when it is the turn of this run.
@@ -261,23 +231,20 @@ impl Transaction {
             Reserved { transaction: self.clone(), owner: env::fast_random_u64().max(1), rows: Vec::new() };
         for place in rows {
             // The code gets the error when it reads the row itself.
-            if self.read(place.clone(), reserved.owner).await.is_err() {
+            if self.run.read_row(place.clone(), reserved.owner).await.is_err() {
                 break;
             }
-            self.shared.state.lock().hot.rewritten.insert(place.clone());
+            self.run.state.lock().hot.rewritten.insert(place.clone());
             reserved.rows.push(place);
         }
-        if self.check_if_torn().await.is_err() {
-            // Without a verdict, the code must not see these rows.
-            let mut state = self.shared.state.lock();
-            (state.reads, state.rows) = Default::default();
+        let checks = self.run.state.lock().reads.checks();
+        if self.run.prove(checks).await.is_err() {
+            // The code reads these rows again.
+            let mut state = self.run.state.lock();
+            state.reads = Reads::default();
+            state.rows.clear();
         }
         reserved
-    }
-
-    async fn check_if_torn(&self) -> Result<(), Error> {
-        let is_torn = self.shared.state.lock().reads.may_be_torn();
-        if is_torn { self.check().await } else { Ok(()) }
     }
 
     /// Reads the rows whose keys are in a range, in the order of their keys. Sees the writes of this transaction.
@@ -316,34 +283,15 @@ impl Transaction {
         limit: Option<usize>,
     ) -> Result<Vec<Row<K>>, Error> {
         let name = keyspace.name();
-        let span = crate::query::span_of_range(&range);
-        let written: Vec<(Bytes, Option<Bytes>)> = {
-            let state = self.shared.state.lock();
-            let of_keyspace =
-                state.writes.iter().filter(|((keyspace, key), _)| *keyspace == name && span.contains(key));
-            of_keyspace.map(|((_, key), value)| (key.clone(), value.clone().map(|(value, _)| value))).collect()
-        };
+        let written = self.writes_in(&name, &crate::query::span_of_range(&range));
         // Deleted rows do not count, so as many more are needed.
         let deleted = written.iter().filter(|(_, value)| value.is_none()).count();
         let wanted = limit.map(|limit| (limit + deleted) as u64);
         if wanted == Some(0) {
             return Ok(Vec::new());
         }
-        let scan = v1::ScanRequest {
-            keyspace: name,
-            range: Some(range),
-            limit: wanted,
-            with_checks: true,
-            ..Default::default()
-        };
-        let mut rows = BTreeMap::new();
-        let mut pages = std::pin::pin!(self.shared.client.router().scan_pages(scan, self.left()));
-        while let Some(page) = pages.try_next().await? {
-            let mut state = self.shared.state.lock();
-            state.reads.add_page(page.checks, &page.reads)?;
-            rows.extend(page.rows.into_iter().map(|row| (row.key.clone(), row)));
-        }
-        self.check_if_torn().await?;
+        let scan = v1::ScanRequest { keyspace: name, range: Some(range), limit: wanted, ..Default::default() };
+        let mut rows = self.run.read_range(scan).await?;
         // A row behind the last one that was read may have others before it.
         let last = rows.last_key_value().map(|(key, _)| key.clone()).filter(|_| wanted == Some(rows.len() as u64));
         for (key, value) in written.into_iter().filter(|(key, _)| last.as_ref().is_none_or(|last| key <= last)) {
@@ -353,6 +301,14 @@ impl Transaction {
             }
         }
         rows.into_values().take(limit.unwrap_or(usize::MAX)).map(Row::of_pb).collect()
+    }
+
+    /// The new values of the rows in a range; `None` for rows that are deleted.
+    fn writes_in(&self, name: &str, span: &Span) -> Vec<(Bytes, Option<Bytes>)> {
+        let state = self.run.state.lock();
+        let from_start = state.writes.range((name.to_owned(), span.start.clone())..);
+        let in_span = from_start.take_while(|((keyspace, key), _)| keyspace == name && span.contains(key));
+        in_span.map(|((_, key), value)| (key.clone(), value.clone().map(|(value, _)| value))).collect()
     }
 
     /// Sets the value of a row when the transaction ends, and creates the row if there is none.
@@ -377,7 +333,12 @@ impl Transaction {
     }
 
     fn write(&self, place: Place, value: Option<(Bytes, u64)>) {
-        let mut state = self.shared.state.lock();
+        let mut state = self.run.state.lock();
+        if state.has_ended {
+            tracing::error!(keyspace = place.0, "a write after the end of its transaction is dropped");
+            return;
+        }
+        state.pinning.has_written = true;
         if state.rows.contains_key(&place) {
             state.hot.rewritten.insert(place.clone());
         }
@@ -386,7 +347,7 @@ impl Transaction {
 
     /// Forgets all writes so far. Return `Ok` afterwards to end without changing anything.
     pub fn discard_writes(&self) {
-        let mut state = self.shared.state.lock();
+        let mut state = self.run.state.lock();
         state.writes.clear();
         state.hot.rewritten.clear();
     }
@@ -395,52 +356,39 @@ impl Transaction {
     /// is written, and the error is `REQUIREMENT_FAILED`. The transaction does not run again.
     pub fn require<K: KeyType>(&self, keyspace: &Keyspace<K>, key: impl IntoKey<K>, expected: Expected) {
         let (keyspace, key, condition) = (keyspace.name(), key.into_key(), expected.into_pb());
-        self.shared.state.lock().required.push(v1::RowCheck { keyspace, key, condition, read_at: 0 });
+        self.run.state.lock().required.push(v1::RowCheck { keyspace, key, condition, read_at: 0 });
     }
 
     /// Adds the writes to a session: later reads in that session see them.
     pub fn session(&self, session: &Session) {
-        self.shared.state.lock().session = Some(session.clone());
+        self.run.state.lock().session = Some(session.clone());
     }
 
-    fn left(&self) -> Duration {
-        self.shared.deadline.saturating_duration_since(Instant::now())
+    /// Whether the code of this run has returned, or has passed its deadline. Later reads fail, and later writes are dropped.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        self.run.state.lock().has_ended
     }
 
     /// What has changed since it was read, if anything is known to have.
     fn conflict(&self) -> Option<String> {
-        self.shared.state.lock().conflict.clone()
-    }
-
-    /// Checks that all that was read until now is still valid.
-    async fn check(&self) -> Result<(), Error> {
-        let request = self.shared.state.lock().reads.to_request();
-        let reply = self.shared.client.router().end_transaction(request.clone(), self.shared.deadline).await?;
-        let mut state = self.shared.state.lock();
-        if reply.applied {
-            return Ok(state.reads.confirm(&reply.reads)?);
-        }
-        let changed = name_of_change(&request, &reply);
-        state.conflict = Some(changed.clone());
-        state.hot.changed.extend(changed_rows(&request, &reply));
-        state.hot.is_cut_short = true;
-        let message =
-            format!("{changed} has changed since the transaction has read it: return this error, to run again");
-        Err(meridian_base::error::Error::of_kind(ErrorKind::TransactionConflict, message).into())
+        self.run.state.lock().conflict.clone()
     }
 
     /// Ends the transaction. If something has changed, returns what. With `yields`, a row that it writes counts as changed
     /// if another transaction had its turn there.
     async fn commit(&self, yields: bool) -> Result<Result<(), String>, Error> {
         let (request, required, session, written) = {
-            let mut state = self.shared.state.lock();
+            let mut state = self.run.state.lock();
             if let Some((keyspace, key)) = state.hot.first_to_wait_for().filter(|_| yields) {
                 return Ok(Err(name_of_row(keyspace, key)));
             }
             let written: Vec<Place> =
                 state.hot.rewritten.iter().filter(|place| state.writes.contains_key(*place)).cloned().collect();
             let (required, writes) = (std::mem::take(&mut state.required), std::mem::take(&mut state.writes));
-            if writes.is_empty() && required.is_empty() && state.reads.are_of_one_moment() {
+            // The code has seen only proved reads.
+            if writes.is_empty() && required.is_empty() {
                 return Ok(Ok(()));
             }
             let mut request = state.reads.to_request();
@@ -449,7 +397,7 @@ impl Transaction {
             request.checks.splice(0..0, required);
             (request, count, state.session.clone(), written)
         };
-        let reply = self.shared.client.router().end_transaction(request.clone(), self.shared.deadline).await?;
+        let reply = self.run.client.router().end_transaction(request.clone(), self.run.deadline).await?;
         if !reply.applied {
             let changed = name_of_change(&request, &reply);
             if reply.changed_rows.first().is_some_and(|at| (*at as usize) < required) {
@@ -457,10 +405,10 @@ impl Transaction {
                 let error = meridian_base::error::Error::of_kind(ErrorKind::RequirementFailed, message);
                 return Err(error.outcome(Outcome::NotApplied).into());
             }
-            self.shared.state.lock().hot.changed.extend(changed_rows(&request, &reply));
+            self.run.state.lock().hot.changed.extend(changed_rows(&request, &reply));
             return Ok(Err(changed));
         }
-        self.shared.state.lock().committed = written;
+        self.run.state.lock().committed = written;
         if let (Some(session), Some(info)) = (session, &reply.info) {
             session
                 .see(&info.session_token)
@@ -480,24 +428,4 @@ fn keyed_item(((keyspace, key), value): (Place, Option<(Bytes, u64)>)) -> v1::Ke
         None => batch_item::Op::Delete(v1::DeleteRequest { key, ..Default::default() }),
     };
     v1::KeyedItem { keyspace, item: Some(v1::BatchItem { op: Some(op) }) }
-}
-
-fn changed_rows(request: &v1::TransactRequest, reply: &v1::TransactReply) -> impl Iterator<Item = Place> {
-    let rows = reply.changed_rows.iter().filter_map(|at| request.checks.get(*at as usize));
-    rows.map(|row| (row.keyspace.clone(), row.key.clone()))
-}
-
-fn name_of_row(keyspace: &str, key: &Bytes) -> String {
-    format!("the row {} of {keyspace}", printable(key))
-}
-
-/// The first row or range that has changed, for people.
-fn name_of_change(request: &v1::TransactRequest, reply: &v1::TransactReply) -> String {
-    let row = reply.changed_rows.first().and_then(|at| request.checks.get(*at as usize));
-    let range = reply.changed_ranges.first().and_then(|at| request.ranges.get(*at as usize));
-    match (row, range) {
-        (Some(row), _) => name_of_row(&row.keyspace, &row.key),
-        (None, Some(range)) => format!("a range of {}", range.keyspace),
-        (None, None) => "a row".to_owned(),
-    }
 }

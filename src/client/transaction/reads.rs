@@ -1,98 +1,178 @@
 //! What a transaction has read, and whether all of it was valid at one moment.
 //!
-//! Pure. The log of a partition is its clock: a read says at which *partition time* it was made, and a row's version is the
-//! partition time of its last write. So a row is known to have been valid from its version until the time of its read.
-//! If the latest version of all rows is not above the earliest read, all of them were valid together then.
+//! Pure, and without clocks. The log of a partition counts its *partition time*: a read states that time, and the version of
+//! a row is the time of its last write. Times of different partitions are never compared.
 //!
-//! A row that does not exist has no version, and neither has a range. They are only known to be valid when they were
-//! read.
+//! A run has a *moment* at which all its proved reads held: at first that of its first read, later the start of its last
+//! verify. `proved` has a time of each partition from before that moment. A later read is proved if its row is not newer
+//! than that time, because the row has not changed since. An absent row and a range have no version, so the time of their
+//! read counts instead. Any other read needs a verify.
 //!
-//! A transaction over several partitions can get a version below the time of an earlier read, at which it was still open.
-//! So versions prove nothing after a read at which the partition had locks.
+//! Example: a run reads `a` at the time 9. Then it reads `b` with the version 5 from the same partition. `b` was the same when
+//! `a` was read, so it is proved. With the version 10, the run would have to verify that `a` is unchanged.
 //!
-//! Clocks of different partitions are compared too. They can differ, so this never decides how a transaction ends, but
-//! only whether its code goes on.
+//! A transaction over several partitions can get a version below the time of a read at which it was still open. So the time of
+//! a partition with locks proves nothing.
 
 use crate::router::{mismatched, time_of};
 use bytes::Bytes;
 use meridian_base::{error::Error, key::Version};
 use meridian_proto::v1::{self, condition::Must};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
-/// The rows and ranges that a transaction has read.
+/// The verifies of a run may send this many checks, plus [`CHECKS_PER_READ`] for each row and range.
+const CHECKS_FREE: usize = 1_000;
+const CHECKS_PER_READ: usize = 4;
+
+/// A time for each partition and epoch of its bounds. The epoch counts, because a merge brings rows with other times.
+type Times = BTreeMap<(u64, u64), Version>;
+
+/// How a read was sent. [`Reads::view`] tells it before the read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct View {
+    /// Counts the moments of the run. A read that was sent before the latest one may be older than that moment.
+    moment: u64,
+    /// The time of the snapshot to which the run is pinned. 0: it reads the present.
+    pub at: Version,
+}
+
+/// What a verify proves if it succeeds.
 #[derive(Debug)]
+pub struct Claim {
+    checks: usize,
+    seen: Times,
+}
+
+/// The rows and ranges that a run has read.
+#[derive(Debug, Default)]
 pub struct Reads {
     rows: Vec<v1::RowCheck>,
     ranges: Vec<v1::RangeCheck>,
-    /// All rows were valid from this partition time on.
-    latest_change: Version,
-    /// All rows were valid until this partition time.
-    earliest_read: Version,
-    /// The partitions that were read, each with the epoch of its bounds: a merge brings rows of another clock.
-    partitions: BTreeSet<(u64, u64)>,
-    /// Whether a partition had locks at one of the reads.
-    had_locks: bool,
-    /// Whether another read has followed such a read.
-    is_unproven: bool,
-}
-
-impl Default for Reads {
-    fn default() -> Self {
-        let (rows, ranges, partitions, had_locks, is_unproven) = Default::default();
-        Self { rows, ranges, latest_change: 0, earliest_read: Version::MAX, partitions, had_locks, is_unproven }
-    }
+    /// The first checks, in the order of their arrival, that held at the moment of the run.
+    proved_checks: usize,
+    view: View,
+    /// Times from before the moment of the run.
+    proved: Times,
+    /// The latest times of all reads.
+    seen: Times,
+    /// The checks in all verifies so far.
+    checks_sent: usize,
 }
 
 impl Reads {
+    /// How to send the next read.
+    pub fn view(&self) -> View {
+        self.view
+    }
+
+    /// The number of rows and ranges.
+    pub fn checks(&self) -> usize {
+        self.rows.len() + self.ranges.len()
+    }
+
     /// Adds the answer to a read of one row.
-    pub fn add_row(&mut self, keyspace: &str, key: &Bytes, reply: &v1::GetReply) -> Result<(), Error> {
-        let time = self.add_read(reply.read.as_ref().ok_or_else(mismatched)?)?;
+    pub fn add_row(&mut self, sent: View, keyspace: &str, key: &Bytes, reply: &v1::GetReply) -> Result<(), Error> {
+        let read = reply.read.as_ref().ok_or_else(mismatched)?;
+        let time = self.note_time(sent, read)?;
         let (must, read_at) = match &reply.row {
             Some(row) => (Must::Version(row.version), 0),
             None => (Must::Absent(true), time),
         };
-        self.latest_change = self.latest_change.max(reply.row.as_ref().map_or(time, |row| row.version));
+        let is_unchanged = self.is_before_moment(read, reply.row.as_ref().map_or(time, |row| row.version));
+        let before = self.checks();
         let condition = Some(v1::Condition { must: Some(must) });
         self.rows.push(v1::RowCheck { keyspace: keyspace.to_owned(), key: key.clone(), condition, read_at });
+        self.judge(sent, before, is_unchanged);
         Ok(())
     }
 
-    /// Adds a page of a range. It can have read several partitions.
-    pub fn add_page(&mut self, checks: Vec<v1::RangeCheck>, reads: &[v1::ReadInfo]) -> Result<(), Error> {
-        reads.iter().try_for_each(|read| self.add_read(read).map(|_| ()))?;
-        let latest = checks.iter().map(|check| check.read_at).max();
-        self.latest_change = self.latest_change.max(latest.unwrap_or(0));
-        self.ranges.extend(checks);
+    /// Adds a page of a range. It has a check and a read for each answer of a partition.
+    pub fn add_page(&mut self, sent: View, checks: Vec<v1::RangeCheck>, reads: &[v1::ReadInfo]) -> Result<(), Error> {
+        let mut is_unchanged = true;
+        for read in reads {
+            let time = self.note_time(sent, read)?;
+            is_unchanged &= self.is_before_moment(read, time);
+        }
+        let before = self.checks();
+        for mut check in checks {
+            if sent.at != 0 {
+                check.read_at = sent.at;
+            }
+            self.ranges.push(check);
+        }
+        self.judge(sent, before, is_unchanged);
         Ok(())
     }
 
-    /// Notes the replica that was read. Returns its partition time.
-    fn add_read(&mut self, read: &v1::ReadInfo) -> Result<Version, Error> {
+    /// Notes the time of the partition that was read. Returns the time of the rows.
+    fn note_time(&mut self, sent: View, read: &v1::ReadInfo) -> Result<Version, Error> {
+        if sent.at != 0 {
+            return Ok(sent.at);
+        }
         let time = time_of(read)?;
-        self.earliest_read = self.earliest_read.min(time);
-        self.is_unproven = self.had_locks;
-        self.had_locks |= read.has_locks;
-        self.partitions.insert((read.partition, read.epoch.as_ref().map_or(0, |epoch| epoch.bounds)));
+        if !read.has_locks {
+            let seen = self.seen.entry(partition_of(read)).or_default();
+            *seen = time.max(*seen);
+        }
         Ok(time)
     }
 
-    /// Whether a row may have changed before another one was read.
-    pub fn may_be_torn(&self) -> bool {
-        self.latest_change > self.earliest_read
+    /// Whether the partition of this read had reached `time` before the moment of the run.
+    fn is_before_moment(&self, read: &v1::ReadInfo, time: Version) -> bool {
+        self.proved.get(&partition_of(read)).is_some_and(|proved| time <= *proved)
     }
 
-    /// Whether all rows are known to have been valid at one moment of the transaction, so that nothing has to be checked
-    /// at its end if it writes nothing. Only the clock of a single partition proves that.
+    /// Decides whether the checks after the first `before` are proved.
+    fn judge(&mut self, sent: View, before: usize, is_unchanged: bool) {
+        // A verify may be under way. It would move the moment without these checks.
+        if self.proved_checks < before || sent != self.view {
+            return;
+        }
+        if sent.at != 0 || is_unchanged {
+            self.proved_checks = self.checks();
+        } else if self.checks() == 1 {
+            self.confirm(Claim { checks: 1, seen: self.seen.clone() });
+        }
+    }
+
+    /// Whether the first `checks` rows and ranges were valid at one moment.
+    pub fn are_proved(&self, checks: usize) -> bool {
+        checks <= self.proved_checks
+    }
+
+    /// Whether all rows and ranges were valid at one moment.
     pub fn are_of_one_moment(&self) -> bool {
-        self.partitions.len() <= 1 && !self.may_be_torn() && !self.is_unproven
+        self.are_proved(self.checks())
     }
 
-    /// Notes that everything was found unchanged by these reads.
-    pub fn confirm(&mut self, reads: &[v1::ReadInfo]) -> Result<(), Error> {
-        let times = reads.iter().map(time_of).collect::<Result<Vec<Version>, Error>>()?;
-        self.earliest_read = times.into_iter().min().unwrap_or(self.earliest_read);
-        self.had_locks |= reads.iter().any(|read| read.has_locks);
-        Ok(())
+    /// Whether the verifies have cost so much that the run should be pinned.
+    pub fn are_verifies_costly(&self) -> bool {
+        self.checks_sent > CHECKS_FREE + CHECKS_PER_READ * self.checks()
+    }
+
+    /// Returns the request of a verify, and what its success proves.
+    pub fn begin_verify(&mut self) -> (v1::TransactRequest, Claim) {
+        self.checks_sent += self.checks();
+        (self.to_request(), Claim { checks: self.checks(), seen: self.seen.clone() })
+    }
+
+    /// Notes that a verify has succeeded. The times in its answer prove nothing: the partitions answer at different moments.
+    pub fn confirm(&mut self, claim: Claim) {
+        self.proved_checks = claim.checks;
+        self.proved = claim.seen;
+        self.view = View { moment: self.view.moment + 1, at: 0 };
+    }
+
+    /// Notes that a verify has succeeded which began after a snapshot, of reads that were made before it. So they held at the
+    /// time of the snapshot, which is the moment of the run from now on.
+    pub fn pin(&mut self, claim: Claim, at: Version) {
+        self.confirm(Claim { seen: Times::new(), ..claim });
+        self.view.at = at;
+    }
+
+    /// Reads the present again. The next read needs a verify.
+    pub fn unpin(&mut self) {
+        self.view.at = 0;
     }
 
     /// The request that checks everything.
@@ -101,27 +181,121 @@ impl Reads {
     }
 }
 
+fn partition_of(read: &v1::ReadInfo) -> (u64, u64) {
+    (read.partition, read.epoch.as_ref().map_or(0, |epoch| epoch.bounds))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::token::{Seen, SessionToken};
     use meridian_base::key::PartitionId;
 
-    /// Reads rows of version 5 at the partition time 9.
-    fn are_of_one_moment(locks: &[bool]) -> bool {
-        let mut reads = Reads::default();
-        for has_locks in locks.iter().copied() {
-            let session_token = SessionToken::of(PartitionId(1), Seen { index: 1, version: 9 }).encode();
-            let read = Some(v1::ReadInfo { partition: 1, session_token, has_locks, ..Default::default() });
-            let row = Some(v1::Row { version: 5, ..Default::default() });
-            reads.add_row("k", &Bytes::new(), &v1::GetReply { found: true, row, read }).unwrap();
-        }
+    fn at(partition: u64, version: Version) -> v1::ReadInfo {
+        let session_token = SessionToken::of(PartitionId(partition), Seen { index: 1, version }).encode();
+        v1::ReadInfo { partition, session_token, ..Default::default() }
+    }
+
+    /// Adds a row, which is absent if its version is 0. Returns whether it is proved.
+    fn add_as(reads: &mut Reads, sent: View, version: Version, read: v1::ReadInfo) -> bool {
+        let row = (version > 0).then(|| v1::Row { version, ..Default::default() });
+        let reply = v1::GetReply { found: row.is_some(), row, read: Some(read) };
+        reads.add_row(sent, "k", &Bytes::new(), &reply).unwrap();
         reads.are_of_one_moment()
     }
 
+    fn add(reads: &mut Reads, version: Version, read: v1::ReadInfo) -> bool {
+        add_as(reads, reads.view(), version, read)
+    }
+
+    fn add_page(reads: &mut Reads, infos: &[v1::ReadInfo]) -> bool {
+        let checks = infos.iter().map(|read| v1::RangeCheck { read_at: time_of(read).unwrap(), ..Default::default() });
+        reads.add_page(reads.view(), checks.collect(), infos).unwrap();
+        reads.are_of_one_moment()
+    }
+
+    fn verify(reads: &mut Reads) {
+        let (_, claim) = reads.begin_verify();
+        reads.confirm(claim);
+    }
+
+    /// A run that has read one row of partition 1 at the time 9.
+    fn begun() -> Reads {
+        let mut reads = Reads::default();
+        assert!(add(&mut reads, 5, at(1, 9)));
+        reads
+    }
+
     #[test]
-    fn a_row_that_is_read_after_a_read_beside_locks_may_be_newer_than_its_version_says() {
-        assert!(are_of_one_moment(&[false, false]) && are_of_one_moment(&[true]) && are_of_one_moment(&[false, true]));
-        assert!(!are_of_one_moment(&[true, false]) && !are_of_one_moment(&[true, false, false]));
+    fn a_read_is_proved_only_by_an_earlier_time_of_its_own_partition() {
+        let merged = v1::ReadInfo { epoch: Some(v1::Epoch { bounds: 2, members: 0 }), ..at(1, 20) };
+        assert!(add(&mut begun(), 9, at(1, 20)));
+        assert!(!add(&mut begun(), 10, at(1, 20)), "it was written after the first read");
+        assert!(!add(&mut begun(), 1, at(2, 2)), "the clock of this partition may be behind");
+        assert!(!add(&mut begun(), 1, merged), "it may come from another partition");
+        assert!(add(&mut begun(), 0, at(1, 9)));
+        assert!(!add(&mut begun(), 0, at(1, 10)), "it may have been deleted after the first read");
+        assert!(add_page(&mut begun(), &[at(1, 9)]));
+        assert!(!add_page(&mut begun(), &[at(1, 10), at(1, 9)]));
+        assert!(add_page(&mut Reads::default(), &[at(1, 9)]));
+        assert!(!add_page(&mut Reads::default(), &[at(1, 9), at(2, 9)]));
+    }
+
+    #[test]
+    fn a_proved_read_does_not_move_the_moment_and_a_verify_does() {
+        let mut reads = begun();
+        assert!(add(&mut reads, 5, at(1, 20)));
+        assert!(!add(&mut reads, 15, at(1, 20)));
+        assert!(!add(&mut reads, 1, at(2, 7)));
+        verify(&mut reads);
+        assert!(reads.are_of_one_moment());
+        assert!(add(&mut reads, 20, at(1, 30)) && add(&mut reads, 7, at(2, 30)));
+        assert!(!add(&mut reads, 8, at(2, 30)));
+    }
+
+    #[test]
+    fn the_time_of_a_partition_with_locks_proves_nothing() {
+        let locked = v1::ReadInfo { has_locks: true, ..at(1, 9) };
+        let mut reads = Reads::default();
+        assert!(add(&mut reads, 5, locked.clone()));
+        assert!(!add(&mut reads, 5, at(1, 9)));
+        assert!(add(&mut begun(), 5, locked), "these locks came after the first read");
+    }
+
+    #[test]
+    fn a_read_that_overlaps_a_new_moment_needs_a_verify() {
+        let mut reads = Reads::default();
+        let sent = reads.view();
+        assert!(add_as(&mut reads, sent, 9, at(1, 9)));
+        assert!(!add_as(&mut reads, sent, 5, at(1, 8)), "the write at 9 may have changed this row, too");
+
+        let (_, claim) = reads.begin_verify();
+        assert!(!add(&mut reads, 5, at(1, 30)));
+        reads.confirm(claim);
+        assert!(reads.are_proved(2) && !reads.are_proved(3), "the verify did not have the third row");
+        assert_eq!(reads.proved, Times::from([((1, 0), 9)]));
+    }
+
+    #[test]
+    fn a_pinned_run_verifies_nothing_and_its_checks_have_the_time_of_the_snapshot() {
+        let mut reads = begun();
+        let (_, claim) = reads.begin_verify();
+        reads.pin(claim, 12);
+        assert!(add(&mut reads, 0, at(2, 40)) && add_page(&mut reads, &[at(1, 40), at(3, 40)]));
+        let request = reads.to_request();
+        assert_eq!([request.checks[1].read_at, request.ranges[0].read_at, request.ranges[1].read_at], [12; 3]);
+        reads.unpin();
+        assert!(!add(&mut reads, 5, at(1, 40)));
+    }
+
+    #[test]
+    fn verifies_become_costly_after_a_linear_number_of_checks() {
+        let mut reads = begun();
+        while !reads.are_verifies_costly() {
+            let now = 10 + reads.checks() as u64;
+            assert!(!add(&mut reads, now, at(1, now)));
+            verify(&mut reads);
+        }
+        assert_eq!(reads.checks(), 49);
     }
 }

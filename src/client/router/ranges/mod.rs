@@ -175,6 +175,9 @@ impl Cursor {
             page_rows: page_rows.clamp(1, query::PAGE_ROWS_MAX as usize) as u32,
             page_bytes: page_bytes.min(page_bytes_max) as u32,
             limit: None,
+            // Nodes before release 0.5 refuse it for the past. `range_check` needs only the time then.
+            with_checks: self.request.with_checks
+                && self.request.options.as_ref().is_none_or(|options| options.at == 0),
             ..self.request.clone()
         };
         Some((part, Op::Scan(request)))
@@ -458,7 +461,11 @@ fn range_check(keyspace: &str, answer: &v1::ScanReply) -> Result<v1::RangeCheck,
     // Nodes before release 0.4 make no checks. If a transaction was open, no time is known up to which the range is final.
     let read = answer.reads.first().ok_or_else(mismatched)?;
     let has_waited = matches!(read.consistency(), v1::Consistency::Linearizable | v1::Consistency::Lease);
-    let read_at = if read.has_locks && !has_waited { 0 } else { time_of(read)? };
+    let read_at = match read.at {
+        0 if read.has_locks && !has_waited => 0,
+        0 => time_of(read)?,
+        at => at,
+    };
     let (keyspace, part, rows) = (keyspace.to_owned(), answer.covered.clone(), answer.rows.len() as u64);
     Ok(v1::RangeCheck { keyspace, part, rows, read_at })
 }

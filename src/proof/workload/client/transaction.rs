@@ -145,7 +145,7 @@ impl Client {
         let options = Some(v1::ReadOptions { reserve_for: owner, ..read_options(level, self.token()) });
         let get = v1::GetRequest { keyspace, key: key.clone(), options };
         let Answer::Get(reply) = self.ask(op::Op::Get(get), via).await? else { return Err(wrong_reply()) };
-        reads.add_row(&self.settings.keyspace, &key, &reply)?;
+        reads.add_row(reads.view(), &self.settings.keyspace, &key, &reply)?;
         Ok((reply.row, Vec::from_iter(reply.read)))
     }
 
@@ -162,7 +162,7 @@ impl Client {
         };
         let Answer::Scan(mut page) = self.ask(op::Op::Scan(scan), via).await? else { return Err(wrong_reply()) };
         assert!(page.next_page_token.is_empty(), "one row does not fill a page of two");
-        reads.add_page(page.checks, &page.reads)?;
+        reads.add_page(reads.view(), page.checks, &page.reads)?;
         Ok((page.rows.pop(), page.reads))
     }
 
