@@ -1,17 +1,18 @@
 //! The client, and the settings for its connection.
 
 use super::{
-    Admin, Error, Keyspace, Session,
+    Admin, Error, IntoBytes, Keyspace, Session,
     channel::Connector,
     keys::{IntegerKeys, RawKeys},
     remote::RemoteCaller,
     router::Router,
-    user_token::TokenSource,
+    user_token::{TokenCallback, TokenSource},
 };
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use meridian_base::{
-    error::{self, Outcome, Reason},
-    feature::Level,
+    error::{self, Outcome},
+    feature::{ClusterLevel, Level},
     key::KeyKind,
 };
 use meridian_env as env;
@@ -21,7 +22,7 @@ use meridian_proto::{
 };
 use meridian_tls::{self as tls, Certificates};
 use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
-use tokio::{sync::OnceCell, task::JoinHandle, time::Instant};
+use tokio::{task::JoinHandle, time::Instant};
 
 /// The deadline of operations that do not set one, unless [`Builder::deadline`] changes it.
 pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(5);
@@ -41,8 +42,8 @@ struct Shared {
     /// Keeps the map up to date.
     following_map: JoinHandle<()>,
     deadline: Duration,
-    /// Set once the cluster is known to store times to live.
-    keeps_lifetimes: OnceCell<()>,
+    /// The cluster is known to have at least this feature level.
+    level: ClusterLevel,
 }
 
 impl Drop for Shared {
@@ -81,6 +82,7 @@ pub struct Builder {
     connect_deadline: Duration,
     refused_deadline: Option<Duration>,
     tls: tls::Paths,
+    ca_pem: Option<Bytes>,
     tls_name: String,
     token: Option<TokenSource>,
     cluster_id: Option<String>,
@@ -125,6 +127,14 @@ impl Builder {
     /// ```
     pub fn ca_file(mut self, file: impl Into<PathBuf>) -> Self {
         self.tls.ca_file = Some(file.into());
+        self.ca_pem = None;
+        self
+    }
+
+    /// As [`ca_file`](Self::ca_file), with the content of that file.
+    pub fn ca_pem(mut self, pem: impl IntoBytes) -> Self {
+        self.ca_pem = Some(pem.into_bytes());
+        self.tls.ca_file = None;
         self
     }
 
@@ -164,10 +174,31 @@ impl Builder {
         self
     }
 
-    /// As [`token`](Self::token), with the token from a file. The file is read again for each new connection. So you can
-    /// replace the token while the program runs, as long as the old one is valid.
+    /// As [`token`](Self::token), with the token from a file. The file is read again for each new connection, and when the
+    /// cluster refuses the token. So you can replace the file and then revoke the old token: no call, watch or lease ends.
     pub fn token_file(mut self, file: impl Into<PathBuf>) -> Self {
         self.token = Some(TokenSource::File(file.into()));
+        self
+    }
+
+    /// As [`token`](Self::token), with the token from a function, which can ask a store of secrets. The client calls it when
+    /// it connects, and again when the cluster refuses the token. Each call has 10 s, and calls never overlap.
+    ///
+    /// ```no_run
+    /// # async fn read_secret(name: &str) -> std::io::Result<String> { Ok(String::new()) }
+    /// # async fn example() -> Result<(), meridian::client::Error> {
+    /// # use meridian::client::Client;
+    /// let client = Client::builder(["n1:7170"]).token_callback(|| read_secret("meridian")).connect().await?;
+    /// # drop(client);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn token_callback<F, E>(mut self, callback: impl Fn() -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<String, E>> + Send + 'static,
+        E: fmt::Display,
+    {
+        self.token = Some(TokenSource::Callback(TokenCallback::new(callback)));
         self
     }
 
@@ -191,9 +222,11 @@ impl Builder {
     #[doc(hidden)]
     pub fn connector(&self) -> Result<Connector, Error> {
         let tls::Paths { folder, ca_file } = &self.tls;
-        let certificates = (folder.is_some() || ca_file.is_some())
-            .then(|| Certificates::of_client(self.tls.clone(), &self.tls_name))
-            .transpose();
+        let certificates = match &self.ca_pem {
+            Some(pem) => Certificates::of_client_with_ca(folder.clone(), pem.to_vec(), &self.tls_name).map(Some),
+            None if folder.is_none() && ca_file.is_none() => Ok(None),
+            None => Certificates::of_client(self.tls.clone(), &self.tls_name).map(Some),
+        };
         let certificates = certificates.map_err(|error| error::Error::field("tls", error))?;
         let connector = Connector::new(certificates, self.token.clone(), self.tls_name.clone());
         connector.credentials()?;
@@ -225,6 +258,9 @@ impl Builder {
         if self.addresses.is_empty() {
             return Err(error::Error::field("addresses", "give the address of at least one node").into());
         }
+        if let Some(token) = &self.token {
+            token.read_again().await?;
+        }
         let connector = self.connector()?;
         for address in &self.addresses {
             connector.target(address)?;
@@ -234,7 +270,7 @@ impl Builder {
             following_map: env::spawn(Arc::clone(&remote).follow_map()),
             router: Router::new(Arc::clone(&remote)),
             deadline: self.deadline,
-            keeps_lifetimes: OnceCell::new(),
+            level: ClusterLevel::default(),
         };
         let client = Client { shared: Arc::new(shared) };
         let refused_max = self.refused_deadline.unwrap_or(self.connect_deadline);
@@ -262,6 +298,7 @@ impl Client {
             connect_deadline: DEADLINE_DEFAULT,
             refused_deadline: None,
             tls: tls::Paths::default(),
+            ca_pem: None,
             tls_name: tls::NODE_NAME.to_owned(),
             token: None,
             cluster_id: None,
@@ -326,8 +363,8 @@ impl Client {
     }
 
     async fn check_and_execute(&self, mut op: Op, deadline: Duration) -> Result<Answer, Error> {
-        if has_ttl(&op) {
-            Box::pin(self.check_lifetimes()).await?;
+        if let Some(level) = level_for_ttl(&op) {
+            Box::pin(self.check_level(level)).await?;
         }
         self.execute_op(&mut op, deadline).await
     }
@@ -346,17 +383,21 @@ impl Client {
         self.shared.router.caller()
     }
 
-    /// Checks that the cluster can store times to live. Nodes of the first release would ignore them. Asks only once.
-    pub(super) async fn check_lifetimes(&self) -> Result<(), Error> {
-        let check = || async {
-            if self.admin().status().await?.feature_level >= Level::SECOND.number() {
-                return Ok(());
-            }
-            let message = "a time to live needs feature level 2; when all nodes run the new release, run \
-                           `meridian cluster upgrade`";
-            Err(error::Error::new(Reason::VersionMismatch, message).outcome(Outcome::NotApplied).into())
-        };
-        self.shared.keeps_lifetimes.get_or_try_init(check).await.copied()
+    /// Checks that the cluster has the feature level for a time to live. Older nodes would ignore it, and keep the row.
+    pub(super) async fn check_level(&self, needed: Level) -> Result<(), Error> {
+        let level = &self.shared.level;
+        if level.is_at_least(needed) {
+            return Ok(());
+        }
+        level.raise(self.router().routing().look().feature_level());
+        // The map may be older than an upgrade.
+        if !level.is_at_least(needed) {
+            let status =
+                self.admin().status().await.map_err(|error| error::Error::from(error).outcome(Outcome::NotApplied))?;
+            level.raise(Level::from_number(status.feature_level));
+        }
+        let what = if needed == Level::SECOND { "a time to live" } else { "an increment with a time to live" };
+        Ok(level.require(needed, what)?)
     }
 
     pub(super) fn deadline(&self) -> Duration {
@@ -364,14 +405,19 @@ impl Client {
     }
 }
 
-/// Whether an operation writes rows with a time to live. (A lease exists only if the cluster can store it.)
-pub(super) fn has_ttl(op: &Op) -> bool {
-    let has_ttl = |put: &v1::PutRequest| put.ttl_ms > 0 && put.lease == 0;
+/// The feature level that the times to live of an operation need. (A lease exists only if the cluster can store it.)
+pub(super) fn level_for_ttl(op: &Op) -> Option<Level> {
+    let of_put = |put: &v1::PutRequest| (put.ttl_ms > 0 && put.lease == 0).then_some(Level::SECOND);
+    let of_increment = |increment: &v1::IncrementRequest| (increment.ttl_ms > 0).then_some(Level::FIFTH);
+    let of_item = |item: &v1::BatchItem| match item.op.as_ref()? {
+        batch_item::Op::Put(put) => of_put(put),
+        batch_item::Op::Increment(increment) => of_increment(increment),
+        _ => None,
+    };
     match op {
-        Op::Put(put) => has_ttl(put),
-        Op::Write(batch) => {
-            batch.items.iter().any(|item| matches!(&item.op, Some(batch_item::Op::Put(put)) if has_ttl(put)))
-        }
-        _ => false,
+        Op::Put(put) => of_put(put),
+        Op::Increment(increment) => of_increment(increment),
+        Op::Write(batch) => batch.items.iter().filter_map(of_item).max(),
+        _ => None,
     }
 }

@@ -3,6 +3,9 @@
 //! A keyspace holds either keys of bytes ([`RawKeys`]) or integers ([`IntegerKeys`]). The type of the handle says
 //! which, so that the compiler refuses a text as the key of an integer keyspace.
 
+#[cfg(feature = "json")]
+pub(crate) mod json;
+
 use super::Error;
 use bytes::Bytes;
 use meridian_base::{

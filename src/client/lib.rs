@@ -32,6 +32,8 @@
 //! meridian = { path = "../meridian", default-features = false }
 //! ```
 //!
+//! The feature `json` adds `to_json` and `Row::json`, for values that `serde` encodes.
+//!
 //! This library is also a crate of its own, `meridian-kv-client`. With that dependency, write `meridian_client` where
 //! the examples have `meridian::client`.
 //!
@@ -103,6 +105,8 @@ pub use coordination::lease::{Expiry, Lease};
 pub use coordination::lock::holder_of;
 pub use coordination::lock::{Guard, Lock};
 pub use error::Error;
+#[cfg(feature = "json")]
+pub use keys::json::to_json;
 pub use keys::{IntegerKeys, IntoBytes, IntoKey, IntoRange, KeyType, RawKeys, Row};
 pub use keyspace::Keyspace;
 pub use mirror::Mirror;

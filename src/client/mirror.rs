@@ -16,7 +16,7 @@ use std::{collections::BTreeMap, fmt, future::pending, pin::pin, sync::Arc, time
 use tokio::{
     sync::watch,
     task::JoinHandle,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 /// After an error, the rows are read again after up to this many milliseconds, so that not all programs do so at once.
@@ -38,6 +38,8 @@ struct State<K: KeyType> {
     rows: BTreeMap<K::Key, Row<K>>,
     /// The rows have exactly the writes up to this version.
     version: u64,
+    /// When the cluster last showed that the rows are up to date.
+    confirmed_at: Instant,
     error: Option<Error>,
 }
 
@@ -91,6 +93,13 @@ impl<K: KeyType> Mirror<K> {
     #[must_use]
     pub fn time(&self) -> Time {
         Time::from_version(self.state.borrow().version)
+    }
+
+    /// The time since the cluster last showed that the copy is up to date. It does so with each change, and about every 10 s
+    /// without one. So an age far above that means that the copy may be stale.
+    #[must_use]
+    pub fn age(&self) -> Duration {
+        self.state.borrow().confirmed_at.elapsed()
     }
 
     /// Why the copy is not up to date: the cluster has not answered for half a minute, or has refused. The mirror goes on
@@ -151,7 +160,7 @@ impl<C: Caller> Source<C> {
                 rows.insert(row.key.clone(), row);
             }
         }
-        Ok((State { rows, version, error: None }, changes))
+        Ok((State { rows, version, confirmed_at: Instant::now(), error: None }, changes))
     }
 
     async fn follow<K: KeyType>(self, changes: RowWatch<C>, sender: watch::Sender<State<K>>) {
@@ -177,7 +186,13 @@ impl<C: Caller> Source<C> {
 async fn apply_until_error<K: KeyType>(mut changes: RowWatch<impl Caller>, sender: &watch::Sender<State<K>>) -> Error {
     loop {
         let batch = match changes.next().await {
-            Ok(batch) if batch.changes.is_empty() => continue,
+            Ok(batch) if batch.changes.is_empty() => {
+                sender.send_if_modified(|state| {
+                    state.confirmed_at = Instant::now();
+                    false
+                });
+                continue;
+            }
             Ok(batch) => batch,
             Err(error) => return error.into(),
         };
@@ -192,6 +207,7 @@ async fn apply_until_error<K: KeyType>(mut changes: RowWatch<impl Caller>, sende
                     if is_removed { state.rows.remove(&row.key) } else { state.rows.insert(row.key.clone(), row) };
             }
             state.version = batch.resolved;
+            state.confirmed_at = Instant::now();
         });
     }
 }

@@ -13,6 +13,10 @@
 //!
 //! Invariant: no secret is printed with `{:?}`, and none is sent over a plain connection to another machine.
 
+mod callback;
+
+pub use callback::TokenCallback;
+
 use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
 use meridian_base::error::Error;
 use meridian_tls::{Pin, text};
@@ -67,6 +71,8 @@ pub enum TokenSource {
     Text(String),
     /// From a file. It is read again for each new connection, so that a token can be replaced while the program runs.
     File(PathBuf),
+    /// From a function of the program.
+    Callback(TokenCallback),
 }
 
 impl fmt::Debug for TokenSource {
@@ -74,6 +80,7 @@ impl fmt::Debug for TokenSource {
         match self {
             Self::Text(_) => f.write_str("Text"),
             Self::File(path) => f.debug_tuple("File").field(path).finish(),
+            Self::Callback(_) => f.write_str("Callback"),
         }
     }
 }
@@ -87,13 +94,22 @@ pub struct Token {
 }
 
 impl TokenSource {
-    /// Reads the token.
+    /// As [`Self::read`], after a new call of a callback.
+    pub(crate) async fn read_again(&self) -> Result<Token, Error> {
+        if let Self::Callback(callback) = self {
+            callback.call().await?;
+        }
+        self.read()
+    }
+
+    /// Reads the token. That of a callback is its last answer.
     ///
     /// # Errors
     /// `INVALID_FIELD` if the file cannot be read, or if there is no token in it.
     pub fn read(&self) -> Result<Token, Error> {
         let (text, origin) = match self {
             Self::Text(text) => (text.clone(), "the text".to_owned()),
+            Self::Callback(callback) => (callback.last_token(), "the answer of the token callback".to_owned()),
             Self::File(path) => {
                 let wrong = |error| Error::field("token", format!("the token file {}: {error}", path.display()));
                 let text = text::read(path).map_err(wrong)?;

@@ -76,13 +76,6 @@ impl<K: KeyType> Keyspace<K> {
         let request = v1::WatchRowsRequest { range: Some(range.into_range()), ..Default::default() };
         Watch { keyspace: self.clone(), request }
     }
-
-    /// Watches a single row, with its key as it is stored.
-    pub(super) fn watch_bytes(&self, key: &Bytes) -> Watch<K> {
-        let bound = Some(v1::Bound { key: key.clone(), inclusive: true });
-        let range = Some(v1::KeyRange { lower: bound.clone(), upper: bound });
-        Watch { keyspace: self.clone(), request: v1::WatchRowsRequest { range, ..Default::default() } }
-    }
 }
 
 impl Keyspace<RawKeys> {

@@ -2,7 +2,7 @@
 
 use super::{
     Error, Keyspace, Session,
-    connection::has_ttl,
+    connection::level_for_ttl,
     keys::{IntoBytes, IntoKey, KeyType, Row},
     reads::{Running, into_future},
     router::{mismatched, outcome_unknown},
@@ -169,10 +169,10 @@ impl<K: KeyType, W: SingleWrite> IntoFuture for Write<K, W> {
         // This is made outside of the future to keep the future small: an argument of an `async fn` is stored in it
         // twice.
         let mut op = Op::from(write.into_op());
-        let has_ttl = has_ttl(&op);
+        let level = level_for_ttl(&op);
         Box::pin(async move {
-            if has_ttl {
-                Box::pin(keyspace.client().check_lifetimes()).await?;
+            if let Some(level) = level {
+                Box::pin(keyspace.client().check_level(level)).await?;
             }
             let reply = keyspace.client().router().write_row(&mut op, Instant::now() + deadline).await?;
             let written = Written::of_pb(reply)?;
@@ -307,6 +307,12 @@ impl<K: KeyType> Batch<K> {
     pub fn increment(self, key: impl IntoKey<K>, delta: i64) -> Self {
         let key = key.into_key();
         self.item(batch_item::Op::Increment(v1::IncrementRequest { key, delta, ..Default::default() }))
+    }
+
+    /// As [`Self::increment`], with a [time to live](Increment::ttl) for a counter that has none.
+    pub fn increment_for(self, key: impl IntoKey<K>, delta: i64, ttl: Duration) -> Self {
+        let increment = v1::IncrementRequest { key: key.into_key(), delta, ttl_ms: millis(ttl), ..Default::default() };
+        self.item(batch_item::Op::Increment(increment))
     }
 
     /// Applies all items or none. If one condition is not met, nothing is written.

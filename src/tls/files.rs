@@ -133,12 +133,16 @@ impl Loaded {
 }
 
 impl Files {
-    pub(super) fn read(paths: &Paths) -> Result<Self, String> {
+    /// `ca` has the certificates of the CAs, if they come from no file.
+    pub(super) fn read(paths: &Paths, ca: Option<&[u8]>) -> Result<Self, String> {
         let in_folder = |name: &str| paths.folder.as_ref().map(|folder| folder.join(name));
         let own = match (in_folder("tls.crt"), in_folder("tls.key")) {
             (Some(certificate), Some(key)) => Some((PemFile::read(&certificate)?, PemFile::read_key(&key)?)),
             _ => None,
         };
+        if let Some(bytes) = ca {
+            return Ok(Self { ca: PemFile { path: "the text of the CA".to_owned(), bytes: bytes.to_vec() }, own });
+        }
         let ca = paths.ca_file.clone().or_else(|| in_folder("ca.crt")).ok_or("no CA certificate is named")?;
         Ok(Self { ca: PemFile::read(&ca)?, own })
     }

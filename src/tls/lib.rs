@@ -144,6 +144,8 @@ impl Names {
 pub struct Certificates {
     /// `None`: there are no files, because a CA is trusted by its key.
     paths: Option<Paths>,
+    /// The certificates of the CAs in PEM form, if they come from no file.
+    ca: Option<Vec<u8>>,
     names: Names,
     clock: Arc<dyn Clock>,
     current: ArcSwap<Loaded>,
@@ -156,7 +158,7 @@ impl Certificates {
     /// # Errors
     /// What is wrong, with the file.
     pub fn of_node(folder: PathBuf, name: &str, clock: Arc<dyn Clock>) -> Result<Arc<Self>, String> {
-        Self::open(Paths { folder: Some(folder), ca_file: None }, name, false, clock)
+        Self::open(Paths { folder: Some(folder), ca_file: None }, None, name, false, clock)
     }
 
     /// Reads the files of a client. Nodes may also show it a certificate for the host name that it calls.
@@ -164,7 +166,15 @@ impl Certificates {
     /// # Errors
     /// What is wrong, with the file.
     pub fn of_client(paths: Paths, name: &str) -> Result<Arc<Self>, String> {
-        Self::open(paths, name, true, Arc::new(SystemClock))
+        Self::open(paths, None, name, true, Arc::new(SystemClock))
+    }
+
+    /// As [`Self::of_client`], with the certificates of the CAs in PEM form instead of their file.
+    ///
+    /// # Errors
+    /// What is wrong, with the file.
+    pub fn of_client_with_ca(folder: Option<PathBuf>, ca: Vec<u8>, name: &str) -> Result<Arc<Self>, String> {
+        Self::open(Paths { folder, ca_file: None }, Some(ca), name, true, Arc::new(SystemClock))
     }
 
     /// Trusts the CA with a certain key, for a client that has only a token. Nodes may also show it a certificate for the
@@ -175,19 +185,31 @@ impl Certificates {
     pub fn of_pin(pin: Pin, name: &str) -> Result<Arc<Self>, String> {
         let (names, clock) = (Names::new(name, true)?, Arc::new(SystemClock) as Arc<dyn Clock>);
         let loaded = Loaded::of_pin(pin, &names, &clock)?;
-        Ok(Self::new(None, names, clock, loaded))
+        Ok(Self::new(None, None, names, clock, loaded))
     }
 
-    fn open(paths: Paths, name: &str, or_host: bool, clock: Arc<dyn Clock>) -> Result<Arc<Self>, String> {
+    fn open(
+        paths: Paths,
+        ca: Option<Vec<u8>>,
+        name: &str,
+        or_host: bool,
+        clock: Arc<dyn Clock>,
+    ) -> Result<Arc<Self>, String> {
         let names = Names::new(name, or_host)?;
-        let loaded = Files::read(&paths)?.load(&names, &clock)?;
-        Ok(Self::new(Some(paths), names, clock, loaded))
+        let loaded = Files::read(&paths, ca.as_deref())?.load(&names, &clock)?;
+        Ok(Self::new(Some(paths), ca, names, clock, loaded))
     }
 
-    fn new(paths: Option<Paths>, names: Names, clock: Arc<dyn Clock>, loaded: Loaded) -> Arc<Self> {
+    fn new(
+        paths: Option<Paths>,
+        ca: Option<Vec<u8>>,
+        names: Names,
+        clock: Arc<dyn Clock>,
+        loaded: Loaded,
+    ) -> Arc<Self> {
         names.accepts_wildcards.store(loaded.is_wildcard, Ordering::Release);
         let (current, looked) = (ArcSwap::from_pointee(loaded), Mutex::new(Instant::now()));
-        Arc::new(Self { paths, names, clock, current, looked })
+        Arc::new(Self { paths, ca, names, clock, current, looked })
     }
 
     /// Reads the files again. If they have changed, later connections use the new ones. Returns whether they have.
@@ -197,7 +219,7 @@ impl Certificates {
     pub fn reload(&self) -> Result<bool, String> {
         *self.looked.lock() = Instant::now();
         let Some(paths) = &self.paths else { return Ok(false) };
-        let files = Files::read(paths)?;
+        let files = Files::read(paths, self.ca.as_deref())?;
         if self.current.load().files.as_ref() == Some(&files) {
             return Ok(false);
         }

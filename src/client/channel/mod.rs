@@ -183,6 +183,11 @@ impl Connector {
         Ok(Credentials { certificates, token: token.map(|Token { header, .. }| header) })
     }
 
+    /// Where the token comes from, if there is one.
+    pub(crate) fn token(&self) -> Option<&TokenSource> {
+        self.token.as_ref()
+    }
+
     /// Whether new connections are plain. If the token cannot be read now, the attempt to connect reports that.
     fn is_plain(&self) -> bool {
         let names_no_ca = |token: &TokenSource| token.read().is_ok_and(|token| token.pin.is_none());

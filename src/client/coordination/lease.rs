@@ -1,7 +1,7 @@
 //! Leases and times to live: rows that end by themselves.
 
 use crate::{
-    Client, Error, Put,
+    Client, Error, Increment, Put,
     keys::{KeyType, Row},
     reads::Get,
     remote::unary::Unary,
@@ -76,6 +76,23 @@ impl<K: KeyType> Put<K> {
     /// Ties the row to a lease: it is removed when the lease has ended.
     pub fn lease(mut self, lease: &Lease) -> Self {
         (self.write.ttl_ms, self.write.lease) = (millis(lease.ttl()), lease.id());
+        self
+    }
+}
+
+impl<K: KeyType> Increment<K> {
+    /// Gives the counter this time to live, unless it expires already. So the first increment starts its time. Needs
+    /// feature level 5.
+    ///
+    /// ```no_run
+    /// # async fn example(limits: meridian::client::Keyspace) -> Result<(), meridian::client::Error> {
+    /// let calls = limits.increment("anna", 1).ttl(std::time::Duration::from_secs(60)).await?;
+    /// let is_allowed = calls.number <= Some(100);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.write.ttl_ms = millis(ttl);
         self
     }
 }

@@ -1,11 +1,11 @@
 //! Locks: rows that only one program can write at a time.
 
+use super::queue::{Turn, Waiter};
 use crate::{
-    Client, Error, Events, Expected, Keyspace, Lease, Running, Transaction, Written,
+    Client, Error, Expected, Keyspace, Lease, Running, Transaction, Written,
     keys::{IntoBytes, IntoKey, KeyType, RawKeys},
 };
 use bytes::Bytes;
-use futures_util::TryStreamExt as _;
 use meridian_base::error::{self, ErrorKind, Outcome, Reason};
 use meridian_env as env;
 use std::{
@@ -18,7 +18,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-/// Pause after an error.
+/// Pause after an error, and between the questions of a waiter that is in no queue.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 /// The holder of a lock reads its row this often, because somebody may have deleted or overwritten it.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -56,6 +56,13 @@ pub struct Guard<K: KeyType = RawKeys> {
     looking: JoinHandle<()>,
 }
 
+/// How an attempt to take a lock has ended.
+enum Found {
+    /// The attempt holds the lock, whose row has this version.
+    Held(u64),
+    Obstacle(Obstacle),
+}
+
 /// The row that keeps others from taking a lock.
 #[derive(Debug)]
 struct Obstacle {
@@ -65,6 +72,9 @@ struct Obstacle {
 }
 
 impl Obstacle {
+    /// Another program has the lock or the next turn, and has not said who it is.
+    const UNKNOWN: Self = Self { value: Bytes::new(), ends: true };
+
     /// Why the lock cannot be taken now.
     fn error(&self) -> error::Error {
         if !self.ends {
@@ -89,7 +99,8 @@ pub fn holder_of(value: &[u8]) -> &[u8] {
 }
 
 impl Client {
-    /// Takes the lock `name` in the keyspace `default`. Waits while somebody else holds it.
+    /// Takes the lock `name` in the keyspace `default`. Waits while somebody else holds it. Waiters are served in the order
+    /// in which they came.
     ///
     /// ```no_run
     /// # async fn example(client: meridian::client::Client) -> Result<(), meridian::client::Error> {
@@ -102,6 +113,14 @@ impl Client {
     /// ```
     pub fn lock(&self, name: impl IntoBytes, lease: &Lease) -> Lock {
         self.keyspace(meridian_placement::limits::DEFAULT_KEYSPACE).lock(name.into_bytes(), lease)
+    }
+
+    /// Takes the lock `name` in the keyspace `default` if it is free. See [`Lock::try_once`].
+    ///
+    /// # Errors
+    /// As [`Lock::try_once`].
+    pub async fn try_lock(&self, name: impl IntoBytes, lease: &Lease) -> Result<Option<Guard>, Error> {
+        self.lock(name, lease).try_once().await
     }
 }
 
@@ -134,67 +153,102 @@ impl<K: KeyType> Lock<K> {
         self.errors.subscribe()
     }
 
-    async fn run(self) -> Result<Guard<K>, Error> {
-        let Self { keyspace, key, lease, holder, within, errors } = self;
-        let deadline = within.map(|time| Instant::now() + time);
+    /// Takes the lock if it is free at this moment, also ahead of its waiters. `None`: somebody else holds it.
+    ///
+    /// # Errors
+    /// As a put. `DEADLINE_EXCEEDED` if the lease has ended.
+    pub async fn try_once(self) -> Result<Option<Guard<K>>, Error> {
+        if !self.lease.is_valid() {
+            return Err(lease_ended(None));
+        }
+        match self.attempt().write(&self.lease).await? {
+            Found::Held(version) => Ok(Some(Guard::new(self.keyspace, self.key, version, self.lease))),
+            Found::Obstacle(_) => Ok(None),
+        }
+    }
+
+    fn attempt(&self) -> Attempt<K> {
         // Tells this attempt from others with the same lease, also if the answer to the write is lost.
-        let value = Bytes::from([&holder[..], format!(" {:016x}", env::random_u64()).as_bytes()].concat());
-        let mut removal = Removal { keyspace: &keyspace, key: &key, events: None };
+        let value = [&self.holder[..], format!(" {:016x}", env::random_u64()).as_bytes()].concat().into();
+        Attempt { keyspace: self.keyspace.clone(), key: self.key.clone(), value, may_hold: false }
+    }
+
+    async fn run(self) -> Result<Guard<K>, Error> {
+        let deadline = self.within.map(|time| Instant::now() + time);
+        let mut attempt = self.attempt();
+        let mut waiter = Waiter::new(self.keyspace.client().clone(), self.keyspace.name(), self.key.clone());
         let mut last_error = None;
-        let mut attempt = Attempt { keyspace: keyspace.clone(), key: key.clone(), value, may_hold: false };
-        while lease.is_valid() {
-            // If the caller stops to wait during the write, the row is deleted again.
-            let might_hold = std::mem::replace(&mut attempt.may_hold, true);
-            let taken = keyspace.take(&key, &attempt.value, &lease).await;
-            attempt.may_hold = might_hold;
-            report(&errors, taken.as_ref().err());
-            let (error, is_held) = match taken {
-                Ok(Ok(version)) => {
-                    attempt.may_hold = false;
-                    return Ok(Guard::new(keyspace, key, version, lease));
+        let mut pause = Duration::ZERO;
+        while self.lease.is_valid() {
+            let asked = async {
+                if !pause.is_zero() {
+                    sleep(pause).await;
                 }
-                Ok(Err(obstacle)) => (obstacle.error(), true),
+                waiter.ask().await
+            };
+            // The first question is answered at once, so even the shortest wait takes a free lock.
+            let turn = tokio::select! {
+                biased;
+                () = self.lease.ended() => break,
+                () = until(deadline), if last_error.is_some() => break,
+                turn = asked => turn,
+            };
+            let found = match turn {
+                // Without time to wait for a turn, this is a try-lock.
+                Ok(Turn::OfAnother) if is_over(deadline) => attempt.write(&self.lease).await,
+                Ok(turn) => attempt.take(turn, &self.lease, &mut waiter).await,
+                Err(error) => Err(error),
+            };
+            report(&self.errors, found.as_ref().err());
+            pause = if found.is_ok() && waiter.is_queued() { Duration::ZERO } else { RETRY_AFTER };
+            last_error = Some(match found {
+                Ok(Found::Held(version)) => return Ok(Guard::new(self.keyspace, self.key, version, self.lease)),
+                Ok(Found::Obstacle(obstacle)) => obstacle.error(),
                 // The lease tells when to give up.
-                Err(error)
-                    if error.is_retryable()
-                        || error.kind() == ErrorKind::ClusterMismatch
-                        || error.outcome() == Some(Outcome::Unknown) =>
-                {
-                    attempt.may_hold |= error.outcome() == Some(Outcome::Unknown);
+                Err(error) if may_pass(&error) => {
                     let message = format!("the lock could not be taken in time: {}", error.message());
-                    (error::Error::new(Reason::DeadlineExceeded, message), false)
+                    error::Error::new(Reason::DeadlineExceeded, message)
                 }
                 Err(error) => return Err(error),
-            };
-            if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+            });
+        }
+        match last_error {
+            Some(error) if is_over(deadline) => {
                 if attempt.may_hold {
                     attempt.take_back().await?;
                     attempt.may_hold = false;
                 }
-                return Err(error.outcome(Outcome::NotApplied).into());
+                Err(error.outcome(Outcome::NotApplied).into())
             }
-            last_error = Some(error);
-            let may_be_free = async {
-                if !is_held || removal.next().await.is_err() {
-                    sleep(RETRY_AFTER).await;
-                }
-            };
-            let deadline = async {
-                match deadline {
-                    Some(deadline) => sleep_until(deadline).await,
-                    None => pending().await,
-                }
-            };
-            tokio::select! {
-                () = may_be_free => {}
-                () = lease.ended() => {}
-                () = deadline => {}
-            }
+            last_error => Err(lease_ended(last_error)),
         }
-        let why = last_error.map(|error| format!("; {}", error.message)).unwrap_or_default();
-        let message = format!("the lease has ended, or could not be renewed, before the lock was taken{why}");
-        Err(error::Error::new(Reason::DeadlineExceeded, message).outcome(Outcome::NotApplied).into())
     }
+}
+
+fn is_over(deadline: Option<Instant>) -> bool {
+    deadline.is_some_and(|deadline| Instant::now() >= deadline)
+}
+
+/// Waits until the deadline, if there is one.
+async fn until(deadline: Option<Instant>) {
+    match deadline {
+        _ if is_over(deadline) => {}
+        Some(deadline) => sleep_until(deadline).await,
+        None => pending().await,
+    }
+}
+
+/// Whether a later attempt to take the lock can succeed.
+fn may_pass(error: &Error) -> bool {
+    error.is_retryable()
+        || matches!(error.kind(), ErrorKind::ClusterMismatch | ErrorKind::DeadlineExceeded)
+        || error.outcome() == Some(Outcome::Unknown)
+}
+
+fn lease_ended(last_error: Option<error::Error>) -> Error {
+    let why = last_error.map(|error| format!("; {}", error.message)).unwrap_or_default();
+    let message = format!("the lease has ended, or could not be renewed, before the lock was taken{why}");
+    error::Error::new(Reason::DeadlineExceeded, message).outcome(Outcome::NotApplied).into()
 }
 
 /// Publishes the error of an attempt. A quota can keep a lock waiting for ever, so the first such refusal is logged.
@@ -216,6 +270,46 @@ struct Attempt<K: KeyType> {
 }
 
 impl<K: KeyType> Attempt<K> {
+    /// Takes the lock if it is the turn of this waiter.
+    async fn take(&mut self, turn: Turn, lease: &Lease, waiter: &mut Waiter) -> Result<Found, Error> {
+        match turn {
+            Turn::Taken(row) => Ok(self.found(row.value, row.version, row.lease != 0 || row.expires != 0)),
+            Turn::OfAnother => Ok(Found::Obstacle(Obstacle::UNKNOWN)),
+            Turn::Ours => {
+                let found = self.write(lease).await?;
+                if matches!(found, Found::Held(_)) {
+                    waiter.served();
+                }
+                Ok(found)
+            }
+        }
+    }
+
+    /// Writes the row, unless there is one.
+    async fn write(&mut self, lease: &Lease) -> Result<Found, Error> {
+        // If the caller stops to wait during the write, the row is deleted again.
+        let might_hold = std::mem::replace(&mut self.may_hold, true);
+        let put = self.keyspace.put_bytes(self.key.clone(), self.value.clone());
+        let written = put.if_absent().lease(lease).return_previous().await;
+        self.may_hold = might_hold || written.as_ref().is_err_and(Error::maybe_applied);
+        let written = written?;
+        Ok(match written.previous {
+            _ if written.applied => self.found(self.value.clone(), written.version, true),
+            // It was written just now, probably by somebody who takes the same lock. The next read tells.
+            Some(row) => self.found(row.value, row.version, true),
+            None => Found::Obstacle(Obstacle::UNKNOWN),
+        })
+    }
+
+    /// Judges the row of the lock. If this attempt has written it, the caller must make its guard.
+    fn found(&mut self, value: Bytes, version: u64, ends: bool) -> Found {
+        if value != self.value {
+            return Found::Obstacle(Obstacle { value, ends });
+        }
+        self.may_hold = false;
+        Found::Held(version)
+    }
+
     fn take_back(&self) -> Running<Written<K>> {
         self.keyspace.delete_bytes(self.key.clone()).when(Expected::Value(self.value.clone())).into_future()
     }
@@ -231,29 +325,6 @@ impl<K: KeyType> Drop for Attempt<K> {
     }
 }
 
-/// Tells when the row of a lock is removed.
-struct Removal<'a, K: KeyType> {
-    keyspace: &'a Keyspace<K>,
-    key: &'a Bytes,
-    /// `None` until somebody else was seen to hold the lock.
-    events: Option<Events<K>>,
-}
-
-impl<K: KeyType> Removal<'_, K> {
-    /// Waits until the row was removed. The first call returns as soon as the row is watched, because it may have been
-    /// removed before.
-    async fn next(&mut self) -> Result<(), Error> {
-        let Some(events) = &mut self.events else {
-            let mut events = self.keyspace.watch_bytes(self.key).keys_only().events();
-            events.started().await?;
-            self.events = Some(events);
-            return Ok(());
-        };
-        while events.try_next().await?.is_some_and(|event| event.value.is_some()) {}
-        Ok(())
-    }
-}
-
 impl<K: KeyType> IntoFuture for Lock<K> {
     type Output = Result<Guard<K>, Error>;
     type IntoFuture = Running<Guard<K>>;
@@ -264,24 +335,6 @@ impl<K: KeyType> IntoFuture for Lock<K> {
 }
 
 impl<K: KeyType> Keyspace<K> {
-    /// Tries once to take a lock. Returns the version of its row, or the row that somebody else has written.
-    async fn take(&self, key: &Bytes, value: &Bytes, lease: &Lease) -> Result<Result<u64, Obstacle>, Error> {
-        let taken = |row: crate::Row<K>, ends| {
-            if row.value == *value { Ok(row.version) } else { Err(Obstacle { value: row.value, ends }) }
-        };
-        // A read costs less than a write that is refused.
-        if let Some((row, expiry)) = self.get_bytes(key.clone()).with_expiry().await? {
-            return Ok(taken(row, expiry.lease != 0 || expiry.at_unix_ms.is_some()));
-        }
-        let written = self.put_bytes(key.clone(), value.clone()).if_absent().lease(lease).return_previous().await?;
-        Ok(match written.previous {
-            _ if written.applied => Ok(written.version),
-            // It was written just now, probably by somebody who takes the same lock. The next read tells.
-            Some(row) => taken(row, true),
-            None => Err(Obstacle { value: Bytes::new(), ends: true }),
-        })
-    }
-
     /// Reads the row of a lock again and again, until it does not have this version any more.
     async fn look_at_lock(self, key: Bytes, version: u64, loss: watch::Sender<Option<String>>) {
         loop {

@@ -2,3 +2,4 @@
 
 pub(crate) mod lease;
 pub(crate) mod lock;
+mod queue;

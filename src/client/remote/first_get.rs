@@ -4,10 +4,10 @@
 //! whose state is allocated, moved and polled for each get. Here the node is chosen and the request is written before
 //! anything waits. All else goes on in the router, which learns of this attempt.
 
-use super::RemoteCaller;
+use super::{RemoteCaller, node_calls::refusal_of_token};
 use crate::{
     consistency::{self, ReadLevel},
-    router::{Awaited, FirstAttempt, Router, mismatched, reminder::until_reminded},
+    router::{Awaited, Caller as _, FirstAttempt, Outgoing, Router, mismatched, reminder::until_reminded},
 };
 use bytes::Bytes;
 use meridian_base::error::Error;
@@ -60,7 +60,12 @@ impl Router<Arc<RemoteCaller>> {
             };
             let answer = answer.and_then(|part| pipeline.read_reply(part));
             self.caller().nodes.see(&answer);
-            answer
+            if refusal_of_token(&answer).is_none() {
+                return answer;
+            }
+            // The general way tries a new token.
+            let route = Some(v1::Route { partition: first.to.partition.0, tokens: None });
+            Box::pin(self.caller().send(first.to.node, Outgoing { route, op: &asked.to_op() }, asked.deadline)).await
         });
         Box::pin(self.go_on(&asked, first, awaited)).await
     }

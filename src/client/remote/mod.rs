@@ -19,7 +19,7 @@ use super::{
     routing::Routing,
 };
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome, Reason},
     key::NodeId,
 };
 use meridian_env as env;
@@ -143,6 +143,7 @@ impl RemoteCaller {
         let (mut last, mut pause, mut limit) = (None, WATCH_PAUSE_MIN, ConnectLimit::FIRST);
         loop {
             let version = self.routing.look().version();
+            let token_changes = self.nodes.token_changes();
             match self.find_map(last.as_deref(), limit).await {
                 Ok(stream) => {
                     limit = ConnectLimit::FIRST;
@@ -151,13 +152,25 @@ impl RemoteCaller {
                     tracing::debug!(address, %error, "no longer following the map");
                     last = Some(address);
                 }
-                Err(reason) => limit = limit.after(reason),
+                Err(reason) => {
+                    limit = limit.after(reason);
+                    self.renew_refused_token(token_changes).await;
+                }
             }
             if self.routing.look().version() > version {
                 pause = WATCH_PAUSE_MIN;
             }
             sleep(pause / 2 + env::jitter(pause / 2)).await;
             pause = (pause * 2).min(WATCH_PAUSE_MAX);
+        }
+    }
+
+    /// Reads the token again if the nodes have refused it for the map.
+    async fn renew_refused_token(&self, token_changes: u64) {
+        let denied = self.contact.lock().denied.clone();
+        if let Some(refusal) = denied.filter(|error| error.kind() == ErrorKind::Unauthenticated) {
+            // The next search finds out whether this has helped.
+            let _ = self.nodes.renew_token(token_changes, &refusal, Instant::now() + WATCH_PAUSE_MAX).await;
         }
     }
 
@@ -308,6 +321,26 @@ impl RemoteCaller {
         repeat: Repeat,
         deadline: Instant,
         call: impl Fn(Channel) -> F,
+    ) -> Result<T, Error>
+    where
+        F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+    {
+        let token_changes = self.nodes.token_changes();
+        match self.call_with_token(repeat, deadline, &call).await {
+            Err(refusal) if refusal.kind() == ErrorKind::Unauthenticated => {
+                self.nodes.renew_token(token_changes, &refusal, deadline).await?;
+                self.call_with_token(repeat, deadline, &call).await
+            }
+            done => done,
+        }
+    }
+
+    /// As [`Self::call_any`], without trying another token.
+    async fn call_with_token<T, F>(
+        &self,
+        repeat: Repeat,
+        deadline: Instant,
+        call: &impl Fn(Channel) -> F,
     ) -> Result<T, Error>
     where
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,

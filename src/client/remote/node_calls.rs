@@ -15,6 +15,9 @@
 //! find its leader themselves. So with them, reads and writes by key work through the relay. Other requests need a replica
 //! on a node to which this client can connect.
 //!
+//! A connection keeps the token with which it was made. If a node refuses that token and the source has another one, all
+//! connections are replaced, and the request is sent again.
+//!
 //! Invariant: a write takes another way only if it certainly did not reach the node on the first one.
 
 use crate::{
@@ -24,8 +27,9 @@ use crate::{
     router::{Outgoing, newest_version, reminder::with_timer},
     routing::Routing,
 };
+use http::HeaderValue;
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome, Reason},
     key::NodeId,
 };
 use meridian_proto::{
@@ -42,7 +46,7 @@ use std::{
     },
     time::Duration,
 };
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 /// How long a request waits for a connection before it goes through the relay, besides three round trips.
 const CONNECT_MAX: Duration = Duration::from_millis(500);
@@ -68,6 +72,10 @@ pub(crate) struct NodeCalls {
     relay: Mutex<Relay>,
     /// The highest version in any answer.
     seen: AtomicU64,
+    /// The token of the source when the connections were last replaced, or at the start.
+    token: Mutex<Option<HeaderValue>>,
+    /// How often the connections were replaced because of a new token.
+    token_changes: AtomicU64,
     /// The round trip to the node that sends the map.
     pub(super) round_trip: Mutex<Duration>,
 }
@@ -110,8 +118,11 @@ enum DetourState {
 
 impl NodeCalls {
     pub(crate) fn new(connector: Connector) -> Self {
+        let token = connector.token().and_then(|source| source.read().ok());
         Self {
             connector,
+            token: Mutex::new(token.map(|token| token.header)),
+            token_changes: AtomicU64::new(0),
             pipelines: RwLock::default(),
             relay: Mutex::default(),
             seen: AtomicU64::new(0),
@@ -129,6 +140,68 @@ impl NodeCalls {
 
     /// Sends a request to a node and waits for the answer, as [`Caller::call`](crate::Caller::call) describes.
     pub(crate) async fn call(
+        &self,
+        routing: &Routing,
+        to: NodeId,
+        request: Outgoing<'_>,
+        deadline: Instant,
+    ) -> Result<op::Reply, Error> {
+        let token_changes = self.token_changes();
+        let reply = self.call_once(routing, to, request, deadline).await;
+        match refusal_of_token(&reply) {
+            None => reply,
+            Some(refusal) => {
+                Box::pin(with_timer(async move {
+                    self.renew_token(token_changes, &refusal, deadline).await?;
+                    if refusal.outcome == Some(Outcome::Unknown) {
+                        // The router must learn that this attempt may have written. It sends the write again.
+                        let message = "the token was replaced while the write was under way";
+                        return Err(Error::new(Reason::OutcomeUnknown, message).outcome(Outcome::Unknown));
+                    }
+                    self.call_once(routing, to, request, deadline).await
+                }))
+                .await
+            }
+        }
+    }
+
+    /// For [`Self::renew_token`]. Must be read before the request is sent.
+    pub(crate) fn token_changes(&self) -> u64 {
+        self.token_changes.load(Ordering::Acquire)
+    }
+
+    /// Reads the token again after a node has refused a request, which was sent after this many `token_changes`. If it has
+    /// changed, later requests use new connections. Requests under way keep the old ones until they have their answers.
+    ///
+    /// # Errors
+    /// The refusal, if there is no other token to try.
+    pub(crate) async fn renew_token(
+        &self,
+        token_changes: u64,
+        refusal: &Error,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let Some(source) = self.connector.token() else { return Err(refusal.clone()) };
+        if self.token_changes() != token_changes {
+            return Ok(());
+        }
+        let explained = |why: &str| Error { message: format!("{}; {why}", refusal.message).into(), ..refusal.clone() };
+        let read = timeout_at(deadline, source.read_again()).await.map_err(|_late| {
+            let late = Error::new(Reason::DeadlineExceeded, "the token callback did not answer before the deadline");
+            Error { outcome: refusal.outcome, ..late }
+        })?;
+        let new = read.map_err(|error| explained(&error.message))?.header;
+        let mut token = self.token.lock();
+        if token.as_ref() != Some(&new) {
+            *token = Some(new);
+            self.pipelines.write().clear();
+            self.relay.lock().detours.clear();
+            self.token_changes.fetch_add(1, Ordering::AcqRel);
+        }
+        if self.token_changes() == token_changes { Err(refusal.clone()) } else { Ok(()) }
+    }
+
+    async fn call_once(
         &self,
         routing: &Routing,
         to: NodeId,
@@ -305,6 +378,16 @@ impl Detour {
         drop(state);
         Some(answer)
     }
+}
+
+/// The error of a request, if a node has refused its token.
+pub(super) fn refusal_of_token(reply: &Result<op::Reply, Error>) -> Option<Error> {
+    let error = match reply {
+        Ok(op::Reply { result: Some(Answer::Error(error)), .. }) => Error::from(error.clone()),
+        Ok(_) => return None,
+        Err(error) => error.clone(),
+    };
+    (error.kind() == ErrorKind::Unauthenticated).then_some(error)
 }
 
 /// The same request for any node, which then finds the partition itself. `None` if its answer would be another one.

@@ -8,7 +8,7 @@
 //! Invariant: an item whose previous row does not fit into the answer is refused before it is written. Otherwise that
 //! row would be lost: overwritten, and not returned.
 
-use super::{KeyspaceInfo, Router, caller::Caller, mismatched, outcome_unknown};
+use super::{KeyspaceInfo, Router, caller::Caller, mismatched, outcome_unknown, write_sessions::returns_previous};
 use crate::query;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
@@ -69,16 +69,6 @@ impl PreviousRows {
         let bytes = reply.previous.as_ref().map_or(0, |row| (row.key.len() + row.value.len()) as u64);
         self.row_bytes = if self.bytes == 0 { ROW_BYTES_MIN.max(bytes) } else { self.row_bytes.max(bytes) };
         self.bytes += bytes;
-    }
-}
-
-fn returns_previous(item: &v1::BatchItem) -> bool {
-    match &item.op {
-        Some(batch_item::Op::Put(put)) => put.return_previous,
-        Some(batch_item::Op::Delete(delete)) => delete.return_previous,
-        Some(batch_item::Op::CompareAndSet(cas)) => cas.return_previous,
-        Some(batch_item::Op::Increment(increment)) => increment.return_previous,
-        None => false,
     }
 }
 

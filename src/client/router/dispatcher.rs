@@ -15,7 +15,7 @@
 //! * only some requests wait for a partition without a quorum ([`LostPartitions`]).
 
 use super::{
-    attempts::{Attempts, end_of_turn},
+    attempts::{ATTEMPT_MIN, Attempts, end_of_turn},
     caller::{Caller, Outgoing},
     map_version,
     partition_request::{PartitionReply, PartitionRequest, Timing},
@@ -23,10 +23,11 @@ use super::{
     slow::{
         lost::LostPartitions,
         open_attempts::{Awaited, Destination, OpenAttempts, TurnEnd},
-        pings::Pings,
+        pings::{Pings, ping_members},
         reminder::until_reminded,
     },
 };
+use crate::consistency::Serve;
 use meridian_base::{
     error::{Error, Outcome, Reason},
     key::{NodeId, PartitionId},
@@ -214,7 +215,16 @@ impl<C: Caller> Dispatcher<C> {
         timing: Timing,
         began: Instant,
     ) -> Option<FirstAttempt> {
-        let node = self.replicas.choose(partition, timing.serve, &BTreeSet::new())?;
+        let mut node = self.replicas.choose(partition, timing.serve, &BTreeSet::new())?;
+        if timing.serve == Serve::NearestFirst
+            && self.replicas.is_on_trial(node)
+            && timing.deadline < began + 2 * ATTEMPT_MIN
+        {
+            // This read has no time to try a node that may still be frozen. A ping does that instead.
+            self.replicas.note_silence(node);
+            ping_members(&self.replicas, &self.pings, partition.id);
+            node = self.replicas.choose(partition, timing.serve, &BTreeSet::new())?;
+        }
         let end_of_turn = end_of_turn(timing, began, 0, false)?;
         Some(FirstAttempt { to: destination(map, partition, node), began, end_of_turn })
     }

@@ -11,7 +11,7 @@ use super::{
     mismatched,
     partition_request::{Effect, Locate, PartitionReply, PartitionRequest, Patience},
     replicas::is_unavailable,
-    write_sessions::WriteSessions,
+    write_sessions::SessionsByKind,
 };
 use crate::{
     consistency::{self, ReadLevel, Serve},
@@ -34,12 +34,12 @@ const SESSIONS_PER_WRITE_MAX: u32 = 3;
 /// Reads from and writes to partitions.
 pub(super) struct PartitionClient<C> {
     pub(super) dispatcher: Dispatcher<C>,
-    sessions: WriteSessions,
+    sessions: SessionsByKind,
 }
 
 impl<C: Caller> PartitionClient<C> {
     pub(super) fn new(caller: C) -> Self {
-        Self { dispatcher: Dispatcher::new(caller), sessions: WriteSessions::default() }
+        Self { dispatcher: Dispatcher::new(caller), sessions: SessionsByKind::default() }
     }
 
     pub(super) fn caller(&self) -> &C {
@@ -158,14 +158,15 @@ impl<C: Caller> PartitionClient<C> {
         // Nodes whose sessions were refused because their clocks are ahead.
         let mut ahead = Vec::new();
         let mut leader = None;
-        let mut sessions = 0;
+        let sessions = self.sessions.of(op);
+        let mut tried = 0;
         loop {
-            sessions += 1;
-            let ticket = match self.sessions.next() {
+            tried += 1;
+            let ticket = match sessions.next() {
                 Some(ticket) => ticket,
                 None => {
                     let open = || self.open_session(leader, &ahead, deadline);
-                    Box::pin(self.sessions.next_or_open(open)).await?
+                    Box::pin(sessions.next_or_open(open)).await?
                 }
             };
             if let Some(session) = op.session_mut() {
@@ -176,8 +177,8 @@ impl<C: Caller> PartitionClient<C> {
                 Err(error) if is_session_refused(&error) => error,
                 other => return other,
             };
-            self.sessions.abandon(&ticket);
-            if sessions == SESSIONS_PER_WRITE_MAX {
+            sessions.abandon(&ticket);
+            if tried == SESSIONS_PER_WRITE_MAX {
                 return Err(error);
             }
             if error.reason == Reason::SessionAhead {

@@ -109,6 +109,11 @@ impl<C: Caller> Replicas<C> {
         self.suspects.add(node);
     }
 
+    /// Whether the node was silent, and the next request to it finds out whether it still is.
+    pub(super) fn is_on_trial(&self, node: NodeId) -> bool {
+        self.suspects.is_due(node)
+    }
+
     /// The known leader of the partition, unless it did not answer lately.
     pub(super) fn trusted_leader(&self, partition: PartitionId) -> Option<NodeId> {
         self.routing().leader(partition).map(|leader| leader.node).filter(|node| !self.suspects.contains(*node))

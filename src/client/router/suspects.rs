@@ -61,6 +61,11 @@ impl Suspects {
         self.any.load(Ordering::Relaxed)
     }
 
+    /// Whether the time of the node is over, although it has not answered since.
+    pub(super) fn is_due(&self, node: NodeId) -> bool {
+        self.any() && self.nodes.read().get(&node).is_some_and(|suspicion| suspicion.until <= Instant::now())
+    }
+
     /// Whether the node is suspected now.
     pub(super) fn contains(&self, node: NodeId) -> bool {
         self.nodes.read().get(&node).is_some_and(|suspicion| Instant::now() < suspicion.until)

@@ -39,6 +39,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 const WAIT: Duration = Duration::from_secs(5);
 /// Most time for a question. The first replica that is asked gets half of it, which is longer than [`WAIT`].
 const QUESTION_DEADLINE: Duration = Duration::from_secs(12);
+/// Least time for a question beyond its wait.
+const ANSWER_MIN: Duration = Duration::from_secs(2);
 /// Pause before a partition is asked again after an error.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 /// Pause before a question that does not wait, after an answer without changes. While the map does not know of a split,
@@ -68,6 +70,8 @@ struct CellAnswer {
     cell: u64,
     /// Whether another question for the cell was waiting when this one was sent.
     is_second: bool,
+    /// How much longer the question took than it was to wait for a change.
+    overdue: Duration,
     result: Result<(Coverage, v1::Changes), Error>,
 }
 
@@ -290,7 +294,8 @@ impl<C: Caller> RowWatch<C> {
     }
 
     /// Takes an answer. Returns the batch that it brings at once, if any.
-    fn add(&mut self, CellAnswer { cell, is_second, result }: CellAnswer) -> Result<Option<WatchBatch>, Error> {
+    fn add(&mut self, answer: CellAnswer) -> Result<Option<WatchBatch>, Error> {
+        let CellAnswer { cell, is_second, overdue, result } = answer;
         let has_caught_up = self.catching_up.remove(&cell) && self.catching_up.is_empty();
         if is_second {
             self.asked_twice.remove(&cell);
@@ -314,7 +319,7 @@ impl<C: Caller> RowWatch<C> {
         });
         let (index, before, changes) = match answer {
             Ok(answer) => answer,
-            Err(error) => return self.fail(cell, error).map(|()| None),
+            Err(error) => return self.fail(cell, error, overdue).map(|()| None),
         };
         self.failing.remove(&cell);
         self.current.insert(cell);
@@ -392,6 +397,8 @@ impl<C: Caller> RowWatch<C> {
         };
         let (router, keyspace, name) = (self.router.clone(), self.keyspace, self.request.keyspace.clone());
         let outdated_map = self.outdated_map.take();
+        let failing_for = self.failing.get(&part.cell).map_or(Duration::ZERO, Instant::elapsed);
+        let limit = FAILING_MAX.saturating_sub(failing_for).clamp(wait + ANSWER_MIN, QUESTION_DEADLINE);
         self.questions.push(Box::pin(async move {
             if let Some(version) = outdated_map {
                 router.partitions().refresh_map(version, Instant::now() + REFRESH_MAX).await;
@@ -399,14 +406,16 @@ impl<C: Caller> RowWatch<C> {
             if !pause.is_zero() {
                 sleep(pause / 2 + env::jitter(pause)).await;
             }
-            let deadline = Instant::now() + QUESTION_DEADLINE;
-            let result = router.ask_for_changes(keyspace, name, &part, question, deadline).await;
-            CellAnswer { cell: part.cell, is_second, result }
+            let asked_at = Instant::now();
+            let result = router.ask_for_changes(keyspace, name, &part, question, asked_at + limit).await;
+            // A watcher that has taken no events for long sees the answer late.
+            let overdue = asked_at.elapsed().min(limit).saturating_sub(wait);
+            CellAnswer { cell: part.cell, is_second, overdue, result }
         }));
     }
 
     /// Notes the error of a partition. Returns it if the watcher has to know.
-    fn fail(&mut self, cell: u64, error: Error) -> Result<(), Error> {
+    fn fail(&mut self, cell: u64, error: Error, overdue: Duration) -> Result<(), Error> {
         if error.kind() == ErrorKind::HistoryCompacted {
             let horizon = error.metadata.iter().find(|(name, _)| name == "horizon");
             let version = horizon.and_then(|(_, horizon)| horizon.parse().ok());
@@ -423,7 +432,8 @@ impl<C: Caller> RowWatch<C> {
         if !map.keyspaces().contains_key(&self.keyspace.id) {
             return Err(Error::new(Reason::KeyspaceUnknown, "the keyspace was dropped while it was watched"));
         }
-        let since = *self.failing.entry(cell).or_insert_with(Instant::now);
+        let now = Instant::now();
+        let since = *self.failing.entry(cell).or_insert_with(|| now.checked_sub(overdue).unwrap_or(now));
         let is_unreached = matches!(error.reason, Reason::DeadlineExceeded | Reason::ClusterMismatch);
         if (error.is_retryable() || is_unreached) && since.elapsed() < FAILING_MAX {
             tracing::debug!(%error, "a partition does not answer a watcher; asking again");

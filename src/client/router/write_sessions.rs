@@ -4,6 +4,9 @@
 //! A partition keeps an answer until the client says that it will not send the write again: each request carries the
 //! lowest number that is still *outstanding* (`acknowledged_below`).
 //!
+//! A partition also limits the bytes that it keeps for a session, and forgets its oldest answers beyond that. So writes that
+//! return previous rows have [sessions of their own](SessionsByKind): their large answers never push out those of other writes.
+//!
 //! Invariants:
 //! * a number is used for one write only, and is outstanding until that write is over and will not be sent again;
 //! * `acknowledged_below` never passes an outstanding number;
@@ -13,12 +16,50 @@
 
 use bytes::Bytes;
 use meridian_base::{error::Error, key::NodeId};
-use meridian_proto::v1;
+use meridian_proto::{
+    op::Op,
+    v1::{self, batch_item},
+};
 use parking_lot::Mutex;
 use std::{collections::VecDeque, future::Future, sync::Arc};
 
 /// Numbers from the lowest outstanding one to the highest. Further writes go into a new session.
 const SPAN_MAX: usize = 4_096;
+
+/// The sessions of one router.
+#[derive(Debug, Default)]
+pub(super) struct SessionsByKind {
+    plain: WriteSessions,
+    with_previous: WriteSessions,
+}
+
+impl SessionsByKind {
+    /// The sessions for this write.
+    pub(super) fn of(&self, op: &Op) -> &WriteSessions {
+        let has_previous = match op {
+            Op::Put(put) => put.return_previous,
+            Op::Delete(delete) => delete.return_previous,
+            Op::CompareAndSet(cas) => cas.return_previous,
+            Op::Increment(increment) => increment.return_previous,
+            Op::Write(batch) => batch.items.iter().any(returns_previous),
+            Op::Transact(transact) => {
+                transact.request.writes.iter().filter_map(|write| write.item.as_ref()).any(returns_previous)
+            }
+            _ => false,
+        };
+        if has_previous { &self.with_previous } else { &self.plain }
+    }
+}
+
+pub(super) fn returns_previous(item: &v1::BatchItem) -> bool {
+    match &item.op {
+        Some(batch_item::Op::Put(put)) => put.return_previous,
+        Some(batch_item::Op::Delete(delete)) => delete.return_previous,
+        Some(batch_item::Op::CompareAndSet(cas)) => cas.return_previous,
+        Some(batch_item::Op::Increment(increment)) => increment.return_previous,
+        None => false,
+    }
+}
 
 /// The session in use. It is opened when the first write needs it.
 #[derive(Debug, Default)]
@@ -166,6 +207,18 @@ mod tests {
         sessions.abandon(&b);
         let c = sessions.next_or_open(open).await.unwrap().to_pb();
         assert_eq!((c.sequence, c.opened), (1, 2));
+    }
+
+    #[test]
+    fn writes_that_return_previous_rows_have_their_own_sessions() {
+        let sessions = SessionsByKind::default();
+        for return_previous in [false, true] {
+            let put = v1::PutRequest { return_previous, ..Default::default() };
+            let items = vec![v1::BatchItem::default(), v1::BatchItem { op: Some(batch_item::Op::Put(put.clone())) }];
+            for op in [Op::Put(put), Op::Write(v1::BatchRequest { items, ..Default::default() })] {
+                assert_eq!(std::ptr::eq(sessions.of(&op), &sessions.with_previous), return_previous);
+            }
+        }
     }
 
     #[tokio::test]

@@ -4,8 +4,9 @@ use bytes::Bytes;
 use futures_util::{TryStreamExt as _, future};
 use meridian::client::{
     Client, Consistency, Error, Events, Expected, Guard, Keyspace, Lease, Mirror, Outcome, RawKeys, Row, Session, Time,
-    Transaction, Written,
+    Transaction, Written, to_json,
 };
+use meridian::proto::v1;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -29,10 +30,14 @@ struct Request {
     lease: Option<String>,
     token_file: Option<String>,
     ca_file: Option<String>,
+    ca_pem: Option<String>,
     cluster_id: Option<String>,
     at: Option<String>,
     if_version: Option<String>,
     if_value: Option<String>,
+    json: Value,
+    replicas: u32,
+    partitions: u32,
     size: usize,
     repeat: usize,
     limit: Option<u64>,
@@ -45,6 +50,13 @@ struct Request {
     reverse: bool,
     ordered: bool,
     weaker: bool,
+    token_callback: bool,
+    hashed: bool,
+    return_previous: bool,
+    previous: bool,
+    sizes: bool,
+    always: bool,
+    split_at: Vec<String>,
     addresses: Vec<String>,
     numbers: Vec<String>,
     keys: Vec<String>,
@@ -104,6 +116,10 @@ impl Request {
         Duration::from_millis(self.timeout_ms)
     }
 
+    fn ttl(&self) -> Option<Duration> {
+        (self.ttl_ms > 0).then(|| Duration::from_millis(self.ttl_ms))
+    }
+
     fn condition(&self) -> Option<Expected> {
         (self.if_absent.then_some(Expected::Absent))
             .or(self.if_present.then_some(Expected::Present))
@@ -144,7 +160,10 @@ async fn batch(rows: &Keyspace, r: &Request) -> Answer {
         ("put", Some(expected)) => writes.put_when(raw(&s.key), expected, raw(&s.value)),
         ("put", None) => writes.put(raw(&s.key), raw(&s.value)),
         ("delete", _) => writes.delete(raw(&s.key)),
-        _ => writes.increment(raw(&s.key), number(&s.delta)),
+        _ => match s.ttl() {
+            Some(ttl) => writes.increment_for(raw(&s.key), number(&s.delta), ttl),
+            None => writes.increment(raw(&s.key), number(&s.delta)),
+        },
     });
     let items = if r.atomic { writes.atomic() } else { writes }.await?.items;
     items.into_iter().map(|item| Ok(item?.applied)).collect()
@@ -155,6 +174,16 @@ async fn step(t: &Transaction, rows: &Keyspace, s: &Request) -> Result<Option<Va
     match s.op.as_str() {
         "get" => return Ok(Some(json!(t.get(rows, key).await?.map(|row| text(&row.value))))),
         "scan" => return Ok(Some(pairs(&t.scan(rows, raw(&s.prefix)..raw(&format!("{}\u{ff}", s.prefix))).await?))),
+        "gets" => {
+            let mut sum = 0;
+            for at in 0..s.size {
+                let row = t.get(rows, raw(&format!("{}{at}", s.prefix))).await?;
+                sum += row.map_or(0, |row| number::<i64>(&text(&row.value)));
+            }
+            return Ok(Some(json!(sum)));
+        }
+        // The bytes of a row cannot be changed.
+        "spoil" => drop(t.get(rows, key).await?),
         "append" => {
             let old = t.get(rows, key.clone()).await?.map(|row| text(&row.value) + " ");
             t.put(rows, key, old.unwrap_or_default() + &s.value);
@@ -172,13 +201,13 @@ async fn transaction(client: &Client, rows: &Keyspace, r: &Request) -> Answer {
     let body = |t| async move {
         let run = runs.lock().len();
         runs.lock().push(Vec::new());
-        for s in r.steps.iter().filter(|s| s.op != "interfere" || run == 0) {
+        for s in r.steps.iter().filter(|s| s.op != "interfere" || run == 0 || s.always) {
             let seen = step(&t, rows, s).await?;
             runs.lock()[run].extend(seen);
         }
         Ok(())
     };
-    client.transaction(body).await?;
+    client.transaction_within(r.timeout(), body).await?;
     Ok(json!(*runs.lock()))
 }
 
@@ -196,19 +225,44 @@ async fn page(rows: &Keyspace, r: &Request) -> Answer {
     }
 }
 
+async fn connect(r: &Request) -> Answer {
+    let builder = Client::builder(&r.addresses).deadline(r.timeout()).connect_deadline(r.timeout());
+    let builder = maybe(builder, r.token_file.clone(), |builder, file| match r.token_callback {
+        true => builder.token_callback(move || future::ready(std::fs::read_to_string(&file))),
+        false => builder.token_file(file),
+    });
+    let builder = maybe(builder, r.cluster_id.as_ref(), |builder, id| builder.cluster_id(id));
+    let builder = maybe(builder, r.ca_file.as_ref(), |builder, file| builder.ca_file(file));
+    let builder = maybe(builder, r.ca_pem.as_ref(), |builder, pem| builder.ca_pem(pem));
+    Ok(keep("client", builder.connect().await?))
+}
+
+async fn create_keyspace(client: &Client, r: &Request) -> Answer {
+    let request = v1::CreateKeyspaceRequest {
+        name: r.name.clone(),
+        layout: if r.hashed { v1::Layout::Hashed } else { v1::Layout::Ordered }.into(),
+        replicas: r.replicas,
+        partitions: r.partitions,
+        split_at: r.split_at.iter().map(|key| raw(key)).collect(),
+        ..Default::default()
+    };
+    Ok(json!(client.admin().create_keyspace(request).await?.created))
+}
+
+async fn scan(rows: &Keyspace, r: &Request) -> Answer {
+    let scan = with_options!(rows.scan_prefix(raw(&r.prefix)).consistency(r.consistency()), r);
+    let scan = maybe(if r.reverse { scan.reverse() } else { scan }, r.limit, |scan, rows| scan.limit(rows));
+    let found = maybe(scan, r.time(), |scan, time| scan.at(time)).await?;
+    Ok(if r.sizes { found.iter().map(|row| json!([text(&row.key), row.value.len()])).collect() } else { pairs(&found) })
+}
+
 async fn run(r: &Request) -> Answer {
     if r.op == "connect" {
-        let builder = Client::builder(&r.addresses).deadline(r.timeout()).connect_deadline(r.timeout());
-        let builder = maybe(builder, r.token_file.as_ref(), |builder, file| builder.token_file(file));
-        let builder = maybe(builder, r.cluster_id.as_ref(), |builder, id| builder.cluster_id(id));
-        return Ok(keep(
-            "client",
-            maybe(builder, r.ca_file.as_ref(), |builder, file| builder.ca_file(file)).connect().await?,
-        ));
+        return connect(r).await;
     }
     let client: Client = named("client");
-    let (rows, key, prefix) = (client.keyspace(&r.keyspace), raw(&r.key), raw(&r.prefix));
-    let range = prefix.clone()..raw(&format!("{}\u{ff}", r.prefix));
+    let (rows, key) = (client.keyspace(&r.keyspace), raw(&r.key));
+    let range = raw(&r.prefix)..raw(&format!("{}\u{ff}", r.prefix));
     Ok(match r.op.as_str() {
         "get" => {
             let get = with_options!(rows.get(key).consistency(r.consistency()), r);
@@ -226,14 +280,26 @@ async fn run(r: &Request) -> Answer {
             let put =
                 if r.op == "put" { rows.put(key, raw(&r.value).repeat(r.repeat.max(1))) } else { rows.touch(key) };
             let put = maybe(with_options!(put, r), r.condition(), |put, expected| put.when(expected));
-            let put = if r.ttl_ms > 0 { put.ttl(Duration::from_millis(r.ttl_ms)) } else { put };
+            let put = maybe(put, r.ttl(), |put, ttl| put.ttl(ttl));
+            let put = if r.return_previous { put.return_previous() } else { put };
             written(&maybe(put, r.lease.as_deref(), |put, name| put.lease(&named(name))).await?)
         }
         "delete" => {
             let delete = with_options!(rows.delete(key), r);
             written(&maybe(delete, r.condition(), |delete, expected| delete.when(expected)).await?)
         }
-        "increment" => written(&with_options!(rows.increment(key, number(&r.delta)), r).await?),
+        "increment" => {
+            let increment = with_options!(rows.increment(key, number(&r.delta)), r);
+            written(&maybe(increment, r.ttl(), |increment, ttl| increment.ttl(ttl)).await?)
+        }
+        "putJson" => json!(rows.put(key, to_json(&r.json)?).await.map(drop)?),
+        "getJson" => rows.get(key).await?.map_or(Ok(Value::Null), |row| row.json())?,
+        "expires" => {
+            let at = rows.get(key).with_expiry().await?.and_then(|(_, expiry)| expiry.at_unix_ms);
+            json!(at.unwrap_or(0).to_string())
+        }
+        "createKeyspace" => create_keyspace(&client, r).await?,
+        "keyspaces" => client.admin().keyspaces().await?.into_iter().map(|keyspace| keyspace.name).collect(),
         "batch" => batch(&rows, r).await?,
         "transaction" => transaction(&client, &rows, r).await?,
         "integers" => {
@@ -243,11 +309,7 @@ async fn run(r: &Request) -> Answer {
             }
             numbers.scan(1..).await?.iter().map(|row| row.key.to_string()).collect()
         }
-        "scan" => {
-            let scan = with_options!(rows.scan_prefix(prefix).consistency(r.consistency()), r);
-            let scan = maybe(if r.reverse { scan.reverse() } else { scan }, r.limit, |scan, rows| scan.limit(rows));
-            pairs(&maybe(scan, r.time(), |scan, time| scan.at(time)).await?)
-        }
+        "scan" => scan(&rows, r).await?,
         "page" => page(&rows, r).await?,
         "count" => json!(rows.count(range).await?),
         "deleteRange" => json!(rows.delete_range(range).await?),
@@ -266,6 +328,7 @@ async fn run_named(client: &Client, rows: &Keyspace, r: &Request) -> Answer {
         "sessionToken" => json!(hex(&with(name, Session::token))),
         "watch" => {
             let watch = rows.watch_prefix(raw(&r.prefix)).from(unhex(&r.token));
+            let watch = if r.previous { watch.previous() } else { watch };
             let mut events = if r.ordered { watch.ordered() } else { watch }.events();
             events.started().await?;
             keep(name, SharedEvents::new(events.into()))
@@ -282,6 +345,15 @@ async fn run_named(client: &Client, rows: &Keyspace, r: &Request) -> Answer {
             let mirror: Arc<Mirror> = named(name);
             mirror.wait_for(r.time().map_or(0, Time::version)).await?;
             mirror.read(|rows| pairs(rows.values()))
+        }
+        "mirrorState" => with(
+            name,
+            |mirror: &Arc<Mirror>| json!({"ageMs": mirror.age().as_millis(), "error": mirror.error().map(|error| error.kind().as_str())}),
+        ),
+        "leaseValid" => json!(with(name, Lease::is_valid)),
+        "tryLock" => {
+            let guard = rows.lock(raw(&r.key), &client.lease(ttl).await?).try_once().await?;
+            json!(guard.map(|guard| keep(name, guard)).is_some())
         }
         "lease" => keep(name, client.lease(ttl).await?),
         "revoke" => json!(named::<Lease>(name).revoke().await?),

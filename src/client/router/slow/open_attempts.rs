@@ -110,8 +110,7 @@ impl<'a> OpenAttempts<'a> {
         let silent_end = until + distance;
         let live_end = end_of_live_turn(request, to, replicas.routing().look().feature_level(), now).max(silent_end);
         let needs_leader = request.serve != Serve::NearestFirst;
-        // A watch waits at its node on purpose.
-        let quiet_max = if matches!(request.op, Op::Watch(_)) { Duration::MAX } else { PINGS_AFTER };
+        let quiet_max = if waits_on_purpose(request.op) { Duration::MAX } else { PINGS_AFTER };
         let mut look_at =
             now + until.saturating_duration_since(now + SILENT_AFTER).clamp(LOOK_AT_PINGS_EVERY, quiet_max);
         while look_at < request.deadline {
@@ -142,6 +141,11 @@ impl<'a> OpenAttempts<'a> {
         }
         self.next().await
     }
+}
+
+/// Whether a node holds this request until something happens: a watch, or a get in the queue of a lock.
+fn waits_on_purpose(op: &Op) -> bool {
+    matches!(op, Op::Watch(_)) || op.options().is_some_and(|options| options.waits_since != 0)
 }
 
 fn end_of_live_turn(request: &PartitionRequest<'_>, to: Destination, level: Level, now: Instant) -> Instant {

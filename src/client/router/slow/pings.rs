@@ -54,7 +54,11 @@ impl Pings {
 }
 
 /// Pings each member of the partition that has no ping under way.
-pub(super) fn ping_members<C: Caller>(replicas: &Arc<Replicas<C>>, pings: &Arc<Pings>, partition: PartitionId) {
+pub(in crate::router) fn ping_members<C: Caller>(
+    replicas: &Arc<Replicas<C>>,
+    pings: &Arc<Pings>,
+    partition: PartitionId,
+) {
     let map = replicas.routing().look();
     for member in map.partition(partition).into_iter().flat_map(|partition| &partition.members) {
         if pings.under_way.lock().insert((partition, member.node)) {

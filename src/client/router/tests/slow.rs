@@ -1,6 +1,6 @@
 //! Slow nodes, long links and links that are down.
 
-use super::{FakeCluster, in_5_s, put_of};
+use super::{FakeCluster, in_5_s, ordered, put, put_of};
 use crate::{
     router::{Caller, Outgoing, Question, Router},
     routing::Routing,
@@ -176,4 +176,26 @@ async fn a_read_fails_soon_if_the_leader_and_a_follower_are_slow_to_say_that_the
     let mut get = Op::Get(v1::GetRequest { key: "a".into(), ..Default::default() });
     assert_eq!(router.execute_op(&mut get, in_5_s()).await.unwrap_err().reason, Reason::NoQuorum);
     assert!(began.elapsed() < Duration::from_secs(2), "{:?}", began.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn short_weak_reads_avoid_a_frozen_node_until_it_answers_a_ping() {
+    let (router, fake) = ordered(&[]);
+    put(&router, "a").await.unwrap();
+    let options = Some(v1::ReadOptions { consistency: v1::Consistency::Eventual as i32, ..Default::default() });
+    let get = Op::Get(v1::GetRequest { key: "a".into(), options, ..Default::default() });
+    let failures_in_40_s = async || {
+        let mut failures = 0;
+        for _ in 0..400 {
+            let read = router.execute_op(&mut get.clone(), Instant::now() + Duration::from_millis(300)).await;
+            failures += u32::from(read.is_err());
+            sleep(Duration::from_millis(100)).await;
+        }
+        failures
+    };
+    fake.state.lock().silent.insert(2);
+    assert_eq!(failures_in_40_s().await, 1);
+    fake.state.lock().silent.clear();
+    assert_eq!(failures_in_40_s().await, 0);
+    assert!(fake.state.lock().calls.iter().rev().take(3).any(|(node, _)| *node == 2));
 }

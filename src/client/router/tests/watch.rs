@@ -23,3 +23,16 @@ async fn a_watch_that_continues_gets_a_new_token_at_once_although_nothing_happen
         token = next.token(None).unwrap();
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_reports_a_silent_cluster_after_half_a_minute() {
+    let (router, fake) = ordered(&[]);
+    let mut watch = router.watch(v1::WatchRowsRequest::default()).await.unwrap();
+    watch.next().await.unwrap();
+    fake.state.lock().silent.extend([1, 2, 3]);
+    let began = Instant::now();
+    watch.next().await.unwrap_err();
+    assert!((30..=37).contains(&began.elapsed().as_secs()), "{:?}", began.elapsed());
+    fake.state.lock().silent.clear();
+    watch.next().await.unwrap();
+}
