@@ -13,7 +13,7 @@ use pyo3::prelude::*;
 enum Item {
     Put(Bytes, Bytes, Option<Expected>, Option<Seconds>),
     Delete(Bytes, Option<Expected>),
-    Increment(Bytes, i64),
+    Increment(Bytes, i64, Option<Seconds>),
 }
 
 impl Item {
@@ -24,7 +24,8 @@ impl Item {
             Self::Put(key, value, Some(expected), None) => batch.put_when(key, expected, value),
             Self::Delete(key, None) => batch.delete(key),
             Self::Delete(key, Some(expected)) => batch.delete_when(key, expected),
-            Self::Increment(key, delta) => batch.increment(key, delta),
+            Self::Increment(key, delta, None) => batch.increment(key, delta),
+            Self::Increment(key, delta, Some(Seconds(ttl))) => batch.increment_for(key, delta, ttl),
         }
     }
 }
@@ -63,8 +64,8 @@ impl Batch {
         Ok(())
     }
 
-    fn increment(&self, key: &Bound<'_, PyAny>, delta: i64) -> PyResult<()> {
-        let item = Item::Increment(self.kind.key(key)?, delta);
+    fn increment(&self, key: &Bound<'_, PyAny>, delta: i64, ttl: Option<Seconds>) -> PyResult<()> {
+        let item = Item::Increment(self.kind.key(key)?, delta, ttl);
         self.items.lock().push(item);
         Ok(())
     }

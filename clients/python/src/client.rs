@@ -1,12 +1,13 @@
 //! The connection of a Python client to a cluster, and the one function that runs its operations.
 
 use crate::{
-    arguments::Seconds,
+    arguments::{Seconds, to_bytes},
     engine::Engine,
     errors,
     mailbox::{Answer, Mailbox},
     output::Output,
     process::OfProcess,
+    token,
 };
 use futures_util::future::{AbortHandle, Abortable};
 use meridian::client::{Builder, Client, Error};
@@ -23,6 +24,8 @@ use tokio::sync::OnceCell;
 #[pyclass(frozen)]
 pub(crate) struct Core {
     builder: Builder,
+    /// It is not part of `builder`, because a forked process must not wait for a call in its parent.
+    token_callback: Option<Arc<Py<PyAny>>>,
     /// The cluster of the first connection. A forked process connects anew, and must find the same one.
     cluster_id: Arc<OnceCell<String>>,
     is_async: bool,
@@ -78,8 +81,8 @@ impl Core {
             State::Open(connection) if connection.get().is_some() => return Ok(Arc::clone(connection)),
             State::New | State::Open(_) => {}
         }
-        let link =
-            Link { builder: self.builder.clone(), cluster_id: Arc::clone(&self.cluster_id), client: OnceCell::new() };
+        let builder = self.token_callback.iter().fold(self.builder.clone(), token::with_callback);
+        let link = Link { builder, cluster_id: Arc::clone(&self.cluster_id), client: OnceCell::new() };
         let engine = Engine::new(self.is_async)?;
         let connection = Connection { engine, link: Arc::new(link), mailboxes: Mutex::default() };
         let connection = Arc::new(OfProcess::new(connection));
@@ -237,16 +240,19 @@ impl Drop for Connection {
 }
 
 /// The settings of a client, as Python passes them: deadlines of operations, of connecting, and of connecting to nodes
-/// that refuse; CA file, TLS folder, name in certificates; token, file with the token.
-type Settings = (
+/// that refuse; CA file, CA in PEM form, TLS folder, name in certificates; token, file with the token, function that
+/// returns it.
+type Settings<'py> = (
     Option<Seconds>,
     Option<Seconds>,
     Option<Seconds>,
     Option<PathBuf>,
+    Option<Bound<'py, PyAny>>,
     Option<PathBuf>,
     Option<String>,
     Option<String>,
     Option<PathBuf>,
+    Option<Py<PyAny>>,
 );
 
 /// Applies the settings that were given. Each is in a variable with the name of the method.
@@ -261,18 +267,39 @@ macro_rules! set {
 #[pymethods]
 impl Core {
     #[new]
-    fn new(addresses: Vec<String>, settings: Settings, cluster_id: Option<String>, is_async: bool) -> PyResult<Self> {
-        let (deadline, connect_deadline, refused_deadline, ca_file, tls_dir, tls_name, token, token_file) = settings;
-        if token.is_some() && token_file.is_some() {
-            return Err(errors::value_error("give only one of token and token_file"));
+    fn new(
+        addresses: Vec<String>,
+        settings: Settings<'_>,
+        cluster_id: Option<String>,
+        is_async: bool,
+    ) -> PyResult<Self> {
+        let (
+            deadline,
+            connect_deadline,
+            refused_deadline,
+            ca_file,
+            ca_pem,
+            tls_dir,
+            tls_name,
+            token,
+            token_file,
+            callback,
+        ) = settings;
+        if u8::from(token.is_some()) + u8::from(token_file.is_some()) + u8::from(callback.is_some()) > 1 {
+            return Err(errors::value_error("give only one of token, token_file and token_callback"));
         }
+        if ca_file.is_some() && ca_pem.is_some() {
+            return Err(errors::value_error("give only one of ca_file and ca_pem"));
+        }
+        let ca_pem = ca_pem.as_ref().map(to_bytes).transpose()?;
         let time = |time: Option<Seconds>| time.map(|Seconds(time)| time);
         let (deadline, connect_deadline) = (time(deadline), time(connect_deadline));
         let refused_deadline = time(refused_deadline);
         let mut builder = Client::builder(addresses);
         set!(builder, deadline, connect_deadline, refused_deadline, ca_file, tls_dir, tls_name, token, token_file);
-        set!(builder, cluster_id);
-        Ok(Self { builder, cluster_id: Arc::default(), is_async, state: Mutex::new(State::New) })
+        set!(builder, ca_pem, cluster_id);
+        let token_callback = callback.map(Arc::new);
+        Ok(Self { builder, token_callback, cluster_id: Arc::default(), is_async, state: Mutex::new(State::New) })
     }
 
     /// Connects, if the client is not connected yet.

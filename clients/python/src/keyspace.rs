@@ -5,7 +5,8 @@
 
 use crate::{
     arguments::{
-        Condition, Expiry, KeyKind, Range, ReadOptions, WriteOptions, is_single, read_with, to_bytes, write_with,
+        Condition, Expiry, KeyKind, Range, ReadOptions, Seconds, WriteOptions, is_single, read_with, to_bytes,
+        write_with,
     },
     client::Core,
     errors::value_error,
@@ -220,12 +221,14 @@ impl Rows {
         py: Python<'_>,
         key: &Bound<'_, PyAny>,
         delta: i64,
+        ttl: Option<Seconds>,
         return_previous: bool,
         options: WriteOptions,
     ) -> PyResult<Py<PyAny>> {
         let (open, kind, key) = (self.opener(), self.kind, self.kind.key(key)?);
         self.core.get().run(py, move |client| async move {
             let increment = write_with!(open(&client)?.increment(key, delta), options);
+            let increment = if let Some(Seconds(ttl)) = ttl { increment.ttl(ttl) } else { increment };
             let increment = if return_previous { increment.return_previous() } else { increment };
             Ok(WrittenRow(kind, increment.await?))
         })

@@ -28,6 +28,7 @@ mod output;
 mod process;
 mod scan;
 mod session;
+mod token;
 mod transaction;
 mod watch;
 

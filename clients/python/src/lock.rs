@@ -58,6 +58,26 @@ impl Lock {
         })
     }
 
+    /// Returns `None` if somebody else holds the lock.
+    #[staticmethod]
+    fn try_take(
+        rows: &Bound<'_, Rows>,
+        key: &Bound<'_, PyAny>,
+        lease: &Bound<'_, Lease>,
+        holder: &Bound<'_, PyAny>,
+    ) -> PyResult<Py<PyAny>> {
+        let (py, rows) = (rows.py(), rows.get());
+        let open = rows.opener();
+        let key = rows.kind.key(key)?;
+        let holder = to_bytes(holder)?;
+        let lease = lease.get().inner()?.clone();
+        let handle = rows.core.get().handle()?;
+        handle.clone().run_until_cancelled(py, move |client| async move {
+            let guard = open(&client)?.lock(key, &lease).holder(holder).try_once().await?;
+            Ok(guard.map(|guard| Held::new(handle, guard)))
+        })
+    }
+
     #[getter]
     fn version(&self) -> u64 {
         self.version

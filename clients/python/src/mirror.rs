@@ -79,6 +79,11 @@ impl Mirror {
     }
 
     #[getter]
+    fn age(&self) -> PyResult<f64> {
+        Ok(self.opened()?.reading.age().as_secs_f64())
+    }
+
+    #[getter]
     fn error(&self, py: Python<'_>) -> PyResult<Option<PyErr>> {
         Ok(self.opened()?.reading.error().map(|error| errors::to_python(py, &error)))
     }

@@ -9,6 +9,7 @@ use meridian::{
 use pyo3::{
     IntoPyObjectExt as _,
     prelude::*,
+    sync::PyOnceLock,
     types::{PyBytes, PyList, PyType},
 };
 
@@ -100,6 +101,12 @@ impl Row {
     #[getter]
     fn text<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
         self.value.bind(py).call_method0("decode")
+    }
+
+    /// Decodes the value as JSON. Raises `InvalidFieldError`, with the key in its message, if it is no JSON.
+    fn json<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
+        static FROM_JSON: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
+        FROM_JSON.import(py, "meridian_kv._json", "from_json")?.call1((&self.key, &self.value))
     }
 
     fn __repr__(&self, py: Python<'_>) -> PyResult<String> {

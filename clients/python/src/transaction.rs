@@ -17,7 +17,7 @@ use meridian::{
     client::{Client, Error, Keyspace, Outcome, Reason, Transaction},
     error,
 };
-use pyo3::{IntoPyObjectExt as _, prelude::*};
+use pyo3::{IntoPyObjectExt as _, exceptions::PyRuntimeError, prelude::*};
 use std::{sync::Arc, time::Duration};
 use tokio::{
     sync::{Mutex, mpsc},
@@ -124,7 +124,11 @@ impl Runs {
 
 impl Run {
     fn parts(&self) -> PyResult<&(Transaction, Client)> {
-        self.0.get().ok_or_else(errors::is_of_parent)
+        let parts = self.0.get().ok_or_else(errors::is_of_parent)?;
+        if parts.0.has_ended() {
+            return Err(PyRuntimeError::new_err("the transaction has ended: use it only inside its function"));
+        }
+        Ok(parts)
     }
 
     fn open(&self, py: Python<'_>, rows: &Rows) -> PyResult<Keyspace> {

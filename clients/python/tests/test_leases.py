@@ -97,6 +97,25 @@ def test_one_program_at_a_time_holds_a_lock(rows: Keyspace[bytes], meridian_clie
         assert meridian_client.keyspace().get("name") is not None
 
 
+def test_a_try_lock_does_not_wait(rows: Keyspace[bytes], meridian_client: Client) -> None:
+    with meridian_client.lease(60) as lease:
+        lock = rows.try_lock("lock", lease, holder="the first")
+        assert lock is not None and rows.try_lock("lock", lease) is None
+        with lock, pytest.raises(DeadlineExceededError, match="the first"):
+            rows.lock("lock", lease, within=0.3)
+        assert rows.try_lock("lock", lease) is not None
+    with pytest.raises(DeadlineExceededError, match="lease has ended"):
+        meridian_client.try_lock("late", lease)
+
+
+def test_the_first_increment_of_a_batch_starts_the_time_of_a_counter(rows: Keyspace[bytes]) -> None:
+    rows.batch().increment("n", ttl=600).write()
+    first = rows.get_with_expiry("n")
+    assert rows.increment("n", ttl=6000).number == 2
+    second = rows.get_with_expiry("n")
+    assert first is not None and second is not None and first[1].at is not None and first[1] == second[1]
+
+
 async def test_on_an_event_loop(async_rows: AsyncKeyspace[bytes], async_client: AsyncClient) -> None:
     async with await async_client.lease(60) as lease:
         await async_rows.put("sum", "0")

@@ -9,6 +9,7 @@ import pytest
 
 from meridian_kv import (
     Client,
+    InvalidFieldError,
     Keyspace,
     MeridianError,
     NotANumberError,
@@ -16,6 +17,7 @@ from meridian_kv import (
     RangeInvertedError,
     Row,
     Session,
+    to_json,
 )
 
 
@@ -191,3 +193,15 @@ def test_rows_can_be_compared_matched_and_pickled(rows: Keyspace[bytes]) -> None
             assert value == b"1"
         case _:
             pytest.fail("no match")
+
+
+def test_json_values(rows: Keyspace[bytes]) -> None:
+    rows.put("anna", to_json({"city": "Köln", "born": [1987, None]}))
+    row = rows.get("anna")
+    assert row is not None and row.text == '{"city":"Köln","born":[1987,null]}'
+    assert row.json() == {"city": "Köln", "born": [1987, None]}
+    for value in (b"", b"{", b"NaN", b"\xff"):
+        with pytest.raises(InvalidFieldError, match="anna"):
+            Row(b"anna", value).json()
+    with pytest.raises(ValueError):
+        to_json(float("nan"))

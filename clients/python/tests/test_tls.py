@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from meridian_kv import MeridianError, PermissionDeniedError, UnauthenticatedError
+from meridian_kv import InvalidFieldError, MeridianError, PermissionDeniedError, UnauthenticatedError
 from meridian_kv.testing import Cluster, find_program
 
 
@@ -43,6 +43,34 @@ def test_a_token_opens_what_its_user_may_see(encrypted: Cluster, certificates: P
     wrong = ".".join([mark, name, "0" * len(secret), *more])
     with pytest.raises(UnauthenticatedError):
         encrypted.client(ca_file=ca_file, token=wrong).keyspace().get("a")
+
+
+def test_a_callback_is_asked_again_only_when_its_token_is_refused(encrypted: Cluster, certificates: Path) -> None:
+    def user(*arguments: str) -> str:
+        command = [find_program(), "user", *arguments, "--tls", str(certificates), "--endpoints", encrypted.addresses[0]]
+        return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
+
+    tokens = [user("add", "rotating", "--write", "default"), user("token", "rotating"), user("token", "rotating")]
+    left = iter(tokens)
+    ca_pem = (certificates / "ca.crt").read_text()
+    with encrypted.client(ca_pem=ca_pem, token_callback=lambda: next(left)) as client:
+        rows = client.keyspace()
+        rows.increment("rotations")
+        user("revoke", "rotating", "--token", tokens[0].split(".")[1])
+        assert rows.increment("rotations").number == 2
+        user("revoke", "rotating", "--token", tokens[1].split(".")[1])
+        client.lease(60).revoke()
+        assert rows.get("rotations") is not None
+        user("revoke", "rotating", "--token", tokens[2].split(".")[1])
+        with pytest.raises(UnauthenticatedError, match="the token callback has failed: StopIteration"):
+            rows.get("rotations")
+
+
+def test_a_callback_or_a_ca_that_cannot_be_used_is_named(encrypted: Cluster) -> None:
+    with pytest.raises(InvalidFieldError, match="the token callback has failed: TypeError"):
+        encrypted.client(token_callback=lambda: None).connect()
+    with pytest.raises(InvalidFieldError, match="the text of the CA has no certificate"):
+        encrypted.client(ca_pem="ca.crt").connect()
 
 
 def test_an_administrator_has_a_node_certificate(encrypted: Cluster, certificates: Path) -> None:

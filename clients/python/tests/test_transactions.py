@@ -15,6 +15,7 @@ from meridian_kv import (
     Keyspace,
     MeridianError,
     RequirementFailedError,
+    Row,
     Transaction,
     TransactionConflictError,
     UnavailableError,
@@ -112,3 +113,51 @@ async def test_on_an_event_loop(async_client: AsyncClient, async_rows: AsyncKeys
 
     numbers = await asyncio.gather(*[async_client.transaction(add) for _ in range(5)])
     assert sorted(numbers) == [1, 2, 3, 4, 5]
+
+
+def test_it_cannot_be_used_after_its_end(meridian_client: Client, rows: Keyspace[bytes]) -> None:
+    ended = meridian_client.transaction(lambda t: t)
+    with pytest.raises(RuntimeError, match="has ended"):
+        ended.put(rows, "a", "1")
+    with pytest.raises(RuntimeError, match="has ended"):
+        ended.get(rows, "a")
+
+
+def test_a_reader_that_keeps_losing_reads_a_snapshot_of_each_keyspace(
+    meridian_client: Client, rows: Keyspace[bytes], numbers: Keyspace[int]
+) -> None:
+    runs = 0
+
+    def change() -> None:
+        rows.batch().increment("a").increment("b").write(atomic=True)
+
+    def read(t: Transaction) -> list[bytes]:
+        nonlocal runs
+        runs += 1
+        first = t.scan_prefix(rows, "a")
+        if runs > 2:
+            assert t.get(numbers, 7) is None, "a further keyspace needs a new snapshot"
+        change()
+        return [row.value for row in first + t.scan_prefix(rows, "b")]
+
+    change()
+    assert (meridian_client.transaction(read), runs) == ([b"3", b"3"], 3)
+
+
+async def test_concurrent_reads_see_one_moment(async_client: AsyncClient, async_rows: AsyncKeyspace[bytes]) -> None:
+    keys = [f"n/{n}" for n in range(20)]
+
+    async def change() -> None:
+        batch = async_rows.batch()
+        for key in keys:
+            batch.increment(key)
+        await batch.write(atomic=True)
+
+    async def read(t: AsyncTransaction) -> None:
+        found = await asyncio.gather(*[t.get(async_rows, key) for key in keys], change(), return_exceptions=True)
+        values.append({row.value for row in found if isinstance(row, Row)})
+
+    values: list[set[bytes]] = []
+    await change()
+    await asyncio.gather(*[async_client.transaction(read) for _ in range(10)])
+    assert max(map(len, values)) == 1

@@ -3,8 +3,9 @@
 import asyncio
 import json
 import sys
+from pathlib import Path
 
-from meridian_kv import AsyncClient, MeridianError, Session
+from meridian_kv import AsyncClient, MeridianError, Session, to_json
 
 client = None
 #: Sessions, watches, mirrors, leases and locks by their names, and the tasks of requests by their ids.
@@ -58,7 +59,7 @@ async def batch(rows, r):
             case "delete":
                 writes.delete(raw(s["key"]))
             case "increment":
-                writes.increment(raw(s["key"]), int(s["delta"]))
+                writes.increment(raw(s["key"]), int(s["delta"]), ttl=seconds(s, "ttlMs"))
     items = (await writes.write(atomic=r.get("atomic", False))).items
     for item in items:
         if isinstance(item, MeridianError):
@@ -75,6 +76,11 @@ async def transaction(rows, r):
             match s["op"]:
                 case "get":
                     seen.append(value_of(await t.get(rows, s["key"])))
+                case "gets":
+                    found = [await t.get(rows, f"{s['prefix']}{number}") for number in range(s["size"])]
+                    seen.append(sum(int(row.value) for row in found if row))
+                case "spoil":
+                    await t.get(rows, s["key"])  # its bytes cannot be changed
                 case "append":
                     t.put(rows, s["key"], f"{value_of(await t.get(rows, s['key'])) or ''} {s['value']}".strip())
                 case "scan":
@@ -85,10 +91,10 @@ async def transaction(rows, r):
                     t.delete(rows, s["key"])
                 case "require":
                     t.require_lock(held[s["name"]])
-                case "interfere" if len(runs) == 1:
+                case "interfere" if len(runs) == 1 or s.get("always"):
                     await batch(rows, s)
 
-    await client.transaction(body)
+    await client.transaction(body, deadline=seconds(r, "timeoutMs"))
     return runs
 
 
@@ -102,13 +108,26 @@ async def page(rows, r):
             return {"rows": pairs(found), "token": token.hex()}
 
 
-async def run(r):
+async def connect(r):
     global client
+    limits = {"deadline": seconds(r, "timeoutMs"), "connect_deadline": seconds(r, "timeoutMs")}
+    ca = {"ca_file": r.get("caFile"), "ca_pem": r.get("caPem")}
+    file = r.get("tokenFile")
+    token = {"token_callback": Path(file).read_text} if r.get("tokenCallback") else {"token_file": file}
+    client = AsyncClient(r["addresses"], cluster_id=r.get("clusterId"), **ca, **token, **limits)
+    await client.connect()
+
+
+async def create_keyspace(r):
+    layout = "hashed" if r.get("hashed") else "ordered"
+    counts = {"replicas": r.get("replicas", 0), "partitions": r.get("partitions", 0)}
+    split_at = map(raw, r.get("splitAt", []))
+    return (await client.admin.create_keyspace(r["name"], layout=layout, split_at=split_at, **counts)).created
+
+
+async def run(r):
     if r["op"] == "connect":
-        limits = {"deadline": seconds(r, "timeoutMs"), "connect_deadline": seconds(r, "timeoutMs")}
-        files = {"token_file": r.get("tokenFile"), "ca_file": r.get("caFile")}
-        client = AsyncClient(r["addresses"], cluster_id=r.get("clusterId"), **files, **limits)
-        return await client.connect()
+        return await connect(r)
     rows, key, prefix = client.keyspace(r["keyspace"]), raw(r.get("key")), raw(r.get("prefix"))
     call = {"deadline": seconds(r, "timeoutMs"), "session": held.get(r.get("session"))}
     expiry = {"ttl": seconds(r, "ttlMs"), "lease": held.get(r.get("lease"))}
@@ -120,11 +139,21 @@ async def run(r):
             return [value_of(row) for row in await rows.get_many(map(raw, r["keys"]))]
         case "put":
             value, if_absent = raw(r["value"]) * r.get("repeat", 1), r.get("ifAbsent", False)
-            return written(await rows.put(key, value, if_absent=if_absent, **condition(r), **expiry, **call))
+            flags = {"if_absent": if_absent, "return_previous": r.get("returnPrevious", False)}
+            return written(await rows.put(key, value, **flags, **condition(r), **expiry, **call))
+        case "putJson":
+            await rows.put(key, to_json(r["json"]), **call)
+            return None
+        case "getJson":
+            row = await rows.get(key, **call)
+            return row and row.json()
+        case "expires":
+            found = await rows.get_with_expiry(key, **call)
+            return str(round(found[1].at.timestamp() * 1000) if found and found[1].at else 0)
         case "delete":
             return written(await rows.delete(key, **condition(r), **call))
         case "increment":
-            return written(await rows.increment(key, int(r["delta"]), **call))
+            return written(await rows.increment(key, int(r["delta"]), ttl=expiry["ttl"], **call))
         case "touch":
             return written(await rows.touch(key, **expiry, **call))
         case "batch":
@@ -138,13 +167,18 @@ async def run(r):
             return [str(row.key) for row in await numbers.scan(1).all()]
         case "scan":
             scan = rows.scan_prefix(prefix, reverse=r.get("reverse", False), limit=r.get("limit"), **read(r), **call)
-            return pairs(await scan.all())
+            found = await scan.all()
+            return [[text(row.key), len(row.value)] for row in found] if r.get("sizes") else pairs(found)
         case "page":
             return await page(rows, r)
         case "count":
             return await rows.count_prefix(prefix)
         case "deleteRange":
             return await rows.delete_prefix(prefix)
+        case "createKeyspace":
+            return await create_keyspace(r)
+        case "keyspaces":
+            return [keyspace.name for keyspace in await client.admin.keyspaces()]
         case "clusterId":
             return await client.cluster_id()
         case "snapshot":
@@ -163,7 +197,8 @@ async def run_named(rows, r, name):
         case "sessionToken":
             return held[name].token.hex()
         case "watch":
-            held[name] = rows.watch_prefix(raw(r["prefix"]), token=token, ordered=r.get("ordered", False))
+            flags = {"ordered": r.get("ordered", False), "previous": r.get("previous", False)}
+            held[name] = rows.watch_prefix(raw(r["prefix"]), token=token, **flags)
             await held[name].begin()
         case "next":
             return {"events": pairs(await held[name].next_group()), "token": held[name].token.hex()}
@@ -172,6 +207,11 @@ async def run_named(rows, r, name):
         case "mirrored":
             await held[name].wait_for(int(r.get("at", 0)))
             return pairs(held[name].rows())
+        case "mirrorState":
+            error = held[name].error
+            return {"ageMs": round(held[name].age * 1000), "error": error and error.kind}
+        case "leaseValid":
+            return held[name].is_valid
         case "lease":
             held[name] = await client.lease(seconds(r, "ttlMs"))
         case "revoke":
@@ -179,6 +219,11 @@ async def run_named(rows, r, name):
         case "lock":
             lease = await client.lease(seconds(r, "ttlMs"))
             held[name] = await rows.lock(raw(r["key"]), lease, within=seconds(r, "timeoutMs"))
+        case "tryLock":
+            lock = await rows.try_lock(raw(r["key"]), await client.lease(seconds(r, "ttlMs")))
+            if lock:
+                held[name] = lock
+            return lock is not None
         case "held":
             return {"held": held[name].is_held, "version": str(held[name].version)}
         case "unlock":

@@ -79,6 +79,7 @@ from ._errors import (
     VersionMismatchError,
     WrongPartitionError,
 )
+from ._json import to_json
 from ._results import BatchWritten, Event, Expiry, Page
 from ._sync import Admin, Batch, Client, Keyspace, Lease, Lock, Mirror, Scan, Transaction, Watch
 
@@ -164,4 +165,5 @@ __all__ = [
     "Written",
     "WrongPartitionError",
     "messages",
+    "to_json",
 ]

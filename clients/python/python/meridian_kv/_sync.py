@@ -57,10 +57,13 @@ class Client:
         connect_deadline: How long to wait for a first node to answer; 5 seconds by default.
         refused_deadline: Gives up sooner if every address refuses connections.
         ca_file: Encrypts all connections. The file has the certificate of the CA of the nodes: `ca.crt`.
+        ca_pem: The content of that file, instead of `ca_file`.
         tls_dir: A folder with `tls.crt`, `tls.key` and `ca.crt`. Only administrators need a node certificate.
         tls_name: The name in all node certificates, if it is not `node.meridian`.
         token: Proves who this program is. It is only sent over encrypted connections, and to this machine.
-        token_file: A file with the token. It is read again for each new connection.
+        token_file: A file with the token. It is read again for each new connection, and when the cluster refuses the token.
+        token_callback: A plain function that returns the token. It is called on another thread when the client connects, and
+            when the cluster refuses the token. It may block for up to 10 seconds.
         cluster_id: The id of the cluster to use, as `meridian cluster status` shows it. By default, it is that of the
             first node that answers. Nodes of other clusters get no request.
     """
@@ -73,16 +76,20 @@ class Client:
         connect_deadline: Seconds | None = None,
         refused_deadline: Seconds | None = None,
         ca_file: str | PathLike[str] | None = None,
+        ca_pem: str | bytes | None = None,
         tls_dir: str | PathLike[str] | None = None,
         tls_name: str | None = None,
         token: str | None = None,
         token_file: str | PathLike[str] | None = None,
+        token_callback: Callable[[], str] | None = None,
         cluster_id: str | None = None,
     ) -> None:
         if isinstance(addresses, str):
             addresses = addresses.split(",")
+        if token_callback is not None and not callable(token_callback):
+            raise TypeError("token_callback must be a function that returns the token")
         deadlines = (deadline, connect_deadline, refused_deadline)
-        settings = (*deadlines, ca_file, tls_dir, tls_name, token, token_file)
+        settings = (*deadlines, ca_file, ca_pem, tls_dir, tls_name, token, token_file, token_callback)
         self._core = _Core(list(addresses), settings, cluster_id, is_async=False)
 
     def connect(self) -> None:
@@ -200,6 +207,8 @@ class Client:
     ) -> Lock:
         """Takes the lock `name` in the keyspace `default`. Waits while another program holds it.
 
+        Waiters are served in the order in which they came.
+
         >>> with client.lock("nightly-report", lease):
         ...     pass  # only one program at a time is here
 
@@ -213,6 +222,15 @@ class Client:
             DeadlineExceededError: Another program still holds the lock. The message names the holder.
         """
         return self.keyspace().lock(name, lease, holder=holder, within=within)
+
+    def try_lock(self, name: Value, lease: Lease, *, holder: Value = "") -> Lock | None:
+        """Takes the lock `name` in the keyspace `default` if it is free now. Returns `None` if another program holds it.
+
+        >>> if lock := client.try_lock("nightly-report", lease):
+        ...     with lock:
+        ...         pass
+        """
+        return self.keyspace().try_lock(name, lease, holder=holder)
 
     @property
     def admin(self) -> Admin:
@@ -419,15 +437,17 @@ class Keyspace(Generic[K]):
         key: Key,
         delta: int = 1,
         *,
+        ttl: Seconds | None = None,
         return_previous: bool = False,
         session: Session | None = None,
         deadline: Seconds | None = None,
     ) -> Written[K]:
         """Adds to a counter; `Written.number` is its new value. Without a row, the counter begins at 0.
 
-        The value of the row is the number as decimal text.
+        The value of the row is the number as decimal text. With `ttl`, a counter that does not expire yet is removed after
+        this time. So the first increment starts its time.
         """
-        return self._rows.increment(key, delta, return_previous, (session, deadline))
+        return self._rows.increment(key, delta, ttl, return_previous, (session, deadline))
 
     def batch(self) -> Batch[K]:
         """Begins a batch of writes, which are sent together."""
@@ -604,6 +624,11 @@ class Keyspace(Generic[K]):
         """Takes a lock: writes a row with this key as soon as there is none. The arguments are those of `client.lock`."""
         return Lock(_Lock.take(self._rows, key, lease._lease, holder, within), self._rows)
 
+    def try_lock(self, key: Key, lease: Lease, *, holder: Value = "") -> Lock | None:
+        """Takes a lock if it is free now, as `client.try_lock` does."""
+        taken = _Lock.try_take(self._rows, key, lease._lease, holder)
+        return None if taken is None else Lock(taken, self._rows)
+
 
 class Scan(Generic[K]):
     """The rows of a range. `keyspace.scan()` and `keyspace.scan_prefix()` make it; nothing is sent before it is used.
@@ -727,6 +752,11 @@ class Mirror(Generic[K]):
     def version(self) -> int:
         """A moment at which the rows were as in the copy. It stands still while they do not change."""
         return self._mirror.version
+
+    @property
+    def age(self) -> float:
+        """Seconds since the cluster last showed that the copy is up to date. It does so about every 10 s, and with each change."""
+        return self._mirror.age
 
     @property
     def error(self) -> MeridianError | None:
@@ -890,9 +920,9 @@ class Batch(Generic[K]):
         self._batch.delete(key, (False, if_present, if_version, if_value))
         return self
 
-    def increment(self, key: Key, delta: int = 1) -> Self:
-        """Adds an item that adds to a counter."""
-        self._batch.increment(key, delta)
+    def increment(self, key: Key, delta: int = 1, *, ttl: Seconds | None = None) -> Self:
+        """Adds an item that adds to a counter. With `ttl`, a counter that does not expire yet is removed after this time."""
+        self._batch.increment(key, delta, ttl)
         return self
 
     def __len__(self) -> int:
