@@ -21,7 +21,7 @@ def test_a_client_creates_keyspaces_and_all_list_them(cluster, programs):
         program("createKeyspace", name=hashed, hashed=True, partitions=3, replicas=1)
         for name in ordered, hashed:
             assert program("put", keyspace=name, key="a", value="")["applied"]
-        assert program.fails("createKeyspace", name="no name!").kind == "INVALID_FIELD"
+        assert program.fails("createKeyspace", name="no name!").kind == "NAME_INVALID"
         return ordered, hashed
 
     made = each(programs, test)

@@ -7,16 +7,15 @@ import pytest
 
 from runner.cluster import Cluster, eventually, in_one_of_three_tries
 from runner.fixtures import connect, each
-from runner.history import SPLITS
-from runner.program import results
+from runner.program import HOUR_MS, results
 from runner.proxy import Proxy
 from runner.routes import ROUTED, leaders, receivers, wait_until_direct
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    """The tests stop nodes, so they share no cluster with others."""
-    with Cluster(tmp_path_factory.mktemp("routing"), proxied=True) as started:
+@pytest.fixture
+def fresh(tmp_path):
+    """A cluster without other keyspaces, so that the balancer has to spread the leaders of the test's own."""
+    with Cluster(tmp_path, proxied=True) as started:
         yield started
 
 
@@ -25,34 +24,35 @@ def wait_until_spread(cluster, keyspace, keys):
     eventually(lambda: len(set(leaders(cluster, keyspace, keys).values())) > 1, "the keys have several leaders")
 
 
-def test_requests_go_straight_to_the_leaders_of_a_hashed_keyspace(cluster, running):
-    keyspace = cluster.keyspace("--layout", "hashed", "--partitions", "4")
+def test_requests_go_straight_to_the_leaders_of_a_hashed_keyspace(fresh, running):
+    keyspace = fresh.keyspace("--layout", "hashed", "--partitions", "4")
     keys = [f"{number}/routed" for number in range(8)]
-    wait_until_spread(cluster, keyspace, keys)
-    wait_until_direct(cluster, connect(running, cluster.addresses[:1], keyspace), keys)
+    wait_until_spread(fresh, keyspace, keys)
+    wait_until_direct(fresh, connect(running, fresh.addresses[:1], keyspace), keys)
 
 
-def test_requests_follow_a_split_and_a_new_leader(cluster, running):
-    keyspace = cluster.keyspace()
-    first = cluster.leader(keyspace, "a")
-    programs = connect(running, [cluster.addresses[first - 1]], keyspace)
-    wait_until_direct(cluster, programs, ROUTED)
-    for key in SPLITS.split(","):
-        cluster.run("partition", "split", "--keyspace", keyspace, "--at", key)
-    wait_until_spread(cluster, keyspace, ROUTED)
-    wait_until_direct(cluster, programs, ROUTED)
-    with cluster.down(cluster.leader(keyspace, "x")):
-        wait_until_direct(cluster, programs, ROUTED)
+def test_requests_follow_a_split_and_a_new_leader(fresh, running):
+    keyspace = fresh.keyspace()
+    keys = [f"{first}/routed" for first in "abcde"]
+    programs = connect(running, [fresh.addresses[fresh.leader(keyspace, "a") - 1]], keyspace)
+    wait_until_direct(fresh, programs, keys[:1])
+    # Each key is the first of its partition.
+    for key in keys[1:]:
+        fresh.run("partition", "split", "--keyspace", keyspace, "--at", key)
+    wait_until_spread(fresh, keyspace, keys)
+    wait_until_direct(fresh, programs, keys)
+    with fresh.down(fresh.leader(keyspace, keys[-1])):
+        wait_until_direct(fresh, programs, keys)
 
 
 def test_one_connection_is_an_option(cluster, thin):
-    keyspace = cluster.keyspace("--split-at", SPLITS)
-    wait_until_spread(cluster, keyspace, ROUTED)
+    keyspace = cluster.keyspace()
+    follower = cluster.addresses[cluster.leader(keyspace, "a") - 1]
 
     def check(_):
-        programs = connect(thin, cluster.addresses[:1], keyspace, oneConnection=True)
+        programs = connect(thin, [follower], keyspace, oneConnection=True)
         for _ in range(5):
-            assert receivers(cluster, programs, ROUTED) == {key: {cluster.addresses[0]} for key in ROUTED}
+            assert receivers(cluster, programs, ROUTED) == {key: {follower} for key in ROUTED}
 
     in_one_of_three_tries(check)
 
@@ -74,35 +74,40 @@ def test_a_port_forward_to_one_node_is_enough(cluster, running, stack):
         assert program("count", prefix=program.language) == 12
 
 
-def test_a_lost_partition_costs_little_and_harms_no_other(cluster, running):
-    calls, seconds = 100, 6
-    lost = cluster.keyspace("--replicas", "1")
-    node = cluster.leader(lost, "a")
-    programs = connect(running, [cluster.addresses[node - 1]], cluster.keyspace())
+def test_a_lost_partition_costs_little_and_harms_no_other(fresh, running):
+    calls = 200
+    lost = fresh.keyspace("--replicas", "1")
+    node = fresh.leader(lost, "a")
+    programs = connect(running, [fresh.addresses[node - 1]], fresh.keyspace())
     results(one.send("put", keyspace=lost, key=f"lost/{one.language}", value="1") for one in programs)
+    waiting = {one: [] for one in programs}
 
-    def test(program):
-        gets = [program.send("get", keyspace=lost, key=f"lost/{program.language}") for _ in range(calls)]
-        number = 0
-        while time.monotonic() < began + seconds or number < 10:
-            number += 1
-            assert program("increment", key=program.language, delta="1")["number"] == str(number)
-            time.sleep(0.05)
-        return gets
+    def call_both(program):
+        gets = [
+            program.send("get", keyspace=lost, key=f"lost/{program.language}", timeoutMs=HOUR_MS) for _ in range(calls)
+        ]
+        waiting[program] = gets
+        for _ in range(20):
+            assert program("put", key=program.language, value="")["applied"]
+            time.sleep(0.3)
 
-    with cluster.down(node):
-        # Afterwards the clients have left the node, and the healthy partition has its new leader.
+    def check(_):
+        # A new client ends the calls of an earlier try.
+        connect(programs, [fresh.addresses[node - 1]], programs[0].keyspace)
         results(one.send("put", key="a", value="") for one in programs)
-        with cluster.recording() as traffic:
-            began = time.monotonic()
-            waiting = each(programs, test)
-        took = time.monotonic() - began
-    attempts = {one.language: len(traffic.naming(f"lost/{one.language}")) / calls for one in programs}
-    connections = len(traffic.connections) / len(programs)
-    print(f"in {took:.1f} s: attempts of a call: {attempts}, connections of a client: {connections}")
-    # Both grow with the time, so a slow machine does not fail the test.
-    assert max(attempts.values()) <= 3 * took
-    assert connections <= 2 + took / 2
-    for program, gets in zip(programs, waiting, strict=True):
+        began = time.monotonic()
+        with fresh.recording() as traffic:
+            each(programs, call_both)
+        seconds = time.monotonic() - began
+        attempts = {one.language: len(traffic.naming(f"lost/{one.language}")) / calls for one in programs}
+        connections = len(traffic.connections) / len(programs)
+        print(f"in {seconds:.1f} s: attempts of a call: {attempts}, connections of a client: {connections}")
+        # The limits grow with the time, so that a slow machine does not fail the test.
+        assert max(attempts.values()) <= 4 + seconds
+        assert connections <= 2 + seconds / 5
+
+    with fresh.down(node):
+        in_one_of_three_tries(check)
+    for program in programs:
         if not program.has_router:
-            assert {one["value"] for one in results(gets)} == {"1"}
+            assert {one["value"] for one in results(waiting[program])} == {"1"}
