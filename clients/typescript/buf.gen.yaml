@@ -2,7 +2,8 @@ version: v2
 clean: true
 inputs:
   - directory: ../../proto
-    paths: [../../proto/meridian/v1/kv.proto, ../../proto/meridian/v1/topology.proto, ../../proto/meridian/v1/types.proto]
+    paths: [../../proto/meridian/v1]
+    types: [meridian.v1.Kv, meridian.v1.Topology, meridian.v1.Admin.CreateKeyspace, meridian.v1.Admin.ListKeyspaces]
   - directory: proto
 plugins:
   - local: protoc-gen-ts_proto

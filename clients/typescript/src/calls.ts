@@ -1,138 +1,225 @@
-import {
-  Failure,
-  MeridianError,
-  type Outcome,
-  blamesNode,
-  cancelled,
-  errorOf,
-  isBrief,
-  withOutcome,
-} from './errors.js';
+import { Dialer } from './connection/dialer.js';
+import { Home } from './connection/home.js';
+import { Leaders, type Place } from './connection/leaders.js';
+import type { Link } from './connection/link.js';
+import type { Method } from './connection/methods.js';
+import type { Caller } from './connection/pipeline.js';
+import type { SecurityOptions } from './connection/security.js';
+import { Failure, MeridianError, type Outcome, cancelled, errorOf, isBrief, withOutcome } from './errors.js';
 import { type Reply, Request, type WriteSession } from './generated/meridian/v1/kv.js';
-import { Identity } from './identity.js';
-import type { Link } from './link.js';
-import { Nodes } from './nodes.js';
+import { type Hooks, type Trace, observeCall } from './hooks.js';
+import { log } from './log.js';
 import type { CallOptions } from './options.js';
-import type { SecurityOptions } from './security.js';
 import { sleep, within } from './signals.js';
-import { Numbers } from './write-sessions.js';
+import { Numbers, SessionSlot } from './write-sessions.js';
 
-/** The limit of the first attempt. It doubles after each timeout, so that slow requests end, too. */
-export const [ATTEMPT_FIRST_MS, ATTEMPT_MAX_MS] = [2000, 3_600_000];
+/** The most time that a node gets for one attempt. */
+const ATTEMPT_MAX_MS = 3_600_000;
 export const PAUSE_MAX_MS = 250;
 /** What a call needs beside its request, for `pendingBytesMax`. */
 const CALL_BYTES = 1 << 10;
 /** A write tries this many sessions. Partitions refuse old ones, and those of a node with a wrong clock. */
 const SESSIONS_MAX = 3;
+/** Only one retry in this time is logged. */
+const LOG_EVERY_MS = 1000;
 
 /** The limits of one call. */
-export interface Plan {
-  /** By `performance.now()`. */
-  deadline: number;
-  signal: AbortSignal | undefined;
-  attemptMs: number;
+export interface Plan extends Caller {
+  /** The most telling error of its latest request. */
+  last: Failure | undefined;
+}
+
+/** The settings of a client, with their defaults. */
+export interface Settings extends SecurityOptions, Hooks {
+  timeoutMs: number;
+  pendingBytesMax: number;
+  clusterId?: string;
+  oneConnection?: boolean;
 }
 
 /** An operation of the pipeline. */
 export type Op = Omit<Parameters<typeof Request.create>[0] & {}, 'id' | 'deadlineMs'>;
 
+/** One attempt, for which the node has `limitMs`. */
+type Attempt<T> = (link: Link, limitMs: number) => Promise<T | Failure>;
+
+export const timeLeft = ({ deadline }: Plan): number => deadline - performance.now();
+
 /** Makes calls, with retries. */
 export class Calls {
   readonly life = new AbortController();
-  readonly nodes: Nodes;
-  #numbers: Numbers | undefined;
+  readonly dialer: Dialer;
+  readonly home: Home;
+  readonly #leaders: Leaders | undefined;
+  readonly #plainWrites = new SessionSlot();
+  /** A partition remembers 2 MiB of answers for each session. Previous rows must not push out those of other writes. */
+  readonly #writesWithRows = new SessionSlot();
   #pendingBytes = 0;
+  #loggedAt = -Infinity;
 
   constructor(
     addresses: readonly string[],
-    private readonly settings: SecurityOptions & { timeoutMs: number; pendingBytesMax: number; clusterId?: string },
+    readonly settings: Settings,
   ) {
-    this.nodes = new Nodes(addresses, new Identity(settings.clusterId), settings, this.life.signal);
+    this.dialer = new Dialer(settings, this.life.signal);
+    this.home = new Home(addresses, this.dialer);
+    this.#leaders = settings.oneConnection ? undefined : new Leaders(this.home, this.dialer);
   }
 
-  plan({ timeoutMs = this.settings.timeoutMs, signal }: CallOptions): Plan {
-    return { deadline: performance.now() + timeoutMs, signal, attemptMs: ATTEMPT_FIRST_MS };
+  plan({ timeoutMs = this.settings.timeoutMs, signal }: CallOptions, trace?: Trace): Plan {
+    return { deadline: performance.now() + timeoutMs, signal, trace, last: undefined };
   }
 
-  /** Makes attempts until one succeeds, an error is final, or the deadline passes. */
-  async retry<T>(
-    { deadline, signal, attemptMs }: Plan,
-    attempt: (link: Link, limitMs: number) => Promise<T | Failure>,
-    isWrite = false,
-  ): Promise<T> {
-    const left = (): number => deadline - performance.now();
+  /** Runs a call of the program, which its hook sees. */
+  run<T>(operation: string, keyspace: string, options: CallOptions, body: (plan: Plan) => Promise<T>): Promise<T> {
+    if (!this.settings.onCall) return body(this.plan(options));
+    return observeCall(this.settings, { operation, keyspace }, (trace) => body(this.plan(options, trace)));
+  }
+
+  /** Makes attempts until one succeeds, an error is final, or the deadline passes. Only the first one uses `leader`. */
+  async retry<T>(plan: Plan, attempt: Attempt<T>, isWrite = false, leader?: Link): Promise<T> {
+    const { signal, trace } = plan;
     let last: Failure | undefined;
     let outcome: Outcome = 'not applied';
-    for (let count = 1; !signal?.aborted && !this.life.signal.aborted && left() > 0; count++) {
-      const link = this.nodes.ready(count > 1) ?? (await within(this.nodes.search(), left(), signal, this.life.signal));
+    for (let count = 1; this.#goesOn(plan); count++) {
+      const link = (count === 1 && leader) || this.home.link || (await this.#wait(this.home.search(), plan));
       if (!link) break;
-      // The node gives up a little earlier than the client, so that its error arrives.
-      const result =
-        link instanceof Failure ? link : await attempt(link, Math.max(1, Math.min(attemptMs, left() * 0.9)));
-      if (!(result instanceof Failure)) return result;
-      if (!(link instanceof Failure)) {
-        // The outcome of SESSION_EXPIRED allows for earlier attempts, which this client has counted itself.
-        const told = result.metadata?.['this_attempt'] ?? result.outcome;
-        if (told !== 'not applied') outcome = result.outcome ?? 'unknown';
-        // A new connection reads the token file again.
-        if ((blamesNode(result) && !signal?.aborted) || result.kind === 'UNAUTHENTICATED') this.nodes.leave(link);
+      if (trace && !(link instanceof Failure)) {
+        trace.attempts++;
+        trace.address = link.address;
       }
-      const isTimeout = result.kind === 'DEADLINE_EXCEEDED' || result.kind === 'OUTCOME_UNKNOWN';
-      if (isTimeout) attemptMs = Math.min(2 * attemptMs, ATTEMPT_MAX_MS);
+      // The node gives up a little earlier than the client, so that its error arrives.
+      const limitMs = Math.max(1, Math.min(ATTEMPT_MAX_MS, timeLeft(plan) * 0.9));
+      const result = link instanceof Failure ? link : await attempt(link, limitMs);
+      if (!(result instanceof Failure)) return result;
+      // The outcome of SESSION_EXPIRED allows for earlier attempts, which this client has counted itself.
+      const told = link instanceof Failure ? 'not applied' : (result.metadata?.['this_attempt'] ?? result.outcome);
+      if (told !== 'not applied') outcome = result.outcome ?? 'unknown';
       // NO_QUORUM tells the caller more than the timeout of the last attempt.
-      if (!last || !isTimeout) last = result;
+      if (!last || !['DEADLINE_EXCEEDED', 'OUTCOME_UNKNOWN'].includes(result.kind)) last = result;
+      plan.last = last;
+      const mayPass = link instanceof Failure ? isBrief(result) : await this.recover(link, result, plan);
       const pause = Math.max(result.retryAfterMs ?? 0, Math.min(10 * count, PAUSE_MAX_MS)) * (1 + Math.random() / 2);
-      if (!isBrief(result) || pause >= left()) break;
+      if (!mayPass || pause >= timeLeft(plan)) break;
+      this.#logRetry(result);
       await sleep(pause, signal, this.life.signal);
     }
-    if (signal?.aborted || this.life.signal.aborted) last = cancelled(signal);
-    last = withOutcome(
-      last ?? new Failure('DEADLINE_EXCEEDED', 'the timeout has passed'),
-      isWrite ? outcome : undefined,
-    );
-    if (last.kind === 'DEADLINE_EXCEEDED' && last.outcome === 'unknown') last.kind = 'OUTCOME_UNKNOWN';
-    throw new MeridianError(last);
+    throw this.#errorOf(plan, last, isWrite ? outcome : undefined);
   }
 
-  /** Sends a request over the pipeline. */
-  async send(plan: Plan, op: Op, isWrite = false): Promise<Reply> {
+  /** Reacts to the error of an attempt. Returns whether another attempt can succeed. */
+  async recover(link: Link, failure: Failure, plan: Plan): Promise<boolean> {
+    if (plan.signal?.aborted || this.life.signal.aborted) return false;
+    if (failure.kind === 'UNAUTHENTICATED') return (await this.#wait(this.dialer.renewToken(link), plan)) ?? false;
+    this.home.blame(link, failure);
+    return isBrief(failure);
+  }
+
+  /** Calls a method that is safe to repeat. */
+  unary<Q, A>(plan: Plan, method: Method<Q, A>, fields: Partial<Q>): Promise<A> {
+    return this.retry(plan, (link, limitMs) => link.unary(method, fields, limitMs, plan));
+  }
+
+  /** Sends a request over a pipeline. With a `place`, it goes to the leader of that row first. */
+  async send(plan: Plan, op: Op, place?: Place, isWrite = false): Promise<Reply> {
     const body = Request.encode(Request.create(op)).finish();
     const bytes = body.length + CALL_BYTES;
-    if (this.#pendingBytes + bytes > this.settings.pendingBytesMax) {
-      const more = { outcome: isWrite ? ('not applied' as const) : undefined, retryAfterMs: PAUSE_MAX_MS };
-      throw errorOf('OVERLOADED', 'too many calls of this client wait for answers', more);
-    }
-    this.#pendingBytes += bytes;
+    this.#admit(bytes, isWrite);
     try {
-      return await this.retry(plan, (link, limitMs) => link.call(body, limitMs, plan.deadline, plan.signal), isWrite);
+      const route = place && this.#leaders?.route(place);
+      const reply = await this.retry(plan, (link, limitMs) => link.call(body, limitMs, plan), isWrite, route?.link);
+      if (route) this.#leaders!.check(route, reply);
+      return reply;
     } finally {
       this.#pendingBytes -= bytes;
     }
   }
 
   /** Sends a write under one sequence number, so that it is applied once. */
-  async write(plan: Plan, op: (session: WriteSession) => Op): Promise<Reply> {
+  async write(plan: Plan, op: (session: WriteSession) => Op, place?: Place, returnsRows = false): Promise<Reply> {
+    const slot = returnsRows ? this.#writesWithRows : this.#plainWrites;
     for (let count = 1; ; count++) {
-      if (!this.#numbers?.isUsable) {
-        const { openSession } = await this.send(plan, { openSession: {} }).catch((error: MeridianError) => {
-          throw error.with('not applied');
-        });
-        // Another write may have opened a session meanwhile.
-        if (!this.#numbers?.isUsable) this.#numbers = new Numbers(openSession!);
-      }
-      const [numbers, session] = [this.#numbers, this.#numbers.next()];
+      while (!slot.numbers?.isUsable) await this.#awaitSession(slot, plan);
+      const { numbers } = slot;
+      const session = numbers.next();
       try {
-        return await this.send(plan, op(session), true);
+        return await this.send(plan, op(session), place, true);
       } catch (error) {
-        if (!(error instanceof MeridianError) || !['SESSION_EXPIRED', 'SESSION_AHEAD'].includes(error.kind))
-          throw error;
+        const isRefusal = error instanceof MeridianError && ['SESSION_EXPIRED', 'SESSION_AHEAD'].includes(error.kind);
+        if (!isRefusal) throw error;
         numbers.isRefused = true;
         // A new session knows nothing of earlier attempts, so it may repeat only a write that was not applied.
         if (error.outcome !== 'not applied' || count === SESSIONS_MAX) throw error;
-        if (error.kind === 'SESSION_AHEAD') await within(this.nodes.search(), plan.deadline - performance.now());
+        if (error.kind === 'SESSION_AHEAD') await this.#wait(this.home.search(), plan);
       } finally {
         numbers.finish(session);
       }
     }
+  }
+
+  /** Fails, with the outcome of an unsent write, unless the cluster has a feature level. */
+  async requireLevel(plan: Plan, level: number, feature: string): Promise<void> {
+    if ((this.home.link?.status.featureLevel ?? 0) >= level) return;
+    const ping: Attempt<{ featureLevel: number }> = (link, limitMs) => link.ping(limitMs, plan.signal);
+    const status = await this.retry({ ...plan, trace: undefined }, ping).catch((error: MeridianError) => {
+      throw error.with('not applied');
+    });
+    if (status.featureLevel >= level) return;
+    const message = `${feature} needs feature level ${level}: upgrade all nodes, and run \`meridian cluster upgrade\``;
+    throw errorOf('VERSION_MISMATCH', message, { outcome: 'not applied' });
+  }
+
+  /** Waits for one try to open a session. All writes share it, so it does not end with the signal of one. */
+  async #awaitSession(slot: SessionSlot, plan: Plan): Promise<void> {
+    if (!this.#goesOn(plan)) throw this.#errorOf(plan, plan.last, 'not applied');
+    this.#admit(CALL_BYTES, true);
+    const opening = (slot.opening ??= this.#openSession(slot, Math.max(timeLeft(plan), this.settings.timeoutMs)));
+    const error = await this.#wait(opening.done, plan);
+    this.#pendingBytes -= CALL_BYTES;
+    plan.last = opening.plan.last;
+    if (!error) return;
+    const pause = Math.max(error.retryAfterMs, PAUSE_MAX_MS);
+    if (!isBrief(error) || pause >= timeLeft(plan)) throw error.with('not applied');
+    await sleep(pause, plan.signal, this.life.signal);
+  }
+
+  #openSession(slot: SessionSlot, timeoutMs: number): NonNullable<SessionSlot['opening']> {
+    const plan = this.plan({ timeoutMs });
+    const body = Request.encode(Request.create({ openSession: {} })).finish();
+    const done = this.retry(plan, (link, limitMs) => link.call(body, limitMs, plan))
+      .then(({ openSession }) => void (slot.numbers = new Numbers(openSession!)))
+      .catch((error: MeridianError) => error)
+      .finally(() => (slot.opening = undefined));
+    return { plan, done };
+  }
+
+  #admit(bytes: number, isWrite: boolean): void {
+    if (this.#pendingBytes + bytes > this.settings.pendingBytesMax) {
+      const more = { outcome: isWrite ? ('not applied' as const) : undefined, retryAfterMs: PAUSE_MAX_MS };
+      throw errorOf('OVERLOADED', 'too many calls of this client wait for answers', more);
+    }
+    this.#pendingBytes += bytes;
+  }
+
+  #goesOn(plan: Plan): boolean {
+    return !plan.signal?.aborted && !this.life.signal.aborted && timeLeft(plan) > 0;
+  }
+
+  #wait<T>(promise: Promise<T>, plan: Plan): Promise<T | undefined> {
+    return within(promise, timeLeft(plan), plan.signal, this.life.signal);
+  }
+
+  #errorOf({ signal }: Plan, last: Failure | undefined, outcome: Outcome | undefined): MeridianError {
+    const cause = signal?.aborted || this.life.signal.aborted ? cancelled(signal) : last;
+    const failure = withOutcome(cause ?? new Failure('DEADLINE_EXCEEDED', 'the timeout has passed'), outcome);
+    if (failure.kind === 'DEADLINE_EXCEEDED' && outcome === 'unknown') failure.kind = 'OUTCOME_UNKNOWN';
+    return new MeridianError(failure);
+  }
+
+  #logRetry({ kind }: Failure): void {
+    const now = performance.now();
+    if (now - this.#loggedAt < LOG_EVERY_MS) return;
+    this.#loggedAt = now;
+    log('debug', `a call is retried after ${kind}`);
   }
 }

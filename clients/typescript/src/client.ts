@@ -1,14 +1,16 @@
+import { KEYSPACE, type KeyspaceOptions, creationOf } from './admin.js';
 import { Calls } from './calls.js';
-import { SnapshotReply, SnapshotRequest } from './generated/meridian/v1/kv.js';
+import { CREATE_KEYSPACE, LIST_KEYSPACES, SNAPSHOT } from './connection/methods.js';
+import type { SecurityOptions } from './connection/security.js';
+import type { Hooks } from './hooks.js';
 import { Keyspace } from './keyspace.js';
 import { Lease } from './lease.js';
-import { CALL, COUNT, type CallOptions, type Rule, TEXT, check, checkValue } from './options.js';
-import type { SecurityOptions } from './security.js';
-import { Transaction } from './transaction.js';
-import type { WriteOptions } from './writes.js';
+import { CALL, COUNT, type CallOptions, FLAG, FUNCTION, type Rule, TEXT, TIME, check, checkValue } from './options.js';
+import { Transaction } from './transaction/transaction.js';
+import { WRITE, type WriteOptions } from './writes.js';
 
 /** The settings of a client. `timeoutMs` is the default of all its calls, 10 seconds. `signal` aborts only `connect`. */
-export interface ClientOptions extends SecurityOptions, CallOptions {
+export interface ClientOptions extends SecurityOptions, CallOptions, Hooks {
   /**
    * Limits the size of all calls that wait for their answers. Each counts at least 1 KiB. Further calls fail with
    * `OVERLOADED`. The default is 256 MiB.
@@ -19,6 +21,8 @@ export interface ClientOptions extends SecurityOptions, CallOptions {
    * answers. Nodes of other clusters get no request; if only they answer, calls fail with `CLUSTER_MISMATCH`.
    */
   clusterId?: string;
+  /** Sends all requests to one node, which forwards them. By default, the client also connects to the leaders. */
+  oneConnection?: boolean;
 }
 
 const CLUSTER_ID: Rule = ['the id of a cluster', (text) => typeof text === 'string' && /^[!-~]{1,128}$/.test(text)];
@@ -33,11 +37,20 @@ export async function connect(addresses: string | readonly string[], options: Cl
     ...CALL,
     token: TEXT,
     tokenFile: TEXT,
+    tokenCallback: FUNCTION,
     caFile: TEXT,
+    caPem: TEXT,
     tlsName: TEXT,
     pendingBytesMax: COUNT,
     clusterId: CLUSTER_ID,
+    oneConnection: FLAG,
+    onCall: FUNCTION,
+    onConnection: FUNCTION,
   });
+  if (options.tokenCallback && (options.token ?? options.tokenFile) !== undefined) {
+    throw new TypeError('set either tokenCallback, or token or tokenFile');
+  }
+  if (options.caFile !== undefined && options.caPem !== undefined) throw new TypeError('set either caFile or caPem');
   const all = typeof addresses === 'string' ? [addresses] : addresses;
   if (all.length === 0) throw new TypeError('name at least one node');
   for (const address of all) checkValue(`the address ${address}`, address, ADDRESS);
@@ -62,7 +75,12 @@ export class Client implements Disposable {
 
   /** The id of the client's cluster. It never changes. */
   get clusterId(): string {
-    return this.#calls.nodes.identity.id!;
+    return this.#calls.dialer.identity.id!;
+  }
+
+  /** The address of the home node. It gets all retries, and all requests that do not go straight to a leader. */
+  get address(): string {
+    return this.#calls.home.address;
   }
 
   /** Returns the rows of a keyspace. It sends no request. */
@@ -72,14 +90,40 @@ export class Client implements Disposable {
   }
 
   /**
+   * Creates a keyspace. Returns false if it exists with these settings, which can also be the work of an attempt whose
+   * answer was lost. With other settings, the error is `KEYSPACE_EXISTS`.
+   */
+  async createKeyspace(name: string, options: KeyspaceOptions = {}): Promise<boolean> {
+    checkValue('name', name, TEXT);
+    check(options, KEYSPACE);
+    const request = creationOf(name, options);
+    const reply = await this.#calls.run('createKeyspace', name, options, (plan) =>
+      this.#calls.unary(plan, CREATE_KEYSPACE, request),
+    );
+    return reply.created;
+  }
+
+  /** Returns the names of the keyspaces that the user may see, in order. */
+  async keyspaces(options: CallOptions = {}): Promise<string[]> {
+    check(options, CALL);
+    const reply = await this.#calls.run('keyspaces', '', options, (plan) =>
+      this.#calls.unary(plan, LIST_KEYSPACES, {}),
+    );
+    return reply.keyspaces.map(({ name }) => name);
+  }
+
+  /**
    * Runs a function as a transaction: all its writes are applied together, or none. The rows can lie in any partitions
    * and keyspaces.
    *
    * If a row that the function has read changes before the end, the function runs again, until the timeout. So it must
-   * not have other effects. If it throws, nothing is written.
+   * not have other effects. If it throws, or returns while a part of it waits for a read, nothing is written.
    */
-  transaction<T>(body: (t: Transaction) => T | Promise<T>, options: WriteOptions = {}): Promise<T> {
-    return Transaction.run(this.#calls, body, options);
+  async transaction<T>(body: (t: Transaction) => T | Promise<T>, options: WriteOptions = {}): Promise<T> {
+    check(options, WRITE);
+    return this.#calls.run('transaction', '', options, (plan) =>
+      Transaction.run(this.#calls, plan, body, options.session),
+    );
   }
 
   /**
@@ -89,15 +133,15 @@ export class Client implements Disposable {
   async snapshot(keyspaces: readonly Keyspace[], options: CallOptions = {}): Promise<bigint> {
     check(options, CALL);
     const request = { keyspaces: keyspaces.map(({ name }) => name) };
-    const { at } = await this.#calls.retry(this.#calls.plan(options), (link, limitMs) =>
-      link.unary('Kv/Snapshot', SnapshotRequest, SnapshotReply, request, limitMs, options.signal),
-    );
+    const { at } = await this.#calls.run('snapshot', '', options, (plan) => this.#calls.unary(plan, SNAPSHOT, request));
     return at;
   }
 
   /** Grants a lease, which lasts for `ttlMs` after each renewal: from a second to a day. */
-  lease(ttlMs: number, options: CallOptions = {}): Promise<Lease> {
-    return Lease.grant(this.#calls, ttlMs, options);
+  async lease(ttlMs: number, options: CallOptions = {}): Promise<Lease> {
+    check(options, CALL);
+    checkValue('ttlMs', ttlMs, TIME);
+    return this.#calls.run('lease', '', options, (plan) => Lease.grant(this.#calls, ttlMs, plan));
   }
 
   /** Fails all calls, and ends all watches, mirrors and connections. Leases are not renewed any more. */

@@ -35,7 +35,10 @@ export class MeridianError extends Error {
     this.metadata = failure.metadata ?? {};
   }
 
-  /** Whether the same request may succeed later. */
+  /**
+   * Whether the same request may succeed later. If the outcome of a write is `unknown`, repeating the call can apply it
+   * twice.
+   */
   get retryable(): boolean {
     return this.retryAfterMs > 0 || KINDS_OF_NODES.has(this.kind) || this.kind === 'TRANSACTION_CONFLICT';
   }
@@ -58,6 +61,7 @@ export class Failure {
   declare outcome?: Outcome;
   declare field?: string;
   declare retryAfterMs?: number;
+  /** Set if a node has sent the error. */
   declare metadata?: Record<string, string>;
   declare cause?: unknown;
 
@@ -80,10 +84,11 @@ export const cancelled = (signal?: AbortSignal): Failure =>
 export const isMismatch = ({ kind }: { kind: string }): boolean => kind === 'CLUSTER_MISMATCH';
 
 /** A node of another cluster counts as unreachable. */
-export const blamesNode = (failure: Failure): boolean => KINDS_OF_NODES.has(failure.kind) || isMismatch(failure);
+export const blamesNode = (failure: { kind: string }): boolean =>
+  KINDS_OF_NODES.has(failure.kind) || isMismatch(failure);
 
 /** Whether the error usually passes within the time of a call. A full disk does not. */
-export const isBrief = (failure: Failure): boolean =>
+export const isBrief = (failure: { kind: string }): boolean =>
   blamesNode(failure) || ['OVERLOADED', 'RATE_LIMITED', 'ROW_LOCKED'].includes(failure.kind);
 
 const OUTCOMES: Record<number, Outcome> = { 1: 'applied', 2: 'not applied', 3: 'unknown' };
@@ -97,10 +102,13 @@ export function failureOfReply({ reason, message, metadata, outcome, field, retr
   });
 }
 
-/** Reads the error of a gRPC call. One that no node has made is `UNREACHABLE`. */
+/** Reads the error of a gRPC call. One that no node has made is `UNREACHABLE`, unless a retry cannot help. */
 export function failureOfStatus(address: string, error: ServiceError): Failure {
   const failure = new Failure('UNREACHABLE', `${address}: ${error.details}`);
   if (error.code === status.DEADLINE_EXCEEDED) failure.kind = 'DEADLINE_EXCEEDED';
+  // gRPC uses this code also for a peer that asks it to calm down. Only the text tells the two apart.
+  if (error.code === status.RESOURCE_EXHAUSTED && error.details.includes('larger than'))
+    failure.kind = 'BATCH_TOO_LARGE';
   if (error.code === status.UNIMPLEMENTED) {
     return new Failure('VERSION_MISMATCH', `${address} is no node of Meridian 0.4 or newer`);
   }

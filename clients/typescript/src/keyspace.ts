@@ -2,19 +2,21 @@ import type { Calls } from './calls.js';
 import type { MeridianError } from './errors.js';
 import type { BatchItem } from './generated/meridian/v1/kv.js';
 import { Lock, type LockOptions } from './lock.js';
-import { Mirror } from './mirror.js';
-import { type Bytes, COUNT, type CallOptions, FLAG, HEX, type Key, check, checkValue, keyOf } from './options.js';
+import { type Bytes, COUNT, type CallOptions, FLAG, HEX, type Key, TIME, check, checkValue, keyOf } from './options.js';
 import { type Page, RANGE, type Range, SCAN, type ScanOptions, rangeOf, scanOf } from './ranges.js';
 import { READ, type ReadOptions, Reading, Row } from './reads.js';
 import { observe } from './session.js';
-import { Watch, type WatchOptions } from './watch.js';
+import { Mirror } from './watch/mirror.js';
+import { WATCH, Watch, type WatchOptions } from './watch/watch.js';
 import type { Condition, Expiry, Write, WriteOptions, Written } from './writes.js';
-import { CONDITION, EXPIRY, WRITE, checkedItemOf, itemOf, writtenOf } from './writes.js';
+import { CONDITION, EXPIRY, WRITE, checkedItemOf, itemOf, sendBatch, sendWrite } from './writes.js';
 
 /** The most rows in one answer. */
 const PAGE_ROWS_MAX = 10_000;
-const INCREMENT = { ...WRITE, returnPrevious: FLAG };
-const DELETE = { ...INCREMENT, ...CONDITION };
+/** The most writes of `writeEach` that are under way. */
+const WINDOW = 1000;
+const INCREMENT = { ...WRITE, returnPrevious: FLAG, ttlMs: TIME };
+const DELETE = { ...WRITE, returnPrevious: FLAG, ...CONDITION };
 const PUT = { ...DELETE, ...EXPIRY };
 
 /** A named collection of rows. Make it with {@link Client.keyspace}. */
@@ -31,15 +33,24 @@ export class Keyspace {
   /** Reads one row. */
   async get(key: Key, options: ReadOptions = {}): Promise<Row | undefined> {
     check(options, READ);
-    const { row } = await new Reading(this.#calls, this.name, options).get(this.#calls.plan(options), keyOf(key));
+    const bytes = keyOf(key);
+    const reading = new Reading(this.#calls, this.name, options);
+    const { row } = await this.#calls.run('get', this.name, options, (plan) => reading.get(plan, bytes));
     return row && new Row(row);
+  }
+
+  /** Reads the value of a row as {@link Row.json} does. Undefined if there is no row. */
+  async getJson<T = unknown>(key: Key, options: ReadOptions = {}): Promise<T | undefined> {
+    return (await this.get(key, options))?.json<T>();
   }
 
   /** Reads rows, each at a moment of its own. Returns them in the order of the keys. */
   async getMany(keys: readonly Key[], options: ReadOptions = {}): Promise<(Row | undefined)[]> {
     check(options, READ);
     const reading = new Reading(this.#calls, this.name, options);
-    return (await reading.getMany(this.#calls.plan(options), keys.map(keyOf))).map(({ row }) => row && new Row(row));
+    const all = keys.map(keyOf);
+    const replies = await this.#calls.run('getMany', this.name, options, (plan) => reading.getMany(plan, all));
+    return replies.map(({ row }) => row && new Row(row));
   }
 
   /** Sets the value of a row. */
@@ -49,23 +60,37 @@ export class Keyspace {
     options: WriteOptions & Condition & Expiry & { returnPrevious?: boolean } = {},
   ): Promise<Written> {
     check(options, PUT);
-    return this.#write(itemOf({ ...options, put: key, value }), options);
+    return this.#write('put', itemOf({ ...options, put: key, value }), options);
+  }
+
+  /** Sets the value of a row to the text of `JSON.stringify`. */
+  async putJson(
+    key: Key,
+    value: unknown,
+    options: WriteOptions & Condition & Expiry & { returnPrevious?: boolean } = {},
+  ): Promise<Written> {
+    const text = JSON.stringify(value) as string | undefined;
+    if (text === undefined) throw new TypeError(`JSON has no value of the type ${typeof value}`);
+    return this.put(key, text, options);
   }
 
   /** Removes a row, if there is one. */
   async delete(key: Key, options: WriteOptions & Condition & { returnPrevious?: boolean } = {}): Promise<Written> {
     check(options, DELETE);
-    return this.#write(itemOf({ ...options, delete: key }), options);
+    return this.#write('delete', itemOf({ ...options, delete: key }), options);
   }
 
-  /** Adds to a number that is stored as decimal text. An absent row counts as 0. */
+  /**
+   * Adds to a number that is stored as decimal text. An absent row counts as 0. `ttlMs` is for a row that does not expire
+   * yet, so the first increment of a counter starts its time.
+   */
   async increment(
     key: Key,
     by: bigint | number = 1n,
-    options: WriteOptions & { returnPrevious?: boolean } = {},
+    options: WriteOptions & { returnPrevious?: boolean; ttlMs?: number } = {},
   ): Promise<Written> {
     check(options, INCREMENT);
-    return this.#write(itemOf({ ...options, increment: key, by }), options);
+    return this.#write('increment', itemOf({ ...options, increment: key, by }), options);
   }
 
   /** Gives a row a new TTL or lease, and keeps its value and version. With neither, the row stays for good. */
@@ -73,35 +98,48 @@ export class Keyspace {
     check(options, { ...WRITE, ...EXPIRY });
     const item = itemOf({ ...options, put: key, value: '' });
     item.put!.touch = true;
-    return this.#write(item, options);
+    return this.#write('touch', item, options);
   }
 
-  async #write(item: BatchItem, options: WriteOptions): Promise<Written> {
-    const { write } = await this.#calls.write(this.#calls.plan(options), (session) => {
-      Object.assign((item.put ?? item.delete ?? item.increment)!, { keyspace: this.name, session });
-      return item;
-    });
-    observe(this.#calls.nodes, options.session, write!.info);
-    return writtenOf(write!);
+  #write(operation: string, item: BatchItem, options: WriteOptions): Promise<Written> {
+    const { session } = options;
+    return this.#calls.run(operation, this.name, options, (plan) =>
+      sendWrite(this.#calls, plan, this.name, item, session),
+    );
   }
 
   /** Applies all writes or none. If one condition does not hold, no result is `applied`. The keys must be distinct. */
   async batch(writes: readonly Write[], options: WriteOptions = {}): Promise<Written[]> {
     check(options, WRITE);
     if (writes.length === 0) return [];
-    const request = { keyspace: this.name, items: writes.map(checkedItemOf), atomic: true };
-    const { batch } = await this.#calls.write(this.#calls.plan(options), (session) => ({
-      write: { ...request, session },
-    }));
-    batch!.items.forEach(({ write }) => observe(this.#calls.nodes, options.session, write!.info));
-    return batch!.items.map(({ write }) => writtenOf(write!));
+    const items = writes.map(checkedItemOf);
+    const { session } = options;
+    return this.#calls.run('batch', this.name, options, (plan) =>
+      sendBatch(this.#calls, plan, this.name, items, session),
+    );
   }
 
-  /** Makes writes at the same time, in any order. Each is applied or fails on its own. */
+  /**
+   * Makes writes in any order, up to 1,000 at a time. Each is applied or fails on its own. `timeoutMs` limits the whole
+   * call. Without it, each write has the default timeout.
+   */
   async writeEach(writes: readonly Write[], options: WriteOptions = {}): Promise<(Written | MeridianError)[]> {
     check(options, WRITE);
     const items = writes.map(checkedItemOf);
-    return Promise.all(items.map((item) => this.#write(item, options).catch((error: MeridianError) => error)));
+    const deadline = options.timeoutMs && performance.now() + options.timeoutMs;
+    const results = new Array<Written | MeridianError>(items.length);
+    const waiting = items.entries();
+    const work = async (): Promise<void> => {
+      for (const [at, item] of waiting) {
+        const operation = item.put ? 'put' : item.delete ? 'delete' : 'increment';
+        const timeoutMs = deadline && deadline - performance.now();
+        results[at] = await this.#write(operation, item, { ...options, timeoutMs }).catch(
+          (error: MeridianError) => error,
+        );
+      }
+    };
+    await Promise.all(Array.from({ length: Math.min(WINDOW, items.length) }, work));
+    return results;
   }
 
   /**
@@ -110,9 +148,11 @@ export class Keyspace {
    */
   async *scan(options: ScanOptions & ReadOptions = {}): AsyncGenerator<Row, void> {
     check(options, { ...SCAN, ...READ });
-    const [reading, request] = [new Reading(this.#calls, this.name, options), scanOf(options)];
+    const reading = new Reading(this.#calls, this.name, options);
+    const request = scanOf(options);
     do {
-      for (const row of (await reading.nextPage(this.#calls.plan(options), request)).rows) yield new Row(row);
+      const page = await this.#calls.run('scan', this.name, options, (plan) => reading.nextPage(plan, request));
+      for (const row of page.rows) yield new Row(row);
     } while (request.pageToken.length > 0);
   }
 
@@ -123,14 +163,16 @@ export class Keyspace {
   async page(options: ScanOptions & ReadOptions & { size: number; cursor?: string }): Promise<Page> {
     check(options, { ...SCAN, ...READ, size: COUNT, cursor: HEX });
     checkValue('size', options.size, COUNT);
-    const [reading, plan] = [new Reading(this.#calls, this.name, options), this.#calls.plan(options)];
+    const reading = new Reading(this.#calls, this.name, options);
     const request = { ...scanOf(options), pageToken: Buffer.from(options.cursor ?? '', 'hex') };
-    const items: Row[] = [];
-    do {
-      request.pageRows = Math.min(options.size - items.length, PAGE_ROWS_MAX);
-      for (const row of (await reading.nextPage(plan, request)).rows) items.push(new Row(row));
-    } while (request.pageToken.length > 0 && items.length < options.size);
-    return { items, next: request.pageToken.toString('hex') || undefined };
+    return this.#calls.run('page', this.name, options, async (plan) => {
+      const items: Row[] = [];
+      do {
+        request.pageRows = Math.min(options.size - items.length, PAGE_ROWS_MAX);
+        for (const row of (await reading.nextPage(plan, request)).rows) items.push(new Row(row));
+      } while (request.pageToken.length > 0 && items.length < options.size);
+      return { items, next: request.pageToken.toString('hex') || undefined };
+    });
   }
 
   /** Returns the number of rows in a range. */
@@ -138,7 +180,9 @@ export class Keyspace {
     check(options, { ...RANGE, ...READ });
     const reading = new Reading(this.#calls, this.name, options);
     const request = { keyspace: this.name, range: rangeOf(options), options: reading.options };
-    const { count } = await this.#calls.send(this.#calls.plan(options), { count: request });
+    const { count } = await this.#calls.run('count', this.name, options, (plan) =>
+      this.#calls.send(plan, { count: request }),
+    );
     count!.reads.forEach(reading.observe);
     return Number(count!.count);
   }
@@ -149,26 +193,37 @@ export class Keyspace {
    */
   async deleteRange(options: Range & WriteOptions & { all?: boolean }): Promise<number> {
     check(options, { ...RANGE, ...WRITE, all: FLAG });
-    const [keyspace, range] = [this.name, rangeOf(options)];
+    const keyspace = this.name;
+    const range = rangeOf(options);
     if (!range.lower && !range.upper && !options.all) throw new TypeError('to delete all rows, pass all: true');
-    const plan = this.#calls.plan(options);
-    const { deleteRange } = await this.#calls.write(plan, (session) => ({ deleteRange: { keyspace, range, session } }));
-    deleteRange!.infos.forEach((info) => observe(this.#calls.nodes, options.session, info));
+    const { deleteRange } = await this.#calls.run('deleteRange', keyspace, options, (plan) =>
+      this.#calls.write(plan, (session) => ({ deleteRange: { keyspace, range, session } })),
+    );
+    deleteRange!.infos.forEach((info) => observe(this.#calls.dialer, options.session, info));
     return Number(deleteRange!.deleted);
   }
 
   /** Returns when the watch has begun: from then on it misses no change. It ends with `signal`, or with `close`. */
-  watch(options: WatchOptions = {}): Promise<Watch> {
-    return Watch.begin(this.#calls, this.name, options);
+  async watch(options: WatchOptions = {}): Promise<Watch> {
+    check(options, WATCH);
+    return this.#calls.run('watch', this.name, options, (plan) => Watch.begin(this.#calls, this.name, options, plan));
   }
 
   /** Reads the rows of a range into memory, and follows them until `close`. Signal and timeout limit only this call. */
   mirror(options: Range & CallOptions & { keysOnly?: boolean } = {}): Promise<Mirror> {
-    return Mirror.begin(this.#calls, this, options);
+    return Mirror.begin(this.#calls, this.name, options);
   }
 
-  /** Waits until it holds the lock with this key. Without `signal` or `timeoutMs`, the wait has no end. */
+  /**
+   * Waits until it holds the lock with this key. Waiters are served in order. Without `signal` or `timeoutMs`, the wait has
+   * no end, and outlasts outages.
+   */
   lock(key: Key, options: LockOptions): Promise<Lock> {
     return Lock.take(this.#calls, this, key, options);
+  }
+
+  /** Takes the lock if it is free now, even if others wait for it. Otherwise returns undefined. */
+  tryLock(key: Key, options: LockOptions): Promise<Lock | undefined> {
+    return Lock.tryTake(this.#calls, this, key, options);
   }
 }

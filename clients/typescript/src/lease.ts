@@ -1,8 +1,13 @@
-import { ATTEMPT_FIRST_MS, type Calls } from './calls.js';
-import { Failure, errorOf } from './errors.js';
-import { LeaseReply, LeaseRequest } from './generated/meridian/v1/kv.js';
-import { CALL, type CallOptions, TIME, check, checkValue, millisOf } from './options.js';
+import { type Calls, PAUSE_MAX_MS, type Plan } from './calls.js';
+import { LEASE } from './connection/methods.js';
+import { Failure, type MeridianError, errorOf } from './errors.js';
+import type { LeaseReply, LeaseRequest } from './generated/meridian/v1/kv.js';
+import { log } from './log.js';
+import { CALL, type CallOptions, check, millisOf } from './options.js';
 import { controllerOf, sleep } from './signals.js';
+
+/** The first attempt of a renewal gets this time and three round trips, so that a second one can still be in time. */
+const RENEWAL_MS = 1000;
 
 /**
  * Lasts while this program renews it, which the client does in the background. When it ends, the rows that were written
@@ -23,17 +28,15 @@ export class Lease implements AsyncDisposable {
   }
 
   /** @internal */
-  static async grant(calls: Calls, ttlMs: number, options: CallOptions): Promise<Lease> {
-    check(options, CALL);
-    checkValue('ttlMs', ttlMs, TIME);
+  static async grant(calls: Calls, ttlMs: number, plan: Plan): Promise<Lease> {
     const lease = new Lease(calls, ttlMs);
     try {
-      lease.#id = (await lease.#call({ ttlMs: millisOf(ttlMs) }, options)).id;
+      lease.#id = (await lease.#call({ ttlMs: millisOf(ttlMs) }, plan)).id;
     } catch (error) {
       lease.#life.abort();
       throw error;
     }
-    void lease.#renew();
+    void lease.#keepAlive();
     return lease;
   }
 
@@ -44,7 +47,7 @@ export class Lease implements AsyncDisposable {
 
   /** Whether the lease is sure to last at this moment. */
   get valid(): boolean {
-    return !this.signal.aborted && performance.now() < this.#until;
+    return !this.signal.aborted && this.#left() > 0;
   }
 
   /** Aborts when the lease has ended or could not be renewed in time. */
@@ -55,38 +58,61 @@ export class Lease implements AsyncDisposable {
   /** Ends the lease now, and removes its rows. If that fails, the lease ends after its TTL. */
   async revoke(options: CallOptions = {}): Promise<void> {
     check(options, CALL);
-    this.#end('the lease was revoked');
-    await this.#call({ id: this.#id, revoke: true }, options);
+    await this.#calls.run('revoke', '', options, (plan) => this.end(plan));
+  }
+
+  /** @internal Revokes the lease as a part of another call. */
+  async end(plan: Plan): Promise<void> {
+    this.#life.abort(errorOf('LEASE_ENDED', 'the lease was revoked'));
+    await this.#call({ id: this.#id, revoke: true }, plan);
   }
 
   [Symbol.asyncDispose](): Promise<void> {
     return this.revoke();
   }
 
-  #end(why: string): void {
+  #left(): number {
+    return this.#until - performance.now();
+  }
+
+  #lose(why: string): void {
+    if (this.signal.aborted) return;
+    log('warn', `lease ${this.#id.toString(16)} is lost: ${why}`);
     this.#life.abort(errorOf('LEASE_ENDED', why));
   }
 
-  /** Grants, renews or revokes the lease. Its attempts are short, so that another node can renew it in time. */
-  #call(request: Partial<LeaseRequest>, options: CallOptions): Promise<LeaseReply> {
-    const attemptMs = Math.min(ATTEMPT_FIRST_MS, Math.max(this.#ttlMs, 1000) / 4);
-    return this.#calls.retry({ ...this.#calls.plan(options), attemptMs }, async (link, limitMs) => {
+  /** Grants, renews or revokes the lease. The limit of an attempt begins at `firstMs`, and doubles after a timeout. */
+  #call(request: Partial<LeaseRequest>, plan: Plan, firstMs = Infinity): Promise<LeaseReply> {
+    let factor = 1;
+    return this.#calls.retry(plan, async (link, limitMs) => {
       const until = performance.now() + this.#ttlMs;
-      const reply = await link.unary('Kv/Lease', LeaseRequest, LeaseReply, request, limitMs, options.signal);
+      const attemptMs = Math.min(limitMs, factor * (firstMs + 3 * link.health.roundTripMs));
+      const reply = await link.unary(LEASE, request, attemptMs, plan);
       if (!(reply instanceof Failure) && reply.ttlMs > 0) this.#until = until;
+      if (reply instanceof Failure && reply.kind === 'DEADLINE_EXCEEDED') factor *= 2;
       return reply;
     });
   }
 
+  async #keepAlive(): Promise<void> {
+    while (await sleep(this.#left() - (this.#ttlMs * 2) / 3, this.signal)) await this.#renew();
+  }
+
+  /** Tries until the time of the lease is over. Even a refusal can pass: the token may be replaced in a moment. */
   async #renew(): Promise<void> {
-    const left = (): number => this.#until - performance.now();
-    try {
-      while (await sleep(left() - (this.#ttlMs * 2) / 3, this.signal)) {
-        const { ttlMs } = await this.#call({ id: this.#id }, { timeoutMs: left(), signal: this.signal });
-        if (ttlMs === 0n) this.#end('the lease has ended');
+    let cause = 'the process was paused or blocked';
+    while (this.valid) {
+      try {
+        const plan = this.#calls.plan({ timeoutMs: this.#left(), signal: this.signal });
+        const { ttlMs } = await this.#call({ id: this.#id }, plan, RENEWAL_MS);
+        if (ttlMs === 0n) this.#lose('the lease has ended');
+        return;
+      } catch (error) {
+        const { message, retryAfterMs } = error as MeridianError;
+        cause = message;
+        await sleep(Math.min(Math.max(retryAfterMs, PAUSE_MAX_MS), this.#left()), this.signal);
       }
-    } catch (error) {
-      this.#end(`the lease could not be renewed in time: ${(error as Error).message}`);
     }
+    this.#lose(`the lease could not be renewed in time: ${cause}`);
   }
 }

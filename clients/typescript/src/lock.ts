@@ -1,14 +1,23 @@
 import { hostname } from 'node:os';
-import { type Calls, PAUSE_MAX_MS } from './calls.js';
+import { type Calls, PAUSE_MAX_MS, type Plan } from './calls.js';
 import { MeridianError, cancelled, errorOf } from './errors.js';
+import type { Trace } from './hooks.js';
 import type { Keyspace } from './keyspace.js';
 import { Lease } from './lease.js';
-import { CALL, type CallOptions, type Key, TIME, check, keyOf } from './options.js';
+import { log } from './log.js';
+import { CALL, type CallOptions, type Key, TIME, check, checkValue, keyOf } from './options.js';
+import { Reading, randomOwner } from './reads.js';
 import { controllerOf, sleep } from './signals.js';
-import type { Watch } from './watch.js';
+import { itemOf, sendWrite } from './writes.js';
 
 /** The holder reads its row this often, because somebody may have deleted or overwritten it. */
 const CHECK_MS = 1000;
+/** A waiter that is in no queue asks this often. */
+const POLL_MS = 200;
+/** The least timeout of a waiter's request. The node holds a get for a fifth of it, and at most 2 s. */
+const REQUEST_MS = 10_000;
+/** A wait goes on after these errors, and after those that are retryable. */
+const KINDS_THAT_PASS = ['CLUSTER_MISMATCH', 'LEASE_ENDED', 'SESSION_EXPIRED'];
 
 /** How a lock is taken. Signal and timeout limit the wait for it. */
 export interface LockOptions extends CallOptions {
@@ -21,16 +30,19 @@ export interface LockOptions extends CallOptions {
  * knowing. So make changes in a transaction with {@link Transaction.require}, or use `version` as a fencing token.
  */
 export class Lock implements AsyncDisposable {
+  readonly #calls: Calls;
   readonly #lease: Lease;
   readonly #life: AbortController;
 
   private constructor(
+    calls: Calls,
     readonly keyspace: Keyspace,
     readonly key: Buffer,
     /** The version of the lock's row. Each later holder has a higher one, so it is a fencing token. */
     readonly version: bigint,
     lease: Lease,
   ) {
+    this.#calls = calls;
     this.#lease = lease;
     this.#life = controllerOf(lease.signal);
     void this.#check();
@@ -38,23 +50,28 @@ export class Lock implements AsyncDisposable {
 
   /** @internal */
   static async take(calls: Calls, keyspace: Keyspace, key: Key, options: LockOptions): Promise<Lock> {
-    check(options, { ...CALL, ttlMs: TIME });
-    const [{ ttlMs, timeoutMs, signal }, bytes] = [options, keyOf(key)];
-    const late = timeoutMs === undefined ? undefined : AbortSignal.timeout(Math.min(Math.ceil(timeoutMs), 2 ** 31 - 1));
-    const lease = await Lease.grant(calls, ttlMs, { timeoutMs, signal });
-    const wait = controllerOf(signal, late, lease.signal);
-    try {
-      return new Lock(keyspace, bytes, await write(keyspace, bytes, lease, wait.signal), lease);
-    } catch (error) {
-      const isInterrupted = wait.signal.aborted;
-      // This removes the row if a write with an unknown outcome has made it.
-      lease.revoke().catch(() => {});
-      if (signal?.aborted || calls.life.signal.aborted) throw new MeridianError(cancelled(signal));
-      if (late?.aborted) throw errorOf('DEADLINE_EXCEEDED', 'the lock was not free in time');
-      throw isInterrupted ? wait.signal.reason : error;
-    } finally {
-      wait.abort();
-    }
+    checkOptions(options);
+    const bytes = keyOf(key);
+    return calls.run('lock', keyspace.name, options, async ({ trace }) => {
+      const { version, lease } = await new Waiter(calls, keyspace.name, bytes, options, trace).wait();
+      return new Lock(calls, keyspace, bytes, version, lease);
+    });
+  }
+
+  /** @internal */
+  static async tryTake(calls: Calls, keyspace: Keyspace, key: Key, options: LockOptions): Promise<Lock | undefined> {
+    checkOptions(options);
+    const bytes = keyOf(key);
+    return calls.run('tryLock', keyspace.name, options, async (plan) => {
+      const lease = await Lease.grant(calls, options.ttlMs, plan);
+      const version = await claim(calls, plan, keyspace.name, bytes, lease).catch((error: unknown) => {
+        void discard(lease, calls.plan({}));
+        throw error;
+      });
+      if (version !== undefined) return new Lock(calls, keyspace, bytes, version, lease);
+      await discard(lease, plan);
+      return undefined;
+    });
   }
 
   /** Whether the lock is held. A deleted row is noticed after about a second. */
@@ -70,7 +87,11 @@ export class Lock implements AsyncDisposable {
   /** Releases the lock. If that fails, it is free after its TTL. */
   async unlock(): Promise<void> {
     this.#life.abort(errorOf('CANCELLED', 'the lock was released'));
-    await Promise.all([this.keyspace.delete(this.key, { ifVersion: this.version }), this.#lease.revoke()]);
+    const { name } = this.keyspace;
+    const item = itemOf({ delete: this.key, ifVersion: this.version });
+    await this.#calls.run('unlock', name, {}, (plan) =>
+      Promise.all([sendWrite(this.#calls, plan, name, item), this.#lease.end(plan)]),
+    );
   }
 
   [Symbol.asyncDispose](): Promise<void> {
@@ -79,32 +100,107 @@ export class Lock implements AsyncDisposable {
 
   async #check(): Promise<void> {
     const { signal, version } = this;
+    const reading = new Reading(this.#calls, this.keyspace.name, {});
     while (await sleep(CHECK_MS, signal)) {
       // While the row cannot be read, only the lease tells whether the lock is held.
-      const row = await this.keyspace.get(this.key, { signal }).catch(() => ({ version }));
-      if (row?.version === version) continue;
+      const reply = await reading.get(this.#calls.plan({ signal }), this.key).catch(() => undefined);
+      if (!reply || reply.row?.version === version || signal.aborted) continue;
+      log('warn', `a lock in the keyspace ${this.keyspace.name} is lost: its row was deleted or overwritten`);
       this.#life.abort(errorOf('REQUIREMENT_FAILED', 'the lock was lost: its row was deleted or overwritten'));
     }
   }
 }
 
-/** Writes the row of a lock as soon as there is none. Returns its version. */
-async function write(keyspace: Keyspace, key: Buffer, lease: Lease, signal: AbortSignal): Promise<bigint> {
-  // The number tells this attempt from all others, also if the answer to its write is lost.
-  const value = `${hostname()}:${process.pid} ${lease.id.toString(16).padStart(16, '0')}`;
-  for (let watch: Watch | undefined; ;) {
+function checkOptions(options: LockOptions): void {
+  checkValue('ttlMs', options?.ttlMs, TIME);
+  check(options, { ...CALL, ttlMs: TIME });
+}
+
+/** The value of a lock's row. The lease tells this holder from all others, also if the answer to its write is lost. */
+const valueOf = (lease: Lease): string => `${hostname()}:${process.pid} ${lease.id.toString(16).padStart(16, '0')}`;
+
+/** Writes the row of a lock if there is none. Returns its version. */
+async function claim(calls: Calls, plan: Plan, keyspace: string, key: Buffer, lease: Lease) {
+  const item = itemOf({ put: key, value: valueOf(lease), ifAbsent: true, lease });
+  const { applied, version } = await sendWrite(calls, plan, keyspace, item);
+  return applied ? version : undefined;
+}
+
+/** Ends a lease that is not needed. This removes the row if a write with an unknown outcome has made it. */
+const discard = (lease: Lease, plan: Plan): Promise<void> => lease.end(plan).catch(() => {});
+
+/** One wait for a lock. The leader of the row keeps a queue, which decides only who tries next. */
+class Waiter {
+  readonly #reading: Reading;
+  readonly #late: AbortSignal | undefined;
+  readonly #life: AbortController;
+  #lease: Lease | undefined;
+
+  constructor(
+    private readonly calls: Calls,
+    private readonly keyspace: string,
+    private readonly key: Buffer,
+    private readonly options: LockOptions,
+    private readonly trace: Trace | undefined,
+  ) {
+    const { timeoutMs, signal } = options;
+    this.#reading = new Reading(calls, keyspace, {});
+    this.#reading.options.lockWaiter = randomOwner();
+    if (timeoutMs !== undefined) this.#late = AbortSignal.timeout(Math.min(Math.ceil(timeoutMs), 2 ** 31 - 1));
+    this.#life = controllerOf(signal, this.#late, calls.life.signal);
+  }
+
+  async wait(): Promise<{ version: bigint; lease: Lease }> {
+    const { signal } = this.options;
     try {
-      const written = await keyspace.put(key, value, { ifAbsent: true, lease, returnPrevious: true, signal });
-      if (written.applied || written.previous?.text() === value) return written.version;
-      // The row may go before the watch begins, so the put comes again first.
-      if (watch) await watch.next();
-      else watch = await keyspace.watch({ key, keysOnly: true, signal });
+      while (!this.#life.signal.aborted) {
+        const version = await this.#ask().catch((error: unknown) => this.#endure(error));
+        if (version !== undefined && this.#lease?.valid) return { version, lease: this.#lease };
+      }
+      if (signal?.aborted || this.calls.life.signal.aborted) throw new MeridianError(cancelled(signal));
+      throw errorOf('DEADLINE_EXCEEDED', 'the lock was not free in time');
     } catch (error) {
-      if (!(error instanceof MeridianError)) throw error;
-      if (!error.retryable && !['HISTORY_COMPACTED', 'CLUSTER_MISMATCH'].includes(error.kind)) throw error;
-      watch?.close();
-      watch = undefined;
-      await sleep(PAUSE_MAX_MS, signal);
+      this.#giveUp();
+      throw error;
+    } finally {
+      this.#life.abort();
     }
+  }
+
+  /** Asks the queue once, and writes the row if it is this waiter's turn. Returns the version if the lock is held. */
+  async #ask(): Promise<bigint | undefined> {
+    if (!this.#lease?.valid) this.#dropLease();
+    this.#lease ??= await Lease.grant(this.calls, this.options.ttlMs, this.#plan());
+    const lease = this.#lease;
+    const { row, read } = await this.#reading.get(this.#plan(), this.key);
+    if (read?.waitsSince) this.#reading.options.waitsSince = read.waitsSince;
+    if (row?.value.toString() === valueOf(lease)) return row.version;
+    if (!row && !read?.isReserved) return claim(this.calls, this.#plan(), this.keyspace, this.key, lease);
+    if (!read?.waitsSince) await sleep(POLL_MS, this.#life.signal);
+    return undefined;
+  }
+
+  /** Pauses after an error that can pass, and throws any other. */
+  async #endure(error: unknown): Promise<undefined> {
+    if (this.#life.signal.aborted) return;
+    if (!(error instanceof MeridianError) || !(error.retryable || KINDS_THAT_PASS.includes(error.kind))) throw error;
+    if (error.kind === 'LEASE_ENDED') this.#dropLease();
+    await sleep(Math.max(error.retryAfterMs, PAUSE_MAX_MS), this.#life.signal);
+  }
+
+  #plan(): Plan {
+    const timeoutMs = Math.max(REQUEST_MS, this.calls.settings.timeoutMs);
+    return this.calls.plan({ timeoutMs, signal: this.#life.signal }, this.trace);
+  }
+
+  #dropLease(): void {
+    if (this.#lease) void discard(this.#lease, this.calls.plan({}));
+    this.#lease = undefined;
+  }
+
+  #giveUp(): void {
+    this.#dropLease();
+    this.#reading.options.release = true;
+    this.#reading.get(this.calls.plan({}), this.key).catch(() => {});
   }
 }

@@ -21,6 +21,7 @@ const isUint64 = (value: unknown): value is bigint => typeof value === 'bigint' 
 
 export const FLAG: Rule = ['a boolean', (value) => typeof value === 'boolean'];
 export const TEXT: Rule = ['a string', (value) => typeof value === 'string'];
+export const FUNCTION: Rule = ['a function', (value) => typeof value === 'function'];
 export const HEX: Rule = ['hexadecimal text', (value) => typeof value === 'string' && /^([\da-f]{2})*$/i.test(value)];
 export const BYTES: Rule = ['a string or a Uint8Array', isBytes];
 export const KEY: Rule = ['a string, a Uint8Array or a bigint of 64 bits', (key) => isBytes(key) || isUint64(key)];
@@ -33,6 +34,29 @@ export const instanceOf = (type: { name: string; prototype: object }): Rule => [
 ];
 export const CALL: Rules<CallOptions> = { timeoutMs: TIME, signal: instanceOf(AbortSignal) };
 
+const NO_CONDITION = 'the write has no condition; for a row that may be absent, use `ifUnchanged: row`';
+const NO_EXPIRY = 'it does not let the row expire';
+const NO_BOUND = 'it does not limit the range';
+/** What an option means if it is set to `undefined`, where that is often a mistake. Each warning is given once. */
+const warnings = new Map([
+  ['ifVersion', NO_CONDITION],
+  ['ifValue', NO_CONDITION],
+  ['ttlMs', NO_EXPIRY],
+  ['lease', NO_EXPIRY],
+  ['prefix', NO_BOUND],
+  ['key', NO_BOUND],
+  ['from', NO_BOUND],
+  ['to', NO_BOUND],
+]);
+
+function warnOfUndefined(name: string): void {
+  const meaning = warnings.get(name);
+  if (!meaning) return;
+  warnings.delete(name);
+  const message = `the option ${name} is undefined, so ${meaning}. If you mean that, leave the option out.`;
+  process.emitWarning(message, { type: 'MeridianWarning', code: 'MERIDIAN_UNDEFINED_OPTION' });
+}
+
 export function checkValue(name: string, value: unknown, [what, holds]: Rule): void {
   if (!holds(value)) throw new TypeError(`${name} must be ${what}`);
 }
@@ -44,7 +68,8 @@ export function check<T extends object>(options: T, rules: Rules<T>): void {
     if (!Object.hasOwn(rules, name)) {
       throw new TypeError(`unknown option ${name}; the options are ${Object.keys(rules).join(', ')}`);
     }
-    if (options[name] !== undefined) checkValue(name, options[name], rules[name]);
+    if (options[name] === undefined) warnOfUndefined(name);
+    else checkValue(name, options[name], rules[name]);
   }
 }
 

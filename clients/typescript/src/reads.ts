@@ -1,13 +1,32 @@
+import { isUtf8 } from 'node:buffer';
+import { randomBytes } from 'node:crypto';
 import type { Calls, Plan } from './calls.js';
+import { errorOf } from './errors.js';
 import type { GetReply, ScanReply, ScanRequest } from './generated/meridian/v1/kv.js';
 import * as types from './generated/meridian/v1/types.js';
-import { CALL, type CallOptions, FLAG, type Rules, TIME, VERSION, instanceOf, millisOf } from './options.js';
+import { CALL, type CallOptions, FLAG, FUNCTION, type Rules, TIME, VERSION, instanceOf, millisOf } from './options.js';
 import { Session, observe } from './session.js';
 
 /** The most keys in one `BatchGet`. */
 const KEYS_MAX = 1000;
 /** The levels, in the order of their numbers in the API. */
 const LEVELS = ['linearizable', 'lease', 'bounded', 'session', 'eventual'] as const;
+
+/** A row as `JSON.stringify` writes it. Bytes that are no UTF-8 text have the form `{ base64 }`. */
+export interface RowJson {
+  key: string | { base64: string };
+  value: string | { base64: string };
+  /** In decimal digits, as is `lease`. */
+  version: string;
+  expires?: string;
+  lease?: string;
+}
+
+const jsonOf = (bytes: Buffer): RowJson['key'] =>
+  isUtf8(bytes) ? bytes.toString() : { base64: bytes.toString('base64') };
+
+/** A number other than 0 that names a waiter in the queue of a row. */
+export const randomOwner = (): bigint => randomBytes(8).readBigUInt64BE() | 1n;
 
 /** A key with its value. */
 export class Row {
@@ -37,6 +56,27 @@ export class Row {
   /** The key of a row from a keyspace of integers. */
   intKey(): bigint {
     return this.key.readBigUInt64BE();
+  }
+
+  /** The value, parsed as JSON. Nothing checks that it has the type `T`. If it is no JSON, the error is `INVALID_FIELD`. */
+  json<T = unknown>(): T {
+    try {
+      if (isUtf8(this.value)) return JSON.parse(this.text()) as T;
+    } catch {
+      // The message of the parser quotes the value, which may be secret.
+    }
+    const key = JSON.stringify(jsonOf(this.key));
+    throw errorOf('INVALID_FIELD', `the value of the key ${key} is no JSON`, { field: 'value' });
+  }
+
+  toJSON(): RowJson {
+    return {
+      key: jsonOf(this.key),
+      value: jsonOf(this.value),
+      version: `${this.version}`,
+      expires: this.expires?.toISOString(),
+      lease: this.lease?.toString(),
+    };
   }
 }
 
@@ -80,12 +120,14 @@ export const READ: Rules<ReadOptions> = {
   session: instanceOf(Session),
   orDegrade: FLAG,
   at: VERSION,
-  onRead: ['a function', (value) => typeof value === 'function'],
+  onRead: FUNCTION,
 };
 
 /** A read with its options. */
 export class Reading {
   readonly options: types.ReadOptions;
+  /** Whether only the leader can answer without asking another node. */
+  readonly #needsLeader: boolean;
 
   constructor(
     private readonly calls: Calls,
@@ -95,6 +137,7 @@ export class Reading {
     const { consistency, maxStalenessMs, session, orDegrade, at } = given;
     if (consistency && maxStalenessMs) throw new TypeError('set either consistency or maxStalenessMs');
     const level = consistency ?? (maxStalenessMs ? 'bounded' : session ? 'session' : 'linearizable');
+    this.#needsLeader = at === undefined && (level === 'linearizable' || level === 'lease');
     this.options = types.ReadOptions.create({
       consistency: LEVELS.indexOf(level) + 1,
       maxStalenessMs: millisOf(maxStalenessMs),
@@ -106,7 +149,7 @@ export class Reading {
   }
 
   readonly observe = (info: types.ReadInfo | undefined): void => {
-    observe(this.calls.nodes, this.given.session, info);
+    observe(this.calls.dialer, this.given.session, info);
     if (!info || !this.given.onRead) return;
     const { node, partition, consistency, degraded, staleness: { none, atMostUs } = {} } = info;
     const stalenessMs = none ? 0 : atMostUs === undefined ? undefined : Number(atMostUs) / 1000;
@@ -120,13 +163,16 @@ export class Reading {
   };
 
   async get(plan: Plan, key: Buffer): Promise<GetReply> {
-    const { get } = await this.calls.send(plan, { get: { keyspace: this.keyspace, key, options: this.options } });
+    const request = { keyspace: this.keyspace, key, options: this.options };
+    const { get } = await this.calls.send(plan, { get: request }, this.#needsLeader ? request : undefined);
     this.observe(get!.read);
     return get!;
   }
 
   async getMany(plan: Plan, keys: Buffer[]): Promise<GetReply[]> {
-    const [{ keyspace, options }, replies, missing] = [this, new Array<GetReply>(keys.length), [...keys.keys()]];
+    const { keyspace, options } = this;
+    const replies = new Array<GetReply>(keys.length);
+    const missing = [...keys.keys()];
     while (missing.length > 0) {
       const asked = missing.splice(-KEYS_MAX);
       const request = { keyspace, options, keys: asked.map((index) => keys[index]!), partial: true };

@@ -1,8 +1,9 @@
+import type { Dialer } from './connection/dialer.js';
 import { errorOf } from './errors.js';
-import type { Nodes } from './nodes.js';
 
 /** A token has a record for each partition: the format 1, and the partition, a log index and a version. */
 const RECORD_BYTES = 25;
+const VERSION_AT = 17;
 
 /**
  * Remembers what one user has written and read. Pass it as the option `session` to writes and reads: a read then sees
@@ -36,7 +37,7 @@ export class Session {
       const partition = record.toString('hex', 0, 9);
       const known = this.#records.get(partition) ?? Buffer.from(record);
       // The index and the version are big-endian, so the higher bytes are the higher number.
-      for (const from of [9, 17]) {
+      for (const from of [9, VERSION_AT]) {
         if (record.compare(known, from, from + 8, from, from + 8) > 0) record.copy(known, from, from, from + 8);
       }
       this.#records.set(partition, known);
@@ -45,8 +46,22 @@ export class Session {
 }
 
 /** Takes note of the token of an answer. */
-export function observe(nodes: Nodes, session: Session | undefined, info: { sessionToken: Buffer } | undefined): void {
+export function observe(
+  dialer: Dialer,
+  session: Session | undefined,
+  info: { sessionToken: Buffer } | undefined,
+): void {
   if (!info) return;
-  session?.join(info.sessionToken);
-  for (let at = 17; at < info.sessionToken.length; at += RECORD_BYTES) nodes.see(info.sessionToken.readBigUInt64BE(at));
+  const token = info.sessionToken;
+  session?.join(token);
+  for (let at = VERSION_AT; at < token.length; at += RECORD_BYTES) dialer.see(token.readBigUInt64BE(at));
+}
+
+/** The version that a partition had reached when it was read. */
+export function partitionTimeOf(read: { partition: bigint; sessionToken: Buffer }): bigint | undefined {
+  const token = read.sessionToken;
+  for (let at = 0; at + RECORD_BYTES <= token.length; at += RECORD_BYTES) {
+    if (token.readBigUInt64BE(at + 1) === read.partition) return token.readBigUInt64BE(at + VERSION_AT);
+  }
+  return undefined;
 }

@@ -37,7 +37,7 @@ export async function within<T>(
     return await new Promise((resolve, reject) => {
       promise?.then(resolve, reject);
       // Node.js takes a longer time for 1 ms.
-      timer = setTimeout(() => resolve(undefined), Math.min(Math.max(ms, 0), 2 ** 31 - 1));
+      timer = setTimeout(() => resolve(undefined), Math.min(Math.max(Math.ceil(ms), 0), 2 ** 31 - 1));
       stops = signals.map((signal) => onAbort(signal, () => resolve(undefined)));
     });
   } finally {

@@ -6,7 +6,6 @@
  */
 import { execFile, spawn } from 'node:child_process';
 import { once } from 'node:events';
-import { createRequire } from 'node:module';
 import { createInterface } from 'node:readline';
 import { promisify } from 'node:util';
 import { type Client, type Keyspace, connect } from './index.js';
@@ -30,7 +29,7 @@ export interface Cluster extends AsyncDisposable {
 
 function installedProgram(): string {
   try {
-    return createRequire(import.meta.url).resolve('meridian-kv-server/meridian');
+    return require.resolve('meridian-kv-server/meridian');
   } catch {
     return 'meridian';
   }

@@ -1,3 +1,5 @@
+import type { Plan } from './calls.js';
+import type { MeridianError } from './errors.js';
 import type { OpenSessionReply, WriteSession } from './generated/meridian/v1/kv.js';
 
 /**
@@ -10,6 +12,13 @@ const NUMBERS_MAX = 4096;
  * cannot be retried, so a session is used for less time.
  */
 const AGE_MAX_MS = 30 * 60_000;
+
+/** The current session of some writes. */
+export class SessionSlot {
+  numbers: Numbers | undefined;
+  /** The request for the next session, while it is under way. */
+  opening: { plan: Plan; done: Promise<MeridianError | undefined> } | undefined;
+}
 
 /** Gives writes their numbers in one session. */
 export class Numbers {

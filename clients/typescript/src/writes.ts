@@ -1,4 +1,5 @@
-import { BatchItem, type WriteReply } from './generated/meridian/v1/kv.js';
+import type { Calls, Plan } from './calls.js';
+import { BatchItem, type WriteReply, type WriteSession } from './generated/meridian/v1/kv.js';
 import { Lease } from './lease.js';
 import {
   BYTES,
@@ -15,15 +16,21 @@ import {
 } from './options.js';
 import { bytesOf, check, checkValue, instanceOf, keyOf, millisOf } from './options.js';
 import { Row } from './reads.js';
-import { Session } from './session.js';
+import { Session, observe } from './session.js';
+
+/** The feature level from which an increment can have a TTL. Older nodes would ignore it. */
+const LEVEL_OF_INCREMENT_TTL = 5;
 
 /** The condition of a write: at most one of these. If it does not hold, the write is not applied. That is no error. */
 export interface Condition {
   ifAbsent?: boolean;
   ifPresent?: boolean;
+  /** With `undefined`, the write has no condition. For a row that may be absent, use `ifUnchanged`. */
   ifVersion?: bigint;
   /** Compare-and-set. */
   ifValue?: Bytes;
+  /** The result of a read: the row still has this version, or with `undefined`, it is absent. */
+  ifUnchanged?: Row | undefined;
 }
 
 /** When a row expires. With neither option, it stays until it is deleted. */
@@ -44,7 +51,7 @@ export interface WriteOptions extends CallOptions {
 export type Write = { returnPrevious?: boolean } & (
   | ({ put: Key; value: Bytes } & Condition & Expiry)
   | ({ delete: Key } & Condition)
-  | { increment: Key; by?: bigint | number }
+  | { increment: Key; by?: bigint | number; ttlMs?: number }
 );
 
 /** What became of a write. */
@@ -63,35 +70,47 @@ export interface Written {
 
 const isInt64 = (n: unknown): boolean => (typeof n === 'bigint' ? BigInt.asIntN(64, n) === n : Number.isSafeInteger(n));
 const DELTA: Rule = ['an integer of 64 bits', isInt64];
-export const CONDITION: Rules<Condition> = { ifAbsent: FLAG, ifPresent: FLAG, ifVersion: VERSION, ifValue: BYTES };
+export const CONDITION: Rules<Condition> = {
+  ifAbsent: FLAG,
+  ifPresent: FLAG,
+  ifVersion: VERSION,
+  ifValue: BYTES,
+  ifUnchanged: instanceOf(Row),
+};
 export const EXPIRY: Rules<Expiry> = { ttlMs: TIME, lease: instanceOf(Lease) };
 export const WRITE: Rules<WriteOptions> = { ...CALL, session: instanceOf(Session) };
 const ITEMS = {
   put: { put: KEY, value: BYTES, returnPrevious: FLAG, ...CONDITION, ...EXPIRY },
   delete: { delete: KEY, returnPrevious: FLAG, ...CONDITION },
-  increment: { increment: KEY, by: DELTA, returnPrevious: FLAG },
+  increment: { increment: KEY, by: DELTA, ttlMs: TIME, returnPrevious: FLAG },
 };
 
-function conditionOf({ ifAbsent, ifPresent, ifVersion, ifValue }: Condition) {
-  const value = ifValue === undefined ? undefined : bytesOf(ifValue);
-  const condition = { absent: ifAbsent || undefined, present: ifPresent || undefined, version: ifVersion, value };
-  const count = Object.values(condition).filter((one) => one !== undefined).length;
-  if (count > 1) throw new TypeError('a write can have only one condition');
-  return count === 0 ? undefined : condition;
+function conditionOf(given: Condition) {
+  const { ifAbsent, ifPresent, ifVersion, ifValue, ifUnchanged } = given;
+  const conditions = [];
+  if (ifAbsent) conditions.push({ absent: true });
+  if (ifPresent) conditions.push({ present: true });
+  if (ifVersion !== undefined) conditions.push({ version: ifVersion });
+  if (ifValue !== undefined) conditions.push({ value: bytesOf(ifValue) });
+  if ('ifUnchanged' in given) conditions.push(ifUnchanged ? { version: ifUnchanged.version } : { absent: true });
+  if (conditions.length > 1) throw new TypeError('a write can have only one condition');
+  return conditions[0];
 }
 
 export function itemOf(write: Write): BatchItem {
   const { returnPrevious } = write;
   if ('put' in write) {
-    const [key, value, ttlMs] = [keyOf(write.put), bytesOf(write.value), millisOf(write.ttlMs)];
-    const put = { key, value, ttlMs, lease: write.lease?.id, condition: conditionOf(write), returnPrevious };
-    return BatchItem.create({ put });
+    const row = { key: keyOf(write.put), value: bytesOf(write.value) };
+    const expiry = { ttlMs: millisOf(write.ttlMs), lease: write.lease?.id };
+    return BatchItem.create({ put: { ...row, ...expiry, condition: conditionOf(write), returnPrevious } });
   }
   if ('delete' in write) {
     return BatchItem.create({ delete: { key: keyOf(write.delete), condition: conditionOf(write), returnPrevious } });
   }
   checkValue('the number to add', write.by ?? 1, DELTA);
-  return BatchItem.create({ increment: { key: keyOf(write.increment), delta: BigInt(write.by ?? 1), returnPrevious } });
+  const delta = BigInt(write.by ?? 1);
+  const ttlMs = millisOf(write.ttlMs);
+  return BatchItem.create({ increment: { key: keyOf(write.increment), delta, ttlMs, returnPrevious } });
 }
 
 export function checkedItemOf(write: Write): BatchItem {
@@ -99,6 +118,37 @@ export function checkedItemOf(write: Write): BatchItem {
   return itemOf(write);
 }
 
-export function writtenOf({ applied, version, existed, previous, number }: WriteReply): Written {
+function writtenOf({ applied, version, existed, previous, number }: WriteReply): Written {
   return { applied, version, existed, previous: previous && new Row(previous), number };
+}
+
+const requestOf = (item: BatchItem) => (item.put ?? item.delete ?? item.increment)!;
+const hasIncrementTtl = ({ increment }: BatchItem): boolean => Boolean(increment?.ttlMs);
+const requireIncrementTtl = (calls: Calls, plan: Plan): Promise<void> =>
+  calls.requireLevel(plan, LEVEL_OF_INCREMENT_TTL, 'an increment with a TTL');
+
+/** Makes a single write. `reader` is the session that is to see it. */
+export async function sendWrite(calls: Calls, plan: Plan, keyspace: string, item: BatchItem, reader?: Session) {
+  if (hasIncrementTtl(item)) await requireIncrementTtl(calls, plan);
+  const request = requestOf(item);
+  request.keyspace = keyspace;
+  const op = (session: WriteSession): BatchItem => {
+    request.session = session;
+    return item;
+  };
+  const { write } = await calls.write(plan, op, request, request.returnPrevious);
+  observe(calls.dialer, reader, write!.info);
+  return writtenOf(write!);
+}
+
+/** Makes an atomic batch of at least one write. */
+export async function sendBatch(calls: Calls, plan: Plan, keyspace: string, items: BatchItem[], reader?: Session) {
+  if (items.some(hasIncrementTtl)) await requireIncrementTtl(calls, plan);
+  const requests = items.map(requestOf);
+  const lowest = requests.reduce((one, other) => (one.key.compare(other.key) <= 0 ? one : other));
+  const returnsRows = requests.some(({ returnPrevious }) => returnPrevious);
+  const op = (session: WriteSession) => ({ write: { keyspace, items, atomic: true, session } });
+  const { batch } = await calls.write(plan, op, { keyspace, key: lowest.key }, returnsRows);
+  for (const { write } of batch!.items) observe(calls.dialer, reader, write!.info);
+  return batch!.items.map(({ write }) => writtenOf(write!));
 }

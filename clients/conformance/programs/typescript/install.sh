@@ -1,27 +1,44 @@
 #!/usr/bin/env bash
-# Checks the TypeScript client, and installs the tarball of `npm pack`.
+# Checks the TypeScript client, and installs it from a git repository as its page says.
 # shellcheck source=clients/conformance/programs/install.sh
 . "$(dirname "$0")/../install.sh"
 
 export npm_config_audit=false npm_config_fund=false npm_config_loglevel=error
+# Prints the block of code on the page that has some words.
+block_with() {
+  awk -v words="$1" '/^```/ { if (inside && index(block, words)) printf "%s", block; inside = !inside; block = ""; next }
+    { block = block $0 "\n" }' "$root/docs/use/typescript.md"
+}
+
 copy_source clients/typescript proto/meridian
-client=$PWD/source/clients/typescript
-(cd "$client" && npm ci && npm pack --silent && npm run --silent lint && npm run --silent reference)
+git -C source init --quiet
+git -C source add .
+git -C source -c user.name=test -c user.email=test@localhost -c commit.gpgsign=false commit --quiet --message source
 
 mkdir user
 cd user
 echo '{"type": "module"}' >package.json
-npm install "$client"/meridian-kv-*.tgz
-cp "$here"/*.ts "$root/benches/clients/gets.ts" .
+block_with 'git clone' >steps.sh
+MERIDIAN_GIT_URL=file://$PWD/../source bash -e steps.sh
+mv meridian-source ../clone
+client=$(cd ../clone/clients/typescript && pwd)
+(cd "$client" && npm run --silent lint && npm run --silent reference)
+
+npm install --save-exact @opentelemetry/api@1.9.0 @opentelemetry/sdk-trace-node@2.12.2
+cp "$here"/*.ts "$here"/*.cts "$root/benches/clients/gets.ts" .
 program_of_page typescript ts >page.ts
+block_with @opentelemetry/api >tracing.ts
 cat >tsconfig.json <<JSON
 {"compilerOptions": {"strict": true, "target": "es2022", "lib": ["es2023", "esnext.disposable"], "module": "nodenext",
   "typeRoots": ["$client/node_modules/@types"]}}
 JSON
 PATH=$client/node_modules/.bin:$PATH
-prettier --check --log-level warn --print-width 120 --single-quote ./*.ts
-eslint --config "$client/eslint.config.mjs" --max-warnings 0 ./*.ts
+prettier --check --log-level warn --print-width 120 --single-quote ./*.ts ./*.cts
+eslint --config "$client/eslint.config.mjs" --max-warnings 0 ./*.ts ./*.cts
 tsc
+# A Node.js that cannot require ES modules may not know the flag that turns this off.
+flag=$(node --print "process.features.require_module ? '--no-experimental-require-module' : '--no-warnings'")
+node "$flag" required.cjs
 node "$here/interface.mjs" "$client" >../interface.txt
 cd ..
 
@@ -32,4 +49,5 @@ command_of program node "$PWD/user/program.js"
 command_of planted node "$PWD/user-planted/program.js"
 command_of page node "$PWD/user/page.js"
 command_of gets node "$PWD/user/gets.js"
+command_of traced node "$PWD/user/traced.js"
 command_of native node "$PWD/user/native.test.js"

@@ -1,12 +1,15 @@
 // What only TypeScript has.
 import assert from 'node:assert/strict';
-import { after, test } from 'node:test';
-import { connect } from 'meridian-kv';
-import { startCluster } from 'meridian-kv/testing';
+import { subscribe } from 'node:diagnostics_channel';
+import { once } from 'node:events';
+import { test } from 'node:test';
+import { setImmediate as nextTurn } from 'node:timers/promises';
+import { type LogRecord, MeridianError, connect } from 'meridian-kv';
+import { cluster, rows } from './cluster.js';
+import './transactions.test.js';
 
-const cluster = await startCluster();
-const rows = await cluster.createKeyspace('rows');
-after(() => cluster.stop());
+const warnings: string[] = [];
+process.on('warning', ({ name, message }) => name === 'MeridianWarning' && warnings.push(message));
 
 void test('unknown options and wrong types throw, and nothing is written', async () => {
   // @ts-expect-error The option is ttlMs.
@@ -19,13 +22,102 @@ void test('unknown options and wrong types throw, and nothing is written', async
   assert.equal(await rows.get('wrong'), undefined);
 });
 
-void test('an exception ends a transaction without its writes', async () => {
-  const failing = cluster.client.transaction((t) => {
-    t.put(rows, 'never', '');
-    throw new RangeError();
-  });
-  await assert.rejects(failing, RangeError);
-  assert.equal(await rows.get('never'), undefined);
+void test('an option that is undefined keeps its meaning, and warns once', async () => {
+  await nextTurn();
+  const before = warnings.length;
+  for (const round of [1, 2]) {
+    const options = { ifVersion: undefined, ifValue: undefined, ttlMs: undefined, lease: undefined, signal: undefined };
+    assert.equal((await rows.put('~undefined', `${round}`, options)).applied, true);
+    assert.equal(await rows.count({ from: '~undefined', to: undefined }), 1);
+  }
+  const names = warnings.slice(before).map((message) => /option (\w+)/.exec(message)?.[1]);
+  assert.deepEqual(names, ['ifVersion', 'ifValue', 'ttlMs', 'lease', 'to']);
+});
+
+void test('ifUnchanged lets one writer win, whether the row was absent or not', async () => {
+  for (const round of ['absent', 'present']) {
+    const row = await rows.get('raced');
+    const results = await Promise.all([1, 2, 3].map(() => rows.put('raced', round, { ifUnchanged: row })));
+    assert.equal(results.filter(({ applied }) => applied).length, 1);
+  }
+});
+
+void test('a row can be written as JSON', async () => {
+  const { version } = await rows.put('json', Buffer.of(0xff));
+  const expected = { key: 'json', value: { base64: '/w==' }, version: `${version}` };
+  assert.deepEqual(JSON.parse(JSON.stringify(await rows.get('json'))), expected);
+  await assert.rejects(rows.getJson('json'), { kind: 'INVALID_FIELD', message: /"json"/ });
+  await assert.rejects(rows.putJson('json', undefined), TypeError);
+});
+
+void test('writeEach has 1,000 writes under way', async () => {
+  let open = 0;
+  let most = 0;
+  const onCall = () => {
+    most = Math.max(most, ++open);
+    return { onEnd: () => open-- };
+  };
+  using client = await connect(cluster.addresses, { onCall, timeoutMs: 60_000 });
+  const writes = Array.from({ length: 1200 }, (_, at) => ({ increment: `each/${at}`, by: at + 1 }));
+  const results = await client.keyspace('rows').writeEach(writes);
+  const numbers = results.map((result) => (result instanceof MeridianError ? result : Number(result.number)));
+  assert.deepEqual(
+    numbers,
+    writes.map(({ by }) => by),
+  );
+  assert.equal(most, 1000);
+});
+
+void test('a hook that fails or returns nonsense harms no call', async () => {
+  const fail = (): never => {
+    throw new Error('a hook');
+  };
+  for (const onCall of [fail, () => ({ traceparent: 'line\nbreak', onEnd: fail })]) {
+    using client = await connect(cluster.addresses, { onCall, onConnection: fail, timeoutMs: 60_000 });
+    assert.ok((await client.keyspaces()).includes('rows'));
+  }
+});
+
+void test('a lost lock is logged, without its key', async () => {
+  const records: LogRecord[] = [];
+  subscribe('meridian-kv', (record) => records.push(record as LogRecord));
+  await using lock = await rows.lock('secret', { ttlMs: 60_000 });
+  await Promise.all([once(lock.signal, 'abort'), rows.delete('secret')]);
+  assert.equal(records.filter(({ level, message }) => level === 'warn' && message.includes('lock')).length, 1);
+  assert.doesNotMatch(JSON.stringify(records), /secret/);
+});
+
+void test('a token callback that fails is called again, never twice at a time', async () => {
+  let open = 0;
+  let most = 0;
+  let calls = 0;
+  const tokenCallback = async (): Promise<string> => {
+    most = Math.max(most, ++open);
+    await nextTurn();
+    open--;
+    if (++calls < 5) throw new Error('not yet');
+    return 'no token';
+  };
+  await assert.rejects(connect(cluster.addresses, { tokenCallback, timeoutMs: 60_000 }), { kind: 'INVALID_FIELD' });
+  assert.equal(most, 1);
+});
+
+void test('the token of a watch does not pass an event whose handling threw', async () => {
+  const firstValue = async (token: string): Promise<string | undefined> => {
+    using continued = await rows.watch({ key: 'handled', token });
+    return (await continued.next())[0]?.text();
+  };
+  const watch = await rows.watch({ key: 'handled' });
+  await rows.put('handled', 'good');
+  const loop = async (): Promise<void> => {
+    for await (const event of watch) {
+      if (event.text() === 'bad') throw new RangeError();
+      await rows.put('handled', 'bad');
+    }
+  };
+  await assert.rejects(loop, RangeError);
+  await rows.put('handled', 'later');
+  assert.equal(await firstValue(watch.token), 'bad');
 });
 
 void test('a signal ends the loop over a watch', async () => {

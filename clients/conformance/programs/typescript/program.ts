@@ -1,23 +1,32 @@
 // The TypeScript program of the conformance suite. clients/conformance/README.md describes its operations.
+import { AsyncLocalStorage } from 'node:async_hooks';
+import { readFile } from 'node:fs/promises';
 import { createInterface } from 'node:readline';
 import { type Client, type Keyspace, MeridianError, type Row, Session, type Written, connect } from 'meridian-kv';
-import type { CallOptions, Lease, Lock, Mirror, ReadOptions, Watch, Write } from 'meridian-kv';
+import type { CallOptions, Hooks, Lease, Lock, Mirror, ReadOptions, Transaction, Watch, Write } from 'meridian-kv';
 
 type Texts = 'op' | 'keyspace' | 'name' | 'key' | 'value' | 'prefix' | 'delta';
 type MaybeTexts = 'session' | 'lease' | 'level' | 'token' | 'at' | 'ifVersion' | 'ifValue';
+type Flags = 'ifAbsent' | 'ifPresent' | 'atomic' | 'reverse' | 'ordered' | 'weaker' | 'previous' | 'returnPrevious';
 type Request = Record<Texts, string> &
   Record<'id' | 'request' | 'size' | 'timeoutMs' | 'ttlMs', number> &
   Record<'addresses' | 'numbers' | 'keys', string[]> &
-  Partial<Record<MaybeTexts | 'tokenFile' | 'caFile' | 'clusterId', string>> &
-  Partial<Record<'limit' | 'repeat' | 'stalenessMs', number>> &
-  Partial<Record<'ifAbsent' | 'ifPresent' | 'atomic' | 'reverse' | 'ordered' | 'weaker', boolean>> & {
+  Partial<Record<MaybeTexts | 'tokenFile' | 'caFile' | 'caPem' | 'clusterId' | 'traceparent', string>> &
+  Partial<Record<'limit' | 'repeat' | 'stalenessMs' | 'replicas' | 'partitions', number>> &
+  Partial<Record<Flags | 'tokenCallback' | 'oneConnection' | 'hashed' | 'sizes' | 'always', boolean>> & {
     steps: Request[];
+    splitAt?: string[];
+    json: unknown;
   };
+
+const OBSERVED_MAX = 1000;
 
 let client: Client;
 /** Sessions, watches, mirrors, leases and locks. */
 const held = new Map<string | undefined, unknown>();
 const running = new Map<number, AbortController>();
+const traceparent = new AsyncLocalStorage<string | undefined>();
+let observed = { calls: [] as object[], events: [] as object[] };
 
 const bytes = (text: string): Buffer => Buffer.from(text, 'latin1');
 const text = (row: Row | undefined): string | null => row?.value.toString('latin1') ?? null;
@@ -25,13 +34,17 @@ const pairs = (rows: Row[]) => rows.map((row) => [row.key.toString('latin1'), te
 const written = ({ applied, version, number }: Written) => ({ applied, version, number: number ?? 0n });
 const rangeOf = (r: Request) => ({ prefix: bytes(r.prefix), reverse: r.reverse, limit: r.limit });
 const sessionOf = (r: Request) => ({ session: held.get(r.session) as Session | undefined });
-const expiryOf = (r: Request) => ({ ttlMs: r.ttlMs, lease: held.get(r.lease) as Lease | undefined });
-const conditionOf = ({ ifAbsent, ifPresent, ifVersion, ifValue }: Request) => ({
-  ifAbsent,
-  ifPresent,
-  ifVersion: ifVersion ? BigInt(ifVersion) : undefined,
-  ifValue: ifValue && bytes(ifValue),
-});
+/** The client warns of options that are set to undefined. */
+const given = <T extends object>(options: T): T =>
+  Object.fromEntries(Object.entries(options).filter(([, value]) => value !== undefined)) as T;
+const expiryOf = (r: Request) => given({ ttlMs: r.ttlMs, lease: held.get(r.lease) as Lease | undefined });
+const conditionOf = ({ ifAbsent, ifPresent, ifVersion, ifValue }: Request) =>
+  given({
+    ifAbsent,
+    ifPresent,
+    ifVersion: ifVersion ? BigInt(ifVersion) : undefined,
+    ifValue: ifValue && bytes(ifValue),
+  });
 const readOf = (r: Request): ReadOptions => ({
   ...sessionOf(r),
   consistency: r.level === 'bounded' ? undefined : (r.level as ReadOptions['consistency']),
@@ -39,6 +52,41 @@ const readOf = (r: Request): ReadOptions => ({
   at: r.at ? BigInt(r.at) : undefined,
   orDegrade: r.weaker,
 });
+
+function record(list: object[], entry: object): void {
+  if (list.push(entry) > OBSERVED_MAX) list.shift();
+}
+
+const hooks: Hooks = {
+  onCall: ({ operation, keyspace }) => ({
+    traceparent: traceparent.getStore(),
+    onEnd: ({ error, attempts, address }) => {
+      const kind = (error as MeridianError | undefined)?.kind ?? '';
+      record(observed.calls, { op: operation, keyspace, kind, attempts, address });
+    },
+  }),
+  onConnection: ({ event, address }) => record(observed.events, { event, address }),
+};
+
+function takeObserved(): object {
+  const taken = observed;
+  observed = { calls: [], events: [] };
+  return taken;
+}
+
+async function reconnect(r: Request, call: CallOptions): Promise<void> {
+  client?.close();
+  takeObserved();
+  const { tokenFile, caFile, caPem, clusterId, oneConnection } = r;
+  const token = r.tokenCallback ? { tokenCallback: () => readFile(tokenFile!, 'utf8') } : { tokenFile };
+  client = await connect(r.addresses, { ...call, ...token, ...hooks, caFile, caPem, clusterId, oneConnection });
+}
+
+async function sumOfGets(t: Transaction, rows: Keyspace, { prefix, size }: Request): Promise<number> {
+  let sum = 0;
+  for (let number = 0; number < size; number++) sum += Number(text(await t.get(rows, `${prefix}${number}`)));
+  return sum;
+}
 
 async function all(rows: AsyncIterable<Row>): Promise<Row[]> {
   const found = [];
@@ -49,7 +97,8 @@ async function all(rows: AsyncIterable<Row>): Promise<Row[]> {
 async function batch(rows: Keyspace, r: Request, call: CallOptions): Promise<boolean[]> {
   const writes = r.steps.map((s): Write => {
     if (s.op === 'put') return { put: bytes(s.key), value: bytes(s.value), ...conditionOf(s) };
-    return s.op === 'delete' ? { delete: bytes(s.key) } : { increment: bytes(s.key), by: BigInt(s.delta) };
+    if (s.op === 'delete') return { delete: bytes(s.key) };
+    return given({ increment: bytes(s.key), by: BigInt(s.delta), ttlMs: s.ttlMs });
   });
   return (await (r.atomic ? rows.batch(writes, call) : rows.writeEach(writes, call))).map((result) => {
     if (result instanceof MeridianError) throw result;
@@ -64,28 +113,42 @@ async function transaction(rows: Keyspace, r: Request, call: CallOptions): Promi
     runs.push(seen);
     for (const s of r.steps) {
       if (s.op === 'get') seen.push(text(await t.get(rows, s.key)));
+      if (s.op === 'gets') seen.push(await sumOfGets(t, rows, s));
+      if (s.op === 'spoil') (await t.get(rows, s.key))?.value.fill('B');
       if (s.op === 'append') t.put(rows, s.key, `${text(await t.get(rows, s.key)) ?? ''} ${s.value}`.trim());
       if (s.op === 'scan') seen.push(pairs(await t.scan(rows, rangeOf(s))));
       if (s.op === 'put') t.put(rows, s.key, s.value);
       if (s.op === 'delete') t.delete(rows, s.key);
       if (s.op === 'require') t.require(held.get(s.name) as Lock);
-      if (s.op === 'interfere' && runs.length === 1) await batch(rows, s, call);
+      if (s.op === 'interfere' && (s.always || runs.length === 1)) await batch(rows, s, call);
     }
   }, call);
   return runs;
 }
 
 async function run(r: Request, call: CallOptions): Promise<unknown> {
-  if (r.op === 'connect') {
-    client?.close();
-    const { tokenFile, caFile, clusterId } = r;
-    return void (client = await connect(r.addresses, { ...call, tokenFile, caFile, clusterId }));
-  }
-  const [rows, key, write] = [client.keyspace(r.keyspace), bytes(r.key ?? ''), { ...call, ...sessionOf(r) }];
+  if (r.op === 'connect') return reconnect(r, call);
+  const rows = client.keyspace(r.keyspace);
+  const key = bytes(r.key ?? '');
+  const write = { ...call, ...sessionOf(r) };
   const keep = (made: unknown): void => void held.set(r.name, made);
   switch (r.op) {
     case 'cancel':
       return running.get(r.request)?.abort();
+    case 'observed':
+      return takeObserved();
+    case 'createKeyspace': {
+      const { replicas, hashed, partitions } = r;
+      return client.createKeyspace(r.name, { ...call, replicas, hashed, partitions, splitAt: r.splitAt?.map(bytes) });
+    }
+    case 'keyspaces':
+      return client.keyspaces(call);
+    case 'expires':
+      return `${(await rows.get(key, call))?.expires?.getTime() ?? 0}`;
+    case 'getJson':
+      return rows.getJson(key, call);
+    case 'putJson':
+      return void (await rows.putJson(key, r.json, write));
     case 'get': {
       let level;
       const row = await rows.get(key, { ...call, ...readOf(r), onRead: (served) => (level = served.consistency) });
@@ -95,12 +158,13 @@ async function run(r: Request, call: CallOptions): Promise<unknown> {
       return (await rows.getMany(r.keys.map(bytes), call)).map(text);
     case 'put': {
       const value = bytes(r.value.repeat(r.repeat ?? 1));
-      return written(await rows.put(key, value, { ...write, ...conditionOf(r), ...expiryOf(r) }));
+      const { returnPrevious } = r;
+      return written(await rows.put(key, value, { ...write, ...conditionOf(r), ...expiryOf(r), returnPrevious }));
     }
     case 'delete':
       return written(await rows.delete(key, { ...write, ...conditionOf(r) }));
     case 'increment':
-      return written(await rows.increment(key, BigInt(r.delta), write));
+      return written(await rows.increment(key, BigInt(r.delta), given({ ...write, ttlMs: r.ttlMs })));
     case 'touch':
       return written(await rows.touch(key, { ...write, ...expiryOf(r) }));
     case 'batch':
@@ -110,8 +174,10 @@ async function run(r: Request, call: CallOptions): Promise<unknown> {
     case 'integers':
       for (const number of r.numbers) await rows.put(BigInt(number), '', call);
       return (await all(rows.scan({ ...call, from: 1n }))).map((row) => row.intKey());
-    case 'scan':
-      return pairs(await all(rows.scan({ ...call, ...rangeOf(r), ...readOf(r) })));
+    case 'scan': {
+      const found = await all(rows.scan({ ...call, ...rangeOf(r), ...readOf(r) }));
+      return r.sizes ? found.map((row) => [row.key.toString('latin1'), row.value.length]) : pairs(found);
+    }
     case 'page': {
       const { items, next } = await rows.page({ ...call, ...rangeOf(r), size: r.size, cursor: r.token });
       return { rows: pairs(items), token: next ?? '' };
@@ -128,8 +194,10 @@ async function run(r: Request, call: CallOptions): Promise<unknown> {
       return keep(new Session(r.token));
     case 'sessionToken':
       return (held.get(r.name) as Session).token;
-    case 'watch':
-      return keep(await rows.watch({ ...call, prefix: bytes(r.prefix), token: r.token, ordered: r.ordered }));
+    case 'watch': {
+      const { token, ordered, previous } = r;
+      return keep(await rows.watch({ ...call, prefix: bytes(r.prefix), token, ordered, previous }));
+    }
     case 'next': {
       const watch = held.get(r.name) as Watch;
       const events = (await watch.next()).map((one) => [one.key.toString('latin1'), one.removed ? null : text(one)]);
@@ -140,6 +208,17 @@ async function run(r: Request, call: CallOptions): Promise<unknown> {
     case 'mirrored':
       await (held.get(r.name) as Mirror).waitFor(BigInt(r.at ?? 0), call);
       return pairs((held.get(r.name) as Mirror).rows());
+    case 'mirrorState': {
+      const { ageMs, error } = held.get(r.name) as Mirror;
+      return { ageMs: Math.round(ageMs), error: error?.kind ?? null };
+    }
+    case 'leaseValid':
+      return (held.get(r.name) as Lease).valid;
+    case 'tryLock': {
+      const lock = await rows.tryLock(key, { ...call, ttlMs: r.ttlMs });
+      if (lock) keep(lock);
+      return lock !== undefined;
+    }
     case 'lease':
       return keep(await client.lease(r.ttlMs, call));
     case 'revoke':
@@ -161,9 +240,11 @@ function failed(error: unknown): object {
 
 createInterface(process.stdin)
   .on('line', (line) => {
-    const [r, controller] = [JSON.parse(line) as Request, new AbortController()];
+    const r = JSON.parse(line) as Request;
+    const controller = new AbortController();
     running.set(r.id, controller);
-    void run(r, { timeoutMs: r.timeoutMs, signal: controller.signal })
+    void traceparent
+      .run(r.traceparent, run, r, { timeoutMs: r.timeoutMs, signal: controller.signal })
       .then((result) => ({ result: result ?? null }), failed)
       .then((answer) => {
         running.delete(r.id);

@@ -1,6 +1,6 @@
 import { lookup } from 'node:dns/promises';
-import { Failure } from './errors.js';
-import { within } from './signals.js';
+import { Failure } from '../errors.js';
+import { within } from '../signals.js';
 
 /** A look-up takes 5 seconds for each name server that is silent. */
 const LOOK_UP_MS = 30_000;

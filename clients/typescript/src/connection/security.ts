@@ -3,20 +3,30 @@ import { createReadStream } from 'node:fs';
 import { buffer } from 'node:stream/consumers';
 import tls from 'node:tls';
 import { type ChannelCredentials, credentials } from '@grpc/grpc-js';
-import { Failure } from './errors.js';
+import { Failure } from '../errors.js';
+import { within } from '../signals.js';
 import { partsOf } from './names.js';
-import { within } from './signals.js';
 
 /** How connections are encrypted, and who sends the requests. */
 export interface SecurityOptions {
   /** The token of a user. If it names the CA of the nodes, connections are encrypted. */
   token?: string;
-  /** A file with a token. It is read for each new connection, so the token can be replaced. */
+  /** A file with a token. It is read for each new connection and after a refusal, so the token can be replaced. */
   tokenFile?: string;
+  /** Returns the token, whenever a file would be read. If it fails, calls retry until their timeout. */
+  tokenCallback?: () => string | Promise<string>;
   /** Encrypts connections, and trusts the CA certificates in this PEM file instead of the CA that the token names. */
   caFile?: string;
+  /** As `caFile`, with the certificates themselves. */
+  caPem?: string;
   /** The name that the certificates of nodes must have. The default is `node.meridian`. */
   tlsName?: string;
+}
+
+export interface Token {
+  text: string;
+  /** Names the CA of the nodes. */
+  pin: string | undefined;
 }
 
 export interface Security {
@@ -34,7 +44,7 @@ const FILE_BYTES_MAX = 16 << 20;
 const invalid = (field: string, message: string): Failure => new Failure('INVALID_FIELD', message, { field });
 
 /** Reads a file of ASCII text. Editors may have saved it with a byte order mark, or as UTF-16. */
-async function readText(field: string, path: string): Promise<string | Failure> {
+export async function readText(field: string, path: string): Promise<string | Failure> {
   try {
     // The byte at `end` is read, too.
     const bytes = await buffer(createReadStream(path, { end: FILE_BYTES_MAX }));
@@ -45,27 +55,31 @@ async function readText(field: string, path: string): Promise<string | Failure> 
   }
 }
 
+export function parseToken(given: string): Token | Failure {
+  const [text, pin] = TOKEN.exec(given.trim()) ?? [];
+  return text ? { text, pin } : invalid('token', 'this is no token: it must have the form mrd1.ID.SECRET.PIN');
+}
+
 /** Prepares a new connection to `target`, which is one IP address of `address`. */
 export async function secure(
   address: string,
   target: string,
-  { token: text, tokenFile, caFile, tlsName: name = 'node.meridian' }: SecurityOptions,
+  given: Token | undefined,
+  { caFile, caPem, tlsName: name = 'node.meridian' }: SecurityOptions,
   ms: number,
   signal: AbortSignal,
 ): Promise<Security | Failure> {
-  const given = tokenFile === undefined ? text : await readText('token', tokenFile);
-  if (given instanceof Failure) return given;
-  const [token, pin] = TOKEN.exec(given?.trim() ?? '') ?? [];
-  if (given !== undefined && !token)
-    return invalid('token', 'this is no token: it must have the form mrd1.ID.SECRET.PIN');
-  if (caFile === undefined && !pin) {
+  const token = given?.text;
+  let ca = caFile === undefined ? caPem : await readText('ca_file', caFile);
+  if (given?.pin) ca ??= await findCa(target, given.pin, ms, signal);
+  if (ca instanceof Failure) return ca;
+  if (ca === undefined) {
     if (!token || LOOPBACK.test(address)) return { credentials: credentials.createInsecure(), token };
     return invalid('token', `the token is not sent to ${address} on a plain connection: name the CA file`);
   }
-  const ca = await (caFile === undefined ? findCa(target, pin!, ms, signal) : readText('ca_file', caFile));
-  if (ca instanceof Failure) return ca;
-  if (!ca.includes('-----BEGIN CERTIFICATE-----'))
-    return invalid('ca_file', `${caFile} has no certificate in PEM format`);
+  if (!ca.includes('-----BEGIN CERTIFICATE-----')) {
+    return invalid(caFile ? 'ca_file' : 'ca_pem', `${caFile ?? 'caPem'} has no certificate in PEM format`);
+  }
   return { credentials: credentials.createSsl(Buffer.from(ca)), token, name };
 }
 

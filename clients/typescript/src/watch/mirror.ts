@@ -1,11 +1,12 @@
-import type { Calls } from './calls.js';
-import { MeridianError, cancelled, errorOf } from './errors.js';
-import type { Keyspace } from './keyspace.js';
-import { CALL, type CallOptions, FLAG, type Key, VERSION, check, checkValue, keyOf } from './options.js';
-import { RANGE, type Range, sorted } from './ranges.js';
-import type { Row } from './reads.js';
-import { controllerOf, onAbort, sleep, within } from './signals.js';
-import type { Watch } from './watch.js';
+import { type Calls, timeLeft } from '../calls.js';
+import { MeridianError, cancelled, errorOf } from '../errors.js';
+import type { Trace } from '../hooks.js';
+import { log } from '../log.js';
+import { CALL, type CallOptions, FLAG, type Key, VERSION, check, checkValue, keyOf } from '../options.js';
+import { RANGE, type Range, scanOf, sorted } from '../ranges.js';
+import { Reading, Row } from '../reads.js';
+import { controllerOf, onAbort, sleep, within } from '../signals.js';
+import { Watch } from './watch.js';
 
 /** After an error, mirrors read their rows again within this time, so that not all programs do so at once. */
 const RELOAD_MS = 2000;
@@ -16,15 +17,18 @@ const RELOAD_MS = 2000;
  */
 export class Mirror implements Disposable {
   readonly #calls: Calls;
-  readonly #keyspace: Keyspace;
+  readonly #keyspace: string;
   readonly #source: Range & CallOptions;
   readonly #life: AbortController;
   readonly #listeners = new Set<() => void>();
   #rows = new Map<string, Row>();
   #version = 0n;
   #error: MeridianError | undefined;
+  /** The watch that began with the last load, and the time of that load. */
+  #watch: Watch | undefined;
+  #loadedAt = 0;
 
-  private constructor(calls: Calls, keyspace: Keyspace, options: Range) {
+  private constructor(calls: Calls, keyspace: string, options: Range) {
     this.#calls = calls;
     this.#keyspace = keyspace;
     this.#life = controllerOf(calls.life.signal);
@@ -32,12 +36,12 @@ export class Mirror implements Disposable {
   }
 
   /** @internal */
-  static async begin(calls: Calls, keyspace: Keyspace, options: Range & CallOptions & { keysOnly?: boolean }) {
+  static async begin(calls: Calls, keyspace: string, options: Range & CallOptions & { keysOnly?: boolean }) {
     check(options, { ...RANGE, ...CALL, keysOnly: FLAG });
     const mirror = new Mirror(calls, keyspace, options);
     const stop = onAbort(options.signal, () => mirror.close());
     try {
-      void mirror.#follow(await mirror.#load());
+      void mirror.#follow(await calls.run('mirror', keyspace, options, ({ trace }) => mirror.#load(trace)));
       return mirror;
     } catch (error) {
       mirror.close();
@@ -63,6 +67,14 @@ export class Mirror implements Disposable {
   }
 
   /**
+   * The time since the cluster last confirmed the copy. It does so at least every 10 seconds, also without changes. So a
+   * higher age means that the copy may be stale.
+   */
+  get ageMs(): number {
+    return performance.now() - Math.max(this.#loadedAt, this.#watch!.progressedAt);
+  }
+
+  /**
    * Why the copy is not up to date: the cluster has refused, or has not answered for half a minute. The mirror keeps
    * trying, and this is undefined again when it has succeeded.
    */
@@ -83,7 +95,7 @@ export class Mirror implements Disposable {
     if (this.#version >= version) return;
     let stop = (): void => {};
     const reached = new Promise<void>((resolve) => (stop = this.onChange(() => this.#version >= version && resolve())));
-    await within(reached, this.#calls.plan(options).deadline - performance.now(), options.signal, this.#life.signal);
+    await within(reached, timeLeft(this.#calls.plan(options)), options.signal, this.#life.signal);
     stop();
     if (this.#version >= version) return;
     if (options.signal?.aborted || this.#life.signal.aborted) throw new MeridianError(cancelled(options.signal));
@@ -99,23 +111,31 @@ export class Mirror implements Disposable {
   }
 
   #moveTo(version: bigint): void {
-    [this.#version, this.#error] = [version, undefined];
+    this.#version = version;
+    this.#error = undefined;
     // An exception of a listener must not stop the mirror.
     this.#listeners.forEach(queueMicrotask);
   }
 
   /** Begins a watch, and reads the rows as they were at that moment. */
-  async #load(): Promise<Watch> {
-    const [watch, rows] = [await this.#keyspace.watch({ ...this.#source, ordered: true }), new Map<string, Row>()];
+  async #load(trace?: Trace): Promise<Watch> {
+    const plan = () => this.#calls.plan(this.#source, trace);
+    const watch = await Watch.begin(this.#calls, this.#keyspace, { ...this.#source, ordered: true }, plan());
+    const reading = new Reading(this.#calls, this.#keyspace, { at: watch.resolved });
+    const request = scanOf(this.#source);
+    const rows = new Map<string, Row>();
     try {
-      for await (const row of this.#keyspace.scan({ ...this.#source, at: watch.resolved })) {
-        rows.set(row.key.toString('latin1'), row);
-      }
+      do {
+        const page = await reading.nextPage(plan(), request);
+        for (const row of page.rows) rows.set(row.key.toString('latin1'), new Row(row));
+      } while (request.pageToken.length > 0);
     } catch (error) {
       watch.close();
       throw error;
     }
     this.#rows = rows;
+    this.#watch = watch;
+    this.#loadedAt = performance.now();
     this.#moveTo(watch.resolved);
     return watch;
   }
@@ -131,8 +151,14 @@ export class Mirror implements Disposable {
           }
         }
       } catch (error) {
-        this.#error = error as MeridianError;
+        this.#fail(error as MeridianError);
       }
     } while (await sleep(Math.random() * RELOAD_MS, this.#life.signal));
+  }
+
+  #fail(error: MeridianError): void {
+    const isNews = !this.#error && !this.#life.signal.aborted;
+    if (isNews) log('warn', `a mirror of the keyspace ${this.#keyspace} is not up to date: ${error.kind}`);
+    this.#error = error;
   }
 }

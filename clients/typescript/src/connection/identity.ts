@@ -1,8 +1,9 @@
 import type { ServiceError } from '@grpc/grpc-js';
-import { Failure, failureOfStatus } from './errors.js';
-import { TopologyUpdate, WatchRequest } from './generated/meridian/v1/topology.js';
+import { Failure, failureOfStatus } from '../errors.js';
+import type { TopologyUpdate } from '../generated/meridian/v1/topology.js';
+import { within } from '../signals.js';
 import type { Link } from './link.js';
-import { within } from './signals.js';
+import { WATCH_MAP } from './methods.js';
 
 /** The cluster that a client belongs to. */
 export class Identity {
@@ -21,7 +22,6 @@ export class Identity {
       return new Failure('CLUSTER_MISMATCH', `${link.address} belongs to cluster ${theirs}, not to ${this.id}`);
     }
     link.expect(this.id);
-    link.greeting = greeting;
     return undefined;
   }
 }
@@ -30,7 +30,7 @@ export class Identity {
 async function idInMap(link: Link, ms: number): Promise<string | Failure> {
   const silence = new Failure('UNREACHABLE', `${link.address} has not named its cluster`);
   if (!link.isUsable) return silence;
-  const updates = link.stream('Topology/Watch', WatchRequest, TopologyUpdate, { parts: true });
+  const updates = link.stream(WATCH_MAP, { parts: true });
   const first = new Promise<string | Failure>((resolve) => {
     updates.once('data', ({ clusterId }: TopologyUpdate) => resolve(clusterId));
     updates.on('error', (error: ServiceError) => resolve(failureOfStatus(link.address, error)));

@@ -1,0 +1,56 @@
+import type { Socket } from 'node:net';
+import type { ChannelCredentials } from '@grpc/grpc-js';
+
+/**
+ * Counts the bytes that arrive on the connection of one channel.
+ *
+ * gRPC reports only whole messages. But it passes each new socket to the connector of the channel's credentials, also
+ * without TLS, and a socket counts its bytes. If a release of gRPC does that in another way, only messages are counted.
+ */
+export class Wire {
+  #tcp: Socket | undefined;
+  /** The socket that carries HTTP/2: the same one, or TLS on top of it. */
+  #top: Socket | undefined;
+  #messageBytes = 0;
+  #isClosed = false;
+
+  /** The credentials must not be used for another channel. */
+  constructor(credentials: ChannelCredentials) {
+    if (typeof credentials._createSecureConnector !== 'function') return;
+    const create = credentials._createSecureConnector.bind(credentials);
+    credentials._createSecureConnector = (...args) => {
+      const connector = create(...args);
+      if (typeof connector?.connect !== 'function') return connector;
+      const connect = connector.connect.bind(connector);
+      connector.connect = async (socket, ...more) => {
+        this.#tcp = socket;
+        if (this.#isClosed) this.close();
+        const secured = await connect(socket, ...more);
+        this.#top = secured?.socket;
+        return secured;
+      };
+      return connector;
+    };
+  }
+
+  /** Whether a part of a message counts, too. */
+  get countsBytes(): boolean {
+    return Boolean(this.#tcp?.bytesRead);
+  }
+
+  /** Rises when something arrives. */
+  get received(): number {
+    return this.#tcp?.bytesRead || this.#messageBytes;
+  }
+
+  addMessage(bytes: Uint8Array): void {
+    // Five bytes precede each message, so an empty one counts, too.
+    this.#messageBytes += 5 + bytes.length;
+  }
+
+  /** Ends the connection. gRPC would wait until the node has taken all bytes, which a frozen one never does. */
+  close(): void {
+    this.#isClosed = true;
+    setImmediate(() => (this.#top ?? this.#tcp)?.destroy?.());
+  }
+}

@@ -1,0 +1,208 @@
+import { type Calls, type Plan, timeLeft } from '../calls.js';
+import { SNAPSHOT } from '../connection/methods.js';
+import { Failure, MeridianError, errorOf } from '../errors.js';
+import { type GetReply, type RangeCheck, RowCheck, type ScanRequest } from '../generated/meridian/v1/kv.js';
+import type * as types from '../generated/meridian/v1/types.js';
+import { Reading, randomOwner } from '../reads.js';
+import { partitionTimeOf } from '../session.js';
+import { Moment } from './moment.js';
+
+/** Most rows that a run reserves. Each takes a round trip, while the earlier ones are held. */
+const RESERVED_MAX = 8;
+/** A run pins a snapshot when it has sent more checks than this, and four for each row and range. */
+const CHECKS_FREE = 1000;
+const CHECKS_PER_READ = 4;
+/** A transaction that does not write pins a snapshot after this many runs have lost in a check. */
+const LOSSES_BEFORE_PIN = 2;
+const SNAPSHOT_MAX_MS = 2000;
+
+/** A row of a keyspace. `id` is the same for the same row. */
+export interface RowName {
+  id: string;
+  keyspace: string;
+  key: Buffer;
+}
+
+/** A row that was read. */
+export interface Read extends RowName {
+  row: types.Row | undefined;
+  /** The partition time of the read. */
+  time: bigint;
+  /** Another transaction had its turn there. */
+  isTaken: boolean;
+}
+
+/** What a transaction remembers from one run to the next. */
+export class Experience {
+  readonly keyspaces = new Set<string>();
+  /** The rows that the last run has read and wanted to change. */
+  hot: RowName[] = [];
+  lostChecks = 0;
+  hasWritten = false;
+  mayPin = true;
+}
+
+export function nameOf(keyspace: string, key: Buffer): RowName {
+  return { id: `${keyspace}\0${key.toString('latin1')}`, keyspace, key };
+}
+
+export const checkOf = (keyspace: string, key: Buffer, version: bigint | undefined): RowCheck =>
+  RowCheck.create({ keyspace, key, condition: version ? { version } : { absent: true } });
+
+export const conflict = (): MeridianError =>
+  errorOf('TRANSACTION_CONFLICT', 'rows have changed since the transaction has read them', { outcome: 'not applied' });
+
+/**
+ * What one run has read. All of it held at one moment: a result is proved by its version, or the nodes verify all results,
+ * or the run reads from a snapshot. A snapshot makes the nodes keep old rows, so it is the last resort.
+ *
+ * Only one method may run at a time.
+ */
+export class ReadSet {
+  readonly rows = new Map<string, Read>();
+  readonly ranges: RangeCheck[] = [];
+  isConflict = false;
+  readonly #moment = new Moment();
+  #checksSent = 0;
+  /** The snapshot from which the run reads. */
+  #pin: { at: bigint; keyspaces: Set<string> } | undefined;
+
+  constructor(
+    private readonly calls: Calls,
+    private readonly plan: Plan,
+    private readonly experience: Experience,
+  ) {}
+
+  /** Uses the experience of earlier runs, so that this one does not lose again. */
+  async prepare(): Promise<void> {
+    const { hot, lostChecks, hasWritten } = this.experience;
+    if (hot.length > 0) await this.#reserve(hot.slice(0, RESERVED_MAX));
+    else if (lostChecks >= LOSSES_BEFORE_PIN && !hasWritten) await this.#takeSnapshot();
+  }
+
+  /** Reads the rows that it does not have yet, with one request for each keyspace. */
+  async fetch(names: Iterable<RowName>): Promise<void> {
+    const missing = new Map<string, RowName[]>();
+    for (const name of names) {
+      if (this.rows.has(name.id)) continue;
+      if (!missing.has(name.keyspace)) missing.set(name.keyspace, []);
+      missing.get(name.keyspace)!.push(name);
+    }
+    await this.#enter([...missing.keys()]);
+    const proofs = await Promise.all([...missing].map(([keyspace, some]) => this.#fetchFrom(keyspace, some)));
+    if (proofs.includes(false)) await this.#prove();
+  }
+
+  async scan(keyspace: string, request: ScanRequest): Promise<types.Row[]> {
+    await this.#enter([keyspace]);
+    const reading = this.#reading(keyspace);
+    const rows: types.Row[] = [];
+    let isProved = true;
+    request.withChecks = true;
+    do {
+      const page = await reading.nextPage(this.plan, request).catch(this.#rethrow);
+      for (const row of page.rows) rows.push(row);
+      for (const check of page.checks) this.ranges.push({ ...check, readAt: this.#pin?.at ?? check.readAt });
+      for (const read of page.reads) if (!this.#pin && !this.#moment.add(read)) isProved = false;
+    } while (request.pageToken.length > 0);
+    if (!isProved) await this.#prove();
+    return rows;
+  }
+
+  checks(): RowCheck[] {
+    return [...this.rows.values()].map(({ keyspace, key, row }) => checkOf(keyspace, key, row?.version));
+  }
+
+  #reading(keyspace: string): Reading {
+    return new Reading(this.calls, keyspace, { at: this.#pin?.at });
+  }
+
+  /** Returns whether all results are proved. */
+  async #fetchFrom(keyspace: string, names: RowName[]): Promise<boolean> {
+    const reading = this.#reading(keyspace);
+    const keys = names.map(({ key }) => key);
+    // Only the answer to a single get says whether the row is reserved.
+    const replies =
+      keys.length === 1
+        ? [await reading.get(this.plan, keys[0]!).catch(this.#rethrow)]
+        : await reading.getMany(this.plan, keys).catch(this.#rethrow);
+    const proofs = replies.map((reply, index) => this.#add(names[index]!, reply, reply.read?.isReserved === true));
+    return !proofs.includes(false);
+  }
+
+  #add(name: RowName, { row, read }: GetReply, isTaken: boolean): boolean {
+    const time = this.#pin?.at ?? (read && partitionTimeOf(read)) ?? 0n;
+    this.rows.set(name.id, { ...name, row, time, isTaken });
+    return this.#pin !== undefined || this.#moment.add(read, row?.version);
+  }
+
+  /** Throws the error of a read. A snapshot that is gone is a conflict. */
+  readonly #rethrow = (error: unknown): never => {
+    if (!this.#pin || !(error instanceof MeridianError) || error.kind !== 'HISTORY_COMPACTED') throw error;
+    this.isConflict = true;
+    throw conflict();
+  };
+
+  /** Notes the keyspaces of the next read. A snapshot that lacks one is replaced. */
+  async #enter(keyspaces: string[]): Promise<void> {
+    for (const keyspace of keyspaces) this.experience.keyspaces.add(keyspace);
+    const pin = this.#pin;
+    if (!pin || keyspaces.every((keyspace) => pin.keyspaces.has(keyspace))) return;
+    if (await this.#takeSnapshot()) await this.#verify();
+  }
+
+  /** Makes sure that all results hold at one moment, after one could not be proved by its version. */
+  async #prove(): Promise<void> {
+    const count = this.rows.size + this.ranges.length;
+    // Results that are unchanged after the snapshot was taken are also those of the snapshot.
+    if (this.#checksSent > CHECKS_FREE + CHECKS_PER_READ * count) await this.#takeSnapshot();
+    if (count > 1) await this.#verify();
+    this.#moment.confirm();
+  }
+
+  async #verify(): Promise<void> {
+    // A row that was added and removed again is absent now, but the snapshot may have it. `readAt` excludes that.
+    const checks = [...this.rows.values()].map(({ keyspace, key, row, time }) => ({
+      ...checkOf(keyspace, key, row?.version),
+      readAt: this.#pin && !row ? time : 0n,
+    }));
+    const transaction = { checks, ranges: this.ranges };
+    const count = checks.length + this.ranges.length;
+    if (count === 0) return;
+    this.#checksSent += count;
+    const { batch } = await this.calls.send(this.plan, { write: { atomic: true, transaction } });
+    if (batch!.transaction!.applied) return;
+    this.experience.lostChecks++;
+    this.isConflict = true;
+    throw conflict();
+  }
+
+  /** Makes one attempt to pin a snapshot. After a failure, such as a missing permission, the transaction only verifies. */
+  async #takeSnapshot(): Promise<boolean> {
+    this.#pin = undefined;
+    if (!this.experience.mayPin) return false;
+    const keyspaces = [...this.experience.keyspaces];
+    const limitMs = Math.max(1, Math.min(timeLeft(this.plan) / 4, SNAPSHOT_MAX_MS));
+    const reply = await this.calls.home.link?.unary(SNAPSHOT, { keyspaces }, limitMs, this.plan);
+    if (reply && !(reply instanceof Failure)) this.#pin = { at: reply.at, keyspaces: new Set(keyspaces) };
+    this.experience.mayPin = this.#pin !== undefined;
+    return this.experience.mayPin;
+  }
+
+  /**
+   * Reads the rows that the last run wanted to change, each when it is the turn of this run. The leaders keep the
+   * queues. A turn ends with the write, or after 50 ms.
+   */
+  async #reserve(hot: RowName[]): Promise<void> {
+    const owner = randomOwner();
+    for (const name of hot) {
+      const reading = this.#reading(name.keyspace);
+      reading.options.reserveFor = owner;
+      // The function gets an error when it reads the row itself.
+      const reply = await reading.get(this.plan, name.key).catch(() => undefined);
+      if (!reply) break;
+      this.#add(name, reply, false);
+    }
+    await this.#prove();
+  }
+}

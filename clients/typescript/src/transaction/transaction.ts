@@ -1,0 +1,243 @@
+import { setImmediate as nextTurn } from 'node:timers/promises';
+import { type Calls, type Plan, timeLeft } from '../calls.js';
+import { MeridianError, cancelled, errorOf } from '../errors.js';
+import type { BatchItem, RowCheck, TransactReply } from '../generated/meridian/v1/kv.js';
+import * as types from '../generated/meridian/v1/types.js';
+import type { Keyspace } from '../keyspace.js';
+import type { Lock } from '../lock.js';
+import { type Bytes, type Key, VERSION, check, checkValue, keyOf } from '../options.js';
+import { SCAN, type ScanOptions, contains, scanOf, sorted } from '../ranges.js';
+import { Row } from '../reads.js';
+import { type Session, observe } from '../session.js';
+import { sleep } from '../signals.js';
+import { EXPIRY, type Expiry, itemOf } from '../writes.js';
+import { OpenReads } from './open-reads.js';
+import { Experience, ReadSet, type RowName, checkOf, conflict, nameOf } from './read-set.js';
+
+/** This many runs give way to another transaction whose turn it is. Later ones try their luck. */
+const RUNS_THAT_YIELD = 2;
+/** A run begins only if it has the time of the last one, or this much. A timeout could leave its outcome unknown. */
+const RUN_MS = 125;
+const UNFINISHED = 'the function of a transaction has returned before its work was done; await each of its reads';
+
+/** A write that waits for the commit. */
+interface Pending extends RowName {
+  item: BatchItem;
+}
+
+/**
+ * `closing`: the function has returned, and the run looks whether a part of it goes on. `discarded`: the run is repeated or
+ * refused. Parts of it that go on are ignored, because an exception there would end the process.
+ */
+type State = 'running' | 'closing' | 'discarded' | 'ended';
+
+const copyOf = (row: types.Row | undefined): Row | undefined =>
+  row && new Row({ ...row, key: Buffer.from(row.key), value: Buffer.from(row.value) });
+const rowOfWrite = ({ item: { put } }: Pending): Row | undefined =>
+  copyOf(put && types.Row.create({ key: put.key, value: put.value }));
+const byId = (one: RowName, other: RowName): number => (one.id < other.id ? -1 : 1);
+
+/**
+ * One run of a transaction. Its writes stay in this process until the end. A read sees the writes that were made before
+ * it was called, and all reads see one moment of the cluster.
+ *
+ * The function must await its reads before it returns. After the end, each method throws a `TypeError`.
+ */
+export class Transaction {
+  readonly #calls: Calls;
+  readonly #plan: Plan;
+  readonly #reads: ReadSet;
+  readonly #open = new OpenReads();
+  readonly #writes = new Map<string, Pending>();
+  readonly #required: RowCheck[] = [];
+  /** Requests run one after the other, so that none returns a row before its proof. After an error, all later ones fail. */
+  #queue: Promise<unknown> = Promise.resolve();
+  /** The gets that will be sent together. */
+  #joined: { names: Map<string, RowName>; done: Promise<void> } | undefined;
+  #state: State = 'running';
+  #isUsedAfterReturn = false;
+
+  private constructor(calls: Calls, plan: Plan, experience: Experience) {
+    this.#calls = calls;
+    this.#plan = plan;
+    this.#reads = new ReadSet(calls, plan, experience);
+  }
+
+  /** @internal */
+  static async run<T>(calls: Calls, plan: Plan, body: (t: Transaction) => T | Promise<T>, session?: Session) {
+    const experience = new Experience();
+    for (let run = 1; ; run++) {
+      const began = performance.now();
+      const t = new Transaction(calls, plan, experience);
+      try {
+        const result = await t.#execute(body);
+        const reply = await t.#commit(run <= RUNS_THAT_YIELD);
+        observe(calls.dialer, session, reply?.info);
+        if (!t.#reads.isConflict) return result;
+        experience.hot = [...t.#writes.values()].filter(({ id }) => t.#reads.rows.has(id)).sort(byId);
+      } catch (error) {
+        if (!t.#reads.isConflict) throw error;
+      }
+      t.#state = 'discarded';
+      experience.hasWritten ||= t.#writes.size > 0;
+      const pause = Math.random() * 2 ** Math.min(run - 1, 6);
+      if (timeLeft(plan) <= pause + Math.min(RUN_MS, performance.now() - began)) throw conflict();
+      if (!(await sleep(pause, plan.signal))) throw new MeridianError(cancelled(plan.signal)).with('not applied');
+    }
+  }
+
+  /** Reads a row. One that this transaction has written has the version 0. */
+  get(keyspace: Keyspace, key: Key): Promise<Row | undefined> {
+    return this.#read(() => this.#getMany(keyspace.name, [key]).then(([row]) => row));
+  }
+
+  /**
+   * Reads rows as `get` does. Returns them in the order of the keys. All gets of one turn of the event loop share a
+   * request.
+   */
+  getMany(keyspace: Keyspace, keys: readonly Key[]): Promise<(Row | undefined)[]> {
+    return this.#read(() => this.#getMany(keyspace.name, keys));
+  }
+
+  /** Reads the rows of a range. The transaction also runs again if a row is added there. Its ranges can have 16,384 rows. */
+  scan(keyspace: Keyspace, options: ScanOptions = {}): Promise<Row[]> {
+    return this.#read(() => this.#scan(keyspace.name, options));
+  }
+
+  /** Sets the value of a row when the transaction ends. */
+  put({ name }: Keyspace, key: Key, value: Bytes, options: Expiry = {}): void {
+    check(options, EXPIRY);
+    this.#write(nameOf(name, keyOf(key)), itemOf({ ...options, put: key, value }));
+  }
+
+  /** Removes a row when the transaction ends, if there is one. */
+  delete({ name }: Keyspace, key: Key): void {
+    this.#write(nameOf(name, keyOf(key)), itemOf({ delete: key }));
+  }
+
+  /**
+   * Lets the transaction end only if a row has this version, or with 0, if it is absent. Otherwise the error is
+   * `REQUIREMENT_FAILED`, and the function does not run again.
+   */
+  requireVersion({ name }: Keyspace, key: Key, version: bigint): void {
+    checkValue('version', version, VERSION);
+    this.#noteUse();
+    this.#required.push(checkOf(name, keyOf(key), version));
+  }
+
+  /** Lets the transaction end only if the lock is still held. So a holder that was paused changes nothing. */
+  require(lock: Lock): void {
+    this.requireVersion(lock.keyspace, lock.key, lock.version);
+  }
+
+  #noteUse(): void {
+    if (this.#state === 'ended') throw new TypeError('the transaction has ended; await all its work in its function');
+    if (this.#state === 'closing') this.#isUsedAfterReturn = true;
+  }
+
+  #write(name: RowName, item: BatchItem): void {
+    this.#noteUse();
+    this.#writes.set(name.id, { ...name, item });
+  }
+
+  /** Begins a read. `begin` takes its arguments and the writes at once, and throws if an argument is wrong. */
+  #read<T>(begin: () => Promise<T>): Promise<T> {
+    try {
+      this.#noteUse();
+      return this.#open.add(begin());
+    } catch (error) {
+      const mistake = error as TypeError;
+      // A function that goes on without this read must not commit.
+      if (this.#state !== 'ended') return this.#open.add(this.#enqueue(() => Promise.reject(mistake)));
+      return Promise.reject(mistake);
+    }
+  }
+
+  #enqueue<T>(request: () => Promise<T>): Promise<T> {
+    const result = this.#queue.then(request);
+    this.#queue = result;
+    return result;
+  }
+
+  #getMany(keyspace: string, keys: readonly Key[]): Promise<(Row | undefined)[]> {
+    const names = keys.map((key) => nameOf(keyspace, keyOf(key)));
+    const writes = names.map(({ id }) => this.#writes.get(id));
+    const joined = (this.#joined ??= this.#joinGets());
+    for (const name of names) if (!this.#writes.has(name.id)) joined.names.set(name.id, name);
+    return joined.done.then(() =>
+      writes.map((write, at) => (write ? rowOfWrite(write) : copyOf(this.#reads.rows.get(names[at]!.id)!.row))),
+    );
+  }
+
+  #joinGets(): { names: Map<string, RowName>; done: Promise<void> } {
+    const names = new Map<string, RowName>();
+    const done = this.#enqueue(async () => {
+      await nextTurn();
+      this.#joined = undefined;
+      await this.#reads.fetch(names.values());
+    });
+    return { names, done };
+  }
+
+  #scan(keyspace: string, options: ScanOptions): Promise<Row[]> {
+    check(options, SCAN);
+    const { limit, reverse } = options;
+    const request = scanOf(options);
+    const writes = [...this.#writes.values()].filter(
+      (write) => write.keyspace === keyspace && contains(request.range!, write.key),
+    );
+    // Each deletion can hide one row.
+    if (limit) request.limit = BigInt(limit + writes.filter(({ item }) => item.delete).length);
+    return this.#enqueue(async () => {
+      const written = new Set(writes.map(({ id }) => id));
+      const stored = await this.#reads.scan(keyspace, request);
+      const kept = stored.filter(({ key }) => !written.has(nameOf(keyspace, key).id)).map((row) => new Row(row));
+      const rows = sorted([...kept, ...writes.flatMap((write) => rowOfWrite(write) ?? [])]);
+      return (reverse ? rows.reverse() : rows).slice(0, limit);
+    });
+  }
+
+  /** Runs the function. Fails if a part of it is still at work afterwards, as with `items.forEach(async …)`. */
+  async #execute<T>(body: (t: Transaction) => T | Promise<T>): Promise<T> {
+    let result: T;
+    try {
+      await this.#reads.prepare();
+      result = await body(this);
+    } catch (error) {
+      this.#state = this.#reads.isConflict ? 'discarded' : 'ended';
+      // The rejections of this turn count as handled. That of the whole transaction must not be among them.
+      await nextTurn();
+      throw error;
+    }
+    this.#state = 'closing';
+    const isUnfinished = (await this.#open.areAwaited()) || this.#isUsedAfterReturn;
+    this.#state = isUnfinished || this.#reads.isConflict ? 'discarded' : 'ended';
+    if (isUnfinished) throw new TypeError(UNFINISHED);
+    await this.#queue;
+    return result;
+  }
+
+  async #commit(yields: boolean): Promise<TransactReply | undefined> {
+    const reads = this.#reads;
+    reads.isConflict = yields && [...this.#writes.keys()].some((id) => reads.rows.get(id)?.isTaken);
+    if (reads.isConflict || this.#writes.size + this.#required.length === 0) return undefined;
+    const reply = await this.#sendCommit();
+    if (reply.changedRows.some((index) => index < this.#required.length)) {
+      throw errorOf('REQUIREMENT_FAILED', 'a required row or lock has changed', { outcome: 'not applied' });
+    }
+    reads.isConflict = !reply.applied;
+    return reply;
+  }
+
+  async #sendCommit(): Promise<TransactReply> {
+    const writes = [...this.#writes.values()];
+    const [lowest] = writes.toSorted(byId);
+    const transaction = { checks: [...this.#required, ...this.#reads.checks()], ranges: this.#reads.ranges, writes };
+    const request = { keyspace: writes[0]?.keyspace, atomic: true, transaction };
+    const { batch } = await (lowest
+      ? this.#calls.write(this.#plan, (session) => ({ write: { ...request, session } }), lowest)
+      : this.#calls.send(this.#plan, { write: request }));
+    this.#calls.dialer.see(batch!.transaction!.version);
+    return batch!.transaction!;
+  }
+}
