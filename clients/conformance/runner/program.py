@@ -110,3 +110,9 @@ def step(op, key="", **fields):
 def interfere(*steps, always=False):
     """Writes outside the transaction, in its first run or in each."""
     return step("interfere", steps=steps, atomic=True, always=always)
+
+
+def costly_reads(prefix):
+    """Steps after which a transaction asks for a snapshot: each get of an absent row follows a write."""
+    pairs = [[interfere(put(prefix + "other")), step("get", f"{prefix}{number}")] for number in range(60)]
+    return list(itertools.chain(*pairs))

@@ -9,7 +9,7 @@ import pytest
 
 from runner.cluster import Cluster, eventually, meridian
 from runner.fixtures import connect, each
-from runner.program import HOUR_MS, Failure, interfere, put, result, results, step
+from runner.program import HOUR_MS, Failure, costly_reads, interfere, put, result, results, step
 
 
 @pytest.fixture(scope="module")
@@ -116,25 +116,19 @@ def test_a_change_of_the_token_ends_nothing(encrypted, running, start, stack):
         change.result()
 
 
-@pytest.mark.parametrize("grant", ["default", "default/own"])
-def test_a_long_transaction_is_right_with_or_without_the_permission_for_a_snapshot(grant, encrypted, running):
-    """Each absent row is read after a write, so the client checks so often that it asks for a snapshot."""
-    user = f"reader-{len(grant)}"
-    encrypted.run("user", "add", user, "--write", grant, "--save", encrypted.folder / user)
+def test_a_long_transaction_needs_no_permission_for_a_snapshot(encrypted, running):
+    """A snapshot needs the permission to read the whole keyspace."""
 
     def test(program):
-        own = f"own/{user}/{program.language}/"
+        own = f"own/long/{program.language}/"
         program("batch", steps=[put(own + "a", "old"), put(own + "x", "old")], atomic=True)
-        steps = [step("get", own + "a")]
-        for number in range(60):
-            steps += [interfere(put(own + "other")), step("get", f"{own}{number}")]
-        steps += [interfere(put(own + "a", "new"), put(own + "x", "new")), step("get", own + "x"), put(own + "done")]
-        runs = program("transaction", steps=steps)
-        values = [[value for value in seen if value] for seen in runs]
+        change = interfere(put(own + "a", "new"), put(own + "x", "new"))
+        steps = [step("get", own + "a"), *costly_reads(own), change, step("get", own + "x"), put(own + "done")]
+        values = [[value for value in seen if value] for seen in program("transaction", steps=steps)]
         assert all(len(set(seen)) == 1 for seen in values) and values[-1] == ["new", "new"], values
         assert program("get", key=own + "done")["value"] == ""
 
-    each(connect(running, encrypted.addresses, tokenFile=str(encrypted.folder / user)), test)
+    each(connect(running, encrypted.addresses, tokenFile=add_user(encrypted, "narrow")), test)
 
 
 def test_a_rate_limit_says_how_long_to_wait(cluster, programs):

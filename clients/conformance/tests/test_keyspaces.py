@@ -5,9 +5,6 @@ from runner.fixtures import each
 
 
 def test_a_client_creates_keyspaces_and_all_list_them(cluster, programs):
-    def partitions(name):
-        return cluster.run("partition", "list", "--keyspace", name)
-
     def test(program):
         def create(number):
             """A repeated attempt finds the keyspace of the first one."""
@@ -25,9 +22,9 @@ def test_a_client_creates_keyspaces_and_all_list_them(cluster, programs):
         return ordered, hashed
 
     made = each(programs, test)
-    known = {one["name"]: one for one in cluster.run("keyspace", "list")}
+    listed = cluster.run("keyspace", "list")
+    known = {one["keyspace"]: (one["layout"], one["replicas"], one["partitions"]) for one in listed}
     for ordered, hashed in made:
-        assert (known[ordered]["layout"], known[ordered]["replicas"], len(partitions(ordered))) == ("ordered", 3, 2)
-        assert (known[hashed]["layout"], known[hashed]["replicas"], len(partitions(hashed))) == ("hashed", 1, 3)
+        assert (known[ordered], known[hashed]) == (("ordered", 3, 2), ("hashed", 1, 3))
     for program in programs:
         assert program("keyspaces") == sorted(known)

@@ -11,7 +11,7 @@ from runner.api import kv
 from runner.cluster import PATIENCE, eventually, in_one_of_three_tries
 from runner.fixtures import connect, each
 from runner.history import SPLITS
-from runner.program import interfere, put, results, step
+from runner.program import costly_reads, interfere, put, results, step
 
 
 def test_a_transaction_reads_its_own_writes(program):
@@ -128,6 +128,18 @@ def test_a_reader_finishes_although_each_run_is_disturbed(read, single, running)
         assert len(runs) <= 3, runs
 
     each(connect(running, single.addresses, single.keyspace("--split-at", SPLITS)), test)
+
+
+def test_a_writer_that_reads_a_snapshot_commits_no_stale_range(single, running):
+    """The new row comes after the snapshot and before the scan, so the first run may miss it."""
+
+    def test(program):
+        own = program.language + "/"
+        row = [own + "range/new", ""]
+        steps = [*costly_reads(own), interfere(put(*row)), step("scan", prefix=own + "range/"), put(own + "done")]
+        assert program("transaction", steps=steps)[-1][-1] == [row]
+
+    each(connect(running, single.addresses, single.keyspace()), test)
 
 
 def test_a_short_deadline_allows_a_second_run(single, running):
