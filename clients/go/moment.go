@@ -71,6 +71,10 @@ func (t *Txn) read(k Keyspace, fetch func() *Error) {
 		t.settle()
 	case err.Kind == ErrHistoryCompacted && t.moment.pinnedAt != 0:
 		t.lose()
+	case err.Field == "with_checks" && t.moment.pinnedAt != 0:
+		// A node of release 0.4 makes no checks for a scan of the past.
+		t.shared.cannotPin = true
+		t.lose()
 	default:
 		t.fail(err)
 	}

@@ -31,7 +31,7 @@ type transaction struct {
 	// The number of runs that a verify has ended.
 	lostVerifies int
 	hasWritten   bool
-	// Whether a snapshot has failed.
+	// Whether a snapshot, or a scan of one, has been refused or has failed.
 	cannotPin bool
 }
 
