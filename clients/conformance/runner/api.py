@@ -2,6 +2,7 @@
 
 import grpc
 
+admin = grpc.protos("meridian/v1/admin.proto")
 kv, kv_services = grpc.protos_and_services("meridian/v1/kv.proto")
 topology = grpc.protos("meridian/v1/topology.proto")
 types = grpc.protos("meridian/v1/types.proto")

@@ -1,11 +1,12 @@
 """Two imitations of a node of release 0.4."""
 
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 
 import grpc
 
-from runner.api import channel_to, kv, topology
+from runner.api import admin, channel_to, kv, topology
 
 
 class Server(grpc.GenericRpcHandler):
@@ -76,8 +77,8 @@ def age_greeting(greeting):
     greeting.ClearField("feature_level")
 
 
-def age_map(update):
-    update.feature_level = min(update.feature_level, 4)
+def age_level(message):
+    message.feature_level = min(message.feature_level, 4)
 
 
 #: For each method, the type of a message, and the function that removes the fields that release 0.4 lacks.
@@ -89,7 +90,8 @@ REQUESTS = {
 }
 REPLIES = {
     "/meridian.v1.Topology/ListEndpoints": (topology.ListEndpointsReply, age_greeting),
-    "/meridian.v1.Topology/Watch": (topology.TopologyUpdate, age_map),
+    "/meridian.v1.Topology/Watch": (topology.TopologyUpdate, age_level),
+    "/meridian.v1.Admin/ClusterStatus": (admin.ClusterStatusReply, age_level),
 }
 
 
@@ -101,6 +103,11 @@ def aged(messages, change):
     for message in map(kind.FromString, messages):
         age(message)
         yield message.SerializeToString()
+
+
+def until_cancelled(requests):
+    with suppress(grpc.RpcError):
+        yield from requests
 
 
 class OldRelay(Server):
@@ -116,7 +123,7 @@ class OldRelay(Server):
         return grpc.stream_stream_rpc_method_handler(partial(self._relay, call.method))
 
     def _relay(self, method, requests, context):
-        call = self._channel.stream_stream(method)(aged(requests, REQUESTS.get(method)))
+        call = self._channel.stream_stream(method)(aged(until_cancelled(requests), REQUESTS.get(method)))
         if not context.add_callback(call.cancel):
             call.cancel()
         try:

@@ -29,7 +29,10 @@ def wait_until_direct(cluster, programs, keys, requests=read_and_write):
 
     def is_direct(program):
         expected = {key: {leader} for key, leader in leaders(cluster, program.keyspace, keys).items()}
-        return receivers(cluster, [program], keys, requests) == expected
+        found = receivers(cluster, [program], keys, requests)
+        if wrong := {key: (found[key], expected[key]) for key in keys if found[key] != expected[key]}:
+            print(program.language, "has sent to, instead of:", wrong)
+        return not wrong
 
     for program in programs:
         eventually(lambda: is_direct(program), f"{program.language} sends requests only to leaders")  # noqa: B023

@@ -75,7 +75,8 @@ def test_a_port_forward_to_one_node_is_enough(cluster, running, stack):
 
 
 def test_a_lost_partition_costs_little_and_harms_no_other(fresh, running):
-    calls = 200
+    # A node lets 64 requests wait for a lost partition, and tells further ones to pause.
+    calls = 160 // len(running)
     lost = fresh.keyspace("--replicas", "1")
     node = fresh.leader(lost, "a")
     programs = connect(running, [fresh.addresses[node - 1]], fresh.keyspace())
