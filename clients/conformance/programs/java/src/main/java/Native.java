@@ -57,7 +57,7 @@ public final class Native {
             futures(cluster, rows);
             watchesAndLimits(cluster, rows);
             anInterruptedThreadReleasesItsLock(rows);
-            aCancelledWaitTakesNoLock(rows);
+            aCancelledFutureEndsTheWaitForALock(cluster);
             aTransactionEndsWithItsFunction(cluster.client(), rows);
             aTransactionHasItsOwnTimeout(cluster.client(), rows);
             locksNeedNoThreads(rows);
@@ -126,13 +126,18 @@ public final class Native {
         expect(Optional.empty(), rows.get("interrupted"));
     }
 
-    private static void aCancelledWaitTakesNoLock(Keyspace<String> rows) {
-        var first = rows.lock("wanted", HOUR, Duration.ZERO);
-        expect(Optional.empty(), rows.async().tryLock("wanted", HOUR).join());
-        rows.async().lock("wanted", HOUR, HOUR).cancel(true);
-        var last = rows.async().lock("wanted", HOUR, PATIENCE);
-        first.close();
-        last.thenCompose(Lock::closeAsync).join();
+    private static void aCancelledFutureEndsTheWaitForALock(TestCluster cluster) {
+        var failure = new CompletableFuture<String>().orTimeout(PATIENCE.toSeconds(), TimeUnit.SECONDS);
+        var builder = Meridian.builder(cluster.addresses()).timeout(PATIENCE);
+        builder.onCall((operation, keyspace) -> end -> end.error().ifPresent(error -> failure.complete(end.kind())));
+        try (var client = builder.connect()) {
+            var rows = client.keyspace("rows");
+            var first = rows.lock("wanted", HOUR, Duration.ZERO);
+            expect(Optional.empty(), rows.async().tryLock("wanted", HOUR).join());
+            rows.async().lock("wanted", HOUR, HOUR).cancel(true);
+            expect("CANCELLED", failure.join());
+            first.close();
+        }
     }
 
     private static void aTransactionEndsWithItsFunction(Meridian client, Keyspace<String> rows) {

@@ -18,6 +18,7 @@ import io.meridian.v1.Reply;
 import io.meridian.v1.Request;
 import io.meridian.v1.RowCheck;
 import io.meridian.v1.ScanReply;
+import io.meridian.v1.ScanRequest;
 import io.meridian.v1.SnapshotRequest;
 import io.meridian.v1.TransactReply;
 import io.meridian.v1.TransactRequest;
@@ -69,7 +70,7 @@ public final class Transaction {
         List<Place> hot = List.of();
         int losses;
         boolean hasWritten;
-        boolean hasSnapshotFailed;
+        boolean avoidsSnapshots;
     }
 
     private final Calls calls;
@@ -84,6 +85,9 @@ public final class Transaction {
     private Session session;
     /** The time of the snapshot from which the run reads, or 0. */
     private long pinned;
+
+    /** Whether a scan has brought no checks. The run can neither verify its reads then, nor commit. */
+    private boolean lacksChecks;
 
     private long checksSent;
     private boolean isConflict;
@@ -207,7 +211,7 @@ public final class Transaction {
         var rows = new TreeMap<ByteString, io.meridian.v1.Row>(
                 scan.getOrder() == Order.ORDER_DESCENDING ? Range.ORDER.reversed() : Range.ORDER);
         do {
-            ScanReply page = await(() -> leaders(keyspace.name()).nextPage(plan, scan, read));
+            ScanReply page = await(() -> nextPage(keyspace.name(), scan, read));
             reads.addPage(page, pinned);
             page.getRowsList().forEach(row -> rows.put(row.getKey(), row));
         } while (!scan.getPageToken().isEmpty());
@@ -215,6 +219,18 @@ public final class Transaction {
         own.forEach(write -> rows.compute(
                 write.getKey().key(), (key, row) -> rowOf(write.getValue()).orElse(null)));
         return rows.values().stream().limit(limit).map(keyspace.rows::row).toList();
+    }
+
+    /** A node of release 0.4 refuses to give checks for a scan of a snapshot. A run that only reads needs none. */
+    private CompletableFuture<ScanReply> nextPage(String keyspace, ScanRequest.Builder scan, Read read) {
+        return leaders(keyspace).nextPage(plan, scan, read).exceptionallyCompose(thrown -> {
+            MeridianException error = Errors.unwrap(thrown);
+            if (pinned == 0 || !error.details().getField().equals("with_checks")) {
+                throw error;
+            }
+            lacksChecks = true;
+            return leaders(keyspace).nextPage(plan, scan.setWithChecks(false), read);
+        });
     }
 
     private List<Map.Entry<Place, BatchItem>> writesIn(String keyspace, Range<?> range) {
@@ -351,8 +367,8 @@ public final class Transaction {
 
     /** Lets the run read from a snapshot. Rows that are unchanged after the snapshot was taken are the same in it. */
     private void pin() {
-        pinned = past.hasSnapshotFailed ? 0 : await(this::snapshot);
-        past.hasSnapshotFailed = pinned == 0;
+        pinned = past.avoidsSnapshots ? 0 : await(this::snapshot);
+        past.avoidsSnapshots = pinned == 0;
         if (pinned != 0 && reads.size() > 0) {
             verify();
         }
@@ -376,8 +392,12 @@ public final class Transaction {
         var batch = BatchRequest.newBuilder()
                 .setAtomic(true)
                 .setTransaction(reads.addChecks(TransactRequest.newBuilder(), pinned != 0));
-        Reply reply = await(() -> calls.read(plan, Request.newBuilder().setWrite(batch)));
-        if (!reply.getBatch().getTransaction().getApplied()) {
+        var request = Request.newBuilder().setWrite(batch);
+        if (lacksChecks
+                || !await(() -> calls.read(plan, request))
+                        .getBatch()
+                        .getTransaction()
+                        .getApplied()) {
             past.losses++;
             isConflict = true;
             failure = conflict();
@@ -405,6 +425,10 @@ public final class Transaction {
         }
         if (writes.isEmpty() && required.isEmpty()) {
             return true;
+        }
+        if (lacksChecks) {
+            past.avoidsSnapshots = true;
+            return false;
         }
         if (yields && taken.stream().anyMatch(writes::containsKey)) {
             return false;

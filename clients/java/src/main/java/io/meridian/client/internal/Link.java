@@ -337,15 +337,17 @@ public final class Link {
         return Errors.of("UNREACHABLE", "the connection to " + address + " " + why);
     }
 
-    void close(String why) {
-        close(reason(why));
+    boolean close(String why) {
+        return close(reason(why));
     }
 
-    /** Fails all attempts. */
-    void close(MeridianException reason) {
-        if (end.complete(reason)) {
-            connection.shutdownNow();
-            pipeline.sweep();
+    /** Fails all attempts. Returns false if the link had ended already. */
+    boolean close(MeridianException reason) {
+        if (!end.complete(reason)) {
+            return false;
         }
+        connection.shutdownNow();
+        pipeline.sweep();
+        return true;
     }
 }

@@ -108,8 +108,9 @@ public final class Nodes {
     }
 
     private static void leaveSilent(Link link) {
-        Hooks.LOG.log(Level.WARNING, () -> "leaving the node " + link.address + ", which is silent");
-        link.close("is silent");
+        if (link.close("is silent")) {
+            Hooks.LOG.log(Level.WARNING, () -> "leaving the node " + link.address + ", which is silent");
+        }
     }
 
     /** Reads the token again after a node has refused it. If it has changed, closes its links and returns true. */
