@@ -34,8 +34,11 @@ def test_requests_go_straight_to_the_leaders_of_a_hashed_keyspace(fresh, running
 def test_requests_follow_a_split_and_a_new_leader(fresh, running):
     keyspace = fresh.keyspace()
     keys = [f"{first}/routed" for first in "abcde"]
-    programs = connect(running, [fresh.addresses[fresh.leader(keyspace, "a") - 1]], keyspace)
+    follower = fresh.proxies[fresh.leader(keyspace, "a") - 1]
+    programs = connect(running, [follower.address], keyspace)
     wait_until_direct(fresh, programs, keys[:1])
+    # No call needs this connection now, but a client has to replace it to ask for the leaders again.
+    follower.disconnect_clients()
     # Each key is the first of its partition.
     for key in keys[1:]:
         fresh.run("partition", "split", "--keyspace", keyspace, "--at", key)
