@@ -100,6 +100,7 @@ func (e *Error) withoutData() *Error {
 		return nil
 	}
 	bare := &Error{Kind: e.Kind, Outcome: e.Outcome, Field: e.Field, RetryAfter: e.RetryAfter, cause: e.cause}
+	bare.Message = "only the caller gets the message"
 	if e.isLocal || e.Kind == ErrCancelled {
 		bare.Message = e.Message
 	}

@@ -87,7 +87,7 @@ func (n *nodes) leave(l *link) *search {
 		return nil
 	}
 	defer n.mu.Unlock()
-	if l.ctx.Err() == nil && (time.Since(n.searchedAt) > searchEvery || l.hasOldToken.Load()) {
+	if l.ctx.Err() == nil && time.Since(n.searchedAt) > searchEvery {
 		n.startSearch()
 	}
 	return n.search

@@ -132,8 +132,8 @@ func (w *Watch) open(c *call, l *link) *watchStream {
 	return s
 }
 
-// next returns the next message of the stream. It can move the deadline of the call.
-func (s *watchStream) next(c *call) (*pb.WatchRowsReply, *Error) {
+// next returns the next message of the stream. While the link receives much, it waits beyond the deadline.
+func (s *watchStream) next(deadline time.Time) (*pb.WatchRowsReply, *Error) {
 	for extensions := 0; ; extensions++ {
 		received := s.link.received.Load()
 		select {
@@ -142,21 +142,21 @@ func (s *watchStream) next(c *call) (*pb.WatchRowsReply, *Error) {
 				return nil, errorOfStatus(s.link.address, s.err)
 			}
 			return reply, nil
-		case <-time.After(time.Until(c.deadline)):
+		case <-time.After(time.Until(deadline)):
 		}
 		if !s.hasBegun || extensions == extensionsMax || s.link.received.Load()-received < progressBytes {
 			return nil, &Error{Kind: ErrDeadlineExceeded, Message: s.link.address + " has not served the watch in time", isLocal: true}
 		}
-		c.deadline = time.Now().Add(stalledMax)
+		deadline = time.Now().Add(stalledMax)
 	}
 }
 
-// whole returns the next reply with all its parts. The empty first reply of a stream is no progress, so it is returned
-// only if the watch is new.
+// whole returns the next reply with all its parts. Each part moves the deadline of the call. The empty first reply of a
+// stream is no progress, so it is returned only if the watch is new.
 func (s *watchStream) whole(c *call, isNew bool) (*pb.WatchRowsReply, *Error) {
 	var changes []*pb.RowChange
 	for {
-		reply, err := s.next(c)
+		reply, err := s.next(c.deadline)
 		if err != nil {
 			return nil, err
 		}

@@ -71,7 +71,7 @@ func IfAbsent() WriteOption { return when(isAbsent()) }
 // IfPresent writes only if there is a row with the key.
 func IfPresent() WriteOption { return when(&pb.Condition{Must: &pb.Condition_Present{Present: true}}) }
 
-// IfVersion writes only if the row has this version.
+// IfVersion writes only if the row has this version. No row has the version 0: use [IfAbsent] for that.
 func IfVersion(version uint64) WriteOption { return when(hasVersion(version)) }
 
 // IfValue writes only if the row has this value: compare-and-set.
