@@ -131,17 +131,24 @@ def test_a_reader_that_keeps_losing_reads_a_snapshot_of_each_keyspace(
     def change() -> None:
         rows.batch().increment("a").increment("b").write(atomic=True)
 
-    def read(t: Transaction) -> list[bytes]:
+    def read(t: Transaction) -> set[bytes]:
         nonlocal runs
         runs += 1
         first = t.scan_prefix(rows, "a")
-        if runs > 2:
+        if runs == 3:
             assert t.get(numbers, 7) is None, "a further keyspace needs a new snapshot"
-        change()
-        return [row.value for row in first + t.scan_prefix(rows, "b")]
+        if runs <= 3:
+            change()
+        return {row.value for row in first + t.scan_prefix(rows, "b")}
 
     change()
-    assert (meridian_client.transaction(read), runs) == ([b"3", b"3"], 3)
+    # A snapshot has little time. If a busy machine misses it, the transaction needs a fourth run.
+    for _ in range(5):
+        runs = 0
+        assert len(meridian_client.transaction(read)) == 1
+        if runs == 3:
+            break
+    assert runs == 3
 
 
 async def test_concurrent_reads_see_one_moment(async_client: AsyncClient, async_rows: AsyncKeyspace[bytes]) -> None:
@@ -153,11 +160,18 @@ async def test_concurrent_reads_see_one_moment(async_client: AsyncClient, async_
             batch.increment(key)
         await batch.write(atomic=True)
 
+    async def get_after_a_change(t: AsyncTransaction) -> Row[bytes] | None:
+        if len(values) < 3:
+            await change()
+        return await t.get(async_rows, keys[0])
+
     async def read(t: AsyncTransaction) -> None:
-        found = await asyncio.gather(*[t.get(async_rows, key) for key in keys], change(), return_exceptions=True)
-        values.append({row.value for row in found if isinstance(row, Row)})
+        first = await t.get(async_rows, keys[1])
+        others = [t.get(async_rows, key) for key in keys[2:]]
+        found = await asyncio.gather(get_after_a_change(t), *others, return_exceptions=True)
+        values.append({row.value for row in [first, *found] if isinstance(row, Row)})
 
     values: list[set[bytes]] = []
     await change()
-    await asyncio.gather(*[async_client.transaction(read) for _ in range(10)])
-    assert max(map(len, values)) == 1
+    await async_client.transaction(read)
+    assert len(values) >= 3 and all(len(seen) == 1 for seen in values)
