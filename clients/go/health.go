@@ -73,7 +73,7 @@ func (l *link) monitor() {
 		}
 		now := time.Now()
 		if l.sweep(&h, now) {
-			l.close("is no longer needed")
+			l.close("was given up")
 			return
 		}
 		l.judge(&h)

@@ -163,12 +163,12 @@ func (l *link) retire(limit time.Duration) {
 	notify(l.alert)
 }
 
-func (l *link) close(why string) {
-	l.fail(&Error{Kind: ErrUnreachable, Message: "the connection to " + l.address + " " + why, isLocal: true})
+func (l *link) close(why string) bool {
+	return l.fail(&Error{Kind: ErrUnreachable, Message: "the connection to " + l.address + " " + why, isLocal: true})
 }
 
-// fail ends the link and all its attempts. The first error counts.
-func (l *link) fail(err *Error) {
+// fail ends the link and all its attempts. The first error counts; fail reports whether this is the first.
+func (l *link) fail(err *Error) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.failure == nil {
@@ -178,6 +178,7 @@ func (l *link) fail(err *Error) {
 	for _, a := range l.pending {
 		l.abandon(a, l.failure)
 	}
+	return l.failure == err
 }
 
 // notify fills a channel that has room for one signal. It reports whether the channel was empty.

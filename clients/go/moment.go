@@ -33,6 +33,8 @@ type moment struct {
 	checks int
 	// The time of the snapshot, or 0.
 	pinnedAt uint64
+	// Whether a scan of the snapshot has brought no checks. A node of release 0.4 makes none for the past.
+	lacksChecks bool
 }
 
 // partition includes the epoch of the bounds, because a merge brings rows of another clock.
@@ -70,10 +72,6 @@ func (t *Txn) read(k Keyspace, fetch func() *Error) {
 	case err == nil:
 		t.settle()
 	case err.Kind == ErrHistoryCompacted && t.moment.pinnedAt != 0:
-		t.lose()
-	case err.Field == "with_checks" && t.moment.pinnedAt != 0:
-		// A node of release 0.4 makes no checks for a scan of the past.
-		t.shared.cannotPin = true
 		t.lose()
 	default:
 		t.fail(err)
@@ -121,6 +119,9 @@ func (t *Txn) pin() bool {
 
 // verify reports whether all reads hold at one moment. If not, it fails the run.
 func (t *Txn) verify(sinceRead bool) bool {
+	if !t.canCheck() {
+		return false
+	}
 	t.moment.checks += len(t.rows) + len(t.ranges)
 	reply, err := t.send(t.checks(nil, sinceRead))
 	if err != nil {
@@ -130,6 +131,15 @@ func (t *Txn) verify(sinceRead bool) bool {
 		t.lose()
 	}
 	return t.err == nil
+}
+
+// canCheck reports whether the run has checks for all its reads. If not, it ends the run, and later ones are not pinned.
+func (t *Txn) canCheck() bool {
+	if t.moment.lacksChecks {
+		t.shared.cannotPin = true
+		t.lose()
+	}
+	return !t.moment.lacksChecks
 }
 
 // lose ends the run with a conflict.

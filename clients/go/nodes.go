@@ -97,9 +97,8 @@ func (n *nodes) leave(l *link) *search {
 func (n *nodes) drop(l *link) {
 	if !l.isSilent.Load() {
 		l.retire(retireWithin)
-	} else if l.ctx.Err() == nil {
+	} else if l.close("was silent") {
 		n.settings.log().Warn("meridian: leaving a silent node", "address", l.address)
-		l.close("was silent")
 	}
 }
 

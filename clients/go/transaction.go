@@ -31,7 +31,7 @@ type transaction struct {
 	// The number of runs that a verify has ended.
 	lostVerifies int
 	hasWritten   bool
-	// Whether a snapshot, or a scan of one, has been refused or has failed.
+	// Whether a snapshot has failed, or was of no use.
 	cannotPin bool
 }
 
@@ -188,7 +188,7 @@ func (t *Txn) send(request *pb.TransactRequest) (*pb.TransactReply, *Error) {
 func (t *Txn) commit(yields bool) *Error {
 	if t.err != nil {
 		return t.err.with(NotApplied)
-	} else if len(t.writes) == 0 && len(t.required) == 0 {
+	} else if len(t.writes) == 0 && len(t.required) == 0 || !t.canCheck() {
 		return nil
 	}
 	slices.SortFunc(t.places, comparePlaces)
@@ -331,6 +331,11 @@ func (t *Txn) fetchRange(k Keyspace, keys Range, spare int, rows map[string]Row)
 	}
 	for hasMore := true; hasMore; hasMore = len(scan.PageToken) > 0 {
 		page, err := r.nextPage(t.shared.call, scan)
+		if err != nil && err.Field == "with_checks" {
+			t.moment.lacksChecks = true
+			scan.WithChecks = false
+			page, err = r.nextPage(t.shared.call, scan)
+		}
 		if err != nil {
 			return err
 		}
