@@ -1,7 +1,13 @@
 import { type Calls, type Plan, timeLeft } from '../calls.js';
 import { SNAPSHOT } from '../connection/methods.js';
 import { Failure, MeridianError, errorOf } from '../errors.js';
-import { type GetReply, type RangeCheck, RowCheck, type ScanRequest } from '../generated/meridian/v1/kv.js';
+import {
+  type GetReply,
+  type RangeCheck,
+  RowCheck,
+  type ScanReply,
+  type ScanRequest,
+} from '../generated/meridian/v1/kv.js';
 import type * as types from '../generated/meridian/v1/types.js';
 import { Reading, randomOwner } from '../reads.js';
 import { partitionTimeOf } from '../session.js';
@@ -64,6 +70,8 @@ export class ReadSet {
   isConflict = false;
   readonly #moment = new Moment();
   #checksSent = 0;
+  /** A range was read from the snapshot without its checks. */
+  #lacksChecks = false;
   /** The snapshot from which the run reads. */
   #pin: { at: bigint; keyspaces: Set<string> } | undefined;
 
@@ -100,7 +108,7 @@ export class ReadSet {
     let isProved = true;
     request.withChecks = true;
     do {
-      const page = await reading.nextPage(this.plan, request).catch(this.#rethrow);
+      const page = await this.#nextPage(reading, request).catch(this.#rethrow);
       for (const row of page.rows) rows.push(row);
       for (const check of page.checks) this.ranges.push({ ...check, readAt: this.#pin?.at ?? check.readAt });
       for (const read of page.reads) if (!this.#pin && !this.#moment.add(read)) isProved = false;
@@ -109,12 +117,38 @@ export class ReadSet {
     return rows;
   }
 
+  /** The checks of the rows, for a commit. */
   checks(): RowCheck[] {
+    this.#requireRangeChecks();
     return [...this.rows.values()].map(({ keyspace, key, row }) => checkOf(keyspace, key, row?.version));
   }
 
   #reading(keyspace: string): Reading {
     return new Reading(this.calls, keyspace, { at: this.#pin?.at });
+  }
+
+  /** Nodes of release 0.4 make no checks for a scan of the past. A run that only reads needs none. */
+  async #nextPage(reading: Reading, request: ScanRequest): Promise<ScanReply> {
+    try {
+      return await reading.nextPage(this.plan, request);
+    } catch (error) {
+      if (!this.#pin || !(error instanceof MeridianError) || error.field !== 'with_checks') throw error;
+      this.#lacksChecks = true;
+      request.withChecks = false;
+      return reading.nextPage(this.plan, request);
+    }
+  }
+
+  /** Lets the transaction run again without a snapshot if a range cannot be checked. */
+  #requireRangeChecks(): void {
+    if (!this.#lacksChecks) return;
+    this.experience.mayPin = false;
+    this.#lose();
+  }
+
+  #lose(): never {
+    this.isConflict = true;
+    throw conflict();
   }
 
   /** Returns whether all results are proved. */
@@ -139,8 +173,7 @@ export class ReadSet {
   /** Throws the error of a read. A snapshot that is gone is a conflict. */
   readonly #rethrow = (error: unknown): never => {
     if (!this.#pin || !(error instanceof MeridianError) || error.kind !== 'HISTORY_COMPACTED') throw error;
-    this.isConflict = true;
-    throw conflict();
+    return this.#lose();
   };
 
   /** Notes the keyspaces of the next read. A snapshot that lacks one is replaced. */
@@ -148,6 +181,7 @@ export class ReadSet {
     for (const keyspace of keyspaces) this.experience.keyspaces.add(keyspace);
     const pin = this.#pin;
     if (!pin || keyspaces.every((keyspace) => pin.keyspaces.has(keyspace))) return;
+    this.#requireRangeChecks();
     if (await this.#takeSnapshot()) await this.#verify();
   }
 
@@ -173,8 +207,7 @@ export class ReadSet {
     const { batch } = await this.calls.send(this.plan, { write: { atomic: true, transaction } });
     if (batch!.transaction!.applied) return;
     this.experience.lostChecks++;
-    this.isConflict = true;
-    throw conflict();
+    this.#lose();
   }
 
   /** Makes one attempt to pin a snapshot. After a failure, such as a missing permission, the transaction only verifies. */

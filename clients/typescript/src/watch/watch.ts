@@ -191,7 +191,7 @@ export class Watch implements AsyncIterable<WatchEvent>, Disposable {
     plan.last = reply;
     const { signal } = this.#streamLife!;
     const mayPass = await this.#calls.recover(stream.link, reply, { ...plan, signal });
-    if (!mayPass && !this.#life.signal.aborted) throw new MeridianError(reply);
+    if (!mayPass && !signal.aborted) throw new MeridianError(reply);
     await sleep(Math.max(REOPEN_MS, reply.retryAfterMs ?? 0), signal);
     return undefined;
   }
