@@ -3,7 +3,7 @@ import assert from 'node:assert/strict';
 import { subscribe } from 'node:diagnostics_channel';
 import { once } from 'node:events';
 import { test } from 'node:test';
-import { setImmediate as nextTurn } from 'node:timers/promises';
+import { setImmediate as nextTurn, setTimeout as sleep } from 'node:timers/promises';
 import { type LogRecord, MeridianError, connect } from 'meridian-kv';
 import { cluster, rows } from './cluster.js';
 import './transactions.test.js';
@@ -93,7 +93,8 @@ void test('a token callback that fails is called again, never twice at a time', 
   let calls = 0;
   const tokenCallback = async (): Promise<string> => {
     most = Math.max(most, ++open);
-    await nextTurn();
+    // The client dials further nodes meanwhile.
+    if (calls === 0) await sleep(600);
     open--;
     if (++calls < 5) throw new Error('not yet');
     return 'no token';
