@@ -87,13 +87,16 @@ def test_a_change_of_the_token_ends_nothing(encrypted, running, start, stack):
     results(one.send("lease", name="brief", ttlMs=ttl * 1000) for one in programs)
     change_token(encrypted, "changing")
     time.sleep(ttl + 1)
-    for program in programs:
+
+    def check_lease_and_begin(program):
         assert program("leaseValid", name="brief"), program.language
         assert program("put", key=own[program] + "leased", value="", lease="brief")["applied"]
         program("revoke", name="brief")
         program("watch", name="w", prefix=own[program] + "watched")
         program("mirror", name="m", prefix=own[program] + "watched")
         program("lock", name="l", key=own[program] + "lock", ttlMs=HOUR_MS)
+
+    each(programs, check_lease_and_begin)
 
     def test(program):
         event = program.send("next", name="w")
@@ -103,6 +106,7 @@ def test_a_change_of_the_token_ends_nothing(encrypted, running, start, stack):
             is_over = change.done()
             number += 1
             assert program("increment", key=own[program] + "count", delta="1")["number"] == str(number)
+            time.sleep(0.02)
         row = [own[program] + "watched", ""]
         program("transaction", steps=[step("require", name="l"), put(*row)])
         assert result(event)["events"] == [row]

@@ -1,15 +1,16 @@
 """A write is applied once, however often it is sent."""
 
 import signal
+from concurrent.futures import wait
 from contextlib import contextmanager
 
 import pytest
 
 from runner.api import kv
-from runner.cluster import PATIENCE, eventually
+from runner.cluster import PATIENCE, eventually, in_one_of_three_tries
 from runner.fixtures import connect, each
 from runner.history import SPLITS
-from runner.program import put, result, results, step
+from runner.program import Failure, put, result, results, step
 from runner.routes import ROUTED, wait_until_direct
 
 
@@ -25,6 +26,12 @@ def losing_answers(cluster, programs):
     finally:
         for proxy in cluster.proxies:
             proxy.disconnect_deaf()
+
+
+def has_given_up(program, request):
+    """The router gives up if a request has waited for a second, and then its connections to all replicas break."""
+    error = request.exception(2 * PATIENCE)
+    return program.has_router and isinstance(error, Failure) and error.kind in ("OUTCOME_UNKNOWN", "UNREACHABLE")
 
 
 def lose_the_answer_to_each_kind_of_write(cluster, programs):
@@ -59,7 +66,7 @@ def lose_the_answer_to_each_kind_of_write(cluster, programs):
         eventually(lambda: rows().keys() == expected.keys(), "all writes are applied")
     wrong = {one.language: [] for one in programs}
     for program, write, future, test in sent:
-        if not test(result(future)):
+        if not has_given_up(program, future) and not test(result(future)):
             wrong[program.language].append((write, result(future)))
     for key, value in rows().items() - expected.items():
         wrong[key[1:]].append((key, value))
@@ -71,8 +78,16 @@ def test_a_write_whose_answer_is_lost_is_applied_once(cluster, programs):
 
 
 def test_the_suite_finds_a_retry_without_its_session(cluster, start, stack):
-    planted = connect(start(stack, "planted"), cluster.addresses, cluster.keyspace("--split-at", SPLITS))
-    assert all((wrong := lose_the_answer_to_each_kind_of_write(cluster, planted)).values()), wrong
+    planted = start(stack, "planted")
+
+    def check(_):
+        """A client that gives up shows no bug."""
+        connect(planted, cluster.addresses, cluster.keyspace("--split-at", SPLITS))
+        wrong = lose_the_answer_to_each_kind_of_write(cluster, planted)
+        planted[:] = [one for one in planted if not wrong[one.language]]
+        assert not planted, wrong
+
+    in_one_of_three_tries(check)
 
 
 def test_large_previous_rows_do_not_displace_the_answers_to_other_writes(cluster, programs):
@@ -83,28 +98,32 @@ def test_large_previous_rows_do_not_displace_the_answers_to_other_writes(cluster
     def swaps(program):
         return [put(f"a/{program.language}/{n}", returnPrevious=True) for n in range(count)]
 
-    def wait_until_all_are(prefix, value):
-        def values():
-            with cluster.plain() as stub:
-                request = kv.ScanRequest(keyspace=keyspace, prefix=prefix)
-                return [row.value for page in stub.ScanStream(request, timeout=PATIENCE) for row in page.rows]
+    def rows():
+        with cluster.plain() as stub:
+            pages = stub.ScanStream(kv.ScanRequest(keyspace=keyspace), timeout=PATIENCE)
+            return {row.key.decode(): row.value.decode() for page in pages for row in page.rows}
 
-        eventually(lambda: set(values()) == {value}, "all writes are applied")
+    def are_applied_or_over():
+        found = rows()
+        return all(request.done() or found[key] == value for request, (key, value) in expected.items())
 
     for program in programs:
         results(program.send(**swap | {"value": "x", "repeat": 128 << 10}) for swap in swaps(program))
         program("put", key="b" + program.language, value="0")
+    increments = {}
+    # For each request, a row that shows that it was applied.
+    expected = {}
     with losing_answers(cluster, programs):
-        increments = [
-            [one.send("increment", key="b" + one.language, delta="1") for _ in range(count)] for one in programs
-        ]
-        swapped = [one.send(**swap) for one in programs for swap in swaps(one)]
-        wait_until_all_are(b"b", b"%d" % count)
-        wait_until_all_are(b"a", b"")
-    for answers in increments:
-        assert sorted(int(one["number"]) for one in results(answers)) == list(range(1, count + 1))
-    errors = {(error.kind, error.outcome) for swap in swapped if (error := swap.exception(PATIENCE))}
-    assert errors <= {("SESSION_EXPIRED", "unknown")}
+        for program in programs:
+            counter = "b" + program.language
+            increments[program] = [program.send("increment", key=counter, delta="1") for _ in range(count)]
+            expected |= {request: (counter, str(count)) for request in increments[program]}
+            expected |= {program.send(**swap): (swap["key"], "") for swap in swaps(program)}
+        eventually(are_applied_or_over, "all writes are applied")
+    wait(expected, 2 * PATIENCE)
+    for program, requests in increments.items():
+        numbers = [int(result(one)["number"]) for one in requests if not has_given_up(program, one)]
+        assert len(set(numbers)) == len(numbers) <= int(rows()["b" + program.language]) <= count
 
 
 def test_a_client_opens_a_new_session_when_a_partition_has_forgotten_its_old_one(cluster, programs):

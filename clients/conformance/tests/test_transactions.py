@@ -65,7 +65,7 @@ def writing(cluster, keyspace, keys):
         with cluster.plain() as stub:
             for key in itertools.cycle(keys):
                 stub.Put(kv.PutRequest(keyspace=keyspace, key=key.encode()), timeout=PATIENCE)
-                if is_over.wait(0.005):
+                if is_over.wait(0.02):
                     return
 
     with ThreadPoolExecutor(1) as thread:
