@@ -108,13 +108,15 @@ export class Leaders {
   }
 
   #refresh(table: Table): void {
-    const { link } = this.home;
-    if (link && performance.now() >= table.nextFetchAt) void this.#fetch(table, link);
+    if (performance.now() >= table.nextFetchAt) void this.#fetch(table);
   }
 
-  async #fetch(table: Table, link: Link): Promise<void> {
+  async #fetch(table: Table): Promise<void> {
     table.nextFetchAt = Infinity;
-    const reply = await link.unary(LIST_LEADERS, { keyspace: table.keyspace }, FETCH_MS);
+    // While all calls go to leaders, nothing else replaces a lost home link.
+    const link = this.home.link ?? (await this.home.search());
+    const request = { keyspace: table.keyspace };
+    const reply = link instanceof Failure ? link : await link.unary(LIST_LEADERS, request, FETCH_MS);
     const now = performance.now();
     if (reply instanceof Failure) {
       if (!isBrief(reply)) table.leaders = undefined;
