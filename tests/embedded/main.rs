@@ -43,6 +43,7 @@ mod splits;
 mod strangers;
 mod support;
 mod surface;
+mod thin_clients;
 mod transactions;
 mod upgrades;
 mod watch;

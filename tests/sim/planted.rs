@@ -173,6 +173,9 @@ fn provocation(bug: Bug) -> Provocation {
         Bug::RetryRenumbered => new(5, &[Counter], &["bad-links", "one-way", "crash", "transfer"], lost_answers, TWICE),
         Bug::CollectedWriteLosesSession => new(5, &[Counter], &[], lost_answers, TWICE),
         Bug::ReservationNeverEnds => new(5, &[Transactions], &[], nothing, &["liveness: no row stays reserved"]),
+        Bug::DeadLockWaiterStays => {
+            new(2, &[Register], &[], |plan| plan.features.coordination = true, &["liveness: a free lock goes"])
+        }
         Bug::UnknownToldAsNotApplied => new(
             10,
             &[Register, Counter],

@@ -7,13 +7,17 @@
 //! | `quota` | `shared` | all nodes know the real use, and refuse by it |
 //! | `ordered` | `shared` | a watch has each change once, by version, with whole transactions |
 //! | `mirror` | `shared` | a mirror has the rows of one moment, which only moves on |
+//! | `locks` | `coordination` | waiters keep their places, and dead ones do not block a lock |
+//! | `counters` | `coordination` | the first increment starts the TTL, and later ones keep it |
 //! | `recovery` | `recovered` | a recovery loses only writes that the chosen replica lacked |
 //! | `etcd` | `_etcd`, `_etcd.a`, `_etcd.b` | replies and events agree with a model |
 //!
 //! The clients are few and slow, so that a run takes little longer. Any request may be refused while there are faults.
 
 mod context;
+mod counters;
 pub(crate) mod etcd;
+mod locks;
 mod mirror;
 mod ordered;
 mod quota;
@@ -37,7 +41,7 @@ use tokio::task::JoinHandle;
 const SHARE: f64 = 0.25;
 
 /// Each of these must have happened in many runs together.
-pub(crate) const COUNTED: [&str; 13] = [
+pub(crate) const COUNTED: [&str; 17] = [
     "ttl/expired",
     "ttl/not-expired",
     "quota/refused",
@@ -45,6 +49,10 @@ pub(crate) const COUNTED: [&str; 13] = [
     "ordered/transactions",
     "ordered/continued",
     "mirror/moments",
+    "locks/taken",
+    "locks/died",
+    "counters/expired",
+    "counters/kept",
     "recovery/done",
     "recovery/lost-writes",
     "etcd/swaps",
@@ -62,6 +70,8 @@ pub(crate) struct Features {
     pub(crate) quota: bool,
     pub(crate) ordered_watch: bool,
     pub(crate) mirror: bool,
+    /// The queue of a lock, and counters with a TTL.
+    pub(crate) coordination: bool,
     pub(crate) recovery: bool,
     pub(crate) etcd: bool,
     /// With `etcd`: whether there are two named stores too, whose replicas are moved.
@@ -72,11 +82,12 @@ pub(crate) struct Features {
 
 impl Features {
     /// The ways to make a plan smaller.
-    pub(crate) const REMOVALS: [fn(&mut Self); 8] = [
+    pub(crate) const REMOVALS: [fn(&mut Self); 9] = [
         |features| features.ttl = false,
         |features| features.quota = false,
         |features| features.ordered_watch = false,
         |features| features.mirror = false,
+        |features| features.coordination = false,
         |features| features.recovery = false,
         |features| features.etcd = false,
         |features| features.named_stores = false,
@@ -92,6 +103,7 @@ impl Features {
             quota: has("quota", SHARE),
             ordered_watch: has("ordered watch", SHARE),
             mirror: has("mirror", SHARE),
+            coordination: has("coordination", SHARE),
             recovery: has("recovery", SHARE),
             etcd: has_latest_level && has("etcd", 2.0 * SHARE),
             named_stores: has("named stores", 0.6),
@@ -127,9 +139,11 @@ impl Running {
             Self { context, features, disturbing, working, following, writes, ttl, ordered, mirror, recovery, etcd };
         let context = || Arc::clone(&this.context);
         let has_transactions = features.quota || features.ordered_watch || features.mirror;
-        for (keyspace, is_used) in
-            [(writes::KEYSPACE, has_transactions || features.ttl), (recovery::KEYSPACE, features.recovery)]
-        {
+        for (keyspace, is_used) in [
+            (writes::KEYSPACE, has_transactions || features.ttl),
+            (recovery::KEYSPACE, features.recovery),
+            (locks::KEYSPACE, features.coordination),
+        ] {
             if is_used {
                 this.context.create_keyspace(keyspace).await;
                 this.disturbing.extend(features.reshape.then(|| spawn(context().reshape(keyspace))));
@@ -158,6 +172,10 @@ impl Running {
         }
         if features.mirror {
             this.following.push(spawn(mirror::follow(context(), Arc::clone(&this.mirror))));
+        }
+        if features.coordination {
+            this.working.extend((0..locks::CLIENTS).map(|client| spawn(locks::contend(context(), client))));
+            this.working.push(spawn(counters::count(context())));
         }
         if features.recovery {
             this.working.push(spawn(recovery::write(context(), Arc::clone(&this.recovery))));
@@ -201,6 +219,9 @@ impl Running {
         }
         if self.features.quota {
             quota::check(&self.context).await;
+        }
+        if self.features.coordination {
+            locks::check(&self.context).await;
         }
         if self.features.recovery {
             recovery::check(&self.context, &self.recovery).await;
