@@ -309,15 +309,16 @@ impl Call<'_> {
     /// Reads rows, and describes the replica that they were read from.
     pub(super) fn read_store<T>(&self, point: &Freshness, read: impl FnOnce(&kv::Store) -> T) -> (T, v1::ReadInfo) {
         let group = self.partition.group();
-        let (value, version, has_locks, index) = group.read(|machine, applied| {
+        // Transactions compare versions only within one epoch of the bounds. The map learns of a merge too late for that.
+        let (value, version, has_locks, bounds, index) = group.read(|machine, applied| {
             let store = machine.store();
-            (read(store), store.last_version(), store.has_locks(), applied.index)
+            (read(store), store.last_version(), store.has_locks(), store.epoch(), applied.index)
         });
         let map = self.node.routing().map();
         let epoch = map.partition(self.partition.id).map(|partition| partition.epoch).unwrap_or_default();
         let info = v1::ReadInfo {
             partition: self.partition.id.0,
-            epoch: Some(v1::Epoch { bounds: epoch.bounds, members: epoch.members }),
+            epoch: Some(v1::Epoch { bounds, members: epoch.members }),
             term: group.leadership().term,
             applied_index: index,
             node: self.node.id().0,
