@@ -29,7 +29,7 @@ def losing_answers(cluster, programs):
 
 
 def has_given_up(program, request):
-    """The router gives up if a request has waited for a second, and then its connections to all replicas break."""
+    """The router gives up if it has reached no replica for a second, which a stalled machine can cause."""
     error = request.exception(2 * PATIENCE)
     return program.has_router and isinstance(error, Failure) and error.kind in ("OUTCOME_UNKNOWN", "UNREACHABLE")
 

@@ -237,7 +237,13 @@ impl Attempts {
         // Followers that wait for a frozen leader are silent, too, until they have elected another.
         let reasons = || self.errors.values().map(|error| error.reason);
         let may_elect = reasons().all(is_contact_lost) && reasons().any(|reason| reason == Reason::DeadlineExceeded);
-        let may_wait = request.patience == Patience::UntilDeadline && (!self.round.is_hopeless || may_elect);
+        // The first round may have spent its time on a slow node, before all connections broke. New ones get a try.
+        let may_reconnect = self.rounds == 0
+            && now.saturating_duration_since(self.round.began) >= HOPELESS_MAX
+            && self.may_have_written
+            && reasons().all(|reason| reason == Reason::Unreachable);
+        let may_wait =
+            request.patience == Patience::UntilDeadline && (!self.round.is_hopeless || may_elect || may_reconnect);
         self.hopeless_since = if may_wait { None } else { self.hopeless_since.or(Some(self.round.began)) };
         let longest = if self.no_quorum().is_some() { NO_QUORUM_MAX } else { HOPELESS_MAX };
         self.hopeless_since.is_some_and(|since| now.saturating_duration_since(since) >= longest)

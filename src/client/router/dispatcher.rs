@@ -159,7 +159,7 @@ impl<C: Caller> Dispatcher<C> {
         }
         if attempts.is_partition_lost() && self.replicas.caller().has_lost(partition) {
             let permit = self.lost.note_lost(partition, attempts.cause());
-            attempts.waiting = permit.or(attempts.waiting.take());
+            attempts.waiting = permit.or_else(|| attempts.waiting.take());
         } else {
             self.lost.note_alive(partition);
         }

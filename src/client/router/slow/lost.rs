@@ -4,9 +4,8 @@
 //! second, these requests would take the CPU and the places in the pipelines from those for healthy partitions. So only
 //! [`WAITING_MAX`] of them wait. They notice when the partition is back. The others are refused at once, and told to pause.
 //!
-//! Invariant: a request is refused only if the partition has been lost for [`HOPELESS_MAX`], while others wait for it.
+//! Invariant: a request is refused only if the partition has been lost for [`BRIEF_MAX`], while others wait for it.
 
-use crate::router::attempts::HOPELESS_MAX;
 use meridian_base::{error::Error, key::PartitionId};
 use parking_lot::Mutex;
 use std::{
@@ -21,6 +20,10 @@ use tokio::time::Instant;
 
 /// Most requests that wait for one lost partition.
 const WAITING_MAX: usize = 64;
+/// For this long, all requests wait for a lost partition. A connection may only have been interrupted.
+const BRIEF_MAX: Duration = Duration::from_secs(1);
+/// How often old entries are removed.
+const SWEEP_EVERY: Duration = Duration::from_secs(1);
 /// A partition counts as lost for this long after a request has last found it so.
 const REMEMBERED_FOR: Duration = Duration::from_secs(3);
 /// Longest pause that a refusal asks for. Before that, it is half of the time for which the partition has been lost.
@@ -93,10 +96,10 @@ impl LostPartitions {
         let mut state = self.state.lock();
         if state.sweep_at.is_none_or(|at| at <= now) {
             state.lost.retain(|_, lost| now < lost.confirmed_at + REMEMBERED_FOR);
-            state.sweep_at = Some(now + HOPELESS_MAX);
+            state.sweep_at = Some(now + SWEEP_EVERY);
             self.is_any.store(!state.lost.is_empty(), Ordering::Relaxed);
         }
-        let lost = state.lost.get(&partition).filter(|lost| lost.is_crowded() && now >= lost.since + HOPELESS_MAX)?;
+        let lost = state.lost.get(&partition).filter(|lost| lost.is_crowded() && now >= lost.since + BRIEF_MAX)?;
         let pause = ((now - lost.since) / 2).min(PAUSE_MAX);
         Some(lost.error.clone().retry_after(pause.as_millis() as u32))
     }
@@ -118,7 +121,7 @@ mod tests {
         let mut waiting: Vec<Waiting> = std::iter::from_fn(note).collect();
         assert_eq!(waiting.len(), WAITING_MAX);
         assert_eq!(pause(LOST), None, "the loss may be brief");
-        advance(HOPELESS_MAX).await;
+        advance(BRIEF_MAX).await;
         assert_eq!([pause(LOST), pause(PartitionId(2))], [Some(500), None]);
         waiting.pop();
         assert_eq!(pause(LOST), None);

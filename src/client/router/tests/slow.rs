@@ -1,6 +1,6 @@
 //! Slow nodes, long links and links that are down.
 
-use super::{FakeCluster, in_5_s, ordered, put, put_of};
+use super::{FakeCluster, Fault, in_5_s, ordered, put, put_of};
 use crate::{
     router::{Caller, Outgoing, Question, Router},
     routing::Routing,
@@ -198,4 +198,11 @@ async fn short_weak_reads_avoid_a_frozen_node_until_it_answers_a_ping() {
     fake.state.lock().silent.clear();
     assert_eq!(failures_in_40_s().await, 0);
     assert!(fake.state.lock().calls.iter().rev().take(3).any(|(node, _)| *node == 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_write_is_sent_again_when_all_connections_break() {
+    let way = Way::new();
+    way.fake.state.lock().faults = vec![Fault::AnswerHangs, Fault::RequestLost, Fault::RequestLost];
+    assert_eq!(way.put().await, [1, 2, 3, 1]);
 }
