@@ -97,7 +97,7 @@ public final class Mirror<K> implements AutoCloseable {
     }
 
     private void fail(MeridianException failure) {
-        if (error == null && !life.isDone()) {
+        if (error == null && !failure.kind().equals("CANCELLED")) {
             Hooks.LOG.log(Level.WARNING, () -> "a mirror of " + source.name() + " is behind: " + failure.kind());
         }
         error = failure;
