@@ -170,7 +170,7 @@ impl<K: KeyType> Lock<K> {
     fn attempt(&self) -> Attempt<K> {
         // Tells this attempt from others with the same lease, also if the answer to the write is lost.
         let value = [&self.holder[..], format!(" {:016x}", env::random_u64()).as_bytes()].concat().into();
-        Attempt { keyspace: self.keyspace.clone(), key: self.key.clone(), value, may_hold: false }
+        Attempt { keyspace: self.keyspace.clone(), key: self.key.clone(), value, writing: None, may_hold: false }
     }
 
     async fn run(self) -> Result<Guard<K>, Error> {
@@ -265,6 +265,8 @@ struct Attempt<K: KeyType> {
     keyspace: Keyspace<K>,
     key: Bytes,
     value: Bytes,
+    /// The write that waits for its answer.
+    writing: Option<Running<Written<K>>>,
     /// Whether a write was sent whose answer was lost, or has not come yet.
     may_hold: bool,
 }
@@ -290,7 +292,8 @@ impl<K: KeyType> Attempt<K> {
         // If the caller stops to wait during the write, the row is deleted again.
         let might_hold = std::mem::replace(&mut self.may_hold, true);
         let put = self.keyspace.put_bytes(self.key.clone(), self.value.clone());
-        let written = put.if_absent().lease(lease).return_previous().await;
+        let written = self.writing.insert(put.if_absent().lease(lease).return_previous().into_future()).await;
+        self.writing = None;
         self.may_hold = might_hold || written.as_ref().is_err_and(Error::maybe_applied);
         let written = written?;
         Ok(match written.previous {
@@ -318,9 +321,16 @@ impl<K: KeyType> Attempt<K> {
 impl<K: KeyType> Drop for Attempt<K> {
     fn drop(&mut self) {
         if self.may_hold && tokio::runtime::Handle::try_current().is_ok() {
+            let writing = self.writing.take();
             let deleted = self.take_back();
-            // If this fails, the row ends with its lease.
-            env::spawn(async { drop(deleted.await) });
+            env::spawn(async {
+                // The leader checks the lease before it writes the row, so the deletion could overtake the write.
+                if let Some(writing) = writing {
+                    drop(writing.await);
+                }
+                // If this fails, the row ends with its lease.
+                drop(deleted.await);
+            });
         }
     }
 }
