@@ -178,7 +178,7 @@ async fn nobody_with_a_wrong_certificate_gets_through() {
     fs::write(pki.path("both.crt"), both).unwrap();
     let intruders = [
         (client(Some(user), None, "shop.example"), "is not for the name node.meridian"),
-        (Certificates::open(old, NODE_NAME, false, Arc::new(At(IN_2020))).unwrap(), "has expired"),
+        (Certificates::open(old, None, NODE_NAME, false, Arc::new(At(IN_2020))).unwrap(), "has expired"),
         (client(Some(other.path("node")), Some(pki.path("both.crt")), NODE_NAME), "was not issued by a CA in ca.crt"),
     ];
     for (intruder, fault) in intruders {
