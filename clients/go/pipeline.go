@@ -24,6 +24,9 @@ const (
 	envelopeBytes = 64
 	// Larger buffers are not kept for later calls.
 	reusedBytesMax = 16 << 10
+	// A message costs both sides as much as many requests. So while this many wait for answers, new ones are held back
+	// until they are as many, and for this time at most.
+	busyRequests, holdMax = 16, time.Millisecond
 )
 
 // Callers encode their own requests and decode their own answers. The pipeline only joins and splits them, with the
@@ -115,11 +118,35 @@ func (l *link) enqueue(a *attempt) *Error {
 	a.id = l.lastID
 	l.pending[a.id] = a
 	l.expectBytes()
+	isDue := l.isDue()
 	l.mu.Unlock()
-	if isFirst {
+	if isFirst || isDue {
 		notify(l.wake)
 	}
 	return nil
+}
+
+// isDue reports whether the unsent requests should wait for no others. The caller holds the mutex.
+func (l *link) isDue() bool {
+	unsent := int(l.lastID - l.sentID)
+	sent := len(l.pending) - unsent
+	return unsent == 0 || sent < busyRequests || unsent >= sent
+}
+
+// hold waits until the unsent requests are due, or for holdMax.
+func (l *link) hold(timer *time.Timer) {
+	l.mu.Lock()
+	isDue := l.isDue()
+	l.mu.Unlock()
+	if isDue {
+		return
+	}
+	timer.Reset(holdMax)
+	select {
+	case <-l.wake:
+	case <-timer.C:
+	}
+	timer.Stop()
 }
 
 // abandon fails an attempt unless it has ended. The caller holds the mutex.
@@ -180,12 +207,14 @@ func (l *link) run() {
 
 func (l *link) send(stream grpc.ClientStream) {
 	var buffer []byte
+	timer := time.NewTimer(holdMax)
 	for {
 		select {
 		case <-l.ctx.Done():
 			return
 		case <-l.wake:
 		}
+		l.hold(timer)
 		// Callers that have just got their answers add their next requests to this message.
 		runtime.Gosched()
 		for hasMore := true; hasMore; {
