@@ -34,7 +34,8 @@ type leaderList struct {
 	client   *Client
 	keyspace string
 	// Nil until the first fetch has succeeded.
-	known atomic.Pointer[pb.ListLeadersReply]
+	known      atomic.Pointer[pb.ListLeadersReply]
+	partitions atomic.Pointer[pb.ListPartitionsReply]
 	// Set during a fetch and the pause after it. Only that goroutine uses `pause`.
 	isBusy atomic.Bool
 	pause  time.Duration
@@ -53,6 +54,8 @@ type route struct {
 	link *link
 	list *leaderList
 	node uint64
+	// The partition of the row, if the link leads to `node`. Otherwise 0.
+	partition uint64
 }
 
 func newLeaders(c *Client) *leaders {
@@ -65,12 +68,18 @@ func (ls *leaders) route(keyspace string, key []byte) route {
 	}
 	way := route{list: ls.list(keyspace)}
 	known := way.list.known.Load()
-	if way.node = leaderOf(known, key); way.node == 0 {
+	if known.GetHashed() {
+		hash := sha256.Sum256(key)
+		key = hash[:8]
+	}
+	if way.node = containing(known.GetRanges(), key).GetNode(); way.node == 0 {
 		way.list.refresh()
 		return way
 	}
+	partition := containing(way.list.partitions.Load().GetPartitions(), key).GetId()
 	address := known.Addresses[way.node]
 	if home := ls.client.nodes.current.Load(); address == home.address || address == home.target {
+		way.partition = partition
 		return way
 	}
 	p := ls.peer(address)
@@ -79,6 +88,7 @@ func (ls *leaders) route(keyspace string, key []byte) route {
 	}
 	if l := p.link.Load(); l.isUsable() {
 		way.link = l
+		way.partition = partition
 	} else if notify(p.wanted) && l != nil {
 		// The link has failed, so the node may lead no more.
 		way.list.refresh()
@@ -93,20 +103,12 @@ func (r route) confirm(node uint64, err *Error) {
 	}
 }
 
-// leaderOf returns the node that leads a key, or 0.
-func leaderOf(known *pb.ListLeadersReply, key []byte) uint64 {
-	ranges := known.GetRanges()
+// containing returns the range with this position, or nil if there are none. The first begins with the lowest position.
+func containing[R interface{ GetStart() []byte }](ranges []R, position []byte) (found R) {
 	if len(ranges) == 0 {
-		return 0
+		return found
 	}
-	position := key
-	if known.Hashed && len(ranges) > 1 {
-		hash := sha256.Sum256(key)
-		position = hash[:8]
-	}
-	// The first range begins with the lowest position.
-	at := sort.Search(len(ranges)-1, func(at int) bool { return bytes.Compare(position, ranges[at+1].Start) < 0 })
-	return ranges[at].Node
+	return ranges[sort.Search(len(ranges)-1, func(at int) bool { return bytes.Compare(position, ranges[at+1].GetStart()) < 0 })]
 }
 
 func (ls *leaders) list(keyspace string) *leaderList {
@@ -142,10 +144,14 @@ func (list *leaderList) fetch() {
 	defer list.isBusy.Store(false)
 	ctx := list.client.ctx
 	err := list.client.newCall(ctx).within(dialMax).unary(func(ctx context.Context, conn *grpc.ClientConn) error {
-		reply, err := pb.NewTopologyClient(conn).ListLeaders(ctx, &pb.ListLeadersRequest{Keyspace: list.keyspace})
-		if err == nil {
-			list.known.Store(reply)
+		topology := pb.NewTopologyClient(conn)
+		reply, err := topology.ListLeaders(ctx, &pb.ListLeadersRequest{Keyspace: list.keyspace})
+		if err != nil {
+			return err
 		}
+		list.known.Store(reply)
+		partitions, err := topology.ListPartitions(ctx, &pb.ListPartitionsRequest{Keyspace: list.keyspace})
+		list.partitions.Store(partitions)
 		return err
 	})
 	if err == nil || err.isBrief() {

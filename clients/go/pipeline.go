@@ -40,6 +40,7 @@ const (
 type attempt struct {
 	// The encoded Request, without id and deadline.
 	body     []byte
+	hasRoute bool
 	trace    *Trace
 	deadline time.Time
 	id       uint64
@@ -251,7 +252,12 @@ func (l *link) take(message []byte) (_ []byte, hasMore bool) {
 			break
 		}
 		// The node gives up a little earlier than the client, so that its error arrives.
-		message = a.appendTo(message, min(left, attemptMax)*9/10)
+		limit := min(left, attemptMax) * 9 / 10
+		if a.hasRoute {
+			// The node asks no other replica, so time must be left for an attempt without the route.
+			limit = min(limit, max(limit/4, pingAfter))
+		}
+		message = a.appendTo(message, limit)
 		if a.trace != nil {
 			rest.Traces = append(rest.Traces, &pb.RequestTrace{Id: a.id, Traceparent: a.trace.Parent, Tracestate: a.trace.State})
 		}

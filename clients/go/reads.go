@@ -149,6 +149,7 @@ func (r *reading) observe(infos ...*pb.ReadInfo) {
 type getter struct {
 	reading
 	request pb.Request
+	route   pb.Route
 	op      pb.Request_Get
 	get     pb.GetRequest
 
@@ -213,8 +214,16 @@ func (k Keyspace) get(c call, key string, g *getter) (*pb.GetReply, *Error) {
 		way = k.client.leaders.route(k.name, g.get.Key)
 		c.first = way.link
 	}
+	// A replica knows no fall-back, and leaves the version of the map out of the token that OnRead would show.
+	if way.partition != 0 && g.options.OnUnavailable == 0 && g.report == nil && g.session == nil && g.options.LockWaiter == 0 {
+		g.route.Partition = way.partition
+		g.request.Route = &g.route
+	}
 	err := c.send(&g.request, &g.reply)
 	way.confirm(g.info.Node, err)
+	if g.route.Partition != 0 && (g.request.Route == nil || g.info.Role != pb.Role_ROLE_LEADER) {
+		way.list.refresh()
+	}
 	if err != nil {
 		return nil, err
 	}

@@ -14,6 +14,7 @@ const (
 )
 
 // send sends a request over a pipeline, with retries. It decodes the answer into the messages that `reply` has already.
+// A Route saves the node much work. After a failure it is removed, and the node finds the partition itself.
 func (c call) send(request *pb.Request, reply *pb.Reply) *Error {
 	size := request.SizeVT()
 	bytes := int64(size + callBytes)
@@ -33,10 +34,21 @@ func (c call) send(request *pb.Request, reply *pb.Reply) *Error {
 	a.trace = c.observed.trace()
 	a.deadline = c.deadline
 	return c.retry(func(l *link) *Error {
-		if err := l.exchange(c.ctx, a); err != nil {
-			return err
+		a.hasRoute = request.Route != nil
+		err := l.exchange(c.ctx, a)
+		if err == nil {
+			err = decode(a.answer, reply)
 		}
-		return decode(a.answer, reply)
+		if err != nil && a.hasRoute {
+			if err.Kind == "WRONG_PARTITION" || err.Kind == "NOT_LEADER" {
+				err = &Error{Kind: "LEADER_UNKNOWN", Message: err.Message}
+			}
+			request.Route = nil
+			a.body = a.body[:request.SizeVT()]
+			// It was encoded before.
+			_, _ = request.MarshalToSizedBufferVT(a.body)
+		}
+		return err
 	})
 }
 
