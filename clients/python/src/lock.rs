@@ -47,7 +47,8 @@ impl Lock {
         holder: &Bound<'_, PyAny>,
         within: Option<Seconds>,
     ) -> PyResult<Py<PyAny>> {
-        let (py, rows) = (rows.py(), rows.get());
+        let py = rows.py();
+        let rows = rows.get();
         let (open, key, holder) = (rows.opener(), rows.kind.key(key)?, to_bytes(holder)?);
         let (lease, handle) = (lease.get().inner()?.clone(), rows.core.get().handle()?);
         let of_lock = handle.clone();
@@ -66,7 +67,8 @@ impl Lock {
         lease: &Bound<'_, Lease>,
         holder: &Bound<'_, PyAny>,
     ) -> PyResult<Py<PyAny>> {
-        let (py, rows) = (rows.py(), rows.get());
+        let py = rows.py();
+        let rows = rows.get();
         let open = rows.opener();
         let key = rows.kind.key(key)?;
         let holder = to_bytes(holder)?;

@@ -51,7 +51,9 @@ pub(super) fn bundles(
     spans: &ClientSpans,
 ) -> Result<Vec<Vec<op::Request>>, DecodeError> {
     let mut bundles: Vec<Vec<op::Request>> = Vec::new();
-    let (all_bytes, mut alone, mut partitions) = (message.encoded_len(), Vec::new(), Vec::new());
+    let all_bytes = message.encoded_len();
+    let mut alone = Vec::new();
+    let mut partitions = Vec::new();
     for part in message.parts() {
         let part = part?;
         let bytes = part.remaining();

@@ -261,7 +261,8 @@ async fn run(r: &Request) -> Answer {
         return connect(r).await;
     }
     let client: Client = named("client");
-    let (rows, key) = (client.keyspace(&r.keyspace), raw(&r.key));
+    let rows = client.keyspace(&r.keyspace);
+    let key = raw(&r.key);
     let range = raw(&r.prefix)..raw(&format!("{}\u{ff}", r.prefix));
     Ok(match r.op.as_str() {
         "get" => {
