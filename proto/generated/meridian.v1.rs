@@ -3865,9 +3865,21 @@ pub struct EtcdUser {
     /// The store of its calls, unless their port or TLS name chooses another. Empty: `_etcd`.
     #[prost(string, tag = "1")]
     pub keyspace: ::prost::alloc::string::String,
-    /// Names of its roles. The role `root` gives the right admin on its store.
+    /// Names of its roles, as in `ListUsersReply.etcd_roles`. The role `root` gives the right admin on its store, and
+    /// `_etcd.a/root` on the store `_etcd.a`, from feature level 5 on. Neither needs a record. When a user with `root` gets
+    /// another store, the role stays with the old one.
     #[prost(string, repeated, tag = "2")]
     pub roles: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Left out in a change: they stay as they are. Needs feature level 5.
+    #[prost(message, optional, tag = "3")]
+    pub common_names: ::core::option::Option<CommonNames>,
+}
+/// The common names of the certificates that stand for a user at etcd's port, besides its own name.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CommonNames {
+    /// Up to 16 names, such as `system:etcd-client`. Each belongs to one user of the cluster.
+    #[prost(string, repeated, tag = "1")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Adds or changes a user, with its store and roles.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3888,6 +3900,9 @@ pub struct EtcdRole {
     /// Version of this record. Every change gives it a higher one.
     #[prost(uint64, tag = "2")]
     pub version: u64,
+    /// The store that has this role, and all its permissions. Needs feature level 5. Empty: the stores of its permissions.
+    #[prost(string, tag = "3")]
+    pub keyspace: ::prost::alloc::string::String,
 }
 /// A right on a range of keys in a store.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3908,7 +3923,8 @@ pub struct EtcdPermission {
 /// Adds, changes or removes a role.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SetEtcdRoleRequest {
-    /// Name of the role.
+    /// Name of the role in the cluster. A role of the store `_etcd.a` may be named `_etcd.a/app`: etcd's API then calls it
+    /// `app`, so each store can have a role of this name.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     /// The new permissions. Left out: the role is removed, also from its users.

@@ -7,7 +7,7 @@
 //! The placement driver keeps the users, and sends them to all nodes together with the map. So each node checks
 //! requests alone, also when the driver is out of contact.
 //!
-//! A [`Role`] of etcd's API is a list of grants that several users can have.
+//! A [`Role`] of etcd's API is a list of grants that several users can have. The module `roles` says which store it belongs to.
 //!
 //! The records and their changes are stored as protobuf messages. Never change the number or the type of a field.
 //!
@@ -15,6 +15,10 @@
 //! * the cluster never has the secret of a token, only its SHA-256;
 //! * a range is allowed only if a single grant covers all its keys;
 //! * a right that this release does not know counts as none.
+
+mod roles;
+
+pub use roles::{is_plain_id, leave_root_at, role_id, role_name};
 
 use super::codec::{self, DecodeError};
 use bytes::Bytes;
@@ -25,8 +29,10 @@ use std::{collections::BTreeMap, fmt, sync::Arc};
 pub const ANONYMOUS: &str = "anonymous";
 /// Stands for all keyspaces in a [`Grant`].
 pub const ALL: &str = "*";
-/// The role that gives a user the right admin on its store. It needs no record.
+/// The role that gives a user the right admin on a store. It needs no record.
 pub const ROOT_ROLE: &str = "root";
+/// Most revoked names that a cluster remembers. Part of the stored format.
+pub const REVOKED_MAX: usize = 4_000;
 /// The default store of etcd's API, from feature level 3 on. It has one partition. Users see it, so that grants, quotas and
 /// backups cover it.
 pub const ETCD_KEYSPACE: &str = "_etcd";
@@ -150,6 +156,17 @@ pub struct User {
     /// The grants of its roles. [`Users`] derives them, and never stores or sends them.
     #[prost(message, repeated, tag = "5")]
     pub role_grants: Vec<Grant>,
+    /// From feature level 5 on. A stored record has no empty list.
+    #[prost(message, optional, tag = "6")]
+    pub common_names: Option<CommonNames>,
+}
+
+/// The common names of the certificates that stand for a user at etcd's port, besides its own name.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct CommonNames {
+    /// No other user has one of them, as its name or as a common name.
+    #[prost(string, repeated, tag = "1")]
+    pub names: Vec<String>,
 }
 
 /// The settings of a user for etcd's API.
@@ -158,7 +175,7 @@ pub struct EtcdUser {
     /// The store of its calls. Empty: the default one.
     #[prost(string, tag = "1")]
     pub keyspace: String,
-    /// Names of its roles.
+    /// Ids of its roles.
     #[prost(string, repeated, tag = "2")]
     pub roles: Vec<String>,
 }
@@ -172,12 +189,15 @@ pub struct Role {
     /// As [`User::version`].
     #[prost(uint64, tag = "2")]
     pub version: u64,
+    /// The store that has the role, and all its grants. From feature level 5 on. Empty: the role is shared.
+    #[prost(string, tag = "3")]
+    pub keyspace: String,
 }
 
 /// Changes the record of a role.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct SetRole {
-    /// Name of the role.
+    /// Id of the role.
     #[prost(string, tag = "1")]
     pub name: String,
     /// Version of the record that is replaced. 0: there is none.
@@ -204,10 +224,16 @@ impl User {
         self.grants.iter().chain(&self.role_grants)
     }
 
-    /// The names of its roles.
+    /// The ids of its roles.
     #[must_use]
     pub fn roles(&self) -> &[String] {
         self.etcd.as_ref().map_or(&[], |etcd| &etcd.roles)
+    }
+
+    /// The common names that stand for it, besides its own name.
+    #[must_use]
+    pub fn common_names(&self) -> &[String] {
+        self.common_names.as_ref().map_or(&[], |common| &common.names)
     }
 
     /// The keyspace of the store that its calls of etcd's API use.
@@ -257,9 +283,13 @@ pub struct SetUser {
     #[prost(uint64, tag = "2")]
     pub was: u64,
     /// The new record; its version is ignored. `None` removes the user. Without [`User::etcd`], the user keeps its store and
-    /// roles: an older program that adds a token does not know them.
+    /// roles: an older program that adds a token does not know them. The same holds for [`User::common_names`].
     #[prost(message, optional, tag = "3")]
     pub user: Option<User>,
+    /// The store outside of which the user's new roles must give nothing. Another store may have got the id of a role since the
+    /// command was made. From feature level 5 on. Empty: any role is accepted.
+    #[prost(string, tag = "4")]
+    pub granted_in: String,
 }
 
 /// All users of a cluster, as they are stored and sent.
@@ -271,6 +301,8 @@ pub(super) struct UsersMessage {
     version: u64,
     #[prost(btree_map = "string, message", tag = "3")]
     roles: BTreeMap<String, Role>,
+    #[prost(btree_map = "string, uint64", tag = "4")]
+    revoked: BTreeMap<String, u64>,
 }
 
 /// A user with the name.
@@ -285,9 +317,14 @@ pub struct Account {
 impl Account {
     fn with_roles(name: String, user: User, roles: &BTreeMap<String, Role>) -> Arc<Self> {
         let of_roles = user.roles().iter().filter_map(|role| roles.get(role)).flat_map(|role| role.grants.clone());
-        let is_root = user.roles().iter().any(|role| role == ROOT_ROLE);
-        let role_grants = of_roles.chain(is_root.then(|| Grant::new(Right::Admin, user.etcd_store()))).collect();
+        let administered = user.roles().iter().filter_map(|id| roles::root_of(roles, &user, id));
+        let role_grants = of_roles.chain(administered.map(|store| Grant::new(Right::Admin, store))).collect();
         Arc::new(Self { name, user: User { role_grants, ..user } })
+    }
+
+    /// All common names that stand for the user, its own name first.
+    pub fn names(&self) -> impl Iterator<Item = &String> {
+        std::iter::once(&self.name).chain(self.user.common_names())
     }
 }
 
@@ -307,6 +344,12 @@ pub struct Users {
     roles: BTreeMap<String, Role>,
     /// The owner of each token, by the id of the token.
     by_token: BTreeMap<String, Arc<Account>>,
+    /// The user for each of [`User::common_names`].
+    by_common_name: BTreeMap<String, Arc<Account>>,
+    /// The names and common names that users of an open cluster have lost, with the version of that change. From feature level 5 on.
+    revoked: BTreeMap<String, u64>,
+    /// Whether any user has a named store.
+    have_named_stores: bool,
     /// Whether requests without a token are limited.
     is_closed: bool,
     /// Version of the map with which a user last changed.
@@ -314,7 +357,12 @@ pub struct Users {
 }
 
 impl Users {
-    fn new(accounts: BTreeMap<String, Arc<Account>>, roles: BTreeMap<String, Role>, version: u64) -> Self {
+    fn new(
+        accounts: BTreeMap<String, Arc<Account>>,
+        roles: BTreeMap<String, Role>,
+        mut revoked: BTreeMap<String, u64>,
+        version: u64,
+    ) -> Self {
         let tokens = |account: &Arc<Account>| {
             let account = Arc::clone(account);
             let ids: Vec<String> = account.user.tokens.iter().map(|token| token.id.clone()).collect();
@@ -322,7 +370,13 @@ impl Users {
         };
         let by_token = accounts.values().flat_map(tokens).collect();
         let is_closed = accounts.get(ANONYMOUS).is_some_and(|anonymous| !anonymous.user.may_everything());
-        Self { accounts, roles, by_token, is_closed, version }
+        let mut by_common_name = BTreeMap::new();
+        for account in accounts.values() {
+            by_common_name.extend(account.user.common_names().iter().map(|name| (name.clone(), Arc::clone(account))));
+        }
+        revoked.retain(|name, _| !accounts.contains_key(name) && !by_common_name.contains_key(name));
+        let have_named_stores = accounts.values().any(|account| account.user.etcd_store() != ETCD_KEYSPACE);
+        Self { accounts, roles, by_token, by_common_name, revoked, have_named_stores, is_closed, version }
     }
 
     /// The users of a cluster that begins with this version of the map, and accepts no request without a token.
@@ -339,6 +393,24 @@ impl Users {
     #[must_use]
     pub fn account(&self, name: &str) -> Option<&Arc<Account>> {
         self.accounts.get(name)
+    }
+
+    /// The user for a certificate with this common name.
+    #[must_use]
+    pub fn account_of_certificate(&self, common_name: &str) -> Option<&Arc<Account>> {
+        self.accounts.get(common_name).or_else(|| self.by_common_name.get(common_name))
+    }
+
+    /// Whether a user has lost this name or common name while the cluster was open. A closed cluster refuses all unknown names.
+    #[must_use]
+    pub fn is_revoked(&self, name: &str) -> bool {
+        self.revoked.contains_key(name)
+    }
+
+    /// Whether any user has another store than the default one.
+    #[must_use]
+    pub const fn have_named_stores(&self) -> bool {
+        self.have_named_stores
     }
 
     /// The user who has a token with this id.
@@ -382,10 +454,24 @@ impl Users {
             }
             None => drop(accounts.remove(&name)),
         }
-        Self::new(accounts, self.roles.clone(), version)
+        Self::new(accounts, self.roles.clone(), self.revoked.clone(), version)
     }
 
-    /// The roles of etcd's API, by name.
+    /// Remembers the names that a user has lost with the last change. The oldest ones make room.
+    pub(super) fn remember_revoked(&mut self, before: &Account) {
+        for name in before.names() {
+            if self.account_of_certificate(name).is_none() {
+                self.revoked.insert(name.clone(), self.version);
+            }
+        }
+        while self.revoked.len() > REVOKED_MAX
+            && let Some((oldest, _)) = self.revoked.iter().min_by_key(|(_, version)| **version)
+        {
+            self.revoked.remove(&oldest.clone());
+        }
+    }
+
+    /// The roles of etcd's API, by id.
     #[must_use]
     pub const fn roles(&self) -> &BTreeMap<String, Role> {
         &self.roles
@@ -394,16 +480,22 @@ impl Users {
     /// The users after a change of a role that comes with this version of the map. `None` removes the role.
     pub(super) fn with_role(&self, name: &String, role: Option<Role>, version: u64) -> Self {
         let (mut accounts, mut roles) = (self.accounts.clone(), self.roles.clone());
-        roles.remove(name);
+        // The users of a store may have its role `root` under either id.
+        let before = roles.remove(name).unwrap_or_default();
+        let ends_root = role.is_none() && !before.keyspace.is_empty() && role_name(&before.keyspace, name) == ROOT_ROLE;
+        let is_meant = |user: &User, id: &String| {
+            id == name || ends_root && id == ROOT_ROLE && user.etcd_store() == before.keyspace
+        };
         roles.extend(role.map(|role| (name.clone(), Role { version, ..role })));
-        for account in accounts.values_mut().filter(|account| account.user.roles().contains(name)) {
+        let has_it = |user: &User| user.roles().iter().any(|id| is_meant(user, id));
+        for account in accounts.values_mut().filter(|account| has_it(&account.user)) {
             let mut user = User { version, ..account.user.clone() };
             if let Some(etcd) = user.etcd.as_mut().filter(|_| !roles.contains_key(name)) {
-                etcd.roles.retain(|role| role != name);
+                etcd.roles.retain(|id| !is_meant(&account.user, id));
             }
             *account = Account::with_roles(account.name.clone(), user, &roles);
         }
-        Self::new(accounts, roles, version)
+        Self::new(accounts, roles, self.revoked.clone(), version)
     }
 
     /// The users as bytes, for a node that comes back.
@@ -426,14 +518,19 @@ impl Users {
     pub(super) fn to_message(&self) -> Option<UsersMessage> {
         let record = |user: &User| User { role_grants: Vec::new(), ..user.clone() };
         let users = || self.accounts.values().map(|account| (account.name.clone(), record(&account.user))).collect();
-        (self.version != 0).then(|| UsersMessage { users: users(), version: self.version, roles: self.roles.clone() })
+        (self.version != 0).then(|| UsersMessage {
+            users: users(),
+            version: self.version,
+            roles: self.roles.clone(),
+            revoked: self.revoked.clone(),
+        })
     }
 
     pub(super) fn of_message(message: UsersMessage) -> Self {
         let accounts = message.users.into_iter();
         let accounts =
             accounts.map(|(name, user)| (name.clone(), Account::with_roles(name, user, &message.roles))).collect();
-        Self::new(accounts, message.roles, message.version)
+        Self::new(accounts, message.roles, message.revoked, message.version)
     }
 }
 

@@ -3,7 +3,7 @@
 //! The driver checks each command while it applies it. So these limits are part of the stored format: two releases that
 //! run together must have the same ones.
 
-use super::access::{ALL, ANONYMOUS, Right, Role, User};
+use super::access::{ALL, ANONYMOUS, Right, Role, User, is_plain_id, role_id, role_name};
 use super::command::{Field, Refusal, RegisterNode, SplitPoints};
 use super::map::{ETCD_KEYSPACE, Node, Standing, WEIGHT_MILLI_DEFAULT, etcd_store_name, is_etcd_store};
 use bytes::Bytes;
@@ -44,6 +44,12 @@ pub const MERGE_BYTES_MAX: u64 = 8 << 20;
 pub const USERS_MAX: usize = 1_000;
 /// Most grants of a user.
 pub const GRANTS_MAX: usize = 100;
+/// Most permissions of a role from feature level 5 on. Below, it is [`GRANTS_MAX`].
+pub const PERMISSIONS_MAX: usize = 1_000;
+/// Most common names of a user.
+pub const COMMON_NAMES_MAX: usize = 16;
+/// Most bytes of a common name. X.509 allows 64 characters.
+pub const COMMON_NAME_BYTES_MAX: usize = 256;
 /// Most quotas of keyspaces and users together; see [`at_level`].
 pub const QUOTAS_MAX: usize = 2_048;
 /// Most tokens of a user.
@@ -92,14 +98,26 @@ pub fn check_store(keyspace: &str) -> Result<(), Refusal> {
     Err(Refusal::NameInvalid(format!("{} is neither _etcd nor _etcd.NAME", printable(keyspace.as_bytes()))))
 }
 
-/// Checks the name and the new record of a role.
-pub(super) fn check_role(name: &str, role: &Role) -> Result<(), Refusal> {
+/// Checks the id and the record of a role.
+pub(super) fn check_role(id: &str, role: &Role, level: Level) -> Result<(), Refusal> {
     let refuse = |why: String| Err(field(Field::User, why));
+    let name = role_name(&role.keyspace, id);
     if name.is_empty() || name.len() > NAME_BYTES_MAX || name.chars().any(char::is_control) {
         return refuse(format!("the name of a role has 1 to {NAME_BYTES_MAX} bytes, and no control character"));
     }
-    if role.grants.len() > GRANTS_MAX {
-        return refuse(format!("a role has at most {GRANTS_MAX} permissions"));
+    let most = if level >= Level::FIFTH { PERMISSIONS_MAX } else { GRANTS_MAX };
+    if role.grants.len() > most {
+        return refuse(format!("a role has at most {most} permissions"));
+    }
+    let store = &role.keyspace;
+    if !store.is_empty() {
+        check_store(store)?;
+        if name == id && !is_plain_id(id) {
+            return refuse(format!("as a role of {store}, {id} must be named {}", role_id(store, id)));
+        }
+        if !role.is_within(store) {
+            return refuse(format!("a role of {store} has permissions only in that store"));
+        }
     }
     for grant in &role.grants {
         check_store(&grant.keyspace)?;
@@ -151,6 +169,7 @@ pub fn check_user(name: &str, user: &User, level: Level) -> Result<(), Refusal> 
             return refuse(format!("a user has at most {GRANTS_MAX} roles"));
         }
     }
+    check_common_names(name, user.common_names())?;
     for grant in &user.grants {
         if grant.keyspace != ALL {
             check_name(&grant.keyspace, level)?;
@@ -170,6 +189,22 @@ pub fn check_user(name: &str, user: &User, level: Level) -> Result<(), Refusal> 
             && token.id.bytes().all(|byte| byte.is_ascii_alphanumeric());
         if !is_id || token.sha256.len() != 32 {
             return refuse(format!("a token has an id of 1 to {TOKEN_ID_BYTES_MAX} letters and digits, and a SHA-256"));
+        }
+    }
+    Ok(())
+}
+
+fn check_common_names(user: &str, names: &[String]) -> Result<(), Refusal> {
+    let refuse = |why: String| Err(field(Field::User, why));
+    if names.len() > COMMON_NAMES_MAX {
+        return refuse(format!("a user has at most {COMMON_NAMES_MAX} common names"));
+    }
+    for name in names {
+        if name.is_empty() || name.len() > COMMON_NAME_BYTES_MAX || name.chars().any(char::is_control) {
+            return refuse(format!("a common name has 1 to {COMMON_NAME_BYTES_MAX} bytes, and no control character"));
+        }
+        if user == ANONYMOUS || name == ANONYMOUS {
+            return refuse(format!("{ANONYMOUS} stands for the requests without a token, and for no certificate"));
         }
     }
     Ok(())

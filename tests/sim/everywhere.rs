@@ -21,7 +21,7 @@ fn a_node_that_the_leader_of_the_driver_cannot_reach_gets_the_users_from_another
         let (asked, cut) = (others[0], others[1]);
         world.network().block(NodeId(leader), NodeId(cut));
         world.network().block(NodeId(cut), NodeId(leader));
-        let shop = SetUser { name: "shop".to_owned(), was: 0, user: Some(User::default()) };
+        let shop = SetUser { name: "shop".to_owned(), user: Some(User::default()), ..SetUser::default() };
         world.drive(asked, Command::SetUser(shop)).await;
         let node = world.node(asked);
         let behind = async move {

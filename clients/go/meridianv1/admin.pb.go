@@ -4714,8 +4714,12 @@ type EtcdUser struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The store of its calls, unless their port or TLS name chooses another. Empty: `_etcd`.
 	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	// Names of its roles. The role `root` gives the right admin on its store.
-	Roles         []string `protobuf:"bytes,2,rep,name=roles,proto3" json:"roles,omitempty"`
+	// Names of its roles, as in `ListUsersReply.etcd_roles`. The role `root` gives the right admin on its store, and
+	// `_etcd.a/root` on the store `_etcd.a`, from feature level 5 on. Neither needs a record. When a user with `root` gets
+	// another store, the role stays with the old one.
+	Roles []string `protobuf:"bytes,2,rep,name=roles,proto3" json:"roles,omitempty"`
+	// Left out in a change: they stay as they are. Needs feature level 5.
+	CommonNames   *CommonNames `protobuf:"bytes,3,opt,name=common_names,json=commonNames,proto3" json:"common_names,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4764,6 +4768,59 @@ func (x *EtcdUser) GetRoles() []string {
 	return nil
 }
 
+func (x *EtcdUser) GetCommonNames() *CommonNames {
+	if x != nil {
+		return x.CommonNames
+	}
+	return nil
+}
+
+// The common names of the certificates that stand for a user at etcd's port, besides its own name.
+type CommonNames struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Up to 16 names, such as `system:etcd-client`. Each belongs to one user of the cluster.
+	Names         []string `protobuf:"bytes,1,rep,name=names,proto3" json:"names,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CommonNames) Reset() {
+	*x = CommonNames{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[71]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CommonNames) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CommonNames) ProtoMessage() {}
+
+func (x *CommonNames) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[71]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CommonNames.ProtoReflect.Descriptor instead.
+func (*CommonNames) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{71}
+}
+
+func (x *CommonNames) GetNames() []string {
+	if x != nil {
+		return x.Names
+	}
+	return nil
+}
+
 // Adds or changes a user, with its store and roles.
 type SetEtcdUserRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -4777,7 +4834,7 @@ type SetEtcdUserRequest struct {
 
 func (x *SetEtcdUserRequest) Reset() {
 	*x = SetEtcdUserRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[71]
+	mi := &file_meridian_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4789,7 +4846,7 @@ func (x *SetEtcdUserRequest) String() string {
 func (*SetEtcdUserRequest) ProtoMessage() {}
 
 func (x *SetEtcdUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[71]
+	mi := &file_meridian_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4802,7 +4859,7 @@ func (x *SetEtcdUserRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetEtcdUserRequest.ProtoReflect.Descriptor instead.
 func (*SetEtcdUserRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *SetEtcdUserRequest) GetChange() *SetUserRequest {
@@ -4825,14 +4882,16 @@ type EtcdRole struct {
 	// The permissions.
 	Permissions []*EtcdPermission `protobuf:"bytes,1,rep,name=permissions,proto3" json:"permissions,omitempty"`
 	// Version of this record. Every change gives it a higher one.
-	Version       uint64 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
+	Version uint64 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
+	// The store that has this role, and all its permissions. Needs feature level 5. Empty: the stores of its permissions.
+	Keyspace      string `protobuf:"bytes,3,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *EtcdRole) Reset() {
 	*x = EtcdRole{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[72]
+	mi := &file_meridian_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4844,7 +4903,7 @@ func (x *EtcdRole) String() string {
 func (*EtcdRole) ProtoMessage() {}
 
 func (x *EtcdRole) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[72]
+	mi := &file_meridian_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4857,7 +4916,7 @@ func (x *EtcdRole) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdRole.ProtoReflect.Descriptor instead.
 func (*EtcdRole) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *EtcdRole) GetPermissions() []*EtcdPermission {
@@ -4872,6 +4931,13 @@ func (x *EtcdRole) GetVersion() uint64 {
 		return x.Version
 	}
 	return 0
+}
+
+func (x *EtcdRole) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
 }
 
 // A right on a range of keys in a store.
@@ -4891,7 +4957,7 @@ type EtcdPermission struct {
 
 func (x *EtcdPermission) Reset() {
 	*x = EtcdPermission{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[73]
+	mi := &file_meridian_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4903,7 +4969,7 @@ func (x *EtcdPermission) String() string {
 func (*EtcdPermission) ProtoMessage() {}
 
 func (x *EtcdPermission) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[73]
+	mi := &file_meridian_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4916,7 +4982,7 @@ func (x *EtcdPermission) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdPermission.ProtoReflect.Descriptor instead.
 func (*EtcdPermission) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *EtcdPermission) GetRight() Right {
@@ -4950,7 +5016,8 @@ func (x *EtcdPermission) GetEnd() []byte {
 // Adds, changes or removes a role.
 type SetEtcdRoleRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Name of the role.
+	// Name of the role in the cluster. A role of the store `_etcd.a` may be named `_etcd.a/app`: etcd's API then calls it
+	// `app`, so each store can have a role of this name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The new permissions. Left out: the role is removed, also from its users.
 	Role *EtcdRole `protobuf:"bytes,2,opt,name=role,proto3" json:"role,omitempty"`
@@ -4962,7 +5029,7 @@ type SetEtcdRoleRequest struct {
 
 func (x *SetEtcdRoleRequest) Reset() {
 	*x = SetEtcdRoleRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[74]
+	mi := &file_meridian_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4974,7 +5041,7 @@ func (x *SetEtcdRoleRequest) String() string {
 func (*SetEtcdRoleRequest) ProtoMessage() {}
 
 func (x *SetEtcdRoleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[74]
+	mi := &file_meridian_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4987,7 +5054,7 @@ func (x *SetEtcdRoleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetEtcdRoleRequest.ProtoReflect.Descriptor instead.
 func (*SetEtcdRoleRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *SetEtcdRoleRequest) GetName() string {
@@ -5032,7 +5099,7 @@ type BackupTarget struct {
 
 func (x *BackupTarget) Reset() {
 	*x = BackupTarget{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[75]
+	mi := &file_meridian_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5044,7 +5111,7 @@ func (x *BackupTarget) String() string {
 func (*BackupTarget) ProtoMessage() {}
 
 func (x *BackupTarget) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[75]
+	mi := &file_meridian_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5057,7 +5124,7 @@ func (x *BackupTarget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupTarget.ProtoReflect.Descriptor instead.
 func (*BackupTarget) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *BackupTarget) GetTarget() string {
@@ -5125,7 +5192,7 @@ type ReportBackupRequest struct {
 
 func (x *ReportBackupRequest) Reset() {
 	*x = ReportBackupRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[76]
+	mi := &file_meridian_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5137,7 +5204,7 @@ func (x *ReportBackupRequest) String() string {
 func (*ReportBackupRequest) ProtoMessage() {}
 
 func (x *ReportBackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[76]
+	mi := &file_meridian_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5150,7 +5217,7 @@ func (x *ReportBackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportBackupRequest.ProtoReflect.Descriptor instead.
 func (*ReportBackupRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *ReportBackupRequest) GetTarget() string {
@@ -5213,7 +5280,7 @@ type ReportBackupReply struct {
 
 func (x *ReportBackupReply) Reset() {
 	*x = ReportBackupReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[77]
+	mi := &file_meridian_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5225,7 +5292,7 @@ func (x *ReportBackupReply) String() string {
 func (*ReportBackupReply) ProtoMessage() {}
 
 func (x *ReportBackupReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[77]
+	mi := &file_meridian_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5238,7 +5305,7 @@ func (x *ReportBackupReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportBackupReply.ProtoReflect.Descriptor instead.
 func (*ReportBackupReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *ReportBackupReply) GetChanged() bool {
@@ -5263,7 +5330,7 @@ type KeyspacePart struct {
 
 func (x *KeyspacePart) Reset() {
 	*x = KeyspacePart{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[78]
+	mi := &file_meridian_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5275,7 +5342,7 @@ func (x *KeyspacePart) String() string {
 func (*KeyspacePart) ProtoMessage() {}
 
 func (x *KeyspacePart) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[78]
+	mi := &file_meridian_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5288,7 +5355,7 @@ func (x *KeyspacePart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspacePart.ProtoReflect.Descriptor instead.
 func (*KeyspacePart) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *KeyspacePart) GetStart() []byte {
@@ -5330,7 +5397,7 @@ type IncompleteKeyspace struct {
 
 func (x *IncompleteKeyspace) Reset() {
 	*x = IncompleteKeyspace{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[79]
+	mi := &file_meridian_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5342,7 +5409,7 @@ func (x *IncompleteKeyspace) String() string {
 func (*IncompleteKeyspace) ProtoMessage() {}
 
 func (x *IncompleteKeyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[79]
+	mi := &file_meridian_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5355,7 +5422,7 @@ func (x *IncompleteKeyspace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IncompleteKeyspace.ProtoReflect.Descriptor instead.
 func (*IncompleteKeyspace) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *IncompleteKeyspace) GetName() string {
@@ -5405,7 +5472,7 @@ type ReportRestoreRequest struct {
 
 func (x *ReportRestoreRequest) Reset() {
 	*x = ReportRestoreRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[80]
+	mi := &file_meridian_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5417,7 +5484,7 @@ func (x *ReportRestoreRequest) String() string {
 func (*ReportRestoreRequest) ProtoMessage() {}
 
 func (x *ReportRestoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[80]
+	mi := &file_meridian_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5430,7 +5497,7 @@ func (x *ReportRestoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportRestoreRequest.ProtoReflect.Descriptor instead.
 func (*ReportRestoreRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *ReportRestoreRequest) GetKeyspace() string {
@@ -5487,7 +5554,7 @@ type RestoreBegin struct {
 
 func (x *RestoreBegin) Reset() {
 	*x = RestoreBegin{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[81]
+	mi := &file_meridian_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5499,7 +5566,7 @@ func (x *RestoreBegin) String() string {
 func (*RestoreBegin) ProtoMessage() {}
 
 func (x *RestoreBegin) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[81]
+	mi := &file_meridian_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5512,7 +5579,7 @@ func (x *RestoreBegin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreBegin.ProtoReflect.Descriptor instead.
 func (*RestoreBegin) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *RestoreBegin) GetTarget() string {
@@ -5563,7 +5630,7 @@ type RestoreEnd struct {
 
 func (x *RestoreEnd) Reset() {
 	*x = RestoreEnd{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[82]
+	mi := &file_meridian_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5575,7 +5642,7 @@ func (x *RestoreEnd) String() string {
 func (*RestoreEnd) ProtoMessage() {}
 
 func (x *RestoreEnd) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[82]
+	mi := &file_meridian_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5588,7 +5655,7 @@ func (x *RestoreEnd) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreEnd.ProtoReflect.Descriptor instead.
 func (*RestoreEnd) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *RestoreEnd) GetUnixMs() uint64 {
@@ -5616,7 +5683,7 @@ type ReportRestoreReply struct {
 
 func (x *ReportRestoreReply) Reset() {
 	*x = ReportRestoreReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[83]
+	mi := &file_meridian_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5628,7 +5695,7 @@ func (x *ReportRestoreReply) String() string {
 func (*ReportRestoreReply) ProtoMessage() {}
 
 func (x *ReportRestoreReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[83]
+	mi := &file_meridian_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5641,7 +5708,7 @@ func (x *ReportRestoreReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportRestoreReply.ProtoReflect.Descriptor instead.
 func (*ReportRestoreReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *ReportRestoreReply) GetChanged() bool {
@@ -5992,16 +6059,20 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\x06leases\x18\b \x01(\x04R\x06leases\x12\x1a\n" +
 	"\bwatchers\x18\t \x01(\x04R\bwatchers\x12$\n" +
 	"\x0erequests_per_s\x18\n" +
-	" \x01(\x04R\frequestsPerS\"<\n" +
+	" \x01(\x04R\frequestsPerS\"y\n" +
 	"\bEtcdUser\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x14\n" +
-	"\x05roles\x18\x02 \x03(\tR\x05roles\"t\n" +
+	"\x05roles\x18\x02 \x03(\tR\x05roles\x12;\n" +
+	"\fcommon_names\x18\x03 \x01(\v2\x18.meridian.v1.CommonNamesR\vcommonNames\"#\n" +
+	"\vCommonNames\x12\x14\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names\"t\n" +
 	"\x12SetEtcdUserRequest\x123\n" +
 	"\x06change\x18\x01 \x01(\v2\x1b.meridian.v1.SetUserRequestR\x06change\x12)\n" +
-	"\x04etcd\x18\x02 \x01(\v2\x15.meridian.v1.EtcdUserR\x04etcd\"c\n" +
+	"\x04etcd\x18\x02 \x01(\v2\x15.meridian.v1.EtcdUserR\x04etcd\"\x7f\n" +
 	"\bEtcdRole\x12=\n" +
 	"\vpermissions\x18\x01 \x03(\v2\x1b.meridian.v1.EtcdPermissionR\vpermissions\x12\x18\n" +
-	"\aversion\x18\x02 \x01(\x04R\aversion\"~\n" +
+	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x1a\n" +
+	"\bkeyspace\x18\x03 \x01(\tR\bkeyspace\"~\n" +
 	"\x0eEtcdPermission\x12(\n" +
 	"\x05right\x18\x01 \x01(\x0e2\x12.meridian.v1.RightR\x05right\x12\x1a\n" +
 	"\bkeyspace\x18\x02 \x01(\tR\bkeyspace\x12\x14\n" +
@@ -6113,7 +6184,7 @@ func file_meridian_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_meridian_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_meridian_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 86)
+var file_meridian_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 87)
 var file_meridian_v1_admin_proto_goTypes = []any{
 	(Right)(0),                       // 0: meridian.v1.Right
 	(*InitRequest)(nil),              // 1: meridian.v1.InitRequest
@@ -6187,153 +6258,155 @@ var file_meridian_v1_admin_proto_goTypes = []any{
 	(*EtcdStore)(nil),                // 69: meridian.v1.EtcdStore
 	(*EtcdFigures)(nil),              // 70: meridian.v1.EtcdFigures
 	(*EtcdUser)(nil),                 // 71: meridian.v1.EtcdUser
-	(*SetEtcdUserRequest)(nil),       // 72: meridian.v1.SetEtcdUserRequest
-	(*EtcdRole)(nil),                 // 73: meridian.v1.EtcdRole
-	(*EtcdPermission)(nil),           // 74: meridian.v1.EtcdPermission
-	(*SetEtcdRoleRequest)(nil),       // 75: meridian.v1.SetEtcdRoleRequest
-	(*BackupTarget)(nil),             // 76: meridian.v1.BackupTarget
-	(*ReportBackupRequest)(nil),      // 77: meridian.v1.ReportBackupRequest
-	(*ReportBackupReply)(nil),        // 78: meridian.v1.ReportBackupReply
-	(*KeyspacePart)(nil),             // 79: meridian.v1.KeyspacePart
-	(*IncompleteKeyspace)(nil),       // 80: meridian.v1.IncompleteKeyspace
-	(*ReportRestoreRequest)(nil),     // 81: meridian.v1.ReportRestoreRequest
-	(*RestoreBegin)(nil),             // 82: meridian.v1.RestoreBegin
-	(*RestoreEnd)(nil),               // 83: meridian.v1.RestoreEnd
-	(*ReportRestoreReply)(nil),       // 84: meridian.v1.ReportRestoreReply
-	nil,                              // 85: meridian.v1.ListUsersReply.EtcdUsersEntry
-	nil,                              // 86: meridian.v1.ListUsersReply.EtcdRolesEntry
-	(*Replica)(nil),                  // 87: meridian.v1.Replica
-	(*Node)(nil),                     // 88: meridian.v1.Node
-	(NodeStanding)(0),                // 89: meridian.v1.NodeStanding
-	(KeyKind)(0),                     // 90: meridian.v1.KeyKind
-	(Layout)(0),                      // 91: meridian.v1.Layout
-	(*Keyspace)(nil),                 // 92: meridian.v1.Keyspace
-	(*Partition)(nil),                // 93: meridian.v1.Partition
+	(*CommonNames)(nil),              // 72: meridian.v1.CommonNames
+	(*SetEtcdUserRequest)(nil),       // 73: meridian.v1.SetEtcdUserRequest
+	(*EtcdRole)(nil),                 // 74: meridian.v1.EtcdRole
+	(*EtcdPermission)(nil),           // 75: meridian.v1.EtcdPermission
+	(*SetEtcdRoleRequest)(nil),       // 76: meridian.v1.SetEtcdRoleRequest
+	(*BackupTarget)(nil),             // 77: meridian.v1.BackupTarget
+	(*ReportBackupRequest)(nil),      // 78: meridian.v1.ReportBackupRequest
+	(*ReportBackupReply)(nil),        // 79: meridian.v1.ReportBackupReply
+	(*KeyspacePart)(nil),             // 80: meridian.v1.KeyspacePart
+	(*IncompleteKeyspace)(nil),       // 81: meridian.v1.IncompleteKeyspace
+	(*ReportRestoreRequest)(nil),     // 82: meridian.v1.ReportRestoreRequest
+	(*RestoreBegin)(nil),             // 83: meridian.v1.RestoreBegin
+	(*RestoreEnd)(nil),               // 84: meridian.v1.RestoreEnd
+	(*ReportRestoreReply)(nil),       // 85: meridian.v1.ReportRestoreReply
+	nil,                              // 86: meridian.v1.ListUsersReply.EtcdUsersEntry
+	nil,                              // 87: meridian.v1.ListUsersReply.EtcdRolesEntry
+	(*Replica)(nil),                  // 88: meridian.v1.Replica
+	(*Node)(nil),                     // 89: meridian.v1.Node
+	(NodeStanding)(0),                // 90: meridian.v1.NodeStanding
+	(KeyKind)(0),                     // 91: meridian.v1.KeyKind
+	(Layout)(0),                      // 92: meridian.v1.Layout
+	(*Keyspace)(nil),                 // 93: meridian.v1.Keyspace
+	(*Partition)(nil),                // 94: meridian.v1.Partition
 }
 var file_meridian_v1_admin_proto_depIdxs = []int32{
-	87, // 0: meridian.v1.ClusterStatusReply.driver_members:type_name -> meridian.v1.Replica
-	88, // 1: meridian.v1.ClusterStatusReply.nodes:type_name -> meridian.v1.Node
-	76, // 2: meridian.v1.ClusterStatusReply.backup_targets:type_name -> meridian.v1.BackupTarget
+	88, // 0: meridian.v1.ClusterStatusReply.driver_members:type_name -> meridian.v1.Replica
+	89, // 1: meridian.v1.ClusterStatusReply.nodes:type_name -> meridian.v1.Node
+	77, // 2: meridian.v1.ClusterStatusReply.backup_targets:type_name -> meridian.v1.BackupTarget
 	9,  // 3: meridian.v1.RaiseFeatureLevelReply.behind:type_name -> meridian.v1.NodeFeatureLevel
 	12, // 4: meridian.v1.ListNodesReply.nodes:type_name -> meridian.v1.NodeStatus
-	88, // 5: meridian.v1.NodeStatus.node:type_name -> meridian.v1.Node
-	89, // 6: meridian.v1.SetNodeStandingRequest.standing:type_name -> meridian.v1.NodeStanding
-	89, // 7: meridian.v1.SetNodeStandingReply.standing:type_name -> meridian.v1.NodeStanding
+	89, // 5: meridian.v1.NodeStatus.node:type_name -> meridian.v1.Node
+	90, // 6: meridian.v1.SetNodeStandingRequest.standing:type_name -> meridian.v1.NodeStanding
+	90, // 7: meridian.v1.SetNodeStandingReply.standing:type_name -> meridian.v1.NodeStanding
 	17, // 8: meridian.v1.SetNodeStandingReply.refused:type_name -> meridian.v1.NodeBlocker
 	17, // 9: meridian.v1.SetNodeStandingReply.waiting:type_name -> meridian.v1.NodeBlocker
-	89, // 10: meridian.v1.ReplaceNodeReply.standing:type_name -> meridian.v1.NodeStanding
+	90, // 10: meridian.v1.ReplaceNodeReply.standing:type_name -> meridian.v1.NodeStanding
 	17, // 11: meridian.v1.ReplaceNodeReply.refused:type_name -> meridian.v1.NodeBlocker
-	90, // 12: meridian.v1.CreateKeyspaceRequest.keys:type_name -> meridian.v1.KeyKind
-	91, // 13: meridian.v1.CreateKeyspaceRequest.layout:type_name -> meridian.v1.Layout
-	92, // 14: meridian.v1.CreateKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	91, // 12: meridian.v1.CreateKeyspaceRequest.keys:type_name -> meridian.v1.KeyKind
+	92, // 13: meridian.v1.CreateKeyspaceRequest.layout:type_name -> meridian.v1.Layout
+	93, // 14: meridian.v1.CreateKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
 	26, // 15: meridian.v1.RecoverPartitionReply.replicas:type_name -> meridian.v1.SurveyedReplica
-	92, // 16: meridian.v1.ListKeyspacesReply.keyspaces:type_name -> meridian.v1.Keyspace
+	93, // 16: meridian.v1.ListKeyspacesReply.keyspaces:type_name -> meridian.v1.Keyspace
 	29, // 17: meridian.v1.ListKeyspacesReply.dropped:type_name -> meridian.v1.DroppedKeyspace
-	80, // 18: meridian.v1.ListKeyspacesReply.incomplete:type_name -> meridian.v1.IncompleteKeyspace
-	92, // 19: meridian.v1.DroppedKeyspace.keyspace:type_name -> meridian.v1.Keyspace
-	92, // 20: meridian.v1.GetKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
-	93, // 21: meridian.v1.GetKeyspaceReply.partitions:type_name -> meridian.v1.Partition
+	81, // 18: meridian.v1.ListKeyspacesReply.incomplete:type_name -> meridian.v1.IncompleteKeyspace
+	93, // 19: meridian.v1.DroppedKeyspace.keyspace:type_name -> meridian.v1.Keyspace
+	93, // 20: meridian.v1.GetKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	94, // 21: meridian.v1.GetKeyspaceReply.partitions:type_name -> meridian.v1.Partition
 	32, // 22: meridian.v1.GetKeyspaceReply.statuses:type_name -> meridian.v1.PartitionStatus
 	33, // 23: meridian.v1.PartitionStatus.load:type_name -> meridian.v1.PartitionLoad
-	93, // 24: meridian.v1.ExplainPartitionReply.partition:type_name -> meridian.v1.Partition
+	94, // 24: meridian.v1.ExplainPartitionReply.partition:type_name -> meridian.v1.Partition
 	32, // 25: meridian.v1.ExplainPartitionReply.status:type_name -> meridian.v1.PartitionStatus
 	36, // 26: meridian.v1.ExplainPartitionReply.decisions:type_name -> meridian.v1.Decision
-	92, // 27: meridian.v1.RestoreKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	93, // 27: meridian.v1.RestoreKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
 	46, // 28: meridian.v1.User.grants:type_name -> meridian.v1.Grant
 	47, // 29: meridian.v1.User.tokens:type_name -> meridian.v1.UserToken
 	0,  // 30: meridian.v1.Grant.right:type_name -> meridian.v1.Right
 	45, // 31: meridian.v1.ListUsersReply.users:type_name -> meridian.v1.User
-	85, // 32: meridian.v1.ListUsersReply.etcd_users:type_name -> meridian.v1.ListUsersReply.EtcdUsersEntry
-	86, // 33: meridian.v1.ListUsersReply.etcd_roles:type_name -> meridian.v1.ListUsersReply.EtcdRolesEntry
+	86, // 32: meridian.v1.ListUsersReply.etcd_users:type_name -> meridian.v1.ListUsersReply.EtcdUsersEntry
+	87, // 33: meridian.v1.ListUsersReply.etcd_roles:type_name -> meridian.v1.ListUsersReply.EtcdRolesEntry
 	45, // 34: meridian.v1.SetUserRequest.user:type_name -> meridian.v1.User
-	92, // 35: meridian.v1.AlterKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
-	92, // 36: meridian.v1.SetReplicasReply.keyspace:type_name -> meridian.v1.Keyspace
+	93, // 35: meridian.v1.AlterKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	93, // 36: meridian.v1.SetReplicasReply.keyspace:type_name -> meridian.v1.Keyspace
 	60, // 37: meridian.v1.SetQuotaReply.quota:type_name -> meridian.v1.Quota
 	60, // 38: meridian.v1.ListQuotasReply.quotas:type_name -> meridian.v1.Quota
 	63, // 39: meridian.v1.RecoverClusterReply.keyspaces:type_name -> meridian.v1.KeptKeyspace
 	69, // 40: meridian.v1.ListEtcdStoresReply.stores:type_name -> meridian.v1.EtcdStore
 	70, // 41: meridian.v1.EtcdStore.figures:type_name -> meridian.v1.EtcdFigures
-	50, // 42: meridian.v1.SetEtcdUserRequest.change:type_name -> meridian.v1.SetUserRequest
-	71, // 43: meridian.v1.SetEtcdUserRequest.etcd:type_name -> meridian.v1.EtcdUser
-	74, // 44: meridian.v1.EtcdRole.permissions:type_name -> meridian.v1.EtcdPermission
-	0,  // 45: meridian.v1.EtcdPermission.right:type_name -> meridian.v1.Right
-	73, // 46: meridian.v1.SetEtcdRoleRequest.role:type_name -> meridian.v1.EtcdRole
-	79, // 47: meridian.v1.IncompleteKeyspace.parts:type_name -> meridian.v1.KeyspacePart
-	79, // 48: meridian.v1.ReportRestoreRequest.part:type_name -> meridian.v1.KeyspacePart
-	82, // 49: meridian.v1.ReportRestoreRequest.begins:type_name -> meridian.v1.RestoreBegin
-	83, // 50: meridian.v1.ReportRestoreRequest.ended:type_name -> meridian.v1.RestoreEnd
-	79, // 51: meridian.v1.RestoreEnd.lost:type_name -> meridian.v1.KeyspacePart
-	71, // 52: meridian.v1.ListUsersReply.EtcdUsersEntry.value:type_name -> meridian.v1.EtcdUser
-	73, // 53: meridian.v1.ListUsersReply.EtcdRolesEntry.value:type_name -> meridian.v1.EtcdRole
-	1,  // 54: meridian.v1.Admin.Init:input_type -> meridian.v1.InitRequest
-	3,  // 55: meridian.v1.Admin.ClusterStatus:input_type -> meridian.v1.ClusterStatusRequest
-	10, // 56: meridian.v1.Admin.ListNodes:input_type -> meridian.v1.ListNodesRequest
-	13, // 57: meridian.v1.Admin.SetNodeStanding:input_type -> meridian.v1.SetNodeStandingRequest
-	15, // 58: meridian.v1.Admin.ReplaceNode:input_type -> meridian.v1.ReplaceNodeRequest
-	7,  // 59: meridian.v1.Admin.RaiseFeatureLevel:input_type -> meridian.v1.RaiseFeatureLevelRequest
-	5,  // 60: meridian.v1.Admin.RequireTls:input_type -> meridian.v1.RequireTlsRequest
-	18, // 61: meridian.v1.Admin.CreateKeyspace:input_type -> meridian.v1.CreateKeyspaceRequest
-	27, // 62: meridian.v1.Admin.ListKeyspaces:input_type -> meridian.v1.ListKeyspacesRequest
-	30, // 63: meridian.v1.Admin.GetKeyspace:input_type -> meridian.v1.GetKeyspaceRequest
-	20, // 64: meridian.v1.Admin.SplitPartition:input_type -> meridian.v1.SplitPartitionRequest
-	22, // 65: meridian.v1.Admin.MergePartition:input_type -> meridian.v1.MergePartitionRequest
-	24, // 66: meridian.v1.Admin.RecoverPartition:input_type -> meridian.v1.RecoverPartitionRequest
-	34, // 67: meridian.v1.Admin.ExplainPartition:input_type -> meridian.v1.ExplainPartitionRequest
-	37, // 68: meridian.v1.Admin.Diagnose:input_type -> meridian.v1.DiagnoseRequest
-	48, // 69: meridian.v1.Admin.ListUsers:input_type -> meridian.v1.ListUsersRequest
-	50, // 70: meridian.v1.Admin.SetUser:input_type -> meridian.v1.SetUserRequest
-	39, // 71: meridian.v1.Admin.DropKeyspace:input_type -> meridian.v1.DropKeyspaceRequest
-	43, // 72: meridian.v1.Admin.RestoreKeyspace:input_type -> meridian.v1.RestoreKeyspaceRequest
-	41, // 73: meridian.v1.Admin.PurgeKeyspace:input_type -> meridian.v1.PurgeKeyspaceRequest
-	52, // 74: meridian.v1.Admin.AlterKeyspace:input_type -> meridian.v1.AlterKeyspaceRequest
-	54, // 75: meridian.v1.Admin.SetReplicas:input_type -> meridian.v1.SetReplicasRequest
-	56, // 76: meridian.v1.Admin.SetQuota:input_type -> meridian.v1.SetQuotaRequest
-	58, // 77: meridian.v1.Admin.ListQuotas:input_type -> meridian.v1.ListQuotasRequest
-	64, // 78: meridian.v1.Admin.AdvanceEtcd:input_type -> meridian.v1.AdvanceEtcdRequest
-	66, // 79: meridian.v1.Admin.AdvanceEtcdStore:input_type -> meridian.v1.AdvanceEtcdStoreRequest
-	67, // 80: meridian.v1.Admin.ListEtcdStores:input_type -> meridian.v1.ListEtcdStoresRequest
-	72, // 81: meridian.v1.Admin.SetEtcdUser:input_type -> meridian.v1.SetEtcdUserRequest
-	75, // 82: meridian.v1.Admin.SetEtcdRole:input_type -> meridian.v1.SetEtcdRoleRequest
-	61, // 83: meridian.v1.Admin.RecoverCluster:input_type -> meridian.v1.RecoverClusterRequest
-	77, // 84: meridian.v1.Admin.ReportBackup:input_type -> meridian.v1.ReportBackupRequest
-	81, // 85: meridian.v1.Admin.ReportRestore:input_type -> meridian.v1.ReportRestoreRequest
-	2,  // 86: meridian.v1.Admin.Init:output_type -> meridian.v1.InitReply
-	4,  // 87: meridian.v1.Admin.ClusterStatus:output_type -> meridian.v1.ClusterStatusReply
-	11, // 88: meridian.v1.Admin.ListNodes:output_type -> meridian.v1.ListNodesReply
-	14, // 89: meridian.v1.Admin.SetNodeStanding:output_type -> meridian.v1.SetNodeStandingReply
-	16, // 90: meridian.v1.Admin.ReplaceNode:output_type -> meridian.v1.ReplaceNodeReply
-	8,  // 91: meridian.v1.Admin.RaiseFeatureLevel:output_type -> meridian.v1.RaiseFeatureLevelReply
-	6,  // 92: meridian.v1.Admin.RequireTls:output_type -> meridian.v1.RequireTlsReply
-	19, // 93: meridian.v1.Admin.CreateKeyspace:output_type -> meridian.v1.CreateKeyspaceReply
-	28, // 94: meridian.v1.Admin.ListKeyspaces:output_type -> meridian.v1.ListKeyspacesReply
-	31, // 95: meridian.v1.Admin.GetKeyspace:output_type -> meridian.v1.GetKeyspaceReply
-	21, // 96: meridian.v1.Admin.SplitPartition:output_type -> meridian.v1.SplitPartitionReply
-	23, // 97: meridian.v1.Admin.MergePartition:output_type -> meridian.v1.MergePartitionReply
-	25, // 98: meridian.v1.Admin.RecoverPartition:output_type -> meridian.v1.RecoverPartitionReply
-	35, // 99: meridian.v1.Admin.ExplainPartition:output_type -> meridian.v1.ExplainPartitionReply
-	38, // 100: meridian.v1.Admin.Diagnose:output_type -> meridian.v1.DiagnoseReply
-	49, // 101: meridian.v1.Admin.ListUsers:output_type -> meridian.v1.ListUsersReply
-	51, // 102: meridian.v1.Admin.SetUser:output_type -> meridian.v1.SetUserReply
-	40, // 103: meridian.v1.Admin.DropKeyspace:output_type -> meridian.v1.DropKeyspaceReply
-	44, // 104: meridian.v1.Admin.RestoreKeyspace:output_type -> meridian.v1.RestoreKeyspaceReply
-	42, // 105: meridian.v1.Admin.PurgeKeyspace:output_type -> meridian.v1.PurgeKeyspaceReply
-	53, // 106: meridian.v1.Admin.AlterKeyspace:output_type -> meridian.v1.AlterKeyspaceReply
-	55, // 107: meridian.v1.Admin.SetReplicas:output_type -> meridian.v1.SetReplicasReply
-	57, // 108: meridian.v1.Admin.SetQuota:output_type -> meridian.v1.SetQuotaReply
-	59, // 109: meridian.v1.Admin.ListQuotas:output_type -> meridian.v1.ListQuotasReply
-	65, // 110: meridian.v1.Admin.AdvanceEtcd:output_type -> meridian.v1.AdvanceEtcdReply
-	65, // 111: meridian.v1.Admin.AdvanceEtcdStore:output_type -> meridian.v1.AdvanceEtcdReply
-	68, // 112: meridian.v1.Admin.ListEtcdStores:output_type -> meridian.v1.ListEtcdStoresReply
-	51, // 113: meridian.v1.Admin.SetEtcdUser:output_type -> meridian.v1.SetUserReply
-	51, // 114: meridian.v1.Admin.SetEtcdRole:output_type -> meridian.v1.SetUserReply
-	62, // 115: meridian.v1.Admin.RecoverCluster:output_type -> meridian.v1.RecoverClusterReply
-	78, // 116: meridian.v1.Admin.ReportBackup:output_type -> meridian.v1.ReportBackupReply
-	84, // 117: meridian.v1.Admin.ReportRestore:output_type -> meridian.v1.ReportRestoreReply
-	86, // [86:118] is the sub-list for method output_type
-	54, // [54:86] is the sub-list for method input_type
-	54, // [54:54] is the sub-list for extension type_name
-	54, // [54:54] is the sub-list for extension extendee
-	0,  // [0:54] is the sub-list for field type_name
+	72, // 42: meridian.v1.EtcdUser.common_names:type_name -> meridian.v1.CommonNames
+	50, // 43: meridian.v1.SetEtcdUserRequest.change:type_name -> meridian.v1.SetUserRequest
+	71, // 44: meridian.v1.SetEtcdUserRequest.etcd:type_name -> meridian.v1.EtcdUser
+	75, // 45: meridian.v1.EtcdRole.permissions:type_name -> meridian.v1.EtcdPermission
+	0,  // 46: meridian.v1.EtcdPermission.right:type_name -> meridian.v1.Right
+	74, // 47: meridian.v1.SetEtcdRoleRequest.role:type_name -> meridian.v1.EtcdRole
+	80, // 48: meridian.v1.IncompleteKeyspace.parts:type_name -> meridian.v1.KeyspacePart
+	80, // 49: meridian.v1.ReportRestoreRequest.part:type_name -> meridian.v1.KeyspacePart
+	83, // 50: meridian.v1.ReportRestoreRequest.begins:type_name -> meridian.v1.RestoreBegin
+	84, // 51: meridian.v1.ReportRestoreRequest.ended:type_name -> meridian.v1.RestoreEnd
+	80, // 52: meridian.v1.RestoreEnd.lost:type_name -> meridian.v1.KeyspacePart
+	71, // 53: meridian.v1.ListUsersReply.EtcdUsersEntry.value:type_name -> meridian.v1.EtcdUser
+	74, // 54: meridian.v1.ListUsersReply.EtcdRolesEntry.value:type_name -> meridian.v1.EtcdRole
+	1,  // 55: meridian.v1.Admin.Init:input_type -> meridian.v1.InitRequest
+	3,  // 56: meridian.v1.Admin.ClusterStatus:input_type -> meridian.v1.ClusterStatusRequest
+	10, // 57: meridian.v1.Admin.ListNodes:input_type -> meridian.v1.ListNodesRequest
+	13, // 58: meridian.v1.Admin.SetNodeStanding:input_type -> meridian.v1.SetNodeStandingRequest
+	15, // 59: meridian.v1.Admin.ReplaceNode:input_type -> meridian.v1.ReplaceNodeRequest
+	7,  // 60: meridian.v1.Admin.RaiseFeatureLevel:input_type -> meridian.v1.RaiseFeatureLevelRequest
+	5,  // 61: meridian.v1.Admin.RequireTls:input_type -> meridian.v1.RequireTlsRequest
+	18, // 62: meridian.v1.Admin.CreateKeyspace:input_type -> meridian.v1.CreateKeyspaceRequest
+	27, // 63: meridian.v1.Admin.ListKeyspaces:input_type -> meridian.v1.ListKeyspacesRequest
+	30, // 64: meridian.v1.Admin.GetKeyspace:input_type -> meridian.v1.GetKeyspaceRequest
+	20, // 65: meridian.v1.Admin.SplitPartition:input_type -> meridian.v1.SplitPartitionRequest
+	22, // 66: meridian.v1.Admin.MergePartition:input_type -> meridian.v1.MergePartitionRequest
+	24, // 67: meridian.v1.Admin.RecoverPartition:input_type -> meridian.v1.RecoverPartitionRequest
+	34, // 68: meridian.v1.Admin.ExplainPartition:input_type -> meridian.v1.ExplainPartitionRequest
+	37, // 69: meridian.v1.Admin.Diagnose:input_type -> meridian.v1.DiagnoseRequest
+	48, // 70: meridian.v1.Admin.ListUsers:input_type -> meridian.v1.ListUsersRequest
+	50, // 71: meridian.v1.Admin.SetUser:input_type -> meridian.v1.SetUserRequest
+	39, // 72: meridian.v1.Admin.DropKeyspace:input_type -> meridian.v1.DropKeyspaceRequest
+	43, // 73: meridian.v1.Admin.RestoreKeyspace:input_type -> meridian.v1.RestoreKeyspaceRequest
+	41, // 74: meridian.v1.Admin.PurgeKeyspace:input_type -> meridian.v1.PurgeKeyspaceRequest
+	52, // 75: meridian.v1.Admin.AlterKeyspace:input_type -> meridian.v1.AlterKeyspaceRequest
+	54, // 76: meridian.v1.Admin.SetReplicas:input_type -> meridian.v1.SetReplicasRequest
+	56, // 77: meridian.v1.Admin.SetQuota:input_type -> meridian.v1.SetQuotaRequest
+	58, // 78: meridian.v1.Admin.ListQuotas:input_type -> meridian.v1.ListQuotasRequest
+	64, // 79: meridian.v1.Admin.AdvanceEtcd:input_type -> meridian.v1.AdvanceEtcdRequest
+	66, // 80: meridian.v1.Admin.AdvanceEtcdStore:input_type -> meridian.v1.AdvanceEtcdStoreRequest
+	67, // 81: meridian.v1.Admin.ListEtcdStores:input_type -> meridian.v1.ListEtcdStoresRequest
+	73, // 82: meridian.v1.Admin.SetEtcdUser:input_type -> meridian.v1.SetEtcdUserRequest
+	76, // 83: meridian.v1.Admin.SetEtcdRole:input_type -> meridian.v1.SetEtcdRoleRequest
+	61, // 84: meridian.v1.Admin.RecoverCluster:input_type -> meridian.v1.RecoverClusterRequest
+	78, // 85: meridian.v1.Admin.ReportBackup:input_type -> meridian.v1.ReportBackupRequest
+	82, // 86: meridian.v1.Admin.ReportRestore:input_type -> meridian.v1.ReportRestoreRequest
+	2,  // 87: meridian.v1.Admin.Init:output_type -> meridian.v1.InitReply
+	4,  // 88: meridian.v1.Admin.ClusterStatus:output_type -> meridian.v1.ClusterStatusReply
+	11, // 89: meridian.v1.Admin.ListNodes:output_type -> meridian.v1.ListNodesReply
+	14, // 90: meridian.v1.Admin.SetNodeStanding:output_type -> meridian.v1.SetNodeStandingReply
+	16, // 91: meridian.v1.Admin.ReplaceNode:output_type -> meridian.v1.ReplaceNodeReply
+	8,  // 92: meridian.v1.Admin.RaiseFeatureLevel:output_type -> meridian.v1.RaiseFeatureLevelReply
+	6,  // 93: meridian.v1.Admin.RequireTls:output_type -> meridian.v1.RequireTlsReply
+	19, // 94: meridian.v1.Admin.CreateKeyspace:output_type -> meridian.v1.CreateKeyspaceReply
+	28, // 95: meridian.v1.Admin.ListKeyspaces:output_type -> meridian.v1.ListKeyspacesReply
+	31, // 96: meridian.v1.Admin.GetKeyspace:output_type -> meridian.v1.GetKeyspaceReply
+	21, // 97: meridian.v1.Admin.SplitPartition:output_type -> meridian.v1.SplitPartitionReply
+	23, // 98: meridian.v1.Admin.MergePartition:output_type -> meridian.v1.MergePartitionReply
+	25, // 99: meridian.v1.Admin.RecoverPartition:output_type -> meridian.v1.RecoverPartitionReply
+	35, // 100: meridian.v1.Admin.ExplainPartition:output_type -> meridian.v1.ExplainPartitionReply
+	38, // 101: meridian.v1.Admin.Diagnose:output_type -> meridian.v1.DiagnoseReply
+	49, // 102: meridian.v1.Admin.ListUsers:output_type -> meridian.v1.ListUsersReply
+	51, // 103: meridian.v1.Admin.SetUser:output_type -> meridian.v1.SetUserReply
+	40, // 104: meridian.v1.Admin.DropKeyspace:output_type -> meridian.v1.DropKeyspaceReply
+	44, // 105: meridian.v1.Admin.RestoreKeyspace:output_type -> meridian.v1.RestoreKeyspaceReply
+	42, // 106: meridian.v1.Admin.PurgeKeyspace:output_type -> meridian.v1.PurgeKeyspaceReply
+	53, // 107: meridian.v1.Admin.AlterKeyspace:output_type -> meridian.v1.AlterKeyspaceReply
+	55, // 108: meridian.v1.Admin.SetReplicas:output_type -> meridian.v1.SetReplicasReply
+	57, // 109: meridian.v1.Admin.SetQuota:output_type -> meridian.v1.SetQuotaReply
+	59, // 110: meridian.v1.Admin.ListQuotas:output_type -> meridian.v1.ListQuotasReply
+	65, // 111: meridian.v1.Admin.AdvanceEtcd:output_type -> meridian.v1.AdvanceEtcdReply
+	65, // 112: meridian.v1.Admin.AdvanceEtcdStore:output_type -> meridian.v1.AdvanceEtcdReply
+	68, // 113: meridian.v1.Admin.ListEtcdStores:output_type -> meridian.v1.ListEtcdStoresReply
+	51, // 114: meridian.v1.Admin.SetEtcdUser:output_type -> meridian.v1.SetUserReply
+	51, // 115: meridian.v1.Admin.SetEtcdRole:output_type -> meridian.v1.SetUserReply
+	62, // 116: meridian.v1.Admin.RecoverCluster:output_type -> meridian.v1.RecoverClusterReply
+	79, // 117: meridian.v1.Admin.ReportBackup:output_type -> meridian.v1.ReportBackupReply
+	85, // 118: meridian.v1.Admin.ReportRestore:output_type -> meridian.v1.ReportRestoreReply
+	87, // [87:119] is the sub-list for method output_type
+	55, // [55:87] is the sub-list for method input_type
+	55, // [55:55] is the sub-list for extension type_name
+	55, // [55:55] is the sub-list for extension extendee
+	0,  // [0:55] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_admin_proto_init() }
@@ -6348,14 +6421,14 @@ func file_meridian_v1_admin_proto_init() {
 	file_meridian_v1_admin_proto_msgTypes[31].OneofWrappers = []any{}
 	file_meridian_v1_admin_proto_msgTypes[51].OneofWrappers = []any{}
 	file_meridian_v1_admin_proto_msgTypes[55].OneofWrappers = []any{}
-	file_meridian_v1_admin_proto_msgTypes[76].OneofWrappers = []any{}
+	file_meridian_v1_admin_proto_msgTypes[77].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_admin_proto_rawDesc), len(file_meridian_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   86,
+			NumMessages:   87,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -12,11 +12,13 @@
 //! | `marks` | tells the cluster which keyspaces lack rows |
 //! | `writer` | writes the rows of one keyspace |
 //! | `settings` | users, quotas and histories |
+//! | `roles` | which roles the restored users get |
 //! | `revisions` | raises the revision of etcd's API |
 //! | `too_large` | names the rows above the cluster's limits |
 
 mod marks;
 mod revisions;
+mod roles;
 mod settings;
 mod too_large;
 mod writer;

@@ -2,6 +2,7 @@
 //!
 //! Invariant: a quota that the cluster has is never changed, except the default one of a store of etcd's API.
 
+use super::roles::RolePlan;
 use crate::{BackupError, Connected, Manifest, Shape, quota::SavedQuota};
 use meridian_base::error::{Error, ErrorKind};
 use meridian_placement::{access::ANONYMOUS, etcd_store_name, limits::STORE_QUOTA_BYTES};
@@ -93,26 +94,27 @@ async fn set_quota(cluster: &Connected, quota: &SavedQuota) -> Result<bool, Erro
     }
 }
 
-/// Adds the users of a backup that the cluster does not have, with their grants, tokens and roles. Returns their names. Users
+/// Adds the users of a backup that the cluster does not have, with their grants, tokens, roles and common names. Returns their names. Users
 /// without a quota get that of the backup.
 ///
 /// # Errors
 /// When the cluster refuses one.
 pub async fn restore_users(cluster: &Connected, manifest: &Manifest) -> Result<Vec<String>, BackupError> {
     let saved = v1::ListUsersReply::decode(manifest.content.users.clone().unwrap_or_default().0);
-    let v1::ListUsersReply { users: mut saved, etcd_users, etcd_roles } =
-        saved.map_err(|error| BackupError::damaged("the manifest", error))?;
+    let saved = saved.map_err(|error| BackupError::damaged("the manifest", error))?;
     let admin = cluster.client.admin();
     let existing = cluster.insist(|| admin.users_and_roles()).await?;
-    for (name, role) in etcd_roles.into_iter().filter(|(name, _)| !existing.etcd_roles.contains_key(name)) {
-        let request = v1::SetEtcdRoleRequest { name, role: Some(role), was: 0 };
+    let roles = RolePlan::new(&saved, &existing);
+    for (id, role) in &roles.added {
+        let request = v1::SetEtcdRoleRequest { name: id.clone(), role: Some(role.clone()), was: 0 };
         cluster.insist(|| admin.set_etcd_role(request.clone())).await?;
     }
     // A restore must not open or close the cluster.
-    saved.retain(|user| user.name != ANONYMOUS && existing.users.iter().all(|other| other.name != user.name));
-    for user in &saved {
+    let mut added = saved.users.clone();
+    added.retain(|user| user.name != ANONYMOUS && existing.users.iter().all(|other| other.name != user.name));
+    for user in &added {
         let request = v1::SetUserRequest { name: user.name.clone(), user: Some(user.clone()), ..Default::default() };
-        cluster.insist(|| admin.set_etcd_user(request.clone(), etcd_users.get(&user.name).cloned())).await?;
+        cluster.insist(|| admin.set_etcd_user(request.clone(), roles.etcd_user(&user.name))).await?;
     }
     let mut quotas: Vec<&SavedQuota> = manifest.content.quotas.iter().filter(|quota| quota.is_user).collect();
     if !quotas.is_empty() {
@@ -122,5 +124,5 @@ pub async fn restore_users(cluster: &Connected, manifest: &Manifest) -> Result<V
     for quota in quotas {
         cluster.insist(|| admin.set_quota(quota.request())).await?;
     }
-    Ok(saved.into_iter().map(|user| user.name).collect())
+    Ok(added.into_iter().map(|user| user.name).collect())
 }

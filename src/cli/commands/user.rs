@@ -21,12 +21,14 @@ use meridian_client::user_token::NewToken;
 use meridian_env::{Clock as _, SystemClock};
 use meridian_node::config::units;
 use meridian_proto::v1::{self, Right};
-use meridian_server::{ETCD_KEYSPACE, etcd_keyspace};
+use meridian_server::{ETCD_KEYSPACE, etcd_keyspace, leave_root_at};
 use meridian_tls::Pin;
 use serde_json::{Value, json};
 use std::{fs, path::PathBuf};
 
 const DAY_MS: u64 = 24 * 3_600_000;
+/// The feature level from which users have common names.
+const COMMON_NAMES_LEVEL: u32 = 5;
 
 /// The stores and roles of users, by their names.
 type EtcdUsers = std::collections::BTreeMap<String, v1::EtcdUser>;
@@ -132,9 +134,21 @@ pub struct Grants {
     /// Use the store _etcd.NAME for the user's calls of etcd's API; without other grants, also allow to write it
     #[arg(long, value_name = "NAME")]
     etcd_store: Option<String>,
+    /// At etcd's port, certificates with this common name stand for the user, too; can be repeated; alone, it leaves the grants as they are
+    #[arg(long, value_name = "NAME")]
+    common_name: Vec<String>,
+    /// Remove the user's common names
+    #[arg(long, conflicts_with = "common_name")]
+    no_common_names: bool,
 }
 
 impl Grants {
+    /// Whether any flag is about grants, and not only about common names.
+    const fn has_grants(&self) -> bool {
+        let has_scopes = !(self.read.is_empty() && self.write.is_empty() && self.admin.is_empty());
+        has_scopes || self.like.is_some() || self.etcd_store.is_some()
+    }
+
     fn resolve(&self, users: &[v1::User], hex: bool) -> Result<Vec<v1::Grant>, Failure> {
         let mut grants = match &self.like {
             Some(name) => find(users, name)?.grants.clone(),
@@ -153,15 +167,34 @@ impl Grants {
         Ok(grants)
     }
 
-    /// The new store and roles of a user. `None`: they stay as they are.
+    /// The new store, roles and common names of a user. `None`: they stay as they are.
     async fn etcd(&self, name: &str, known: &EtcdUsers, remote: &Remote) -> Result<Option<v1::EtcdUser>, Failure> {
         let copied = self.like.as_ref().and_then(|like| known.get(like));
-        let Some(keyspace) = self.etcd_store.as_deref().map(etcd_keyspace) else { return Ok(copied.cloned()) };
+        let sets_names = self.no_common_names || !self.common_name.is_empty();
+        if copied.is_none() && self.etcd_store.is_none() && !sets_names {
+            return Ok(None);
+        }
+        let own = known.get(name);
+        let mut etcd = copied.or(own).cloned().unwrap_or_default();
+        etcd.common_names = own.and_then(|own| own.common_names.clone());
+        if sets_names {
+            // An older node would ignore the names.
+            if remote.cluster_status().await?.feature_level < COMMON_NAMES_LEVEL {
+                let next = "when all nodes run the new release, run `meridian cluster upgrade`";
+                return Err(anyhow::anyhow!("a common name needs feature level {COMMON_NAMES_LEVEL}; {next}").into());
+            }
+            etcd.common_names = Some(v1::CommonNames { names: self.common_name.clone() });
+        }
+        let Some(keyspace) = self.etcd_store.as_deref().map(etcd_keyspace) else { return Ok(Some(etcd)) };
         if keyspace != ETCD_KEYSPACE && remote.keyspaces().await?.iter().all(|found| found.name != keyspace) {
             let next = format!("`meridian etcd list` shows all, and `meridian keyspace create {keyspace}` makes it");
             return Err(Failure::NotFound(format!("there is no store {keyspace:?}; {next}")));
         }
-        Ok(Some(v1::EtcdUser { keyspace, ..copied.or_else(|| known.get(name)).cloned().unwrap_or_default() }))
+        let before = store_of(&etcd).to_owned();
+        if before != keyspace {
+            leave_root_at(&before, &mut etcd.roles);
+        }
+        Ok(Some(v1::EtcdUser { keyspace, ..etcd }))
     }
 }
 
@@ -206,8 +239,12 @@ pub async fn run(command: &Command, options: &Options, output: &mut Output) -> R
         }
         Command::Set { name, grants, anyway } => {
             let etcd = grants.etcd(name, &etcd_users, &remote).await?;
-            let (user, grants) = (find(&users, name)?.clone(), grants.resolve(&users, options.hex)?);
-            let (was, user) = (user.version, Some(v1::User { grants, ..user }));
+            let mut user = find(&users, name)?.clone();
+            if grants.has_grants() {
+                user.grants = grants.resolve(&users, options.hex)?;
+            }
+            let was = user.version;
+            let user = Some(user);
             let request = v1::SetUserRequest { name: name.clone(), user: user.clone(), was, anyway: *anyway };
             change(&remote, request, etcd.clone()).await?;
             etcd_users.extend(etcd.map(|etcd| (name.clone(), etcd)));
@@ -296,7 +333,9 @@ fn list(users: &[v1::User], etcd_users: &EtcdUsers, output: &mut Output) -> Resu
         Format::Json => users.iter().try_for_each(|user| {
             let mut shown = user_json(user);
             if let Some(etcd) = etcd_users.get(&user.name) {
-                (shown["etcd_store"], shown["etcd_roles"]) = (store_of(etcd).into(), etcd.roles.clone().into());
+                shown["etcd_store"] = store_of(etcd).into();
+                shown["etcd_roles"] = etcd.roles.clone().into();
+                shown["common_names"] = common_names_of(etcd).into();
             }
             output.json(&shown)
         }),
@@ -310,6 +349,7 @@ fn list(users: &[v1::User], etcd_users: &EtcdUsers, output: &mut Output) -> Resu
                 if let Some(etcd) = etcd_users.get(&user.name) {
                     grants.extend(etcd.roles.iter().map(|role| format!("role {}", visible(role))));
                     grants.push(format!("uses the store {}", store_of(etcd)));
+                    grants.extend(common_names_of(etcd).iter().map(|name| format!("common name {}", visible(name))));
                 }
                 let tokens = user.tokens.iter().map(|token| token_text(token, now_ms)).collect();
                 vec![user.name.clone(), or_dash(grants), or_dash(tokens)]
@@ -321,6 +361,10 @@ fn list(users: &[v1::User], etcd_users: &EtcdUsers, output: &mut Output) -> Resu
 
 fn store_of(etcd: &v1::EtcdUser) -> &str {
     if etcd.keyspace.is_empty() { ETCD_KEYSPACE } else { &etcd.keyspace }
+}
+
+fn common_names_of(etcd: &v1::EtcdUser) -> &[String] {
+    etcd.common_names.as_ref().map_or(&[], |common| &common.names)
 }
 
 fn right(grant: &v1::Grant) -> &'static str {

@@ -49,6 +49,9 @@ impl Command {
     pub fn feature_level(&self) -> Level {
         match self {
             Self::Bootstrap { feature_level: level, .. } | Self::RaiseFeatureLevel(level) => *level,
+            Self::SetUser(asked) if !asked.granted_in.is_empty() => Level::FIFTH,
+            Self::SetUser(asked) if asked.user.as_ref().is_some_and(|user| user.common_names.is_some()) => Level::FIFTH,
+            Self::SetRole(asked) if asked.role.as_ref().is_some_and(|role| !role.keyspace.is_empty()) => Level::FIFTH,
             Self::SetUser(asked) if asked.user.as_ref().is_some_and(|user| user.etcd.is_some()) => Level::FOURTH,
             Self::RequireTls | Self::SetUser(_) => Level::SECOND,
             Self::SetHistory { .. } | Self::SetQuota(_) => Level::THIRD,

@@ -2,25 +2,26 @@
 
 use super::{ChangedIds, State, check_room};
 use crate::{
-    access::{ANONYMOUS, ROOT_ROLE, SetRole, SetUser, User},
+    access::{ANONYMOUS, ROOT_ROLE, Role, SetRole, SetUser, User, Users, role_id, role_name},
     command::{Answer, Field, Refusal, Reply},
     limits,
     policies::{Owner, Quota},
 };
+use meridian_base::feature::Level;
 
 impl State {
     /// Replaces the record of a user, if it has the version that the command names. If it has the new content already,
     /// the command was sent twice, and nothing changes.
     pub(super) fn set_user(&mut self, asked: SetUser, change: &mut ChangedIds) -> Answer {
-        let SetUser { name, was, user } = asked;
+        let SetUser { name, was, user, granted_in } = asked;
+        let level = self.map.feature_level();
         let is_revoked = user.is_none();
         // Without a record, this user may do everything. So the record stays, without grants.
         let user = if name == ANONYMOUS { Some(user.unwrap_or_default()) } else { user };
-        limits::check_user(&name, &user.clone().unwrap_or_default(), self.map.feature_level())?;
+        limits::check_user(&name, &user.clone().unwrap_or_default(), level)?;
         let users = self.map.users();
         let now = users.account(&name).map(|account| &account.user);
-        let user =
-            user.map(|user| User { etcd: user.etcd.or_else(|| now.filter(|_| !is_revoked)?.etcd.clone()), ..user });
+        let user = user.map(|user| completed(user, now.filter(|_| !is_revoked)));
         let content = |user: &User| User { version: 0, role_grants: Vec::new(), ..user.clone() };
         if now.map(content) == user.as_ref().map(content) {
             return Ok(Reply::Reported { changed: false });
@@ -30,11 +31,12 @@ impl State {
                 format!("the user {name} has changed in the meantime: read the record again, and repeat the change");
             return Err(Refusal::FieldInvalid { field: Field::Was, why });
         }
-        let is_unknown = |role: &&String| *role != ROOT_ROLE && !users.roles().contains_key(*role);
-        if let Some(role) = user.iter().flat_map(User::roles).find(is_unknown) {
-            return Err(Refusal::FieldInvalid { field: Field::User, why: format!("there is no role {role:?}") });
+        if let Some(user) = &user {
+            check_granted_in(users, user, now, &granted_in)?;
+            check_roles_exist(users, user, level)?;
+            check_names_are_free(users, &name, user)?;
         }
-        let most = limits::at_level(limits::USERS_MAX, self.map.feature_level());
+        let most = limits::at_level(limits::USERS_MAX, level);
         check_room("users", now.is_some() || users.accounts().count() < most, most)?;
         for (index, token) in user.iter().flat_map(|user| user.tokens.iter().enumerate()) {
             let is_repeated = user.iter().any(|user| user.tokens[..index].iter().any(|other| other.id == token.id));
@@ -43,31 +45,96 @@ impl State {
                 return Err(Refusal::FieldInvalid { field: Field::User, why });
             }
         }
-        let (is_removed, users) = (user.is_none(), users.with(name.clone(), user, self.map.version() + 1));
+        let is_removed = user.is_none();
+        let mut changed = users.with(name.clone(), user, self.map.version() + 1);
+        // A certificate cannot be revoked, and an open cluster gives all rights to one that names no user.
+        if let Some(before) = users.account(&name).filter(|_| level >= Level::FIFTH && users.is_open()) {
+            changed.remember_revoked(before);
+        }
         if is_removed {
             self.map.policies.set_quota(Owner::User(&name), Quota::default());
         }
-        self.map.set_users(users);
+        self.map.set_users(changed);
         change.users = true;
         Ok(Reply::Reported { changed: true })
     }
 
     /// As [`Self::set_user`], for a role.
     pub(super) fn set_role(&mut self, SetRole { name, was, role }: SetRole, change: &mut ChangedIds) -> Answer {
-        limits::check_role(&name, &role.clone().unwrap_or_default())?;
         let users = self.map.users();
         let now = users.roles().get(&name);
-        if now.map(|now| &now.grants) == role.as_ref().map(|role| &role.grants) {
+        // The id of a role of a store may be longer than a name. So a removal is checked by the record, also when it is repeated.
+        let level = self.map.feature_level();
+        match role.as_ref().or(now) {
+            None if level >= Level::FIFTH => {}
+            checked => limits::check_role(&name, checked.unwrap_or(&Role::default()), level)?,
+        }
+        if now.map(Role::content) == role.as_ref().map(Role::content) {
             return Ok(Reply::Reported { changed: false });
         }
         if now.map_or(0, |now| now.version) != was {
             let why = format!("the role {name} has changed in the meantime: repeat the change");
             return Err(Refusal::FieldInvalid { field: Field::Was, why });
         }
-        let most = limits::at_level(limits::USERS_MAX, self.map.feature_level());
+        if let Some(role) = &role {
+            check_role_name_is_free(users, &name, &role.keyspace)?;
+        }
+        let most = limits::at_level(limits::USERS_MAX, level);
         check_room("roles", now.is_some() || users.roles().len() < most, most)?;
         self.map.set_users(users.with_role(&name, role, self.map.version() + 1));
         change.users = true;
         Ok(Reply::Reported { changed: true })
     }
+}
+
+/// A new record, with the parts that it leaves out taken from the one before.
+fn completed(user: User, before: Option<&User>) -> User {
+    let etcd = user.etcd.or_else(|| before?.etcd.clone());
+    let common_names = user.common_names.or_else(|| before?.common_names.clone());
+    User { etcd, common_names: common_names.filter(|common| !common.names.is_empty()), ..user }
+}
+
+/// Checks [`SetUser::granted_in`].
+fn check_granted_in(users: &Users, user: &User, before: Option<&User>, store: &str) -> Result<(), Refusal> {
+    let mut new = user.roles().iter().filter(|id| before.is_none_or(|before| !before.roles().contains(id)));
+    match new.find(|id| !store.is_empty() && !users.gives_only_in(store, user, id)) {
+        Some(id) => {
+            let why = format!("the role {id} has changed in the meantime: repeat the change");
+            Err(Refusal::FieldInvalid { field: Field::Was, why })
+        }
+        None => Ok(()),
+    }
+}
+
+fn check_roles_exist(users: &Users, user: &User, level: Level) -> Result<(), Refusal> {
+    for id in user.roles().iter().filter(|id| *id != ROOT_ROLE && !users.roles().contains_key(*id)) {
+        match users.root_of(user, id).filter(|_| level >= Level::FIFTH) {
+            Some(store) => limits::check_store(store)?,
+            None => return Err(Refusal::FieldInvalid { field: Field::User, why: format!("there is no role {id:?}") }),
+        }
+    }
+    Ok(())
+}
+
+/// Checks that each certificate stands for one user.
+fn check_names_are_free(users: &Users, name: &str, user: &User) -> Result<(), Refusal> {
+    for wanted in user.common_names().iter().map(String::as_str).chain([name]) {
+        if let Some(other) = users.account_of_certificate(wanted).filter(|other| other.name != name) {
+            let why = format!("certificates with the common name {wanted:?} stand for the user {} already", other.name);
+            return Err(Refusal::FieldInvalid { field: Field::User, why });
+        }
+    }
+    Ok(())
+}
+
+/// Checks that a store has no role of the same name under the other id. `store` is empty for a shared role.
+fn check_role_name_is_free(users: &Users, id: &str, store: &str) -> Result<(), Refusal> {
+    let name = role_name(store, id);
+    let other = if name == id { role_id(store, name) } else { name.to_owned() };
+    let is_taken = |role: &Role| !store.is_empty() && role.keyspace == store && role_name(store, &other) == name;
+    if users.roles().get(&other).is_some_and(is_taken) {
+        let why = format!("the store {store} has a role {name} already: change it as {other}");
+        return Err(Refusal::FieldInvalid { field: Field::Was, why });
+    }
+    Ok(())
 }

@@ -1,5 +1,7 @@
 use super::{tests::changes_nothing, *};
-use crate::access::{ALL, ANONYMOUS, EtcdUser, Grant, Keys, Right, Role, SetRole, SetUser, Token, User};
+use crate::access::{
+    ALL, ANONYMOUS, CommonNames, EtcdUser, Grant, Keys, REVOKED_MAX, Right, Role, SetRole, SetUser, Token, User,
+};
 use crate::command::Field;
 
 /// A cluster of one node that can store users.
@@ -10,7 +12,7 @@ fn cluster() -> State {
 }
 
 fn set(name: &str, was: u64, user: Option<User>) -> Command {
-    Command::SetUser(SetUser { name: name.to_owned(), was, user })
+    Command::SetUser(SetUser { name: name.to_owned(), was, user, ..SetUser::default() })
 }
 
 fn may(right: Right, keyspace: &str) -> User {
@@ -128,7 +130,7 @@ fn roles_and_stores_outlive_older_programs_and_snapshots() {
     let role = |was, role| Command::SetRole(SetRole { name: "r".into(), was, role });
     let etcd = Some(EtcdUser { keyspace: "_etcd.t".into(), roles: vec!["r".into()] });
     let commands = [
-        role(0, Some(Role { grants: vec![grant], version: 0 })),
+        role(0, Some(Role { grants: vec![grant], ..Role::default() })),
         set("7up", 0, Some(User { etcd, ..User::default() })),
     ];
     assert!(changes_nothing(&mut state, commands[1].clone()).is_err(), "the role is missing");
@@ -152,4 +154,108 @@ fn roles_and_stores_outlive_older_programs_and_snapshots() {
     assert!(changes_nothing(&mut state, role(0, None)).is_err(), "it names another version");
     assert_eq!(state.apply(role(state.map().users().roles()["r"].version, None)), CHANGED);
     assert_eq!((user(&state).roles().len(), reads(&state)), (0, [false; 4]));
+}
+
+fn at_level(level: Level) -> State {
+    let mut state = tests::cluster(1);
+    state.apply(Command::RaiseFeatureLevel(level)).expect("a higher level");
+    state
+}
+
+fn of_store(store: &str, roles: &[&str]) -> User {
+    let roles = roles.iter().map(|id| (*id).to_owned()).collect();
+    User { etcd: Some(EtcdUser { keyspace: store.to_owned(), roles }), ..User::default() }
+}
+
+fn with_names(names: &[&str]) -> User {
+    let names = names.iter().map(|name| (*name).to_owned()).collect();
+    User { common_names: Some(CommonNames { names }), ..User::default() }
+}
+
+fn add_role(id: &str, store: &str, grants: Vec<Grant>) -> Command {
+    let role = Some(Role { grants, keyspace: store.to_owned(), version: 0 });
+    Command::SetRole(SetRole { name: id.to_owned(), was: 0, role })
+}
+
+fn granted_in(store: &str, name: &str, user: User) -> Command {
+    Command::SetUser(SetUser { name: name.to_owned(), was: 0, user: Some(user), granted_in: store.to_owned() })
+}
+
+#[test]
+fn stores_of_roles_common_names_and_revoked_names_keep_their_bytes() {
+    let mut state = at_level(Level::FIFTH);
+    for (command, bytes) in [
+        (add_role("r", "_etcd", Vec::new()), "0492010c0a01721a071a055f65746364"),
+        (granted_in("_etcd", "u", User::default()), "04520c0a01751a0022055f65746364"),
+        (set("v", 0, Some(with_names(&["c:n"]))), "04520c0a01761a0732050a03633a6e"),
+    ] {
+        assert_eq!((codec::hex(&command.encode()).as_str(), command.feature_level()), (bytes, Level::FIFTH));
+        assert_eq!(state.apply(Command::decode(&command.encode()).unwrap()), CHANGED);
+        assert_eq!(changes_nothing(&mut state, command), UNCHANGED);
+    }
+    assert_eq!(state.apply(set("u", state.map().version() - 1, None)), CHANGED);
+    let users = state.map().users();
+    let bytes = "040a0e0a01761209180532050a03633a6e10061a0e0a0172120910031a055f6574636422050a01751006";
+    assert_eq!(codec::hex(&users.encode()), bytes);
+    assert_eq!(State::decode(&state.encode()).unwrap().map().users(), users);
+    assert!(users.is_revoked("u") && users.account_of_certificate("c:n").is_some_and(|found| found.name == "v"));
+}
+
+#[test]
+fn entries_of_the_fourth_release_keep_their_effect() {
+    let mut state = at_level(Level::FOURTH);
+    let many = vec![Grant::new(Right::Read, "_etcd"); limits::GRANTS_MAX + 1];
+    let commands = [add_role("many", "", many), set("bound", 0, Some(of_store("_etcd.a", &["_etcd.b/root"])))];
+    for command in commands.clone() {
+        assert!(changes_nothing(&mut state, command).is_err());
+    }
+    assert_eq!(state.apply(add_role("_etcd.a/root", "", Vec::new())), CHANGED);
+    assert_eq!(state.apply(set("odd", 0, Some(of_store("_etcd.a", &["_etcd.a/root"])))), CHANGED);
+    assert_eq!(state.apply(set("gone", 0, Some(User::default()))), CHANGED);
+    assert_eq!(state.apply(set("gone", state.map().version(), None)), CHANGED);
+    assert!(!state.map().users().is_revoked("gone"));
+    state.apply(Command::RaiseFeatureLevel(Level::FIFTH)).unwrap();
+    assert_eq!(commands.map(|command| state.apply(command)), [CHANGED, CHANGED]);
+    let grants = |name| state.map().users().account(name).unwrap().user.role_grants.clone();
+    assert_eq!([grants("odd"), grants("bound")], [vec![], vec![Grant::new(Right::Admin, "_etcd.b")]]);
+}
+
+#[test]
+fn a_role_stays_within_its_store_and_a_name_has_one_owner() {
+    let mut state = at_level(Level::FIFTH);
+    assert_eq!(state.apply(add_role("app", "_etcd.a", Vec::new())), CHANGED);
+    assert_eq!(state.apply(set("kube", 0, Some(with_names(&["client"])))), CHANGED);
+    for command in [
+        add_role("other", "_etcd.a", vec![Grant::new(Right::Read, "_etcd.b")]),
+        add_role("_etcd.a/app", "_etcd.a", Vec::new()),
+        add_role("_etcd.b/other", "_etcd.a", Vec::new()),
+        add_role("root", "_etcd.a", Vec::new()),
+        granted_in("_etcd.b", "x", of_store("_etcd.b", &["app"])),
+        set("x", 0, Some(with_names(&["client"]))),
+        set("x", 0, Some(with_names(&["kube"]))),
+        set("x", 0, Some(with_names(&[ANONYMOUS]))),
+        set("x", 0, Some(with_names(&[""]))),
+        set("client", 0, Some(User::default())),
+    ] {
+        let answer = changes_nothing(&mut state, command.clone());
+        assert!(matches!(answer, Err(Refusal::FieldInvalid { .. })), "{command:?}: {answer:?}");
+    }
+    assert_eq!(state.apply(set("kube", state.map().version(), Some(with_names(&[])))), CHANGED);
+    assert!(state.map().users().is_revoked("client"));
+    assert_eq!(state.apply(set("client", 0, Some(User::default()))), CHANGED);
+    assert!(!state.map().users().is_revoked("client"));
+}
+
+#[test]
+fn the_oldest_revoked_names_make_room() {
+    let mut state = at_level(Level::FIFTH);
+    for round in 0..=REVOKED_MAX / limits::COMMON_NAMES_MAX + 1 {
+        let names = (0..limits::COMMON_NAMES_MAX).map(|index| format!("{round}:{index}")).collect();
+        let user = User { common_names: Some(CommonNames { names }), ..User::default() };
+        assert_eq!(state.apply(set("u", if round == 0 { 0 } else { state.map().version() }, Some(user))), CHANGED);
+    }
+    assert_eq!(
+        ["0:0", "0:15", "1:0", "250:15"].map(|name| state.map().users().is_revoked(name)),
+        [false, false, true, true]
+    );
 }

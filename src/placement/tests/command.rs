@@ -31,7 +31,7 @@ fn set_user() -> Command {
     let grant = Grant { prefix: "p".into(), ..Grant::new(Right::Write, "ks") };
     let token = Token { id: "a1".to_owned(), sha256: "h".into(), expires_ms: 300 };
     let user = User { grants: vec![grant], tokens: vec![token], ..User::default() };
-    Command::SetUser(SetUser { name: "u".to_owned(), was: 5, user: Some(user) })
+    Command::SetUser(SetUser { name: "u".to_owned(), was: 5, user: Some(user), ..SetUser::default() })
 }
 
 fn commands() -> Vec<Command> {

@@ -25,6 +25,7 @@
 //!   that do not have it.
 
 pub(crate) mod encryption;
+mod etcd;
 pub(crate) mod needs;
 pub(crate) mod openness;
 
@@ -41,7 +42,6 @@ use meridian_base::{
 use meridian_client::{query, user_token};
 use meridian_node::Node;
 use meridian_placement::{
-    ETCD_KEYSPACE,
     access::{ALL, ANONYMOUS, Account, Grant, Keys, Right, TokenFault, User},
     is_etcd_store, is_internal,
 };
@@ -119,6 +119,8 @@ impl Rights {
         match (self, others) {
             (Self::Everything, _) => true,
             (Self::Of(account), Self::Everything) => account.user.may_everything(),
+            // This saves comparing each grant with each.
+            (Self::Of(account), Self::Of(other)) if account == other => true,
             (Self::Of(account), Self::Of(other)) => other.user.all_grants().all(|grant| account.user.includes(grant)),
             _ => false,
         }
@@ -173,11 +175,6 @@ impl Sender {
         if let Rights::Of(account) = &self.rights { Some(&account.name) } else { None }
     }
 
-    /// The keyspace of the store that the sender's calls of etcd's API use, unless their connection chooses one.
-    pub(super) fn etcd_store(&self) -> &str {
-        if let Rights::Of(account) = &self.rights { account.user.etcd_store() } else { ETCD_KEYSPACE }
-    }
-
     /// Whether no request of the sender needs a check.
     pub(super) const fn may_everything(&self) -> bool {
         matches!(self.rights, Rights::Everything)
@@ -186,6 +183,14 @@ impl Sender {
     /// Whether the sender has neither a token nor a node certificate.
     pub(super) const fn is_anonymous(&self) -> bool {
         matches!(self.proof, Proof::Nothing)
+    }
+
+    /// Whether no user has changed since the sender was looked up, and its token has not expired.
+    pub(super) fn is_current(&self, node: &Node) -> bool {
+        let Validity { users, expires_ms } = self.valid;
+        matches!(self.proof, Proof::Certificate)
+            || node.routing().look().users().version() == users
+                && (expires_ms == 0 || node.clock().wall_ms() < expires_ms)
     }
 
     /// The same sender with the rights that they have now.
@@ -336,11 +341,7 @@ impl Process {
     /// `UNAUTHENTICATED`. If the sender has only lost some rights, an error after which the client sends its request
     /// again. It is then checked against the new rights. A write may have been applied.
     pub(super) fn check_still(&self, node: &Node, sender: &Sender, is_write: bool) -> Result<(), Error> {
-        let Validity { users, expires_ms } = sender.valid;
-        let is_certain = matches!(sender.proof, Proof::Certificate)
-            || node.routing().look().users().version() == users
-                && (expires_ms == 0 || node.clock().wall_ms() < expires_ms);
-        if is_certain {
+        if sender.is_current(node) {
             return Ok(());
         }
         let error = match rights_on(node, &sender.proof).0 {
@@ -482,14 +483,7 @@ fn rights_on(node: &Node, proof: &Proof) -> (Rights, Validity) {
         Proof::Certificate => return (Rights::Everything, valid),
         Proof::Token(id, sha256) => users.authenticate(id, sha256, node.clock().wall_ms()),
         Proof::Damaged => return (Rights::Refused(Box::new(damaged_token())), valid),
-        Proof::User(name) if users.account(name).is_some() || !users.is_open() => match users.account(name) {
-            Some(account) => Ok((account, 0)),
-            None => {
-                let error = Error::of_kind(ErrorKind::PermissionDenied, format!("there is no user {name:?}"));
-                return (Rights::Refused(Box::new(error)), valid);
-            }
-        },
-        Proof::User(_) => return (Rights::Everything, valid),
+        Proof::User(name) => return (etcd::rights_of_certificate(users, name), valid),
         Proof::Nothing if users.is_open() => return (Rights::Everything, valid),
         Proof::Nothing => {
             match users.account(ANONYMOUS).filter(|anonymous| anonymous.user.all_grants().next().is_some()) {

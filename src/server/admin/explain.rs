@@ -1,6 +1,6 @@
 //! Explains the state of partitions, and what would be lost if nodes failed, for the `Admin` service.
 
-use super::{backups, restores, upgrade};
+use super::{backups, crossings, restores, upgrade};
 use crate::{
     access::Sender,
     topology::{keyspace_to_pb, partition_to_pb},
@@ -92,11 +92,12 @@ pub(crate) async fn partition(
     })
 }
 
-/// Adds the findings about backups and restores. They name keyspaces and targets, so they depend on who asks.
+/// Adds the findings about backups, restores and users. They name keyspaces, targets and users, so they depend on who asks.
 pub(crate) fn with_backups(mut found: Diagnosis, node: &Node, sender: &Sender) -> Diagnosis {
     let map = node.routing().map();
     found.findings.extend(restores::findings(&map, sender));
     found.findings.extend(backups::findings(&map, sender, node.now_ms()));
+    found.findings.extend(crossings::findings(map.users(), sender));
     found.findings.sort_by_key(|finding| finding.level);
     found
 }

@@ -6,6 +6,7 @@
 pub(crate) mod alter;
 pub(crate) mod backups;
 mod create;
+mod crossings;
 pub(crate) mod explain;
 pub(crate) mod recover;
 pub(crate) mod replace;

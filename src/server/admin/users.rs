@@ -12,7 +12,10 @@ use meridian_base::{
 use meridian_node::{Node, nodes_behind};
 use meridian_placement::{
     Command, Map, Reply,
-    access::{ALL, ANONYMOUS, EtcdUser, Grant, Right, Role, SetRole, SetUser, Token, User},
+    access::{
+        ALL, ANONYMOUS, CommonNames, EtcdUser, Grant, ROOT_ROLE, Right, Role, SetRole, SetUser, Token, User,
+        leave_root_at,
+    },
 };
 use meridian_proto::v1;
 use std::time::Duration;
@@ -22,6 +25,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 const EVERYWHERE_MAX: Duration = Duration::from_secs(5);
 /// How long other nodes have to say whether programs without tokens use them.
 const ASK_MAX: Duration = Duration::from_secs(2);
+/// How long a node waits for the record that a change replaces.
+const CATCH_UP_MAX: Duration = Duration::from_secs(1);
 
 /// All users. The user `anonymous` is among them, also if it has no record.
 pub(crate) fn list(map: &Map) -> v1::ListUsersReply {
@@ -34,7 +39,8 @@ pub(crate) fn list(map: &Map) -> v1::ListUsersReply {
     }
     let etcd_users = map.users().accounts().filter_map(|account| {
         let EtcdUser { keyspace, roles } = account.user.etcd.clone()?;
-        Some((account.name.clone(), v1::EtcdUser { keyspace, roles }))
+        let common_names = account.user.common_names.clone().map(|CommonNames { names }| v1::CommonNames { names });
+        Some((account.name.clone(), v1::EtcdUser { keyspace, roles, common_names }))
     });
     let etcd_roles = map.users().roles().iter().map(|(name, role)| (name.clone(), role_to_pb(role))).collect();
     v1::ListUsersReply { users, etcd_users: etcd_users.collect(), etcd_roles }
@@ -43,13 +49,18 @@ pub(crate) fn list(map: &Map) -> v1::ListUsersReply {
 /// Changes a user, and waits until the nodes have the change. `anyway` is that of `SetUserRequest`.
 pub(crate) async fn set(
     process: &Process,
-    change: SetUser,
+    mut change: SetUser,
     anyway: bool,
     deadline: Instant,
 ) -> Result<v1::SetUserReply, Error> {
     let running = process.running()?;
-    let (node, SetUser { name, user, .. }) = (running.responder.node(), change.clone());
+    let node = running.responder.node();
     node.feature_level().require(Level::SECOND, "a user")?;
+    keep_root_at_its_store(node, &mut change).await?;
+    let SetUser { name, user, was, .. } = change.clone();
+    if user.as_ref().is_some_and(|user| user.common_names.is_some()) {
+        node.feature_level().require(Level::FIFTH, "a common name")?;
+    }
     if user.as_ref().is_some_and(|user| user.etcd.is_some()) {
         node.feature_level().require(Level::FOURTH, "a user with a store or roles")?;
     }
@@ -57,20 +68,52 @@ pub(crate) async fn set(
         may_close(process, node, anyway).await.map_err(|error| error.outcome(Outcome::NotApplied))?;
     }
     let wanted = if name == ANONYMOUS { Some(user.unwrap_or_default()) } else { user };
-    execute(node, &Command::SetUser(change), &|map| has_record(map, &name, wanted.as_ref()), deadline).await
+    let is_in = |map: &Map| {
+        let is_later = map.users().account(&name).is_some_and(|account| account.user.version > was);
+        is_later || has_record(map, &name, wanted.as_ref())
+    };
+    execute(node, &Command::SetUser(change), &is_in, deadline).await
+}
+
+/// The id `root` means the user's own store. If a change moves the user, this binds the role to the old store instead.
+async fn keep_root_at_its_store(node: &Node, change: &mut SetUser) -> Result<(), Error> {
+    let Some(user) = &mut change.user else { return Ok(()) };
+    let has_root = |user: &User| user.roles().iter().any(|id| id == ROOT_ROLE);
+    if change.was > 0 && has_root(user) {
+        let caught_up = timeout(CATCH_UP_MAX, node.routing().newer_than(change.was - 1)).await;
+        let behind = "this node does not have that version of the user yet: send the request again";
+        caught_up.map_err(|_late| Error::new(Reason::Unreachable, behind).outcome(Outcome::NotApplied))?;
+    }
+    let map = node.routing().map();
+    let before = map.users().account(&change.name).map(|account| &account.user);
+    if let Some(before) = before.filter(|before| has_root(before) && before.etcd_store() != user.etcd_store())
+        && let Some(etcd) = &mut user.etcd
+    {
+        leave_root_at(before.etcd_store(), &mut etcd.roles);
+    }
+    if user.roles().iter().any(|id| id != ROOT_ROLE && map.users().root_of(user, id).is_some()) {
+        node.feature_level().require(Level::FIFTH, "the role root at another store than the user's own")?;
+    }
+    Ok(())
 }
 
 /// As [`set`], for a role.
 pub(crate) async fn set_role(process: &Process, change: SetRole, deadline: Instant) -> Result<v1::SetUserReply, Error> {
     let running = process.running()?;
-    let (node, SetRole { name, role, .. }) = (running.responder.node(), change.clone());
+    let node = running.responder.node();
+    let SetRole { name, role, was } = change.clone();
     node.feature_level().require(Level::FOURTH, "a role")?;
-    let is_in =
-        |map: &Map| map.users().roles().get(&name).map(|now| &now.grants) == role.as_ref().map(|role| &role.grants);
+    if role.as_ref().is_some_and(|role| !role.keyspace.is_empty()) {
+        node.feature_level().require(Level::FIFTH, "a role of one store")?;
+    }
+    let is_in = |map: &Map| {
+        let now = map.users().roles().get(&name);
+        now.is_some_and(|now| now.version > was) || now.map(Role::content) == role.as_ref().map(Role::content)
+    };
     execute(node, &Command::SetRole(change), &is_in, deadline).await
 }
 
-/// `is_in` tells whether a map has the change.
+/// `is_in` tells whether a map has the change, or a later record.
 async fn execute(
     node: &std::sync::Arc<Node>,
     command: &Command,
@@ -89,7 +132,7 @@ async fn execute(
             node.routing().newer_than(map.version()).await;
         }
     };
-    // Somebody else may have changed the record again. Then the map never has this one.
+    // Somebody else may have removed the record since. Then the map never has this one.
     let _late = timeout_at(until, in_map).await;
     let behind = nodes_behind(node, node.routing().map().version(), until).await;
     Ok(v1::SetUserReply { changed, nodes_behind: behind.iter().map(|node| node.0).collect() })
@@ -98,7 +141,11 @@ async fn execute(
 /// Whether the user has the content of this record. `None`: there is no such user.
 fn has_record(map: &Map, name: &str, wanted: Option<&User>) -> bool {
     let sets_etcd = wanted.is_some_and(|wanted| wanted.etcd.is_some());
-    let content = |user: &User| (user.grants.clone(), user.tokens.clone(), user.etcd.clone().filter(|_| sets_etcd));
+    let sets_names = wanted.is_some_and(|wanted| wanted.common_names.is_some());
+    let content = |user: &User| {
+        let names = sets_names.then(|| user.common_names().to_vec());
+        (user.grants.clone(), user.tokens.clone(), user.etcd.clone().filter(|_| sets_etcd), names)
+    };
     map.users().account(name).map(|account| content(&account.user)) == wanted.map(content)
 }
 
@@ -159,7 +206,8 @@ fn role_to_pb(role: &Role) -> v1::EtcdRole {
         start: prefix,
         end: end.unwrap_or_default(),
     };
-    v1::EtcdRole { permissions: role.grants.iter().cloned().map(permission).collect(), version: role.version }
+    let permissions = role.grants.iter().cloned().map(permission).collect();
+    v1::EtcdRole { permissions, version: role.version, keyspace: role.keyspace.clone() }
 }
 
 pub(super) fn role_of_pb(v1::SetEtcdRoleRequest { name, role, was }: v1::SetEtcdRoleRequest) -> SetRole {
@@ -168,15 +216,22 @@ pub(super) fn role_of_pb(v1::SetEtcdRoleRequest { name, role, was }: v1::SetEtcd
     SetRole {
         name,
         was,
-        role: role.map(|role| Role { grants: role.permissions.into_iter().map(grant).collect(), version: 0 }),
+        role: role.map(|role| Role {
+            grants: role.permissions.into_iter().map(grant).collect(),
+            version: 0,
+            keyspace: role.keyspace,
+        }),
     }
 }
 
 /// Also returns `anyway`.
 pub(super) fn change_of_pb(request: v1::SetEtcdUserRequest) -> (SetUser, bool) {
     let v1::SetUserRequest { name, user, was, anyway } = request.change.unwrap_or_default();
-    let etcd = request.etcd.map(|v1::EtcdUser { keyspace, roles }| EtcdUser { keyspace, roles });
-    (SetUser { name, was, user: user.map(|user| User { etcd, ..user_of_pb(user) }) }, anyway)
+    let names = request.etcd.as_ref().and_then(|etcd| etcd.common_names.clone());
+    let common_names = names.map(|v1::CommonNames { names }| CommonNames { names });
+    let etcd = request.etcd.map(|v1::EtcdUser { keyspace, roles, .. }| EtcdUser { keyspace, roles });
+    let user = user.map(|user| User { etcd, common_names, ..user_of_pb(user) });
+    (SetUser { name, was, user, ..SetUser::default() }, anyway)
 }
 
 /// The numbers of the rights are the same in the API and in the records.

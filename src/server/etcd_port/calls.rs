@@ -3,17 +3,18 @@
 use super::rights::{self, Client};
 use crate::{Process, access::Sender, process::cores, rows::kv::grpc_timeout};
 use bytes::Bytes;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream::BoxStream};
+use futures_util::stream::BoxStream;
 use http::HeaderMap;
-use meridian_etcd::{Fault, Method, Request, pb};
+use meridian_etcd::{Fault, Method, Request};
 use meridian_placement::ETCD_KEYSPACE;
 use meridian_proto::frame::PREFIX_BYTES;
 use meridian_service::{
-    etcd::{Call, Etcd, Lane, WatchOptions},
+    etcd::{Call, Etcd, Lane},
     request_counts::Counts,
 };
 use prost::Message;
 use std::{
+    borrow::Cow,
     sync::{Arc, LazyLock},
     time::Duration,
 };
@@ -23,8 +24,12 @@ use tokio::time::Instant;
 const PATIENCE_MAX: Duration = Duration::from_secs(7);
 /// The default of `etcd.store_requests_per_s`, for each core. A request takes up to 0.2 ms of a core, so this is a fifth of it.
 const REQUESTS_PER_CORE_S: f64 = 1_000.0;
-/// Longest wait of a message of a stream for its turn.
-const STREAM_WAIT_MAX: Duration = Duration::from_secs(60);
+/// Ends a call whose sender has got another store. After `Unavailable`, clients would resume their watches there, at revisions of the
+/// old store, and miss events.
+const STORE_CHANGED: Fault = Fault {
+    code: tonic::Code::FailedPrecondition as u8,
+    message: Cow::Borrowed("meridian: this user has got another store; read its keys again"),
+};
 
 /// The messages of a stream, in either direction.
 pub(super) type Messages = BoxStream<'static, Result<Bytes, Fault>>;
@@ -35,10 +40,13 @@ pub(super) struct Admitted {
     pub(super) process: Arc<Process>,
     pub(super) client: Arc<Client>,
     pub(super) method: Method,
+    /// As it was when the call began. Each request to the store looks it up again.
     pub(super) sender: Sender,
     pub(super) etcd: Arc<Etcd>,
     pub(super) patience: Duration,
-    requires_leader: bool,
+    pub(super) requires_leader: bool,
+    /// Whether the call may finish its work; see [`Self::with_full_patience`].
+    is_finishing: bool,
 }
 
 impl Admitted {
@@ -51,19 +59,24 @@ impl Admitted {
     ) -> Result<Self, Fault> {
         let sender = match method {
             Method::Authenticate => Sender::default(),
-            _ => rights::admit(&process, &client, headers)?,
+            _ => {
+                let sender = rights::sender_of(&process, &client, headers);
+                rights::admit(&process, &client, method, &sender)?;
+                sender
+            }
         };
         let patience = grpc_timeout(headers).map_or(PATIENCE_MAX, |asked| asked.min(PATIENCE_MAX));
         let requires_leader = ["hasleader", "grpc-metadata-hasleader"]
             .iter()
             .any(|name| headers.get(*name).is_some_and(|value| value == "true"));
         let etcd = process.running()?.responder.etcd().store(client.store_of(&sender));
-        Ok(Self { process, client, method, sender, etcd, patience, requires_leader })
+        Ok(Self { process, client, method, sender, etcd, patience, requires_leader, is_finishing: false })
     }
 
-    /// The same call, for work that must be finished even if the client has a short timeout.
+    /// The same call, for work that must be finished even if the client has a short timeout. Its deletions keep the rights with
+    /// which the call began: a waiter whose password has changed must still remove its key, or it would block the lock.
     pub(super) fn with_full_patience(&self) -> Self {
-        Self { patience: PATIENCE_MAX, ..self.clone() }
+        Self { patience: PATIENCE_MAX, is_finishing: true, ..self.clone() }
     }
 
     /// The requests per second that this node takes for the store. `None`: there is no limit.
@@ -100,56 +113,41 @@ impl Admitted {
         if self.requires_leader && !call.request.is_linearizable() {
             Box::pin(etcd.check_leader(deadline)).await?;
         }
-        rights::check(&self.process, etcd, &self.sender, &call.request, deadline).await?;
+        let is_write = matches!(call.request, Request::Write(_));
+        let is_cleanup = self.is_finishing && is_write && !call.request.adds();
+        let successor = if is_cleanup { None } else { self.successor_of(&self.sender)? };
+        let sender = successor.as_ref().unwrap_or(&self.sender);
+        rights::check(&self.process, etcd, sender, &call.request, deadline).await?;
         let reply = etcd.answer(&call, &self.client.reach, deadline).await?;
         self.rate().into_iter().for_each(|rate| etcd.pace.count_reply(reply.len(), rate));
         if let Some(store) = running.responder.node().routing().look().keyspace_by_name(&etcd.name) {
-            let writes = u64::from(matches!(call.request, Request::Write(_)));
+            let writes = u64::from(is_write);
             running.responder.request_counts().add(store.id, Counts { reads: 1 - writes, writes, ..Counts::default() });
         }
-        self.check_still(matches!(call.request, Request::Write(_))).map(|()| reply)
-    }
-
-    /// Checks that the sender has lost no right since the call began.
-    fn check_still(&self, is_write: bool) -> Result<(), Fault> {
-        // Clients send a write again after other errors.
-        let checked = self
-            .process
-            .running()
-            .and_then(|running| self.process.check_still(running.responder.node(), &self.sender, is_write));
-        checked.map_err(|error| if is_write { Fault::TIMED_OUT } else { rights::refusal(&self.sender, error) })
-    }
-
-    /// Opens a stream of watches on behalf of the sender.
-    pub(super) async fn watch(
-        self: Arc<Self>,
-        requests: BoxStream<'static, Result<pb::WatchRequest, Fault>>,
-    ) -> Result<BoxStream<'static, Result<pb::WatchResponse, Fault>>, Fault> {
-        let (reader, deadline) = (Arc::clone(&self), Instant::now() + self.patience);
-        let options = WatchOptions {
-            requires_leader: self.requires_leader,
-            progress_every: Duration::from_millis(self.process.config.etcd_progress_ms),
-            may_read: Box::new(move |span| rights::may_read(&reader.process, &reader.etcd, &reader.sender, span)),
-        };
-        self.wait_for_turn(Lane::Requests, 0, deadline).await?;
-        let replies = Arc::clone(&self.etcd).watch(self.paced(Lane::Requests, requests), options, deadline).await?;
-        Ok(self.paced(Lane::Events, replies).map(move |reply| self.check_still(false).and(reply)).boxed())
-    }
-
-    fn paced<M: Message + 'static>(
-        self: &Arc<Self>,
-        lane: Lane,
-        messages: BoxStream<'static, Result<M, Fault>>,
-    ) -> BoxStream<'static, Result<M, Fault>> {
-        if *self.etcd.name == *ETCD_KEYSPACE {
-            return messages;
+        if !is_cleanup {
+            self.check_still(sender, is_write)?;
         }
-        let call = Arc::clone(self);
-        let wait = move |message: M| {
-            let (call, deadline) = (Arc::clone(&call), Instant::now() + STREAM_WAIT_MAX);
-            async move { call.wait_for_turn(lane, message.encoded_len(), deadline).await.map(|()| message) }
-        };
-        messages.and_then(wait).boxed()
+        Ok(reply)
+    }
+
+    /// Looks the sender up again, and admits it as at the beginning of the call. `None`: it is still as `known`.
+    pub(super) fn successor_of(&self, known: &Sender) -> Result<Option<Sender>, Fault> {
+        if known.is_current(&self.etcd.node) {
+            return Ok(None);
+        }
+        let now = known.now(&self.process);
+        rights::admit(&self.process, &self.client, self.method, &now)?;
+        if *self.client.store_of(&now) != *self.etcd.name {
+            return Err(STORE_CHANGED);
+        }
+        Ok(Some(now))
+    }
+
+    /// Checks that the sender has lost no right since its request was checked.
+    fn check_still(&self, sender: &Sender, is_write: bool) -> Result<(), Fault> {
+        let checked = self.process.check_still(&self.etcd.node, sender, is_write);
+        // Clients send a write again after other errors.
+        checked.map_err(|error| if is_write { Fault::TIMED_OUT } else { rights::refusal(sender, error) })
     }
 }
 

@@ -4,6 +4,7 @@ use super::{
     auth,
     calls::{Admitted, Messages, decode},
     elections, range_stream,
+    streams::Subscriber,
 };
 use crate::process::lifecycle::Stage;
 use bytes::Bytes;
@@ -46,7 +47,7 @@ pub(super) async fn stream(call: Admitted, mut requests: Messages) -> Result<Mes
     let call = Arc::new(call);
     let replies = match call.method {
         Method::Watch => encoded(Box::pin(call.watch(requests.map(|message| decode(message?)).boxed())).await?),
-        Method::LeaseKeepAlive => renew(call, requests),
+        Method::LeaseKeepAlive => Subscriber::of(&call)?.follow(renew(call, requests)),
         method => {
             // HTTP/2 resets a stream whose request is dropped before its end.
             let read = async { Ok::<_, Fault>([requests.try_next().await?, requests.try_next().await?]) };

@@ -6,6 +6,7 @@
 use super::{
     grpc, json,
     rights::{self, Client},
+    streams,
 };
 use crate::{
     Process,
@@ -31,7 +32,10 @@ use meridian_placement::etcd_keyspace;
 use meridian_proto::HTTP2_FRAME_BYTES;
 use meridian_service::etcd::Reach;
 use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    sync::watch,
+};
 
 /// How long a client of HTTP/1 may take to send the head of a request. Idle connections end after this time, too.
 const HEAD_MAX: Duration = Duration::from_secs(120);
@@ -55,10 +59,24 @@ pub(crate) async fn serve(process: Arc<Process>, listener: TcpListener, port: Et
         .auto_date_header(false);
     let closing = Box::pin(process.lifecycle.reached(Stage::Closing));
     let mut connections = pin!(listen::incoming(Acceptor::for_clients(listener), switch).take_until(closing));
-    while let Some(connection) = connections.next().await {
-        // An error means that the client has left already.
-        let Ok(connection) = connection else { continue };
-        env::spawn(serve_connection(connection, http.clone(), port.clone(), Arc::clone(&process)));
+    let (announced, users_version) = watch::channel(0);
+    let accept = async {
+        while let Some(connection) = connections.next().await {
+            // An error means that the client has left already.
+            let Ok(connection) = connection else { continue };
+            env::spawn(serve_connection(
+                connection,
+                http.clone(),
+                port.clone(),
+                Arc::clone(&process),
+                users_version.clone(),
+            ));
+        }
+    };
+    tokio::select! {
+        biased;
+        () = accept => {}
+        () = streams::announce_users(&process, announced) => {}
     }
 }
 
@@ -67,6 +85,7 @@ async fn serve_connection(
     http: auto::Builder<TokioExecutor>,
     port: EtcdPort,
     process: Arc<Process>,
+    users_version: watch::Receiver<u64>,
 ) {
     let _open = process.lifecycle.open();
     let (from, newcomer) = (connection.peer(), process.newcomers.admit());
@@ -88,7 +107,7 @@ async fn serve_connection(
         newcomer.recognize_after(PREFACE_BYTES);
     }
     let (store, reach) = store_of(port, host.as_deref(), process.config.etcd_tls_suffix.as_deref());
-    let client = Arc::new(Client { origin: Origin { caller, from, newcomer }, proof, store, reach });
+    let client = Arc::new(Client { origin: Origin { caller, from, newcomer }, proof, store, reach, users_version });
     let service = service_fn(|request| answer(Arc::clone(&process), Arc::clone(&client), request));
     let served = http.serve_connection(TokioIo::new(connection), service);
     calls::until_closed(&process, &client.origin, served, auto::Connection::graceful_shutdown).await;

@@ -4,7 +4,8 @@
 //! |---|---|
 //! | `rights` | who sends a call, to which store, and whether they may |
 //! | `calls` | one call, as a message and its answer in protobuf |
-//! | `auth`, `passwords` | the service `Auth`: logging in, users and roles |
+//! | `streams` | watches; how open streams follow changes of their sender |
+//! | `auth`, `auth_changes`, `passwords` | the service `Auth`: logging in, users and roles |
 //! | `elections` | the services `Lock` and `Election` |
 //! | `range_stream` | a range in pages |
 //! | `dispatch` | which of these answers a method |
@@ -13,6 +14,7 @@
 //! | `listener` | accepts connections |
 
 mod auth;
+mod auth_changes;
 mod calls;
 mod dispatch;
 mod elections;
@@ -24,5 +26,6 @@ mod passwords;
 mod probes;
 mod range_stream;
 mod rights;
+mod streams;
 
 pub(crate) use listener::serve;

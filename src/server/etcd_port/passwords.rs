@@ -22,9 +22,25 @@ pub(super) fn is_password(token: &Token) -> bool {
     token.id.starts_with(MARK)
 }
 
-/// The record for a new password.
-pub(super) async fn record_of(password: String) -> Result<Token, Fault> {
-    let id = format!("{MARK}{:014x}", env::random_u64() >> 8);
+/// Gives a user this password instead of the one that it has. `None`: no password.
+pub(super) fn replace(tokens: &mut Vec<Token>, password: Option<&Token>) {
+    if password.is_none_or(|password| !tokens.contains(password)) {
+        tokens.retain(|token| !is_password(token));
+        tokens.extend(password.cloned());
+    }
+}
+
+/// The record for a password. If it is the `stored` one again, the record stays, and so do the logins and their streams.
+pub(super) async fn record_of(password: String, stored: Option<&Token>) -> Result<Token, Fault> {
+    if let Some(stored) = stored
+        && record_with(stored.id.clone(), password.clone()).await? == *stored
+    {
+        return Ok(stored.clone());
+    }
+    record_with(format!("{MARK}{:014x}", env::random_u64() >> 8), password).await
+}
+
+async fn record_with(id: String, password: String) -> Result<Token, Fault> {
     Ok(Token { sha256: hash_of(&secret_of(id.clone(), password).await?).to_vec().into(), id, expires_ms: 0 })
 }
 

@@ -1,7 +1,7 @@
 //! Who sends a call to etcd's port, and whether they may. Users and grants are those of the other port, on the store's keyspace.
 //!
 //! A client proves who it is with a token in the header `token` or `authorization`. Or it shows a certificate of the cluster's
-//! CA, whose common name is the user.
+//! CA, whose common name is the name of a user, or one of its further common names.
 //!
 //! The port chooses the store, else the TLS name, else the record of the user. That choice gives no right. The grants never choose:
 //! one more grant would silently give a client another store.
@@ -17,12 +17,12 @@ use meridian_base::{
     error::{Error, ErrorKind},
     key::Span,
 };
-use meridian_etcd::{Fault, Method, Request, pb, span_of};
+use meridian_etcd::{Action, Fault, Method, Request, pb, span_of};
 use meridian_node::Demand;
 use meridian_placement::access::Right;
 use meridian_service::etcd::{Etcd, Reach};
 use prost::Message as _;
-use tokio::time::Instant;
+use tokio::{sync::watch, time::Instant};
 use x509_cert::{Certificate, der::Decode as _};
 
 const TOKEN_HEADERS: [&str; 2] = ["token", "authorization"];
@@ -38,6 +38,8 @@ pub(super) struct Client {
     /// The keyspace of the store that its port or its TLS name chooses.
     pub(super) store: Option<String>,
     pub(super) reach: Reach,
+    /// Wakes its idle streams when a user changes.
+    pub(super) users_version: watch::Receiver<u64>,
 }
 
 impl Client {
@@ -54,11 +56,22 @@ pub(super) fn user_of(certificate: &[u8]) -> Option<Proof> {
     Some(Proof::User(name.value().as_ref().into()))
 }
 
-/// Finds out who sends a call, and checks that they have any right on the store.
-pub(super) fn admit(process: &Process, client: &Client, headers: &HeaderMap) -> Result<Sender, Fault> {
-    let sender = sender_of(process, client, headers);
-    process.check_sees(&sender, client.store_of(&sender)).map_err(|error| refusal(&sender, error))?;
-    Ok(sender)
+/// Checks that the sender may call a method at its store. Most methods need a right on some of its keys.
+pub(super) fn admit(process: &Process, client: &Client, method: Method, sender: &Sender) -> Result<(), Fault> {
+    use Method::{Alarm, AuthStatus, LeaseGrant, LeaseKeepAlive, MemberList, RoleGet, Status, UserGet};
+    if client.store.is_none() {
+        process.check_chooses_store(sender).map_err(|error| refusal(sender, error))?;
+    }
+    let store = client.store_of(sender);
+    let checked = match method {
+        // Clients ask this to find out whether they must log in.
+        AuthStatus if sender.is_anonymous() => Ok(()),
+        // These tell a user only about itself.
+        AuthStatus | UserGet | RoleGet => process.check_accepted(sender),
+        Status | MemberList | Alarm | LeaseGrant | LeaseKeepAlive if sender.is_tenant_of(store) => Ok(()),
+        _ => process.check_sees(sender, store),
+    };
+    checked.map_err(|error| refusal(sender, error))
 }
 
 pub(super) fn has_proof(client: &Client, headers: &HeaderMap) -> bool {
@@ -106,7 +119,9 @@ pub(super) async fn check(
         };
         let right = |is_write| if is_write { Right::Write } else { Right::Read };
         let needed = right(matches!(request, Request::Write(_)));
-        check(needed, None)?;
+        if !(is_for_tenants(request) && sender.is_tenant_of(&etcd.name)) {
+            check(needed, None)?;
+        }
         request.touches().iter().try_for_each(|touch| check(right(touch.is_write), Some(&touch.span)))?;
         // Kubernetes puts many keys on one lease. It may write all keys, so they need not be read.
         let leases: Vec<i64> = request.leases().into_iter().collect();
@@ -123,6 +138,14 @@ pub(super) async fn check(
         quotas.admit(sender.who().user, &[Demand { keyspace: &etcd.name, requests: 1, adds: request.adds() }])?;
     }
     Ok(())
+}
+
+/// Whether a tenant of the store needs no permission for a request, as in etcd. A renewal still needs one on the keys of its lease.
+const fn is_for_tenants(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::Members | Request::Status | Request::Alarms | Request::Write(Action::Grant(_) | Action::Renew(_))
+    )
 }
 
 async fn keys_of_lease(etcd: &Etcd, id: i64, deadline: Instant) -> Result<Vec<Bytes>, Fault> {

@@ -38,7 +38,7 @@ async fn tenant(cluster: &Cluster, name: &str, prefix: &'static str) -> Vec<(&'s
     let token = add(&client, name, &[(Right::Write, &keyspace, prefix)]).await;
     let user = client.admin().users().await.unwrap().into_iter().find(|user| user.name == name).unwrap();
     let change = v1::SetUserRequest { name: name.into(), was: user.version, user: Some(user), anyway: false };
-    client.admin().set_etcd_user(change, Some(v1::EtcdUser { keyspace, roles: Vec::new() })).await.unwrap();
+    client.admin().set_etcd_user(change, Some(v1::EtcdUser { keyspace, ..Default::default() })).await.unwrap();
     vec![("token", token)]
 }
 

@@ -667,8 +667,22 @@ class EtcdUser:
 
     #: The store of its calls, unless their port or TLS name chooses another. Empty: `_etcd`.
     keyspace: str
-    #: Names of its roles. The role `root` gives the right admin on its store.
+    #: Names of its roles, as in `ListUsersReply.etcd_roles`. The role `root` gives the right admin
+    #: on its store, and `_etcd.a/root` on the store `_etcd.a`, from feature level 5 on. Neither
+    #: needs a record. When a user with `root` gets another store, the role stays with the old one.
     roles: list[str]
+    #: Left out in a change: they stay as they are. Needs feature level 5.
+    common_names: CommonNames | None
+
+
+@dataclass(frozen=True)
+class CommonNames:
+    """The common names of the certificates that stand for a user at etcd's port, besides its own
+    name.
+    """
+
+    #: Up to 16 names, such as `system:etcd-client`. Each belongs to one user of the cluster.
+    names: list[str]
 
 
 @dataclass(frozen=True)
@@ -679,6 +693,9 @@ class EtcdRole:
     permissions: list[EtcdPermission]
     #: Version of this record. Every change gives it a higher one.
     version: int
+    #: The store that has this role, and all its permissions. Needs feature level 5. Empty: the
+    #: stores of its permissions.
+    keyspace: str
 
 
 @dataclass(frozen=True)

@@ -1,0 +1,66 @@
+//! The findings about users and roles whose rights cross stores of etcd's API.
+//!
+//! Only shared roles and `root` can do that unnoticed, because their records do not say at which store they were granted. So these
+//! findings are suspicions, and the rights stay until an operator decides.
+
+use crate::access::Sender;
+use meridian_placement::{
+    ETCD_KEYSPACE,
+    access::{ALL, ROOT_ROLE, Role, User, Users},
+    diagnosis::{Finding, Level},
+    etcd_store_name,
+};
+
+/// Most cases that a finding names.
+const CASES_MAX: usize = 10;
+
+/// They name the users of all tenants, so only the cluster's administrators get them.
+pub(super) fn findings(users: &Users, sender: &Sender) -> Vec<Finding> {
+    if !sender.administers(ALL) {
+        return Vec::new();
+    }
+    let shared = users.roles().iter().filter(|(_, role)| role.keyspace.is_empty());
+    let roles = warning(
+        "roles of etcd's API give rights across stores",
+        shared.filter_map(|(id, role)| crossing(users, id, role)).collect(),
+        "At feature level 5, run `etcdctl user revoke-role` for the users of such a role and `etcdctl role delete` at each of its \
+         stores. Then add and grant it again at each store that needs it",
+    );
+    let suspects = users.accounts().filter(|account| has_stray_root(&account.user));
+    let roots = warning(
+        "the role root makes users of named stores admins of the default store",
+        suspects.map(|account| account.name.clone()).collect(),
+        "Run `etcdctl user revoke-role USER root` at the default store. Then grant root again at the store that is meant",
+    );
+    roles.into_iter().chain(roots).collect()
+}
+
+/// Says how a shared role crosses stores, if it does.
+fn crossing(users: &Users, id: &str, role: &Role) -> Option<String> {
+    let stores = Vec::from_iter(role.stores());
+    let outsider = stores.iter().find_map(|store| users.holder_outside(store, id));
+    let case = format!("{id:?} has permissions in {}", stores.join(" and "));
+    match outsider {
+        Some(account) => Some(format!("{case}, and its user {} uses {}", account.name, account.user.etcd_store())),
+        None => (stores.len() > 1).then_some(case),
+    }
+}
+
+/// Whether the user has `root` on the default store, although its record names only other stores.
+fn has_stray_root(user: &User) -> bool {
+    user.etcd.as_ref().is_some_and(|etcd| etcd.keyspace.is_empty() && etcd.roles.iter().any(|id| id == ROOT_ROLE))
+        && user.grants.iter().any(|grant| etcd_store_name(&grant.keyspace).is_some())
+        && user.grants.iter().all(|grant| grant.keyspace != ETCD_KEYSPACE && grant.keyspace != ALL)
+}
+
+fn warning(what: &str, mut cases: Vec<String>, action: &str) -> Option<Finding> {
+    let more = cases.len().saturating_sub(CASES_MAX);
+    cases.truncate(CASES_MAX);
+    cases.extend((more > 0).then(|| format!("and {more} more")));
+    (!cases.is_empty()).then(|| Finding {
+        level: Level::Warning,
+        what: format!("{what}: {}", cases.join("; ")),
+        action: action.to_owned(),
+        details: "`meridian user list` shows the roles of each user".to_owned(),
+    })
+}
