@@ -3799,6 +3799,106 @@ pub struct AdvanceEtcdStoreRequest {
     #[prost(uint64, tag = "2")]
     pub revision: u64,
 }
+/// One step of copying an etcd into a store. Set one of `begins`, `batch` and `ends`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ImportEtcdRequest {
+    /// The store: `_etcd` or `_etcd.NAME`.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// The cluster id of the etcd. An import continues only from the etcd with which it began.
+    #[prost(fixed64, tag = "2")]
+    pub source_cluster_id: u64,
+    /// The import begins or continues. A missing store is created, and one that is in use is refused. The store refuses the
+    /// calls of etcd's API from now on. Can be repeated safely.
+    #[prost(message, optional, tag = "3")]
+    pub begins: ::core::option::Option<ImportEtcdBegin>,
+    /// Keys and leases to write.
+    #[prost(message, optional, tag = "4")]
+    pub batch: ::core::option::Option<ImportEtcdBatch>,
+    /// The store is whole, and answers from now on.
+    #[prost(bool, tag = "5")]
+    pub ends: bool,
+    /// For `batch` and `ends`: the fencing token of the latest reply. The step is not applied if the store has changed since.
+    #[prost(fixed64, tag = "6")]
+    pub fencing_token: u64,
+}
+/// The etcd that is copied.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ImportEtcdBegin {
+    /// Its endpoints, for messages.
+    #[prost(string, tag = "1")]
+    pub endpoints: ::prost::alloc::string::String,
+    /// Its current revision. The step fails if an earlier one has named a higher revision.
+    #[prost(int64, tag = "2")]
+    pub revision: i64,
+}
+/// Keys and leases that are written together: at most 10,000 of each, and 2 MiB.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ImportEtcdBatch {
+    /// The keys in ascending order, each once.
+    #[prost(message, repeated, tag = "1")]
+    pub keys: ::prost::alloc::vec::Vec<ImportEtcdKey>,
+    /// Replaces some leases.
+    #[prost(message, optional, tag = "2")]
+    pub leases: ::core::option::Option<ImportEtcdLeases>,
+    /// The revision of the store rises to this one, and to that of each key. All earlier revisions are compacted.
+    #[prost(int64, tag = "3")]
+    pub revision: i64,
+}
+/// A key, with the fields of etcd's `KeyValue`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ImportEtcdKey {
+    /// The key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The revision that created it.
+    #[prost(int64, tag = "2")]
+    pub create_revision: i64,
+    /// The revision of its last put.
+    #[prost(int64, tag = "3")]
+    pub mod_revision: i64,
+    /// The number of its puts. 0: the key is deleted.
+    #[prost(int64, tag = "4")]
+    pub version: i64,
+    /// Its value.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub value: ::prost::bytes::Bytes,
+    /// Its lease. 0: none.
+    #[prost(int64, tag = "6")]
+    pub lease: i64,
+}
+/// All leases whose ids lie in a range. Each lasts for its TTL from now on. Other leases in the range go, and their keys stay.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ImportEtcdLeases {
+    /// The lowest id of the range.
+    #[prost(int64, tag = "1")]
+    pub first: i64,
+    /// The highest id of the range.
+    #[prost(int64, tag = "2")]
+    pub last: i64,
+    /// The TTL of each lease in seconds, by its id.
+    #[prost(btree_map = "int64, uint64", tag = "3")]
+    pub ttls: ::prost::alloc::collections::BTreeMap<i64, u64>,
+}
+/// The store after a step of an import.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ImportEtcdReply {
+    /// False if the fencing token of the request was out of date.
+    #[prost(bool, tag = "1")]
+    pub is_applied: bool,
+    /// For the next request.
+    #[prost(fixed64, tag = "2")]
+    pub fencing_token: u64,
+    /// The revision of the store.
+    #[prost(int64, tag = "3")]
+    pub revision: i64,
+    /// The number of its keys.
+    #[prost(uint64, tag = "4")]
+    pub keys: u64,
+    /// The number of its leases.
+    #[prost(uint64, tag = "5")]
+    pub leases: u64,
+}
 /// Asks for the stores of etcd's API.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListEtcdStoresRequest {}
@@ -4001,7 +4101,7 @@ pub struct KeyspacePart {
     #[prost(bool, tag = "3")]
     pub is_of_hashes: bool,
 }
-/// A keyspace whose restore has not finished, or that has lost rows in a recovery.
+/// A keyspace whose restore or import has not finished, or that has lost rows in a recovery.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct IncompleteKeyspace {
     /// Its name.
@@ -4998,6 +5098,31 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("meridian.v1.Admin", "ReportRestore"));
             self.inner.unary(req, path, codec).await
         }
+        /// One step of `meridian etcd import`. Needs the right admin on the keyspace of the store, and feature level 5.
+        pub async fn import_etcd(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ImportEtcdRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ImportEtcdReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/meridian.v1.Admin/ImportEtcd",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("meridian.v1.Admin", "ImportEtcd"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -5258,6 +5383,11 @@ pub mod admin_server {
             tonic::Response<super::ReportRestoreReply>,
             tonic::Status,
         >;
+        /// One step of `meridian etcd import`. Needs the right admin on the keyspace of the store, and feature level 5.
+        async fn import_etcd(
+            &self,
+            request: tonic::Request<super::ImportEtcdRequest>,
+        ) -> std::result::Result<tonic::Response<super::ImportEtcdReply>, tonic::Status>;
     }
     /// Operates the cluster. Every node answers every request.
     ///
@@ -6738,6 +6868,49 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReportRestoreSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/meridian.v1.Admin/ImportEtcd" => {
+                    #[allow(non_camel_case_types)]
+                    struct ImportEtcdSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::ImportEtcdRequest>
+                    for ImportEtcdSvc<T> {
+                        type Response = super::ImportEtcdReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ImportEtcdRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::import_etcd(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ImportEtcdSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -434,7 +434,13 @@ impl Admin {
         Ok(reply.changed)
     }
 
-    /// The keyspaces whose restore has not finished, or that have lost rows in a recovery.
+    /// One step of `meridian etcd import`. It is not repeated, because its own effect would look like that of another import.
+    #[doc(hidden)]
+    pub async fn import_etcd(&self, request: &v1::ImportEtcdRequest) -> Result<v1::ImportEtcdReply, Error> {
+        self.call(Unary::new("Admin/ImportEtcd", request).with_timeout().repeat(Repeat::IfNotExecuted)).await
+    }
+
+    /// The keyspaces whose restore or import has not finished, or that have lost rows in a recovery.
     #[doc(hidden)]
     pub async fn incomplete_keyspaces(&self) -> Result<Vec<v1::IncompleteKeyspace>, Error> {
         let reply: v1::ListKeyspacesReply =

@@ -3,14 +3,17 @@
 //! A [`Command`] is stored as a protobuf message with etcd's own requests in it. The leader encodes it from the fields that
 //! its release knows, so all replicas do the same.
 
-use super::pb::{self, request_op};
+use super::{
+    import::{Import, Imported},
+    pb::{self, request_op},
+};
 use bytes::Bytes;
 
 /// A write to the store.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Command {
     /// What to do. `None` is no valid command.
-    #[prost(oneof = "Action", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    #[prost(oneof = "Action", tags = "1, 2, 3, 4, 5, 6, 7, 8, 10")]
     pub action: Option<Action>,
     /// The store remembers the order of the changes, for their events. Needs feature level 4.
     #[prost(bool, tag = "9")]
@@ -47,6 +50,9 @@ pub enum Action {
     /// Raises the revision to this one if it is lower, and then forgets all changes. With 0, it only opens the store.
     #[prost(int64, tag = "8")]
     Advance(i64),
+    /// Writes keys and leases as another etcd has them. Needs feature level 5.
+    #[prost(message, tag = "10")]
+    Import(Import),
 }
 
 /// Ends a lease.
@@ -73,6 +79,7 @@ impl Command {
         self.action.as_ref().is_some_and(|action| match action {
             Action::Put(_) | Action::Grant(_) => true,
             Action::Txn(txn) => txn.has_put(),
+            Action::Import(import) => import.adds(),
             _ => false,
         })
     }
@@ -80,7 +87,7 @@ impl Command {
     /// Whether it counts a duration from the stamp of its entry.
     #[must_use]
     pub const fn has_lifetime(&self) -> bool {
-        matches!(self.action, Some(Action::Grant(_) | Action::Renew(_)))
+        matches!(self.action, Some(Action::Grant(_) | Action::Renew(_) | Action::Import(_)))
     }
 
     /// The first key that it names.
@@ -146,6 +153,8 @@ pub enum Reply {
     Status(pb::StatusResponse),
     /// The digest of one replica.
     Hash(pb::HashResponse),
+    /// To an import.
+    Imported(Imported),
     /// To all other requests.
     Done(pb::HeaderResponse),
 }
@@ -154,7 +163,7 @@ impl Eq for Reply {}
 
 macro_rules! each_reply {
     ($reply:expr, $message:ident => $with:expr) => {
-        each_reply!($reply, $message => $with; Range Put Delete Txn Lease TimeToLive Leases Members Status Hash Done)
+        each_reply!($reply, $message => $with; Range Put Delete Txn Lease TimeToLive Leases Members Status Hash Imported Done)
     };
     ($reply:expr, $message:ident => $with:expr; $($kind:ident)+) => {
         match $reply { $(Reply::$kind($message) => $with,)+ }

@@ -6,7 +6,7 @@
 //! | to learn about | read |
 //! |---|---|
 //! | which requests are valid, and which keys they name | `method`, `request`, `shape`, `keys` |
-//! | what a log entry holds | `command` |
+//! | what a log entry holds | `command`, `import` |
 //! | errors | `fault` |
 //! | what requests do to the store | `kv::store::etcd` |
 //! | forwarding, watches and the end of leases | `service::etcd` |
@@ -20,6 +20,7 @@ pub mod pb {
 
 mod command;
 mod fault;
+mod import;
 mod keys;
 mod method;
 mod request;
@@ -27,6 +28,7 @@ mod shape;
 
 pub use command::{Action, Command, Reply, Revoke, header_at};
 pub use fault::Fault;
+pub use import::{Import, Imported, LeaseRange};
 pub use keys::span_of;
 pub use method::Method;
 pub use request::{Request, Touch};

@@ -144,7 +144,7 @@ impl Request {
             Self::Write(Action::Put(put)) => touches.push(touch(&put.key, &Bytes::new(), true)),
             Self::Write(Action::Delete(delete)) => touches.push(touch(&delete.key, &delete.range_end, true)),
             Self::Read(txn) | Self::Write(Action::Txn(txn)) => add_touches(txn, &mut touches),
-            Self::Write(Action::Compact(_) | Action::Advance(_)) => {
+            Self::Write(Action::Compact(_) | Action::Advance(_) | Action::Import(_)) => {
                 touches.push(Touch { span: Span::all(), is_write: true });
             }
             Self::Hash(_) => touches.push(Touch { span: Span::all(), is_write: false }),

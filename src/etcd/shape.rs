@@ -5,10 +5,12 @@
 use super::{
     command::Action,
     fault::Fault,
+    import::{Import, LeaseRange},
     keys::span_of,
     pb::{self, range_request, request_op::Request as Op},
 };
 use meridian_base::key::Span;
+use prost::Message as _;
 use std::collections::BTreeSet;
 
 /// Most bytes of a request, as in etcd.
@@ -23,6 +25,10 @@ const DEPTH_MAX: usize = 32;
 const ALL_OPS_MAX: usize = 10_000;
 /// Longest duration of a lease in seconds, as in etcd.
 const TTL_S_MAX: i64 = 9_000_000_000;
+/// Most keys, and most leases, of an import. Other groups of the node wait while it is applied.
+const IMPORT_ITEMS_MAX: usize = 10_000;
+/// Most bytes of an import. The largest key fits.
+const IMPORT_BYTES_MAX: usize = 2 << 20;
 
 pub(crate) fn check_action(action: &Action) -> Result<(), Fault> {
     match action {
@@ -121,10 +127,51 @@ impl<'a> Writes<'a> {
     }
 }
 
+impl Import {
+    /// Whether a store can hold this key with its value.
+    #[must_use]
+    pub const fn fits(key: &pb::KeyValue) -> bool {
+        key.key.len() <= KEY_BYTES_MAX && key.key.len() + key.value.len() <= REQUEST_BYTES_MAX
+    }
+
+    /// Checks what the store relies on.
+    ///
+    /// # Errors
+    /// The rule that is broken.
+    pub fn check(&self, revision_max: i64) -> Result<(), &'static str> {
+        let leases = self.leases.as_ref().map_or(0, |range| range.ttls.len());
+        let has_numbers = |key: &pb::KeyValue| {
+            (1..=key.mod_revision).contains(&key.create_revision) && (1..revision_max).contains(&key.version)
+        };
+        let rules = [
+            (self.keys.len().max(leases) <= IMPORT_ITEMS_MAX, "must have at most 10,000 keys and 10,000 leases"),
+            (self.encoded_len() <= IMPORT_BYTES_MAX, "must have at most 2 MiB"),
+            (self.keys.is_sorted_by(|a, b| a.key < b.key), "must have its keys in ascending order, each once"),
+            (self.keys.iter().all(|key| !key.key.is_empty()), "must not have an empty key"),
+            (self.keys.iter().all(Self::fits), "must not have a key above 64 KiB, or above 1.5 MiB with its value"),
+            (
+                self.keys.iter().all(|key| key.version == 0 || has_numbers(key)),
+                "must have revisions that etcd can give",
+            ),
+            (self.newest_revision() < revision_max, "must have revisions below 2^53"),
+            (self.leases.as_ref().is_none_or(LeaseRange::is_valid), "must have leases with a TTL, within their range"),
+        ];
+        rules.into_iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, rule)| Err(rule))
+    }
+}
+
+impl LeaseRange {
+    fn is_valid(&self) -> bool {
+        let is_valid = |(id, ttl_s): (&i64, &u64)| {
+            *id != 0 && (self.first..=self.last).contains(id) && (1..=TTL_S_MAX.unsigned_abs()).contains(ttl_s)
+        };
+        self.first <= self.last && self.ttls.iter().all(is_valid)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use prost::Message as _;
 
     fn put(key: &'static str) -> Op {
         Op::RequestPut(pb::PutRequest { key: key.into(), ..Default::default() })

@@ -64,7 +64,7 @@ pub const BACKUP_NEWEST_SECONDS: &str = "meridian_backup_newest_timestamp_second
 pub const CLUSTER_BACKUP_SECONDS: &str = "meridian_cluster_backup_timestamp_seconds";
 /// Scheduled backup commands that have stopped or fail.
 pub const BACKUP_SCHEDULES_LATE: &str = "meridian_backup_schedules_late";
-/// Keyspaces whose restore has not finished, or that have lost rows.
+/// Keyspaces whose restore or import has not finished, or that have lost rows.
 pub const KEYSPACES_INCOMPLETE: &str = "meridian_keyspaces_incomplete";
 /// Changes sent to watchers.
 pub const WATCH_CHANGES_TOTAL: &str = "meridian_watch_changes_total";

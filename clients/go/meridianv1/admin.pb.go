@@ -4426,6 +4426,454 @@ func (x *AdvanceEtcdStoreRequest) GetRevision() uint64 {
 	return 0
 }
 
+// One step of copying an etcd into a store. Set one of `begins`, `batch` and `ends`.
+type ImportEtcdRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The store: `_etcd` or `_etcd.NAME`.
+	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// The cluster id of the etcd. An import continues only from the etcd with which it began.
+	SourceClusterId uint64 `protobuf:"fixed64,2,opt,name=source_cluster_id,json=sourceClusterId,proto3" json:"source_cluster_id,omitempty"`
+	// The import begins or continues. A missing store is created, and one that is in use is refused. The store refuses the
+	// calls of etcd's API from now on. Can be repeated safely.
+	Begins *ImportEtcdBegin `protobuf:"bytes,3,opt,name=begins,proto3" json:"begins,omitempty"`
+	// Keys and leases to write.
+	Batch *ImportEtcdBatch `protobuf:"bytes,4,opt,name=batch,proto3" json:"batch,omitempty"`
+	// The store is whole, and answers from now on.
+	Ends bool `protobuf:"varint,5,opt,name=ends,proto3" json:"ends,omitempty"`
+	// For `batch` and `ends`: the fencing token of the latest reply. The step is not applied if the store has changed since.
+	FencingToken  uint64 `protobuf:"fixed64,6,opt,name=fencing_token,json=fencingToken,proto3" json:"fencing_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ImportEtcdRequest) Reset() {
+	*x = ImportEtcdRequest{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[66]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ImportEtcdRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ImportEtcdRequest) ProtoMessage() {}
+
+func (x *ImportEtcdRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[66]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ImportEtcdRequest.ProtoReflect.Descriptor instead.
+func (*ImportEtcdRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{66}
+}
+
+func (x *ImportEtcdRequest) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
+func (x *ImportEtcdRequest) GetSourceClusterId() uint64 {
+	if x != nil {
+		return x.SourceClusterId
+	}
+	return 0
+}
+
+func (x *ImportEtcdRequest) GetBegins() *ImportEtcdBegin {
+	if x != nil {
+		return x.Begins
+	}
+	return nil
+}
+
+func (x *ImportEtcdRequest) GetBatch() *ImportEtcdBatch {
+	if x != nil {
+		return x.Batch
+	}
+	return nil
+}
+
+func (x *ImportEtcdRequest) GetEnds() bool {
+	if x != nil {
+		return x.Ends
+	}
+	return false
+}
+
+func (x *ImportEtcdRequest) GetFencingToken() uint64 {
+	if x != nil {
+		return x.FencingToken
+	}
+	return 0
+}
+
+// The etcd that is copied.
+type ImportEtcdBegin struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Its endpoints, for messages.
+	Endpoints string `protobuf:"bytes,1,opt,name=endpoints,proto3" json:"endpoints,omitempty"`
+	// Its current revision. The step fails if an earlier one has named a higher revision.
+	Revision      int64 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ImportEtcdBegin) Reset() {
+	*x = ImportEtcdBegin{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[67]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ImportEtcdBegin) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ImportEtcdBegin) ProtoMessage() {}
+
+func (x *ImportEtcdBegin) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[67]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ImportEtcdBegin.ProtoReflect.Descriptor instead.
+func (*ImportEtcdBegin) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{67}
+}
+
+func (x *ImportEtcdBegin) GetEndpoints() string {
+	if x != nil {
+		return x.Endpoints
+	}
+	return ""
+}
+
+func (x *ImportEtcdBegin) GetRevision() int64 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
+// Keys and leases that are written together: at most 10,000 of each, and 2 MiB.
+type ImportEtcdBatch struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The keys in ascending order, each once.
+	Keys []*ImportEtcdKey `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
+	// Replaces some leases.
+	Leases *ImportEtcdLeases `protobuf:"bytes,2,opt,name=leases,proto3" json:"leases,omitempty"`
+	// The revision of the store rises to this one, and to that of each key. All earlier revisions are compacted.
+	Revision      int64 `protobuf:"varint,3,opt,name=revision,proto3" json:"revision,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ImportEtcdBatch) Reset() {
+	*x = ImportEtcdBatch{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[68]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ImportEtcdBatch) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ImportEtcdBatch) ProtoMessage() {}
+
+func (x *ImportEtcdBatch) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[68]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ImportEtcdBatch.ProtoReflect.Descriptor instead.
+func (*ImportEtcdBatch) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{68}
+}
+
+func (x *ImportEtcdBatch) GetKeys() []*ImportEtcdKey {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+func (x *ImportEtcdBatch) GetLeases() *ImportEtcdLeases {
+	if x != nil {
+		return x.Leases
+	}
+	return nil
+}
+
+func (x *ImportEtcdBatch) GetRevision() int64 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
+// A key, with the fields of etcd's `KeyValue`.
+type ImportEtcdKey struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key.
+	Key []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// The revision that created it.
+	CreateRevision int64 `protobuf:"varint,2,opt,name=create_revision,json=createRevision,proto3" json:"create_revision,omitempty"`
+	// The revision of its last put.
+	ModRevision int64 `protobuf:"varint,3,opt,name=mod_revision,json=modRevision,proto3" json:"mod_revision,omitempty"`
+	// The number of its puts. 0: the key is deleted.
+	Version int64 `protobuf:"varint,4,opt,name=version,proto3" json:"version,omitempty"`
+	// Its value.
+	Value []byte `protobuf:"bytes,5,opt,name=value,proto3" json:"value,omitempty"`
+	// Its lease. 0: none.
+	Lease         int64 `protobuf:"varint,6,opt,name=lease,proto3" json:"lease,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ImportEtcdKey) Reset() {
+	*x = ImportEtcdKey{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[69]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ImportEtcdKey) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ImportEtcdKey) ProtoMessage() {}
+
+func (x *ImportEtcdKey) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[69]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ImportEtcdKey.ProtoReflect.Descriptor instead.
+func (*ImportEtcdKey) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{69}
+}
+
+func (x *ImportEtcdKey) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *ImportEtcdKey) GetCreateRevision() int64 {
+	if x != nil {
+		return x.CreateRevision
+	}
+	return 0
+}
+
+func (x *ImportEtcdKey) GetModRevision() int64 {
+	if x != nil {
+		return x.ModRevision
+	}
+	return 0
+}
+
+func (x *ImportEtcdKey) GetVersion() int64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *ImportEtcdKey) GetValue() []byte {
+	if x != nil {
+		return x.Value
+	}
+	return nil
+}
+
+func (x *ImportEtcdKey) GetLease() int64 {
+	if x != nil {
+		return x.Lease
+	}
+	return 0
+}
+
+// All leases whose ids lie in a range. Each lasts for its TTL from now on. Other leases in the range go, and their keys stay.
+type ImportEtcdLeases struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The lowest id of the range.
+	First int64 `protobuf:"varint,1,opt,name=first,proto3" json:"first,omitempty"`
+	// The highest id of the range.
+	Last int64 `protobuf:"varint,2,opt,name=last,proto3" json:"last,omitempty"`
+	// The TTL of each lease in seconds, by its id.
+	Ttls          map[int64]uint64 `protobuf:"bytes,3,rep,name=ttls,proto3" json:"ttls,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ImportEtcdLeases) Reset() {
+	*x = ImportEtcdLeases{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[70]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ImportEtcdLeases) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ImportEtcdLeases) ProtoMessage() {}
+
+func (x *ImportEtcdLeases) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[70]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ImportEtcdLeases.ProtoReflect.Descriptor instead.
+func (*ImportEtcdLeases) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{70}
+}
+
+func (x *ImportEtcdLeases) GetFirst() int64 {
+	if x != nil {
+		return x.First
+	}
+	return 0
+}
+
+func (x *ImportEtcdLeases) GetLast() int64 {
+	if x != nil {
+		return x.Last
+	}
+	return 0
+}
+
+func (x *ImportEtcdLeases) GetTtls() map[int64]uint64 {
+	if x != nil {
+		return x.Ttls
+	}
+	return nil
+}
+
+// The store after a step of an import.
+type ImportEtcdReply struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// False if the fencing token of the request was out of date.
+	IsApplied bool `protobuf:"varint,1,opt,name=is_applied,json=isApplied,proto3" json:"is_applied,omitempty"`
+	// For the next request.
+	FencingToken uint64 `protobuf:"fixed64,2,opt,name=fencing_token,json=fencingToken,proto3" json:"fencing_token,omitempty"`
+	// The revision of the store.
+	Revision int64 `protobuf:"varint,3,opt,name=revision,proto3" json:"revision,omitempty"`
+	// The number of its keys.
+	Keys uint64 `protobuf:"varint,4,opt,name=keys,proto3" json:"keys,omitempty"`
+	// The number of its leases.
+	Leases        uint64 `protobuf:"varint,5,opt,name=leases,proto3" json:"leases,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ImportEtcdReply) Reset() {
+	*x = ImportEtcdReply{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[71]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ImportEtcdReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ImportEtcdReply) ProtoMessage() {}
+
+func (x *ImportEtcdReply) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[71]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ImportEtcdReply.ProtoReflect.Descriptor instead.
+func (*ImportEtcdReply) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{71}
+}
+
+func (x *ImportEtcdReply) GetIsApplied() bool {
+	if x != nil {
+		return x.IsApplied
+	}
+	return false
+}
+
+func (x *ImportEtcdReply) GetFencingToken() uint64 {
+	if x != nil {
+		return x.FencingToken
+	}
+	return 0
+}
+
+func (x *ImportEtcdReply) GetRevision() int64 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
+func (x *ImportEtcdReply) GetKeys() uint64 {
+	if x != nil {
+		return x.Keys
+	}
+	return 0
+}
+
+func (x *ImportEtcdReply) GetLeases() uint64 {
+	if x != nil {
+		return x.Leases
+	}
+	return 0
+}
+
 // Asks for the stores of etcd's API.
 type ListEtcdStoresRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -4435,7 +4883,7 @@ type ListEtcdStoresRequest struct {
 
 func (x *ListEtcdStoresRequest) Reset() {
 	*x = ListEtcdStoresRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[66]
+	mi := &file_meridian_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4447,7 +4895,7 @@ func (x *ListEtcdStoresRequest) String() string {
 func (*ListEtcdStoresRequest) ProtoMessage() {}
 
 func (x *ListEtcdStoresRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[66]
+	mi := &file_meridian_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4460,7 +4908,7 @@ func (x *ListEtcdStoresRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEtcdStoresRequest.ProtoReflect.Descriptor instead.
 func (*ListEtcdStoresRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 // The stores of etcd's API.
@@ -4474,7 +4922,7 @@ type ListEtcdStoresReply struct {
 
 func (x *ListEtcdStoresReply) Reset() {
 	*x = ListEtcdStoresReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[67]
+	mi := &file_meridian_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4486,7 +4934,7 @@ func (x *ListEtcdStoresReply) String() string {
 func (*ListEtcdStoresReply) ProtoMessage() {}
 
 func (x *ListEtcdStoresReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[67]
+	mi := &file_meridian_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4499,7 +4947,7 @@ func (x *ListEtcdStoresReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEtcdStoresReply.ProtoReflect.Descriptor instead.
 func (*ListEtcdStoresReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *ListEtcdStoresReply) GetStores() []*EtcdStore {
@@ -4526,7 +4974,7 @@ type EtcdStore struct {
 
 func (x *EtcdStore) Reset() {
 	*x = EtcdStore{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[68]
+	mi := &file_meridian_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4538,7 +4986,7 @@ func (x *EtcdStore) String() string {
 func (*EtcdStore) ProtoMessage() {}
 
 func (x *EtcdStore) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[68]
+	mi := &file_meridian_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4551,7 +4999,7 @@ func (x *EtcdStore) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdStore.ProtoReflect.Descriptor instead.
 func (*EtcdStore) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *EtcdStore) GetKeyspace() string {
@@ -4611,7 +5059,7 @@ type EtcdFigures struct {
 
 func (x *EtcdFigures) Reset() {
 	*x = EtcdFigures{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[69]
+	mi := &file_meridian_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4623,7 +5071,7 @@ func (x *EtcdFigures) String() string {
 func (*EtcdFigures) ProtoMessage() {}
 
 func (x *EtcdFigures) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[69]
+	mi := &file_meridian_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4636,7 +5084,7 @@ func (x *EtcdFigures) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdFigures.ProtoReflect.Descriptor instead.
 func (*EtcdFigures) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *EtcdFigures) GetLeader() uint64 {
@@ -4726,7 +5174,7 @@ type EtcdUser struct {
 
 func (x *EtcdUser) Reset() {
 	*x = EtcdUser{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[70]
+	mi := &file_meridian_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4738,7 +5186,7 @@ func (x *EtcdUser) String() string {
 func (*EtcdUser) ProtoMessage() {}
 
 func (x *EtcdUser) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[70]
+	mi := &file_meridian_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4751,7 +5199,7 @@ func (x *EtcdUser) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdUser.ProtoReflect.Descriptor instead.
 func (*EtcdUser) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *EtcdUser) GetKeyspace() string {
@@ -4786,7 +5234,7 @@ type CommonNames struct {
 
 func (x *CommonNames) Reset() {
 	*x = CommonNames{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[71]
+	mi := &file_meridian_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4798,7 +5246,7 @@ func (x *CommonNames) String() string {
 func (*CommonNames) ProtoMessage() {}
 
 func (x *CommonNames) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[71]
+	mi := &file_meridian_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4811,7 +5259,7 @@ func (x *CommonNames) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommonNames.ProtoReflect.Descriptor instead.
 func (*CommonNames) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *CommonNames) GetNames() []string {
@@ -4834,7 +5282,7 @@ type SetEtcdUserRequest struct {
 
 func (x *SetEtcdUserRequest) Reset() {
 	*x = SetEtcdUserRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[72]
+	mi := &file_meridian_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4846,7 +5294,7 @@ func (x *SetEtcdUserRequest) String() string {
 func (*SetEtcdUserRequest) ProtoMessage() {}
 
 func (x *SetEtcdUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[72]
+	mi := &file_meridian_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4859,7 +5307,7 @@ func (x *SetEtcdUserRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetEtcdUserRequest.ProtoReflect.Descriptor instead.
 func (*SetEtcdUserRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *SetEtcdUserRequest) GetChange() *SetUserRequest {
@@ -4891,7 +5339,7 @@ type EtcdRole struct {
 
 func (x *EtcdRole) Reset() {
 	*x = EtcdRole{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[73]
+	mi := &file_meridian_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4903,7 +5351,7 @@ func (x *EtcdRole) String() string {
 func (*EtcdRole) ProtoMessage() {}
 
 func (x *EtcdRole) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[73]
+	mi := &file_meridian_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4916,7 +5364,7 @@ func (x *EtcdRole) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdRole.ProtoReflect.Descriptor instead.
 func (*EtcdRole) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *EtcdRole) GetPermissions() []*EtcdPermission {
@@ -4957,7 +5405,7 @@ type EtcdPermission struct {
 
 func (x *EtcdPermission) Reset() {
 	*x = EtcdPermission{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[74]
+	mi := &file_meridian_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4969,7 +5417,7 @@ func (x *EtcdPermission) String() string {
 func (*EtcdPermission) ProtoMessage() {}
 
 func (x *EtcdPermission) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[74]
+	mi := &file_meridian_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4982,7 +5430,7 @@ func (x *EtcdPermission) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdPermission.ProtoReflect.Descriptor instead.
 func (*EtcdPermission) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *EtcdPermission) GetRight() Right {
@@ -5029,7 +5477,7 @@ type SetEtcdRoleRequest struct {
 
 func (x *SetEtcdRoleRequest) Reset() {
 	*x = SetEtcdRoleRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[75]
+	mi := &file_meridian_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5041,7 +5489,7 @@ func (x *SetEtcdRoleRequest) String() string {
 func (*SetEtcdRoleRequest) ProtoMessage() {}
 
 func (x *SetEtcdRoleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[75]
+	mi := &file_meridian_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5054,7 +5502,7 @@ func (x *SetEtcdRoleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetEtcdRoleRequest.ProtoReflect.Descriptor instead.
 func (*SetEtcdRoleRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *SetEtcdRoleRequest) GetName() string {
@@ -5099,7 +5547,7 @@ type BackupTarget struct {
 
 func (x *BackupTarget) Reset() {
 	*x = BackupTarget{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[76]
+	mi := &file_meridian_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5111,7 +5559,7 @@ func (x *BackupTarget) String() string {
 func (*BackupTarget) ProtoMessage() {}
 
 func (x *BackupTarget) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[76]
+	mi := &file_meridian_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5124,7 +5572,7 @@ func (x *BackupTarget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupTarget.ProtoReflect.Descriptor instead.
 func (*BackupTarget) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *BackupTarget) GetTarget() string {
@@ -5192,7 +5640,7 @@ type ReportBackupRequest struct {
 
 func (x *ReportBackupRequest) Reset() {
 	*x = ReportBackupRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[77]
+	mi := &file_meridian_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5204,7 +5652,7 @@ func (x *ReportBackupRequest) String() string {
 func (*ReportBackupRequest) ProtoMessage() {}
 
 func (x *ReportBackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[77]
+	mi := &file_meridian_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5217,7 +5665,7 @@ func (x *ReportBackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportBackupRequest.ProtoReflect.Descriptor instead.
 func (*ReportBackupRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *ReportBackupRequest) GetTarget() string {
@@ -5280,7 +5728,7 @@ type ReportBackupReply struct {
 
 func (x *ReportBackupReply) Reset() {
 	*x = ReportBackupReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[78]
+	mi := &file_meridian_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5292,7 +5740,7 @@ func (x *ReportBackupReply) String() string {
 func (*ReportBackupReply) ProtoMessage() {}
 
 func (x *ReportBackupReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[78]
+	mi := &file_meridian_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5305,7 +5753,7 @@ func (x *ReportBackupReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportBackupReply.ProtoReflect.Descriptor instead.
 func (*ReportBackupReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *ReportBackupReply) GetChanged() bool {
@@ -5330,7 +5778,7 @@ type KeyspacePart struct {
 
 func (x *KeyspacePart) Reset() {
 	*x = KeyspacePart{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[79]
+	mi := &file_meridian_v1_admin_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5342,7 +5790,7 @@ func (x *KeyspacePart) String() string {
 func (*KeyspacePart) ProtoMessage() {}
 
 func (x *KeyspacePart) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[79]
+	mi := &file_meridian_v1_admin_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5355,7 +5803,7 @@ func (x *KeyspacePart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspacePart.ProtoReflect.Descriptor instead.
 func (*KeyspacePart) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *KeyspacePart) GetStart() []byte {
@@ -5379,7 +5827,7 @@ func (x *KeyspacePart) GetIsOfHashes() bool {
 	return false
 }
 
-// A keyspace whose restore has not finished, or that has lost rows in a recovery.
+// A keyspace whose restore or import has not finished, or that has lost rows in a recovery.
 type IncompleteKeyspace struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Its name.
@@ -5397,7 +5845,7 @@ type IncompleteKeyspace struct {
 
 func (x *IncompleteKeyspace) Reset() {
 	*x = IncompleteKeyspace{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[80]
+	mi := &file_meridian_v1_admin_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5409,7 +5857,7 @@ func (x *IncompleteKeyspace) String() string {
 func (*IncompleteKeyspace) ProtoMessage() {}
 
 func (x *IncompleteKeyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[80]
+	mi := &file_meridian_v1_admin_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5422,7 +5870,7 @@ func (x *IncompleteKeyspace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IncompleteKeyspace.ProtoReflect.Descriptor instead.
 func (*IncompleteKeyspace) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *IncompleteKeyspace) GetName() string {
@@ -5472,7 +5920,7 @@ type ReportRestoreRequest struct {
 
 func (x *ReportRestoreRequest) Reset() {
 	*x = ReportRestoreRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[81]
+	mi := &file_meridian_v1_admin_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5484,7 +5932,7 @@ func (x *ReportRestoreRequest) String() string {
 func (*ReportRestoreRequest) ProtoMessage() {}
 
 func (x *ReportRestoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[81]
+	mi := &file_meridian_v1_admin_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5497,7 +5945,7 @@ func (x *ReportRestoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportRestoreRequest.ProtoReflect.Descriptor instead.
 func (*ReportRestoreRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *ReportRestoreRequest) GetKeyspace() string {
@@ -5554,7 +6002,7 @@ type RestoreBegin struct {
 
 func (x *RestoreBegin) Reset() {
 	*x = RestoreBegin{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[82]
+	mi := &file_meridian_v1_admin_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5566,7 +6014,7 @@ func (x *RestoreBegin) String() string {
 func (*RestoreBegin) ProtoMessage() {}
 
 func (x *RestoreBegin) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[82]
+	mi := &file_meridian_v1_admin_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5579,7 +6027,7 @@ func (x *RestoreBegin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreBegin.ProtoReflect.Descriptor instead.
 func (*RestoreBegin) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *RestoreBegin) GetTarget() string {
@@ -5630,7 +6078,7 @@ type RestoreEnd struct {
 
 func (x *RestoreEnd) Reset() {
 	*x = RestoreEnd{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[83]
+	mi := &file_meridian_v1_admin_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5642,7 +6090,7 @@ func (x *RestoreEnd) String() string {
 func (*RestoreEnd) ProtoMessage() {}
 
 func (x *RestoreEnd) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[83]
+	mi := &file_meridian_v1_admin_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5655,7 +6103,7 @@ func (x *RestoreEnd) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreEnd.ProtoReflect.Descriptor instead.
 func (*RestoreEnd) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *RestoreEnd) GetUnixMs() uint64 {
@@ -5683,7 +6131,7 @@ type ReportRestoreReply struct {
 
 func (x *ReportRestoreReply) Reset() {
 	*x = ReportRestoreReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[84]
+	mi := &file_meridian_v1_admin_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5695,7 +6143,7 @@ func (x *ReportRestoreReply) String() string {
 func (*ReportRestoreReply) ProtoMessage() {}
 
 func (x *ReportRestoreReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[84]
+	mi := &file_meridian_v1_admin_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5708,7 +6156,7 @@ func (x *ReportRestoreReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportRestoreReply.ProtoReflect.Descriptor instead.
 func (*ReportRestoreReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{84}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *ReportRestoreReply) GetChanged() bool {
@@ -6038,7 +6486,42 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\"Q\n" +
 	"\x17AdvanceEtcdStoreRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x1a\n" +
-	"\brevision\x18\x02 \x01(\x04R\brevision\"\x17\n" +
+	"\brevision\x18\x02 \x01(\x04R\brevision\"\xfe\x01\n" +
+	"\x11ImportEtcdRequest\x12\x1a\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12*\n" +
+	"\x11source_cluster_id\x18\x02 \x01(\x06R\x0fsourceClusterId\x124\n" +
+	"\x06begins\x18\x03 \x01(\v2\x1c.meridian.v1.ImportEtcdBeginR\x06begins\x122\n" +
+	"\x05batch\x18\x04 \x01(\v2\x1c.meridian.v1.ImportEtcdBatchR\x05batch\x12\x12\n" +
+	"\x04ends\x18\x05 \x01(\bR\x04ends\x12#\n" +
+	"\rfencing_token\x18\x06 \x01(\x06R\ffencingToken\"K\n" +
+	"\x0fImportEtcdBegin\x12\x1c\n" +
+	"\tendpoints\x18\x01 \x01(\tR\tendpoints\x12\x1a\n" +
+	"\brevision\x18\x02 \x01(\x03R\brevision\"\x94\x01\n" +
+	"\x0fImportEtcdBatch\x12.\n" +
+	"\x04keys\x18\x01 \x03(\v2\x1a.meridian.v1.ImportEtcdKeyR\x04keys\x125\n" +
+	"\x06leases\x18\x02 \x01(\v2\x1d.meridian.v1.ImportEtcdLeasesR\x06leases\x12\x1a\n" +
+	"\brevision\x18\x03 \x01(\x03R\brevision\"\xb3\x01\n" +
+	"\rImportEtcdKey\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\x12'\n" +
+	"\x0fcreate_revision\x18\x02 \x01(\x03R\x0ecreateRevision\x12!\n" +
+	"\fmod_revision\x18\x03 \x01(\x03R\vmodRevision\x12\x18\n" +
+	"\aversion\x18\x04 \x01(\x03R\aversion\x12\x14\n" +
+	"\x05value\x18\x05 \x01(\fR\x05value\x12\x14\n" +
+	"\x05lease\x18\x06 \x01(\x03R\x05lease\"\xb2\x01\n" +
+	"\x10ImportEtcdLeases\x12\x14\n" +
+	"\x05first\x18\x01 \x01(\x03R\x05first\x12\x12\n" +
+	"\x04last\x18\x02 \x01(\x03R\x04last\x12;\n" +
+	"\x04ttls\x18\x03 \x03(\v2'.meridian.v1.ImportEtcdLeases.TtlsEntryR\x04ttls\x1a7\n" +
+	"\tTtlsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\x03R\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\x9d\x01\n" +
+	"\x0fImportEtcdReply\x12\x1d\n" +
+	"\n" +
+	"is_applied\x18\x01 \x01(\bR\tisApplied\x12#\n" +
+	"\rfencing_token\x18\x02 \x01(\x06R\ffencingToken\x12\x1a\n" +
+	"\brevision\x18\x03 \x01(\x03R\brevision\x12\x12\n" +
+	"\x04keys\x18\x04 \x01(\x04R\x04keys\x12\x16\n" +
+	"\x06leases\x18\x05 \x01(\x04R\x06leases\"\x17\n" +
 	"\x15ListEtcdStoresRequest\"E\n" +
 	"\x13ListEtcdStoresReply\x12.\n" +
 	"\x06stores\x18\x01 \x03(\v2\x16.meridian.v1.EtcdStoreR\x06stores\"\x92\x01\n" +
@@ -6133,7 +6616,7 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"RIGHT_READ\x10\x01\x12\x0f\n" +
 	"\vRIGHT_WRITE\x10\x02\x12\x0f\n" +
-	"\vRIGHT_ADMIN\x10\x032\xbd\x14\n" +
+	"\vRIGHT_ADMIN\x10\x032\x89\x15\n" +
 	"\x05Admin\x128\n" +
 	"\x04Init\x12\x18.meridian.v1.InitRequest\x1a\x16.meridian.v1.InitReply\x12S\n" +
 	"\rClusterStatus\x12!.meridian.v1.ClusterStatusRequest\x1a\x1f.meridian.v1.ClusterStatusReply\x12G\n" +
@@ -6168,7 +6651,9 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\vSetEtcdRole\x12\x1f.meridian.v1.SetEtcdRoleRequest\x1a\x19.meridian.v1.SetUserReply\x12V\n" +
 	"\x0eRecoverCluster\x12\".meridian.v1.RecoverClusterRequest\x1a .meridian.v1.RecoverClusterReply\x12P\n" +
 	"\fReportBackup\x12 .meridian.v1.ReportBackupRequest\x1a\x1e.meridian.v1.ReportBackupReply\x12S\n" +
-	"\rReportRestore\x12!.meridian.v1.ReportRestoreRequest\x1a\x1f.meridian.v1.ReportRestoreReplyBI\n" +
+	"\rReportRestore\x12!.meridian.v1.ReportRestoreRequest\x1a\x1f.meridian.v1.ReportRestoreReply\x12J\n" +
+	"\n" +
+	"ImportEtcd\x12\x1e.meridian.v1.ImportEtcdRequest\x1a\x1c.meridian.v1.ImportEtcdReplyBI\n" +
 	"\x0eio.meridian.v1P\x01Z5github.com/meridian-kv/meridian/clients/go/meridianv1b\x06proto3"
 
 var (
@@ -6184,7 +6669,7 @@ func file_meridian_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_meridian_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_meridian_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 87)
+var file_meridian_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 94)
 var file_meridian_v1_admin_proto_goTypes = []any{
 	(Right)(0),                       // 0: meridian.v1.Right
 	(*InitRequest)(nil),              // 1: meridian.v1.InitRequest
@@ -6253,160 +6738,174 @@ var file_meridian_v1_admin_proto_goTypes = []any{
 	(*AdvanceEtcdRequest)(nil),       // 64: meridian.v1.AdvanceEtcdRequest
 	(*AdvanceEtcdReply)(nil),         // 65: meridian.v1.AdvanceEtcdReply
 	(*AdvanceEtcdStoreRequest)(nil),  // 66: meridian.v1.AdvanceEtcdStoreRequest
-	(*ListEtcdStoresRequest)(nil),    // 67: meridian.v1.ListEtcdStoresRequest
-	(*ListEtcdStoresReply)(nil),      // 68: meridian.v1.ListEtcdStoresReply
-	(*EtcdStore)(nil),                // 69: meridian.v1.EtcdStore
-	(*EtcdFigures)(nil),              // 70: meridian.v1.EtcdFigures
-	(*EtcdUser)(nil),                 // 71: meridian.v1.EtcdUser
-	(*CommonNames)(nil),              // 72: meridian.v1.CommonNames
-	(*SetEtcdUserRequest)(nil),       // 73: meridian.v1.SetEtcdUserRequest
-	(*EtcdRole)(nil),                 // 74: meridian.v1.EtcdRole
-	(*EtcdPermission)(nil),           // 75: meridian.v1.EtcdPermission
-	(*SetEtcdRoleRequest)(nil),       // 76: meridian.v1.SetEtcdRoleRequest
-	(*BackupTarget)(nil),             // 77: meridian.v1.BackupTarget
-	(*ReportBackupRequest)(nil),      // 78: meridian.v1.ReportBackupRequest
-	(*ReportBackupReply)(nil),        // 79: meridian.v1.ReportBackupReply
-	(*KeyspacePart)(nil),             // 80: meridian.v1.KeyspacePart
-	(*IncompleteKeyspace)(nil),       // 81: meridian.v1.IncompleteKeyspace
-	(*ReportRestoreRequest)(nil),     // 82: meridian.v1.ReportRestoreRequest
-	(*RestoreBegin)(nil),             // 83: meridian.v1.RestoreBegin
-	(*RestoreEnd)(nil),               // 84: meridian.v1.RestoreEnd
-	(*ReportRestoreReply)(nil),       // 85: meridian.v1.ReportRestoreReply
-	nil,                              // 86: meridian.v1.ListUsersReply.EtcdUsersEntry
-	nil,                              // 87: meridian.v1.ListUsersReply.EtcdRolesEntry
-	(*Replica)(nil),                  // 88: meridian.v1.Replica
-	(*Node)(nil),                     // 89: meridian.v1.Node
-	(NodeStanding)(0),                // 90: meridian.v1.NodeStanding
-	(KeyKind)(0),                     // 91: meridian.v1.KeyKind
-	(Layout)(0),                      // 92: meridian.v1.Layout
-	(*Keyspace)(nil),                 // 93: meridian.v1.Keyspace
-	(*Partition)(nil),                // 94: meridian.v1.Partition
+	(*ImportEtcdRequest)(nil),        // 67: meridian.v1.ImportEtcdRequest
+	(*ImportEtcdBegin)(nil),          // 68: meridian.v1.ImportEtcdBegin
+	(*ImportEtcdBatch)(nil),          // 69: meridian.v1.ImportEtcdBatch
+	(*ImportEtcdKey)(nil),            // 70: meridian.v1.ImportEtcdKey
+	(*ImportEtcdLeases)(nil),         // 71: meridian.v1.ImportEtcdLeases
+	(*ImportEtcdReply)(nil),          // 72: meridian.v1.ImportEtcdReply
+	(*ListEtcdStoresRequest)(nil),    // 73: meridian.v1.ListEtcdStoresRequest
+	(*ListEtcdStoresReply)(nil),      // 74: meridian.v1.ListEtcdStoresReply
+	(*EtcdStore)(nil),                // 75: meridian.v1.EtcdStore
+	(*EtcdFigures)(nil),              // 76: meridian.v1.EtcdFigures
+	(*EtcdUser)(nil),                 // 77: meridian.v1.EtcdUser
+	(*CommonNames)(nil),              // 78: meridian.v1.CommonNames
+	(*SetEtcdUserRequest)(nil),       // 79: meridian.v1.SetEtcdUserRequest
+	(*EtcdRole)(nil),                 // 80: meridian.v1.EtcdRole
+	(*EtcdPermission)(nil),           // 81: meridian.v1.EtcdPermission
+	(*SetEtcdRoleRequest)(nil),       // 82: meridian.v1.SetEtcdRoleRequest
+	(*BackupTarget)(nil),             // 83: meridian.v1.BackupTarget
+	(*ReportBackupRequest)(nil),      // 84: meridian.v1.ReportBackupRequest
+	(*ReportBackupReply)(nil),        // 85: meridian.v1.ReportBackupReply
+	(*KeyspacePart)(nil),             // 86: meridian.v1.KeyspacePart
+	(*IncompleteKeyspace)(nil),       // 87: meridian.v1.IncompleteKeyspace
+	(*ReportRestoreRequest)(nil),     // 88: meridian.v1.ReportRestoreRequest
+	(*RestoreBegin)(nil),             // 89: meridian.v1.RestoreBegin
+	(*RestoreEnd)(nil),               // 90: meridian.v1.RestoreEnd
+	(*ReportRestoreReply)(nil),       // 91: meridian.v1.ReportRestoreReply
+	nil,                              // 92: meridian.v1.ListUsersReply.EtcdUsersEntry
+	nil,                              // 93: meridian.v1.ListUsersReply.EtcdRolesEntry
+	nil,                              // 94: meridian.v1.ImportEtcdLeases.TtlsEntry
+	(*Replica)(nil),                  // 95: meridian.v1.Replica
+	(*Node)(nil),                     // 96: meridian.v1.Node
+	(NodeStanding)(0),                // 97: meridian.v1.NodeStanding
+	(KeyKind)(0),                     // 98: meridian.v1.KeyKind
+	(Layout)(0),                      // 99: meridian.v1.Layout
+	(*Keyspace)(nil),                 // 100: meridian.v1.Keyspace
+	(*Partition)(nil),                // 101: meridian.v1.Partition
 }
 var file_meridian_v1_admin_proto_depIdxs = []int32{
-	88, // 0: meridian.v1.ClusterStatusReply.driver_members:type_name -> meridian.v1.Replica
-	89, // 1: meridian.v1.ClusterStatusReply.nodes:type_name -> meridian.v1.Node
-	77, // 2: meridian.v1.ClusterStatusReply.backup_targets:type_name -> meridian.v1.BackupTarget
-	9,  // 3: meridian.v1.RaiseFeatureLevelReply.behind:type_name -> meridian.v1.NodeFeatureLevel
-	12, // 4: meridian.v1.ListNodesReply.nodes:type_name -> meridian.v1.NodeStatus
-	89, // 5: meridian.v1.NodeStatus.node:type_name -> meridian.v1.Node
-	90, // 6: meridian.v1.SetNodeStandingRequest.standing:type_name -> meridian.v1.NodeStanding
-	90, // 7: meridian.v1.SetNodeStandingReply.standing:type_name -> meridian.v1.NodeStanding
-	17, // 8: meridian.v1.SetNodeStandingReply.refused:type_name -> meridian.v1.NodeBlocker
-	17, // 9: meridian.v1.SetNodeStandingReply.waiting:type_name -> meridian.v1.NodeBlocker
-	90, // 10: meridian.v1.ReplaceNodeReply.standing:type_name -> meridian.v1.NodeStanding
-	17, // 11: meridian.v1.ReplaceNodeReply.refused:type_name -> meridian.v1.NodeBlocker
-	91, // 12: meridian.v1.CreateKeyspaceRequest.keys:type_name -> meridian.v1.KeyKind
-	92, // 13: meridian.v1.CreateKeyspaceRequest.layout:type_name -> meridian.v1.Layout
-	93, // 14: meridian.v1.CreateKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
-	26, // 15: meridian.v1.RecoverPartitionReply.replicas:type_name -> meridian.v1.SurveyedReplica
-	93, // 16: meridian.v1.ListKeyspacesReply.keyspaces:type_name -> meridian.v1.Keyspace
-	29, // 17: meridian.v1.ListKeyspacesReply.dropped:type_name -> meridian.v1.DroppedKeyspace
-	81, // 18: meridian.v1.ListKeyspacesReply.incomplete:type_name -> meridian.v1.IncompleteKeyspace
-	93, // 19: meridian.v1.DroppedKeyspace.keyspace:type_name -> meridian.v1.Keyspace
-	93, // 20: meridian.v1.GetKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
-	94, // 21: meridian.v1.GetKeyspaceReply.partitions:type_name -> meridian.v1.Partition
-	32, // 22: meridian.v1.GetKeyspaceReply.statuses:type_name -> meridian.v1.PartitionStatus
-	33, // 23: meridian.v1.PartitionStatus.load:type_name -> meridian.v1.PartitionLoad
-	94, // 24: meridian.v1.ExplainPartitionReply.partition:type_name -> meridian.v1.Partition
-	32, // 25: meridian.v1.ExplainPartitionReply.status:type_name -> meridian.v1.PartitionStatus
-	36, // 26: meridian.v1.ExplainPartitionReply.decisions:type_name -> meridian.v1.Decision
-	93, // 27: meridian.v1.RestoreKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
-	46, // 28: meridian.v1.User.grants:type_name -> meridian.v1.Grant
-	47, // 29: meridian.v1.User.tokens:type_name -> meridian.v1.UserToken
-	0,  // 30: meridian.v1.Grant.right:type_name -> meridian.v1.Right
-	45, // 31: meridian.v1.ListUsersReply.users:type_name -> meridian.v1.User
-	86, // 32: meridian.v1.ListUsersReply.etcd_users:type_name -> meridian.v1.ListUsersReply.EtcdUsersEntry
-	87, // 33: meridian.v1.ListUsersReply.etcd_roles:type_name -> meridian.v1.ListUsersReply.EtcdRolesEntry
-	45, // 34: meridian.v1.SetUserRequest.user:type_name -> meridian.v1.User
-	93, // 35: meridian.v1.AlterKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
-	93, // 36: meridian.v1.SetReplicasReply.keyspace:type_name -> meridian.v1.Keyspace
-	60, // 37: meridian.v1.SetQuotaReply.quota:type_name -> meridian.v1.Quota
-	60, // 38: meridian.v1.ListQuotasReply.quotas:type_name -> meridian.v1.Quota
-	63, // 39: meridian.v1.RecoverClusterReply.keyspaces:type_name -> meridian.v1.KeptKeyspace
-	69, // 40: meridian.v1.ListEtcdStoresReply.stores:type_name -> meridian.v1.EtcdStore
-	70, // 41: meridian.v1.EtcdStore.figures:type_name -> meridian.v1.EtcdFigures
-	72, // 42: meridian.v1.EtcdUser.common_names:type_name -> meridian.v1.CommonNames
-	50, // 43: meridian.v1.SetEtcdUserRequest.change:type_name -> meridian.v1.SetUserRequest
-	71, // 44: meridian.v1.SetEtcdUserRequest.etcd:type_name -> meridian.v1.EtcdUser
-	75, // 45: meridian.v1.EtcdRole.permissions:type_name -> meridian.v1.EtcdPermission
-	0,  // 46: meridian.v1.EtcdPermission.right:type_name -> meridian.v1.Right
-	74, // 47: meridian.v1.SetEtcdRoleRequest.role:type_name -> meridian.v1.EtcdRole
-	80, // 48: meridian.v1.IncompleteKeyspace.parts:type_name -> meridian.v1.KeyspacePart
-	80, // 49: meridian.v1.ReportRestoreRequest.part:type_name -> meridian.v1.KeyspacePart
-	83, // 50: meridian.v1.ReportRestoreRequest.begins:type_name -> meridian.v1.RestoreBegin
-	84, // 51: meridian.v1.ReportRestoreRequest.ended:type_name -> meridian.v1.RestoreEnd
-	80, // 52: meridian.v1.RestoreEnd.lost:type_name -> meridian.v1.KeyspacePart
-	71, // 53: meridian.v1.ListUsersReply.EtcdUsersEntry.value:type_name -> meridian.v1.EtcdUser
-	74, // 54: meridian.v1.ListUsersReply.EtcdRolesEntry.value:type_name -> meridian.v1.EtcdRole
-	1,  // 55: meridian.v1.Admin.Init:input_type -> meridian.v1.InitRequest
-	3,  // 56: meridian.v1.Admin.ClusterStatus:input_type -> meridian.v1.ClusterStatusRequest
-	10, // 57: meridian.v1.Admin.ListNodes:input_type -> meridian.v1.ListNodesRequest
-	13, // 58: meridian.v1.Admin.SetNodeStanding:input_type -> meridian.v1.SetNodeStandingRequest
-	15, // 59: meridian.v1.Admin.ReplaceNode:input_type -> meridian.v1.ReplaceNodeRequest
-	7,  // 60: meridian.v1.Admin.RaiseFeatureLevel:input_type -> meridian.v1.RaiseFeatureLevelRequest
-	5,  // 61: meridian.v1.Admin.RequireTls:input_type -> meridian.v1.RequireTlsRequest
-	18, // 62: meridian.v1.Admin.CreateKeyspace:input_type -> meridian.v1.CreateKeyspaceRequest
-	27, // 63: meridian.v1.Admin.ListKeyspaces:input_type -> meridian.v1.ListKeyspacesRequest
-	30, // 64: meridian.v1.Admin.GetKeyspace:input_type -> meridian.v1.GetKeyspaceRequest
-	20, // 65: meridian.v1.Admin.SplitPartition:input_type -> meridian.v1.SplitPartitionRequest
-	22, // 66: meridian.v1.Admin.MergePartition:input_type -> meridian.v1.MergePartitionRequest
-	24, // 67: meridian.v1.Admin.RecoverPartition:input_type -> meridian.v1.RecoverPartitionRequest
-	34, // 68: meridian.v1.Admin.ExplainPartition:input_type -> meridian.v1.ExplainPartitionRequest
-	37, // 69: meridian.v1.Admin.Diagnose:input_type -> meridian.v1.DiagnoseRequest
-	48, // 70: meridian.v1.Admin.ListUsers:input_type -> meridian.v1.ListUsersRequest
-	50, // 71: meridian.v1.Admin.SetUser:input_type -> meridian.v1.SetUserRequest
-	39, // 72: meridian.v1.Admin.DropKeyspace:input_type -> meridian.v1.DropKeyspaceRequest
-	43, // 73: meridian.v1.Admin.RestoreKeyspace:input_type -> meridian.v1.RestoreKeyspaceRequest
-	41, // 74: meridian.v1.Admin.PurgeKeyspace:input_type -> meridian.v1.PurgeKeyspaceRequest
-	52, // 75: meridian.v1.Admin.AlterKeyspace:input_type -> meridian.v1.AlterKeyspaceRequest
-	54, // 76: meridian.v1.Admin.SetReplicas:input_type -> meridian.v1.SetReplicasRequest
-	56, // 77: meridian.v1.Admin.SetQuota:input_type -> meridian.v1.SetQuotaRequest
-	58, // 78: meridian.v1.Admin.ListQuotas:input_type -> meridian.v1.ListQuotasRequest
-	64, // 79: meridian.v1.Admin.AdvanceEtcd:input_type -> meridian.v1.AdvanceEtcdRequest
-	66, // 80: meridian.v1.Admin.AdvanceEtcdStore:input_type -> meridian.v1.AdvanceEtcdStoreRequest
-	67, // 81: meridian.v1.Admin.ListEtcdStores:input_type -> meridian.v1.ListEtcdStoresRequest
-	73, // 82: meridian.v1.Admin.SetEtcdUser:input_type -> meridian.v1.SetEtcdUserRequest
-	76, // 83: meridian.v1.Admin.SetEtcdRole:input_type -> meridian.v1.SetEtcdRoleRequest
-	61, // 84: meridian.v1.Admin.RecoverCluster:input_type -> meridian.v1.RecoverClusterRequest
-	78, // 85: meridian.v1.Admin.ReportBackup:input_type -> meridian.v1.ReportBackupRequest
-	82, // 86: meridian.v1.Admin.ReportRestore:input_type -> meridian.v1.ReportRestoreRequest
-	2,  // 87: meridian.v1.Admin.Init:output_type -> meridian.v1.InitReply
-	4,  // 88: meridian.v1.Admin.ClusterStatus:output_type -> meridian.v1.ClusterStatusReply
-	11, // 89: meridian.v1.Admin.ListNodes:output_type -> meridian.v1.ListNodesReply
-	14, // 90: meridian.v1.Admin.SetNodeStanding:output_type -> meridian.v1.SetNodeStandingReply
-	16, // 91: meridian.v1.Admin.ReplaceNode:output_type -> meridian.v1.ReplaceNodeReply
-	8,  // 92: meridian.v1.Admin.RaiseFeatureLevel:output_type -> meridian.v1.RaiseFeatureLevelReply
-	6,  // 93: meridian.v1.Admin.RequireTls:output_type -> meridian.v1.RequireTlsReply
-	19, // 94: meridian.v1.Admin.CreateKeyspace:output_type -> meridian.v1.CreateKeyspaceReply
-	28, // 95: meridian.v1.Admin.ListKeyspaces:output_type -> meridian.v1.ListKeyspacesReply
-	31, // 96: meridian.v1.Admin.GetKeyspace:output_type -> meridian.v1.GetKeyspaceReply
-	21, // 97: meridian.v1.Admin.SplitPartition:output_type -> meridian.v1.SplitPartitionReply
-	23, // 98: meridian.v1.Admin.MergePartition:output_type -> meridian.v1.MergePartitionReply
-	25, // 99: meridian.v1.Admin.RecoverPartition:output_type -> meridian.v1.RecoverPartitionReply
-	35, // 100: meridian.v1.Admin.ExplainPartition:output_type -> meridian.v1.ExplainPartitionReply
-	38, // 101: meridian.v1.Admin.Diagnose:output_type -> meridian.v1.DiagnoseReply
-	49, // 102: meridian.v1.Admin.ListUsers:output_type -> meridian.v1.ListUsersReply
-	51, // 103: meridian.v1.Admin.SetUser:output_type -> meridian.v1.SetUserReply
-	40, // 104: meridian.v1.Admin.DropKeyspace:output_type -> meridian.v1.DropKeyspaceReply
-	44, // 105: meridian.v1.Admin.RestoreKeyspace:output_type -> meridian.v1.RestoreKeyspaceReply
-	42, // 106: meridian.v1.Admin.PurgeKeyspace:output_type -> meridian.v1.PurgeKeyspaceReply
-	53, // 107: meridian.v1.Admin.AlterKeyspace:output_type -> meridian.v1.AlterKeyspaceReply
-	55, // 108: meridian.v1.Admin.SetReplicas:output_type -> meridian.v1.SetReplicasReply
-	57, // 109: meridian.v1.Admin.SetQuota:output_type -> meridian.v1.SetQuotaReply
-	59, // 110: meridian.v1.Admin.ListQuotas:output_type -> meridian.v1.ListQuotasReply
-	65, // 111: meridian.v1.Admin.AdvanceEtcd:output_type -> meridian.v1.AdvanceEtcdReply
-	65, // 112: meridian.v1.Admin.AdvanceEtcdStore:output_type -> meridian.v1.AdvanceEtcdReply
-	68, // 113: meridian.v1.Admin.ListEtcdStores:output_type -> meridian.v1.ListEtcdStoresReply
-	51, // 114: meridian.v1.Admin.SetEtcdUser:output_type -> meridian.v1.SetUserReply
-	51, // 115: meridian.v1.Admin.SetEtcdRole:output_type -> meridian.v1.SetUserReply
-	62, // 116: meridian.v1.Admin.RecoverCluster:output_type -> meridian.v1.RecoverClusterReply
-	79, // 117: meridian.v1.Admin.ReportBackup:output_type -> meridian.v1.ReportBackupReply
-	85, // 118: meridian.v1.Admin.ReportRestore:output_type -> meridian.v1.ReportRestoreReply
-	87, // [87:119] is the sub-list for method output_type
-	55, // [55:87] is the sub-list for method input_type
-	55, // [55:55] is the sub-list for extension type_name
-	55, // [55:55] is the sub-list for extension extendee
-	0,  // [0:55] is the sub-list for field type_name
+	95,  // 0: meridian.v1.ClusterStatusReply.driver_members:type_name -> meridian.v1.Replica
+	96,  // 1: meridian.v1.ClusterStatusReply.nodes:type_name -> meridian.v1.Node
+	83,  // 2: meridian.v1.ClusterStatusReply.backup_targets:type_name -> meridian.v1.BackupTarget
+	9,   // 3: meridian.v1.RaiseFeatureLevelReply.behind:type_name -> meridian.v1.NodeFeatureLevel
+	12,  // 4: meridian.v1.ListNodesReply.nodes:type_name -> meridian.v1.NodeStatus
+	96,  // 5: meridian.v1.NodeStatus.node:type_name -> meridian.v1.Node
+	97,  // 6: meridian.v1.SetNodeStandingRequest.standing:type_name -> meridian.v1.NodeStanding
+	97,  // 7: meridian.v1.SetNodeStandingReply.standing:type_name -> meridian.v1.NodeStanding
+	17,  // 8: meridian.v1.SetNodeStandingReply.refused:type_name -> meridian.v1.NodeBlocker
+	17,  // 9: meridian.v1.SetNodeStandingReply.waiting:type_name -> meridian.v1.NodeBlocker
+	97,  // 10: meridian.v1.ReplaceNodeReply.standing:type_name -> meridian.v1.NodeStanding
+	17,  // 11: meridian.v1.ReplaceNodeReply.refused:type_name -> meridian.v1.NodeBlocker
+	98,  // 12: meridian.v1.CreateKeyspaceRequest.keys:type_name -> meridian.v1.KeyKind
+	99,  // 13: meridian.v1.CreateKeyspaceRequest.layout:type_name -> meridian.v1.Layout
+	100, // 14: meridian.v1.CreateKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	26,  // 15: meridian.v1.RecoverPartitionReply.replicas:type_name -> meridian.v1.SurveyedReplica
+	100, // 16: meridian.v1.ListKeyspacesReply.keyspaces:type_name -> meridian.v1.Keyspace
+	29,  // 17: meridian.v1.ListKeyspacesReply.dropped:type_name -> meridian.v1.DroppedKeyspace
+	87,  // 18: meridian.v1.ListKeyspacesReply.incomplete:type_name -> meridian.v1.IncompleteKeyspace
+	100, // 19: meridian.v1.DroppedKeyspace.keyspace:type_name -> meridian.v1.Keyspace
+	100, // 20: meridian.v1.GetKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	101, // 21: meridian.v1.GetKeyspaceReply.partitions:type_name -> meridian.v1.Partition
+	32,  // 22: meridian.v1.GetKeyspaceReply.statuses:type_name -> meridian.v1.PartitionStatus
+	33,  // 23: meridian.v1.PartitionStatus.load:type_name -> meridian.v1.PartitionLoad
+	101, // 24: meridian.v1.ExplainPartitionReply.partition:type_name -> meridian.v1.Partition
+	32,  // 25: meridian.v1.ExplainPartitionReply.status:type_name -> meridian.v1.PartitionStatus
+	36,  // 26: meridian.v1.ExplainPartitionReply.decisions:type_name -> meridian.v1.Decision
+	100, // 27: meridian.v1.RestoreKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	46,  // 28: meridian.v1.User.grants:type_name -> meridian.v1.Grant
+	47,  // 29: meridian.v1.User.tokens:type_name -> meridian.v1.UserToken
+	0,   // 30: meridian.v1.Grant.right:type_name -> meridian.v1.Right
+	45,  // 31: meridian.v1.ListUsersReply.users:type_name -> meridian.v1.User
+	92,  // 32: meridian.v1.ListUsersReply.etcd_users:type_name -> meridian.v1.ListUsersReply.EtcdUsersEntry
+	93,  // 33: meridian.v1.ListUsersReply.etcd_roles:type_name -> meridian.v1.ListUsersReply.EtcdRolesEntry
+	45,  // 34: meridian.v1.SetUserRequest.user:type_name -> meridian.v1.User
+	100, // 35: meridian.v1.AlterKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	100, // 36: meridian.v1.SetReplicasReply.keyspace:type_name -> meridian.v1.Keyspace
+	60,  // 37: meridian.v1.SetQuotaReply.quota:type_name -> meridian.v1.Quota
+	60,  // 38: meridian.v1.ListQuotasReply.quotas:type_name -> meridian.v1.Quota
+	63,  // 39: meridian.v1.RecoverClusterReply.keyspaces:type_name -> meridian.v1.KeptKeyspace
+	68,  // 40: meridian.v1.ImportEtcdRequest.begins:type_name -> meridian.v1.ImportEtcdBegin
+	69,  // 41: meridian.v1.ImportEtcdRequest.batch:type_name -> meridian.v1.ImportEtcdBatch
+	70,  // 42: meridian.v1.ImportEtcdBatch.keys:type_name -> meridian.v1.ImportEtcdKey
+	71,  // 43: meridian.v1.ImportEtcdBatch.leases:type_name -> meridian.v1.ImportEtcdLeases
+	94,  // 44: meridian.v1.ImportEtcdLeases.ttls:type_name -> meridian.v1.ImportEtcdLeases.TtlsEntry
+	75,  // 45: meridian.v1.ListEtcdStoresReply.stores:type_name -> meridian.v1.EtcdStore
+	76,  // 46: meridian.v1.EtcdStore.figures:type_name -> meridian.v1.EtcdFigures
+	78,  // 47: meridian.v1.EtcdUser.common_names:type_name -> meridian.v1.CommonNames
+	50,  // 48: meridian.v1.SetEtcdUserRequest.change:type_name -> meridian.v1.SetUserRequest
+	77,  // 49: meridian.v1.SetEtcdUserRequest.etcd:type_name -> meridian.v1.EtcdUser
+	81,  // 50: meridian.v1.EtcdRole.permissions:type_name -> meridian.v1.EtcdPermission
+	0,   // 51: meridian.v1.EtcdPermission.right:type_name -> meridian.v1.Right
+	80,  // 52: meridian.v1.SetEtcdRoleRequest.role:type_name -> meridian.v1.EtcdRole
+	86,  // 53: meridian.v1.IncompleteKeyspace.parts:type_name -> meridian.v1.KeyspacePart
+	86,  // 54: meridian.v1.ReportRestoreRequest.part:type_name -> meridian.v1.KeyspacePart
+	89,  // 55: meridian.v1.ReportRestoreRequest.begins:type_name -> meridian.v1.RestoreBegin
+	90,  // 56: meridian.v1.ReportRestoreRequest.ended:type_name -> meridian.v1.RestoreEnd
+	86,  // 57: meridian.v1.RestoreEnd.lost:type_name -> meridian.v1.KeyspacePart
+	77,  // 58: meridian.v1.ListUsersReply.EtcdUsersEntry.value:type_name -> meridian.v1.EtcdUser
+	80,  // 59: meridian.v1.ListUsersReply.EtcdRolesEntry.value:type_name -> meridian.v1.EtcdRole
+	1,   // 60: meridian.v1.Admin.Init:input_type -> meridian.v1.InitRequest
+	3,   // 61: meridian.v1.Admin.ClusterStatus:input_type -> meridian.v1.ClusterStatusRequest
+	10,  // 62: meridian.v1.Admin.ListNodes:input_type -> meridian.v1.ListNodesRequest
+	13,  // 63: meridian.v1.Admin.SetNodeStanding:input_type -> meridian.v1.SetNodeStandingRequest
+	15,  // 64: meridian.v1.Admin.ReplaceNode:input_type -> meridian.v1.ReplaceNodeRequest
+	7,   // 65: meridian.v1.Admin.RaiseFeatureLevel:input_type -> meridian.v1.RaiseFeatureLevelRequest
+	5,   // 66: meridian.v1.Admin.RequireTls:input_type -> meridian.v1.RequireTlsRequest
+	18,  // 67: meridian.v1.Admin.CreateKeyspace:input_type -> meridian.v1.CreateKeyspaceRequest
+	27,  // 68: meridian.v1.Admin.ListKeyspaces:input_type -> meridian.v1.ListKeyspacesRequest
+	30,  // 69: meridian.v1.Admin.GetKeyspace:input_type -> meridian.v1.GetKeyspaceRequest
+	20,  // 70: meridian.v1.Admin.SplitPartition:input_type -> meridian.v1.SplitPartitionRequest
+	22,  // 71: meridian.v1.Admin.MergePartition:input_type -> meridian.v1.MergePartitionRequest
+	24,  // 72: meridian.v1.Admin.RecoverPartition:input_type -> meridian.v1.RecoverPartitionRequest
+	34,  // 73: meridian.v1.Admin.ExplainPartition:input_type -> meridian.v1.ExplainPartitionRequest
+	37,  // 74: meridian.v1.Admin.Diagnose:input_type -> meridian.v1.DiagnoseRequest
+	48,  // 75: meridian.v1.Admin.ListUsers:input_type -> meridian.v1.ListUsersRequest
+	50,  // 76: meridian.v1.Admin.SetUser:input_type -> meridian.v1.SetUserRequest
+	39,  // 77: meridian.v1.Admin.DropKeyspace:input_type -> meridian.v1.DropKeyspaceRequest
+	43,  // 78: meridian.v1.Admin.RestoreKeyspace:input_type -> meridian.v1.RestoreKeyspaceRequest
+	41,  // 79: meridian.v1.Admin.PurgeKeyspace:input_type -> meridian.v1.PurgeKeyspaceRequest
+	52,  // 80: meridian.v1.Admin.AlterKeyspace:input_type -> meridian.v1.AlterKeyspaceRequest
+	54,  // 81: meridian.v1.Admin.SetReplicas:input_type -> meridian.v1.SetReplicasRequest
+	56,  // 82: meridian.v1.Admin.SetQuota:input_type -> meridian.v1.SetQuotaRequest
+	58,  // 83: meridian.v1.Admin.ListQuotas:input_type -> meridian.v1.ListQuotasRequest
+	64,  // 84: meridian.v1.Admin.AdvanceEtcd:input_type -> meridian.v1.AdvanceEtcdRequest
+	66,  // 85: meridian.v1.Admin.AdvanceEtcdStore:input_type -> meridian.v1.AdvanceEtcdStoreRequest
+	73,  // 86: meridian.v1.Admin.ListEtcdStores:input_type -> meridian.v1.ListEtcdStoresRequest
+	79,  // 87: meridian.v1.Admin.SetEtcdUser:input_type -> meridian.v1.SetEtcdUserRequest
+	82,  // 88: meridian.v1.Admin.SetEtcdRole:input_type -> meridian.v1.SetEtcdRoleRequest
+	61,  // 89: meridian.v1.Admin.RecoverCluster:input_type -> meridian.v1.RecoverClusterRequest
+	84,  // 90: meridian.v1.Admin.ReportBackup:input_type -> meridian.v1.ReportBackupRequest
+	88,  // 91: meridian.v1.Admin.ReportRestore:input_type -> meridian.v1.ReportRestoreRequest
+	67,  // 92: meridian.v1.Admin.ImportEtcd:input_type -> meridian.v1.ImportEtcdRequest
+	2,   // 93: meridian.v1.Admin.Init:output_type -> meridian.v1.InitReply
+	4,   // 94: meridian.v1.Admin.ClusterStatus:output_type -> meridian.v1.ClusterStatusReply
+	11,  // 95: meridian.v1.Admin.ListNodes:output_type -> meridian.v1.ListNodesReply
+	14,  // 96: meridian.v1.Admin.SetNodeStanding:output_type -> meridian.v1.SetNodeStandingReply
+	16,  // 97: meridian.v1.Admin.ReplaceNode:output_type -> meridian.v1.ReplaceNodeReply
+	8,   // 98: meridian.v1.Admin.RaiseFeatureLevel:output_type -> meridian.v1.RaiseFeatureLevelReply
+	6,   // 99: meridian.v1.Admin.RequireTls:output_type -> meridian.v1.RequireTlsReply
+	19,  // 100: meridian.v1.Admin.CreateKeyspace:output_type -> meridian.v1.CreateKeyspaceReply
+	28,  // 101: meridian.v1.Admin.ListKeyspaces:output_type -> meridian.v1.ListKeyspacesReply
+	31,  // 102: meridian.v1.Admin.GetKeyspace:output_type -> meridian.v1.GetKeyspaceReply
+	21,  // 103: meridian.v1.Admin.SplitPartition:output_type -> meridian.v1.SplitPartitionReply
+	23,  // 104: meridian.v1.Admin.MergePartition:output_type -> meridian.v1.MergePartitionReply
+	25,  // 105: meridian.v1.Admin.RecoverPartition:output_type -> meridian.v1.RecoverPartitionReply
+	35,  // 106: meridian.v1.Admin.ExplainPartition:output_type -> meridian.v1.ExplainPartitionReply
+	38,  // 107: meridian.v1.Admin.Diagnose:output_type -> meridian.v1.DiagnoseReply
+	49,  // 108: meridian.v1.Admin.ListUsers:output_type -> meridian.v1.ListUsersReply
+	51,  // 109: meridian.v1.Admin.SetUser:output_type -> meridian.v1.SetUserReply
+	40,  // 110: meridian.v1.Admin.DropKeyspace:output_type -> meridian.v1.DropKeyspaceReply
+	44,  // 111: meridian.v1.Admin.RestoreKeyspace:output_type -> meridian.v1.RestoreKeyspaceReply
+	42,  // 112: meridian.v1.Admin.PurgeKeyspace:output_type -> meridian.v1.PurgeKeyspaceReply
+	53,  // 113: meridian.v1.Admin.AlterKeyspace:output_type -> meridian.v1.AlterKeyspaceReply
+	55,  // 114: meridian.v1.Admin.SetReplicas:output_type -> meridian.v1.SetReplicasReply
+	57,  // 115: meridian.v1.Admin.SetQuota:output_type -> meridian.v1.SetQuotaReply
+	59,  // 116: meridian.v1.Admin.ListQuotas:output_type -> meridian.v1.ListQuotasReply
+	65,  // 117: meridian.v1.Admin.AdvanceEtcd:output_type -> meridian.v1.AdvanceEtcdReply
+	65,  // 118: meridian.v1.Admin.AdvanceEtcdStore:output_type -> meridian.v1.AdvanceEtcdReply
+	74,  // 119: meridian.v1.Admin.ListEtcdStores:output_type -> meridian.v1.ListEtcdStoresReply
+	51,  // 120: meridian.v1.Admin.SetEtcdUser:output_type -> meridian.v1.SetUserReply
+	51,  // 121: meridian.v1.Admin.SetEtcdRole:output_type -> meridian.v1.SetUserReply
+	62,  // 122: meridian.v1.Admin.RecoverCluster:output_type -> meridian.v1.RecoverClusterReply
+	85,  // 123: meridian.v1.Admin.ReportBackup:output_type -> meridian.v1.ReportBackupReply
+	91,  // 124: meridian.v1.Admin.ReportRestore:output_type -> meridian.v1.ReportRestoreReply
+	72,  // 125: meridian.v1.Admin.ImportEtcd:output_type -> meridian.v1.ImportEtcdReply
+	93,  // [93:126] is the sub-list for method output_type
+	60,  // [60:93] is the sub-list for method input_type
+	60,  // [60:60] is the sub-list for extension type_name
+	60,  // [60:60] is the sub-list for extension extendee
+	0,   // [0:60] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_admin_proto_init() }
@@ -6421,14 +6920,14 @@ func file_meridian_v1_admin_proto_init() {
 	file_meridian_v1_admin_proto_msgTypes[31].OneofWrappers = []any{}
 	file_meridian_v1_admin_proto_msgTypes[51].OneofWrappers = []any{}
 	file_meridian_v1_admin_proto_msgTypes[55].OneofWrappers = []any{}
-	file_meridian_v1_admin_proto_msgTypes[77].OneofWrappers = []any{}
+	file_meridian_v1_admin_proto_msgTypes[83].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_admin_proto_rawDesc), len(file_meridian_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   87,
+			NumMessages:   94,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

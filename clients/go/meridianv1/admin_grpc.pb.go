@@ -53,6 +53,7 @@ const (
 	Admin_RecoverCluster_FullMethodName    = "/meridian.v1.Admin/RecoverCluster"
 	Admin_ReportBackup_FullMethodName      = "/meridian.v1.Admin/ReportBackup"
 	Admin_ReportRestore_FullMethodName     = "/meridian.v1.Admin/ReportRestore"
+	Admin_ImportEtcd_FullMethodName        = "/meridian.v1.Admin/ImportEtcd"
 )
 
 // AdminClient is the client API for Admin service.
@@ -148,6 +149,8 @@ type AdminClient interface {
 	// Tells the cluster that the restore of a keyspace begins or has ended, or that its missing rows are given up. Needs the
 	// right admin on the keyspace, and feature level 5. Can be repeated safely.
 	ReportRestore(ctx context.Context, in *ReportRestoreRequest, opts ...grpc.CallOption) (*ReportRestoreReply, error)
+	// One step of `meridian etcd import`. Needs the right admin on the keyspace of the store, and feature level 5.
+	ImportEtcd(ctx context.Context, in *ImportEtcdRequest, opts ...grpc.CallOption) (*ImportEtcdReply, error)
 }
 
 type adminClient struct {
@@ -478,6 +481,16 @@ func (c *adminClient) ReportRestore(ctx context.Context, in *ReportRestoreReques
 	return out, nil
 }
 
+func (c *adminClient) ImportEtcd(ctx context.Context, in *ImportEtcdRequest, opts ...grpc.CallOption) (*ImportEtcdReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ImportEtcdReply)
+	err := c.cc.Invoke(ctx, Admin_ImportEtcd_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // AdminServer is the server API for Admin service.
 // All implementations must embed UnimplementedAdminServer
 // for forward compatibility.
@@ -571,6 +584,8 @@ type AdminServer interface {
 	// Tells the cluster that the restore of a keyspace begins or has ended, or that its missing rows are given up. Needs the
 	// right admin on the keyspace, and feature level 5. Can be repeated safely.
 	ReportRestore(context.Context, *ReportRestoreRequest) (*ReportRestoreReply, error)
+	// One step of `meridian etcd import`. Needs the right admin on the keyspace of the store, and feature level 5.
+	ImportEtcd(context.Context, *ImportEtcdRequest) (*ImportEtcdReply, error)
 	mustEmbedUnimplementedAdminServer()
 }
 
@@ -676,6 +691,9 @@ func (UnimplementedAdminServer) ReportBackup(context.Context, *ReportBackupReque
 }
 func (UnimplementedAdminServer) ReportRestore(context.Context, *ReportRestoreRequest) (*ReportRestoreReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReportRestore not implemented")
+}
+func (UnimplementedAdminServer) ImportEtcd(context.Context, *ImportEtcdRequest) (*ImportEtcdReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method ImportEtcd not implemented")
 }
 func (UnimplementedAdminServer) mustEmbedUnimplementedAdminServer() {}
 func (UnimplementedAdminServer) testEmbeddedByValue()               {}
@@ -1274,6 +1292,24 @@ func _Admin_ReportRestore_Handler(srv interface{}, ctx context.Context, dec func
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Admin_ImportEtcd_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ImportEtcdRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).ImportEtcd(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_ImportEtcd_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).ImportEtcd(ctx, req.(*ImportEtcdRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Admin_ServiceDesc is the grpc.ServiceDesc for Admin service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -1408,6 +1444,10 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ReportRestore",
 			Handler:    _Admin_ReportRestore_Handler,
+		},
+		{
+			MethodName: "ImportEtcd",
+			Handler:    _Admin_ImportEtcd_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

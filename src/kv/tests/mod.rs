@@ -2,6 +2,7 @@
 
 mod command;
 mod etcd;
+mod etcd_import;
 mod expiry;
 mod history;
 mod items;

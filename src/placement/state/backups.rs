@@ -101,7 +101,7 @@ mod tests {
     use super::*;
     use crate::{
         Command,
-        backups::RestoreEnd,
+        backups::{ImportSource, RestoreEnd},
         codec::hex,
         policies::Dropped,
         state::tests::{changes_nothing, cluster, create},
@@ -133,6 +133,10 @@ mod tests {
         mark(Marking::Restored(RestoreEnd { part, lost: lost.to_vec(), saved_ms }))
     }
 
+    fn import(cluster_id: u64, revision: i64) -> Command {
+        mark(Marking::Lacks(Incomplete::imported(ImportSource { cluster_id, endpoints: "e".into(), revision })))
+    }
+
     fn lacking(state: &State, name: &str) -> Vec<Part> {
         let stored = State::decode(&state.encode()).unwrap();
         stored.map().policies().unusable(name).map(|mark| mark.parts.clone()).unwrap_or_default()
@@ -153,6 +157,18 @@ mod tests {
         changes_nothing(&mut state, end(Part { is_of_hashes: true, ..keys("a", "") }, &[], 1)).unwrap();
         state.apply(end(keys("a", ""), &[], 1)).unwrap();
         assert_eq!(state.map().policies().incomplete().count(), 0);
+    }
+
+    #[test]
+    fn only_its_own_source_continues_an_import() {
+        let (mut state, _) = with_rows();
+        changes_nothing(&mut state, import(7, 5)).unwrap();
+        state.apply(import(7, 0)).unwrap();
+        state.apply(import(7, 5)).unwrap();
+        for other in [import(8, 9), import(7, 4), begin(false), end(Part::default(), &[], 1)] {
+            changes_nothing(&mut state, other).unwrap();
+        }
+        assert_eq!(lacking(&state, "rows"), [Part::default()]);
     }
 
     #[test]
@@ -215,6 +231,7 @@ mod tests {
         for (command, bytes) in [
             (Command::ReportBackup(report("/b", 7)), "049a01080a022f6228014007"),
             (begin(true), "04a2010c0a04726f777312040a001001"),
+            (import(7, 5), "04a2011a0a04726f777312120a002a0e0907000000000000001201651805"),
             (end(keys("a", ""), &[], 7), "04a2010f0a04726f77731a070a030a01611807"),
         ] {
             assert_eq!((hex(&command.encode()), command.feature_level()), (bytes.to_owned(), Level::FIFTH));

@@ -8,6 +8,7 @@ pub(crate) mod backups;
 mod create;
 mod crossings;
 pub(crate) mod explain;
+mod imports;
 pub(crate) mod recover;
 pub(crate) mod replace;
 pub(crate) mod reshape;
@@ -563,5 +564,6 @@ impl Admin for AdminService {
         recover_cluster(v1::RecoverClusterRequest) -> v1::RecoverClusterReply,
         report_backup(v1::ReportBackupRequest) -> v1::ReportBackupReply,
         report_restore(v1::ReportRestoreRequest) -> v1::ReportRestoreReply,
+        import_etcd(v1::ImportEtcdRequest) -> v1::ImportEtcdReply,
     }
 }

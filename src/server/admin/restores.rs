@@ -8,7 +8,10 @@ use meridian_base::{error::Error, feature::Level, key::KeyKind};
 use meridian_node::Node;
 use meridian_placement::{
     Command, Keyspace, Map,
-    backups::{Incomplete, MarkKeyspace, Marking, Part, RestoreEnd, RestoreLine, Source, moment_options},
+    backups::{
+        ImportSource, Incomplete, MarkKeyspace, Marking, Part, RestoreEnd, RestoreLine, Source, moment_options,
+        shell_word,
+    },
     diagnosis::{self, Finding},
     is_etcd_store,
 };
@@ -42,13 +45,18 @@ pub(super) async fn report(
     let part = part_of(request.part.unwrap_or_default())?;
     let marking = match (request.begins, request.ended, request.accepts_loss) {
         (Some(v1::RestoreBegin { target, backup, version, keyspace, is_usable }), None, false) => {
+            if node.routing().look().policies().unusable(&request.keyspace).is_some_and(|mark| mark.import.is_some()) {
+                let name = &request.keyspace;
+                let message = format!("{name} is being imported from etcd: finish the import, or drop the keyspace");
+                return Err(Error::field("keyspace", message));
+            }
             check_word("backup", &backup)?;
             check_word("keyspace", &keyspace)?;
             // An odd name of a folder must not keep its rows from being restored.
             let is_shown = !target.is_empty() && check_word("target", &target).is_ok();
             let target = if is_shown { target } else { ANY_TARGET.to_owned() };
             let source = Some(Source { target, backup, version, keyspace });
-            Some(Marking::Lacks(Incomplete { parts: vec![part], is_usable, source, lost_ms: None }))
+            Some(Marking::Lacks(Incomplete { parts: vec![part], is_usable, source, ..Incomplete::default() }))
         }
         (None, Some(v1::RestoreEnd { unix_ms, lost }), false) => {
             let lost = Part::bounded(lost.into_iter().map(part_of).collect::<Result<_, _>>()?);
@@ -86,7 +94,24 @@ pub(super) fn copy_command(keyspace: &Keyspace, part: &Part, before_ms: u64, tar
     line.of(part)
 }
 
+/// An import is no outage: the clients of the store still use its source.
+fn import_finding(sender: &Sender, name: &str, source: &ImportSource) -> Finding {
+    let import = format!("meridian etcd import {} --store {name}", shell_word(&source.endpoints));
+    let details = format!(
+        "To finish it, stop the clients of that etcd and run `{import}`. To give it up, run `meridian keyspace drop {name}`"
+    );
+    Finding {
+        level: diagnosis::Level::Warning,
+        what: format!("the import of the store {name} from etcd has not finished, so this store refuses calls"),
+        action: String::new(),
+        details: if sender.reads_all(name) { details } else { String::new() },
+    }
+}
+
 fn finding(map: &Map, sender: &Sender, name: &str, mark: &Incomplete) -> Finding {
+    if let Some(source) = &mark.import {
+        return import_finding(sender, name, source);
+    }
     let is_closed = is_etcd_store(name) && !mark.is_usable;
     let cause = match mark.lost_ms {
         Some(_) => format!("the keyspace {name} has lost rows in a recovery"),

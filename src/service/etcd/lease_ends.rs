@@ -47,6 +47,10 @@ impl LeaseEnds {
 }
 
 fn due(replica: &Replica, leadership: Leadership, now_ms: u64) -> Vec<Request> {
+    // During an import the holders renew their leases at the source. Its last step gives each lease its whole TTL.
+    if replica.node.routing().look().policies().unusable(&replica.name).is_some_and(|mark| mark.import.is_some()) {
+        return Vec::new();
+    }
     let revokes = replica.look(|view| {
         let due = view.leases().take_while(|(_, lease)| lease.ends_ms <= now_ms);
         let due = due.filter(|(_, lease)| leadership.end_of(lease.ends_ms, lease.ttl_s * 1_000) <= now_ms);

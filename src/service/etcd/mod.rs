@@ -16,6 +16,7 @@
 //! | `members`, `figures` | list the members of a store; its size and load |
 //! | `stores` | finds a store by its name, and answers other nodes |
 //! | `bundles` | lets the calls of all connections share their work |
+//! | `import` | writes a batch of `meridian etcd import` |
 //! | `lease_ends` | ends leases that were not renewed |
 
 mod bundles;
@@ -23,6 +24,7 @@ mod encoding;
 mod figures;
 mod forwarding;
 mod health;
+mod import;
 mod lease_ends;
 mod members;
 mod pace;

@@ -152,7 +152,7 @@ impl Etcd {
     pub(super) fn check_whole(&self) -> Result<(), Fault> {
         let map = self.node.routing().look();
         let Some(mark) = map.policies().unusable(&self.name) else { return Ok(()) };
-        let why = if mark.lost_ms.is_some() { "a recovery has lost them" } else { "its restore has not finished" };
+        let why = mark.cause();
         Err(Fault::unavailable(format!(
             "the store lacks keys, because {why}: `meridian cluster doctor` says what to do"
         )))
@@ -259,8 +259,8 @@ impl Etcd {
 
     /// Executes a request on this node. `member` is the node that the client has asked.
     async fn execute(&self, replica: &Replica, request: &Request, member: NodeId, deadline: Instant) -> Answered {
-        // The first node may have had an older map. A restore itself needs these two requests.
-        if !matches!(request, Request::Nothing | Request::Write(Action::Advance(_)))
+        // The first node may have had an older map. A restore or an import itself needs these requests.
+        if !matches!(request, Request::Nothing | Request::Write(Action::Advance(_) | Action::Import(_)))
             && let Err(fault) = self.wait_until_whole(deadline).await
         {
             return Ok(Err(fault));

@@ -613,6 +613,77 @@ class AdvanceEtcdReply:
 
 
 @dataclass(frozen=True)
+class ImportEtcdBegin:
+    """The etcd that is copied."""
+
+    #: Its endpoints, for messages.
+    endpoints: str
+    #: Its current revision. The step fails if an earlier one has named a higher revision.
+    revision: int
+
+
+@dataclass(frozen=True)
+class ImportEtcdBatch:
+    """Keys and leases that are written together: at most 10,000 of each, and 2 MiB."""
+
+    #: The keys in ascending order, each once.
+    keys: list[ImportEtcdKey]
+    #: Replaces some leases.
+    leases: ImportEtcdLeases | None
+    #: The revision of the store rises to this one, and to that of each key. All earlier revisions
+    #: are compacted.
+    revision: int
+
+
+@dataclass(frozen=True)
+class ImportEtcdKey:
+    """A key, with the fields of etcd's `KeyValue`."""
+
+    #: The key.
+    key: bytes
+    #: The revision that created it.
+    create_revision: int
+    #: The revision of its last put.
+    mod_revision: int
+    #: The number of its puts. 0: the key is deleted.
+    version: int
+    #: Its value.
+    value: bytes
+    #: Its lease. 0: none.
+    lease: int
+
+
+@dataclass(frozen=True)
+class ImportEtcdLeases:
+    """All leases whose ids lie in a range. Each lasts for its TTL from now on. Other leases in the
+    range go, and their keys stay.
+    """
+
+    #: The lowest id of the range.
+    first: int
+    #: The highest id of the range.
+    last: int
+    #: The TTL of each lease in seconds, by its id.
+    ttls: dict[str, str]
+
+
+@dataclass(frozen=True)
+class ImportEtcdReply:
+    """The store after a step of an import."""
+
+    #: False if the fencing token of the request was out of date.
+    is_applied: bool
+    #: For the next request.
+    fencing_token: int
+    #: The revision of the store.
+    revision: int
+    #: The number of its keys.
+    keys: int
+    #: The number of its leases.
+    leases: int
+
+
+@dataclass(frozen=True)
 class ListEtcdStoresReply:
     """The stores of etcd's API."""
 
@@ -752,7 +823,7 @@ class KeyspacePart:
 
 @dataclass(frozen=True)
 class IncompleteKeyspace:
-    """A keyspace whose restore has not finished, or that has lost rows in a recovery."""
+    """A keyspace whose restore or import has not finished, or that has lost rows in a recovery."""
 
     #: Its name.
     name: str

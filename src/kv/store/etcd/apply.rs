@@ -55,6 +55,7 @@ impl Store {
                 Ok(writer.extend(*id, ttl_s))
             }
             Action::Revoke(revoke) => writer.revoke(*revoke),
+            Action::Import(import) => Ok(Reply::Imported(writer.store.import_etcd(import))),
             Action::Advance(revision) => {
                 writer.store.advance_etcd(|_| *revision);
                 Ok(Reply::done(writer.view().revision()))

@@ -8,10 +8,12 @@
 //! | `read` | answers a range, or a transaction that only reads |
 //! | `events` | reads changes for a watch |
 //! | `apply` | applies a write |
+//! | `import` | writes keys and leases as another etcd has them |
 
 mod apply;
 mod branches;
 mod events;
+mod import;
 mod range;
 mod read;
 mod view;
