@@ -91,7 +91,7 @@ enum Command {
     /// Make the certificates with which nodes prove who they are
     #[command(subcommand)]
     Cert(commands::cert::Command),
-    /// List and prepare the stores that programs reach with etcd's API
+    /// List, import and prepare the stores that programs reach with etcd's API
     #[command(subcommand)]
     Etcd(commands::etcd::Command),
     /// Measure throughput and latency, in a keyspace of its own unless --keyspace names one
@@ -330,6 +330,7 @@ mod tests {
             "cert node certs n4",
             "cert user certs kube-apiserver",
             "etcd advance --revision 80000000",
+            "etcd import https://old:2379 --source-cacert ca.crt --source-user root --store t1 --follow",
             "cert renew certs",
             "cert renew certs --finish",
             "cert renew certs --keep-ca",

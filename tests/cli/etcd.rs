@@ -11,10 +11,10 @@ use std::{
 };
 
 /// A process that ends when the test ends.
-struct Running(Child);
+pub(super) struct Running(pub(super) Child);
 
 impl Running {
-    fn start(mut command: Command) -> (Self, impl Iterator<Item = String>) {
+    pub(super) fn start(mut command: Command) -> (Self, impl Iterator<Item = String>) {
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
         (Self(child), lines)
@@ -28,7 +28,7 @@ impl Drop for Running {
 }
 
 /// A command in which `meridian` stands for the program under test.
-fn command(dir: &Path, line: &str) -> Command {
+pub(super) fn command(dir: &Path, line: &str) -> Command {
     let mut words = line.split_whitespace();
     let mut command =
         Command::new(words.next().filter(|name| *name != "meridian").unwrap_or(env!("CARGO_BIN_EXE_meridian")));
@@ -37,14 +37,14 @@ fn command(dir: &Path, line: &str) -> Command {
 }
 
 /// Returns the output of a command that succeeds, and the errors of one that fails.
-fn run(dir: &Path, line: &str) -> Result<String, String> {
+pub(super) fn run(dir: &Path, line: &str) -> Result<String, String> {
     let output = command(dir, line).output().expect("these tests need the program etcdctl (Debian: etcd-client)");
     let text = |bytes| String::from_utf8(bytes).unwrap();
     if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
 }
 
 /// Starts three nodes. Returns their addresses for `meridian`, for `etcdctl` and for HTTP.
-fn start(dir: &Path, flags: &str) -> (Running, [String; 3]) {
+pub(super) fn start(dir: &Path, flags: &str) -> (Running, [String; 3]) {
     let (cluster, mut lines) =
         Running::start(command(dir, &format!("meridian dev --base-port 0 --etcd-port 0 -o json {flags}")));
     let ready: Value = serde_json::from_str(&lines.next().unwrap()).unwrap();
@@ -70,7 +70,7 @@ fn etcdctl_writes_locks_elects_and_mirrors() {
     let ok = |words: &str| run(dir, &line(words)).unwrap();
     assert_eq!(
         run(dir, &format!("meridian etcd advance --revision 500 --endpoints {nodes}")).unwrap(),
-        "the store has revision 500\n"
+        "the store _etcd has revision 500\n"
     );
     same_map(&nodes);
     assert_eq!(ok("put from/a 1"), "OK\n");

@@ -8,6 +8,7 @@ mod commands;
 mod deploy;
 mod ends;
 mod etcd;
+mod etcd_import;
 mod files;
 mod follow;
 mod keyspaces;

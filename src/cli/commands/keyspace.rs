@@ -69,7 +69,7 @@ pub enum Command {
         #[arg(long = "as", value_name = "NAME")]
         new_name: Option<String>,
     },
-    /// Go on without the rows that a restore or a recovery has not brought back; a store of etcd's API then answers again
+    /// Go on without the rows that a restore, an import or a recovery has not brought; a store of etcd's API then answers again
     AcceptLoss {
         /// Name of the keyspace
         #[arg(value_name = "KEYSPACE")]

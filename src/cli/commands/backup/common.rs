@@ -1,8 +1,8 @@
 //! The options and the output that several commands about backups share.
 
 use crate::{
-    amounts::patience, failure::Failure, options::Options, output::print_message, past, remote::Remote,
-    row_end::utc_text,
+    amounts::patience, commands::etcd::snapshot, failure::Failure, options::Options, output::print_message, past,
+    remote::Remote, row_end::utc_text,
 };
 use clap::Args;
 use meridian_backup::{BackupError, Chosen, Connected, Key, Manifest, Summary, Target, Timeline, Wanted, shell_word};
@@ -45,6 +45,9 @@ impl Place {
 
 /// Opens a target, which prints its warnings. With `creates`, a missing folder is made.
 pub(super) fn open_target(place: &str, creates: bool, patience: Duration) -> Result<Target, BackupError> {
+    if let Some(advice) = snapshot::advice(place) {
+        return Err(BackupError::Usage(advice));
+    }
     let warn = |text: &str| print_message(&format!("warning: {text}"));
     let target = Target::open(place, creates)?.with_patience(patience, warn);
     if let Some(text) = target.warning() {

@@ -1,5 +1,8 @@
 //! `meridian etcd`: what etcd's own tools cannot do with the stores behind etcd's API.
 
+mod import;
+pub(crate) mod snapshot;
+
 use crate::{
     failure::Failure,
     options::{Format, Options},
@@ -16,6 +19,8 @@ use serde_json::json;
 pub enum Command {
     /// List the stores with their sizes and loads; `meridian keyspace create _etcd.NAME` makes one
     List,
+    /// Copy a running etcd into a store, with its revisions, leases, users and roles
+    Import(Box<import::Import>),
     /// Raise the revision, so that clients of another etcd read all keys again; earlier revisions are compacted
     Advance {
         /// The lowest revision that the store is to have; choose one above that of the other etcd
@@ -32,22 +37,32 @@ pub enum Command {
 /// # Errors
 /// When the command is refused or the cluster gives no answer.
 pub async fn run(command: &Command, options: &Options, output: &mut Output) -> Result<(), Failure> {
-    let remote = Remote::connect(options).await?;
-    let admin = remote.client().admin();
-    let (asked, store) = match command {
-        Command::List => return list(&admin.etcd_stores().await?, output),
-        Command::Advance { revision, store } => (*revision, etcd_keyspace(store)),
-    };
-    // Otherwise `-k _etcd.events` would compact the default store.
+    match command {
+        Command::List => list(&Remote::connect(options).await?.admin().etcd_stores().await?, output),
+        Command::Import(args) => Box::pin(import::run(args, keyspace_of(&args.store, options)?, options, output)).await,
+        Command::Advance { revision, store } => {
+            advance(*revision, &keyspace_of(store, options)?, options, output).await
+        }
+    }
+}
+
+/// The keyspace that `--store` names.
+fn keyspace_of(store: &str, options: &Options) -> Result<String, Failure> {
+    let store = etcd_keyspace(store);
+    // Otherwise `-k _etcd.events` would change the default store.
     if meridian_server::etcd_store_name(&options.keyspace).is_some() && options.keyspace != store {
         return Err(Failure::Usage(format!("error: name the store with --store {}", options.keyspace)));
     }
-    let revision = admin.advance_etcd_store(&store, asked).await?;
+    Ok(store)
+}
+
+async fn advance(asked: u64, store: &str, options: &Options, output: &mut Output) -> Result<(), Failure> {
+    let revision = Remote::connect(options).await?.admin().advance_etcd_store(store, asked).await?;
     match output.format {
-        Format::Json => output.json(&json!({ "revision": revision })),
+        Format::Json => output.json(&json!({ "revision": revision, "keyspace": store })),
         Format::Plain => output.line(&revision.to_string()),
-        Format::Table if revision > asked => output.line(&format!("the store has revision {revision} already")),
-        Format::Table => output.line(&format!("the store has revision {revision}")),
+        Format::Table if revision > asked => output.line(&format!("the store {store} has revision {revision} already")),
+        Format::Table => output.line(&format!("the store {store} has revision {revision}")),
     }
 }
 

@@ -1,0 +1,323 @@
+//! `meridian etcd import` from a real etcd.
+
+use super::{
+    etcd::{Running, command, run, start},
+    wait_until,
+};
+use crate::processes::maps::same_map;
+use serde_json::{Value, json};
+use std::{
+    cell::RefCell,
+    fs::{self, File},
+    net::TcpListener,
+    process::Stdio,
+    time::Duration,
+};
+use tempfile::TempDir;
+
+/// A cluster, and a folder in which all commands run.
+struct Setup {
+    _cluster: Running,
+    dir: TempDir,
+    nodes: String,
+    /// The flags with which etcdctl reaches the default store.
+    store: String,
+}
+
+/// An etcd with one member.
+struct Etcd {
+    _process: Running,
+    /// The flags with which etcdctl reaches it.
+    flags: String,
+}
+
+/// An import that runs beside the test.
+struct Importing<'a> {
+    setup: &'a Setup,
+    process: RefCell<Running>,
+}
+
+/// Each test has a host of its own, so that nothing takes the port while its etcd is down.
+fn free_address(host: &str) -> String {
+    TcpListener::bind((host, 0)).unwrap().local_addr().unwrap().to_string()
+}
+
+impl Setup {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let (cluster, [nodes, port, _]) = start(dir.path(), "");
+        Self { _cluster: cluster, dir, nodes, store: format!("--endpoints {port}") }
+    }
+
+    fn meridian(&self, words: &str) -> Result<String, String> {
+        run(self.dir.path(), &format!("meridian {words} --endpoints {}", self.nodes))
+    }
+
+    fn etcdctl(&self, flags: &str, words: &str) -> Result<String, String> {
+        run(self.dir.path(), &format!("etcdctl --dial-timeout 20s --command-timeout 20s {flags} {words}"))
+    }
+
+    /// Starts an etcd with the folder `data`. Its cluster id follows from `cluster`.
+    fn etcd(&self, data: &str, cluster: &str, address: &str) -> Etcd {
+        self.etcd_with(
+            &format!("--data-dir {data} --initial-cluster-token {cluster}"),
+            &format!("http://{address}"),
+            "",
+        )
+    }
+
+    fn etcd_with(&self, flags: &str, url: &str, client_flags: &str) -> Etcd {
+        let line = format!(
+            "etcd {flags} --listen-client-urls {url} --advertise-client-urls {url} --listen-peer-urls http://127.0.0.1:0 \
+             --heartbeat-interval 10 --election-timeout 100 --max-txn-ops 10000 --bcrypt-cost 4"
+        );
+        let spawned = command(self.dir.path(), &line).stderr(Stdio::null()).spawn();
+        let process = Running(spawned.expect("these tests need the program etcd (Debian: etcd-server)"));
+        let flags = format!("--endpoints {url} {client_flags}");
+        wait_until("etcd answers", || self.etcdctl(&flags, "get ready").is_ok());
+        Etcd { _process: process, flags }
+    }
+
+    /// Executes operations such as `put a 1` in one transaction.
+    fn transact(&self, etcd: &Etcd, operations: impl IntoIterator<Item = String>) {
+        let file = self.dir.path().join("txn");
+        fs::write(&file, format!("\n{}\n\n\n", Vec::from_iter(operations).join("\n"))).unwrap();
+        let line = format!("etcdctl --command-timeout 20s {} txn", etcd.flags);
+        let output = command(self.dir.path(), &line).stdin(File::open(file).unwrap()).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+
+    /// Returns the id of a new lease.
+    fn grant(&self, etcd: &Etcd, ttl_s: u32) -> String {
+        self.etcdctl(&etcd.flags, &format!("lease grant {ttl_s}")).unwrap().split(' ').nth(1).unwrap().to_owned()
+    }
+
+    /// The revision, and the keys with all their fields.
+    fn content(&self, flags: &str) -> (i64, Value) {
+        let mut all: Value = serde_json::from_str(&self.etcdctl(flags, "get ! --from-key -w json").unwrap()).unwrap();
+        (all["header"]["revision"].as_i64().unwrap(), all["kvs"].take())
+    }
+
+    /// Runs an import that succeeds.
+    fn import(&self, words: &str) -> Value {
+        let result = serde_json::from_str(&self.meridian(&format!("etcd import {words} -o json")).unwrap()).unwrap();
+        same_map(&self.nodes);
+        result
+    }
+
+    fn refused(&self, words: &str, why: &str) {
+        let message = self.meridian(words).unwrap_err();
+        assert!(message.contains(why), "{words}: {message}");
+    }
+
+    fn begin_import(&self, words: &str) -> Importing<'_> {
+        let line = format!("meridian etcd import {words} --endpoints {}", self.nodes);
+        let messages = File::create(self.dir.path().join("messages")).unwrap();
+        let process = Running(command(self.dir.path(), &line).stderr(messages).spawn().unwrap());
+        Importing { setup: self, process: RefCell::new(process) }
+    }
+
+    /// Waits until the only store has this many keys and leases.
+    fn wait_for(&self, keys: u64, leases: u64) {
+        wait_until(&format!("the store has {keys} keys and {leases} leases"), || {
+            self.counts() == json!([keys, leases])
+        });
+    }
+
+    fn counts(&self) -> Value {
+        let store: Value = serde_json::from_str(&self.meridian("etcd list -o json").unwrap()).unwrap_or_default();
+        json!([store["figures"]["keys"], store["figures"]["leases"]])
+    }
+}
+
+impl Importing<'_> {
+    fn messages(&self) -> String {
+        fs::read_to_string(self.setup.dir.path().join("messages")).unwrap()
+    }
+
+    fn exit_code(&self) -> Option<i32> {
+        self.process.borrow_mut().0.try_wait().unwrap().and_then(|status| status.code())
+    }
+
+    fn wait_for(&self, text: &str) {
+        wait_until(text, || self.exit_code().is_some() || self.messages().contains(text));
+        assert!(self.messages().contains(text), "{}", self.messages());
+    }
+
+    /// Writes a key again and again until the import ends. Returns its exit code.
+    fn write_until_it_ends(&self, etcd: &Etcd) -> Option<i32> {
+        wait_until("the import ends", || {
+            self.setup.etcdctl(&etcd.flags, "put busy yes").unwrap();
+            self.exit_code().is_some()
+        });
+        self.exit_code()
+    }
+}
+
+fn puts(count: usize) -> impl Iterator<Item = String> {
+    (0..count).map(|number| format!("put k{number:05} v{number}"))
+}
+
+#[test]
+#[ignore = "needs etcd"]
+fn an_encrypted_etcd_keeps_its_revisions_and_leases() {
+    let setup = Setup::new();
+    for made in ["new certs 127.0.79.1", "user certs root", "user certs nobody", "new other 127.0.79.1"] {
+        run(setup.dir.path(), &format!("meridian cert {made}")).unwrap();
+    }
+    fs::write(setup.dir.path().join("password"), "secret\n").unwrap();
+    let url = format!("https://{}", free_address("127.0.79.1"));
+    // The tokens expire while the import waits for `--idle`.
+    let flags = "--cert-file certs/node/tls.crt --key-file certs/node/tls.key --client-cert-auth \
+                 --trusted-ca-file certs/node/ca.crt --auth-token jwt,priv-key=password,sign-method=HS256,ttl=2s";
+    let as_root = "--cacert certs/node/ca.crt --cert certs/users/root/tls.crt --key certs/users/root/tls.key";
+    let etcd = setup.etcd_with(flags, &url, as_root);
+    setup.transact(&etcd, puts(5_000));
+    let lease = setup.grant(&etcd, 600);
+    let without_keys = setup.grant(&etcd, 900);
+    for words in ["user add root:secret", "user grant-role root root", "auth enable", "put k00001 again", "del k00002"]
+    {
+        setup.etcdctl(&etcd.flags, words).unwrap();
+    }
+    setup.etcdctl(&etcd.flags, &format!("put leased yes --lease {lease}")).unwrap();
+
+    let nobody = "--source-cert certs/users/nobody/tls.crt --source-key certs/users/nobody/tls.key";
+    let source = format!("https://127.0.79.1:1,{url} {nobody} --source-cacert certs/node/ca.crt");
+    setup.refused(&format!("etcd import {source}"), "a user who may read all keys");
+    setup.refused(&format!("etcd import {url} {nobody} --source-cacert other/node/ca.crt"), "invalid peer certificate");
+    setup.refused(
+        &format!("etcd import {source} --source-user root --source-password-file txn"),
+        "authentication failed",
+    );
+    let result = setup.import(&format!("{source} --source-user root --source-password-file password --idle 3s"));
+    assert_eq!(json!([result["keys"], result["leases"], result["revision"]]), json!([5_000, 2, 5]));
+    assert!(!result.to_string().contains("secret"));
+    assert_eq!(setup.content(&setup.store), setup.content(&etcd.flags));
+
+    let ours = |words: &str| setup.etcdctl(&setup.store, words);
+    assert!(ours(&format!("lease timetolive {without_keys}")).unwrap().contains("granted with TTL(900s)"));
+    ours(&format!("lease revoke {lease}")).unwrap();
+    let (_watch, events) =
+        Running::start(command(setup.dir.path(), &format!("etcdctl {} watch leased --rev 6", setup.store)));
+    assert_eq!(events.take(2).collect::<Vec<_>>(), ["DELETE", "leased"]);
+    assert!(ours("watch leased --rev 5").unwrap_err().contains("compacted"));
+    assert!(ours("get leased --rev 4").unwrap_err().contains("compacted"));
+}
+
+#[test]
+#[ignore = "needs etcd"]
+fn an_import_follows_through_interruptions_and_compactions() {
+    let setup = Setup::new();
+    let address = free_address("127.0.79.2");
+    let etcd = setup.etcd("data", "one", &address);
+    setup.transact(&etcd, puts(1_000));
+    let following = setup.begin_import(&format!("{address} --follow"));
+    following.wait_for("is current");
+    assert!(setup.etcdctl(&setup.store, "get k00001").unwrap_err().contains("its import has not finished"));
+    let doctor = setup.meridian("cluster doctor").unwrap();
+    assert!(doctor.contains(&format!("meridian etcd import http://{address}")), "{doctor}");
+    let lease = setup.grant(&etcd, 600);
+    setup.etcdctl(&etcd.flags, &format!("put leased yes --lease {lease}")).unwrap();
+    setup.etcdctl(&etcd.flags, "del k000 --prefix").unwrap();
+    setup.wait_for(901, 1);
+    setup.etcdctl(&etcd.flags, &format!("lease revoke {lease}")).unwrap();
+    setup.wait_for(900, 0);
+
+    // At another address, the etcd changes and compacts where the import cannot see it.
+    drop(etcd);
+    let etcd = setup.etcd("data", "one", &free_address("127.0.79.3"));
+    for words in ["del k001 --prefix", "put k00200 changed", "put new 1", "compact 8"] {
+        setup.etcdctl(&etcd.flags, words).unwrap();
+    }
+    drop(etcd);
+    let etcd = setup.etcd("data", "one", &address);
+    following.wait_for("comparing all keys");
+    setup.wait_for(801, 0);
+
+    drop(following);
+    for words in ["del k00999", "put k00201 changed", "put a 1", "compact 11"] {
+        setup.etcdctl(&etcd.flags, words).unwrap();
+    }
+    assert_eq!(setup.import(&format!("{address} --idle 0s"))["written"], 3, "only the differences are written");
+    assert_eq!(setup.content(&setup.store), setup.content(&etcd.flags));
+}
+
+#[test]
+#[ignore = "needs etcd"]
+fn leases_expire_only_after_the_import() {
+    let setup = Setup::new();
+    let address = free_address("127.0.79.4");
+    let etcd = setup.etcd("data", "one", &address);
+    let following = setup.begin_import(&format!("{address} --follow"));
+    following.wait_for("is current");
+    let lease = setup.grant(&etcd, 5);
+    let renew = format!("etcdctl {} lease keep-alive {lease}", etcd.flags);
+    let (_holder, _renewals) = Running::start(command(setup.dir.path(), &renew));
+    setup.etcdctl(&etcd.flags, &format!("put leased yes --lease {lease}")).unwrap();
+    setup.wait_for(1, 1);
+    drop(following);
+    std::thread::sleep(Duration::from_secs(7));
+    assert_eq!(setup.counts(), json!([1, 1]));
+    assert_eq!(setup.import(&format!("{address} --idle 0s"))["leases"], 1);
+    setup.wait_for(0, 0);
+}
+
+#[test]
+#[ignore = "needs etcd"]
+fn an_import_refuses_what_would_lose_keys() {
+    let setup = Setup::new();
+    let address = free_address("127.0.79.5");
+    let etcd = setup.etcd("data", "one", &address);
+    setup.transact(&etcd, puts(10));
+    setup.etcdctl(&setup.store, "put mine 1").unwrap();
+    setup.refused(&format!("etcd import {address}"), "the store _etcd is in use");
+    assert_eq!(setup.etcdctl(&setup.store, "get mine").unwrap(), "mine\n1\n");
+
+    let import = format!("{address} --store t1");
+    let waiting = setup.begin_import(&format!("{import} --idle 1h"));
+    assert_eq!(waiting.write_until_it_ends(&etcd), Some(4));
+    waiting.wait_for("not safe to switch: the etcd still changes; a client has just written \"busy\"");
+
+    setup.meridian("keyspace quota _etcd.t1 --rows 5").unwrap();
+    let following = setup.begin_import(&format!("{import} --follow"));
+    assert_eq!(following.write_until_it_ends(&etcd), Some(5));
+    following.wait_for("raise the quota with `meridian keyspace quota _etcd.t1`");
+    setup.meridian("keyspace quota _etcd.t1 --rows none").unwrap();
+
+    for (cluster, host, why) in [("two", "127.0.79.6", "from another etcd"), ("one", "127.0.79.7", "has gone back")] {
+        let other = free_address(host);
+        let _empty = setup.etcd(host, cluster, &other);
+        setup.refused(&format!("etcd import {other} --store t1 --idle 0s"), why);
+    }
+
+    setup.etcdctl(&etcd.flags, &format!("put long{} 1", "g".repeat(70_000))).unwrap();
+    setup.refused(&format!("etcd import {import} --idle 0s"), "longggg");
+    let result = setup.import(&format!("{import} --idle 0s --skip-oversized"));
+    assert_eq!(result["keys"], 11);
+    assert!(result["not_copied"].to_string().contains("longggg"), "{result}");
+    setup.refused(&format!("etcd import {import}"), "the store _etcd.t1 is in use");
+}
+
+#[test]
+#[ignore = "needs etcd"]
+fn a_snapshot_file_is_imported_by_the_commands_of_its_message() {
+    let setup = Setup::new();
+    let etcd = setup.etcd("data", "one", &free_address("127.0.79.8"));
+    setup.transact(&etcd, puts(10));
+    setup.etcdctl(&etcd.flags, "snapshot save saved.db").unwrap();
+    let message = setup.meridian("etcd import saved.db").unwrap_err();
+    assert_eq!(setup.meridian("backup restore saved.db").unwrap_err(), message);
+    let address = free_address("127.0.79.9");
+    let message = message.replace("127.0.0.1:23790", &address).replace(":23800", ":0");
+    let [_, restore, serve, import] = message.lines().collect::<Vec<_>>()[..] else { panic!("{message}") };
+    let has_etcdutl = command(setup.dir.path(), "etcdutl version").output().is_ok();
+    run(setup.dir.path(), &restore.replace("etcdutl", if has_etcdutl { "etcdutl" } else { "etcdctl" })).unwrap();
+    let _restored = Running(command(setup.dir.path(), serve).stderr(Stdio::null()).spawn().unwrap());
+    wait_until("etcd answers", || setup.etcdctl(&format!("--endpoints {address}"), "get ready").is_ok());
+
+    // A store keeps a revision that is higher than that of the etcd.
+    setup.meridian("etcd advance --revision 1000").unwrap();
+    let result = setup.import(import.split('`').nth(1).unwrap().trim_start_matches("meridian etcd import"));
+    assert!(result["warnings"][0].as_str().unwrap().contains("from 1000 instead of 2"), "{result}");
+    assert_eq!(setup.content(&setup.store), (1_000, setup.content(&etcd.flags).1));
+}
