@@ -321,3 +321,53 @@ fn a_snapshot_file_is_imported_by_the_commands_of_its_message() {
     assert!(result["warnings"][0].as_str().unwrap().contains("from 1000 instead of 2"), "{result}");
     assert_eq!(setup.content(&setup.store), (1_000, setup.content(&etcd.flags).1));
 }
+
+#[test]
+#[ignore = "needs etcd"]
+fn users_and_roles_keep_their_rights_and_take_over_no_other_user() {
+    let setup = Setup::new();
+    let address = free_address("127.0.79.10");
+    let etcd = setup.etcd("data", "one", &address);
+    for words in [
+        "role add app",
+        "role grant-permission app readwrite /app/ --prefix",
+        "role grant-permission app read shared",
+        "role grant-permission app write inbox",
+        "user add system:etcd-client --no-password",
+        "user add root:secret",
+        "user add taken:secret",
+        "user grant-role system:etcd-client app",
+        "user grant-role root root",
+        "user grant-role taken app",
+    ] {
+        setup.etcdctl(&etcd.flags, words).unwrap();
+    }
+    setup.meridian("keyspace create _etcd.other").unwrap();
+    same_map(&setup.nodes);
+    setup.meridian("user add taken --etcd-store other").unwrap();
+    let listed = |name: &str| {
+        let users = setup.meridian("user list -o json").unwrap();
+        users.lines().find(|user| user.contains(&format!("\"{name}\""))).unwrap().to_owned()
+    };
+    let before = listed("taken");
+
+    let result = setup.import(&format!("{address} --store t1 --idle 0s --rename-user root=t1-root"));
+    assert_eq!(result["users"], json!({ "root": "t1-root", "system:etcd-client": "system-etcd-client" }));
+    for named in ["passwords", "to only write", "the user taken of the store _etcd.other"] {
+        assert!(result["not_copied"].to_string().contains(named), "{result}");
+    }
+    assert_eq!(listed("taken"), before);
+    assert!(listed("system-etcd-client").contains("\"system:etcd-client\""), "its certificates go on working");
+    let login = |name: &str| {
+        format!("{} --user {name}:{}", setup.store, setup.meridian(&format!("user token {name}")).unwrap())
+    };
+    let client = login("system-etcd-client");
+    for allowed in ["put /app/a 1", "get shared"] {
+        setup.etcdctl(&client, allowed).unwrap();
+    }
+    for denied in ["put shared 1", "get inbox", "get /app0"] {
+        assert!(setup.etcdctl(&client, denied).unwrap_err().contains("permission denied"), "{denied}");
+    }
+    assert_eq!(setup.etcdctl(&login("t1-root"), "get /app/a").unwrap(), "/app/a\n1\n");
+    assert_eq!(setup.etcdctl(&setup.store, "get /app/a").unwrap(), "", "the default store has nothing of it");
+}

@@ -9,7 +9,7 @@
 //! | `target` | reads and writes the store |
 //! | `pass` | compares all keys, and writes the differences |
 //! | `changes` | follows a watch |
-//! | `leases` | copies the leases |
+//! | `leases`, `users` | copy the leases, and the users and roles |
 //! | `steps` | puts these in order |
 //! | `progress` | shows how far they are |
 
@@ -21,6 +21,7 @@ mod progress;
 mod source;
 mod steps;
 mod target;
+mod users;
 
 use super::snapshot;
 use crate::{
@@ -29,6 +30,7 @@ use crate::{
     options::{Format, Options},
     output::{Output, print_message},
     remote::Remote,
+    text::visible,
 };
 use clap::Args;
 use connect::SourceArgs;
@@ -43,6 +45,7 @@ use source::Source;
 use std::time::Duration;
 use steps::Steps;
 use target::Target;
+use users::Plan;
 
 /// Copy a running etcd into a store.
 #[derive(Args, Debug)]
@@ -62,6 +65,9 @@ pub struct Import {
     /// Open the store although it lacks keys above 64 KiB, or above 1.5 MiB with their values
     #[arg(long)]
     skip_oversized: bool,
+    /// Copy a user under another name, such as root=t1-root; can be repeated
+    #[arg(long, value_name = "OLD=NEW", value_parser = users::renaming)]
+    rename_user: Vec<(String, String)>,
     /// How long to repeat a request while the etcd or the cluster does not answer
     #[arg(long, value_name = "DURATION", value_parser = patience, default_value = "1m")]
     patience: Duration,
@@ -71,6 +77,7 @@ pub struct Import {
 struct Finished {
     /// The last revision of the source that the store has.
     source_revision: i64,
+    users: Plan,
 }
 
 pub(super) async fn run(args: &Import, store: String, options: &Options, output: &mut Output) -> Result<(), Failure> {
@@ -106,6 +113,10 @@ pub(super) async fn run(args: &Import, store: String, options: &Options, output:
 }
 
 async fn work(args: &Import, steps: &mut Steps<'_>) -> Result<Finished, Failure> {
+    // The operator can settle these while the keys are copied. Once the store is open, no import adds users any more.
+    for what in Plan::make(steps.source, &steps.target, &args.rename_user).await?.not_copied {
+        steps.progress.say(&format!("warning: will not copy {what}"));
+    }
     if args.follow {
         match steps.follow().await? {}
     }
@@ -117,18 +128,25 @@ async fn work(args: &Import, steps: &mut Steps<'_>) -> Result<Finished, Failure>
         )));
     }
     steps.stay_idle(&mut changes, idle_since + args.idle).await?;
+    steps.progress.set("copying the users and roles".to_owned());
+    let mut users = Plan::make(steps.source, &steps.target, &args.rename_user).await?;
+    users.apply(&steps.target).await?;
     steps.open(&mut changes).await?;
-    Ok(Finished { source_revision: changes.revision })
+    Ok(Finished { source_revision: changes.revision, users })
 }
 
 fn report(steps: &Steps<'_>, finished: &Finished, output: &mut Output) -> Result<(), Failure> {
     let Target { name, state, written, .. } = &steps.target;
-    let Finished { source_revision } = finished;
+    let Finished { source_revision, users } = finished;
     let revision = state.revision;
     let mut not_copied = vec![format!("the history before revision {source_revision}")];
     if steps.oversized.count > 0 {
         not_copied.push(steps.oversized.text());
     }
+    if !users.users.is_empty() {
+        not_copied.push("passwords: set new ones with `etcdctl user passwd`, or use `meridian user token`".to_owned());
+    }
+    not_copied.extend_from_slice(&users.not_copied);
     let mut warnings = Vec::new();
     if revision != *source_revision {
         warnings.push(format!(
@@ -140,7 +158,8 @@ fn report(steps: &Steps<'_>, finished: &Finished, output: &mut Output) -> Result
     match output.format {
         Format::Json => output.json(&json!({
             "keyspace": name, "safe_to_switch": true, "keys": state.keys, "leases": state.leases, "written": written,
-            "revision": revision, "source_revision": source_revision, "not_copied": not_copied, "warnings": warnings,
+            "revision": revision, "source_revision": source_revision,
+            "users": users.users, "roles": users.roles, "not_copied": not_copied, "warnings": warnings,
         })),
         Format::Plain => {
             not_copied.iter().for_each(|what| print_message(&format!("not copied: {what}")));
@@ -150,6 +169,12 @@ fn report(steps: &Steps<'_>, finished: &Finished, output: &mut Output) -> Result
             let [keys, leases] = [state.keys, state.leases].map(HumanCount);
             output
                 .line(&format!("{name} equals the etcd at revision {source_revision}: {keys} keys, {leases} leases"))?;
+            if users.users.len() + users.roles.len() > 0 {
+                output.line(&format!("it has {} users and {} roles", users.users.len(), users.roles.len()))?;
+            }
+            for (old, new) in users.users.iter().filter(|(old, new)| old != new) {
+                output.line(&format!("the user {} is named {new} here", visible(old)))?;
+            }
             not_copied.iter().try_for_each(|what| output.line(&format!("not copied: {what}")))?;
             output.line("safe to switch: the store answers now. Start the clients with the endpoints of this cluster")
         }

@@ -188,7 +188,7 @@ pub(super) async fn insist<T>(
     }
 }
 
-fn may_pass(error: &Error) -> bool {
+pub(super) fn may_pass(error: &Error) -> bool {
     let needs_operator = matches!(error.kind(), ErrorKind::QuotaExceeded | ErrorKind::MemoryFull | ErrorKind::DiskFull);
     // A node may not know a new store yet.
     let is_late = matches!(error.reason, Reason::DeadlineExceeded | Reason::OutcomeUnknown | Reason::KeyspaceUnknown);
