@@ -135,6 +135,27 @@ fn a_certificate_names_the_user_at_etcds_port_and_nowhere_else() {
 }
 
 #[test]
+fn common_names_change_apart_from_grants_and_are_not_copied() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_cluster, [nodes, ..]) = start(dir.path(), "--nodes 1");
+    let meridian = |words: &str| run(dir.path(), &format!("meridian {words} -o json --endpoints {nodes}"));
+    let listed = |name: &str| {
+        let users = meridian("user list").unwrap();
+        let mut users = users.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+        let user = users.find(|user| user["name"] == name).unwrap();
+        format!("{} {}", user["grants"][0]["right"], user["common_names"])
+    };
+    meridian("user add kube --read _etcd --common-name system:etcd-client").unwrap();
+    meridian("user set kube --write _etcd").unwrap();
+    meridian("user add twin --like kube").unwrap();
+    assert_eq!([listed("kube"), listed("twin")], [r#""write" ["system:etcd-client"]"#, r#""write" []"#]);
+    assert!(meridian("user set twin --common-name system:etcd-client").unwrap_err().contains("the user kube"));
+    meridian("user set kube --no-common-names").unwrap();
+    meridian("user set twin --common-name system:etcd-client --common-name b").unwrap();
+    assert_eq!([listed("kube"), listed("twin")], [r#""write" []"#, r#""write" ["system:etcd-client","b"]"#]);
+}
+
+#[test]
 #[ignore = "needs etcdctl"]
 fn etcdctl_manages_the_users_and_roles_of_a_named_store() {
     let dir = tempfile::tempdir().unwrap();

@@ -45,7 +45,7 @@ impl Closed {
     }
 
     /// Starts nodes with these settings.
-    async fn start_with(nodes: usize, template: NodeConfig) -> Self {
+    pub(crate) async fn start_with(nodes: usize, template: NodeConfig) -> Self {
         let (pki, data) = (Pki::new(), TempDir::new().unwrap());
         let template = NodeConfig { tls_dir: Some(pki.issue("node", NODE)), ..template };
         let (replicas, folder) = (nodes as u32, Some(data.path().to_owned()));

@@ -45,14 +45,19 @@ impl Pki {
     }
 
     /// Makes a folder with `tls.crt`, `tls.key` and `ca.crt`, or replaces the files in it.
-    pub(crate) fn issue(&self, folder: &str, Wanted { name, uses, until }: Wanted) -> PathBuf {
+    pub(crate) fn issue(&self, folder: &str, wanted: Wanted) -> PathBuf {
+        self.issue_as(folder, wanted, "test")
+    }
+
+    /// The same, with this common name.
+    pub(crate) fn issue_as(&self, folder: &str, Wanted { name, uses, until }: Wanted, common_name: &str) -> PathBuf {
         let purpose = |name| match name {
             "serverAuth" => ExtendedKeyUsagePurpose::ServerAuth,
             "clientAuth" => ExtendedKeyUsagePurpose::ClientAuth,
             other => panic!("{other} is no use of a certificate"),
         };
         let mut params = CertificateParams::new([name.to_owned()]).unwrap();
-        params.distinguished_name.push(DnType::CommonName, "test");
+        params.distinguished_name.push(DnType::CommonName, common_name);
         params.extended_key_usages = uses.split(',').map(purpose).collect();
         params.not_before = date_time_ymd(2000, 1, 1);
         params.not_after =

@@ -8,3 +8,4 @@ mod requests;
 mod restores;
 mod stores;
 mod support;
+mod users;

@@ -154,6 +154,14 @@ impl Caller {
         self.call(Method::Range, range).await
     }
 
+    /// Opens a stream with a first renewal. It stays open as long as the sender exists.
+    pub(super) async fn renewals(&self, id: i64) -> (mpsc::Sender<pb::LeaseId>, Streaming<pb::LeaseResponse>) {
+        let (requests, sent) = mpsc::channel(64);
+        requests.send(pb::LeaseId { id }).await.unwrap();
+        let (mut grpc, request, path) = self.prepare(Method::LeaseKeepAlive, ReceiverStream::new(sent)).await.unwrap();
+        (requests, grpc.streaming(request, path, ProstCodec::default()).await.unwrap().into_inner())
+    }
+
     /// Opens a stream with a first watch.
     pub(super) async fn watch(&self, create: pb::WatchCreateRequest) -> Result<Watching, Status> {
         let (requests, sent) = mpsc::channel(64);
