@@ -73,9 +73,14 @@ impl Role {
 
 impl User {
     /// Whether this is the user's store, or one on which it has a grant of its own.
-    #[must_use]
-    pub fn is_at_home_in(&self, store: &str) -> bool {
+    fn is_at_home_in(&self, store: &str) -> bool {
         self.etcd_store() == store || self.grants.iter().any(|grant| grant.is_for(store))
+    }
+
+    /// Whether the user seems to have got the shared role with this id at another store. It can have got `root` only at its own.
+    #[must_use]
+    pub fn is_outside(&self, store: &str, id: &str) -> bool {
+        if id == ROOT_ROLE { self.etcd_store() != store } else { !self.is_at_home_in(store) }
     }
 }
 
@@ -143,12 +148,9 @@ impl Users {
         }
     }
 
-    /// A user of the shared role with this id who is not at home in a store. For `root`, the user's own store counts alone.
+    /// A user of the shared role with this id who is [outside](User::is_outside) a store.
     #[must_use]
     pub fn holder_outside<'a>(&'a self, store: &str, id: &'a str) -> Option<&'a Account> {
-        self.holders(id).find(|one| match id {
-            ROOT_ROLE => one.user.etcd_store() != store,
-            _ => !one.user.is_at_home_in(store),
-        })
+        self.holders(id).find(|one| one.user.is_outside(store, id))
     }
 }

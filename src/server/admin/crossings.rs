@@ -6,10 +6,11 @@
 use crate::access::Sender;
 use meridian_placement::{
     ETCD_KEYSPACE,
-    access::{ALL, ROOT_ROLE, Role, User, Users},
+    access::{ALL, Account, ROOT_ROLE, Role, User, Users},
     diagnosis::{Finding, Level},
     etcd_store_name,
 };
+use std::collections::BTreeMap;
 
 /// Most cases that a finding names.
 const CASES_MAX: usize = 10;
@@ -19,10 +20,11 @@ pub(super) fn findings(users: &Users, sender: &Sender) -> Vec<Finding> {
     if !sender.administers(ALL) {
         return Vec::new();
     }
+    let outsiders = outsiders(users);
     let shared = users.roles().iter().filter(|(_, role)| role.keyspace.is_empty());
     let roles = warning(
         "roles of etcd's API give rights across stores",
-        shared.filter_map(|(id, role)| crossing(users, id, role)).collect(),
+        shared.filter_map(|(id, role)| crossing(id, role, outsiders.get(id).copied())).collect(),
         "At feature level 5, run `etcdctl user revoke-role` for the users of such a role and `etcdctl role delete` at each of its \
          stores. Then add and grant it again at each store that needs it",
     );
@@ -35,10 +37,22 @@ pub(super) fn findings(users: &Users, sender: &Sender) -> Vec<Finding> {
     roles.into_iter().chain(roots).collect()
 }
 
+/// By the id of a role, the first of its users who is not at home in one of its stores.
+fn outsiders(users: &Users) -> BTreeMap<&String, &Account> {
+    let mut found = BTreeMap::new();
+    for account in users.accounts() {
+        for (id, role) in account.user.roles().iter().filter_map(|id| users.roles().get_key_value(id)) {
+            if role.keyspace.is_empty() && role.stores().iter().any(|store| account.user.is_outside(store, id)) {
+                found.entry(id).or_insert(&**account);
+            }
+        }
+    }
+    found
+}
+
 /// Says how a shared role crosses stores, if it does.
-fn crossing(users: &Users, id: &str, role: &Role) -> Option<String> {
+fn crossing(id: &str, role: &Role, outsider: Option<&Account>) -> Option<String> {
     let stores = Vec::from_iter(role.stores());
-    let outsider = stores.iter().find_map(|store| users.holder_outside(store, id));
     let case = format!("{id:?} has permissions in {}", stores.join(" and "));
     match outsider {
         Some(account) => Some(format!("{case}, and its user {} uses {}", account.name, account.user.etcd_store())),
