@@ -55,7 +55,11 @@ mod topology;
 pub use console::calls::etcd_store_json;
 pub use host::memory::warning as memory_warning;
 pub use meridian_kv::etcd_key_value;
-pub use meridian_placement::{ETCD_KEYSPACE, access::leave_root_at, etcd_keyspace, etcd_store_name, is_etcd_store};
+pub use meridian_placement::{
+    ETCD_KEYSPACE,
+    access::{ROOT_ROLE, leave_root_at},
+    etcd_keyspace, etcd_store_name, is_etcd_store,
+};
 pub use meridian_service::etcd::{Etcd, WatchOptions};
 pub use meridian_service::responder::Responder;
 

@@ -206,6 +206,8 @@ fn etcdctl_manages_the_users_and_roles_of_a_named_store() {
         of(&boss, what).unwrap();
         refused(&boss, what, "not found");
     }
+    of(&boss, "user grant-role t1 root").unwrap();
+    assert!(meridian("user set t1 --etcd-store _etcd -o json").unwrap().contains(r#"["_etcd.t1/root"]"#));
     meridian("etcd advance --store t1 --revision 90").unwrap();
     wait_until("the list has the new revision", || {
         let listed: Value = serde_json::from_str(&meridian("etcd list -o json").unwrap()).unwrap();

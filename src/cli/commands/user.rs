@@ -21,7 +21,7 @@ use meridian_client::user_token::NewToken;
 use meridian_env::{Clock as _, SystemClock};
 use meridian_node::config::units;
 use meridian_proto::v1::{self, Right};
-use meridian_server::{ETCD_KEYSPACE, etcd_keyspace, leave_root_at};
+use meridian_server::{ETCD_KEYSPACE, ROOT_ROLE, etcd_keyspace, leave_root_at};
 use meridian_tls::Pin;
 use serde_json::{Value, json};
 use std::{fs, path::PathBuf};
@@ -185,14 +185,18 @@ impl Grants {
             }
             etcd.common_names = Some(v1::CommonNames { names: self.common_name.clone() });
         }
-        let Some(keyspace) = self.etcd_store.as_deref().map(etcd_keyspace) else { return Ok(Some(etcd)) };
+        let source = store_of(&etcd).to_owned();
+        let chosen = self.etcd_store.as_deref().map(etcd_keyspace);
+        let store = chosen.as_deref().unwrap_or(&source);
+        // If a user with `root` moves, the cluster takes that role for the one of its old store.
+        let moves_root = own.is_some_and(|own| store_of(own) != store && own.roles.iter().any(|id| id == ROOT_ROLE));
+        if source != store || moves_root {
+            leave_root_at(&source, &mut etcd.roles);
+        }
+        let Some(keyspace) = chosen else { return Ok(Some(etcd)) };
         if keyspace != ETCD_KEYSPACE && remote.keyspaces().await?.iter().all(|found| found.name != keyspace) {
             let next = format!("`meridian etcd list` shows all, and `meridian keyspace create {keyspace}` makes it");
             return Err(Failure::NotFound(format!("there is no store {keyspace:?}; {next}")));
-        }
-        let before = store_of(&etcd).to_owned();
-        if before != keyspace {
-            leave_root_at(&before, &mut etcd.roles);
         }
         Ok(Some(v1::EtcdUser { keyspace, ..etcd }))
     }
