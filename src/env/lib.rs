@@ -280,6 +280,14 @@ fn spawn_boxed<T: Send + 'static>(future: Pin<Box<dyn Future<Output = T> + Send>
     }
 }
 
+/// Runs work that keeps its thread for long. Other tasks move to another thread meanwhile, if the runtime has threads.
+pub fn blocking<T>(work: impl FnOnce() -> T) -> T {
+    match tokio::runtime::Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+        Ok(tokio::runtime::RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
+        _ => work(),
+    }
+}
+
 /// Lets the tasks run that are ready now. Unlike tokio's `yield_now`, it does not wait for a look at the sockets, so it
 /// makes no system call.
 ///

@@ -20,7 +20,7 @@ use crate::{
         seed::Seed,
     },
     storage::{
-        machine::{LogPosition, Machine, MachineCell, WaitError, position},
+        machine::{LogPosition, Machine, MachineCell, Summary, WaitError, position},
         snapshots::Claim,
     },
     types::{self, AnyReply, Leadership, StoredMembership, runtime::detached, watch},
@@ -292,8 +292,32 @@ impl<M: Machine> Group<M> {
 
     /// Calls `read` with the state and the position up to which it was applied. The state may be old. No command is
     /// applied meanwhile, so `read` should be quick.
+    ///
+    /// While the replica applies a long entry, the caller waits on a thread of its own. So a request calls [`Self::until_free`]
+    /// first, and a task that looks after many groups uses [`Self::try_read`].
     pub fn read<T>(&self, read: impl FnOnce(&M, LogPosition) -> T) -> T {
         self.0.cell.read(read)
+    }
+
+    /// As [`Self::read`]. `None`: the replica is busy with a long entry or a long read.
+    pub fn try_read<T>(&self, read: impl FnOnce(&M) -> T) -> Option<T> {
+        self.0.cell.try_read(read)
+    }
+
+    /// As [`Self::read`], for a read that takes long. It runs on a thread of its own.
+    pub async fn read_long<T>(&self, read: impl FnOnce(&M) -> T) -> T {
+        self.0.cell.read_long(read).await
+    }
+
+    /// Waits for the end of a long entry or a long read. Neither waits for anything, so it ends.
+    pub async fn until_free(&self) {
+        self.0.cell.until_free().await;
+    }
+
+    /// Approximate size of the machine's state in bytes.
+    #[must_use]
+    pub fn state_bytes(&self) -> u64 {
+        self.0.cell.summary().bytes
     }
 
     /// Waits until this replica has applied every write that any replica acknowledged before this call. `check` says
@@ -389,7 +413,7 @@ impl<M: Machine> Group<M> {
     /// Position of the last entry that this replica has applied.
     #[must_use]
     pub fn applied(&self) -> LogPosition {
-        self.0.cell.read(|_, at| at)
+        self.0.cell.summary().applied
     }
 
     /// Position of the last entry in this replica's log, committed or not.
@@ -439,7 +463,7 @@ impl<M: Machine> Group<M> {
     pub fn status(&self) -> Status {
         let running = &self.0.running;
         let Leadership { term, leader } = self.leadership();
-        let (applied, state_bytes) = self.read(|machine, at| (at, machine.bytes()));
+        let Summary { applied, bytes: state_bytes, .. } = self.0.cell.summary();
         let index = |at: &Option<types::LogId>| at.map_or(0, |at| at.index);
         let role = self.role();
         running.metrics(|metrics| {

@@ -3,7 +3,7 @@
 //!
 //! openraft applies a limited number of commands at a time under the cell's write lock, and readers share the read
 //! lock. A snapshot is taken in chunks, and commands are applied between them. It still holds the state as it was when
-//! the snapshot began.
+//! the snapshot began. Commands that visit many rows are [long work](super::state_lock).
 //!
 //! Invariants:
 //! * the state and its position in the log change together, under one lock;
@@ -11,7 +11,7 @@
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use std::{
     any::Any,
     collections::BTreeMap,
@@ -22,7 +22,11 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
+use super::state_lock::StateLock;
 use crate::types::{AnyReply, LogId, Types};
+
+/// Most rows that the commands under one lock may visit on a thread that other groups share. They take a few milliseconds.
+const SHORT_ROWS_MAX: u64 = 4_096;
 
 /// A position in a group's log. The default is before the first entry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -47,6 +51,12 @@ pub trait Machine: Send + Sync + Sized + 'static {
     /// Applies the command at position `at`. The result may depend only on the state and the arguments. Must not panic:
     /// a command that makes no sense gets a reply that says so.
     fn apply(&mut self, at: LogPosition, command: Bytes) -> Self::Reply;
+
+    /// As [`Self::apply`], unless the command would visit more rows than `rows_left`, besides those that it contains. Then it
+    /// changes nothing and returns `None`. Subtracts the visited rows.
+    fn apply_if_short(&mut self, at: LogPosition, command: &Bytes, _rows_left: &mut u64) -> Option<Self::Reply> {
+        Some(self.apply(at, command.clone()))
+    }
 
     /// Whether a snapshot may begin. False while the log is still needed to recreate something that is not durable
     /// elsewhere, such as the child of a split. The log is purged after a snapshot.
@@ -112,7 +122,7 @@ pub trait Restorer<M>: Send {
 
 /// The machine of a replica and its position in the log.
 pub(crate) struct MachineCell<M> {
-    state: RwLock<State<M>>,
+    state: StateLock<State<M>, Summary>,
     /// Callers can wait here until an index is applied.
     pub applied_index: AppliedIndex,
 }
@@ -123,6 +133,36 @@ struct State<M> {
     /// Increases when a received snapshot replaces the machine.
     generation: u64,
 }
+
+/// What Raft asks of a machine at any time, also during long work.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Summary {
+    pub applied: LogPosition,
+    pub bytes: u64,
+    snapshot_bytes: u64,
+    is_watched: bool,
+}
+
+impl<M: Machine> State<M> {
+    fn summary(&self) -> Summary {
+        Summary {
+            applied: self.applied,
+            bytes: self.machine.bytes(),
+            snapshot_bytes: self.machine.snapshot_bytes(),
+            is_watched: self.machine.is_watched(),
+        }
+    }
+
+    /// Notes that an entry is applied. Only the leader has a client to answer. On the other replicas the reply is dropped here.
+    fn finish(&mut self, item: EntryToApply, reply: Option<M::Reply>, answers: &mut Answers) {
+        self.applied = item.at;
+        if let Some(responder) = item.responder {
+            answers.push((responder, AnyReply(reply.map(|reply| Box::new(reply) as _))));
+        }
+    }
+}
+
+type Answers = Vec<(openraft::storage::ApplyResponder<Types>, AnyReply)>;
 
 /// One entry to apply.
 pub(crate) struct EntryToApply {
@@ -198,7 +238,7 @@ impl<M: Machine> MachineCell<M> {
     /// A cell with `machine`, which has applied everything up to `applied`.
     pub(crate) fn new(machine: M, applied: LogPosition) -> Self {
         let applied_index = AppliedIndex { applied: applied.index.into(), waiters: Mutex::default() };
-        Self { state: RwLock::new(State { machine, applied, generation: 0 }), applied_index }
+        Self { state: StateLock::new(State { machine, applied, generation: 0 }), applied_index }
     }
 
     pub(crate) fn into_machine(self) -> M {
@@ -211,27 +251,63 @@ impl<M: Machine> MachineCell<M> {
         read(&state.machine, state.applied)
     }
 
-    /// Calls `change` with the machine, between two entries.
+    /// Calls `read` with the state, unless it would have to wait for long work.
+    pub(crate) fn try_read<T>(&self, read: impl FnOnce(&M) -> T) -> Option<T> {
+        self.state.try_read().map(|state| read(&state.machine))
+    }
+
+    /// Calls `read` as long work.
+    pub(crate) async fn read_long<T>(&self, read: impl FnOnce(&M) -> T) -> T {
+        self.state.read_long(State::summary, |state| read(&state.machine)).await
+    }
+
+    /// Waits until no long work holds the machine.
+    pub(crate) async fn until_free(&self) {
+        if self.state.is_busy() {
+            Box::pin(self.state.until_free()).await;
+        }
+    }
+
+    pub(crate) fn summary(&self) -> Summary {
+        self.state.summary(State::summary)
+    }
+
+    /// Calls `change` with the machine, between two entries. It may take long.
     pub(crate) fn change(&self, change: impl FnOnce(&mut M)) {
-        change(&mut self.state.write().machine);
+        let mut state = self.state.write();
+        self.state.long(state.summary(), || change(&mut state.machine));
+    }
+
+    /// Applies entries under one lock. From the first long one on, they are long work.
+    fn apply_locked(&self, items: Vec<EntryToApply>) -> Answers {
+        let mut answers = Vec::with_capacity(items.len());
+        let mut state = self.state.write();
+        let seen = state.applied;
+        let mut rows_left = SHORT_ROWS_MAX;
+        let mut items = items.into_iter();
+        while let Some(item) = items.next() {
+            let tried =
+                item.command.as_ref().map(|command| state.machine.apply_if_short(item.at, command, &mut rows_left));
+            if !matches!(tried, Some(None)) {
+                state.finish(item, tried.flatten(), &mut answers);
+                continue;
+            }
+            self.state.long(Summary { applied: seen, ..state.summary() }, || {
+                for mut item in std::iter::once(item).chain(items) {
+                    let reply = item.command.take().map(|command| state.machine.apply(item.at, command));
+                    state.finish(item, reply, &mut answers);
+                }
+            });
+            break;
+        }
+        answers
     }
 }
 
 impl<M: Machine> AnyMachine for MachineCell<M> {
     fn apply(&self, items: Vec<EntryToApply>) {
         let Some(last) = items.last().map(|item| item.at) else { return };
-        let mut answers = Vec::with_capacity(items.len());
-        {
-            let mut state = self.state.write();
-            for item in items {
-                let reply = item.command.map(|command| state.machine.apply(item.at, command));
-                state.applied = item.at;
-                // Only the leader has a client to answer. On the other replicas the reply is dropped here.
-                if let Some(responder) = item.responder {
-                    answers.push((responder, AnyReply(reply.map(|reply| Box::new(reply) as _))));
-                }
-            }
-        }
+        let answers = self.apply_locked(items);
         self.applied_index.reach(last.index);
         for (responder, answer) in answers {
             responder.send(answer);
@@ -282,7 +358,7 @@ impl<M: Machine> AnyMachine for MachineCell<M> {
         };
         self.applied_index.reach(at.index);
         // Outside the lock, because dropping a large state takes time.
-        drop(replaced);
+        meridian_env::blocking(|| drop(replaced));
     }
 
     fn generation(&self) -> u64 {
@@ -290,19 +366,19 @@ impl<M: Machine> AnyMachine for MachineCell<M> {
     }
 
     fn bytes(&self) -> u64 {
-        self.state.read().machine.bytes()
+        self.summary().bytes
     }
 
     fn snapshot_bytes(&self) -> u64 {
-        self.state.read().machine.snapshot_bytes()
+        self.summary().snapshot_bytes
     }
 
     fn is_watched(&self) -> bool {
-        self.state.read().machine.is_watched()
+        self.summary().is_watched
     }
 
     fn visible_index(&self) -> u64 {
-        self.state.read().applied.index
+        self.summary().applied.index
     }
 
     fn applied_index(&self) -> &AppliedIndex {
@@ -443,6 +519,43 @@ mod tests {
         let cell = MachineCell::new(Counting::default(), LogPosition::default());
         cell.replace(Box::new(Counting::default()), LogPosition { index: 5, term: 1 });
         assert_eq!(cell.read(|machine, _| machine.0.load(Ordering::Relaxed)), 1);
+    }
+
+    /// Notes for each command whether it was long work. The command `long` is not short.
+    struct Noting(Vec<bool>);
+
+    impl Machine for Noting {
+        type Reply = ();
+        fn apply(&mut self, _: LogPosition, _: Bytes) {
+            self.0.push(true);
+        }
+        fn apply_if_short(&mut self, _: LogPosition, command: &Bytes, _: &mut u64) -> Option<()> {
+            (command != "long").then(|| self.0.push(false))
+        }
+        fn freeze(&mut self) {}
+        fn freeze_next(&mut self, _: usize) -> Option<Bytes> {
+            None
+        }
+        fn thaw(&mut self) {}
+        fn restorer(&self) -> Box<dyn Restorer<Self>> {
+            unreachable!("the test takes no snapshot")
+        }
+        fn bytes(&self) -> u64 {
+            0
+        }
+    }
+
+    #[test]
+    fn a_long_entry_and_those_behind_it_are_applied_once_as_long_work() {
+        let cell = MachineCell::new(Noting(Vec::new()), LogPosition::default());
+        let entry = |(index, command): (u64, Option<&'static str>)| EntryToApply {
+            at: LogPosition { index, term: 1 },
+            command: command.map(Bytes::from),
+            responder: None,
+        };
+        cell.apply((1..).zip([Some("short"), None, Some("long"), Some("short"), None]).map(entry).collect());
+        assert_eq!(cell.read(|machine, at| (machine.0.clone(), at.index)), (vec![false, true, true], 5));
+        assert!(!cell.state.is_busy());
     }
 
     #[tokio::test(start_paused = true)]

@@ -6,6 +6,7 @@
 pub(crate) mod log;
 pub(crate) mod machine;
 pub(crate) mod snapshots;
+mod state_lock;
 pub(crate) mod state_machine;
 pub(crate) mod stored;
 pub(crate) mod unload;
