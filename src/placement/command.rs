@@ -24,6 +24,7 @@ use super::{
     backups::{MarkKeyspace, ReportBackup},
     map::{Keyspace, Standing},
     policies::{Dropped, SetQuota},
+    store_names::RetireStore,
 };
 use bytes::Bytes;
 use meridian_base::{
@@ -183,6 +184,9 @@ pub enum Command {
     /// Notes that a keyspace lacks rows, or has them again.
     #[serde(skip)]
     MarkKeyspace(MarkKeyspace),
+    /// Notes the revision of a store of etcd's API before it is dropped.
+    #[serde(skip)]
+    RetireStore(RetireStore),
 }
 
 /// Recovers a partition from a single replica, the survivor.

@@ -25,6 +25,7 @@
 //! | Can this node be drained or removed? | `standing` |
 //! | How does a partition continue without its quorum? | [`recovery`] |
 //! | When was the last backup? Which keyspaces lack rows? | [`backups`] |
+//! | With which revision does a store of etcd's API begin? | [`store_names`] |
 //! | Who may do what? | [`access`] |
 //!
 //! This module is pure: it has no clock, no randomness, no input or output. Times and outside ids are arguments.
@@ -57,6 +58,7 @@ mod refusals;
 pub mod ring;
 mod standing;
 pub mod state;
+pub mod store_names;
 
 pub use codec::DecodeError;
 pub use command::{Answer, Command, CreateKeyspace, RecoverPartition, Refusal, RegisterNode, Reply, SplitPoints, Step};

@@ -12,6 +12,7 @@ use super::{
     access::{SetRole, SetUser, UsersMessage},
     backups::{MarkKeyspace, ReportBackup},
     policies::{Dropped, Policies, SetQuota},
+    store_names::RetireStore,
 };
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -67,7 +68,7 @@ pub(super) struct CommandMessage {
     /// Of `Bootstrap`: whether every request needs a token.
     #[prost(bool, tag = "11")]
     pub(super) is_closed: bool,
-    #[prost(oneof = "NewCommand", tags = "3, 4, 10, 12, 13, 14, 15, 16, 17, 18, 19, 20")]
+    #[prost(oneof = "NewCommand", tags = "3, 4, 10, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21")]
     pub(super) new: Option<NewCommand>,
     /// Of `Bootstrap`: whether the new cluster accepts only encrypted connections.
     #[prost(bool, tag = "5")]
@@ -101,6 +102,8 @@ pub(super) enum NewCommand {
     ReportBackup(ReportBackup),
     #[prost(message, tag = "20")]
     MarkKeyspace(MarkKeyspace),
+    #[prost(message, tag = "21")]
+    RetireStore(RetireStore),
 }
 
 /// Lets the cluster accept only encrypted connections.

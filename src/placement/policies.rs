@@ -1,12 +1,15 @@
 //! What the map says about keyspaces and users from feature level 3 on: quotas, and dropped keyspaces. From level 5
-//! on it also has what is known of [backups](crate::backups).
+//! on it also has what is known of [backups](crate::backups), and of the [names of stores](crate::store_names).
 //!
 //! A dropped keyspace keeps its partitions, and gets an internal name (`dropped_name`). So clients do not see it, and
 //! its old name is free. It is *purged* when its time is over, or when a node needs its room.
 //!
 //! All types here are stored as protobuf messages. Never change the number or the type of a field.
 
-use crate::backups::{BackupTarget, Incomplete};
+use crate::{
+    backups::{BackupTarget, Incomplete},
+    store_names::StoreNames,
+};
 use meridian_base::key::KeyspaceId;
 use std::{collections::BTreeMap, fmt};
 
@@ -34,6 +37,8 @@ pub struct Policies {
     /// From feature level 5 on: no partition was recovered after this version of the map.
     #[prost(uint64, tag = "6")]
     pub last_recovery_version: u64,
+    #[prost(message, optional, tag = "7")]
+    pub(super) store_names: Option<StoreNames>,
 }
 
 /// The limits of a keyspace or a user. A limit of 0 is none.
@@ -159,6 +164,13 @@ impl Policies {
     #[must_use]
     pub fn unusable(&self, keyspace: &str) -> Option<&Incomplete> {
         self.incomplete.get(keyspace).filter(|mark| !mark.is_usable)
+    }
+
+    /// The lowest revision with which a keyspace may serve as the store of this name.
+    #[inline]
+    #[must_use]
+    pub fn revision_floor(&self, name: &str, keyspace: KeyspaceId) -> u64 {
+        self.store_names.as_ref().map_or(0, |names| names.floor(name, keyspace))
     }
 
     /// The quota of a keyspace or a user. Without one, all its limits are 0.

@@ -30,6 +30,7 @@ impl Command {
             Self::SetRole(asked) => NewCommand::SetRole(asked.clone()),
             Self::ReportBackup(report) => NewCommand::ReportBackup(report.clone()),
             Self::MarkKeyspace(asked) => NewCommand::MarkKeyspace(asked.clone()),
+            Self::RetireStore(asked) => NewCommand::RetireStore(asked.clone()),
             Self::SetQuota(asked) => NewCommand::SetQuota(asked.clone()),
             Self::DropAndKeep(dropped) => NewCommand::DropAndKeep(dropped.clone()),
             Self::RestoreKeyspace { keyspace, name } => {
@@ -57,7 +58,7 @@ impl Command {
             Self::SetHistory { .. } | Self::SetQuota(_) => Level::THIRD,
             Self::DropAndKeep(_) | Self::RestoreKeyspace { .. } | Self::PurgeKeyspace(_) => Level::THIRD,
             Self::SetReplicas { .. } | Self::SetRole(_) => Level::FOURTH,
-            Self::ReportBackup(_) | Self::MarkKeyspace(_) => Level::FIFTH,
+            Self::ReportBackup(_) | Self::MarkKeyspace(_) | Self::RetireStore(_) => Level::FIFTH,
             _ => Level::FIRST,
         }
     }
@@ -82,6 +83,7 @@ impl Command {
                 NewCommand::SetRole(asked) => Self::SetRole(asked),
                 NewCommand::ReportBackup(report) => Self::ReportBackup(report),
                 NewCommand::MarkKeyspace(asked) => Self::MarkKeyspace(asked),
+                NewCommand::RetireStore(asked) => Self::RetireStore(asked),
                 NewCommand::SetQuota(asked) => Self::SetQuota(asked),
                 NewCommand::DropAndKeep(dropped) => Self::DropAndKeep(dropped),
                 NewCommand::RestoreKeyspace(restore) => {

@@ -39,6 +39,7 @@ impl State {
         check_room("keyspaces", keyspaces < most, most)?;
         check_room("partitions", partitions + spans.len() <= limits::PARTITIONS_MAX, limits::PARTITIONS_MAX)?;
         self.limit_store(&name, limits::STORE_QUOTA_BYTES, change);
+        self.assign_store_name(&name, change);
         let keyspace = self.add_keyspace(name, kind, layout, replicas, &spans, &avoid, change);
         let got = self.map.partitions_of(keyspace.id).map(|p| p.members.len()).min().unwrap_or(0);
         let mut warnings = Vec::new();
@@ -178,6 +179,7 @@ impl State {
 
     pub(super) fn drop_keyspace(&mut self, name: &str, change: &mut ChangedIds) -> Answer {
         let found = self.droppable(name)?.map(|keyspace| keyspace.id);
+        self.retire_unannounced(name, change);
         found.into_iter().for_each(|keyspace| self.remove_keyspace(keyspace, change));
         self.forget_store_quota(name, change);
         Ok(Reply::KeyspaceDropped { dropped: found.is_some() })

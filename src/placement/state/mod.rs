@@ -226,6 +226,7 @@ impl State {
             Command::SetRole(asked) => self.set_role(asked, change),
             Command::ReportBackup(report) => Ok(self.report_backup(report, change)),
             Command::MarkKeyspace(asked) => self.mark_keyspace(asked, change),
+            Command::RetireStore(asked) => Ok(self.retire_store(asked, change)),
             Command::SetQuota(asked) => self.set_quota(&asked, change),
             Command::DropAndKeep(dropped) => self.drop_and_keep(dropped, change),
             Command::RestoreKeyspace { keyspace, name } => self.restore_keyspace(keyspace, name, change),

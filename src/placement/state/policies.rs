@@ -6,6 +6,7 @@ use crate::{
     limits,
     map::{Keyspace, etcd_store_name, is_etcd_store},
     policies::{Dropped, Owner, Quota, SetQuota, dropped_name},
+    store_names::RetireStore,
 };
 use meridian_base::key::KeyspaceId;
 
@@ -35,6 +36,7 @@ impl State {
             return Ok(Reply::KeyspaceDropped { dropped: false });
         };
         let id = keyspace.id;
+        self.retire_unannounced(&keyspace.name, change);
         self.move_mark(&keyspace.name, &dropped_name(id));
         self.put_keyspace(Keyspace { name: dropped_name(id), ..keyspace }, change);
         self.map.policies.dropped.insert(id.0, dropped);
@@ -60,6 +62,7 @@ impl State {
             return Ok(Reply::KeyspaceDropped { dropped: true });
         };
         self.limit_store(&name, self.map.policies.quota(Owner::Keyspace(&dropped.name)).bytes_max, change);
+        self.assign_store_name(&name, change);
         self.move_mark(&dropped_name(id), &name);
         self.put_keyspace(Keyspace { name, ..self.map.keyspaces()[&id].clone() }, change);
         self.forget_store_quota(&dropped.name, change);
@@ -74,6 +77,31 @@ impl State {
             self.forget_store_quota(&dropped.name, change);
         }
         Reply::KeyspaceDropped { dropped: dropped.is_some() }
+    }
+
+    pub(super) fn retire_store(&mut self, asked: RetireStore, change: &mut ChangedIds) -> Reply {
+        let Some(keyspace) = self.map.etcd_store(&asked.name).map(|store| store.keyspace) else {
+            return Reply::Reported { changed: false };
+        };
+        let mut names = self.map.policies.store_names.clone().unwrap_or_default();
+        names.retire(asked, keyspace, |name| self.map.keyspace_by_name(name).is_some());
+        let changed = self.map.policies.store_names.as_ref() != Some(&names);
+        change.settings |= changed;
+        self.map.policies.store_names = Some(names);
+        Reply::Reported { changed }
+    }
+
+    /// To be called before each drop. A drop that was sent twice can hit a newer store, whose revision nobody has noted.
+    pub(super) fn retire_unannounced(&mut self, name: &str, change: &mut ChangedIds) {
+        if self.map.policies.store_names.as_ref().is_some_and(|names| names.knows(name)) {
+            self.retire_store(RetireStore { name: name.to_owned(), revision: 0 }, change);
+        }
+    }
+
+    pub(super) fn assign_store_name(&mut self, name: &str, change: &mut ChangedIds) {
+        if let Some(names) = self.map.policies.store_names.as_mut().filter(|_| is_etcd_store(name)) {
+            change.settings |= names.assign(name);
+        }
     }
 
     /// Gives a named store of etcd's API a quota of bytes, unless its name has one.
@@ -179,6 +207,63 @@ mod tests {
         assert_eq!(copy.policies().quotas().collect::<Vec<_>>(), [(Owner::Keyspace("rows"), expected)]);
         state.apply(quota(Some(0), Some(0))).unwrap();
         assert_eq!(state.map().policies().quotas().count(), 0);
+    }
+
+    fn retire(state: &mut State, name: &str, revision: u64) -> KeyspaceId {
+        let id = state.map().keyspace_by_name(name).unwrap().id;
+        state.apply(Command::RetireStore(RetireStore { name: name.into(), revision })).unwrap();
+        state.apply(Command::DropAndKeep(Dropped { name: name.into(), kept_until_ms: revision })).unwrap();
+        id
+    }
+
+    fn floor(state: &State, name: &str) -> u64 {
+        state.map().policies().revision_floor(name, state.map().keyspace_by_name(name).unwrap().id)
+    }
+
+    #[test]
+    fn a_store_begins_above_all_that_had_its_name_unless_its_drop_is_undone() {
+        let mut state = cluster(3);
+        state.apply(Command::RaiseFeatureLevel(Level::FIFTH)).unwrap();
+        let mut copy = state.map().clone();
+        state.apply(create("_etcd.a", 3, 1)).unwrap();
+        let first = retire(&mut state, "_etcd.a", 100);
+        state.apply(restore(first, "_etcd.a")).unwrap();
+        assert_eq!(floor(&state, "_etcd.a"), 0);
+        retire(&mut state, "_etcd.a", 200);
+        state.apply(create("_etcd.a", 3, 1)).unwrap();
+        assert_eq!(floor(&state, "_etcd.a"), 200);
+        let second = retire(&mut state, "_etcd.a", 300);
+        state.apply(restore(second, "_etcd.a")).unwrap();
+        assert_eq!(floor(&state, "_etcd.a"), 200, "it may never have been raised");
+        retire(&mut state, "_etcd.a", 250);
+        state.apply(restore(first, "_etcd.a")).unwrap();
+        assert_eq!(floor(&state, "_etcd.a"), 1_000_000_200, "the second has counted from 200");
+        follow(&mut copy, &state);
+    }
+
+    #[test]
+    fn forgotten_names_raise_new_stores_only() {
+        let mut state = cluster(3);
+        state.apply(Command::RaiseFeatureLevel(Level::FIFTH)).unwrap();
+        state.apply(create("_etcd.old", 3, 1)).unwrap();
+        for number in 1..=4 {
+            state.apply(create(&format!("_etcd.t{number}"), 3, 1)).unwrap();
+            retire(&mut state, &format!("_etcd.t{number}"), 100 * number);
+        }
+        for name in ["_etcd.t1", "_etcd.new"] {
+            state.apply(create(name, 3, 1)).unwrap();
+        }
+        assert_eq!(["_etcd.t1", "_etcd.new", "_etcd.old"].map(|name| floor(&state, name)), [100, 100, 0]);
+    }
+
+    #[test]
+    fn the_revision_of_a_name_keeps_its_bytes() {
+        let command = Command::RetireStore(RetireStore { name: "_etcd".into(), revision: 5 });
+        assert_eq!(
+            (hex(&command.encode()), command.feature_level()),
+            ("04aa01090a055f657463641005".to_owned(), Level::FIFTH)
+        );
+        assert_eq!(Command::decode(&command.encode()), Ok(command));
     }
 
     #[test]
