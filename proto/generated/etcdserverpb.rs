@@ -629,6 +629,8 @@ pub struct StatusResponse {
     pub is_learner: bool,
     #[prost(string, tag = "11")]
     pub storage_version: ::prost::alloc::string::String,
+    #[prost(int64, tag = "12")]
+    pub db_size_quota: i64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HashKvRequest {

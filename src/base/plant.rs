@@ -274,6 +274,10 @@ bugs! {
     RenewedLeaseEnds = "renewed-lease-ends", "etcd #15247 (a stuck leader revoked renewed leases)", "the leases of etcd's API";
     /// A node passes a call of etcd's API on without the name of its store, so the default store answers it.
     StoreNameDropped = "store-name-dropped", "no other system", "the replies of etcd's API";
+    /// A repeated `Lock` of the holder takes the key over, and removes it when the call is cancelled.
+    RepeatedLockReleases = "repeated-lock-releases", "no other system", "the locks of etcd's API";
+    /// A store that is made again does not begin above the revisions of the one before.
+    RevisionBeginsAgain = "revision-begins-again", "no other system", "the revisions of a store that is made again";
 }
 
 /// Whether this bug is planted: never, in a build without debug assertions.

@@ -4,6 +4,7 @@
 //! its release knows, so all replicas do the same.
 
 use super::{
+    candidacy::Candidacy,
     import::{Import, Imported},
     pb::{self, request_op},
 };
@@ -13,7 +14,7 @@ use bytes::Bytes;
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Command {
     /// What to do. `None` is no valid command.
-    #[prost(oneof = "Action", tags = "1, 2, 3, 4, 5, 6, 7, 8, 10")]
+    #[prost(oneof = "Action", tags = "1, 2, 3, 4, 5, 6, 7, 8, 10, 11, 12")]
     pub action: Option<Action>,
     /// The store remembers the order of the changes, for their events. Needs feature level 4.
     #[prost(bool, tag = "9")]
@@ -53,6 +54,13 @@ pub enum Action {
     /// Writes keys and leases as another etcd has them. Needs feature level 5.
     #[prost(message, tag = "10")]
     Import(Import),
+    /// Creates the key of a candidate if there is none. The reply is a range with that key, and its `more` says whether an older
+    /// candidate exists. Needs feature level 5.
+    #[prost(message, tag = "11")]
+    Enter(Candidacy),
+    /// Deletes the key of a candidate, unless another call waits with it or may have won with it. Needs feature level 5.
+    #[prost(message, tag = "12")]
+    Leave(Candidacy),
 }
 
 /// Ends a lease.
@@ -80,6 +88,7 @@ impl Command {
             Action::Put(_) | Action::Grant(_) => true,
             Action::Txn(txn) => txn.has_put(),
             Action::Import(import) => import.adds(),
+            Action::Enter(asked) => asked.created == 0,
             _ => false,
         })
     }
@@ -115,6 +124,16 @@ impl pb::TxnRequest {
 
     pub(crate) fn has_put(&self) -> bool {
         self.any(|op| matches!(op, request_op::Request::RequestPut(_)))
+    }
+
+    pub(crate) fn has_ranges(&self) -> bool {
+        self.compare.iter().any(|compare| !compare.range_end.is_empty())
+            || self.operations().any(|op| match op {
+                request_op::Request::RequestRange(range) => !range.range_end.is_empty(),
+                request_op::Request::RequestDeleteRange(delete) => !delete.range_end.is_empty(),
+                request_op::Request::RequestTxn(nested) => nested.has_ranges(),
+                request_op::Request::RequestPut(_) => false,
+            })
     }
 
     /// Whether it only reads, whichever branch it takes.

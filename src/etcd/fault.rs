@@ -76,6 +76,19 @@ impl Fault {
         Self { code: UNKNOWN, message: Cow::Borrowed(message) }
     }
 
+    /// This error as the services `Lock` and `Election` return it: etcd passes on only the text of a refusal.
+    #[must_use]
+    pub fn in_election(self) -> Self {
+        let is_refusal = matches!(self.code, INVALID_ARGUMENT | NOT_FOUND | PERMISSION_DENIED);
+        if is_refusal && self.message.starts_with("etcdserver: ") { Self { code: UNKNOWN, ..self } } else { self }
+    }
+
+    /// Whether the same request may succeed later.
+    #[must_use]
+    pub fn may_pass(&self) -> bool {
+        self.code == UNAVAILABLE || *self == Self::TOO_MANY_REQUESTS
+    }
+
     /// A request that is wrong in a way for which etcd has no text.
     pub fn invalid(message: impl fmt::Display) -> Self {
         Self::own(INVALID_ARGUMENT, message)

@@ -6,7 +6,7 @@
 //! | to learn about | read |
 //! |---|---|
 //! | which requests are valid, and which keys they name | `method`, `request`, `shape`, `keys` |
-//! | what a log entry holds | `command`, `import` |
+//! | what a log entry holds | `command`, `import`, `candidacy` |
 //! | errors | `fault` |
 //! | what requests do to the store | `kv::store::etcd` |
 //! | forwarding, watches and the end of leases | `service::etcd` |
@@ -18,6 +18,7 @@ pub mod pb {
     include!("../../proto/generated/etcdserverpb.rs");
 }
 
+mod candidacy;
 mod command;
 mod fault;
 mod import;
@@ -26,6 +27,7 @@ mod method;
 mod request;
 mod shape;
 
+pub use candidacy::{Candidacy, candidates};
 pub use command::{Action, Command, Reply, Revoke, header_at};
 pub use fault::Fault;
 pub use import::{Import, Imported, LeaseRange};

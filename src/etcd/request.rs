@@ -1,6 +1,7 @@
 //! The requests that have one answer, and the keys that they name.
 
 use super::{
+    candidacy::candidates,
     command::{Action, Revoke},
     fault::Fault,
     keys::span_of,
@@ -78,6 +79,9 @@ impl Request {
             Method::HashKV => Self::Hash(read::<pb::HashKvRequest>(message)?.revision),
             Method::Alarm => Self::Alarms,
             Method::Defragment => Self::Nothing,
+            // The node sends these two on behalf of a client. Their message is a `Candidacy`.
+            Method::Lock => Self::Write(Action::Enter(read(message)?)),
+            Method::Unlock => Self::Write(Action::Leave(read(message)?)),
             _ => {
                 return Err(Fault::invalid(format_args!("{} is no request to the store", method.label())));
             }
@@ -108,7 +112,23 @@ impl Request {
     /// Whether it can add keys.
     #[must_use]
     pub fn adds(&self) -> bool {
-        matches!(self, Self::Write(Action::Put(_))) || matches!(self, Self::Write(Action::Txn(txn)) if txn.has_put())
+        match self {
+            Self::Write(Action::Put(_)) => true,
+            Self::Write(Action::Txn(txn)) => txn.has_put(),
+            Self::Write(Action::Enter(asked)) => asked.created == 0,
+            _ => false,
+        }
+    }
+
+    /// Whether it may read or return many keys.
+    #[must_use]
+    pub fn has_ranges(&self) -> bool {
+        match self {
+            Self::Range(range) => !range.range_end.is_empty(),
+            Self::Read(txn) | Self::Write(Action::Txn(txn)) => txn.has_ranges(),
+            Self::Write(Action::Delete(delete)) => !delete.range_end.is_empty(),
+            _ => false,
+        }
     }
 
     /// Whether it is a call of the service `Lease`.
@@ -126,6 +146,7 @@ impl Request {
         let mut leases = BTreeSet::new();
         match self {
             Self::Write(Action::Put(pb::PutRequest { lease: id, .. }) | Action::Renew(id)) => leases.extend([*id]),
+            Self::Write(Action::Enter(asked)) if asked.created == 0 => leases.extend([asked.lease]),
             Self::Write(Action::Revoke(revoke)) => leases.extend([revoke.id]),
             Self::Write(Action::Txn(txn)) => add_leases(txn, &mut leases),
             Self::TimeToLive(asked) if asked.keys => leases.extend([asked.id]),
@@ -146,6 +167,11 @@ impl Request {
             Self::Read(txn) | Self::Write(Action::Txn(txn)) => add_touches(txn, &mut touches),
             Self::Write(Action::Compact(_) | Action::Advance(_) | Action::Import(_)) => {
                 touches.push(Touch { span: Span::all(), is_write: true });
+            }
+            Self::Write(Action::Enter(asked) | Action::Leave(asked)) => {
+                let all = candidates(&asked.name);
+                touches.push(touch(&asked.key(), &Bytes::new(), true));
+                touches.push(touch(&all.key, &all.range_end, false));
             }
             Self::Hash(_) => touches.push(Touch { span: Span::all(), is_write: false }),
             Self::Write(Action::Grant(_) | Action::Renew(_) | Action::Revoke(_)) => {}

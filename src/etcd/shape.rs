@@ -35,6 +35,7 @@ pub(crate) fn check_action(action: &Action) -> Result<(), Fault> {
         Action::Put(put) => check_put(put),
         Action::Delete(delete) => check_key(&delete.key),
         Action::Txn(txn) => check_txn(txn),
+        Action::Enter(asked) => check_put(&asked.put()),
         Action::Grant(grant) if grant.ttl > TTL_S_MAX => Err(Fault::TTL_TOO_LARGE),
         _ => Ok(()),
     }

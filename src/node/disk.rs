@@ -170,11 +170,9 @@ fn limit_disks(node: &Node, found: &Measured, others: &[Measured], bytes_max: Op
 
 fn size_of(partition: &Partition) -> ReplicaSize {
     let stored = partition.group().stored_snapshot_bytes();
-    partition.group().read(|machine, _| {
-        let store = machine.store();
-        let rows = store.bytes() + store.rows() * SNAPSHOT_ROW_BYTES + store.session_bytes();
-        ReplicaSize { stored, rows, history: store.history_bytes() }
-    })
+    let gauges = partition.gauges();
+    let rows = gauges.bytes + gauges.rows * SNAPSHOT_ROW_BYTES + gauges.session_bytes;
+    ReplicaSize { stored, rows, history: gauges.history_bytes }
 }
 
 #[cfg(test)]

@@ -44,6 +44,7 @@ pub(super) async fn drop(
     let v1::DropKeyspaceRequest { name, now } = request;
     let keeps = !now && node.feature_level().is_at_least(Level::THIRD);
     node.wait_for_clock_check(deadline).await;
+    Box::pin(meridian_service::etcd::retire_store(node, &name, deadline)).await?;
     // The clock of the node does not go back, so this also tells two commands apart.
     let kept_until_ms = if keeps { node.now_ms() + DROPPED_KEPT_MS } else { 0 };
     let mut commands = vec![match keeps {

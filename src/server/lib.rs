@@ -60,7 +60,7 @@ pub use meridian_placement::{
     access::{ROOT_ROLE, leave_root_at},
     etcd_keyspace, etcd_store_name, is_etcd_store,
 };
-pub use meridian_service::etcd::{Etcd, WatchOptions};
+pub use meridian_service::etcd::{Etcd, WatchOptions, elections as etcd_elections, retire_store};
 pub use meridian_service::responder::Responder;
 
 use arc_swap::ArcSwapOption;

@@ -102,6 +102,7 @@ impl Executor {
         let is_write = is_write(requests.first().and_then(|request| request.op.as_ref()));
         let mut answers = match self.call(requests.first(), deadline) {
             Ok(Some(call)) => {
+                call.partition.group().until_free().await;
                 let answers = call.answer(requests).await;
                 call.count_answers(is_write, &answers);
                 answers
@@ -126,6 +127,7 @@ impl Executor {
         let call = self.call(Some(&request), deadline)?.ok_or_else(op::unknown)?;
         let tokens = convert::tokens_of(request.route.and_then(|route| route.tokens));
         let Some(Op::Watch(watch)) = request.op else { return Err(op::unknown()) };
+        call.partition.group().until_free().await;
         call.changes(watch, tokens).await.map(Answer::Scan)
     }
 

@@ -137,6 +137,7 @@ pub(crate) async fn wait_for_level(
         }
         ReadLevel::Eventual => (v1::Consistency::Eventual, Staleness::Unknown),
     };
+    group.until_free().await;
     Ok(Freshness { level, role: role_to_pb(group.role()), staleness, at })
 }
 

@@ -40,6 +40,7 @@ mod coverage;
 mod disconnects;
 mod etcd;
 mod etcd_model;
+mod etcd_outages;
 mod everywhere;
 mod faults;
 mod features;

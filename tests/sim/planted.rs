@@ -173,6 +173,12 @@ fn provocation(bug: Bug) -> Provocation {
         Bug::RetryRenumbered => new(5, &[Counter], &["bad-links", "one-way", "crash", "transfer"], lost_answers, TWICE),
         Bug::CollectedWriteLosesSession => new(5, &[Counter], &[], lost_answers, TWICE),
         Bug::ReservationNeverEnds => new(5, &[Transactions], &[], nothing, &["liveness: no row stays reserved"]),
+        Bug::RepeatedLockReleases => {
+            new(2, &[Register], &[], |plan| plan.features.etcd_locks = true, &["etcd-lock-lost"])
+        }
+        Bug::RevisionBeginsAgain => {
+            new(2, &[Register], &[], |plan| plan.features.etcd_again = true, &["etcd-revision-"])
+        }
         Bug::DeadLockWaiterStays => {
             new(2, &[Register], &[], |plan| plan.features.coordination = true, &["liveness: a free lock goes"])
         }

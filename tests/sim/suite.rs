@@ -4,7 +4,7 @@
 use crate::{
     checks, clocks, command,
     coverage::Coverage,
-    disconnects, etcd, everywhere, forming, keyspaces, large, leases,
+    disconnects, etcd, etcd_outages, everywhere, forming, keyspaces, large, leases,
     plan::{KINDS, Plan},
     recoveries, replica_counts, restarts, room,
     run::run,
@@ -47,6 +47,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         clocks::SCENARIOS,
         disconnects::SCENARIOS,
         etcd::SCENARIOS,
+        etcd_outages::SCENARIOS,
         everywhere::SCENARIOS,
         splits::SCENARIOS,
         forming::SCENARIOS,

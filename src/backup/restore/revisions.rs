@@ -7,7 +7,7 @@
 
 use crate::{Cluster as _, Connected, cluster::mismatched};
 use meridian_base::error::Error;
-use meridian_kv::{etcd_revision_after_copy, etcd_revision_of};
+use meridian_kv::{ETCD_REVISION_MAX, etcd_revision_after_copy, etcd_revision_of};
 use meridian_proto::{
     op::{Answer, Op},
     v1,
@@ -31,8 +31,7 @@ impl<'a> Revisions<'a> {
 
     /// Raises the revision for rows with revisions up to `newest`.
     pub(super) async fn raise(&self, newest: i64, now_ms: u64) -> Result<(), Error> {
-        let (admin, revision) = (self.cluster.client.admin(), etcd_revision_after_copy(newest, self.saved_ms, now_ms));
-        self.cluster.insist(|| admin.advance_etcd_store(self.keyspace, revision)).await?;
+        self.advance(etcd_revision_after_copy(newest, self.saved_ms, now_ms)).await?;
         self.raised_for.set(self.raised_for.get().max(Some(newest)));
         Ok(())
     }
@@ -57,9 +56,19 @@ impl<'a> Revisions<'a> {
 
     /// To be called after the last row. No watch can begin at the revision of restored rows, so one without changes follows.
     pub(super) async fn finish(&self, now_ms: u64) -> Result<(), Error> {
-        match self.raised_for.get() {
-            Some(newest) => self.raise(newest, now_ms).await,
-            None => Ok(()),
+        let Some(newest) = self.raised_for.get() else { return Ok(()) };
+        let revision = etcd_revision_after_copy(newest, self.saved_ms, now_ms);
+        let reached = self.advance(revision).await?;
+        // An earlier store of this name may have counted further.
+        if reached > revision && reached + 1 < ETCD_REVISION_MAX {
+            self.advance(reached + 1).await?;
         }
+        Ok(())
+    }
+
+    /// Returns the revision afterwards.
+    async fn advance(&self, revision: u64) -> Result<u64, Error> {
+        let admin = self.cluster.client.admin();
+        self.cluster.insist(|| admin.advance_etcd_store(self.keyspace, revision)).await
     }
 }

@@ -48,6 +48,13 @@ pub struct EtcdLease {
 }
 
 impl EtcdLease {
+    /// The whole seconds that it has left if it ends at `ends_ms`.
+    #[must_use]
+    pub fn seconds_left(self, ends_ms: u64, now_ms: u64) -> i64 {
+        // Some time has passed since the renewal, even if the clock does not show it.
+        (ends_ms.saturating_sub(now_ms) / 1_000).min(self.ttl_s.saturating_sub(1)).cast_signed()
+    }
+
     const fn digest(self, id: i64) -> u64 {
         mix(mix(mix(id.cast_unsigned()) ^ self.ttl_s) ^ self.ends_ms)
     }

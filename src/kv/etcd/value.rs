@@ -2,7 +2,8 @@
 //!
 //! The value of the row begins with the byte [`MARK`] and three variable integers: `mod_revision`, its distance to
 //! `create_revision`, and `version`. etcd's value follows. A key with a lease has an [`Expiry`] with that lease and a time that
-//! never comes, so that the table lists the keys of each lease.
+//! never comes, so that the table lists the keys of each lease. That time also holds the *ticket* of a candidate of a lock, which
+//! clients do not see: it lies that many milliseconds earlier.
 
 use crate::{
     codec::{Reader, put_varint},
@@ -48,6 +49,16 @@ pub fn etcd_key_value(key: &Bytes, stored: &Bytes, lease: u64) -> Option<pb::Key
     Some(pb::KeyValue { key, create_revision, mod_revision, version, value, lease })
 }
 
+/// The ticket of a row; 0 if it has none.
+pub(crate) const fn ticket_of(expiry: Expiry) -> u32 {
+    if expiry.lease == 0 { 0 } else { NEVER_MS.saturating_sub(expiry.at_ms) as u32 }
+}
+
+/// The expiry of a row with this lease and this ticket.
+pub(crate) fn expiry_with(lease: u64, ticket: u32) -> Expiry {
+    if lease == 0 { Expiry::NEVER } else { Expiry { at_ms: NEVER_MS - u64::from(ticket), lease } }
+}
+
 impl<'a> Value<'a> {
     /// Nodes let no other rows into the store. If there is one anyway, it counts as written at revision 1.
     pub(crate) fn of(row: RowRef<'a>) -> Self {
@@ -74,8 +85,7 @@ impl<'a> Value<'a> {
             put_varint(&mut stored, number.cast_unsigned());
         }
         stored.extend_from_slice(self.bytes);
-        let lease = self.lease.cast_unsigned();
-        (stored, if lease == 0 { Expiry::NEVER } else { Expiry { at_ms: NEVER_MS, lease } })
+        (stored, expiry_with(self.lease.cast_unsigned(), 0))
     }
 }
 

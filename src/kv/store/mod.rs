@@ -3,6 +3,7 @@
 //! | file | what the store does there |
 //! |---|---|
 //! | `apply` | applies a batch of writes |
+//! | `effort` | estimates how long that takes |
 //! | `steps` | applies the steps of transactions over several partitions |
 //! | `locks` | says which rows these transactions lock |
 //! | `expiry` | removes rows whose time to live has ended, and tells leaders which rows are due |
@@ -16,6 +17,7 @@
 mod apply;
 mod audit;
 mod changes;
+mod effort;
 mod etcd;
 mod expiry;
 mod locks;
@@ -70,13 +72,15 @@ pub struct Store {
     entry_ms: u64,
     /// Bytes that may still be copied for its replies to writes of etcd's API.
     reply_room: u64,
+    /// The last revision of etcd's API that has deleted very many keys. A snapshot does not have it.
+    last_long_revision: i64,
     /// The locks that the last entry has ended. `None`: no record has ended.
     released: Option<Vec<(Version, Bytes)>>,
 }
 
 impl From<State> for Store {
     fn from(state: State) -> Self {
-        Self { state, snapshot: None, entry_ms: 0, reply_room: 0, released: None }
+        Self { state, snapshot: None, entry_ms: 0, reply_room: 0, last_long_revision: 0, released: None }
     }
 }
 

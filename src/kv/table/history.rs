@@ -139,6 +139,24 @@ impl History {
         self.bytes
     }
 
+    pub(crate) fn len(&self) -> u64 {
+        self.changes.len() as u64
+    }
+
+    /// How many of the oldest changes are not newer than `until`, or exceed `bytes_max`. Stops counting above `most`.
+    pub(crate) fn count_needless(&self, until: Version, bytes_max: u64, most: u64) -> u64 {
+        let mut bytes = self.bytes;
+        let mut count = 0;
+        for ((version, key), before) in &self.changes {
+            if count > most || *version > until && bytes <= bytes_max {
+                break;
+            }
+            bytes -= entry_bytes(key, before.as_ref());
+            count += 1;
+        }
+        count
+    }
+
     /// Bytes of the changes after this version. Stops counting when they exceed `bytes_max`.
     pub(crate) fn bytes_after(&self, version: Version, bytes_max: u64) -> u64 {
         let mut bytes = 0;

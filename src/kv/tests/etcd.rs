@@ -4,7 +4,7 @@ use super::*;
 use crate::{EventBudget, EventFilter};
 use meridian_base::key::hex;
 use meridian_etcd::{
-    Action as Etcd, Fault, Reply as EtcdReply, Revoke,
+    Action as Etcd, Candidacy, Fault, Reply as EtcdReply, Revoke,
     pb::{self, request_op::Request},
 };
 
@@ -226,6 +226,108 @@ fn a_watch_can_begin_at_a_jump_but_not_at_restored_rows() {
         assert_eq!(log.store.etcd().unwrap().first_watchable(), log.revision() + 1);
         log.command(Vec::new());
     }
+}
+
+fn candidacy(lease: i64, ticket: u32) -> Candidacy {
+    Candidacy { name: "job".into(), lease, ticket, ..Default::default() }
+}
+
+impl Log {
+    fn with_leases() -> Self {
+        let mut log = Self::all();
+        for id in [1, 2] {
+            log.etcd(Etcd::Grant(pb::LeaseGrantRequest { ttl: 60, id })).unwrap();
+        }
+        log
+    }
+
+    /// Returns whether the call has won.
+    fn enter(&mut self, lease: i64, ticket: u32) -> bool {
+        let Ok(EtcdReply::Range(found)) = self.etcd(Etcd::Enter(candidacy(lease, ticket))) else { panic!("no range") };
+        !found.more
+    }
+
+    /// Returns the number of keys afterwards.
+    fn leave(&mut self, lease: i64, ticket: u32) -> u64 {
+        self.etcd(Etcd::Leave(candidacy(lease, ticket))).unwrap();
+        self.store.rows()
+    }
+}
+
+#[test]
+fn no_call_removes_a_key_with_which_another_may_have_won() {
+    let mut log = Log::with_leases();
+    assert!(log.enter(1, 10));
+    let revision = log.revision();
+    assert!(log.enter(1, 11));
+    assert_eq!([log.leave(1, 11), log.leave(1, 10)], [1, 1]);
+    assert_eq!(log.revision(), revision, "a repeated call changes nothing that clients see");
+    assert!(!log.enter(2, 20) && !log.enter(2, 21));
+    assert_eq!([log.leave(2, 20), log.leave(2, 21)], [2, 1], "the later call has taken the place over");
+}
+
+#[test]
+fn a_ticket_outlasts_a_snapshot_and_a_key_that_is_gone_is_not_made_again() {
+    let mut log = Log::with_leases();
+    assert!(log.enter(1, 10) && log.enter(1, 10));
+    log.store.freeze_with_history();
+    let mut log = Log { store: restore(&chunks(&mut log.store, 1 << 20)).unwrap(), ..log };
+    let waited = Candidacy { created: log.revision(), ..candidacy(1, 10) };
+    assert_eq!(log.leave(1, 10), 0);
+    assert!(matches!(log.etcd(Etcd::Enter(waited)), Ok(EtcdReply::Range(found)) if found.kvs.is_empty()));
+    assert_eq!(log.etcd(Etcd::Enter(candidacy(3, 30))), Err(Fault::LEASE_NOT_FOUND));
+    assert_eq!(log.store.rows(), 0);
+}
+
+#[test]
+fn the_calls_of_a_lock_keep_their_bytes() {
+    let asked = Candidacy { value: Some("v".into()), created: 5, ..candidacy(1, 10) };
+    let bytes = |action| hex(&prost::Message::encode_to_vec(&meridian_etcd::Command::from(action)));
+    assert_eq!(bytes(Etcd::Enter(asked)), "5a0e0a036a6f621001180a2201762805");
+    assert_eq!(bytes(Etcd::Leave(candidacy(1, 10))), "62090a036a6f621001180a");
+    let mut log = Log::with_leases();
+    log.enter(1, 10);
+    assert_eq!(log.store.expiry_of(&"job/1".into()), Some(Expiry { at_ms: 253_402_300_798_990, lease: 1 }));
+}
+
+#[test]
+fn long_writes_are_known_before_they_are_applied() {
+    let mut log = Log::with_leases();
+    for key in 0..100_u8 {
+        log.etcd(Etcd::Put(pb::PutRequest { lease: 1, ..put_of(vec![1, key], "v") })).unwrap();
+    }
+    let estimate = |log: &Log, op, history_bytes_max| {
+        let command = Command { stamp: 0, writes: vec![Write { session: None, op }] };
+        log.store.rows_to_visit(&entry(&command), history_bytes_max, 1_000)
+    };
+    let delete = pb::DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: false };
+    let old_range = op_of(txn_of([Request::RequestRange(all_keys(log.revision(), 1))]));
+    let put = op_of(Etcd::Put(put_of("k", "v")));
+    for (op, rows) in [
+        (op_of(Etcd::Delete(delete.clone())), 100),
+        (op_of(txn_of([Request::RequestDeleteRange(delete.clone())])), 100),
+        (op_of(Etcd::Revoke(Revoke { id: 1, ends_ms: 0 })), 100),
+        (Op::DeleteRange { span: Span::all(), tokens: None, versioned: true }, 100),
+        (put.clone(), 0),
+    ] {
+        assert_eq!(estimate(&log, op, u64::MAX), rows);
+    }
+    log.etcd(Etcd::Delete(delete)).unwrap();
+    assert_eq!(estimate(&log, old_range, u64::MAX), 200, "the keys are gone, but their changes are read");
+    assert_eq!(estimate(&log, put, 0), 200, "the history is shrunk after the entry");
+}
+
+#[test]
+fn a_sorted_range_counts_the_keys_that_it_reads_and_the_bytes_that_it_keeps() {
+    let mut log = Log::all();
+    for key in 0..100_u8 {
+        log.etcd(Etcd::Put(put_of(vec![1, key], vec![0; 1_000]))).unwrap();
+    }
+    let view = log.store.etcd().unwrap();
+    let mut read = view.range(&pb::RangeRequest { sort_order: 2, ..all_keys(0, 1) }).unwrap();
+    while !read.step(view).unwrap() {}
+    assert!(read.visited() == 100 && read.bytes() < 10_000, "{} {}", read.visited(), read.bytes());
+    assert!(matches!(read.finish(), EtcdReply::Range(found) if found.kvs[0].key[..] == [1, 99]));
 }
 
 /// An entry with each kind of write, and the snapshot after it, as feature level 3 has first written them.

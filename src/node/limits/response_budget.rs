@@ -40,26 +40,44 @@ pub struct ResponseBudget {
     freed: Notify,
 }
 
+/// A number of bytes that count until this is dropped.
+#[derive(Debug)]
+pub struct HeldBytes {
+    bytes: u64,
+    budget: Arc<ResponseBudget>,
+}
+
+impl HeldBytes {
+    /// Changes the number.
+    pub fn set(&mut self, bytes: u64) {
+        let budget = &self.budget;
+        let held = std::mem::replace(&mut self.bytes, bytes);
+        if bytes > held {
+            budget.used.fetch_add(bytes - held, Ordering::Relaxed);
+        } else if bytes < held {
+            let before = budget.used.fetch_sub(held - bytes, Ordering::Relaxed);
+            if before >= budget.bytes_max && before - (held - bytes) < budget.bytes_max {
+                budget.freed.notify_waiters();
+            }
+        }
+    }
+}
+
+impl Drop for HeldBytes {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
 /// Bytes that count until this is dropped.
 struct Counted {
     bytes: Bytes,
-    budget: Arc<ResponseBudget>,
+    _held: HeldBytes,
 }
 
 impl AsRef<[u8]> for Counted {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
-    }
-}
-
-impl Drop for Counted {
-    fn drop(&mut self) {
-        let budget = &self.budget;
-        let length = self.bytes.len() as u64;
-        let before = budget.used.fetch_sub(length, Ordering::Relaxed);
-        if before >= budget.bytes_max && before - length < budget.bytes_max {
-            budget.freed.notify_waiters();
-        }
     }
 }
 
@@ -76,8 +94,15 @@ impl ResponseBudget {
         if bytes.len() < COUNTED_BYTES_MIN {
             return bytes;
         }
-        self.used.fetch_add(bytes.len() as u64, Ordering::Relaxed);
-        Bytes::from_owner(Counted { bytes, budget: Arc::clone(self) })
+        let mut held = self.hold();
+        held.set(bytes.len() as u64);
+        Bytes::from_owner(Counted { bytes, _held: held })
+    }
+
+    /// Counts an answer that grows. It has no bytes yet.
+    #[must_use]
+    pub fn hold(self: &Arc<Self>) -> HeldBytes {
+        HeldBytes { bytes: 0, budget: Arc::clone(self) }
     }
 
     /// The bytes that count now, and the limit.

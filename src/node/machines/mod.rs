@@ -111,6 +111,16 @@ impl PartitionMachine {
         &self.lock_waits
     }
 
+    fn apply_entry(&mut self, index: u64, entry: &kv::Entry) -> Vec<kv::Reply> {
+        let end_before = self.store.next_end_ms();
+        let replies = self.apply_writes(index, entry);
+        let end = self.store.next_end_ms();
+        if end != end_before && end.is_some_and(|end| end_before.is_none_or(|before| end < before)) {
+            self.new_children.rows_end_sooner.notify_one();
+        }
+        replies
+    }
+
     /// Applies writes, and wakes those who wait for changes or locks of the same keys.
     fn apply_writes(&mut self, index: u64, entry: &kv::Entry) -> Vec<kv::Reply> {
         let before = self.store.last_version();
@@ -170,13 +180,29 @@ impl Machine for PartitionMachine {
             self.reshape(at, &reshape);
             return Vec::new();
         }
-        let end_before = self.store.next_end_ms();
-        let replies = self.apply_writes(at.index, &kv::Entry::decode(&command).expect(WELL_FORMED));
-        let end = self.store.next_end_ms();
-        if end != end_before && end.is_some_and(|end| end_before.is_none_or(|before| end < before)) {
-            self.new_children.rows_end_sooner.notify_one();
+        self.apply_entry(at.index, &kv::Entry::decode(&command).expect(WELL_FORMED))
+    }
+
+    fn apply_if_short(&mut self, at: LogPosition, command: &Bytes, rows_left: &mut u64) -> Option<Vec<kv::Reply>> {
+        let before = self.store.rows_and_changes();
+        if let Some(reshape) = kv::Reshape::decode(command).expect(WELL_FORMED) {
+            let visited = if matches!(reshape.change, kv::Change::Split(_)) { before } else { 0 };
+            *rows_left = rows_left.checked_sub(visited)?;
+            self.reshape(at, &reshape);
+            return Some(Vec::new());
         }
-        replies
+        let entry = kv::Entry::decode(command).expect(WELL_FORMED);
+        let expected = self.store.rows_to_visit(&entry, self.watchers.history_bytes_max(), *rows_left);
+        if expected >= *rows_left {
+            return None;
+        }
+        let rows_before = self.store.rows();
+        let replies = self.apply_entry(at.index, &entry);
+        // With a history, a removed row becomes a change.
+        let removed = rows_before.saturating_sub(self.store.rows());
+        let forgotten = before.saturating_sub(self.store.rows_and_changes());
+        *rows_left = rows_left.saturating_sub(expected.max(removed).max(forgotten));
+        Some(replies)
     }
 
     fn is_watched(&self) -> bool {
@@ -347,6 +373,37 @@ mod tests {
         let _looked_at_the_old_state = watcher.unchanged_until(5);
         new.installed();
         assert_eq!(watcher.unchanged_until(9), None, "the snapshot can have changes between 5 and 9");
+    }
+
+    #[test]
+    fn a_long_deletion_and_many_expiries_are_not_applied_as_short() {
+        let new_children = NewChildren::new(Arc::default(), Arc::default(), ClusterLevel::default());
+        let config =
+            kv::StoreConfig { layout: Layout::Ordered, span: Span::all(), limits: kv::SessionLimits::default() };
+        let mut machine = PartitionMachine::new(kv::Store::new(config), new_children);
+        let command = |ms, ops: Vec<kv::Op>| {
+            let writes = ops.into_iter().map(|op| kv::Write { session: None, op }).collect();
+            kv::Command { stamp: meridian_base::key::version_at(ms), writes }.encode()
+        };
+        let put = |key: u8| {
+            let action = kv::Action::PutFor { value: Bytes::new(), lifetime: kv::Lifetime { ms: 10, lease: 0 } };
+            kv::Op::Single(kv::Item {
+                key: vec![key].into(),
+                condition: kv::Condition::Any,
+                action,
+                return_previous: false,
+            })
+        };
+        let mut rows_left = 50;
+        let mut apply = |index, command: Bytes| {
+            let replies = machine.apply_if_short(LogPosition { index, term: 1 }, &command, &mut rows_left);
+            (replies.is_some(), machine.store().rows())
+        };
+        assert_eq!(apply(1, command(1, (0..100).map(put).collect())), (true, 100));
+        let delete = kv::Op::DeleteRange { span: Span::all(), tokens: None, versioned: true };
+        assert_eq!(apply(2, command(2, vec![delete])), (false, 100));
+        assert_eq!(apply(2, command(100, Vec::new())), (true, 0));
+        assert_eq!(apply(3, command(101, Vec::new())), (false, 0), "the expired rows have used up the budget");
     }
 
     #[test]

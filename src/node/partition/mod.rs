@@ -18,6 +18,7 @@
 //! * writes wait while [`ENTRIES_IN_FLIGHT_MAX`] entries of their partition are in flight, and at most 16,384 wait.
 
 mod flight;
+mod gauges;
 pub(crate) mod lock_queues;
 pub(crate) mod proposer;
 mod queue;
@@ -35,6 +36,7 @@ use super::{
     },
     peers::liveness::Liveness,
 };
+pub use gauges::Gauges;
 use lock_queues::LockQueues;
 use meridian_base::{
     error::{Error, Hint, Outcome, Reason},
@@ -104,6 +106,10 @@ pub struct Partition {
     admission: PartitionAdmission,
     context: PartitionContext,
     counters: TrafficCounters,
+    last_gauges: Mutex<Gauges>,
+    /// A machine that is restored from a snapshot keeps these two.
+    watchers: Arc<Watchers>,
+    lock_waits: Arc<LockWaits>,
     /// The queues for hot rows, while this replica leads.
     pub reservations: Arc<Reservations>,
     /// The queues for locks, while this replica leads.
@@ -157,7 +163,10 @@ impl Partition {
         group: Group<PartitionMachine>,
         context: PartitionContext,
     ) -> Arc<Self> {
-        context.time.begin_after(group.read(|machine, _| machine.store().last_version()));
+        let gauges = group.read(|machine, _| Gauges::of(machine.store()));
+        let watchers = group.read(|machine, _| Arc::clone(machine.watchers()));
+        let lock_waits = group.read(|machine, _| Arc::clone(machine.lock_waits()));
+        context.time.begin_after(gauges.last_version);
         let admission = context.admission.for_partition(id);
         let reservations = Arc::<Reservations>::default();
         let lock_queues = Arc::<LockQueues>::default();
@@ -178,6 +187,9 @@ impl Partition {
             admission,
             context,
             counters,
+            last_gauges: Mutex::new(gauges),
+            watchers,
+            lock_waits,
             reservations,
             lock_queues,
             hold_use,
@@ -212,16 +224,25 @@ impl Partition {
         &self.counters
     }
 
+    /// The figures of the replica. While it applies a long entry, they are those of the last call.
+    #[must_use]
+    pub fn gauges(&self) -> Gauges {
+        let fresh = self.group.try_read(|machine| Gauges::of(machine.store()));
+        let mut last = self.last_gauges.lock();
+        *last = fresh.unwrap_or(*last);
+        *last
+    }
+
     /// The requests that wait for changes of its rows.
     #[must_use]
     pub fn watchers(&self) -> Arc<Watchers> {
-        self.group.read(|machine, _| Arc::clone(machine.watchers()))
+        Arc::clone(&self.watchers)
     }
 
     /// The requests that wait for locks on its rows.
     #[must_use]
     pub fn lock_waits(&self) -> Arc<LockWaits> {
-        self.group.read(|machine, _| Arc::clone(machine.lock_waits()))
+        Arc::clone(&self.lock_waits)
     }
 
     /// Bytes of the previous rows that a write would return if it were applied now.

@@ -31,7 +31,7 @@ pub(crate) async fn run(node: Weak<Node>) {
         let Some(this) = node.upgrade() else { return };
         let (now_ms, mut pause) = (this.now_ms(), LOOK_EVERY);
         for partition in this.partitions() {
-            let next_ms = partition.group().read(|machine, _| machine.store().next_end_ms());
+            let next_ms = partition.group().try_read(|machine| machine.store().next_end_ms()).flatten();
             let leads = |_: &u64| partition.group().is_leader() && partition.may_stamp();
             let Some(next_ms) = next_ms.filter(leads) else { continue };
             pause = pause.min(Duration::from_millis(next_ms.saturating_sub(now_ms)));

@@ -136,7 +136,7 @@ fn partitions_ahead(node: &Node) -> Vec<PartitionAhead> {
     let usual_ms = wall_ms.min(node.time.earliest_ms()) + AHEAD_MS_MAX / 2;
     let led = node.partitions().into_iter().filter(|here| here.group().is_leader());
     let ahead = led.filter_map(|here| {
-        let time_ms = here.group().read(|machine, _| machine.store().last_version()) >> VERSION_COUNTER_BITS;
+        let time_ms = here.gauges().last_version >> VERSION_COUNTER_BITS;
         let ahead_ms = time_ms.saturating_sub(wall_ms);
         (time_ms > usual_ms).then_some(PartitionAhead { partition: here.id.0, time_ms, ahead_ms })
     });
@@ -164,11 +164,9 @@ fn measure_memory(node: &Node) {
     let (mut rows, mut row_bytes) = (0, 0);
     let partitions = node.partitions();
     for partition in &partitions {
-        let group = partition.group();
-        let (more_rows, more_bytes) =
-            group.read(|m, _| (m.store().rows(), m.store().bytes() + m.store().session_bytes()));
-        rows += more_rows;
-        row_bytes += more_bytes;
+        let gauges = partition.gauges();
+        rows += gauges.rows;
+        row_bytes += gauges.bytes + gauges.session_bytes;
     }
     let measure_logs = || partitions.iter().map(|partition| partition.group().log_memory_bytes()).sum::<u64>();
     let mut log_bytes = measure_logs();
@@ -191,7 +189,7 @@ fn measure_quotas(node: &Node, map: &placement::Map) -> Vec<u8> {
     let led = || {
         let led = node.partitions().into_iter().filter(|here| here.group().is_leader());
         led.filter_map(|here| {
-            let (bytes, rows) = here.group().read(|machine, _| (machine.store().bytes(), machine.store().rows()));
+            let crate::Gauges { bytes, rows, .. } = here.gauges();
             Some((map.partition(here.id)?.keyspace, Size { bytes, rows }))
         })
     };
@@ -210,12 +208,11 @@ fn publish_metrics(node: &Node) {
         } else {
             followers += 1;
         }
-        let (more_bytes, more_rows, more_history) =
-            partition.group().read(|m, _| (m.store().bytes(), m.store().rows(), m.store().history_bytes()));
-        bytes += more_bytes;
-        rows += more_rows;
-        history_bytes += more_history;
-        horizon = horizon.max(partition.group().read(|machine, _| machine.store().history_horizon()));
+        let gauges = partition.gauges();
+        bytes += gauges.bytes;
+        rows += gauges.rows;
+        history_bytes += gauges.history_bytes;
+        horizon = horizon.max(gauges.history_horizon);
         watchers += partition.watchers().len();
         partition.lock_queues.forget_absent();
         lock_waiters += partition.lock_queues.waiters();

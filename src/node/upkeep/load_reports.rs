@@ -120,7 +120,7 @@ fn measure(node: &Node, elapsed: Duration) -> Vec<(PartitionId, PartitionLoad)> 
         figures.reads = figures.reads.saturating_add(traffic.reads);
         figures.writes = figures.writes.saturating_add(traffic.writes);
         if figures.is_leader {
-            let (bytes, rows) = partition.group().read(|m, _| (m.store().bytes(), m.store().rows()));
+            let crate::Gauges { bytes, rows, .. } = partition.gauges();
             (figures.bytes, figures.rows) = (bytes, rows);
             let [reads_per_s, writes_per_s, traffic_per_s] = traffic.per_second(elapsed);
             let load = PartitionLoad { bytes, rows, reads_per_s, writes_per_s, traffic_per_s };

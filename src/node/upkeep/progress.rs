@@ -57,7 +57,8 @@ pub(crate) async fn run(node: Weak<Node>) {
 
 /// Asks a replica for a turn, unless it still owes one. Returns its group if it is stuck.
 fn check<M: Machine>(turns: &mut BTreeMap<PartitionId, Turn>, group: &Group<M>) -> Option<PartitionId> {
-    let (state_bytes, applied) = group.read(|machine, at| (machine.bytes(), at.index));
+    let state_bytes = group.state_bytes();
+    let applied = group.applied().index;
     if let Some(turn) = turns.get_mut(&group.id()) {
         return turn.wait(applied, state_bytes.max(group.stored_snapshot_bytes())).then(|| group.id());
     }

@@ -15,7 +15,7 @@
 //! * each replica may remember at least [`SHARE_MIN`] bytes, so that watchers who keep up miss nothing, however scarce
 //!   memory is.
 
-use crate::{Node, Partition, clock::hlc::AHEAD_MS_MAX};
+use crate::{Node, Partition, clock::hlc::AHEAD_MS_MAX, machines::PartitionMachine};
 use meridian_base::{
     error::{Error, Reason},
     key::{VERSION_COUNTER_BITS, Version},
@@ -38,8 +38,12 @@ const RELEASE_DEADLINE: Duration = Duration::from_secs(5);
 /// Each replica may remember this many bytes of changes, however many replicas there are. Twice the largest batch.
 pub(crate) const SHARE_MIN: u64 = 4 << 20;
 
+fn has_hold(machine: &PartitionMachine) -> bool {
+    machine.store().hold(WATCH_HOLD).is_some()
+}
+
 fn is_held(partition: &Partition) -> bool {
-    partition.group().read(|machine, _| machine.store().hold(WATCH_HOLD).is_some())
+    partition.group().read(|machine, _| has_hold(machine))
 }
 
 /// Makes the partition remember what changes from now on, if it does not do so yet. Call it for each request of a
@@ -91,7 +95,7 @@ pub(crate) fn follow_settings(map: &Map, partitions: &[Arc<Partition>]) {
     for partition in partitions.iter().filter(|partition| partition.group().is_leader()) {
         let Some(window_ms) = map.partition(partition.id).map(|found| map.history_ms(found.keyspace)) else { continue };
         let wanted = (window_ms > 0).then_some(kv::Hold { window_ms });
-        if partition.group().read(|machine, _| machine.store().hold(KEYSPACE_HOLD)) == wanted {
+        if partition.group().try_read(|machine| machine.store().hold(KEYSPACE_HOLD)).is_none_or(|hold| hold == wanted) {
             continue;
         }
         let (id, partition) = (KEYSPACE_HOLD, Arc::clone(partition));
@@ -119,7 +123,9 @@ pub(crate) fn release_unused(partitions: &[Arc<Partition>]) {
     for partition in partitions {
         if !partition.group().is_leader() {
             *partition.hold_use.last.lock() = Instant::now();
-        } else if partition.hold_use.last.lock().elapsed() >= UNUSED_MAX && is_held(partition) {
+        } else if partition.hold_use.last.lock().elapsed() >= UNUSED_MAX
+            && partition.group().try_read(has_hold) == Some(true)
+        {
             // If the release fails, the next attempt is as far away as if somebody had used the hold.
             *partition.hold_use.last.lock() = Instant::now();
             let partition = Arc::clone(partition);
@@ -137,7 +143,7 @@ pub(crate) fn release_unused(partitions: &[Arc<Partition>]) {
 /// Limits the changes that the replicas of this node remember to `bytes_max` together. A replica that has more drops the
 /// oldest ones with the next entry that it applies.
 pub(crate) fn limit_memory(partitions: &[Arc<Partition>], bytes_max: u64) {
-    let used = partitions.iter().map(|partition| partition.group().read(|m, _| m.store().history_bytes()));
+    let used = partitions.iter().map(|partition| partition.gauges().history_bytes);
     let share = share(used.collect(), bytes_max);
     partitions.iter().for_each(|partition| partition.watchers().set_history_bytes_max(share));
 }

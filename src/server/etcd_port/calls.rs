@@ -1,29 +1,22 @@
 //! One call at etcd's port, whether it has come as gRPC or as JSON. All messages here are in protobuf.
 
 use super::rights::{self, Client};
-use crate::{Process, access::Sender, process::cores, rows::kv::grpc_timeout};
+use crate::{Process, access::Sender, rows::kv::grpc_timeout};
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use http::HeaderMap;
 use meridian_etcd::{Fault, Method, Request};
-use meridian_placement::ETCD_KEYSPACE;
 use meridian_proto::frame::PREFIX_BYTES;
 use meridian_service::{
     etcd::{Call, Etcd, Lane},
     request_counts::Counts,
 };
 use prost::Message;
-use std::{
-    borrow::Cow,
-    sync::{Arc, LazyLock},
-    time::Duration,
-};
+use std::{borrow::Cow, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 /// Longest wait for a leader and for the log, as in etcd.
 const PATIENCE_MAX: Duration = Duration::from_secs(7);
-/// The default of `etcd.store_requests_per_s`, for each core. A request takes up to 0.2 ms of a core, so this is a fifth of it.
-const REQUESTS_PER_CORE_S: f64 = 1_000.0;
 /// Ends a call whose sender has got another store. After `Unavailable`, clients would resume their watches there, at revisions of the
 /// old store, and miss events.
 const STORE_CHANGED: Fault = Fault {
@@ -45,8 +38,6 @@ pub(super) struct Admitted {
     pub(super) etcd: Arc<Etcd>,
     pub(super) patience: Duration,
     pub(super) requires_leader: bool,
-    /// Whether the call may finish its work; see [`Self::with_full_patience`].
-    is_finishing: bool,
 }
 
 impl Admitted {
@@ -70,27 +61,16 @@ impl Admitted {
             .iter()
             .any(|name| headers.get(*name).is_some_and(|value| value == "true"));
         let etcd = process.running()?.responder.etcd().store(client.store_of(&sender));
-        Ok(Self { process, client, method, sender, etcd, patience, requires_leader, is_finishing: false })
+        Ok(Self { process, client, method, sender, etcd, patience, requires_leader })
     }
 
-    /// The same call, for work that must be finished even if the client has a short timeout. Its deletions keep the rights with
-    /// which the call began: a waiter whose password has changed must still remove its key, or it would block the lock.
+    /// The same call, for work that must be finished even if the client has a short timeout.
     pub(super) fn with_full_patience(&self) -> Self {
-        Self { patience: PATIENCE_MAX, is_finishing: true, ..self.clone() }
-    }
-
-    /// The requests per second that this node takes for the store. `None`: there is no limit.
-    fn rate(&self) -> Option<u64> {
-        static DEFAULT: LazyLock<u64> = LazyLock::new(|| (cores() * REQUESTS_PER_CORE_S).ceil() as u64);
-        let has_neighbours =
-            *self.etcd.name != *ETCD_KEYSPACE && self.process.running().ok()?.responder.etcd().are_several();
-        has_neighbours
-            .then(|| self.process.config.etcd_store_requests_per_s.unwrap_or(*DEFAULT))
-            .filter(|rate| *rate > 0)
+        Self { patience: PATIENCE_MAX, ..self.clone() }
     }
 
     pub(super) async fn wait_for_turn(&self, lane: Lane, bytes: usize, deadline: Instant) -> Result<(), Fault> {
-        match self.rate() {
+        match self.etcd.rate() {
             Some(rate) => self.etcd.pace.wait(lane, bytes, rate, deadline).await,
             None => Ok(()),
         }
@@ -114,19 +94,16 @@ impl Admitted {
             Box::pin(etcd.check_leader(deadline)).await?;
         }
         let is_write = matches!(call.request, Request::Write(_));
-        let is_cleanup = self.is_finishing && is_write && !call.request.adds();
-        let successor = if is_cleanup { None } else { self.successor_of(&self.sender)? };
+        let successor = self.successor_of(&self.sender)?;
         let sender = successor.as_ref().unwrap_or(&self.sender);
         rights::check(&self.process, etcd, sender, &call.request, deadline).await?;
         let reply = etcd.answer(&call, &self.client.reach, deadline).await?;
-        self.rate().into_iter().for_each(|rate| etcd.pace.count_reply(reply.len(), rate));
+        self.etcd.rate().into_iter().for_each(|rate| etcd.pace.count_reply(reply.len(), rate));
         if let Some(store) = running.responder.node().routing().look().keyspace_by_name(&etcd.name) {
             let writes = u64::from(is_write);
             running.responder.request_counts().add(store.id, Counts { reads: 1 - writes, writes, ..Counts::default() });
         }
-        if !is_cleanup {
-            self.check_still(sender, is_write)?;
-        }
+        self.check_still(sender, is_write)?;
         Ok(reply)
     }
 

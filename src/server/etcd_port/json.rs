@@ -5,7 +5,9 @@
 
 use super::{
     calls::{Admitted, Messages},
-    dispatch, metrics_page, probes,
+    dispatch,
+    json_text::{self, to_json},
+    metrics_page, probes,
     rights::Client,
 };
 use crate::{Process, port::response::ResponseBody};
@@ -18,9 +20,7 @@ use hyper::body::Incoming;
 use meridian_etcd::{self as etcd, Fault, Method, REQUEST_BYTES_MAX};
 use meridian_proto::frame::PREFIX_BYTES;
 use prost::Message as _;
-use prost_reflect::{
-    DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions,
-};
+use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, MethodDescriptor};
 use serde_json::{Value, json};
 use std::{
     convert::Infallible,
@@ -81,6 +81,11 @@ async fn call(
     if !dispatch::is_stream(method) {
         let request = timeout(call.patience, requests.next()).await.map_err(|_late| Fault::TIMED_OUT)?;
         let reply = dispatch::answer(&call, request.transpose()?.unwrap_or_default()).await?;
+        if reply.len() > json_text::PIECE_BYTES {
+            let pieces = json_text::in_pieces(output, reply.slice(PREFIX_BYTES..));
+            let frames = pieces.map(|piece| piece.map(Frame::data));
+            return Ok(response(StatusCode::OK, Body::new(StreamBody::new(frames))));
+        }
         let text = to_json(&output, reply.slice(PREFIX_BYTES..), Vec::new())?;
         return Ok(response(StatusCode::OK, Body::new(Full::new(Bytes::from(text)))));
     }
@@ -109,14 +114,6 @@ fn from_json(kind: &MessageDescriptor, text: &[u8]) -> Result<Bytes, Fault> {
     let message =
         message.map_err(|error| Fault::invalid(format_args!("the request is no {}: {error}", kind.name())))?;
     if message.encoded_len() > REQUEST_BYTES_MAX { Err(Fault::TOO_LARGE) } else { Ok(message.encode_to_vec().into()) }
-}
-
-/// Appends a message to `text`.
-fn to_json(kind: &MessageDescriptor, message: Bytes, text: Vec<u8>) -> Result<Vec<u8>, Fault> {
-    let (options, mut writer) = (SerializeOptions::new().use_proto_field_name(true), serde_json::Serializer::new(text));
-    let message = DynamicMessage::decode(kind.clone(), message).map_err(Fault::unavailable)?;
-    message.serialize_with_options(&mut writer, &options).map_err(Fault::unavailable)?;
-    Ok(writer.into_inner())
 }
 
 /// The JSON objects of a body, each as soon as it is complete. A client of a watch sends more of them later.
@@ -186,6 +183,7 @@ fn stream_error(fault: &Fault) -> Vec<u8> {
 fn status_of(fault: &Fault) -> StatusCode {
     use tonic::Code;
     match Code::from(i32::from(fault.code)) {
+        Code::Unknown => StatusCode::INTERNAL_SERVER_ERROR,
         Code::NotFound => StatusCode::NOT_FOUND,
         Code::PermissionDenied => StatusCode::FORBIDDEN,
         Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,

@@ -33,5 +33,15 @@ pub(super) async fn text(call: Result<Admitted, Fault>) -> Result<String, Fault>
             ("debugging_mvcc_watcher_total", figures.watchers),
         ]);
     }
-    Ok(gauges.iter().map(|(name, value)| format!("# TYPE etcd_{name} gauge\netcd_{name} {value}\n")).collect())
+    let named = gauges.into_iter().map(|(name, value)| (format!("etcd_{name}"), value));
+    // `etcdctl check datascale` needs this one.
+    let resident = resident_bytes().map(|bytes| ("process_resident_memory_bytes".to_owned(), bytes));
+    Ok(named.chain(resident).map(|(name, value)| format!("# TYPE {name} gauge\n{name} {value}\n")).collect())
+}
+
+/// The memory of this process. `None` on systems other than Linux.
+fn resident_bytes() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
 }

@@ -10,6 +10,7 @@
 //! | `range_stream` | a range in pages |
 //! | `dispatch` | which of these answers a method |
 //! | `grpc`, `json` | the two forms in which calls arrive |
+//! | `json_text` | writes a reply as JSON, a long one in pieces |
 //! | `probes`, `metrics_page` | the pages about health; `/metrics` |
 //! | `listener` | accepts connections |
 
@@ -20,6 +21,7 @@ mod dispatch;
 mod elections;
 mod grpc;
 mod json;
+mod json_text;
 mod listener;
 mod metrics_page;
 mod passwords;

@@ -35,11 +35,18 @@ pub(super) fn pages(
 ) -> Result<impl Stream<Item = Result<pb::RangeStreamResponse, Fault>>, Fault> {
     let filters =
         asked.min_mod_revision | asked.max_mod_revision | asked.min_create_revision | asked.max_create_revision;
-    if filters != 0 || asked.sort_target() != SortTarget::Key || asked.sort_order() == SortOrder::Descend {
+    let is_sorted = match asked.sort_order() {
+        SortOrder::None => false,
+        SortOrder::Ascend => asked.sort_target() != SortTarget::Key,
+        SortOrder::Descend => true,
+    };
+    if filters != 0 || is_sorted {
         return Err(Fault::unimplemented("RangeStream neither sorts nor filters by revision, as in etcd; use Range"));
     }
     let left = if asked.limit > 0 { asked.limit } else { i64::MAX };
-    let pages = Pages { call, next: pb::RangeRequest { limit: left.min(FIRST_KEYS), ..asked }, left, first: None };
+    // A page ends with its highest key, so a sort target without an order has no effect.
+    let next = pb::RangeRequest { limit: left.min(FIRST_KEYS), sort_target: SortTarget::Key.into(), ..asked };
+    let pages = Pages { call, next, left, first: None };
     Ok(stream::try_unfold(pages, |mut pages| async move {
         if pages.left == 0 {
             return Ok(None);

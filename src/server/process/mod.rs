@@ -60,6 +60,8 @@ use waiting::Waiting;
 /// A node is short of CPU when it uses half of its cores, or this many. The second limit is there because one Raft
 /// group can use little more than one core, however many are free.
 const BUSY_CORES_MAX: f64 = 1.0;
+/// The default of `etcd.store_requests_per_s`, for each core. A request takes up to 0.2 ms of a core, so this is a fifth of it.
+const ETCD_REQUESTS_PER_CORE_S: f64 = 1_000.0;
 
 pub(crate) fn cores() -> f64 {
     std::thread::available_parallelism().map_or(1.0, |cores| cores.get() as f64)
@@ -208,7 +210,8 @@ impl Process {
 
     pub(super) fn save_identity(&self, identity: &Identity) -> Result<(), Error> {
         let Some(data) = &self.data else { return Ok(()) };
-        wait_for_disk(|| data.save_identity(identity)).map_err(|error| Error::new(Reason::Internal, error.to_string()))
+        meridian_env::blocking(|| data.save_identity(identity))
+            .map_err(|error| Error::new(Reason::Internal, error.to_string()))
     }
 
     /// Opens the log and the snapshots, and starts the node. `map` is on disk already, unless it is empty. If the
@@ -233,7 +236,7 @@ impl Process {
         self.names.learn(id, &self.config.name);
         let endpoint = Endpoint::new(id, transport.clone());
         let clock = clock(self.control.as_ref());
-        let (raft::Storage { engine: log, snapshots }, syncs) = wait_for_disk(|| self.open_storage())?;
+        let (raft::Storage { engine: log, snapshots }, syncs) = meridian_env::blocking(|| self.open_storage())?;
         let damaged = |source| StartError::Log { path: self.config.data.display().to_string(), source };
         let mut recovered = log.recover().map_err(damaged)?;
         // On the thread that has read them, so that the allocator can use their memory again at once.
@@ -267,6 +270,7 @@ impl Process {
         env::spawn(Arc::clone(&self.changes).follow_maps(Arc::clone(node.routing())));
         let responder = Responder::start(Arc::clone(&node), Arc::clone(&self.limits), self.deadline_default);
         responder.etcd().describe(&self.config.name, self.etcd_urls());
+        responder.etcd().set_rate(self.etcd_rate());
         let (names, releases) = (Arc::clone(&self.names), Arc::clone(&self.releases));
         let frames =
             FrameServer::new(cluster_id.clone(), id, endpoint, transport).with_known_starts(Arc::clone(&self.starts));
@@ -287,6 +291,10 @@ impl Process {
             let process = weak.upgrade().ok_or_else(|| io::Error::other("the server is gone"));
             Box::pin(async move { tokio::task::spawn_blocking(move || process?.save_map(&map)).await? })
         })
+    }
+
+    fn etcd_rate(&self) -> u64 {
+        self.config.etcd_store_requests_per_s.unwrap_or_else(|| (cores() * ETCD_REQUESTS_PER_CORE_S).ceil() as u64)
     }
 
     /// The addresses at which clients reach etcd's API on this node, by their stores. Of two ports for one store, the first counts.
@@ -337,7 +345,7 @@ impl Process {
 
     pub(super) fn save_map(&self, map: &Map) -> io::Result<()> {
         let Some(data) = &self.data else { return Ok(()) };
-        wait_for_disk(|| data.save_map(&map.encode())).map_err(io::Error::other)
+        meridian_env::blocking(|| data.save_map(&map.encode())).map_err(io::Error::other)
     }
 
     /// Saves the latest starts of other nodes whenever they change.
@@ -369,13 +377,5 @@ impl Process {
             bytes_max: self.config.budgets.disk_bytes_max,
             control: self.control.clone(),
         }
-    }
-}
-
-/// Runs work that syncs files. Other tasks move to another thread meanwhile, so that connections outlast a slow disk.
-fn wait_for_disk<T>(work: impl FnOnce() -> T) -> T {
-    match tokio::runtime::Handle::current().runtime_flavor() {
-        tokio::runtime::RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
-        _ => work(),
     }
 }

@@ -71,7 +71,8 @@ impl Keeper {
         let (mut open, mut oldest) = (0, Duration::ZERO);
         for partition in carrier.node.partitions() {
             let (is_leader, mut forgotten) = (partition.group().is_leader(), Vec::new());
-            partition.group().read(|machine, _| {
+            // A replica that applies a long entry has its turn next time.
+            partition.group().try_read(|machine| {
                 let store = machine.store();
                 has_any |= store.has_locks() || store.coordinations().next().is_some();
                 if !is_leader {

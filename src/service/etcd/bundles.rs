@@ -1,18 +1,23 @@
 //! The [collectors](crate::collector) of etcd's API: calls of all connections share a leadership check, a place in the queue of the
 //! store, or a frame to its leader.
 
-use super::forwarding::{self, Answered, Call, StoreReply};
+use super::{
+    forwarding::{self, Answered, Call, StoreReply},
+    relay::Inlet,
+};
 use crate::{
     collector::{Bundle, Collector, Joining},
     read_point::wait_for_level,
 };
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use meridian_base::{
     error::Error,
     feature::Level,
     key::{NodeId, PartitionId},
 };
 use meridian_client::consistency::ReadLevel;
+use meridian_env as env;
 use meridian_etcd::{Action, Request};
 use meridian_kv as kv;
 use meridian_node::{CommittedWrite, Node, Partition};
@@ -89,7 +94,7 @@ impl Bundles {
     ) -> Answered {
         let is_short = matches!(&call.request, Request::Write(Action::Put(put)) if !put.prev_kv && put.lease == 0);
         if !is_short || !node.feature_level().is_at_least(Level::FOURTH) {
-            return Box::pin(call.send(node, store, to, deadline)).await;
+            return Alone::send(node, store, to, call, deadline).answer().await;
         }
         let request = call.to_parts();
         let joining = Joining { bytes: request.1.len(), request, deadline, is_write: true };
@@ -110,6 +115,43 @@ impl Bundles {
             },
         );
         answer.wait().await
+    }
+}
+
+/// A call to another node whose reply may be parked there. If the client leaves first, a task frees that reply.
+struct Alone {
+    node: Arc<Node>,
+    to: NodeId,
+    /// `None` once it is answered.
+    sent: Option<BoxFuture<'static, Answered>>,
+}
+
+impl Alone {
+    fn send(node: &Arc<Node>, store: &Arc<str>, to: NodeId, call: &Call, deadline: Instant) -> Self {
+        let sender = Arc::clone(node);
+        let store = Arc::clone(store);
+        let parts = call.to_parts();
+        let sent = Box::pin(async move { forwarding::send(&sender, &store, to, parts, deadline).await });
+        Self { node: Arc::clone(node), to, sent: Some(sent) }
+    }
+
+    async fn answer(mut self) -> Answered {
+        let answered = self.sent.as_mut().expect("it is answered once").await;
+        self.sent = None;
+        answered
+    }
+}
+
+impl Drop for Alone {
+    fn drop(&mut self) {
+        let Some(sent) = self.sent.take() else { return };
+        let node = Arc::clone(&self.node);
+        let to = self.to;
+        env::spawn(async move {
+            if let Ok(Ok((reply, _))) = sent.await {
+                drop(Inlet::of_parked(&node, to, &reply));
+            }
+        });
     }
 }
 

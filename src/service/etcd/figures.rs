@@ -27,7 +27,8 @@ const NODES_AT_ONCE: usize = 64;
 pub(super) fn of_replica(etcd: &Etcd) -> Option<v1::EtcdStore> {
     let replica = Replica::of(&etcd.node, &etcd.name)?;
     let (leader, watchers) = (replica.leader().map_or(0, |leader| leader.0), replica.partition.watchers().len() as u64);
-    let figures = replica.partition.group().read(|machine, _| {
+    // A replica that applies a long entry must not delay the figures of the others.
+    let figures = replica.partition.group().try_read(|machine| {
         let (store, view) = (machine.store(), machine.store().etcd());
         v1::EtcdFigures {
             leader,
@@ -42,7 +43,7 @@ pub(super) fn of_replica(etcd: &Etcd) -> Option<v1::EtcdStore> {
             requests_per_s: etcd.requests.1.load(Relaxed),
         }
     });
-    Some(v1::EtcdStore { keyspace: etcd.name.to_string(), figures: Some(figures), ..Default::default() })
+    Some(v1::EtcdStore { keyspace: etcd.name.to_string(), figures, ..Default::default() })
 }
 
 /// Asks each node with a replica of a wanted store once.

@@ -101,16 +101,16 @@ impl Call {
     pub(super) fn to_parts(&self) -> (u8, Bytes) {
         (self.method, self.message.clone())
     }
+}
 
-    /// Has another node execute the request.
-    pub(super) async fn send(&self, node: &Node, store: &str, to: NodeId, deadline: Instant) -> Answered {
-        if store != ETCD_KEYSPACE || node.feature_level().is_at_least(Level::FOURTH) {
-            return send_all(node, store, to, &[self.to_parts()], deadline).await?.swap_remove(0);
-        }
-        let left = deadline.saturating_duration_since(Instant::now());
-        let answer = call(node, to, Kind::EtcdCall, write_call(&self.to_parts(), left), left).await?;
-        read_answer(answer).unwrap_or_else(|| Err(unreadable(to)))
+/// Has another node execute a request, which is given as [`Call::to_parts`] returns it.
+pub(super) async fn send(node: &Node, store: &str, to: NodeId, parts: (u8, Bytes), deadline: Instant) -> Answered {
+    if store != ETCD_KEYSPACE || node.feature_level().is_at_least(Level::FOURTH) {
+        return send_all(node, store, to, &[parts], deadline).await?.swap_remove(0);
     }
+    let left = deadline.saturating_duration_since(Instant::now());
+    let answer = call(node, to, Kind::EtcdCall, write_call(&parts, left), left).await?;
+    read_answer(answer).unwrap_or_else(|| Err(unreadable(to)))
 }
 
 /// Has another node execute several requests. Returns one answer for each.

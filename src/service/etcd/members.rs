@@ -2,7 +2,10 @@
 //!
 //! Invariant: no address leads the client to another store. Some clients switch to these addresses without asking anybody.
 
-use super::{forwarding::Call, replica::members_of};
+use super::{
+    forwarding::{self, Call},
+    replica::members_of,
+};
 use futures_util::future::join_all;
 use meridian_base::key::NodeId;
 use meridian_etcd::pb;
@@ -63,7 +66,7 @@ impl Members {
         let (ids, deadline) = (members_of(node, store), Instant::now() + MEMBER_MAX);
         let ask = |id: NodeId| async move {
             let deadline = deadline + 2 * node.endpoint().link(id).round_trip();
-            let (reply, _) = call.send(node, store, id, deadline).await.ok()?.ok()?;
+            let (reply, _) = forwarding::send(node, store, id, call.to_parts(), deadline).await.ok()?.ok()?;
             Some((id, pb::MemberListResponse::decode(reply.get(PREFIX_BYTES..)?).ok()?.members.pop()?))
         };
         let told = join_all(ids.iter().copied().filter(|id| *id != node.id()).map(ask)).await;

@@ -8,7 +8,9 @@
 //! | `encoding` | encodes a reply, a long one in steps |
 //! | `forwarding` | has another node execute a request |
 //! | `relay` | carries a stream or a long reply from a replica to another node |
-//! | `pace` | limits the share of a node that one store takes |
+//! | `pace`, `answers`, `allowance` | limit the share of a node that one store takes: time, memory, and both for one request |
+//! | `revision_floor` | notes the revision of a store that is dropped |
+//! | `elections` | the services `Lock` and `Election` |
 //! | `service` | decides which node executes a request, and tries again; creates the store |
 //! | `health` | answers probes, and knows the alarms |
 //! | `watches`, `watch_stream` | the watches of one stream, and when they are served |
@@ -19,7 +21,10 @@
 //! | `import` | writes a batch of `meridian etcd import` |
 //! | `lease_ends` | ends leases that were not renewed |
 
+mod allowance;
+mod answers;
 mod bundles;
+pub mod elections;
 mod encoding;
 mod figures;
 mod forwarding;
@@ -30,6 +35,7 @@ mod members;
 mod pace;
 mod relay;
 mod replica;
+mod revision_floor;
 mod service;
 mod stores;
 mod watch_route;
@@ -40,6 +46,7 @@ pub use forwarding::Call;
 pub use health::Probe;
 pub use members::Reach;
 pub use pace::Lane;
+pub use revision_floor::retire_store;
 pub use service::Etcd;
 pub use stores::Stores;
 pub use watch_route::WatchOptions;

@@ -4,8 +4,12 @@
 //! refusing one costs nearly as much as answering it.
 
 use meridian_etcd::Fault;
+use meridian_placement::ETCD_KEYSPACE;
 use parking_lot::Mutex;
-use std::time::Duration;
+use std::{
+    sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+    time::Duration,
+};
 use tokio::time::{Instant, sleep_until};
 
 /// After a pause, a store may send the requests of this time at once.
@@ -14,6 +18,24 @@ const BURST: Duration = Duration::from_millis(250);
 const REQUEST_BYTES: u64 = 16 << 10;
 /// A long reply delays the next requests by at most this time, so that they meet their deadlines.
 const REPLY_DELAY_MAX: Duration = Duration::from_secs(1);
+/// Reading this many keys costs as much as a request.
+const REQUEST_KEYS: u64 = 1_024;
+
+/// The rate that a node allows each named store.
+#[derive(Debug, Default)]
+pub(super) struct Rate {
+    pub(super) requests_per_s: AtomicU64,
+    /// How many stores the cluster has.
+    pub(super) stores: AtomicUsize,
+}
+
+impl Rate {
+    /// `None`: there is no limit.
+    pub(super) fn of(&self, store: &str) -> Option<u64> {
+        let has_neighbours = store != ETCD_KEYSPACE && self.stores.load(Relaxed) > 1;
+        Some(self.requests_per_s.load(Relaxed)).filter(|rate| has_neighbours && *rate > 0)
+    }
+}
 
 /// Each kind of work has the full rate. So a store that floods puts keeps its leases, and gets its events.
 #[derive(Clone, Copy, Debug)]
@@ -24,11 +46,13 @@ pub enum Lane {
     Renewals,
     /// Messages to watchers. Four count as one request.
     Events,
+    /// The keys that ranges read or delete on this node. They are counted afterwards, and delay the next step of any range.
+    Keys,
 }
 
 /// For each lane: when the work that it has accepted would end at the allowed rate.
 #[derive(Debug, Default)]
-pub struct Pace([Mutex<Option<Instant>>; 3]);
+pub struct Pace([Mutex<Option<Instant>>; 4]);
 
 fn cost(bytes: u64, per_s: u64) -> Duration {
     Duration::from_secs_f64(bytes as f64 / REQUEST_BYTES as f64 / per_s as f64)
@@ -46,7 +70,11 @@ impl Pace {
             let begins = busy_until.map_or(now, |until| until.max(now));
             let turn = now + (begins - now).saturating_sub(BURST);
             if turn <= deadline.max(now) {
-                let fixed = if matches!(lane, Lane::Events) { REQUEST_BYTES / 4 } else { REQUEST_BYTES };
+                let fixed = match lane {
+                    Lane::Requests | Lane::Renewals => REQUEST_BYTES,
+                    Lane::Events => REQUEST_BYTES / 4,
+                    Lane::Keys => 0,
+                };
                 *busy_until = Some(begins + cost(fixed + bytes as u64, per_s));
             }
             turn
@@ -59,8 +87,17 @@ impl Pace {
 
     /// Counts the bytes of a reply.
     pub fn count_reply(&self, bytes: usize, per_s: u64) {
-        if let Some(busy_until) = &mut *self.0[Lane::Requests as usize].lock() {
-            *busy_until += cost(bytes as u64, per_s).min(REPLY_DELAY_MAX);
+        self.count(Lane::Requests, bytes as u64, per_s);
+    }
+
+    /// Counts the keys that a request has visited.
+    pub(super) fn count_keys(&self, keys: u64, per_s: u64) {
+        self.count(Lane::Keys, keys.saturating_mul(REQUEST_BYTES / REQUEST_KEYS), per_s);
+    }
+
+    fn count(&self, lane: Lane, bytes: u64, per_s: u64) {
+        if let Some(busy_until) = &mut *self.0[lane as usize].lock() {
+            *busy_until += cost(bytes, per_s).min(REPLY_DELAY_MAX);
         }
     }
 }
@@ -79,6 +116,19 @@ mod tests {
         let waits = join_all([Lane::Requests; 300].into_iter().chain([Lane::Renewals]).map(ask)).await;
         assert_eq!([&waits[25], &waits[125], &waits[225], &waits[300]], [&Ok(0), &Ok(1_000), &Ok(2_000), &Ok(0)]);
         assert!(waits[226..300].iter().all(|wait| *wait == Err(Fault::TOO_MANY_REQUESTS)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn keys_delay_other_ranges_and_no_put() {
+        let pace = Pace::default();
+        let began = Instant::now();
+        let deadline = began + Duration::from_secs(7);
+        pace.wait(Lane::Keys, 0, 100, deadline).await.unwrap();
+        pace.count_keys(75 * REQUEST_KEYS, 100);
+        pace.wait(Lane::Requests, 0, 100, deadline).await.unwrap();
+        assert_eq!(began.elapsed(), Duration::ZERO);
+        pace.wait(Lane::Keys, 0, 100, deadline).await.unwrap();
+        assert_eq!(began.elapsed(), Duration::from_millis(750) - BURST);
     }
 
     #[tokio::test(start_paused = true)]

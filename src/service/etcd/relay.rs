@@ -35,6 +35,8 @@ const PULL_WAIT: Duration = Duration::from_secs(2);
 const CALL_MAX: Duration = Duration::from_secs(5);
 /// An outlet that nobody has pulled for this long is removed.
 const IDLE_MAX: Duration = Duration::from_secs(30);
+/// The same for a parked reply that was never pulled. No call waits longer, so its answer has come too late.
+const UNCLAIMED_MAX: Duration = Duration::from_secs(7);
 /// Most outlets of a node.
 const OUTLETS_MAX: usize = 65_536;
 /// A reply that begins with this byte has only the id of the outlet with the real one. Messages of gRPC begin with 0.
@@ -125,7 +127,8 @@ struct Outlet {
     /// The rest of the current message, and the later ones. `None` during a pull.
     source: Option<(Bytes, Messages)>,
     requests: Option<mpsc::Sender<CheckedRequest>>,
-    pulled: Instant,
+    /// When it is removed, unless it is pulled before.
+    idle_at: Instant,
 }
 
 /// The outlets of a node, by their random ids.
@@ -147,7 +150,8 @@ impl Outlets {
         if outlets.len() >= OUTLETS_MAX {
             return Err(Fault::unavailable(format_args!("a node passes on at most {OUTLETS_MAX} streams")));
         }
-        outlets.insert(id, Outlet { source: Some((Bytes::new(), messages)), requests, pulled: Instant::now() });
+        let idle_at = Instant::now() + if requests.is_some() { IDLE_MAX } else { UNCLAIMED_MAX };
+        outlets.insert(id, Outlet { source: Some((Bytes::new(), messages)), requests, idle_at });
         Ok(())
     }
 
@@ -168,7 +172,7 @@ impl Outlets {
 
     pub(super) async fn pull(&self, id: u64) -> Result<Bytes, Fault> {
         let take = |outlet: &mut Outlet| {
-            outlet.pulled = Instant::now();
+            outlet.idle_at = Instant::now() + IDLE_MAX;
             outlet.source.take()
         };
         let (mut rest, mut messages) = self.0.lock().get_mut(&id).and_then(take).ok_or_else(gone)?;
@@ -200,7 +204,7 @@ impl Outlets {
     }
 
     pub(super) fn close_idle(&self) {
-        self.0.lock().retain(|_, outlet| outlet.pulled.elapsed() < IDLE_MAX);
+        self.0.lock().retain(|_, outlet| Instant::now() < outlet.idle_at);
     }
 }
 
@@ -222,19 +226,33 @@ impl Inlet {
         Some(Self::new(node, from, reply.strip_prefix(&[PARKED])?.try_get_u64().ok()?))
     }
 
+    /// The next message, with its prefix, if all its pieces have come.
+    pub(super) fn take(&mut self) -> Option<Bytes> {
+        let end = PREFIX_BYTES + self.received.get(1..PREFIX_BYTES)?.get_u32() as usize;
+        match end.checked_sub(self.received.len()) {
+            // An idle stream keeps no buffer.
+            Some(0) => Some(std::mem::take(&mut self.received).freeze()),
+            None => Some(self.received.split_to(end).freeze()),
+            Some(missing) => {
+                self.received.reserve(missing);
+                None
+            }
+        }
+    }
+
+    /// Gets a piece. Returns the bytes that wait here now.
+    pub(super) async fn pull(&mut self) -> Result<usize, Fault> {
+        self.received.extend_from_slice(&ask(&self.node, self.from, self.id, Ask::Pull(())).await?);
+        Ok(self.received.len())
+    }
+
     /// The next message, with its prefix.
     pub(super) async fn next(&mut self) -> Result<Bytes, Fault> {
         loop {
-            if let Some(mut length) = self.received.get(1..PREFIX_BYTES) {
-                let end = PREFIX_BYTES + length.get_u32() as usize;
-                match end.checked_sub(self.received.len()) {
-                    // An idle stream keeps no buffer.
-                    Some(0) => return Ok(std::mem::take(&mut self.received).freeze()),
-                    None => return Ok(self.received.split_to(end).freeze()),
-                    Some(missing) => self.received.reserve(missing),
-                }
+            if let Some(message) = self.take() {
+                return Ok(message);
             }
-            self.received.extend_from_slice(&ask(&self.node, self.from, self.id, Ask::Pull(())).await?);
+            self.pull().await?;
         }
     }
 }
@@ -262,7 +280,7 @@ mod tests {
         let outlets = Outlets::default();
         let id = outlets.park(vec![0; 3 * PIECE_BYTES].into()).slice(1..).get_u64();
         for (pause, expected) in
-            [(IDLE_MAX / 2, Ok(PIECE_BYTES)), (IDLE_MAX / 2, Ok(PIECE_BYTES)), (IDLE_MAX, Err(gone()))]
+            [(UNCLAIMED_MAX / 2, Ok(PIECE_BYTES)), (IDLE_MAX / 2, Ok(PIECE_BYTES)), (IDLE_MAX, Err(gone()))]
         {
             tokio::time::sleep(pause).await;
             outlets.close_idle();

@@ -1,14 +1,16 @@
 //! Finds the store, and executes a request on this node's replica of it.
 
-use super::bundles::Bundles;
+use super::{allowance::Allowance, bundles::Bundles};
 use meridian_base::{
     error::{Error, Outcome, Reason},
     feature::Level,
     key::{NodeId, PartitionId, token},
+    plant::{Bug, planted},
 };
+use meridian_env as env;
 use meridian_etcd::{self as etcd, Action, Fault, Reply, Request, header_at, pb};
 use meridian_kv::{self as kv, EtcdRead, EtcdView};
-use meridian_node::{Node, Partition};
+use meridian_node::{Node, Partition, SMALL_RESPONSE_BYTES};
 use meridian_placement::{
     ETCD_KEYSPACE,
     diagnosis::{Contact, NodeFacts, View},
@@ -26,6 +28,10 @@ const LEASES_MAX: usize = 1_000_000;
 const REPLY_BYTES_MAX: u64 = 2_000 << 20;
 /// How often a long read of the current revision begins again because that revision was compacted meanwhile.
 const READS_MAX: usize = 3;
+/// Sorting the keys of a larger reply takes milliseconds.
+const SORTED_IN_PLACE_BYTES: u64 = 2 << 20;
+/// A write is charged for at most this many keys.
+const CHARGED_KEYS_MAX: u64 = 1 << 22;
 
 /// What the store has answered, with the log index up to which the answer has the writes. The outer error comes from the
 /// cluster: another attempt may succeed.
@@ -93,6 +99,19 @@ impl Replica {
         self.partition.group().read(|machine, _| machine.store().etcd().map(look)).ok_or_else(not_open)
     }
 
+    /// The lowest revision with which this partition may serve under its name.
+    pub(super) fn revision_floor(&self) -> i64 {
+        let map = self.node.routing().look();
+        let store = map.partition(self.partition.id).filter(|_| !planted(Bug::RevisionBeginsAgain));
+        store.map_or(0, |store| map.policies().revision_floor(&self.name, store.keyspace)).cast_signed()
+    }
+
+    /// Checks that the store has reached its floor. After the error, the node of the client raises the revision.
+    pub(super) fn check_floor(&self) -> Result<(), Error> {
+        let floor = self.revision_floor();
+        if floor == 0 || self.look(|view| view.revision())? >= floor { Ok(()) } else { Err(not_open()) }
+    }
+
     pub(super) fn term(&self) -> u64 {
         self.partition.group().leadership().term
     }
@@ -103,17 +122,36 @@ impl Replica {
         status.leader.filter(|_| !self.node.liveness().quorum_lost(&status.voters)).map(|leader| leader.node)
     }
 
-    /// Executes a request. To [`Request::Members`] and [`Request::Alarms`], it answers with empty lists.
-    pub(super) async fn execute(&self, request: &Request, bundles: &Bundles, deadline: Instant) -> Executed {
-        if let Request::Write(action) = request {
-            return self.write(action.clone(), bundles, deadline).await;
-        }
-        if request.is_linearizable() {
+    /// Executes a request. To [`Request::Members`] and [`Request::Alarms`], it answers with empty lists. To
+    /// [`Request::TimeToLive`], it answers as if the lease had had a leader all the time.
+    pub(super) async fn execute(
+        &self,
+        request: &Request,
+        bundles: &Bundles,
+        allowance: &mut Allowance<'_>,
+        deadline: Instant,
+    ) -> Executed {
+        if request.is_linearizable() && !matches!(request, Request::Write(_)) {
             bundles.wait_until_fresh(&self.node, &self.partition, deadline).await?;
         }
+        if request.has_ranges() && matches!(request, Request::Write(_)) {
+            allowance.until_next_step().await?;
+        } else {
+            allowance.until_paid().await?;
+        }
+        self.partition.group().until_free().await;
+        if !matches!(request, Request::Write(Action::Advance(_))) {
+            self.check_floor()?;
+        }
         let reply = match request {
-            Request::Range(range) => self.read(|view| view.range(range), deadline).await?,
-            Request::Read(txn) => self.read(|view| view.read(txn), deadline).await?,
+            Request::Write(action) => {
+                if allowance.pace.is_some() {
+                    allowance.charge(self.look(|view| view.keys_to_visit(action, CHARGED_KEYS_MAX)).unwrap_or(0));
+                }
+                return self.write(action.clone(), bundles, deadline).await;
+            }
+            Request::Range(range) => self.read(|view| view.range(range), allowance).await?,
+            Request::Read(txn) => self.read(|view| view.read(txn), allowance).await?,
             Request::TimeToLive(asked) => {
                 let now_ms = self.node.now_ms();
                 Ok(Reply::TimeToLive(self.look(|view| view.time_to_live(asked, now_ms))?))
@@ -124,7 +162,7 @@ impl Replica {
             })?)),
             Request::Status => Ok(Reply::Status(self.status()?)),
             Request::Hash(revision) => self.look(|view| hash(view, *revision))?,
-            Request::Members | Request::Alarms | Request::Nothing | Request::Write(_) => {
+            Request::Members | Request::Alarms | Request::Nothing => {
                 Ok(Reply::done(self.look(|view| view.revision())?))
             }
         };
@@ -135,36 +173,61 @@ impl Replica {
     async fn read(
         &self,
         begin: impl Fn(EtcdView<'_>) -> Result<EtcdRead, Fault>,
-        deadline: Instant,
+        allowance: &mut Allowance<'_>,
     ) -> Result<Result<Reply, Fault>, Error> {
-        let answers = self.node.response_budget();
-        for _ in 0..READS_MAX {
+        let mut may_grow = allowance.room.is_open();
+        let mut reads = 0;
+        while reads < READS_MAX {
             let begun = self.look(|view| begin(view).and_then(|mut read| Ok((read.step(view)?, read))))?;
-            let (is_done, mut read) = match begun {
+            let (is_done, read) = match begun {
                 Ok(begun) => begun,
                 Err(fault) => return Ok(Err(fault)),
             };
-            let mut step = Ok(is_done);
-            if !is_done {
-                Box::pin(answers.wait_for_room(deadline)).await?;
-            }
-            while step == Ok(false) {
-                if read.bytes() > REPLY_BYTES_MAX {
-                    return Ok(Err(Fault::exhausted(
-                        "the reply would be larger than 2 GiB; read the keys with a limit",
-                    )));
-                }
-                tokio::task::yield_now().await;
-                step = self.look(|view| read.step(view))?;
-            }
-            if step.is_ok() {
+            allowance.charge(read.visited());
+            if !may_grow && read.bytes() > SMALL_RESPONSE_BYTES {
+                // Any number of requests may wait, so they wait without their keys.
+                drop(read);
+            } else if is_done {
                 return Ok(Ok(read.finish()));
+            } else {
+                match Box::pin(self.read_on(read, allowance)).await? {
+                    Err(fault) if fault == Fault::COMPACTED => reads += 1,
+                    reply => return Ok(reply),
+                }
             }
+            allowance.room.count(0);
+            allowance.until_next_step().await?;
+            self.partition.group().until_free().await;
+            may_grow = true;
         }
         Ok(Err(Fault::COMPACTED))
     }
 
-    async fn write(&self, mut action: Action, bundles: &Bundles, deadline: Instant) -> Executed {
+    /// Does the steps after the first.
+    async fn read_on(&self, mut read: EtcdRead, allowance: &mut Allowance<'_>) -> Result<Result<Reply, Fault>, Error> {
+        let mut step = Ok(false);
+        while step == Ok(false) {
+            if read.bytes() > REPLY_BYTES_MAX {
+                return Ok(Err(Fault::exhausted("the reply would be larger than 2 GiB; read the keys with a limit")));
+            }
+            allowance.room.count(read.bytes());
+            tokio::task::yield_now().await;
+            if read.bytes() > SMALL_RESPONSE_BYTES {
+                allowance.until_next_step().await?;
+            } else {
+                allowance.until_paid().await?;
+            }
+            self.partition.group().until_free().await;
+            let visited = read.visited();
+            step = self.look(|view| read.step(view))?;
+            allowance.charge(read.visited() - visited);
+        }
+        allowance.room.count(read.bytes());
+        let is_long = read.is_sorted() && read.bytes() > SORTED_IN_PLACE_BYTES;
+        Ok(step.map(|_| if is_long { env::blocking(|| read.finish()) } else { read.finish() }))
+    }
+
+    pub(super) async fn write(&self, mut action: Action, bundles: &Bundles, deadline: Instant) -> Executed {
         match &mut action {
             Action::Grant(grant) => {
                 if *self.name != *ETCD_KEYSPACE && self.look(|view| view.lease_count() >= LEASES_MAX).unwrap_or(false) {
@@ -181,6 +244,10 @@ impl Replica {
                 if let Ok(Err(fault)) = self.look(|view| view.check_remembered(txn)) {
                     return Ok(Err(fault));
                 }
+            }
+            // The first entry only opens the store: a watch can begin at a revision only if its version is higher.
+            Action::Advance(revision) if *revision > 0 || self.look(|_| ()).is_ok() => {
+                *revision = self.revision_floor().max(*revision);
             }
             _ => {}
         }
@@ -222,6 +289,14 @@ impl Replica {
             db_size_in_use: bytes,
             is_learner: status.role == Role::Learner,
             storage_version: etcd::CLUSTER_VERSION.to_owned(),
+            db_size_quota: self
+                .node
+                .routing()
+                .look()
+                .policies()
+                .quota(Owner::Keyspace(&self.name))
+                .bytes_max
+                .cast_signed(),
         })
     }
 }

@@ -1,6 +1,6 @@
 //! Decides which node executes a request of etcd's API, and tries again while the store elects a leader.
 //!
-//! Writes go to the leader. All other requests are answered by this node's replica, if it has one.
+//! Writes go to the leader, and so does the question how long a lease lasts. All other requests are answered by this node's replica, if it has one.
 //!
 //! Invariants:
 //! * a write whose outcome is unknown is not sent again, because etcd's clients have no sessions. Only renewals are;
@@ -8,11 +8,14 @@
 //! * a store that [lacks keys](meridian_placement::backups) answers no client.
 
 use super::{
+    allowance::Allowance,
+    answers::Answers,
     bundles::Bundles,
     encoding::framed,
     forwarding::{Answered, Call},
+    lease_ends::LastLook,
     members::{Members, Own, Reach},
-    pace::Pace,
+    pace::{Pace, Rate},
     relay::Inlet,
     replica::{Replica, cluster_id_of, full_members, members_of, not_open, store_of},
 };
@@ -57,6 +60,16 @@ const RELAYED_MAX: usize = 4_096;
 /// After this time, the stamps of a node belong to a later millisecond.
 const NEXT_STAMP: Duration = Duration::from_millis(2);
 
+/// What all stores of a node share.
+pub(super) struct Shared {
+    pub(super) own: Arc<Mutex<Own>>,
+    /// Places for streams of watches that come from other nodes.
+    pub(super) relayed: Arc<Semaphore>,
+    /// See [`super::answers`].
+    pub(super) overdraft: Arc<Semaphore>,
+    pub(super) rate: Arc<Rate>,
+}
+
 /// Answers the requests to one store on behalf of one node.
 pub struct Etcd {
     /// The node that answers.
@@ -69,6 +82,9 @@ pub struct Etcd {
     pub(super) requests: (AtomicU64, AtomicU64),
     /// Places for streams of watches that come from other nodes: those of this store, and those of all stores.
     pub(super) relayed: [Arc<Semaphore>; 2],
+    pub(super) last_look: LastLook,
+    rate: Arc<Rate>,
+    answers: Arc<Answers>,
     cluster_id: u64,
     /// The highest log index of the writes that this node has passed on.
     passed_on: Mutex<(PartitionId, u64)>,
@@ -83,20 +99,33 @@ impl std::fmt::Debug for Etcd {
 }
 
 impl Etcd {
-    pub(super) fn new(node: Arc<Node>, name: &str, own: Arc<Mutex<Own>>, relayed: Arc<Semaphore>) -> Self {
-        let (pace, requests, passed_on, bundles) = Default::default();
-        let (cluster_id, relayed) = (cluster_id_of(&node, name), [Arc::new(Semaphore::new(RELAYED_MAX)), relayed]);
+    pub(super) fn new(node: Arc<Node>, name: &str, shared: &Shared) -> Self {
         Self {
-            node,
             name: name.into(),
-            pace,
-            requests,
-            relayed,
-            cluster_id,
-            passed_on,
-            members: Members::new(own),
-            bundles,
+            pace: Pace::default(),
+            requests: Default::default(),
+            relayed: [Arc::new(Semaphore::new(RELAYED_MAX)), Arc::clone(&shared.relayed)],
+            last_look: LastLook::default(),
+            rate: Arc::clone(&shared.rate),
+            answers: Answers::new(node.response_budget(), &shared.overdraft),
+            cluster_id: cluster_id_of(&node, name),
+            passed_on: Mutex::default(),
+            members: Members::new(Arc::clone(&shared.own)),
+            bundles: Bundles::default(),
+            node,
         }
+    }
+
+    /// The requests per second that this node takes for the store. `None`: there is no limit.
+    #[must_use]
+    pub fn rate(&self) -> Option<u64> {
+        self.rate.of(&self.name)
+    }
+
+    fn allowance(&self, has_ranges: bool, deadline: Instant) -> Allowance<'_> {
+        let rate = self.rate().filter(|_| has_ranges);
+        let patience = deadline.saturating_duration_since(Instant::now()) / 2;
+        Allowance { room: self.answers.room(), pace: rate.map(|rate| (&self.pace, rate)), patience }
     }
 
     /// The header of the replies to clients of `member`, without a revision.
@@ -237,11 +266,12 @@ impl Etcd {
             return self.pass_on(call, store, self.guess_node(store, is_repeated)?, deadline).await;
         };
         let group = replica.partition.group();
-        if let Request::Write(_) = call.request {
+        if let Request::Write(_) | Request::TimeToLive(_) = call.request {
             let leader = group.leadership().leader.map(|leader| leader.node);
             // Without a quorum, this replica says so at once.
-            if let Some(leader) =
-                leader.filter(|leader| *leader != self.node.id() && !(is_repeated && replica.leader().is_none()))
+            if let Some(leader) = leader.filter(|leader| *leader != self.node.id())
+                && self.node.liveness().may_answer(leader)
+                && !(is_repeated && replica.leader().is_none())
             {
                 return self.pass_on(call, store, leader, deadline).await;
             }
@@ -266,16 +296,24 @@ impl Etcd {
             return Ok(Err(fault));
         }
         self.requests.0.fetch_add(1, Relaxed);
-        let (mut reply, index) = match replica.execute(request, &self.bundles, deadline).await? {
+        let mut allowance = self.allowance(request.has_ranges(), deadline);
+        let (mut reply, index) = match replica.execute(request, &self.bundles, &mut allowance, deadline).await? {
             Ok(executed) => executed,
             Err(fault) => return Ok(Err(fault)),
         };
+        if let Reply::TimeToLive(left) = &mut reply {
+            if !replica.partition.group().is_leader() {
+                let hint = self.node.hint(replica.partition.id);
+                return Err(Error::new(Reason::NotLeader, "only the leader knows when a lease ends").hint(hint));
+            }
+            Box::pin(self.last_look.correct(replica, left)).await?;
+        }
         if *request == Request::Members {
             let members = vec![self.members.own(&self.name)];
             reply = Reply::Members(pb::MemberListResponse { header: Some(*reply.header()), members });
         }
         let bytes = framed(reply, self.header(member, replica.term())).await;
-        Ok(Ok((self.node.response_budget().count(bytes), index)))
+        Ok(Ok((allowance.room.keep_for(bytes), index)))
     }
 
     /// Executes a call that another node has passed on.
@@ -285,15 +323,28 @@ impl Etcd {
             Err(fault) => return Ok(Err(fault)),
         };
         let not_here = || Error::new(Reason::WrongPartition, "the node has no replica of the store");
-        self.execute(&Replica::of(&self.node, &self.name).ok_or_else(not_here)?, &request, from, deadline).await
+        let replica = Replica::of(&self.node, &self.name).ok_or_else(not_here)?;
+        let executing = self.execute(&replica, &request, from, deadline);
+        if matches!(request, Request::Write(_)) {
+            return executing.await;
+        }
+        // The other node has given up at the deadline, and this one is not told if the client leaves earlier.
+        let late = |_| Err(Error::new(Reason::DeadlineExceeded, "the keys were not read in time"));
+        timeout_at(deadline, executing).await.unwrap_or_else(late)
     }
 
-    /// For a node without a replica: the leader. If that has failed, any member may know better.
+    /// For a node without a replica: the leader. If that has failed, any member may know better. Silent nodes are left out.
     pub(super) fn guess_node(&self, store: PartitionId, is_repeated: bool) -> Result<NodeId, Error> {
-        let (routing, random) = (self.node.routing(), if is_repeated { env::random_u64() as usize } else { 0 });
-        let members = members_of(&self.node, &self.name);
-        let leader = routing.leader(store).map(|leader| leader.node).filter(|_| random.is_multiple_of(2));
-        leader.or_else(|| members.get(random / 2 % members.len().max(1)).copied()).ok_or_else(not_open)
+        let random = if is_repeated { env::random_u64() as usize } else { 0 };
+        let may_answer = |id: &NodeId| self.node.liveness().may_answer(*id);
+        let leader = self.node.routing().leader(store).map(|leader| leader.node);
+        if let Some(leader) = leader.filter(|leader| random.is_multiple_of(2) && may_answer(leader)) {
+            return Ok(leader);
+        }
+        let mut members = members_of(&self.node, &self.name);
+        members.retain(may_answer);
+        let silent = || Error::new(Reason::LeaderUnknown, "no node with a replica of the store answers");
+        members.get(random / 2 % members.len().max(1)).copied().ok_or_else(silent)
     }
 
     /// Has another node execute a call. Does not wait long for a leader that was replaced.
@@ -311,6 +362,9 @@ impl Etcd {
                 let Some(inlet) = Inlet::of_parked(&self.node, to, reply) else { return answered };
                 return Box::pin(self.fetch(inlet, *index, deadline)).await;
             }
+            if !matches!(call.request, Request::Write(_)) && !self.node.liveness().may_answer(to) {
+                return Err(Error::new(Reason::LeaderUnknown, format!("node {to} has fallen silent")));
+            }
             if was_replaced {
                 let message = format!("node {to} does not answer, and does not lead the store");
                 return Err(Error::new(Reason::OutcomeUnknown, message).outcome(Outcome::Unknown));
@@ -324,12 +378,17 @@ impl Etcd {
 
     /// Gets a long reply. Only that of a write has an `index`.
     async fn fetch(&self, mut inlet: Inlet, index: u64, deadline: Instant) -> Answered {
-        let budget = self.node.response_budget();
-        if index == 0 {
-            budget.wait_for_room(deadline).await?;
-        }
+        let Allowance { mut room, patience, .. } = self.allowance(false, deadline);
         let lost = |fault: Fault| Error::new(Reason::Unreachable, fault.message).outcome(Outcome::Unknown);
-        Ok(Ok((budget.count(inlet.next().await.map_err(lost)?), index)))
+        loop {
+            if let Some(reply) = inlet.take() {
+                return Ok(Ok((room.keep_for(reply), index)));
+            }
+            if index == 0 {
+                room.until_open(patience).await?;
+            }
+            room.count(inlet.pull().await.map_err(lost)? as u64);
+        }
     }
 
     /// Creates the keyspace of the default store if there is none and none was dropped, and then writes the first entry.

@@ -7,7 +7,7 @@ use super::{
     members::Own,
     relay::{self, Ask, Outlets, Question},
     replica::{Replica, store_of},
-    service::Etcd,
+    service::{Etcd, Shared},
 };
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
@@ -19,14 +19,11 @@ use meridian_node::Node;
 use meridian_placement::{ETCD_KEYSPACE, Partition};
 use meridian_proto::v1;
 use meridian_transport::{Kind, endpoint};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use prost::Message as _;
 use std::{
     collections::BTreeMap,
-    sync::{
-        Arc, Weak,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
+    sync::{Arc, Weak, atomic::Ordering::Relaxed},
     time::Duration,
 };
 use tokio::{
@@ -44,10 +41,7 @@ pub struct Stores {
     node: Arc<Node>,
     /// Those that were used on this node, by their keyspaces.
     used: RwLock<BTreeMap<Arc<str>, Arc<Etcd>>>,
-    /// How many the cluster has.
-    count: AtomicUsize,
-    own: Arc<Mutex<Own>>,
-    relayed: Arc<Semaphore>,
+    shared: Shared,
     outlets: Outlets,
 }
 
@@ -60,9 +54,13 @@ impl std::fmt::Debug for Stores {
 impl Stores {
     /// Answers for `node`, also the requests that other nodes pass on, for as long as the result exists.
     pub(crate) fn start(node: Arc<Node>) -> Arc<Self> {
-        let (used, count, own, outlets) = Default::default();
-        let stores =
-            Arc::new(Self { node, used, count, own, relayed: Arc::new(Semaphore::new(ALL_RELAYED_MAX)), outlets });
+        let shared = Shared {
+            own: Arc::default(),
+            relayed: Arc::new(Semaphore::new(ALL_RELAYED_MAX)),
+            overdraft: Arc::new(Semaphore::new(1)),
+            rate: Arc::default(),
+        };
+        let stores = Arc::new(Self { node, used: RwLock::default(), shared, outlets: Outlets::default() });
         for kind in [Kind::EtcdCall, Kind::EtcdCalls, Kind::EtcdRelay] {
             stores.node.endpoint().register(kind, Arc::new(PassedOn(Arc::downgrade(&stores), kind)));
         }
@@ -75,7 +73,12 @@ impl Stores {
     pub fn describe(&self, name: &str, urls: BTreeMap<Option<String>, String>) {
         self.node.set_etcd_port(!urls.is_empty());
         let name = if name.is_empty() { self.node.id().to_string() } else { name.to_owned() };
-        *self.own.lock() = Own { name, urls };
+        *self.shared.own.lock() = Own { name, urls };
+    }
+
+    /// Sets the requests per second that this node takes for each named store. 0: there is no limit.
+    pub fn set_rate(&self, requests_per_s: u64) {
+        self.shared.rate.requests_per_s.store(requests_per_s, Relaxed);
     }
 
     /// The store in this keyspace. If there is none, its requests fail.
@@ -84,18 +87,12 @@ impl Stores {
         if let Some(etcd) = self.used.read().get(name) {
             return Arc::clone(etcd);
         }
-        let etcd = Arc::new(Etcd::new(Arc::clone(&self.node), name, Arc::clone(&self.own), Arc::clone(&self.relayed)));
+        let etcd = Arc::new(Etcd::new(Arc::clone(&self.node), name, &self.shared));
         // Clients can invent any number of names.
         if !self.is_known(name) {
             return etcd;
         }
         Arc::clone(self.used.write().entry(Arc::clone(&etcd.name)).or_insert(etcd))
-    }
-
-    /// Whether the cluster has more than one store.
-    #[must_use]
-    pub fn are_several(&self) -> bool {
-        self.count.load(Relaxed) > 1
     }
 
     /// The stores whose keyspaces pass a test, with their figures.
@@ -155,10 +152,13 @@ async fn upkeep(stores: Weak<Stores>, routing: Arc<Routing>) {
         let version = routing.look().version();
         if std::mem::replace(&mut seen, version) != version {
             stores.used.write().retain(|name, _| stores.is_known(name));
-            stores.count.store(routing.look().etcd_stores().count(), Relaxed);
+            stores.shared.rate.stores.store(routing.look().etcd_stores().count(), Relaxed);
             here = stores.here().iter().map(|etcd| Arc::clone(&etcd.name)).collect();
         }
-        lease_ends.look(here.iter().filter_map(|name| Replica::of(&stores.node, name)), stores.node.now_ms());
+        let used: Vec<Arc<Etcd>> = here.iter().map(|name: &Arc<str>| stores.store(name)).collect();
+        let replicas = used.iter().filter_map(|etcd| Some((Replica::of(&stores.node, &etcd.name)?, &etcd.last_look)));
+        lease_ends.look(replicas, stores.node.now_ms());
+        drop(used);
         if let elapsed = counted.elapsed()
             && elapsed >= RATE_OVER
         {

@@ -110,9 +110,12 @@ impl Etcd {
         let open = OpenWatch { store: self.name.to_string(), progress_ms: progress_every.as_millis() as u64 };
         let mut is_repeated = false;
         let inlet = loop {
-            let inlet = Inlet::new(&self.node, self.guess_node(store, is_repeated)?, env::random_u64());
-            match relay::ask(&self.node, inlet.from, inlet.id, Ask::Watch(open.clone())).await {
-                Ok(_) => break inlet,
+            let opening = async {
+                let inlet = Inlet::new(&self.node, self.guess_node(store, is_repeated)?, env::random_u64());
+                relay::ask(&self.node, inlet.from, inlet.id, Ask::Watch(open.clone())).await.map(|_| inlet)
+            };
+            match opening.await {
+                Ok(inlet) => break inlet,
                 Err(fault) if Instant::now() + RETRY_AFTER >= deadline => return Err(fault),
                 Err(_) => is_repeated = true,
             }

@@ -19,7 +19,7 @@ use meridian_etcd::{
     Fault,
     pb::{self, watch_request::RequestUnion},
 };
-use meridian_node::WatcherSet;
+use meridian_node::{PartitionMachine, WatcherSet};
 use meridian_telemetry as telemetry;
 use std::{pin::Pin, sync::Arc, time::Duration};
 use tokio::time::{Instant, Sleep, sleep};
@@ -66,6 +66,7 @@ impl Etcd {
         if options.requires_leader && replica.leader().is_none() {
             return Err(Fault::NO_LEADER);
         }
+        replica.check_floor()?;
         let stream = WatchStream {
             etcd: self,
             replica,
@@ -108,7 +109,7 @@ impl WatchStream {
                 },
                 () = self.watchers.woken.notified() => {}
             }
-            if !self.serve()? {
+            if !self.serve().await? {
                 tokio::task::yield_now().await;
             }
         }
@@ -116,6 +117,7 @@ impl WatchStream {
 
     async fn take(&mut self, CheckedRequest { request, is_denied, written }: CheckedRequest) -> Result<(), Fault> {
         let revision = |replica: &Replica| replica.look(|view| view.revision());
+        self.replica.partition.group().until_free().await;
         match request.request_union {
             Some(RequestUnion::CreateRequest(_)) if is_denied => {
                 // The Go client compares this text.
@@ -139,13 +141,26 @@ impl WatchStream {
     }
 
     /// Gives the watches one turn. Returns whether all have caught up.
-    fn serve(&mut self) -> Result<bool, Fault> {
-        self.etcd.check_whole()?;
+    async fn serve(&mut self) -> Result<bool, Fault> {
         let Self { replica, watches, watchers, .. } = self;
-        let served = replica.partition.group().read(|machine, _| {
-            let view = machine.store().etcd()?;
-            Some((watches.serve(view, machine.store().last_version(), watchers.take_changed()), view.revision()))
-        });
+        let group = replica.partition.group();
+        group.until_free().await;
+        self.etcd.check_whole()?;
+        // The partition may serve under another name by now.
+        if store_of(&replica.node, &replica.name) != Some(replica.partition.id) {
+            return Err(Fault::STOPPED);
+        }
+        // The outer `None`: the turn would read a long revision, and must not do so on this thread.
+        let mut turn = |machine: &PartitionMachine, may_take_long: bool| {
+            let store = machine.store();
+            watches.note_changed(watchers.take_changed());
+            let is_possible = may_take_long || !watches.have_yet_to_read(store.last_long_etcd_revision());
+            is_possible.then(|| store.etcd().map(|view| (watches.serve(view, store.last_version()), view.revision())))
+        };
+        let served = match group.read(|machine, _| turn(machine, false)) {
+            Some(served) => served,
+            None => Box::pin(group.read_long(|machine| turn(machine, true))).await.flatten(),
+        };
         let (have_caught_up, revision) = served.ok_or(Fault::STOPPED)?;
         if Instant::now() >= self.next_progress {
             self.next_progress = Instant::now() + self.options.progress_every;

@@ -139,14 +139,22 @@ impl Watches {
         self.due.extend(self.watches.keys());
     }
 
-    /// Gives the watches their next events. `now` is the time of the partition, and `changed` are the watches whose watchers
-    /// have reported a change. Returns whether all have caught up.
-    pub(super) fn serve(&mut self, view: EtcdView<'_>, now: Version, changed: BTreeSet<i64>) -> bool {
+    /// Notes the watches whose watchers have reported a change.
+    pub(super) fn note_changed(&mut self, changed: BTreeSet<i64>) {
+        self.due.extend(changed);
+    }
+
+    /// Whether the next turn may read this revision.
+    pub(super) fn have_yet_to_read(&self, revision: i64) -> bool {
+        revision > 0 && self.due.iter().filter_map(|id| self.watches.get(id)).any(|watch| watch.next <= revision)
+    }
+
+    /// Gives the watches their next events. `now` is the time of the partition. Returns whether all have caught up.
+    pub(super) fn serve(&mut self, view: EtcdView<'_>, now: Version) -> bool {
         let (mut budget, mut compacted, mut behind) = (BUDGET, Vec::new(), None);
         if planted(Bug::ProgressBeforeEvents) {
             self.answer_progress(view.revision());
         }
-        self.due.extend(changed);
         let (due, first, first_watchable) = (std::mem::take(&mut self.due), self.first, view.first_watchable());
         for id in due.range(first..).chain(due.range(..first)) {
             let Some(watch) = self.watches.get_mut(id) else { continue };

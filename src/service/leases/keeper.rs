@@ -145,7 +145,8 @@ impl Keeper {
             if !partition.group().is_leader() || leadership.is_some_and(|leadership| !leadership.leads()) {
                 continue;
             }
-            let due = partition.group().read(|machine, _| due_rows(machine.store(), now_ms, ended, leadership));
+            let due = partition.group().try_read(|machine| due_rows(machine.store(), now_ms, ended, leadership));
+            let Some(due) = due else { continue };
             next_ms = next_ms.min(due.next_ms.unwrap_or(u64::MAX));
             match leadership {
                 _ if due.rows.is_empty() => {}

@@ -45,7 +45,7 @@ impl Leadership {
             self.since_ms = 0;
         } else if self.since_ms == 0 || self.term != term || self.since_ms > now_ms {
             // Renewals and this entry are in the log, so there was a leader then.
-            let last_ms = group.read(|machine, _| machine.store().last_version() >> VERSION_COUNTER_BITS);
+            let last_ms = partition.gauges().last_version >> VERSION_COUNTER_BITS;
             *self = Self { term, since_ms: now_ms, gap_ms: now_ms.saturating_sub(last_ms) };
             write_empty_entry(node, partition);
         }

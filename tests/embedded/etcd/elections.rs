@@ -2,12 +2,19 @@
 
 use super::{
     operations::grant,
-    support::{Caller, RealEtcd, bytes, range, start},
+    support::{Caller, RealEtcd, bytes, range, start, with_port},
 };
-use crate::support::{PATIENCE, eventually, shared};
-use meridian::etcd::{Method, pb};
-use tokio::{task::JoinHandle, time::timeout};
-use tonic::Status;
+use crate::support::{Cluster, PATIENCE, eventually, shared};
+use meridian::{
+    etcd::{Fault, Method, pb},
+    server::dev::DevConfig,
+};
+use std::time::Duration;
+use tokio::{
+    task::JoinHandle,
+    time::{sleep, timeout},
+};
+use tonic::{Code, Status};
 
 fn lock(caller: &Caller, lease: i64) -> JoinHandle<Result<pb::LockResponse, Status>> {
     let (caller, asked) = (caller.clone(), pb::CampaignRequest { name: "l".into(), lease, ..Default::default() });
@@ -24,6 +31,9 @@ async fn locks_and_elections(caller: &Caller) {
     let [a, b, c] = [grant(caller, 600).await, grant(caller, 600).await, grant(caller, 600).await];
     let key = lock(caller, a).await.unwrap().unwrap().key;
     assert_eq!(key, format!("l/{a:x}"));
+    assert_eq!(lock(caller, a).await.unwrap().unwrap().key, key);
+    let unknown = lock(caller, 77).await.unwrap().unwrap_err();
+    assert_eq!((unknown.code(), unknown.message()), (Code::Unknown, &*Fault::LEASE_NOT_FOUND.message));
     let leaving = lock(caller, b);
     until_versions(caller, &[1, 1]).await;
     let waiting = lock(caller, c);
@@ -66,14 +76,39 @@ async fn candidates_win_in_turn_and_leave_with_their_calls_or_leases() {
     let caller = &callers[0];
     locks_and_elections(caller).await;
     let lease = grant(caller, 600).await;
-    let given_up = lock(caller, lease);
+    let waiting = lock(caller, lease);
     until_versions(caller, &[1, 1]).await;
-    let repeated = lock(caller, lease);
-    until_versions(caller, &[1, 2]).await;
-    given_up.abort();
-    // Leaves time for a wrong deletion.
-    tokio::time::sleep(std::time::Duration::from_millis(300)).await;
-    until_versions(caller, &[1, 2]).await;
     caller.call::<pb::HeaderResponse>(Method::LeaseRevoke, pb::LeaseId { id: lease }).await.unwrap();
-    assert_eq!(repeated.await.unwrap().unwrap_err().message(), "mutex: session is expired");
+    assert_eq!(waiting.await.unwrap().unwrap_err().message(), "mutex: session is expired");
+
+    let asked = pb::CampaignRequest { name: "p".into(), lease: grant(caller, 600).await, value: "1".into() };
+    let leader = caller.call::<pb::CampaignResponse>(Method::Campaign, asked.clone()).await.unwrap().leader.unwrap();
+    let without_lease = pb::ProclaimRequest { leader: Some(pb::LeaderKey { lease: 0, ..leader }), value: "2".into() };
+    caller.call::<pb::HeaderResponse>(Method::Proclaim, without_lease).await.unwrap();
+    let found = caller.read(range("p/", "p0")).await.unwrap().kvs.remove(0);
+    assert_eq!((found.value, found.lease), ("2".into(), asked.lease));
+}
+
+/// Below feature level 5 the store has no tickets, and the node keeps the lock in another way.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_holder_that_gives_up_a_second_call_keeps_the_lock() {
+    let _shared = shared().await;
+    for feature_level in [4, 5] {
+        let config = DevConfig { nodes: 1, replicas: 1, feature_level, template: with_port(), ..DevConfig::default() };
+        let cluster = Cluster::of(DevConfig { base_port: 0, http_port: 0, ..config }, None).await;
+        let caller = &Caller::of(cluster.dev.etcd_addresses()[0]);
+        let [holder, other] = [grant(caller, 600).await, grant(caller, 600).await];
+        let key = lock(caller, holder).await.unwrap().unwrap().key;
+        let keys = async || caller.read(range("l/", "l0")).await.unwrap().count;
+        let leaving = lock(caller, other);
+        eventually("the other client waits", async || (keys().await == 2).then_some(())).await;
+        for tries in 0..60 {
+            let repeated = lock(caller, holder);
+            sleep(Duration::from_micros(tries % 20 * 300)).await;
+            repeated.abort();
+        }
+        leaving.abort();
+        eventually("the other client has left", async || (keys().await == 1).then_some(())).await;
+        assert_eq!(caller.read(range("l/", "l0")).await.unwrap().kvs[0].key, key);
+    }
 }

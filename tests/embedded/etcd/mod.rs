@@ -2,6 +2,7 @@
 
 mod beside;
 mod elections;
+mod neighbours;
 mod operations;
 mod port;
 mod requests;

@@ -11,12 +11,17 @@
 //! | `counters` | `coordination` | the first increment starts the TTL, and later ones keep it |
 //! | `recovery` | `recovered` | a recovery loses only writes that the chosen replica lacked |
 //! | `etcd` | `_etcd`, `_etcd.a`, `_etcd.b` | replies and events agree with a model |
+//! | `etcd_locks` | `_etcd.locks` | a lock has one holder, and a cancelled call leaves no key |
+//! | `etcd_again` | `_etcd.again` | the revision of a store that is made again never falls |
 //!
 //! The clients are few and slow, so that a run takes little longer. Any request may be refused while there are faults.
 
 mod context;
 mod counters;
 pub(crate) mod etcd;
+mod etcd_again;
+pub(crate) mod etcd_calls;
+mod etcd_locks;
 mod locks;
 mod mirror;
 mod ordered;
@@ -31,7 +36,7 @@ use crate::{
     world::World,
 };
 use context::Context;
-use meridian::env::spawn;
+use meridian::{env::spawn, key::Layout, placement::SplitPoints};
 use rand::RngExt as _;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -41,7 +46,7 @@ use tokio::task::JoinHandle;
 const SHARE: f64 = 0.25;
 
 /// Each of these must have happened in many runs together.
-pub(crate) const COUNTED: [&str; 17] = [
+pub(crate) const COUNTED: [&str; 20] = [
     "ttl/expired",
     "ttl/not-expired",
     "quota/refused",
@@ -57,6 +62,9 @@ pub(crate) const COUNTED: [&str; 17] = [
     "recovery/lost-writes",
     "etcd/swaps",
     "etcd/judged",
+    "etcd-locks/taken",
+    "etcd-locks/cancelled",
+    "etcd-again/remade",
     "features/split",
     "features/merged",
 ];
@@ -76,13 +84,17 @@ pub(crate) struct Features {
     pub(crate) etcd: bool,
     /// With `etcd`: whether there are two named stores too, whose replicas are moved.
     pub(crate) named_stores: bool,
+    /// The locks and elections of etcd's port.
+    pub(crate) etcd_locks: bool,
+    /// A store that is dropped and made again.
+    pub(crate) etcd_again: bool,
     /// Whether partitions of the features' keyspaces are split and merged on request.
     pub(crate) reshape: bool,
 }
 
 impl Features {
     /// The ways to make a plan smaller.
-    pub(crate) const REMOVALS: [fn(&mut Self); 9] = [
+    pub(crate) const REMOVALS: [fn(&mut Self); 11] = [
         |features| features.ttl = false,
         |features| features.quota = false,
         |features| features.ordered_watch = false,
@@ -91,6 +103,8 @@ impl Features {
         |features| features.recovery = false,
         |features| features.etcd = false,
         |features| features.named_stores = false,
+        |features| features.etcd_locks = false,
+        |features| features.etcd_again = false,
         |features| features.reshape = false,
     ];
 
@@ -107,6 +121,8 @@ impl Features {
             recovery: has("recovery", SHARE),
             etcd: has_latest_level && has("etcd", 2.0 * SHARE),
             named_stores: has("named stores", 0.6),
+            etcd_locks: has_latest_level && has("etcd locks", 2.0 * SHARE),
+            etcd_again: has_latest_level && has("etcd again", 2.0 * SHARE),
             reshape: has("reshape", 0.5),
         }
     }
@@ -128,15 +144,29 @@ pub(crate) struct Running {
     mirror: Arc<mirror::Seen>,
     recovery: Arc<recovery::Rows>,
     etcd: Vec<Arc<etcd::Clients>>,
+    etcd_locks: Arc<etcd_locks::Seen>,
 }
 
 impl Running {
     /// Creates the keyspaces, and starts the clients.
     pub(crate) async fn start(world: &World, plan: &Plan, failures: &Arc<Failures>) -> Self {
         let (context, features) = (Arc::new(Context::new(world, plan, failures)), plan.features);
-        let (disturbing, working, following, writes, ttl, ordered, mirror, recovery, etcd) = Default::default();
-        let mut this =
-            Self { context, features, disturbing, working, following, writes, ttl, ordered, mirror, recovery, etcd };
+        let (disturbing, working, following, writes, ttl, ordered, mirror, recovery, etcd, etcd_locks) =
+            Default::default();
+        let mut this = Self {
+            context,
+            features,
+            disturbing,
+            working,
+            following,
+            writes,
+            ttl,
+            ordered,
+            mirror,
+            recovery,
+            etcd,
+            etcd_locks,
+        };
         let context = || Arc::clone(&this.context);
         let has_transactions = features.quota || features.ordered_watch || features.mirror;
         for (keyspace, is_used) in [
@@ -181,7 +211,22 @@ impl Running {
             this.working.push(spawn(recovery::write(context(), Arc::clone(&this.recovery))));
             this.disturbing.push(spawn(recovery::cause(context(), Arc::clone(&this.recovery))));
         }
+        this.start_cancelled_calls().await;
         this
+    }
+
+    async fn start_cancelled_calls(&mut self) {
+        let context = || Arc::clone(&self.context);
+        let create = |name| self.context.world.create_keyspace(1, name, Layout::Ordered, SplitPoints::Even(1));
+        if self.features.etcd_locks {
+            create(etcd_locks::STORE).await;
+            let contend = |number| spawn(etcd_locks::contend(context(), Arc::clone(&self.etcd_locks), number));
+            self.working.extend((0..etcd_locks::CLIENTS).map(contend));
+        }
+        if self.features.etcd_again {
+            self.disturbing.push(spawn(etcd_again::remake(context())));
+            self.working.push(spawn(etcd_again::write(context())));
+        }
     }
 
     /// Waits for the end of the recovery, and asks for no more splits and merges.
@@ -222,6 +267,9 @@ impl Running {
         }
         if self.features.coordination {
             locks::check(&self.context).await;
+        }
+        if self.features.etcd_locks {
+            etcd_locks::check(&self.context, &self.etcd_locks).await;
         }
         if self.features.recovery {
             recovery::check(&self.context, &self.recovery).await;

@@ -7,13 +7,14 @@
 
 use super::{
     branches::{self, KeysRead},
+    candidates::Entering,
     range::RangeRead,
     view::EtcdView,
 };
 use crate::{
     etcd::{
         Etcd, EtcdLease, REVISION_JUMP, etcd_revision_after_copy,
-        value::{Copier, Value},
+        value::{Copier, Value, expiry_with},
     },
     item::{Action as RowAction, Item},
     store::Store,
@@ -24,12 +25,14 @@ use meridian_base::{
     plant::{Bug, planted},
 };
 use meridian_etcd::{
-    Action, Command, Fault, Reply, Revoke, header_at,
+    Action, Candidacy, Command, Fault, Reply, Revoke, header_at,
     pb::{self, request_op::Request, response_op::Response},
     span_of,
 };
 
 const IS_OPEN: &str = "the store is opened before its first write";
+/// Watches take milliseconds to read the events of this many keys.
+const LONG_REVISION_KEYS: u64 = 16_384;
 
 impl Store {
     /// The store of etcd's API. `None`: this partition has not applied a write of that API.
@@ -38,10 +41,17 @@ impl Store {
         EtcdView::of(&self.state)
     }
 
+    /// The last revision whose events take long to read. 0: this replica knows of none.
+    #[must_use]
+    pub const fn last_long_etcd_revision(&self) -> i64 {
+        self.last_long_revision
+    }
+
     pub(in crate::store) fn execute_etcd(&mut self, command: &Command) -> Result<Reply, Fault> {
         if self.etcd().is_none() {
             self.open_etcd();
         }
+        let keys_before = self.rows();
         let mut writer = Writer { store: self, version: None, lost: None, changed: None };
         let reply = match command.action.as_ref().expect("commands without an action are not decoded") {
             Action::Put(put) => writer.check_put(put).map(|()| Reply::Put(writer.put(put))),
@@ -56,11 +66,16 @@ impl Store {
             }
             Action::Revoke(revoke) => writer.revoke(*revoke),
             Action::Import(import) => Ok(Reply::Imported(writer.store.import_etcd(import))),
+            Action::Enter(asked) => writer.enter(asked).map(Reply::Range),
+            Action::Leave(asked) => Ok(writer.leave(asked)),
             Action::Advance(revision) => {
                 writer.store.advance_etcd(|_| *revision);
                 Ok(Reply::done(writer.view().revision()))
             }
         };
+        if keys_before > writer.store.rows() + LONG_REVISION_KEYS {
+            writer.store.last_long_revision = writer.view().revision();
+        }
         writer.lost.map_or(reply, Err)
     }
 
@@ -259,6 +274,31 @@ impl Writer<'_> {
             let version = self.change();
             self.store.state.table.remove(key, version);
         }
+    }
+
+    fn enter(&mut self, asked: &Candidacy) -> Result<pb::RangeResponse, Fault> {
+        let was_own = self.view().is_own(asked);
+        let put = asked.put();
+        match self.view().entering(asked) {
+            Entering::Gone => {
+                return Ok(pb::RangeResponse { header: header_at(self.view().revision()), ..Default::default() });
+            }
+            Entering::Put => {
+                self.check_put(&put)?;
+                self.put(&put);
+            }
+            Entering::Keep => {}
+        }
+        let (reply, ticket) = self.view().standing(asked, was_own);
+        self.store.state.table.touch(&put.key, expiry_with(reply.kvs[0].lease.cast_unsigned(), ticket));
+        Ok(reply)
+    }
+
+    fn leave(&mut self, asked: &Candidacy) -> Reply {
+        if self.view().is_own(asked) {
+            self.delete(&pb::DeleteRangeRequest { key: asked.key(), ..Default::default() });
+        }
+        Reply::done(self.view().revision())
     }
 
     fn compact(&mut self, revision: i64) -> Result<Reply, Fault> {

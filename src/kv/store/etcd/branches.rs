@@ -22,7 +22,7 @@ const KEYS_READ_MAX: u64 = 65_536;
 /// Counts the keys that a transaction reads in one step: those in the ranges of its compares, and if it writes, also those of
 /// its operations.
 #[derive(Default)]
-pub(super) struct KeysRead(u64);
+pub(super) struct KeysRead(pub(super) u64);
 
 impl KeysRead {
     pub(super) fn add(&mut self, keys: u64) -> Result<(), Fault> {

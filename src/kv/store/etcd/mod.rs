@@ -7,11 +7,15 @@
 //! | `branches` | evaluates the compares of a transaction |
 //! | `read` | answers a range, or a transaction that only reads |
 //! | `events` | reads changes for a watch |
+//! | `candidates` | decides what a call of a lock or an election does |
+//! | `effort` | estimates the work of a write |
 //! | `apply` | applies a write |
 //! | `import` | writes keys and leases as another etcd has them |
 
 mod apply;
 mod branches;
+mod candidates;
+mod effort;
 mod events;
 mod import;
 mod range;

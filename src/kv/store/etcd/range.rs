@@ -29,6 +29,8 @@ use meridian_etcd::{
 const STEP_KEYS: usize = if cfg!(test) { 3 } else { 2_048 };
 /// A step ends when it has copied this many bytes.
 const STEP_BYTES: u64 = 1 << 20;
+/// Counting this many keys takes about as long as reading one.
+const COUNTED_PER_VISIT: u64 = 1_024;
 
 /// A range that is being read.
 #[derive(Debug)]
@@ -38,6 +40,8 @@ pub(super) struct RangeRead {
     revision: i64,
     stage: Stage,
     copier: Copier,
+    /// The keys and changes that it has looked at.
+    visited: u64,
     reply: pb::RangeResponse,
 }
 
@@ -65,12 +69,16 @@ impl RangeRead {
         };
         let reply = pb::RangeResponse { header: header_at(view.revision()), ..Default::default() };
         let revision = view.check_revision(request.revision)?;
-        Ok(Self { request: request.clone(), revision, stage, copier: Copier::default(), reply })
+        Ok(Self { request: request.clone(), revision, stage, copier: Copier::default(), visited: 0, reply })
     }
 
     /// Bytes that were copied for the reply.
     pub(super) const fn bytes(&self) -> u64 {
         self.copier.bytes
+    }
+
+    pub(super) const fn visited(&self) -> u64 {
+        self.visited
     }
 
     /// Does a part of the work. Returns whether all is done.
@@ -84,7 +92,9 @@ impl RangeRead {
             stage = if self.request.range_end.is_empty() { self.read_key(view, at) } else { self.read(view, span, at) };
         }
         if let Stage::Count(span) = stage {
-            self.reply.count += view.table.count(&span).cast_signed();
+            let count = view.table.count(&span);
+            self.reply.count += count.cast_signed();
+            self.visited += count / COUNTED_PER_VISIT;
             stage = Stage::Correct { span, after: Position::after(at), until: view.history.last_change() };
         }
         if let Stage::Correct { span, after, until } = stage {
@@ -115,6 +125,7 @@ impl RangeRead {
             if examined == STEP_KEYS || self.bytes() > bytes_max {
                 return Stage::Keys(rest());
             }
+            self.visited += 1;
             row.into_iter().for_each(|row| self.add(key, Value::of(row.row())));
         }
         Stage::Done
@@ -140,6 +151,17 @@ impl RangeRead {
         // Of many keys in another order, only the first ones have to be kept.
         if self.reply.kvs.len() > limit.saturating_mul(2).saturating_add(STEP_KEYS) {
             self.sort();
+            self.copy_again();
+        }
+    }
+
+    /// Frees the memory of the keys that sorting has dropped. The others share allocations with them.
+    fn copy_again(&mut self) {
+        self.copier = Copier::default();
+        for kept in &mut self.reply.kvs {
+            let copy = self.copier.copy(&kept.key, Value { bytes: &kept.value, ..Value::default() });
+            kept.key = copy.key;
+            kept.value = copy.value;
         }
     }
 
@@ -150,6 +172,7 @@ impl RangeRead {
         }
         let changes = view.history.after(after).take_while(|(version, ..)| *version <= until);
         for (examined, (version, key, before)) in changes.enumerate() {
+            self.visited += 1;
             if span.contains(key) {
                 let exists = before.is_none() || view.table.row_after(key, version).is_some();
                 self.reply.count += i64::from(before.is_some()) - i64::from(exists);
@@ -166,7 +189,7 @@ impl RangeRead {
     }
 
     /// By what the keys are sorted, and whether in descending order. `None`: as they are read.
-    fn order(&self) -> Option<(SortTarget, bool)> {
+    pub(super) fn order(&self) -> Option<(SortTarget, bool)> {
         let order = (self.request.sort_target(), self.request.sort_order() == SortOrder::Descend);
         (order != (SortTarget::Key, false)).then_some(order)
     }

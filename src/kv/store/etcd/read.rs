@@ -18,6 +18,8 @@ pub struct EtcdRead {
     done: usize,
     /// The reply without its ranges, if the request is a transaction.
     txn: Option<pb::TxnResponse>,
+    /// The keys in the ranges of its compares.
+    compared: u64,
 }
 
 impl EtcdView<'_> {
@@ -26,7 +28,7 @@ impl EtcdView<'_> {
     /// # Errors
     /// When its revision is compacted, or lies in the future.
     pub fn range(self, range: &pb::RangeRequest) -> Result<EtcdRead, Fault> {
-        Ok(EtcdRead { ranges: vec![RangeRead::new(self, range)?], done: 0, txn: None })
+        Ok(EtcdRead { ranges: vec![RangeRead::new(self, range)?], done: 0, txn: None, compared: 0 })
     }
 
     /// Begins a transaction that only reads.
@@ -35,13 +37,14 @@ impl EtcdView<'_> {
     /// As [`Self::range`], and when its compares cover too many keys.
     pub fn read(self, txn: &pb::TxnRequest) -> Result<EtcdRead, Fault> {
         let mut ops = Vec::new();
-        let chosen = branches::choose(self, txn, &mut ops, &mut KeysRead::default())?;
+        let mut compared = KeysRead::default();
+        let chosen = branches::choose(self, txn, &mut ops, &mut compared)?;
         let reply = pb::TxnResponse { header: header_at(self.revision()), ..chosen };
         let ranges = ops.into_iter().filter_map(|op| match op {
             Request::RequestRange(range) => Some(RangeRead::new(self, range)),
             _ => None,
         });
-        Ok(EtcdRead { ranges: ranges.collect::<Result<_, _>>()?, done: 0, txn: Some(reply) })
+        Ok(EtcdRead { ranges: ranges.collect::<Result<_, _>>()?, done: 0, txn: Some(reply), compared: compared.0 })
     }
 
     /// Checks before a transaction is proposed that this replica remembers the revisions that it may read. Afterwards it
@@ -76,6 +79,18 @@ impl EtcdRead {
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.ranges.iter().map(RangeRead::bytes).sum()
+    }
+
+    /// The keys and changes that it has looked at so far.
+    #[must_use]
+    pub fn visited(&self) -> u64 {
+        self.compared + self.ranges.iter().map(RangeRead::visited).sum::<u64>()
+    }
+
+    /// Whether [`Self::finish`] has to sort keys.
+    #[must_use]
+    pub fn is_sorted(&self) -> bool {
+        self.ranges.iter().any(|range| range.order().is_some())
     }
 
     /// The reply, after the last step.

@@ -88,6 +88,12 @@ impl<'a> EtcdView<'a> {
         self.etcd.leases_by_end()
     }
 
+    /// The lease with this id.
+    #[must_use]
+    pub fn lease(self, id: i64) -> Option<EtcdLease> {
+        self.etcd.leases().get(&id).copied()
+    }
+
     /// The number of leases.
     #[must_use]
     pub fn lease_count(self) -> usize {
@@ -105,8 +111,7 @@ impl<'a> EtcdView<'a> {
         pb::LeaseTimeToLiveResponse {
             header,
             id,
-            // Some time has passed since the renewal, even if the clock does not show it.
-            ttl: (lease.ends_ms.saturating_sub(now_ms) / 1_000).min(lease.ttl_s.saturating_sub(1)).cast_signed(),
+            ttl: lease.seconds_left(lease.ends_ms, now_ms),
             granted_ttl: lease.ttl_s.cast_signed(),
             keys: keys.map(|(key, _)| Bytes::copy_from_slice(key)).collect(),
         }

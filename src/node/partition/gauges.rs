@@ -1,0 +1,29 @@
+//! The figures of a replica, for the tasks that look after all replicas of a node and must not wait for one of them.
+
+use meridian_base::key::Version;
+use meridian_kv::Store;
+
+/// The figures of a replica at one moment. Each is that of the method of [`Store`] with its name.
+#[derive(Clone, Copy, Debug)]
+#[expect(missing_docs, reason = "the methods have them")]
+pub struct Gauges {
+    pub rows: u64,
+    pub bytes: u64,
+    pub session_bytes: u64,
+    pub history_bytes: u64,
+    pub history_horizon: Option<Version>,
+    pub last_version: Version,
+}
+
+impl Gauges {
+    pub(super) fn of(store: &Store) -> Self {
+        Self {
+            rows: store.rows(),
+            bytes: store.bytes(),
+            session_bytes: store.session_bytes(),
+            history_bytes: store.history_bytes(),
+            history_horizon: store.history_horizon(),
+            last_version: store.last_version(),
+        }
+    }
+}
