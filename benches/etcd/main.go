@@ -2,7 +2,7 @@
 //
 //	go -C benches/etcd run . -meridian ../../target/release/meridian
 //
-// Three more modes measure many stores in one cluster: see churn.go, footprint.go and neighbours.go.
+// Four more modes measure many stores in one cluster: see churn.go, footprint.go, neighbours.go and storms.go.
 // The mode `import` times `meridian etcd import` beside `etcdctl make-mirror`: see import.go.
 // The mode `cost` measures the CPU time of Meridian's own Go client: see cost.go.
 package main
@@ -27,10 +27,10 @@ const keys = 100_000
 
 var (
 	program  = flag.String("meridian", "../../target/release/meridian", "the program of Meridian")
-	mode     = flag.String("mode", "speed", "speed, cost, churn, footprint, neighbours or import")
+	mode     = flag.String("mode", "speed", "speed, cost, churn, footprint, neighbours, storms or import")
 	stores   = flag.Int("stores", 0, "number of stores (default 200 for churn, 20 for footprint)")
 	pace     = flag.Int("pace", 0, "puts per second of a tenant (default 2 for churn, 10 for footprint, 200 for neighbours)")
-	only     = flag.String("only", "", "measure only the neighbours whose description has this text, such as floods")
+	only     = flag.String("only", "", "measure only the neighbours or storms whose description has this text, such as floods")
 	setting  = flag.String("set", "", "a setting for the nodes with many stores, such as etcd.store_requests_per_s=500")
 	beside   = flag.String("beside", "", "another program of Meridian, to measure instead of etcd")
 	native   = flag.Bool("native", false, "measure only puts and gets, and use Meridian's own Go client for Meridian")
@@ -199,7 +199,8 @@ func longList(store *store) string {
 func main() {
 	flag.Parse()
 	measure := map[string]func(dir string){
-		"speed": speed, "cost": cost, "churn": churn, "footprint": footprint, "neighbours": neighbours, "import": importing,
+		"speed": speed, "cost": cost, "churn": churn, "footprint": footprint, "neighbours": neighbours, "storms": storms,
+		"import": importing,
 	}[*mode]
 	if measure == nil {
 		log.Fatalf("there is no mode %q; -help lists the modes", *mode)
