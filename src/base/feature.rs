@@ -11,7 +11,7 @@
 //! | 2 | format 4 of the placement driver, and commands that only this format has, such as the one of `meridian cluster encrypt`; kinds of frames that the first release does not know; new operations on rows, among them those for watching keys; rows that end by themselves, in commands and snapshots; format 3 of the snapshots of partitions |
 //! | 3 | format 4 of the snapshots of partitions, which has the changes for watchers; parts of a deletion with one number in their session; the operation `Close`, for reads at a time; the history of keyspaces in the map |
 //! | 4 | the items of a batch with one number in their session; format 6 of the snapshots of partitions, which has their answers; changing the number of replicas of a keyspace; frames with many leadership checks or many requests of clients; later news of commits while many groups are busy; pings only between partners, placement among partners, and maps that are saved late; named stores of etcd's API, its roles, the order of its events, and watches at nodes without a replica; more keyspaces, users and quotas |
-//! | 5 | a third connection between two nodes, for urgent frames; backups, incomplete keyspaces and the last recovery in the map; a node may take the address of another; an increment with a TTL |
+//! | 5 | a third connection between two nodes, for urgent frames; backups, incomplete keyspaces and the last recovery in the map; a node may take the address of another; an increment with a TTL; for etcd's API: imports, tickets of locks, the revisions of dropped stores, roles of one store, common names and revoked names |
 //!
 //! How to add a format that older releases cannot read:
 //!
