@@ -15,11 +15,69 @@ pub(super) const TEXT_MARK: char = '\'';
 const FORMULA_STARTS: [char; 4] = ['=', '+', '-', '@'];
 /// Excel shows and saves longer numbers as `1.23457E+11`.
 const NUMBER_DIGITS_MAX: usize = 11;
-/// The characters beside digits and letters that numbers, prices, dates and times have.
-const NUMBER_SIGNS: &str = ".,:/+-%()$€£¥ \u{a0}";
-/// Their words.
-const NUMBER_WORDS: &str = "e t am pm jan january feb february mar march apr april may jun june jul july aug august sep sept \
-                            september oct october nov november dec december";
+/// The words that numbers, dates and times have.
+const NUMBER_WORDS: [&str; 28] = [
+    "e",
+    "t",
+    "am",
+    "pm",
+    "jan",
+    "january",
+    "feb",
+    "february",
+    "mar",
+    "march",
+    "apr",
+    "april",
+    "may",
+    "jun",
+    "june",
+    "jul",
+    "july",
+    "aug",
+    "august",
+    "sep",
+    "sept",
+    "september",
+    "oct",
+    "october",
+    "nov",
+    "november",
+    "dec",
+    "december",
+];
+
+/// What one pass over the bytes of a text finds. Most texts have none of it, and need no further search.
+#[derive(Default)]
+struct Traits {
+    /// A control character, other than a line feed or a tab.
+    has_control: bool,
+    /// A character at which some spreadsheet begins a cell, whatever the quotes say.
+    has_separator: bool,
+    needs_quotes: bool,
+    has_digit: bool,
+}
+
+impl Traits {
+    fn of(text: &str) -> Self {
+        let mut found = Self::default();
+        let mut rest = text.as_bytes();
+        while let [byte, later @ ..] = rest {
+            match byte {
+                b';' | b'\t' | b'\n' => found.has_separator = true,
+                b',' | b'"' | b'|' => found.needs_quotes = true,
+                b'0'..=b'9' => found.has_digit = true,
+                0..0x20 | 0x7f => found.has_control = true,
+                // U+0080 to U+009F.
+                0xc2 => found.has_control |= matches!(later, [0x80..0xa0, ..]),
+                _ => {}
+            }
+            rest = later;
+        }
+        found.needs_quotes |= found.has_separator;
+        found
+    }
+}
 
 /// The first cell of a line.
 pub(super) fn key_cell(key: &[u8]) -> String {
@@ -35,19 +93,18 @@ pub(super) fn key_cell(key: &[u8]) -> String {
 /// Any other cell.
 pub(super) fn value_cell(bytes: &[u8]) -> String {
     let mut text = to_json(bytes);
-    let has_controls = text.contains(|c: char| c.is_control() && c != '\n' && c != '\t');
-    if has_controls || !text.is_empty() && text.trim().is_empty() || has_formula_within(&text) {
+    let mut traits = Traits::of(&text);
+    let is_blank = !text.is_empty() && text.trim_start().is_empty();
+    if traits.has_control || is_blank || traits.has_separator && has_formula_within(&text) {
         text = format!("{BASE64_PREFIX}{}", BASE64.encode(bytes));
+        traits = Traits::of(&text);
     }
-    let is_formula = text.trim_start().starts_with(FORMULA_STARTS);
-    if text.trim_start().starts_with(TEXT_MARK) || (is_formula || is_converted(&text)) && !is_plain_number(&text) {
+    let start = text.trim_start();
+    let is_changed = start.starts_with(FORMULA_STARTS) || is_truth(start) || traits.has_digit && is_of_numbers(&text);
+    if start.starts_with(TEXT_MARK) || is_changed && !is_plain_number(&text) {
         text.insert(0, TEXT_MARK);
     }
-    if text.contains([',', ';', '"', '\n', '\t', '|']) || text.starts_with(' ') {
-        format!("\"{}\"", text.replace('"', "\"\""))
-    } else {
-        text
-    }
+    if traits.needs_quotes || text.starts_with(' ') { format!("\"{}\"", text.replace('"', "\"\"")) } else { text }
 }
 
 fn has_formula_within(text: &str) -> bool {
@@ -55,13 +112,23 @@ fn has_formula_within(text: &str) -> bool {
     text.split([';', '\t', '\n']).skip(1).any(|part| part.trim_start_matches(is_skipped).starts_with(FORMULA_STARTS))
 }
 
-/// Whether a spreadsheet may take a text for a number, a date, a time or a truth value.
-fn is_converted(text: &str) -> bool {
-    let mut words =
-        text.split(|c: char| c.is_ascii_digit() || NUMBER_SIGNS.contains(c)).filter(|word| !word.is_empty());
-    let is_of_numbers = |word: &str| NUMBER_WORDS.split(' ').any(|known| known.eq_ignore_ascii_case(word));
-    let is_truth = ["true", "false"].iter().any(|word| text.trim().eq_ignore_ascii_case(word));
-    is_truth || words.all(is_of_numbers) && text.contains(|c: char| c.is_ascii_digit())
+fn is_truth(text: &str) -> bool {
+    let word = text.trim();
+    word.eq_ignore_ascii_case("true") || word.eq_ignore_ascii_case("false")
+}
+
+/// The characters beside letters that numbers, prices, dates and times have.
+const fn is_number_sign(c: char) -> bool {
+    matches!(
+        c,
+        '0'..='9' | '.' | ',' | ':' | '/' | '+' | '-' | '%' | '(' | ')' | '$' | '€' | '£' | '¥' | ' ' | '\u{a0}'
+    )
+}
+
+/// Whether a text has only the signs and words of numbers, dates and times.
+fn is_of_numbers(text: &str) -> bool {
+    text.split(is_number_sign)
+        .all(|word| word.is_empty() || NUMBER_WORDS.iter().any(|known| known.eq_ignore_ascii_case(word)))
 }
 
 /// Whether a text is a whole number that a spreadsheet saves as it was. `1.5` is none: in German it is the first of May.
@@ -86,6 +153,17 @@ mod tests {
             assert_eq!(value_cell(text.as_bytes()), text);
         }
         assert_eq!([&b"-5"[..], b"5", b""].map(key_cell), ["'-5", "5", "b64:"]);
+    }
+
+    #[test]
+    fn control_characters_are_written_as_base64() {
+        for text in ["a\rb", "a\0", "a\u{7f}", "a\u{80}", "a\u{9f}", " \t"] {
+            assert_eq!(value_cell(text.as_bytes()), format!("b64:{}", BASE64.encode(text)));
+        }
+        assert_eq!(
+            ["a\u{a0}£", "a\tb", "a|\"b"].map(|text| value_cell(text.as_bytes())),
+            ["a\u{a0}£", "\"a\tb\"", "\"a|\"\"b\""]
+        );
     }
 
     #[test]
