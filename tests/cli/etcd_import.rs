@@ -71,10 +71,15 @@ impl Setup {
             "etcd {flags} --listen-client-urls {url} --advertise-client-urls {url} --listen-peer-urls http://127.0.0.1:0 \
              --heartbeat-interval 10 --election-timeout 100 --max-txn-ops 10000 --bcrypt-cost 4"
         );
-        let spawned = command(self.dir.path(), &line).stderr(Stdio::null()).spawn();
+        self.serve(&line, format!("--endpoints {url} {client_flags}"))
+    }
+
+    /// Runs a command that starts an etcd, and waits until etcdctl reaches it with these flags.
+    fn serve(&self, line: &str, flags: String) -> Etcd {
+        let spawned = command(self.dir.path(), line).stderr(Stdio::null()).spawn();
         let process = Running(spawned.expect("these tests need the program etcd (Debian: etcd-server)"));
-        let flags = format!("--endpoints {url} {client_flags}");
-        wait_until("etcd answers", || self.etcdctl(&flags, "get ready").is_ok());
+        // Each attempt waits for a connection by itself.
+        assert!((0..3).any(|_| self.etcdctl(&flags, "get ready").is_ok()), "this etcd does not answer: {line}");
         Etcd { _process: process, flags }
     }
 
@@ -312,8 +317,7 @@ fn a_snapshot_file_is_imported_by_the_commands_of_its_message() {
     let [_, restore, serve, import] = message.lines().collect::<Vec<_>>()[..] else { panic!("{message}") };
     let has_etcdutl = command(setup.dir.path(), "etcdutl version").output().is_ok();
     run(setup.dir.path(), &restore.replace("etcdutl", if has_etcdutl { "etcdutl" } else { "etcdctl" })).unwrap();
-    let _restored = Running(command(setup.dir.path(), serve).stderr(Stdio::null()).spawn().unwrap());
-    wait_until("etcd answers", || setup.etcdctl(&format!("--endpoints {address}"), "get ready").is_ok());
+    let _restored = setup.serve(serve, format!("--endpoints {address}"));
 
     // A store keeps a revision that is higher than that of the etcd.
     setup.meridian("etcd advance --revision 1000").unwrap();

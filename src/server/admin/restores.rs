@@ -98,7 +98,7 @@ pub(super) fn copy_command(keyspace: &Keyspace, part: &Part, before_ms: u64, tar
 fn import_finding(sender: &Sender, name: &str, source: &ImportSource) -> Finding {
     let import = format!("meridian etcd import {} --store {name}", shell_word(&source.endpoints));
     let details = format!(
-        "To finish it, stop the clients of that etcd and run `{import}`. To give it up, run `meridian keyspace drop {name}`"
+        "To finish it, stop the clients of that etcd and run `{import}` with its earlier options. To give it up, run `meridian keyspace drop {name}`"
     );
     Finding {
         level: diagnosis::Level::Warning,

@@ -19,7 +19,7 @@ pub(crate) fn advice(path: &str) -> Option<String> {
     let url = "http://127.0.0.1:23790";
     (start[MAGIC_AT..] == MAGIC.to_le_bytes()).then(|| {
         format!(
-            "{file} is a snapshot of etcd. Let etcd serve it (before etcd 3.5, write etcdctl for etcdutl):\n  \
+            "{file} is a snapshot of etcd. Let an etcd of its release serve it (before etcd 3.5, write etcdctl for etcdutl):\n  \
              etcdutl snapshot restore {file} --data-dir restored.etcd\n  \
              etcd --data-dir restored.etcd --listen-client-urls {url} --advertise-client-urls {url} \
              --listen-peer-urls http://127.0.0.1:23800\n\
