@@ -301,6 +301,12 @@ fn an_import_refuses_what_would_lose_keys() {
     assert_eq!(result["keys"], 11);
     assert!(result["not_copied"].to_string().contains("longggg"), "{result}");
     setup.refused(&format!("etcd import {import}"), "the store _etcd.t1 is in use");
+
+    setup.meridian("keyspace drop _etcd.t1").unwrap();
+    same_map(&setup.nodes);
+    let again = setup.import(&format!("{import} --idle 0s --skip-oversized"));
+    assert!(again["revision"].as_i64() > result["revision"].as_i64(), "the revision of a name never falls: {again}");
+    assert!(again["warnings"].to_string().contains("had a higher revision"), "{again}");
 }
 
 #[test]
