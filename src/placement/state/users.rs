@@ -67,7 +67,8 @@ impl State {
         let level = self.map.feature_level();
         match role.as_ref().or(now) {
             None if level >= Level::FIFTH => {}
-            checked => limits::check_role(&name, checked.unwrap_or(&Role::default()), level)?,
+            None => limits::check_role(&name, &Role::default(), level)?,
+            Some(checked) => limits::check_role(&name, checked, level)?,
         }
         if now.map(Role::content) == role.as_ref().map(Role::content) {
             return Ok(Reply::Reported { changed: false });

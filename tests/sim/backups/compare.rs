@@ -120,6 +120,8 @@ impl Backups {
         let saved: Vec<_> = manifest.keyspaces().iter().map(|saved| settings(&saved.shape)).collect();
         let mut quotas = SavedQuota::all_in(&map);
         quotas.retain(|quota| json!(quota)["is_user"] == false);
+        // A dropped store keeps its quota, but it is in no backup.
+        quotas.retain(|quota| actual.iter().any(|keyspace| keyspace["name"] == json!(quota)["name"]));
         if saved != actual || manifest.quotas() != quotas {
             self.fail("backup-settings-differ", format!("{saved:?} and {:?}, not {actual:?}", manifest.quotas()));
         }

@@ -75,7 +75,7 @@ pub(super) async fn prepare(context: &Context, store: &'static str) -> Arc<Clien
 /// Runs the clients of a random plan.
 pub(super) async fn work(clients: Arc<Clients>) {
     let watchers = join3(clients.follow_log(0), clients.watch(), clients.compact());
-    join5(clients.write(), clients.write(), clients.read(), clients.hold_leases(), watchers).await;
+    Box::pin(join5(clients.write(), clients.write(), clients.read(), clients.hold_leases(), watchers)).await;
 }
 
 /// Moves replicas of a store until the faults end.
