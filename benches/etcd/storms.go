@@ -119,14 +119,18 @@ func (storm storm) measure(dir string) {
 	fmt.Printf("%s: %d answered and %d refused in %.1f s; a node grew by %.0f MiB\n", storm.title, answered, refused, took.Seconds(), growth())
 	fmt.Printf("  the neighbour: %d elections, %d failed calls; its puts: p50 %.1f ms (alone %.1f), longest %.0f ms\n",
 		elections, failed, percentile(waits, 0.5), percentile(alone, 0.5), percentile(waits, 1))
+	if elections > 0 {
+		// The term also rises when the balancer hands the leadership over.
+		partition := strings.Fields(cluster.run("partition list --keyspace _etcd.calm -o plain"))[0]
+		fmt.Println(cluster.run("partition why " + partition))
+	}
 }
 
 func storms(dir string) {
-	newest := append(etcd.WithLastRev(), etcd.WithPrefix())
 	for index, storm := range []storm{
 		{"one deletion of a million keys", 1_000_000, 10, 0, etcd.OpDelete("", etcd.WithPrefix())},
 		{"24 clients list 30 MB", 3800, 8000, 24, etcd.OpGet("", etcd.WithPrefix())},
-		{"16 clients ask for the newest of 200,000 keys", 200_000, 10, 16, etcd.OpGet("", newest...)},
+		{"16 clients ask for the newest of 200,000 keys", 200_000, 10, 16, etcd.OpGet("k", etcd.WithLastRev()...)},
 	} {
 		if strings.Contains(storm.title, *only) {
 			storm.measure(fmt.Sprint(dir, "/", index))

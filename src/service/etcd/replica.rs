@@ -28,6 +28,8 @@ const LEASES_MAX: usize = 1_000_000;
 const REPLY_BYTES_MAX: u64 = 2_000 << 20;
 /// How often a long read of the current revision begins again because that revision was compacted meanwhile.
 const READS_MAX: usize = 3;
+/// Until a reply is encoded, it needs room for its keys and for their encoding.
+const COPIES: u64 = 2;
 /// Sorting the keys of a larger reply takes milliseconds.
 const SORTED_IN_PLACE_BYTES: u64 = 2 << 20;
 /// A write is charged for at most this many keys.
@@ -210,7 +212,7 @@ impl Replica {
             if read.bytes() > REPLY_BYTES_MAX {
                 return Ok(Err(Fault::exhausted("the reply would be larger than 2 GiB; read the keys with a limit")));
             }
-            allowance.room.count(read.bytes());
+            allowance.room.count(COPIES * read.bytes());
             tokio::task::yield_now().await;
             if read.bytes() > SMALL_RESPONSE_BYTES {
                 allowance.until_next_step().await?;
@@ -222,7 +224,7 @@ impl Replica {
             step = self.look(|view| read.step(view))?;
             allowance.charge(read.visited() - visited);
         }
-        allowance.room.count(read.bytes());
+        allowance.room.count(COPIES * read.bytes());
         let is_long = read.is_sorted() && read.bytes() > SORTED_IN_PLACE_BYTES;
         Ok(step.map(|_| if is_long { env::blocking(|| read.finish()) } else { read.finish() }))
     }
