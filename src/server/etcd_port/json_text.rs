@@ -12,7 +12,8 @@ pub(super) const PIECE_BYTES: usize = 128 << 10;
 
 /// Appends a message to `text`.
 pub(super) fn to_json(kind: &MessageDescriptor, message: Bytes, text: Vec<u8>) -> Result<Vec<u8>, Fault> {
-    let (options, mut writer) = (SerializeOptions::new().use_proto_field_name(true), serde_json::Serializer::new(text));
+    let options = SerializeOptions::new().use_proto_field_name(true);
+    let mut writer = serde_json::Serializer::new(text);
     let message = DynamicMessage::decode(kind.clone(), message).map_err(Fault::unavailable)?;
     message.serialize_with_options(&mut writer, &options).map_err(Fault::unavailable)?;
     Ok(writer.into_inner())
