@@ -244,6 +244,27 @@ fn wait_nodes(out: &Path, run: bool) {
     panic!("not all nodes {}", if run { "run" } else { "have ended" });
 }
 
+/// Waits until a child of the drill has stopped. On a busy machine its threads take a while to notice the signal, and the system
+/// ends an orphaned group only if it has stopped. Without `/proc`, this does not wait.
+fn wait_stopped_child(drill: &Child) {
+    let entries = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    // The state and the parent follow the name, which ends with the last bracket.
+    let stopped = format!(" T {} ", drill.id());
+    let is_stopped = |task: &Path| {
+        let stat = fs::read_to_string(task.join("stat")).unwrap_or_default();
+        stat.rsplit(')').next().is_some_and(|fields| fields.starts_with(&stopped))
+    };
+    let has_stopped =
+        |process: PathBuf| is_stopped(&process) && entries(process.join("task")).all(|task| is_stopped(&task));
+    for _ in 0..POLLS_MAX {
+        if !Path::new("/proc/self/stat").exists() || entries("/proc".into()).any(has_stopped) {
+            return;
+        }
+        std::thread::sleep(POLL_EVERY);
+    }
+    panic!("no node has stopped");
+}
+
 /// Starts a drill and does not wait for its end.
 fn start(runner: &Runner, faults: &str, stderr: Stdio) -> Child {
     let mut command = runner.command(&["--nodes", "3", "--faults", faults, "--workload", "register"]);
@@ -258,6 +279,7 @@ fn a_paused_node_ends_when_its_drill_is_killed() {
     let said = BufReader::new(child.stderr.take().unwrap()).lines().map(Result::unwrap);
     let paused = said.take_while(|line| !line.contains("SIGSTOP to")).count();
     assert!(paused > 0, "the drill reports the fault");
+    wait_stopped_child(&child);
     kill_process(Pid::from_child(&child), Signal::KILL).unwrap();
     child.wait().unwrap();
     wait_nodes(&runner.out(), false);
