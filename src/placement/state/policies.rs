@@ -136,7 +136,7 @@ mod tests {
         policies::{Owner, Quota},
         state::tests::{changes_nothing, cluster, create},
     };
-    use meridian_base::feature::Level;
+    use meridian_base::{feature::Level, key::KeyKind};
 
     fn with_rows() -> (State, KeyspaceId) {
         let mut state = cluster(3);
@@ -209,6 +209,11 @@ mod tests {
         assert_eq!(state.map().policies().quotas().count(), 0);
     }
 
+    fn create_store(name: &str) -> Command {
+        let Command::CreateKeyspace(asked) = create(name, 3, 1) else { unreachable!("it creates a keyspace") };
+        Command::CreateKeyspace(crate::CreateKeyspace { kind: KeyKind::Bytes, ..asked })
+    }
+
     fn retire(state: &mut State, name: &str, revision: u64) -> KeyspaceId {
         let id = state.map().keyspace_by_name(name).unwrap().id;
         state.apply(Command::RetireStore(RetireStore { name: name.into(), revision })).unwrap();
@@ -225,12 +230,12 @@ mod tests {
         let mut state = cluster(3);
         state.apply(Command::RaiseFeatureLevel(Level::FIFTH)).unwrap();
         let mut copy = state.map().clone();
-        state.apply(create("_etcd.a", 3, 1)).unwrap();
+        state.apply(create_store("_etcd.a")).unwrap();
         let first = retire(&mut state, "_etcd.a", 100);
         state.apply(restore(first, "_etcd.a")).unwrap();
         assert_eq!(floor(&state, "_etcd.a"), 0);
         retire(&mut state, "_etcd.a", 200);
-        state.apply(create("_etcd.a", 3, 1)).unwrap();
+        state.apply(create_store("_etcd.a")).unwrap();
         assert_eq!(floor(&state, "_etcd.a"), 200);
         let second = retire(&mut state, "_etcd.a", 300);
         state.apply(restore(second, "_etcd.a")).unwrap();
@@ -245,13 +250,13 @@ mod tests {
     fn forgotten_names_raise_new_stores_only() {
         let mut state = cluster(3);
         state.apply(Command::RaiseFeatureLevel(Level::FIFTH)).unwrap();
-        state.apply(create("_etcd.old", 3, 1)).unwrap();
+        state.apply(create_store("_etcd.old")).unwrap();
         for number in 1..=4 {
-            state.apply(create(&format!("_etcd.t{number}"), 3, 1)).unwrap();
+            state.apply(create_store(&format!("_etcd.t{number}"))).unwrap();
             retire(&mut state, &format!("_etcd.t{number}"), 100 * number);
         }
         for name in ["_etcd.t1", "_etcd.new"] {
-            state.apply(create(name, 3, 1)).unwrap();
+            state.apply(create_store(name)).unwrap();
         }
         assert_eq!(["_etcd.t1", "_etcd.new", "_etcd.old"].map(|name| floor(&state, name)), [100, 100, 0]);
     }
