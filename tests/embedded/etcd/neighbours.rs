@@ -14,8 +14,13 @@ use meridian::{
     },
     node::config::{BudgetSettings, NodeConfig},
 };
-use std::{net::SocketAddr, sync::mpsc};
-use tokio::{io::AsyncWriteExt as _, net::TcpStream, sync::oneshot, time::timeout};
+use std::{net::SocketAddr, sync::mpsc, time::Duration};
+use tokio::{
+    io::AsyncWriteExt as _,
+    net::TcpStream,
+    sync::oneshot,
+    time::{sleep, timeout},
+};
 
 /// One node with the stores `a` and `b`, each at a port of its own.
 async fn two_stores(config: NodeConfig) -> (Cluster, [SocketAddr; 2]) {
@@ -108,32 +113,39 @@ async fn lists_stay_within_the_share_of_their_store() {
     let budgets = BudgetSettings { bytes_max: Some(BUDGET), ..BudgetSettings::default() };
     let (cluster, addresses) = two_stores(NodeConfig { budgets, ..with_rate(0) }).await;
     let [tenant, neighbour] = addresses.map(Caller::of);
-    fill(&tenant, 1_500, 8_000).await;
+    // With its encoding, this list is larger than any share. So it always needs the node's one overdraft.
+    fill(&tenant, 2_000, 8_000).await;
     fill(&neighbour, 500, 4_000).await;
     let budget = cluster.dev.node(0).unwrap().node().unwrap().response_budget().clone();
-    let lists = join_all((0..8).map(|_| tenant.read(range("k", "l")))).await;
-    assert!(lists.iter().all(|list| list.as_ref().unwrap().kvs.len() == 1_500));
+    let mut most = 0;
+    let look = async {
+        loop {
+            most = most.max(budget.used().0);
+            sleep(Duration::from_millis(1)).await;
+        }
+    };
+    let lists = tokio::select! {
+        lists = join_all((0..8).map(|_| tenant.read(range("k", "l")))) => lists,
+        () = look => unreachable!("it never ends"),
+    };
+    assert!(lists.iter().all(|list| list.as_ref().unwrap().kvs.len() == 2_000));
+    // Each of the answers that grow together can pass the limit by one step.
+    assert!((1..BUDGET * 7 / 8).contains(&most), "{most}");
 
-    // These clients read nothing, so their answers stay.
+    // This client reads nothing, so its answer keeps the overdraft.
     let body = r#"{"key":"aw==","range_end":"bA=="}"#;
     let request = format!("POST /v3/kv/range HTTP/1.1\r\nhost: a\r\ncontent-length: {}\r\n\r\n{body}", body.len());
-    let mut stalled = Vec::new();
-    for _ in 0..12 {
-        let mut stream = TcpStream::connect(addresses[0]).await.unwrap();
-        stream.write_all(request.as_bytes()).await.unwrap();
-        stalled.push(stream);
-    }
+    let mut stalled = TcpStream::connect(addresses[0]).await.unwrap();
+    stalled.write_all(request.as_bytes()).await.unwrap();
     let refused = eventually("a list is refused", async || tenant.read(range("k", "l")).await.err()).await;
     is(Err::<(), _>(refused), &Fault::TOO_MANY_REQUESTS);
-    // Each of the answers that grow together can pass the limit by one step.
-    assert!(budget.used().0 < BUDGET * 3 / 4, "{:?}", budget.used());
     assert_eq!(neighbour.read(range("k", "l")).await.unwrap().kvs.len(), 500);
     assert_eq!(tenant.read(range("k0000001", "")).await.unwrap().count, 1, "short answers need no room");
     drop(stalled);
     eventually("the room is free", async || (budget.used().0 == 0).then_some(())).await;
     let first = r#"{"key":"aw==","range_end":"bA==","limit":40}"#;
     let (status, list) = post(addresses[0], "/v3/kv/range", "", first).await;
-    assert_eq!((status, list["kvs"].as_array().unwrap().len(), list["count"].as_str()), (200, 40, Some("1500")));
+    assert_eq!((status, list["kvs"].as_array().unwrap().len(), list["count"].as_str()), (200, 40, Some("2000")));
 }
 
 #[tokio::test(flavor = "multi_thread")]
