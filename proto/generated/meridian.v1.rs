@@ -1927,6 +1927,9 @@ pub struct Keyspace {
     /// For how many milliseconds replaced rows are remembered, also if nobody watches them. 0: not at all.
     #[prost(uint64, tag = "8")]
     pub history_ms: u64,
+    /// The zones in which its partitions are to be led, in the order of preference. Empty: anywhere.
+    #[prost(string, repeated, tag = "9")]
+    pub leaders_in: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// A replica of a partition that votes in its Raft group.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3176,6 +3179,10 @@ pub struct CreateKeyspaceRequest {
     /// order. For example, "g" and "p" make three partitions.
     #[prost(bytes = "bytes", repeated, tag = "7")]
     pub split_at: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The zones in which its partitions are led, as in SetLeaderZonesRequest. Needs feature level 5. Nodes before release
+    /// 0.5 ignore this field, and answer with a keyspace without zones.
+    #[prost(string, repeated, tag = "8")]
+    pub leaders_in: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// The new keyspace.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3348,6 +3355,9 @@ pub struct GetKeyspaceReply {
     /// The state of each partition, in the same order as `partitions`.
     #[prost(message, repeated, tag = "5")]
     pub statuses: ::prost::alloc::vec::Vec<PartitionStatus>,
+    /// Number of partitions whose leader is in the first zone of `keyspace.leaders_in`. 0 if that list is empty.
+    #[prost(uint64, tag = "6")]
+    pub partitions_led_in_zone: u64,
 }
 /// The state of a partition.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3649,6 +3659,27 @@ pub struct SetReplicasRequest {
     /// Replicas of each partition, 1 to 9. It cannot be raised above the number of nodes.
     #[prost(uint32, tag = "2")]
     pub replicas: u32,
+}
+/// Chooses the zones in which the partitions of a keyspace are led.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetLeaderZonesRequest {
+    /// Name of the keyspace. The zones of `default` also hold for leases. So changing them needs the right admin on everything.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// At most 5 zones, in the order of preference: a partition is led in the first one that has a replica which is able to
+    /// lead, and elsewhere if none has. Each zone must have a node. Empty: leaders may be anywhere.
+    #[prost(string, repeated, tag = "2")]
+    pub leaders_in: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// The keyspace with the new zones of its leaders.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetLeaderZonesReply {
+    /// The keyspace.
+    #[prost(message, optional, tag = "1")]
+    pub keyspace: ::core::option::Option<Keyspace>,
+    /// What the change waits for or also affects, for people: one line each.
+    #[prost(string, repeated, tag = "2")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// The keyspace with its new number of replicas.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4800,7 +4831,7 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("meridian.v1.Admin", "PurgeKeyspace"));
             self.inner.unary(req, path, codec).await
         }
-        /// Changes the settings of a keyspace, except for its number of replicas.
+        /// Changes the settings of a keyspace, except for its number of replicas and the zones of its leaders.
         pub async fn alter_keyspace(
             &mut self,
             request: impl tonic::IntoRequest<super::AlterKeyspaceRequest>,
@@ -4850,6 +4881,32 @@ pub mod admin_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("meridian.v1.Admin", "SetReplicas"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Chooses the zones in which the partitions of a keyspace are led, from feature level 5 on. Answers at once; the cluster
+        /// then moves replicas and leaders while clients work. GetKeyspace has the progress. Can be repeated safely.
+        pub async fn set_leader_zones(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetLeaderZonesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetLeaderZonesReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/meridian.v1.Admin/SetLeaderZones",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("meridian.v1.Admin", "SetLeaderZones"));
             self.inner.unary(req, path, codec).await
         }
         /// Changes the quota of a keyspace or of a user. Needs the right admin on everything. Can be repeated safely.
@@ -5292,7 +5349,7 @@ pub mod admin_server {
             tonic::Response<super::PurgeKeyspaceReply>,
             tonic::Status,
         >;
-        /// Changes the settings of a keyspace, except for its number of replicas.
+        /// Changes the settings of a keyspace, except for its number of replicas and the zones of its leaders.
         async fn alter_keyspace(
             &self,
             request: tonic::Request<super::AlterKeyspaceRequest>,
@@ -5308,6 +5365,15 @@ pub mod admin_server {
             request: tonic::Request<super::SetReplicasRequest>,
         ) -> std::result::Result<
             tonic::Response<super::SetReplicasReply>,
+            tonic::Status,
+        >;
+        /// Chooses the zones in which the partitions of a keyspace are led, from feature level 5 on. Answers at once; the cluster
+        /// then moves replicas and leaders while clients work. GetKeyspace has the progress. Can be repeated safely.
+        async fn set_leader_zones(
+            &self,
+            request: tonic::Request<super::SetLeaderZonesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetLeaderZonesReply>,
             tonic::Status,
         >;
         /// Changes the quota of a keyspace or of a user. Needs the right admin on everything. Can be repeated safely.
@@ -6428,6 +6494,51 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SetReplicasSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/meridian.v1.Admin/SetLeaderZones" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetLeaderZonesSvc<T: Admin>(pub Arc<T>);
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::SetLeaderZonesRequest>
+                    for SetLeaderZonesSvc<T> {
+                        type Response = super::SetLeaderZonesReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetLeaderZonesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::set_leader_zones(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetLeaderZonesSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -73,6 +73,7 @@ impl Shape {
             replicas: keyspace.replicas,
             history_ms: keyspace.history_ms,
             split_at: partitions.skip(1).map(|partition| Binary(partition.span.start.clone())).collect(),
+            leaders_in: keyspace.leaders_in,
             name: keyspace.name,
         }
     }

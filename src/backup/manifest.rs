@@ -105,6 +105,9 @@ pub struct Shape {
     pub(crate) is_hashed: bool,
     pub(crate) replicas: u32,
     pub(crate) history_ms: u64,
+    /// The zones of its leaders.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) leaders_in: Vec<String>,
     /// Where its second and all further partitions begin.
     pub(crate) split_at: Vec<Binary>,
 }

@@ -173,7 +173,12 @@ impl Admin {
     /// `KEYSPACE_EXISTS` if there is one with other settings; `NAME_INVALID`; `INVALID_FIELD`.
     pub async fn create_keyspace(&self, request: v1::CreateKeyspaceRequest) -> Result<v1::CreateKeyspaceReply, Error> {
         let until = Instant::now() + self.deadline;
-        let reply = self.call(Unary::new("Admin/CreateKeyspace", &request).with_timeout()).await?;
+        let mut reply: v1::CreateKeyspaceReply =
+            self.call(Unary::new("Admin/CreateKeyspace", &request).with_timeout()).await?;
+        if !request.leaders_in.is_empty() && reply.keyspace.as_ref().is_some_and(|made| made.leaders_in.is_empty()) {
+            let warning = "the node has not confirmed the zones of the leaders; releases before 0.5 ignore them";
+            reply.warnings.push(warning.to_owned());
+        }
         self.wait_until_in_map(&request.name, until).await;
         Ok(reply)
     }
@@ -473,6 +478,19 @@ impl Admin {
     pub async fn set_replicas(&self, name: &str, replicas: u32) -> Result<v1::SetReplicasReply, Error> {
         let request = v1::SetReplicasRequest { name: name.to_owned(), replicas };
         self.call(Unary::new("Admin/SetReplicas", &request).with_timeout()).await
+    }
+
+    /// Chooses the zones in which the partitions of a keyspace are led, in the order of preference, and returns at once.
+    /// The cluster then moves replicas and leaders while clients work. Without zones, leaders may be anywhere.
+    ///
+    /// The zones of `default` also hold for leases.
+    ///
+    /// # Errors
+    /// `KEYSPACE_UNKNOWN`; `INVALID_FIELD` for more than five zones, or one without a node; `VERSION_MISMATCH` before
+    /// `meridian cluster upgrade`.
+    pub async fn set_leader_zones(&self, name: &str, zones: &[String]) -> Result<v1::SetLeaderZonesReply, Error> {
+        let request = v1::SetLeaderZonesRequest { name: name.to_owned(), leaders_in: zones.to_vec() };
+        self.call(Unary::new("Admin/SetLeaderZones", &request).with_timeout()).await
     }
 
     /// Lists the partitions of a keyspace in key order. An empty name means all keyspaces.

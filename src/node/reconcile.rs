@@ -144,7 +144,7 @@ fn next_task(node: &Node, map: &Map, id: PartitionId) -> Option<Task> {
         // A voter that is being removed would hand the leadership back, and the members would never change.
         let mut staying = status.clone();
         staying.voters.retain(|voter| partition.target.contains(voter));
-        if let Some(to) = hand_over::successor(node, map, &staying) {
+        if let Some(to) = hand_over::successor(node, map, id, &staying) {
             return Some(Task::HandOver(to));
         }
     }

@@ -187,6 +187,23 @@ pub enum Command {
     /// Notes the revision of a store of etcd's API before it is dropped.
     #[serde(skip)]
     RetireStore(RetireStore),
+    /// Sets the [zones](crate::leader_zones) in which a keyspace is led. If the keyspace was dropped meanwhile, the answer
+    /// is [`Reply::KeyspaceDropped`].
+    #[serde(skip)]
+    SetLeaderZones {
+        /// The keyspace.
+        keyspace: KeyspaceId,
+        /// In the order of preference. Empty: anywhere.
+        zones: Vec<String>,
+    },
+    /// Creates a keyspace whose replicas and leaders are in their zones from the start.
+    #[serde(skip)]
+    CreateWithLeaderZones {
+        /// The other settings.
+        create: CreateKeyspace,
+        /// In the order of preference.
+        zones: Vec<String>,
+    },
 }
 
 /// Recovers a partition from a single replica, the survivor.
@@ -511,6 +528,8 @@ pub enum Field {
     User,
     /// Version of that record.
     Was,
+    /// Zones of leaders. Only commands of feature level 5 are refused for it.
+    LeadersIn,
 }
 
 impl Field {
@@ -529,6 +548,7 @@ impl Field {
             Self::SplitAt => "split_at",
             Self::User => "user",
             Self::Was => "was",
+            Self::LeadersIn => "leaders_in",
         }
     }
 }

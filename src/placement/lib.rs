@@ -20,6 +20,7 @@
 //! | What can be asked of the driver, and what happens then? | [`command`], [`state`] |
 //! | Where is a split planned? A merge? A repair? A move of load? | [`planner`]: `splits`, `merges`, `members`, `balancer` |
 //! | Which nodes should hold a new partition? | [`ring`] |
+//! | In which zones should a keyspace be led? | [`leader_zones`] |
 //! | Why was something decided? | [`decisions`] |
 //! | What is wrong with the cluster? | [`diagnosis`] |
 //! | Can this node be drained or removed? | `standing` |
@@ -45,6 +46,7 @@ mod codec;
 pub mod command;
 pub mod decisions;
 pub mod diagnosis;
+pub mod leader_zones;
 pub mod limits;
 pub mod liveness;
 pub mod load;

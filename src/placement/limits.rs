@@ -33,6 +33,8 @@ pub const NODES_MAX: usize = 10_000;
 pub const KEYSPACES_MAX: usize = 1_024;
 /// Longest history of a keyspace: one day.
 pub const HISTORY_MS_MAX: u64 = 86_400_000;
+/// Most zones that a keyspace names for its leaders.
+pub const LEADER_ZONES_MAX: usize = 5;
 /// Most partitions at one time.
 pub const PARTITIONS_MAX: usize = 200_000;
 /// Most bytes of rows and remembered replies of a partition that is merged into its neighbour.

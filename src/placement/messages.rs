@@ -68,7 +68,7 @@ pub(super) struct CommandMessage {
     /// Of `Bootstrap`: whether every request needs a token.
     #[prost(bool, tag = "11")]
     pub(super) is_closed: bool,
-    #[prost(oneof = "NewCommand", tags = "3, 4, 10, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21")]
+    #[prost(oneof = "NewCommand", tags = "3, 4, 10, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23")]
     pub(super) new: Option<NewCommand>,
     /// Of `Bootstrap`: whether the new cluster accepts only encrypted connections.
     #[prost(bool, tag = "5")]
@@ -104,6 +104,10 @@ pub(super) enum NewCommand {
     MarkKeyspace(MarkKeyspace),
     #[prost(message, tag = "21")]
     RetireStore(RetireStore),
+    #[prost(message, tag = "22")]
+    SetLeaderZones(SetLeaderZones),
+    #[prost(message, tag = "23")]
+    CreateWithLeaderZones(CreateWithLeaderZones),
 }
 
 /// Lets the cluster accept only encrypted connections.
@@ -133,6 +137,25 @@ pub(super) struct RestoreKeyspace {
     pub(super) keyspace: u64,
     #[prost(string, tag = "2")]
     pub(super) name: String,
+}
+
+/// Sets the zones in which a keyspace is led.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct SetLeaderZones {
+    #[prost(uint64, tag = "1")]
+    pub(super) keyspace: u64,
+    #[prost(string, repeated, tag = "2")]
+    pub(super) zones: Vec<String>,
+}
+
+/// Creates a keyspace that is led in certain zones.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct CreateWithLeaderZones {
+    /// The other settings, in format 3.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub(super) create: Bytes,
+    #[prost(string, repeated, tag = "2")]
+    pub(super) zones: Vec<String>,
 }
 
 /// Sets the number of replicas of a keyspace.

@@ -1,5 +1,6 @@
 //! What the map says about keyspaces and users from feature level 3 on: quotas, and dropped keyspaces. From level 5
-//! on it also has what is known of [backups](crate::backups), and of the [names of stores](crate::store_names).
+//! on it also has what is known of [backups](crate::backups) and of the [names of stores](crate::store_names), and the
+//! [zones of leaders](crate::leader_zones).
 //!
 //! A dropped keyspace keeps its partitions, and gets an internal name (`dropped_name`). So clients do not see it, and
 //! its old name is free. It is *purged* when its time is over, or when a node needs its room.
@@ -8,6 +9,7 @@
 
 use crate::{
     backups::{BackupTarget, Incomplete},
+    leader_zones::ZoneList,
     store_names::StoreNames,
 };
 use meridian_base::key::KeyspaceId;
@@ -39,6 +41,9 @@ pub struct Policies {
     pub last_recovery_version: u64,
     #[prost(message, optional, tag = "7")]
     pub(super) store_names: Option<StoreNames>,
+    /// By the id of the keyspace. No list is empty.
+    #[prost(btree_map = "uint64, message", tag = "8")]
+    pub(super) leader_zones: BTreeMap<u64, ZoneList>,
 }
 
 /// The limits of a keyspace or a user. A limit of 0 is none.

@@ -88,6 +88,8 @@ pub struct Ring {
     slots: Vec<Slot>,
     /// Number of zones.
     zones: usize,
+    /// The number of each zone, by its name.
+    zone_numbers: BTreeMap<String, usize>,
     /// All tokens with their slots, ascending. They are computed when they are needed, which most plans do not.
     tokens: OnceCell<Vec<(u64, usize)>>,
 }
@@ -100,7 +102,9 @@ impl Ring {
         nodes.sort_by_key(|node| node.id);
         let zones: BTreeSet<&str> = nodes.iter().map(|node| node.zone.as_str()).collect();
         let zones: BTreeMap<&str, usize> = zones.into_iter().zip(0..).collect();
-        let mut ring = Self { slots: Vec::with_capacity(nodes.len()), zones: zones.len(), tokens: OnceCell::new() };
+        let zone_numbers = zones.iter().map(|(name, number)| ((*name).to_owned(), *number)).collect();
+        let slots = Vec::with_capacity(nodes.len());
+        let mut ring = Self { slots, zones: zones.len(), zone_numbers, tokens: OnceCell::new() };
         for node in nodes {
             let open = !avoid.contains(&node.id) && node.standing.takes_replicas();
             let token_count =
@@ -330,15 +334,35 @@ impl Placer {
         kept: &[NodeId],
         replicas: u32,
     ) -> Vec<NodeId> {
+        self.extend_in(keyspace, partition, kept, replicas, &[])
+    }
+
+    /// The same for a keyspace with [zones for its leaders](crate::leader_zones). These zones get a replica first, in
+    /// their order. The preferred leader is in the first of them that has one.
+    pub fn extend_in(
+        &mut self,
+        keyspace: KeyspaceId,
+        partition: PartitionId,
+        kept: &[NodeId],
+        replicas: u32,
+        leader_zones: &[String],
+    ) -> Vec<NodeId> {
         let mut chosen = self.slots_of(kept.iter().copied());
         self.remove(&chosen);
         let place = place_of(keyspace, partition);
+        let zones: Vec<usize> =
+            leader_zones.iter().filter_map(|name| self.ring.zone_numbers.get(name)).copied().collect();
+        for zone in &zones {
+            if chosen.len() < replicas as usize && self.used(&chosen, *zone) == 0 {
+                chosen.extend(self.best_in_zone(place, *zone));
+            }
+        }
         if let Some(partnerships) = &self.partnerships {
             self.choose_partners(partnerships, place, &mut chosen, replicas as usize);
         } else {
             self.choose(place, &mut chosen, replicas as usize);
         }
-        self.lead(&mut chosen);
+        self.lead_in(&mut chosen, &zones);
         self.add(&chosen);
         chosen.into_iter().map(|slot| self.ring.slots[slot].node).collect()
     }
@@ -429,6 +453,25 @@ impl Placer {
         let above = |slot: usize| self.loads[slot].replicas * 1_000 / self.loads[slot].replicas_max.max(1);
         open.min_by_key(|slot| (self.used(chosen, slots[*slot].zone), above(*slot), *slot))
             .expect("some zone has an open node that is not chosen")
+    }
+
+    /// The node of a zone that is least loaded for its share, and of those the next on the ring. Each partition of the
+    /// keyspace has its leader in this zone, so the slack of [`Self::choose`] would make the leaders uneven.
+    fn best_in_zone(&self, place: u64, zone: usize) -> Option<usize> {
+        let slots = &self.ring.slots;
+        let open = (0..slots.len()).filter(|slot| slots[*slot].open && slots[*slot].zone == zone);
+        open.min_by_key(|slot| {
+            let Load { replicas, share_milli, .. } = self.loads[*slot];
+            ((replicas + 1) * 1_000_000 / share_milli.max(1), self.ring.distance(place, *slot))
+        })
+    }
+
+    /// Moves the preferred leader to the front. It is in the first of `zones` that has a chosen node, if any has.
+    fn lead_in(&self, chosen: &mut [usize], zones: &[usize]) {
+        let Some(zone) = zones.iter().find(|zone| self.used(chosen, **zone) > 0) else { return self.lead(chosen) };
+        chosen.sort_by_key(|slot| self.ring.slots[*slot].zone != *zone);
+        let in_zone = self.used(chosen, *zone);
+        self.lead(&mut chosen[..in_zone]);
     }
 
     /// Moves the preferred leader to the front: the first node with room for another leader. If none has room, the one

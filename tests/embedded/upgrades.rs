@@ -84,9 +84,10 @@ async fn a_cluster_is_upgraded_under_load_and_then_refuses_older_nodes() {
     let alter = v1::AlterKeyspaceRequest { name: "default".into(), history_ms: Some(1) };
     let altered = client.admin().alter_keyspace(alter).await.unwrap_err();
     let lowered = client.admin().set_replicas("default", 1).await.unwrap_err();
+    let placed = client.admin().set_leader_zones("default", &["a".to_owned()]).await.unwrap_err();
     assert_eq!(
-        [past.reason(), altered.reason(), lowered.reason()],
-        [Reason::VersionMismatch; 3],
+        [past.reason(), altered.reason(), lowered.reason(), placed.reason()],
+        [Reason::VersionMismatch; 4],
         "older nodes could not read the entries"
     );
 

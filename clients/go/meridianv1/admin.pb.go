@@ -1311,7 +1311,10 @@ type CreateKeyspaceRequest struct {
 	Partitions uint32 `protobuf:"varint,6,opt,name=partitions,proto3" json:"partitions,omitempty"`
 	// For ordered keyspaces of byte strings, in place of `partitions`: the keys at which partitions begin, in ascending
 	// order. For example, "g" and "p" make three partitions.
-	SplitAt       [][]byte `protobuf:"bytes,7,rep,name=split_at,json=splitAt,proto3" json:"split_at,omitempty"`
+	SplitAt [][]byte `protobuf:"bytes,7,rep,name=split_at,json=splitAt,proto3" json:"split_at,omitempty"`
+	// The zones in which its partitions are led, as in SetLeaderZonesRequest. Needs feature level 5. Nodes before release
+	// 0.5 ignore this field, and answer with a keyspace without zones.
+	LeadersIn     []string `protobuf:"bytes,8,rep,name=leaders_in,json=leadersIn,proto3" json:"leaders_in,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1391,6 +1394,13 @@ func (x *CreateKeyspaceRequest) GetPartitions() uint32 {
 func (x *CreateKeyspaceRequest) GetSplitAt() [][]byte {
 	if x != nil {
 		return x.SplitAt
+	}
+	return nil
+}
+
+func (x *CreateKeyspaceRequest) GetLeadersIn() []string {
+	if x != nil {
+		return x.LeadersIn
 	}
 	return nil
 }
@@ -2155,9 +2165,11 @@ type GetKeyspaceReply struct {
 	// The same for eventual reads. In a healthy cluster: replicas - 1.
 	FailuresToleratedEventual uint32 `protobuf:"varint,4,opt,name=failures_tolerated_eventual,json=failuresToleratedEventual,proto3" json:"failures_tolerated_eventual,omitempty"`
 	// The state of each partition, in the same order as `partitions`.
-	Statuses      []*PartitionStatus `protobuf:"bytes,5,rep,name=statuses,proto3" json:"statuses,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Statuses []*PartitionStatus `protobuf:"bytes,5,rep,name=statuses,proto3" json:"statuses,omitempty"`
+	// Number of partitions whose leader is in the first zone of `keyspace.leaders_in`. 0 if that list is empty.
+	PartitionsLedInZone uint64 `protobuf:"varint,6,opt,name=partitions_led_in_zone,json=partitionsLedInZone,proto3" json:"partitions_led_in_zone,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *GetKeyspaceReply) Reset() {
@@ -2223,6 +2235,13 @@ func (x *GetKeyspaceReply) GetStatuses() []*PartitionStatus {
 		return x.Statuses
 	}
 	return nil
+}
+
+func (x *GetKeyspaceReply) GetPartitionsLedInZone() uint64 {
+	if x != nil {
+		return x.PartitionsLedInZone
+	}
+	return 0
 }
 
 // The state of a partition.
@@ -3676,6 +3695,117 @@ func (x *SetReplicasRequest) GetReplicas() uint32 {
 	return 0
 }
 
+// Chooses the zones in which the partitions of a keyspace are led.
+type SetLeaderZonesRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name of the keyspace. The zones of `default` also hold for leases. So changing them needs the right admin on everything.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// At most 5 zones, in the order of preference: a partition is led in the first one that has a replica which is able to
+	// lead, and elsewhere if none has. Each zone must have a node. Empty: leaders may be anywhere.
+	LeadersIn     []string `protobuf:"bytes,2,rep,name=leaders_in,json=leadersIn,proto3" json:"leaders_in,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetLeaderZonesRequest) Reset() {
+	*x = SetLeaderZonesRequest{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[54]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetLeaderZonesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetLeaderZonesRequest) ProtoMessage() {}
+
+func (x *SetLeaderZonesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[54]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetLeaderZonesRequest.ProtoReflect.Descriptor instead.
+func (*SetLeaderZonesRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{54}
+}
+
+func (x *SetLeaderZonesRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *SetLeaderZonesRequest) GetLeadersIn() []string {
+	if x != nil {
+		return x.LeadersIn
+	}
+	return nil
+}
+
+// The keyspace with the new zones of its leaders.
+type SetLeaderZonesReply struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The keyspace.
+	Keyspace *Keyspace `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// What the change waits for or also affects, for people: one line each.
+	Warnings      []string `protobuf:"bytes,2,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetLeaderZonesReply) Reset() {
+	*x = SetLeaderZonesReply{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[55]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetLeaderZonesReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetLeaderZonesReply) ProtoMessage() {}
+
+func (x *SetLeaderZonesReply) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[55]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetLeaderZonesReply.ProtoReflect.Descriptor instead.
+func (*SetLeaderZonesReply) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{55}
+}
+
+func (x *SetLeaderZonesReply) GetKeyspace() *Keyspace {
+	if x != nil {
+		return x.Keyspace
+	}
+	return nil
+}
+
+func (x *SetLeaderZonesReply) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
+}
+
 // The keyspace with its new number of replicas.
 type SetReplicasReply struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3689,7 +3819,7 @@ type SetReplicasReply struct {
 
 func (x *SetReplicasReply) Reset() {
 	*x = SetReplicasReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[54]
+	mi := &file_meridian_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3701,7 +3831,7 @@ func (x *SetReplicasReply) String() string {
 func (*SetReplicasReply) ProtoMessage() {}
 
 func (x *SetReplicasReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[54]
+	mi := &file_meridian_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3714,7 +3844,7 @@ func (x *SetReplicasReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetReplicasReply.ProtoReflect.Descriptor instead.
 func (*SetReplicasReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *SetReplicasReply) GetKeyspace() *Keyspace {
@@ -3750,7 +3880,7 @@ type SetQuotaRequest struct {
 
 func (x *SetQuotaRequest) Reset() {
 	*x = SetQuotaRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[55]
+	mi := &file_meridian_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3762,7 +3892,7 @@ func (x *SetQuotaRequest) String() string {
 func (*SetQuotaRequest) ProtoMessage() {}
 
 func (x *SetQuotaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[55]
+	mi := &file_meridian_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3775,7 +3905,7 @@ func (x *SetQuotaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetQuotaRequest.ProtoReflect.Descriptor instead.
 func (*SetQuotaRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *SetQuotaRequest) GetKeyspace() string {
@@ -3824,7 +3954,7 @@ type SetQuotaReply struct {
 
 func (x *SetQuotaReply) Reset() {
 	*x = SetQuotaReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[56]
+	mi := &file_meridian_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3836,7 +3966,7 @@ func (x *SetQuotaReply) String() string {
 func (*SetQuotaReply) ProtoMessage() {}
 
 func (x *SetQuotaReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[56]
+	mi := &file_meridian_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3849,7 +3979,7 @@ func (x *SetQuotaReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetQuotaReply.ProtoReflect.Descriptor instead.
 func (*SetQuotaReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *SetQuotaReply) GetQuota() *Quota {
@@ -3868,7 +3998,7 @@ type ListQuotasRequest struct {
 
 func (x *ListQuotasRequest) Reset() {
 	*x = ListQuotasRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[57]
+	mi := &file_meridian_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3880,7 +4010,7 @@ func (x *ListQuotasRequest) String() string {
 func (*ListQuotasRequest) ProtoMessage() {}
 
 func (x *ListQuotasRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[57]
+	mi := &file_meridian_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3893,7 +4023,7 @@ func (x *ListQuotasRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQuotasRequest.ProtoReflect.Descriptor instead.
 func (*ListQuotasRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 // The quotas.
@@ -3907,7 +4037,7 @@ type ListQuotasReply struct {
 
 func (x *ListQuotasReply) Reset() {
 	*x = ListQuotasReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[58]
+	mi := &file_meridian_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3919,7 +4049,7 @@ func (x *ListQuotasReply) String() string {
 func (*ListQuotasReply) ProtoMessage() {}
 
 func (x *ListQuotasReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[58]
+	mi := &file_meridian_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3932,7 +4062,7 @@ func (x *ListQuotasReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQuotasReply.ProtoReflect.Descriptor instead.
 func (*ListQuotasReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *ListQuotasReply) GetQuotas() []*Quota {
@@ -3967,7 +4097,7 @@ type Quota struct {
 
 func (x *Quota) Reset() {
 	*x = Quota{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[59]
+	mi := &file_meridian_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3979,7 +4109,7 @@ func (x *Quota) String() string {
 func (*Quota) ProtoMessage() {}
 
 func (x *Quota) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[59]
+	mi := &file_meridian_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3992,7 +4122,7 @@ func (x *Quota) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Quota.ProtoReflect.Descriptor instead.
 func (*Quota) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *Quota) GetKeyspace() string {
@@ -4064,7 +4194,7 @@ type RecoverClusterRequest struct {
 
 func (x *RecoverClusterRequest) Reset() {
 	*x = RecoverClusterRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[60]
+	mi := &file_meridian_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4076,7 +4206,7 @@ func (x *RecoverClusterRequest) String() string {
 func (*RecoverClusterRequest) ProtoMessage() {}
 
 func (x *RecoverClusterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[60]
+	mi := &file_meridian_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4089,7 +4219,7 @@ func (x *RecoverClusterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverClusterRequest.ProtoReflect.Descriptor instead.
 func (*RecoverClusterRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *RecoverClusterRequest) GetAcceptDataLoss() bool {
@@ -4131,7 +4261,7 @@ type RecoverClusterReply struct {
 
 func (x *RecoverClusterReply) Reset() {
 	*x = RecoverClusterReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[61]
+	mi := &file_meridian_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4143,7 +4273,7 @@ func (x *RecoverClusterReply) String() string {
 func (*RecoverClusterReply) ProtoMessage() {}
 
 func (x *RecoverClusterReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[61]
+	mi := &file_meridian_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4156,7 +4286,7 @@ func (x *RecoverClusterReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverClusterReply.ProtoReflect.Descriptor instead.
 func (*RecoverClusterReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *RecoverClusterReply) GetRecovered() bool {
@@ -4230,7 +4360,7 @@ type KeptKeyspace struct {
 
 func (x *KeptKeyspace) Reset() {
 	*x = KeptKeyspace{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[62]
+	mi := &file_meridian_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4242,7 +4372,7 @@ func (x *KeptKeyspace) String() string {
 func (*KeptKeyspace) ProtoMessage() {}
 
 func (x *KeptKeyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[62]
+	mi := &file_meridian_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4255,7 +4385,7 @@ func (x *KeptKeyspace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeptKeyspace.ProtoReflect.Descriptor instead.
 func (*KeptKeyspace) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *KeptKeyspace) GetName() string {
@@ -4290,7 +4420,7 @@ type AdvanceEtcdRequest struct {
 
 func (x *AdvanceEtcdRequest) Reset() {
 	*x = AdvanceEtcdRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[63]
+	mi := &file_meridian_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4302,7 +4432,7 @@ func (x *AdvanceEtcdRequest) String() string {
 func (*AdvanceEtcdRequest) ProtoMessage() {}
 
 func (x *AdvanceEtcdRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[63]
+	mi := &file_meridian_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4315,7 +4445,7 @@ func (x *AdvanceEtcdRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdvanceEtcdRequest.ProtoReflect.Descriptor instead.
 func (*AdvanceEtcdRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *AdvanceEtcdRequest) GetRevision() uint64 {
@@ -4336,7 +4466,7 @@ type AdvanceEtcdReply struct {
 
 func (x *AdvanceEtcdReply) Reset() {
 	*x = AdvanceEtcdReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[64]
+	mi := &file_meridian_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4348,7 +4478,7 @@ func (x *AdvanceEtcdReply) String() string {
 func (*AdvanceEtcdReply) ProtoMessage() {}
 
 func (x *AdvanceEtcdReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[64]
+	mi := &file_meridian_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4361,7 +4491,7 @@ func (x *AdvanceEtcdReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdvanceEtcdReply.ProtoReflect.Descriptor instead.
 func (*AdvanceEtcdReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *AdvanceEtcdReply) GetRevision() uint64 {
@@ -4384,7 +4514,7 @@ type AdvanceEtcdStoreRequest struct {
 
 func (x *AdvanceEtcdStoreRequest) Reset() {
 	*x = AdvanceEtcdStoreRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[65]
+	mi := &file_meridian_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4396,7 +4526,7 @@ func (x *AdvanceEtcdStoreRequest) String() string {
 func (*AdvanceEtcdStoreRequest) ProtoMessage() {}
 
 func (x *AdvanceEtcdStoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[65]
+	mi := &file_meridian_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4409,7 +4539,7 @@ func (x *AdvanceEtcdStoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdvanceEtcdStoreRequest.ProtoReflect.Descriptor instead.
 func (*AdvanceEtcdStoreRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *AdvanceEtcdStoreRequest) GetKeyspace() string {
@@ -4448,7 +4578,7 @@ type ImportEtcdRequest struct {
 
 func (x *ImportEtcdRequest) Reset() {
 	*x = ImportEtcdRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[66]
+	mi := &file_meridian_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4460,7 +4590,7 @@ func (x *ImportEtcdRequest) String() string {
 func (*ImportEtcdRequest) ProtoMessage() {}
 
 func (x *ImportEtcdRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[66]
+	mi := &file_meridian_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4473,7 +4603,7 @@ func (x *ImportEtcdRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportEtcdRequest.ProtoReflect.Descriptor instead.
 func (*ImportEtcdRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *ImportEtcdRequest) GetKeyspace() string {
@@ -4531,7 +4661,7 @@ type ImportEtcdBegin struct {
 
 func (x *ImportEtcdBegin) Reset() {
 	*x = ImportEtcdBegin{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[67]
+	mi := &file_meridian_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4543,7 +4673,7 @@ func (x *ImportEtcdBegin) String() string {
 func (*ImportEtcdBegin) ProtoMessage() {}
 
 func (x *ImportEtcdBegin) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[67]
+	mi := &file_meridian_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4556,7 +4686,7 @@ func (x *ImportEtcdBegin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportEtcdBegin.ProtoReflect.Descriptor instead.
 func (*ImportEtcdBegin) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *ImportEtcdBegin) GetEndpoints() string {
@@ -4588,7 +4718,7 @@ type ImportEtcdBatch struct {
 
 func (x *ImportEtcdBatch) Reset() {
 	*x = ImportEtcdBatch{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[68]
+	mi := &file_meridian_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4600,7 +4730,7 @@ func (x *ImportEtcdBatch) String() string {
 func (*ImportEtcdBatch) ProtoMessage() {}
 
 func (x *ImportEtcdBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[68]
+	mi := &file_meridian_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4613,7 +4743,7 @@ func (x *ImportEtcdBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportEtcdBatch.ProtoReflect.Descriptor instead.
 func (*ImportEtcdBatch) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *ImportEtcdBatch) GetKeys() []*ImportEtcdKey {
@@ -4658,7 +4788,7 @@ type ImportEtcdKey struct {
 
 func (x *ImportEtcdKey) Reset() {
 	*x = ImportEtcdKey{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[69]
+	mi := &file_meridian_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4670,7 +4800,7 @@ func (x *ImportEtcdKey) String() string {
 func (*ImportEtcdKey) ProtoMessage() {}
 
 func (x *ImportEtcdKey) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[69]
+	mi := &file_meridian_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4683,7 +4813,7 @@ func (x *ImportEtcdKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportEtcdKey.ProtoReflect.Descriptor instead.
 func (*ImportEtcdKey) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *ImportEtcdKey) GetKey() []byte {
@@ -4743,7 +4873,7 @@ type ImportEtcdLeases struct {
 
 func (x *ImportEtcdLeases) Reset() {
 	*x = ImportEtcdLeases{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[70]
+	mi := &file_meridian_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4755,7 +4885,7 @@ func (x *ImportEtcdLeases) String() string {
 func (*ImportEtcdLeases) ProtoMessage() {}
 
 func (x *ImportEtcdLeases) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[70]
+	mi := &file_meridian_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4768,7 +4898,7 @@ func (x *ImportEtcdLeases) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportEtcdLeases.ProtoReflect.Descriptor instead.
 func (*ImportEtcdLeases) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *ImportEtcdLeases) GetFirst() int64 {
@@ -4811,7 +4941,7 @@ type ImportEtcdReply struct {
 
 func (x *ImportEtcdReply) Reset() {
 	*x = ImportEtcdReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[71]
+	mi := &file_meridian_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4823,7 +4953,7 @@ func (x *ImportEtcdReply) String() string {
 func (*ImportEtcdReply) ProtoMessage() {}
 
 func (x *ImportEtcdReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[71]
+	mi := &file_meridian_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4836,7 +4966,7 @@ func (x *ImportEtcdReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportEtcdReply.ProtoReflect.Descriptor instead.
 func (*ImportEtcdReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *ImportEtcdReply) GetIsApplied() bool {
@@ -4883,7 +5013,7 @@ type ListEtcdStoresRequest struct {
 
 func (x *ListEtcdStoresRequest) Reset() {
 	*x = ListEtcdStoresRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[72]
+	mi := &file_meridian_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4895,7 +5025,7 @@ func (x *ListEtcdStoresRequest) String() string {
 func (*ListEtcdStoresRequest) ProtoMessage() {}
 
 func (x *ListEtcdStoresRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[72]
+	mi := &file_meridian_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4908,7 +5038,7 @@ func (x *ListEtcdStoresRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEtcdStoresRequest.ProtoReflect.Descriptor instead.
 func (*ListEtcdStoresRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 // The stores of etcd's API.
@@ -4922,7 +5052,7 @@ type ListEtcdStoresReply struct {
 
 func (x *ListEtcdStoresReply) Reset() {
 	*x = ListEtcdStoresReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[73]
+	mi := &file_meridian_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4934,7 +5064,7 @@ func (x *ListEtcdStoresReply) String() string {
 func (*ListEtcdStoresReply) ProtoMessage() {}
 
 func (x *ListEtcdStoresReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[73]
+	mi := &file_meridian_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4947,7 +5077,7 @@ func (x *ListEtcdStoresReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEtcdStoresReply.ProtoReflect.Descriptor instead.
 func (*ListEtcdStoresReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *ListEtcdStoresReply) GetStores() []*EtcdStore {
@@ -4974,7 +5104,7 @@ type EtcdStore struct {
 
 func (x *EtcdStore) Reset() {
 	*x = EtcdStore{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[74]
+	mi := &file_meridian_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4986,7 +5116,7 @@ func (x *EtcdStore) String() string {
 func (*EtcdStore) ProtoMessage() {}
 
 func (x *EtcdStore) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[74]
+	mi := &file_meridian_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4999,7 +5129,7 @@ func (x *EtcdStore) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdStore.ProtoReflect.Descriptor instead.
 func (*EtcdStore) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *EtcdStore) GetKeyspace() string {
@@ -5059,7 +5189,7 @@ type EtcdFigures struct {
 
 func (x *EtcdFigures) Reset() {
 	*x = EtcdFigures{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[75]
+	mi := &file_meridian_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5071,7 +5201,7 @@ func (x *EtcdFigures) String() string {
 func (*EtcdFigures) ProtoMessage() {}
 
 func (x *EtcdFigures) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[75]
+	mi := &file_meridian_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5084,7 +5214,7 @@ func (x *EtcdFigures) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdFigures.ProtoReflect.Descriptor instead.
 func (*EtcdFigures) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *EtcdFigures) GetLeader() uint64 {
@@ -5174,7 +5304,7 @@ type EtcdUser struct {
 
 func (x *EtcdUser) Reset() {
 	*x = EtcdUser{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[76]
+	mi := &file_meridian_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5186,7 +5316,7 @@ func (x *EtcdUser) String() string {
 func (*EtcdUser) ProtoMessage() {}
 
 func (x *EtcdUser) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[76]
+	mi := &file_meridian_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5199,7 +5329,7 @@ func (x *EtcdUser) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdUser.ProtoReflect.Descriptor instead.
 func (*EtcdUser) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *EtcdUser) GetKeyspace() string {
@@ -5234,7 +5364,7 @@ type CommonNames struct {
 
 func (x *CommonNames) Reset() {
 	*x = CommonNames{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[77]
+	mi := &file_meridian_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5246,7 +5376,7 @@ func (x *CommonNames) String() string {
 func (*CommonNames) ProtoMessage() {}
 
 func (x *CommonNames) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[77]
+	mi := &file_meridian_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5259,7 +5389,7 @@ func (x *CommonNames) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommonNames.ProtoReflect.Descriptor instead.
 func (*CommonNames) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *CommonNames) GetNames() []string {
@@ -5282,7 +5412,7 @@ type SetEtcdUserRequest struct {
 
 func (x *SetEtcdUserRequest) Reset() {
 	*x = SetEtcdUserRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[78]
+	mi := &file_meridian_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5294,7 +5424,7 @@ func (x *SetEtcdUserRequest) String() string {
 func (*SetEtcdUserRequest) ProtoMessage() {}
 
 func (x *SetEtcdUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[78]
+	mi := &file_meridian_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5307,7 +5437,7 @@ func (x *SetEtcdUserRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetEtcdUserRequest.ProtoReflect.Descriptor instead.
 func (*SetEtcdUserRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *SetEtcdUserRequest) GetChange() *SetUserRequest {
@@ -5339,7 +5469,7 @@ type EtcdRole struct {
 
 func (x *EtcdRole) Reset() {
 	*x = EtcdRole{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[79]
+	mi := &file_meridian_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5351,7 +5481,7 @@ func (x *EtcdRole) String() string {
 func (*EtcdRole) ProtoMessage() {}
 
 func (x *EtcdRole) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[79]
+	mi := &file_meridian_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5364,7 +5494,7 @@ func (x *EtcdRole) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdRole.ProtoReflect.Descriptor instead.
 func (*EtcdRole) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *EtcdRole) GetPermissions() []*EtcdPermission {
@@ -5405,7 +5535,7 @@ type EtcdPermission struct {
 
 func (x *EtcdPermission) Reset() {
 	*x = EtcdPermission{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[80]
+	mi := &file_meridian_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5417,7 +5547,7 @@ func (x *EtcdPermission) String() string {
 func (*EtcdPermission) ProtoMessage() {}
 
 func (x *EtcdPermission) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[80]
+	mi := &file_meridian_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5430,7 +5560,7 @@ func (x *EtcdPermission) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdPermission.ProtoReflect.Descriptor instead.
 func (*EtcdPermission) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *EtcdPermission) GetRight() Right {
@@ -5477,7 +5607,7 @@ type SetEtcdRoleRequest struct {
 
 func (x *SetEtcdRoleRequest) Reset() {
 	*x = SetEtcdRoleRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[81]
+	mi := &file_meridian_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5489,7 +5619,7 @@ func (x *SetEtcdRoleRequest) String() string {
 func (*SetEtcdRoleRequest) ProtoMessage() {}
 
 func (x *SetEtcdRoleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[81]
+	mi := &file_meridian_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5502,7 +5632,7 @@ func (x *SetEtcdRoleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetEtcdRoleRequest.ProtoReflect.Descriptor instead.
 func (*SetEtcdRoleRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *SetEtcdRoleRequest) GetName() string {
@@ -5547,7 +5677,7 @@ type BackupTarget struct {
 
 func (x *BackupTarget) Reset() {
 	*x = BackupTarget{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[82]
+	mi := &file_meridian_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5559,7 +5689,7 @@ func (x *BackupTarget) String() string {
 func (*BackupTarget) ProtoMessage() {}
 
 func (x *BackupTarget) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[82]
+	mi := &file_meridian_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5572,7 +5702,7 @@ func (x *BackupTarget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupTarget.ProtoReflect.Descriptor instead.
 func (*BackupTarget) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *BackupTarget) GetTarget() string {
@@ -5640,7 +5770,7 @@ type ReportBackupRequest struct {
 
 func (x *ReportBackupRequest) Reset() {
 	*x = ReportBackupRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[83]
+	mi := &file_meridian_v1_admin_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5652,7 +5782,7 @@ func (x *ReportBackupRequest) String() string {
 func (*ReportBackupRequest) ProtoMessage() {}
 
 func (x *ReportBackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[83]
+	mi := &file_meridian_v1_admin_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5665,7 +5795,7 @@ func (x *ReportBackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportBackupRequest.ProtoReflect.Descriptor instead.
 func (*ReportBackupRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *ReportBackupRequest) GetTarget() string {
@@ -5728,7 +5858,7 @@ type ReportBackupReply struct {
 
 func (x *ReportBackupReply) Reset() {
 	*x = ReportBackupReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[84]
+	mi := &file_meridian_v1_admin_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5740,7 +5870,7 @@ func (x *ReportBackupReply) String() string {
 func (*ReportBackupReply) ProtoMessage() {}
 
 func (x *ReportBackupReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[84]
+	mi := &file_meridian_v1_admin_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5753,7 +5883,7 @@ func (x *ReportBackupReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportBackupReply.ProtoReflect.Descriptor instead.
 func (*ReportBackupReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{84}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *ReportBackupReply) GetChanged() bool {
@@ -5778,7 +5908,7 @@ type KeyspacePart struct {
 
 func (x *KeyspacePart) Reset() {
 	*x = KeyspacePart{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[85]
+	mi := &file_meridian_v1_admin_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5790,7 +5920,7 @@ func (x *KeyspacePart) String() string {
 func (*KeyspacePart) ProtoMessage() {}
 
 func (x *KeyspacePart) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[85]
+	mi := &file_meridian_v1_admin_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5803,7 +5933,7 @@ func (x *KeyspacePart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspacePart.ProtoReflect.Descriptor instead.
 func (*KeyspacePart) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{85}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *KeyspacePart) GetStart() []byte {
@@ -5845,7 +5975,7 @@ type IncompleteKeyspace struct {
 
 func (x *IncompleteKeyspace) Reset() {
 	*x = IncompleteKeyspace{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[86]
+	mi := &file_meridian_v1_admin_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5857,7 +5987,7 @@ func (x *IncompleteKeyspace) String() string {
 func (*IncompleteKeyspace) ProtoMessage() {}
 
 func (x *IncompleteKeyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[86]
+	mi := &file_meridian_v1_admin_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5870,7 +6000,7 @@ func (x *IncompleteKeyspace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IncompleteKeyspace.ProtoReflect.Descriptor instead.
 func (*IncompleteKeyspace) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{86}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *IncompleteKeyspace) GetName() string {
@@ -5920,7 +6050,7 @@ type ReportRestoreRequest struct {
 
 func (x *ReportRestoreRequest) Reset() {
 	*x = ReportRestoreRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[87]
+	mi := &file_meridian_v1_admin_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5932,7 +6062,7 @@ func (x *ReportRestoreRequest) String() string {
 func (*ReportRestoreRequest) ProtoMessage() {}
 
 func (x *ReportRestoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[87]
+	mi := &file_meridian_v1_admin_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5945,7 +6075,7 @@ func (x *ReportRestoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportRestoreRequest.ProtoReflect.Descriptor instead.
 func (*ReportRestoreRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{87}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *ReportRestoreRequest) GetKeyspace() string {
@@ -6002,7 +6132,7 @@ type RestoreBegin struct {
 
 func (x *RestoreBegin) Reset() {
 	*x = RestoreBegin{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[88]
+	mi := &file_meridian_v1_admin_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6014,7 +6144,7 @@ func (x *RestoreBegin) String() string {
 func (*RestoreBegin) ProtoMessage() {}
 
 func (x *RestoreBegin) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[88]
+	mi := &file_meridian_v1_admin_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6027,7 +6157,7 @@ func (x *RestoreBegin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreBegin.ProtoReflect.Descriptor instead.
 func (*RestoreBegin) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{88}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *RestoreBegin) GetTarget() string {
@@ -6078,7 +6208,7 @@ type RestoreEnd struct {
 
 func (x *RestoreEnd) Reset() {
 	*x = RestoreEnd{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[89]
+	mi := &file_meridian_v1_admin_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6090,7 +6220,7 @@ func (x *RestoreEnd) String() string {
 func (*RestoreEnd) ProtoMessage() {}
 
 func (x *RestoreEnd) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[89]
+	mi := &file_meridian_v1_admin_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6103,7 +6233,7 @@ func (x *RestoreEnd) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreEnd.ProtoReflect.Descriptor instead.
 func (*RestoreEnd) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{89}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *RestoreEnd) GetUnixMs() uint64 {
@@ -6131,7 +6261,7 @@ type ReportRestoreReply struct {
 
 func (x *ReportRestoreReply) Reset() {
 	*x = ReportRestoreReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[90]
+	mi := &file_meridian_v1_admin_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6143,7 +6273,7 @@ func (x *ReportRestoreReply) String() string {
 func (*ReportRestoreReply) ProtoMessage() {}
 
 func (x *ReportRestoreReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[90]
+	mi := &file_meridian_v1_admin_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6156,7 +6286,7 @@ func (x *ReportRestoreReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportRestoreReply.ProtoReflect.Descriptor instead.
 func (*ReportRestoreReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{90}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *ReportRestoreReply) GetChanged() bool {
@@ -6261,7 +6391,7 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\arefused\x18\x06 \x03(\v2\x18.meridian.v1.NodeBlockerR\arefused\"=\n" +
 	"\vNodeBlocker\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\x04R\tpartition\x12\x10\n" +
-	"\x03why\x18\x02 \x01(\tR\x03why\"\xeb\x01\n" +
+	"\x03why\x18\x02 \x01(\tR\x03why\"\x8a\x02\n" +
 	"\x15CreateKeyspaceRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12(\n" +
 	"\x04keys\x18\x02 \x01(\x0e2\x14.meridian.v1.KeyKindR\x04keys\x12\x10\n" +
@@ -6271,7 +6401,9 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"partitions\x18\x06 \x01(\rR\n" +
 	"partitions\x12\x19\n" +
-	"\bsplit_at\x18\a \x03(\fR\asplitAt\"~\n" +
+	"\bsplit_at\x18\a \x03(\fR\asplitAt\x12\x1d\n" +
+	"\n" +
+	"leaders_in\x18\b \x03(\tR\tleadersIn\"~\n" +
 	"\x13CreateKeyspaceReply\x121\n" +
 	"\bkeyspace\x18\x01 \x01(\v2\x15.meridian.v1.KeyspaceR\bkeyspace\x12\x18\n" +
 	"\acreated\x18\x02 \x01(\bR\acreated\x12\x1a\n" +
@@ -6321,7 +6453,7 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\bkeyspace\x18\x01 \x01(\v2\x15.meridian.v1.KeyspaceR\bkeyspace\x12+\n" +
 	"\x12kept_until_unix_ms\x18\x02 \x01(\x04R\x0fkeptUntilUnixMs\"(\n" +
 	"\x12GetKeyspaceRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\"\xb3\x02\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\"\xe8\x02\n" +
 	"\x10GetKeyspaceReply\x121\n" +
 	"\bkeyspace\x18\x01 \x01(\v2\x15.meridian.v1.KeyspaceR\bkeyspace\x126\n" +
 	"\n" +
@@ -6329,7 +6461,8 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"partitions\x12:\n" +
 	"\x19failures_tolerated_strong\x18\x03 \x01(\rR\x17failuresToleratedStrong\x12>\n" +
 	"\x1bfailures_tolerated_eventual\x18\x04 \x01(\rR\x19failuresToleratedEventual\x128\n" +
-	"\bstatuses\x18\x05 \x03(\v2\x1c.meridian.v1.PartitionStatusR\bstatuses\"\x83\x01\n" +
+	"\bstatuses\x18\x05 \x03(\v2\x1c.meridian.v1.PartitionStatusR\bstatuses\x123\n" +
+	"\x16partitions_led_in_zone\x18\x06 \x01(\x04R\x13partitionsLedInZone\"\x83\x01\n" +
 	"\x0fPartitionStatus\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\x04R\tpartition\x12\x14\n" +
 	"\x05state\x18\x02 \x01(\tR\x05state\x123\n" +
@@ -6434,7 +6567,14 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\bkeyspace\x18\x01 \x01(\v2\x15.meridian.v1.KeyspaceR\bkeyspace\"D\n" +
 	"\x12SetReplicasRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
-	"\breplicas\x18\x02 \x01(\rR\breplicas\"a\n" +
+	"\breplicas\x18\x02 \x01(\rR\breplicas\"J\n" +
+	"\x15SetLeaderZonesRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
+	"\n" +
+	"leaders_in\x18\x02 \x03(\tR\tleadersIn\"d\n" +
+	"\x13SetLeaderZonesReply\x121\n" +
+	"\bkeyspace\x18\x01 \x01(\v2\x15.meridian.v1.KeyspaceR\bkeyspace\x12\x1a\n" +
+	"\bwarnings\x18\x02 \x03(\tR\bwarnings\"a\n" +
 	"\x10SetReplicasReply\x121\n" +
 	"\bkeyspace\x18\x01 \x01(\v2\x15.meridian.v1.KeyspaceR\bkeyspace\x12\x1a\n" +
 	"\bwarnings\x18\x02 \x03(\tR\bwarnings\"\xe7\x01\n" +
@@ -6616,7 +6756,7 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"RIGHT_READ\x10\x01\x12\x0f\n" +
 	"\vRIGHT_WRITE\x10\x02\x12\x0f\n" +
-	"\vRIGHT_ADMIN\x10\x032\x89\x15\n" +
+	"\vRIGHT_ADMIN\x10\x032\xe1\x15\n" +
 	"\x05Admin\x128\n" +
 	"\x04Init\x12\x18.meridian.v1.InitRequest\x1a\x16.meridian.v1.InitReply\x12S\n" +
 	"\rClusterStatus\x12!.meridian.v1.ClusterStatusRequest\x1a\x1f.meridian.v1.ClusterStatusReply\x12G\n" +
@@ -6640,7 +6780,8 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\x0fRestoreKeyspace\x12#.meridian.v1.RestoreKeyspaceRequest\x1a!.meridian.v1.RestoreKeyspaceReply\x12S\n" +
 	"\rPurgeKeyspace\x12!.meridian.v1.PurgeKeyspaceRequest\x1a\x1f.meridian.v1.PurgeKeyspaceReply\x12S\n" +
 	"\rAlterKeyspace\x12!.meridian.v1.AlterKeyspaceRequest\x1a\x1f.meridian.v1.AlterKeyspaceReply\x12M\n" +
-	"\vSetReplicas\x12\x1f.meridian.v1.SetReplicasRequest\x1a\x1d.meridian.v1.SetReplicasReply\x12D\n" +
+	"\vSetReplicas\x12\x1f.meridian.v1.SetReplicasRequest\x1a\x1d.meridian.v1.SetReplicasReply\x12V\n" +
+	"\x0eSetLeaderZones\x12\".meridian.v1.SetLeaderZonesRequest\x1a .meridian.v1.SetLeaderZonesReply\x12D\n" +
 	"\bSetQuota\x12\x1c.meridian.v1.SetQuotaRequest\x1a\x1a.meridian.v1.SetQuotaReply\x12J\n" +
 	"\n" +
 	"ListQuotas\x12\x1e.meridian.v1.ListQuotasRequest\x1a\x1c.meridian.v1.ListQuotasReply\x12M\n" +
@@ -6669,7 +6810,7 @@ func file_meridian_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_meridian_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_meridian_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 94)
+var file_meridian_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 96)
 var file_meridian_v1_admin_proto_goTypes = []any{
 	(Right)(0),                       // 0: meridian.v1.Right
 	(*InitRequest)(nil),              // 1: meridian.v1.InitRequest
@@ -6726,186 +6867,191 @@ var file_meridian_v1_admin_proto_goTypes = []any{
 	(*AlterKeyspaceRequest)(nil),     // 52: meridian.v1.AlterKeyspaceRequest
 	(*AlterKeyspaceReply)(nil),       // 53: meridian.v1.AlterKeyspaceReply
 	(*SetReplicasRequest)(nil),       // 54: meridian.v1.SetReplicasRequest
-	(*SetReplicasReply)(nil),         // 55: meridian.v1.SetReplicasReply
-	(*SetQuotaRequest)(nil),          // 56: meridian.v1.SetQuotaRequest
-	(*SetQuotaReply)(nil),            // 57: meridian.v1.SetQuotaReply
-	(*ListQuotasRequest)(nil),        // 58: meridian.v1.ListQuotasRequest
-	(*ListQuotasReply)(nil),          // 59: meridian.v1.ListQuotasReply
-	(*Quota)(nil),                    // 60: meridian.v1.Quota
-	(*RecoverClusterRequest)(nil),    // 61: meridian.v1.RecoverClusterRequest
-	(*RecoverClusterReply)(nil),      // 62: meridian.v1.RecoverClusterReply
-	(*KeptKeyspace)(nil),             // 63: meridian.v1.KeptKeyspace
-	(*AdvanceEtcdRequest)(nil),       // 64: meridian.v1.AdvanceEtcdRequest
-	(*AdvanceEtcdReply)(nil),         // 65: meridian.v1.AdvanceEtcdReply
-	(*AdvanceEtcdStoreRequest)(nil),  // 66: meridian.v1.AdvanceEtcdStoreRequest
-	(*ImportEtcdRequest)(nil),        // 67: meridian.v1.ImportEtcdRequest
-	(*ImportEtcdBegin)(nil),          // 68: meridian.v1.ImportEtcdBegin
-	(*ImportEtcdBatch)(nil),          // 69: meridian.v1.ImportEtcdBatch
-	(*ImportEtcdKey)(nil),            // 70: meridian.v1.ImportEtcdKey
-	(*ImportEtcdLeases)(nil),         // 71: meridian.v1.ImportEtcdLeases
-	(*ImportEtcdReply)(nil),          // 72: meridian.v1.ImportEtcdReply
-	(*ListEtcdStoresRequest)(nil),    // 73: meridian.v1.ListEtcdStoresRequest
-	(*ListEtcdStoresReply)(nil),      // 74: meridian.v1.ListEtcdStoresReply
-	(*EtcdStore)(nil),                // 75: meridian.v1.EtcdStore
-	(*EtcdFigures)(nil),              // 76: meridian.v1.EtcdFigures
-	(*EtcdUser)(nil),                 // 77: meridian.v1.EtcdUser
-	(*CommonNames)(nil),              // 78: meridian.v1.CommonNames
-	(*SetEtcdUserRequest)(nil),       // 79: meridian.v1.SetEtcdUserRequest
-	(*EtcdRole)(nil),                 // 80: meridian.v1.EtcdRole
-	(*EtcdPermission)(nil),           // 81: meridian.v1.EtcdPermission
-	(*SetEtcdRoleRequest)(nil),       // 82: meridian.v1.SetEtcdRoleRequest
-	(*BackupTarget)(nil),             // 83: meridian.v1.BackupTarget
-	(*ReportBackupRequest)(nil),      // 84: meridian.v1.ReportBackupRequest
-	(*ReportBackupReply)(nil),        // 85: meridian.v1.ReportBackupReply
-	(*KeyspacePart)(nil),             // 86: meridian.v1.KeyspacePart
-	(*IncompleteKeyspace)(nil),       // 87: meridian.v1.IncompleteKeyspace
-	(*ReportRestoreRequest)(nil),     // 88: meridian.v1.ReportRestoreRequest
-	(*RestoreBegin)(nil),             // 89: meridian.v1.RestoreBegin
-	(*RestoreEnd)(nil),               // 90: meridian.v1.RestoreEnd
-	(*ReportRestoreReply)(nil),       // 91: meridian.v1.ReportRestoreReply
-	nil,                              // 92: meridian.v1.ListUsersReply.EtcdUsersEntry
-	nil,                              // 93: meridian.v1.ListUsersReply.EtcdRolesEntry
-	nil,                              // 94: meridian.v1.ImportEtcdLeases.TtlsEntry
-	(*Replica)(nil),                  // 95: meridian.v1.Replica
-	(*Node)(nil),                     // 96: meridian.v1.Node
-	(NodeStanding)(0),                // 97: meridian.v1.NodeStanding
-	(KeyKind)(0),                     // 98: meridian.v1.KeyKind
-	(Layout)(0),                      // 99: meridian.v1.Layout
-	(*Keyspace)(nil),                 // 100: meridian.v1.Keyspace
-	(*Partition)(nil),                // 101: meridian.v1.Partition
+	(*SetLeaderZonesRequest)(nil),    // 55: meridian.v1.SetLeaderZonesRequest
+	(*SetLeaderZonesReply)(nil),      // 56: meridian.v1.SetLeaderZonesReply
+	(*SetReplicasReply)(nil),         // 57: meridian.v1.SetReplicasReply
+	(*SetQuotaRequest)(nil),          // 58: meridian.v1.SetQuotaRequest
+	(*SetQuotaReply)(nil),            // 59: meridian.v1.SetQuotaReply
+	(*ListQuotasRequest)(nil),        // 60: meridian.v1.ListQuotasRequest
+	(*ListQuotasReply)(nil),          // 61: meridian.v1.ListQuotasReply
+	(*Quota)(nil),                    // 62: meridian.v1.Quota
+	(*RecoverClusterRequest)(nil),    // 63: meridian.v1.RecoverClusterRequest
+	(*RecoverClusterReply)(nil),      // 64: meridian.v1.RecoverClusterReply
+	(*KeptKeyspace)(nil),             // 65: meridian.v1.KeptKeyspace
+	(*AdvanceEtcdRequest)(nil),       // 66: meridian.v1.AdvanceEtcdRequest
+	(*AdvanceEtcdReply)(nil),         // 67: meridian.v1.AdvanceEtcdReply
+	(*AdvanceEtcdStoreRequest)(nil),  // 68: meridian.v1.AdvanceEtcdStoreRequest
+	(*ImportEtcdRequest)(nil),        // 69: meridian.v1.ImportEtcdRequest
+	(*ImportEtcdBegin)(nil),          // 70: meridian.v1.ImportEtcdBegin
+	(*ImportEtcdBatch)(nil),          // 71: meridian.v1.ImportEtcdBatch
+	(*ImportEtcdKey)(nil),            // 72: meridian.v1.ImportEtcdKey
+	(*ImportEtcdLeases)(nil),         // 73: meridian.v1.ImportEtcdLeases
+	(*ImportEtcdReply)(nil),          // 74: meridian.v1.ImportEtcdReply
+	(*ListEtcdStoresRequest)(nil),    // 75: meridian.v1.ListEtcdStoresRequest
+	(*ListEtcdStoresReply)(nil),      // 76: meridian.v1.ListEtcdStoresReply
+	(*EtcdStore)(nil),                // 77: meridian.v1.EtcdStore
+	(*EtcdFigures)(nil),              // 78: meridian.v1.EtcdFigures
+	(*EtcdUser)(nil),                 // 79: meridian.v1.EtcdUser
+	(*CommonNames)(nil),              // 80: meridian.v1.CommonNames
+	(*SetEtcdUserRequest)(nil),       // 81: meridian.v1.SetEtcdUserRequest
+	(*EtcdRole)(nil),                 // 82: meridian.v1.EtcdRole
+	(*EtcdPermission)(nil),           // 83: meridian.v1.EtcdPermission
+	(*SetEtcdRoleRequest)(nil),       // 84: meridian.v1.SetEtcdRoleRequest
+	(*BackupTarget)(nil),             // 85: meridian.v1.BackupTarget
+	(*ReportBackupRequest)(nil),      // 86: meridian.v1.ReportBackupRequest
+	(*ReportBackupReply)(nil),        // 87: meridian.v1.ReportBackupReply
+	(*KeyspacePart)(nil),             // 88: meridian.v1.KeyspacePart
+	(*IncompleteKeyspace)(nil),       // 89: meridian.v1.IncompleteKeyspace
+	(*ReportRestoreRequest)(nil),     // 90: meridian.v1.ReportRestoreRequest
+	(*RestoreBegin)(nil),             // 91: meridian.v1.RestoreBegin
+	(*RestoreEnd)(nil),               // 92: meridian.v1.RestoreEnd
+	(*ReportRestoreReply)(nil),       // 93: meridian.v1.ReportRestoreReply
+	nil,                              // 94: meridian.v1.ListUsersReply.EtcdUsersEntry
+	nil,                              // 95: meridian.v1.ListUsersReply.EtcdRolesEntry
+	nil,                              // 96: meridian.v1.ImportEtcdLeases.TtlsEntry
+	(*Replica)(nil),                  // 97: meridian.v1.Replica
+	(*Node)(nil),                     // 98: meridian.v1.Node
+	(NodeStanding)(0),                // 99: meridian.v1.NodeStanding
+	(KeyKind)(0),                     // 100: meridian.v1.KeyKind
+	(Layout)(0),                      // 101: meridian.v1.Layout
+	(*Keyspace)(nil),                 // 102: meridian.v1.Keyspace
+	(*Partition)(nil),                // 103: meridian.v1.Partition
 }
 var file_meridian_v1_admin_proto_depIdxs = []int32{
-	95,  // 0: meridian.v1.ClusterStatusReply.driver_members:type_name -> meridian.v1.Replica
-	96,  // 1: meridian.v1.ClusterStatusReply.nodes:type_name -> meridian.v1.Node
-	83,  // 2: meridian.v1.ClusterStatusReply.backup_targets:type_name -> meridian.v1.BackupTarget
+	97,  // 0: meridian.v1.ClusterStatusReply.driver_members:type_name -> meridian.v1.Replica
+	98,  // 1: meridian.v1.ClusterStatusReply.nodes:type_name -> meridian.v1.Node
+	85,  // 2: meridian.v1.ClusterStatusReply.backup_targets:type_name -> meridian.v1.BackupTarget
 	9,   // 3: meridian.v1.RaiseFeatureLevelReply.behind:type_name -> meridian.v1.NodeFeatureLevel
 	12,  // 4: meridian.v1.ListNodesReply.nodes:type_name -> meridian.v1.NodeStatus
-	96,  // 5: meridian.v1.NodeStatus.node:type_name -> meridian.v1.Node
-	97,  // 6: meridian.v1.SetNodeStandingRequest.standing:type_name -> meridian.v1.NodeStanding
-	97,  // 7: meridian.v1.SetNodeStandingReply.standing:type_name -> meridian.v1.NodeStanding
+	98,  // 5: meridian.v1.NodeStatus.node:type_name -> meridian.v1.Node
+	99,  // 6: meridian.v1.SetNodeStandingRequest.standing:type_name -> meridian.v1.NodeStanding
+	99,  // 7: meridian.v1.SetNodeStandingReply.standing:type_name -> meridian.v1.NodeStanding
 	17,  // 8: meridian.v1.SetNodeStandingReply.refused:type_name -> meridian.v1.NodeBlocker
 	17,  // 9: meridian.v1.SetNodeStandingReply.waiting:type_name -> meridian.v1.NodeBlocker
-	97,  // 10: meridian.v1.ReplaceNodeReply.standing:type_name -> meridian.v1.NodeStanding
+	99,  // 10: meridian.v1.ReplaceNodeReply.standing:type_name -> meridian.v1.NodeStanding
 	17,  // 11: meridian.v1.ReplaceNodeReply.refused:type_name -> meridian.v1.NodeBlocker
-	98,  // 12: meridian.v1.CreateKeyspaceRequest.keys:type_name -> meridian.v1.KeyKind
-	99,  // 13: meridian.v1.CreateKeyspaceRequest.layout:type_name -> meridian.v1.Layout
-	100, // 14: meridian.v1.CreateKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	100, // 12: meridian.v1.CreateKeyspaceRequest.keys:type_name -> meridian.v1.KeyKind
+	101, // 13: meridian.v1.CreateKeyspaceRequest.layout:type_name -> meridian.v1.Layout
+	102, // 14: meridian.v1.CreateKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
 	26,  // 15: meridian.v1.RecoverPartitionReply.replicas:type_name -> meridian.v1.SurveyedReplica
-	100, // 16: meridian.v1.ListKeyspacesReply.keyspaces:type_name -> meridian.v1.Keyspace
+	102, // 16: meridian.v1.ListKeyspacesReply.keyspaces:type_name -> meridian.v1.Keyspace
 	29,  // 17: meridian.v1.ListKeyspacesReply.dropped:type_name -> meridian.v1.DroppedKeyspace
-	87,  // 18: meridian.v1.ListKeyspacesReply.incomplete:type_name -> meridian.v1.IncompleteKeyspace
-	100, // 19: meridian.v1.DroppedKeyspace.keyspace:type_name -> meridian.v1.Keyspace
-	100, // 20: meridian.v1.GetKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
-	101, // 21: meridian.v1.GetKeyspaceReply.partitions:type_name -> meridian.v1.Partition
+	89,  // 18: meridian.v1.ListKeyspacesReply.incomplete:type_name -> meridian.v1.IncompleteKeyspace
+	102, // 19: meridian.v1.DroppedKeyspace.keyspace:type_name -> meridian.v1.Keyspace
+	102, // 20: meridian.v1.GetKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	103, // 21: meridian.v1.GetKeyspaceReply.partitions:type_name -> meridian.v1.Partition
 	32,  // 22: meridian.v1.GetKeyspaceReply.statuses:type_name -> meridian.v1.PartitionStatus
 	33,  // 23: meridian.v1.PartitionStatus.load:type_name -> meridian.v1.PartitionLoad
-	101, // 24: meridian.v1.ExplainPartitionReply.partition:type_name -> meridian.v1.Partition
+	103, // 24: meridian.v1.ExplainPartitionReply.partition:type_name -> meridian.v1.Partition
 	32,  // 25: meridian.v1.ExplainPartitionReply.status:type_name -> meridian.v1.PartitionStatus
 	36,  // 26: meridian.v1.ExplainPartitionReply.decisions:type_name -> meridian.v1.Decision
-	100, // 27: meridian.v1.RestoreKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	102, // 27: meridian.v1.RestoreKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
 	46,  // 28: meridian.v1.User.grants:type_name -> meridian.v1.Grant
 	47,  // 29: meridian.v1.User.tokens:type_name -> meridian.v1.UserToken
 	0,   // 30: meridian.v1.Grant.right:type_name -> meridian.v1.Right
 	45,  // 31: meridian.v1.ListUsersReply.users:type_name -> meridian.v1.User
-	92,  // 32: meridian.v1.ListUsersReply.etcd_users:type_name -> meridian.v1.ListUsersReply.EtcdUsersEntry
-	93,  // 33: meridian.v1.ListUsersReply.etcd_roles:type_name -> meridian.v1.ListUsersReply.EtcdRolesEntry
+	94,  // 32: meridian.v1.ListUsersReply.etcd_users:type_name -> meridian.v1.ListUsersReply.EtcdUsersEntry
+	95,  // 33: meridian.v1.ListUsersReply.etcd_roles:type_name -> meridian.v1.ListUsersReply.EtcdRolesEntry
 	45,  // 34: meridian.v1.SetUserRequest.user:type_name -> meridian.v1.User
-	100, // 35: meridian.v1.AlterKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
-	100, // 36: meridian.v1.SetReplicasReply.keyspace:type_name -> meridian.v1.Keyspace
-	60,  // 37: meridian.v1.SetQuotaReply.quota:type_name -> meridian.v1.Quota
-	60,  // 38: meridian.v1.ListQuotasReply.quotas:type_name -> meridian.v1.Quota
-	63,  // 39: meridian.v1.RecoverClusterReply.keyspaces:type_name -> meridian.v1.KeptKeyspace
-	68,  // 40: meridian.v1.ImportEtcdRequest.begins:type_name -> meridian.v1.ImportEtcdBegin
-	69,  // 41: meridian.v1.ImportEtcdRequest.batch:type_name -> meridian.v1.ImportEtcdBatch
-	70,  // 42: meridian.v1.ImportEtcdBatch.keys:type_name -> meridian.v1.ImportEtcdKey
-	71,  // 43: meridian.v1.ImportEtcdBatch.leases:type_name -> meridian.v1.ImportEtcdLeases
-	94,  // 44: meridian.v1.ImportEtcdLeases.ttls:type_name -> meridian.v1.ImportEtcdLeases.TtlsEntry
-	75,  // 45: meridian.v1.ListEtcdStoresReply.stores:type_name -> meridian.v1.EtcdStore
-	76,  // 46: meridian.v1.EtcdStore.figures:type_name -> meridian.v1.EtcdFigures
-	78,  // 47: meridian.v1.EtcdUser.common_names:type_name -> meridian.v1.CommonNames
-	50,  // 48: meridian.v1.SetEtcdUserRequest.change:type_name -> meridian.v1.SetUserRequest
-	77,  // 49: meridian.v1.SetEtcdUserRequest.etcd:type_name -> meridian.v1.EtcdUser
-	81,  // 50: meridian.v1.EtcdRole.permissions:type_name -> meridian.v1.EtcdPermission
-	0,   // 51: meridian.v1.EtcdPermission.right:type_name -> meridian.v1.Right
-	80,  // 52: meridian.v1.SetEtcdRoleRequest.role:type_name -> meridian.v1.EtcdRole
-	86,  // 53: meridian.v1.IncompleteKeyspace.parts:type_name -> meridian.v1.KeyspacePart
-	86,  // 54: meridian.v1.ReportRestoreRequest.part:type_name -> meridian.v1.KeyspacePart
-	89,  // 55: meridian.v1.ReportRestoreRequest.begins:type_name -> meridian.v1.RestoreBegin
-	90,  // 56: meridian.v1.ReportRestoreRequest.ended:type_name -> meridian.v1.RestoreEnd
-	86,  // 57: meridian.v1.RestoreEnd.lost:type_name -> meridian.v1.KeyspacePart
-	77,  // 58: meridian.v1.ListUsersReply.EtcdUsersEntry.value:type_name -> meridian.v1.EtcdUser
-	80,  // 59: meridian.v1.ListUsersReply.EtcdRolesEntry.value:type_name -> meridian.v1.EtcdRole
-	1,   // 60: meridian.v1.Admin.Init:input_type -> meridian.v1.InitRequest
-	3,   // 61: meridian.v1.Admin.ClusterStatus:input_type -> meridian.v1.ClusterStatusRequest
-	10,  // 62: meridian.v1.Admin.ListNodes:input_type -> meridian.v1.ListNodesRequest
-	13,  // 63: meridian.v1.Admin.SetNodeStanding:input_type -> meridian.v1.SetNodeStandingRequest
-	15,  // 64: meridian.v1.Admin.ReplaceNode:input_type -> meridian.v1.ReplaceNodeRequest
-	7,   // 65: meridian.v1.Admin.RaiseFeatureLevel:input_type -> meridian.v1.RaiseFeatureLevelRequest
-	5,   // 66: meridian.v1.Admin.RequireTls:input_type -> meridian.v1.RequireTlsRequest
-	18,  // 67: meridian.v1.Admin.CreateKeyspace:input_type -> meridian.v1.CreateKeyspaceRequest
-	27,  // 68: meridian.v1.Admin.ListKeyspaces:input_type -> meridian.v1.ListKeyspacesRequest
-	30,  // 69: meridian.v1.Admin.GetKeyspace:input_type -> meridian.v1.GetKeyspaceRequest
-	20,  // 70: meridian.v1.Admin.SplitPartition:input_type -> meridian.v1.SplitPartitionRequest
-	22,  // 71: meridian.v1.Admin.MergePartition:input_type -> meridian.v1.MergePartitionRequest
-	24,  // 72: meridian.v1.Admin.RecoverPartition:input_type -> meridian.v1.RecoverPartitionRequest
-	34,  // 73: meridian.v1.Admin.ExplainPartition:input_type -> meridian.v1.ExplainPartitionRequest
-	37,  // 74: meridian.v1.Admin.Diagnose:input_type -> meridian.v1.DiagnoseRequest
-	48,  // 75: meridian.v1.Admin.ListUsers:input_type -> meridian.v1.ListUsersRequest
-	50,  // 76: meridian.v1.Admin.SetUser:input_type -> meridian.v1.SetUserRequest
-	39,  // 77: meridian.v1.Admin.DropKeyspace:input_type -> meridian.v1.DropKeyspaceRequest
-	43,  // 78: meridian.v1.Admin.RestoreKeyspace:input_type -> meridian.v1.RestoreKeyspaceRequest
-	41,  // 79: meridian.v1.Admin.PurgeKeyspace:input_type -> meridian.v1.PurgeKeyspaceRequest
-	52,  // 80: meridian.v1.Admin.AlterKeyspace:input_type -> meridian.v1.AlterKeyspaceRequest
-	54,  // 81: meridian.v1.Admin.SetReplicas:input_type -> meridian.v1.SetReplicasRequest
-	56,  // 82: meridian.v1.Admin.SetQuota:input_type -> meridian.v1.SetQuotaRequest
-	58,  // 83: meridian.v1.Admin.ListQuotas:input_type -> meridian.v1.ListQuotasRequest
-	64,  // 84: meridian.v1.Admin.AdvanceEtcd:input_type -> meridian.v1.AdvanceEtcdRequest
-	66,  // 85: meridian.v1.Admin.AdvanceEtcdStore:input_type -> meridian.v1.AdvanceEtcdStoreRequest
-	73,  // 86: meridian.v1.Admin.ListEtcdStores:input_type -> meridian.v1.ListEtcdStoresRequest
-	79,  // 87: meridian.v1.Admin.SetEtcdUser:input_type -> meridian.v1.SetEtcdUserRequest
-	82,  // 88: meridian.v1.Admin.SetEtcdRole:input_type -> meridian.v1.SetEtcdRoleRequest
-	61,  // 89: meridian.v1.Admin.RecoverCluster:input_type -> meridian.v1.RecoverClusterRequest
-	84,  // 90: meridian.v1.Admin.ReportBackup:input_type -> meridian.v1.ReportBackupRequest
-	88,  // 91: meridian.v1.Admin.ReportRestore:input_type -> meridian.v1.ReportRestoreRequest
-	67,  // 92: meridian.v1.Admin.ImportEtcd:input_type -> meridian.v1.ImportEtcdRequest
-	2,   // 93: meridian.v1.Admin.Init:output_type -> meridian.v1.InitReply
-	4,   // 94: meridian.v1.Admin.ClusterStatus:output_type -> meridian.v1.ClusterStatusReply
-	11,  // 95: meridian.v1.Admin.ListNodes:output_type -> meridian.v1.ListNodesReply
-	14,  // 96: meridian.v1.Admin.SetNodeStanding:output_type -> meridian.v1.SetNodeStandingReply
-	16,  // 97: meridian.v1.Admin.ReplaceNode:output_type -> meridian.v1.ReplaceNodeReply
-	8,   // 98: meridian.v1.Admin.RaiseFeatureLevel:output_type -> meridian.v1.RaiseFeatureLevelReply
-	6,   // 99: meridian.v1.Admin.RequireTls:output_type -> meridian.v1.RequireTlsReply
-	19,  // 100: meridian.v1.Admin.CreateKeyspace:output_type -> meridian.v1.CreateKeyspaceReply
-	28,  // 101: meridian.v1.Admin.ListKeyspaces:output_type -> meridian.v1.ListKeyspacesReply
-	31,  // 102: meridian.v1.Admin.GetKeyspace:output_type -> meridian.v1.GetKeyspaceReply
-	21,  // 103: meridian.v1.Admin.SplitPartition:output_type -> meridian.v1.SplitPartitionReply
-	23,  // 104: meridian.v1.Admin.MergePartition:output_type -> meridian.v1.MergePartitionReply
-	25,  // 105: meridian.v1.Admin.RecoverPartition:output_type -> meridian.v1.RecoverPartitionReply
-	35,  // 106: meridian.v1.Admin.ExplainPartition:output_type -> meridian.v1.ExplainPartitionReply
-	38,  // 107: meridian.v1.Admin.Diagnose:output_type -> meridian.v1.DiagnoseReply
-	49,  // 108: meridian.v1.Admin.ListUsers:output_type -> meridian.v1.ListUsersReply
-	51,  // 109: meridian.v1.Admin.SetUser:output_type -> meridian.v1.SetUserReply
-	40,  // 110: meridian.v1.Admin.DropKeyspace:output_type -> meridian.v1.DropKeyspaceReply
-	44,  // 111: meridian.v1.Admin.RestoreKeyspace:output_type -> meridian.v1.RestoreKeyspaceReply
-	42,  // 112: meridian.v1.Admin.PurgeKeyspace:output_type -> meridian.v1.PurgeKeyspaceReply
-	53,  // 113: meridian.v1.Admin.AlterKeyspace:output_type -> meridian.v1.AlterKeyspaceReply
-	55,  // 114: meridian.v1.Admin.SetReplicas:output_type -> meridian.v1.SetReplicasReply
-	57,  // 115: meridian.v1.Admin.SetQuota:output_type -> meridian.v1.SetQuotaReply
-	59,  // 116: meridian.v1.Admin.ListQuotas:output_type -> meridian.v1.ListQuotasReply
-	65,  // 117: meridian.v1.Admin.AdvanceEtcd:output_type -> meridian.v1.AdvanceEtcdReply
-	65,  // 118: meridian.v1.Admin.AdvanceEtcdStore:output_type -> meridian.v1.AdvanceEtcdReply
-	74,  // 119: meridian.v1.Admin.ListEtcdStores:output_type -> meridian.v1.ListEtcdStoresReply
-	51,  // 120: meridian.v1.Admin.SetEtcdUser:output_type -> meridian.v1.SetUserReply
-	51,  // 121: meridian.v1.Admin.SetEtcdRole:output_type -> meridian.v1.SetUserReply
-	62,  // 122: meridian.v1.Admin.RecoverCluster:output_type -> meridian.v1.RecoverClusterReply
-	85,  // 123: meridian.v1.Admin.ReportBackup:output_type -> meridian.v1.ReportBackupReply
-	91,  // 124: meridian.v1.Admin.ReportRestore:output_type -> meridian.v1.ReportRestoreReply
-	72,  // 125: meridian.v1.Admin.ImportEtcd:output_type -> meridian.v1.ImportEtcdReply
-	93,  // [93:126] is the sub-list for method output_type
-	60,  // [60:93] is the sub-list for method input_type
-	60,  // [60:60] is the sub-list for extension type_name
-	60,  // [60:60] is the sub-list for extension extendee
-	0,   // [0:60] is the sub-list for field type_name
+	102, // 35: meridian.v1.AlterKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	102, // 36: meridian.v1.SetLeaderZonesReply.keyspace:type_name -> meridian.v1.Keyspace
+	102, // 37: meridian.v1.SetReplicasReply.keyspace:type_name -> meridian.v1.Keyspace
+	62,  // 38: meridian.v1.SetQuotaReply.quota:type_name -> meridian.v1.Quota
+	62,  // 39: meridian.v1.ListQuotasReply.quotas:type_name -> meridian.v1.Quota
+	65,  // 40: meridian.v1.RecoverClusterReply.keyspaces:type_name -> meridian.v1.KeptKeyspace
+	70,  // 41: meridian.v1.ImportEtcdRequest.begins:type_name -> meridian.v1.ImportEtcdBegin
+	71,  // 42: meridian.v1.ImportEtcdRequest.batch:type_name -> meridian.v1.ImportEtcdBatch
+	72,  // 43: meridian.v1.ImportEtcdBatch.keys:type_name -> meridian.v1.ImportEtcdKey
+	73,  // 44: meridian.v1.ImportEtcdBatch.leases:type_name -> meridian.v1.ImportEtcdLeases
+	96,  // 45: meridian.v1.ImportEtcdLeases.ttls:type_name -> meridian.v1.ImportEtcdLeases.TtlsEntry
+	77,  // 46: meridian.v1.ListEtcdStoresReply.stores:type_name -> meridian.v1.EtcdStore
+	78,  // 47: meridian.v1.EtcdStore.figures:type_name -> meridian.v1.EtcdFigures
+	80,  // 48: meridian.v1.EtcdUser.common_names:type_name -> meridian.v1.CommonNames
+	50,  // 49: meridian.v1.SetEtcdUserRequest.change:type_name -> meridian.v1.SetUserRequest
+	79,  // 50: meridian.v1.SetEtcdUserRequest.etcd:type_name -> meridian.v1.EtcdUser
+	83,  // 51: meridian.v1.EtcdRole.permissions:type_name -> meridian.v1.EtcdPermission
+	0,   // 52: meridian.v1.EtcdPermission.right:type_name -> meridian.v1.Right
+	82,  // 53: meridian.v1.SetEtcdRoleRequest.role:type_name -> meridian.v1.EtcdRole
+	88,  // 54: meridian.v1.IncompleteKeyspace.parts:type_name -> meridian.v1.KeyspacePart
+	88,  // 55: meridian.v1.ReportRestoreRequest.part:type_name -> meridian.v1.KeyspacePart
+	91,  // 56: meridian.v1.ReportRestoreRequest.begins:type_name -> meridian.v1.RestoreBegin
+	92,  // 57: meridian.v1.ReportRestoreRequest.ended:type_name -> meridian.v1.RestoreEnd
+	88,  // 58: meridian.v1.RestoreEnd.lost:type_name -> meridian.v1.KeyspacePart
+	79,  // 59: meridian.v1.ListUsersReply.EtcdUsersEntry.value:type_name -> meridian.v1.EtcdUser
+	82,  // 60: meridian.v1.ListUsersReply.EtcdRolesEntry.value:type_name -> meridian.v1.EtcdRole
+	1,   // 61: meridian.v1.Admin.Init:input_type -> meridian.v1.InitRequest
+	3,   // 62: meridian.v1.Admin.ClusterStatus:input_type -> meridian.v1.ClusterStatusRequest
+	10,  // 63: meridian.v1.Admin.ListNodes:input_type -> meridian.v1.ListNodesRequest
+	13,  // 64: meridian.v1.Admin.SetNodeStanding:input_type -> meridian.v1.SetNodeStandingRequest
+	15,  // 65: meridian.v1.Admin.ReplaceNode:input_type -> meridian.v1.ReplaceNodeRequest
+	7,   // 66: meridian.v1.Admin.RaiseFeatureLevel:input_type -> meridian.v1.RaiseFeatureLevelRequest
+	5,   // 67: meridian.v1.Admin.RequireTls:input_type -> meridian.v1.RequireTlsRequest
+	18,  // 68: meridian.v1.Admin.CreateKeyspace:input_type -> meridian.v1.CreateKeyspaceRequest
+	27,  // 69: meridian.v1.Admin.ListKeyspaces:input_type -> meridian.v1.ListKeyspacesRequest
+	30,  // 70: meridian.v1.Admin.GetKeyspace:input_type -> meridian.v1.GetKeyspaceRequest
+	20,  // 71: meridian.v1.Admin.SplitPartition:input_type -> meridian.v1.SplitPartitionRequest
+	22,  // 72: meridian.v1.Admin.MergePartition:input_type -> meridian.v1.MergePartitionRequest
+	24,  // 73: meridian.v1.Admin.RecoverPartition:input_type -> meridian.v1.RecoverPartitionRequest
+	34,  // 74: meridian.v1.Admin.ExplainPartition:input_type -> meridian.v1.ExplainPartitionRequest
+	37,  // 75: meridian.v1.Admin.Diagnose:input_type -> meridian.v1.DiagnoseRequest
+	48,  // 76: meridian.v1.Admin.ListUsers:input_type -> meridian.v1.ListUsersRequest
+	50,  // 77: meridian.v1.Admin.SetUser:input_type -> meridian.v1.SetUserRequest
+	39,  // 78: meridian.v1.Admin.DropKeyspace:input_type -> meridian.v1.DropKeyspaceRequest
+	43,  // 79: meridian.v1.Admin.RestoreKeyspace:input_type -> meridian.v1.RestoreKeyspaceRequest
+	41,  // 80: meridian.v1.Admin.PurgeKeyspace:input_type -> meridian.v1.PurgeKeyspaceRequest
+	52,  // 81: meridian.v1.Admin.AlterKeyspace:input_type -> meridian.v1.AlterKeyspaceRequest
+	54,  // 82: meridian.v1.Admin.SetReplicas:input_type -> meridian.v1.SetReplicasRequest
+	55,  // 83: meridian.v1.Admin.SetLeaderZones:input_type -> meridian.v1.SetLeaderZonesRequest
+	58,  // 84: meridian.v1.Admin.SetQuota:input_type -> meridian.v1.SetQuotaRequest
+	60,  // 85: meridian.v1.Admin.ListQuotas:input_type -> meridian.v1.ListQuotasRequest
+	66,  // 86: meridian.v1.Admin.AdvanceEtcd:input_type -> meridian.v1.AdvanceEtcdRequest
+	68,  // 87: meridian.v1.Admin.AdvanceEtcdStore:input_type -> meridian.v1.AdvanceEtcdStoreRequest
+	75,  // 88: meridian.v1.Admin.ListEtcdStores:input_type -> meridian.v1.ListEtcdStoresRequest
+	81,  // 89: meridian.v1.Admin.SetEtcdUser:input_type -> meridian.v1.SetEtcdUserRequest
+	84,  // 90: meridian.v1.Admin.SetEtcdRole:input_type -> meridian.v1.SetEtcdRoleRequest
+	63,  // 91: meridian.v1.Admin.RecoverCluster:input_type -> meridian.v1.RecoverClusterRequest
+	86,  // 92: meridian.v1.Admin.ReportBackup:input_type -> meridian.v1.ReportBackupRequest
+	90,  // 93: meridian.v1.Admin.ReportRestore:input_type -> meridian.v1.ReportRestoreRequest
+	69,  // 94: meridian.v1.Admin.ImportEtcd:input_type -> meridian.v1.ImportEtcdRequest
+	2,   // 95: meridian.v1.Admin.Init:output_type -> meridian.v1.InitReply
+	4,   // 96: meridian.v1.Admin.ClusterStatus:output_type -> meridian.v1.ClusterStatusReply
+	11,  // 97: meridian.v1.Admin.ListNodes:output_type -> meridian.v1.ListNodesReply
+	14,  // 98: meridian.v1.Admin.SetNodeStanding:output_type -> meridian.v1.SetNodeStandingReply
+	16,  // 99: meridian.v1.Admin.ReplaceNode:output_type -> meridian.v1.ReplaceNodeReply
+	8,   // 100: meridian.v1.Admin.RaiseFeatureLevel:output_type -> meridian.v1.RaiseFeatureLevelReply
+	6,   // 101: meridian.v1.Admin.RequireTls:output_type -> meridian.v1.RequireTlsReply
+	19,  // 102: meridian.v1.Admin.CreateKeyspace:output_type -> meridian.v1.CreateKeyspaceReply
+	28,  // 103: meridian.v1.Admin.ListKeyspaces:output_type -> meridian.v1.ListKeyspacesReply
+	31,  // 104: meridian.v1.Admin.GetKeyspace:output_type -> meridian.v1.GetKeyspaceReply
+	21,  // 105: meridian.v1.Admin.SplitPartition:output_type -> meridian.v1.SplitPartitionReply
+	23,  // 106: meridian.v1.Admin.MergePartition:output_type -> meridian.v1.MergePartitionReply
+	25,  // 107: meridian.v1.Admin.RecoverPartition:output_type -> meridian.v1.RecoverPartitionReply
+	35,  // 108: meridian.v1.Admin.ExplainPartition:output_type -> meridian.v1.ExplainPartitionReply
+	38,  // 109: meridian.v1.Admin.Diagnose:output_type -> meridian.v1.DiagnoseReply
+	49,  // 110: meridian.v1.Admin.ListUsers:output_type -> meridian.v1.ListUsersReply
+	51,  // 111: meridian.v1.Admin.SetUser:output_type -> meridian.v1.SetUserReply
+	40,  // 112: meridian.v1.Admin.DropKeyspace:output_type -> meridian.v1.DropKeyspaceReply
+	44,  // 113: meridian.v1.Admin.RestoreKeyspace:output_type -> meridian.v1.RestoreKeyspaceReply
+	42,  // 114: meridian.v1.Admin.PurgeKeyspace:output_type -> meridian.v1.PurgeKeyspaceReply
+	53,  // 115: meridian.v1.Admin.AlterKeyspace:output_type -> meridian.v1.AlterKeyspaceReply
+	57,  // 116: meridian.v1.Admin.SetReplicas:output_type -> meridian.v1.SetReplicasReply
+	56,  // 117: meridian.v1.Admin.SetLeaderZones:output_type -> meridian.v1.SetLeaderZonesReply
+	59,  // 118: meridian.v1.Admin.SetQuota:output_type -> meridian.v1.SetQuotaReply
+	61,  // 119: meridian.v1.Admin.ListQuotas:output_type -> meridian.v1.ListQuotasReply
+	67,  // 120: meridian.v1.Admin.AdvanceEtcd:output_type -> meridian.v1.AdvanceEtcdReply
+	67,  // 121: meridian.v1.Admin.AdvanceEtcdStore:output_type -> meridian.v1.AdvanceEtcdReply
+	76,  // 122: meridian.v1.Admin.ListEtcdStores:output_type -> meridian.v1.ListEtcdStoresReply
+	51,  // 123: meridian.v1.Admin.SetEtcdUser:output_type -> meridian.v1.SetUserReply
+	51,  // 124: meridian.v1.Admin.SetEtcdRole:output_type -> meridian.v1.SetUserReply
+	64,  // 125: meridian.v1.Admin.RecoverCluster:output_type -> meridian.v1.RecoverClusterReply
+	87,  // 126: meridian.v1.Admin.ReportBackup:output_type -> meridian.v1.ReportBackupReply
+	93,  // 127: meridian.v1.Admin.ReportRestore:output_type -> meridian.v1.ReportRestoreReply
+	74,  // 128: meridian.v1.Admin.ImportEtcd:output_type -> meridian.v1.ImportEtcdReply
+	95,  // [95:129] is the sub-list for method output_type
+	61,  // [61:95] is the sub-list for method input_type
+	61,  // [61:61] is the sub-list for extension type_name
+	61,  // [61:61] is the sub-list for extension extendee
+	0,   // [0:61] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_admin_proto_init() }
@@ -6919,15 +7065,15 @@ func file_meridian_v1_admin_proto_init() {
 	file_meridian_v1_admin_proto_msgTypes[25].OneofWrappers = []any{}
 	file_meridian_v1_admin_proto_msgTypes[31].OneofWrappers = []any{}
 	file_meridian_v1_admin_proto_msgTypes[51].OneofWrappers = []any{}
-	file_meridian_v1_admin_proto_msgTypes[55].OneofWrappers = []any{}
-	file_meridian_v1_admin_proto_msgTypes[83].OneofWrappers = []any{}
+	file_meridian_v1_admin_proto_msgTypes[57].OneofWrappers = []any{}
+	file_meridian_v1_admin_proto_msgTypes[85].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_admin_proto_rawDesc), len(file_meridian_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   94,
+			NumMessages:   96,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -43,6 +43,7 @@ const (
 	Admin_PurgeKeyspace_FullMethodName     = "/meridian.v1.Admin/PurgeKeyspace"
 	Admin_AlterKeyspace_FullMethodName     = "/meridian.v1.Admin/AlterKeyspace"
 	Admin_SetReplicas_FullMethodName       = "/meridian.v1.Admin/SetReplicas"
+	Admin_SetLeaderZones_FullMethodName    = "/meridian.v1.Admin/SetLeaderZones"
 	Admin_SetQuota_FullMethodName          = "/meridian.v1.Admin/SetQuota"
 	Admin_ListQuotas_FullMethodName        = "/meridian.v1.Admin/ListQuotas"
 	Admin_AdvanceEtcd_FullMethodName       = "/meridian.v1.Admin/AdvanceEtcd"
@@ -118,12 +119,15 @@ type AdminClient interface {
 	RestoreKeyspace(ctx context.Context, in *RestoreKeyspaceRequest, opts ...grpc.CallOption) (*RestoreKeyspaceReply, error)
 	// Deletes the rows of all dropped keyspaces that had this name. A keyspace that has the name now stays.
 	PurgeKeyspace(ctx context.Context, in *PurgeKeyspaceRequest, opts ...grpc.CallOption) (*PurgeKeyspaceReply, error)
-	// Changes the settings of a keyspace, except for its number of replicas.
+	// Changes the settings of a keyspace, except for its number of replicas and the zones of its leaders.
 	AlterKeyspace(ctx context.Context, in *AlterKeyspaceRequest, opts ...grpc.CallOption) (*AlterKeyspaceReply, error)
 	// Changes the number of replicas of a keyspace, from feature level 4 on. Answers at once; the cluster then adds or removes
 	// replicas while clients work. It is done when every partition in the answer of GetKeyspace has that many `replicas`. Can
 	// be repeated safely.
 	SetReplicas(ctx context.Context, in *SetReplicasRequest, opts ...grpc.CallOption) (*SetReplicasReply, error)
+	// Chooses the zones in which the partitions of a keyspace are led, from feature level 5 on. Answers at once; the cluster
+	// then moves replicas and leaders while clients work. GetKeyspace has the progress. Can be repeated safely.
+	SetLeaderZones(ctx context.Context, in *SetLeaderZonesRequest, opts ...grpc.CallOption) (*SetLeaderZonesReply, error)
 	// Changes the quota of a keyspace or of a user. Needs the right admin on everything. Can be repeated safely.
 	SetQuota(ctx context.Context, in *SetQuotaRequest, opts ...grpc.CallOption) (*SetQuotaReply, error)
 	// Lists the quotas that the caller may know of, with their use.
@@ -381,6 +385,16 @@ func (c *adminClient) SetReplicas(ctx context.Context, in *SetReplicasRequest, o
 	return out, nil
 }
 
+func (c *adminClient) SetLeaderZones(ctx context.Context, in *SetLeaderZonesRequest, opts ...grpc.CallOption) (*SetLeaderZonesReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SetLeaderZonesReply)
+	err := c.cc.Invoke(ctx, Admin_SetLeaderZones_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminClient) SetQuota(ctx context.Context, in *SetQuotaRequest, opts ...grpc.CallOption) (*SetQuotaReply, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(SetQuotaReply)
@@ -553,12 +567,15 @@ type AdminServer interface {
 	RestoreKeyspace(context.Context, *RestoreKeyspaceRequest) (*RestoreKeyspaceReply, error)
 	// Deletes the rows of all dropped keyspaces that had this name. A keyspace that has the name now stays.
 	PurgeKeyspace(context.Context, *PurgeKeyspaceRequest) (*PurgeKeyspaceReply, error)
-	// Changes the settings of a keyspace, except for its number of replicas.
+	// Changes the settings of a keyspace, except for its number of replicas and the zones of its leaders.
 	AlterKeyspace(context.Context, *AlterKeyspaceRequest) (*AlterKeyspaceReply, error)
 	// Changes the number of replicas of a keyspace, from feature level 4 on. Answers at once; the cluster then adds or removes
 	// replicas while clients work. It is done when every partition in the answer of GetKeyspace has that many `replicas`. Can
 	// be repeated safely.
 	SetReplicas(context.Context, *SetReplicasRequest) (*SetReplicasReply, error)
+	// Chooses the zones in which the partitions of a keyspace are led, from feature level 5 on. Answers at once; the cluster
+	// then moves replicas and leaders while clients work. GetKeyspace has the progress. Can be repeated safely.
+	SetLeaderZones(context.Context, *SetLeaderZonesRequest) (*SetLeaderZonesReply, error)
 	// Changes the quota of a keyspace or of a user. Needs the right admin on everything. Can be repeated safely.
 	SetQuota(context.Context, *SetQuotaRequest) (*SetQuotaReply, error)
 	// Lists the quotas that the caller may know of, with their use.
@@ -661,6 +678,9 @@ func (UnimplementedAdminServer) AlterKeyspace(context.Context, *AlterKeyspaceReq
 }
 func (UnimplementedAdminServer) SetReplicas(context.Context, *SetReplicasRequest) (*SetReplicasReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetReplicas not implemented")
+}
+func (UnimplementedAdminServer) SetLeaderZones(context.Context, *SetLeaderZonesRequest) (*SetLeaderZonesReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method SetLeaderZones not implemented")
 }
 func (UnimplementedAdminServer) SetQuota(context.Context, *SetQuotaRequest) (*SetQuotaReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetQuota not implemented")
@@ -1112,6 +1132,24 @@ func _Admin_SetReplicas_Handler(srv interface{}, ctx context.Context, dec func(i
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Admin_SetLeaderZones_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SetLeaderZonesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).SetLeaderZones(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_SetLeaderZones_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).SetLeaderZones(ctx, req.(*SetLeaderZonesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Admin_SetQuota_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(SetQuotaRequest)
 	if err := dec(in); err != nil {
@@ -1404,6 +1442,10 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "SetReplicas",
 			Handler:    _Admin_SetReplicas_Handler,
+		},
+		{
+			MethodName: "SetLeaderZones",
+			Handler:    _Admin_SetLeaderZones_Handler,
 		},
 		{
 			MethodName: "SetQuota",

@@ -217,7 +217,9 @@ type Keyspace struct {
 	// Number of partitions.
 	Partitions uint64 `protobuf:"varint,7,opt,name=partitions,proto3" json:"partitions,omitempty"`
 	// For how many milliseconds replaced rows are remembered, also if nobody watches them. 0: not at all.
-	HistoryMs     uint64 `protobuf:"varint,8,opt,name=history_ms,json=historyMs,proto3" json:"history_ms,omitempty"`
+	HistoryMs uint64 `protobuf:"varint,8,opt,name=history_ms,json=historyMs,proto3" json:"history_ms,omitempty"`
+	// The zones in which its partitions are to be led, in the order of preference. Empty: anywhere.
+	LeadersIn     []string `protobuf:"bytes,9,rep,name=leaders_in,json=leadersIn,proto3" json:"leaders_in,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -306,6 +308,13 @@ func (x *Keyspace) GetHistoryMs() uint64 {
 		return x.HistoryMs
 	}
 	return 0
+}
+
+func (x *Keyspace) GetLeadersIn() []string {
+	if x != nil {
+		return x.LeadersIn
+	}
+	return nil
 }
 
 // A replica of a partition that votes in its Raft group.
@@ -1315,7 +1324,7 @@ var File_meridian_v1_topology_proto protoreflect.FileDescriptor
 
 const file_meridian_v1_topology_proto_rawDesc = "" +
 	"\n" +
-	"\x1ameridian/v1/topology.proto\x12\vmeridian.v1\x1a\x17meridian/v1/types.proto\"\xf2\x01\n" +
+	"\x1ameridian/v1/topology.proto\x12\vmeridian.v1\x1a\x17meridian/v1/types.proto\"\x91\x02\n" +
 	"\bKeyspace\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12(\n" +
@@ -1327,7 +1336,9 @@ const file_meridian_v1_topology_proto_rawDesc = "" +
 	"partitions\x18\a \x01(\x04R\n" +
 	"partitions\x12\x1d\n" +
 	"\n" +
-	"history_ms\x18\b \x01(\x04R\thistoryMs\"7\n" +
+	"history_ms\x18\b \x01(\x04R\thistoryMs\x12\x1d\n" +
+	"\n" +
+	"leaders_in\x18\t \x03(\tR\tleadersIn\"7\n" +
 	"\aReplica\x12\x18\n" +
 	"\areplica\x18\x01 \x01(\x04R\areplica\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\x04R\x04node\"\xe7\x01\n" +

@@ -88,6 +88,10 @@ fn keyspace_command(core: &Core, py: Python<'_>, name: &str, fields: &Bound<'_, 
             let v1::SetReplicasRequest { name, replicas } = message("SetReplicasRequest", fields)?;
             command!(core, py, |admin| admin.set_replicas(&name, replicas) => "SetReplicasReply")
         }
+        "set_leader_zones" => {
+            let v1::SetLeaderZonesRequest { name, leaders_in } = message("SetLeaderZonesRequest", fields)?;
+            command!(core, py, |admin| admin.set_leader_zones(&name, &leaders_in) => "SetLeaderZonesReply")
+        }
         "purge_keyspace" => {
             let v1::PurgeKeyspaceRequest { name } = message("PurgeKeyspaceRequest", fields)?;
             command!(core, py, |admin| admin.purge_keyspace(&name))

@@ -216,6 +216,16 @@ def test_a_drop_is_undone_and_a_quota_refuses(meridian_client: Client) -> None:
     assert admin.drop_keyspace("kept", now=True)
 
 
+def test_leaders_need_a_zone_with_a_node(meridian_client: Client) -> None:
+    admin = meridian_client.admin
+    with pytest.raises(meridian_kv.InvalidFieldError, match='no node is in the zone "mars"'):
+        admin.create_keyspace("far", leaders_in="mars")
+    with pytest.raises(meridian_kv.InvalidFieldError, match='no node is in the zone "mars"'):
+        admin.set_leader_zones("default", ["mars"])
+    keyspace = admin.set_leader_zones("default", []).keyspace
+    assert keyspace and keyspace.leaders_in == []
+
+
 def test_replicas_are_set_and_a_dropped_keyspace_is_purged(meridian_client: Client) -> None:
     admin = meridian_client.admin
     admin.create_keyspace("twice", replicas=9)

@@ -11,7 +11,7 @@
 //! |---|---|
 //! | `marks` | tells the cluster which keyspaces lack rows |
 //! | `writer` | writes the rows of one keyspace |
-//! | `settings` | users, quotas and histories |
+//! | `settings` | users, quotas, histories and the zones of leaders |
 //! | `roles` | which roles the restored users get |
 //! | `revisions` | raises the revision of etcd's API |
 //! | `too_large` | names the rows above the cluster's limits |
@@ -123,6 +123,7 @@ pub fn restore<'a>(
                 Some(found) => found.clone(),
                 None => create_keyspace(cluster, &saved.shape, &name, options).await?,
             };
+            let zone_warning = settings::restore_leader_zones(cluster, &saved.shape, &now, is_new).await?;
             let was_limited = is_new && settings::lift_default_quota(cluster, &name).await?;
             let writer = Writer {
                 cluster,
@@ -147,7 +148,8 @@ pub fn restore<'a>(
             let quota = manifest.content.quotas.iter().find(|quota| !quota.is_user && quota.name == saved.shape.name);
             let has_chosen_replicas = options.replicas.is_some() && found(&name).is_none();
             let filled = Filled { saved: &saved.shape, quota, now: &now, is_new, has_chosen_replicas, was_limited };
-            let warnings = filled.restore_settings(cluster).await?;
+            let mut warnings = filled.restore_settings(cluster).await?;
+            warnings.extend(zone_warning);
             if too_large.borrow().count == refused_before {
                 marks.end(&saved.shape.name, &restored.losses).await?;
             }

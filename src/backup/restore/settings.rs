@@ -1,4 +1,5 @@
-//! Restores what a cluster has besides rows: users, quotas and histories. Names the settings that it does not bring back.
+//! Restores what a cluster has besides rows: users, quotas, histories and the zones of leaders. Names the settings that it
+//! does not bring back.
 //!
 //! Invariant: a quota that the cluster has is never changed, except the default one of a store of etcd's API.
 
@@ -66,6 +67,46 @@ impl Filled<'_> {
         }
         Ok(warnings)
     }
+}
+
+/// Gives a keyspace without zones for its leaders those of the backup, as far as the cluster has them. Returns a warning if
+/// it does not get all. This comes before the rows, while replicas are cheap to move.
+pub(super) async fn restore_leader_zones(
+    cluster: &Connected,
+    saved: &Shape,
+    now: &Shape,
+    is_new: bool,
+) -> Result<Option<String>, Error> {
+    if saved.leaders_in.is_empty() || !now.leaders_in.is_empty() {
+        return Ok(None);
+    }
+    let name = &now.name;
+    let had = saved.leaders_in.join(",");
+    let warning = |what: &str| {
+        Some(format!(
+            "{name} had its leaders in {had}, {what}; `meridian keyspace alter {name} --leaders-in {had}` sets that"
+        ))
+    };
+    if !is_new {
+        return Ok(warning("and has them anywhere"));
+    }
+    let admin = cluster.client.admin();
+    let nodes = cluster.insist(|| admin.nodes()).await?;
+    let nodes = nodes.iter().filter_map(|status| status.node.as_ref());
+    let nodes = nodes.filter(|node| !matches!(node.standing(), v1::NodeStanding::Removed | v1::NodeStanding::Gone));
+    let has_node = |zone: &String| nodes.clone().any(|node| node.zone == *zone);
+    let (known, unknown): (Vec<String>, Vec<String>) = saved.leaders_in.iter().cloned().partition(has_node);
+    // The rows matter more than their leaders, so a refusal does not stop the restore.
+    if !known.is_empty()
+        && let Err(error) = cluster.insist(|| admin.set_leader_zones(name, &known)).await
+    {
+        return Ok(warning(&format!("and has them anywhere ({})", error.message)));
+    }
+    if unknown.is_empty() {
+        return Ok(None);
+    }
+    let has = if known.is_empty() { "anywhere".to_owned() } else { format!("in {}", known.join(",")) };
+    Ok(warning(&format!("and has them {has}, because no node is in {} yet", unknown.join(","))))
 }
 
 /// Removes the quota with which a named store begins, because the backup may be larger. Returns whether it has done so.

@@ -41,7 +41,7 @@ pub enum Command {
         #[arg(value_name = "KEYSPACE")]
         name: Option<String>,
     },
-    /// Change the number of replicas of a keyspace, or how long it remembers replaced rows
+    /// Change the number of replicas of a keyspace, the zones of its leaders, or how long it remembers replaced rows
     Alter(Alter),
     /// Show or limit the bytes, the rows and the requests per second of a keyspace
     Quota(quota::Quota),
@@ -124,6 +124,9 @@ pub struct Create {
     /// First keys of the second and all further partitions, in ascending order, for --layout ordered
     #[arg(long, group = "boundaries", value_name = "KEY,…", value_delimiter = ',')]
     split_at: Vec<OsString>,
+    /// Lead its partitions in the first of these zones that has a node able to; at most 5 zones
+    #[arg(long, value_name = "ZONE,…", value_delimiter = ',')]
+    leaders_in: Vec<String>,
 }
 
 /// Change the settings of a keyspace.
@@ -143,6 +146,12 @@ pub struct Alter {
     /// How far back --at can read, such as 10m; at most 1d, and 0 for not at all
     #[arg(long, group = "settings", value_name = "DURATION", value_parser = units::duration_ms)]
     history: Option<u64>,
+    /// Lead its partitions in the first of these zones that has a node able to; at most 5 zones
+    #[arg(long, group = "settings", value_name = "ZONE,…", value_delimiter = ',')]
+    leaders_in: Option<Vec<String>>,
+    /// Undo --leaders-in: spread the leaders over all zones
+    #[arg(long, group = "settings", conflicts_with = "leaders_in")]
+    leaders_anywhere: bool,
 }
 
 /// The number of replicas with which writes survive this many failed nodes.
@@ -176,6 +185,7 @@ impl Create {
             replicas,
             partitions: self.partitions.unwrap_or(0),
             split_at,
+            leaders_in: self.leaders_in.clone(),
             ..Default::default()
         };
         request.set_keys(if self.keys == Keys::Integer { v1::KeyKind::Integer } else { v1::KeyKind::Bytes });
@@ -347,17 +357,27 @@ async fn create(args: &Create, options: &Options, output: &mut Output) -> Result
 }
 
 async fn alter(args: Alter, options: &Options, output: &mut Output) -> Result<(), Failure> {
-    let Alter { name, history: history_ms, replicas, tolerate } = args;
+    let Alter { name, history: history_ms, replicas, tolerate, leaders_in, leaders_anywhere } = args;
     let replicas = replicas.or_else(|| tolerate.map(replicas_for));
-    if replicas.is_some() && history_ms.is_some_and(|ms| ms > HISTORY_MS_MAX) {
+    let zones = leaders_in.or_else(|| leaders_anywhere.then(Vec::new));
+    if (replicas.is_some() || zones.is_some()) && history_ms.is_some_and(|ms| ms > HISTORY_MS_MAX) {
         return Err(usage("the longest history is one day; nothing was changed"));
     }
     let admin = Remote::connect(options).await?.client().admin();
-    // Replicas come first: they need the higher feature level and more rights, so a refusal changes nothing.
-    let v1::SetReplicasReply { mut keyspace, warnings } = match replicas {
-        Some(replicas) => admin.set_replicas(&name, replicas).await?,
-        None => v1::SetReplicasReply::default(),
+    // Zones come first, then replicas: they need a higher feature level and more rights, so that refusal changes nothing.
+    let v1::SetLeaderZonesReply { mut keyspace, mut warnings } = match &zones {
+        Some(zones) => admin.set_leader_zones(&name, zones).await?,
+        None => v1::SetLeaderZonesReply::default(),
     };
+    if let Some(replicas) = replicas {
+        let reply = admin.set_replicas(&name, replicas).await.inspect_err(|_| {
+            if zones.is_some() {
+                print_message("the zones of the leaders were changed");
+            }
+        })?;
+        keyspace = reply.keyspace;
+        warnings.extend(reply.warnings);
+    }
     for warning in &warnings {
         print_message(&format!("warning: {warning}"));
     }
@@ -378,6 +398,12 @@ async fn alter(args: Alter, options: &Options, output: &mut Output) -> Result<()
                     "replicas of {name}: {replicas}; `meridian keyspace show {name}` has the progress"
                 ))?;
             }
+            if let Some(zones) = zones {
+                let place = if zones.is_empty() { "anywhere".to_owned() } else { format!("in {}", zones.join(",")) };
+                output.sentence(&format!(
+                    "leaders of {name}: {place}; `meridian keyspace show {name}` has the progress"
+                ))?;
+            }
             match history_ms {
                 Some(_) => output.line(&format!("history of {name} from now on: {}", history(&keyspace))),
                 None => Ok(()),
@@ -396,16 +422,20 @@ async fn list(options: &Options, output: &mut Output) -> Result<(), Failure> {
         Format::Json => keyspaces.iter().try_for_each(|keyspace| output.json(&keyspace_json(keyspace))),
         Format::Plain => keyspaces.iter().try_for_each(|keyspace| output.line(&keyspace.name)),
         Format::Table => {
+            let has_zones = keyspaces.iter().any(|keyspace| !keyspace.leaders_in.is_empty());
             let line = |keyspace: &v1::Keyspace| {
-                vec![
+                let mut line = vec![
                     keyspace.name.clone(),
                     keys_name(keyspace),
                     layout_name(keyspace).to_owned(),
                     keyspace.replicas.to_string(),
                     keyspace.partitions.to_string(),
-                ]
+                ];
+                line.extend(has_zones.then(|| leader_zones(keyspace)));
+                line
             };
-            let header = ["KEYSPACE", "KEYS", "LAYOUT", "REPLICAS", "PARTITIONS"];
+            let mut header = vec!["KEYSPACE", "KEYS", "LAYOUT", "REPLICAS", "PARTITIONS"];
+            header.extend(has_zones.then_some("LEADERS IN"));
             output.table_with_spare_columns(&header, keyspaces.iter().map(line).collect(), &["REPLICAS", "LAYOUT"])
         }
     }
@@ -422,6 +452,7 @@ async fn show(name: String, options: &Options, output: &mut Output) -> Result<()
             object["failures_tolerated_eventual"] = reply.failures_tolerated_eventual.into();
             object["partitions_with_replicas"] = with_replicas(&keyspace, &reply.partitions).into();
             object["partitions_without_quorum"] = without_quorum(&reply).into();
+            object["partitions_led_in_zone"] = reply.partitions_led_in_zone.into();
             object["use"] = json!(used.as_ref().map(quota::json_of));
             output.json(&object)
         }
@@ -435,6 +466,7 @@ async fn show(name: String, options: &Options, output: &mut Output) -> Result<()
                 ("keys", keys_name(&keyspace)),
                 ("layout", layout_name(&keyspace).to_owned()),
                 ("replicas", replicas(&keyspace, &reply.partitions)),
+                ("leaders in", leaders(&keyspace, &reply)),
                 ("history", history(&keyspace)),
                 ("bytes", format!("{at_least}{bytes}")),
                 ("rows", format!("{at_least}{rows}")),
@@ -459,6 +491,21 @@ fn replicas(keyspace: &v1::Keyspace, partitions: &[v1::Partition]) -> String {
     }
 }
 
+fn leader_zones(keyspace: &v1::Keyspace) -> String {
+    if keyspace.leaders_in.is_empty() { "any zone".to_owned() } else { keyspace.leaders_in.join(",") }
+}
+
+/// The zones of the leaders, and how many partitions are led in the first one if not all are.
+fn leaders(keyspace: &v1::Keyspace, reply: &v1::GetKeyspaceReply) -> String {
+    let zones = leader_zones(keyspace);
+    let done = reply.partitions_led_in_zone;
+    let all = reply.partitions.len() as u64;
+    match keyspace.leaders_in.first() {
+        Some(first) if done < all => format!("{zones} ({done} of {all} partitions are led in {first})"),
+        _ => zones,
+    }
+}
+
 fn without_quorum(reply: &v1::GetKeyspaceReply) -> usize {
     reply.statuses.iter().filter(|status| status.state == "no quorum").count()
 }
@@ -473,8 +520,10 @@ fn failures_tolerated(reply: &v1::GetKeyspaceReply) -> String {
 }
 
 fn described(keyspace: &v1::Keyspace) -> String {
+    let leaders =
+        if keyspace.leaders_in.is_empty() { String::new() } else { format!(", led in {}", leader_zones(keyspace)) };
     format!(
-        "{} keys, {}, {} partitions of {} replicas",
+        "{} keys, {}, {} partitions of {} replicas{leaders}",
         keys_name(keyspace),
         layout_name(keyspace),
         keyspace.partitions,
@@ -507,6 +556,7 @@ fn keyspace_json(keyspace: &v1::Keyspace) -> Value {
         "replicas": keyspace.replicas,
         "partitions": keyspace.partitions,
         "history_ms": keyspace.history_ms,
+        "leaders_in": keyspace.leaders_in,
     })
 }
 

@@ -14,6 +14,22 @@ use meridian_base::key::{NodeId, Replica};
 use meridian_placement::{Map, Partition};
 use meridian_raft::Status;
 
+/// Most entries that a voter may lack to be preferred for its zone. A group refuses to hand over to one that lacks more.
+const LAG_MAX: u64 = 128;
+
+/// Whether a node has room on its disk, and is near enough to a quorum.
+fn suits_leaders(node: &Node, id: NodeId) -> bool {
+    node.liveness.full(id) != Some(Full::Disk)
+        && node.conditions.told_by(id, |told| told.far_quorum_ms).flatten().is_none()
+}
+
+/// The [rank](meridian_placement::leader_zones::LeaderZones::rank) of a voter's zone, when a leader must hand over. The
+/// zone gives no advantage to a voter that lags or would lead badly.
+pub(super) fn zone_rank(node: &Node, map: &Map, partition: &Partition, voter: NodeId, lag: u64) -> usize {
+    let zones = map.leader_zones(partition.keyspace);
+    if lag <= LAG_MAX && suits_leaders(node, voter) { zones.rank(voter) } else { zones.names().len() }
+}
+
 /// What the leader knows of one voter.
 struct Voter {
     replica: Replica,
@@ -24,6 +40,8 @@ struct Voter {
     takes_leaders: bool,
     /// The number of entries that it lacks.
     lag: u64,
+    /// Its [`zone_rank`].
+    zone_rank: usize,
 }
 
 impl Voter {
@@ -61,10 +79,10 @@ impl Voters {
             };
             let takes_leaders = partition.target.contains(replica)
                 && map.node(id).is_some_and(|known| known.standing.takes_replicas())
-                && node.liveness.full(id) != Some(Full::Disk)
-                && node.conditions.told_by(id, |told| told.far_quorum_ms).flatten().is_none();
+                && suits_leaders(node, id);
             let lag = status.lag.get(&replica.id).copied().unwrap_or(u64::MAX);
-            Voter { replica: *replica, unheard, is_hung, takes_leaders, lag }
+            let zone_rank = zone_rank(node, map, partition, id, lag);
+            Voter { replica: *replica, unheard, is_hung, takes_leaders, lag, zone_rank }
         };
         Self { leader: node.id(), all: status.voters.iter().map(voter).collect() }
     }
@@ -95,7 +113,7 @@ impl Voters {
         let reaches_all = |voter: &Voter| voter.unheard.is_some() && self.missed_by(voter) == 0;
         let able = self.all.iter().filter(|voter| self.can_take_over(voter, leader));
         let fitter = able.filter(|voter| leader.is_hung || reaches_all(voter));
-        fitter.min_by_key(|voter| (self.missed_by(voter), voter.lag)).map(|voter| voter.replica)
+        fitter.min_by_key(|voter| (self.missed_by(voter), voter.zone_rank, voter.lag)).map(|voter| voter.replica)
     }
 
     /// Whether the voter on a node can take over, and reaches as many voters as the leader.
@@ -119,6 +137,7 @@ mod tests {
             is_hung: hung.contains(&id),
             takes_leaders: true,
             lag: id,
+            zone_rank: 0,
         };
         Voters { leader: NodeId(1), all: (1..=count).map(voter).collect() }
     }
@@ -139,6 +158,15 @@ mod tests {
             ("none reaches all", voters(5, &[], &[(1, 2), (3, 4), (4, 5)]), None),
         ] {
             assert_eq!(voters.fitter().map(|to| to.node.0), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn a_sick_leader_prefers_a_healthy_voter_in_the_zone_of_the_keyspace() {
+        for (hung, expected) in [([1, 2], 5), ([1, 5], 2)] {
+            let mut voters = voters(5, &hung, &[]);
+            voters.all[..4].iter_mut().for_each(|voter| voter.zone_rank = 1);
+            assert_eq!(voters.fitter().map(|to| to.node.0), Some(expected));
         }
     }
 

@@ -6,6 +6,7 @@
 //! * a node that drains or leaves hands nothing to another node that drains or leaves, because that one would hand it
 //!   back.
 
+use super::fitness::zone_rank;
 use crate::Node;
 use futures_util::{StreamExt as _, stream};
 use meridian_base::key::{DRIVER, PartitionId, Replica};
@@ -55,7 +56,7 @@ async fn hand_over_group<M: Machine>(node: &Node, group: &Group<M>) {
         if leader.is_some_and(|leader| leader != group.replica()) {
             return;
         }
-        let Some(to) = successor(node, &node.routing.map(), &group.status()) else { return };
+        let Some(to) = successor(node, &node.routing.map(), group.id(), &group.status()) else { return };
         let election = ELECTION_DEADLINE + 4 * group.commit_time();
         let wait = match leader {
             None => election,
@@ -82,8 +83,8 @@ pub(crate) fn should_not_lead(node: &Node, map: &Map) -> bool {
 }
 
 /// The replica that should lead a group instead of this node's. Prefers nodes that keep their leaderships, then the
-/// replica that lacks the fewest entries. `None` if there is no suitable one.
-pub(crate) fn successor(node: &Node, map: &Map, status: &Status) -> Option<Replica> {
+/// zones in which the keyspace is to be led, then the replica that lacks the fewest entries. `None` if there is no suitable one.
+pub(crate) fn successor(node: &Node, map: &Map, id: PartitionId, status: &Status) -> Option<Replica> {
     let standing = |replica: &Replica| map.node(replica.node).map(|node| node.standing);
     let keeps_leading = |replica: &Replica| standing(replica).is_some_and(Standing::takes_replicas);
     // A node that stops cannot get the leadership back. So even a draining node is better than none.
@@ -93,11 +94,14 @@ pub(crate) fn successor(node: &Node, map: &Map, status: &Status) -> Option<Repli
         replica.node != node.id() && works && (keeps_leading(replica) || accepts_any)
     };
     let lag = |replica: &Replica| status.lag.get(&replica.id).copied().unwrap_or(u64::MAX);
+    let rank = |replica: &Replica| {
+        map.partition(id).map_or(0, |partition| zone_rank(node, map, partition, replica.node, lag(replica)))
+    };
     status
         .voters
         .iter()
         .filter(suits)
-        .min_by_key(|replica| (!keeps_leading(replica), lag(replica), replica.id))
+        .min_by_key(|replica| (!keeps_leading(replica), rank(replica), lag(replica), replica.id))
         .copied()
 }
 

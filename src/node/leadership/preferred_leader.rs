@@ -1,5 +1,7 @@
 //! Returns leaderships to the nodes that the map prefers: the first member in a partition's target. The placement
-//! driver orders the target so that each node leads its share.
+//! driver orders the target so that each node leads its share. If the keyspace has
+//! [zones for its leaders](meridian_placement::leader_zones) and that member cannot lead, a member in a better zone than
+//! this node's takes its place.
 //!
 //! Invariants:
 //! * only partitions that are not changing are handed over, and only to a voter that accepts replicas, has room, has been in
@@ -65,8 +67,7 @@ pub(crate) async fn run(node: Weak<Node>) {
         for partition in this.partitions() {
             let id = partition.id;
             let leads_steadily = is_steady(led_since.get(&(id, partition.group().leadership().term)));
-            let to =
-                preferred(&this, &map, &partition).filter(|to| leads_steadily && is_steady(alive_since.get(&to.node)));
+            let to = preferred(&this, &map, &partition, |to| leads_steadily && is_steady(alive_since.get(&to)));
             let Some(to) = to.filter(|_| !tried.contains_key(&id) && transfers < TRANSFERS_MAX) else { continue };
             transfers += 1;
             tried.insert(id, now);
@@ -80,11 +81,17 @@ pub(crate) async fn run(node: Weak<Node>) {
 }
 
 /// The replica that should lead a partition which this node leads, if it is another one that is ready.
-fn preferred(node: &Node, map: &Map, partition: &Partition) -> Option<Replica> {
-    let wanted = map.partition(partition.id).filter(|wanted| wanted.is_stable())?;
-    let to = *wanted.target.first().filter(|to| to.node != node.id() && partition.group().is_leader())?;
+fn preferred(node: &Node, map: &Map, partition: &Partition, is_steady: impl Fn(NodeId) -> bool) -> Option<Replica> {
+    let wanted = map.partition(partition.id).filter(|wanted| partition.group().is_leader() && wanted.is_stable())?;
+    let mut better = map.leader_zones(wanted.keyspace).better_leaders(wanted, node.id());
+    better.retain(|to| is_steady(to.node));
+    if better.is_empty() {
+        return None;
+    }
     let status = partition.group().status();
-    let ready =
-        !status.joint && status.voters.contains(&to) && status.lag.get(&to.id).is_some_and(|lag| *lag <= LAG_MAX);
-    (ready && Voters::of(node, map, wanted, &status).may_return_to(to.node)).then_some(to)
+    let voters = Voters::of(node, map, wanted, &status);
+    let is_ready = |to: &Replica| {
+        !status.joint && status.voters.contains(to) && status.lag.get(&to.id).is_some_and(|lag| *lag <= LAG_MAX)
+    };
+    better.into_iter().find(|to| is_ready(to) && voters.may_return_to(to.node))
 }

@@ -40,6 +40,13 @@ impl Command {
             &Self::SetReplicas { keyspace, replicas } => {
                 NewCommand::SetReplicas(messages::SetReplicas { keyspace: keyspace.0, replicas })
             }
+            Self::SetLeaderZones { keyspace, zones } => {
+                NewCommand::SetLeaderZones(messages::SetLeaderZones { keyspace: keyspace.0, zones: zones.clone() })
+            }
+            Self::CreateWithLeaderZones { create, zones } => {
+                let create = codec::encode(create);
+                NewCommand::CreateWithLeaderZones(messages::CreateWithLeaderZones { create, zones: zones.clone() })
+            }
             _ => return codec::encode(self),
         };
         codec::encode_message(&CommandMessage { new: Some(new), ..CommandMessage::default() })
@@ -59,6 +66,7 @@ impl Command {
             Self::DropAndKeep(_) | Self::RestoreKeyspace { .. } | Self::PurgeKeyspace(_) => Level::THIRD,
             Self::SetReplicas { .. } | Self::SetRole(_) => Level::FOURTH,
             Self::ReportBackup(_) | Self::MarkKeyspace(_) | Self::RetireStore(_) => Level::FIFTH,
+            Self::SetLeaderZones { .. } | Self::CreateWithLeaderZones { .. } => Level::FIFTH,
             _ => Level::FIRST,
         }
     }
@@ -92,6 +100,12 @@ impl Command {
                 NewCommand::PurgeKeyspace(keyspace) => Self::PurgeKeyspace(KeyspaceId(keyspace)),
                 NewCommand::SetReplicas(set) => {
                     Self::SetReplicas { keyspace: KeyspaceId(set.keyspace), replicas: set.replicas }
+                }
+                NewCommand::SetLeaderZones(set) => {
+                    Self::SetLeaderZones { keyspace: KeyspaceId(set.keyspace), zones: set.zones }
+                }
+                NewCommand::CreateWithLeaderZones(asked) => {
+                    Self::CreateWithLeaderZones { create: codec::decode(WHAT, &asked.create)?, zones: asked.zones }
                 }
             });
         }

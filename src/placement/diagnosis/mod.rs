@@ -15,6 +15,7 @@
 //! | `causes` | the findings about hung disks, full and long links, and frequent elections |
 //! | `host` | the findings about the surroundings of nodes |
 //! | `etcd` | the findings about the port of etcd's API |
+//! | `leader_zones` | why partitions are not led in the zones of their keyspaces |
 //! | `partition` | the state of one partition, and its reasons |
 
 mod causes;
@@ -23,6 +24,7 @@ pub mod facts;
 pub mod figures;
 pub mod findings;
 mod host;
+mod leader_zones;
 mod partition;
 #[cfg(test)]
 mod tests;
@@ -32,6 +34,7 @@ mod words;
 pub use facts::{Contact, Facts, HostFault, NodeFacts};
 pub use figures::Figures;
 pub use findings::{Finding, Level, RESTARTING_MS};
+pub use leader_zones::{is_led_in_zone, obstacle_to_zone};
 pub use partition::{explain, state_of};
 pub use view::{Availability, View};
 pub use words::time as duration_text;
@@ -61,6 +64,7 @@ pub fn diagnose(map: &Map, facts: &Facts, lost: &BTreeSet<NodeId>) -> Diagnosis 
     findings.extend(causes::all(&view));
     findings.extend(findings::all(&view, &figures));
     findings.extend(etcd::watches(&view));
+    findings.extend(leader_zones::all(&view));
     findings.sort_by_key(|finding| finding.level);
     let alive = view.alive.into_iter().filter(|node| facts.contact(*node) != Contact::NotYet).collect();
     Diagnosis { figures, findings, alive }

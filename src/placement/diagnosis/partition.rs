@@ -2,6 +2,7 @@
 
 use super::{
     findings::repair,
+    leader_zones,
     view::{Availability, View, nodes_of},
     words::{self, verb},
 };
@@ -56,16 +57,19 @@ pub fn explain(view: &View<'_>, partition: &Partition) -> Vec<String> {
     if has_surplus(view, partition) {
         found.push(format!("it is to keep {wanted} of its members; the others are removed when enough have caught up"));
     }
+    let has_zones = !view.map.leader_zones(partition.keyspace).is_empty();
     match (view.leader(partition), partition.target.first().map(|first| first.node)) {
         (None, _) if !view.is_led(partition) => found.push("it has no leader".to_owned()),
+        _ if has_zones && !leader_zones::is_led_in_zone(view, partition) => {}
         (Some(leader), Some(first)) if leader != first && partition.id != DRIVER && view.is_led(partition) => {
             found.push(format!("{leader} leads it, but {first} is preferred and takes over once it is steady"));
         }
         _ => {}
     }
-    if found.is_empty() {
+    if found.is_empty() && (!has_zones || leader_zones::is_led_in_zone(view, partition)) {
         found.push(format!("all is well: its members {} are as they should be", words::nodes(&members)));
     }
+    found.extend(leader_zones::explain(view, partition));
     found
 }
 

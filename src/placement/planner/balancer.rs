@@ -17,6 +17,8 @@
 //!   the number of live members above the quorum (`set_target`);
 //! * below feature level 4, it never changes the store of etcd's API ([`super::etcd`]);
 //! * a step never leaves a partition in fewer zones;
+//! * it takes no preferred leader out of the [zones of its keyspace](crate::leader_zones), and no last replica out of
+//!   one of them. It leaves a partition alone that is yet to be moved there. So it never undoes a step of `plan_members`;
 //! * after a step for the load, the receiving node has less than the giving node had before, by at least [`GAIN_MIN`]
 //!   of a share ([`WORK_GAIN_MIN`] for work). So the sum of the squared loads falls;
 //! * a step that spreads a partition over zones may load the receiving node more than that. But no step for the load

@@ -1,12 +1,13 @@
 //! The planner of members: which nodes should have a replica of each partition.
 //!
-//! [`plan_members`] repairs partitions. It does four things, the most urgent first:
+//! [`plan_members`] repairs partitions. It does five things, the most urgent first:
 //!
 //! 1. It gives the placement driver's own group one, three or five voters, as many as the nodes allow.
 //! 2. If the node that should initialize a new group is dead, it chooses another one.
 //! 3. It cancels member changes that cannot be completed because the new node is down or leaving. If a member that was
 //!    to stay in a smaller group has failed, it chooses others.
 //! 4. It replaces replicas on nodes that are down or leaving, adds missing ones, and removes surplus ones.
+//! 5. It moves replicas and preferred leaders to the [zones](crate::leader_zones) in which their keyspace is to be led.
 //!
 //! The result depends only on the state and on [`Liveness`]. Nothing is remembered, so a new leader of group 0
 //! continues where the old one stopped.
@@ -22,6 +23,7 @@
 
 use super::{
     etcd::needless_for_etcd,
+    leader_zones::{self, Need},
     surplus::{Chooser, could_go_on},
 };
 use crate::{
@@ -35,7 +37,7 @@ use crate::{
 };
 use meridian_base::{
     feature::Level,
-    key::{DRIVER, NodeId, Replica},
+    key::{DRIVER, NodeId, PartitionId, Replica},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -60,8 +62,12 @@ pub fn plan_members(state: &State, liveness: &Liveness) -> Vec<Decision> {
     decisions.extend(remove_others(state, liveness));
     let steps_max = STEPS_MAX.max(state.map().node_count());
     decisions.truncate(steps_max);
-    let repairs = repair(state, liveness, steps_max - decisions.len());
+    let mut under_way = UnderWay::of(state, liveness);
+    let repairs = repair(state, liveness, &mut under_way, steps_max - decisions.len());
     decisions.extend(repairs);
+    let decided = decisions.iter().map(Decision::partition).collect();
+    let to_zones = follow_leader_zones(state, liveness, &mut under_way, &decided, steps_max - decisions.len());
+    decisions.extend(to_zones);
     decisions
 }
 
@@ -207,9 +213,8 @@ fn to_repair<'a>(state: &'a State, liveness: &Liveness) -> Vec<Repair<'a>> {
 ///
 /// A partition has surplus members after a user has lowered the number of replicas. It also has one if a change was
 /// cancelled after the leader had added the new members, but before it had removed itself.
-fn repair(state: &State, liveness: &Liveness, steps_max: usize) -> Vec<Decision> {
+fn repair(state: &State, liveness: &Liveness, under_way: &mut UnderWay, steps_max: usize) -> Vec<Decision> {
     let map = state.map();
-    let mut under_way = UnderWay::of(state, liveness);
     let steps_max = steps_max.min(CHANGES_MAX.max(map.node_count()).saturating_sub(under_way.changes));
     // These are made only if a partition needs them: with a thousand nodes, this takes long.
     let (mut placers, mut chooser) = (BTreeMap::new(), None);
@@ -238,7 +243,8 @@ fn repair(state: &State, liveness: &Liveness, steps_max: usize) -> Vec<Decision>
             // kept nodes.
             placer.vacate(partition.target.iter().map(|replica| replica.node));
             placer.occupy(kept.iter().copied());
-            let mut nodes = placer.extend(partition.keyspace, partition.id, &kept, replicas as u32);
+            let zones = map.leader_zones(partition.keyspace).names();
+            let mut nodes = placer.extend_in(partition.keyspace, partition.id, &kept, replicas as u32, zones);
             fill_up(state, partition, &mut nodes, liveness);
             nodes.truncate(wanted);
             (nodes, format!("it had {had} of {wanted} replicas on nodes that stay, and there are nodes for {replicas}"))
@@ -251,6 +257,46 @@ fn repair(state: &State, liveness: &Liveness, steps_max: usize) -> Vec<Decision>
             decisions.push(decision);
         } else {
             deferred += 1;
+        }
+    }
+    decisions
+}
+
+/// Moves replicas and preferred leaders to the zones of their keyspaces. Leaves out the partitions in `decided`.
+///
+/// These moves use only half of [`CHANGES_MAX`], so that they never keep a repair waiting for long.
+fn follow_leader_zones(
+    state: &State,
+    liveness: &Liveness,
+    under_way: &mut UnderWay,
+    decided: &BTreeSet<PartitionId>,
+    steps_max: usize,
+) -> Vec<Decision> {
+    let map = state.map();
+    let needs = leader_zones::Needs::new(map, liveness);
+    let with_zones = map.keyspaces().keys().filter(|id| !map.leader_zones(**id).is_empty());
+    let mut placer = None;
+    let mut decisions = Vec::new();
+    let mut deferred = 0;
+    for partition in with_zones.flat_map(|id| map.partitions_of(*id)).filter(|one| !decided.contains(&one.id)) {
+        if decisions.len() >= steps_max {
+            break;
+        }
+        match needs.of(partition) {
+            Some(Need::Order) => decisions.push(leader_zones::reorder(map, partition)),
+            Some(Need::Move { from, zone }) if under_way.changes < CHANGES_MAX / 2 && deferred < DEFERRED_MAX => {
+                let avoided = || &not_alive(state, liveness) | &liveness.full;
+                let placer = placer.get_or_insert_with(|| state.placer(&avoided(), None));
+                let nodes = leader_zones::replace(map, placer, partition, from);
+                let why = format!("its keyspace is to be led in the zone {zone}, where it had no replica");
+                let Some(decision) = set_target(partition, nodes.clone(), liveness, why) else { continue };
+                if under_way.admit(nodes.into_iter().filter(|node| partition.replica_on(*node).is_none())) {
+                    decisions.push(decision);
+                } else {
+                    deferred += 1;
+                }
+            }
+            Some(Need::Move { .. }) | None => {}
         }
     }
     decisions
@@ -291,6 +337,7 @@ impl UnderWay {
         for node in nodes {
             *self.receiving.entry(node).or_default() += 1;
         }
+        self.changes += 1;
         true
     }
 }

@@ -4,7 +4,7 @@
 //!
 //! | planner | what its proposals do | when it runs |
 //! |---|---|---|
-//! | [`plan_members`] | replaces replicas on failed and leaving nodes, adds missing ones, removes surplus ones | after each change of the map, and every 200 ms |
+//! | [`plan_members`] | replaces replicas on failed and leaving nodes, adds missing ones, removes surplus ones, brings replicas and preferred leaders to the zones of leaders | after each change of the map, and every 200 ms |
 //! | [`Balancer`] | moves replicas and preferred leaders from busy nodes to idle ones | every second |
 //! | [`SplitPlanner`] | splits partitions that are too large or too busy | every second |
 //! | [`MergePlanner`] | merges small idle neighbours | every second |
@@ -18,6 +18,7 @@
 
 pub mod balancer;
 pub mod etcd;
+mod leader_zones;
 pub mod members;
 pub mod merges;
 pub mod split_size;

@@ -5,10 +5,11 @@
 //! 1. Is its node out of contact? Has it not caught up? Is its node draining or leaving? Such a member is of no use for
 //!    the quorum of the smaller group.
 //! 2. Does its zone have more members than the other's?
-//! 3. Is its node full?
-//! 4. For the store of etcd's API: does its node lack the port?
-//! 5. Is it a follower? The preferred leader stays, so that clients notice nothing.
-//! 6. Does its node hold more replicas for its weight?
+//! 3. Does its zone come later among the [zones of the leaders](crate::leader_zones), or not at all?
+//! 4. Is its node full?
+//! 5. For the store of etcd's API: does its node lack the port?
+//! 6. Is it a follower? The preferred leader stays, so that clients notice nothing.
+//! 7. Does its node hold more replicas for its weight?
 
 use crate::{liveness::Liveness, map::Map, partition::Partition};
 use meridian_base::key::{DRIVER, NodeId};
@@ -51,7 +52,8 @@ impl<'a> Chooser<'a> {
         let lacks_port = self.map.is_for_etcd(partition.keyspace) && !liveness.etcd_ports.contains(&id);
         let follows = partition.target.first().is_none_or(|leader| leader.node != id);
         let load = self.held.get(&id).copied().unwrap_or(0) * 1_000_000 / u64::from(node.weight_milli.max(1));
-        (is_useless, in_zone, liveness.full.contains(&id), lacks_port, follows, load)
+        let zone_rank = self.map.leader_zones(partition.keyspace).rank(id);
+        (is_useless, in_zone, zone_rank, liveness.full.contains(&id), lacks_port, follows, load)
     }
 }
 

@@ -3,7 +3,7 @@
 use super::{ChangedIds, State, check_room};
 use crate::{
     command::{Answer, CreateKeyspace, Field, Refusal, Reply},
-    limits,
+    leader_zones, limits,
     map::{Keyspace, LEASES_KEYSPACE, is_etcd_store},
     partition::{Partition, Phase},
     ring::{Placer, Ring},
@@ -15,7 +15,12 @@ use meridian_base::{
 use std::collections::{BTreeMap, BTreeSet};
 
 impl State {
-    pub(super) fn create_keyspace(&mut self, request: CreateKeyspace, change: &mut ChangedIds) -> Answer {
+    pub(super) fn create_keyspace(
+        &mut self,
+        request: CreateKeyspace,
+        zones: &[String],
+        change: &mut ChangedIds,
+    ) -> Answer {
         let CreateKeyspace { name, kind, layout, replicas, split_points, avoid } = request;
         // The first release would refuse this name, so its replicas must not get such a command.
         if name != LEASES_KEYSPACE || self.map.feature_level() < Level::SECOND {
@@ -29,8 +34,9 @@ impl State {
             )));
         }
         if let Some(existing) = self.map.keyspace_by_name(&name) {
-            return self.existing_keyspace(existing, (kind, layout, replicas), spans.len());
+            return self.existing_keyspace(existing, (kind, layout, replicas), zones, spans.len());
         }
+        leader_zones::check(&self.map, zones)?;
         if !self.map.nodes().values().any(|node| node.standing.takes_replicas()) {
             return Err(Refusal::NoNodeForReplicas);
         }
@@ -40,7 +46,7 @@ impl State {
         check_room("partitions", partitions + spans.len() <= limits::PARTITIONS_MAX, limits::PARTITIONS_MAX)?;
         self.limit_store(&name, limits::STORE_QUOTA_BYTES, change);
         self.assign_store_name(&name, change);
-        let keyspace = self.add_keyspace(name, kind, layout, replicas, &spans, &avoid, change);
+        let keyspace = self.add_keyspace(name, kind, layout, replicas, &spans, &avoid, zones, change);
         let got = self.map.partitions_of(keyspace.id).map(|p| p.members.len()).min().unwrap_or(0);
         let mut warnings = Vec::new();
         if got < replicas as usize {
@@ -51,7 +57,13 @@ impl State {
         Ok(Reply::KeyspaceCreated { keyspace, partitions: spans.len() as u64, created: true, warnings })
     }
 
-    fn existing_keyspace(&self, existing: &Keyspace, asked: (KeyKind, Layout, u32), partitions: usize) -> Answer {
+    fn existing_keyspace(
+        &self,
+        existing: &Keyspace,
+        asked: (KeyKind, Layout, u32),
+        zones: &[String],
+        partitions: usize,
+    ) -> Answer {
         let (kind, layout, replicas) = asked;
         let mut differs = Vec::new();
         if existing.kind != kind {
@@ -62,6 +74,12 @@ impl State {
         }
         if existing.replicas != replicas {
             differs.push(format!("replicas are {}, not {replicas}", existing.replicas));
+        }
+        // A program that creates its keyspace at every start, without zones, must go on working after they were set.
+        let has = self.map.leader_zones(existing.id);
+        if !zones.is_empty() && has.names() != zones {
+            let has = if has.is_empty() { "anywhere".to_owned() } else { format!("in {has}") };
+            differs.push(format!("leaders are {has}, not in {}", zones.join(",")));
         }
         if !differs.is_empty() {
             return Err(Refusal::KeyspaceExists { name: existing.name.clone(), differs: differs.join("; ") });
@@ -85,6 +103,7 @@ impl State {
         replicas: u32,
         spans: &[Span],
         avoid: &BTreeSet<NodeId>,
+        zones: &[String],
         change: &mut ChangedIds,
     ) -> Keyspace {
         let id = KeyspaceId(self.next.keyspace);
@@ -93,7 +112,7 @@ impl State {
         let mut partitions = Vec::with_capacity(spans.len());
         for span in spans {
             let partition = self.fresh_partition();
-            let nodes = placer.place(id, partition, replicas);
+            let nodes = placer.extend_in(id, partition, &[], replicas, zones);
             let members: Vec<Replica> = nodes.into_iter().map(|node| self.fresh_replica(node)).collect();
             change.partitions.insert(partition);
             partitions.push(Partition {
@@ -112,6 +131,7 @@ impl State {
             });
         }
         self.map.put_partitions(partitions);
+        self.map.set_leader_zones(id, zones);
         let keyspace = Keyspace { id, name, kind, layout, replicas };
         self.put_keyspace(keyspace.clone(), change);
         keyspace
@@ -177,6 +197,20 @@ impl State {
         Ok(Reply::Reported { changed: true })
     }
 
+    /// Changes only the wanted zones. [`plan_members`](crate::planner::plan_members) brings the partitions there.
+    pub(super) fn set_leader_zones(&mut self, id: KeyspaceId, zones: &[String], change: &mut ChangedIds) -> Answer {
+        if self.map.keyspaces().get(&id).is_none_or(Keyspace::is_internal) {
+            return Ok(Reply::KeyspaceDropped { dropped: true });
+        }
+        if self.map.leader_zones(id).names() == zones {
+            return Ok(Reply::Reported { changed: false });
+        }
+        leader_zones::check(&self.map, zones)?;
+        self.map.set_leader_zones(id, zones);
+        change.keyspaces.insert(id);
+        Ok(Reply::Reported { changed: true })
+    }
+
     pub(super) fn drop_keyspace(&mut self, name: &str, change: &mut ChangedIds) -> Answer {
         let found = self.droppable(name)?.map(|keyspace| keyspace.id);
         self.retire_unannounced(name, change);
@@ -202,6 +236,7 @@ impl State {
         }
         let name = self.map.keyspaces()[&keyspace].name.clone();
         self.map.policies.incomplete.remove(&name);
+        self.map.set_leader_zones(keyspace, &[]);
         self.map.remove_keyspace(keyspace);
     }
 }

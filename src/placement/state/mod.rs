@@ -185,7 +185,8 @@ impl State {
             }
             _ if !self.is_initialized() => Err(Refusal::NotInitialized),
             Command::RegisterNode(process) => self.register_node(&process, change),
-            Command::CreateKeyspace(request) => self.create_keyspace(request, change),
+            Command::CreateKeyspace(request) => self.create_keyspace(request, &[], change),
+            Command::CreateWithLeaderZones { create, zones } => self.create_keyspace(create, &zones, change),
             Command::DropKeyspace { name } => self.drop_keyspace(&name, change),
             Command::ReportMembers { partition, members_epoch, members } => {
                 self.report_members(partition, members_epoch, members, change)
@@ -232,6 +233,7 @@ impl State {
             Command::RestoreKeyspace { keyspace, name } => self.restore_keyspace(keyspace, name, change),
             Command::PurgeKeyspace(keyspace) => Ok(self.purge_keyspace(keyspace, change)),
             Command::SetReplicas { keyspace, replicas } => self.set_replicas(keyspace, replicas, change),
+            Command::SetLeaderZones { keyspace, zones } => self.set_leader_zones(keyspace, &zones, change),
         }
     }
 
@@ -435,6 +437,7 @@ impl State {
             replicas_default,
             &[Span::all()],
             &BTreeSet::new(),
+            &[],
             change,
         );
         Ok(Reply::Bootstrapped { cluster_id, created: true })

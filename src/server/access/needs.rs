@@ -42,7 +42,7 @@ pub(crate) fn need_of(path: &str) -> Option<Need> {
             "SetNodeStanding" | "ReplaceNode" | "RaiseFeatureLevel" => Need::Everything,
             "RequireTls" | "ListUsers" | "SetUser" | "SetQuota" | "RecoverCluster" => Need::Everything,
             "ListEtcdStores" | "ReportBackup" => Need::User,
-            "AdvanceEtcdStore" | "ImportEtcd" | "ReportRestore" => Need::SomeAdmin,
+            "AdvanceEtcdStore" | "ImportEtcd" | "ReportRestore" | "SetLeaderZones" => Need::SomeAdmin,
             "SetEtcdUser" | "SetEtcdRole" => Need::Everything,
             "Init" => Need::Certificate,
             _ => return None,

@@ -1,6 +1,7 @@
-//! The methods that change the settings of a keyspace: `Admin.AlterKeyspace` for its history, and `Admin.SetReplicas`.
+//! The methods that change the settings of a keyspace: `Admin.AlterKeyspace` for its history, `Admin.SetReplicas`, and
+//! `Admin.SetLeaderZones`.
 //!
-//! Replicas have a method of their own, because an older node would ignore a new field of `AlterKeyspace`.
+//! Replicas and zones have methods of their own, because an older node would ignore a new field of `AlterKeyspace`.
 
 use crate::{
     Process,
@@ -11,7 +12,8 @@ use meridian_base::{error::Error, feature::Level};
 use meridian_node::{self as node, Node};
 use meridian_placement::{
     Command, Keyspace, Map, Reply,
-    diagnosis::{Availability, View},
+    diagnosis::{Availability, View, obstacle_to_zone},
+    leader_zones,
     limits::{DEFAULT_KEYSPACE, HISTORY_MS_MAX},
 };
 use meridian_proto::{op::Op, v1};
@@ -74,6 +76,48 @@ pub(crate) async fn set_replicas(
     let facts = node::facts(node, &map);
     let warnings = warnings(&View::new(&map, &facts, &BTreeSet::new()), &before, replicas);
     Ok(v1::SetReplicasReply { keyspace: Some(keyspace_to_pb(&Keyspace { replicas, ..before }, &map)), warnings })
+}
+
+/// Refuses zones that must not get into the log of the placement driver. The driver checks that they have nodes.
+pub(super) fn check_leader_zones(node: &Node, zones: &[String]) -> Result<(), Error> {
+    node.feature_level().require(Level::FIFTH, "choosing the zones of leaders")?;
+    Ok(leader_zones::check_list(zones)?)
+}
+
+pub(crate) async fn set_leader_zones(
+    node: &Node,
+    name: &str,
+    zones: &[String],
+    deadline: Instant,
+) -> Result<v1::SetLeaderZonesReply, Error> {
+    check_leader_zones(node, zones)?;
+    // Another node may have created it a moment ago.
+    let keyspace =
+        visible(&*map_where(node, deadline, |map| map.keyspace_by_name(name).is_some()).await, name)?.clone();
+    let id = keyspace.id;
+    let command = Command::SetLeaderZones { keyspace: id, zones: zones.to_vec() };
+    if let Reply::KeyspaceDropped { .. } = node.driver().execute(&command, deadline).await? {
+        return Err(keyspace_unknown(name));
+    }
+    let is_shown = |map: &Map| !map.keyspaces().contains_key(&id) || map.leader_zones(id).names() == zones;
+    let map = map_where(node, deadline, is_shown).await;
+    let keyspace_now = v1::Keyspace { leaders_in: zones.to_vec(), ..keyspace_to_pb(&keyspace, &map) };
+    Ok(v1::SetLeaderZonesReply { keyspace: Some(keyspace_now), warnings: zone_warnings(node, &map, &keyspace) })
+}
+
+/// What keeps the leaders of a keyspace out of its zones.
+pub(super) fn zone_warnings(node: &Node, map: &Map, keyspace: &Keyspace) -> Vec<String> {
+    let zones = map.leader_zones(keyspace.id).names();
+    let Some(first) = zones.first() else { return Vec::new() };
+    let facts = node::facts(node, map);
+    let view = View::new(map, &facts, &BTreeSet::new());
+    let obstacle = map.partitions_of(keyspace.id).find_map(|partition| obstacle_to_zone(&view, partition));
+    let mut found = Vec::from_iter(obstacle.map(|why| format!("leaders cannot go to the zone {first} now: {why}")));
+    let replicas = keyspace.replicas as usize;
+    if zones.len() > replicas {
+        found.push(format!("there are more zones than replicas, so {} gets none", zones[replicas..].join(",")));
+    }
+    found
 }
 
 /// What a change to this number of replicas risks, or waits for.

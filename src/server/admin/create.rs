@@ -6,10 +6,20 @@ use meridian_base::{
     key::{KeyKind, Layout},
 };
 use meridian_node::Node;
-use meridian_placement::{self as placement, CreateKeyspace, SplitPoints};
+use meridian_placement::{self as placement, Command, CreateKeyspace, SplitPoints};
 use meridian_proto::v1;
 
-pub(super) fn create_of(request: v1::CreateKeyspaceRequest, node: &Node) -> Result<CreateKeyspace, Error> {
+pub(super) fn command_of(mut request: v1::CreateKeyspaceRequest, node: &Node) -> Result<Command, Error> {
+    let zones = std::mem::take(&mut request.leaders_in);
+    let create = create_of(request, node)?;
+    if zones.is_empty() {
+        return Ok(Command::CreateKeyspace(create));
+    }
+    super::alter::check_leader_zones(node, &zones)?;
+    Ok(Command::CreateWithLeaderZones { create, zones })
+}
+
+fn create_of(request: v1::CreateKeyspaceRequest, node: &Node) -> Result<CreateKeyspace, Error> {
     let kind = match v1::KeyKind::try_from(request.keys) {
         Ok(v1::KeyKind::Unspecified | v1::KeyKind::Bytes) if request.max != 0 => {
             return Err(Error::field("max", "is for integer keys only"));

@@ -55,12 +55,14 @@ pub(crate) async fn keyspace(
     let describe = |one| (shown(node, &view, one), status(&view, one, loads.get(&one.id).copied()));
     let (partitions, statuses) = map.partitions_of(keyspace.id).map(describe).unzip();
     let (strong, eventual) = view.failures_tolerated(map.partitions_of(keyspace.id));
+    let led_in_zone = map.partitions_of(keyspace.id).filter(|one| diagnosis::is_led_in_zone(&view, one));
     v1::GetKeyspaceReply {
         keyspace: Some(keyspace_to_pb(keyspace, map)),
         partitions,
         failures_tolerated_strong: strong as u32,
         failures_tolerated_eventual: eventual as u32,
         statuses,
+        partitions_led_in_zone: led_in_zone.count() as u64,
     }
 }
 

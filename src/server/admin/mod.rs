@@ -32,7 +32,7 @@ use meridian_base::{
 };
 use meridian_client::query;
 use meridian_node::{self as node, Node, Upgrade};
-use meridian_placement::{self as placement, Command, Reply, access::ALL, diagnosis::Diagnosis};
+use meridian_placement::{self as placement, Reply, access::ALL, diagnosis::Diagnosis};
 use meridian_proto::{status_of, v1};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -70,10 +70,9 @@ impl AdminService {
         deadline: Instant,
     ) -> Result<v1::CreateKeyspaceReply, Error> {
         let node = self.node()?;
-        let create = create::create_of(request, &node)?;
-        let command = Command::CreateKeyspace(create);
+        let command = create::command_of(request, &node)?;
         match node.driver().execute(&command, deadline).await? {
-            Reply::KeyspaceCreated { keyspace, created, warnings, .. } => {
+            Reply::KeyspaceCreated { keyspace, created, mut warnings, .. } => {
                 // Waits until this node knows the keyspace and its leaders, because the caller may use it here at once.
                 let known = async {
                     let mut seen = node.routing().changes();
@@ -84,6 +83,7 @@ impl AdminService {
                 };
                 let _late = timeout_at(deadline.min(Instant::now() + MAP_DEADLINE), known).await;
                 let map = node.routing().map();
+                warnings.extend(alter::zone_warnings(&node, &map, &keyspace));
                 let keyspace = keyspace_to_pb(&keyspace, &map);
                 Ok(v1::CreateKeyspaceReply { keyspace: Some(keyspace), created, warnings })
             }
@@ -416,6 +416,17 @@ impl AdminService {
         self.0.change(&sender, affected, &format!("set the replicas of keyspace {name:?} to {replicas}"), set).await
     }
 
+    async fn set_leader_zones(
+        &self,
+        request: Request<v1::SetLeaderZonesRequest>,
+    ) -> Result<Response<v1::SetLeaderZonesReply>, Status> {
+        let sender = Sender::of(&request);
+        let v1::SetLeaderZonesRequest { name, leaders_in } = request.get_ref();
+        let affected = if name == placement::limits::DEFAULT_KEYSPACE { ALL } else { name };
+        let set = async { alter::set_leader_zones(&*self.node()?, name, leaders_in, deadline_of(&request)).await };
+        self.0.change(&sender, affected, &format!("lead keyspace {name:?} in the zones {leaders_in:?}"), set).await
+    }
+
     async fn purge_keyspace(
         &self,
         request: Request<v1::PurgeKeyspaceRequest>,
@@ -542,6 +553,7 @@ impl Admin for AdminService {
         create_keyspace(v1::CreateKeyspaceRequest) -> v1::CreateKeyspaceReply,
         alter_keyspace(v1::AlterKeyspaceRequest) -> v1::AlterKeyspaceReply,
         set_replicas(v1::SetReplicasRequest) -> v1::SetReplicasReply,
+        set_leader_zones(v1::SetLeaderZonesRequest) -> v1::SetLeaderZonesReply,
         list_keyspaces(v1::ListKeyspacesRequest) -> v1::ListKeyspacesReply,
         get_keyspace(v1::GetKeyspaceRequest) -> v1::GetKeyspaceReply,
         split_partition(v1::SplitPartitionRequest) -> v1::SplitPartitionReply,

@@ -324,6 +324,7 @@ pub(crate) fn keyspace_to_pb(keyspace: &placement::Keyspace, map: &Map) -> v1::K
     };
     v1::Keyspace {
         history_ms: map.history_ms(keyspace.id),
+        leaders_in: map.leader_zones(keyspace.id).names().to_vec(),
         id: keyspace.id.0,
         name: keyspace.name.clone(),
         keys: keys as i32,

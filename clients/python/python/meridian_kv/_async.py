@@ -1063,6 +1063,7 @@ class AsyncAdmin:
         replicas: int = 0,
         partitions: int = 0,
         split_at: Iterable[Value] = (),
+        leaders_in: str | Iterable[str] = (),
     ) -> messages.CreateKeyspaceReply:
         """Creates a keyspace, and waits until this client can use it. One with the same settings is returned as it is.
 
@@ -1073,12 +1074,14 @@ class AsyncAdmin:
             replicas: Number of replicas. 0: the default of the cluster.
             partitions: Number of partitions to begin with, for integer keys and the hashed layout.
             split_at: For all others instead: the keys at which partitions begin.
+            leaders_in: The zone in which its partitions are led, or several in the order of preference.
 
         Raises:
             KeyspaceExistsError: There is one with other settings.
         """
         fields = {"name": name, "keys": keys, "max": max, "layout": layout, "replicas": replicas}
         fields |= {"partitions": partitions, "split_at": list(split_at)}
+        fields["leaders_in"] = [leaders_in] if isinstance(leaders_in, str) else list(leaders_in)
         return await _admin(self._core, "create_keyspace", fields)
 
     async def keyspaces(self) -> list[messages.Keyspace]:
@@ -1097,6 +1100,11 @@ class AsyncAdmin:
     async def set_replicas(self, name: str, replicas: int) -> messages.SetReplicasReply:
         """Changes the number of replicas of a keyspace, and returns at once. `keyspace()` shows the progress."""
         return await _admin(self._core, "set_replicas", {"name": name, "replicas": replicas})
+
+    async def set_leader_zones(self, name: str, zones: str | Iterable[str]) -> messages.SetLeaderZonesReply:
+        """Chooses the zones in which a keyspace is led, in the order of preference. An empty list allows all zones."""
+        leaders_in = [zones] if isinstance(zones, str) else list(zones)
+        return await _admin(self._core, "set_leader_zones", {"name": name, "leaders_in": leaders_in})
 
     async def drop_keyspace(self, name: str, *, now: bool = False) -> bool:
         """Drops a keyspace. Returns false if there was none. Unless `now`, it can be restored for a day."""

@@ -1059,6 +1059,7 @@ class Admin:
         replicas: int = 0,
         partitions: int = 0,
         split_at: Iterable[Value] = (),
+        leaders_in: str | Iterable[str] = (),
     ) -> messages.CreateKeyspaceReply:
         """Creates a keyspace, and waits until this client can use it. One with the same settings is returned as it is.
 
@@ -1069,12 +1070,14 @@ class Admin:
             replicas: Number of replicas. 0: the default of the cluster.
             partitions: Number of partitions to begin with, for integer keys and the hashed layout.
             split_at: For all others instead: the keys at which partitions begin.
+            leaders_in: The zone in which its partitions are led, or several in the order of preference.
 
         Raises:
             KeyspaceExistsError: There is one with other settings.
         """
         fields = {"name": name, "keys": keys, "max": max, "layout": layout, "replicas": replicas}
         fields |= {"partitions": partitions, "split_at": list(split_at)}
+        fields["leaders_in"] = [leaders_in] if isinstance(leaders_in, str) else list(leaders_in)
         return _admin(self._core, "create_keyspace", fields)
 
     def keyspaces(self) -> list[messages.Keyspace]:
@@ -1093,6 +1096,11 @@ class Admin:
     def set_replicas(self, name: str, replicas: int) -> messages.SetReplicasReply:
         """Changes the number of replicas of a keyspace, and returns at once. `keyspace()` shows the progress."""
         return _admin(self._core, "set_replicas", {"name": name, "replicas": replicas})
+
+    def set_leader_zones(self, name: str, zones: str | Iterable[str]) -> messages.SetLeaderZonesReply:
+        """Chooses the zones in which a keyspace is led, in the order of preference. An empty list allows all zones."""
+        leaders_in = [zones] if isinstance(zones, str) else list(zones)
+        return _admin(self._core, "set_leader_zones", {"name": name, "leaders_in": leaders_in})
 
     def drop_keyspace(self, name: str, *, now: bool = False) -> bool:
         """Drops a keyspace. Returns false if there was none. Unless `now`, it can be restored for a day."""

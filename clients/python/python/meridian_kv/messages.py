@@ -325,6 +325,9 @@ class GetKeyspaceReply:
     failures_tolerated_eventual: int
     #: The state of each partition, in the same order as `partitions`.
     statuses: list[PartitionStatus]
+    #: Number of partitions whose leader is in the first zone of `keyspace.leaders_in`. 0 if that
+    #: list is empty.
+    partitions_led_in_zone: int
 
 
 @dataclass(frozen=True)
@@ -520,6 +523,16 @@ class AlterKeyspaceReply:
 
     #: The keyspace.
     keyspace: Keyspace | None
+
+
+@dataclass(frozen=True)
+class SetLeaderZonesReply:
+    """The keyspace with the new zones of its leaders."""
+
+    #: The keyspace.
+    keyspace: Keyspace | None
+    #: What the change waits for or also affects, for people: one line each.
+    warnings: list[str]
 
 
 @dataclass(frozen=True)
@@ -925,6 +938,8 @@ class Keyspace:
     #: For how many milliseconds replaced rows are remembered, also if nobody watches them. 0: not
     #: at all.
     history_ms: int
+    #: The zones in which its partitions are to be led, in the order of preference. Empty: anywhere.
+    leaders_in: list[str]
 
 
 @dataclass(frozen=True)

@@ -2,10 +2,12 @@
 
 use super::{Measure, WORK_MIN};
 use crate::{
+    leader_zones::LeaderZones,
     limits,
     liveness::Liveness,
     load::Loads,
     partition::Partition,
+    planner::leader_zones::Needs,
     ring::{
         Ring,
         partnerships::{PARTNERS_MAX, Partnerships},
@@ -47,6 +49,8 @@ pub(super) struct Item<'a> {
     pub(super) partition: &'a Partition,
     /// Replicas that its keyspace asks for.
     pub(super) wanted: u32,
+    /// The zones in which its keyspace is to be led.
+    zones: LeaderZones<'a>,
     /// Slots of its target, the preferred leader first.
     pub(super) on: Vec<usize>,
     pub(super) size: f64,
@@ -103,6 +107,7 @@ impl<'a> ClusterLoad<'a> {
         let mut of_slot = vec![Vec::new(); slots.len()];
         let (mut moving, mut moving_all) = (vec![0; slots.len()], 0);
         let mut items: Vec<Item<'a>> = Vec::with_capacity(map.partition_table().len());
+        let needs = Needs::new(map, liveness);
         for partition in map.partition_table().values().filter(|partition| partition.id != DRIVER) {
             let at_rest = partition.is_stable();
             let on: Vec<usize> = partition.target.iter().filter_map(|replica| ring.slot_of(replica.node)).collect();
@@ -116,13 +121,14 @@ impl<'a> ClusterLoad<'a> {
             let wanted = map.keyspaces()[&partition.keyspace].replicas;
             let has_its_number = ((wanted as usize).min(ring.len())..=wanted as usize).contains(&on.len());
             let sound = at_rest && has_its_number && on.iter().all(|slot| usable[*slot]);
-            let may_move = sound && !map.is_pinned_for_etcd(partition.keyspace);
+            let may_move = sound && !map.is_pinned_for_etcd(partition.keyspace) && needs.of(partition).is_none();
             let movable = [false, true].map(|leader| may_move && !moved_ms.contains_key(&(partition.id, leader)));
             on.iter().for_each(|slot| of_slot[*slot].push(items.len()));
             let load = loads.of(partition.id);
             items.push(Item {
                 partition,
                 wanted,
+                zones: map.leader_zones(partition.keyspace),
                 on,
                 size: load.size() as f64,
                 member_work: load.member_work() as f64,
@@ -183,7 +189,7 @@ impl<'a> ClusterLoad<'a> {
     /// Whether a replica of a partition may move from one node to another:
     ///
     /// * the receiving node has no replica of the partition yet;
-    /// * the partition stays in as many zones as before;
+    /// * the partition stays in as many zones as before, and in the zones of its leaders;
     /// * the receiving node ends below the load that the giving node had;
     /// * it does not get too much by another measure. Otherwise the replica would be moved away again.
     ///
@@ -195,6 +201,9 @@ impl<'a> ClusterLoad<'a> {
             let (node_loads, weight) = (&self.node_loads[measure as usize], this.weight(measure, leads));
             weight > 0.0 && node_loads.ratio_with(to, weight) + measure.gain_min() <= node_loads.ratio(from)
         };
+        if self.leaves_leader_zone(item, from, to) {
+            return false;
+        }
         if measure == Measure::Leaders {
             return this.movable[1] && leads && this.on.contains(&to) && gains(measure);
         }
@@ -209,6 +218,15 @@ impl<'a> ClusterLoad<'a> {
             && (zones[from].zone == zones[to].zone || self.in_zone_of(item, to) < self.in_zone_of(item, from))
             && gains(measure)
             && tolerable()
+    }
+
+    /// Whether a move takes the preferred leader, or the only replica, out of a zone in which the keyspace is to be led.
+    fn leaves_leader_zone(&self, item: usize, from: usize, to: usize) -> bool {
+        let this = &self.items[item];
+        let slots = self.ring.slots();
+        slots[from].zone != slots[to].zone
+            && this.zones.includes(self.node(from))
+            && (this.on.first() == Some(&from) || self.in_zone_of(item, from) == 1)
     }
 
     /// The best partition to move from one node to another. Followers come before leaders, and large partitions before
