@@ -22,6 +22,7 @@
 //! | `start` | how a process starts and stops |
 //! | `traces` | a collector gets the spans of requests |
 //! | `tutorial` | the commands of docs/use/tutorial.md print what the page shows |
+//! | `zones` | leaders go to the zones of their keyspace, and backups keep these |
 
 mod addresses;
 mod backups;
@@ -49,3 +50,4 @@ mod start;
 mod traces;
 pub(crate) mod turns;
 mod tutorial;
+mod zones;

@@ -125,7 +125,7 @@ fn settings(plan: &Plan, keep_trace: bool) -> Settings {
         } else {
             Scale::default()
         },
-        zones: 0,
+        zones: features::leader_zones::zone_count(plan),
         keep_trace,
     }
 }

@@ -119,7 +119,15 @@ impl Context {
     where
         F: Future<Output = Result<T, String>>,
     {
-        let until = Instant::now() + WITHIN;
+        self.demand_within(WITHIN, what, attempt).await
+    }
+
+    /// The same with another limit.
+    pub(super) async fn demand_within<T, F>(&self, within: Duration, what: &str, attempt: impl Fn() -> F) -> Option<T>
+    where
+        F: Future<Output = Result<T, String>>,
+    {
+        let until = Instant::now() + within;
         loop {
             match attempt().await {
                 Ok(result) => return Some(result),

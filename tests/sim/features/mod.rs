@@ -13,6 +13,7 @@
 //! | `etcd` | `_etcd`, `_etcd.a`, `_etcd.b` | replies and events agree with a model |
 //! | `etcd_locks` | `_etcd.locks` | a lock has one holder, and a cancelled call leaves no key |
 //! | `etcd_again` | `_etcd.again` | the revision of a store that is made again never falls |
+//! | `leader_zones` | `zoned`, and others | leaders come to the zones of their keyspace |
 //!
 //! The clients are few and slow, so that a run takes little longer. Any request may be refused while there are faults.
 
@@ -22,6 +23,7 @@ pub(crate) mod etcd;
 mod etcd_again;
 pub(crate) mod etcd_calls;
 mod etcd_locks;
+pub(crate) mod leader_zones;
 mod locks;
 mod mirror;
 mod ordered;
@@ -46,7 +48,7 @@ use tokio::task::JoinHandle;
 const SHARE: f64 = 0.25;
 
 /// Each of these must have happened in many runs together.
-pub(crate) const COUNTED: [&str; 20] = [
+pub(crate) const COUNTED: [&str; 22] = [
     "ttl/expired",
     "ttl/not-expired",
     "quota/refused",
@@ -65,6 +67,8 @@ pub(crate) const COUNTED: [&str; 20] = [
     "etcd-locks/taken",
     "etcd-locks/cancelled",
     "etcd-again/remade",
+    "leader-zones/chosen",
+    "leader-zones/judged",
     "features/split",
     "features/merged",
 ];
@@ -88,13 +92,15 @@ pub(crate) struct Features {
     pub(crate) etcd_locks: bool,
     /// A store that is dropped and made again.
     pub(crate) etcd_again: bool,
+    /// Whether nodes have zones, and keyspaces name some for their leaders.
+    pub(crate) leader_zones: bool,
     /// Whether partitions of the features' keyspaces are split and merged on request.
     pub(crate) reshape: bool,
 }
 
 impl Features {
     /// The ways to make a plan smaller.
-    pub(crate) const REMOVALS: [fn(&mut Self); 11] = [
+    pub(crate) const REMOVALS: [fn(&mut Self); 12] = [
         |features| features.ttl = false,
         |features| features.quota = false,
         |features| features.ordered_watch = false,
@@ -105,6 +111,7 @@ impl Features {
         |features| features.named_stores = false,
         |features| features.etcd_locks = false,
         |features| features.etcd_again = false,
+        |features| features.leader_zones = false,
         |features| features.reshape = false,
     ];
 
@@ -123,6 +130,7 @@ impl Features {
             named_stores: has("named stores", 0.6),
             etcd_locks: has_latest_level && has("etcd locks", 2.0 * SHARE),
             etcd_again: has_latest_level && has("etcd again", 2.0 * SHARE),
+            leader_zones: has("leader zones", SHARE),
             reshape: has("reshape", 0.5),
         }
     }
@@ -212,6 +220,7 @@ impl Running {
             this.disturbing.push(spawn(recovery::cause(context(), Arc::clone(&this.recovery))));
         }
         this.start_cancelled_calls().await;
+        this.start_leader_zones();
         this
     }
 
@@ -226,6 +235,14 @@ impl Running {
         if self.features.etcd_again {
             self.disturbing.push(spawn(etcd_again::remake(context())));
             self.working.push(spawn(etcd_again::write(context())));
+        }
+    }
+
+    fn start_leader_zones(&mut self) {
+        let context = || Arc::clone(&self.context);
+        if self.features.leader_zones {
+            self.disturbing.push(spawn(leader_zones::choose(context())));
+            self.disturbing.extend(self.features.reshape.then(|| spawn(context().reshape(leader_zones::KEYSPACE))));
         }
     }
 
@@ -273,6 +290,9 @@ impl Running {
         }
         if self.features.recovery {
             recovery::check(&self.context, &self.recovery).await;
+        }
+        if self.features.leader_zones {
+            leader_zones::check(&self.context).await;
         }
     }
 }
