@@ -113,6 +113,10 @@ bugs! {
     ReadBeforeApplied = "read-before-applied", "etcd #20418", "register and levels (stale read)";
     /// A leader's lease never ends.
     LeaseNeverExpires = "lease-never-expires", "P5; TiKV test_node_lease_unsafe_during_leader_transfers", "register at the level lease";
+    /// A follower votes as soon as its leader's connection has ended, although it has promised a lease.
+    PromiseIgnored = "promise-ignored", "the warning of ForgetLeader in etcd's Raft", "register at the level lease";
+    /// A leader takes itself and the follower that asks for a quorum, also among five voters.
+    PairTakenForQuorum = "pair-taken-for-quorum", "a shortcut for three voters", "levels (stale read on a follower)";
 
     /// A sleeping replica does not wake up when its leader is gone.
     SleepsOnAlone = "sleeps-on-alone", "TiKV hibernated peers that nobody wakes", "recovery after the faults (a group without a leader)";

@@ -15,7 +15,8 @@ pub fn message(data: &[u8]) {
         0 => |body| {
             request(body, |address, mut rest| {
                 let sequence = m::decode_sequence(&mut rest)?;
-                Ok(m::encode_append(address, sequence, &m::decode_append(rest)?))
+                let (append, lease) = m::decode_append(rest)?;
+                Ok(m::encode_append(address, sequence, &append, lease))
             })
         },
         1 => |body| request(body, |address, rest| Ok(m::encode_vote(address, &m::decode_vote(rest)?))),

@@ -18,6 +18,7 @@
 //!
 //! Invariants, in addition to those of Raft:
 //! * A write reports "not applied" only when it was refused before it was appended to the log.
+//! * A follower that has promised its leader a lease votes for no other until that lease is over (`replica::promise`).
 //! * A restarted replica neither votes nor campaigns until the lease that it may have promised is over. Otherwise two
 //!   leaders could hold a lease at the same time.
 //! * A restarted leader must be elected again, because it may not know which entries it had committed.

@@ -39,7 +39,9 @@ fn answers(kind: Kind, again: impl Fn(RaftDecoder) -> Bytes) {
 fn messages_between_replicas_are_unchanged() {
     requests(Kind::RaftAppend, |address, mut rest| {
         let sequence = messages::decode_sequence(&mut rest).unwrap();
-        messages::encode_append(address, sequence, &messages::decode_append(rest).unwrap())
+        let (append, lease) = messages::decode_append(rest).unwrap();
+        assert_eq!(lease, messages::Lease::Wanted, "these leaders trust every answer");
+        messages::encode_append(address, sequence, &append, lease)
     });
     answers(Kind::RaftAppend, |rest| {
         messages::encode_append_response(&messages::decode_append_response(rest).unwrap())

@@ -60,6 +60,7 @@ impl Coverage {
         }
         for name in [
             "fault/wrong-start",
+            "fault/reset",
             "fault/all-slow",
             "fault/swap-addresses",
             "slow/bytes-compared",

@@ -3,13 +3,15 @@
 
 use crate::{
     background::BackgroundClients,
-    faults::Way,
+    faults::{Fault, Target, Way},
+    plan::{Planned, Work, stream},
     world::{Settings, World, eventually, simulate},
 };
 use meridian::key::{DRIVER, Layout};
 use meridian::log::memory::Lose;
 use meridian::placement::SplitPoints;
 use meridian::proof::workload::Workload;
+use rand::RngExt as _;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -23,6 +25,19 @@ crate::scenarios! {
 }
 
 const PAUSE: Duration = Duration::from_millis(10);
+
+/// In some random plans, the connections of living leaders are reset. The short resets end while the followers still doubt.
+pub(crate) fn resets(seed: u64, workloads: &[Work], chaos_ms: u64) -> Vec<Planned> {
+    let rng = &mut stream(seed, "resets");
+    let count = if rng.random_bool(0.4) { rng.random_range(1..=3) } else { 0 };
+    let draw = |_| {
+        let work = rng.random_range(0..workloads.len());
+        let target = Target::Leader { work, partition: rng.random_range(0..workloads[work].partitions) };
+        let for_ms = if rng.random_bool(0.5) { rng.random_range(10..150) } else { rng.random_range(150..2_000) };
+        Planned { at_ms: rng.random_range(300..chaos_ms), for_ms, seed: 0, fault: Fault::Reset { target } }
+    };
+    (0..count).map(draw).collect()
+}
 
 /// Disconnects the leader of the only partition three times, while clients use nodes on both sides.
 async fn leader_is_disconnected(world: &World, way: Way) {

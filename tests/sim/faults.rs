@@ -51,6 +51,8 @@ pub(crate) enum Fault {
     Clog { order: Vec<u64>, free: Vec<u64> },
     /// Every connection of a node breaks.
     Disconnect { target: Target },
+    /// Every connection of a node breaks, and new ones are refused until the fault ends. The node lives and has clients.
+    Reset { target: Target },
     /// All links are slow and lose messages.
     BadLinks(Links),
     /// Syncs take this long.
@@ -113,6 +115,7 @@ impl Fault {
             Self::Bridge { .. } => "bridge",
             Self::Clog { .. } => "clog",
             Self::Disconnect { .. } => "disconnect",
+            Self::Reset { .. } => "reset",
             Self::BadLinks(_) => "bad-links",
             Self::SlowDisk { .. } => "slow-disk",
             Self::SwapAddresses { .. } => "swap-addresses",

@@ -234,14 +234,8 @@ impl Nemesis {
             | Fault::Ring { .. }
             | Fault::Bridge { .. } => self.disconnect(&planned.fault)?,
             Fault::Clog { order, .. } => self.clog(order).await,
-            Fault::Disconnect { target } => {
-                let n = self.find(target)?;
-                for other in world.all().into_iter().filter(|other| *other != n) {
-                    world.network().disconnect(NodeId(n), NodeId(other), RECONNECT);
-                    world.network().disconnect(NodeId(other), NodeId(n), RECONNECT);
-                }
-                hit(n)
-            }
+            Fault::Disconnect { target } => hit(self.reset(target, RECONNECT)?),
+            Fault::Reset { target } => hit(self.reset(target, Duration::from_millis(planned.for_ms))?),
             Fault::BadLinks(links) => {
                 world.network().shape_all(links.shape());
                 Active { links: true, nodes: world.all(), ..Active::default() }
@@ -289,6 +283,17 @@ impl Nemesis {
             | Fault::DiskFull { .. }
             | Fault::BitRot { .. } => self.disk(planned).await?,
         })
+    }
+
+    /// Breaks the connections of a node, and refuses new ones for some time.
+    fn reset(&self, target: &Target, time: Duration) -> Option<u64> {
+        let world = &self.0.world;
+        let n = self.find(target)?;
+        for other in world.all().into_iter().filter(|other| *other != n) {
+            world.network().disconnect(NodeId(n), NodeId(other), time);
+            world.network().disconnect(NodeId(other), NodeId(n), time);
+        }
+        Some(n)
     }
 
     async fn swap_addresses(&self, nodes: &[u64]) -> Option<Active> {

@@ -153,6 +153,8 @@ fn provocation(bug: Bug) -> Provocation {
         Bug::ReadBeforeApplied => new(10, &[Levels], &[], lossy_links, LEVELS),
         Bug::SleepsOnAlone => new(10, &[Register], &["lose"], sleepy, &["liveness: "]),
         Bug::LeaseNeverExpires => new(20, &[Register], CUTS, isolated_leaders, STALE),
+        Bug::PromiseIgnored => new(5, &[Register], &[], reset_leaders, STALE),
+        Bug::PairTakenForQuorum => new(10, &[Levels], &[], pairs_of_five, LEVELS),
         Bug::LinearizableWeakened => new(10, &[Register], CUTS, isolated_leaders, STALE),
         Bug::FreshWithoutProof => new(10, &[Levels], CUTS, nothing, LEVELS),
         Bug::FreshNotedLate => new(20, &[Levels], &[], very_slow_links, LEVELS),
@@ -360,6 +362,33 @@ fn isolated_leaders(plan: &mut Plan) {
             planned.for_ms = 3_000;
         }
     }
+}
+
+/// Again and again, the connections of a leader are reset, while clients still send it requests.
+fn reset_leaders(plan: &mut Plan) {
+    let reset = |round: u32| Planned {
+        at_ms: 1_500 + 2_000 * u64::from(round),
+        for_ms: 1_200,
+        seed: 0,
+        fault: Fault::Reset { target: Target::Leader { work: 0, partition: round % 2 } },
+    };
+    plan.faults = (0..4).map(reset).collect();
+    plan.workloads.iter_mut().for_each(|work| work.deadline_ms = 150);
+}
+
+/// Of five replicas, two and then two others are disconnected from the rest.
+fn pairs_of_five(plan: &mut Plan) {
+    plan.nodes = 5;
+    plan.replicas = 5;
+    plan.clocks.clear();
+    let pair = |round: u64| Planned {
+        at_ms: 500 + 4_500 * round,
+        for_ms: 4_000,
+        seed: 0,
+        fault: Fault::PartitionNetwork { side: vec![1 + 2 * round, 2 + 2 * round] },
+    };
+    plan.faults = (0..2).map(pair).collect();
+    plan.workloads.iter_mut().for_each(|work| work.deadline_ms = 300);
 }
 
 /// Clients ignore many answers, so writes are repeated.

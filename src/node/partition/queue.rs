@@ -214,7 +214,7 @@ impl WriteQueue {
         }
     }
 
-    /// Waits until the clock is checked and the group is awake. Stops waiting early if the group has lost its quorum.
+    /// Waits until the clock is checked, a failover has ended and the group is awake. Stops waiting early if the group has lost its quorum.
     async fn prepare(&self, deadline: Instant) -> Result<(), Error> {
         self.context.wait_for_clock(&self.group, deadline).await?;
         let mut woken = std::pin::pin!(self.group.wake(deadline));
@@ -334,7 +334,7 @@ impl Queue for WriteQueue {
         }
         let deadline = state.waiting.iter().map(|proposal| proposal.deadline).max().unwrap_or_else(Instant::now);
         drop(state);
-        if self.context.may_stamp(&self.group) && !self.group.has_slept() {
+        if self.context.may_stamp(&self.group) && !self.group.needs_waking() {
             return self.propose_waiting();
         }
         env::spawn(async move {

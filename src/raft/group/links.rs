@@ -3,6 +3,7 @@
 use crate::{Group, Machine, types::of_quorum};
 use meridian_transport::LaneId;
 use std::{sync::atomic::Ordering, time::Duration};
+use tokio::time::Instant;
 
 /// A longer sync was a stall, and says nothing about the next one.
 const SYNC_TIME_MAX: Duration = Duration::from_secs(2);
@@ -19,6 +20,16 @@ impl<M: Machine> Group<M> {
     #[must_use]
     pub fn quorum_round_trip(&self) -> Duration {
         self.0.running.quorum_round_trip()
+    }
+
+    /// Waits while the followers replace a leader whose connection has ended, for a fraction of a second at most. Afterwards
+    /// this replica usually knows the new leader.
+    pub async fn until_failed_over(&self, deadline: Instant) {
+        let failover = &self.0.running.failover;
+        if failover.is_holding() {
+            // Boxed, because its state would be part of every request.
+            Box::pin(failover.until_released(deadline)).await;
+        }
     }
 
     /// Bytes of the commands that are proposed and not applied yet. It takes no lock.

@@ -5,6 +5,7 @@
 //! every write acknowledged before the read, and then [`Group::read`], which looks at the state.
 
 mod disk;
+mod fresh;
 pub(crate) mod links;
 pub(crate) mod members;
 mod write;
@@ -12,8 +13,11 @@ mod write;
 pub use write::WriteError;
 
 use crate::{
-    group::members::{Goal, MembersError, OwnChange},
-    reads::leadership_check::{LeadershipCheck, ReadIndexError, longest_real_time},
+    group::{
+        fresh::Freshness,
+        members::{Goal, MembersError, OwnChange},
+    },
+    reads::leadership_check::{LeadershipCheck, ReadIndexError},
     replica::{
         hub::RaftHub,
         running::{OpenError, RunningReplica},
@@ -39,10 +43,7 @@ use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
     io,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 use tokio::{
@@ -115,14 +116,6 @@ pub struct Status {
     pub quorum_acked: Option<Duration>,
     /// On the leader: the number of entries that each other member lacks.
     pub lag: BTreeMap<ReplicaId, u64>,
-}
-
-/// When this replica last had every acknowledged write.
-#[derive(Default)]
-struct Freshness {
-    /// A time on the node's clock. This replica has applied every write acknowledged before it.
-    at: Mutex<Option<Duration>>,
-    refreshing: AtomicBool,
 }
 
 struct Inner<M> {
@@ -246,16 +239,17 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Wakes the group if it sleeps, and then asks a quorum whether this replica still leads. [`Self::write`] does the
-    /// same, but a caller that stops waiting for it cannot know whether the command was proposed already.
+    /// Waits for the end of a failover. Wakes the group if it sleeps, and then asks a quorum whether this replica still leads.
+    /// [`Self::write`] does the same, but a caller that stops waiting for it cannot know whether the command was proposed already.
     pub async fn wake(&self, deadline: Instant) {
+        self.until_failed_over(deadline).await;
         self.0.running.wake_and_confirm(deadline).await;
     }
 
-    /// Keeps the group awake, and returns whether [`Self::wake`] has to wait for a quorum.
+    /// Keeps the group awake, and returns whether [`Self::wake`] has to wait.
     #[must_use]
-    pub fn has_slept(&self) -> bool {
-        self.0.running.reads.sleeper.touch()
+    pub fn needs_waking(&self) -> bool {
+        self.0.running.reads.sleeper.touch() || self.0.running.failover.is_holding()
     }
 
     /// Replicates `command` and applies it. Returns its position in the log and the machine's reply.
@@ -347,51 +341,9 @@ impl<M: Machine> Group<M> {
         if running.is_stopping() {
             return Err(ReadIndexError::Stopped);
         }
+        self.until_failed_over(deadline).await;
         let at = running.reads.get(check, deadline).await?;
         Ok(LogPosition { index: at.index, term: at.leader_id.term })
-    }
-
-    /// Waits until this replica has every write that was acknowledged more than `bound` before this call. Returns an
-    /// upper limit of its staleness: it has every write that was acknowledged longer ago than that. The result is right
-    /// even if this node's clock is slow by a fifth.
-    ///
-    /// Uses the time of the last read index if that is recent enough. When it is older than half of `bound`, a new one
-    /// is fetched in the background.
-    ///
-    /// # Errors
-    /// See [`ReadIndexError`].
-    pub async fn fresh_within(&self, bound: Duration, deadline: Instant) -> Result<Duration, ReadIndexError> {
-        let clock = &self.0.running.hub.clock;
-        let since = |at| longest_real_time(clock.elapsed().saturating_sub(at));
-        let fresh = *self.0.fresh.at.lock();
-        if let Some(stale) = fresh.map(since).filter(|stale| *stale <= bound) {
-            if stale > bound / 2 && !self.0.fresh.refreshing.swap(true, Ordering::AcqRel) {
-                let group = self.clone();
-                meridian_env::spawn(async move {
-                    // If it fails, the next read fetches a read index itself.
-                    let lease = group.0.running.hub.config.lease();
-                    let _ = group.refresh(Instant::now() + lease + 4 * group.quorum_round_trip()).await;
-                    group.0.fresh.refreshing.store(false, Ordering::Release);
-                });
-            }
-            return Ok(stale);
-        }
-        self.refresh(deadline).await.map(since)
-    }
-
-    /// Notes the time and then waits for a read index: afterwards this replica has every write acknowledged before that
-    /// time.
-    async fn refresh(&self, deadline: Instant) -> Result<Duration, ReadIndexError> {
-        let mut at = self.0.running.hub.clock.elapsed();
-        if !planted(Bug::FreshWithoutProof) {
-            self.read_index(LeadershipCheck::Quorum, deadline).await?;
-        }
-        if planted(Bug::FreshNotedLate) {
-            at = self.0.running.hub.clock.elapsed();
-        }
-        let mut fresh = self.0.fresh.at.lock();
-        *fresh = (*fresh).max(Some(at));
-        Ok(at)
     }
 
     /// To be called for each read that does not ask for a read index. A follower then gets new entries without delay.

@@ -15,15 +15,17 @@
 use crate::{
     network::{
         client::{PeerClient, accepted},
-        fast_quorum::Choice,
-        messages::{self, Appended, Sequence},
+        messages::{self, Appended, Lease, Sequence},
         withheld::WITHHELD,
     },
     types::{LogId, Types, Vote},
 };
 use bytes::Bytes;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
-use meridian_base::plant::{Bug, planted};
+use meridian_base::{
+    feature::Level,
+    plant::{Bug, planted},
+};
 use meridian_transport::{
     Kind, LaneId,
     endpoint::{CALL_DEADLINE_MAX, Call, CallError},
@@ -31,7 +33,7 @@ use meridian_transport::{
 use openraft::{
     base::BoxStream,
     errors::{NetworkError, RPCError, Unreachable},
-    raft::{AppendEntriesRequest, AppendError, AppendResult},
+    raft::{AppendEntriesRequest, AppendError, AppendResult, ConflictHint},
 };
 use std::{
     collections::VecDeque,
@@ -58,7 +60,7 @@ struct Sent {
     /// The last entry of the request, or else `prev`.
     last: Option<LogId>,
     commit: Option<LogId>,
-    choice: Choice,
+    lease: Lease,
     at: Instant,
     /// The same time on the clock of the lease.
     asked_at: Duration,
@@ -106,7 +108,9 @@ impl<'a> Session<'a> {
         let asked_at = network.contact.now();
         // Before the message leaves: a reader that sees the entry on a follower finds it in the next read index.
         network.announced_commit.fetch_max(request.leader_commit.map_or(0, |at| at.index), Ordering::AcqRel);
-        let body = messages::encode_append(self.client.address(), self.next, request);
+        let may_waive = network.endpoint.feature_level().is_at_least(Level::FIFTH);
+        let lease = if may_waive && !network.contact.is_lease_wanted(asked_at) { Lease::Waived } else { Lease::Wanted };
+        let body = messages::encode_append(self.client.address(), self.next, request, lease);
         let call = network.endpoint.begin_call(*node, Kind::RaftAppend, body, *heartbeat);
         self.next.number += 1;
         Ok(Sent {
@@ -116,7 +120,7 @@ impl<'a> Session<'a> {
             prev: request.prev_log_id,
             last: request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id),
             commit: request.leader_commit,
-            choice: network.fast_quorum.choice(),
+            lease,
             at: Instant::now(),
             asked_at,
         })
@@ -158,22 +162,29 @@ impl<'a> Session<'a> {
         let unanswered = self.sent.front().map_or(u64::MAX, |oldest| oldest.number);
         self.reminders.retain(|reminder| reminder.number > unanswered);
         self.silent_since = Instant::now();
-        self.client.judge_voter(sent.choice, Some(self.silent_since - sent.at));
-        Some(self.translate(&sent, answer, oldest_prev))
+        let answer = self.translate(&sent, answer, oldest_prev);
+        if answer.is_ok() {
+            let took = self.silent_since - sent.at;
+            self.client.network.fast_quorum.note_answer(self.client.to, took, self.client.margin(took));
+        }
+        Some(answer)
     }
 
     fn translate(&self, sent: &Sent, answer: Result<Bytes, CallError>, oldest_prev: Option<LogId>) -> Answer {
         let appended = messages::decode_append_response(accepted(answer)?).map_err(|why| NetworkError::new(&why))?;
         if !matches!(appended, Appended::HigherVote(_)) {
-            self.client.network.contact.record(self.client.to, sent.vote.leader_id.term, sent.asked_at);
+            self.client.network.contact.record(self.client.to, sent.vote.leader_id.term, sent.asked_at, sent.lease);
         }
         match (appended, sent.prev) {
             (Appended::Success, _) => Ok(Ok(sent.last)),
             (Appended::HigherVote(vote), _) => Ok(Err(AppendError::HigherVote(vote))),
-            (Appended::Conflict, Some(log_id)) if sent.prev == oldest_prev => {
-                Ok(Err(AppendError::Conflict { log_id, hint: None }))
+            (Appended::Conflict { hint }, Some(log_id)) if sent.prev == oldest_prev => {
+                let hint = (!hint.is_empty()).then(|| ConflictHint::new(hint));
+                Ok(Err(AppendError::Conflict { log_id, hint }))
             }
-            (Appended::Conflict, _) => Err(NetworkError::from_string("the place of a conflict is not known").into()),
+            (Appended::Conflict { .. }, _) => {
+                Err(NetworkError::from_string("the place of a conflict is not known").into())
+            }
         }
     }
 
@@ -213,7 +224,7 @@ impl<'a> Session<'a> {
         if planted(Bug::LateAnswerEndsSession) && silence >= 4 * network.heartbeat {
             return Err(NetworkError::from_string("no answer in time").into());
         }
-        self.client.judge_voter(oldest.choice, Some(silence));
+        network.fast_quorum.note_silence(self.client.to, silence, self.client.margin(silence));
         let since_reminder = self.reminders.back().map_or(silence, |last| silence.min(last.at.elapsed()));
         if !heartbeat && since_reminder < 2 * network.heartbeat + link.round_trip() {
             return Ok(());
@@ -259,11 +270,9 @@ impl Stream for Session<'_> {
     type Item = Answer;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Answer>> {
-        // A request that was lost long ago says nothing against a voter that has been chosen since.
-        let choice = self.sent.front().map_or_else(|| self.client.network.fast_quorum.choice(), |oldest| oldest.choice);
         let answer = ready!(self.poll_session(cx));
         if matches!(answer, Some(Err(_))) {
-            self.client.judge_voter(choice, None);
+            self.client.network.fast_quorum.note_failure(self.client.to);
         }
         if !matches!(answer, Some(Ok(Ok(_)))) {
             self.requests = None;

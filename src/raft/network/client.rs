@@ -9,7 +9,7 @@
 
 use crate::{
     network::{
-        fast_quorum::{Choice, FastQuorum, Place},
+        fast_quorum::{FastQuorum, Place},
         messages::{self, Address, Status},
         pace::{Pace, Times},
         pauses::LeaderPauses,
@@ -130,6 +130,13 @@ impl Network {
         self.fast_quorum.metrics().map(|metrics| quorum_round_trip(&metrics, &self.endpoint)).unwrap_or_default()
     }
 
+    /// The round trip to the farthest member.
+    pub(crate) fn longest_round_trip(&self) -> Duration {
+        let Some(metrics) = self.fast_quorum.metrics() else { return Duration::ZERO };
+        let nodes = metrics.membership_config.membership().nodes().filter(|(id, _)| **id != self.me.0);
+        nodes.map(|(_, node)| self.endpoint.link(*node).round_trip()).max().unwrap_or_default()
+    }
+
     /// Whether a pre-vote now would interrupt an election that is only slow.
     pub(crate) fn is_election_young(&self) -> bool {
         self.vote_times.is_election_young(self.quorum_round_trip())
@@ -180,15 +187,9 @@ impl PeerClient {
         (place, if may_wait_long { pace.times(self.to, now) } else { Times::USUAL })
     }
 
-    /// Replaces a voter of the fast quorum that has taken much longer than the nearest quorum would, or has failed (`None`).
-    pub(super) fn judge_voter(&self, choice: Choice, took: Option<Duration>) {
-        if took.is_some_and(|took| took <= Times::USUAL.voter_max) {
-            return;
-        }
-        let (place, times) = self.pace(Instant::now());
-        if place != Place::Spare && took.is_none_or(|took| took > times.voter_max + self.network.quorum_round_trip()) {
-            self.network.fast_quorum.choose_another(choice);
-        }
+    /// By how much an answer that `took` this long may be later than usual, before that counts as a fault of the voter.
+    pub(super) fn margin(&self, took: Duration) -> Duration {
+        if took <= Times::USUAL.voter_max { Times::USUAL.voter_max } else { self.pace(Instant::now()).1.voter_max }
     }
 
     /// Waits until `time` has passed `since` then. A long wait ends when it is no longer allowed.

@@ -2,13 +2,15 @@
 //!
 //! With 5 voters, the leader and 2 others are a quorum. The leader sends entries at once to these 2, and asks only them
 //! whether it still leads. The other 2 voters get entries after some have been collected: one message, one write to
-//! their log and one answer for several entries. When a voter of the fast quorum is late or fails, another one takes
-//! its place.
+//! their log and one answer for several entries.
+//!
+//! The fast quorum has the voters that answer soonest ([`Ranking`]). All voters get append requests, so all are measured,
+//! with their links and their disks.
 //!
 //! Safety does not depend on this: it decides when messages are sent, not which answers count.
 
 use crate::{
-    network::pace::Pace,
+    network::{pace::Pace, ranking::Ranking},
     types::{
         Types,
         watch::{Receiver, Ref},
@@ -16,18 +18,19 @@ use crate::{
 };
 use meridian_base::key::{Replica, ReplicaId};
 use openraft::RaftMetrics;
-use std::sync::{
-    Arc, OnceLock,
-    atomic::{AtomicUsize, Ordering},
+use parking_lot::Mutex;
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, OnceLock},
+    time::Duration,
 };
 
 /// Chooses the fast quorum of one leader.
 pub(crate) struct FastQuorum {
     me: ReplicaId,
-    /// openraft's view of the group; set once openraft runs.
+    /// openraft's view of the group; set once openraft runs. It is borrowed before `ranking` is locked.
     metrics: OnceLock<Receiver<RaftMetrics<Types>>>,
-    /// How often the set was replaced. This decides with which of the other voters it begins.
-    replaced: AtomicUsize,
+    ranking: Mutex<Ranking>,
     pace: Arc<Pace>,
 }
 
@@ -42,13 +45,9 @@ pub(crate) enum Place {
     Changing,
 }
 
-/// Identifies a choice, for [`FastQuorum::choose_another`].
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Choice(usize);
-
 impl FastQuorum {
     pub(crate) fn new(me: ReplicaId, pace: Arc<Pace>) -> Self {
-        Self { me, metrics: OnceLock::new(), replaced: AtomicUsize::new(0), pace }
+        Self { me, metrics: OnceLock::new(), ranking: Mutex::default(), pace }
     }
 
     /// Sets openraft's view of the group.
@@ -61,44 +60,58 @@ impl FastQuorum {
         self.metrics.get().map(Receiver::borrow)
     }
 
-    /// The current choice.
-    pub(crate) fn choice(&self) -> Choice {
-        Choice(self.replaced.load(Ordering::Relaxed))
+    /// Notes how long a follower took to answer. See [`Ranking::note_answer`].
+    pub(crate) fn note_answer(&self, of: ReplicaId, took: Duration, margin: Duration) {
+        self.rank(of, |ranking| ranking.note_answer(of, took, margin));
     }
 
-    /// Replaces the set after one of its voters has failed to answer.
-    pub(crate) fn choose_another(&self, choice: Choice) {
-        let next = choice.0.wrapping_add(1);
-        // If another caller has replaced this choice already, the new one stays.
-        if self.replaced.compare_exchange(choice.0, next, Ordering::Relaxed, Ordering::Relaxed).is_ok() {
+    /// Notes for how long a follower has not answered yet.
+    pub(crate) fn note_silence(&self, of: ReplicaId, silence: Duration, margin: Duration) {
+        self.rank(of, |ranking| ranking.note_silence(of, silence, margin));
+    }
+
+    /// Notes that a request to a follower has failed.
+    pub(crate) fn note_failure(&self, of: ReplicaId) {
+        self.rank(of, |ranking| ranking.note_failure(of));
+    }
+
+    /// Calls `note`, which returns whether the order has changed.
+    fn rank(&self, of: ReplicaId, note: impl FnOnce(&mut Ranking) -> bool) {
+        let mut ranking = self.ranking.lock();
+        let is_new = !ranking.contains(of);
+        let has_changed = note(&mut ranking);
+        drop(ranking);
+        if is_new && let Some(metrics) = self.metrics() {
+            let membership = metrics.membership_config.membership();
+            self.ranking.lock().retain(|member| membership.get_node(&member.0).is_some());
+        }
+        if has_changed || is_new {
             self.pace.hurry();
         }
     }
 
-    /// The voters of a choice. `None` while members change, because that needs two quorums, and if this replica does
-    /// not vote itself.
-    pub(crate) fn voters(&self, metrics: &RaftMetrics<Types>, choice: Choice) -> Option<Vec<Replica>> {
-        let membership = metrics.membership_config.membership();
-        self.ids(metrics, choice)?
-            .map(|id| Some(Replica { id: ReplicaId(id), node: *membership.get_node(&id)? }))
-            .collect()
+    /// The voters of the group. `None` while members change, because that needs two quorums, and if this replica does not
+    /// vote itself.
+    pub(crate) fn all_voters<'a>(&self, metrics: &'a RaftMetrics<Types>) -> Option<&'a BTreeSet<u64>> {
+        let [voters] = metrics.membership_config.membership().get_joint_config().as_slice() else { return None };
+        voters.contains(&self.me.0).then_some(voters)
     }
 
-    fn ids(&self, metrics: &RaftMetrics<Types>, choice: Choice) -> Option<impl Iterator<Item = u64>> {
-        let [voters] = metrics.membership_config.membership().get_joint_config().as_slice() else { return None };
-        let others = voters.iter().copied().filter(|id| *id != self.me.0);
-        let first = choice.0 % voters.len().saturating_sub(1).max(1);
-        voters.contains(&self.me.0).then(|| others.cycle().skip(first).take(voters.len() / 2))
+    /// The voters of the fast quorum. `None` as for [`Self::all_voters`].
+    pub(crate) fn voters(&self, metrics: &RaftMetrics<Types>) -> Option<Vec<Replica>> {
+        let membership = metrics.membership_config.membership();
+        let voters = self.all_voters(metrics)?;
+        let ranking = self.ranking.lock();
+        ranking.quorum(self.me, voters).map(|id| Some(Replica { id, node: *membership.get_node(&id.0)? })).collect()
     }
 
     /// The place of a follower now.
     pub(crate) fn place(&self, of: ReplicaId) -> Place {
         let Some(metrics) = self.metrics() else { return Place::Changing };
-        let votes = || metrics.membership_config.membership().get_joint_config().iter().any(|ids| ids.contains(&of.0));
-        match self.ids(&metrics, self.choice()).map(|mut ids| ids.any(|id| id == of.0)) {
-            Some(true) => Place::Fast,
-            Some(false) if votes() => Place::Spare,
-            _ => Place::Changing,
-        }
+        let Some(voters) = self.all_voters(&metrics).filter(|voters| voters.contains(&of.0)) else {
+            return Place::Changing;
+        };
+        let is_fast = self.ranking.lock().quorum(self.me, voters).any(|id| id == of);
+        if is_fast { Place::Fast } else { Place::Spare }
     }
 }

@@ -107,8 +107,24 @@ pub(crate) struct Sequence {
     pub number: u64,
 }
 
+/// Whether the answer to an append request promises the leader a lease.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Lease {
+    /// The follower votes for no other replica during one lease. Below feature level 5, every request asks for this.
+    Wanted,
+    /// The request ends with the byte [`LEASE_WAIVED`].
+    Waived,
+}
+
+const LEASE_WAIVED: u8 = 1;
+
 #[must_use]
-pub(crate) fn encode_append(address: Address, sequence: Sequence, request: &AppendEntriesRequest<Types>) -> Bytes {
+pub(crate) fn encode_append(
+    address: Address,
+    sequence: Sequence,
+    request: &AppendEntriesRequest<Types>,
+    lease: Lease,
+) -> Bytes {
     let len: usize = request.entries.iter().map(codec::entry_len).sum();
     let mut out = begin_request(address, 128 + len);
     out.put_u64(sequence.session);
@@ -119,6 +135,9 @@ pub(crate) fn encode_append(address: Address, sequence: Sequence, request: &Appe
     out.put_u32(u32::try_from(request.entries.len()).expect("entries of a request are few"));
     for entry in &request.entries {
         codec::put_entry(&mut out, entry);
+    }
+    if lease == Lease::Waived {
+        out.put_u8(LEASE_WAIVED);
     }
     out.freeze()
 }
@@ -131,30 +150,45 @@ pub(crate) fn decode_sequence(reader: &mut RaftDecoder) -> Result<Sequence, Deco
     Ok(Sequence { session: reader.u64()?, number: reader.u64()? })
 }
 
-pub(crate) fn decode_append(mut reader: RaftDecoder) -> Result<AppendEntriesRequest<Types>, DecodeError> {
+pub(crate) fn decode_append(mut reader: RaftDecoder) -> Result<(AppendEntriesRequest<Types>, Lease), DecodeError> {
     let vote = reader.vote()?;
     let prev_log_id = reader.log_id_opt()?;
     let leader_commit = reader.log_id_opt()?;
     let count = reader.u32()?;
     let entries: Vec<Entry> = (0..count).map(|_| reader.entry()).collect::<Result<_, _>>()?;
-    reader.end()?;
-    Ok(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
+    let lease = match *reader.rest() {
+        [] => Lease::Wanted,
+        [LEASE_WAIVED] => Lease::Waived,
+        _ => return Err(reader.damaged("too long")),
+    };
+    Ok((AppendEntriesRequest { vote, prev_log_id, entries, leader_commit }, lease))
 }
 
-#[must_use]
 /// The answer to an append request. No release has sent outcome 1.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Appended {
     Success,
     /// The log lacks the entry before those of the request.
-    Conflict,
+    Conflict {
+        /// Some positions of the follower's log, which end with its last one. Without them, the leader needs a round trip
+        /// for each step of a binary search. Empty below feature level 5.
+        hint: Vec<LogId>,
+    },
     HigherVote(Vote),
 }
 
+#[must_use]
 pub(crate) fn encode_append_response(response: &Appended) -> Bytes {
     answer(|out| match response {
         Appended::Success => out.put_u8(0),
-        Appended::Conflict => out.put_u8(2),
+        Appended::Conflict { hint } if hint.is_empty() => out.put_u8(2),
+        Appended::Conflict { hint } => {
+            out.put_u8(4);
+            out.put_u8(u8::try_from(hint.len()).expect("a hint has few positions"));
+            for position in hint {
+                codec::put_log_id(out, position);
+            }
+        }
         Appended::HigherVote(vote) => {
             out.put_u8(3);
             codec::put_vote(out, vote);
@@ -165,8 +199,12 @@ pub(crate) fn encode_append_response(response: &Appended) -> Bytes {
 pub(crate) fn decode_append_response(mut reader: RaftDecoder) -> Result<Appended, DecodeError> {
     let response = match reader.u8()? {
         0 => Appended::Success,
-        2 => Appended::Conflict,
+        2 => Appended::Conflict { hint: Vec::new() },
         3 => Appended::HigherVote(reader.vote()?),
+        4 => {
+            let count = reader.u8()?;
+            Appended::Conflict { hint: (0..count).map(|_| reader.log_id()).collect::<Result<_, _>>()? }
+        }
         _ => return Err(reader.damaged("of an unknown outcome")),
     };
     reader.end()?;
@@ -322,18 +360,30 @@ pub(crate) fn decode_checks(body: Bytes) -> Result<Vec<(Address, Vote)>, DecodeE
     Ok(questions)
 }
 
-/// Encodes the request for a read index. `lease` allows the leader to trust its lease.
+/// A follower's request for a read index.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct ReadIndexRequest {
+    /// Whether the leader may trust its lease.
+    pub lease: bool,
+    /// The follower's durable vote after the reads had arrived. From feature level 5 on.
+    pub follows: Option<Vote>,
+}
+
 #[must_use]
-pub(crate) fn encode_read_index(address: Address, lease: bool) -> Bytes {
-    let mut out = begin_request(address, 1);
-    out.put_u8(u8::from(lease));
+pub(crate) fn encode_read_index(address: Address, request: ReadIndexRequest) -> Bytes {
+    let mut out = begin_request(address, 32);
+    out.put_u8(u8::from(request.lease));
+    if let Some(vote) = &request.follows {
+        codec::put_vote(&mut out, vote);
+    }
     out.freeze()
 }
 
-pub(crate) fn decode_read_index(mut reader: RaftDecoder) -> Result<bool, DecodeError> {
+pub(crate) fn decode_read_index(mut reader: RaftDecoder) -> Result<ReadIndexRequest, DecodeError> {
     let lease = reader.bool()?;
+    let follows = if reader.is_at_end() { None } else { Some(reader.vote()?) };
     reader.end()?;
-    Ok(lease)
+    Ok(ReadIndexRequest { lease, follows })
 }
 
 #[must_use]
@@ -378,10 +428,13 @@ mod tests {
             leader_commit: None,
         };
         let sequence = Sequence { session: 8, number: 1 };
-        let mut reader = asked(encode_append(ADDRESS, sequence, &request));
-        assert_eq!(decode_sequence(&mut reader).unwrap(), sequence);
-        assert_eq!(format!("{:?}", decode_append(reader).unwrap()), format!("{request:?}"));
-        for response in [Appended::Success, Appended::Conflict, Appended::HigherVote(Vote::new(4, 1))] {
+        for lease in [Lease::Wanted, Lease::Waived] {
+            let mut reader = asked(encode_append(ADDRESS, sequence, &request, lease));
+            assert_eq!(decode_sequence(&mut reader).unwrap(), sequence);
+            assert_eq!(format!("{:?}", decode_append(reader).unwrap()), format!("{:?}", (&request, lease)));
+        }
+        let conflicts = [Vec::new(), vec![log_id(1, 6, 4), log_id(2, 6, 7)]].map(|hint| Appended::Conflict { hint });
+        for response in conflicts.into_iter().chain([Appended::Success, Appended::HigherVote(Vote::new(4, 1))]) {
             assert_eq!(decode_append_response(answered(encode_append_response(&response))).unwrap(), response);
         }
         let mut request = VoteRequest::<Types>::new(Vote::new(4, 6), Some(log_id(3, 6, 11)));
@@ -405,7 +458,10 @@ mod tests {
         }
         let vote = Vote::new_committed(3, 6);
         assert_eq!(decode_check(asked(encode_check(ADDRESS, &vote))).unwrap(), vote);
-        assert!(decode_read_index(asked(encode_read_index(ADDRESS, true))).unwrap());
+        for follows in [None, Some(vote)] {
+            let request = ReadIndexRequest { lease: true, follows };
+            assert_eq!(decode_read_index(asked(encode_read_index(ADDRESS, request))).unwrap(), request);
+        }
         assert_eq!(
             decode_read_index_response(answered(encode_read_index_response(&log_id(1, 2, 3)))).unwrap(),
             log_id(1, 2, 3)

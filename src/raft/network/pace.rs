@@ -43,7 +43,7 @@ pub(crate) struct Times {
     pub(crate) commit_notice: Duration,
     /// How long entries are collected for a voter that the quorum does not need.
     pub(crate) batch: Duration,
-    /// A voter of the fast quorum is replaced if it takes this much longer than a round trip to the nearest quorum.
+    /// An answer that takes this much longer than usual can move a voter out of the fast quorum at once.
     pub(crate) voter_max: Duration,
 }
 

@@ -4,11 +4,15 @@
 //! openraft keeps such times as well, but its clock stands still while the machine is suspended. A leader that has just
 //! resumed would trust a lease that ended long ago. The times here are those of [`Clock::elapsed`], which continues.
 //!
+//! From feature level 5 on, a leader asks its followers to promise a lease only while it has `lease` reads. Without that
+//! promise, they replace it at once when its process dies.
+//!
 //! Invariants:
+//! * the lease counts only the answers to requests that have asked for it;
 //! * a recorded time is from before the request was sent;
 //! * it counts only in the term in which the request was sent.
 
-use crate::storage::state_machine::Raft;
+use crate::{network::messages::Lease, storage::state_machine::Raft};
 use meridian_base::{invariant, key::ReplicaId};
 use meridian_env::Clock;
 use parking_lot::Mutex;
@@ -18,18 +22,31 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
+/// A leader asks for a lease for this long after a `lease` read.
+const LEASE_WANTED_FOR: Duration = Duration::from_secs(10);
+
+/// For each follower: term and time of sending of the latest request that it has answered.
+type Times = BTreeMap<ReplicaId, (u64, Duration)>;
+
+#[derive(Default)]
+struct Answers {
+    all: Times,
+    /// Only the requests that have asked for a lease.
+    promised: Times,
+}
+
 /// When each follower last answered one leader.
 pub(crate) struct QuorumContact {
     me: ReplicaId,
     clock: Arc<dyn Clock>,
-    /// For each follower: term and time of sending of the latest request that it has answered.
-    answered: Mutex<BTreeMap<ReplicaId, (u64, Duration)>>,
+    answers: Mutex<Answers>,
+    lease_wanted_until: Mutex<Duration>,
     news: Notify,
 }
 
 impl QuorumContact {
     pub(crate) fn new(me: ReplicaId, clock: Arc<dyn Clock>) -> Self {
-        Self { me, clock, answered: Mutex::default(), news: Notify::new() }
+        Self { me, clock, answers: Mutex::default(), lease_wanted_until: Mutex::default(), news: Notify::new() }
     }
 
     /// The clock of all times here.
@@ -37,21 +54,42 @@ impl QuorumContact {
         self.clock.elapsed()
     }
 
+    /// Notes a `lease` read.
+    pub(crate) fn want_lease(&self) {
+        *self.lease_wanted_until.lock() = self.now() + LEASE_WANTED_FOR;
+    }
+
+    /// Whether there was a `lease` read shortly before `now`.
+    pub(crate) fn is_lease_wanted(&self, now: Duration) -> bool {
+        now < *self.lease_wanted_until.lock()
+    }
+
     /// Records that `by` follows the leader of `term`, and has answered a request that was sent at `asked_at`.
-    pub(crate) fn record(&self, by: ReplicaId, term: u64, asked_at: Duration) {
+    pub(crate) fn record(&self, by: ReplicaId, term: u64, asked_at: Duration, lease: Lease) {
         invariant!(asked_at <= self.now(), "a request is sent before it is answered");
-        let mut answered = self.answered.lock();
-        let latest = answered.entry(by).or_insert((term, asked_at));
-        *latest = (*latest).max((term, asked_at));
-        drop(answered);
+        let raise = |times: &mut Times| {
+            let latest = times.entry(by).or_insert((term, asked_at));
+            *latest = (*latest).max((term, asked_at));
+        };
+        let mut answers = self.answers.lock();
+        raise(&mut answers.all);
+        if lease == Lease::Wanted {
+            raise(&mut answers.promised);
+        }
+        drop(answers);
         self.news.notify_waiters();
     }
 
-    /// Whether a quorum has answered requests that were sent at `since` or later.
-    pub(crate) fn quorum_since(&self, raft: &Raft, since: Duration) -> bool {
+    /// Whether a quorum has promised a lease in answer to requests that were sent at `since` or later.
+    pub(crate) fn has_promises_since(&self, raft: &Raft, since: Duration) -> bool {
+        self.has_quorum_since(raft, since, |answers| &answers.promised)
+    }
+
+    fn has_quorum_since(&self, raft: &Raft, since: Duration, counted: fn(&Answers) -> &Times) -> bool {
         let metrics = raft.metrics();
         let metrics = metrics.borrow();
-        let answered = self.answered.lock();
+        let answers = self.answers.lock();
+        let answered = counted(&answers);
         let counts = |id: &&u64| {
             let lately = |(term, at): &(u64, Duration)| *term == metrics.current_term && *at >= since;
             **id == self.me.0 || answered.get(&ReplicaId(**id)).is_some_and(lately)
@@ -60,13 +98,13 @@ impl QuorumContact {
         configs.iter().all(|voters| voters.iter().filter(counts).count() > voters.len() / 2)
     }
 
-    /// Waits until [`Self::quorum_since`] is true, for `patience` at most. Returns whether it is.
+    /// Waits until a quorum has answered requests that were sent at `since` or later. Returns false after `patience`.
     pub(crate) async fn wait_for_quorum(&self, raft: &Raft, since: Duration, patience: Duration) -> bool {
         let until = Instant::now() + patience;
         loop {
             let mut news = pin!(self.news.notified());
             news.as_mut().enable();
-            if self.quorum_since(raft, since) {
+            if self.has_quorum_since(raft, since, |answers| &answers.all) {
                 return true;
             }
             if timeout_at(until, news).await.is_err() {

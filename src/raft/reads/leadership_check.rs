@@ -1,6 +1,6 @@
 //! The leadership check: how a leader makes sure that it still leads before it returns a read index.
 //!
-//! A deposed leader may not know that another replica was elected, and would serve old data. There are three checks:
+//! A deposed leader may not know that another replica was elected, and would serve old data. There are four checks:
 //!
 //! * **Ask voters**: the leader notes the read index, and then asks the smallest set of voters that completes
 //!   its quorum ([`fast_quorum`](super::super::network::fast_quorum)) whether they still follow it. This is the
@@ -8,7 +8,9 @@
 //!   groups share [one message](super::shared_checks).
 //! * **Heartbeats**: openraft sends a round of heartbeats to all. This costs each replica a message, an answer and
 //!   three turns of openraft's core. It is used when a voter did not answer in time, and after a sleep.
-//! * **Lease**: a quorum has answered so recently that no other replica can have been elected.
+//! * **The asking follower**: of three voters, the leader and one follower are a quorum. The follower's request for a read
+//!   index has its vote, which it has looked at after the reads arrived. So the leader needs to ask no other voter.
+//! * **Lease**: a quorum has promised so recently to elect no other replica that the promise still holds.
 //!
 //! Why asking voters is safe (§6.4 of Ongaro's Raft thesis): any later leader got votes from a quorum. That quorum
 //! shares a member with the quorum that is asked here, which includes the asking leader itself. While this
@@ -18,11 +20,11 @@
 //! Why the read index is high enough without openraft's committed index: see [`Leader::seen_index`].
 //!
 //! Invariants:
-//! * the read index is noted before any voter is asked, and before the leader looks at its own vote;
+//! * the read index and all votes are looked at after the read has arrived;
 //! * a voter says yes only while its latest durable vote is for the leader that asks.
 
 use crate::{
-    network::{client::Network, fast_quorum::Choice, messages::Address},
+    network::{client::Network, messages::Address},
     reads::shared_checks::SharedChecks,
     storage::{log::Log, machine::AnyMachine, state_machine::Raft},
     types::{LogId, Types, Vote},
@@ -106,27 +108,38 @@ pub(crate) struct Leader {
 impl Leader {
     /// The index that was committed when the call began. `None` if not all voters that were asked said yes in time.
     pub(crate) async fn ask_voters(&self) -> Option<LogId> {
-        let choice = self.network.fast_quorum.choice();
-        let (vote, asked) = self.voters_to_ask(choice)?;
+        let (vote, asked) = self.voters_to_ask()?;
         let at = LogId::new(vote.leader_id, self.seen_index());
         if self.log.vote() != Some(vote) {
             return None;
         }
         let ask = |voter: Replica| {
             let address = Address { group: self.network.group, from: self.me.id, to: voter.id };
-            self.checks.ask(voter.node, (address, vote))
+            (voter.id, self.checks.ask(voter.node, (address, vote)))
         };
-        for answer in asked.into_iter().map(ask).collect::<Vec<_>>() {
+        for (voter, answer) in asked.into_iter().map(ask).collect::<Vec<_>>() {
             if answer.await != Ok(true) {
-                self.network.fast_quorum.choose_another(choice);
+                self.network.fast_quorum.note_failure(voter);
                 return None;
             }
         }
         Some(at)
     }
 
-    /// The same by the lease, or else by heartbeats.
+    /// The same without a message, if a follower with this vote and this leader are a quorum.
+    pub(crate) fn count_follower(&self, follower: ReplicaId, follows: Vote) -> Option<LogId> {
+        let metrics = self.network.fast_quorum.metrics()?;
+        let vote = established_vote(&metrics)?;
+        let voters = self.network.fast_quorum.all_voters(&metrics)?;
+        let is_quorum = voters.contains(&follower.0) && (voters.len() <= 3 || planted(Bug::PairTakenForQuorum));
+        drop(metrics);
+        let at = LogId::new(vote.leader_id, self.seen_index());
+        (is_quorum && follows == vote && self.log.vote() == Some(vote)).then_some(at)
+    }
+
+    /// The same by the lease, or else by heartbeats. These ask for the lease that later reads can trust.
     pub(crate) async fn check_lease(&self) -> ReadIndexResult {
+        self.network.contact.want_lease();
         match self.trust_lease().await? {
             Some(at) => Ok(at),
             None => self.send_heartbeats().await,
@@ -143,13 +156,13 @@ impl Leader {
     }
 
     /// The voters to ask, and the vote that elected this leader. `None` until it has applied an entry of its own.
-    fn voters_to_ask(&self, choice: Choice) -> Option<(Vote, Vec<Replica>)> {
+    fn voters_to_ask(&self) -> Option<(Vote, Vec<Replica>)> {
         let metrics = self.network.fast_quorum.metrics()?;
         let vote = established_vote(&metrics)?;
-        Some((vote, self.network.fast_quorum.voters(&metrics, choice)?))
+        Some((vote, self.network.fast_quorum.voters(&metrics)?))
     }
 
-    /// `None` if no quorum has answered within the part of the lease that is trusted, even if openraft believes so; see
+    /// `None` if no quorum has given its promise within the part of the lease that is trusted, even if openraft believes so; see
     /// [`quorum_contact`](super::super::network::quorum_contact).
     async fn trust_lease(&self) -> Result<Option<LogId>, ReadIndexError> {
         let trusted = self.lease * LEASE_TENTHS / 10;
@@ -162,7 +175,7 @@ impl Leader {
         }
         let now = self.network.contact.now();
         let since = now.checked_sub(trusted).unwrap_or(now);
-        Ok(self.network.contact.quorum_since(&self.raft, since).then_some(at))
+        Ok(self.network.contact.has_promises_since(&self.raft, since).then_some(at))
     }
 
     /// Has openraft send heartbeats, and waits until a quorum has answered requests that were sent from now on.

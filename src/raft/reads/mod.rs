@@ -1,7 +1,8 @@
 //! Linearizable reads: [`read_index`] gets a log position that includes every acknowledged write, and
 //! [`leadership_check`] makes sure that the leader which gives it still leads. The checks of all groups
-//! travel together ([`shared_checks`]).
+//! travel together ([`shared_checks`]), and on long links their rounds [`overlap`].
 
 pub(crate) mod leadership_check;
+mod overlap;
 pub(crate) mod read_index;
 pub(crate) mod shared_checks;

@@ -3,8 +3,8 @@
 //! Only the leader knows a read index, after it has checked that it still leads ([`super::leadership_check`]). A
 //! follower asks the leader for one.
 //!
-//! Reads share this work in rounds. At most one round is in progress per replica and kind of check. Reads that arrive
-//! during a round share the *next* one. They must not join the current one: it may have begun before a write that they
+//! Reads share this work in rounds. One round is in progress per replica and kind of check, or [some](super::overlap) if
+//! the leader is far. Reads that arrive during a round share the *next* one. They must not join the current one: it may have begun before a write that they
 //! have to see.
 //!
 //! ```text
@@ -19,19 +19,23 @@
 
 use crate::{
     idle::Sleeper,
-    network::messages::{self, Address, Status},
-    reads::leadership_check::{Leader, LeadershipCheck, ReadIndexError, ReadIndexResult},
+    network::messages::{self, Address, ReadIndexRequest, Status},
+    reads::{
+        leadership_check::{Leader, LeadershipCheck, ReadIndexError, ReadIndexResult},
+        overlap::Overlap,
+    },
     types::{Leadership, codec::DecodeError, watch},
 };
 use bytes::Bytes;
 use meridian_base::{
     feature::Level,
+    key::ReplicaId,
     plant::{Bug, planted},
 };
 use meridian_env as env;
 use meridian_transport::{Kind, endpoint::CallError};
 use parking_lot::Mutex;
-use std::{future::Future, sync::Arc};
+use std::{future::Future, sync::Arc, time::Duration};
 use tokio::{
     sync::oneshot,
     time::{Instant, timeout_at},
@@ -54,10 +58,10 @@ struct Waiting {
 }
 
 impl Rounds {
-    /// Joins the next round, and begins it if none is in progress.
+    /// Joins the next round, and begins it if none is in progress. `round` returns its round trip and its work.
     fn join<F>(
         self: &Arc<Self>,
-        round: impl Fn() -> F + Send + 'static,
+        round: impl Fn() -> (Duration, F) + Send + 'static,
     ) -> Result<oneshot::Receiver<ReadIndexResult>, ReadIndexError>
     where
         F: Future<Output = ReadIndexResult> + Send + 'static,
@@ -74,21 +78,31 @@ impl Rounds {
         if begin {
             let rounds = Arc::clone(self);
             env::spawn(async move {
+                let mut overlap = Overlap::default();
                 loop {
                     env::collect(|| rounds.0.lock().next.len() >= COLLECTED_READS).await;
-                    let Some(mut reads) = rounds.take() else { return };
-                    let confirmed = round().await;
-                    if planted(Bug::ReadJoinsRoundUnderWay) {
-                        reads.append(&mut rounds.0.lock().next);
-                    }
-                    for tx in reads {
-                        // The read may have given up.
-                        let _ = tx.send(confirmed);
-                    }
+                    let Some(reads) = rounds.take() else { return };
+                    let (round_trip, work) = round();
+                    overlap.run(round_trip, Arc::clone(&rounds).answer(reads, work)).await;
                 }
             });
         }
         Ok(rx)
+    }
+
+    async fn answer(
+        self: Arc<Self>,
+        mut reads: Vec<oneshot::Sender<ReadIndexResult>>,
+        work: impl Future<Output = ReadIndexResult>,
+    ) {
+        let confirmed = work.await;
+        if planted(Bug::ReadJoinsRoundUnderWay) {
+            reads.append(&mut self.0.lock().next);
+        }
+        for tx in reads {
+            // The read may have given up.
+            let _ = tx.send(confirmed);
+        }
     }
 
     /// The reads that share the round that begins now. Without any, the rounds end.
@@ -183,7 +197,10 @@ impl ReadIndexes {
         let (leader, by_lease) = (Arc::clone(&self.leader), !slept && check == LeadershipCheck::Lease);
         let round = move || {
             let leader = Arc::clone(&leader);
-            async move { if by_lease { leader.check_lease().await } else { leader.send_heartbeats().await } }
+            let work =
+                async move { if by_lease { leader.check_lease().await } else { leader.send_heartbeats().await } };
+            // openraft has one heartbeat under way, so these rounds cannot overlap.
+            (Duration::ZERO, work)
         };
         let rounds = if by_lease { &self.lease_rounds } else { &self.heartbeat_rounds };
         let result = outcome(rounds.join(round), deadline).await;
@@ -193,13 +210,29 @@ impl ReadIndexes {
         result
     }
 
+    /// A read index from this replica for a follower.
+    pub(crate) async fn get_for(
+        &self,
+        follower: ReplicaId,
+        request: ReadIndexRequest,
+        deadline: Instant,
+    ) -> ReadIndexResult {
+        // After a sleep, the heartbeats of the usual check also renew the lease that openraft needs for writes.
+        let follows = request.follows.filter(|_| !self.sleeper.touch());
+        if let Some(at) = follows.and_then(|vote| self.leader.count_follower(follower, vote)) {
+            return Ok(at);
+        }
+        self.get_as_leader(if request.lease { LeadershipCheck::Lease } else { LeadershipCheck::Quorum }, deadline).await
+    }
+
     /// Tells the leader that somebody reads this replica, so that it gets entries and commits [without delay](crate::network::pace).
     /// The message is a request for a read index that expects no answer.
     pub(crate) fn announce_reader(&self) {
         let (network, me) = (&self.leader.network, self.leader.me);
         let Some(leader) = self.leadership.borrow().leader.filter(|leader| *leader != me) else { return };
         if network.endpoint.feature_level().is_at_least(Level::FOURTH) && network.pace.is_announcement_due(leader.id) {
-            let body = messages::encode_read_index(Address { group: network.group, from: me.id, to: leader.id }, true);
+            let address = Address { group: network.group, from: me.id, to: leader.id };
+            let body = messages::encode_read_index(address, ReadIndexRequest { lease: true, follows: None });
             // If it is lost, a later read sends another.
             let _ = network.endpoint.cast(leader.node, Kind::ReadIndex, body);
         }
@@ -209,19 +242,23 @@ impl ReadIndexes {
     async fn ask_leader(&self, check: LeadershipCheck, deadline: Instant) -> ReadIndexResult {
         let (me, leadership) = (Arc::clone(&self.leader), self.leadership.clone());
         let round = move || {
+            let endpoint = &me.network.endpoint;
             let leader = leadership.borrow().leader;
             let answer = leader.map(|leader| {
                 let address = Address { group: me.network.group, from: me.me.id, to: leader.id };
-                let body = messages::encode_read_index(address, check == LeadershipCheck::Lease);
+                let follows = me.log.vote().filter(|_| endpoint.feature_level().is_at_least(Level::FIFTH));
+                let request = ReadIndexRequest { lease: check == LeadershipCheck::Lease, follows };
+                let body = messages::encode_read_index(address, request);
                 // A round takes about one lease at most, and the leader may first have to finish another one.
-                me.network.endpoint.call_while_moving(leader.node, Kind::ReadIndex, body, me.lease * 2)
+                endpoint.call_while_moving(leader.node, Kind::ReadIndex, body, me.lease * 2)
             });
-            async move {
+            let work = async move {
                 match answer {
                     Some(answer) => read_answer(answer.await),
                     None => Err(ReadIndexError::NoLeader { hint: None }),
                 }
-            }
+            };
+            (leader.map(|leader| endpoint.link(leader.node).round_trip()).unwrap_or_default(), work)
         };
         outcome(self.leader_rounds[check as usize].join(round), deadline).await
     }
@@ -251,10 +288,7 @@ fn read_answer(answer: Result<Bytes, CallError>) -> ReadIndexResult {
 mod tests {
     use super::*;
     use crate::types::log_id;
-    use std::{
-        sync::atomic::{AtomicU64, Ordering},
-        time::Duration,
-    };
+    use std::sync::atomic::{AtomicU64, Ordering};
 
     #[tokio::test(start_paused = true)]
     async fn a_read_that_arrives_during_a_round_waits_for_the_next_one() {
@@ -264,10 +298,11 @@ mod tests {
             let begun = Arc::clone(&begun);
             rounds.join(move || {
                 let round = begun.fetch_add(1, Ordering::Relaxed);
-                async move {
+                let work = async move {
                     tokio::time::sleep(Duration::from_millis(10)).await;
                     Ok(log_id(1, 1, round))
-                }
+                };
+                (Duration::ZERO, work)
             })
         };
         let first = join().unwrap();

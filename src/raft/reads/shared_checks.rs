@@ -1,7 +1,7 @@
 //! Asks another node for all groups at once whether its replicas still follow their leaders here.
 //!
-//! At most one message is under way to each node. Questions that come meanwhile share the next one. So the cost of the
-//! checks depends on the number of nodes, and not on the number of groups.
+//! One message is under way to each node, or [some](super::overlap) on a long link. Questions that come meanwhile share the
+//! next one. So the cost of the checks depends on the number of nodes, and not on the number of groups.
 //!
 //! Invariants:
 //! * a question is answered only by a message that was sent after it was asked;
@@ -9,6 +9,7 @@
 
 use crate::{
     network::messages::{self, Address, Status},
+    reads::overlap::Overlap,
     types::Vote,
 };
 use bytes::Bytes;
@@ -82,21 +83,29 @@ impl SharedChecks {
     }
 
     async fn keep_asking(self: Arc<Self>, node: NodeId) {
+        let link = self.endpoint.link(node);
+        let mut overlap = Overlap::default();
         loop {
             env::collect(|| self.waiting.lock().get(&node).is_some_and(|all| all.len() >= COLLECTED_QUESTIONS)).await;
-            let Some(mut waiters) = self.take(node) else { return };
-            let mut questions: Vec<Question> = waiters.iter().map(|(question, _)| *question).collect();
-            questions.sort_unstable_by_key(order);
-            questions.dedup();
-            let answers = self.send(node, &questions).await;
-            if planted(Bug::ReadJoinsRoundUnderWay) {
-                waiters.append(self.waiting.lock().entry(node).or_default());
-            }
-            for (question, answer) in waiters {
-                let place = questions.binary_search_by_key(&order(&question), order);
-                // The read may have given up.
-                let _ = answer.send(place.is_ok_and(|place| answers.get(place) == Some(&true)));
-            }
+            let Some(waiters) = self.take(node) else { return };
+            let round_trip = link.round_trip();
+            overlap.run(round_trip, Arc::clone(&self).answer(node, round_trip, waiters)).await;
+        }
+    }
+
+    /// Answers these questions with one message.
+    async fn answer(self: Arc<Self>, node: NodeId, round_trip: Duration, mut waiters: Vec<Waiter>) {
+        let mut questions: Vec<Question> = waiters.iter().map(|(question, _)| *question).collect();
+        questions.sort_unstable_by_key(order);
+        questions.dedup();
+        let answers = self.send(node, round_trip, &questions).await;
+        if planted(Bug::ReadJoinsRoundUnderWay) {
+            waiters.extend(self.waiting.lock().get_mut(&node).map(std::mem::take).unwrap_or_default());
+        }
+        for (question, answer) in waiters {
+            let place = questions.binary_search_by_key(&order(&question), order);
+            // The read may have given up.
+            let _ = answer.send(place.is_ok_and(|place| answers.get(place) == Some(&true)));
         }
     }
 
@@ -111,9 +120,8 @@ impl SharedChecks {
     }
 
     /// One answer for each question, or none at all.
-    async fn send(&self, node: NodeId, questions: &[Question]) -> Vec<bool> {
+    async fn send(&self, node: NodeId, round_trip: Duration, questions: &[Question]) -> Vec<bool> {
         let is_yes = |status: &u8| *status == Status::Ok as u8;
-        let round_trip = self.endpoint.link(node).round_trip();
         self.longest_round_trip.fetch_max(round_trip.as_micros() as u64, Ordering::Relaxed);
         let call = |kind, body| self.endpoint.call(node, kind, body, VOTER_DEADLINE + 2 * round_trip);
         if self.endpoint.feature_level().is_at_least(Level::FOURTH) {

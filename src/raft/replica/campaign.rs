@@ -1,77 +1,269 @@
 //! Replaces a leader whose process has died. This takes less time than to replace a leader that is only silent.
 //!
-//! A silent leader may only be slow. Its followers have promised it a lease; they wait until the lease is over, and
-//! then about as long again before they campaign. But when a process dies, its connections end at once. So a follower
-//! campaigns as soon as the lease is over if its connection to the leader's node has ended and the node has not been
-//! heard from since. The followers take turns of [`TURN`], so that they do not split the votes.
+//! A silent leader may only be slow, so openraft's followers wait for a lease and an election timeout. But when a process
+//! dies, its connections end at once. A follower then suspects its leader, and does two things at the same time:
 //!
-//! Safety does not depend on this: votes are counted as always, and a voter that still hears from the leader grants
-//! none.
+//! * It asks the leader over a new connection. An answer ends the suspicion.
+//! * Once it has no [promise](super::promise) to keep, it asks the other voters for pre-votes. A voter grants one if it
+//!   suspects the leader, too, and ranks lower than the candidate: by the log, and then by the id. So all can ask at once,
+//!   and only the best one passes.
+//!
+//! The follower campaigns when the new connection has failed and a quorum has granted pre-votes. Meanwhile it holds the
+//! requests that need a leader, so that clients need not poll.
+//!
+//! Safety does not depend on this: a vote counts as always, and the promise decides whether it is granted early.
 
-use crate::{replica::running::RunningReplica, types::Leadership};
-use meridian_base::key::{NodeId, ReplicaId};
-use std::time::Duration;
-use tokio::time::Instant;
+use crate::{
+    network::messages::{self, Address, Status},
+    replica::running::RunningReplica,
+    types::{Leadership, Types, Vote},
+};
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use meridian_base::key::{NodeId, Replica, ReplicaId};
+use meridian_env as env;
+use meridian_transport::{Kind, tcp::BACKOFF};
+use openraft::raft::VoteRequest;
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep, sleep_until, timeout, timeout_at},
+};
 
-/// The leases that the other followers promised may end this much later than this replica's. Before that, they do not
-/// vote.
+/// The promises of the other followers may end this much later than this replica's. Before that, they do not vote.
 const LATER_MAX: Duration = Duration::from_millis(20);
-/// Time between the campaigns of two followers, besides two round trips: enough for an election.
+/// Enough for an election, besides two round trips.
 const TURN: Duration = Duration::from_millis(60);
+/// The first pause between two attempts, and the time between two looks at a state that has no notice.
+const STEP: Duration = Duration::from_millis(5);
+/// The transport refuses frames for less than this time after a connection has ended for the first time.
+const RECONNECT_MAX: Duration = BACKOFF.0.saturating_add(Duration::from_millis(10));
+/// Requests are held for this long at most, besides four round trips, and never for longer than a lease.
+const HOLD_MAX: Duration = Duration::from_millis(300);
+/// A suspicion ends after this many leases. The next connection that fails begins another.
+const SUSPICION_LEASES: u32 = 4;
 
-/// A campaign that this replica begins at `at`, unless the leader is heard from again or is replaced before.
-pub(crate) struct PlannedCampaign {
-    /// The leader that has died, and its term.
-    replaces: Leadership,
-    pub(crate) at: Instant,
+/// What the other tasks of a replica see of its failovers.
+#[derive(Default)]
+pub(crate) struct Failover {
+    is_running: AtomicBool,
+    is_holding: AtomicBool,
+    released: Notify,
+    /// The last leader for whose successor requests were held. A group without a quorum holds them only once.
+    held_for: parking_lot::Mutex<Leadership>,
+}
+
+impl Failover {
+    /// Whether requests that need a leader should wait.
+    pub(crate) fn is_holding(&self) -> bool {
+        self.is_holding.load(Ordering::Acquire)
+    }
+
+    /// Waits until requests are no longer held, or until half of the time before `deadline` has passed.
+    pub(crate) async fn until_released(&self, deadline: Instant) {
+        let released = self.released.notified();
+        if self.is_holding() {
+            let _still_held = timeout(deadline.saturating_duration_since(Instant::now()) / 2, released).await;
+        }
+    }
+
+    fn release(&self) {
+        self.is_holding.store(false, Ordering::Release);
+        self.released.notify_waiters();
+    }
+}
+
+/// A leader whose connection has ended.
+#[derive(Clone, Copy)]
+struct Suspect {
+    leader: Replica,
+    vote: Vote,
+}
+
+impl Suspect {
+    const fn leadership(self) -> Leadership {
+        Leadership { term: self.vote.leader_id.term, leader: Some(self.leader) }
+    }
 }
 
 impl RunningReplica {
-    /// Plans a campaign after a connection to `node` has ended. `None` if the leader is on another node, if this
-    /// replica has no vote, or if the group sleeps.
-    pub(crate) fn plan_campaign(&self, node: NodeId) -> Option<PlannedCampaign> {
-        let replaces = *self.leadership.borrow();
-        let leader = replaces.leader.filter(|leader| leader.node == node && leader.id != self.me.id)?;
-        if self.reads.sleeper.is_asleep() {
-            return None;
+    /// Begins a failover if a connection to the leader's node has ended.
+    pub(crate) fn connection_ended(self: &Arc<Self>, node: NodeId) {
+        let known = *self.leadership.borrow();
+        let Some(leader) = known.leader.filter(|leader| leader.node == node && leader.id != self.me.id) else { return };
+        if self.failover.is_running.swap(true, Ordering::AcqRel) {
+            return;
         }
-        let turn = self.metrics(|metrics| {
-            voters_before(self.me.id, leader.id, metrics.membership_config.membership().voter_ids().map(ReplicaId))
-        })?;
-        // `None` if the lease is over already: then the usual timeout is about to end anyway.
-        let lease_left = self.hub.config.lease().checked_sub(self.hub.endpoint.last_contact(node)?)?;
-        let at = Instant::now() + lease_left + LATER_MAX + (TURN + 2 * self.quorum_round_trip()) * turn;
-        Some(PlannedCampaign { replaces, at })
+        let suspect = Suspect { leader, vote: Vote::new_committed(known.term, leader.id.0) };
+        self.server.promise.suspect(Some(suspect.vote));
+        let is_new = std::mem::replace(&mut *self.failover.held_for.lock(), known) != known;
+        self.failover.is_holding.store(is_new && self.server.promise.runs_until().is_none(), Ordering::Release);
+        let running = Arc::clone(self);
+        env::spawn(async move {
+            running.fail_over(suspect).await;
+            running.failover.is_running.store(false, Ordering::Release);
+        });
     }
 
-    /// Campaigns, unless the leader was heard from again or has been replaced.
-    pub(crate) async fn campaign_if_silent(&self, planned: Option<PlannedCampaign>) {
-        let Some(PlannedCampaign { replaces, .. }) = planned else { return };
-        let Some(leader) = replaces.leader else { return };
-        let silent =
-            self.hub.endpoint.last_contact(leader.node).is_none_or(|silence| silence >= self.hub.config.lease());
-        if silent && *self.leadership.borrow() == replaces {
-            tracing::info!(group = %self.group, replica = %self.me.id, node = %leader.node, "the leader's process is gone: campaigning");
-            self.campaign().await;
+    async fn fail_over(&self, suspect: Suspect) {
+        let lease = self.hub.config.lease();
+        let hold_until = Instant::now() + lease.min(HOLD_MAX + 4 * self.server.network.longest_round_trip());
+        let mut settled = std::pin::pin!(async {
+            let _given_up = timeout(SUSPICION_LEASES * lease, self.suspect_until_settled(suspect)).await;
+            self.server.promise.suspect(None);
+            let _late = timeout_at(hold_until, self.until_led()).await;
+        });
+        let is_settled = timeout_at(hold_until, &mut settled).await.is_ok();
+        self.failover.release();
+        if !is_settled {
+            settled.await;
         }
+    }
+
+    /// Returns when the leader has answered, or when this replica has left its term.
+    async fn suspect_until_settled(&self, suspect: Suspect) {
+        let is_gone = AtomicBool::new(false);
+        let mut leadership = self.leadership.subscribe();
+        let replaced = async {
+            while *leadership.borrow_and_update() == suspect.leadership() && leadership.changed().await.is_ok() {}
+        };
+        tokio::select! {
+            biased;
+            () = replaced => {}
+            () = self.until_leader_answers(suspect, &is_gone) => {}
+            () = self.keep_campaigning(suspect, &is_gone) => {}
+        }
+    }
+
+    /// Returns when a leader is known. If it is this replica, openraft accepts writes only after a quorum has answered.
+    async fn until_led(&self) {
+        let mut metrics = self.raft.metrics();
+        loop {
+            let leader = self.leadership.borrow().leader;
+            let is_confirmed = metrics.borrow_and_update().last_quorum_acked.is_some();
+            if leader.is_some_and(|leader| leader != self.me || is_confirmed) || self.is_stopping() {
+                return;
+            }
+            // Another task publishes the leadership, a moment after the metrics.
+            if let Ok(Err(_stopped)) = timeout(STEP, metrics.changed()).await {
+                return;
+            }
+        }
+    }
+
+    /// Asks the leader again and again whether it still has its vote. Sets `is_gone` after the first failure.
+    async fn until_leader_answers(&self, suspect: Suspect, is_gone: &AtomicBool) {
+        let lease = self.hub.config.lease();
+        let address = Address { group: self.group, from: self.me.id, to: suspect.leader.id };
+        let question = messages::encode_check(address, &suspect.vote);
+        let began = Instant::now();
+        let mut pause = STEP;
+        loop {
+            let has_failed = match self.hub.endpoint.begin_call(
+                suspect.leader.node,
+                Kind::LeadershipCheck,
+                question.clone(),
+                true,
+            ) {
+                Ok(call) => match timeout(lease, call).await {
+                    Ok(Ok(answer)) if answer == Status::Ok.body() => return,
+                    _ => true,
+                },
+                Err(_pausing) => began.elapsed() >= RECONNECT_MAX,
+            };
+            if has_failed {
+                is_gone.store(true, Ordering::Relaxed);
+                pause = (2 * pause).min(self.server.network.heartbeat);
+            }
+            sleep(pause).await;
+        }
+    }
+
+    /// Campaigns whenever a quorum would vote for this replica. It never returns.
+    async fn keep_campaigning(&self, suspect: Suspect, is_gone: &AtomicBool) {
+        let promise = &self.server.promise;
+        let mut pause = STEP;
+        loop {
+            while let Some(until) = promise.runs_until() {
+                // Voters whose own lease is over grant pre-votes to every candidate, so these take turns.
+                sleep_until(until + LATER_MAX + self.turn() * self.voters_before(suspect.leader.id)).await;
+            }
+            if !promise.yields() && self.wins_pre_vote(suspect).await && is_set_soon(is_gone).await {
+                self.campaign_early(suspect).await;
+            }
+            sleep(pause).await;
+            pause = (2 * pause).min(self.hub.config.lease());
+        }
+    }
+
+    /// The time for one election.
+    fn turn(&self) -> Duration {
+        TURN + 2 * self.quorum_round_trip()
+    }
+
+    /// The number of followers that campaign before this one after a promise.
+    fn voters_before(&self, leader: ReplicaId) -> u32 {
+        let is_before = |id: &u64| *id > self.me.id.0 && *id != leader.0;
+        self.metrics(|metrics| metrics.membership_config.membership().voter_ids().filter(is_before).count() as u32)
+    }
+
+    /// Asks the voters besides the leader for pre-votes. openraft would not ask before its lease is over.
+    async fn wins_pre_vote(&self, suspect: Suspect) -> bool {
+        let members = self.metrics(|metrics| Arc::clone(&metrics.membership_config));
+        let membership = members.membership();
+        if membership.voter_ids().all(|id| id != self.me.id.0) || self.server.network.is_election_young() {
+            return false;
+        }
+        let request = VoteRequest::new(Vote::new(suspect.vote.leader_id.term + 1, self.me.id.0), self.log.last());
+        let others = membership.voter_ids().filter(|id| ![self.me.id.0, suspect.leader.id.0].contains(id));
+        let voters = others.filter_map(|id| Some(Replica { id: ReplicaId(id), node: *membership.get_node(&id)? }));
+        let mut answers: FuturesUnordered<_> = voters.map(|voter| self.ask_pre_vote(voter, &request)).collect();
+        let mut granted = BTreeSet::from([self.me.id.0]);
+        while let Some(answer) = answers.next().await {
+            granted.extend(answer.map(|voter| voter.0));
+            let has_majority = |voters: &BTreeSet<u64>| voters.intersection(&granted).count() > voters.len() / 2;
+            if membership.get_joint_config().iter().all(has_majority) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Returns the voter if it grants the pre-vote.
+    async fn ask_pre_vote(&self, voter: Replica, request: &VoteRequest<Types>) -> Option<ReplicaId> {
+        let body = messages::encode_vote(Address { group: self.group, from: self.me.id, to: voter.id }, request);
+        let asked = self.hub.endpoint.call_while_moving(voter.node, Kind::RaftPreVote, body, HOLD_MAX);
+        let (status, answer) = messages::decode_status(asked.await.ok()?).ok()?;
+        let is_granted = status == Status::Ok && messages::decode_vote_response(answer).ok()?.vote_granted;
+        is_granted.then_some(voter.id)
+    }
+
+    async fn campaign_early(&self, suspect: Suspect) {
+        let promise = &self.server.promise;
+        let Some(_early) = promise.vote_early() else { return };
+        if promise.yields() || self.log.vote() != Some(suspect.vote) {
+            return;
+        }
+        tracing::info!(group = %self.group, replica = %self.me.id, node = %suspect.leader.node, "the leader's process is gone: campaigning");
+        // A second campaign would interrupt this one, however long the vote takes to be saved.
+        promise.yield_for(self.hub.config.lease());
+        self.reads.sleeper.wake();
+        // Fails if the replica has stopped; then it does not campaign.
+        let _ = self.raft.trigger().elect(false).await;
     }
 }
 
-/// The number of voters that campaign before `me`: those with a lower id, without the leader. `None` if `me` is the
-/// leader or has no vote.
-fn voters_before(me: ReplicaId, leader: ReplicaId, voters: impl Iterator<Item = ReplicaId>) -> Option<u32> {
-    let mut others: Vec<ReplicaId> = voters.filter(|voter| *voter != leader).collect();
-    others.sort_unstable();
-    others.iter().position(|other| *other == me).and_then(|turn| u32::try_from(turn).ok())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn voters_campaign_one_after_the_other() {
-        let turn = |me, leader| voters_before(ReplicaId(me), ReplicaId(leader), [3, 1, 2].map(ReplicaId).into_iter());
-        assert_eq!([turn(1, 2), turn(3, 2), turn(1, 1), turn(4, 2)], [Some(0), Some(1), None, None]);
+/// Whether the flag is set within the time that a new connection takes. After that, the pre-votes are too old.
+async fn is_set_soon(flag: &AtomicBool) -> bool {
+    let until = Instant::now() + RECONNECT_MAX + STEP;
+    while !flag.load(Ordering::Relaxed) && Instant::now() < until {
+        sleep(STEP).await;
     }
+    flag.load(Ordering::Relaxed)
 }

@@ -30,7 +30,6 @@
 
 use crate::{
     replica::{
-        campaign::PlannedCampaign,
         hub::{RaftHub, Room, Voter},
         running::{OpenError, RunningReplica},
         server,
@@ -130,7 +129,7 @@ impl RunningReplica {
             (now.vote, now.state, now.current_leader, members)
         });
         let mut maintenance = Instant::now() + MAINTENANCE_EVERY;
-        let (mut ended, mut planned) = (self.hub.endpoint.lost_connections(), None);
+        let mut ended = self.hub.endpoint.lost_connections();
         let mut last_bytes = 0;
         self.publish(&server);
         while !self.is_stopping() {
@@ -144,10 +143,8 @@ impl RunningReplica {
                 }
                 () = self.snapshots.due.notified() => self.consider_snapshot(false),
                 () = self.hub.room_wanted.notified() => self.make_room().await,
-                Ok(node) = ended.recv(), if planned.is_none() => planned = self.plan_campaign(node),
-                () = sleep_until(planned.as_ref().map_or(maintenance, |planned: &PlannedCampaign| planned.at)), if planned.is_some() => {
-                    self.campaign_if_silent(planned.take()).await;
-                }
+                // It fails only if this task has missed some nodes. A node that stays away is reported again.
+                node = ended.recv() => node.into_iter().for_each(|node| self.connection_ended(node)),
                 () = sleep_until(maintenance) => {
                     maintenance = Instant::now() + MAINTENANCE_EVERY;
                     self.server.forget_stalled();

@@ -17,7 +17,9 @@ use crate::{
         read_index::ReadIndexes,
     },
     replica::{
+        campaign::Failover,
         hub::{RaftHub, Room},
+        promise::Promise,
         recover, seed,
         server::Server,
     },
@@ -96,6 +98,7 @@ pub(crate) struct RunningReplica {
     pub(crate) snapshotting: AtomicBool,
     pub(crate) server: Arc<Server>,
     pub(crate) withheld: Arc<Withheld>,
+    pub(crate) failover: Failover,
     /// Ends when openraft has dropped the machine.
     released: Mutex<Option<oneshot::Receiver<()>>>,
 }
@@ -174,6 +177,7 @@ impl RunningReplica {
             pace,
             network,
             leadership: leadership.clone(),
+            promise: Promise::new(hub.config.lease()),
             incoming: Default::default(),
         });
         Ok(Arc::new(Self {
@@ -191,6 +195,7 @@ impl RunningReplica {
             snapshotting: AtomicBool::new(false),
             server,
             withheld,
+            failover: Failover::default(),
             released: Mutex::new(Some(released)),
         }))
     }

@@ -6,21 +6,19 @@
 //! * Append requests of one session reach openraft in order and without a gap.
 //! * A leader that transfers its leadership has given up its lease, so its successor gets the vote at once. The lease
 //!   of a leader of a later term still holds.
+//! * A vote is granted before openraft's lease is over only to that successor, or as [`super::promise`] allows.
 //! * One snapshot is received at a time: a new transfer replaces the one before it. A transfer that stalls is
 //!   forgotten. A piece that arrives twice is taken once.
 
 use crate::{
     network::{
         client::Network,
-        messages::{self, Appended, Sequence, SnapshotPiece, Status},
+        messages::{self, Appended, Lease, Sequence, SnapshotPiece, Status},
         pace::Pace,
         pieces::PIECE_PATIENCE,
     },
-    reads::{
-        leadership_check::{LeadershipCheck, ReadIndexError},
-        read_index::ReadIndexes,
-    },
-    replica::hub::Request,
+    reads::{leadership_check::ReadIndexError, read_index::ReadIndexes},
+    replica::{hub::Request, promise::Promise},
     storage::{
         log::Log,
         machine::AnyMachine,
@@ -29,18 +27,19 @@ use crate::{
         vote_times::ELECTION_TIME_MAX,
     },
     types::{
-        Leadership, SnapshotMeta, Vote,
+        Leadership, SnapshotMeta, Types, Vote,
         codec::{DecodeError, RaftDecoder},
         watch,
     },
 };
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use meridian_base::{
+    feature::Level,
     invariant,
     key::{Replica, ReplicaId},
 };
 use meridian_transport::{Kind, endpoint::Reply};
-use openraft::raft::{AppendError, TransferLeaderError};
+use openraft::raft::{AppendError, TransferLeaderError, VoteRequest, VoteResponse};
 use std::{collections::BTreeMap, future::Future, io, sync::Arc, time::Duration};
 use tokio::{
     sync::{Mutex, mpsc},
@@ -60,6 +59,9 @@ pub(crate) const TRANSFER_IDLE: Duration = PIECE_PATIENCE.saturating_add(Duratio
 /// Time limit for the leader's check of its own leadership. The replica that asked has a deadline of its own.
 const CONFIRM_DEADLINE: Duration = Duration::from_secs(5);
 
+/// How long a replica lets a better candidate go first, besides two round trips.
+const YIELD_TIME: Duration = Duration::from_millis(150);
+
 /// The parts of a replica that answer requests.
 pub(crate) struct Server {
     pub(crate) raft: Raft,
@@ -70,6 +72,7 @@ pub(crate) struct Server {
     pub(crate) pace: Arc<Pace>,
     pub(crate) network: Network,
     pub(crate) leadership: watch::Sender<Leadership>,
+    pub(crate) promise: Promise,
     pub(crate) incoming: Mutex<Option<Transfer>>,
 }
 
@@ -183,7 +186,11 @@ async fn answer(server: Arc<Server>, request: Request) {
 
 impl Server {
     async fn append(&self, body: RaftDecoder, reply: Reply) -> Result<(), DecodeError> {
-        let request = messages::decode_append(body)?;
+        let (request, lease) = messages::decode_append(body)?;
+        if lease == Lease::Wanted && !self.promise.give() {
+            reply.send(Status::Busy.body());
+            return Ok(());
+        }
         if !request.entries.is_empty() && self.cell.is_watched() {
             self.reads.announce_reader();
         }
@@ -199,7 +206,11 @@ impl Server {
                 );
                 messages::encode_append_response(&Appended::Success)
             }
-            Ok(Err(AppendError::Conflict { .. })) => messages::encode_append_response(&Appended::Conflict),
+            Ok(Err(AppendError::Conflict { hint, .. })) => {
+                let may_hint = self.network.endpoint.feature_level().is_at_least(Level::FIFTH);
+                let hint = hint.filter(|_| may_hint).map(|hint| hint.log_ids).unwrap_or_default();
+                messages::encode_append_response(&Appended::Conflict { hint })
+            }
             Ok(Err(AppendError::HigherVote(vote))) => messages::encode_append_response(&Appended::HigherVote(vote)),
             Err(_stopped) => Status::Failed.body(),
         });
@@ -224,7 +235,13 @@ impl Server {
     async fn vote(&self, body: RaftDecoder, reply: Reply) -> Result<(), DecodeError> {
         let mut request = messages::decode_vote(body)?;
         let allowed_in = request.leadership_transfer_from.map(|vote| vote.leader_id.term);
-        request.leadership_transfer_from = self.log.vote().filter(|own| Some(own.leader_id.term) == allowed_in);
+        let transferring = self.log.vote().filter(|own| Some(own.leader_id.term) == allowed_in);
+        let early = self.promise.vote_early();
+        if request.last_log_id >= self.log.last() {
+            self.yield_to_candidate();
+        }
+        // openraft ignores the lease of the leader that is named here.
+        request.leadership_transfer_from = transferring.or_else(|| early.as_ref().map(|early| early.against));
         reply.send(match self.raft.vote(request).await {
             Ok(response) => {
                 invariant!(
@@ -240,16 +257,36 @@ impl Server {
 
     async fn pre_vote(&self, body: RaftDecoder, reply: Reply) -> Result<(), DecodeError> {
         let request = messages::decode_vote(body)?;
-        if self.reads.sleeper.has_live_leader() {
+        if self.promise.replaceable().is_none() && self.reads.sleeper.has_live_leader() {
             reply.send(Status::Busy.body());
             return Ok(());
         }
-        reply.send(match self.raft.pre_vote(request).await {
+        let answered = self.raft.pre_vote(request.clone()).await;
+        reply.send(match answered.map(|response| self.grant_early(&request, response)) {
             Ok(response) if response.vote_granted && self.network.is_election_young() => Status::Busy.body(),
             Ok(response) => messages::encode_vote_response(&response),
             Err(_stopped) => Status::Failed.body(),
         });
         Ok(())
+    }
+
+    /// Grants a pre-vote that openraft refuses for its lease, if this replica suspects its leader and has promised nothing.
+    fn grant_early(&self, request: &VoteRequest<Types>, mut response: VoteResponse<Types>) -> VoteResponse<Types> {
+        let is_replaceable = self.promise.replaceable() == Some(response.vote);
+        if is_replaceable && request.vote > response.vote && self.is_better_candidate(request) {
+            self.yield_to_candidate();
+            response.vote_granted = true;
+        }
+        response
+    }
+
+    /// Of equal logs, the higher id is better: within one term, openraft prefers it, too.
+    fn is_better_candidate(&self, request: &VoteRequest<Types>) -> bool {
+        (request.last_log_id, request.vote.leader_id.node_id) > (self.log.last(), self.network.me.0)
+    }
+
+    fn yield_to_candidate(&self) {
+        self.promise.yield_for(YIELD_TIME + 2 * self.network.longest_round_trip());
     }
 
     async fn transfer(&self, body: RaftDecoder, reply: Reply) -> Result<(), DecodeError> {
@@ -272,8 +309,8 @@ impl Server {
         if !reply.is_wanted() {
             return Ok(());
         }
-        let check = if messages::decode_read_index(body)? { LeadershipCheck::Lease } else { LeadershipCheck::Quorum };
-        reply.send(match self.reads.get_as_leader(check, Instant::now() + CONFIRM_DEADLINE).await {
+        let request = messages::decode_read_index(body)?;
+        reply.send(match self.reads.get_for(from, request, Instant::now() + CONFIRM_DEADLINE).await {
             Ok(at) => messages::encode_read_index_response(&at),
             Err(ReadIndexError::Overloaded) => Status::Busy.body(),
             Err(ReadIndexError::NoQuorum | ReadIndexError::Timeout) => Status::Failed.body(),

@@ -25,7 +25,7 @@ async fn a_lost_leader_is_replaced_and_nothing_acknowledged_is_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_whose_process_dies_is_replaced_when_its_lease_is_over() {
+async fn below_level_5_a_leader_whose_process_dies_is_replaced_when_its_lease_is_over() {
     for seed in 0..10 {
         let config = RaftConfig::default();
         let lease = config.lease();

@@ -1,5 +1,7 @@
 //! Whole groups, with an in-memory network and log, in paused time.
 
+mod distances;
+mod failover;
 mod faults;
 mod groups;
 mod lifecycle;

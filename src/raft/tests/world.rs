@@ -2,14 +2,20 @@
 
 use crate::{Group, LogPosition, Machine, RaftConfig, RaftHub, Restorer, WriteError};
 use bytes::Bytes;
-use meridian_base::key::{NodeId, PartitionId, Replica, ReplicaId};
+use meridian_base::{
+    feature::Level,
+    key::{NodeId, PartitionId, Replica, ReplicaId},
+};
 use meridian_env::{Clock, Scope};
 use meridian_log::{
     LogEngine as _, Recovered,
     memory::{Lose, MemoryLog, SyncTime},
     snapshots::MemorySnapshots,
 };
-use meridian_transport::{endpoint::Endpoint, memory::MemoryNetwork};
+use meridian_transport::{
+    endpoint::Endpoint,
+    memory::{MemoryNetwork, Shape},
+};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, future::Future, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -178,6 +184,25 @@ impl World {
         world.groups[&1].initialize(&members).await.unwrap();
         world.leader().await;
         world
+    }
+
+    /// As [`Self::with_group_seeded`] at the latest feature level, with node 1 as the leader, and after the promises that
+    /// replicas keep at their start.
+    pub(super) async fn at_latest_level(n: u64, seed: u64) -> Self {
+        let world = Self::with_group_seeded(n, seed, RaftConfig::default()).await;
+        for node in world.nodes.values() {
+            node.process.as_ref().expect("alive").endpoint.feature_level().raise(Level::LATEST);
+        }
+        sleep(2 * world.config.lease()).await;
+        assert_eq!(world.leader().await, 1);
+        world
+    }
+
+    /// Sets the round trip between two nodes.
+    pub(super) fn set_round_trip(&self, one: u64, other: u64, ms: u64) {
+        let shape = Shape::delay(Duration::from_millis(ms) / 2);
+        self.network.shape(NodeId(one), NodeId(other), shape);
+        self.network.shape(NodeId(other), NodeId(one), shape);
     }
 
     /// Starts or restarts a node.

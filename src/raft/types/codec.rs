@@ -98,6 +98,11 @@ impl RaftDecoder {
         std::mem::take(&mut self.bytes)
     }
 
+    /// Whether all bytes have been read.
+    pub(crate) fn is_at_end(&self) -> bool {
+        self.bytes.is_empty()
+    }
+
     /// Returns an error if bytes are left.
     pub(crate) fn end(&self) -> Result<(), DecodeError> {
         if self.bytes.is_empty() { Ok(()) } else { Err(self.damaged("too long")) }

@@ -243,7 +243,9 @@ impl Etcd {
             if is_unknown && !may_repeat || !self.may_pass(&error) || Instant::now() + pause >= deadline {
                 return Err(if may_have_applied { error.outcome(Outcome::Unknown) } else { error });
             }
-            error.hint.iter().for_each(|hint| _ = self.node.routing().learn(hint));
+            if error.hint.is_some_and(|hint| self.node.routing().learn(&hint)) {
+                pause = PAUSES.0;
+            }
             Box::pin(sleep(pause)).await;
         }
     }
@@ -267,6 +269,7 @@ impl Etcd {
         };
         let group = replica.partition.group();
         if let Request::Write(_) | Request::TimeToLive(_) = call.request {
+            group.until_failed_over(deadline).await;
             let leader = group.leadership().leader.map(|leader| leader.node);
             // Without a quorum, this replica says so at once.
             if let Some(leader) = leader.filter(|leader| *leader != self.node.id())
