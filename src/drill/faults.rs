@@ -72,6 +72,7 @@ pub(super) async fn install(
         Fault::Ring => disconnect_to_ring(cluster, rng)?,
         Fault::IsolateLeader => isolate_leader(cluster, rng, false).await?,
         Fault::IsolateDriver => isolate_leader(cluster, rng, true).await?,
+        Fault::ResetLeader => reset_leader(cluster, rng).await,
         Fault::Slow => Ok(slow_down(cluster, victims[0], rng)?),
         Fault::SlowLinks | Fault::SlowDisks if cluster.nodes.iter().any(|node| node.command.runs_beside) => {
             Err("the other release may stop working under this fault".to_owned())
@@ -211,6 +212,18 @@ async fn isolate_leader(
     let mut effect = effect(cluster, vec![leader], "disconnected:");
     effect.what.push_str(&format!(", leader of {group}"));
     Ok(Ok(effect))
+}
+
+/// Closes and refuses the connections of the leader of a random partition.
+async fn reset_leader(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Effect, Skipped> {
+    if !cluster.network().is_some_and(|network| network.can_set_links()) {
+        return Err("only proxies can reset connections".to_owned());
+    }
+    let (leader, group) = cluster.leader(rng.random(), false).await.ok_or("no leader is known")?;
+    set_links(cluster, leader, Mode::Refuse);
+    let mut effect = effect(cluster, vec![leader], "connections reset:");
+    effect.what.push_str(&format!(", leader of {group}"));
+    Ok(effect)
 }
 
 /// Delays or throttles the links of a node, or slows down its disk.

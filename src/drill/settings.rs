@@ -56,6 +56,9 @@ pub enum Fault {
     SlowLinks,
     /// Slows down the syncs of all nodes.
     SlowDisks,
+    /// Closes the connections between the leader of a partition and all other nodes, and refuses new ones. The leader
+    /// lives and has clients, but its followers see what they would see after a crash.
+    ResetLeader,
     /// Kills a node, and starts it with the program of the other release: see [`Settings::beside`].
     Swap,
 }
@@ -79,7 +82,7 @@ impl Area {
 
 impl Fault {
     /// All kinds of faults, except [`Self::Swap`], which needs a second program.
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 21] = [
         Self::Kill,
         Self::Pause,
         Self::Partition,
@@ -100,6 +103,7 @@ impl Fault {
         Self::Replace,
         Self::SlowLinks,
         Self::SlowDisks,
+        Self::ResetLeader,
     ];
 
     /// The name on the command line and in histories.
@@ -126,6 +130,7 @@ impl Fault {
             Self::Replace => "replace",
             Self::SlowLinks => "slow-links",
             Self::SlowDisks => "slow-disks",
+            Self::ResetLeader => "reset-leader",
             Self::Swap => "swap",
         }
     }
@@ -153,6 +158,7 @@ impl Fault {
             | Self::Ring
             | Self::IsolateLeader
             | Self::IsolateDriver
+            | Self::ResetLeader
             | Self::SlowLinks => &[Area::Network],
             Self::Slow | Self::Stall => &[Area::Network, Area::Internals],
             Self::Clock | Self::SlowDisks => &[Area::Internals],
@@ -192,7 +198,8 @@ impl Fault {
         let has_ring = self == Self::Ring || first == Self::Ring;
         let breaks_ring = has_ring && (self.disables_nodes() || first.disables_nodes());
         // These choose a node themselves. It may be another one than the one that is disabled already.
-        let chooses = |fault| matches!(fault, Self::IsolateLeader | Self::IsolateDriver | Self::Swap);
+        let chooses =
+            |fault| matches!(fault, Self::IsolateLeader | Self::IsolateDriver | Self::ResetLeader | Self::Swap);
         let hits_another = chooses(self) && first.disables_nodes();
         !(share_area || breaks_ring || hits_another)
     }

@@ -153,9 +153,9 @@ fn promises_are_kept_when_nodes_are_killed_disconnected_and_replaced() {
 
 #[test]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
-fn lease_reads_are_correct_when_leaders_are_paused_and_isolated() {
+fn lease_reads_are_correct_when_leaders_are_paused_isolated_and_reset() {
     let runner = Runner::new();
-    let faults = ["--faults", "pause,isolate-leader,isolate-driver,clock"];
+    let faults = ["--faults", "pause,isolate-leader,isolate-driver,reset-leader,clock"];
     let what = ["--nodes", "3", "--workload", "register,levels,leases,watch", "--consistency", "lease"];
     runner.pass(40, &[faults.as_slice(), what.as_slice()].concat());
     let (_, events) = runner.history("leases");
@@ -164,6 +164,7 @@ fn lease_reads_are_correct_when_leaders_are_paused_and_isolated() {
     assert!(leases > 20 && rows > 5 && reads > 20, "{leases} grants and renewals, {rows} rows, {reads} reads");
     let (_, events) = runner.history("");
     assert!(installed(&events, "pause") >= 1 && installed(&events, "isolate-leader") >= 1);
+    assert!(installed(&events, "reset-leader") >= 1);
     let lease =
         |event: &&Event| event.kind == Kind::Ok && event.f == "read" && event.mode().mode == history::Mode::Lease;
     assert!(events.iter().filter(lease).count() > 100);

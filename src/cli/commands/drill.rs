@@ -54,7 +54,7 @@ pub struct Drill {
     hours: Option<f64>,
     /// Faults to inject: all, none, or some of kill, pause, partition, one-way, ring, isolate-leader, isolate-driver,
     /// slow, stall, clock, disk-full, disk-nearly-full, power-loss, restart-all, divide, merge, drain, replace,
-    /// slow-links, slow-disks, separated by commas [default: all; with --endpoints none, and only divide, merge and
+    /// slow-links, slow-disks, reset-leader, separated by commas [default: all; with --endpoints none, and only divide, merge and
     /// drain are possible]. With --beside there is swap, too
     #[arg(long, value_name = "LIST", value_parser = faults)]
     faults: Option<Faults>,
