@@ -18,19 +18,13 @@ use crate::{
     limits::{DEFAULT_KEYSPACE, LABEL_BYTES_MAX, LEADER_ZONES_MAX},
     map::{LEASES_KEYSPACE, Map},
     partition::Partition,
+    policies::ZoneList,
 };
 use meridian_base::key::{KeyspaceId, NodeId, Replica};
 use std::{collections::BTreeSet, fmt};
 
 /// Most zones that an error names.
 const NAMED_MAX: usize = 20;
-
-/// The zones of one keyspace, as they are stored. Never change the number or the type of a field.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
-pub(crate) struct ZoneList {
-    #[prost(string, repeated, tag = "1")]
-    names: Vec<String>,
-}
 
 /// The zones of one keyspace in one map.
 #[derive(Clone, Copy)]

@@ -9,7 +9,6 @@
 
 use crate::{
     backups::{BackupTarget, Incomplete},
-    leader_zones::ZoneList,
     store_names::StoreNames,
 };
 use meridian_base::key::KeyspaceId;
@@ -44,6 +43,13 @@ pub struct Policies {
     /// By the id of the keyspace. No list is empty.
     #[prost(btree_map = "uint64, message", tag = "8")]
     pub(super) leader_zones: BTreeMap<u64, ZoneList>,
+}
+
+/// The zones in which a keyspace is to be led, the best first.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(super) struct ZoneList {
+    #[prost(string, repeated, tag = "1")]
+    pub(super) names: Vec<String>,
 }
 
 /// The limits of a keyspace or a user. A limit of 0 is none.

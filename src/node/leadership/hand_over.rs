@@ -83,7 +83,8 @@ pub(crate) fn should_not_lead(node: &Node, map: &Map) -> bool {
 }
 
 /// The replica that should lead a group instead of this node's. Prefers nodes that keep their leaderships, then the
-/// zones in which the keyspace is to be led, then the replica that lacks the fewest entries. `None` if there is no suitable one.
+/// zones in which the keyspace is to be led, then the replica that lacks the fewest entries. `None` if there is no
+/// suitable one.
 pub(crate) fn successor(node: &Node, map: &Map, id: PartitionId, status: &Status) -> Option<Replica> {
     let standing = |replica: &Replica| map.node(replica.node).map(|node| node.standing);
     let keeps_leading = |replica: &Replica| standing(replica).is_some_and(Standing::takes_replicas);
