@@ -375,6 +375,10 @@ async fn alter(args: Alter, options: &Options, output: &mut Output) -> Result<()
                 print_message("the zones of the leaders were changed");
             }
         })?;
+        if let Some(zones) = &zones {
+            // The first answer has judged the zones by the old number of replicas.
+            warnings = admin.set_leader_zones(&name, zones).await?.warnings;
+        }
         keyspace = reply.keyspace;
         warnings.extend(reply.warnings);
     }
