@@ -14,8 +14,10 @@ import (
 const (
 	// The longest time that a node is given for one attempt.
 	attemptMax = time.Hour
-	// The longest pause between two attempts, unless the node asks for more.
-	pauseMax = 250 * time.Millisecond
+	// The pause between two attempts grows in steps up to this limit, unless the node asks for more.
+	pauseStep, pauseMax = 10 * time.Millisecond, 250 * time.Millisecond
+	// Nodes usually replace a crashed leader within this time.
+	failoverTime = 500 * time.Millisecond
 )
 
 // call has the limits of one operation. Each of its requests works on a copy.
@@ -93,6 +95,7 @@ func (c *call) pause(length time.Duration) bool {
 // retry makes attempts until one succeeds, an error is final, or the deadline passes.
 func (c *call) retry(try func(*link) *Error) *Error {
 	var last *Error
+	var waits pauses
 	outcome := NotApplied
 	for count := 1; c.isAlive(); count++ {
 		l, err := c.nextLink()
@@ -110,7 +113,7 @@ func (c *call) retry(try func(*link) *Error) *Error {
 		if last == nil || err.Kind != ErrDeadlineExceeded && err.Kind != ErrOutcomeUnknown {
 			last = err
 		}
-		if !c.mayRetry(l, err) || !c.backOff(count, err) {
+		if !c.mayRetry(l, err) || !c.backOff(count, waits.after(err), err) {
 			break
 		}
 	}
@@ -143,9 +146,28 @@ func (c *call) mayRetry(l *link, err *Error) bool {
 	return err.isBrief() && !c.isSingle
 }
 
+// pauses are the times between the attempts of a request. They stay short during a failover, and grow afterwards.
+type pauses struct {
+	firstFailure time.Time
+	steps        time.Duration
+}
+
+func (p *pauses) after(err *Error) time.Duration {
+	if p.firstFailure.IsZero() {
+		p.firstFailure = time.Now()
+		if err.isOfFailover() {
+			return 0
+		}
+	}
+	if err.isOfFailover() && time.Since(p.firstFailure) < failoverTime {
+		return pauseStep
+	}
+	p.steps++
+	return max(err.RetryAfter, min(p.steps*pauseStep, pauseMax))
+}
+
 // backOff pauses before the next attempt. It returns false at once if the call has not enough time for that.
-func (c *call) backOff(count int, err *Error) bool {
-	pause := max(err.RetryAfter, min(time.Duration(count)*10*time.Millisecond, pauseMax))
+func (c *call) backOff(count int, pause time.Duration, err *Error) bool {
 	spare := time.Until(c.deadline) - pause
 	if spare <= 0 {
 		return false

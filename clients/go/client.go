@@ -10,9 +10,10 @@
 //
 // Keys are strings of any bytes. In a keyspace of integers, [IntKey] makes them.
 //
-// A client sends gets and writes straight to the leaders of their rows. All other requests, and all retries, go to its
-// home node, which finds their partitions. It leaves a node that is dead, frozen or disconnected, and retries each call
-// until its deadline. A retried write is applied once. So an [Error] is final. Concurrent calls have no order.
+// A client sends writes straight to the leaders of their rows, and reads to the leader or to the nearest node. All other
+// requests, and all retries, go to its home node, which finds their partitions. It leaves a node that is dead, frozen or
+// disconnected, and retries each call until its deadline. A retried write is applied once. So an [Error] is final.
+// Concurrent calls have no order.
 package meridian
 
 import (
@@ -27,6 +28,7 @@ type Client struct {
 	settings settings
 	nodes    *nodes
 	leaders  *leaders
+	nearest  *nearest
 	// See sessionsFor.
 	sessions, previousSessions writeSessions
 	// The size of the calls that have not ended.
@@ -57,11 +59,13 @@ func Connect(ctx context.Context, addresses []string, options ...Option) (*Clien
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	c.nodes = newNodes(c, addresses)
 	c.leaders = newLeaders(c)
+	c.nearest = newNearest(c)
 	first := c.newCall(ctx)
 	if err := first.retry(func(*link) *Error { return nil }); err != nil {
 		c.Close()
 		return nil, err
 	}
+	c.nearest.refresh()
 	return c, nil
 }
 

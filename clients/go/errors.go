@@ -103,6 +103,13 @@ func (e *Error) isOfNode() bool {
 	return e.Kind == "STOPPING" || e.Kind == "NOT_INITIALIZED" || e.Kind == "NODE_REMOVED" || e.Kind == ErrClusterMismatch
 }
 
+var kindsOfFailover = []Kind{ErrUnreachable, "STOPPING", "NOT_LEADER", "LEADER_UNKNOWN", "WRONG_PARTITION", ErrOutcomeUnknown}
+
+// isOfFailover reports whether a failover can cause the error. A node asks for 50 ms if it knows no better pause.
+func (e *Error) isOfFailover() bool {
+	return slices.Contains(kindsOfFailover, e.Kind) && e.RetryAfter <= 50*time.Millisecond
+}
+
 // isBrief reports whether the error usually passes within the time of a call. A full disk does not.
 func (e *Error) isBrief() bool {
 	isOfTokenFunc := e.Kind == ErrUnauthenticated && e.isLocal

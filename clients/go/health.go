@@ -22,7 +22,7 @@ const (
 	roundTripMax = 2 * time.Second
 	// A node of release 0.4 sends no heartbeats while it receives, so uploads get time for this rate.
 	uploadBytesPerSecond, uploadMax = 64 << 10, time.Minute
-	// A link to a leader is closed when it has not been used for this long.
+	// A link other than the home link is closed when it has not been used for this long.
 	unusedMax = time.Minute
 )
 

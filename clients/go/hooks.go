@@ -36,7 +36,7 @@ type ConnectionChange string
 
 // The changes.
 const (
-	// Connected says that the client begins to use a connection: to its home node, or to a leader.
+	// Connected says that the client begins to use a connection: to its home node, a leader or a near node.
 	Connected ConnectionChange = "connected"
 	// DialFailed says that no connection was made.
 	DialFailed ConnectionChange = "failed"

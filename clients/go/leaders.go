@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"context"
 	"crypto/sha256"
+	"maps"
+	"slices"
 	"sort"
 	"sync"
 	"sync/atomic"
@@ -41,7 +43,7 @@ type leaderList struct {
 	pause  time.Duration
 }
 
-// peer is a node that leads some rows.
+// peer is a node that leads some rows, or is near.
 type peer struct {
 	link atomic.Pointer[link]
 	// Gets a signal when a call has found no link.
@@ -54,6 +56,8 @@ type route struct {
 	link *link
 	list *leaderList
 	node uint64
+	// The target of the link, if that leads to `node`.
+	target string
 	// The partition of the row, if the link leads to `node`. Otherwise 0.
 	partition uint64
 }
@@ -79,21 +83,37 @@ func (ls *leaders) route(keyspace string, key []byte) route {
 	partition := containing(way.list.partitions.Load().GetPartitions(), key).GetId()
 	address := known.Addresses[way.node]
 	if home := ls.client.nodes.current.Load(); address == home.address || address == home.target {
+		way.target = home.target
 		way.partition = partition
-		return way
-	}
-	p := ls.peer(address)
-	if p == nil {
-		return way
-	}
-	if l := p.link.Load(); l.isUsable() {
+	} else if l, hasFailed := ls.linkTo(address); l != nil {
 		way.link = l
+		way.target = l.target
 		way.partition = partition
-	} else if notify(p.wanted) && l != nil {
-		// The link has failed, so the node may lead no more.
+	} else if hasFailed {
+		// The node may lead no more.
 		way.list.refresh()
 	}
 	return way
+}
+
+// linkTo returns the link to a peer if it is up. Otherwise it asks for a dial, and reports whether a link has failed.
+func (ls *leaders) linkTo(address string) (_ *link, hasFailed bool) {
+	p := ls.peer(address)
+	if p == nil {
+		return nil, false
+	}
+	l := p.link.Load()
+	if l.isUsable() {
+		return l, false
+	}
+	return nil, notify(p.wanted) && l != nil
+}
+
+// addresses returns those of the peers.
+func (ls *leaders) addresses() []string {
+	ls.mu.RLock()
+	defer ls.mu.RUnlock()
+	return slices.Collect(maps.Keys(ls.peers))
 }
 
 // confirm fetches the leaders again if another node has answered, or if the leader may have failed.

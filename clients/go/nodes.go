@@ -20,7 +20,7 @@ const (
 	retireWithin = 2 * time.Second
 )
 
-// nodes chooses the home node, which gets all requests that do not go straight to a leader.
+// nodes chooses the home node, which gets all requests that do not go straight to a leader or to the nearest node.
 type nodes struct {
 	client   *Client
 	ctx      context.Context
@@ -123,15 +123,15 @@ func (n *nodes) rereadToken(c *call, l *link) bool {
 func (n *nodes) startSearch() *search {
 	if n.search == nil {
 		n.search = &search{done: make(chan struct{})}
-		go n.runSearch(n.search, n.candidates())
+		go n.runSearch(n.search)
 	}
 	return n.search
 }
 
-func (n *nodes) runSearch(s *search, addresses []string) {
+func (n *nodes) runSearch(s *search) {
 	defer close(s.done)
 	d := n.newDialer()
-	found, err := race(addresses, d.dialName)
+	found, err := race(n.candidates(), d.dialName)
 
 	n.mu.Lock()
 	n.search = nil
@@ -176,11 +176,10 @@ func (n *nodes) lookAround(old *link) {
 		return
 	}
 	n.lookedAt = time.Now()
-	addresses := n.candidates()
 	go func() {
 		d := n.newDialer()
 		d.skipped = old.target
-		found, _ := race(addresses, d.dialName)
+		found, _ := race(n.candidates(), d.dialName)
 		if found == nil {
 			return
 		}
@@ -206,8 +205,10 @@ func (n *nodes) learn(addresses []string) {
 }
 
 // candidates returns the addresses in a ring that begins after the current one. Seeds come before learned addresses,
-// which may be unreachable behind a port forward. The caller holds the mutex.
+// which may be unreachable behind a port forward.
 func (n *nodes) candidates() []string {
+	n.mu.Lock()
+	defer n.mu.Unlock()
 	all := slices.Clone(n.seeds)
 	for _, address := range n.learned {
 		if !slices.Contains(all, address) {

@@ -95,7 +95,7 @@ func (k Keyspace) scanRequest(keys Range, r *reading) *pb.ScanRequest {
 
 // nextPage reads a page, and moves the request on to the next one.
 func (r *reading) nextPage(c call, scan *pb.ScanRequest) (*pb.ScanReply, *Error) {
-	reply, err := c.ask(&pb.Request{Op: &pb.Request_Scan{Scan: scan}})
+	reply, err := r.ask(c, &pb.Request{Op: &pb.Request_Scan{Scan: scan}})
 	if err != nil {
 		return nil, err
 	}
@@ -184,7 +184,7 @@ func (k Keyspace) Count(ctx context.Context, keys Range, options ...ReadOption) 
 	}
 	r := k.reading(options)
 	count := &pb.CountRequest{Keyspace: k.name, Range: keys.keys, Options: &r.options}
-	reply, err := c.ask(&pb.Request{Op: &pb.Request_Count{Count: count}})
+	reply, err := r.ask(c, &pb.Request{Op: &pb.Request_Count{Count: count}})
 	r.observe(reply.GetCount().GetReads()...)
 	return reply.GetCount().GetCount(), c.end(err)
 }

@@ -127,13 +127,38 @@ func (r *reading) prepare(client *Client, options []ReadOption) {
 	}
 }
 
-// needsLeader reports whether only the leader can serve the read.
+// needsLeader reports whether only the leader can serve the read. It has the lease, and the queues of rows.
 func (r *reading) needsLeader() bool {
-	switch r.options.Consistency {
-	case pb.Consistency_CONSISTENCY_UNSPECIFIED, pb.Consistency_CONSISTENCY_LINEARIZABLE, pb.Consistency_CONSISTENCY_LEASE:
-		return r.options.At == 0
+	o := &r.options
+	return o.At == 0 && (o.Consistency == pb.Consistency_CONSISTENCY_LEASE || o.LockWaiter != 0 || o.ReserveFor != 0)
+}
+
+func (r *reading) isLinearizable() bool {
+	return r.options.At == 0 && r.options.Consistency <= pb.Consistency_CONSISTENCY_LINEARIZABLE
+}
+
+// ask sends a read of several rows. They may have several leaders, so the nearest node gets it.
+func (r *reading) ask(c call, request *pb.Request) (*pb.Reply, *Error) {
+	if !r.needsLeader() {
+		c.first, _ = r.client.nearest.choose()
 	}
-	return false
+	return c.ask(request)
+}
+
+// chooseRoute decides between the leader of a row and the nearest node.
+func (r *reading) chooseRoute(keyspace string, key []byte) route {
+	if !r.needsLeader() && !r.isLinearizable() {
+		near, _ := r.client.nearest.choose()
+		return route{link: near}
+	}
+	way := r.client.leaders.route(keyspace, key)
+	if r.needsLeader() {
+		return way
+	}
+	if near, isBetter := r.client.nearest.insteadOf(way.target); isBetter {
+		return route{link: near}
+	}
+	return way
 }
 
 func (r *reading) observe(infos ...*pb.ReadInfo) {
@@ -209,11 +234,8 @@ func (k Keyspace) get(c call, key string, g *getter) (*pb.GetReply, *Error) {
 	g.info.Epoch = &g.epoch
 	g.info.Staleness = &g.staleness
 
-	var way route
-	if g.needsLeader() {
-		way = k.client.leaders.route(k.name, g.get.Key)
-		c.first = way.link
-	}
+	way := g.chooseRoute(k.name, g.get.Key)
+	c.first = way.link
 	// A replica knows no fall-back, and leaves the version of the map out of the token that OnRead would show.
 	if way.partition != 0 && g.options.OnUnavailable == 0 && g.report == nil && g.session == nil && g.options.LockWaiter == 0 {
 		g.route.Partition = way.partition
@@ -221,7 +243,8 @@ func (k Keyspace) get(c call, key string, g *getter) (*pb.GetReply, *Error) {
 	}
 	err := c.send(&g.request, &g.reply)
 	way.confirm(g.info.Node, err)
-	if g.route.Partition != 0 && (g.request.Route == nil || g.info.Role != pb.Role_ROLE_LEADER) {
+	// A former leader answers as a follower.
+	if way.node != 0 && g.info.Role == pb.Role_ROLE_FOLLOWER || g.route.Partition != 0 && g.request.Route == nil {
 		way.list.refresh()
 	}
 	if err != nil {
@@ -260,7 +283,7 @@ func (k Keyspace) getMany(c call, keys []string, r *reading) ([]*pb.GetReply, *E
 		for _, index := range asked {
 			get.Keys = append(get.Keys, []byte(keys[index]))
 		}
-		reply, err := c.ask(&pb.Request{Op: &pb.Request_BatchGet{BatchGet: get}})
+		reply, err := r.ask(c, &pb.Request{Op: &pb.Request_BatchGet{BatchGet: get}})
 		if err != nil {
 			return nil, err
 		}
