@@ -1,8 +1,9 @@
 import { Dialer } from './connection/dialer.js';
 import { Home } from './connection/home.js';
-import { Leaders, type Place } from './connection/leaders.js';
+import { Leaders, type Place, type Route } from './connection/leaders.js';
 import type { Link } from './connection/link.js';
 import type { Method } from './connection/methods.js';
+import { Nearest } from './connection/nearest.js';
 import type { Caller } from './connection/pipeline.js';
 import type { SecurityOptions } from './connection/security.js';
 import { Failure, MeridianError, type Outcome, cancelled, errorOf, isBrief, withOutcome } from './errors.js';
@@ -10,12 +11,12 @@ import { type Reply, Request, type WriteSession } from './generated/meridian/v1/
 import { type Hooks, type Trace, observeCall } from './hooks.js';
 import { log } from './log.js';
 import type { CallOptions } from './options.js';
+import { PAUSE_MAX_MS, Pauses } from './pauses.js';
 import { sleep, within } from './signals.js';
 import { Numbers, SessionSlot } from './write-sessions.js';
 
 /** The most time that a node gets for one attempt. */
 const ATTEMPT_MAX_MS = 3_600_000;
-export const PAUSE_MAX_MS = 250;
 /** What a call needs beside its request, for `pendingBytesMax`. */
 const CALL_BYTES = 1 << 10;
 /** A write tries this many sessions. Partitions refuse old ones, and those of a node with a wrong clock. */
@@ -40,6 +41,15 @@ export interface Settings extends SecurityOptions, Hooks {
 /** An operation of the pipeline. */
 export type Op = Omit<Parameters<typeof Request.create>[0] & {}, 'id' | 'deadlineMs'>;
 
+/**
+ * Where the first attempt of a request goes. With only a `place`, it goes to the leader of that row; with only
+ * `mayGoNear`, to the nearest node; with both, to the nearest node if the leader is far; with neither, home.
+ */
+export interface Destination {
+  place?: Place;
+  mayGoNear?: boolean;
+}
+
 /** One attempt, for which the node has `limitMs`. */
 type Attempt<T> = (link: Link, limitMs: number) => Promise<T | Failure>;
 
@@ -50,6 +60,7 @@ export class Calls {
   readonly life = new AbortController();
   readonly dialer: Dialer;
   readonly home: Home;
+  readonly nearest: Nearest | undefined;
   readonly #leaders: Leaders | undefined;
   readonly #plainWrites = new SessionSlot();
   /** A partition remembers 2 MiB of answers for each session. Previous rows must not push out those of other writes. */
@@ -64,6 +75,7 @@ export class Calls {
     this.dialer = new Dialer(settings, this.life.signal);
     this.home = new Home(addresses, this.dialer);
     this.#leaders = settings.oneConnection ? undefined : new Leaders(this.home, this.dialer);
+    this.nearest = this.#leaders && new Nearest(this.home, this.#leaders, this.dialer);
   }
 
   plan({ timeoutMs = this.settings.timeoutMs, signal }: CallOptions, trace?: Trace): Plan {
@@ -76,13 +88,14 @@ export class Calls {
     return observeCall(this.settings, { operation, keyspace }, (trace) => body(this.plan(options, trace)));
   }
 
-  /** Makes attempts until one succeeds, an error is final, or the deadline passes. Only the first one uses `leader`. */
-  async retry<T>(plan: Plan, attempt: Attempt<T>, isWrite = false, leader?: Link): Promise<T> {
+  /** Makes attempts until one succeeds, an error is final, or the deadline passes. Only the first one uses `first`. */
+  async retry<T>(plan: Plan, attempt: Attempt<T>, isWrite = false, first?: Link): Promise<T> {
     const { signal, trace } = plan;
     let last: Failure | undefined;
     let outcome: Outcome = 'not applied';
+    let pauses: Pauses | undefined;
     for (let count = 1; this.#goesOn(plan); count++) {
-      const link = (count === 1 && leader) || this.home.link || (await this.#wait(this.home.search(), plan));
+      const link = (count === 1 && first) || this.home.link || (await this.#wait(this.home.search(), plan));
       if (!link) break;
       if (trace && !(link instanceof Failure)) {
         trace.attempts++;
@@ -99,7 +112,8 @@ export class Calls {
       if (!last || !['DEADLINE_EXCEEDED', 'OUTCOME_UNKNOWN'].includes(result.kind)) last = result;
       plan.last = last;
       const mayPass = link instanceof Failure ? isBrief(result) : await this.recover(link, result, plan);
-      const pause = Math.max(result.retryAfterMs ?? 0, Math.min(10 * count, PAUSE_MAX_MS)) * (1 + Math.random() / 2);
+      pauses ??= new Pauses();
+      const pause = pauses.after(result);
       if (!mayPass || pause >= timeLeft(plan)) break;
       this.#logRetry(result);
       await sleep(pause, signal, this.life.signal);
@@ -120,15 +134,17 @@ export class Calls {
     return this.retry(plan, (link, limitMs) => link.unary(method, fields, limitMs, plan));
   }
 
-  /** Sends a request over a pipeline. With a `place`, it goes to the leader of that row first. */
-  async send(plan: Plan, op: Op, place?: Place, isWrite = false): Promise<Reply> {
+  /** Sends a request over a pipeline. */
+  async send(plan: Plan, op: Op, { place, mayGoNear }: Destination = {}, isWrite = false): Promise<Reply> {
     const body = Request.encode(Request.create(op)).finish();
     const bytes = body.length + CALL_BYTES;
     this.#admit(bytes, isWrite);
     try {
       const route = place && this.#leaders?.route(place);
-      const reply = await this.retry(plan, (link, limitMs) => link.call(body, limitMs, plan), isWrite, route?.link);
-      if (route) this.#leaders!.check(route, reply);
+      const near = mayGoNear ? this.#nearLink(route) : undefined;
+      const first = near ?? route?.link;
+      const reply = await this.retry(plan, (link, limitMs) => link.call(body, limitMs, plan), isWrite, first);
+      if (route && !near) this.#leaders!.check(route, reply);
       return reply;
     } finally {
       this.#pendingBytes -= bytes;
@@ -143,7 +159,7 @@ export class Calls {
       const { numbers } = slot;
       const session = numbers.next();
       try {
-        return await this.send(plan, op(session), place, true);
+        return await this.send(plan, op(session), { place }, true);
       } catch (error) {
         const isRefusal = error instanceof MeridianError && ['SESSION_EXPIRED', 'SESSION_AHEAD'].includes(error.kind);
         if (!isRefusal) throw error;
@@ -167,6 +183,10 @@ export class Calls {
     if (status.featureLevel >= level) return;
     const message = `${feature} needs feature level ${level}: upgrade all nodes, and run \`meridian cluster upgrade\``;
     throw errorOf('VERSION_MISMATCH', message, { outcome: 'not applied' });
+  }
+
+  #nearLink(route: Route | undefined): Link | undefined {
+    return route ? this.nearest?.insteadOf(route.link) : this.nearest?.link();
   }
 
   /** Waits for one try to open a session. All writes share it, so it does not end with the signal of one. */

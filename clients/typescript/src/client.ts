@@ -21,7 +21,7 @@ export interface ClientOptions extends SecurityOptions, CallOptions, Hooks {
    * answers. Nodes of other clusters get no request; if only they answer, calls fail with `CLUSTER_MISMATCH`.
    */
   clusterId?: string;
-  /** Sends all requests to one node, which forwards them. By default, the client also connects to the leaders. */
+  /** Sends all requests to one node, which forwards them. By default, the client also uses leaders and near nodes. */
   oneConnection?: boolean;
 }
 
@@ -57,7 +57,9 @@ export async function connect(addresses: string | readonly string[], options: Cl
   const { timeoutMs = 10_000, pendingBytesMax = 256 << 20 } = options;
   const calls = new Calls(all, { ...options, timeoutMs, pendingBytesMax });
   try {
-    return await calls.retry(calls.plan(options), () => Promise.resolve(new Client(calls)));
+    const client = await calls.retry(calls.plan(options), () => Promise.resolve(new Client(calls)));
+    calls.nearest?.refresh();
+    return client;
   } catch (error) {
     calls.life.abort();
     throw error;
@@ -78,7 +80,7 @@ export class Client implements Disposable {
     return this.#calls.dialer.identity.id!;
   }
 
-  /** The address of the home node. It gets all retries, and all requests that do not go straight to a leader. */
+  /** The address of the home node. It gets all retries, and requests that go neither to a leader nor to a near node. */
   get address(): string {
     return this.#calls.home.address;
   }

@@ -181,7 +181,7 @@ export class Keyspace {
     const reading = new Reading(this.#calls, this.name, options);
     const request = { keyspace: this.name, range: rangeOf(options), options: reading.options };
     const { count } = await this.#calls.run('count', this.name, options, (plan) =>
-      this.#calls.send(plan, { count: request }),
+      this.#calls.send(plan, { count: request }, reading.destination()),
     );
     count!.reads.forEach(reading.observe);
     return Number(count!.count);

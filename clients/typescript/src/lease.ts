@@ -1,9 +1,10 @@
-import { type Calls, PAUSE_MAX_MS, type Plan } from './calls.js';
+import type { Calls, Plan } from './calls.js';
 import { LEASE } from './connection/methods.js';
 import { Failure, type MeridianError, errorOf } from './errors.js';
 import type { LeaseReply, LeaseRequest } from './generated/meridian/v1/kv.js';
 import { log } from './log.js';
 import { CALL, type CallOptions, check, millisOf } from './options.js';
+import { PAUSE_MAX_MS } from './pauses.js';
 import { controllerOf, sleep } from './signals.js';
 
 /** The first attempt of a renewal gets this time and three round trips, so that a second one can still be in time. */

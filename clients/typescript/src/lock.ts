@@ -1,11 +1,12 @@
 import { hostname } from 'node:os';
-import { type Calls, PAUSE_MAX_MS, type Plan } from './calls.js';
+import type { Calls, Plan } from './calls.js';
 import { MeridianError, cancelled, errorOf } from './errors.js';
 import type { Trace } from './hooks.js';
 import type { Keyspace } from './keyspace.js';
 import { Lease } from './lease.js';
 import { log } from './log.js';
 import { CALL, type CallOptions, type Key, TIME, check, checkValue, keyOf } from './options.js';
+import { PAUSE_MAX_MS } from './pauses.js';
 import { Reading, randomOwner } from './reads.js';
 import { controllerOf, sleep } from './signals.js';
 import { itemOf, sendWrite } from './writes.js';

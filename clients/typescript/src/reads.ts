@@ -1,6 +1,7 @@
 import { isUtf8 } from 'node:buffer';
 import { randomBytes } from 'node:crypto';
-import type { Calls, Plan } from './calls.js';
+import type { Calls, Destination, Plan } from './calls.js';
+import type { Place } from './connection/leaders.js';
 import { errorOf } from './errors.js';
 import type { GetReply, ScanReply, ScanRequest } from './generated/meridian/v1/kv.js';
 import * as types from './generated/meridian/v1/types.js';
@@ -126,8 +127,8 @@ export const READ: Rules<ReadOptions> = {
 /** A read with its options. */
 export class Reading {
   readonly options: types.ReadOptions;
-  /** Whether only the leader can answer without asking another node. */
-  readonly #needsLeader: boolean;
+  /** Whether any replica can answer without asking another node. */
+  readonly #isWeak: boolean;
 
   constructor(
     private readonly calls: Calls,
@@ -137,7 +138,7 @@ export class Reading {
     const { consistency, maxStalenessMs, session, orDegrade, at } = given;
     if (consistency && maxStalenessMs) throw new TypeError('set either consistency or maxStalenessMs');
     const level = consistency ?? (maxStalenessMs ? 'bounded' : session ? 'session' : 'linearizable');
-    this.#needsLeader = at === undefined && (level === 'linearizable' || level === 'lease');
+    this.#isWeak = at !== undefined || (level !== 'linearizable' && level !== 'lease');
     this.options = types.ReadOptions.create({
       consistency: LEVELS.indexOf(level) + 1,
       maxStalenessMs: millisOf(maxStalenessMs),
@@ -162,9 +163,17 @@ export class Reading {
     });
   };
 
+  /** A read of several rows has no `place`, because they may have several leaders. */
+  destination(place?: Place): Destination {
+    if (this.#isWeak) return { mayGoNear: true };
+    const { consistency, lockWaiter, reserveFor } = this.options;
+    // Only the leader has the lease, and the queues of rows.
+    return { place, mayGoNear: consistency !== types.Consistency.CONSISTENCY_LEASE && !lockWaiter && !reserveFor };
+  }
+
   async get(plan: Plan, key: Buffer): Promise<GetReply> {
     const request = { keyspace: this.keyspace, key, options: this.options };
-    const { get } = await this.calls.send(plan, { get: request }, this.#needsLeader ? request : undefined);
+    const { get } = await this.calls.send(plan, { get: request }, this.destination(request));
     this.observe(get!.read);
     return get!;
   }
@@ -176,7 +185,8 @@ export class Reading {
     while (missing.length > 0) {
       const asked = missing.splice(-KEYS_MAX);
       const request = { keyspace, options, keys: asked.map((index) => keys[index]!), partial: true };
-      for (const [at, item] of (await this.calls.send(plan, { batchGet: request })).batchGet!.items.entries()) {
+      const { batchGet } = await this.calls.send(plan, { batchGet: request }, this.destination());
+      for (const [at, item] of batchGet!.items.entries()) {
         // An item without `read` did not fit into the answer.
         if (item.read) replies[asked[at]!] = item;
         else missing.push(asked[at]!);
@@ -188,9 +198,8 @@ export class Reading {
 
   /** Reads a page, and moves the request on to the next one. */
   async nextPage(plan: Plan, request: ScanRequest): Promise<ScanReply> {
-    const { scan } = await this.calls.send(plan, {
-      scan: { ...request, keyspace: this.keyspace, options: this.options },
-    });
+    const op = { scan: { ...request, keyspace: this.keyspace, options: this.options } };
+    const { scan } = await this.calls.send(plan, op, this.destination());
     scan!.reads.forEach(this.observe);
     request.pageToken = scan!.nextPageToken;
     return scan!;

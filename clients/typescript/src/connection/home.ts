@@ -12,7 +12,7 @@ const PAUSE_AFTER_ERRORS_MS = 10_000;
 /** These errors say that the node serves no request. */
 const KINDS_OF_TROUBLE = ['STOPPING', 'NOT_INITIALIZED', 'NODE_REMOVED'];
 
-/** Chooses the node that gets all retries, and all requests that do not go to a leader. */
+/** Chooses the node that gets all retries, and all requests that do not go to a leader or to the nearest node. */
 export class Home {
   readonly #seeds: string[];
   #learned: string[] = [];
@@ -74,7 +74,7 @@ export class Home {
     if (pause > 0) await sleep(pause, this.dialer.signal);
     const ms = this.#dialMs;
     let onlyTimeouts = true;
-    const found = await race(this.#candidates(), async (address) => {
+    const found = await race(this.candidates(), async (address) => {
       const began = performance.now();
       const link = await this.dialer.dial(address, ms, this.#link?.target);
       if (performance.now() - began < 0.9 * ms) onlyTimeouts = false;
@@ -88,7 +88,7 @@ export class Home {
    * The addresses in a ring that begins after the current one. Seeds come before learned addresses, which may be
    * unreachable behind a port forward.
    */
-  #candidates(): string[] {
+  candidates(): string[] {
     if (!this.#link) return [...new Set(this.#seeds)];
     const { address, neighbours } = this.#link;
     // A node that reaches no other names none.

@@ -2,6 +2,7 @@ import { createHash } from 'node:crypto';
 import { Failure, isBrief } from '../errors.js';
 import type { Reply } from '../generated/meridian/v1/kv.js';
 import type { LeaderRange, ListLeadersReply } from '../generated/meridian/v1/topology.js';
+import { Role } from '../generated/meridian/v1/types.js';
 import { sleep } from '../signals.js';
 import { DIAL_MS, type Dialer } from './dialer.js';
 import type { Home } from './home.js';
@@ -33,7 +34,7 @@ interface Table {
   pauseMs: number;
 }
 
-/** A node that leads some partitions. */
+/** A node that leads some partitions, or is near. */
 interface Peer {
   link: Link | undefined;
   usedAt: number;
@@ -66,6 +67,8 @@ function rangeOfKey({ ranges, hashed }: ListLeadersReply, key: Buffer): LeaderRa
 /** Whether an answer says that another node has led the request. */
 function namesOtherNode({ get, write, batch }: Reply, node: bigint): boolean {
   if (batch?.items.length) return !batch.items.some((item) => item.write?.info?.node === node);
+  // A former leader answers as a follower.
+  if (get?.read?.role === Role.ROLE_FOLLOWER) return true;
   const named = (get?.read ?? write?.info ?? batch?.transaction?.info)?.node;
   return Boolean(named) && named !== node;
 }
@@ -90,8 +93,27 @@ export class Leaders {
     const address = range && table.leaders!.addresses.get(range.node);
     if (!address) return void this.#refresh(table);
     const home = this.home.link;
-    const link = home?.address === address || home?.target === address ? home : this.#linkTo(address, table);
-    return link && { link, node: range.node, table };
+    const link = home?.address === address || home?.target === address ? home : this.linkTo(address);
+    if (link) return { link, node: range.node, table };
+    // A node whose link has failed may lead no more.
+    if ((this.#peers.get(address)?.failedAt ?? 0) > table.fetchedAt) this.#refresh(table);
+    return undefined;
+  }
+
+  /** Returns the link to a peer if it is up. Otherwise dials in the background. */
+  linkTo(address: string): Link | undefined {
+    const now = performance.now();
+    const peer = this.#peers.get(address) ?? this.#addPeer(address, now);
+    if (!peer) return undefined;
+    peer.usedAt = now;
+    if (peer.link?.isUsable) return peer.link;
+    if (now >= peer.nextDialAt) void this.#keepLink(address, peer);
+    return undefined;
+  }
+
+  /** The addresses of the peers. */
+  addresses(): Iterable<string> {
+    return this.#peers.keys();
   }
 
   /** Fetches the leaders again if an answer shows that they have changed. */
@@ -128,17 +150,6 @@ export class Leaders {
       table.nextFetchAt = now + PAUSE_MS;
       table.pauseMs = PAUSE_MS;
     }
-  }
-
-  #linkTo(address: string, table: Table): Link | undefined {
-    const now = performance.now();
-    const peer = this.#peers.get(address) ?? this.#addPeer(address, now);
-    if (!peer) return undefined;
-    peer.usedAt = now;
-    if (peer.link?.isUsable) return peer.link;
-    if (peer.failedAt > table.fetchedAt) this.#refresh(table);
-    if (now >= peer.nextDialAt) void this.#keepLink(address, peer);
-    return undefined;
   }
 
   #addPeer(address: string, now: number): Peer | undefined {
