@@ -6,6 +6,7 @@ import io.meridian.client.internal.Hooks;
 import io.meridian.client.internal.Link;
 import io.meridian.client.internal.Plan;
 import io.meridian.client.internal.Threads;
+import io.meridian.client.internal.routing.Pauses;
 import io.meridian.v1.KvGrpc;
 import io.meridian.v1.LeaseReply;
 import io.meridian.v1.LeaseRequest;
@@ -97,7 +98,7 @@ public final class Lease implements AutoCloseable {
     }
 
     private void retryOrLose(MeridianException error) {
-        calls.pause(renewals, Math.min(Calls.PAUSE_MAX, left())).thenRun(() -> {
+        calls.pause(renewals, Math.min(Pauses.PAUSE_MAX, left())).thenRun(() -> {
             if (left() > 0) {
                 renew();
             } else {

@@ -37,9 +37,9 @@ import java.util.stream.Stream;
  * }
  * }</pre>
  *
- * <p>A client sends gets and writes straight to the leaders of their partitions, and all else to one node, its home. It
- * leaves a node that is dead, frozen or disconnected, and retries each call until its timeout. A retried write is
- * applied once. An interrupt cancels a blocking call.
+ * <p>A client sends writes straight to the leaders of their partitions, reads to the leader or to the nearest node, and
+ * all else to one node, its home. It leaves a node that is dead, frozen or disconnected, and retries each call until its
+ * timeout. A retried write is applied once. An interrupt cancels a blocking call.
  */
 public final class Meridian implements AutoCloseable {
     private final Calls calls;
@@ -149,7 +149,7 @@ public final class Meridian implements AutoCloseable {
             return this;
         }
 
-        /** With true, all requests go to one node, which forwards them. By default, the client also connects to leaders. */
+        /** With true, all requests go to one node, which forwards them. By default, leaders and near nodes get some. */
         public Builder oneConnection(boolean value) {
             isOneConnection = value;
             return this;
@@ -176,8 +176,8 @@ public final class Meridian implements AutoCloseable {
             var calls = new Calls(nodes, timeout, pendingBytesMax, isOneConnection);
             var plan = new Plan(timeout);
             try {
-                return plan.await(
-                        () -> calls.retry(plan, link -> CompletableFuture.completedFuture(new Meridian(calls))));
+                plan.await(() -> calls.connect(plan));
+                return new Meridian(calls);
             } catch (RuntimeException error) {
                 calls.close();
                 throw error;

@@ -2,21 +2,18 @@ package io.meridian.client.internal;
 
 import io.meridian.client.MeridianException;
 import io.meridian.client.MeridianException.Outcome;
+import io.meridian.client.internal.routing.Pauses;
 import java.lang.System.Logger.Level;
-import java.time.Duration;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.ThreadLocalRandom;
 import java.util.function.Function;
 
 /** Makes attempts until one succeeds, an error is final, or the deadline passes. Each has all the time that is left. */
 final class Call<T> extends CompletableFuture<T> {
-    private static final long PAUSE_STEP = Duration.ofMillis(10).toNanos();
-
     private final Calls calls;
     private final Plan plan;
     private final boolean isWrite;
     private final Function<Link, CompletableFuture<T>> attempt;
-    private int failures;
+    private final Pauses pauses = new Pauses();
     private MeridianException last;
     private Outcome outcome = Outcome.NOT_APPLIED;
 
@@ -95,9 +92,7 @@ final class Call<T> extends CompletableFuture<T> {
     private void pause(MeridianException error, boolean mayPass) {
         // NO_QUORUM tells the caller more than the timeout of the last attempt.
         last = last == null || !Errors.isTimeout(error) ? error : last;
-        failures++;
-        long pause = Math.max(error.retryAfter().toNanos(), Math.min(failures * PAUSE_STEP, Calls.PAUSE_MAX));
-        pause += ThreadLocalRandom.current().nextLong(pause / 2);
+        long pause = pauses.after(error);
         if (mayPass && pause < plan.left() && !isOver()) {
             calls.pause(plan, pause).thenRunAsync(() -> next(null), Threads.CALLBACKS);
         } else {

@@ -3,6 +3,8 @@ package io.meridian.client.internal;
 import io.grpc.MethodDescriptor;
 import io.meridian.client.MeridianException;
 import io.meridian.client.MeridianException.Outcome;
+import io.meridian.v1.Consistency;
+import io.meridian.v1.ReadOptions;
 import io.meridian.v1.Reply;
 import io.meridian.v1.Request;
 import io.meridian.v1.WriteSession;
@@ -17,8 +19,6 @@ import java.util.function.Supplier;
 
 /** Makes the calls of one client, and the waits between them. */
 public final class Calls {
-    /** The longest pause before a retry, unless a node asks for more. */
-    public static final long PAUSE_MAX = Duration.ofMillis(250).toNanos();
     /** What a call needs beside its request, for {@link #pendingBytesMax}. */
     private static final int CALL_BYTES = 1 << 10;
     /** A write tries this many sessions. Partitions refuse old ones, and those of a node with a wrong clock. */
@@ -33,6 +33,8 @@ public final class Calls {
     private final AtomicLong pendingBytes = new AtomicLong();
     /** Null if all requests go home. */
     private final Leaders leaders;
+    /** Null if all requests go home. */
+    private final Nearest nearest;
 
     private final Sessions plainSessions = new Sessions();
     /** A partition keeps 2 MiB of answers for a session. Previous rows must not push out the answers of other writes. */
@@ -46,6 +48,17 @@ public final class Calls {
         this.timeout = timeout;
         this.pendingBytesMax = pendingBytesMax;
         leaders = isOneConnection ? null : new Leaders(this);
+        nearest = isOneConnection ? null : new Nearest(nodes, leaders);
+    }
+
+    /** Completes when a node has answered. The search for the nearest node goes on in the background. */
+    public CompletableFuture<?> connect(Plan plan) {
+        return retry(plan, link -> {
+            if (nearest != null) {
+                nearest.refresh();
+            }
+            return CompletableFuture.completedFuture(link);
+        });
     }
 
     /** Returns the future of some work in the background. It completes with the reason for its end, or with the client. */
@@ -114,7 +127,41 @@ public final class Calls {
     /** Sends a read over the pipeline. */
     public CompletableFuture<Reply> read(Plan plan, Request.Builder builder) {
         Request request = builder.build();
-        return admit(request.getSerializedSize(), null, () -> send(plan, request, false, true));
+        return admit(request.getSerializedSize(), null, () -> sendRead(plan, request));
+    }
+
+    private CompletableFuture<Reply> sendRead(Plan plan, Request request) {
+        ReadOptions options = optionsOf(request);
+        if (nearest == null || options == null || needsLeader(options)) {
+            return send(plan, request, false, routeOf(request));
+        }
+        Leaders.Route route = isLinearizable(options) ? routeOf(request) : null;
+        Link near = route == null || route.link() == null ? nearest.link() : nearest.insteadOf(route.link());
+        if (near == null) {
+            return send(plan, request, false, route);
+        }
+        return retry(plan, false, near, link -> link.call(request, plan));
+    }
+
+    /** Null for a request that reads no rows. */
+    private static ReadOptions optionsOf(Request request) {
+        return switch (request.getOpCase()) {
+            case GET -> request.getGet().getOptions();
+            case BATCH_GET -> request.getBatchGet().getOptions();
+            case SCAN -> request.getScan().getOptions();
+            case COUNT -> request.getCount().getOptions();
+            default -> null;
+        };
+    }
+
+    /** Only the leader has the lease, and the queues of rows. */
+    private static boolean needsLeader(ReadOptions options) {
+        boolean isQueued = options.getLockWaiter() != 0 || options.getReserveFor() != 0;
+        return options.getAt() == 0 && (isQueued || options.getConsistency() == Consistency.CONSISTENCY_LEASE);
+    }
+
+    private static boolean isLinearizable(ReadOptions options) {
+        return options.getAt() == 0 && options.getConsistencyValue() <= Consistency.CONSISTENCY_LINEARIZABLE_VALUE;
     }
 
     /** Makes a call unless too many bytes wait already. The outcome of that refusal is null for reads. */
@@ -128,8 +175,12 @@ public final class Calls {
         return call.get().whenComplete((reply, thrown) -> pendingBytes.addAndGet(-bytes));
     }
 
-    private CompletableFuture<Reply> send(Plan plan, Request request, boolean isWrite, boolean isFirst) {
-        Leaders.Route route = leaders != null && isFirst ? leaders.route(request) : null;
+    private Leaders.Route routeOf(Request request) {
+        return leaders == null ? null : leaders.route(request);
+    }
+
+    /** Without a route, the request goes home. */
+    private CompletableFuture<Reply> send(Plan plan, Request request, boolean isWrite, Leaders.Route route) {
         var answer = retry(plan, isWrite, route == null ? null : route.link(), link -> link.call(request, plan));
         return route == null ? answer : answer.thenApply(route::confirm);
     }
@@ -147,7 +198,8 @@ public final class Calls {
         if (number == null) {
             return beforeWrite(plan, sessions::open).thenCompose(opened -> write(plan, sessions, request, count));
         }
-        return send(plan, request.apply(number).build(), true, count == 1)
+        Request numbered = request.apply(number).build();
+        return send(plan, numbered, true, count == 1 ? routeOf(numbered) : null)
                 .whenComplete(
                         (reply, thrown) -> session.finish(number, thrown != null && isRefusal(Errors.unwrap(thrown))))
                 .exceptionallyCompose(thrown -> {

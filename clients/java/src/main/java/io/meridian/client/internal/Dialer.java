@@ -2,6 +2,7 @@ package io.meridian.client.internal;
 
 import io.meridian.client.MeridianException;
 import io.meridian.client.hooks.ConnectionEvent.Kind;
+import io.meridian.client.internal.routing.Names;
 import io.meridian.client.internal.security.Security;
 import io.meridian.client.internal.security.Tokens;
 import io.meridian.client.internal.security.Tokens.Token;

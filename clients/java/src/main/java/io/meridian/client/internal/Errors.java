@@ -11,6 +11,7 @@ import io.grpc.Status;
 import io.grpc.protobuf.StatusProto;
 import io.meridian.client.MeridianException;
 import io.meridian.client.MeridianException.Outcome;
+import io.meridian.client.internal.routing.Pauses;
 import java.util.Set;
 import java.util.concurrent.CompletionException;
 import java.util.concurrent.ExecutionException;
@@ -37,9 +38,9 @@ public final class Errors {
         return new MeridianException(builder(kind, message).build());
     }
 
-    /** An error that may pass after {@link Calls#PAUSE_MAX}. */
+    /** An error that may pass after {@link Pauses#PAUSE_MAX}. */
     public static MeridianException passing(String kind, String message) {
-        int millis = (int) (Calls.PAUSE_MAX / 1_000_000);
+        int millis = (int) (Pauses.PAUSE_MAX / 1_000_000);
         return new MeridianException(
                 builder(kind, message).setRetryAfterMs(millis).build());
     }

@@ -3,13 +3,12 @@ package io.meridian.client.internal;
 import com.google.protobuf.ByteString;
 import io.meridian.v1.BatchItem;
 import io.meridian.v1.BatchRequest;
-import io.meridian.v1.Consistency;
 import io.meridian.v1.KeyedItem;
 import io.meridian.v1.ListLeadersReply;
 import io.meridian.v1.ListLeadersRequest;
-import io.meridian.v1.ReadOptions;
 import io.meridian.v1.Reply;
 import io.meridian.v1.Request;
+import io.meridian.v1.Role;
 import io.meridian.v1.TopologyGrpc;
 import java.security.MessageDigest;
 import java.security.NoSuchAlgorithmException;
@@ -18,6 +17,7 @@ import java.util.Comparator;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.stream.Stream;
 
 /**
  * Finds the link to the leader for the first attempt of a request, which saves the nodes the forwarding. This is only a
@@ -42,12 +42,13 @@ final class Leaders {
     private final Map<String, Table> tables = new ConcurrentHashMap<>();
     private final Map<String, Peer> peers = new ConcurrentHashMap<>();
 
-    /** The node that should lead a key. The link is null if the request goes home. */
+    /** The node that should lead a key. The link is null if there is none to that node yet. */
     record Route(Table table, long node, Link link) {
         /** Fetches the leaders again if another node has served the request. */
         Reply confirm(Reply reply) {
             long served = servedBy(reply);
-            if (served != 0 && served != node) {
+            // A former leader answers as a follower.
+            if (served != 0 && served != node || reply.getGet().getRead().getRole() == Role.ROLE_FOLLOWER) {
                 table.fetch();
             }
             return reply;
@@ -61,10 +62,7 @@ final class Leaders {
     /** Null for a request that has no single leader, or whose leader is not known. */
     Route route(Request request) {
         return switch (request.getOpCase()) {
-            case GET ->
-                needsLeader(request.getGet().getOptions())
-                        ? route(request.getGet().getKeyspace(), request.getGet().getKey())
-                        : null;
+            case GET -> route(request.getGet().getKeyspace(), request.getGet().getKey());
             case PUT -> route(request.getPut().getKeyspace(), request.getPut().getKey());
             case DELETE ->
                 route(request.getDelete().getKeyspace(), request.getDelete().getKey());
@@ -77,12 +75,15 @@ final class Leaders {
         };
     }
 
-    private static boolean needsLeader(ReadOptions options) {
-        Consistency level = options.getConsistency();
-        return options.getAt() == 0
-                && (level == Consistency.CONSISTENCY_UNSPECIFIED
-                        || level == Consistency.CONSISTENCY_LINEARIZABLE
-                        || level == Consistency.CONSISTENCY_LEASE);
+    /** Returns the link to a peer if it is up. Otherwise dials in the background. */
+    Link linkTo(String address) {
+        Peer peer = peerOf(address);
+        return peer == null ? null : peer.use();
+    }
+
+    /** The addresses of the peers. */
+    Stream<String> addresses() {
+        return peers.keySet().stream();
     }
 
     private Route route(BatchRequest batch) {
@@ -129,7 +130,7 @@ final class Leaders {
         }
         Link home = calls.nodes.home();
         if (home != null && (address.equals(home.address) || address.equals(home.target))) {
-            return new Route(table, node, null);
+            return new Route(table, node, home);
         }
         Peer peer = peerOf(address);
         Link link = peer == null ? null : peer.use();
@@ -231,7 +232,7 @@ final class Leaders {
         }
     }
 
-    /** The link to one leader. Its task is a dial together with the life of that link. */
+    /** The link to a leader or to a near node. Its task is a dial together with the life of that link. */
     private final class Peer {
         private final String address;
         private final Pace pace = new Pace();

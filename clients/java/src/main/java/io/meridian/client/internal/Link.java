@@ -49,7 +49,7 @@ public final class Link {
     private static final Metadata.Key<String> TRACESTATE = header("tracestate");
 
     final String address;
-    /** One of the results of {@link Names#resolve} for the address. */
+    /** One of the results of {@code Names.resolve} for the address. */
     final String target;
 
     final Token token;

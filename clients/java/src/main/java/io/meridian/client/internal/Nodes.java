@@ -13,7 +13,7 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.stream.Stream;
 
-/** Chooses the home node, which gets all requests that do not go straight to a leader. */
+/** Chooses the home node, which gets all requests that do not go straight to a leader or to the nearest node. */
 public final class Nodes {
     /** The time for a node to accept a connection and to answer. It doubles after a search that only timed out. */
     private static final Duration DIAL_FIRST = Duration.ofSeconds(5);
@@ -158,7 +158,11 @@ public final class Nodes {
 
     /** Makes a link that is not the home. It blocks. */
     Link dial(String address) {
-        return dialer.dial(List.of(address), null, patience);
+        return dial(address, patience);
+    }
+
+    Link dial(String address, Duration limit) {
+        return dialer.dial(List.of(address), null, limit);
     }
 
     private Link use(Link found, Throwable failure) {
@@ -205,7 +209,7 @@ public final class Nodes {
      * The addresses in a ring that begins after the home. Seeds come before learned addresses, which may be unreachable
      * behind a port forward.
      */
-    private List<String> candidates() {
+    List<String> candidates() {
         var all = new ArrayList<>(
                 Stream.concat(seeds.stream(), learned.stream()).distinct().toList());
         Link last = home;

@@ -1,5 +1,6 @@
-package io.meridian.client.internal;
+package io.meridian.client.internal.routing;
 
+import io.meridian.client.internal.Errors;
 import java.net.InetAddress;
 import java.net.Proxy;
 import java.net.ProxySelector;
@@ -9,11 +10,11 @@ import java.util.List;
 import java.util.stream.Stream;
 
 /** Looks up the names of nodes. */
-final class Names {
+public final class Names {
     private Names() {}
 
     /** The IP addresses of host:port, each with the port. A name that a proxy looks up stays as it is. */
-    static List<String> resolve(String address) {
+    public static List<String> resolve(String address) {
         if (hasProxy(address)) {
             return List.of(address);
         }
