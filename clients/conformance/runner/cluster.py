@@ -153,10 +153,13 @@ class Cluster(ExitStack):
                 int(str(one["id"]).lstrip("n")): one["address"] for one in self.run("node", "list")
             }
         answers = []
+        # Only a leader answers at this level.
+        options = types.ReadOptions(consistency=types.CONSISTENCY_LEASE)
+        request = kv.GetRequest(keyspace=keyspace, key=key.encode(), options=options)
 
         def is_answered_by_leader():
             with suppress(grpc.RpcError), self.plain() as stub:
-                answers.append(stub.Get(kv.GetRequest(keyspace=keyspace, key=key.encode()), timeout=PATIENCE).read)
+                answers.append(stub.Get(request, timeout=PATIENCE).read)
             return answers and answers[-1].role == types.ROLE_LEADER
 
         eventually(is_answered_by_leader, "the partition has a leader")
