@@ -151,8 +151,8 @@ class Cluster:
     def json(self, site: int, line: str) -> list[dict[str, Any]]:
         return [json.loads(one) for one in self.run(site, f"{line} -o json").stdout.splitlines()]
 
-    def load(self, site: int, kind: str, flags: str, keyspace: str = "default") -> Load:
-        line = f"bench {kind} --keyspace {keyspace} --keys 64 --prepared --warmup 0 -o json {flags}"
+    def load(self, site: int, kind: str, flags: str, keyspace: str = "default", warmup_s: int = 0) -> Load:
+        line = f"bench {kind} --keyspace {keyspace} --keys 64 --prepared --warmup {warmup_s} -o json {flags}"
         return Load(self.spawn(site, line), kind)
 
     def can_write(self, site: int) -> bool:

@@ -1,6 +1,6 @@
 // Sends calls to a running etcd with etcd's own client, for benches/networks.py.
 //
-//	calls ENDPOINT put|get [-clients N | -rate N] [-seconds N] [-value-bytes N] [-deadline D]
+//	calls ENDPOINT put|get [-clients N | -rate N] [-warmup N] [-seconds N] [-value-bytes N] [-deadline D] [-serializable]
 //	calls ENDPOINT probe|load|scan|backup [-rows N] [-value-bytes N] [-deadline D]
 //
 // The first form has the flags and the JSON of `meridian bench`. The second form only has an exit code.
@@ -31,12 +31,14 @@ const (
 )
 
 var (
-	clients    = flag.Int("clients", 64, "calls in flight")
-	rate       = flag.Int("rate", 0, "calls per second, without waiting for answers")
-	seconds    = flag.Int("seconds", 10, "length of the measurement")
-	rows       = flag.Int("rows", 0, "rows to load or scan")
-	valueBytes = flag.Int("value-bytes", 128, "length of the values")
-	deadline   = flag.Duration("deadline", 5*time.Second, "time limit of each call")
+	clients      = flag.Int("clients", 64, "calls in flight")
+	rate         = flag.Int("rate", 0, "calls per second, without waiting for answers")
+	seconds      = flag.Int("seconds", 10, "length of the measurement")
+	warmup       = flag.Int("warmup", 0, "seconds before the measurement")
+	serializable = flag.Bool("serializable", false, "gets ask no other member")
+	rows         = flag.Int("rows", 0, "rows to load or scan")
+	valueBytes   = flag.Int("value-bytes", 128, "length of the values")
+	deadline     = flag.Duration("deadline", 5*time.Second, "time limit of each call")
 )
 
 func must[T any](result T, err error) T {
@@ -51,6 +53,8 @@ func key(number int) string { return fmt.Sprintf("row%07d", number) }
 // results collects the outcomes of calls.
 type results struct {
 	sync.Mutex
+	// Calls that begin earlier do not count.
+	from       time.Time
 	micros     []int64
 	errors     map[string]int
 	lastAnswer time.Time
@@ -60,6 +64,9 @@ type results struct {
 func (r *results) record(began time.Time, err error) {
 	r.Lock()
 	defer r.Unlock()
+	if began.Before(r.from) {
+		return
+	}
 	if err != nil {
 		r.errors[err.Error()]++
 		return
@@ -83,7 +90,8 @@ func (r *results) print(kind string) {
 
 // measure repeats an operation on random keys.
 func measure(client *etcd.Client, kind string, operation func(key string) etcd.Op) {
-	found := results{errors: map[string]int{}, lastAnswer: time.Now()}
+	from := time.Now().Add(time.Duration(*warmup) * time.Second)
+	found := results{from: from, errors: map[string]int{}, lastAnswer: from}
 	call := func() {
 		ctx, cancel := context.WithTimeout(context.Background(), *deadline)
 		defer cancel()
@@ -92,7 +100,7 @@ func measure(client *etcd.Client, kind string, operation func(key string) etcd.O
 		found.record(began, err)
 	}
 	fmt.Fprintln(os.Stderr, kind, "begins")
-	end := time.Now().Add(time.Duration(*seconds) * time.Second)
+	end := from.Add(time.Duration(*seconds) * time.Second)
 	var all sync.WaitGroup
 	if *rate > 0 {
 		for ticks := time.Tick(time.Second / time.Duration(*rate)); time.Now().Before(end); <-ticks {
@@ -108,6 +116,8 @@ func measure(client *etcd.Client, kind string, operation func(key string) etcd.O
 		}
 	}
 	all.Wait()
+	// An outage may have lasted until the end.
+	found.longestGap = max(found.longestGap, end.Sub(found.lastAnswer))
 	found.print(kind)
 }
 
@@ -140,7 +150,11 @@ func main() {
 	case "put":
 		measure(client, kind, func(key string) etcd.Op { return etcd.OpPut(key, value) })
 	case "get":
-		measure(client, kind, func(key string) etcd.Op { return etcd.OpGet(key) })
+		var options []etcd.OpOption
+		if *serializable {
+			options = append(options, etcd.WithSerializable())
+		}
+		measure(client, kind, func(key string) etcd.Op { return etcd.OpGet(key, options...) })
 	case "probe":
 		must(client.Put(ctx, "k", "v"))
 	case "load":
