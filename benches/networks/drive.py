@@ -13,6 +13,8 @@ from collections import Counter
 from typing import Any
 
 TIMEOUT_MS = 5000
+# The first calls of a JVM are slow.
+SETUP_TIMEOUT_MS = 30_000
 Fields = dict[str, Any]
 
 
@@ -29,7 +31,7 @@ class Program:
         return json.loads(self.process.stdout.readline()).get("kind")
 
     def must(self, **fields: object) -> None:
-        if kind := self.call(fields):
+        if kind := self.call({**fields, "timeoutMs": SETUP_TIMEOUT_MS}):
             sys.exit(f"{fields} has failed: {kind}")
 
 
