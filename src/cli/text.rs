@@ -242,7 +242,7 @@ pub fn to_tsv(bytes: &[u8]) -> String {
 /// # Errors
 /// A message with the escape that is not known.
 pub fn from_tsv(text: &[u8]) -> Result<Bytes, String> {
-    if !text.contains(&b'\\') {
+    if memchr::memchr(b'\\', text).is_none() {
         return Ok(Bytes::copy_from_slice(text));
     }
     let mut out = Vec::with_capacity(text.len());

@@ -13,7 +13,7 @@
 //! * a load that ends early names a line. All rows before it are written, or were replaced by a later row with the same
 //!   key. A second load that begins at that line gives the same rows as one whole load.
 
-use super::{records::Row, rows::LineError};
+use super::{key_hash::KeyHasher, records::Row, rows::LineError};
 use crate::{output::print_message, remote::Remote};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream::FuturesUnordered};
@@ -181,7 +181,7 @@ pub(crate) struct Loader {
     /// The line after the last row that was received.
     next_line: u64,
     /// Keys of the rows that are in flight or refused.
-    unwritten_keys: HashSet<Bytes>,
+    unwritten_keys: HashSet<Bytes, KeyHasher>,
     totals: Totals,
     /// Time of the first refusal since a row was written.
     refused_since: Option<Instant>,
@@ -215,7 +215,7 @@ impl Loader {
             refused: VecDeque::new(),
             next: None,
             next_line: from_line,
-            unwritten_keys: HashSet::new(),
+            unwritten_keys: HashSet::default(),
             totals: Totals::default(),
             refused_since: None,
             is_silence_noted: false,

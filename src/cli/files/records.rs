@@ -3,7 +3,6 @@
 //! Invariant: a batch never has two rows with the same key. The later row wins, as if the rows were written one by one.
 
 use bytes::Bytes;
-use std::collections::BTreeMap;
 
 /// Most rows of one batch.
 pub const BATCH_ROWS_MAX: usize = 500;
@@ -26,7 +25,8 @@ pub struct Row {
 /// Rows for one request, each key once.
 #[derive(Debug, Default)]
 pub struct Batch {
-    rows: BTreeMap<Bytes, Row>,
+    /// In key order.
+    rows: Vec<Row>,
     bytes: usize,
 }
 
@@ -34,8 +34,16 @@ impl Batch {
     /// Adds a row. It replaces an earlier row with the same key.
     pub fn push(&mut self, row: Row) {
         self.bytes += row.key.len() + row.value.len();
-        if let Some(old) = self.rows.insert(row.key.clone(), row) {
-            self.bytes -= old.key.len() + old.value.len();
+        // Dumps and many other files are sorted.
+        if self.rows.last().is_none_or(|last| last.key < row.key) {
+            return self.rows.push(row);
+        }
+        match self.rows.binary_search_by(|other| other.key.cmp(&row.key)) {
+            Ok(same) => {
+                let old = std::mem::replace(&mut self.rows[same], row);
+                self.bytes -= old.key.len() + old.value.len();
+            }
+            Err(place) => self.rows.insert(place, row),
         }
     }
 
@@ -54,7 +62,7 @@ impl Batch {
     /// The rows in key order.
     #[must_use]
     pub fn into_rows(self) -> Vec<Row> {
-        self.rows.into_values().collect()
+        self.rows
     }
 }
 
@@ -74,6 +82,13 @@ mod tests {
         push(&mut batch, "k", "second", 2);
         assert_eq!(batch.bytes, 1 + 6);
         assert_eq!(batch.into_rows(), [Row { key: "k".into(), value: "second".into(), line: 2, expires: None }]);
+    }
+
+    #[test]
+    fn the_rows_of_a_batch_are_in_key_order() {
+        let mut batch = Batch::default();
+        ["b", "d", "a", "c", "b"].into_iter().zip(1..).for_each(|(key, line)| push(&mut batch, key, "", line));
+        assert_eq!(batch.into_rows().iter().map(|row| row.line).collect::<Vec<_>>(), [3, 5, 4, 2]);
     }
 
     #[test]

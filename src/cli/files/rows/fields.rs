@@ -26,19 +26,26 @@ impl Dialect {
 
     /// Whether a line ends within quotes, so that its last field goes on in the next line. `is_open` says that of the line
     /// before.
+    ///
+    /// It goes from quote to quote, and gives up on a row that has too many cells. So a line of separators takes no time.
     pub(super) fn ends_in_quotes(self, mut line: &[u8], mut is_open: bool) -> bool {
-        loop {
-            if !is_open && let Some(quoted) = self.at_field(line).strip_prefix(b"\"") {
-                (line, is_open) = (quoted, true);
-            }
+        let mut is_at_field = !is_open;
+        let mut quoted_fields = 0;
+        while quoted_fields <= COLUMNS_MAX {
             while is_open {
                 let Some(end) = memchr::memchr(b'"', line) else { return true };
                 is_open = line.get(end + 1) == Some(&b'"');
                 line = &line[end + 1 + usize::from(is_open)..];
             }
-            let Some(end) = memchr::memchr(self.separator, line) else { return false };
-            line = &line[end + 1..];
+            let Some(quote) = memchr::memchr(b'"', line) else { return false };
+            let is_skipped = |byte: u8| self.skips_spaces && byte == b' ' && self.separator != b' ';
+            let before = line[..quote].iter().rfind(|byte| !is_skipped(**byte));
+            is_open = before.map_or(is_at_field, |byte| *byte == self.separator);
+            is_at_field = false;
+            quoted_fields += usize::from(is_open);
+            line = &line[quote + 1..];
         }
+        false
     }
 
     /// The fields of a row. A field in double quotes may contain separators and line ends.
@@ -94,4 +101,28 @@ pub(super) fn decoded(text: &[u8]) -> Cow<'_, str> {
         byte.checked_sub(0x80).and_then(|at| SPECIAL.chars().nth(at.into())).unwrap_or_else(|| char::from(*byte))
     };
     std::str::from_utf8(text).map_or_else(|_| text.iter().map(of).collect(), Cow::Borrowed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_ends_in_quotes_if_its_last_field_is_never_closed() {
+        for skips_spaces in [false, true] {
+            let dialect = Dialect { separator: b',', skips_spaces };
+            for number in 0..1_usize << 14 {
+                let line: Vec<u8> = (0..7).map(|place| b"\", a"[number >> (2 * place) & 3]).collect();
+                let is_open = match dialect.split(&line) {
+                    Ok(_) => false,
+                    Err(error) if error.contains("never closed") => true,
+                    Err(_) => continue,
+                };
+                assert_eq!(dialect.ends_in_quotes(&line, false), is_open, "{}", shown(&line));
+                if let Some(rest) = line.strip_prefix(b"\"") {
+                    assert_eq!(dialect.ends_in_quotes(rest, true), is_open, "{}", shown(&line));
+                }
+            }
+        }
+    }
 }

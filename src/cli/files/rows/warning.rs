@@ -4,12 +4,15 @@
 //! kind of its own.
 
 use super::{Parsed, shown};
-use crate::text::{JSON_EXACT_MAX, KeyText};
+use crate::{
+    files::key_hash::KeyHasher,
+    text::{JSON_EXACT_MAX, KeyText},
+};
 use indicatif::HumanCount;
 use serde_json::Value;
 use std::{
     collections::{HashMap, HashSet},
-    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
+    hash::BuildHasher as _,
     mem::{Discriminant, discriminant},
 };
 
@@ -151,14 +154,14 @@ pub(super) struct RowWarnings {
     named: HashSet<String>,
     has_seen_header: bool,
     /// The line of each key, by its hash.
-    lines: HashMap<u64, u64>,
+    lines: HashMap<u64, u64, KeyHasher>,
     replaced: u64,
 }
 
 impl RowWarnings {
     /// The messages to print for this row.
     pub(super) fn about(&mut self, row: &Parsed, keys: KeyText, line: u64) -> Vec<String> {
-        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(&row.key);
+        let hash = KeyHasher::default().hash_one(&row.key);
         let has_room = self.lines.len() < KEYS_REMEMBERED_MAX;
         let earlier = if has_room { self.lines.insert(hash, line) } else { self.lines.get(&hash).copied() };
         self.replaced += u64::from(earlier.is_some());
@@ -166,6 +169,9 @@ impl RowWarnings {
         let whole =
             row.key.strip_suffix(b".0").filter(|digits| digits.len() > 1 && digits.iter().all(u8::is_ascii_digit));
         let own = [damaged, whole.map(|_| RowWarning::KeyWithPoint), earlier.map(RowWarning::Replaces)];
+        if row.warnings.is_empty() && matches!(own, [None, None, None]) {
+            return Vec::new();
+        }
         let first_of_kind = |warning: &&RowWarning| match warning {
             RowWarning::OtherField(name) | RowWarning::OtherColumn(name) => {
                 self.named.len() < FIELDS_NAMED_MAX && self.named.insert(name.clone())
