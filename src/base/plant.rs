@@ -146,6 +146,8 @@ bugs! {
     LateDuplicateApplied = "late-duplicate-applied", "a dedupe entry that has expired", "counter, register (an old value returns)";
     /// The client library repeats a write under a new sequence number.
     RetryRenumbered = "retry-renumbered", "jetcd 0.8.2 (applied twice)", "counter (applied twice)";
+    /// A row of a batch gets a new sequence number when it leaves its bundle to be repeated alone.
+    UnbundledRowRenumbered = "unbundled-row-renumbered", "a batch that is split and numbered again", "counter (applied twice)";
     /// A write that the collector passes on to another node loses its session.
     CollectedWriteLosesSession = "collected-write-loses-session", "a proxy that drops a field", "counter (applied twice)";
     /// A row stays reserved if its transaction neither writes nor releases it.

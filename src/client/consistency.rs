@@ -6,7 +6,7 @@
 //!
 //! | level | the answer misses | replicas | a replica first |
 //! |---|---|---|---|
-//! | linearizable (default) | no write acknowledged before the read | all, the leader first | asks the leader, which asks a majority whether it still leads |
+//! | linearizable (default) | no write acknowledged before the read | all, the leader or a much nearer one first | asks the leader, which asks a majority whether it still leads |
 //! | lease | no write acknowledged before the read | the leader | looks whether its lease still holds; if not, it asks a majority |
 //! | bounded | no write acknowledged longer ago than the bound | all, the nearest first | looks how long ago it was up to date; if that is too long, it asks the leader |
 //! | session | nothing that earlier answers of the session showed | all, the nearest first | waits until it has applied what the session has seen |
@@ -74,6 +74,8 @@ pub(crate) enum Serve {
     Leader,
     /// The leader, where the read costs least, and then the others.
     LeaderFirst,
+    /// The same, but a follower comes first if it is much nearer than the leader. It needs one round trip to the leader.
+    LeaderOrNearer,
     /// All, the nearest first.
     NearestFirst,
 }
@@ -109,7 +111,7 @@ impl ReadLevel {
     /// The replicas that can answer at this level.
     pub(crate) const fn serve(&self) -> Serve {
         match self {
-            Self::Linearizable => Serve::LeaderFirst,
+            Self::Linearizable => Serve::LeaderOrNearer,
             Self::Lease => Serve::Leader,
             Self::Bounded(_) | Self::Session(_) | Self::Eventual | Self::At(_) => Serve::NearestFirst,
         }

@@ -13,6 +13,8 @@
 //! * a request does not wait longer than half of its time for a free slot, and the node learns how much time is left:
 //!   it does not work for callers who have given up.
 
+mod bundle;
+
 use super::{
     channel::{ConnectLimit, Connector, Target, cluster_id},
     query,
@@ -97,6 +99,8 @@ struct State {
     nearest: Option<Instant>,
     /// Until when requests fail without a try, and why.
     down: Option<(Instant, Error)>,
+    /// How long the last TCP handshake took.
+    handshake_time: Option<Duration>,
 }
 
 impl State {
@@ -207,6 +211,19 @@ impl Pipeline {
     pub(super) fn connect(&self) {
         // Fails if the queue is full of requests, which need a connection too.
         let _ = self.queue.try_send(Queued { id: NO_REQUEST, bytes: 0 });
+    }
+
+    /// As [`Self::connect`], unless the last attempt has just failed or another one is due. So every request may call it.
+    pub(super) fn prepare(&self) {
+        let is_idle = !self.is_connected() && self.queue.capacity() == self.queue.max_capacity();
+        if is_idle && self.shared.state.lock().refusal().is_none() {
+            self.connect();
+        }
+    }
+
+    /// How long the last TCP handshake took.
+    pub(super) fn handshake_time(&self) -> Option<Duration> {
+        self.shared.state.lock().handshake_time
     }
 
     /// Connects, and returns whether there is a connection within this time.
@@ -353,13 +370,18 @@ impl Shared {
         if let Some(why) = state.refusal() {
             return Err(why.outcome(Outcome::NotApplied));
         }
+        Ok(self.add(&mut state, body, deadline))
+    }
+
+    /// The same under the lock, when the request is not refused.
+    fn add(&self, state: &mut State, body: Vec<u8>, deadline: Instant) -> (u64, reminder::Receiver<Answer>) {
         let (answer, answered) = reminder::channel();
         let id = state.pending.add(body, deadline, answer);
         if state.nearest.is_none_or(|nearest| deadline < nearest) {
             state.nearest = Some(deadline);
             self.nearer_deadline.notify_one();
         }
-        Ok((id, answered))
+        (id, answered)
     }
 
     async fn run(self: Arc<Self>, queue: mpsc::Receiver<Queued>, target: Target) {
@@ -439,6 +461,7 @@ impl Shared {
         limit: ConnectLimit,
     ) -> Result<(), Error> {
         let channel = target.open(limit).await?;
+        self.state.lock().handshake_time = Some(channel.round_trip());
         let limit = limit.over(channel.round_trip());
         let (out, outgoing) = mpsc::channel(MESSAGES_QUEUED_MAX);
         let opened = stream::open(channel.clone(), ReceiverStream::new(outgoing), RECEIVED_BYTES_MAX);

@@ -1,7 +1,7 @@
 //! Requests that one node passes on to another.
 //!
 //! A client that does not know the map sends its requests to any node. That node runs the client library's [`Router`]
-//! to find the partitions, and asks their leaders. [`Forwarder`] carries these requests: as frames between nodes, and
+//! to find the partitions, and asks their leaders or nearest replicas. [`Forwarder`] carries these requests: as frames between nodes, and
 //! not as gRPC calls. On the other node, `responder` answers them.
 //!
 //! Requests for single rows go through the [`collector`], whether they are for this node or for another. It lies below the
@@ -22,7 +22,7 @@ use meridian_base::{
     plant::{Bug, planted},
 };
 use meridian_client::{
-    router::{Caller, Outgoing, Question, Reach, reminder::with_timer},
+    router::{Awaited, Caller, Outgoing, Question, Reach, reminder::with_timer},
     routing::Routing,
 };
 use meridian_node::{Node, SMALL_RESPONSE_BYTES};
@@ -34,7 +34,7 @@ use meridian_proto::{
 use meridian_telemetry::traces::{self, Span};
 use meridian_transport::{Kind, endpoint::CallError};
 use prost::Message as _;
-use std::{fmt::Display, pin::pin, sync::Arc};
+use std::{fmt::Display, pin::pin, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 type RowBundle = Bundle<op::Request, op::Reply>;
@@ -85,6 +85,12 @@ impl Caller for Forwarder {
         }
     }
 
+    fn send_bundle(&self, to: NodeId, route: v1::Route, writes: &[Op], deadline: Instant) -> Option<Vec<Awaited<'_>>> {
+        let may_collect = writes.iter().all(|write| self.may_collect(to, write));
+        may_collect
+            .then(|| writes.iter().map(|write| self.collect(to, route, write, deadline).wait().boxed()).collect())
+    }
+
     fn routing(&self) -> &Routing {
         self.executor.node.routing()
     }
@@ -109,6 +115,11 @@ impl Caller for Forwarder {
 
     fn prefer(&self) -> Option<NodeId> {
         Some(self.executor.node.id())
+    }
+
+    fn round_trip_to(&self, other: NodeId) -> Option<Duration> {
+        let node = &self.executor.node;
+        if other == node.id() { Some(Duration::ZERO) } else { node.liveness().round_trip(other) }
     }
 
     fn reach(&self) -> Reach {

@@ -3,7 +3,10 @@
 use crate::world::World;
 use futures_util::future::BoxFuture;
 use meridian::{
-    client::{Caller, Question, Router, Routing, router::Outgoing},
+    client::{
+        Caller, Question, Router, Routing,
+        router::{Awaited, Outgoing},
+    },
     env::spawn,
     error::{Error, Hint, Outcome, Reason},
     key::NodeId,
@@ -142,6 +145,26 @@ impl Caller for Links {
 
     async fn send(&self, to: NodeId, request: Outgoing<'_>, deadline: Instant) -> Result<op::Reply, Error> {
         execute(&self.world, to.0, request.to_request(deadline), deadline).await
+    }
+
+    fn send_bundle(
+        &self,
+        to: NodeId,
+        route: v1::Route,
+        writes: &[op::Op],
+        deadline: Instant,
+    ) -> Option<Vec<Awaited<'_>>> {
+        let send = |op| -> Awaited<'_> {
+            let request = Outgoing { route: Some(route), op }.to_request(deadline);
+            let world = self.world.clone();
+            let sent = spawn(async move { execute(&world, to.0, request, deadline).await });
+            Box::pin(async { sent.await.unwrap_or_else(|ended| std::panic::resume_unwind(ended.into_panic())) })
+        };
+        Some(writes.iter().map(send).collect())
+    }
+
+    fn needs_pings(&self) -> bool {
+        true
     }
 
     fn routing(&self) -> &Routing {

@@ -173,6 +173,7 @@ fn provocation(bug: Bug) -> Provocation {
             &["applied-twice", "not-linearizable", "stale-", "lost-", "version"],
         ),
         Bug::RetryRenumbered => new(5, &[Counter], &["bad-links", "one-way", "crash", "transfer"], lost_answers, TWICE),
+        Bug::UnbundledRowRenumbered => new(5, &[Counter], &["bad-links", "one-way", "crash"], separate_items, TWICE),
         Bug::CollectedWriteLosesSession => new(5, &[Counter], &[], lost_answers, TWICE),
         Bug::ReservationNeverEnds => new(5, &[Transactions], &[], nothing, &["liveness: no row stays reserved"]),
         Bug::RepeatedLockReleases => {
@@ -394,6 +395,14 @@ fn pairs_of_five(plan: &mut Plan) {
 /// Clients ignore many answers, so writes are repeated.
 fn lost_answers(plan: &mut Plan) {
     plan.workloads.iter_mut().for_each(|work| work.drop_replies = 0.3);
+}
+
+/// Each write is an item of a batch that is not atomic.
+fn separate_items(plan: &mut Plan) {
+    for work in &mut plan.workloads {
+        work.across = 1.0;
+        work.separate = 1.0;
+    }
 }
 
 /// Some answers are lost on the way. Their writes are repeated so late that a split can happen in between.

@@ -243,6 +243,24 @@ async fn requests_that_wait_go_out_together_and_get_their_own_answers() {
 }
 
 #[tokio::test]
+async fn a_bundle_is_one_message_and_frees_its_slots_when_it_is_answered_or_given_up() {
+    let (server, address, _serving) = serve("127.0.0.1:0").await;
+    server.reverse.store(true, Ordering::Relaxed);
+    let pipeline = Arc::new(Pipeline::new(&address.to_string()).unwrap());
+    let send = |bodies| Arc::clone(&pipeline).send_bundle(bodies, within_ms(60_000));
+    assert!(send(vec![Vec::new(); IN_FLIGHT_MAX + 1]).is_none());
+    let mut sent = send((0..500).map(|n| get(n.to_string())).chain([get("silent")]).collect()).unwrap();
+    let silent = sent.pop();
+    for (n, request) in sent.into_iter().enumerate() {
+        assert_eq!(value_of(request.reply().await.unwrap().into()), n.to_string());
+    }
+    assert_eq!(server.messages.load(Ordering::Relaxed), 1);
+    drop(silent);
+    assert!(pipeline.shared.state.lock().pending.requests.is_empty());
+    assert_eq!(pipeline.shared.slots.available_permits(), IN_FLIGHT_MAX);
+}
+
+#[tokio::test]
 async fn a_deadline_frees_the_request_and_says_whether_it_was_sent() {
     let (_server, address, _serving) = serve("127.0.0.1:0").await;
     let pipeline = Pipeline::new(&address.to_string()).unwrap();

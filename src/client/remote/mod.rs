@@ -15,7 +15,7 @@ use super::{
         attempts::{ConnectionErrors, race},
     },
     pipeline::{RECEIVED_BYTES_MAX, is_denied},
-    router::{Caller, Outgoing, Question},
+    router::{Awaited, Caller, Outgoing, Question},
     routing::Routing,
 };
 use meridian_base::{
@@ -438,6 +438,20 @@ impl Caller for Arc<RemoteCaller> {
         self.nodes.call(&self.routing, to, request, deadline).await.map_err(|error| self.explain(error))
     }
 
+    fn send_bundle(
+        &self,
+        to: NodeId,
+        route: v1::Route,
+        writes: &[op::Op],
+        deadline: Instant,
+    ) -> Option<Vec<Awaited<'_>>> {
+        self.nodes.call_bundle(&self.routing, to, route, writes, deadline)
+    }
+
+    fn prepare(&self, node: NodeId) {
+        self.nodes.prepare(&self.routing, node);
+    }
+
     fn routing(&self) -> &Routing {
         &self.routing
     }
@@ -457,6 +471,15 @@ impl Caller for Arc<RemoteCaller> {
 
     fn round_trip(&self) -> Duration {
         *self.nodes.round_trip.lock()
+    }
+
+    fn round_trip_to(&self, node: NodeId) -> Option<Duration> {
+        self.nodes.handshake_time(&self.routing, node)
+    }
+
+    /// A TCP handshake can end at a proxy on this machine, and the way can change later.
+    fn needs_pings(&self) -> bool {
+        true
     }
 
     fn may_omit_route(&self) -> bool {

@@ -24,7 +24,7 @@ use crate::{
     channel::{Connector, Target},
     pipeline::{Pipeline, raise},
     query,
-    router::{Outgoing, newest_version, reminder::with_timer},
+    router::{Awaited, Outgoing, newest_version, reminder::with_timer},
     routing::Routing,
 };
 use http::HeaderValue;
@@ -163,6 +163,52 @@ impl NodeCalls {
                 .await
             }
         }
+    }
+
+    /// Sends writes together, as [`Caller::send_bundle`](crate::Caller::send_bundle) describes. Only an existing connection to
+    /// the node itself takes them.
+    pub(crate) fn call_bundle(
+        &self,
+        routing: &Routing,
+        to: NodeId,
+        route: v1::Route,
+        writes: &[Op],
+        deadline: Instant,
+    ) -> Option<Vec<Awaited<'_>>> {
+        let token_changes = self.token_changes();
+        let pipeline = self.connected(routing, to)?;
+        let bodies = writes.iter().map(|op| self.body_of(Outgoing { route: Some(route), op }).ok());
+        let sent = pipeline.send_bundle(bodies.collect::<Option<_>>()?, deadline)?;
+        let awaited = sent.into_iter().map(|request| -> Awaited<'_> {
+            Box::pin(async move {
+                let reply = request.reply().await;
+                self.see(&reply);
+                let Some(refusal) = refusal_of_token(&reply) else { return reply };
+                Box::pin(self.renew_token(token_changes, &refusal, deadline)).await?;
+                // The router sends the write again, on a new connection.
+                let replaced = Error::new(Reason::Unreachable, "the token was replaced while the write was under way");
+                Err(Error { outcome: refusal.outcome, ..replaced })
+            })
+        });
+        Some(awaited.collect())
+    }
+
+    /// Begins to connect to a node.
+    pub(crate) fn prepare(&self, routing: &Routing, to: NodeId) {
+        if let Ok(pipeline) = self.pipeline(routing, to, Use::Requests) {
+            pipeline.prepare();
+        }
+    }
+
+    /// How long the TCP handshake with a node took, if there has been one.
+    pub(crate) fn handshake_time(&self, routing: &Routing, to: NodeId) -> Option<Duration> {
+        let map = routing.look();
+        let address = &map.node(to)?.address;
+        let sends_map = self.relay.lock().node.as_ref().is_some_and(|relay| relay.address == *address);
+        if sends_map {
+            return Some(*self.round_trip.lock());
+        }
+        self.pipelines.read().get(&(to, Use::Requests))?.handshake_time()
     }
 
     /// For [`Self::renew_token`]. Must be read before the request is sent.

@@ -13,7 +13,7 @@ use super::{
     replicas::is_contact_lost,
     slow::lost::Waiting,
 };
-use crate::consistency::Serve;
+use crate::{consistency::Serve, routing::Leader};
 use meridian_base::{
     error::{Code, Error, ErrorKind, Outcome, Reason},
     key::NodeId,
@@ -33,6 +33,12 @@ pub(super) const ATTEMPT_MIN: Duration = Duration::from_millis(500);
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 /// Longest pause between two rounds.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
+/// Longest pause at the beginning of an election.
+const ELECTION_PAUSE_MAX: Duration = Duration::from_millis(20);
+/// How long pauses stay that short. Most elections are over by then.
+const QUICK_ELECTION: Duration = Duration::from_millis(500);
+/// A request follows this many new leaders at once. After that it pauses before it asks a node again.
+const LEADER_CHANGES_MAX: u32 = 8;
 /// Longest pause that an overloaded node can ask for. The real pause is up to half as long again.
 const OVERLOADED_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// A request fails after this much time in which no replica was fresh enough or in contact with a quorum.
@@ -64,6 +70,13 @@ pub(super) struct Attempts {
     last: Option<Error>,
     /// Changes of the map that were followed at once.
     map_changes: u32,
+    /// The leader as it was last known, and how often that has changed.
+    leader: Option<Leader>,
+    leader_changes: u32,
+    /// When the request first paused for an election.
+    election_since: Option<Instant>,
+    /// The next pause, before its random part is taken off.
+    next_pause: Duration,
     /// Rounds that are over.
     rounds: u32,
     /// Since when every round was hopeless.
@@ -101,6 +114,10 @@ impl Attempts {
             errors: BTreeMap::new(),
             last: None,
             map_changes: 0,
+            leader: None,
+            leader_changes: 0,
+            election_since: None,
+            next_pause: PAUSE_MIN,
             rounds: 0,
             hopeless_since: None,
             round: Round::new(Instant::now()),
@@ -176,6 +193,15 @@ impl Attempts {
         if self.map_changes < MAP_CHANGES_MAX {
             self.map_changes += 1;
             self.round.asked.clear();
+        }
+    }
+
+    /// Notes who is known to lead. A new leader may be asked at once, also if it has refused the request in this round.
+    pub(super) fn note_leader(&mut self, leader: Option<Leader>) {
+        if let Some(new) = leader.filter(|_| leader != self.leader && self.leader_changes < LEADER_CHANGES_MAX) {
+            self.leader = leader;
+            self.leader_changes += 1;
+            self.round.asked.remove(&new.node);
         }
     }
 
@@ -260,9 +286,12 @@ impl Attempts {
     }
 
     /// How long to wait before the next round: a random time, so that clients do not return all at once.
-    pub(super) fn pause(&self) -> Duration {
+    pub(super) fn pause(&mut self, now: Instant) -> Duration {
         let up_to_half = |of: Duration| env::jitter(of / 2);
-        let full = PAUSE_MIN.saturating_mul(1 << self.rounds.min(5)).min(PAUSE_MAX);
+        let is_electing = self.errors.values().any(is_sign_of_election);
+        let is_quick = is_electing && now < *self.election_since.get_or_insert(now) + QUICK_ELECTION;
+        let full = self.next_pause.min(if is_quick { ELECTION_PAUSE_MAX } else { PAUSE_MAX });
+        self.next_pause = 2 * full;
         match &self.last {
             Some(error) if error.reason == Reason::Overloaded => {
                 let asked = Duration::from_millis(error.retry_after_ms.into()).clamp(PAUSE_MIN, OVERLOADED_PAUSE_MAX);
@@ -352,9 +381,14 @@ pub(super) fn end_of_turn(request: Timing, now: Instant, rounds: u32, no_quorum:
         // Any other member can answer as well, so a silent one gets little time. In later rounds each gets more,
         // because it may only be busy.
         Serve::NearestFirst => (left / 4).min(ATTEMPT_MIN * 4_u32.pow(rounds.min(4))),
-        Serve::Leader | Serve::LeaderFirst => left / 4,
+        Serve::Leader | Serve::LeaderFirst | Serve::LeaderOrNearer => left / 4,
     };
     Some((now + share.max(ATTEMPT_MIN)).min(request.deadline))
+}
+
+/// Whether a replica has refused a request because it waits for a leader, or names one that did not serve it.
+fn is_sign_of_election(error: &Error) -> bool {
+    matches!(error.reason, Reason::NotLeader | Reason::LeaderUnknown) && !is_same_everywhere(error)
 }
 
 fn is_lost(error: &Error) -> bool {

@@ -1,5 +1,9 @@
 //! Writes many rows: all or none, or each row on its own.
 //!
+//! The items of a batch that is not atomic are ordinary writes, each with its own sequence, attempts and answer. Those for one
+//! partition are sent as a *bundle*, and the router waits for them together. An item that fails or is slow leaves the bundle, as do
+//! the items after it. Each then goes on alone under the same sequence, so it follows splits, merges and new leaders like any write.
+//!
 //! Items can ask for the row as it was before the write (`return_previous`), and an answer has a limited size.
 //!
 //! In a session of the caller, each item of a batch that is not atomic goes as a *part*: a batch of its own under the caller's
@@ -8,21 +12,24 @@
 //! Invariant: an item whose previous row does not fit into the answer is refused before it is written. Otherwise that
 //! row would be lost: overwritten, and not returned.
 
-use super::{KeyspaceInfo, Router, caller::Caller, mismatched, outcome_unknown, write_sessions::returns_previous};
+use super::{
+    KeyspaceInfo, Router, caller::Caller, mismatched, or_not_applied, outcome_unknown, partition_client::OpenWrite,
+    write_sessions::returns_previous,
+};
 use crate::query;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, Reason},
     feature::Level,
     key::{PartitionId, position, printable},
 };
 use meridian_placement::Map;
 use meridian_proto::{
-    op::{Answer, Op},
+    op::{Answer, Op, key_of_item},
     v1::{self, batch_item, batch_item_reply},
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use tokio::time::Instant;
 
 /// Items of a batch that are written at the same time.
@@ -72,6 +79,29 @@ impl PreviousRows {
     }
 }
 
+/// Items for one partition.
+#[derive(Default)]
+struct Bundle {
+    /// The index of each write in the batch.
+    indexes: Vec<usize>,
+    writes: Vec<Op>,
+}
+
+/// Items that are written by one future.
+enum Job<'a> {
+    Bundle(PartitionId, Bundle),
+    /// One item, with its index in the batch.
+    Single(usize, Box<OpenWrite<'a>>),
+}
+
+/// What became of the items of a job.
+struct Progress<'a> {
+    /// The items that have ended, with their indexes in the batch.
+    results: Vec<(usize, Result<v1::WriteReply, Error>)>,
+    /// The items that go on alone.
+    singles: Vec<Job<'a>>,
+}
+
 impl<C: Caller> Router<C> {
     /// Writes many rows.
     pub(super) async fn batch_write(
@@ -82,56 +112,83 @@ impl<C: Caller> Router<C> {
         let keyspace = self.keyspace(&batch.keyspace, deadline).await?;
         query::check_batch(&batch.items, query::BATCH_ITEMS_SET_MAX, query::BATCH_BYTES_SET_MAX)?;
         query::check_batch_keyspace(&batch)?;
-        let mut keys = BTreeSet::new();
-        for item in &batch.items {
-            let key = query::key_of_item(item)?;
-            query::check_key(keyspace.kind, key)?;
-            if !keys.insert(key.clone()) {
-                return Err(Error::field("items", format!("the key {} comes twice in the batch", printable(key))));
-            }
-        }
+        check_keys(keyspace, &batch.items)?;
         if batch.atomic {
             return self.batch_atomic(keyspace, v1::BatchRequest { part: false, ..batch }, deadline).await;
         }
+        let items = self.write_separately(keyspace, batch, deadline).await;
+        let applied =
+            |item: &v1::BatchItemReply| matches!(&item.result, Some(batch_item_reply::Result::Write(w)) if w.applied);
+        Ok(v1::BatchReply { applied: items.iter().all(applied), items, transaction: None })
+    }
+
+    /// Writes the items of a batch that is not atomic. Returns the answer to each.
+    async fn write_separately(
+        &self,
+        keyspace: KeyspaceInfo,
+        batch: v1::BatchRequest,
+        deadline: Instant,
+    ) -> Vec<v1::BatchItemReply> {
         let has_parts = self.routing().map().feature_level() >= Level::FOURTH;
         let session = batch.session.as_ref().filter(|session| has_parts && !session.client_id.is_empty());
-        let (mut previous, name) = (PreviousRows::new(&batch), &batch.keyspace);
-        let mut items = vec![v1::BatchItemReply::default(); batch.items.len()];
+        let mut previous = PreviousRows::new(&batch);
+        let mut replies = vec![v1::BatchItemReply::default(); batch.items.len()];
         let mut waiting = batch.items.into_iter().enumerate();
-        let mut flight = FuturesUnordered::new();
+        let mut items_in_flight = 0;
+        let mut jobs = FuturesUnordered::new();
         loop {
             let at_once = previous.items_at_once();
             // When little room is left, the partition checks the size of the previous row before it writes.
             let room = (at_once == 1).then(|| previous.room());
-            while flight.len() < at_once
-                && let Some((index, item)) = waiting.next()
-            {
-                flight.push(async move {
-                    let written = match (room.filter(|_| returns_previous(&item)), session) {
-                        (None, None) => self.write_item(keyspace, name.clone(), item, deadline).await,
-                        (room, _) => {
-                            Box::pin(self.write_alone(keyspace, alone(name, item, room, session), deadline)).await
-                        }
-                    };
-                    (index, written)
+            let count = at_once.saturating_sub(items_in_flight).min(waiting.len());
+            items_in_flight += count;
+            let next = waiting.by_ref().take(count);
+            let writes = next.map(|(index, item)| (index, write_of(&batch.keyspace, item, room, session)));
+            for job in jobs_of(&self.routing().look(), keyspace, writes) {
+                jobs.push(self.run_job(keyspace, job, deadline));
+            }
+            let Some(Progress { results, singles }) = jobs.next().await else { return replies };
+            for job in singles {
+                jobs.push(self.run_job(keyspace, job, deadline));
+            }
+            items_in_flight -= results.len();
+            for (index, written) in results {
+                replies[index].result = Some(match written {
+                    Ok(reply) => {
+                        previous.add(&reply);
+                        batch_item_reply::Result::Write(reply)
+                    }
+                    Err(error) => batch_item_reply::Result::Error((&or_not_applied(error)).into()),
                 });
             }
-            let Some((index, written)) = flight.next().await else { break };
-            items[index].result = Some(match written {
-                Ok(reply) => {
-                    previous.add(&reply);
-                    batch_item_reply::Result::Write(reply)
-                }
-                Err(error) => {
-                    let outcome = error.outcome.unwrap_or(Outcome::NotApplied);
-                    batch_item_reply::Result::Error((&error.outcome(outcome)).into())
-                }
-            });
         }
-        drop(flight);
-        let applied =
-            |item: &v1::BatchItemReply| matches!(&item.result, Some(batch_item_reply::Result::Write(w)) if w.applied);
-        Ok(v1::BatchReply { applied: items.iter().all(applied), items, transaction: None })
+    }
+
+    async fn run_job<'a>(&'a self, keyspace: KeyspaceInfo, job: Job<'a>, deadline: Instant) -> Progress<'a> {
+        match job {
+            Job::Single(index, write) => {
+                let written = self.write_single(keyspace, write, deadline).await;
+                Progress { results: vec![(index, written)], singles: Vec::new() }
+            }
+            Job::Bundle(partition, Bundle { indexes, writes }) => {
+                let (answers, open) = Box::pin(self.partitions().write_bundle(partition, writes, deadline)).await;
+                let (answered, others) = indexes.split_at(answers.len());
+                let results = answered.iter().copied().zip(answers.into_iter().map(reply_of)).collect();
+                let singles = others.iter().zip(open).map(|(index, write)| Job::Single(*index, Box::new(write)));
+                Progress { results, singles: singles.collect() }
+            }
+        }
+    }
+
+    async fn write_single(
+        &self,
+        keyspace: KeyspaceInfo,
+        mut write: Box<OpenWrite<'_>>,
+        deadline: Instant,
+    ) -> Result<v1::WriteReply, Error> {
+        query::check_op(&write.op)?;
+        let locate = |map: &Map, op: &Op| Ok(partition_of(map, keyspace, op));
+        reply_of(self.partitions().finish_write(&locate, &mut write, deadline).await?.result)
     }
 
     async fn batch_atomic(
@@ -151,41 +208,81 @@ impl<C: Caller> Router<C> {
             _ => Err(outcome_unknown(mismatched())),
         }
     }
+}
 
-    async fn write_item(
-        &self,
-        keyspace: KeyspaceInfo,
-        name: String,
-        item: v1::BatchItem,
-        deadline: Instant,
-    ) -> Result<v1::WriteReply, Error> {
-        query::key_of_item(&item)?;
-        let session = None;
-        let mut op = match item.op.expect("checked: it has a key") {
-            batch_item::Op::Put(put) => Op::Put(v1::PutRequest { keyspace: name, session, ..put }),
-            batch_item::Op::Delete(delete) => Op::Delete(v1::DeleteRequest { keyspace: name, session, ..delete }),
-            batch_item::Op::CompareAndSet(cas) => {
-                Op::CompareAndSet(v1::CompareAndSetRequest { keyspace: name, session, ..cas })
-            }
-            batch_item::Op::Increment(increment) => {
-                Op::Increment(v1::IncrementRequest { keyspace: name, session, ..increment })
-            }
-        };
-        self.write_in(keyspace, &mut op, deadline).await
+/// Checks that each item has a key of this keyspace, and that no two have the same.
+fn check_keys(keyspace: KeyspaceInfo, items: &[v1::BatchItem]) -> Result<(), Error> {
+    let mut keys = Vec::with_capacity(items.len());
+    for item in items {
+        let key = query::key_of_item(item)?;
+        query::check_key(keyspace.kind, key)?;
+        keys.push(key.as_ref());
     }
+    keys.sort_unstable();
+    match keys.windows(2).find(|pair| pair[0] == pair[1]) {
+        Some(pair) => Err(Error::field("items", format!("the key {} comes twice in the batch", printable(pair[0])))),
+        None => Ok(()),
+    }
+}
 
-    /// Writes a batch of one item.
-    async fn write_alone(
-        &self,
-        keyspace: KeyspaceInfo,
-        alone: v1::BatchRequest,
-        deadline: Instant,
-    ) -> Result<v1::WriteReply, Error> {
-        let mut reply = self.batch_atomic(keyspace, alone, deadline).await?;
-        match reply.items.pop().and_then(|item| item.result) {
+/// Puts writes into one bundle for each partition. A write stays alone if it is invalid, or if the map lacks its partition.
+fn jobs_of<'a>(map: &Map, keyspace: KeyspaceInfo, writes: impl Iterator<Item = (usize, Op)>) -> Vec<Job<'a>> {
+    let single = |index, write| Job::Single(index, Box::new(OpenWrite::unsent(write)));
+    let mut jobs = Vec::new();
+    let mut bundles: BTreeMap<PartitionId, Bundle> = BTreeMap::new();
+    for (index, write) in writes {
+        match partition_of(map, keyspace, &write).filter(|_| query::check_op(&write).is_ok()) {
+            Some(partition) => {
+                let bundle = bundles.entry(partition).or_default();
+                bundle.indexes.push(index);
+                bundle.writes.push(write);
+            }
+            None => jobs.push(single(index, write)),
+        }
+    }
+    for (partition, mut bundle) in bundles {
+        jobs.push(match bundle.indexes[..] {
+            [index] => single(index, bundle.writes.remove(0)),
+            _ => Job::Bundle(partition, bundle),
+        });
+    }
+    jobs
+}
+
+/// The request for one item of a batch that is not atomic. `room` and `session` are those of [`alone`].
+fn write_of(name: &str, item: v1::BatchItem, room: Option<u64>, session: Option<&v1::WriteSession>) -> Op {
+    let room = room.filter(|_| returns_previous(&item));
+    if room.is_some() || session.is_some() {
+        return Op::Write(alone(name, item, room, session));
+    }
+    let keyspace = name.to_owned();
+    let session = None;
+    match item.op.expect("checked: it has a key") {
+        batch_item::Op::Put(put) => Op::Put(v1::PutRequest { keyspace, session, ..put }),
+        batch_item::Op::Delete(delete) => Op::Delete(v1::DeleteRequest { keyspace, session, ..delete }),
+        batch_item::Op::CompareAndSet(cas) => Op::CompareAndSet(v1::CompareAndSetRequest { keyspace, session, ..cas }),
+        batch_item::Op::Increment(add) => Op::Increment(v1::IncrementRequest { keyspace, session, ..add }),
+    }
+}
+
+/// The partition of a request that [`write_of`] has made.
+fn partition_of(map: &Map, keyspace: KeyspaceInfo, write: &Op) -> Option<PartitionId> {
+    let key = match write {
+        Op::Write(alone) => key_of_item(alone.items.first()?),
+        write => write.key(),
+    };
+    keyspace.locate(map, key?)
+}
+
+/// The result of an item, from the answer to such a request.
+fn reply_of(answer: Answer) -> Result<v1::WriteReply, Error> {
+    match answer {
+        Answer::Write(reply) => Ok(reply),
+        Answer::Batch(mut alone) => match alone.items.pop().and_then(|item| item.result) {
             Some(batch_item_reply::Result::Write(reply)) => Ok(reply),
             _ => Err(outcome_unknown(mismatched())),
-        }
+        },
+        _ => Err(outcome_unknown(mismatched())),
     }
 }
 

@@ -5,6 +5,7 @@
 
 use crate::routing::Routing;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use meridian_base::{
     error::Error,
     key::{NodeId, PartitionId},
@@ -57,6 +58,9 @@ pub struct Outgoing<'a> {
     /// The operation.
     pub op: &'a Op,
 }
+
+/// The coming answer to a request.
+pub type Awaited<'a> = BoxFuture<'a, Result<op::Reply, Error>>;
 
 /// An empty range of tokens, which marks a ping.
 const PING_TOKENS: v1::Tokens = v1::Tokens { first: 1, last: 0 };
@@ -124,6 +128,25 @@ pub trait Caller: Send + Sync + 'static {
         }
     }
 
+    /// Sends writes to one partition together, and returns the coming answer to each, in order. They are under way when this
+    /// returns, so their answers can be awaited one after the other.
+    ///
+    /// `None`: nothing was sent. The router then calls [`Self::send`] for each write.
+    #[doc(hidden)]
+    fn send_bundle(
+        &self,
+        _to: NodeId,
+        _route: v1::Route,
+        _writes: &[Op],
+        _deadline: Instant,
+    ) -> Option<Vec<Awaited<'_>>> {
+        None
+    }
+
+    /// Begins to connect to a node that may soon get requests.
+    #[doc(hidden)]
+    fn prepare(&self, _node: NodeId) {}
+
     /// The map of the cluster and the known leaders.
     fn routing(&self) -> &Routing;
 
@@ -158,6 +181,18 @@ pub trait Caller: Send + Sync + 'static {
     #[doc(hidden)]
     fn round_trip(&self) -> Duration {
         Duration::ZERO
+    }
+
+    /// The round trip to one node, if the caller knows it without sending anything.
+    #[doc(hidden)]
+    fn round_trip_to(&self, _node: NodeId) -> Option<Duration> {
+        None
+    }
+
+    /// Whether the router measures round trips with pings. [`Self::round_trip_to`] is only its first guess then.
+    #[doc(hidden)]
+    fn needs_pings(&self) -> bool {
+        false
     }
 
     /// Whether a read or write may come without a route, so that the node forwards it. Nodes do that only for clients.

@@ -16,15 +16,16 @@
 
 use super::{
     attempts::{ATTEMPT_MIN, Attempts, end_of_turn},
-    caller::{Caller, Outgoing},
+    caller::{Awaited, Caller, Outgoing},
     map_version,
     partition_request::{PartitionReply, PartitionRequest, Timing},
     replicas::{Replicas, outgoing},
     slow::{
         lost::LostPartitions,
-        open_attempts::{Awaited, Destination, OpenAttempts, TurnEnd},
+        open_attempts::{Destination, OpenAttempts, TurnEnd},
         pings::{Pings, ping_members},
         reminder::until_reminded,
+        round_trips::{measure_leader, measure_members},
     },
 };
 use crate::consistency::Serve;
@@ -35,7 +36,7 @@ use meridian_base::{
 };
 use meridian_placement::{Map, Partition};
 use meridian_proto::{
-    op::{self, Op},
+    op::{self, Answer, Op},
     v1,
 };
 use std::{
@@ -146,6 +147,47 @@ impl<C: Caller> Dispatcher<C> {
         Box::pin(self.retry(request, Some((first, awaited)))).await
     }
 
+    /// Makes the first attempt at several writes to one partition. Returns the coming answer to each. `None`: nothing was sent.
+    pub(super) fn send_bundle(
+        &self,
+        partition: PartitionId,
+        writes: &[Op],
+        deadline: Instant,
+    ) -> Option<(FirstAttempt, Vec<Awaited<'_>>)> {
+        if self.lost.refusal(partition).is_some() {
+            return None;
+        }
+        let map = self.replicas.routing().map();
+        let timing = Timing { serve: Serve::Leader, is_long: false, deadline };
+        let first = self.first_attempt(&map, map.partition(partition)?, timing, Instant::now())?;
+        let route = v1::Route { partition: partition.0, tokens: None };
+        Some((first, self.replicas.caller().send_bundle(first.to.node, route, writes, deadline)?))
+    }
+
+    /// Takes the answers to a bundle in order, until a write has failed or the node is slow. That write and the later ones
+    /// stay in `awaited`, for [`Self::resume`].
+    pub(super) async fn wait_for_bundle(&self, first: &FirstAttempt, awaited: &mut [Awaited<'_>]) -> Vec<Answer> {
+        let slow_at = first.end_of_turn.min(first.began + ATTEMPT_MIN + self.replicas.distance());
+        let mut slow = pin!(sleep_until(slow_at));
+        let mut answers = Vec::with_capacity(awaited.len());
+        for coming in awaited {
+            let reply = tokio::select! {
+                biased;
+                reply = coming.as_mut() => reply,
+                () = &mut slow => break,
+            };
+            match self.reply_of(first.to, reply, 1) {
+                Ok(reply) => answers.push(reply.result),
+                Err(error) => {
+                    *coming = Box::pin(std::future::ready(Err(error)));
+                    break;
+                }
+            }
+            self.retry_budget.earn();
+        }
+        answers
+    }
+
     /// The error for a request that must not wait for its partition, because many others do.
     #[inline]
     fn refusal(&self, request: &PartitionRequest<'_>, partition: PartitionId) -> Option<Error> {
@@ -215,7 +257,13 @@ impl<C: Caller> Dispatcher<C> {
         timing: Timing,
         began: Instant,
     ) -> Option<FirstAttempt> {
+        if self.replicas.compares_distances(partition, timing.serve) {
+            measure_members(&self.replicas, partition, began);
+        }
         let mut node = self.replicas.choose(partition, timing.serve, &BTreeSet::new())?;
+        if timing.serve == Serve::LeaderOrNearer {
+            measure_leader(&self.replicas, partition, node, began);
+        }
         if timing.serve == Serve::NearestFirst
             && self.replicas.is_on_trial(node)
             && timing.deadline < began + 2 * ATTEMPT_MIN
@@ -238,6 +286,7 @@ impl<C: Caller> Dispatcher<C> {
         let mut open = OpenAttempts::default();
         let mut attempts = first.as_ref().map_or_else(Attempts::new, |(first, _)| Attempts::after_first(first.began));
         let (mut to, mut until) = if let Some((first, awaited)) = first {
+            attempts.note_leader(self.replicas.routing().leader(first.to.partition));
             open.add(first.to, awaited);
             (first.to, first.end_of_turn)
         } else {
@@ -249,7 +298,10 @@ impl<C: Caller> Dispatcher<C> {
                 open.wait(&self.replicas, &self.pings, request, to, until, |node| attempts.lacks_quorum(node)).await;
             attempts.set_open(!open.is_empty());
             match ended {
-                TurnEnd::Overdue(why) => attempts.end_turn(request, to.node, why)?,
+                TurnEnd::Overdue(why) => {
+                    self.replicas.note_failure(to.node, request.serve, why.reason);
+                    attempts.end_turn(request, to.node, why)?;
+                }
                 TurnEnd::Answered(from, answer) => {
                     match self.reply_of(from, answer, attempts.count()) {
                         Ok(reply) => {
@@ -281,8 +333,10 @@ impl<C: Caller> Dispatcher<C> {
             let map = self.replicas.routing().map();
             let located = (request.locate)(&map, request.op).map_err(|error| attempts.final_error(request, error))?;
             let partition = located.and_then(|id| map.partition(id));
-            if partition.is_none() {
-                attempts.distrust_map();
+            match partition {
+                None => attempts.distrust_map(),
+                Some(_) if request.serve == Serve::NearestFirst => {}
+                Some(partition) => attempts.note_leader(self.replicas.routing().leader(partition.id)),
             }
             let node = partition.zip(attempts.asked());
             let node = node.and_then(|(partition, asked)| self.replicas.choose(partition, request.serve, asked));
@@ -333,11 +387,15 @@ impl<C: Caller> Dispatcher<C> {
         &self,
         request: &PartitionRequest<'_>,
         attempts: &mut Attempts,
-        Destination { node, map_version, is_forwarded, .. }: Destination,
+        Destination { partition, node, map_version, is_forwarded, .. }: Destination,
         error: Error,
     ) -> Result<(), Error> {
         if is_forwarded {
             attempts.note_forwarded(&error);
+        }
+        self.replicas.note_failure(node, request.serve, error.reason);
+        if error.reason == Reason::Unreachable && request.needs_quorum() && attempts.count() == 1 {
+            self.replicas.prepare_successors(partition, node);
         }
         let (hint, is_elsewhere) = (error.hint, error.reason == Reason::WrongPartition);
         attempts.fail(request, node, explain_old_node(request.op, node, error))?;
@@ -394,7 +452,7 @@ impl<C: Caller> Dispatcher<C> {
         if attempts.is_overloaded() && !may_retry() {
             return Err(attempts.give_up(request));
         }
-        let pause = attempts.pause();
+        let pause = attempts.pause(now);
         if now + pause >= request.deadline {
             return Err(attempts.give_up(request));
         }

@@ -11,7 +11,7 @@
 //! | [`Router`] | finds the keyspace, decides which partitions to ask, and puts their answers together: `row.rs`, `batch_get.rs`, `batch_write.rs`, `ranges`, `transact.rs`, `verify.rs`, `watch.rs` |
 //! | `PartitionClient` | reads from one partition, in a weaker way if that was asked for; writes to one partition, in a session |
 //! | `Dispatcher` | sends one request to one partition, and repeats it until a replica answers or none can |
-//! | `Replicas` | chooses the next replica, and remembers which nodes do not answer |
+//! | `Replicas` | chooses the next replica, and remembers which nodes are near and which do not answer |
 //! | [`Caller`] | carries one request to one node |
 //!
 //! For example, a put of the key `k` while its partition elects a leader: the router finds the partition of `k` in its
@@ -29,6 +29,7 @@ mod batch_get;
 mod batch_write;
 mod caller;
 mod dispatcher;
+mod distances;
 #[cfg(test)]
 mod fake_cluster;
 mod fields;
@@ -51,14 +52,13 @@ mod write_sessions;
 #[doc(hidden)]
 pub use attempts::PARTICIPANT_FACT;
 #[doc(hidden)]
-pub use caller::Outgoing;
+pub use caller::{Awaited, Outgoing};
 pub use caller::{Caller, Question};
 pub(crate) use dispatcher::FirstAttempt;
 pub(crate) use fields::{newest_version, time_of};
 #[doc(hidden)]
 pub use ranges::{ReadAhead, Steps};
 pub use reach::Reach;
-pub(crate) use slow::open_attempts::Awaited;
 #[doc(hidden)]
 pub use slow::{reminder, window::Window};
 #[doc(hidden)]

@@ -6,12 +6,12 @@
 use super::{
     attempts::{ATTEMPT_MIN, HOPELESS_MAX},
     caller::Caller,
-    dispatcher::Dispatcher,
+    dispatcher::{Attempted, Dispatcher},
     fields::for_each_read,
     mismatched,
     partition_request::{Effect, Locate, PartitionReply, PartitionRequest, Patience},
     replicas::is_unavailable,
-    write_sessions::SessionsByKind,
+    write_sessions::{SessionsByKind, Ticket},
 };
 use crate::{
     consistency::{self, ReadLevel, Serve},
@@ -21,6 +21,7 @@ use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use meridian_base::{
     error::{Error, Outcome, Reason},
     key::{NodeId, PartitionId},
+    plant::{Bug, planted},
 };
 use meridian_proto::{
     op::{Answer, Op},
@@ -30,6 +31,21 @@ use tokio::time::{Instant, timeout};
 
 /// A write is tried in this many sessions at most, if partitions refuse one after the other.
 const SESSIONS_PER_WRITE_MAX: u32 = 3;
+
+/// A write of a batch that has no final answer yet.
+pub(super) struct OpenWrite<'a> {
+    pub(super) op: Op,
+    /// Its attempt as a part of a bundle.
+    first: Option<Attempted<'a>>,
+    /// The number that this attempt has in a session of the router.
+    ticket: Option<Ticket>,
+}
+
+impl OpenWrite<'_> {
+    pub(super) const fn unsent(op: Op) -> Self {
+        Self { op, first: None, ticket: None }
+    }
+}
 
 /// Reads from and writes to partitions.
 pub(super) struct PartitionClient<C> {
@@ -111,7 +127,7 @@ impl<C: Caller> PartitionClient<C> {
     /// Asks for a linearizable answer, but tries each replica only once and for about a second.
     pub(super) async fn read_once(&self, locate: Locate<'_>, op: &Op, deadline: Instant) -> Result<Answer, Error> {
         let deadline = deadline.min(Instant::now() + HOPELESS_MAX + self.dispatcher.replicas().distance());
-        let read = PartitionRequest::read(locate, op, None, Serve::LeaderFirst, deadline);
+        let read = PartitionRequest::read(locate, op, None, Serve::LeaderOrNearer, deadline);
         let reply = self.dispatcher.send(&PartitionRequest { patience: Patience::OneRound, ..read }).await?;
         Ok(reply.result)
     }
@@ -149,9 +165,7 @@ impl<C: Caller> PartitionClient<C> {
         tokens: Option<v1::Tokens>,
         deadline: Instant,
     ) -> Result<PartitionReply, Error> {
-        let has_session =
-            op.session_mut().is_none_or(|session| session.as_ref().is_some_and(|s| !s.client_id.is_empty()));
-        if has_session {
+        if has_session(op) {
             let write = PartitionRequest::write(locate, op, tokens, Effect::WriteInSessionOfCaller, deadline);
             return self.dispatcher.send(&write).await;
         }
@@ -169,9 +183,7 @@ impl<C: Caller> PartitionClient<C> {
                     Box::pin(sessions.next_or_open(open)).await?
                 }
             };
-            if let Some(session) = op.session_mut() {
-                *session = Some(ticket.to_pb());
-            }
+            set_session(op, Some(ticket.to_pb()));
             let write = PartitionRequest::write(locate, op, tokens, Effect::Write, deadline);
             let error = match self.dispatcher.send(&write).await {
                 Err(error) if is_session_refused(&error) => error,
@@ -189,6 +201,70 @@ impl<C: Caller> PartitionClient<C> {
                 leader = partition.and_then(|id| self.routing().leader(id)).map(|leader| leader.node);
             }
         }
+    }
+
+    /// Sends writes to one partition together. Returns the answers to the first ones, up to one that fails or is slow. Returns
+    /// all others too, in order, for [`Self::finish_write`].
+    pub(super) async fn write_bundle(
+        &self,
+        partition: PartitionId,
+        mut writes: Vec<Op>,
+        deadline: Instant,
+    ) -> (Vec<Answer>, Vec<OpenWrite<'_>>) {
+        let tickets = self.number_writes(&mut writes, deadline).await;
+        let is_numbered = tickets.len() == writes.len();
+        let sent = is_numbered.then(|| self.dispatcher.send_bundle(partition, &writes, deadline)).flatten();
+        let Some((first, mut awaited)) = sent else {
+            let numbered = writes.iter_mut().zip(tickets).filter(|(_, ticket)| ticket.is_some());
+            numbered.for_each(|(write, _)| set_session(write, None));
+            return (Vec::new(), writes.into_iter().map(OpenWrite::unsent).collect());
+        };
+        let answers = self.dispatcher.wait_for_bundle(&first, &mut awaited).await;
+        let others = writes.into_iter().zip(awaited).zip(tickets).skip(answers.len());
+        let open = others.map(|((op, answer), ticket)| OpenWrite { op, first: Some((first, answer)), ticket });
+        let open = open.collect();
+        (answers, open)
+    }
+
+    /// Gives a number to each write that has no session of the caller. Ends early if no session can be opened.
+    async fn number_writes(&self, writes: &mut [Op], deadline: Instant) -> Vec<Option<Ticket>> {
+        let mut tickets = Vec::with_capacity(writes.len());
+        for write in writes {
+            if has_session(write) {
+                tickets.push(None);
+                continue;
+            }
+            let open = || self.open_session(None, &[], deadline);
+            let Ok(ticket) = self.sessions.of(write).next_or_open(open).await else { break };
+            set_session(write, Some(ticket.to_pb()));
+            tickets.push(Some(ticket));
+        }
+        tickets
+    }
+
+    /// As [`Self::write`], for a write that may have been sent in a bundle. That attempt counts as its first one.
+    pub(super) async fn finish_write(
+        &self,
+        locate: Locate<'_>,
+        write: &mut OpenWrite<'_>,
+        deadline: Instant,
+    ) -> Result<PartitionReply, Error> {
+        let op = &mut write.op;
+        if let Some(first) = write.first.take() {
+            if planted(Bug::UnbundledRowRenumbered)
+                && let Some(Some(session)) = op.session_mut()
+            {
+                session.sequence += 1 << 32;
+            }
+            let effect = if write.ticket.is_some() { Effect::Write } else { Effect::WriteInSessionOfCaller };
+            let request = PartitionRequest::write(locate, op, None, effect, deadline);
+            let written = Box::pin(self.dispatcher.resume(&request, first)).await;
+            let is_refused = written.as_ref().is_err_and(is_session_refused);
+            let Some(ticket) = write.ticket.take().filter(|_| is_refused) else { return written };
+            self.sessions.of(op).abandon(&ticket);
+            set_session(op, None);
+        }
+        self.write(locate, op, None, deadline).await
     }
 
     /// Opens a session at the node `first` if it answers, else at another one. Nodes that are `ahead` come last.
@@ -227,6 +303,19 @@ impl<C: Caller> PartitionClient<C> {
             }
         }
         unchecked.ok_or_else(|| last.outcome(Outcome::NotApplied))
+    }
+}
+
+/// Whether a write needs no session of the router.
+#[inline]
+fn has_session(op: &mut Op) -> bool {
+    op.session_mut().is_none_or(|session| session.as_ref().is_some_and(|session| !session.client_id.is_empty()))
+}
+
+#[inline]
+fn set_session(op: &mut Op, new: Option<v1::WriteSession>) {
+    if let Some(session) = op.session_mut() {
+        *session = new;
     }
 }
 

@@ -81,6 +81,8 @@ impl<'a> PartitionRequest<'a> {
     ) -> Self {
         let (effect, patience) = (Effect::Read, Patience::UntilDeadline);
         let is_long = matches!(op, Op::Count(_));
+        // Only the leader has the queues of hot rows and locks.
+        let serve = if serve == Serve::LeaderOrNearer && op.reserves() { Serve::LeaderFirst } else { serve };
         Self { locate, op, tokens, serve, effect, patience, is_long, deadline }
     }
 

@@ -1,7 +1,8 @@
-//! Chooses the replica to ask next, asks it, and remembers which nodes do not answer.
+//! Chooses the replica to ask next, asks it, and remembers which nodes are near and which do not answer.
 
 use super::{
     caller::{Caller, Outgoing},
+    distances::Distances,
     mismatched,
     suspects::Suspects,
 };
@@ -26,13 +27,14 @@ use tokio::time::{Instant, timeout_at};
 pub(super) struct Replicas<C> {
     caller: C,
     suspects: Suspects,
+    distances: Distances,
     /// Goes up with every choice between equal nodes, to spread the requests over them.
     turn: AtomicUsize,
 }
 
 impl<C: Caller> Replicas<C> {
     pub(super) fn new(caller: C) -> Self {
-        Self { caller, suspects: Suspects::default(), turn: AtomicUsize::new(0) }
+        Self { caller, suspects: Suspects::default(), distances: Distances::default(), turn: AtomicUsize::new(0) }
     }
 
     pub(super) fn caller(&self) -> &C {
@@ -41,6 +43,10 @@ impl<C: Caller> Replicas<C> {
 
     pub(super) fn routing(&self) -> &Routing {
         self.caller.routing()
+    }
+
+    pub(super) fn distances(&self) -> &Distances {
+        &self.distances
     }
 
     /// Waits for a map newer than `version`, at most until `deadline`. Without one, requests go on with the map they
@@ -57,8 +63,10 @@ impl<C: Caller> Replicas<C> {
         let members = &partition.members;
         let (first, start) = match serve {
             Serve::Leader | Serve::LeaderFirst => (self.routing().leader(partition.id).map(|leader| leader.node), 0),
+            Serve::LeaderOrNearer => (self.leader_or_nearer(partition, asked), 0),
             Serve::NearestFirst => {
-                let near = self.caller.prefer().filter(|node| members.iter().any(|member| member.node == *node));
+                let own = self.own_member(partition).filter(|node| !asked.contains(node));
+                let near = own.or_else(|| self.nearest(partition, serve, asked));
                 (near, if near.is_some() { 0 } else { self.next_turn() })
             }
         };
@@ -69,6 +77,63 @@ impl<C: Caller> Replicas<C> {
         }
         let open: Vec<NodeId> = open.collect();
         open.iter().find(|node| !self.suspects.contains(**node)).or_else(|| open.first()).copied()
+    }
+
+    /// Whether the choice for such a request depends on the round trips to the members.
+    #[inline]
+    pub(super) fn compares_distances(&self, partition: &Partition, serve: Serve) -> bool {
+        match serve {
+            Serve::Leader | Serve::LeaderFirst => false,
+            Serve::LeaderOrNearer => self.distances.is_any_far() && partition.members.len() > 1,
+            Serve::NearestFirst => self.own_member(partition).is_none() && partition.members.len() > 1,
+        }
+    }
+
+    /// The node that the caller prefers, if it is a member.
+    fn own_member(&self, partition: &Partition) -> Option<NodeId> {
+        self.caller.prefer().filter(|node| partition.members.iter().any(|member| member.node == *node))
+    }
+
+    /// One of the nearest members that are neither in `asked` nor suspected. `None`: their round trips are not known.
+    fn nearest(&self, partition: &Partition, serve: Serve, asked: &BTreeSet<NodeId>) -> Option<NodeId> {
+        let is_suspected = |node: NodeId| self.suspects.any() && self.suspects.contains(node);
+        let members = partition.members.iter().map(|member| member.node);
+        let open = members.filter(|node| !asked.contains(node) && !is_suspected(*node));
+        // Without pings, only a request makes the connection whose round trip can then be measured.
+        let tries_unknown = serve == Serve::NearestFirst && !self.caller.needs_pings();
+        self.distances.nearest(open, serve, tries_unknown, || self.next_turn())
+    }
+
+    /// The member at which a linearizable read is answered soonest; `None` if no leader is known.
+    fn leader_or_nearer(&self, partition: &Partition, asked: &BTreeSet<NodeId>) -> Option<NodeId> {
+        let leader = self.routing().leader(partition.id)?.node;
+        // A follower that could not serve the read has not reached the leader. Another one would do no better.
+        let may_be_nearer = asked.is_empty() && self.distances.is_any_far();
+        let near = may_be_nearer.then(|| self.nearest(partition, Serve::LeaderOrNearer, asked)).flatten();
+        Some(near.filter(|near| self.distances.is_much_nearer(*near, leader)).unwrap_or(leader))
+    }
+
+    /// Notes that a node has not served a request. A near replica that lags or has lost its leader must not delay each read.
+    pub(super) fn note_failure(&self, node: NodeId, serve: Serve, reason: Reason) {
+        let is_unfit = matches!(
+            reason,
+            Reason::DeadlineExceeded
+                | Reason::TooStale
+                | Reason::NoQuorum
+                | Reason::NotLeader
+                | Reason::LeaderUnknown
+                | Reason::Overloaded
+        );
+        if is_unfit && matches!(serve, Serve::LeaderOrNearer | Serve::NearestFirst) {
+            self.distances.avoid(node, serve);
+        }
+    }
+
+    /// Connects to the members other than `lost`, so that the connection is ready when one of them is elected.
+    pub(super) fn prepare_successors(&self, partition: PartitionId, lost: NodeId) {
+        let map = self.routing().look();
+        let members = map.partition(partition).into_iter().flat_map(|partition| &partition.members);
+        members.filter(|member| member.node != lost).for_each(|member| self.caller.prepare(member.node));
     }
 
     /// Asks one node for its replica of a partition.

@@ -18,12 +18,11 @@ use super::pings::{Pings, ping_members};
 use crate::{
     consistency::Serve,
     router::{
-        Caller,
+        caller::{Awaited, Caller},
         partition_request::{Effect, PartitionRequest},
         replicas::Replicas,
     },
 };
-use futures_util::future::BoxFuture;
 use meridian_base::{
     error::{Error, Reason},
     feature::Level,
@@ -52,9 +51,6 @@ pub(crate) struct Destination {
     /// Whether the request has no route, so that the node forwards it to the leader.
     pub(crate) is_forwarded: bool,
 }
-
-/// The coming answer to an attempt.
-pub(crate) type Awaited<'a> = BoxFuture<'a, Result<op::Reply, Error>>;
 
 /// How a turn has ended.
 #[expect(clippy::large_enum_variant, reason = "it is returned, and never stored")]

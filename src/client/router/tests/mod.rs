@@ -14,7 +14,11 @@ use meridian_proto::v1::{self, batch_item, batch_item_reply, reply, request};
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
+mod bundles;
+mod failover;
+mod nearest;
 mod ranges;
+mod sites;
 mod slow;
 mod watch;
 
