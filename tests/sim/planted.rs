@@ -173,7 +173,7 @@ fn provocation(bug: Bug) -> Provocation {
             &["applied-twice", "not-linearizable", "stale-", "lost-", "version"],
         ),
         Bug::RetryRenumbered => new(5, &[Counter], &["bad-links", "one-way", "crash", "transfer"], lost_answers, TWICE),
-        Bug::UnbundledRowRenumbered => new(5, &[Counter], &["bad-links", "one-way", "crash"], separate_items, TWICE),
+        Bug::UnbundledRowRenumbered => new(15, &[Counter], &["transfer", "transfer", "crash"], separate_items, TWICE),
         Bug::CollectedWriteLosesSession => new(5, &[Counter], &[], lost_answers, TWICE),
         Bug::ReservationNeverEnds => new(5, &[Transactions], &[], nothing, &["liveness: no row stays reserved"]),
         Bug::RepeatedLockReleases => {
@@ -397,11 +397,13 @@ fn lost_answers(plan: &mut Plan) {
     plan.workloads.iter_mut().for_each(|work| work.drop_replies = 0.3);
 }
 
-/// Each write is an item of a batch that is not atomic.
+/// Each write is an item of a batch that is not atomic. Most go through routers, and many are repeated by their clients.
 fn separate_items(plan: &mut Plan) {
+    lost_answers(plan);
     for work in &mut plan.workloads {
         work.across = 1.0;
         work.separate = 1.0;
+        work.routers = 12;
     }
 }
 

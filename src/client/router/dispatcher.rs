@@ -131,6 +131,9 @@ impl<C: Caller> Dispatcher<C> {
         if let Some(refusal) = self.refusal(request, first.to.partition) {
             return Err(Attempts::new().final_error(request, refusal));
         }
+        if request.op.reserves() && !request.op.waits_for_lock() {
+            self.replicas.note_reservation(first.to.partition);
+        }
         let caller = self.replicas.caller();
         let outgoing = outgoing(first.to.partition, request.op, request.tokens);
         let mut sent = pin!(caller.send(first.to.node, outgoing, request.deadline));

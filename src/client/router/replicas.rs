@@ -9,6 +9,7 @@ use super::{
 use crate::{consistency::Serve, routing::Routing};
 use meridian_base::{
     error::{Error, Reason},
+    feature::Level,
     key::{NodeId, PartitionId},
 };
 use meridian_placement::Partition;
@@ -16,25 +17,37 @@ use meridian_proto::{
     op::{self, Answer, Op},
     v1,
 };
+use parking_lot::Mutex;
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::atomic::{AtomicUsize, Ordering},
     time::Duration,
 };
 use tokio::time::{Instant, timeout_at};
+
+/// How long linearizable reads stay with the leader after a transaction has reserved a row of its partition.
+const HOT_FOR: Duration = Duration::from_secs(10);
 
 /// The replicas of all partitions, as far as this router knows them.
 pub(super) struct Replicas<C> {
     caller: C,
     suspects: Suspects,
     distances: Distances,
+    /// The partitions in which transactions have lately reserved rows, and until when that counts.
+    hot: Mutex<BTreeMap<PartitionId, Instant>>,
     /// Goes up with every choice between equal nodes, to spread the requests over them.
     turn: AtomicUsize,
 }
 
 impl<C: Caller> Replicas<C> {
     pub(super) fn new(caller: C) -> Self {
-        Self { caller, suspects: Suspects::default(), distances: Distances::default(), turn: AtomicUsize::new(0) }
+        Self {
+            caller,
+            suspects: Suspects::default(),
+            distances: Distances::default(),
+            hot: Mutex::default(),
+            turn: AtomicUsize::new(0),
+        }
     }
 
     pub(super) fn caller(&self) -> &C {
@@ -84,9 +97,16 @@ impl<C: Caller> Replicas<C> {
     pub(super) fn compares_distances(&self, partition: &Partition, serve: Serve) -> bool {
         match serve {
             Serve::Leader | Serve::LeaderFirst => false,
-            Serve::LeaderOrNearer => self.distances.is_any_far() && partition.members.len() > 1,
+            Serve::LeaderOrNearer => self.may_prefer_followers() && partition.members.len() > 1,
             Serve::NearestFirst => self.own_member(partition).is_none() && partition.members.len() > 1,
         }
+    }
+
+    /// Whether a follower can answer a linearizable read sooner than its leader. Below feature level 5 it may need two round
+    /// trips to the leader, because it asks only one question at a time.
+    #[inline]
+    fn may_prefer_followers(&self) -> bool {
+        self.distances.is_any_far() && self.routing().look().feature_level() >= Level::FIFTH
     }
 
     /// The node that the caller prefers, if it is a member.
@@ -108,9 +128,23 @@ impl<C: Caller> Replicas<C> {
     fn leader_or_nearer(&self, partition: &Partition, asked: &BTreeSet<NodeId>) -> Option<NodeId> {
         let leader = self.routing().leader(partition.id)?.node;
         // A follower that could not serve the read has not reached the leader. Another one would do no better.
-        let may_be_nearer = asked.is_empty() && self.distances.is_any_far();
+        let may_be_nearer = asked.is_empty() && self.may_prefer_followers() && !self.has_hot_rows(partition.id);
         let near = may_be_nearer.then(|| self.nearest(partition, Serve::LeaderOrNearer, asked)).flatten();
         Some(near.filter(|near| self.distances.is_much_nearer(*near, leader)).unwrap_or(leader))
+    }
+
+    /// Notes that a transaction reserves a row. Only the leader tells readers of reservations. Other transactions would pass the
+    /// queue if they read from a follower.
+    pub(super) fn note_reservation(&self, partition: PartitionId) {
+        let now = Instant::now();
+        let mut hot = self.hot.lock();
+        if hot.insert(partition, now + HOT_FOR).is_none() {
+            hot.retain(|_, until| now < *until);
+        }
+    }
+
+    fn has_hot_rows(&self, partition: PartitionId) -> bool {
+        self.hot.lock().get(&partition).is_some_and(|until| Instant::now() < *until)
     }
 
     /// Notes that a node has not served a request. A near replica that lags or has lost its leader must not delay each read.

@@ -2,6 +2,7 @@
 
 use super::{in_5_s, sites::Sites};
 use crate::router::Router;
+use meridian_base::feature::Level;
 use meridian_proto::{
     op::{Answer, Op},
     v1::{self, Consistency},
@@ -80,6 +81,24 @@ async fn a_linearizable_read_goes_to_a_follower_only_if_that_is_much_nearer() {
             assert_eq!(served_with(&router, queued, 3).await, [3, 0, 0], "only the leader has the queues");
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn linearizable_reads_stay_with_the_leader_while_transactions_reserve_rows() {
+    let router = Sites::router([70, 90, 0]);
+    served(&router, Consistency::Linearizable, 5).await;
+    served_with(&router, v1::ReadOptions { reserve_for: 7, ..Default::default() }, 1).await;
+    assert_eq!(served(&router, Consistency::Linearizable, 9).await, [9, 0, 0]);
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(served(&router, Consistency::Linearizable, 9).await, [0, 0, 9]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn below_feature_level_5_linearizable_reads_stay_with_the_leader() {
+    let router = Sites::router([70, 90, 0]);
+    router.caller().fake.set_level(Level::FOURTH);
+    served(&router, Consistency::Eventual, 5).await;
+    assert_eq!(served(&router, Consistency::Linearizable, 9).await, [9, 0, 0]);
 }
 
 #[tokio::test(start_paused = true)]
