@@ -15,7 +15,7 @@ use meridian_placement::{Map, Partition};
 use meridian_raft::Status;
 
 /// Most entries that a voter may lack to be preferred for its zone. A group refuses to hand over to one that lacks more.
-const LAG_MAX: u64 = 128;
+const ZONE_LAG_MAX: u64 = 128;
 
 /// Whether a node has room on its disk, and is near enough to a quorum.
 fn suits_leaders(node: &Node, id: NodeId) -> bool {
@@ -27,7 +27,7 @@ fn suits_leaders(node: &Node, id: NodeId) -> bool {
 /// zone gives no advantage to a voter that lags or would lead badly.
 pub(super) fn zone_rank(node: &Node, map: &Map, partition: &Partition, voter: NodeId, lag: u64) -> usize {
     let zones = map.leader_zones(partition.keyspace);
-    if lag <= LAG_MAX && suits_leaders(node, voter) { zones.rank(voter) } else { zones.names().len() }
+    if lag <= ZONE_LAG_MAX && suits_leaders(node, voter) { zones.rank(voter) } else { zones.names().len() }
 }
 
 /// What the leader knows of one voter.

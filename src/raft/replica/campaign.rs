@@ -8,8 +8,8 @@
 //!   suspects the leader, too, and ranks lower than the candidate: by the log, and then by the id. So all can ask at once,
 //!   and only the best one passes.
 //!
-//! The follower campaigns when the new connection has failed and a quorum has granted pre-votes. Meanwhile it holds the
-//! requests that need a leader, so that clients need not poll.
+//! The follower campaigns when the new connection has failed and a quorum has granted pre-votes. Meanwhile it
+//! [holds](super::failover) the requests that need a leader, so that clients need not poll.
 //!
 //! Safety does not depend on this: a vote counts as always, and the promise decides whether it is granted early.
 
@@ -31,10 +31,7 @@ use std::{
     },
     time::Duration,
 };
-use tokio::{
-    sync::Notify,
-    time::{Instant, sleep, sleep_until, timeout, timeout_at},
-};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 /// The promises of the other followers may end this much later than this replica's. Before that, they do not vote.
 const LATER_MAX: Duration = Duration::from_millis(20);
@@ -48,36 +45,6 @@ const RECONNECT_MAX: Duration = BACKOFF.0.saturating_add(Duration::from_millis(1
 const HOLD_MAX: Duration = Duration::from_millis(300);
 /// A suspicion ends after this many leases. The next connection that fails begins another.
 const SUSPICION_LEASES: u32 = 4;
-
-/// What the other tasks of a replica see of its failovers.
-#[derive(Default)]
-pub(crate) struct Failover {
-    is_running: AtomicBool,
-    is_holding: AtomicBool,
-    released: Notify,
-    /// The last leader for whose successor requests were held. A group without a quorum holds them only once.
-    held_for: parking_lot::Mutex<Leadership>,
-}
-
-impl Failover {
-    /// Whether requests that need a leader should wait.
-    pub(crate) fn is_holding(&self) -> bool {
-        self.is_holding.load(Ordering::Acquire)
-    }
-
-    /// Waits until requests are no longer held, or until half of the time before `deadline` has passed.
-    pub(crate) async fn until_released(&self, deadline: Instant) {
-        let released = self.released.notified();
-        if self.is_holding() {
-            let _still_held = timeout(deadline.saturating_duration_since(Instant::now()) / 2, released).await;
-        }
-    }
-
-    fn release(&self) {
-        self.is_holding.store(false, Ordering::Release);
-        self.released.notify_waiters();
-    }
-}
 
 /// A leader whose connection has ended.
 #[derive(Clone, Copy)]
@@ -97,17 +64,15 @@ impl RunningReplica {
     pub(crate) fn connection_ended(self: &Arc<Self>, node: NodeId) {
         let known = *self.leadership.borrow();
         let Some(leader) = known.leader.filter(|leader| leader.node == node && leader.id != self.me.id) else { return };
-        if self.failover.is_running.swap(true, Ordering::AcqRel) {
+        if !self.failover.begin(known, self.server.promise.runs_until().is_none()) {
             return;
         }
         let suspect = Suspect { leader, vote: Vote::new_committed(known.term, leader.id.0) };
         self.server.promise.suspect(Some(suspect.vote));
-        let is_new = std::mem::replace(&mut *self.failover.held_for.lock(), known) != known;
-        self.failover.is_holding.store(is_new && self.server.promise.runs_until().is_none(), Ordering::Release);
         let running = Arc::clone(self);
         env::spawn(async move {
             running.fail_over(suspect).await;
-            running.failover.is_running.store(false, Ordering::Release);
+            running.failover.end();
         });
     }
 

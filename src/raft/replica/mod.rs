@@ -5,10 +5,12 @@
 //! * [`promise`]: when a follower may vote before the lease is over;
 //! * [`server`]: answers the requests of the other replicas;
 //! * [`running`]: a running replica, and what can be done with it;
+//! * [`failover`]: holds requests while a leader is replaced;
 //! * [`campaign`]: replaces a leader soon after its process has died;
 //! * [`maintenance`]: opens a replica and looks after it.
 
 pub(crate) mod campaign;
+pub(crate) mod failover;
 pub(crate) mod hub;
 pub(crate) mod maintenance;
 pub(crate) mod promise;

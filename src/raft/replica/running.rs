@@ -17,7 +17,7 @@ use crate::{
         read_index::ReadIndexes,
     },
     replica::{
-        campaign::Failover,
+        failover::Failover,
         hub::{RaftHub, Room},
         promise::Promise,
         recover, seed,
