@@ -129,6 +129,10 @@ fn a_partition_is_recovered_that_lost_its_quorum_before_its_group_started() {
         }
         // `avoid` is empty, so the driver also places replicas on the dead nodes.
         world.create_keyspace(3, "rows", Layout::Ordered, SplitPoints::At(vec!["h".into(), "p".into()])).await;
+        eventually("node 3 has the new map", || {
+            world.node(3).routing().map().keyspace_by_name("rows").map(drop).ok_or_else(|| "no keyspace".to_owned())
+        })
+        .await;
         let map = world.node(3).routing().map();
         let rows = map.keyspace_by_name("rows").unwrap().id;
         let has_lost = |partition: &&Partition| lost.iter().all(|n| partition.replica_on(NodeId(*n)).is_some());
