@@ -239,9 +239,11 @@ impl Plan {
         let room = Room::of(seed, nodes, chaos_ms);
         let mut clocks = clocks(&mut stream(seed, "clocks"), nodes);
         // Leases keep their promise over a restart of all nodes only if most clocks of the nodes that return are right.
-        if faults.iter().any(|planned| matches!(planned.fault, Fault::PowerLoss { .. } | Fault::SwapAddresses { .. }))
-            && workloads.iter().any(|work| work.workload == Workload::Leases)
-        {
+        // The same holds at the first start of a large cluster, where a node compares only the clocks of its partners.
+        let restarts_all =
+            faults.iter().any(|planned| matches!(planned.fault, Fault::PowerLoss { .. } | Fault::SwapAddresses { .. }));
+        let has_strangers = counts_as_large && nodes > 6;
+        if (restarts_all || has_strangers) && workloads.iter().any(|work| work.workload == Workload::Leases) {
             clocks.iter_mut().skip(1).for_each(|clock| clock.wall_off_ms = 0);
         }
         let plan = Self {
