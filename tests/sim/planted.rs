@@ -151,7 +151,7 @@ fn provocation(bug: Bug) -> Provocation {
         Bug::ReadIndexUnconfirmed => new(20, &[Register], CUTS, isolated_leaders, STALE),
         Bug::ReadJoinsRoundUnderWay => new(20, &[Levels], &[], very_slow_links, LEVELS),
         Bug::ReadBeforeApplied => new(10, &[Levels], &[], lossy_links, LEVELS),
-        Bug::SleepsOnAlone => new(10, &[Register], &["lose"], sleepy, &["liveness: "]),
+        Bug::SleepsOnAlone => new(10, &[Register], &[], sleepy, &["liveness: "]),
         Bug::LeaseNeverExpires => new(20, &[Register], CUTS, isolated_leaders, STALE),
         Bug::PromiseIgnored => new(5, &[Register], &[], reset_leaders, STALE),
         Bug::PairTakenForQuorum => new(10, &[Levels], &[], pairs_of_five, LEVELS),
@@ -463,10 +463,15 @@ fn repairs(plan: &mut Plan) {
     plan.chaos_ms = 12_000;
 }
 
-/// Clients pause so long that groups fall asleep, and a node that leads some of them is lost.
+/// Clients pause so long that groups fall asleep, and a node that leads some of them is lost. It loses power first, so
+/// no connection ends that would wake its followers.
 fn sleepy(plan: &mut Plan) {
     repairs(plan);
-    plan.faults.truncate(1);
+    let target = Target::Node(1 + plan.seed % plan.nodes);
+    plan.faults = vec![
+        Planned { at_ms: 500, for_ms: 5_000, seed: 0, fault: Fault::Crash { target: target.clone(), torn: true } },
+        Planned { at_ms: 600, for_ms: 5_000, seed: 0, fault: Fault::Lose { target } },
+    ];
     plan.raft.sleep_after_ms = 50;
     plan.workloads.iter_mut().for_each(|work| {
         (work.clients, work.partitions, work.pause_ms) = (1, 4, (1_500, 3_000));
