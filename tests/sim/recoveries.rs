@@ -127,6 +127,8 @@ fn a_partition_is_recovered_that_lost_its_quorum_before_its_group_started() {
         for n in lost {
             world.crash(n, Lose::All).await;
         }
+        // A recovery is refused until the dead nodes are out of contact.
+        sleep(Duration::from_secs(2)).await;
         // `avoid` is empty, so the driver also places replicas on the dead nodes.
         world.create_keyspace(3, "rows", Layout::Ordered, SplitPoints::At(vec!["h".into(), "p".into()])).await;
         eventually("node 3 has the new map", || {
