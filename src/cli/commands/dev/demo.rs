@@ -19,6 +19,8 @@ use tokio::time::{Instant, sleep};
 const KEYSPACE: &str = "fruit";
 /// Longer than an election, so that the lost leader shows as a pause and not as an error.
 const DEADLINE_S: u64 = 10;
+/// A replica that has just started votes against no leader for one lease. The tour shows the usual failover.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(10);
 const ROWS: [(&str, &str); 12] = [
     ("apple", "red"),
@@ -148,6 +150,7 @@ impl Tour<'_> {
     }
 
     async fn lose_leader_of(&mut self, key: &'static str, cluster: &mut DevCluster) -> Result<(), Failure> {
+        sleep(SETTLE_TIME).await;
         let reply = self.remote.keyspace(KEYSPACE).await?;
         let settings = reply.keyspace.unwrap_or_default();
         let key_bytes = Bytes::from_static(key.as_bytes());
