@@ -216,7 +216,7 @@ impl RunningReplica {
             return;
         }
         tracing::info!(group = %self.group, replica = %self.me.id, node = %suspect.leader.node, "the leader's process is gone: campaigning");
-        // A second campaign would interrupt this one, however long the vote takes to be saved.
+        // A second campaign would interrupt this one while its vote is being saved.
         promise.yield_for(self.hub.config.lease());
         self.reads.sleeper.wake();
         // Fails if the replica has stopped; then it does not campaign.
