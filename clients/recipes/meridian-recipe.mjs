@@ -1,4 +1,4 @@
-// Safe calls to Meridian with plain gRPC. Copy this file into your program; docs/use/clients.md explains it.
+// Safe calls to Meridian with plain gRPC. Copy this file into your program; docs/use/grpc.md explains it.
 import { setTimeout as sleep } from 'node:timers/promises';
 import grpc from '@grpc/grpc-js';
 import loader from '@grpc/proto-loader';

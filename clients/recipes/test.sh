@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Lints the recipes of docs/use/clients.md, and runs them against real nodes. Arguments are those of pytest.
+# Lints the recipes of docs/use/grpc.md, and runs them against real nodes. Arguments are those of pytest.
 # Needs Python 3.10 or newer with venv, Node.js 20 or newer, PyPI, npm, and target/debug/meridian or MERIDIAN_PROGRAM.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
@@ -27,7 +27,7 @@ export PATH=$tools/python/bin:$tools/node_modules/.bin:$PATH
 rm -rf "$tools/program"
 cp -R "$here" "$tools/program"
 cd "$tools/program"
-cp "$root/docs/use/clients.md" .
+cp "$root/docs/use/grpc.md" .
 mkdir proto
 cp -R "$root/proto/meridian" proto
 python -m grpc_tools.protoc -Iproto --python_out=. --pyi_out=. --grpc_python_out=. proto/meridian/v1/*.proto

@@ -126,9 +126,9 @@ pub use writes::{
 
 pub use meridian_base::error::{ErrorKind, Outcome, Reason};
 
-/// Compiles the programs in `docs/use/clients.md` as documentation tests.
+/// Compiles the programs in `docs/use/rust.md` as documentation tests.
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/use/clients.md")]
+#[doc = include_str!("../../docs/use/rust.md")]
 struct DocumentedPrograms;
 
 /// The same for `docs/use/transactions.md`.

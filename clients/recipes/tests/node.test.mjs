@@ -1,4 +1,4 @@
-// The recipe for Node.js works against real nodes, and the traps in docs/use/clients.md exist. `test_programs.py` starts this.
+// The recipe for Node.js works against real nodes, and the traps in docs/use/grpc.md exist. `test_programs.py` starts this.
 import assert from 'node:assert/strict';
 import process from 'node:process';
 import { test } from 'node:test';

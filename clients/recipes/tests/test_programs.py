@@ -1,4 +1,4 @@
-"""Runs the tests for Node.js, and the programs in docs/use/clients.md."""
+"""Runs the tests for Node.js, and the programs in docs/use/grpc.md."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_the_recipe_for_node(cluster: Cluster) -> None:
     ("language", "command"), [("python", [sys.executable]), ("js", ["node", "--input-type=module"])]
 )
 def test_the_program_in_the_document(cluster: Cluster, language: str, command: list[str]) -> None:
-    (program,) = re.findall(f"```{language}\n(.*?)```", Path("clients.md").read_text(), re.DOTALL)
+    (program,) = re.findall(f"```{language}\n(.*?)```", Path("grpc.md").read_text(), re.DOTALL)
     program = re.sub(r"127\.0\.0\.1:717(\d)", lambda found: cluster.addresses[int(found[1])], program)
     program = program.replace("visits", f"visits/{language}")
     done = subprocess.run(command, input=program, stdout=subprocess.PIPE, text=True, check=True, timeout=600)
