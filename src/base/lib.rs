@@ -7,3 +7,4 @@ mod invariant;
 pub mod key;
 pub mod plant;
 pub mod version;
+pub mod words;

@@ -116,12 +116,12 @@ define_settings! {
         name: String = String::new(),
 
         /// Failure domain of this node, such as a rack or a data centre. The replicas of a partition are spread over
-        /// different zones first. The name has at most 64 bytes.
+        /// different zones first. The name has at most 64 bytes and no white space.
         #[setting("zone", flag = "zone", value = "ZONE")]
         zone: String = String::new(),
 
         /// Share of rows and requests that this node gets, compared with other nodes: a node with weight 2 gets twice
-        /// as much as one with weight 1. The weight is above 0 and at most 100.
+        /// as much as one with weight 1. The weight is at least 0.01 and at most 10.
         #[setting("weight", flag = "weight", value = "NUMBER")]
         weight: f64 = 1.0,
 

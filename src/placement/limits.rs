@@ -9,6 +9,7 @@ use super::map::{ETCD_KEYSPACE, Node, Standing, WEIGHT_MILLI_DEFAULT, etcd_store
 use bytes::Bytes;
 use meridian_base::feature::Level;
 use meridian_base::key::{KeyKind, Layout, NodeId, Span, integer_key, position_of_token, printable};
+use meridian_base::words::counted;
 use std::ops::RangeInclusive;
 
 /// Most bytes of a keyspace's name.
@@ -245,10 +246,7 @@ pub fn node(id: NodeId, process: &RegisterNode) -> Result<Node, Refusal> {
     let uuid = uuid::Uuid::try_parse(uuid)
         .map_err(|error| field(Field::Uuid, format!("{} is no UUID: {error}", printable(uuid.as_bytes()))))?;
     check_address(address)?;
-    if zone.len() > LABEL_BYTES_MAX || zone.chars().any(|c| c.is_control() || c.is_whitespace()) {
-        let why = format!("a zone has at most {LABEL_BYTES_MAX} bytes and no white space");
-        return Err(field(Field::Zone, why));
-    }
+    check_zone(zone)?;
     let weight_milli = if *weight_milli == 0 { WEIGHT_MILLI_DEFAULT } else { *weight_milli };
     if !WEIGHT_MILLI.contains(&weight_milli) {
         let (least, most) = WEIGHT_MILLI.into_inner();
@@ -257,6 +255,18 @@ pub fn node(id: NodeId, process: &RegisterNode) -> Result<Node, Refusal> {
     }
     let (uuid, address, zone) = (uuid.to_string(), address.clone(), zone.clone());
     Ok(Node { id, uuid, address, zone, weight_milli, ephemeral: process.ephemeral, standing: Standing::Active })
+}
+
+/// Checks the zone of a node. The empty name means no zone.
+///
+/// # Errors
+/// [`Refusal::FieldInvalid`].
+pub fn check_zone(zone: &str) -> Result<(), Refusal> {
+    if zone.len() > LABEL_BYTES_MAX || zone.chars().any(|c| c.is_control() || c.is_whitespace()) {
+        let why = format!("a zone has at most {LABEL_BYTES_MAX} bytes and no white space");
+        return Err(field(Field::Zone, why));
+    }
+    Ok(())
 }
 
 /// Checks the address of a node.
@@ -327,9 +337,10 @@ fn even_points(kind: KeyKind, layout: Layout, count: u32) -> Result<Vec<Bytes>, 
         (Layout::Ordered, KeyKind::Integer { max }) if u64::from(count) <= max => {
             Ok((1..count).map(|i| integer_key(point(max.into(), i))).collect())
         }
-        (Layout::Ordered, KeyKind::Integer { max }) => {
-            Err(field(Field::Partitions, format!("{count} partitions asked for, and there are only {max} keys")))
-        }
+        (Layout::Ordered, KeyKind::Integer { max }) => Err(field(
+            Field::Partitions,
+            format!("{} asked for, and there are only {}", counted(count, "partition"), counted(max, "key")),
+        )),
         (Layout::Ordered, KeyKind::Bytes) => {
             let why = "an ordered keyspace of bytes cannot be split evenly: name the keys to split at in split_at";
             Err(field(Field::Partitions, why.to_owned()))

@@ -19,6 +19,24 @@ async fn all_wrong_settings_are_reported_with_suggestions() {
     assert!(!data.exists(), "a wrong configuration touches nothing");
 }
 
+#[test]
+fn a_check_refuses_the_weights_and_zones_that_no_cluster_admits() {
+    let check = |flag, value| meridian().args(["start", "--check", flag, value]).output().unwrap();
+    for (flag, value, why) in [
+        ("--weight", "50", "0.01 to 10"),
+        ("--weight", "0.001", "0.01 to 10"),
+        ("--weight", "0", "above 0"),
+        ("--zone", "rack 1", "no white space"),
+    ] {
+        let output = check(flag, value);
+        assert_eq!(output.status.code(), Some(2), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains(why), "{output:?}");
+    }
+    for (flag, value) in [("--weight", "10"), ("--weight", "0.01"), ("--zone", "rack-1")] {
+        assert!(check(flag, value).status.success(), "{flag} {value}");
+    }
+}
+
 #[tokio::test]
 async fn an_address_in_use_is_named_once_with_its_setting() {
     let fleet = Fleet::start(1, &[]).await;

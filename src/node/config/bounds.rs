@@ -26,12 +26,8 @@ pub const MEMORY_BYTES_MIN: u64 = 1 << 20;
 pub const DISK_BYTES_MIN: u64 = 192 << 20;
 /// Lowest rate for sending snapshots. With less, moving a partition takes minutes.
 pub const SNAPSHOT_BYTES_PER_S_MIN: u64 = 1 << 20;
-/// Largest weight of a node. With more, the ring would hold too many tokens of the node.
-pub const WEIGHT_MAX: f64 = 100.0;
 /// Longest name of a node.
 pub const NAME_BYTES_MAX: usize = 64;
-/// Longest name of a zone.
-pub const ZONE_BYTES_MAX: usize = 64;
 /// Shortest silence after which a node counts as lost. With less, a short pause would move data.
 pub const DOWN_AFTER_MS_MIN: u64 = 2_000;
 /// Smallest size at which partitions are split. With less, the groups cost more than the rows.

@@ -416,10 +416,11 @@ mod tests {
 
     #[test]
     fn descriptions_name_the_limits_of_values_that_are_no_whole_numbers() {
+        use meridian_placement::limits;
         let limits = [
-            ("weight", bounds::WEIGHT_MAX),
+            ("weight", f64::from(*limits::WEIGHT_MILLI.end()) / 1_000.0),
             ("name", bounds::NAME_BYTES_MAX as f64),
-            ("zone", bounds::ZONE_BYTES_MAX as f64),
+            ("zone", limits::LABEL_BYTES_MAX as f64),
         ];
         for (name, limit) in limits {
             assert!(setting(name).description().contains(&format!(" at most {limit}")), "{name}");

@@ -3,6 +3,7 @@
 use super::{
     NodeConfig, SettingError, bounds, every_address, is_host_port, is_node_name, is_on_this_machine, settings, units,
 };
+use meridian_placement::limits;
 
 impl NodeConfig {
     /// Checks the settings by themselves and against each other.
@@ -30,14 +31,24 @@ impl NodeConfig {
         self.check_addresses(&mut errors);
         self.check_texts(&mut errors);
         self.check_traces(&mut errors);
-        errors.require("weight", self.weight > 0.0 && self.weight <= bounds::WEIGHT_MAX, || {
-            format!("{} is not above 0 and at most {}", self.weight, bounds::WEIGHT_MAX)
-        });
+        self.check_placement(&mut errors);
         self.check_sizes(&mut errors);
         self.check_raft(&mut errors);
         let position = |error: &SettingError| settings().position(|setting| setting.name == error.setting);
         errors.found.sort_by_key(position);
         if errors.found.is_empty() { Ok(()) } else { Err(errors.found) }
+    }
+
+    /// The placement driver calls the same functions when the node joins.
+    fn check_placement(&self, errors: &mut Errors<'_>) {
+        if let Err(refusal) = limits::check_zone(&self.zone) {
+            errors.require("zone", false, || refusal.to_string());
+        }
+        if let Err(refusal) = limits::weight_milli(self.weight) {
+            errors.require("weight", false, || refusal.to_string());
+        }
+        // The API takes 0 for a weight that is not set.
+        errors.require("weight", self.weight != 0.0, || "must be above 0".to_owned());
     }
 
     fn check_texts(&self, errors: &mut Errors<'_>) {
@@ -48,9 +59,6 @@ impl NodeConfig {
                 "{name:?} cannot be the name of a node: it must have 1 to {max} of a-z A-Z 0-9 . _ - and begin with a \
                  letter, and must not look like an id, such as n2, which the cluster hands out itself; use for example node-2"
             )
-        });
-        errors.require("zone", self.zone.len() <= bounds::ZONE_BYTES_MAX, || {
-            format!("{} bytes long, at most {}", self.zone.len(), bounds::ZONE_BYTES_MAX)
         });
         let level = self.log_level.parse::<tracing_subscriber::EnvFilter>();
         errors.require("log.level", level.is_ok() && !self.log_level.is_empty(), || {

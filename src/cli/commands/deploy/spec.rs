@@ -8,6 +8,7 @@ use crate::{
     files::text_file,
 };
 use anyhow::{Context as _, anyhow, bail, ensure};
+use meridian_base::words::counted;
 use meridian_node::config::{NodeConfig, PORT_DEFAULT, Storage, is_node_name, units};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -185,8 +186,8 @@ impl Spec {
         ensure!(!is_formed || self.port() == old.port(), "this cluster has the port {}", old.port());
         ensure!(
             !is_formed || self.replicas() == old.replicas(),
-            "this cluster was formed with {} replicas; `meridian keyspace alter --replicas` changes those of a keyspace",
-            old.replicas()
+            "this cluster was formed with {}; `meridian keyspace alter --replicas` changes those of a keyspace",
+            counted(old.replicas(), "replica")
         );
         Ok(())
     }
@@ -282,7 +283,6 @@ impl Spec {
         let layers = Layers { file: Some(("settings".into(), self.settings_of(host))), ..Layers::default() };
         let (config, _) = resolve(&layers)
             .map_err(|errors| anyhow!(Vec::from_iter(errors.iter().map(ToString::to_string)).join("\n  ")))?;
-        ensure!(!config.zone.contains(char::is_whitespace), "the zone {:?} must have no blanks", config.zone);
         ensure!(!self.settings.contains_key("name"), "nodes cannot share a name; put it into the settings of one host");
         ensure!(config.storage == Storage::Disk, "storage must be disk, because restarts would lose rows");
         ensure!(config.listen.port() == self.port(), "listen must have the `port` of the cluster, {}", self.port());
@@ -421,7 +421,7 @@ mod tests {
             ("h1\nh2", "must be TOML"),
             ("host = ['h1']", "unknown field `host`"),
             ("hosts = [{ zone = 'a' }]", "has no name"),
-            ("hosts = [{ ssh = 'h1', zone = 'rack 1' }]", "no blanks"),
+            ("hosts = [{ ssh = 'h1', zone = 'rack 1' }]", "no white space"),
             ("hosts = ['h1;h2']", "is no host"),
             ("hosts = ['-v']", "is no host"),
             ("hosts = ['$USER@h1']", "is no host"),
