@@ -18,27 +18,27 @@ use tokio::{
 };
 
 /// Sends requests like the page of the console, unless a header says otherwise.
-struct Browser {
+pub(crate) struct Browser {
     address: SocketAddr,
     tls: Option<Arc<Certificates>>,
     cookie: String,
 }
 
 /// An answer: its code, its head and its body.
-struct Answer {
+pub(crate) struct Answer {
     code: u16,
     head: String,
     body: String,
 }
 
 impl Answer {
-    fn json(&self) -> Value {
+    pub(crate) fn json(&self) -> Value {
         serde_json::from_str(&self.body).unwrap_or_else(|error| panic!("{error}: {}", self.body))
     }
 }
 
 impl Browser {
-    fn new(address: SocketAddr) -> Self {
+    pub(crate) fn new(address: SocketAddr) -> Self {
         Self { address, tls: None, cookie: String::new() }
     }
 
@@ -76,7 +76,7 @@ impl Browser {
         self.send(&format!("GET /console{path}"), "", &[]).await
     }
 
-    async fn call(&self, name: &str, parameters: &Value) -> Answer {
+    pub(crate) async fn call(&self, name: &str, parameters: &Value) -> Answer {
         self.send(&format!("POST /console/call/{name}"), &parameters.to_string(), &[]).await
     }
 
@@ -88,7 +88,7 @@ impl Browser {
     }
 
     /// Reads the stream of a page until it has an event of this kind that fits. Returns its content.
-    async fn event(&self, query: &str, name: &str, fits: impl Fn(&Value) -> bool) -> Value {
+    pub(crate) async fn event(&self, query: &str, name: &str, fits: impl Fn(&Value) -> bool) -> Value {
         let mut stream = self.connect().await;
         stream.write_all(self.head(&format!("GET /console/events?{query}"), 0, &[]).as_bytes()).await.unwrap();
         let mut read = Vec::new();
@@ -110,7 +110,7 @@ impl Browser {
     }
 }
 
-fn hex(text: &str) -> String {
+pub(crate) fn hex(text: &str) -> String {
     text.bytes().map(|byte| format!("{byte:02x}")).collect()
 }
 

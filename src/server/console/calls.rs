@@ -15,7 +15,8 @@ use meridian_base::{
     key::{KeyKind, Layout, NodeId, PartitionId, Span, VERSION_COUNTER_BITS, successor},
 };
 use meridian_client::{holder_of, query};
-use meridian_placement::Standing;
+use meridian_kv::etcd_key_value;
+use meridian_placement::{Standing, is_etcd_store};
 use meridian_proto::{
     error_of,
     op::{Answer as Found, Op},
@@ -268,10 +269,11 @@ impl Asked<'_> {
     async fn get(&self) -> Result<Value, Error> {
         let (keyspace, key, options) = (self.text("keyspace").to_owned(), self.bytes("key")?, self.options()?);
         let began = Instant::now();
-        let Found::Get(found) = self.read(Op::Get(v1::GetRequest { keyspace, key, options })).await? else {
+        let Found::Get(mut found) = self.read(Op::Get(v1::GetRequest { keyspace, key, options })).await? else {
             return Err(unexpected());
         };
         let took_us = began.elapsed().as_micros() as u64;
+        self.decode(found.row.as_mut_slice());
         let exact = found.row.as_ref().map(|row| {
             let key = text::key(self.kind(), &row.key);
             let key = if key["form"] == "number" { key["text"].clone() } else { text::exact(&row.key).into() };
@@ -297,7 +299,20 @@ impl Asked<'_> {
         };
         let Found::Scan(mut page) = self.read(Op::Scan(scan)).await? else { return Err(unexpected()) };
         page.rows.splice(..0, rows::unpack(&page.packed_rows).map_err(|_damaged| unexpected())?);
+        self.decode(&mut page.rows);
         Ok(page)
+    }
+
+    /// A store of etcd's API keeps revisions in front of each value. This leaves the values that its clients see.
+    fn decode(&self, rows: &mut [v1::Row]) {
+        if !is_etcd_store(self.text("keyspace")) {
+            return;
+        }
+        for row in rows {
+            if let Some(found) = etcd_key_value(&row.key, &row.value, row.lease) {
+                row.value = found.value;
+            }
+        }
     }
 
     async fn scan(&self) -> Result<Value, Error> {

@@ -243,7 +243,8 @@ impl<'a> Seen<'a> {
     fn of(map: &'a Map, sender: &Sender) -> Self {
         let all = || map.keyspaces().values().filter(|keyspace| !keyspace.is_internal());
         let mut keyspaces: Vec<_> = all().filter(|keyspace| sender.sees(&keyspace.name)).collect();
-        keyspaces.sort_by(|a, b| a.name.cmp(&b.name));
+        // The pages open on the first keyspace. By its name, `_etcd` would be that one.
+        keyspaces.sort_by_key(|&keyspace| (placement::is_etcd_store(&keyspace.name), &keyspace.name));
         Self { is_everything: sender.sees(placement::access::ALL), keyspaces }
     }
 }

@@ -1,6 +1,7 @@
 //! etcd's API: beside a real etcd, and with the things that only Meridian has.
 
 mod beside;
+mod console;
 mod elections;
 mod neighbours;
 mod operations;
