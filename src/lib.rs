@@ -68,7 +68,7 @@
 //!    two releases that run together had different ones, their replicas would silently become different. Put a new
 //!    value into the command instead.
 //!
-//! docs/operate/compatibility.md lists all formats. `tests/released` has files that the releases wrote.
+//! docs/internals/formats.md lists all formats. `tests/released` has files that the releases wrote.
 //!
 //! # Invariants
 //!

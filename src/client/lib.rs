@@ -140,8 +140,3 @@ struct DocumentedTransactions;
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/use/leases.md")]
 struct DocumentedLeases;
-
-/// The same for `docs/use/history.md`.
-#[cfg(doctest)]
-#[doc = include_str!("../../docs/use/history.md")]
-struct DocumentedHistory;

@@ -3,7 +3,7 @@
 #
 #   tests/manual/systemd.sh target/packages/meridian_*.deb
 #
-# Follows docs/operate/operations.md with one node, which has certificates. Then the script kills, stops and restarts the node, renews its
+# Follows docs/operate/deploy.md with one node, which has certificates. Then the script kills, stops and restarts the node, renews its
 # certificates, upgrades, removes and installs the package, and restarts the machine. After each step, a row must still be there.
 # Prints the console of the machine, and ends with exit code 0 if everything worked.
 #

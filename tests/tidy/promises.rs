@@ -1,4 +1,4 @@
-//! CONSISTENCY.md names the tests that prove its promises. They must exist.
+//! docs/internals/proofs.md names the tests that prove the promises of CONSISTENCY.md. They must exist.
 
 use crate::{root, rust_files};
 use std::{collections::BTreeSet, fs};
@@ -26,11 +26,11 @@ fn exists(name: &str) -> bool {
 
 #[test]
 fn every_test_that_proves_a_promise_exists() {
-    let text = fs::read_to_string(root().join("CONSISTENCY.md")).unwrap();
+    let text = fs::read_to_string(root().join("docs/internals/proofs.md")).unwrap();
     let is_path = |name: &&str| name.contains("::") && name.chars().all(|c| c.is_alphanumeric() || "_:".contains(c));
     let names: Vec<&str> = text.split('`').skip(1).step_by(2).filter(is_path).collect();
     assert!(names.len() > 20, "the names are found: {names:?}");
     let missing: Vec<&&str> = names.iter().filter(|name| !exists(name)).collect();
-    assert!(missing.is_empty(), "CONSISTENCY.md names tests that do not exist: {missing:#?}");
+    assert!(missing.is_empty(), "proofs.md names tests that do not exist: {missing:#?}");
     assert!(!exists("embedded::reads::no_such_test"));
 }
