@@ -11,6 +11,7 @@
 //! * the placement driver assigns ids. They start at 1 and are never reused. In messages, 0 means "none";
 //! * a span never has `end <= start`, except the empty span.
 
+use crate::words::counted;
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 use std::fmt;
@@ -345,7 +346,7 @@ pub fn reasons<'a>(blockers: impl IntoIterator<Item = (PartitionId, &'a str)>) -
         let more = match more {
             0 => String::new(),
             1 => " and 1 more partition".to_owned(),
-            _ => format!(" and {more} more partitions"),
+            _ => format!(" and {}", counted(more, "more partition")),
         };
         format!("{}{more}: {why}", named.join(", "))
     };

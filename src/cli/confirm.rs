@@ -10,6 +10,7 @@
 
 use super::{failure::Failure, options::Options, remote::Remote};
 use meridian_base::error::Error;
+use meridian_base::words::counted;
 use meridian_proto::v1;
 use std::{
     fs::File,
@@ -64,5 +65,5 @@ pub(super) async fn count_rows(
 
 /// A number of rows for people.
 pub(super) fn rows_text(rows: u64) -> String {
-    if rows == 1 { "1 row".to_owned() } else { format!("{} rows", indicatif::HumanCount(rows)) }
+    counted(indicatif::HumanCount(rows), "row")
 }

@@ -13,6 +13,7 @@
 
 use chrono::{DateTime, SecondsFormat, Utc};
 use indicatif::HumanCount;
+use meridian_base::words::counted;
 use meridian_proto::v1;
 use serde_json::Value;
 
@@ -96,7 +97,7 @@ impl RowEnd {
             1..=120 => format!("in {seconds} s"),
             121..=7_200 => format!("in {} min", seconds.div_ceil(60)),
             7_201..=172_800 => format!("in {} h", seconds.div_ceil(3_600)),
-            _ => format!("in {} days", seconds.div_ceil(86_400)),
+            _ => format!("in {}", counted(seconds.div_ceil(86_400), "day")),
         }
     }
 }

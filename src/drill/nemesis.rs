@@ -17,6 +17,7 @@ use super::{
     schedule::PlannedFault,
     settings::{Fault, Settings},
 };
+use meridian_base::words::counted;
 use meridian_env as env;
 use meridian_proof::recorder::Recorder;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
@@ -270,7 +271,11 @@ impl Nemesis {
         victim: usize,
     ) -> Result<Option<ActiveFault>, Error> {
         if cluster.nodes.len() <= self.replicas {
-            let why = format!("{} nodes for {} replicas can spare none", cluster.nodes.len(), self.replicas);
+            let why = format!(
+                "{} for {} can spare none",
+                counted(cluster.nodes.len(), "node"),
+                counted(self.replicas, "replica")
+            );
             self.skip(planned.fault, id, why);
             return Ok(None);
         }

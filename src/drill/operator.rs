@@ -5,6 +5,7 @@
 //! The wait has no time limit, so the caller has to abort tasks that take too long.
 
 use bytes::Bytes;
+use meridian_base::words::counted;
 use meridian_client::Client;
 use meridian_env as env;
 use meridian_proto::v1;
@@ -170,7 +171,7 @@ impl Operator {
         loop {
             let problem = match self.resume().await {
                 Ok(0) => return Ok(()),
-                Ok(left) => format!("{left} nodes still drained a moment ago"),
+                Ok(left) => format!("{} still drained a moment ago", counted(left, "node")),
                 Err(why) => why,
             };
             if Instant::now() >= deadline {

@@ -40,6 +40,7 @@ use super::table::{History, Horizons, PackedRow, Position, Recorded, Table, deco
 use bytes::Bytes;
 use meridian_base::key::{Layout, Span, Version};
 use meridian_base::plant::{Bug, planted};
+use meridian_base::words::counted;
 use std::fmt;
 use std::ops::Bound::{Excluded, Unbounded};
 
@@ -358,7 +359,7 @@ impl Restore {
             return fail("the snapshot ends too early".to_owned());
         };
         if rows != self.rows.len() as u64 {
-            return fail(format!("it should have {rows} rows and has {}", self.rows.len()));
+            return fail(format!("it should have {} and has {}", counted(rows, "row"), self.rows.len()));
         }
         if planted(Bug::SnapshotWithoutLastRow) {
             self.rows.pop();

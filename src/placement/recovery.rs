@@ -24,6 +24,7 @@ use super::{
 };
 use bytes::Bytes;
 use meridian_base::key::{DRIVER, NodeId, Replica, ReplicaId};
+use meridian_base::words::{counted, verb};
 use serde::{Deserialize, Serialize};
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -119,10 +120,12 @@ pub fn choose_survivor(
     let members = partition.members.len();
     if live.len() > members / 2 || left.iter().any(|(_, held)| held.confirmed) {
         return impossible(format!(
-            "{} of its {members} members are in contact ({}), so it has a quorum or will have one soon, and a recovery would \
+            "{} of its {} {} in contact ({}), so it has a quorum or will have one soon, and a recovery would \
              lose data without need; the cluster itself replaces the replicas of a node that stays away for `down_after_ms`, or \
              at once after `meridian node decommission`; if a node runs but cannot open its replica, stop that node first",
             live.len(),
+            counted(members, "member"),
+            verb(live.len(), "is", "are"),
             shown(&live)
         ));
     }

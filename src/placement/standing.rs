@@ -15,6 +15,7 @@ use super::{
     partition::Partition,
 };
 use meridian_base::key::{DRIVER, NodeId, PartitionId};
+use meridian_base::words::{counted, verb};
 use std::collections::BTreeSet;
 
 /// A partition that prevents something, and why.
@@ -92,21 +93,25 @@ fn obstacle_to_stop(now: &View<'_>, after: &View<'_>, partition: &Partition, nod
         let others = after.live(partition);
         let reasons = Vec::from_iter(others.iter().filter_map(|other| why_not_following(after, partition, *other)));
         let lack = if others.len() < quorum {
-            format!("{} are in contact and not draining", others.len())
+            format!("{} {} in contact and not draining", others.len(), verb(others.len(), "is", "are"))
         } else if reasons.is_empty() {
             "the others do not reach each other".to_owned()
         } else {
             format!("too few can follow: {}", reasons.join(", "))
         };
-        return Some(format!("it needs {quorum} of its {members} members, and without {node} {lack}"));
+        return Some(format!("it needs {quorum} of its {}, and without {node} {lack}", counted(members, "member")));
     }
     if !partition.is_shrinking() || !partition.target.iter().any(|member| member.node == node) {
         return None;
     }
     let lowered = Partition { members: partition.target.clone(), ..partition.clone() };
     let loses_writes = after.lacks_room(&lowered) && !now.lacks_room(&lowered);
-    (loses_writes || !has_quorum(after, &lowered))
-        .then(|| format!("it is being lowered to {} members, and needs {node} for their quorum", lowered.members.len()))
+    (loses_writes || !has_quorum(after, &lowered)).then(|| {
+        format!(
+            "it is being lowered to {}, and needs {node} for their quorum",
+            counted(lowered.members.len(), "member")
+        )
+    })
 }
 
 /// Why a live member does not store new rows of a partition.
@@ -130,7 +135,11 @@ fn obstacle_to_leave(view: &View<'_>, partition: &Partition, node: NodeId) -> Op
     let quorum = members / 2 + 1;
     let live = view.live(partition).len();
     if live < quorum {
-        return Some(format!("it needs {quorum} of its {members} members to change them, and {live} are in contact"));
+        return Some(format!(
+            "it needs {quorum} of its {} to change them, and {live} {} in contact",
+            counted(members, "member"),
+            verb(live, "is", "are")
+        ));
     }
     if partition.id == DRIVER {
         return None;
@@ -145,7 +154,12 @@ fn obstacle_to_leave(view: &View<'_>, partition: &Partition, node: NodeId) -> Op
     let left = view.map.nodes().values().filter(stays).count();
     let wanted = members.min(view.map.keyspaces()[&partition.keyspace].replicas as usize);
     (left < wanted).then(|| {
-        format!("it has {wanted} members, and without {node} {left} nodes are left for them; add a node first, or lower the replicas of its keyspace")
+        format!(
+            "it has {}, and without {node} {left} {} left for it; add a node first, or lower the replicas of its \
+             keyspace",
+            counted(wanted, "member"),
+            verb(left, "node is", "nodes are")
+        )
     })
 }
 

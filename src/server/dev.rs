@@ -5,6 +5,7 @@ pub use super::process::Switch;
 
 use super::{ServerHandle, StartError, start};
 use meridian_base::error::{Error, Reason};
+use meridian_base::words::counted;
 use meridian_node::{
     config::{NodeConfig, SettingError, Storage},
     diagnose,
@@ -205,7 +206,7 @@ impl DevCluster {
         // Those who wait for this want to begin with a cluster at rest.
         problems.extend(found.changes());
         if map.nodes().len() < expected {
-            problems.push(format!("{} knows {} of {expected} nodes", handle.address(), map.nodes().len()));
+            problems.push(format!("{} knows {} of {}", handle.address(), map.nodes().len(), counted(expected, "node")));
         }
         for other in self.nodes.iter().flatten() {
             let known = other.node().and_then(|node| map.node(node.id()));
@@ -303,8 +304,9 @@ fn too_few(nodes: usize, config: &DevConfig, first: &ServerHandle) -> Option<Set
     (known > nodes).then(|| {
         let data = config.data.as_deref().unwrap_or_else(|| Path::new("")).display();
         let message = format!(
-            "the cluster in {data} has {known} nodes, but {nodes} were asked for; start it with --nodes {known}, or use another \
-             directory for a new cluster"
+            "the cluster in {data} has {}, but {nodes} were asked for; start it with --nodes {known}, or use another \
+             directory for a new cluster",
+            counted(known, "node")
         );
         SettingError { setting: "nodes".to_owned(), message }
     })

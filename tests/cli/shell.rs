@@ -285,7 +285,7 @@ fn on_a_terminal_there_is_a_question_before_many_rows_are_deleted() {
     terminal.shows("deleted 2 rows");
     terminal.shows("old> ");
     terminal.types("del --all --yes\r");
-    terminal.shows("deleted 1 rows");
+    terminal.shows("deleted 1 row");
     terminal.shows("old> ");
     terminal.types("keyspace drop old --yes\r");
     terminal.shows("dropped old");

@@ -10,6 +10,7 @@ use crate::{
 };
 use clap::Args;
 use indicatif::{HumanCount, ProgressBar, ProgressStyle};
+use meridian_base::words::counted;
 use meridian_drill::{
     self as drill,
     run::Progress,
@@ -251,7 +252,7 @@ fn line(progress: &Progress, elapsed: Duration) -> String {
     let Progress { phase, ops, faults, fault } = progress;
     let mut line = format!("{:>4} s  {phase}", elapsed.as_secs());
     if *ops > 0 {
-        line.push_str(&format!("  {} operations  {faults} faults", HumanCount(*ops)));
+        line.push_str(&format!("  {}  {}", counted(HumanCount(*ops), "operation"), counted(faults, "fault")));
     }
     if !fault.is_empty() {
         line.push_str(&format!("  {fault}"));
@@ -295,8 +296,11 @@ async fn soak(args: &Drill, options: &Options, hours: f64, output: &mut Output) 
             Format::Json => output.json(&json!({ "seed": seed, "verdict": results["verdict"], "operations": ops }))?,
             Format::Table | Format::Plain => {
                 let verdict = results["verdict"].as_str().unwrap_or_default();
-                output
-                    .line(&format!("{:>6} s  seed {seed}: {verdict}, {ops} operations", began.elapsed().as_secs()))?;
+                output.line(&format!(
+                    "{:>6} s  seed {seed}: {verdict}, {}",
+                    began.elapsed().as_secs(),
+                    counted(ops, "operation")
+                ))?;
             }
         }
         output.flush()?;
@@ -353,7 +357,7 @@ fn show(report: &Report, out: &Path, output: &mut Output) -> Result<(), Failure>
         output.sentence(&format!("too little happened: {}: expected {}, got {}", one.name, one.want, one.got))?;
     }
     let (ops, faults) = figures(report);
-    output.line(&format!("{} operations, {} faults", HumanCount(ops), faults.len()))?;
+    output.line(&format!("{}, {}", counted(HumanCount(ops), "operation"), counted(faults.len(), "fault")))?;
     output.line(&format!("report: {}", out.join("report.html").display()))?;
     output.line(&format!("repeat: {}", report.reproduce))?;
     output.flush()

@@ -13,6 +13,7 @@ use crate::{
 };
 use bytes::Bytes;
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
+use meridian_base::words::counted;
 use meridian_base::{error::Reason, key::KeyKind};
 use meridian_node::config::units;
 use meridian_proto::v1;
@@ -491,7 +492,7 @@ fn with_replicas(keyspace: &v1::Keyspace, partitions: &[v1::Partition]) -> usize
 fn replicas(keyspace: &v1::Keyspace, partitions: &[v1::Partition]) -> String {
     match (keyspace.replicas, with_replicas(keyspace, partitions), partitions.len()) {
         (replicas, done, all) if done == all => replicas.to_string(),
-        (replicas, done, all) => format!("{replicas} (reached by {done} of {all} partitions)"),
+        (replicas, done, all) => format!("{replicas} (reached by {done} of {})", counted(all, "partition")),
     }
 }
 
@@ -517,7 +518,7 @@ fn without_quorum(reply: &v1::GetKeyspaceReply) -> usize {
 /// How many further nodes can fail before writes and reads of a partition stop.
 fn failures_tolerated(reply: &v1::GetKeyspaceReply) -> String {
     if let stopped @ 1.. = without_quorum(reply) {
-        return format!("none: no quorum in {stopped} of {} partitions", reply.partitions.len());
+        return format!("none: no quorum in {stopped} of {}", counted(reply.partitions.len(), "partition"));
     }
     let v1::GetKeyspaceReply { failures_tolerated_strong: strong, failures_tolerated_eventual: eventual, .. } = reply;
     format!("{strong} (writes, linearizable reads), {eventual} (eventual reads)")
@@ -527,11 +528,11 @@ fn described(keyspace: &v1::Keyspace) -> String {
     let leaders =
         if keyspace.leaders_in.is_empty() { String::new() } else { format!(", led in {}", leader_zones(keyspace)) };
     format!(
-        "{} keys, {}, {} partitions of {} replicas{leaders}",
+        "{} keys, {}, {} of {}{leaders}",
         keys_name(keyspace),
         layout_name(keyspace),
-        keyspace.partitions,
-        keyspace.replicas
+        counted(keyspace.partitions, "partition"),
+        counted(keyspace.replicas, "replica")
     )
 }
 

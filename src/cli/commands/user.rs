@@ -17,6 +17,7 @@ use crate::{
     text::{bytes_of_argument, to_json, visible},
 };
 use clap::{Args, Subcommand};
+use meridian_base::words::counted;
 use meridian_client::user_token::NewToken;
 use meridian_env::{Clock as _, SystemClock};
 use meridian_node::config::units;
@@ -393,7 +394,7 @@ fn token_text(token: &v1::UserToken, now_ms: u64) -> String {
         0 => token.id.clone(),
         _ if left_ms == 0 => format!("{} (expired)", token.id),
         _ if left_ms < 2 * DAY_MS => format!("{} (for {} h)", token.id, left_ms.div_ceil(3_600_000)),
-        _ => format!("{} (for {} days)", token.id, left_ms.div_ceil(DAY_MS)),
+        _ => format!("{} (for {})", token.id, counted(left_ms.div_ceil(DAY_MS), "day")),
     }
 }
 

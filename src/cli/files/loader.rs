@@ -18,6 +18,7 @@ use crate::{output::print_message, remote::Remote};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream::FuturesUnordered};
 use indicatif::{HumanCount, ProgressBar};
+use meridian_base::words::counted;
 use meridian_base::{
     error::{Code, Error, Outcome, Reason},
     key::{VERSION_COUNTER_BITS, Version},
@@ -349,7 +350,7 @@ impl Loader {
         }
         if self.totals.rows > before {
             (self.refused_since, self.is_silence_noted) = (None, false);
-            self.progress.set_message(format!("{} rows", HumanCount(self.totals.rows)));
+            self.progress.set_message(counted(HumanCount(self.totals.rows), "row"));
         }
         let Some((error, row)) = worst else { return self.pace.on_written() };
         self.refused.push_back(refused);

@@ -10,6 +10,7 @@
 //! second before it hears of the others. The buckets are in debt for that afterwards.
 
 use super::admission::{RETRY_FULL_MS, refusal};
+use meridian_base::words::counted;
 use meridian_base::{
     error::{Error, ErrorKind},
     key::{KeyspaceId, NodeId},
@@ -168,7 +169,8 @@ impl Meter {
         }
         let retry_ms = (((1.0 - self.tokens.0) / requests_per_s_max as f64 * 1e3).ceil() as u32).max(RETRY_MS_MIN);
         let message = format!(
-            "the quota of {owner} is {requests_per_s_max} requests per second, and they are used up; try again in {retry_ms} ms"
+            "the quota of {owner} is {} per second, and they are used up; try again in {retry_ms} ms",
+            counted(requests_per_s_max, "request")
         );
         Err(refusal("rate", ErrorKind::RateLimited, message).with("limit", requests_per_s_max).retry_after(retry_ms))
     }

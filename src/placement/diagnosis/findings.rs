@@ -11,6 +11,7 @@ use crate::{
     partition::{Partition, Phase},
 };
 use meridian_base::key::{DRIVER, NodeId, PartitionId};
+use meridian_base::words::counted;
 use std::collections::BTreeSet;
 
 /// A node that has been silent for less than this may be restarting.
@@ -372,8 +373,11 @@ fn driver_members(view: &View<'_>, figures: &Figures) -> Option<Finding> {
     let driver = figures.driver;
     if driver.remaining < driver.wanted.min(REPLICAS_SAFE as usize) {
         let level = if view.facts.is_starting() { Level::Starting } else { Level::Problem };
-        let what =
-            format!("the placement driver has {} of {} members, and is getting more", driver.remaining, driver.wanted);
+        let what = format!(
+            "the placement driver has {} of {}, and is getting more",
+            driver.remaining,
+            counted(driver.wanted, "member")
+        );
         return Some(finding(level, what, "", "Until then, the loss of one node can stop it"));
     }
     (!driver.is_stable).then(|| finding(Level::Change, "the members of the placement driver are changing", "", ""))

@@ -11,6 +11,7 @@ use crate::{
     partition::{MergeTask, Partition, Phase},
 };
 use meridian_base::key::{DRIVER, NodeId, printable};
+use meridian_base::words::counted;
 
 /// The state of a partition in one or two words.
 #[must_use]
@@ -52,7 +53,10 @@ pub fn explain(view: &View<'_>, partition: &Partition) -> Vec<String> {
     let (wanted, planned) = (wanted(view, partition), partition.target.len());
     if partition.id != DRIVER && planned < wanted {
         let nodes = view.alive.len();
-        found.push(format!("{wanted} members are asked for, {planned} are planned, and {nodes} nodes are in contact"));
+        found.push(format!(
+            "it asks for {wanted} members, and plans for {planned} with {} in contact",
+            counted(nodes, "node")
+        ));
     }
     if has_surplus(view, partition) {
         found.push(format!("it is to keep {wanted} of its members; the others are removed when enough have caught up"));
@@ -86,8 +90,10 @@ fn quorum(view: &View<'_>, partition: &Partition) -> Option<String> {
         let (able, all) = (view.able(partition).len(), partition.members.len());
         let action = repair(view, &[partition]);
         let action = if action.is_empty() { action } else { format!(" {action}.") };
-        let why =
-            format!("it has no quorum, so nothing can be written or changed: {able} of its {all} members can vote");
+        let why = format!(
+            "it has no quorum, so nothing can be written or changed: {able} of its {} can vote",
+            counted(all, "member")
+        );
         if !view.has_lost_majority(partition) {
             return Some(format!("{why}.{action}"));
         }

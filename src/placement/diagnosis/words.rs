@@ -1,6 +1,8 @@
 //! Numbers, nodes and partitions as text for users.
 
 use meridian_base::key::{DRIVER, NodeId, PartitionId};
+use meridian_base::words::counted;
+pub(super) use meridian_base::words::verb;
 
 /// Most partitions or nodes that are named in one line.
 const NAMED_MAX: usize = 10;
@@ -37,12 +39,7 @@ pub(super) fn partitions(all: &[PartitionId]) -> String {
 
 /// `1 partition`, `2 partitions`.
 pub(super) fn count(number: usize) -> String {
-    if number == 1 { "1 partition".to_owned() } else { format!("{number} partitions") }
-}
-
-/// `is` or `are`, or another pair of words for one or more.
-pub(super) const fn verb<'a>(number: usize, one: &'a str, more: &'a str) -> &'a str {
-    if number == 1 { one } else { more }
+    counted(number, "partition")
 }
 
 /// A time in the largest unit of which it has at least two: `800 ms`, `90 s`, `5 min`, `3 days`.

@@ -35,6 +35,7 @@ use crate::{
     ring::{Placer, Ring},
     state::{DRIVER_REPLICAS_MAX, State},
 };
+use meridian_base::words::counted;
 use meridian_base::{
     feature::Level,
     key::{DRIVER, NodeId, PartitionId, Replica},
@@ -105,12 +106,12 @@ fn grow_driver(state: &State, liveness: &Liveness) -> Option<Decision> {
         nodes.sort_by_key(|node| !liveness.is_alive(*node));
         nodes.truncate(driver_replicas(staying));
         let all_live = nodes.iter().all(|node| liveness.is_alive(*node));
-        let why = format!("{staying} nodes can be voters: the placement driver has {} then", nodes.len());
+        let why = format!("{} can vote: the placement driver has {} then", counted(staying, "node"), nodes.len());
         let step = Step::SetTarget { partition: DRIVER, epoch: driver.epoch, nodes };
         return (all_live && has_quorum(driver, liveness)).then_some(Decision { step, why });
     }
     fill_up(state, driver, &mut nodes, liveness);
-    let why = format!("it had {} of {voters} members on nodes that stay", kept.len());
+    let why = format!("it had {} of {} on nodes that stay", kept.len(), counted(voters, "member"));
     differs_from_target(driver, &nodes).then(|| set_target(driver, nodes, liveness, why)).flatten()
 }
 
@@ -148,7 +149,7 @@ fn why_cancel(state: &State, partition: &Partition, liveness: &Liveness) -> Opti
     }
     let wanted = wanted(state, partition);
     if target > members.max(wanted) {
-        return Some(format!("{id} was to get {target} members, and its keyspace asks for {wanted} now"));
+        return Some(format!("{id} was to get {}, and its keyspace asks for {wanted} now", counted(target, "member")));
     }
     let left = partition.target.iter().filter(|replica| !liveness.is_down(replica.node)).count();
     (target < members && left <= target / 2)
@@ -226,7 +227,10 @@ fn repair(state: &State, liveness: &Liveness, under_way: &mut UnderWay, steps_ma
         let (had, wanted) = (kept.len(), wanted(state, partition));
         let (nodes, why) = if had > wanted {
             kept = chooser.get_or_insert_with(|| Chooser::new(map, liveness)).keep(partition, kept, wanted);
-            (kept, format!("it had {} replicas, and its keyspace asks for {wanted}", partition.members.len()))
+            (
+                kept,
+                format!("it had {}, and its keyspace asks for {wanted}", counted(partition.members.len(), "replica")),
+            )
         } else {
             let avoids_full = only_grows && !liveness.full.is_empty();
             let avoided = || {
@@ -247,7 +251,13 @@ fn repair(state: &State, liveness: &Liveness, under_way: &mut UnderWay, steps_ma
             let mut nodes = placer.extend_in(partition.keyspace, partition.id, &kept, replicas as u32, zones);
             fill_up(state, partition, &mut nodes, liveness);
             nodes.truncate(wanted);
-            (nodes, format!("it had {had} of {wanted} replicas on nodes that stay, and there are nodes for {replicas}"))
+            (
+                nodes,
+                format!(
+                    "it had {had} of {} on nodes that stay, and there are nodes for {replicas}",
+                    counted(wanted, "replica")
+                ),
+            )
         };
         if !differs_from_target(partition, &nodes) {
             continue;

@@ -8,6 +8,7 @@ use crate::{
     partition::{Partition, Phase},
     ring::{Placer, Ring},
 };
+use meridian_base::words::counted;
 use meridian_base::{
     feature::Level,
     key::{DRIVER, Epoch, KeyKind, KeyspaceId, Layout, NodeId, Replica, Span},
@@ -51,7 +52,9 @@ impl State {
         let mut warnings = Vec::new();
         if got < replicas as usize {
             warnings.push(format!(
-                "{replicas} replicas are wanted and {got} nodes are there for them: the missing ones are added as nodes join"
+                "{replicas} replicas are wanted and the cluster has {} for them: the missing ones are added as \
+                 nodes join",
+                counted(got, "node")
             ));
         }
         Ok(Reply::KeyspaceCreated { keyspace, partitions: spans.len() as u64, created: true, warnings })
@@ -88,7 +91,7 @@ impl State {
         let now = self.map.partitions_of(existing.id).count();
         let mut warnings = Vec::new();
         if now != partitions {
-            warnings.push(format!("it exists with {now} partitions; it was not split into {partitions}"));
+            warnings.push(format!("it exists with {}; it was not split into {partitions}", counted(now, "partition")));
         }
         Ok(Reply::KeyspaceCreated { keyspace: existing.clone(), partitions: now as u64, created: false, warnings })
     }

@@ -187,7 +187,7 @@ fn wrong_requests_change_nothing() {
 fn too_few_nodes_are_a_warning() {
     let (keyspace, _, new, warnings) = created(cluster(2).apply(create("orders", 3, 2)));
     assert!(new && keyspace.replicas == 3);
-    assert!(warnings[0].contains("3 replicas are wanted and 2 nodes"), "{warnings:?}");
+    assert!(warnings[0].contains("3 replicas are wanted and the cluster has 2 nodes"), "{warnings:?}");
 }
 
 #[test]

@@ -14,6 +14,7 @@ use super::{
     writes::{KeyRead, KeyWrites, WriteIndex, bound_ns},
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
+use meridian_base::words::counted;
 use serde_json::Value as Json;
 use std::{collections::BTreeMap, ops::Bound};
 
@@ -151,7 +152,7 @@ fn check_shape(scan: &Scan<'_>, findings: &mut Findings) {
         findings.violation("out-of-range", Some(key), what, &events);
     }
     if let Some(limit) = scan.limit.filter(|limit| scan.rows.len() as u64 > *limit) {
-        let what = format!("a scan returned {} rows with a limit of {limit}", scan.rows.len());
+        let what = format!("a scan returned {} with a limit of {limit}", counted(scan.rows.len(), "row"));
         findings.violation("over-limit", None, what, &events);
     }
 }

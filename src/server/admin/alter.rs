@@ -8,6 +8,7 @@ use crate::{
     dropped::map_where,
     topology::{keyspace_to_pb, visible},
 };
+use meridian_base::words::counted;
 use meridian_base::{error::Error, feature::Level};
 use meridian_node::{self as node, Node};
 use meridian_placement::{
@@ -144,7 +145,8 @@ fn warnings(view: &View<'_>, before: &Keyspace, replicas: u32) -> Vec<String> {
     let open = view.alive.iter().filter(takes).filter(has_room).count();
     if open < replicas as usize && partitions().any(|one| one.target.len() < replicas as usize) {
         found.push(format!(
-            "only {open} nodes can take a replica now; the change waits for nodes that are out of contact, drained or full"
+            "only {} can take a replica now; the change waits for nodes that are out of contact, drained or full",
+            counted(open, "node")
         ));
     }
     found

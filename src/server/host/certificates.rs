@@ -5,6 +5,7 @@
 
 use super::{Faults, blocking};
 use crate::{Process, access::encryption::WILDCARDS_FILE};
+use meridian_base::words::counted;
 use meridian_placement::diagnosis::{HostFault, NodeFacts};
 use meridian_telemetry as telemetry;
 use meridian_tls::{Certificates, LOOK_EVERY};
@@ -107,9 +108,10 @@ fn dates(certificates: &Certificates) -> Faults {
         faults.extend(match left_s {
             ..0 => Some((HostFault::CertificateExpired, format!("{which} has expired"))),
             0..DAY_S => Some((HostFault::CertificateExpires, format!("{which} expires within a day"))),
-            DAY_S..EXPIRES_SOON_S => {
-                Some((HostFault::CertificateExpires, format!("{which} expires within {} days", left_s / DAY_S + 1)))
-            }
+            DAY_S..EXPIRES_SOON_S => Some((
+                HostFault::CertificateExpires,
+                format!("{which} expires within {}", counted(left_s / DAY_S + 1, "day")),
+            )),
             _ => None,
         });
     }

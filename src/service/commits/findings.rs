@@ -1,6 +1,7 @@
 //! Describes the locks of a partition, for `meridian partition why`.
 
 use super::messages::StepRequest;
+use meridian_base::words::counted;
 use meridian_base::{
     feature::Level,
     key::{KeyspaceId, PartitionId, VERSION_COUNTER_BITS, printable},
@@ -58,7 +59,7 @@ pub(super) fn of_replica(node: &Node, id: PartitionId, shows_keys: bool) -> Vec<
         };
         let mut lines: Vec<String> = old.iter().take(NAMED_MAX).map(line).collect();
         if old.len() > NAMED_MAX {
-            lines.push(format!("{} more transactions have locked rows for long", old.len() - NAMED_MAX));
+            lines.push(format!("and {} with old locks", counted(old.len() - NAMED_MAX, "more transaction")));
         }
         lines
     })

@@ -18,6 +18,7 @@ use anyhow::Context as _;
 use clap::Args;
 use indicatif::{HumanBytes, HumanCount};
 use meridian_backup::{Cluster, CreateOptions, Key, Manifest, Missing, Progress, Target, Timeline};
+use meridian_base::words::counted;
 use meridian_client::Time;
 use meridian_node::config::units;
 use serde_json::{Value, json};
@@ -198,10 +199,11 @@ fn print_backup(manifest: &Manifest, output: &mut Output) -> Result<(), Failure>
         Format::Table => {
             let (rows, bytes) = (HumanCount(backup.rows), HumanBytes(backup.bytes));
             output.line(&format!(
-                "{} backup {} of {}: {rows} rows copied, {bytes}",
+                "{} backup {} of {}: {} copied, {bytes}",
                 kind_of(backup),
                 backup.id,
-                names.join(", ")
+                names.join(", "),
+                counted(rows, "row")
             ))?;
         }
     }

@@ -18,6 +18,7 @@ use clap::Args;
 use futures_util::StreamExt as _;
 use indicatif::{HumanBytes, HumanCount};
 use meridian_backup::{Connected, CreateOptions, FollowOptions, Report};
+use meridian_base::words::counted;
 use meridian_node::config::units;
 use serde_json::json;
 use std::{path::PathBuf, pin::pin, time::Duration};
@@ -183,7 +184,7 @@ impl Printer<'_> {
                 let (rows, bytes) = (HumanCount(backup.rows), HumanBytes(backup.bytes));
                 (
                     json_of(backup),
-                    Some(format!("{} backup {}: {rows} rows copied, {bytes}", kind_of(backup), backup.id)),
+                    Some(format!("{} backup {}: {} copied, {bytes}", kind_of(backup), backup.id, counted(rows, "row"))),
                 )
             }
             Report::Gap { from, to, why } => {

@@ -1,6 +1,7 @@
 //! The value of `--keep`. Other backup programs read `6m` or `6M` as months, and a backup that was removed is gone for good.
 
 use crate::output::print_message;
+use meridian_base::words::counted;
 use meridian_node::config::units;
 use std::str::FromStr;
 
@@ -18,7 +19,8 @@ impl Keep {
         if self.may_mean_months {
             let minutes = self.ms as f64 / 60_000.0;
             print_message(&format!(
-                "warning: --keep {minutes}m means minutes, not months: backups older than {minutes} minutes are removed; {}",
+                "warning: --keep {minutes}m means minutes, not months: backups older than {} are removed; {}",
+                counted(minutes, "minute"),
                 advice(minutes)
             ));
         }

@@ -13,6 +13,7 @@ use crate::{
 use clap::Args;
 use indicatif::{HumanBytes, HumanCount};
 use meridian_backup::{Progress, Timeline};
+use meridian_base::words::counted;
 use serde_json::json;
 
 /// Remove old backups.
@@ -56,7 +57,7 @@ pub(super) async fn prune(args: &Prune, output: &mut Output) -> Result<(), Failu
             }
             if outdated.changes_files() > 0 {
                 let (files, bytes) = (HumanCount(outdated.changes_files() as u64), HumanBytes(outdated.changes_bytes));
-                output.line(&format!("{verb} {files} files of changes: {bytes}"))?;
+                output.line(&format!("{verb} {} of changes: {bytes}", counted(files, "file")))?;
             }
             output.line(&format!("{verb} {} in all", HumanBytes(bytes)))
         }

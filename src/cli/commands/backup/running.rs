@@ -5,6 +5,7 @@ use futures_util::StreamExt as _;
 use indicatif::{HumanBytes, HumanCount, HumanDuration, ProgressBar, ProgressFinish, ProgressStyle};
 use meridian_backup::{BackupError, Progress};
 use meridian_base::error::{Error, Reason};
+use meridian_base::words::counted;
 use std::{pin::pin, time::Duration};
 use tokio::time::{Instant, interval_at};
 
@@ -28,7 +29,7 @@ pub(super) async fn show<T>(
             _ = ticks.tick() => {}
         }
         let (rows, bytes, expected) = progress.get();
-        let mut text = format!("{} rows, {}", HumanCount(rows), HumanBytes(bytes));
+        let mut text = format!("{}, {}", counted(HumanCount(rows), "row"), HumanBytes(bytes));
         let knows_end = 0 < rows && rows < expected;
         if knows_end {
             let left =
@@ -51,7 +52,7 @@ pub(super) async fn show<T>(
         } else {
             ""
         };
-        print_message(&format!("stopped after {} rows; {first}{to_continue}", HumanCount(progress.get().0)));
+        print_message(&format!("stopped after {}; {first}{to_continue}", counted(HumanCount(progress.get().0), "row")));
     }
     result
 }

@@ -39,6 +39,7 @@ use futures_util::{
 };
 use hdrhistogram::Histogram;
 use indicatif::ProgressBar;
+use meridian_base::words::counted;
 use meridian_base::{
     error::Error,
     key::{KeyKind, integer_key},
@@ -233,7 +234,11 @@ impl Workload {
         if let KeyKind::Integer { max } = keys.kind
             && load.keys > max
         {
-            return Err(Failure::Usage(format!("error: --keys {}: the keyspace has only {max} keys", load.keys)));
+            return Err(Failure::Usage(format!(
+                "error: --keys {}: the keyspace has only {}",
+                load.keys,
+                counted(max, "key")
+            )));
         }
         let value = Bytes::from(vec![b'v'; load.value_bytes as usize]);
         let zipf = (load.choose == Choice::Zipf).then(|| Zipf::new(load.keys));
@@ -451,7 +456,7 @@ async fn measure(command: Command, options: &Options, output: &mut Output) -> Re
     let workload = Arc::new(Workload::new(command, keys, options)?);
     let load = &workload.load;
     if workload.name != "put" && !load.prepared {
-        print_message(&format!("writing {} keys", load.keys));
+        print_message(&format!("writing {}", counted(load.keys, "key")));
         workload.write_keys(&remote, options).await?;
     }
     let clients =
@@ -462,7 +467,7 @@ async fn measure(command: Command, options: &Options, output: &mut Output) -> Re
         print_message(&format!("{} at {rate} per second for {} s", workload.name, load.seconds));
         open_loop(&workload, &clients, rate, from, until).await
     } else {
-        print_message(&format!("{} with {} clients for {} s", workload.name, load.clients, load.seconds));
+        print_message(&format!("{} with {} for {} s", workload.name, counted(load.clients, "client"), load.seconds));
         closed_loop(&workload, &clients, from, until).await?
     };
     report(&workload, &measured, options, output)?;

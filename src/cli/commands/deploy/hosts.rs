@@ -7,6 +7,7 @@ use super::{
     plan::{NODE_TOML, Role, Step, Survey},
 };
 use anyhow::{Context as _, bail, ensure};
+use meridian_base::words::counted;
 use std::{io::IsTerminal as _, time::Duration};
 use tokio::time::Instant;
 
@@ -167,7 +168,7 @@ fn decommission(fleet: &mut Fleet, at: usize, node: u64) -> anyhow::Result<()> {
     let look = || {
         let answer = fleet.change_node("decommission", node, &["--dry-run"]).map_err(|error| format!("{error:#}"))?;
         let is_done = answer["standing"] == "removed" || answer["standing"] == "gone";
-        if is_done { Ok(()) } else { Err(format!("n{node} still has {} replicas", answer["replicas"])) }
+        if is_done { Ok(()) } else { Err(format!("n{node} still has {}", counted(&answer["replicas"], "replica"))) }
     };
     fleet.wait(fleet.survey.name(at), || Ok(look())).context("the cluster continues, and the same command waits again")
 }

@@ -7,6 +7,7 @@ use super::{
 };
 use crate::{failure::Failure, options::Format, output::Output, row_end::utc_ms};
 use indicatif::HumanDuration;
+use meridian_base::words::counted;
 use meridian_env::{Clock as _, SystemClock};
 use serde_json::json;
 use std::time::Duration;
@@ -24,7 +25,7 @@ pub(super) fn plan(survey: &Survey, plan: &Plan, output: &mut Output) -> Result<
         output.line(&format!("{} ({}{zone})\n  {steps}", host.name(), host.endpoint(spec.port())))?;
     }
     if plan.forms {
-        output.line(&format!("then form an encrypted cluster with {} replicas", spec.replicas()))?;
+        output.line(&format!("then form an encrypted cluster with {}", counted(spec.replicas(), "replica")))?;
     }
     output.line("nothing was changed")
 }
@@ -42,9 +43,8 @@ pub(super) fn result(fleet: &Fleet, plan: &Plan, output: &mut Output) -> Result<
         Format::Table => {
             let program = quoted(&std::env::args_os().next().unwrap_or_default().to_string_lossy());
             let unchanged = if changed { "" } else { "; nothing was changed" };
-            let plural = if nodes == 1 { "" } else { "s" };
             let health = if status.healthy { "healthy" } else { "ready for a restore" };
-            output.line(&format!("{health}: {nodes} node{plural}{unchanged}. To connect:"))?;
+            output.line(&format!("{health}: {}{unchanged}. To connect:", counted(nodes, "node")))?;
             output.line(&format!(
                 "  export MERIDIAN_ENDPOINTS={} MERIDIAN_TLS_DIR={}",
                 quoted(&endpoints.join(",")),

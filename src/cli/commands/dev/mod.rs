@@ -11,6 +11,7 @@ use crate::{
     output::{Output, announce},
 };
 use clap::Args;
+use meridian_base::words::counted;
 use meridian_node::config::{HTTP_PORT_OFFSET, LogFormat, NodeConfig, PORT_DEFAULT, units};
 use meridian_server::{
     StartError,
@@ -147,7 +148,7 @@ fn greeting(cluster: &DevCluster, began: Instant, is_demo: bool, options: &Optio
             json!({ "ready": true, "seconds": seconds, "endpoints": addresses, "http": http, "etcd": etcd })
         );
     }
-    let mut text = format!("{} nodes ready after {seconds:.2} s:\n", addresses.len());
+    let mut text = format!("{} ready after {seconds:.2} s:\n", counted(addresses.len(), "node"));
     for (address, http) in addresses.iter().zip(http) {
         text += &format!("  {address}  metrics http://{http}/metrics\n");
     }

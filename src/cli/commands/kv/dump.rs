@@ -25,6 +25,7 @@ use clap::Args;
 use futures_util::{FutureExt as _, StreamExt as _};
 use indicatif::HumanCount;
 use meridian_base::error::{Error, Reason};
+use meridian_base::words::counted;
 use meridian_client::router::ReadAhead;
 use meridian_env as env;
 use meridian_proto::v1;
@@ -125,7 +126,7 @@ pub async fn dump(
         Ok(rows) => {
             file.finish().with_context(cannot_write)?;
             let (rows, path) = (HumanCount(rows), args.file.display());
-            print_message(&format!("dumped {rows} rows of {} to {path}", options.keyspace));
+            print_message(&format!("dumped {} of {} to {path}", counted(rows, "row"), options.keyspace));
             Ok(())
         }
         Err(signal) => {

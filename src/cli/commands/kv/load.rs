@@ -25,6 +25,7 @@ use anyhow::Context as _;
 use clap::Args;
 use futures_util::{Stream, StreamExt as _, stream};
 use indicatif::{HumanBytes, HumanCount, ProgressBar, ProgressStyle};
+use meridian_base::words::counted;
 use meridian_env::{Clock as _, SystemClock};
 use std::{
     fs::File,
@@ -264,7 +265,7 @@ fn clock_note(ahead_ms: i64) -> Option<String> {
 fn ended_early(reason: StopReason, line: u64, file: &str, totals: Totals, keys: KeyText) -> Failure {
     let written = match totals.rows {
         0 => "nothing".to_owned(),
-        rows => format!("{} rows, including all rows before line {line}", HumanCount(rows)),
+        rows => format!("{}, including all rows before line {line}", counted(HumanCount(rows), "row")),
     };
     let next =
         format!("repeat the command with --from-line {line}; rows that others have changed since then are overwritten");
@@ -323,11 +324,11 @@ fn summary(totals: &Totals, seconds: f64, options: &Options, output: &mut Output
             "rows_ended": totals.skipped.ended, "rows_of_leases": totals.skipped.leased,
         })),
         Format::Table | Format::Plain => output.line(&format!(
-            "loaded {} rows ({}) into {} in {seconds:.1} s, {} rows/s",
-            HumanCount(totals.rows),
+            "loaded {} ({}) into {} in {seconds:.1} s, {} rows/s",
+            counted(HumanCount(totals.rows), "row"),
             HumanBytes(totals.bytes),
             options.keyspace,
-            HumanCount(rate.round() as u64),
+            HumanCount(rate.round() as u64)
         )),
     }
 }

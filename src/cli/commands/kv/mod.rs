@@ -24,6 +24,7 @@ use crate::{
 use bytes::Bytes;
 use clap::{ArgGroup, Args, Subcommand};
 use meridian_base::error::{Error, Outcome, Reason};
+use meridian_base::words::counted;
 use meridian_client::query::VALUE_BYTES_SET_MAX;
 use meridian_env::{Clock as _, SystemClock};
 use meridian_node::config::units::duration_ms;
@@ -431,7 +432,7 @@ async fn delete_range(
             output.json(&serde_json::json!({ "deleted": reply.deleted, "partitions": partitions }))
         }
         Format::Plain => output.line(&reply.deleted.to_string()),
-        Format::Table => output.line(&format!("deleted {} rows", reply.deleted)),
+        Format::Table => output.line(&format!("deleted {}", counted(reply.deleted, "row"))),
     }
 }
 

@@ -17,6 +17,7 @@ use crate::{
 };
 use bytes::Bytes;
 use clap::Args;
+use meridian_base::words::{counted, verb};
 use meridian_base::{
     error::Error,
     key::{Span, prefix_end},
@@ -248,7 +249,11 @@ impl Costs {
             let Cost { parts, rows, rows_scanned, bytes, retries, took_us } = cost;
             let took_ms = *took_us as f64 / 1_000.0;
             format!(
-                "{source}: {parts} parts, {rows} of {rows_scanned} rows, {bytes} bytes, {retries} retries, {took_ms:.1} ms"
+                "{source}: {}, {rows} of {}, {}, {retries} {}, {took_ms:.1} ms",
+                counted(parts, "part"),
+                counted(rows_scanned, "row"),
+                counted(bytes, "byte"),
+                verb(*retries as usize, "retry", "retries")
             )
         };
         let mut all = Cost::default();
@@ -263,7 +268,7 @@ impl Costs {
             all.took_us += cost.took_us;
         }
         let partitions = self.0.keys().map(|(partition, ..)| partition).collect::<BTreeSet<_>>().len();
-        lines.push(line(format!("{partitions} partitions"), &all));
+        lines.push(line(counted(partitions, "partition"), &all));
         lines
     }
 }

@@ -22,6 +22,7 @@ use crate::{
 };
 use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
+use meridian_base::words::counted;
 use meridian_base::{
     error::{Error, Reason},
     key::{PartitionId, reasons},
@@ -341,7 +342,9 @@ fn report(node: &Found, reply: &v1::SetNodeStandingReply, output: &mut Output) -
         Format::Table => {
             let (replicas, leaders) = (reply.replicas, reply.leaders);
             output.sentence(&format!(
-                "{node} is {standing}: it has {replicas} replicas and leads {leaders} partitions"
+                "{node} is {standing}: it has {} and leads {}",
+                counted(replicas, "replica"),
+                counted(leaders, "partition")
             ))?;
             for reason in distinct_reasons(&reply.refused) {
                 output.sentence(&format!("refused: {reason}"))?;

@@ -8,6 +8,7 @@ use crate::{
     remote::Remote,
 };
 use clap::Args;
+use meridian_base::words::counted;
 use meridian_proto::v1;
 use serde_json::json;
 
@@ -61,14 +62,16 @@ fn sentences(node: u64, dry_run: bool, reply: &v1::ReplaceNodeReply) -> Vec<Stri
     let mut lines: Vec<String> = refused.collect();
     match (dry_run, lines.is_empty()) {
         (true, true) => lines.push(format!(
-            "n{node} at {address} can be replaced: its {replicas} replicas can be rebuilt from others; nothing was changed"
+            "n{node} at {address} can be replaced: its {} can be rebuilt from others; nothing was changed",
+            counted(replicas, "replica")
         )),
         (true, false) => lines.push("nothing was changed".to_owned()),
         (false, _) => lines.extend([
             format!("n{node} at {address} is removed for good, and its old data directory can no longer be used"),
             format!(
-                "next: start a node at {address} with an empty data directory; it gets the {replicas} replicas of \
-                 n{node}"
+                "next: start a node at {address} with an empty data directory; it gets the {} of \
+                 n{node}",
+                counted(replicas, "replica")
             ),
         ]),
     }

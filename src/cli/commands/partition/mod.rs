@@ -17,6 +17,7 @@ use bytes::Bytes;
 use clap::{Args, Subcommand};
 use indicatif::HumanDuration;
 use meridian_base::error::{Error, Reason};
+use meridian_base::words::counted;
 use meridian_env::{Clock as _, SystemClock};
 use meridian_proto::v1;
 use recover::Recover;
@@ -166,7 +167,7 @@ async fn why(args: &Why, options: &Options, output: &mut Output) -> Result<(), F
                 ("state", status.state),
                 ("leader", if partition.leader == 0 { "none".to_owned() } else { names.label(partition.leader) }),
                 ("nodes", nodes.join(" ")),
-                ("size", format!("{size} in {rows} rows")),
+                ("size", format!("{size} in {}", counted(rows, "row"))),
                 ("load", format!("{reads} reads/s, {writes} writes/s")),
             ])?;
             reply

@@ -13,6 +13,7 @@ use crate::{
     text::{KeyText, from_json},
 };
 use bytes::Bytes;
+use meridian_base::words::counted;
 use serde_json::Value;
 use std::{borrow::Cow, collections::HashSet};
 
@@ -109,7 +110,10 @@ impl Table {
         }
         if filled > width {
             let line = shown(bytes);
-            return Err(format!("{filled} cells instead of {width} in {line}; put text with `{separator}` in quotes"));
+            return Err(format!(
+                "{} instead of {width} in {line}; put text with `{separator}` in quotes",
+                counted(filled, "cell")
+            ));
         }
         if cells.len() == 1 && width > 1 {
             let advice = if self.may_be_list { ADVICE_ABOUT_LISTS } else { "" };

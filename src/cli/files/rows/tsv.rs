@@ -3,6 +3,7 @@
 use super::{Parsed, fields::Dialect, shown, warning::RowWarning};
 use crate::text::{KeyText, from_tsv};
 use bytes::Bytes;
+use meridian_base::words::counted;
 
 /// How the lines are read.
 #[derive(Clone, Copy, Debug)]
@@ -38,7 +39,10 @@ impl Tsv {
         let [key, value, rest @ ..] = fields.as_slice() else { return Err(self.no_separator(line)) };
         if rest.iter().any(|field| !field.is_empty()) {
             let count = fields.len();
-            return Err(format!("{count} columns instead of a key and a value; to load a table, say --format csv"));
+            return Err(format!(
+                "{} instead of a key and a value; to load a table, say --format csv",
+                counted(count, "column")
+            ));
         }
         self.row(keys, key, value).map(Some)
     }

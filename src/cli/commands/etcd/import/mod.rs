@@ -36,6 +36,7 @@ use clap::Args;
 use connect::SourceArgs;
 use indicatif::HumanCount;
 use leases::Leases;
+use meridian_base::words::counted;
 use meridian_proto::v1;
 use meridian_server::ETCD_KEYSPACE;
 use pass::Oversized;
@@ -90,7 +91,11 @@ pub(super) async fn run(args: &Import, store: String, options: &Options, output:
     let target = Target::begin(remote, store, source.cluster_id(), begin, args.patience).await?;
     let progress = Progress::new();
     if target.state.keys > 0 {
-        progress.say(&format!("continuing: {} has {} keys already", target.name, HumanCount(target.state.keys)));
+        progress.say(&format!(
+            "continuing: {} has {} already",
+            target.name,
+            counted(HumanCount(target.state.keys), "key")
+        ));
     }
     let mut steps = Steps {
         source: &source,
@@ -106,7 +111,10 @@ pub(super) async fn run(args: &Import, store: String, options: &Options, output:
         Err(failure) => {
             let Target { name, state, .. } = &steps.target;
             let keys = HumanCount(state.keys);
-            print_message(&format!("stopped with {keys} keys in {name}; it refuses calls until an import finishes"));
+            print_message(&format!(
+                "stopped with {} in {name}; it refuses calls until an import finishes",
+                counted(keys, "key")
+            ));
             Err(failure)
         }
     }
@@ -167,10 +175,17 @@ fn report(steps: &Steps<'_>, finished: &Finished, output: &mut Output) -> Result
         }
         Format::Table => {
             let [keys, leases] = [state.keys, state.leases].map(HumanCount);
-            output
-                .line(&format!("{name} equals the etcd at revision {source_revision}: {keys} keys, {leases} leases"))?;
+            output.line(&format!(
+                "{name} equals the etcd at revision {source_revision}: {}, {}",
+                counted(keys, "key"),
+                counted(leases, "lease")
+            ))?;
             if users.users.len() + users.roles.len() > 0 {
-                output.line(&format!("it has {} users and {} roles", users.users.len(), users.roles.len()))?;
+                output.line(&format!(
+                    "it has {} and {}",
+                    counted(users.users.len(), "user"),
+                    counted(users.roles.len(), "role")
+                ))?;
             }
             for (old, new) in users.users.iter().filter(|(old, new)| old != new) {
                 output.line(&format!("the user {} is named {new} here", visible(old)))?;

@@ -12,6 +12,7 @@ use crate::failure::Failure;
 use bytes::Bytes;
 use indicatif::HumanCount;
 use meridian_base::key::{printable, successor};
+use meridian_base::words::counted;
 use meridian_etcd::{Fault, Import, pb};
 use meridian_proto::v1;
 use tonic::Code;
@@ -139,7 +140,7 @@ pub(super) async fn run(
     let mut done = 0;
     let mut next = pages.next().await?;
     while let Some(page) = next {
-        progress.set(format!("{doing}: {} of {} keys", HumanCount(done), HumanCount(done + page.keys_left)));
+        progress.set(format!("{doing}: {} of {}", HumanCount(done), counted(HumanCount(done + page.keys_left), "key")));
         done += page.keys.len() as u64;
         if page.revision != revision {
             pass.revision = None;

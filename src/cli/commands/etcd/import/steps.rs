@@ -11,6 +11,7 @@ use super::{
 use crate::failure::Failure;
 use anyhow::anyhow;
 use indicatif::HumanCount;
+use meridian_base::words::counted;
 use std::{convert::Infallible, time::Duration};
 use tokio::time::{Instant, sleep};
 
@@ -66,7 +67,7 @@ impl Steps<'_> {
                 }
             }
             let keys = HumanCount(self.target.state.keys);
-            self.progress.set(format!("following: {keys} keys, at revision {}", changes.revision));
+            self.progress.set(format!("following: {}, at revision {}", counted(keys, "key"), changes.revision));
             sleep(LOOK_EVERY).await;
         }
         Ok(())
