@@ -2,10 +2,12 @@
 """Measures Meridian with slow links and slow disks, beside etcd and plain TCP, in the bed of tests/networks.
 
 Needs what that bed needs, and Go for etcd's client. Each row gets a new cluster of three nodes with default settings.
-Only the row `snapshot` shortens the logs. No store syncs the real disk.
+Only the row `snapshot` shortens the logs. No store syncs the real disk. networks/links.py and networks/regions.py
+describe the rows.
 """
 
 import argparse
+import json
 import multiprocessing
 import os
 import signal
@@ -34,14 +36,14 @@ from links import (
 )
 from regions import elections, failover, latency, placed
 from relay import Shape
-from stores import ETCD_CLIENT, Etcd, EtcdPort, Library, Meridian, Store
+from stores import ETCD_CLIENT, Etcd, EtcdPort, Figures, Library, Meridian, Store
 
 Options = argparse.Namespace
 MakeStore = Callable[[Bed, Path, Setup], Store]
 # The row, the label of the store, and the measurement.
-Job = tuple[str, str, Callable[[Bed], str]]
+Job = tuple[str, str, Callable[[Bed], Figures]]
 
-ROWS: dict[str, Callable[[Store, Options], str]] = {
+ROWS: dict[str, Callable[[Store, Options], Figures]] = {
     "10-mbit": partial(large_puts, writers=8, mbit=10),
     "100-mbit": partial(large_puts, writers=64, mbit=100),
     "loss": partial(large_puts, writers=2, loss=0.02),
@@ -63,19 +65,21 @@ CLIENTS = ("rust", "go", "typescript", "java", "python", "etcd")
 ROWS_OF_ALL_CLIENTS = ("kill", "kill-regions", "freeze", "latency")
 
 
-def measure(job: Job) -> bool:
-    """Prints one result. Returns whether there is one."""
+def measure(job: Job) -> Figures | None:
+    """Prints one result, and returns it."""
     row, label, run = job
     with tempfile.TemporaryDirectory() as folder, Bed(CLIENT_SITE, Path(folder)) as bed:
         try:
-            print(f"{row:13}{label}: {run(bed)}", flush=True)
+            figures = run(bed)
         except Failure as failure:
             print(f"{row:13}{label}: no result: {failure}", flush=True)
-            return False
-    return True
+            return None
+    texts = [f"{name}: {'never' if value is None else round(value, 2)}" for name, value in figures.items()]
+    print(f"{row:13}{label}: {', '.join(texts)}", flush=True)
+    return figures
 
 
-def with_store(row: str, make: MakeStore, program: Path, options: Options, bed: Bed) -> str:
+def with_store(row: str, make: MakeStore, program: Path, options: Options, bed: Bed) -> Figures:
     store = make(bed, program, Setup(settings=SHORT_LOG if row == "snapshot" else ()))
     store.form()
     return ROWS[row](store, options)
@@ -96,6 +100,7 @@ def parse_options() -> Options:
     parser.add_argument("--bytes", type=int, default=50_000_000, help="size of a snapshot or transfer")
     parser.add_argument("--rounds", type=int, default=10, help="failovers of each kind")
     parser.add_argument("--jobs", type=int, default=1, help="measurements that run at the same time")
+    parser.add_argument("--json", type=Path, help="also write the results to this file")
     options = parser.parse_args()
     options.client = options.client or ["rust"]
     for row in set(options.rows) - set(ROWS):
@@ -147,16 +152,20 @@ def main() -> int:
     if options.etcd or "etcd" in options.client:
         build = ["go", "-C", str(ROOT / "benches/etcd"), "build", "-o", str(ETCD_CLIENT), "./calls"]
         subprocess.run(build, check=True, env={**os.environ, "CGO_ENABLED": "0"})
-    results = []
+    results: dict[str, dict[str, Figures | None]] = {}
     # After an interruption, the pool sends SIGTERM to its workers, which then remove their beds.
     with multiprocessing.Pool(options.jobs, signal.signal, (signal.SIGINT, signal.SIG_IGN)) as pool:
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
         # One row after the other, so that the busy loops of `elections` disturb no other row.
         for row in options.rows or ROWS:
-            results += pool.map(measure, jobs_of(row, options), chunksize=1)
+            jobs = jobs_of(row, options)
+            labels = [label for _row, label, _run in jobs]
+            results[row] = dict(zip(labels, pool.map(measure, jobs, chunksize=1), strict=True))
         pool.close()
         pool.join()
-    return 0 if all(results) else 1
+    if options.json:
+        options.json.write_text(json.dumps(results))
+    return 0 if all(all(row.values()) for row in results.values()) else 1
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 //! Measures the planner, the ring and the balancer with 1,000 nodes and 100,000 partitions: time, memory, and how much
 //! data moves.
 //!
-//! `cargo bench --bench placement`; docs/operate/capacity.md has the figures.
+//! `cargo bench --bench placement`; benches/README.md has the figures.
 
 use meridian::{
     client::Routing,

@@ -167,7 +167,7 @@ pub(crate) async fn leaders(channels: &Channels) -> anyhow::Result<Leaders> {
 /// A caller of plain gRPC.
 pub(crate) struct Unary {
     nodes: Vec<Channel>,
-    pub(crate) choice: NodeChoice,
+    choice: NodeChoice,
 }
 
 impl Unary {

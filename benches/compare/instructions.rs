@@ -9,7 +9,7 @@ use crate::{
     load::{self, Data},
     options::Options,
     process::Servers,
-    shared::{Elections, Level, key_of},
+    shared::{Level, key_of},
     system::{Caller, Cluster, Connector, Way},
 };
 use anyhow::{Context as _, ensure};
@@ -50,7 +50,7 @@ pub(crate) async fn measure(table: &mut Table, ways: &[Way], options: &Options, 
     let script = dir.join("counted");
     fs::write(&script, SCRIPT)?;
     fs::set_permissions(&script, fs::Permissions::from_mode(0o755))?;
-    let cluster = system.start(&script, &dir, (options.partitions, ROWS), Elections::Default).await;
+    let cluster = system.start(&script, &dir, (options.partitions, ROWS)).await;
     let cluster = cluster.context("starting nodes under valgrind (apt install valgrind)")?;
     load::fill(&cluster, &Data::new(ROWS, options.value_bytes as usize)).await?;
     tell(&cluster.servers, &["instrumentation", "on"])?;

@@ -1,5 +1,4 @@
-//! Measurements that take long: the memory of a million rows, puts during a scan of all rows, the time without answers
-//! after the loss of a leader, rates by number of partitions, and watches.
+//! Measurements that take long: the memory of a million rows, puts during a scan of all rows, and watches.
 //!
 //! Each system is started again for these, alone, so that it has the whole machine and its memory.
 
@@ -8,15 +7,13 @@ use crate::{
     instructions, load,
     load::{Data, Plan},
     options::Options,
-    partitions,
     process::Memory,
-    shared::{Elections, Level, REPLICAS, key_of, ready},
+    shared::REPLICAS,
     system::{Caller, Cluster, Connector, System, Way},
     watches,
     workload::Mix,
 };
 use anyhow::Context as _;
-use bytes::Bytes;
 use meridian::env;
 use std::{
     path::Path,
@@ -28,19 +25,15 @@ use std::{
 };
 use tokio::{
     task::JoinHandle,
-    time::{Instant, sleep, sleep_until, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 /// The names of the measurements. They can be chosen like workloads.
-pub(crate) const ALL: &[&str] = &[MEMORY, SCAN, KILL, STOP, KILL_EQUAL, PARTITIONS, WATCHES, INSTRUCTIONS];
+pub(crate) const ALL: &[&str] = &[MEMORY, SCAN, WATCHES, INSTRUCTIONS];
 /// Needs valgrind, so it runs only if it is named.
 pub(crate) const INSTRUCTIONS: &str = "instructions";
 const MEMORY: &str = "memory";
 const SCAN: &str = "put-beside-scan";
-const KILL: &str = "leader-kill";
-const STOP: &str = "leader-stop";
-const KILL_EQUAL: &str = "leader-kill-equal";
-const PARTITIONS: &str = "partitions";
 const WATCHES: &str = "watches";
 
 const VALUE_BYTES: usize = 100;
@@ -59,21 +52,11 @@ const BESIDE: Duration = Duration::from_secs(5);
 const WARM_UP: Duration = Duration::from_secs(1);
 /// Time between two measurements of memory while rows are written again.
 const PEAK_LOOK: Duration = Duration::from_millis(50);
-/// Rows of a system that only loses its leader.
-const LOSS_ROWS: u64 = 10_000;
-/// Time under load before the leader is lost.
-const BEFORE_LOSS: Duration = Duration::from_secs(1);
-/// Clients for each kind of request while the leader is lost.
-const PROBERS: usize = 3;
-/// A caller that must choose its node tries the next one after this time without an answer.
-const PROBE_MAX: Duration = Duration::from_millis(200);
-const PROBE_PAUSE: Duration = Duration::from_millis(5);
 
 /// The results of all systems.
 pub(crate) struct Long {
     memory: Table,
     scan: Table,
-    loss: Table,
     instructions: Table,
     others: Vec<Table>,
     wanted: Vec<&'static str>,
@@ -107,15 +90,11 @@ impl Long {
                 "rows per second scanned alone",
             ],
         );
-        let loss = Table::new(
-            "Longest time without an answer when the leader is lost, ms: median (least to most)",
-            &["Way", "Loss", "put", "get, linearizable", "lease", "a second old", "session", "eventual"],
-        );
-        Self { memory, scan, loss, instructions: instructions::table(), others: Vec::new(), wanted }
+        Self { memory, scan, instructions: instructions::table(), others: Vec::new(), wanted }
     }
 
     pub(crate) fn results(self) -> Vec<Table> {
-        let tables = [self.memory, self.scan, self.loss, self.instructions].into_iter().chain(self.others);
+        let tables = [self.memory, self.scan, self.instructions].into_iter().chain(self.others);
         tables.filter(|table| !table.rows.is_empty()).collect()
     }
 
@@ -128,21 +107,6 @@ impl Long {
         dir: &Path,
     ) -> anyhow::Result<()> {
         let program = system.program(&options.binary);
-        if self.wanted.contains(&KILL_EQUAL) {
-            let dir = dir.join("equal");
-            std::fs::create_dir(&dir)?;
-            let shape = (options.partitions, LOSS_ROWS);
-            let mut cluster = system.start(&program, &dir, shape, Elections::Equal).await?;
-            let data = Data::new(LOSS_ROWS, VALUE_BYTES);
-            load::fill(&cluster, &data).await?;
-            for way in ways.iter().copied().filter(|way| way.system() == system) {
-                self.loss(way, &mut cluster, &data, KILL_EQUAL, options.rounds).await.context(KILL_EQUAL)?;
-            }
-        }
-        if self.wanted.contains(&PARTITIONS) && system == System::Meridian {
-            let table = partitions::measure(options, dir).await.context(PARTITIONS)?;
-            self.others.push(table);
-        }
         if self.wanted.contains(&WATCHES) && system == System::Meridian {
             let dir = dir.join("watches");
             std::fs::create_dir(&dir)?;
@@ -153,12 +117,12 @@ impl Long {
             let ways: Vec<Way> = ways.iter().copied().filter(|way| way.system() == system).collect();
             instructions::measure(&mut self.instructions, &ways, options, dir).await.context(INSTRUCTIONS)?;
         }
-        if self.wanted.iter().all(|wanted| [KILL_EQUAL, PARTITIONS, WATCHES, INSTRUCTIONS].contains(wanted)) {
+        if self.wanted.iter().all(|wanted| [WATCHES, INSTRUCTIONS].contains(wanted)) {
             return Ok(());
         }
         eprintln!("{}: starting, and writing {} rows", system.name(), options.long_rows);
         let shape = (options.partitions, options.long_rows);
-        let mut cluster = system.start(&program, dir, shape, Elections::Default).await?;
+        let mut cluster = system.start(&program, dir, shape).await?;
         let empty = cluster.servers.memory();
         let data = Data::new(options.long_rows, VALUE_BYTES);
         load::fill(&cluster, &data).await?;
@@ -168,11 +132,6 @@ impl Long {
         for way in ways.iter().copied().filter(|way| way.system() == system) {
             if self.wanted.contains(&SCAN) && way.can_scan() {
                 self.scan(way, &cluster, &data, options).await.context(SCAN)?;
-            }
-            for loss in [KILL, STOP] {
-                if self.wanted.contains(&loss) {
-                    self.loss(way, &mut cluster, &data, loss, options.rounds).await.context(loss)?;
-                }
             }
         }
         cluster.servers.check()
@@ -257,35 +216,6 @@ impl Long {
         self.scan.push(row);
         Ok(())
     }
-
-    async fn loss(
-        &mut self,
-        way: Way,
-        cluster: &mut Cluster,
-        data: &Arc<Data>,
-        loss: &str,
-        rounds: u64,
-    ) -> anyhow::Result<()> {
-        let mut gaps: Vec<Vec<f64>> = vec![Vec::new(); Probe::ALL.len()];
-        for _ in 0..rounds {
-            for (all, gap) in gaps.iter_mut().zip(lose_once(way, cluster, data, loss).await?) {
-                all.extend(gap.map(|gap| gap.as_secs_f64() * 1e3));
-            }
-        }
-        let what = match loss {
-            KILL => "kill -9",
-            KILL_EQUAL => "kill -9, election timeouts of a second",
-            _ => "SIGSTOP",
-        };
-        let mut row = vec![way.name().to_owned(), what.to_owned()];
-        row.extend(gaps.into_iter().map(|gaps| match Figure::of(gaps) {
-            Some(f) => format!("{:.0} ({:.0} to {:.0})", f.median, f.least, f.most),
-            None => "–".to_owned(),
-        }));
-        eprintln!("{}", row.join(", "));
-        self.loss.push(row);
-        Ok(())
-    }
 }
 
 /// Scans all rows again and again until it is aborted.
@@ -295,106 +225,4 @@ fn scan_on(mut scanner: Caller, rows: u64, seen: Arc<AtomicU64>) -> JoinHandle<a
             scanner.scan_long(0..rows, &seen).await?;
         }
     })
-}
-
-/// The kinds of requests that are sent while the leader is lost.
-#[derive(Clone, Copy, PartialEq)]
-enum Probe {
-    Put,
-    Get(Level),
-}
-
-impl Probe {
-    const ALL: [Self; 6] = [
-        Self::Put,
-        Self::Get(Level::Linearizable),
-        Self::Get(Level::Lease),
-        Self::Get(Level::Bounded),
-        Self::Get(Level::Session),
-        Self::Get(Level::Eventual),
-    ];
-
-    fn is_for(self, way: Way) -> bool {
-        match self {
-            Self::Put => true,
-            Self::Get(level) => way.can_read(level),
-        }
-    }
-}
-
-/// Stops or kills the leader under load, and brings it back. Returns for each probe the longest time in which a client
-/// had no answer.
-async fn lose_once(
-    way: Way,
-    cluster: &mut Cluster,
-    data: &Arc<Data>,
-    loss: &str,
-) -> anyhow::Result<Vec<Option<Duration>>> {
-    let mut connector = Connector::open(way, cluster).await?;
-    let lost = Instant::now() + BEFORE_LOSS;
-    let until = lost + cluster.system.loss_patience();
-    let mut probers = Vec::new();
-    for probe in Probe::ALL {
-        let mut group = Vec::new();
-        for client in 0..PROBERS * usize::from(probe.is_for(way)) {
-            let caller = connector.caller(client);
-            group.push(env::spawn(probe_until(probe, caller, Arc::clone(data), until)));
-        }
-        probers.push(group);
-    }
-    sleep_until(lost).await;
-    let leader = cluster.leader().await?;
-    if loss == STOP {
-        cluster.servers.stop(leader)?
-    } else {
-        cluster.servers.kill(leader)?
-    }
-    sleep_until(until).await;
-    if loss == STOP {
-        cluster.servers.resume(leader)?
-    } else {
-        cluster.servers.start_again(leader)?
-    }
-    let mut gaps = Vec::new();
-    for group in probers {
-        let mut longest = None;
-        for prober in group {
-            longest = longest.max(Some(prober.await.context("a prober failed")?));
-        }
-        gaps.push(longest);
-    }
-    let addresses = cluster.addresses.clone();
-    let system = cluster.system;
-    ready(&mut cluster.servers, async || system.is_whole(&addresses).await).await?;
-    connector.refresh_leaders().await?;
-    Ok(gaps)
-}
-
-/// Sends requests until `until`. Returns the longest time between two answers, or between the last one and the end.
-async fn probe_until(probe: Probe, mut caller: Caller, data: Arc<Data>, until: Instant) -> Duration {
-    let mut number = 1;
-    let (mut answered, mut longest) = (Instant::now(), Duration::ZERO);
-    while Instant::now() < until {
-        let (key, value) = (key_of(number), Bytes::from_static(&[b'v'; VALUE_BYTES]));
-        debug_assert!(number < data.rows);
-        // The library tries other nodes by itself.
-        let patience = if caller.finds_nodes_itself() { until - Instant::now() } else { PROBE_MAX };
-        let asked = async {
-            match probe {
-                Probe::Put => caller.put(key, value).await.is_ok(),
-                Probe::Get(level) => caller.get(key, level).await.is_ok_and(|found| found),
-            }
-        };
-        if timeout(patience, asked).await.unwrap_or(false) {
-            longest = longest.max(answered.elapsed());
-            answered = Instant::now();
-            // Keeps asking for the same row until it is answered: another row may belong to a partition that has a
-            // leader.
-            number += 1;
-        } else {
-            caller.turn();
-        }
-        sleep(PROBE_PAUSE).await;
-    }
-    longest.max(answered.elapsed())
 }

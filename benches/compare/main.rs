@@ -2,7 +2,7 @@
 //!
 //! `cargo bench --bench compare` starts three replicas of each system that it finds, on loopback and with syncs on. It
 //! fills them with the same rows. Then the same clients send the same requests to one system after the other, round
-//! after round. It prints the medians with their spread and stores them in `--dir`; with `--save` also in `benches/`.
+//! after round. It prints the medians with their spread and stores them in `--dir`, where `benches/run.py` reads them.
 //! Clients and servers share the machine, so CPU time per operation says more than the rate does.
 //!
 //! A file imports only from those above it:
@@ -10,19 +10,18 @@
 //! | file | what it does |
 //! |---|---|
 //! | `process` | starts and watches the processes of the systems |
-//! | `grpc`, `wire` | clients for systems with gRPC, and for those with a protocol of their own |
+//! | `grpc`, `resp` | clients for gRPC, and for Valkey's protocol |
 //! | `shared` | what the clients of all systems share |
-//! | `meridian`, `etcd`, `redis` | one system each |
+//! | `meridian`, `etcd`, `valkey` | one system each |
 //! | `system` | all systems behind one interface |
 //! | `workload` | which operations clients send |
 //! | `load` | runs the clients and measures them |
 //! | `figures` | medians and tables of what was measured |
 //! | `options` | the command line |
-//! | `partitions` | measures rates by number of partitions |
 //! | `instructions` | counts the instructions of the nodes |
 //! | `watches` | measures watches and times to live |
-//! | `long` | measures what takes long: memory, puts during a long scan, the loss of a leader |
-//! | `plot`, `report` | write the results as charts, tables and JSON |
+//! | `long` | measures what takes long: memory, and puts during a long scan |
+//! | `report` | writes the results as tables and JSON |
 //!
 //! Invariants:
 //! * in every round all ways get operations from the same random seeds;
@@ -38,15 +37,13 @@ mod load;
 mod long;
 mod meridian;
 mod options;
-mod partitions;
-mod plot;
 mod process;
-mod redis;
 mod report;
+mod resp;
 mod shared;
 mod system;
+mod valkey;
 mod watches;
-mod wire;
 mod workload;
 
 use anyhow::{Context as _, bail, ensure};
@@ -56,7 +53,6 @@ use load::{Data, Plan};
 use long::Long;
 use options::Options;
 use report::{Facts, Report};
-use shared::Elections;
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
@@ -163,9 +159,6 @@ async fn compare(options: &Options) -> anyhow::Result<()> {
     }
     println!("\n{}", report.markdown());
     report.write(&options.dir)?;
-    if options.save {
-        report.save(Path::new(env!("CARGO_MANIFEST_DIR")))?;
-    }
     ensure!(failed.is_empty(), "not all was measured: {}", failed.join("; "));
     Ok(())
 }
@@ -189,7 +182,7 @@ fn chosen(options: &Options) -> anyhow::Result<(Vec<Workload>, Vec<&'static str>
 
 /// The ways whose systems are installed, and the facts about this run.
 fn installed(options: &Options) -> anyhow::Result<(Vec<Way>, Facts)> {
-    let all = [Way::Meridian, Way::MeridianUnary, Way::MeridianEtcd, Way::Etcd, Way::Redis];
+    let all = [Way::Meridian, Way::MeridianUnary, Way::MeridianEtcd, Way::Etcd, Way::Valkey, Way::ValkeyPipelined];
     let wanted: Vec<Way> =
         all.into_iter().filter(|way| options.only.is_empty() || options.only.contains(way)).collect();
     let mut versions = BTreeMap::new();
@@ -215,7 +208,7 @@ struct Running {
 impl Running {
     async fn start(system: System, options: &Options, dir: &Path) -> anyhow::Result<Self> {
         let program = system.program(&options.binary);
-        let mut cluster = system.start(&program, dir, (options.partitions, options.rows), Elections::Default).await?;
+        let mut cluster = system.start(&program, dir, (options.partitions, options.rows)).await?;
         let data = Data::new(options.rows, options.value_bytes as usize);
         load::fill(&cluster, &data).await?;
         cluster.servers.check()?;

@@ -3,9 +3,7 @@
 use crate::{
     grpc::Channel,
     process::{Servers, free_addresses},
-    shared::{
-        Channels, Elections, Leaders, Level, NodeChoice, Nodes, REPLICAS, STALENESS_MAX, ScanKind, key_of, ready,
-    },
+    shared::{Channels, Leaders, Level, NodeChoice, Nodes, REPLICAS, STALENESS_MAX, ScanKind, key_of, ready},
 };
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
@@ -47,16 +45,11 @@ pub(crate) fn certificates() -> Option<Arc<Certificates>> {
     TLS.get().map(|(_, certificates)| Arc::clone(certificates))
 }
 
-/// Settings for [`Elections::Equal`]: a follower campaigns 450 to 550 ms after the end of the lease, which lasts 550
-/// ms.
-const A_SECOND: [&str; 3] = ["raft.heartbeat_ms=100ms", "raft.election_min_ms=450ms", "raft.election_max_ms=550ms"];
-
 /// Starts the nodes. With `etcd_addresses`, they speak etcd's API there.
 pub(crate) async fn start(
     program: &Path,
     dir: &Path,
     (partitions, rows): (u64, u64),
-    elections: Elections,
     etcd_addresses: &[String],
 ) -> anyhow::Result<Nodes> {
     let addresses = free_addresses(REPLICAS)?;
@@ -78,9 +71,6 @@ pub(crate) async fn start(
         }
         if let Some((folder, _)) = TLS.get() {
             command.arg("--tls").arg(folder);
-        }
-        if elections == Elections::Equal {
-            command.args(A_SECOND.iter().flat_map(|setting| ["--set", setting]));
         }
         servers.start(format!("n{index}"), dir, command)?;
     }
@@ -106,7 +96,7 @@ pub(crate) async fn start(
 }
 
 /// Fails unless each node says that all nodes are alive and all partitions complete.
-pub(crate) async fn is_whole(addresses: &[String]) -> anyhow::Result<()> {
+async fn is_whole(addresses: &[String]) -> anyhow::Result<()> {
     for address in addresses {
         let status = connect(vec![address.clone()]).await?.admin().status().await?;
         let alive = status.nodes.iter().filter(|node| node.alive).count();
@@ -222,7 +212,7 @@ pub(crate) async fn put_many(keyspace: &Keyspace, rows: Vec<(Bytes, Bytes)>) -> 
 /// A caller of plain gRPC.
 pub(crate) struct Unary {
     nodes: Vec<Channel>,
-    pub(crate) choice: NodeChoice,
+    choice: NodeChoice,
     /// The session token of the client's last read.
     seen: Bytes,
 }

@@ -11,7 +11,7 @@ pub(crate) struct Options {
     /// One short round of the most important workloads
     #[arg(long)]
     pub(crate) quick: bool,
-    /// Also measure memory, puts during a long scan, the loss of a leader, and many partitions, which takes long
+    /// Also measure memory, puts during a long scan, and watches, which takes long
     #[arg(long)]
     pub(crate) long: bool,
     /// Only these systems and clients (default: all that are installed)
@@ -53,9 +53,6 @@ pub(crate) struct Options {
     /// Binary of Meridian (default: the one that was just built)
     #[arg(long, value_name = "FILE", default_value = env!("CARGO_BIN_EXE_meridian"))]
     pub(crate) binary: PathBuf,
-    /// Write the results to benches/README.md and benches/plots/
-    #[arg(long)]
-    pub(crate) save: bool,
     /// Given by cargo bench; without it nothing is run
     #[arg(long, hide = true)]
     pub(crate) bench: bool,

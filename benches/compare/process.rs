@@ -5,10 +5,7 @@
 //! * servers are killed and waited for when they are dropped, however the comparison ends.
 
 use anyhow::{Context as _, bail};
-use rustix::{
-    process::{Pid, Signal, kill_process},
-    time::{ClockId, clock_gettime},
-};
+use rustix::time::{ClockId, clock_gettime};
 use std::{
     fs::{self, File},
     net::{Ipv4Addr, TcpListener},
@@ -22,7 +19,7 @@ use std::{
 const PORTS: std::ops::Range<u16> = 21_000..32_000;
 /// Unit of the times in /proc/PID/stat. Linux always shows programs 100 ticks per second.
 const TICK_US: u64 = 10_000;
-/// Words to keep of the output of `--version`. Redis continues with details of its build.
+/// Words to keep of the output of `--version`. Valkey continues with details of its build.
 const VERSION_WORDS_MAX: usize = 3;
 /// Lines of the log that are shown when a server has ended unexpectedly.
 const LOG_LINES_SHOWN: usize = 5;
@@ -35,11 +32,8 @@ pub(crate) struct Servers {
 
 struct Process {
     name: String,
-    command: Command,
     child: Child,
     log: PathBuf,
-    /// Whether it was killed on purpose and waited for.
-    killed: bool,
 }
 
 /// Memory of all servers of a system together, in bytes.
@@ -62,13 +56,13 @@ impl Servers {
         // So that Ctrl-C reaches only the comparison, which then ends its servers.
         command.process_group(0);
         let child = command.spawn().with_context(|| format!("starting {name}: {command:?}"))?;
-        self.processes.push(Process { name, command, child, log, killed: false });
+        self.processes.push(Process { name, child, log });
         Ok(())
     }
 
-    /// Fails if a server has ended without having been killed here.
+    /// Fails if a server has ended.
     pub(crate) fn check(&mut self) -> anyhow::Result<()> {
-        for process in self.processes.iter_mut().filter(|process| !process.killed) {
+        for process in &mut self.processes {
             if let Some(status) = process.child.try_wait()? {
                 let log = fs::read_to_string(&process.log).unwrap_or_default();
                 let lines: Vec<&str> = log.lines().collect();
@@ -79,44 +73,18 @@ impl Servers {
         Ok(())
     }
 
-    /// Kills a server with SIGKILL and waits for its end.
-    pub(crate) fn kill(&mut self, index: usize) -> anyhow::Result<()> {
-        let process = &mut self.processes[index];
-        process.child.kill().and_then(|()| process.child.wait()).context("killing a server")?;
-        process.killed = true;
-        Ok(())
-    }
-
-    /// Starts a server again that was killed.
-    pub(crate) fn start_again(&mut self, index: usize) -> anyhow::Result<()> {
-        let process = &mut self.processes[index];
-        process.child = process.command.spawn().with_context(|| format!("starting {} again", process.name))?;
-        process.killed = false;
-        Ok(())
-    }
-
-    /// Sends SIGSTOP to a server.
-    pub(crate) fn stop(&self, index: usize) -> anyhow::Result<()> {
-        Ok(kill_process(Pid::from_child(&self.processes[index].child), Signal::STOP)?)
-    }
-
-    /// Sends SIGCONT to a server.
-    pub(crate) fn resume(&self, index: usize) -> anyhow::Result<()> {
-        Ok(kill_process(Pid::from_child(&self.processes[index].child), Signal::CONT)?)
-    }
-
-    /// CPU time of all running servers, in microseconds.
+    /// CPU time of all servers, in microseconds.
     pub(crate) fn cpu_us(&self) -> u64 {
         self.running().map(|pid| cpu_us_of(pid).unwrap_or(0)).sum()
     }
 
-    /// Bytes that all running servers have written to disk.
+    /// Bytes that all servers have written to disk.
     pub(crate) fn written(&self) -> u64 {
         let io = |pid| fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
         self.running().map(|pid| number_of(&io(pid), "write_bytes:")).sum()
     }
 
-    /// Memory of all running servers.
+    /// Memory of all servers.
     pub(crate) fn memory(&self) -> Memory {
         self.running().fold(Memory::default(), |sum, pid| {
             let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
@@ -130,17 +98,16 @@ impl Servers {
 
     /// The ids of the processes.
     pub(crate) fn running(&self) -> impl Iterator<Item = u32> {
-        self.processes.iter().filter(|process| !process.killed).map(|process| process.child.id())
+        self.processes.iter().map(|process| process.child.id())
     }
 }
 
 impl Drop for Servers {
     fn drop(&mut self) {
-        let mut left: Vec<_> = self.processes.iter_mut().filter(|process| !process.killed).collect();
-        for process in &mut left {
+        for process in &mut self.processes {
             let _ended_already = process.child.kill();
         }
-        for process in &mut left {
+        for process in &mut self.processes {
             let _ended_already = process.child.wait();
         }
     }

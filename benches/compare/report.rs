@@ -1,19 +1,15 @@
-//! Writes the results as tables, as JSON, and into the README.
+//! Writes the results as tables and as JSON.
 
 use crate::{
     figures::{Figure, Row, Sample, Table, cores, ratio_to_etcd, thousands},
     options::Options,
-    plot,
     system::System,
     workload::Clients,
 };
 use anyhow::Context as _;
+use clap::ValueEnum as _;
 use serde_json::{Value as Json, json};
 use std::{collections::BTreeMap, fmt::Write as _, fs, path::Path, process::Command};
-
-/// `--save` replaces what is between these two lines of the README.
-const BEGIN: &str = "<!-- compare: begin -->";
-const END: &str = "<!-- compare: end -->";
 
 /// The machine, versions and settings of a run.
 pub(crate) struct Facts {
@@ -158,7 +154,7 @@ impl Report {
             .map(|row| {
                 json!({
                     "workload": row.workload.name,
-                    "way": row.way.name(),
+                    "way": row.way.to_possible_value().map(|way| way.get_name().to_owned()),
                     "unit": row.workload.unit(),
                     "per_second": row.figure(|sample| sample.rate).median.round(),
                     "ratio_to_etcd": ratio_to_etcd(&self.rows, row, |sample| sample.rate),
@@ -184,28 +180,7 @@ impl Report {
     pub(crate) fn write(&self, dir: &Path) -> anyhow::Result<()> {
         let text = serde_json::to_string_pretty(&self.json())?;
         write(&dir.join("results.json"), &text)?;
-        write(&dir.join("results.md"), &self.markdown())?;
-        self.plots(dir)
-    }
-
-    /// Writes the results to `benches/`, to be committed.
-    pub(crate) fn save(&self, root: &Path) -> anyhow::Result<()> {
-        let readme = root.join("benches/README.md");
-        let text = fs::read_to_string(&readme)?;
-        let before = text.split_once(BEGIN).with_context(|| format!("{} has no line {BEGIN}", readme.display()))?.0;
-        let after = text.split_once(END).with_context(|| format!("{} has no line {END}", readme.display()))?.1;
-        let plots = root.join("benches/plots");
-        fs::create_dir_all(&plots)?;
-        self.plots(&plots)?;
-        let pictures: String = plot::all(&self.rows).iter().map(|(name, _)| format!("\n![](plots/{name})\n")).collect();
-        write(&readme, &format!("{before}{BEGIN}\n{}{pictures}{END}{after}", self.markdown()))
-    }
-
-    fn plots(&self, dir: &Path) -> anyhow::Result<()> {
-        for (name, svg) in plot::all(&self.rows) {
-            write(&dir.join(name), &svg)?;
-        }
-        Ok(())
+        write(&dir.join("results.md"), &self.markdown())
     }
 }
 

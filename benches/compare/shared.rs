@@ -16,15 +16,6 @@ const START_PATIENCE: Duration = Duration::from_secs(60);
 /// Time between two checks whether a system is ready.
 const CHECK_EVERY: Duration = Duration::from_millis(50);
 
-/// How soon followers elect a new leader.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Elections {
-    /// With the default settings of each system.
-    Default,
-    /// At the earliest a second after the last message of the old leader. This is etcd's default, for all systems.
-    Equal,
-}
-
 /// Maximum age of the state that a bounded read may see.
 pub(crate) const STALENESS_MAX: Duration = Duration::from_secs(1);
 
@@ -115,26 +106,19 @@ impl Leaders {
 /// Chooses the node for a request: the leader if the level needs it, otherwise always the same node.
 pub(crate) struct NodeChoice {
     leaders: Arc<ArcSwap<Leaders>>,
-    nodes: usize,
     home: usize,
-    /// Set when the leader did not answer, after which `home` is used for all requests.
-    turned: bool,
 }
 
 impl NodeChoice {
     pub(crate) fn new(leaders: &Arc<ArcSwap<Leaders>>, nodes: usize, client: usize) -> Self {
-        Self { leaders: Arc::clone(leaders), nodes, home: client % nodes, turned: false }
+        Self { leaders: Arc::clone(leaders), home: client % nodes }
     }
 
     /// Index of the node to send the request to.
     pub(crate) fn at(&self, key: &[u8], level: Level) -> usize {
-        let by_leader = matches!(level, Level::Linearizable | Level::Lease) && !self.turned;
+        let by_leader = matches!(level, Level::Linearizable | Level::Lease);
         let leader = if by_leader { self.leaders.load().of(key) } else { None };
         leader.unwrap_or(self.home)
-    }
-
-    pub(crate) fn turn(&mut self) {
-        (self.home, self.turned) = ((self.home + 1) % self.nodes, true);
     }
 }
 

@@ -5,8 +5,9 @@
 use crate::{
     etcd, meridian,
     process::{Servers, free_addresses},
-    redis,
-    shared::{Channels, Elections, Level, Nodes, REPLICAS, ScanKind, ready},
+    resp::Pipeline,
+    shared::{Channels, Level, Nodes, REPLICAS, ScanKind, ready},
+    valkey,
 };
 use anyhow::Context as _;
 use bytes::Bytes;
@@ -14,7 +15,6 @@ use std::{
     ops::Range,
     path::{Path, PathBuf},
     sync::{Arc, atomic::AtomicU64},
-    time::Duration,
 };
 
 /// A system.
@@ -24,7 +24,7 @@ pub(crate) enum System {
     /// Meridian with etcd's API.
     MeridianEtcd,
     Etcd,
-    Redis,
+    Valkey,
 }
 
 /// A system, and the kind of client through which it is used.
@@ -38,19 +38,21 @@ pub(crate) enum Way {
     MeridianEtcd,
     /// etcd through unary gRPC calls, the only way there is
     Etcd,
-    /// Redis Cluster through connections of each client's own
-    Redis,
+    /// Valkey, with a connection for each client
+    Valkey,
+    /// Valkey, with one pipelined connection to each node for all clients
+    ValkeyPipelined,
 }
 
 impl System {
-    pub(crate) const ALL: [Self; 4] = [Self::Meridian, Self::MeridianEtcd, Self::Etcd, Self::Redis];
+    pub(crate) const ALL: [Self; 4] = [Self::Meridian, Self::MeridianEtcd, Self::Etcd, Self::Valkey];
 
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Meridian => "Meridian",
             Self::MeridianEtcd => "Meridian-etcd",
             Self::Etcd => "etcd",
-            Self::Redis => "Redis",
+            Self::Valkey => "Valkey",
         }
     }
 
@@ -59,7 +61,7 @@ impl System {
         match self {
             Self::Meridian | Self::MeridianEtcd => "cargo build --release",
             Self::Etcd => "apt install etcd-server",
-            Self::Redis => "apt install redis-server",
+            Self::Valkey => "micromamba install --channel conda-forge valkey-server",
         }
     }
 
@@ -69,7 +71,7 @@ impl System {
             Self::Meridian => Way::Meridian,
             Self::MeridianEtcd => Way::MeridianEtcd,
             Self::Etcd => Way::Etcd,
-            Self::Redis => Way::Redis,
+            Self::Valkey => Way::Valkey,
         }
     }
 
@@ -79,47 +81,29 @@ impl System {
         program: &Path,
         dir: &Path,
         (partitions, rows): (u64, u64),
-        elections: Elections,
     ) -> anyhow::Result<Cluster> {
         let dir = dir.join(self.name());
         std::fs::create_dir(&dir).with_context(|| format!("creating {}", dir.display()))?;
         let Nodes { servers, addresses } = match self {
-            Self::Meridian => meridian::start(program, &dir, (partitions, rows), elections, &[]).await?,
+            Self::Meridian => meridian::start(program, &dir, (partitions, rows), &[]).await?,
             Self::MeridianEtcd => {
                 let addresses = free_addresses(REPLICAS)?;
-                let mut servers = meridian::start(program, &dir, (1, rows), elections, &addresses).await?.servers;
+                let mut servers = meridian::start(program, &dir, (1, rows), &addresses).await?.servers;
                 let channels = Channels::new(&addresses)?;
                 ready(&mut servers, async || etcd::leaders(&channels).await).await?;
                 Nodes { servers, addresses }
             }
             Self::Etcd => etcd::start(program, &dir).await?,
-            Self::Redis => redis::start(program, &dir, elections).await?,
+            Self::Valkey => valkey::start(program, &dir).await?,
         };
         Ok(Cluster { system: self, servers, addresses })
-    }
-
-    /// Fails unless all nodes take part.
-    pub(crate) async fn is_whole(self, addresses: &[String]) -> anyhow::Result<()> {
-        match self {
-            Self::Meridian => meridian::is_whole(addresses).await,
-            Self::Etcd | Self::MeridianEtcd => etcd::leaders(&Channels::new(addresses)?).await.map(drop),
-            Self::Redis => redis::masters(addresses).await.map(drop),
-        }
-    }
-
-    /// How long to measure after the leader was lost. With default settings Redis replaces a master after 15 to 23 s.
-    pub(crate) const fn loss_patience(self) -> Duration {
-        Duration::from_secs(match self {
-            Self::Meridian | Self::MeridianEtcd | Self::Etcd => 10,
-            Self::Redis => 30,
-        })
     }
 
     pub(crate) fn program(self, meridian: &Path) -> PathBuf {
         match self {
             Self::Meridian | Self::MeridianEtcd => meridian.to_owned(),
             Self::Etcd => "etcd".into(),
-            Self::Redis => "redis-server".into(),
+            Self::Valkey => "valkey-server".into(),
         }
     }
 }
@@ -130,7 +114,7 @@ impl Way {
             Self::Meridian | Self::MeridianUnary => System::Meridian,
             Self::MeridianEtcd => System::MeridianEtcd,
             Self::Etcd => System::Etcd,
-            Self::Redis => System::Redis,
+            Self::Valkey | Self::ValkeyPipelined => System::Valkey,
         }
     }
 
@@ -141,7 +125,8 @@ impl Way {
             Self::MeridianUnary => "Meridian, unary gRPC",
             Self::MeridianEtcd => "Meridian, etcd's API",
             Self::Etcd => "etcd",
-            Self::Redis => "Redis (weaker)",
+            Self::Valkey => "Valkey (weaker)",
+            Self::ValkeyPipelined => "Valkey, pipelined (weaker)",
         }
     }
 
@@ -168,24 +153,13 @@ pub(crate) struct Cluster {
     pub(crate) addresses: Vec<String>,
 }
 
-impl Cluster {
-    /// Index of the node that leads. If the system has several groups, that of the first group.
-    pub(crate) async fn leader(&self) -> anyhow::Result<usize> {
-        let leaders = match self.system {
-            System::Meridian => meridian::leaders(&Channels::new(&self.addresses)?).await?,
-            System::Etcd | System::MeridianEtcd => etcd::leaders(&Channels::new(&self.addresses)?).await?,
-            System::Redis => return Ok(redis::masters(&self.addresses).await?[0]),
-        };
-        leaders.of(&[]).context("no node leads")
-    }
-}
-
 /// Makes callers for one way.
 pub(crate) enum Connector {
     Meridian(::meridian::client::Client),
     MeridianUnary(Channels),
     Etcd(Channels),
-    Redis(Vec<String>),
+    Valkey(Vec<String>),
+    ValkeyPipelined(Vec<Pipeline>),
 }
 
 impl Connector {
@@ -197,7 +171,8 @@ impl Connector {
                 Self::MeridianUnary(Channels::new(&addresses)?.encrypted(meridian::certificates().as_ref()))
             }
             Way::Etcd | Way::MeridianEtcd => Self::Etcd(Channels::new(&addresses)?),
-            Way::Redis => Self::Redis(addresses),
+            Way::Valkey => Self::Valkey(addresses),
+            Way::ValkeyPipelined => Self::ValkeyPipelined(valkey::pipelines(&addresses).await?),
         };
         connector.refresh_leaders().await?;
         Ok(connector)
@@ -208,8 +183,8 @@ impl Connector {
         match self {
             Self::MeridianUnary(channels) => channels.leaders.store(Arc::new(meridian::leaders(channels).await?)),
             Self::Etcd(channels) => channels.leaders.store(Arc::new(etcd::leaders(channels).await?)),
-            // These clients follow the redirections of the nodes.
-            Self::Meridian(_) | Self::Redis(_) => {}
+            // The library follows the leaders by itself, and Valkey's primary never changes.
+            Self::Meridian(_) | Self::Valkey(_) | Self::ValkeyPipelined(_) => {}
         }
         Ok(())
     }
@@ -228,7 +203,8 @@ impl Connector {
             ),
             Self::MeridianUnary(channels) => Caller::MeridianUnary(meridian::Unary::new(channels, client)),
             Self::Etcd(channels) => Caller::Etcd(etcd::Unary::new(channels, client)),
-            Self::Redis(addresses) => Caller::Redis(redis::Caller::new(addresses, client)),
+            Self::Valkey(addresses) => Caller::Valkey(valkey::Caller::with_own_connections(addresses, client)),
+            Self::ValkeyPipelined(pipelines) => Caller::Valkey(valkey::Caller::with_pipelines(pipelines, client)),
         }
     }
 }
@@ -238,7 +214,7 @@ pub(crate) enum Caller {
     Meridian(meridian::Rows, ::meridian::client::Session),
     MeridianUnary(meridian::Unary),
     Etcd(etcd::Unary),
-    Redis(redis::Caller),
+    Valkey(valkey::Caller),
 }
 
 impl Caller {
@@ -247,7 +223,7 @@ impl Caller {
             Self::Meridian(rows, _) => Ok(rows.keyspace.put(key, value).await.map(drop)?),
             Self::MeridianUnary(unary) => unary.put(key, value).await,
             Self::Etcd(unary) => unary.put(key, value).await,
-            Self::Redis(redis) => redis.put(&key, &value).await,
+            Self::Valkey(valkey) => valkey.put(&key, &value).await,
         }
     }
 
@@ -257,7 +233,7 @@ impl Caller {
             Self::Meridian(rows, session) => meridian::get(&rows.keyspace, session, key, level).await,
             Self::MeridianUnary(unary) => unary.get(key, level).await,
             Self::Etcd(unary) => unary.get(key, level).await,
-            Self::Redis(redis) => redis.get(&key, level).await,
+            Self::Valkey(valkey) => valkey.get(&key, level).await,
         }
     }
 
@@ -267,7 +243,7 @@ impl Caller {
             Self::Meridian(rows, _) => meridian::transact(rows, keys, value).await,
             Self::MeridianUnary(unary) => unary.transact(keys, value).await,
             Self::Etcd(unary) => unary.transact(keys, value).await,
-            Self::Redis(_) => anyhow::bail!("it has no such transactions"),
+            Self::Valkey(_) => anyhow::bail!("it has no such transactions"),
         }
     }
 
@@ -277,7 +253,7 @@ impl Caller {
             Self::Meridian(rows, _) => meridian::update(rows, key, value).await,
             Self::MeridianUnary(unary) => unary.update(key, value).await,
             Self::Etcd(unary) => unary.update(&[key], value).await,
-            Self::Redis(_) => anyhow::bail!("it has no such transactions"),
+            Self::Valkey(_) => anyhow::bail!("it has no such transactions"),
         }
     }
 
@@ -286,7 +262,7 @@ impl Caller {
         match self {
             Self::Meridian(rows, _) => meridian::transfer(rows, keys, value).await,
             Self::Etcd(unary) => unary.update(&keys, value).await,
-            Self::MeridianUnary(_) | Self::Redis(_) => {
+            Self::MeridianUnary(_) | Self::Valkey(_) => {
                 anyhow::bail!("it is not measured with transfers")
             }
         }
@@ -298,7 +274,7 @@ impl Caller {
             Self::Meridian(rows, _) => meridian::scan(&rows.keyspace, form, range, limit).await,
             Self::MeridianUnary(unary) => unary.scan(form, range, limit).await,
             Self::Etcd(unary) => unary.scan(form, range, limit).await,
-            Self::Redis(_) => anyhow::bail!("there are no ranges over its keys"),
+            Self::Valkey(_) => anyhow::bail!("there are no ranges over its keys"),
         }
     }
 
@@ -308,22 +284,7 @@ impl Caller {
             Self::Meridian(rows, _) => meridian::scan_long(&rows.keyspace, numbers, seen).await,
             Self::MeridianUnary(unary) => unary.scan_long(numbers, seen).await,
             Self::Etcd(unary) => unary.scan_long(numbers, seen).await,
-            Self::Redis(_) => anyhow::bail!("there are no ranges over its keys"),
-        }
-    }
-
-    /// Whether it tries other nodes without [`Self::turn`].
-    pub(crate) const fn finds_nodes_itself(&self) -> bool {
-        matches!(self, Self::Meridian(..))
-    }
-
-    /// Sends the next requests to another node.
-    pub(crate) fn turn(&mut self) {
-        match self {
-            Self::MeridianUnary(unary) => unary.choice.turn(),
-            Self::Etcd(unary) => unary.choice.turn(),
-            Self::Redis(redis) => redis.turn(),
-            Self::Meridian(..) => {}
+            Self::Valkey(_) => anyhow::bail!("there are no ranges over its keys"),
         }
     }
 
@@ -333,7 +294,7 @@ impl Caller {
             Self::Meridian(library, _) => meridian::put_many(&library.keyspace, rows).await,
             Self::MeridianUnary(_) => anyhow::bail!("Meridian is filled through the library"),
             Self::Etcd(unary) => unary.put_many(rows).await,
-            Self::Redis(redis) => redis.put_many(&rows).await,
+            Self::Valkey(valkey) => valkey.put_many(&rows).await,
         }
     }
 }

@@ -6,7 +6,7 @@ use crate::{
     load::{self, Data},
     meridian,
     options::Options,
-    shared::{Elections, key_of},
+    shared::key_of,
     system::System,
 };
 use ::meridian::{client::Keyspace, env};
@@ -39,7 +39,7 @@ type Times = Vec<(u64, Instant)>;
 /// Measures a cluster of its own.
 pub(crate) async fn measure(options: &Options, dir: &Path) -> anyhow::Result<Table> {
     let shape = (options.partitions, options.rows.max(WATCHES));
-    let mut cluster = System::Meridian.start(&options.binary, dir, shape, Elections::Default).await?;
+    let mut cluster = System::Meridian.start(&options.binary, dir, shape).await?;
     load::fill(&cluster, &Data::new(shape.1, options.value_bytes as usize)).await?;
     let rows = meridian::connect(cluster.addresses.clone()).await?.keyspace(meridian::KEYSPACE);
     sleep(REST).await;

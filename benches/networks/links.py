@@ -9,8 +9,7 @@ from functools import partial
 from bed import HANGS, Bed, Failure, eventually, host, kill
 from cluster import names_disk
 from relay import Shape
-
-from stores import ROW_BYTES, Meridian, Store
+from stores import ROW_BYTES, Figures, Meridian, Store
 
 CLIENT_SITE = 4
 LARGE_BYTES = 256 << 10
@@ -18,14 +17,14 @@ FAR = Shape(rtt_ms=70)
 RECOVERY_S_MAX = 10
 
 
-def rate(size: float, seconds: float) -> str:
-    return f"{size / seconds / 1e6:.2f} MB/s"
+def mb_per_s(size: float, seconds: float) -> float:
+    return size / seconds / 1e6
 
 
-def plain_tcp(bed: Bed, shape: Shape, size: int) -> str:
+def plain_tcp(bed: Bed, shape: Shape, size: int) -> Figures:
     """Sends bytes over one new connection."""
     bed.shape(1, 2, shape)
-    with bed.open_socket(2) as listener, bed.tcp_socket(1) as sender, ThreadPoolExecutor(1) as thread:
+    with bed.open_socket(2) as listener, bed.open_socket(1) as sender, ThreadPoolExecutor(1) as thread:
         listener.bind((host(2), 0))
         listener.listen()
         sender.connect(listener.getsockname())
@@ -34,10 +33,10 @@ def plain_tcp(bed: Bed, shape: Shape, size: int) -> str:
             began = time.monotonic()
             thread.submit(sender.sendall, bytes(size))
             receiver.makefile("rb").read(size)
-            return f"{rate(size, time.monotonic() - began)}, {bed.carried(1, 2) / size:.2f} times the bytes"
+            return {"MB/s": mb_per_s(size, time.monotonic() - began), "times the bytes": bed.carried(1, 2) / size}
 
 
-def large_puts(store: Store, options: Options, writers: int, mbit: int = 0, loss: float = 0) -> str:
+def large_puts(store: Store, options: Options, writers: int, mbit: int = 0, loss: float = 0) -> Figures:
     """The writers are beside the leader, whose followers are 30 and 70 ms away."""
     bed = store.bed
     leader, near, far = store.roles()
@@ -49,35 +48,39 @@ def large_puts(store: Store, options: Options, writers: int, mbit: int = 0, loss
     calls = store.load(leader, "put", flags).result()
     sent = max(bed.carried(leader, site) - before[site] for site in before)
     needed = calls.answered * LARGE_BYTES
-    cost = f"{sent / needed:.2f} times the bytes" if needed else f"{sent / 1e6:.0f} MB sent in vain"
-    return f"{rate(needed, calls.seconds)}, {cost}, {store.term(leader) - term} elections, {calls}"
+    return {
+        "MB/s": mb_per_s(needed, calls.seconds),
+        "times the bytes": sent / needed if needed else None,
+        "elections": store.term(leader) - term,
+        "failed": sum(calls.errors.values()),
+    }
 
 
-def few_calls(store: Store, options: Options, kind: str, rtt_ms: int = 2, sync_ms: int = 0) -> str:
+def few_calls(store: Store, options: Options, kind: str, rtt_ms: int = 2, sync_ms: int = 0) -> Figures:
     leader = store.roles()[0]
     term = store.term(leader)
     store.bed.shape_all(Shape(rtt_ms))
     store.bed.set_syncs(sync_ms, *store.sites)
     calls = store.load(leader, kind, f"--rate 5 --seconds {options.seconds}").result()
-    return f"{kind}s: {calls}, {store.term(leader) - term} elections"
+    return {"median s": calls.median_s, "elections": store.term(leader) - term, "failed": sum(calls.errors.values())}
 
 
-def seconds_until(conditions: dict[str, Callable[[], bool]]) -> str:
+def seconds_until(conditions: dict[str, Callable[[], bool]]) -> Figures:
     """Waits for all conditions at the same time."""
     began = time.monotonic()
 
-    def wait(what: str) -> str:
+    def wait(what: str) -> float | None:
         try:
             eventually(what, conditions[what], RECOVERY_S_MAX, every=0.1)
         except Failure:
-            return f"{what}: not in {RECOVERY_S_MAX} s"
-        return f"{what}: {time.monotonic() - began:.1f} s"
+            return None
+        return time.monotonic() - began
 
     with ThreadPoolExecutor(len(conditions)) as threads:
-        return ", ".join(threads.map(wait, conditions))
+        return {f"{what} s": seconds for what, seconds in zip(conditions, threads.map(wait, conditions), strict=True)}
 
 
-def hung_disk(store: Store, _: Options) -> str:
+def hung_disk(store: Store, _: Options) -> Figures:
     leader, other, _third = store.roles()
     store.load(other, "put", "--rate 5 --seconds 60")
     conditions = {"each site writes": lambda: all(map(store.can_write_soon, store.sites))}
@@ -88,7 +91,7 @@ def hung_disk(store: Store, _: Options) -> str:
     return seconds_until(conditions)
 
 
-def cut_link(store: Store, _: Options) -> str:
+def cut_link(store: Store, _: Options) -> Figures:
     leader, other, third = store.roles()
     store.load(leader, "put", "--rate 5 --seconds 60")
     conditions = {"each site writes": lambda: all(map(store.can_write_soon, store.sites))}
@@ -100,7 +103,7 @@ def cut_link(store: Store, _: Options) -> str:
     return seconds_until(conditions)
 
 
-def snapshot(store: Store, options: Options) -> str:
+def snapshot(store: Store, options: Options) -> Figures:
     """Counts the bytes that a follower receives, from the first 100 kB until it has its snapshot."""
     bed = store.bed
     leader, late, _ = store.roles()
@@ -120,12 +123,12 @@ def snapshot(store: Store, options: Options) -> str:
     began = time.monotonic()
     eventually("a snapshot", lambda: store.has_installed_snapshot(late), every=0.05)
     size = bed.received(late) - before
-    return f"{rate(size, time.monotonic() - began)} ({size / 1e6:.0f} MB)"
+    return {"MB/s": mb_per_s(size, time.monotonic() - began), "MB": size / 1e6}
 
 
-def transfers(store: Store, options: Options) -> str:
+def transfers(store: Store, options: Options) -> Figures:
     """The client is 70 ms away from all nodes. The times include its start."""
     store.bed.shape_site(CLIENT_SITE, FAR)
     rows = options.bytes // ROW_BYTES
     seconds = {kind: store.transfer(CLIENT_SITE, kind, rows) for kind in ("load", "scan", "backup")}
-    return ", ".join(f"{kind} {rate(options.bytes, seconds[kind])}" for kind in seconds)
+    return {f"{kind} MB/s": mb_per_s(options.bytes, seconds[kind]) for kind in seconds}

@@ -11,8 +11,7 @@ from contextlib import suppress
 from bed import Bed, Failure, eventually, kill
 from cluster import Calls
 from relay import Shape
-
-from stores import Meridian, Store
+from stores import Figures, Meridian, Store
 
 # Nodes need some time to measure their links. A node that has just started does not vote.
 SETTLE_S = 2
@@ -64,22 +63,15 @@ def fail_leader(store: Store, fault: signal.Signals, has_regions: bool) -> Calls
     return calls
 
 
-def failover(store: Store, options: Options, fault: signal.Signals, has_regions: bool = False) -> str:
+def failover(store: Store, options: Options, fault: signal.Signals, has_regions: bool = False) -> Figures:
     """Each time includes the part of one put that came before the fault."""
     rounds = [fail_leader(store, fault, has_regions) for _ in range(options.rounds)]
     waits = sorted(calls.longest_s for calls in rounds)
     failed = sum(sum(calls.errors.values()) for calls in rounds)
-    each = " ".join(f"{wait:.2f}" for wait in waits)
-    return f"median {statistics.median(waits):.2f} s ({each}), {failed} puts failed"
+    return {"median s": statistics.median(waits), "longest s": waits[-1], "failed per round": failed / options.rounds}
 
 
-def medians(results: list[Calls]) -> str:
-    failed = sum(sum(calls.errors.values()) for calls in results)
-    times = "".join(f"{calls.median_s * 1000:8.1f}" for calls in results)
-    return times + (f", {failed} failed" if failed else "")
-
-
-def latency(store: Store, _: Options) -> str:
+def latency(store: Store, _: Options) -> Figures:
     """Calls that need the leader come from one site at a time, so that they do not wait for each other."""
     store.prepare_gets()
     sites = settled_roles(store, has_regions=True)
@@ -91,12 +83,16 @@ def latency(store: Store, _: Options) -> str:
         else:
             loads = [store.gets(site, level, "--rate 30 --seconds 1", warmup_s=2) for site in sites]
             results[level] = [load.result() for load in loads]
-    lines = [f"    {name:13}{medians(calls)}" for name, calls in results.items()]
-    warning = "" if store.roles() == sites else "; THE LEADER HAS MOVED"
-    return "\n".join([f"median ms from A, B and C{warning}", *lines])
+    if store.roles() != sites:
+        raise Failure("the leader has moved")
+    figures: Figures = {"failed": sum(sum(calls.errors.values()) for each in results.values() for calls in each)}
+    for name, each in results.items():
+        for region, calls in zip("ABC", each, strict=True):
+            figures[f"{name} from {region} ms"] = calls.median_s * 1000
+    return figures
 
 
-def placed(store: Store, _: Options) -> str:
+def placed(store: Store, _: Options) -> Figures:
     """Puts from B, whose nearest quorum is 30 ms away. A release without `--leaders-in` places the leaders itself."""
     assert isinstance(store, Meridian)
     site = 2
@@ -109,11 +105,10 @@ def placed(store: Store, _: Options) -> str:
             eventually("leaders in B", lambda: set(store.leaders(site, "placed")) == {site}, PLACING_S_MAX)
     calls = store.load(site, "put", "--clients 2 --seconds 3", "placed", warmup_s=2).result()
     led = store.leaders(site, "placed").count(site)
-    times = f"median {calls.median_s * 1000:.1f} ms, longest {calls.longest_s * 1000:.1f} ms"
-    return f"{times}, B leads {led} of {PLACED_PARTITIONS} partitions, errors: {calls.errors or 'none'}"
+    return {"median ms": calls.median_s * 1000, "partitions led by B": led, "failed": sum(calls.errors.values())}
 
 
-def elections(store: Store, options: Options) -> str:
+def elections(store: Store, options: Options) -> Figures:
     """Counts the terms of one partition that gets 20 puts a second, while busy loops compete for the cores."""
     seconds = round(60 * options.minutes)
     _leader, other, _third = settled_roles(store, has_regions=False)
@@ -125,4 +120,4 @@ def elections(store: Store, options: Options) -> str:
         store.bed.spawn(other, sys.executable, "-c", busy_loop)
     time.sleep(seconds)
     calls = load.result()
-    return f"{store.term(other) - term} elections in {seconds} s with {loops} busy loops, puts: {calls}"
+    return {"elections": store.term(other) - term, "failed": sum(calls.errors.values())}

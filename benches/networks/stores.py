@@ -152,3 +152,5 @@ class Etcd(EtcdClient):
 
 
 Store = Meridian | Etcd
+# What a row has measured, by names that end in their unit. `None` is something that did not happen in time.
+Figures = dict[str, float | None]

@@ -5,7 +5,7 @@
 #   planted   the same, with a client that retries writes without their session
 #   page      the program of the client's page in docs/use
 #   native    tests what only this language has
-#   gets      the benchmark of benches/clients, in TypeScript and Java
+#   rates     the benchmark of benches/clients, in Go, TypeScript and Java
 #
 # Go, TypeScript and Java also leave interface.txt, with a line for each public name or signature.
 set -euo pipefail

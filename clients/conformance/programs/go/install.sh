@@ -14,7 +14,8 @@ git -C source init --quiet
 git -C source add .
 GIT_AUTHOR_DATE='1700000000 +0000' GIT_COMMITTER_DATE='1700000000 +0000' \
   git -C source -c user.name=test -c user.email=test@example.com -c commit.gpgsign=false commit --quiet --message test
-mkdir -p user/page
+mkdir -p user/page user/rates
+cp "$root/benches/clients/rates.go" user/rates
 cp -R "$here"/*.go "$here/interface" "$here/traced" user
 program_of_page go go >user/page/main.go
 # The second program of the page is the hook for OpenTelemetry.
@@ -33,6 +34,7 @@ go vet ./...
 go build -o ../program .
 go build -o ../page ./page
 go build -o ../traced ./traced
+go build -o ../rates ./rates
 go test -c -o ../native .
 go run ./interface ../source/clients/go >../interface.txt
 

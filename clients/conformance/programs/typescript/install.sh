@@ -25,7 +25,7 @@ client=$(cd ../clone/clients/typescript && pwd)
 (cd "$client" && npm run --silent lint && npm run --silent reference)
 
 npm install --save-exact @opentelemetry/api@1.9.0 @opentelemetry/sdk-trace-node@2.12.2
-cp "$here"/*.ts "$here"/*.cts "$root/benches/clients/gets.ts" .
+cp "$here"/*.ts "$here"/*.cts "$root/benches/clients/rates.ts" .
 program_of_page typescript ts >page.ts
 block_with @opentelemetry/api >tracing.ts
 cat >tsconfig.json <<JSON
@@ -48,6 +48,6 @@ planted "user/$calls" 's/op(session)/op(undefined)/' >"user-planted/$calls"
 command_of program node "$PWD/user/program.js"
 command_of planted node "$PWD/user-planted/program.js"
 command_of page node "$PWD/user/page.js"
-command_of gets node "$PWD/user/gets.js"
+command_of rates node "$PWD/user/rates.js"
 command_of traced node "$PWD/user/traced.js"
 command_of native node "$PWD/user/native.test.js"

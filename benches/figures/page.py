@@ -1,0 +1,203 @@
+"""Turns the results into tables and charts. A text replaces what stands between `<!--NAME-->` and `<!--/NAME-->`."""
+
+import re
+from collections.abc import Callable
+from pathlib import Path
+
+from figures.charts import Panel, bars
+from figures.programs import ROOT, Failure
+from figures.steps import Json
+
+NAMES = {
+    "meridian": "Meridian, Rust library",
+    "meridian-unary": "Meridian, plain gRPC",
+    "meridian-etcd": "Meridian, etcd's port",
+    "etcd": "etcd, plain gRPC",
+    "valkey-pipelined": "Valkey, pipelined",
+    "valkey": "Valkey, not pipelined",
+}
+WITH_RANGES = ("meridian", "meridian-unary", "meridian-etcd", "etcd")
+LANGUAGES = {"go": "Go", "java": "Java, futures", "python": "Python, asyncio", "typescript": "TypeScript"}
+Row = list[str]
+
+
+def number(value: float | None, digits: int = 2) -> str:
+    """Rounds to significant digits. `None` is something that did not happen in time."""
+    if value is None:
+        return "never"
+    rounded = float(f"{value:.{digits}g}")
+    return f"{rounded:,.0f}" if rounded >= 10 ** (digits - 1) else f"{rounded:#.{digits}g}"
+
+
+def rate(value: float) -> str:
+    return number(value, 3)
+
+
+def table(head: Row, rows: list[Row]) -> str:
+    lines = [f"| {' | '.join(row)} |" for row in (head, *rows)]
+    lines.insert(1, "|---" + "|--:" * (len(head) - 1) + "|")
+    return "\n".join(lines)
+
+
+def rates_of(found: Json, *workloads: str) -> Row:
+    return [rate(found[workload]["per_second"]) for workload in workloads]
+
+
+def facts(results: Json) -> str:
+    known = results["facts"]
+    releases = f"Meridian {known['meridian']} (`cargo build --release`), etcd {known['etcd']}, Valkey {known['valkey']}"
+    return f"{releases}. All servers and clients share {known['cores']} cores: {known['processor']}."
+
+
+def headline(results: Json) -> str:
+    ways = ("meridian", "meridian-unary", "etcd", "valkey-pipelined")
+    rows = [[NAMES[way], *rates_of(results["rates"][way], "put", "get")] for way in ways]
+    return f"{table(['store and client', 'puts/s', 'gets/s'], rows)}\n\n{facts(results)}"
+
+
+def costs(results: Json) -> str:
+    found = {NAMES[way]: results["rates"][way] for way in NAMES}
+    found["Meridian, library with TLS"] = results["tls"]["meridian"]
+    rows = []
+    for name, each in found.items():
+        micros = [number(each[workload]["servers_cpu_us"]) for workload in ("put", "get")]
+        rows.append([name, *rates_of(each, "get-eventual"), number(each["one-put"]["p50_ms"]), *micros])
+    return table(["store and client", "eventual gets/s", "lone put, ms", "CPU per put, µs", "per get, µs"], rows)
+
+
+def libraries(results: Json) -> str:
+    found = results["libraries"]
+    rows = [[name, rate(found[language]["put"]), rate(found[language]["get"])] for language, name in LANGUAGES.items()]
+    return table(["library", "puts/s", "linearizable gets/s"], rows)
+
+
+def etcd_client(results: Json) -> str:
+    names = ("put", "transact", "get", "pages", "event p99 ms")
+    found = results["etcd-client"]
+    rows = [[store, *(rate(found[store.lower()][name]) for name in names)] for store in ("Meridian", "etcd")]
+    return table(["store", "puts/s", "transactions/s", "gets/s", "pages/s", "event, ms"], rows)
+
+
+def ranges(results: Json) -> str:
+    workloads = ("scan-10", "scan-1000", "scan-100000")
+    rows = [[NAMES[way], *rates_of(results["rates"][way], *workloads)] for way in WITH_RANGES]
+    return table(["rows per second in scans of", "10 rows", "1,000 rows", "100,000 rows"], rows)
+
+
+def beside_scans(results: Json) -> str:
+    found = results["memory"]["beside scans"]
+    rows = []
+    for name, way in (("Meridian", "Meridian, library"), ("etcd", "etcd")):
+        rows.append([name, *(number(float(found[way][column])) for column in ("p99 ms", "p99 ms beside"))])
+    return table(["p99 of puts, ms", "alone", "beside a scan"], rows)
+
+
+def partitions(results: Json) -> str:
+    workloads = ("put", "get", "transfer", "scan-1000")
+    rows = [
+        ["Meridian, 1 partition", *rates_of(results["rates"]["meridian"], *workloads)],
+        ["Meridian, 64 partitions", *rates_of(results["partitions"]["meridian"], *workloads)],
+        ["etcd", *rates_of(results["rates"]["etcd"], *workloads)],
+    ]
+    return table(["per second", "puts", "gets", "transactions", "scanned rows"], rows)
+
+
+def memory(results: Json) -> str:
+    names = {"Meridian": "Meridian", "Meridian-etcd": "Meridian, etcd's port", "etcd": "etcd", "Valkey": "Valkey"}
+    columns = ("resident bytes", "not backed by a file", "at most while all rows are written again, to that at rest")
+    rows = [[name, *(results["memory"]["rows"][key][column] for column in columns)] for key, name in names.items()]
+    return table(["store", "resident bytes", "without mapped files", "peak while overwritten, times"], rows)
+
+
+def failed_puts(results: Json) -> str:
+    names = {"meridian": "Meridian, Rust library", "meridian-etcd": "Meridian, etcd's port", "etcd": "etcd"}
+    faults = results["failover"].values()
+    rows = [[name, *(f"{fault[key]['failed per round']:.0f}" for fault in faults)] for key, name in names.items()]
+    return table(["failed puts per failover", "killed, zones", "killed, regions", "frozen, zones"], rows)
+
+
+def regions(results: Json) -> str:
+    found = results["regions"]["latency"]
+    calls = [("meridian", call) for call in ("put", "linearizable", "lease", "bounded=1s", "session", "eventual")]
+    calls += [("etcd", call) for call in ("put", "linearizable", "eventual")]
+    rows = []
+    for store, call in calls:
+        name = "put" if call == "put" else f"`{call}` get"
+        times = [f"{found[store][f'{call} from {region} ms']:.1f}" for region in "ABC"]
+        rows.append([f"etcd, {name}" if store == "etcd" else name, *times])
+    return table(["median, ms", "from A", "from B", "from C"], rows)
+
+
+def links(results: Json) -> str:
+    lines = [
+        ("puts over 10 Mbit/s, MB/s", "10-mbit", "MB/s"),
+        ("puts over 100 Mbit/s, MB/s", "100-mbit", "MB/s"),
+        ("puts with 2 % packet loss, MB/s", "loss", "MB/s"),
+        ("snapshot for a follower, MB/s", "snapshot", "MB/s"),
+        ("load, MB/s", "transfers", "load MB/s"),
+        ("scan, MB/s", "transfers", "scan MB/s"),
+        ("backup, MB/s", "transfers", "backup MB/s"),
+        ("get with round trips of 300 ms, s", "300-ms", "median s"),
+        ("put with syncs of 700 ms, s", "slow-syncs", "median s"),
+        ("leader's disk hangs, s", "hung-disk", "each site writes s"),
+        ("one link is down, s", "cut-link", "each site writes s"),
+    ]
+    rows = []
+    for name, row, figure in lines:
+        found = results["links"][row]
+        tcp = number(found["plain TCP"]["MB/s"]) if "plain TCP" in found else "–"
+        rows.append([name, number(found["meridian"][figure]), number(found["etcd"][figure]), tcp])
+    return table(["case", "Meridian", "etcd", "plain TCP"], rows)
+
+
+def throughput_chart(results: Json) -> str:
+    titles = {"put": "Puts per second", "get": "Gets per second"}
+    found = [results["rates"][way] for way in NAMES]
+    panels = [Panel(title, [each[name]["per_second"] for each in found], rate) for name, title in titles.items()]
+    return bars(list(NAMES.values()), panels)
+
+
+def failover_chart(results: Json) -> str:
+    titles = {"kill": "Killed, zones", "kill-regions": "Killed, regions", "freeze": "Frozen, zones"}
+    names = {"meridian": "Meridian, Rust library", "meridian-etcd": "Meridian, etcd's port", "etcd": "etcd"}
+    panels = []
+    for row, title in titles.items():
+        seconds = [results["failover"][row][key]["median s"] for key in names]
+        panels.append(Panel(title, seconds, "{:.2f} s".format))
+    return bars(list(names.values()), panels)
+
+
+def filled(page: Path, results: Json, *parts: Callable[[Json], str]) -> str:
+    text = page.read_text()
+    for part in parts:
+        name = part.__name__
+        between = re.search(f"<!--{name}-->\n(.*?)<!--/{name}-->", text, re.DOTALL)
+        if not between:
+            raise Failure(f"{page} has no place for {name}")
+        text = f"{text[: between.start(1)]}{part(results)}\n\n{text[between.end(1) :]}"
+    return text
+
+
+def render(results: Json) -> dict[Path, str]:
+    """The text of each file that shows figures."""
+    readme = ROOT / "README.md"
+    page = ROOT / "benches/README.md"
+    parts = (
+        facts,
+        costs,
+        libraries,
+        etcd_client,
+        ranges,
+        beside_scans,
+        partitions,
+        memory,
+        failed_puts,
+        regions,
+        links,
+    )
+    return {
+        readme: filled(readme, results, headline),
+        page: filled(page, results, *parts),
+        ROOT / "benches/figures/throughput.svg": throughput_chart(results),
+        ROOT / "benches/figures/failover.svg": failover_chart(results),
+    }

@@ -1,0 +1,109 @@
+"""The measurements of benches/run.py. Each step runs other programs, and returns the medians that they have found."""
+
+import json
+import os
+import statistics
+import tempfile
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from figures.programs import CLIENTS, COMPARE, ETCD, ETCD_CLIENT, MERIDIAN, PYTHON, ROOT, WORK, Failure, run
+
+Json = dict[str, Any]
+
+ROUNDS = 3
+WORKLOADS = "put,get,get-eventual,one-put,transfer,scan-10,scan-1000,scan-100000"
+# The programs of benches/clients use these rows of the keyspace `rates`.
+CLIENT_ROWS = 100_000
+CLIENT_VALUE = "v" * 256
+CLIENT_PORT = 17_470
+
+
+def compare(flags: str, *paths: Path) -> Json:
+    folder = WORK / "compare"
+    run(*COMPARE, "--", "--seconds", "2", *flags.split(), *paths, "--binary", MERIDIAN, "--dir", folder)
+    report: Json = json.loads((folder / "results.json").read_text())
+    return report
+
+
+def rates(flags: str, *paths: Path) -> Json:
+    """By client, and then by workload."""
+    found: Json = {}
+    for result in compare(f"--rounds {ROUNDS} {flags}", *paths)["results"]:
+        rounds = result["rounds"]
+        for failed in (one for one in rounds if one["errors"]):
+            raise Failure(f"{result['way']}, {result['workload']}: {failed['first_error']}")
+        names = ("per_second", "p50_ms", "servers_cpu_us", "taken_by_others")
+        medians = {name: statistics.median(one[name] for one in rounds) for name in names}
+        found.setdefault(result["way"], {})[result["workload"]] = medians
+    return found
+
+
+def encrypted() -> Json:
+    with tempfile.TemporaryDirectory() as folder:
+        run(MERIDIAN, "cert", "new", Path(folder, "certs"), "localhost")
+        return rates("--only meridian --workloads put,get,get-eventual,one-put --tls", Path(folder, "certs/node"))
+
+
+def memory() -> Json:
+    flags = "--rounds 3 --only meridian,meridian-etcd,etcd,valkey --workloads memory,put-beside-scan"
+    of_rows, beside_scans = compare(flags)["tables"]
+    return {
+        "rows": {row.pop("System"): row for row in of_rows["rows"]},
+        "beside scans": {row.pop("Way"): row for row in beside_scans["rows"]},
+    }
+
+
+def library(*command: str | Path) -> Json:
+    """Runs a program of benches/clients against a new cluster, with as many rows and partitions as `compare` has."""
+    addresses = ",".join(f"127.0.0.1:{CLIENT_PORT + node}" for node in range(3))
+    with tempfile.TemporaryDirectory(dir=WORK) as folder:
+        rows = Path(folder, "rows.tsv")
+        rows.write_text("".join(f"k{number}\t{CLIENT_VALUE}\n" for number in range(CLIENT_ROWS)))
+        cluster = partial(run, ROOT / "deploy/cluster.sh")
+        place = ("--dir", Path(folder, "cluster"))
+        try:
+            cluster("up", "--nodes", "3", "--base-port", str(CLIENT_PORT), *place)
+            run(MERIDIAN, "keyspace", "create", "rates", "--endpoints", addresses)
+            run(MERIDIAN, "kv", "load", rows, "--keyspace", "rates", "--endpoints", addresses)
+            found: Json = json.loads(run(*command, addresses))
+        finally:
+            cluster("wipe", *place)
+    print(found, flush=True)
+    return found
+
+
+def libraries() -> Json:
+    found = {language: library(CLIENTS / language / "rates") for language in ("go", "java", "typescript")}
+    return found | {"python": library(PYTHON, ROOT / "benches/clients/rates.py")}
+
+
+def etcd_client() -> Json:
+    found: Json = json.loads(run(ETCD_CLIENT, f"-meridian={MERIDIAN}", "-round=2s", cwd=ROOT / "benches/etcd"))
+    return found
+
+
+def networks(flags: str) -> Json:
+    """By row, and then by store and client."""
+    file = WORK / "networks.json"
+    as_root = [] if os.geteuid() == 0 else ["sudo", f"PATH={os.environ['PATH']}"]
+    programs = ("--meridian", MERIDIAN, "--etcd", ETCD)
+    run(*as_root, ROOT / "benches/networks.py", *flags.split(), *programs, "--json", file, is_quiet=False)
+    names = {f"{MERIDIAN} with rust": "meridian", f"{MERIDIAN} with etcd": "meridian-etcd", str(ETCD): "etcd"}
+    rows = json.loads(file.read_text())
+    return {row: {names.get(label, label): found for label, found in rows[row].items()} for row in rows}
+
+
+STEPS: dict[str, Callable[[], Json]] = {
+    "rates": partial(rates, f"--workloads {WORKLOADS}"),
+    "partitions": partial(rates, "--only meridian --partitions 64 --workloads put,get,transfer,scan-1000"),
+    "tls": encrypted,
+    "memory": memory,
+    "libraries": libraries,
+    "etcd-client": etcd_client,
+    "failover": partial(networks, "kill kill-regions freeze --client rust --client etcd --jobs 3"),
+    "regions": partial(networks, "latency"),
+    "links": partial(networks, "10-mbit 100-mbit loss 300-ms slow-syncs hung-disk cut-link snapshot transfers --tcp"),
+}

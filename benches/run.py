@@ -1,0 +1,74 @@
+#!/usr/bin/env python3
+"""Measures one release build of Meridian beside the newest etcd and Valkey, and writes the figures into the manual.
+
+Needs Go, Python with venv, micromamba, and what tests/networks needs; sudo asks for root there. It builds and
+installs the rest into target/figures. Remove that folder to get newer releases of etcd and Valkey, or changed clients.
+
+A run that was interrupted continues with the missing steps. The results of another build or machine are never kept,
+and the pages are written only when all steps have results.
+"""
+
+import argparse
+import json
+import subprocess
+import sys
+
+from figures import page, programs
+from figures.programs import ROOT, WORK
+from figures.steps import STEPS, Json
+
+# The results that the pages show.
+PUBLISHED = ROOT / "benches/figures/results.json"
+UNFINISHED = WORK / "results.json"
+
+
+def measure(again: list[str]) -> Json:
+    """Runs the steps that have no results, and those that `again` names."""
+    facts = programs.prepare()
+    results: Json = json.loads(UNFINISHED.read_text()) if UNFINISHED.exists() else {}
+    if results.get("facts") != facts:
+        results = {"facts": facts}
+    for name, step in STEPS.items():
+        if name in again or name not in results:
+            print(f"== {name}", flush=True)
+            results[name] = step()
+            UNFINISHED.write_text(json.dumps(results))
+    return results
+
+
+def check() -> int:
+    files = page.render(json.loads(PUBLISHED.read_text()))
+    stale = [str(path.relative_to(ROOT)) for path, text in files.items() if path.read_text() != text]
+    if stale:
+        print(f"error: the figures in {', '.join(stale)} are not the measured ones", file=sys.stderr)
+    return 1 if stale else 0
+
+
+def publish(results: Json) -> None:
+    # Four digits are more than any figure is worth.
+    rounded = json.loads(json.dumps(results), parse_float=lambda text: float(f"{float(text):.4g}"))
+    PUBLISHED.write_text(json.dumps(rounded, indent=1) + "\n")
+    for path, text in page.render(rounded).items():
+        path.write_text(text)
+        print(f"wrote {path.relative_to(ROOT)}")
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--again", nargs="+", default=[], choices=STEPS, help="repeat these steps")
+    mode.add_argument("--pages", action="store_true", help="only write the pages, from the published results")
+    mode.add_argument("--check", action="store_true", help="only check that the pages show the published results")
+    options = parser.parse_args()
+    if options.check:
+        return check()
+    try:
+        publish(json.loads(PUBLISHED.read_text()) if options.pages else measure(options.again))
+    except (subprocess.CalledProcessError, programs.Failure) as error:
+        print(f"error: {error}", file=sys.stderr)
+        return 1
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
