@@ -2,6 +2,8 @@
 //
 //   cargo test --test binary console:: -- --ignored   # once: it installs the packages
 //   PACKAGES=target/tmp/console node tests/console/picture.mjs target/debug/meridian docs/console.png
+//
+// docs/drill.png is made by hand: the verdict and the top of the timeline from the report of `meridian drill`, 1280 pixels wide.
 import assert from 'node:assert/strict';
 import { execFileSync, spawn } from 'node:child_process';
 import { existsSync, statSync } from 'node:fs';
