@@ -1,7 +1,10 @@
-//! Links in the documents lead somewhere, and no document shows how to start a node that everybody can use.
+//! Links in the documents lead somewhere, pages are short, and no document shows how to start a node that everybody can use.
 
 use crate::root;
 use std::path::{Path, PathBuf};
+
+/// Most words of a page, counted as `wc -w` does. A longer page has more than one topic.
+const PAGE_WORDS_MAX: usize = 2_500;
 
 fn pages(folder: &Path, into: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(folder).unwrap() {
@@ -28,15 +31,30 @@ fn links(page: &str) -> Vec<(&str, &str)> {
     .collect()
 }
 
-/// What is wrong with a link of a page in `folder`. A link whose text is code, such as `Store::apply`, must lead to a file that
+/// The anchors of the headings of a page, as GitHub makes them.
+fn anchors(page: &str) -> Vec<String> {
+    let prose = page.split("```").step_by(2);
+    let headings = prose.flat_map(str::lines).filter(|line| line.starts_with('#'));
+    let anchor = |heading: &str| {
+        let text = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        text.chars().filter(|c| c.is_alphanumeric() || "-_".contains(*c)).collect()
+    };
+    headings.map(anchor).collect()
+}
+
+/// What is wrong with a link of `page`. A link whose text is code, such as `Store::apply`, must lead to a file that
 /// defines the last part of it, or has it as its name.
-fn fault(folder: &Path, text: &str, target: &str) -> Option<String> {
-    if target.contains("://") || target.starts_with('#') || target.starts_with("mailto:") {
+fn fault(page: &Path, text: &str, target: &str) -> Option<String> {
+    if target.contains("://") || target.starts_with("mailto:") {
         return None;
     }
-    let file = folder.join(target.split('#').next().unwrap_or_default());
+    let (path, anchor) = target.split_once('#').unwrap_or((target, ""));
+    let file = if path.is_empty() { page.to_owned() } else { page.with_file_name(path) };
     if !file.exists() {
         return Some(format!("{target} does not exist"));
+    }
+    if !anchor.is_empty() && !anchors(&std::fs::read_to_string(&file).unwrap()).iter().any(|known| known == anchor) {
+        return Some(format!("{target} has no such heading"));
     }
     // A path as the text of a link names the file itself.
     let name = text.strip_prefix('`')?.strip_suffix('`')?.rsplit("::").next().filter(|name| !name.contains('/'))?;
@@ -60,12 +78,21 @@ fn links_in_documents_lead_to_what_they_name() {
     let mut faults = Vec::new();
     for file in files {
         let page = std::fs::read_to_string(&file).unwrap();
-        let folder = file.parent().unwrap();
         for (text, target) in links(&page) {
-            faults.extend(fault(folder, text, target).map(|fault| format!("{}: {fault}", file.display())));
+            faults.extend(fault(&file, text, target).map(|fault| format!("{}: {fault}", file.display())));
         }
     }
     assert!(faults.is_empty(), "{}", faults.join("\n"));
+}
+
+#[test]
+fn no_page_is_too_long() {
+    let mut files = Vec::new();
+    pages(&root(), &mut files);
+    // The settings are generated, and nobody reads them from top to bottom.
+    files.retain(|file| !file.ends_with("docs/operate/configuration.md"));
+    files.retain(|file| std::fs::read_to_string(file).unwrap().split_whitespace().count() > PAGE_WORDS_MAX);
+    assert!(files.is_empty(), "these pages have more than {PAGE_WORDS_MAX} words: {files:#?}");
 }
 
 #[test]
@@ -81,10 +108,13 @@ fn documents_start_nodes_that_others_reach_with_certificates() {
 
 #[test]
 fn a_link_to_nothing_is_a_fault() {
-    let folder = root().join("docs");
-    assert_eq!(fault(&folder, "`Store::apply`", "../src/kv/store/apply.rs"), None);
-    assert!(fault(&folder, "`Store::forget`", "../src/kv/store/apply.rs").is_some());
-    assert!(fault(&folder, "a page", "missing.md").is_some());
+    let page = root().join("docs/drill.md");
+    assert_eq!(fault(&page, "`Store::apply`", "../src/kv/store/apply.rs"), None);
+    assert!(fault(&page, "`Store::forget`", "../src/kv/store/apply.rs").is_some());
+    assert!(fault(&page, "a page", "missing.md").is_some());
+    assert_eq!(fault(&page, "a heading", "#read-the-report"), None);
+    assert!(fault(&page, "a heading", "glossary.md#read-the-report").is_some());
+    assert_eq!(anchors("## etcd's `API`, 0.5\n```sh\n# a comment\n```\n"), ["etcds-api-05"]);
     assert_eq!(links("see [a](b.md) and [`c`](d.rs)"), [("a", "b.md"), ("`c`", "d.rs")]);
 }
 
