@@ -301,7 +301,7 @@ fn ctrl_c_ends_a_command_and_not_the_shell() {
     let mut terminal = Terminal::open(&cluster.endpoints, state.path());
     terminal.shows("default> ");
     terminal.types("bench get --seconds 3600 --keys 10 --clients 1\r");
-    terminal.shows("clients for 3600 s");
+    terminal.shows("1 client for 3600 s");
     terminal.types("\u{3}");
     terminal.shows("default> ");
     terminal.types("put k v\r");
