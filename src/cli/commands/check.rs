@@ -152,7 +152,7 @@ fn print(all: &[Judged], output: &mut Output) -> Result<(), Failure> {
     }
     let row = |judged: &Judged| {
         let checked = judged.verdict.counts.iter().filter(|(_, count)| **count > 0);
-        let checked: Vec<String> = checked.map(|(name, count)| format!("{count} {name}")).collect();
+        let checked: Vec<String> = checked.map(|(name, count)| format!("{name}: {count}")).collect();
         vec![
             judged.file.clone(),
             judged.workload.clone(),

@@ -340,7 +340,7 @@ fn show(report: &Report, out: &Path, output: &mut Output) -> Result<(), Failure>
     let rows = report.workloads.iter().flat_map(|workload| {
         workload.results.iter().map(|verdict| {
             let checked: Vec<String> =
-                verdict.counts.iter().map(|(name, count)| format!("{} {name}", HumanCount(*count))).collect();
+                verdict.counts.iter().map(|(name, count)| format!("{name}: {}", HumanCount(*count))).collect();
             let name = workload.run.workload.clone();
             vec![name, verdict.checker.clone(), promise(verdict.valid).to_owned(), checked.join(", ")]
         })

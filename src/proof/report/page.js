@@ -102,7 +102,7 @@ function showViolation(x) {
 }
 
 // ---- checkers and requirements ----------------------------------------------------------------------------------
-const looked = v => Object.entries(v.looked_at).map(([name, many]) => `${count(many)} ${name.replace(/_/g, " ")}`).join(" · ") || "nothing was looked at";
+const looked = v => Object.entries(v.looked_at).map(([name, many]) => `${name.replace(/_/g, " ")}: ${count(many)}`).join(" · ") || "nothing was looked at";
 /** One row per workload, with the results of its checkers. Results other than "true" also get a card with all details. */
 function checkers() {
   const state = { true: "✓", false: "✗ broken", unknown: "? unknown" }, tone = { true: "yes", false: "no", unknown: "unsure" };
