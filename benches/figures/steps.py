@@ -33,8 +33,9 @@ def rates(flags: str, *paths: Path) -> Json:
     found: Json = {}
     for result in compare(f"--rounds {ROUNDS} {flags}", *paths)["results"]:
         rounds = result["rounds"]
-        for failed in (one for one in rounds if one["errors"]):
-            raise Failure(f"{result['way']}, {result['workload']}: {failed['first_error']}")
+        errors = [one["first_error"] for one in rounds if one["errors"]]
+        if errors:
+            raise Failure(f"{result['way']}, {result['workload']}: {errors[0]}")
         names = ("per_second", "p50_ms", "servers_cpu_us", "taken_by_others")
         medians = {name: statistics.median(one[name] for one in rounds) for name in names}
         found.setdefault(result["way"], {})[result["workload"]] = medians

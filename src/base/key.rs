@@ -345,7 +345,6 @@ pub fn reasons<'a>(blockers: impl IntoIterator<Item = (PartitionId, &'a str)>) -
         let more = of.len().saturating_sub(named.len());
         let more = match more {
             0 => String::new(),
-            1 => " and 1 more partition".to_owned(),
             _ => format!(" and {}", counted(more, "more partition")),
         };
         format!("{}{more}: {why}", named.join(", "))
