@@ -284,6 +284,19 @@ bugs! {
     RepeatedLockReleases = "repeated-lock-releases", "no other system", "the locks of etcd's API";
     /// A store that is made again does not begin above the revisions of the one before.
     RevisionBeginsAgain = "revision-begins-again", "no other system", "the revisions of a store that is made again";
+    /// A `Lock` that began before `cluster upgrade` removes the key with which a later call has won.
+    LockIgnoresUpgrade = "lock-ignores-upgrade", "release 0.5", "the locks of etcd's API";
+
+    // Changes of a running cluster.
+
+    /// A member starts although a part of its files is missing, foreign or old.
+    MissingPartIgnored = "missing-part-ignored", "release 0.5", "starts without a part, register (lost write)";
+    /// A leader counts the promises of its followers by the length of its own lease.
+    LeaseOfOwnLength = "lease-of-own-length", "release 0.5", "register (stale read)";
+    /// A change of the map returns before the other nodes have it.
+    ChangeReturnsEarly = "change-returns-early", "release 0.5", "the drill (a write in a dropped keyspace)";
+    /// A count adds up pieces of one partition that were read at different moments.
+    CountInPieces = "count-in-pieces", "release 0.5", "bank (a count that never existed)";
 }
 
 /// Whether this bug is planted: never, in a build without debug assertions.

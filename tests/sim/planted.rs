@@ -216,6 +216,11 @@ fn provocation(bug: Bug) -> Provocation {
         | Bug::AbortedWithoutRefusal) => {
             unreachable!("{bug:?} is in the list of the model")
         }
+        Bug::LockIgnoresUpgrade => new(5, &[Register], &[], nothing, &["etcd-lock-"]),
+        Bug::MissingPartIgnored => new(5, &[Register], &[], nothing, LOST),
+        Bug::LeaseOfOwnLength => new(5, &[Register], &[], nothing, STALE),
+        Bug::ChangeReturnsEarly => unreachable!("the drill detects {bug:?}"),
+        Bug::CountInPieces => new(5, &[Bank], &[], nothing, &["wrong-count"]),
         Bug::BatchHalfApplied => new(5, &[Bank], &[], nothing, &["broken-sum"]),
         Bug::FullBatchLosesEntry => new(5, &[Register, Counter], DEATHS, no_snapshots, APART),
         Bug::VersionsGoBack => new(5, &[Register], &["isolate", "transfer", "transfer"], wrong_clocks, &["version"]),
