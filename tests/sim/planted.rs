@@ -86,6 +86,9 @@ pub(crate) const OF_ETCD: [(Bug, &str); 5] = [
     (Bug::RenewedLeaseEnds, "lease-ended-early"),
 ];
 
+/// The simulation runs no administrative calls. A drill in `tests/drill` detects this bug.
+const IN_DRILL: Bug = Bug::ChangeReturnsEarly;
+
 const CUTS: &[&str] = &["isolate", "isolate", "split", "pause", "one-way"];
 const DEATHS: &[&str] = &["crash", "power-loss"];
 
@@ -282,6 +285,7 @@ fn simulated() -> impl Iterator<Item = (usize, &'static Bug)> {
     Bug::ALL
         .iter()
         .enumerate()
+        .filter(|(_, bug)| **bug != IN_DRILL)
         .filter(|(_, bug)| !IN_MODEL.contains(bug) && OF_ETCD.iter().all(|(other, _)| other != *bug))
 }
 
