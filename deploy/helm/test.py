@@ -96,11 +96,15 @@ def notes(chart: str | Path, values: str) -> str:
 
 
 class Kubernetes(BaseHTTPRequestHandler):
-    """Stands in for the API server, with the objects in `server.objects`."""
+    """Stands in for the API server, with the objects in `server.objects`. `server.may_get_pods` is the right of the account."""
 
     def do_GET(self) -> None:
         found = self.server.objects.get(self.path.partition("?")[0])
-        self.send_response(200 if found else 404)
+        code = 200 if found else 404
+        if "/pods" in self.path and not self.server.may_get_pods:
+            code = 403
+            found = {"apiVersion": "v1", "kind": "Status", "status": "Failure", "code": code, "message": "pods is forbidden"}
+        self.send_response(code)
         self.send_header("Content-Type", "application/json")
         self.end_headers()
         self.wfile.write(json.dumps(found or {}).encode())
@@ -121,16 +125,23 @@ def discovery() -> dict[str, Any]:
 
 
 class Upgrade(unittest.TestCase):
-    def refusal(self, pods: str, **values: Any) -> str:
+    def refusal(self, pods: str, *, may_get_pods: bool = True, is_of_0_4: bool = False, **values: Any) -> str:
         """Applies values to a running cluster. `pods` has a sign for each: + is ready, - is not, and ? is missing."""
         objects = discovery()
-        objects["/apis/apps/v1/namespaces/store/statefulsets/shop"] = render(nodes=len(pods))["StatefulSet/shop"]
+        nodes = render(nodes=len(pods))["StatefulSet/shop"]
+        nodes["status"] = {"replicas": len(pods) - pods.count("?")}
+        if "+" in pods:  # Kubernetes leaves out a count of 0.
+            nodes["status"]["readyReplicas"] = pods.count("+")
+        if is_of_0_4:
+            del nodes["metadata"]["annotations"]
+        objects["/apis/apps/v1/namespaces/store/statefulsets/shop"] = nodes
         for number, sign in enumerate(pods):
             conditions = [{"type": "Ready", "status": str(sign == "+")}, {"type": "PodScheduled", "status": "True"}]
             item = {"apiVersion": "v1", "kind": "Pod", "status": {"conditions": conditions}}
             objects[f"/api/v1/namespaces/store/pods/shop-{number}"] = None if sign == "?" else item
         with ThreadingHTTPServer(("127.0.0.1", 0), Kubernetes) as server:
             server.objects = objects
+            server.may_get_pods = may_get_pods
             threading.Thread(target=server.serve_forever, args=[0.01], daemon=True).start()
             flags = f"--dry-run=server --kubeconfig=/dev/null --kube-apiserver=http://127.0.0.1:{server.server_port}"
             done = helm(f"template shop --is-upgrade --disable-openapi-validation {flags}", {"nodes": len(pods), **values})
@@ -150,6 +161,25 @@ class Upgrade(unittest.TestCase):
     def test_only_decommissioned_nodes_are_removed(self) -> None:
         self.assertIn("node decommission shop-3", self.refusal("++++-", nodes=3))
         self.assertEqual(self.refusal("++++-", nodes=4), "")
+
+    def test_an_account_that_may_not_get_pods_upgrades(self) -> None:
+        for pods, values in [
+            ("+++", {"is_of_0_4": True}),
+            ("+++", {"image": "meridian:2"}),
+            ("---", {"image": "meridian:2"}),
+            ("-++++", {"image": "meridian:2", "replicationFactor": 5}),
+            ("-++", {}),
+            ("-++", {"nodes": 4}),
+        ]:
+            with self.subTest(pods=pods, values=values):
+                self.assertEqual(self.refusal(pods, may_get_pods=False, **values), "")
+
+    def test_such_an_account_stops_no_needed_node_and_learns_the_way_out(self) -> None:
+        self.assertIn("node decommission shop-3", self.refusal("++++", may_get_pods=False, nodes=3))
+        refusal = self.refusal("-++", may_get_pods=False, image="meridian:2")
+        self.assertIn("pods is forbidden", refusal)
+        self.assertIn("Allow this account to get pods, or check them and pass --set skipUpgradeCheck=true", refusal)
+        self.assertEqual(self.refusal("-++", may_get_pods=False, image="meridian:2", skipUpgradeCheck=True), "")
 
 
 class Chart(unittest.TestCase):
