@@ -6,6 +6,8 @@
  */
 import { execFile, spawn } from 'node:child_process';
 import { once } from 'node:events';
+import { createRequire } from 'node:module';
+import { resolve } from 'node:path';
 import { createInterface } from 'node:readline';
 import { promisify } from 'node:util';
 import { type Client, type Keyspace, connect } from './index.js';
@@ -30,6 +32,15 @@ export interface Cluster extends AsyncDisposable {
 function installedProgram(): string {
   try {
     return require.resolve('meridian-kv-server/meridian');
+  } catch {
+    return programBesideBundle();
+  }
+}
+
+/** A bundle that is an ES module has no `require`. It is the script of the process. */
+function programBesideBundle(): string {
+  try {
+    return createRequire(resolve(process.argv[1] ?? 'script')).resolve('meridian-kv-server/meridian');
   } catch {
     return 'meridian';
   }

@@ -24,7 +24,7 @@ mv meridian-source ../clone
 client=$(cd ../clone/clients/typescript && pwd)
 (cd "$client" && npm run --silent lint && npm run --silent reference)
 
-npm install --save-exact @opentelemetry/api@1.9.0 @opentelemetry/sdk-trace-node@2.12.2
+npm install --save-exact @opentelemetry/api@1.9.0 @opentelemetry/sdk-trace-node@2.12.2 esbuild@0.28.2
 cp "$here"/*.ts "$here"/*.cts "$root/benches/clients/rates.ts" .
 program_of_page typescript ts >page.ts
 block_with @opentelemetry/api >tracing.ts
@@ -36,6 +36,10 @@ PATH=$client/node_modules/.bin:$PATH
 prettier --check --log-level warn --print-width 120 --single-quote ./*.ts ./*.cts
 eslint --config "$client/eslint.config.mjs" --max-warnings 0 ./*.ts ./*.cts
 tsc
+for modules in commonjs:node10 node16:node16 preserve:bundler; do
+  tsc --noEmit --strict --skipLibCheck --esModuleInterop --target es2022 --lib es2023,esnext.disposable \
+    --typeRoots "$client/node_modules/@types" --module "${modules%:*}" --moduleResolution "${modules#*:}" required.cts
+done
 # A Node.js that cannot require ES modules may not know the flag that turns this off.
 flag=$(node --print "process.features.require_module ? '--no-experimental-require-module' : '--no-warnings'")
 node "$flag" required.cjs

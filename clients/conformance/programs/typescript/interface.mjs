@@ -6,7 +6,7 @@ import { resolve } from 'node:path';
 const folder = process.argv[2];
 const require = createRequire(resolve(folder, 'package.json'));
 const ts = require('typescript');
-const entries = Object.entries(require('./package.json').exports);
+const entries = Object.entries(require('./package.json').exports).map(([entry, to]) => [entry, to.default ?? to]);
 const declarationsOf = (script) => resolve(folder, script.replace(/\.js$/, '.d.ts'));
 const program = ts.createProgram(
   entries.map(([, script]) => declarationsOf(script)),

@@ -6,6 +6,7 @@ import { test } from 'node:test';
 import { setImmediate as nextTurn, setTimeout as sleep } from 'node:timers/promises';
 import { type LogRecord, MeridianError, connect } from 'meridian-kv';
 import { cluster, rows } from './cluster.js';
+import './bundles.test.js';
 import './transactions.test.js';
 
 const warnings: string[] = [];
