@@ -30,8 +30,6 @@ type call struct {
 	// Nil unless a hook observes the call.
 	observed *observation
 	isWrite  bool
-	// Whether the first error is final.
-	isSingle bool
 }
 
 // newCall returns a call that no hook sees.
@@ -134,7 +132,7 @@ func (c *call) mayRetry(l *link, err *Error) bool {
 	switch {
 	case l == nil:
 	case err.Kind == ErrUnauthenticated:
-		return c.client.nodes.rereadToken(c, l) && !c.isSingle
+		return c.client.nodes.rereadToken(c, l)
 	case err.isOfNode():
 		c.client.nodes.leave(l)
 	case err.blamesNode():
@@ -143,7 +141,7 @@ func (c *call) mayRetry(l *link, err *Error) bool {
 			c.client.nodes.lookAround(l)
 		}
 	}
-	return err.isBrief() && !c.isSingle
+	return err.isBrief()
 }
 
 // pauses are the times between the attempts of a request. They stay short during a failover, and grow afterwards.

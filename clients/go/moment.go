@@ -16,6 +16,11 @@ const (
 	checksFree, checksPerRead = 1000, 4
 	// The time for a snapshot, if the transaction has four times as much left.
 	snapshotMax = 2 * time.Second
+	// Below this feature level, a later write can still get a version before the time of a snapshot.
+	levelOfSnapshots = 3
+	// A node of release 0.4 states the epoch of its map, which learns of a merge later than the rows do. Only this
+	// feature level excludes such nodes. Below it, no version proves a read.
+	levelOfEpochs = 5
 )
 
 // moment makes sure that all reads of a run hold at one moment. It compares no clocks of different partitions.
@@ -25,6 +30,8 @@ const (
 // since before that moment. It is *proved*, and needs no verify. If verifies cost too much or keep failing, the run is
 // *pinned*: it reads a snapshot.
 type moment struct {
+	// The feature level before the first read. Nodes of release 0.4 name none: 0.
+	level uint32
 	// The latest partition times of the reads before the last verify, and of all reads.
 	proved, seen map[partition]uint64
 	// Whether a result since the last verify is not proved.
@@ -40,7 +47,9 @@ type moment struct {
 // partition includes the epoch of the bounds, because a merge brings rows of another clock.
 type partition struct{ id, bounds uint64 }
 
-func newMoment() moment { return moment{proved: map[partition]uint64{}, seen: map[partition]uint64{}} }
+func newMoment(level uint32) moment {
+	return moment{level: level, proved: map[partition]uint64{}, seen: map[partition]uint64{}}
+}
 
 // note takes a result that has not changed since the partition time `since`.
 func (m *moment) note(info *pb.ReadInfo, since uint64) {
@@ -48,7 +57,7 @@ func (m *moment) note(info *pb.ReadInfo, since uint64) {
 		return
 	}
 	at := partition{info.GetPartition(), info.GetEpoch().GetBounds()}
-	if since == 0 || since > m.proved[at] {
+	if m.level < levelOfEpochs || since == 0 || since > m.proved[at] {
 		m.isInDoubt = true
 	}
 	// A transaction that holds locks can still write rows with versions below this time.
@@ -97,18 +106,18 @@ func (t *Txn) settle() {
 // pin takes a snapshot of all keyspaces that the transaction has read, and reports whether it got one. The earlier
 // reads belong to the snapshot if they still hold afterwards.
 func (t *Txn) pin() bool {
-	if t.shared.cannotPin {
+	isLevelTooLow := t.moment.level != 0 && t.moment.level < levelOfSnapshots
+	if isLevelTooLow || t.shared.cannotPin || t.shared.lostVerifies < t.shared.retryPinAt {
 		return false
 	}
 	c := t.shared.within(min(time.Until(t.shared.deadline)/4, snapshotMax))
-	c.isSingle = true
 	version, err := c.snapshot(slices.Sorted(maps.Keys(t.shared.keyspaces)))
 	// The proofs were for an earlier moment.
 	clear(t.moment.proved)
 	t.moment.pinnedAt = version
 	if err != nil {
-		// The user may lack the right to read the whole keyspace. The run goes on with verifies.
-		t.shared.cannotPin = true
+		// The cause may last, such as a missing permission. So the run goes on with verifies, and tries get rarer.
+		t.shared.retryPinAt = max(1, 2*t.shared.lostVerifies)
 		return false
 	}
 	if len(t.rows)+len(t.ranges) > 0 {

@@ -31,7 +31,9 @@ type transaction struct {
 	// The number of runs that a verify has ended.
 	lostVerifies int
 	hasWritten   bool
-	// Whether a snapshot has failed, or was of no use.
+	// No snapshot is tried until a verify has ended this many runs.
+	retryPinAt int
+	// Whether a snapshot was of no use.
 	cannotPin bool
 }
 
@@ -98,7 +100,7 @@ func (s *transaction) runAll(body func(*Txn) error) error {
 	var hot []place
 	for run := 1; ; run++ {
 		began := time.Now()
-		t := &Txn{shared: s, moment: newMoment(), rows: map[place]readRow{}, writes: map[place]Write{}}
+		t := &Txn{shared: s, moment: newMoment(s.client.nodes.featureLevel()), rows: map[place]readRow{}, writes: map[place]Write{}}
 		if err := t.run(hot, body); err != nil && !t.isConflict {
 			return err
 		}
@@ -151,7 +153,11 @@ func (t *Txn) reserve(hot []place) {
 }
 
 // fail ends the run, whatever the function does with the error.
-func (t *Txn) fail(err *Error) { t.err = cmp.Or(t.err, err) }
+func (t *Txn) fail(err *Error) {
+	if t.err == nil && err != nil {
+		t.err = err.with(NotApplied)
+	}
+}
 
 // checks returns the request that checks what the run has read, after the required rows. With `sinceRead`, an absent
 // row also fails its check if it has existed in the meantime.
@@ -177,7 +183,10 @@ func (t *Txn) send(request *pb.TransactRequest) (*pb.TransactReply, *Error) {
 	batch := &pb.BatchRequest{Atomic: true, Transaction: request}
 	if len(request.Writes) == 0 {
 		reply, err := t.shared.ask(&pb.Request{Op: &pb.Request_Write{Write: batch}})
-		return reply.GetBatch().GetTransaction(), err
+		if err != nil {
+			return nil, err.with(NotApplied)
+		}
+		return reply.GetBatch().GetTransaction(), nil
 	}
 	lowest := t.places[0]
 	batch.Keyspace = lowest.keyspace
@@ -187,7 +196,7 @@ func (t *Txn) send(request *pb.TransactRequest) (*pb.TransactReply, *Error) {
 
 func (t *Txn) commit(yields bool) *Error {
 	if t.err != nil {
-		return t.err.with(NotApplied)
+		return t.err
 	} else if len(t.writes) == 0 && len(t.required) == 0 || !t.canCheck() {
 		return nil
 	}

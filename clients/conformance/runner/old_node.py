@@ -110,26 +110,26 @@ def until_cancelled(requests):
         yield from requests
 
 
-class OldRelay(Server):
-    """Passes calls to a real node, without the metadata, fields and methods that came after release 0.4."""
+class Relay(Server):
+    """Passes calls to a real node. It changes their messages by two tables such as `REQUESTS` and `REPLIES`."""
 
-    def __init__(self, target):
+    def __init__(self, target, requests, replies):
         self._channel = channel_to(target)
+        self._requests = requests
+        self._replies = replies
         super().__init__()
 
     def service(self, call):
-        if call.method == "/meridian.v1.Topology/ListLeaders":
-            return None
         return grpc.stream_stream_rpc_method_handler(partial(self._relay, call.method))
 
     def _relay(self, method, requests, context):
-        call = self._channel.stream_stream(method)(aged(until_cancelled(requests), REQUESTS.get(method)))
+        call = self._channel.stream_stream(method)(aged(until_cancelled(requests), self._requests.get(method)))
         if not context.add_callback(call.cancel):
             call.cancel()
         try:
             call.initial_metadata()
             context.send_initial_metadata([])
-            yield from aged(call, REPLIES.get(method))
+            yield from aged(call, self._replies.get(method))
         except grpc.RpcError:
             context.set_trailing_metadata(call.trailing_metadata())
             context.abort(call.code(), call.details())
@@ -137,3 +137,15 @@ class OldRelay(Server):
     def close(self):
         super().close()
         self._channel.close()
+
+
+class OldRelay(Relay):
+    """Passes calls to a real node, without the metadata, fields and methods that came after release 0.4."""
+
+    def __init__(self, target):
+        super().__init__(target, REQUESTS, REPLIES)
+
+    def service(self, call):
+        if call.method == "/meridian.v1.Topology/ListLeaders":
+            return None
+        return super().service(call)

@@ -29,6 +29,21 @@ def test_rows_transactions_and_watches_work(programs):
     each(programs, test)
 
 
+@pytest.mark.parametrize("read", ["get", "scan"])
+def test_a_transaction_verifies_even_rows_of_one_version(read, programs, single):
+    """Just after a merge, the node states an old epoch. So a version proves nothing."""
+
+    def test(program):
+        first, second = f"a/{program.language}/first", f"a/{program.language}/second"
+        program("batch", steps=[put(first), put(second)], atomic=True)
+        program("transaction", steps=[step("get", first), step(read, second, prefix=second)])
+        writes_and_checks = [one for one in traffic.naming(first) if one.count(second)]
+        assert len(writes_and_checks) >= 2, program.language
+
+    with single.recording() as traffic:
+        each(programs, test)
+
+
 def test_an_increment_with_a_ttl_is_refused_and_not_sent(programs, single):
     """The node would ignore the TTL, and the row would never expire."""
     with single.recording() as traffic:

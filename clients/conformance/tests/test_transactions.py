@@ -3,8 +3,9 @@
 import itertools
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, nullcontext
+from contextlib import closing, contextmanager, nullcontext
 
+import grpc
 import pytest
 
 from runner.api import kv
@@ -12,6 +13,7 @@ from runner.cluster import PATIENCE, eventually, in_one_of_three_tries
 from runner.fixtures import connect, each
 from runner.history import SPLITS
 from runner.program import costly_reads, interfere, put, results, step
+from runner.snapshots import SnapshotRelay
 
 
 def test_a_transaction_reads_its_own_writes(program):
@@ -34,6 +36,12 @@ def test_the_code_never_sees_two_moments(program):
         "transaction", steps=[step("get", "a"), interfere(put("a", "new"), put("x", "new")), step("get", "x")]
     )
     assert all(len(set(seen)) == 1 for seen in runs) and len(runs[-1]) == 2, runs
+
+
+@pytest.mark.parametrize("read", ["get", "scan"])
+def test_a_transaction_that_fails_in_a_read_is_not_applied(read, program):
+    error = program.fails("transaction", keyspace="missing", steps=[put("a"), step(read, "b", prefix="b")])
+    assert (error.kind, error.outcome) == ("KEYSPACE_UNKNOWN", "not applied")
 
 
 def test_all_languages_append_to_the_same_rows(programs):
@@ -117,7 +125,7 @@ def test_a_reader_finishes_although_each_run_is_disturbed(read, single, running)
         steps = [step(read, first, prefix=first), count, step(read, second, prefix=second)]
 
         def check(_):
-            """A client gives its snapshot little time, and does not try it again."""
+            """A client gives its snapshot little time."""
             answer = program.send("transaction", steps=steps, timeoutMs=20_000)
             assert not answer.exception(2 * PATIENCE)
             return answer.result()
@@ -128,6 +136,52 @@ def test_a_reader_finishes_although_each_run_is_disturbed(read, single, running)
         assert len(runs) <= 3, runs
 
     each(connect(running, single.addresses, single.keyspace("--split-at", SPLITS)), test)
+
+
+@contextmanager
+def relayed(single, programs, **settings):
+    """Connects programs through a `SnapshotRelay`, and yields it. The router of Rust and Python calls no `Snapshot`."""
+    keyspace = single.keyspace()
+    with closing(SnapshotRelay(single.listens[0], **settings)) as relay, single.proxies[0].leading_to(relay.address):
+        connect(programs, single.addresses, keyspace)
+        yield relay
+
+
+def runs_of_disturbed_reader(program):
+    count = interfere(step("increment", "a", delta="1"), step("increment", "b", delta="1"), always=True)
+    runs = program("transaction", steps=[step("get", "a"), count, step("get", "b")])
+    assert runs[-1][0] == runs[-1][1], runs
+    return len(runs)
+
+
+def test_a_snapshot_is_retried_at_once_after_a_brief_error(single, thin):
+    def check(program):
+        relay.failures = [(grpc.StatusCode.UNAVAILABLE, "the connection is lost")]
+        assert runs_of_disturbed_reader(program) == 3, program.language
+        assert not relay.failures
+
+    with relayed(single, thin) as relay:
+        for program in thin:
+            in_one_of_three_tries(lambda _: check(program))  # noqa: B023
+
+
+def test_a_failed_snapshot_is_tried_again_when_twice_as_many_runs_have_lost(single, thin):
+    def check(program):
+        relay.failures = [(grpc.StatusCode.UNIMPLEMENTED, "no retry helps")] * 2
+        assert runs_of_disturbed_reader(program) == 9, program.language
+
+    with relayed(single, thin) as relay:
+        for program in thin:
+            in_one_of_three_tries(lambda _: check(program))  # noqa: B023
+
+
+@pytest.mark.parametrize("level", [2, 3])
+def test_a_transaction_takes_snapshots_from_feature_level_3_on(level, single, thin):
+    with relayed(single, thin, level=level) as relay:
+        for program in thin:
+            relay.asked = 0
+            program("transaction", steps=[step("gets", prefix="absent/", size=60)])
+            assert (relay.asked > 0) == (level == 3), program.language
 
 
 def test_a_writer_that_reads_a_snapshot_commits_no_stale_range(single, running):

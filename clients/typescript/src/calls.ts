@@ -173,9 +173,14 @@ export class Calls {
     }
   }
 
+  /** The feature level that the home node has last named, or 0. That of the cluster may be higher already. */
+  get knownLevel(): number {
+    return this.home.link?.status.featureLevel ?? 0;
+  }
+
   /** Fails, with the outcome of an unsent write, unless the cluster has a feature level. */
   async requireLevel(plan: Plan, level: number, feature: string): Promise<void> {
-    if ((this.home.link?.status.featureLevel ?? 0) >= level) return;
+    if (this.knownLevel >= level) return;
     const ping: Attempt<{ featureLevel: number }> = (link, limitMs) => link.ping(limitMs, plan.signal);
     const status = await this.retry({ ...plan, trace: undefined }, ping).catch((error: MeridianError) => {
       throw error.with('not applied');

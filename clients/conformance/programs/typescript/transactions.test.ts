@@ -20,7 +20,7 @@ void test('an exception ends a transaction without its writes', async () => {
   assert.equal(await rows.get('never'), undefined);
 });
 
-void test('a function that returns while its reads are open commits nothing', async () => {
+void test('a write after a read that was open at the return commits nothing', async () => {
   await store({ a: '100', b: '200' });
   const parts: Promise<void>[] = [];
   const add = async (t: Transaction, key: string, by: number): Promise<void> =>
@@ -52,13 +52,79 @@ void test('a read that the function does not need prevents no commit', async () 
   assert.deepEqual([(await spare)?.text(), ...(await stored('a'))], ['spare', 'new']);
 });
 
+const load = async (t: Transaction, key: string): Promise<string | undefined> => (await t.get(rows, key))?.text();
+
+void test('a prefetch that the function does not need prevents no commit', async () => {
+  await store({ 'user/1': 'guest' });
+  await client.transaction(async (t) => {
+    const user = load(t, 'user/1');
+    const orders = t.scan(rows, { prefix: 'order/' }).then((all) => all.length);
+    t.put(rows, 'discount', (await user) === 'guest' ? '0' : `${await orders}`);
+  });
+  assert.deepEqual(await stored('discount'), ['0']);
+});
+
+void test('a function can return the first of two scans', async () => {
+  await store({ 'any/1': 'first' });
+  const first = async (t: Transaction, prefix: string) => (await t.scan(rows, { prefix, limit: 1 }))[0].text();
+  assert.equal(await client.transaction((t) => Promise.any([first(t, 'any/'), first(t, 'none/')])), 'first');
+});
+
+void test('a prefetch can go on reading after the return, but not write', async () => {
+  await store({ link: 'target', target: 'found' });
+  const follow = async (t: Transaction) => load(t, (await load(t, 'link')) ?? '');
+  const { prefetch } = await client.transaction((t) => {
+    t.put(rows, 'followed', 'yes');
+    return { prefetch: follow(t) };
+  });
+  assert.deepEqual([await prefetch, ...(await stored('followed'))], ['found', 'yes']);
+  const forgetful = client.transaction((t) => {
+    t.put(rows, 'followed', 'again');
+    void follow(t).then(() => t.delete(rows, 'target'));
+  });
+  await assert.rejects(forgetful, /await each of its reads/);
+  assert.deepEqual(await stored('followed', 'target'), ['yes', 'found']);
+});
+
+void test('reads that never stop after the return fail the transaction at its deadline', async () => {
+  let isOver = false;
+  const poll = async (t: Transaction): Promise<void> => {
+    // The transaction has this row, so no request can time out.
+    while (!isOver) await t.get(rows, 'polled');
+  };
+  const body = (t: Transaction): void => {
+    t.put(rows, 'polled', '');
+    void poll(t);
+  };
+  const endless = client.transaction(body, { timeoutMs: 50 }).finally(() => (isOver = true));
+  await assert.rejects(endless, /await each of its reads/);
+});
+
+void test('a conflict in an open read repeats the function, and another error ends it', async () => {
+  await store({ a: 'old', b: 'old' });
+  let runs = 0;
+  await client.transaction(async (t) => {
+    const a = await load(t, 'a');
+    if (++runs === 1) await store({ a: 'new', b: 'new' });
+    void load(t, 'b');
+    t.put(rows, 'copy', a ?? '');
+  });
+  assert.deepEqual([runs, ...(await stored('copy'))], [2, 'new']);
+  const failing = client.transaction((t) => {
+    void t.get(client.keyspace('missing'), 'a').then(() => {});
+    t.delete(rows, 'copy');
+  });
+  await assert.rejects(failing, { kind: 'KEYSPACE_UNKNOWN', outcome: 'not applied' });
+  assert.deepEqual(await stored('copy'), ['new']);
+});
+
 void test('a conflict causes no unhandled rejection, and each finally runs', async () => {
   await store({ a: 'old', b: 'old', c: 'old' });
   const unhandled: unknown[] = [];
   process.on('unhandledRejection', (error) => unhandled.push(error));
   let runs = 0;
   let cleanups = 0;
-  const load = async (t: Transaction, key: string): Promise<Row | undefined> => {
+  const loadAndClean = async (t: Transaction, key: string): Promise<Row | undefined> => {
     try {
       return await t.get(rows, key);
     } finally {
@@ -68,7 +134,12 @@ void test('a conflict causes no unhandled rejection, and each finally runs', asy
   const seen = await client.transaction(async (t) => {
     const a = await t.get(rows, 'a');
     if (++runs === 1) await store({ a: 'new', b: 'new', c: 'new' });
-    const reads = [t.get(rows, 'b'), t.get(rows, 'c'), load(t, 'c'), t.scan(rows, { key: 'c' }).then(([c]) => c)];
+    const reads = [
+      t.get(rows, 'b'),
+      t.get(rows, 'c'),
+      loadAndClean(t, 'c'),
+      t.scan(rows, { key: 'c' }).then(([c]) => c),
+    ];
     return [a, await reads[0], await reads[1], await reads[2], await reads[3]];
   });
   await nextTurn();

@@ -6,23 +6,6 @@ const nothing = (): void => {};
 /** Keeps Node.js from ending the process if the promise is rejected and nobody waits for it. */
 const markHandled = (promise: Promise<unknown>): void => void Promise.prototype.then.call(promise, nothing, nothing);
 
-/** A promise that knows whether any code waits for it. `await` calls `then` of a subclass. */
-class ReadPromise<T> extends Promise<T> {
-  isAwaited = false;
-
-  static override get [Symbol.species](): PromiseConstructor {
-    return Promise;
-  }
-
-  override then<A = T, B = never>(
-    onValue?: ((value: T) => A | PromiseLike<A>) | null,
-    onError?: ((error: unknown) => B | PromiseLike<B>) | null,
-  ): Promise<A | B> {
-    this.isAwaited = true;
-    return super.then(onValue, onError);
-  }
-}
-
 /**
  * Marks as handled the promises that are settled by the current microtasks. Call it at the start of a turn of the event
  * loop, so that these are only the consequences of what the caller does next.
@@ -50,13 +33,13 @@ function markConsequencesHandled(): void {
  */
 export class OpenReads {
   /** Each read with the function that rejects it. */
-  readonly #open = new Map<ReadPromise<unknown>, (error: unknown) => void>();
+  readonly #open = new Map<Promise<unknown>, (error: unknown) => void>();
 
   /** Returns the promise for the function. */
   add<T>(result: Promise<T>): Promise<T> {
     let resolve: (value: T) => void = nothing;
     let reject: (error: unknown) => void = nothing;
-    const read = new ReadPromise<T>((...settlers) => ([resolve, reject] = settlers));
+    const read = new Promise<T>((...settlers) => ([resolve, reject] = settlers));
     markHandled(read);
     this.#open.set(read, reject);
     const succeed = (value: T): void => {
@@ -65,13 +48,6 @@ export class OpenReads {
     };
     result.then(succeed, (error: unknown) => this.#failAll(error));
     return read;
-  }
-
-  /** Returns whether code still waits for a read that is open now. It takes a turn of the event loop to know that. */
-  async areAwaited(): Promise<boolean> {
-    const reads = [...this.#open.keys()];
-    await nextTurn();
-    return reads.some(({ isAwaited }) => isAwaited);
   }
 
   /** Reads run one after the other, and all fail after the first error. */

@@ -1,6 +1,6 @@
 import { type Calls, type Plan, timeLeft } from '../calls.js';
 import { SNAPSHOT } from '../connection/methods.js';
-import { Failure, MeridianError, errorOf } from '../errors.js';
+import { MeridianError, errorOf } from '../errors.js';
 import {
   type GetReply,
   type RangeCheck,
@@ -21,6 +21,8 @@ const CHECKS_PER_READ = 4;
 /** A transaction that does not write pins a snapshot after this many runs have lost in a check. */
 const LOSSES_BEFORE_PIN = 2;
 const SNAPSHOT_MAX_MS = 2000;
+/** Below this feature level, a later write can still get a version before the time of a snapshot. */
+const LEVEL_OF_SNAPSHOTS = 3;
 
 /** A row of a keyspace. `id` is the same for the same row. */
 export interface RowName {
@@ -45,7 +47,8 @@ export class Experience {
   hot: RowName[] = [];
   lostChecks = 0;
   hasWritten = false;
-  mayPin = true;
+  /** No snapshot is tried until this many runs have lost in a check. */
+  retryPinAt = 0;
 }
 
 export function nameOf(keyspace: string, key: Buffer): RowName {
@@ -68,7 +71,7 @@ export class ReadSet {
   readonly rows = new Map<string, Read>();
   readonly ranges: RangeCheck[] = [];
   isConflict = false;
-  readonly #moment = new Moment();
+  readonly #moment: Moment;
   #checksSent = 0;
   /** A range was read from the snapshot without its checks. */
   #lacksChecks = false;
@@ -79,7 +82,9 @@ export class ReadSet {
     private readonly calls: Calls,
     private readonly plan: Plan,
     private readonly experience: Experience,
-  ) {}
+  ) {
+    this.#moment = new Moment(calls.knownLevel);
+  }
 
   /** Uses the experience of earlier runs, so that this one does not lose again. */
   async prepare(): Promise<void> {
@@ -142,7 +147,7 @@ export class ReadSet {
   /** Lets the transaction run again without a snapshot if a range cannot be checked. */
   #requireRangeChecks(): void {
     if (!this.#lacksChecks) return;
-    this.experience.mayPin = false;
+    this.experience.retryPinAt = Infinity;
     this.#lose();
   }
 
@@ -210,16 +215,20 @@ export class ReadSet {
     this.#lose();
   }
 
-  /** Makes one attempt to pin a snapshot. After a failure, such as a missing permission, the transaction only verifies. */
+  /** Pins a snapshot, and returns whether it has got one. */
   async #takeSnapshot(): Promise<boolean> {
+    const { calls, plan, experience } = this;
     this.#pin = undefined;
-    if (!this.experience.mayPin) return false;
-    const keyspaces = [...this.experience.keyspaces];
-    const limitMs = Math.max(1, Math.min(timeLeft(this.plan) / 4, SNAPSHOT_MAX_MS));
-    const reply = await this.calls.home.link?.unary(SNAPSHOT, { keyspaces }, limitMs, this.plan);
-    if (reply && !(reply instanceof Failure)) this.#pin = { at: reply.at, keyspaces: new Set(keyspaces) };
-    this.experience.mayPin = this.#pin !== undefined;
-    return this.experience.mayPin;
+    // Nodes of release 0.4 name no level.
+    const isLevelTooLow = calls.knownLevel !== 0 && calls.knownLevel < LEVEL_OF_SNAPSHOTS;
+    if (isLevelTooLow || experience.lostChecks < experience.retryPinAt) return false;
+    const keyspaces = [...experience.keyspaces];
+    const deadline = performance.now() + Math.min(timeLeft(plan) / 4, SNAPSHOT_MAX_MS);
+    const reply = await calls.unary({ ...plan, deadline }, SNAPSHOT, { keyspaces }).catch(() => undefined);
+    if (reply) this.#pin = { at: reply.at, keyspaces: new Set(keyspaces) };
+    // The cause may last, such as a missing permission. So the run goes on with checks, and tries get rarer.
+    else experience.retryPinAt = Math.max(1, 2 * experience.lostChecks);
+    return reply !== undefined;
   }
 
   /**

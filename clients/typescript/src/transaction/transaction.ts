@@ -26,7 +26,7 @@ interface Pending extends RowName {
 }
 
 /**
- * `closing`: the function has returned, and the run looks whether a part of it goes on. `discarded`: the run is repeated or
+ * `closing`: the function has returned, and the run waits for its open reads. `discarded`: the run is repeated or
  * refused. Parts of it that go on are ignored, because an exception there would end the process.
  */
 type State = 'running' | 'closing' | 'discarded' | 'ended';
@@ -37,11 +37,17 @@ const rowOfWrite = ({ item: { put } }: Pending): Row | undefined =>
   copyOf(put && types.Row.create({ key: put.key, value: put.value }));
 const byId = (one: RowName, other: RowName): number => (one.id < other.id ? -1 : 1);
 
+/** Throws the error of a request without writes, with the outcome that this has for the transaction. */
+function failUnapplied(error: unknown): never {
+  throw error instanceof MeridianError && !error.outcome ? error.with('not applied') : error;
+}
+
 /**
  * One run of a transaction. Its writes stay in this process until the end. A read sees the writes that were made before
  * it was called, and all reads see one moment of the cluster.
  *
- * The function must await its reads before it returns. After the end, each method throws a `TypeError`.
+ * The commit waits for reads that are open when the function returns. A write or a requirement after the return fails the
+ * transaction with a `TypeError`. After the end, each method throws one.
  */
 export class Transaction {
   readonly #calls: Calls;
@@ -55,7 +61,7 @@ export class Transaction {
   /** The gets that will be sent together. */
   #joined: { names: Map<string, RowName>; done: Promise<void> } | undefined;
   #state: State = 'running';
-  #isUsedAfterReturn = false;
+  #isChangedAfterReturn = false;
 
   private constructor(calls: Calls, plan: Plan, experience: Experience) {
     this.#calls = calls;
@@ -121,7 +127,7 @@ export class Transaction {
    */
   requireVersion({ name }: Keyspace, key: Key, version: bigint): void {
     checkValue('version', version, VERSION);
-    this.#noteUse();
+    this.#noteChange();
     this.#required.push(checkOf(name, keyOf(key), version));
   }
 
@@ -130,20 +136,24 @@ export class Transaction {
     this.requireVersion(lock.keyspace, lock.key, lock.version);
   }
 
-  #noteUse(): void {
+  #checkNotEnded(): void {
     if (this.#state === 'ended') throw new TypeError('the transaction has ended; await all its work in its function');
-    if (this.#state === 'closing') this.#isUsedAfterReturn = true;
+  }
+
+  #noteChange(): void {
+    this.#checkNotEnded();
+    if (this.#state === 'closing') this.#isChangedAfterReturn = true;
   }
 
   #write(name: RowName, item: BatchItem): void {
-    this.#noteUse();
+    this.#noteChange();
     this.#writes.set(name.id, { ...name, item });
   }
 
   /** Begins a read. `begin` takes its arguments and the writes at once, and throws if an argument is wrong. */
   #read<T>(begin: () => Promise<T>): Promise<T> {
     try {
-      this.#noteUse();
+      this.#checkNotEnded();
       return this.#open.add(begin());
     } catch (error) {
       const mistake = error as TypeError;
@@ -154,7 +164,7 @@ export class Transaction {
   }
 
   #enqueue<T>(request: () => Promise<T>): Promise<T> {
-    const result = this.#queue.then(request);
+    const result = this.#queue.then(request).catch(failUnapplied);
     this.#queue = result;
     return result;
   }
@@ -197,24 +207,36 @@ export class Transaction {
     });
   }
 
-  /** Runs the function. Fails if a part of it is still at work afterwards, as with `items.forEach(async …)`. */
+  /** Runs the function, and waits for the reads that it has left open. */
   async #execute<T>(body: (t: Transaction) => T | Promise<T>): Promise<T> {
-    let result: T;
     try {
-      await this.#reads.prepare();
-      result = await body(this);
+      await this.#reads.prepare().catch(failUnapplied);
+      const result = await body(this);
+      await this.#close();
+      return result;
     } catch (error) {
-      this.#state = this.#reads.isConflict ? 'discarded' : 'ended';
+      this.#state = this.#reads.isConflict || this.#state === 'closing' ? 'discarded' : 'ended';
       // The rejections of this turn count as handled. That of the whole transaction must not be among them.
       await nextTurn();
       throw error;
     }
+  }
+
+  /** Ends the run when no read is open. Fails if a part of the function still writes, as with `forEach(async …)`. */
+  async #close(): Promise<void> {
     this.#state = 'closing';
-    const isUnfinished = (await this.#open.areAwaited()) || this.#isUsedAfterReturn;
-    this.#state = isUnfinished || this.#reads.isConflict ? 'discarded' : 'ended';
-    if (isUnfinished) throw new TypeError(UNFINISHED);
-    await this.#queue;
-    return result;
+    do {
+      const reads = this.#queue;
+      await reads;
+      // The code that has waited for these reads runs now. It may write, or begin further reads.
+      await nextTurn();
+      if (this.#isChangedAfterReturn) break;
+      if (reads === this.#queue) {
+        this.#state = 'ended';
+        return;
+      }
+    } while (timeLeft(this.#plan) > 0);
+    throw new TypeError(UNFINISHED);
   }
 
   async #commit(yields: boolean): Promise<TransactReply | undefined> {
@@ -236,7 +258,7 @@ export class Transaction {
     const request = { keyspace: writes[0]?.keyspace, atomic: true, transaction };
     const { batch } = await (lowest
       ? this.#calls.write(this.#plan, (session) => ({ write: { ...request, session } }), lowest)
-      : this.#calls.send(this.#plan, { write: request }));
+      : this.#calls.send(this.#plan, { write: request }).catch(failUnapplied));
     this.#calls.dialer.see(batch!.transaction!.version);
     return batch!.transaction!;
   }

@@ -57,6 +57,9 @@ public final class Transaction {
     /** A transaction that has not written takes a snapshot when this many runs have lost in a check. */
     private static final int LOSSES_MAX = 2;
 
+    /** Below this feature level, a later write can still get a version before the time of a snapshot. */
+    private static final int LEVEL_OF_SNAPSHOTS = 3;
+
     private static final long SNAPSHOT_MAX = Duration.ofSeconds(2).toNanos();
     /** Another run needs as much time as the last one took, but no more than this. */
     private static final long RUN_RESERVE_MAX = Duration.ofMillis(125).toNanos();
@@ -69,6 +72,9 @@ public final class Transaction {
         final Set<String> keyspaces = new HashSet<>();
         List<Place> hot = List.of();
         int losses;
+        /** No snapshot is tried until this many runs have lost. */
+        int retryPinAt;
+
         boolean hasWritten;
         boolean avoidsSnapshots;
     }
@@ -76,7 +82,10 @@ public final class Transaction {
     private final Calls calls;
     private final Plan plan;
     private final Past past;
-    private final Reads reads = new Reads();
+    /** The feature level before the first read. Nodes of release 0.4 name none: 0. */
+    private final int level;
+
+    private final Reads reads;
     private final NavigableMap<Place, BatchItem> writes = new TreeMap<>(ORDER);
     private final List<RowCheck> required = new ArrayList<>();
     /** The rows at which another transaction had its turn. */
@@ -100,6 +109,8 @@ public final class Transaction {
         this.calls = calls;
         this.plan = plan;
         this.past = past;
+        level = calls.knownLevel(Reads.LEVEL_OF_EPOCHS);
+        reads = new Reads(level);
     }
 
     static <T> T run(Calls calls, Plan plan, Function<Transaction, T> body) {
@@ -314,13 +325,14 @@ public final class Transaction {
         return new Rows<>(calls, keyspace, key -> key, null, calls.timeout);
     }
 
+    /** Waits for a call that writes nothing. Its error ends the run. */
     private <T> T await(Supplier<CompletableFuture<T>> call) {
         checkNoFailure();
         try {
             return Threads.awaitCluster(() -> plan.await(call));
         } catch (MeridianException error) {
             isConflict = pinned != 0 && error.kind().equals("HISTORY_COMPACTED");
-            failure = isConflict ? conflict() : error;
+            failure = isConflict ? conflict() : Errors.with(error, Outcome.NOT_APPLIED);
             throw failure;
         }
     }
@@ -367,23 +379,27 @@ public final class Transaction {
 
     /** Lets the run read from a snapshot. Rows that are unchanged after the snapshot was taken are the same in it. */
     private void pin() {
-        pinned = past.avoidsSnapshots ? 0 : await(this::snapshot);
-        past.avoidsSnapshots = pinned == 0;
-        if (pinned != 0 && reads.size() > 0) {
+        pinned = 0;
+        boolean isLevelTooLow = level != 0 && level < LEVEL_OF_SNAPSHOTS;
+        if (isLevelTooLow || past.avoidsSnapshots || past.losses < past.retryPinAt) {
+            return;
+        }
+        pinned = await(this::snapshot);
+        if (pinned == 0) {
+            // The cause may last, such as a missing permission. So the run goes on with checks, and tries get rarer.
+            past.retryPinAt = Math.max(1, 2 * past.losses);
+        } else if (reads.size() > 0) {
             verify();
         }
     }
 
-    /** Makes one attempt, and returns 0 if that fails. A user may lack the right to read a whole keyspace. */
+    /** Returns the time of a new snapshot, or 0 if there is none soon. */
     private CompletableFuture<Long> snapshot() {
         var request =
                 SnapshotRequest.newBuilder().addAllKeyspaces(past.keyspaces).build();
         Plan step = plan.step(Duration.ofNanos(Math.min(plan.left() / 4, SNAPSHOT_MAX)));
-        return calls.retry(
-                        step,
-                        link -> link.unary(KvGrpc.getSnapshotMethod(), request, step)
-                                .handle((reply, thrown) -> thrown == null ? reply.getAt() : 0))
-                .exceptionally(thrown -> 0L);
+        return calls.unary(step, KvGrpc.getSnapshotMethod(), request)
+                .handle((reply, thrown) -> thrown == null ? reply.getAt() : 0);
     }
 
     /** Ends the run unless all its reads still hold. */
@@ -405,23 +421,23 @@ public final class Transaction {
         }
     }
 
-    private CompletableFuture<Reply> send(TransactRequest transaction) {
+    private Reply send(TransactRequest transaction) {
         var batch = BatchRequest.newBuilder().setAtomic(true).setTransaction(transaction);
         if (writes.isEmpty()) {
-            return calls.read(plan, Request.newBuilder().setWrite(batch));
+            return await(() -> calls.read(plan, Request.newBuilder().setWrite(batch)));
         }
         batch.setKeyspace(writes.firstKey().keyspace());
         var outgoing = new Calls.Outgoing(
                 transaction.getSerializedSize(),
                 writes.values().stream().anyMatch(Write::returnsRow),
                 number -> Request.newBuilder().setWrite(batch.setSession(number)));
-        return calls.write(plan, outgoing);
+        return Threads.awaitCluster(() -> plan.await(() -> calls.write(plan, outgoing)));
     }
 
     /** Returns false if the function must run again. */
     private boolean commit(boolean yields) {
         if (failure != null) {
-            throw Errors.with(failure, Outcome.NOT_APPLIED);
+            throw failure;
         }
         if (writes.isEmpty() && required.isEmpty()) {
             return true;
@@ -437,7 +453,7 @@ public final class Transaction {
         writes.forEach((at, item) -> transaction.addWrites(
                 KeyedItem.newBuilder().setKeyspace(at.keyspace()).setItem(item)));
         reads.addChecks(transaction, false);
-        TransactReply reply = await(() -> send(transaction.build())).getBatch().getTransaction();
+        TransactReply reply = send(transaction.build()).getBatch().getTransaction();
         if (reply.getChangedRowsList().stream().anyMatch(index -> index < required.size())) {
             throw Errors.with(
                     Errors.of("REQUIREMENT_FAILED", "a required row or lock has changed"), Outcome.NOT_APPLIED);

@@ -218,6 +218,22 @@ public final class Calls {
                 });
     }
 
+    /**
+     * The feature level that the home node has last named, or 0. If it is below {@code wanted}, the node is asked again in
+     * the background, so that later calls learn of an upgrade.
+     */
+    public int knownLevel(int wanted) {
+        Link home = nodes.home();
+        if (home == null) {
+            return 0;
+        }
+        int level = home.greeting.getFeatureLevel();
+        if (level < wanted) {
+            home.pingSoon();
+        }
+        return level;
+    }
+
     /** Fails with VERSION_MISMATCH unless the cluster has a feature level. An older node would ignore the feature. */
     public CompletableFuture<?> requireLevel(Plan plan, int level, String feature) {
         Link home = nodes.home();
