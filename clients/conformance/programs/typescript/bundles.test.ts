@@ -16,7 +16,9 @@ after(() => rm(folder, { recursive: true }));
 /** Bundles a program, runs it with the addresses of the cluster, and returns what it prints. */
 async function runBundled(name: string, contents: string, options: BuildOptions): Promise<string> {
   const outfile = join(folder, name);
-  await build({ ...options, stdin: { contents, resolveDir: folder }, bundle: true, platform: 'node', outfile });
+  const source = `${outfile}.source.mjs`;
+  await writeFile(source, contents);
+  await build({ ...options, entryPoints: [source], bundle: true, platform: 'node', outfile });
   const env = { ...process.env, MERIDIAN_PROGRAM: '' };
   const { stdout } = await promisify(execFile)(process.execPath, [outfile, ...cluster.addresses], { env });
   return stdout.trim();
