@@ -170,6 +170,8 @@ async fn a_wildcard_counts_as_a_node_until_the_last_node_has_the_exact_name() {
         fleet.log_of(0)
     })
     .await;
+    let refused = run(&fleet, &format!("kv get k {web}")).unwrap_err();
+    assert!(refused.contains("set tls.accept_wildcards on the nodes"), "{refused}");
     shows(r#"meridian_connections_refused_total{kind="handshake"}"#, || page(&fleet, 0, "/metrics")).await;
 }
 

@@ -107,6 +107,11 @@ const NO_GRPC: &str =
 /// The same for a client with certificates. A node that refuses them sends an alert, but that can be lost with the connection.
 const CLOSED_AFTER_HANDSHAKE: &str =
     "closed the connection after the TLS handshake: it refuses the certificate of this client, or is no gRPC port";
+/// Is followed by the alert of the node.
+const REFUSES_CERTIFICATE: &str = "refuses the certificate of this client";
+/// A TLS alert has no room for this reason, so the client adds it.
+const WILDCARD_ADVICE: &str = "this certificate matches the name of the nodes only by a wildcard: issue one with the exact name, \
+     or set tls.accept_wildcards on the nodes";
 
 /// Connects to nodes: plainly, or with TLS if there are certificates or the token names a CA.
 #[derive(Clone, Debug, Default)]
@@ -266,7 +271,12 @@ impl Connector {
             Err(error) => error,
             answering => return answering,
         };
-        Err(Error { message: format!("{address}: {}", error.message).into(), ..error })
+        let is_refused = error.message == CLOSED_AFTER_HANDSHAKE || error.message.contains(REFUSES_CERTIFICATE);
+        let mut message = format!("{address}: {}", error.message);
+        if is_refused && self.certificates.as_ref().is_some_and(|own| own.is_wildcard()) {
+            message = format!("{message}; {WILDCARD_ADVICE}");
+        }
+        Err(Error { message: message.into(), ..error })
     }
 }
 
@@ -481,7 +491,7 @@ fn lost(status: &tonic::Status) -> String {
     let cause = innermost(status).to_string();
     // With TLS 1.3, the client learns only now that the node has refused its certificate.
     match cause.split_once("received fatal alert: ") {
-        Some((_, alert)) => format!("refuses the certificate of this client: {alert}"),
+        Some((_, alert)) => format!("{REFUSES_CERTIFICATE}: {alert}"),
         None => NO_GRPC.to_owned(),
     }
 }
