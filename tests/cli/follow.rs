@@ -234,6 +234,22 @@ fn a_restart_leaves_no_gap_before_a_backup_of_another_command() {
 }
 
 #[test]
+fn a_gap_before_the_first_file_of_changes_is_listed() {
+    let cluster = Cluster::start();
+    let dir = tempfile::tempdir().unwrap();
+    let target = dir.path().to_str().unwrap();
+    cluster.ok(&format!("backup create {target}"));
+    cluster.ok("keyspace create later");
+    let mut follower = Follower::start(&cluster, target);
+    let reported = follower.next("gap");
+    follower.next("changes");
+    assert_eq!(kinds(&cluster, target), ["full", "incremental", "gap", "changes"]);
+    let listed = cluster.ok(&format!("backup list {target} -o json"));
+    let gap: Value = serde_json::from_str(listed.lines().nth(2).unwrap()).unwrap();
+    assert_eq!([&gap["from"], &gap["time"]], [&reported["from"], &reported["time"]]);
+}
+
+#[test]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn follow_goes_on_when_create_has_finished_its_first_backup() {
     let cluster = Cluster::start();

@@ -70,12 +70,15 @@ fn backup_line(backup: &Summary, fault: Option<Fault>) -> (Value, Vec<String>) {
     (object, vec![backup.id.clone(), kind, utc_text(backup.time_ms), rows, bytes])
 }
 
-/// The times that were followed and the gaps between them, as JSON and as lines of the table.
+/// The times that were followed and the gap before each, as JSON and as lines of the table.
 fn period_lines(timeline: &Timeline) -> Vec<(Value, Vec<String>)> {
-    let (mut lines, mut before) = (Vec::new(), None);
+    let mut lines = Vec::new();
+    // The last moment that can be restored before the next period. The first gap begins at the oldest backup.
+    let mut before = timeline.series.complete.iter().map(Summary::moment).min();
     for period in timeline.periods() {
         let (from, to) = (utc_text(period.from.time_ms), utc_text(period.to.time_ms));
-        if let Some(before) = before.replace(to.clone()) {
+        if let Some(before) = before.replace(period.to).filter(|before| *before != period.from) {
+            let before = utc_text(before.time_ms);
             let line = ["", "gap", &format!("{before} to {from}"), "", ""].map(str::to_owned).to_vec();
             lines.push((json!({ "kind": "gap", "from": before, "time": from }), line));
         }
