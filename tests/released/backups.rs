@@ -3,7 +3,9 @@
 
 use super::{
     commands::{NewNode, has_values_of, json_lines},
-    copy, etcd_json, fourth, release,
+    copy, etcd_json, fourth,
+    recorded::RELEASES,
+    release,
 };
 use meridian::{
     client::{Client, ErrorKind},
@@ -34,7 +36,7 @@ struct Point {
     rows: BTreeMap<String, String>,
 }
 
-/// What the cluster had of which the fourth release has made the targets `stores` and `partial`.
+/// What the cluster had of which `fourth.py` has made the targets `stores` and `partial`.
 #[derive(Deserialize)]
 struct Fourth {
     tenant: fourth::Tenant,
@@ -73,25 +75,41 @@ async fn encrypted_backups_of_the_fourth_release_are_restored() {
     is_restored("0.4", "encrypted --key key").await;
 }
 
-/// Starts a node beside a copy of the backups of the fourth release.
-fn beside_fourth() -> (NewNode, Fourth) {
+#[tokio::test]
+async fn backups_of_the_fifth_release_are_restored() {
+    is_restored("0.5", "plain").await;
+}
+
+#[tokio::test]
+async fn encrypted_backups_of_the_fifth_release_are_restored() {
+    is_restored("0.5", "encrypted --key key").await;
+}
+
+/// Starts a node beside a copy of the backups of a release.
+fn beside_backups(name: &str) -> (NewNode, Fourth) {
     let node = NewNode::start(true);
-    copy(&release("0.4").join("backups"), node.folder());
+    copy(&release(name).join("backups"), node.folder());
     let expected = serde_json::from_slice(&fs::read(node.folder().join("fourth.json")).unwrap()).unwrap();
     (node, expected)
 }
 
 #[tokio::test]
 async fn a_named_store_is_restored_with_its_users_roles_and_quota() {
-    let (node, Fourth { tenant, .. }) = beside_fourth();
-    node.ok("backup restore stores --users");
-    tenant.is_as_before(&node.etcd_address()).await;
-    assert_eq!(fourth::quota_of_the_tenant(&node.address()), 5 << 20);
+    for name in &RELEASES[3..] {
+        let (node, Fourth { tenant, .. }) = beside_backups(name);
+        node.ok("backup restore stores --users");
+        tenant.is_as_before(&node.etcd_address()).await;
+        assert_eq!(fourth::quota_of_the_tenant(&node.address()), 5 << 20);
+    }
 }
 
 #[test]
 fn a_partial_backup_is_restored_and_names_the_missing_rows() {
-    let (node, Fourth { partial, .. }) = beside_fourth();
+    RELEASES[3..].iter().copied().for_each(is_restored_in_part);
+}
+
+fn is_restored_in_part(name: &str) {
+    let (node, Fourth { partial, .. }) = beside_backups(name);
     let is_partial = |words: &str| {
         let output = node.command(words).args(["-o", "json", "--deadline", "30s"]).output().unwrap();
         assert_eq!(output.status.code(), Some(8), "{words}: {}", String::from_utf8_lossy(&output.stderr));

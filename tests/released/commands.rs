@@ -2,6 +2,7 @@
 
 use super::{
     fleet::{Ports, meridian},
+    recorded::RELEASES,
     release,
 };
 use clap::CommandFactory as _;
@@ -85,7 +86,7 @@ pub(crate) fn rows_are_as_before(release: &Path, endpoints: &str) {
     let rows = |text: &str| -> Vec<[Value; 2]> {
         let rows = text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
         // These rows end a day after the recording.
-        let rows = rows.filter(|row| ["hour", "leased", "touched"].iter().all(|key| row["key"] != *key));
+        let rows = rows.filter(|row| ["hour", "leased", "touched", "counter"].iter().all(|key| row["key"] != *key));
         rows.map(|row| ["key", "value"].map(|name| row[name].clone())).collect()
     };
     let is_scan = |one: &RecordedCommand| one.command.starts_with("kv scan") && one.command.ends_with("-o json");
@@ -113,7 +114,7 @@ pub(crate) fn json_lines(text: &str) -> Vec<Value> {
     text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
-/// A cluster of one node that began without data. It is killed when the test ends.
+/// A cluster of one node in the zone `b`, which began without data. It is killed when the test ends.
 pub(crate) struct NewNode {
     process: Child,
     dir: TempDir,
@@ -125,6 +126,7 @@ impl NewNode {
         let (dir, ports) = (tempfile::tempdir().unwrap(), Ports::reserve());
         let mut start = meridian();
         start.args(["start", "--listen", &ports.address(0), "--http", &ports.address(1), "--data", "data"]);
+        start.args(["--zone", "b"]);
         if speaks_etcd {
             start.args(["--etcd-listen", &ports.address(2)]);
         }
@@ -139,6 +141,10 @@ impl NewNode {
 
     pub(crate) fn address(&self) -> String {
         self.ports.address(0)
+    }
+
+    pub(crate) fn http_address(&self) -> String {
+        self.ports.address(1)
     }
 
     pub(crate) fn etcd_address(&self) -> String {
@@ -184,6 +190,11 @@ fn commands_of_the_fourth_release_answer_as_before() {
     tour("0.4");
 }
 
+#[test]
+fn commands_of_the_fifth_release_answer_as_before() {
+    tour("0.5");
+}
+
 /// Runs commands of every kind against a new node, in the recorded order. `record.py` explains `&`.
 fn tour(name: &str) {
     let node = NewNode::start(false);
@@ -205,7 +216,8 @@ fn tour(name: &str) {
 fn every_option_of_a_release_is_accepted() {
     let mut all = Cli::command();
     all.build();
-    let lines = ["0.2", "0.3", "0.4"].map(|name| fs::read_to_string(release(name).join("flags.txt")).unwrap()).concat();
+    let flags_of = |name: &&str| fs::read_to_string(release(name).join("flags.txt")).unwrap();
+    let lines: String = RELEASES[1..].iter().map(flags_of).collect();
     assert!(lines.lines().count() > 100, "the list is read");
     for line in lines.lines() {
         let (path, flags) = line.split_at(line.find(" --").expect("every command has options"));

@@ -2,7 +2,7 @@
 //! before.
 
 use super::{
-    commands, copy,
+    commands, copy, fifth,
     fleet::{Fleet, Ports, meridian},
     fourth,
     recorded::RELEASES,
@@ -48,6 +48,8 @@ struct Summary {
     token: Option<String>,
     /// Only if the release had named etcd stores.
     stores: Option<fourth::Stores>,
+    /// Only from the fifth release on.
+    fifth: Option<fifth::Facts>,
 }
 
 /// Running nodes. They are killed when the test ends.
@@ -91,6 +93,9 @@ impl Nodes {
             ]);
             if has_store {
                 start.args(["--etcd-listen", &nodes.etcd_ports.address(index)]);
+            }
+            if let Some(fifth) = &summary.fifth {
+                start.args(["--zone", &fifth.zones[index]]);
             }
             start.arg("--data").arg(dir.join(format!("node{}", index + 1))).env("MERIDIAN_DRILL_CONTROL", &faults);
             nodes.running.push(start.stdout(Stdio::null()).spawn().unwrap());
@@ -158,6 +163,11 @@ async fn data_of_the_fourth_release_is_read_completely() {
     is_read_completely("0.4").await;
 }
 
+#[tokio::test]
+async fn data_of_the_fifth_release_is_read_completely() {
+    is_read_completely("0.5").await;
+}
+
 /// Whether the recording has the things that `third.py` adds.
 fn is_third_or_later(name: &str) -> bool {
     RELEASES[2..].contains(&name)
@@ -208,8 +218,13 @@ async fn is_read_completely(name: &str) {
         assert_eq!(names.get("olga").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
     }
     if let Some(stores) = &summary.stores {
+        let status = commands::json_lines(&commands::stdout_of("cluster status -o json", &nodes.addresses().join(",")));
+        assert_eq!(format!("0.{}", status[0]["feature_level"]), name, "only `cluster upgrade` raises the level");
         // The second node has purged its logs, so it answers from its snapshots.
         fourth::is_as_before(stores, &nodes.addresses().join(","), &nodes.etcd_ports.address(1)).await;
+    }
+    if let Some(fifth) = &summary.fifth {
+        fifth::is_as_before(fifth, &client, &nodes.addresses().join(","), &nodes.etcd_ports.address(1)).await;
     }
     if let Some(facts) = &facts {
         third::is_as_before(facts, &client, &nodes.addresses().join(","), &nodes.etcd_ports.address(0)).await;

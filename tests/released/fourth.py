@@ -17,7 +17,7 @@ CLIENT_REQUESTS = 26
 BEAT = 28
 NEWS = 29
 LARGE_CLUSTER_NODES = 18
-LARGE_CLUSTER_FIRST_PORT = 17201
+LARGE_CLUSTER_FIRST_PORT = 27201
 # Read-only commands on the recorded data.
 COMMANDS = """
 kv scan --keyspace batches -o json
@@ -53,10 +53,10 @@ class Store:
         self.address = address
         self.token = token
 
-    def open(self, method, request):
+    def open(self, method, request, patience_s=PATIENCE_S):
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         opener.addheaders = [("Authorization", self.token)]
-        return opener.open(f"http://{self.address}/v3/{method}", json.dumps(request).encode(), PATIENCE_S)
+        return opener.open(f"http://{self.address}/v3/{method}", json.dumps(request).encode(), patience_s)
 
     def call(self, method, **request):
         with self.open(method, request) as response:

@@ -14,7 +14,7 @@ use std::{
 };
 
 /// gRPC's code for a wrong password.
-const INVALID_ARGUMENT: u8 = 3;
+pub(crate) const INVALID_ARGUMENT: u8 = 3;
 const PERMISSION_DENIED: u8 = 7;
 
 /// What the recorded cluster has answered.
@@ -41,9 +41,9 @@ pub(crate) struct Tenant {
 }
 
 /// etcd's API as JSON over HTTP. The user of the token chooses the store.
-struct Etcd<'a> {
-    address: &'a str,
-    token: &'a str,
+pub(crate) struct Etcd<'a> {
+    pub(crate) address: &'a str,
+    pub(crate) token: &'a str,
 }
 
 impl Etcd<'_> {
@@ -67,7 +67,7 @@ impl Etcd<'_> {
     }
 
     /// Repeats the call until its reply has a value at the pointer.
-    async fn get(&self, method: &str, request: &Value, pointer: &str) -> Value {
+    pub(crate) async fn get(&self, method: &str, request: &Value, pointer: &str) -> Value {
         let look = || async { self.call(method, request, pointer).map_err(|error| error.to_string()) };
         eventually(PATIENCE, &format!("{method} {request} returns {pointer}"), look).await
     }
@@ -102,7 +102,6 @@ pub(crate) fn quota_of_the_tenant(endpoints: &str) -> u64 {
 
 /// Checks a cluster that runs on the recorded data.
 pub(crate) async fn is_as_before(stores: &Stores, endpoints: &str, etcd_address: &str) {
-    assert_eq!(json_lines(&stdout_of("cluster status -o json", endpoints))[0]["feature_level"], 4);
     for (keyspace, replicas) in [("grown", 3), ("shrunk", 1)] {
         let shown = json_lines(&stdout_of(&format!("keyspace show {keyspace} -o json"), endpoints));
         assert_eq!(shown[0]["replicas"], replicas, "{keyspace}");

@@ -36,13 +36,14 @@ ADDRESSES = ["h1.test", "h2.test", "third.test"]
 PACKAGE = "meridian_amd64.deb"
 
 
-def write_inputs(folder):
+def write_inputs(folder, release):
     nodes = []
     for number, address in enumerate(ADDRESSES, 1):
         facts = f"processor x86_64\nmachine {number}\nmemory_kib 4194304\ndisk_kib 4194304\ndpkg yes\n"
         (folder / f"h{number}.facts").write_text(facts)
         nodes.append({"id": number, "address": f"{address}:7180", "alive": True, "standing": "active"})
-    status = {"healthy": True, "cluster_id": "recorded", "feature_level": 4, "nodes": nodes}
+    (folder / "release").write_text(f"meridian {release['version']}\n")
+    status = {"healthy": True, "cluster_id": "recorded", "feature_level": int(release["version"].split(".")[1]), "nodes": nodes}
     (folder / "status.json").write_text(json.dumps(status) + "\n")
     (folder / "hosts.toml").write_text(DESCRIPTION)
     (folder / "backup.key").write_text("0123456789abcdef" * 4 + "\n")
@@ -53,10 +54,10 @@ def write_inputs(folder):
 
 
 def record(binary, to):
-    """Keeps the inputs, the state of the hosts, and `hosts.json`, in which FOLDER replaces the path of the inputs."""
+    """Keeps the inputs, the state of the hosts, and `hosts.json`. FOLDER replaces the path of the inputs."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name).resolve()
-        write_inputs(folder)
+        write_inputs(folder, json.loads(subprocess.check_output([binary, "version", "-o", "json"])))
 
         def deploy(words, code=0):
             command = [binary, "deploy", *words.split(" "), "-o", "json"]
@@ -75,4 +76,6 @@ def record(binary, to):
         shutil.copytree(folder, to, ignore=left_out)
         state = (folder / "meridian-cluster/hosts.json").read_text()
         (to / "hosts.json").write_text(state.replace(str(folder), "FOLDER"))
+        for facts in to.glob("*.facts"):
+            facts.write_text(facts.read_text().replace(str(folder), "FOLDER"))
         (to / "printed.json").write_text(json.dumps(printed, indent=1).replace(str(folder), "FOLDER") + "\n")

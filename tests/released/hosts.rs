@@ -25,9 +25,12 @@ impl Folder {
         let path = dir.path().canonicalize().unwrap();
         copy(&release(name).join("hosts"), &path);
         symlink(release(name).with_file_name("ssh.sh"), path.join("ssh")).unwrap();
-        let state = fs::read_to_string(path.join("hosts.json")).unwrap().replace("FOLDER", path.to_str().unwrap());
+        for file in ["hosts.json", "h1.facts", "h2.facts", "h3.facts"].map(|name| path.join(name)) {
+            let text = fs::read_to_string(&file).unwrap().replace("FOLDER", path.to_str().unwrap());
+            fs::write(file, text).unwrap();
+        }
         fs::create_dir(path.join("meridian-cluster")).unwrap();
-        fs::write(path.join(STATE), state).unwrap();
+        fs::rename(path.join("hosts.json"), path.join(STATE)).unwrap();
         // Recorded certificates would expire.
         succeeds(meridian().args(["cert", "new", "meridian-cluster/certs", "h1.test"]).current_dir(&path));
         Self { path, _dir: dir }
@@ -47,7 +50,16 @@ impl Folder {
 
 #[test]
 fn a_cluster_that_the_fourth_release_has_deployed_goes_on() {
-    let folder = Folder::of("0.4");
+    goes_on("0.4");
+}
+
+#[test]
+fn a_cluster_that_the_fifth_release_has_deployed_goes_on() {
+    goes_on("0.5");
+}
+
+fn goes_on(name: &str) {
+    let folder = Folder::of(name);
     let printed = folder.json("printed.json");
     let mut state = folder.json(STATE);
     has_values_of(&folder.deploy("status"), &printed["status"], "status");
@@ -56,6 +68,12 @@ fn a_cluster_that_the_fourth_release_has_deployed_goes_on() {
     has_fields_of(&folder.deploy("up"), &printed["up"], "up");
     assert!(fs::read_to_string(folder.path.join("commands")).unwrap().contains("node resume 2"));
     state["drained"] = Value::Null;
+    if let Some(generation) = state["generation"].as_u64() {
+        assert!(folder.json(STATE)["generation"].as_u64().unwrap() > generation);
+        // These change with the certificates.
+        state.as_object_mut().unwrap().retain(|name, _| name != "generation" && name != "fingerprint");
+        state["digests"].as_object_mut().unwrap().remove("certs");
+    }
     has_values_of(&folder.json(STATE), &state, STATE);
 
     let plan = folder.deploy("roll --dry-run");

@@ -7,6 +7,7 @@
 mod backups;
 mod commands;
 mod data;
+mod fifth;
 mod fourth;
 mod hosts;
 mod messages;

@@ -19,6 +19,8 @@ mod program_2;
 mod program_3;
 #[path = "0.4/program.rs"]
 mod program_4;
+#[path = "0.5/program.rs"]
+mod program_5;
 #[path = "0.1/examples/ranges.rs"]
 mod ranges_1;
 #[path = "0.2/examples/ranges.rs"]

@@ -2,27 +2,30 @@
 """Makes the files of a release again, from its binary:
 
     pip install grpcio grpcio-tools
-    tests/released/record.py path/to/meridian tests/released/0.4
+    tests/released/record.py path/to/meridian tests/released/0.5 path/to/checkout
+
+The checkout is that of the release, by default this one. Its messages are used, and its names of metrics.
 
 Three nodes talk to each other through taps that keep every frame (the hidden flag --dial). The cluster goes through
 splits, merges, snapshots, elections and a recovery. Then it is stopped, and its data directories are kept. What a release
 has written never changes, so this runs once per release.
 
-The first release has neither leases nor watches, transactions or users, so these steps are left out for it. `third.py`
-and `fourth.py` have the steps for what those releases have added.
+The first release has neither leases nor watches, transactions or users, so these steps are left out for it. `third.py`,
+`fourth.py` and `fifth.py` have the steps for what those releases have added.
 """
 import contextlib, json, os, pathlib, shutil, signal, subprocess, sys, tempfile, time
 
 sys.dont_write_bytecode = True
+import fifth  # noqa: E402
 import fourth  # noqa: E402
 import hosts  # noqa: E402
 import third  # noqa: E402
 from taps import Tap, write_frames  # noqa: E402
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
+ROOT = pathlib.Path(sys.argv[3]).resolve() if len(sys.argv) > 3 else pathlib.Path(__file__).resolve().parents[2]
 NODES = 3
-FIRST_PORT = 17171  # The addresses stand in the recorded data.
-FIRST_ETCD_PORT = 17181
+FIRST_PORT = 27171  # The addresses stand in the recorded data.
+FIRST_ETCD_PORT = 27181
 PATIENCE_S = 60
 # Small, so that a few rows are enough for snapshots, and for followers that need one.
 SETTINGS = ["raft.snapshot_bytes=16KiB", "raft.log_node_bytes=0", "raft.log_keep_bytes=0", "raft.log_bytes_max=16KiB",
@@ -143,7 +146,7 @@ def generated():
 generated()
 import grpc  # noqa: E402
 from meridian.internal.v1 import node_pb2, node_pb2_grpc  # noqa: E402
-from meridian.v1 import kv_pb2, kv_pb2_grpc  # noqa: E402
+from meridian.v1 import admin_pb2, admin_pb2_grpc, kv_pb2, kv_pb2_grpc  # noqa: E402
 
 
 class Cluster:
@@ -152,6 +155,8 @@ class Cluster:
         self.has_leases = "lease" in commands  # as every release after the first one
         self.has_backups = "backup" in commands  # as every release after the second one
         self.has_stores = "deploy" in commands  # as every release after the third one
+        etcd_commands = subprocess.run([binary, "help", "etcd"], capture_output=True, text=True).stdout
+        self.has_imports = "import" in etcd_commands  # as every release after the fourth one
         self.unlisted = 0  # replicas of dropped keyspaces
         self.binary, self.dir = binary, pathlib.Path(tempfile.mkdtemp())
         self.nodes = [None] * NODES
@@ -181,6 +186,8 @@ class Cluster:
             words += ["--set", setting]
         if self.has_backups:
             words += ["--etcd-listen", self.etcd_addresses()[index]]
+        if self.has_imports:
+            words += ["--zone", fifth.ZONES[index]]
         log = open(self.dir / f"node{index + 1}.log", "a")
         self.nodes[index] = subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=log)
 
@@ -272,6 +279,10 @@ class Client:
 
     def put(self, keyspace, key, value):
         self.write(put=dict(keyspace=keyspace, key=key, value=value))
+
+
+def admin_at(address):
+    return admin_pb2_grpc.AdminStub(grpc.insecure_channel(address))
 
 
 def fill(client):
@@ -437,9 +448,11 @@ def flags(binary):
     """The options of each command, a line each, as the completions for bash list them."""
     script = subprocess.run([binary, "completions", "bash"], capture_output=True, text=True, check=True).stdout
     name, lines = None, []
+    # Where `__subcmd__` separates the commands, two underscores stand for the hyphen in a name.
+    underscores = "-" if "__subcmd__" in script else " "
     for line in map(str.strip, script.splitlines()):
         if line.startswith("meridian") and line.endswith(")") and "," not in line:
-            name = line[:-1].replace("__subcmd__", " ").replace("__", " ")
+            name = line[:-1].replace("__subcmd__", " ").replace("__", underscores)
         elif line.startswith('opts="') and name and " help" not in name:
             words = [word for word in line[6:-1].split() if word.startswith("--")]
             lines.append(" ".join([name, *sorted(set(words))]) + "\n")
@@ -456,11 +469,11 @@ def launch(binary, words, address, folder):
 
 
 @contextlib.contextmanager
-def new_node(binary, *options):
+def new_node(binary, *options, http="127.0.0.1:0"):
     """Runs one node without data. -> its address, and a folder for files"""
     folder = pathlib.Path(tempfile.mkdtemp())
     address = f"127.0.0.1:{FIRST_PORT + NODES}"
-    start = [binary, "start", "--data", folder / "data", "--listen", address, "--http", "127.0.0.1:0", *options]
+    start = [binary, "start", "--data", folder / "data", "--listen", address, "--http", http, *options]
     node = subprocess.Popen(start, stdout=subprocess.DEVNULL, stderr=open(folder / "log", "w"))
     try:
         time.sleep(1)
@@ -470,10 +483,10 @@ def new_node(binary, *options):
         node.wait()
 
 
-def tour(binary, lines):
+def tour(binary, lines, *options):
     """Runs commands against a new node. -> what they printed"""
     kept = []
-    with new_node(binary) as (address, folder):
+    with new_node(binary, *options) as (address, folder):
         for line in lines:
             command = launch(binary, line.removeprefix("& "), address, folder)
             while line.startswith("&") and command.poll() is None:
@@ -481,7 +494,7 @@ def tour(binary, lines):
                     launch(binary, f"kv put {key} 1", address, folder).communicate(timeout=PATIENCE_S)
             stdout, stderr = command.communicate(timeout=PATIENCE_S)
             print(f"{line}: {command.returncode} {stderr.strip()[:200]}")
-            kept.append({"command": line, "code": command.returncode, "stdout": stdout})
+            kept.append({"command": line, "code": command.returncode, "stdout": stdout.replace(str(folder), "FOLDER")})
     return kept
 
 
@@ -494,6 +507,10 @@ def save(cluster, answers, to):
         facts["stores"] = fourth.fill(cluster)
         answers += fourth.write_batches(cluster, Client(cluster.address(0)), kv_pb2)
         fourth.send_bundles(Client(cluster.address(0)), kv_pb2)
+    if cluster.has_imports:
+        more_commands += fifth.COMMANDS
+        answers += fifth.increment_with_ttl(cluster, Client(cluster.address(0)), kv_pb2)
+        facts["fifth"] = fifth.fill(cluster, admin_at(cluster.address(0)), admin_pb2)
     cluster.healthy()
     commands = [cluster.run(0, words) for words in COMMANDS + more_commands]
     token = cluster.ok(0, "user add shop --read names/h --expires 3650d").strip() if cluster.has_leases else None
@@ -560,7 +577,8 @@ def main():
         if cluster.has_leases:
             (to / "flags.txt").write_text(flags(cluster.binary))
             later = (third.TOUR if cluster.has_backups else []) + (fourth.TOUR if cluster.has_stores else [])
-            toured = tour(cluster.binary, TOUR + later)
+            later += fifth.TOUR if cluster.has_imports else []
+            toured = tour(cluster.binary, TOUR + later, *(["--zone", fifth.ZONES[1]] if cluster.has_imports else []))
             (to / "tour.jsonl").write_text("".join(json.dumps(ran) + "\n" for ran in toured))
         if cluster.has_backups:
             etcd_address = cluster.etcd_addresses()[0]
@@ -570,6 +588,14 @@ def main():
             fourth.backups(Cluster(cluster.binary), to / "backups")
             fourth.add_frames_of_a_large_cluster(cluster.binary, to / "frames.bin")
             hosts.record(cluster.binary, to / "hosts")
+        if cluster.has_imports:
+            fifth.add_rare_frames(Cluster(cluster.binary), to / "frames.bin")
+            with new_node(cluster.binary, "--zone", fifth.ZONES[1]) as (address, _folder):
+                fifth.backups(cluster.binary, address, admin_at(address), admin_pb2, to / "backups")
+            http = f"127.0.0.1:{FIRST_PORT + NODES + 1}"
+            with new_node(cluster.binary, http=http) as (address, _folder):
+                source = (ROOT / "src/telemetry/lib.rs").read_text()
+                (to / "metrics.txt").write_text(fifth.metrics(cluster.binary, address, http, source))
     finally:
         for node in filter(None, cluster.nodes):
             node.kill()

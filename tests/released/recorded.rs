@@ -10,7 +10,7 @@ use std::{
 };
 
 /// The releases with recorded files, the first release first.
-pub(crate) const RELEASES: [&str; 4] = ["0.1", "0.2", "0.3", "0.4"];
+pub(crate) const RELEASES: [&str; 5] = ["0.1", "0.2", "0.3", "0.4", "0.5"];
 
 /// The path of a file or folder that was recorded from a release.
 pub(crate) fn recorded(release: &str, name: &str) -> PathBuf {

@@ -12,6 +12,8 @@ fi
 destination=${*: -2:1}
 host=${destination#*@}
 identity="{\"cluster_id\": \"recorded\", \"node\": ${host#h}}"
+# The recording of 0.4 has no such file.
+release=$(cat release 2>/dev/null || echo 'meridian 0.4.0')
 
 note() { printf '%s\n' "$@" >>"$host.facts"; }
 
@@ -23,8 +25,8 @@ answer() {
     clock) echo "$(date +%s)000" ;;
     identity) echo "$identity" ;;
     upload) read -r -N "$3" _ ;;
-    check) echo 'meridian 0.4.0' ;;
-    install) note "installed $1" 'release meridian 0.4.0' ;;
+    check) echo "$release" ;;
+    install) note "installed $1" "release $release" ;;
     write)
       while [ $# -gt 0 ]; do
         note "file $(printf %s "$2" | sha256sum | cut -d ' ' -f 1)  $1"
