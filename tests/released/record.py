@@ -13,7 +13,7 @@ has written never changes, so this runs once per release.
 The first release has neither leases nor watches, transactions or users, so these steps are left out for it. `third.py`,
 `fourth.py` and `fifth.py` have the steps for what those releases have added.
 """
-import contextlib, json, os, pathlib, shutil, signal, subprocess, sys, tempfile, time
+import contextlib, json, os, pathlib, re, shutil, signal, subprocess, sys, tempfile, time
 
 sys.dont_write_bytecode = True
 import fifth  # noqa: E402
@@ -448,11 +448,13 @@ def flags(binary):
     """The options of each command, a line each, as the completions for bash list them."""
     script = subprocess.run([binary, "completions", "bash"], capture_output=True, text=True, check=True).stdout
     name, lines = None, []
-    # Where `__subcmd__` separates the commands, two underscores stand for the hyphen in a name.
-    underscores = "-" if "__subcmd__" in script else " "
+    # The labels write the hyphen in a name like the space between two commands.
+    hyphenated = set(re.findall(r",(\w+-[\w-]+)\)$", script, re.MULTILINE))
     for line in map(str.strip, script.splitlines()):
         if line.startswith("meridian") and line.endswith(")") and "," not in line:
-            name = line[:-1].replace("__subcmd__", " ").replace("__", underscores)
+            name = line[:-1].replace("__subcmd__", " ").replace("__", " ")
+            for word in hyphenated:
+                name = name.replace(word.replace("-", " "), word)
         elif line.startswith('opts="') and name and " help" not in name:
             words = [word for word in line[6:-1].split() if word.startswith("--")]
             lines.append(" ".join([name, *sorted(set(words))]) + "\n")
