@@ -7,6 +7,7 @@
 //! | `start.json` | number and id of the node's latest start ([`Start`]) |
 //! | `starts-seen.json` | the latest start of every other node, as far as this one knows |
 //! | `map.bin` | the latest map |
+//! | `owner.json`, also in `log/` and `snapshots/` | ties these three parts together ([`owner`], [`parts`]) |
 //! | `log/`, `snapshots/`, `RESERVE*` | see [`meridian_log`] |
 //!
 //! Invariants:
@@ -16,9 +17,14 @@
 //!   other nodes can tell a copy of the directory from the original;
 //! * a file is replaced as a whole: temporary file, fsync, rename, fsync of the directory.
 
+pub mod owner;
+pub mod parts;
+
 use meridian_base::key::NodeId;
-use meridian_log::{inventory::Inventory, reserve::Reserve};
+use meridian_log::{inventory::Inventory, reserve::Reserve, segments::LogEnd};
 use meridian_transport::starts::Start;
+use owner::{OWNER_FILE, Owner, Owners, Part};
+use parts::BadPart;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{
     collections::BTreeMap,
@@ -65,6 +71,18 @@ pub enum DataDirError {
         path: PathBuf,
         /// Cause.
         cause: String,
+    },
+    /// Its parts do not belong together.
+    #[error(
+        "the data directory {path}: {bad}. With a part of its files, this node could lose acknowledged writes, so it has \
+         changed nothing and does not start. Mount or put back that part; if it is lost, see \"A part is missing\" in \
+         docs/operate/replace-a-node.md"
+    )]
+    Part {
+        /// Directory.
+        path: PathBuf,
+        /// The part, and what is wrong with it.
+        bad: BadPart,
     },
     /// Written by another version.
     #[error("{path} has format {found}, this binary reads format {FORMAT}; use the binary that wrote it")]
@@ -235,14 +253,60 @@ impl DataDir {
         self.replace(MAP_FILE, bytes)
     }
 
-    /// Records a new start of the node, by the process with this random id. It is durable when this returns.
+    /// The next start of the node, by the process with this random id. [`Self::save_start`] records it.
     ///
     /// # Errors
-    /// When the file cannot be read or written, or is damaged.
-    pub fn begin_start(&self, process: u64) -> Result<Start, DataDirError> {
-        let next = self.read_json::<Start>(START_FILE)?.unwrap_or_default().next(process);
-        self.replace(START_FILE, &serde_json::to_vec_pretty(&next).expect("a start is plain data"))?;
-        Ok(next)
+    /// When the file cannot be read or is damaged.
+    pub fn next_start(&self, process: u64) -> Result<Start, DataDirError> {
+        Ok(self.read_json::<Start>(START_FILE)?.unwrap_or_default().next(process))
+    }
+
+    /// Records a start. It is durable when this returns.
+    ///
+    /// # Errors
+    /// IO errors with the path.
+    pub fn save_start(&self, start: &Start) -> Result<(), DataDirError> {
+        self.replace(START_FILE, &serde_json::to_vec_pretty(start).expect("a start is plain data"))
+    }
+
+    /// The `owner.json` of all parts.
+    ///
+    /// # Errors
+    /// When one cannot be read or is damaged.
+    pub fn owners(&self) -> Result<Owners, DataDirError> {
+        let mut owners = Owners::default();
+        for (owner, folder) in owners.0.iter_mut().zip(&self.folders).filter(|(_, folder)| folder.path.is_dir()) {
+            *owner = read_json_at(folder.path.join(OWNER_FILE))?;
+        }
+        Ok(owners)
+    }
+
+    /// Writes the [next round](Owners::next_round) to all parts. It is durable when this returns.
+    ///
+    /// # Errors
+    /// When a file cannot be read or written. The parts still belong together then.
+    pub fn write_round(&self, uuid: &str, log: LogEnd) -> Result<(), DataDirError> {
+        self.owners()?.next_round(uuid, log).iter().try_for_each(|(part, owner)| self.save_owner(*part, owner))
+    }
+
+    /// Notes in the directory itself how far the log reaches. It is durable when this returns.
+    ///
+    /// # Errors
+    /// When the file cannot be read or written.
+    pub fn note_log_end(&self, log: LogEnd) -> Result<(), DataDirError> {
+        match self.read_json::<Owner>(OWNER_FILE)? {
+            Some(owner) if owner.log_id == log.id && owner.log_next_frame < log.next_frame => {
+                self.save_owner(Part::Root, &Owner { log_next_frame: log.next_frame, ..owner })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn save_owner(&self, part: Part, owner: &Owner) -> Result<(), DataDirError> {
+        let folder = &self.folders[part as usize];
+        let path = folder.path.join(OWNER_FILE);
+        let bytes = serde_json::to_vec_pretty(owner).expect("an owner is plain data");
+        folder.reserve.replace_file(&path, &bytes).map_err(io_at(&path))
     }
 
     /// The starts of other nodes that [`Self::save_starts_seen`] saved.
@@ -262,11 +326,7 @@ impl DataDir {
     }
 
     fn read_json<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, DataDirError> {
-        let path = self.join(name);
-        let Some(bytes) = read_if_exists(&path)? else { return Ok(None) };
-        serde_json::from_slice(&bytes)
-            .map(Some)
-            .map_err(|error| DataDirError::Damaged { path, cause: error.to_string() })
+        read_json_at(self.join(name))
     }
 
     fn replace(&self, name: &str, bytes: &[u8]) -> Result<(), DataDirError> {
@@ -307,6 +367,11 @@ fn create_private(path: &Path) -> io::Result<()> {
         opened => opened?.sync_all(),
     };
     new.iter().filter_map(|path| path.parent()).try_for_each(sync)
+}
+
+fn read_json_at<T: DeserializeOwned>(path: PathBuf) -> Result<Option<T>, DataDirError> {
+    let Some(bytes) = read_if_exists(&path)? else { return Ok(None) };
+    serde_json::from_slice(&bytes).map(Some).map_err(|error| DataDirError::Damaged { path, cause: error.to_string() })
 }
 
 fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, DataDirError> {
@@ -361,7 +426,12 @@ mod tests {
     #[test]
     fn every_start_has_a_number_and_lists_the_earlier_ones() {
         let dir = tempfile::tempdir().unwrap();
-        let starts = [7, 8, u64::MAX].map(|process| DataDir::open(dir.path()).unwrap().begin_start(process).unwrap());
+        let starts = [7, 8, u64::MAX].map(|process| {
+            let data = DataDir::open(dir.path()).unwrap();
+            let start = data.next_start(process).unwrap();
+            data.save_start(&start).unwrap();
+            start
+        });
         assert_eq!(starts[2], Start { count: 3, process: u64::MAX, earlier: vec![8, 7] });
         let seen = BTreeMap::from([(NodeId(2), starts[1].clone()), (NodeId(12), starts[2].clone())]);
         let held = DataDir::open(dir.path()).unwrap();

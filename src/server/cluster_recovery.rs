@@ -188,7 +188,7 @@ pub(super) async fn recover_directory(path: &Path) -> Recovery {
         let until = Instant::now() + RELEASED_WITHIN;
         let (data, storage) = loop {
             let opened =
-                DataDir::open(path).map_err(Into::into).and_then(|data| Ok((open_storage(&data, None)?.0, data)));
+                DataDir::open(path).map_err(Into::into).and_then(|data| Ok((open_storage(&data, None, None)?.0, data)));
             match opened {
                 Ok((storage, data)) => break (data, storage),
                 Err(error) if is_in_use(&error) && Instant::now() < until => sleep(LOOK_EVERY).await,

@@ -22,6 +22,7 @@
 //! | a whole cluster in one process | [`dev`] |
 //!
 //! Invariants:
+//! * nothing is written to a data directory whose parts do not belong together;
 //! * the identity of the node is on disk before the node does anything under it;
 //! * connections are refused until the node can answer requests. A client that is refused asks another node at once,
 //!   but one that is accepted would wait.
@@ -102,6 +103,8 @@ use tonic_health::pb::health_server::HealthServer;
 const CLOSE_MAX: Duration = Duration::from_secs(4);
 /// How long [`ServerHandle::stop`] waits for the tasks of the node to end.
 const END_MAX: Duration = Duration::from_secs(2);
+/// How long [`ServerHandle::stop`] waits for the disk to take the last round of `owner.json`.
+const LAST_ROUND_MAX: Duration = Duration::from_millis(500);
 /// Most connections that wait to be accepted.
 const BACKLOG: u32 = 1_024;
 /// Time between HTTP/2 pings to clients that send nothing.
@@ -146,6 +149,14 @@ pub enum StartError {
     /// A development cluster ([`dev`]) was not formed, or did not become healthy in time.
     #[error("the cluster did not start: {0}")]
     Unhealthy(Error),
+}
+
+impl StartError {
+    /// Makes the error for the log or the snapshots in this folder.
+    fn at(folder: &Path) -> impl FnOnce(io::Error) -> Self {
+        let path = folder.display().to_string();
+        |source| Self::Log { path, source }
+    }
 }
 
 fn lines(faults: &[SettingError]) -> String {
@@ -274,6 +285,7 @@ impl ServerHandle {
         let running = self.process.running.swap(None);
         if let Some(running) = running {
             running.responder.node().stop().await;
+            let _late = timeout(LAST_ROUND_MAX, self.process.write_last_round(running.owners.clone())).await;
         }
         let scope = Arc::clone(&self.process.scope);
         self.kill();
@@ -416,19 +428,17 @@ async fn serve(handle: ServerHandle, socket: TcpSocket, etcd: Vec<TcpSocket>) ->
     Ok(handle)
 }
 
-/// The identity in the data directory. If there is none, makes one and saves it.
+/// The identity in the data directory, or a new one. [`Process::resume`] saves it.
 fn known_identity(data: Option<&DataDir>) -> Result<Identity, DataDirError> {
     let stored = data.map(DataDir::identity).transpose()?.flatten();
-    let identity = stored.unwrap_or_else(|| Identity::new(uuid::Uuid::new_v4().to_string()));
-    data.map_or(Ok(()), |data| data.save_identity(&identity))?;
-    Ok(identity)
+    Ok(stored.unwrap_or_else(|| Identity::new(uuid::Uuid::new_v4().to_string())))
 }
 
-/// Counts a new start of the data directory. Returns this start, and the known starts of other nodes.
+/// The next start of the data directory, which [`Process::resume`] saves, and the known starts of other nodes.
 fn known_starts(data: Option<&DataDir>) -> Result<(Option<Start>, Arc<KnownStarts>), DataDirError> {
     let Some(data) = data else { return Ok(Default::default()) };
     let (process, _) = uuid::Uuid::new_v4().as_u64_pair();
-    Ok((Some(data.begin_start(process)?), KnownStarts::from_saved(data.starts_seen()?)))
+    Ok((Some(data.next_start(process)?), KnownStarts::from_saved(data.starts_seen()?)))
 }
 
 /// Binds an address without listening on it yet, so that connections are refused.

@@ -16,6 +16,7 @@
 //! | `losses` | lost rows never look like no rows; the printed commands bring them back |
 //! | `network` | encrypted clusters and their users; tokens do not leak |
 //! | `operator` | commands that change nodes and partitions |
+//! | `parts` | a node does not start with a part of its files |
 //! | `reach` | clients avoid nodes that hang |
 //! | `rescue` | a cluster continues from one node; a data directory becomes a backup |
 //! | `script` | `deploy/cluster.sh` |
@@ -42,6 +43,7 @@ mod losses;
 pub(crate) mod maps;
 mod network;
 mod operator;
+mod parts;
 mod reach;
 mod replace;
 mod rescue;

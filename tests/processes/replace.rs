@@ -21,9 +21,13 @@ impl Drop for Running {
     }
 }
 
-fn copy(from: &Path, to: &Path) {
+/// Copies files before folders. So in the copy of a running node, the log is not older than the rest.
+pub(super) fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap().map(|entry| entry.unwrap()) {
+    let mut entries: Vec<_> = fs::read_dir(from).unwrap().map(|entry| entry.unwrap()).collect();
+    entries.retain(|entry| entry.path().extension().is_none_or(|extension| extension != "tmp"));
+    entries.sort_by_key(|entry| entry.path().is_dir());
+    for entry in entries {
         let (from, to) = (entry.path(), to.join(entry.file_name()));
         if from.is_dir() {
             copy(&from, &to);

@@ -29,6 +29,7 @@ use super::{
     index::Location,
     read::{self, LogOnDisk, corrupt, path_of},
     sync_times::SyncTimes,
+    synced_end::SyncedEnd,
 };
 use meridian_env as env;
 use meridian_telemetry as telemetry;
@@ -99,6 +100,7 @@ pub(super) struct Files {
     inventory: Option<Arc<Inventory>>,
     /// How long the last writes took.
     pub(super) syncs: Arc<SyncTimes>,
+    pub(super) end: SyncedEnd,
     #[cfg(test)]
     pub(super) trace: super::tests::crash::Trace,
 }
@@ -109,7 +111,16 @@ impl Files {
     pub(super) fn open(dir: &Path, reserve: Option<Arc<Reserve>>) -> io::Result<(Self, LogOnDisk)> {
         refuse_older(dir)?;
         fs::create_dir_all(dir)?;
-        let lock = lock(dir)?;
+        Self::open_locked(dir, reserve, lock(dir)?, None)
+    }
+
+    /// As [`Self::open`], with the lock, and with the content if that was read already.
+    pub(super) fn open_locked(
+        dir: &Path,
+        reserve: Option<Arc<Reserve>>,
+        lock: File,
+        found: Option<LogOnDisk>,
+    ) -> io::Result<(Self, LogOnDisk)> {
         let dir_handle = File::open(dir)?;
         remove_spares(dir, reserve.as_deref())?;
         let mut segments = read::segments(dir)?;
@@ -124,7 +135,7 @@ impl Files {
             }
             segments.push(1);
         }
-        let mut found = read::load(dir, &segments)?;
+        let mut found = found.map_or_else(|| read::load(dir, &segments), Ok)?;
         let maybe_unsynced = std::mem::take(&mut found.maybe_unsynced);
         if !begun {
             lock.write_all_at(LOCK_CONTENT, 0)?;
@@ -162,6 +173,7 @@ impl Files {
             reserve,
             inventory: None,
             syncs: Arc::default(),
+            end: SyncedEnd::of(&found),
             #[cfg(test)]
             trace: super::tests::crash::Trace { ops: None },
         };
@@ -230,6 +242,7 @@ impl Files {
         if is_written {
             self.sync(began)?;
             (self.offset, self.oldest_written) = (end, self.oldest);
+            self.end.note_synced(number);
         }
         Ok(is_written)
     }
@@ -417,7 +430,7 @@ impl Drop for Files {
     }
 }
 
-fn refuse_older(dir: &Path) -> io::Result<()> {
+pub(super) fn refuse_older(dir: &Path) -> io::Result<()> {
     if !dir.join(OLDER_DIR).exists() {
         return Ok(());
     }
@@ -465,7 +478,12 @@ pub(super) fn explain(error: io::Error, reserve: Option<&Reserve>) -> io::Error 
     }
 }
 
-fn lock(dir: &Path) -> io::Result<File> {
+/// As [`lock`], but creates no file.
+pub(super) fn lock_if_exists(dir: &Path) -> io::Result<Option<File>> {
+    dir.join(LOCK_FILE).try_exists()?.then(|| lock(dir)).transpose()
+}
+
+pub(super) fn lock(dir: &Path) -> io::Result<File> {
     let file = File::options().create(true).read(true).write(true).truncate(false).open(dir.join(LOCK_FILE))?;
     match file.try_lock() {
         Ok(()) => Ok(file),

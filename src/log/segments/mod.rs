@@ -25,7 +25,9 @@
 //! | `index` | knows where the live entries of each replica are |
 //! | `read` | reads a log from its directory, and decides whether its end is torn or damaged |
 //! | `closed` | protects a log whose last sync may have failed before the node stopped |
+//! | `synced_end` | tells how far the log reaches |
 //! | `files` | writes frames to segments, begins and removes segments |
+//! | `unopened` | reads a log without changing a file, so that the node can check it first |
 //! | `queue` | holds the jobs that wait for the writer |
 //! | `writer/` | the thread that writes; compaction |
 //!
@@ -51,6 +53,8 @@ mod index;
 mod queue;
 mod read;
 mod sync_times;
+mod synced_end;
+mod unopened;
 mod writer;
 
 #[cfg(test)]
@@ -87,6 +91,8 @@ use std::{
 use writer::{Meta, Writer};
 
 pub use sync_times::SyncTimes;
+pub use synced_end::{LogEnd, SyncedEnd};
+pub use unopened::UnopenedLog;
 
 /// A segment ends with the frame that reaches this number of bytes.
 pub const SEGMENT_BYTES: u64 = 32 << 20;
@@ -137,6 +143,7 @@ pub fn read_stopped(dir: &std::path::Path) -> (BTreeMap<(PartitionId, ReplicaId)
 pub struct SegmentLog {
     queue: Arc<Queue>,
     syncs: Arc<SyncTimes>,
+    end: SyncedEnd,
     meta: Meta,
     dir: PathBuf,
     writer: ThreadId,
@@ -152,6 +159,18 @@ impl SegmentLog {
         let dir = dir.into();
         let (files, found) = Files::open(&dir, options.reserve.clone())
             .map_err(|error| files::explain(error, options.reserve.as_deref()))?;
+        Self::start(dir, options, files, found)
+    }
+
+    /// Opens the log that was read from `dir`. Blocks.
+    ///
+    /// # Errors
+    /// When the directory is in use or cannot be written.
+    pub fn open_read(dir: impl Into<PathBuf>, options: SegmentOptions, log: UnopenedLog) -> io::Result<Self> {
+        let dir = dir.into();
+        let opened = (log.lock.map_or_else(|| files::lock(&dir), Ok))
+            .and_then(|lock| Files::open_locked(&dir, options.reserve.clone(), lock, Some(log.found)));
+        let (files, found) = opened.map_err(|error| files::explain(error, options.reserve.as_deref()))?;
         Self::start(dir, options, files, found)
     }
 
@@ -174,16 +193,23 @@ impl SegmentLog {
         })?;
         let meta: Meta = Arc::new(Mutex::new(std::mem::take(&mut found.meta)));
         let syncs = Arc::clone(&files.syncs);
+        let end = files.end.clone();
         let writer =
             Writer::new((files, found), Arc::clone(&queue), Arc::clone(&meta), segment_bytes, on_fatal, control);
         let thread = thread::Builder::new().name("log-writer".into()).spawn(move || writer.run())?;
-        Ok(Self { queue, syncs, meta, dir, writer: thread.thread().id(), thread: Mutex::new(Some(thread)) })
+        Ok(Self { queue, syncs, end, meta, dir, writer: thread.thread().id(), thread: Mutex::new(Some(thread)) })
     }
 
     /// How long the last writes took.
     #[must_use]
     pub const fn sync_times(&self) -> &Arc<SyncTimes> {
         &self.syncs
+    }
+
+    /// How far the log reaches on the disk, now and later.
+    #[must_use]
+    pub const fn synced_end(&self) -> &SyncedEnd {
+        &self.end
     }
 
     fn push(&self, job: Job) {

@@ -18,7 +18,10 @@ use crate::{
     types::{Entry, Payload, codec},
 };
 use meridian_base::key::{PartitionId, ReplicaId};
-use meridian_log::{Record, Recovered, snapshots::SnapshotStore};
+use meridian_log::{
+    Record, Recovered,
+    snapshots::{SnapshotHandle, SnapshotStore},
+};
 use std::{io, sync::Arc};
 
 /// Number of entries applied before other tasks get their turn.
@@ -94,6 +97,16 @@ pub async fn stored_progress(
     let entry = found.entries.keys().next_back().copied();
     let index = entry.max(found.purged_upto()).max(snapshot).unwrap_or(0);
     Ok((voted_term(found)?, index))
+}
+
+impl LogPosition {
+    /// The last entry whose effect a stored snapshot has.
+    ///
+    /// # Errors
+    /// When its metadata cannot be decoded.
+    pub fn of_snapshot(snapshot: &SnapshotHandle) -> io::Result<Self> {
+        Ok(position(codec::decode_meta(&snapshot.meta)?.last_log_id.as_ref()))
+    }
 }
 
 /// The latest term in which a stopped replica has voted or followed.

@@ -10,7 +10,10 @@
 //! Invariant: a process with rows never ends because another cluster refuses it. It goes on looking for its own, because
 //! a stranger may have got the address of one of its nodes, and the other nodes may come back.
 
-use crate::{Process, StartError, process::waiting::Answer};
+use crate::{
+    Process, StartError,
+    process::{Resumed, data_parts, waiting::Answer},
+};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use hyper_util::rt::TokioIo;
 use meridian_base::{
@@ -22,7 +25,7 @@ use meridian_client::channel::{needs_tls, refused, refuses_plain};
 use meridian_env::{self as env, race::Race};
 use meridian_node::{
     Node,
-    identity::{DataDirError, Identity},
+    identity::{DataDir, DataDirError, Identity},
 };
 use meridian_placement::{Map, RegisterNode};
 use meridian_proto::{
@@ -65,21 +68,22 @@ const RUNNING_TIMES: u32 = 10;
 pub(crate) const FOUNDER: NodeId = NodeId(1);
 
 impl Process {
-    /// Runs as the node that the data directory names, if it names one.
+    /// Checks the data directory, and records this start in it. Runs as the node that it names, if it names one.
     pub(crate) async fn resume(self: Arc<Self>) -> Result<(), StartError> {
         let identity = self.identity.lock().await;
         let node = identity.node.map_or_else(|| "new".to_owned(), |id| id.to_string());
         let data = if self.data.is_some() { self.config.data.display().to_string() } else { "in memory".to_owned() };
         tracing::info!(release = meridian_base::version::of_build(), node, address = self.advertised, data, "starting");
-        let (Some(cluster_id), Some(id)) = (identity.cluster_id.clone(), identity.node) else { return Ok(()) };
-        let map = match self.data.as_ref().map(|data| data.map()).transpose()?.flatten() {
-            Some(bytes) => Map::decode(&bytes).map_err(|error| DataDirError::Damaged {
-                path: self.config.data.join("map.bin"),
-                cause: error.to_string(),
-            })?,
-            None => Map::default(),
-        };
+        let Some(data) = &self.data else { return Ok(()) };
+        let map = saved_map(data, &identity)?;
         map.feature_level().ensure_known().map_err(StartError::Refused)?;
+        let log = env::blocking(|| -> Result<_, StartError> {
+            let log = data_parts::check(data, &identity, &map)?;
+            data.save_identity(&identity)?;
+            self.start.iter().try_for_each(|start| data.save_start(start))?;
+            Ok(log)
+        })?;
+        let (Some(cluster_id), Some(id)) = (identity.cluster_id.clone(), identity.node) else { return Ok(()) };
         // Other nodes of an older release may have a wildcard certificate. They count until all have told that they have none.
         if let Some(certificates) =
             self.security.certificates().filter(|_| map.version() > 0 && map.feature_level() < Level::FIFTH)
@@ -95,7 +99,7 @@ impl Process {
             // process joins the cluster again as the same node, or goes on forming the cluster.
             return Ok(());
         }
-        self.run(cluster_id, id, map, Some(&identity)).await?;
+        self.run(cluster_id, id, map, Some(Resumed { identity: &identity, log })).await?;
         Ok(())
     }
 
@@ -235,7 +239,6 @@ impl Process {
         let mut next = identity.clone();
         (next.cluster_id, next.node) = (Some(reply.cluster_id.clone()), Some(NodeId(reply.node)));
         self.save_identity(&next)?;
-        self.save_map(&map).map_err(|error| Error::new(Reason::Internal, error.to_string()))?;
         *identity = next;
         self.forming.set_cluster(&reply.cluster_id);
         let ran = self.run(reply.cluster_id, NodeId(reply.node), map, None).await;
@@ -338,6 +341,20 @@ impl Process {
             (true, None) => tracing::info!("{why}"),
         }
     }
+}
+
+/// The map in a data directory. It is empty if the process has not saved one.
+fn saved_map(data: &DataDir, identity: &Identity) -> Result<Map, DataDirError> {
+    let (Some(cluster_id), Some(bytes)) = (&identity.cluster_id, data.map()?) else { return Ok(Map::default()) };
+    let damaged = |cause| DataDirError::Damaged { path: data.join("map.bin"), cause };
+    let map = Map::decode(&bytes).map_err(|error| damaged(error.to_string()))?;
+    if map.version() > 0 && map.cluster_id() != cluster_id {
+        return Err(damaged(format!(
+            "it is of the cluster {}, and identity.json names {cluster_id}",
+            map.cluster_id()
+        )));
+    }
+    Ok(map)
 }
 
 /// Whether the cluster refuses this process for good, so that repeating the request does not help.

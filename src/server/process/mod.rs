@@ -5,6 +5,7 @@
 
 pub(crate) mod audit;
 pub(crate) mod catch_up;
+pub(crate) mod data_parts;
 pub(crate) mod finished;
 pub(crate) mod forming_state;
 pub(crate) mod lifecycle;
@@ -17,6 +18,7 @@ use super::{MESSAGE_BYTES_MAX, Responder, StartError, port::newcomers::Newcomers
 use arc_swap::ArcSwapOption;
 use audit::Audit;
 use catch_up::CatchUp;
+use data_parts::OwnerWriter;
 use forming_state::FormingState;
 use lifecycle::{Lifecycle, Stage};
 use meridian_base::{
@@ -27,7 +29,7 @@ use meridian_env::{self as env, Clock, Scope, SystemClock};
 use meridian_faults::{Control, ControlledClock};
 use meridian_log::{
     memory::MemoryLog,
-    segments::{SegmentLog, SegmentOptions, SyncTimes},
+    segments::{SegmentLog, SegmentOptions, SyncTimes, SyncedEnd, UnopenedLog},
     snapshots::{FileSnapshots, MemorySnapshots},
 };
 use meridian_node::{
@@ -47,7 +49,6 @@ use meridian_transport::{
 };
 use std::{
     io,
-    path::Path,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -75,26 +76,38 @@ pub(super) fn clock(control: Option<&Arc<Control>>) -> Arc<dyn Clock> {
     }
 }
 
-/// Opens the log and the snapshots in a data directory. Also returns how long the log waits for the disk.
+/// What a process that was a node before has found in its data directory.
+pub(crate) struct Resumed<'a> {
+    pub(crate) identity: &'a Identity,
+    pub(crate) log: Option<UnopenedLog>,
+}
+
+/// How long a log on disk waits for its syncs, and how far they have come.
+pub(super) type LogProgress = (Arc<SyncTimes>, SyncedEnd);
+
+/// Opens the log and the snapshots in a data directory. `read` is the log, if it was read already.
 pub(super) fn open_storage(
     data: &DataDir,
     control: Option<Arc<Control>>,
-) -> Result<(raft::Storage, Arc<SyncTimes>), StartError> {
+    read: Option<UnopenedLog>,
+) -> Result<(raft::Storage, LogProgress), StartError> {
     let [_, log, snapshots] = data.folders();
-    let at = |path: &Path| {
-        let path = path.display().to_string();
-        |source| StartError::Log { path, source }
-    };
     // First, because it removes unfinished snapshots, whose room the log may need.
     let store = FileSnapshots::open_with_reserve(&snapshots.path, Some(Arc::clone(&snapshots.reserve)));
-    let store = store.and_then(|store| store.listed_in(Arc::clone(data.inventory()))).map_err(at(&snapshots.path))?;
+    let store = store
+        .and_then(|store| store.listed_in(Arc::clone(data.inventory())))
+        .map_err(StartError::at(&snapshots.path))?;
     let snapshots = Arc::new(store.controlled(control.clone()));
     let reserve = Some(Arc::clone(&log.reserve));
     let inventory = Some(Arc::clone(data.inventory()));
     let options = SegmentOptions { control, reserve, inventory, ..SegmentOptions::default() };
-    let engine = SegmentLog::open(&log.path, options).map_err(at(&log.path))?;
-    let syncs = Arc::clone(engine.sync_times());
-    Ok((raft::Storage { engine: Arc::new(engine), snapshots }, syncs))
+    let engine = match read {
+        Some(read) => SegmentLog::open_read(&log.path, options, read),
+        None => SegmentLog::open(&log.path, options),
+    };
+    let engine = engine.map_err(StartError::at(&log.path))?;
+    let progress = (Arc::clone(engine.sync_times()), engine.synced_end().clone());
+    Ok((raft::Storage { engine: Arc::new(engine), snapshots }, progress))
 }
 
 /// The state of one server process, shared by all services.
@@ -156,6 +169,8 @@ pub(crate) struct Running {
     pub(super) catch_up: Arc<CatchUp>,
     /// How long the log waits for its disk. `None`: it is in memory.
     pub(super) syncs: Option<Arc<SyncTimes>>,
+    /// `None` without a data directory.
+    pub(super) owners: Option<Arc<OwnerWriter>>,
 }
 
 impl Process {
@@ -214,15 +229,14 @@ impl Process {
             .map_err(|error| Error::new(Reason::Internal, error.to_string()))
     }
 
-    /// Opens the log and the snapshots, and starts the node. `map` is on disk already, unless it is empty. If the
-    /// process was this node before, with the identity `resumed`, it first asks other nodes whether it still may be
-    /// (see `resume`).
+    /// Opens the log and the snapshots, and starts the node. If the process was this node before, it first asks other
+    /// nodes whether it still may be (see `resume`). Otherwise it saves `map`, unless that is empty.
     pub(super) async fn run(
         self: &Arc<Self>,
         cluster_id: String,
         id: NodeId,
         map: Map,
-        resumed: Option<&Identity>,
+        mut resumed: Option<Resumed<'_>>,
     ) -> Result<Arc<Node>, StartError> {
         self.changes.follow(&map);
         if map.version() > 0 {
@@ -236,7 +250,9 @@ impl Process {
         self.names.learn(id, &self.config.name);
         let endpoint = Endpoint::new(id, transport.clone());
         let clock = clock(self.control.as_ref());
-        let (raft::Storage { engine: log, snapshots }, syncs) = meridian_env::blocking(|| self.open_storage())?;
+        let read = resumed.as_mut().and_then(|resumed| resumed.log.take());
+        let (raft::Storage { engine: log, snapshots }, progress) = meridian_env::blocking(|| self.open_storage(read))?;
+        let (syncs, log_end) = progress.unzip();
         let damaged = |source| StartError::Log { path: self.config.data.display().to_string(), source };
         let mut recovered = log.recover().map_err(damaged)?;
         // On the thread that has read them, so that the allocator can use their memory again at once.
@@ -244,11 +260,14 @@ impl Process {
         let raft = RaftHub::new(Arc::clone(&endpoint), log, snapshots, Arc::clone(&clock), self.raft_config())
             .map_err(|error| damaged(io::Error::other(error)))?;
         let map = match resumed {
-            Some(identity) => {
+            Some(Resumed { identity, .. }) => {
                 self.ask_to_resume(identity, map, &raft, &recovered).await.map_err(StartError::Refused)?
             }
+            // Only now, because a node that has a map and no log does not start again.
+            None if map.version() > 0 => self.save_map(&map).map(|()| map).map_err(damaged)?,
             None => map,
         };
+        let owners = log_end.and_then(|end| self.begin_owning(&self.forming.me, end));
         let down_after = Duration::from_millis(self.config.down_after_ms);
         let split_bytes = self.config.split_bytes;
         let merge_after = Duration::from_millis(self.config.merge_after_ms);
@@ -281,7 +300,7 @@ impl Process {
         let catch_up = CatchUp::new(node::voters_here(&node));
         env::spawn(Arc::clone(&catch_up).run(Arc::clone(&node)));
         self.is_member.store(true, Ordering::Release);
-        self.running.store(Some(Arc::new(Running { cluster_id, responder, frames, catch_up, syncs })));
+        self.running.store(Some(Arc::new(Running { cluster_id, responder, frames, catch_up, syncs, owners })));
         Ok(node)
     }
 
@@ -361,12 +380,12 @@ impl Process {
         }
     }
 
-    fn open_storage(&self) -> Result<(raft::Storage, Option<Arc<SyncTimes>>), StartError> {
+    fn open_storage(&self, read: Option<UnopenedLog>) -> Result<(raft::Storage, Option<LogProgress>), StartError> {
         let Some(data) = &self.data else {
             let (engine, snapshots) = (Arc::new(MemoryLog::immediate()), Arc::new(MemorySnapshots::default()));
             return Ok((raft::Storage { engine, snapshots }, None));
         };
-        open_storage(data, self.control.clone()).map(|(storage, syncs)| (storage, Some(syncs)))
+        open_storage(data, self.control.clone(), read).map(|(storage, progress)| (storage, Some(progress)))
     }
 
     fn disk(&self, syncs: Arc<SyncTimes>, data: &DataDir) -> node::Disk {
