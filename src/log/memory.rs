@@ -180,6 +180,14 @@ impl MemoryLog {
         Self { immediate: false, ..Self::immediate() }
     }
 
+    /// Another disk with the durable content of this one.
+    #[must_use]
+    pub fn copy(&self) -> Self {
+        let disk = self.disk.lock();
+        let copy = Disk { durable: disk.durable.clone(), meta: disk.meta.clone(), ..Disk::default() };
+        Self { disk: Mutex::new(copy), immediate: self.immediate, ..Self::immediate() }
+    }
+
     /// Makes all waiting records durable and runs their callbacks.
     pub fn sync(&self) {
         let count = self.disk.lock().waiting.len();

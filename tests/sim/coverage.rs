@@ -71,6 +71,7 @@ impl Coverage {
             "op/watch/ok",
             "joined",
             "refused-to-start",
+            "refused-without-part",
             "ended-by-disk",
             "keyspaces-created",
             "keyspaces-dropped",

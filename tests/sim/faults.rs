@@ -1,6 +1,7 @@
 //! The faults of a run, as data. Their names in JSON are part of stored plans and must not change.
 
 use crate::plan::Links;
+use meridian::node::identity::{owner::Part, parts::Flaw};
 use serde::{Deserialize, Serialize};
 
 /// The node that a fault affects. A leader is looked up when the fault begins.
@@ -69,6 +70,8 @@ pub(crate) enum Fault {
     DiskFull { target: Target },
     /// One stored bit flips while the node is down. The node must refuse to start, and stays down.
     BitRot { target: Target },
+    /// A node crashes, and is started with a wrong part of its files. It must refuse, and starts at the end of the fault.
+    WithoutPart { target: Target, part: Part, flaw: Flaw },
     /// The wall clock jumps.
     WallClock { target: Target, jump_ms: i64 },
     /// A node starts again with a wrong wall clock, and gets requests at once. It is disconnected for `alone_ms` first.
@@ -124,6 +127,7 @@ impl Fault {
             Self::SyncError { .. } => "sync-error",
             Self::DiskFull { .. } => "disk-full",
             Self::BitRot { .. } => "bit-rot",
+            Self::WithoutPart { .. } => "without-part",
             Self::WallClock { .. } => "wall-clock",
             Self::WrongStart { .. } => "wrong-start",
             Self::ClockRate { .. } => "clock-rate",

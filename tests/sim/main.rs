@@ -11,6 +11,7 @@
 //! | `run` | runs a plan, and checks all promises |
 //! | `features` | TTLs, quotas, recoveries, etcd's store, ordered watches and mirrors in a run: their clients and checkers |
 //! | `nemesis`, `operator` | cause the faults; drain, remove and recover nodes |
+//! | `parts` | the files of a machine, and starts without a part of them |
 //! | `room` | small disks and histories in these plans, with their checks |
 //! | `invariants`, `stable`, `verdict` | the checks: at any moment, after the faults, and of the answers to clients |
 //! | `replica_counts` | the fault that changes the number of replicas, and its check |
@@ -52,6 +53,7 @@ mod large;
 mod leases;
 mod nemesis;
 mod operator;
+mod parts;
 mod plan;
 #[cfg(debug_assertions)]
 mod planted;

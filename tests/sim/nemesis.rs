@@ -278,6 +278,7 @@ impl Nemesis {
                 }))?)
             }
             Fault::SlowDisk { .. }
+            | Fault::WithoutPart { .. }
             | Fault::StalledDisk { .. }
             | Fault::SyncError { .. }
             | Fault::DiskFull { .. }
@@ -542,6 +543,11 @@ impl Nemesis {
                 world.disk(n).set_full(true);
                 world.snapshots(n).set_full(true);
                 Active { down: vec![n], full: vec![n], ..hit(n) }
+            }
+            Fault::WithoutPart { target, part, flaw } => {
+                let n = self.awake(target)?;
+                crate::parts::start_without(world, n, *part, *flaw).await;
+                Active { down: vec![n], ..hit(n) }
             }
             Fault::BitRot { target } => {
                 let n = self.find(target)?;

@@ -220,7 +220,13 @@ fn provocation(bug: Bug) -> Provocation {
             unreachable!("{bug:?} is in the list of the model")
         }
         Bug::LockIgnoresUpgrade => new(5, &[Register], &[], nothing, &["etcd-lock-"]),
-        Bug::MissingPartIgnored => new(5, &[Register], &[], nothing, LOST),
+        Bug::MissingPartIgnored => new(
+            5,
+            &[Register, Counter],
+            &[],
+            crate::parts::without_logs,
+            &["lost-", "stale-", "not-linearizable", REVERSION],
+        ),
         Bug::LeaseOfOwnLength => new(5, &[Register], &[], nothing, STALE),
         Bug::ChangeReturnsEarly => unreachable!("the drill detects {bug:?}"),
         Bug::CountInPieces => new(5, &[Bank], &[], nothing, &["wrong-count"]),

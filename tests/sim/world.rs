@@ -6,6 +6,7 @@
 use crate::{
     addresses::{self, Addresses, Book, Learning},
     faults::Way,
+    parts::Files,
     plan::{NodeClock, Sizing, stream, usual_down_after_ms},
     trace::{Tap, Trace, Traffic},
 };
@@ -146,8 +147,9 @@ impl Default for Settings {
 
 /// A machine, and the node that runs on it.
 struct Machine {
-    disk: Arc<MemoryLog>,
-    snapshots: MemorySnapshots,
+    files: Files,
+    /// A copy of the files from before the latest start.
+    files_before_start: Option<Files>,
     clock: Arc<FakeClock>,
     /// How long syncs take.
     pace: SyncTime,
@@ -165,10 +167,10 @@ struct Machine {
 }
 
 impl Machine {
-    fn new(settings: &Settings, clock: FakeClock) -> Self {
+    fn new(n: u64, settings: &Settings, clock: FakeClock) -> Self {
         Self {
-            disk: Arc::new(MemoryLog::simulated()),
-            snapshots: MemorySnapshots::simulated(settings.disks.slow_max),
+            files: Files::new(n, MemorySnapshots::simulated(settings.disks.slow_max)),
+            files_before_start: None,
             clock: Arc::new(clock),
             pace: settings.disks,
             lives: 0,
@@ -180,9 +182,16 @@ impl Machine {
         }
     }
 
+    fn check_files(&mut self, n: u64, map: &Map) -> io::Result<()> {
+        let before = self.files.copy();
+        self.files.begin_start(n, map)?;
+        self.files_before_start = Some(before);
+        Ok(())
+    }
+
     fn map_saver(&self) -> SaveMap {
         let (disk, traffic, saved_map) =
-            (Arc::clone(&self.disk), Arc::clone(&self.traffic), Arc::clone(&self.saved_map));
+            (Arc::clone(&self.files.log), Arc::clone(&self.traffic), Arc::clone(&self.saved_map));
         Box::new(move |map| {
             let bytes = map.encode();
             traffic.lock().unwrap().saved_bytes += bytes.len() as u64;
@@ -422,14 +431,15 @@ impl World {
         let settings = &self.0.settings;
         let mut machines = self.0.machines.lock().unwrap();
         let clock = settings.clocks.get(n as usize - 1).copied().unwrap_or_default();
-        let new = || Machine::new(settings, FakeClock::new(Instant::now() - self.0.trace.now(), clock));
+        let new = || Machine::new(n, settings, FakeClock::new(Instant::now() - self.0.trace.now(), clock));
         let machine = machines.entry(n).or_insert_with(new);
         assert!(machine.life.is_none() && !machine.crashing, "node {n} runs already");
-        let mut recovered = machine.disk.recover()?;
+        machine.check_files(n, &map)?;
+        let mut recovered = machine.files.log.recover()?;
         meridian::raft::unload_long_logs(recovered.values_mut(), 0);
-        if let Err(full) = machine.disk.put_meta("map", map.encode()) {
+        if let Err(full) = machine.files.log.put_meta("map", map.encode()) {
             // A real process would have ended itself now.
-            machine.disk.crash(Lose::All);
+            machine.files.log.crash(Lose::All);
             return Err(full);
         }
         *machine.saved_map.lock().unwrap() = Arc::new(map.clone());
@@ -446,10 +456,10 @@ impl World {
                 traffic: Arc::clone(&machine.traffic),
             };
             let endpoint = Endpoint::new(id, Arc::new(tap));
-            let syncing = sync(&machine.disk, machine.pace);
-            let snapshots = Arc::new(machine.snapshots.clone());
+            let syncing = sync(&machine.files.log, machine.pace);
+            let snapshots = Arc::new(machine.files.snapshots.clone());
             let clock: Arc<dyn Clock> = Arc::clone(&machine.clock) as _;
-            let (engine, config) = (Arc::clone(&machine.disk) as _, settings.raft.clone());
+            let (engine, config) = (Arc::clone(&machine.files.log) as _, settings.raft.clone());
             let raft = RaftHub::new(Arc::clone(&endpoint), engine, snapshots, Arc::clone(&clock), config).unwrap();
             let split_bytes = settings.sizing.map(|sizing| sizing.split_bytes);
             let merge_after_ms =
@@ -489,7 +499,7 @@ impl World {
             let mut machines = self.0.machines.lock().unwrap();
             let machine = machines.get_mut(&n).unwrap();
             machine.crashing = true;
-            (machine.life.take().unwrap_or_else(|| panic!("node {n} does not run")), Arc::clone(&machine.disk))
+            (machine.life.take().unwrap_or_else(|| panic!("node {n} does not run")), Arc::clone(&machine.files.log))
         };
         self.note(format_args!("{} crashes: {lose:?}", NodeId(n)));
         if matches!(lose, Lose::All) {
@@ -532,7 +542,7 @@ impl World {
         machine.pace = pace;
         if let Some(life) = &mut machine.life {
             life.syncing.abort();
-            life.syncing = life.scope.enter(|| sync(&machine.disk, pace));
+            life.syncing = life.scope.enter(|| sync(&machine.files.log, pace));
         }
     }
 
@@ -597,12 +607,25 @@ impl World {
         &self.0.settings
     }
 
+    pub(crate) fn files(&self, n: u64) -> Files {
+        self.0.machines.lock().unwrap()[&n].files.clone()
+    }
+
+    pub(crate) fn files_before_start(&self, n: u64) -> Option<Files> {
+        self.0.machines.lock().unwrap()[&n].files_before_start.clone()
+    }
+
+    /// Gives other files to a node that does not run.
+    pub(crate) fn set_files(&self, n: u64, files: Files) {
+        self.0.machines.lock().unwrap().get_mut(&n).unwrap().files = files;
+    }
+
     pub(crate) fn disk(&self, n: u64) -> Arc<MemoryLog> {
-        Arc::clone(&self.0.machines.lock().unwrap()[&n].disk)
+        Arc::clone(&self.0.machines.lock().unwrap()[&n].files.log)
     }
 
     pub(crate) fn snapshots(&self, n: u64) -> MemorySnapshots {
-        self.0.machines.lock().unwrap()[&n].snapshots.clone()
+        self.0.machines.lock().unwrap()[&n].files.snapshots.clone()
     }
 
     pub(crate) fn clock(&self, n: u64) -> Arc<FakeClock> {

@@ -94,6 +94,13 @@ impl MemorySnapshots {
         Self { piece_time, ..Self::default() }
     }
 
+    /// Another disk with the snapshots of this one.
+    #[must_use]
+    pub fn copy(&self) -> Self {
+        let snapshots = Mutex::new(self.shared.snapshots.lock().clone());
+        Self { shared: Arc::new(Shared { snapshots, ..Shared::default() }), piece_time: self.piece_time }
+    }
+
     /// Fills the disk, or frees it again. While it is full, writes fail.
     pub fn set_full(&self, full: bool) {
         self.shared.full.store(full, Ordering::Relaxed);
