@@ -12,10 +12,11 @@
 //! | 3 | format 4 of the snapshots of partitions, which has the changes for watchers; parts of a deletion with one number in their session; the operation `Close`, for reads at a time; the history of keyspaces in the map |
 //! | 4 | the items of a batch with one number in their session; format 6 of the snapshots of partitions, which has their answers; changing the number of replicas of a keyspace; frames with many leadership checks or many requests of clients; later news of commits while many groups are busy; pings only between partners, placement among partners, and maps that are saved late; named stores of etcd's API, its roles, the order of its events, and watches at nodes without a replica; more keyspaces, users and quotas |
 //! | 5 | a third connection between two nodes, for urgent frames; append requests that ask for no lease, and hints in their answers; a follower's vote in its request for a read index; backups, incomplete keyspaces and the last recovery in the map; a node may take the address of another; an increment with a TTL; the zones of leaders; for etcd's API: imports, tickets of locks, the revisions of dropped stores, roles of one store, common names and revoked names |
+//! | 6 | append requests that ask for the length of a lease (sent earlier to nodes that know this level) |
 //!
 //! How to add a format that older releases cannot read:
 //!
-//! 1. It belongs to level 5, because level 4 is released.
+//! 1. It belongs to level 6, because level 5 is released.
 //! 2. Where it would be proposed or sent, call [`ClusterLevel::require`]. The user then reads what to do.
 //! 3. Reading needs no check: a release reads all formats of the levels that it knows.
 
@@ -43,8 +44,10 @@ impl Level {
     pub const FOURTH: Self = Self(4);
     /// The level of release 0.5.
     pub const FIFTH: Self = Self(5);
+    /// The level of release 0.6.
+    pub const SIXTH: Self = Self(6);
     /// The highest level that this release knows. It knows all levels below, too.
-    pub const LATEST: Self = Self::FIFTH;
+    pub const LATEST: Self = Self::SIXTH;
 
     /// The level with this number, as messages have it. 0 stands for a field that was left out, which means the first
     /// level.

@@ -144,7 +144,7 @@ fn report((group, replica): ReplicaKey, result: io::Result<()>, done: Option<OnD
 }
 
 /// Makes the logs of a node's replicas durable.
-pub trait LogEngine: Send + Sync + 'static {
+pub trait LogEngine: NodeMeta {
     /// Queues a change of a replica's log. Does not wait for the disk.
     fn submit(&self, group: PartitionId, replica: ReplicaId, record: Record, done: Option<OnDurable>);
 

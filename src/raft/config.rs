@@ -12,7 +12,7 @@ const CORE_QUEUE: u64 = 4096;
 /// Commands that may wait for the state machine of a replica.
 const MACHINE_QUEUE: u64 = 256;
 
-/// Settings that apply to all groups of a node. The times should be the same on all nodes of a cluster.
+/// Settings that apply to all groups of a node. The times may differ between nodes, at the cost of slower failovers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RaftConfig {
     /// Time between two heartbeats of a leader.
@@ -71,13 +71,6 @@ impl RaftConfig {
     #[must_use]
     pub fn lease(&self) -> Duration {
         Duration::from_millis(self.election_ms.end)
-    }
-
-    /// How long a leader without a quorum sends nothing, before it tries again for as long. An election fits into this
-    /// time: the followers' leases end `end` after the leader's last message, a follower campaigns up to `end` later,
-    /// and then the votes are sent.
-    pub(crate) fn pause_period(&self) -> Duration {
-        Duration::from_millis(self.election_ms.end * 3)
     }
 
     /// The settings in openraft's form.

@@ -14,12 +14,14 @@
 //!
 //! Invariants:
 //! * A follower sleeps only while these messages arrive. A leader sleeps only while all followers agree.
+//! * A node on which sleep is turned off agrees to none, because nothing would wake its followers.
 //! * A group sleeps only if no change of members is under way and all replicas have applied the same entries.
 //! * A sleeping replica that still gets messages from its leader grants no pre-vote. Otherwise a node that was
 //!   disconnected for a moment would replace the leaders of all sleeping groups.
 
 use crate::{
     config::RaftConfig,
+    lease_lengths::LeaseLengths,
     network::pauses::LeaderPauses,
     storage::state_machine::Raft,
     types::{
@@ -51,7 +53,7 @@ use std::{
 };
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-/// Messages per lease. A follower wakes when it has missed four in a row.
+/// Messages per shortest lease. A follower wakes when it has missed four in a row.
 const MESSAGES_PER_LEASE: u32 = 4;
 
 /// Maximum number of groups named in one message.
@@ -125,6 +127,11 @@ impl Sleeper {
         self.is(State::Asleep)
     }
 
+    /// Whether this replica leads, asleep or not.
+    pub(crate) fn leads(&self) -> bool {
+        self.metrics.borrow().state == ServerState::Leader
+    }
+
     /// To be called before this replica serves a request as the leader. Returns true if the lease may have ended during
     /// a sleep: then a quorum must confirm the leadership first.
     pub(crate) fn touch(&self) -> bool {
@@ -159,8 +166,7 @@ impl Sleeper {
         times.idle_since = Instant::now();
         times.agreed.clear();
         self.pauses.restart();
-        let leads = self.metrics.borrow().state == ServerState::Leader;
-        let state = if leads { State::Waking } else { State::Awake };
+        let state = if self.leads() { State::Waking } else { State::Awake };
         self.state.store(state as u8, Ordering::Release);
         self.run_timers(true);
     }
@@ -183,7 +189,7 @@ impl Sleeper {
         if !self.is_asleep() {
             return false;
         }
-        let leads = self.metrics.borrow().state == ServerState::Leader;
+        let leads = self.leads();
         let alive = leads || Instant::now() < self.times.lock().asleep_until;
         if leads || !alive {
             self.wake();
@@ -302,11 +308,12 @@ pub(crate) struct IdleGroups {
 impl IdleGroups {
     /// From now on handles the messages of leaders on other nodes, and tells the other nodes which groups led here are
     /// idle.
-    pub(crate) fn start(endpoint: &Arc<Endpoint>, config: &RaftConfig) -> Arc<Self> {
+    pub(crate) fn start(endpoint: &Arc<Endpoint>, config: &RaftConfig, leases: Arc<LeaseLengths>) -> Arc<Self> {
         let sleepers = Sleepers::default();
-        endpoint.register(Kind::Sleep, Arc::new(SleepService(Arc::clone(&sleepers))));
+        let service = SleepService { sleepers: Arc::clone(&sleepers), may_sleep: config.sleep_after_ms > 0 };
+        endpoint.register(Kind::Sleep, Arc::new(service));
         let idle = Arc::new(Self { endpoint: Arc::clone(endpoint), sleepers });
-        env::spawn(run(Arc::downgrade(&idle), config.clone()));
+        env::spawn(run(Arc::downgrade(&idle), config.clone(), leases));
         idle
     }
 
@@ -321,13 +328,12 @@ impl IdleGroups {
 
 /// Tells the other nodes which groups are idle, and wakes the replicas that must not sleep. Ends when `idle` is
 /// dropped.
-async fn run(idle: Weak<IdleGroups>, config: RaftConfig) {
-    let period = config.lease() / MESSAGES_PER_LEASE;
+async fn run(idle: Weak<IdleGroups>, config: RaftConfig, leases: Arc<LeaseLengths>) {
     let sleep_after = Duration::from_millis(config.sleep_after_ms);
     if sleep_after.is_zero() {
         return;
     }
-    let mut ticks = interval(period);
+    let mut ticks = interval(leases.own() / MESSAGES_PER_LEASE);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // On a long link, the next messages leave before these are answered.
     let mut answers = FuturesUnordered::new();
@@ -338,9 +344,12 @@ async fn run(idle: Weak<IdleGroups>, config: RaftConfig) {
             _ = ticks.tick() => {}
         }
         let Some(idle) = idle.upgrade() else { return };
+        if leases.shortest() < leases.own() {
+            ticks.reset_after(leases.shortest() / MESSAGES_PER_LEASE);
+        }
         let mut messages: BTreeMap<NodeId, Vec<IdleGroup>> = BTreeMap::new();
         for sleeper in idle.sleepers.read().values() {
-            if sleeper.metrics.borrow().state == ServerState::Leader {
+            if sleeper.leads() {
                 for (node, idle_group) in sleeper.members_to_tell(sleep_after) {
                     messages.entry(node).or_default().push(idle_group);
                 }
@@ -369,7 +378,10 @@ fn take_answers(sleepers: &Sleepers, groups: &[IdleGroup], answer: &[u8]) {
 }
 
 /// Handles the messages of leaders on other nodes.
-struct SleepService(Sleepers);
+struct SleepService {
+    sleepers: Sleepers,
+    may_sleep: bool,
+}
 
 impl Service for SleepService {
     fn handle(&self, from: NodeId, body: Bytes, reply: Reply) {
@@ -380,9 +392,9 @@ impl Service for SleepService {
                 return;
             }
         };
-        let sleepers = self.0.read();
+        let sleepers = self.sleepers.read();
         let agrees = |idle: &IdleGroup| sleepers.get(&idle.group).is_some_and(|sleeper| sleeper.agree(idle));
-        reply.send(groups.iter().map(|idle| u8::from(agrees(idle))).collect());
+        reply.send(groups.iter().map(|idle| u8::from(self.may_sleep && agrees(idle))).collect());
     }
 }
 

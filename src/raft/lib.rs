@@ -9,6 +9,7 @@
 //! | module | content |
 //! |---|---|
 //! | `types` | the types and the runtime with which openraft is instantiated; the encoding of log entries |
+//! | `lease_lengths` | how long the promises of this node last, also over a restart with other settings |
 //! | `storage` | what one replica stores: its log, its machine, its snapshots |
 //! | `network` | requests to the other replicas, and when they are sent |
 //! | `idle` | idle groups stop their heartbeats and timers |
@@ -19,6 +20,7 @@
 //! Invariants, in addition to those of Raft:
 //! * A write reports "not applied" only when it was refused before it was appended to the log.
 //! * A follower that has promised its leader a lease votes for no other until that lease is over (`replica::promise`).
+//! * A leader counts a promise for no longer than the follower has stated. The nodes may have different settings.
 //! * A restarted replica neither votes nor campaigns until the lease that it may have promised is over. Otherwise two
 //!   leaders could hold a lease at the same time.
 //! * A restarted leader must be elected again, because it may not know which entries it had committed.
@@ -32,6 +34,7 @@ mod config;
 pub mod fuzz;
 mod group;
 mod idle;
+mod lease_lengths;
 mod network;
 mod reads;
 #[cfg(test)]

@@ -15,7 +15,7 @@
 use crate::{
     network::{
         client::{PeerClient, accepted},
-        messages::{self, Appended, Lease, Sequence},
+        messages::{self, AppendResponse, Appended, Lease, Sequence},
         withheld::WITHHELD,
     },
     types::{LogId, Types, Vote},
@@ -60,7 +60,6 @@ struct Sent {
     /// The last entry of the request, or else `prev`.
     last: Option<LogId>,
     commit: Option<LogId>,
-    lease: Lease,
     at: Instant,
     /// The same time on the clock of the lease.
     asked_at: Duration,
@@ -108,9 +107,7 @@ impl<'a> Session<'a> {
         let asked_at = network.contact.now();
         // Before the message leaves: a reader that sees the entry on a follower finds it in the next read index.
         network.announced_commit.fetch_max(request.leader_commit.map_or(0, |at| at.index), Ordering::AcqRel);
-        let may_waive = network.endpoint.feature_level().is_at_least(Level::FIFTH);
-        let lease = if may_waive && !network.contact.is_lease_wanted(asked_at) { Lease::Waived } else { Lease::Wanted };
-        let body = messages::encode_append(self.client.address(), self.next, request, lease);
+        let body = messages::encode_append(self.client.address(), self.next, request, self.lease_to_ask(asked_at));
         let call = network.endpoint.begin_call(*node, Kind::RaftAppend, body, *heartbeat);
         self.next.number += 1;
         Ok(Sent {
@@ -120,10 +117,22 @@ impl<'a> Session<'a> {
             prev: request.prev_log_id,
             last: request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id),
             commit: request.leader_commit,
-            lease,
             at: Instant::now(),
             asked_at,
         })
+    }
+
+    /// Asks for a promise only if it can be counted. Nodes before release 0.6 cannot state its length.
+    fn lease_to_ask(&self, now: Duration) -> Lease {
+        let PeerClient { network, node, .. } = self.client;
+        let states_length = || network.endpoint.transport().highest_level(*node) >= Some(Level::SIXTH);
+        if network.contact.is_lease_wanted(now) && states_length() {
+            Lease::WantedWithLength
+        } else if network.endpoint.feature_level().is_at_least(Level::FIFTH) {
+            Lease::Waived
+        } else {
+            Lease::Wanted
+        }
     }
 
     fn send_new_requests(&mut self, cx: &mut Context<'_>) -> Result<(), RPCError<Types>> {
@@ -171,11 +180,15 @@ impl<'a> Session<'a> {
     }
 
     fn translate(&self, sent: &Sent, answer: Result<Bytes, CallError>, oldest_prev: Option<LogId>) -> Answer {
-        let appended = messages::decode_append_response(accepted(answer)?).map_err(|why| NetworkError::new(&why))?;
-        if !matches!(appended, Appended::HigherVote(_)) {
-            self.client.network.contact.record(self.client.to, sent.vote.leader_id.term, sent.asked_at, sent.lease);
+        let AppendResponse { outcome, promise } =
+            messages::decode_append_response(accepted(answer)?).map_err(|why| NetworkError::new(&why))?;
+        if !matches!(outcome, Appended::HigherVote(_)) {
+            let PeerClient { network, to, .. } = self.client;
+            let own = network.leases.own();
+            let lease = promise.map(|stated| if planted(Bug::LeaseOfOwnLength) { own } else { stated.min(own) });
+            network.contact.record(*to, sent.vote.leader_id.term, sent.asked_at, lease);
         }
-        match (appended, sent.prev) {
+        match (outcome, sent.prev) {
             (Appended::Success, _) => Ok(Ok(sent.last)),
             (Appended::HigherVote(vote), _) => Ok(Err(AppendError::HigherVote(vote))),
             (Appended::Conflict { hint }, Some(log_id)) if sent.prev == oldest_prev => {
@@ -200,7 +213,8 @@ impl<'a> Session<'a> {
             Some("this replica no longer leads")
         } else if self.client.heartbeat {
             // openraft counts the lease from the first of these heartbeats, and sends the next one at once.
-            (silence >= network.lease.max(2 * self.client.link.round_trip())).then_some("no answer to heartbeats")
+            (silence >= network.leases.own().max(2 * self.client.link.round_trip()))
+                .then_some("no answer to heartbeats")
         } else if oldest.prev.map_or(0, |at| at.index) < network.purge_wanted.load(Ordering::Acquire) {
             // openraft purges nothing that a session may still read.
             Some("the replica is so far behind that it needs a snapshot")

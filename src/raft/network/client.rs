@@ -8,6 +8,7 @@
 //! * Voters that the quorum does not need ([`super::fast_quorum`]) get their entries [later](super::pace).
 
 use crate::{
+    lease_lengths::LeaseLengths,
     network::{
         fast_quorum::{FastQuorum, Place},
         messages::{self, Address, Status},
@@ -77,7 +78,7 @@ pub(crate) struct Network {
     pub(crate) withheld: Arc<Withheld>,
     /// Time between two heartbeats.
     pub(crate) heartbeat: Duration,
-    pub(crate) lease: Duration,
+    pub(crate) leases: Arc<LeaseLengths>,
     pub(crate) vote_times: Arc<VoteTimes>,
     /// The index up to which the log is to be purged, although a replica may lack these entries.
     pub(crate) purge_wanted: Arc<AtomicU64>,

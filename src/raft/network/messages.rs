@@ -11,6 +11,7 @@ use crate::types::{
 use bytes::{BufMut as _, Bytes, BytesMut};
 use meridian_base::key::{PartitionId, ReplicaId};
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest, VoteResponse};
+use std::time::Duration;
 
 /// The replicas that send and receive a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -110,13 +111,17 @@ pub(crate) struct Sequence {
 /// Whether the answer to an append request promises the leader a lease.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Lease {
-    /// The follower votes for no other replica during one lease. Below feature level 5, every request asks for this.
+    /// The follower votes for no other replica during one lease. Below feature level 5, no request can waive this.
+    /// The leader does not count such a promise, because it does not know its length.
     Wanted,
+    /// The same, and the answer states the length. The request ends with the byte [`LEASE_WITH_LENGTH`].
+    WantedWithLength,
     /// The request ends with the byte [`LEASE_WAIVED`].
     Waived,
 }
 
 const LEASE_WAIVED: u8 = 1;
+const LEASE_WITH_LENGTH: u8 = 2;
 
 #[must_use]
 pub(crate) fn encode_append(
@@ -136,8 +141,10 @@ pub(crate) fn encode_append(
     for entry in &request.entries {
         codec::put_entry(&mut out, entry);
     }
-    if lease == Lease::Waived {
-        out.put_u8(LEASE_WAIVED);
+    match lease {
+        Lease::Wanted => {}
+        Lease::WantedWithLength => out.put_u8(LEASE_WITH_LENGTH),
+        Lease::Waived => out.put_u8(LEASE_WAIVED),
     }
     out.freeze()
 }
@@ -158,13 +165,22 @@ pub(crate) fn decode_append(mut reader: RaftDecoder) -> Result<(AppendEntriesReq
     let entries: Vec<Entry> = (0..count).map(|_| reader.entry()).collect::<Result<_, _>>()?;
     let lease = match *reader.rest() {
         [] => Lease::Wanted,
+        [LEASE_WITH_LENGTH] => Lease::WantedWithLength,
         [LEASE_WAIVED] => Lease::Waived,
         _ => return Err(reader.damaged("too long")),
     };
     Ok((AppendEntriesRequest { vote, prev_log_id, entries, leader_commit }, lease))
 }
 
-/// The answer to an append request. No release has sent outcome 1.
+/// The answer to an append request.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct AppendResponse {
+    pub outcome: Appended,
+    /// The length of the follower's promise, if the request has [asked for it](Lease::WantedWithLength).
+    pub promise: Option<Duration>,
+}
+
+/// What has become of an append request. No release has sent outcome 1.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Appended {
     Success,
@@ -178,8 +194,17 @@ pub(crate) enum Appended {
 }
 
 #[must_use]
-pub(crate) fn encode_append_response(response: &Appended) -> Bytes {
-    answer(|out| match response {
+pub(crate) fn encode_append_response(response: &AppendResponse) -> Bytes {
+    answer(|out| {
+        put_appended(out, &response.outcome);
+        if let Some(promise) = response.promise {
+            out.put_u32(u32::try_from(promise.as_millis()).expect("a stated promise has a limit"));
+        }
+    })
+}
+
+fn put_appended(out: &mut BytesMut, outcome: &Appended) {
+    match outcome {
         Appended::Success => out.put_u8(0),
         Appended::Conflict { hint } if hint.is_empty() => out.put_u8(2),
         Appended::Conflict { hint } => {
@@ -193,11 +218,11 @@ pub(crate) fn encode_append_response(response: &Appended) -> Bytes {
             out.put_u8(3);
             codec::put_vote(out, vote);
         }
-    })
+    }
 }
 
-pub(crate) fn decode_append_response(mut reader: RaftDecoder) -> Result<Appended, DecodeError> {
-    let response = match reader.u8()? {
+pub(crate) fn decode_append_response(mut reader: RaftDecoder) -> Result<AppendResponse, DecodeError> {
+    let outcome = match reader.u8()? {
         0 => Appended::Success,
         2 => Appended::Conflict { hint: Vec::new() },
         3 => Appended::HigherVote(reader.vote()?),
@@ -207,8 +232,9 @@ pub(crate) fn decode_append_response(mut reader: RaftDecoder) -> Result<Appended
         }
         _ => return Err(reader.damaged("of an unknown outcome")),
     };
+    let promise = if reader.is_at_end() { None } else { Some(Duration::from_millis(reader.u32()?.into())) };
     reader.end()?;
-    Ok(response)
+    Ok(AppendResponse { outcome, promise })
 }
 
 /// Encodes a request for a vote. The kind of the message says whether it is for a pre-vote.
@@ -428,15 +454,21 @@ mod tests {
             leader_commit: None,
         };
         let sequence = Sequence { session: 8, number: 1 };
-        for lease in [Lease::Wanted, Lease::Waived] {
+        for lease in [Lease::Wanted, Lease::WantedWithLength, Lease::Waived] {
             let mut reader = asked(encode_append(ADDRESS, sequence, &request, lease));
             assert_eq!(decode_sequence(&mut reader).unwrap(), sequence);
             assert_eq!(format!("{:?}", decode_append(reader).unwrap()), format!("{:?}", (&request, lease)));
         }
         let conflicts = [Vec::new(), vec![log_id(1, 6, 4), log_id(2, 6, 7)]].map(|hint| Appended::Conflict { hint });
-        for response in conflicts.into_iter().chain([Appended::Success, Appended::HigherVote(Vote::new(4, 1))]) {
-            assert_eq!(decode_append_response(answered(encode_append_response(&response))).unwrap(), response);
+        for outcome in conflicts.into_iter().chain([Appended::Success, Appended::HigherVote(Vote::new(4, 1))]) {
+            for promise in [None, Some(Duration::from_millis(900))] {
+                let response = AppendResponse { outcome: outcome.clone(), promise };
+                assert_eq!(decode_append_response(answered(encode_append_response(&response))).unwrap(), response);
+            }
         }
+        let stated = AppendResponse { outcome: Appended::Success, promise: Some(Duration::from_millis(900)) };
+        assert_eq!(encode_append_response(&stated), [0, 0, 0, 0, 3, 0x84].as_slice());
+        assert_eq!(encode_append(ADDRESS, sequence, &request, Lease::WantedWithLength).last(), Some(&2));
         let mut request = VoteRequest::<Types>::new(Vote::new(4, 6), Some(log_id(3, 6, 11)));
         request.leadership_transfer_from = Some(Vote::new_committed(request.vote.leader_id.term - 1, 0));
         assert_eq!(decode_vote(asked(encode_vote(ADDRESS, &request))).unwrap(), request);

@@ -11,6 +11,7 @@
 //! sleep from asking its quorum.
 
 use crate::{
+    lease_lengths::LeaseLengths,
     storage::vote_times::ELECTION_TIME_MAX,
     types::{
         Types, of_quorum,
@@ -26,11 +27,14 @@ use std::{
 };
 use tokio::time::Instant;
 
+/// A period has this many of the longest leases, so that an election fits into it: the followers' leases end one lease
+/// after the leader's last message, a follower campaigns up to one lease later, and then the votes are sent.
+const PERIOD_LEASES: u32 = 3;
+
 /// Decides when one leader pauses. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct LeaderPauses {
-    lease: Duration,
-    period: Duration,
+    leases: Arc<LeaseLengths>,
     /// openraft's view of the group; set once openraft runs.
     metrics: Arc<OnceLock<Receiver<RaftMetrics<Types>>>>,
     /// When the group last woke from sleep. Before that, the followers had nothing to answer.
@@ -38,8 +42,8 @@ pub(crate) struct LeaderPauses {
 }
 
 impl LeaderPauses {
-    pub(crate) fn new(lease: Duration, period: Duration) -> Self {
-        Self { lease, period, metrics: Arc::default(), woke: Arc::default() }
+    pub(crate) fn new(leases: Arc<LeaseLengths>) -> Self {
+        Self { leases, metrics: Arc::default(), woke: Arc::default() }
     }
 
     /// Sets openraft's view of the group.
@@ -64,12 +68,14 @@ impl LeaderPauses {
 
         let silence = (*self.woke.lock()).map_or(since, |woke| woke.max(since)).elapsed();
         let silence = acked.map_or(silence, |acked| acked.min(silence));
-        if silence < self.lease {
+        let lease = self.leases.own();
+        if silence < lease {
             return false;
         }
         let nodes_silence = of_quorum(&metrics, endpoint, |node| endpoint.last_contact(node)).flatten();
-        let hears_nodes = nodes_silence.is_some_and(|silence| silence < self.lease);
-        is_in_pause(silence, if hears_nodes { self.lease + ELECTION_TIME_MAX } else { self.lease }, self.period)
+        let hears_nodes = nodes_silence.is_some_and(|silence| silence < lease);
+        let period = PERIOD_LEASES * self.leases.longest();
+        is_in_pause(silence, if hears_nodes { lease + ELECTION_TIME_MAX } else { lease }, period)
     }
 }
 

@@ -8,11 +8,11 @@
 //! promise, they replace it at once when its process dies.
 //!
 //! Invariants:
-//! * the lease counts only the answers to requests that have asked for it;
-//! * a recorded time is from before the request was sent;
+//! * the lease counts only the promises whose length the follower has stated, and only for a part of that length;
+//! * a recorded time counts from before the request was sent;
 //! * it counts only in the term in which the request was sent.
 
-use crate::{network::messages::Lease, storage::state_machine::Raft};
+use crate::storage::state_machine::Raft;
 use meridian_base::{invariant, key::ReplicaId};
 use meridian_env::Clock;
 use parking_lot::Mutex;
@@ -25,14 +25,23 @@ use tokio::{
 /// A leader asks for a lease for this long after a `lease` read.
 const LEASE_WANTED_FOR: Duration = Duration::from_secs(10);
 
-/// For each follower: term and time of sending of the latest request that it has answered.
+/// Part of the lease that is trusted, in tenths. The rest allows for clocks that run at different speeds.
+pub(crate) const LEASE_TENTHS: u32 = 8;
+
+/// The part of a lease in which the leader answers alone.
+pub(crate) fn trusted_part(lease: Duration) -> Duration {
+    lease * LEASE_TENTHS / 10
+}
+
+/// For each follower: a term, and a time in it.
 type Times = BTreeMap<ReplicaId, (u64, Duration)>;
 
 #[derive(Default)]
 struct Answers {
-    all: Times,
-    /// Only the requests that have asked for a lease.
-    promised: Times,
+    /// When the latest request was sent that the follower has answered.
+    asked_at: Times,
+    /// Until when the leader trusts the follower's promise.
+    trusted_until: Times,
 }
 
 /// When each follower last answered one leader.
@@ -64,25 +73,26 @@ impl QuorumContact {
         now < *self.lease_wanted_until.lock()
     }
 
-    /// Records that `by` follows the leader of `term`, and has answered a request that was sent at `asked_at`.
-    pub(crate) fn record(&self, by: ReplicaId, term: u64, asked_at: Duration, lease: Lease) {
+    /// Records that `by` follows the leader of `term`, and has answered a request that was sent at `asked_at`. `lease` is the
+    /// length of its promise, if it has stated one.
+    pub(crate) fn record(&self, by: ReplicaId, term: u64, asked_at: Duration, lease: Option<Duration>) {
         invariant!(asked_at <= self.now(), "a request is sent before it is answered");
-        let raise = |times: &mut Times| {
-            let latest = times.entry(by).or_insert((term, asked_at));
-            *latest = (*latest).max((term, asked_at));
+        let raise = |times: &mut Times, time| {
+            let latest = times.entry(by).or_insert((term, time));
+            *latest = (*latest).max((term, time));
         };
         let mut answers = self.answers.lock();
-        raise(&mut answers.all);
-        if lease == Lease::Wanted {
-            raise(&mut answers.promised);
+        raise(&mut answers.asked_at, asked_at);
+        if let Some(lease) = lease {
+            raise(&mut answers.trusted_until, asked_at + trusted_part(lease));
         }
         drop(answers);
         self.news.notify_waiters();
     }
 
-    /// Whether a quorum has promised a lease in answer to requests that were sent at `since` or later.
-    pub(crate) fn has_promises_since(&self, raft: &Raft, since: Duration) -> bool {
-        self.has_quorum_since(raft, since, |answers| &answers.promised)
+    /// Whether a quorum has given promises that are still trusted.
+    pub(crate) fn has_promises(&self, raft: &Raft) -> bool {
+        self.has_quorum_since(raft, self.now(), |answers| &answers.trusted_until)
     }
 
     fn has_quorum_since(&self, raft: &Raft, since: Duration, counted: fn(&Answers) -> &Times) -> bool {
@@ -104,7 +114,7 @@ impl QuorumContact {
         loop {
             let mut news = pin!(self.news.notified());
             news.as_mut().enable();
-            if self.has_quorum_since(raft, since, |answers| &answers.all) {
+            if self.has_quorum_since(raft, since, |answers| &answers.asked_at) {
                 return true;
             }
             if timeout_at(until, news).await.is_err() {

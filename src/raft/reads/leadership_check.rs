@@ -24,7 +24,11 @@
 //! * a voter says yes only while its latest durable vote is for the leader that asks.
 
 use crate::{
-    network::{client::Network, messages::Address},
+    network::{
+        client::Network,
+        messages::Address,
+        quorum_contact::{LEASE_TENTHS, trusted_part},
+    },
     reads::shared_checks::SharedChecks,
     storage::{log::Log, machine::AnyMachine, state_machine::Raft},
     types::{LogId, Types, Vote},
@@ -41,9 +45,6 @@ use std::{
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
-
-/// Part of the lease that is trusted, in tenths. The rest allows for clocks that run at different speeds.
-const LEASE_TENTHS: u32 = 8;
 
 /// The longest time that can have passed while this node's clock advanced by `measured`. It assumes the same error of
 /// the clock as the lease does.
@@ -162,10 +163,10 @@ impl Leader {
         Some((vote, self.network.fast_quorum.voters(&metrics)?))
     }
 
-    /// `None` if no quorum has given its promise within the part of the lease that is trusted, even if openraft believes so; see
+    /// `None` unless the promises of a quorum are still trusted, even if openraft believes so; see
     /// [`quorum_contact`](super::super::network::quorum_contact).
     async fn trust_lease(&self) -> Result<Option<LogId>, ReadIndexError> {
-        let trusted = self.lease * LEASE_TENTHS / 10;
+        let trusted = trusted_part(self.lease);
         let at = self.ask_openraft(LinearizerOption::new(Some(trusted), true)).await?;
         // The late successor of an earlier leader may get votes despite this lease: from nodes of 0.4, and if that leader had
         // the same term. Its log is too old for that once a quorum has an entry of this leader.
@@ -173,9 +174,7 @@ impl Leader {
         if vote.is_none_or(|vote| vote.leader_id != at.leader_id) {
             return Ok(None);
         }
-        let now = self.network.contact.now();
-        let since = now.checked_sub(trusted).unwrap_or(now);
-        Ok(self.network.contact.has_promises_since(&self.raft, since).then_some(at))
+        Ok(self.network.contact.has_promises(&self.raft).then_some(at))
     }
 
     /// Has openraft send heartbeats, and waits until a quorum has answered requests that were sent from now on.

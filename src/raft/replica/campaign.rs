@@ -122,7 +122,7 @@ impl RunningReplica {
         }
     }
 
-    /// Asks the leader again and again whether it still has its vote. Sets `is_gone` after the first failure.
+    /// Asks the leader again and again whether it still leads. Sets `is_gone` after the first failure.
     async fn until_leader_answers(&self, suspect: Suspect, is_gone: &AtomicBool) {
         let lease = self.hub.config.lease();
         let address = Address { group: self.group, from: self.me.id, to: suspect.leader.id };

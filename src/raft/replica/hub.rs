@@ -9,6 +9,7 @@
 use crate::{
     config::RaftConfig,
     idle::{IdleGroups, Sleeper},
+    lease_lengths::LeaseLengths,
     network::{
         messages::{self, Address, Status},
         pace::NodeLoad,
@@ -32,6 +33,7 @@ use std::{
     collections::BTreeMap,
     io,
     sync::{Arc, atomic::AtomicU64},
+    time::Duration,
 };
 use tokio::sync::{Notify, Semaphore, mpsc};
 
@@ -89,6 +91,7 @@ pub struct RaftHub {
     pub(crate) room_wanted: Notify,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) config: RaftConfig,
+    pub(crate) leases: Arc<LeaseLengths>,
     pub(crate) openraft: Arc<Config>,
     pub(crate) snapshot_slots: Semaphore,
     /// Slots for the first snapshots of seeded replicas. They are separate because the snapshot of a parent waits for
@@ -121,7 +124,7 @@ impl RaftHub {
     /// the scope of the caller.
     ///
     /// # Errors
-    /// When the settings contradict each other.
+    /// When the settings contradict each other, or the log cannot be read.
     pub fn new(
         endpoint: Arc<Endpoint>,
         engine: Arc<dyn LogEngine>,
@@ -130,6 +133,7 @@ impl RaftHub {
         config: RaftConfig,
     ) -> Result<Arc<Self>, String> {
         let openraft = Arc::new(config.openraft()?);
+        let leases = LeaseLengths::start(&engine, config.lease()).map_err(|error| error.to_string())?;
         let routes = Routes::default();
         for kind in KINDS {
             endpoint.register(kind, Arc::new(RequestRouter { kind, routes: Arc::clone(&routes) }));
@@ -137,7 +141,7 @@ impl RaftHub {
         for kind in [Kind::LeadershipCheck, Kind::LeadershipChecks] {
             endpoint.register(kind, Arc::new(CheckAnswerer { kind, routes: Arc::clone(&routes) }));
         }
-        let idle = IdleGroups::start(&endpoint, &config);
+        let idle = IdleGroups::start(&endpoint, &config, Arc::clone(&leases));
         Ok(Arc::new(Self {
             checks: SharedChecks::new(Arc::clone(&endpoint)),
             load: NodeLoad::new(config.busy_from),
@@ -151,6 +155,7 @@ impl RaftHub {
             snapshot_slots: Semaphore::new(config.snapshots_at_a_time.max(1)),
             first_snapshot_slots: Semaphore::new(config.snapshots_at_a_time.max(1)),
             config,
+            leases,
             next_number: Arc::new(AtomicU64::new(env::random_u64() >> 1)),
             idle,
             routes,
@@ -167,6 +172,12 @@ impl RaftHub {
     #[must_use]
     pub fn config(&self) -> &RaftConfig {
         &self.config
+    }
+
+    /// Says which leases the nodes have that this one works with. Leaders here then keep followers with a shorter lease asleep,
+    /// and pause for long enough that followers with a longer one can replace them.
+    pub fn set_leases_of_others(&self, leases: &[Duration]) {
+        self.leases.set_others(leases);
     }
 
     /// The groups that have a replica running here, in order, each with the id of that replica.
@@ -261,8 +272,8 @@ impl Service for RequestRouter {
     }
 }
 
-/// Answers leaders who ask whether a replica still follows them. Neither a task nor openraft's core is involved, because
-/// each linearizable read may cause such a question.
+/// Answers leaders who ask whether a replica still follows them, and suspicious followers who ask whether it still leads.
+/// Neither a task nor openraft's core is involved, because each linearizable read may cause such a question.
 struct CheckAnswerer {
     kind: Kind,
     routes: Routes,
@@ -288,7 +299,9 @@ impl Service for CheckAnswerer {
             match route.map(|route| &route.voter) {
                 Some(Some(voter)) => {
                     voter.sleeper.wake();
-                    if voter.log.vote() == Some(vote) { Status::Ok } else { Status::NotLeader }
+                    // A leader that has restarted still has the vote that elected it.
+                    let has_resigned = vote.leader_id.node_id == address.to.0 && !voter.sleeper.leads();
+                    if voter.log.vote() == Some(vote) && !has_resigned { Status::Ok } else { Status::NotLeader }
                 }
                 Some(None) => Status::Busy,
                 None => Status::Unknown,

@@ -32,7 +32,7 @@ use crate::{
     replica::{
         hub::{RaftHub, Room, Voter},
         running::{OpenError, RunningReplica},
-        server,
+        seed, server,
     },
     storage::{
         machine::AnyMachine,
@@ -90,6 +90,9 @@ impl RunningReplica {
     ) -> Result<Arc<Self>, OpenError> {
         if found.tombstone {
             return Err(OpenError::Destroyed);
+        }
+        if found.vote.is_some() && !seed::has_only_seed_vote(found) {
+            hub.leases.until_earlier_promises_are_covered().await;
         }
         let (requests, queue) = mpsc::channel(server::QUEUE_REQUESTS);
         if !hub.add(group, replica, requests) {

@@ -10,7 +10,8 @@
 //! Invariants:
 //! * a promise is noted before the append request is answered, and lasts for one lease;
 //! * an [`EarlyVote`] and a promise exclude each other;
-//! * a replica that has just started keeps the promise that it may have given before.
+//! * a replica that has just started keeps the promise that it may have given before. If that was longer than its lease is
+//!   now, it [starts later](crate::lease_lengths).
 
 use crate::types::Vote;
 use meridian_base::plant::{Bug, planted};

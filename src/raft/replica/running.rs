@@ -122,7 +122,7 @@ fn network(
         refusals: Arc::default(),
         withheld: Arc::default(),
         heartbeat: Duration::from_millis(hub.config.heartbeat_ms),
-        lease: hub.config.lease(),
+        leases: Arc::clone(&hub.leases),
         vote_times: Arc::clone(log.vote_times()),
         purge_wanted: Arc::default(),
         pauses: pauses.clone(),
@@ -147,7 +147,7 @@ impl RunningReplica {
             .map_err(OpenError::Log)?;
         snapshots.take_at_bytes.store(hub.config.snapshot_bytes, Ordering::Release);
         let (machine, released) = StateMachine::new(Arc::clone(&cell), Arc::clone(&snapshots), log.clone(), begun);
-        let pauses = LeaderPauses::new(hub.config.lease(), hub.config.pause_period());
+        let pauses = LeaderPauses::new(Arc::clone(&hub.leases));
         let network = network(hub, (group, replica), &snapshots, &pauses, &log);
         let (withheld, pace) = (Arc::clone(&network.withheld), Arc::clone(&network.pace));
         let config = Arc::clone(&hub.openraft);

@@ -13,7 +13,7 @@
 use crate::{
     network::{
         client::Network,
-        messages::{self, Appended, Lease, Sequence, SnapshotPiece, Status},
+        messages::{self, AppendResponse, Appended, Lease, Sequence, SnapshotPiece, Status},
         pace::Pace,
         pieces::PIECE_PATIENCE,
     },
@@ -187,7 +187,7 @@ async fn answer(server: Arc<Server>, request: Request) {
 impl Server {
     async fn append(&self, body: RaftDecoder, reply: Reply) -> Result<(), DecodeError> {
         let (request, lease) = messages::decode_append(body)?;
-        if lease == Lease::Wanted && !self.promise.give() {
+        if lease != Lease::Waived && !self.promise.give() {
             reply.send(Status::Busy.body());
             return Ok(());
         }
@@ -198,20 +198,22 @@ impl Server {
             self.publish_leader(request.vote);
         }
         let last = request.entries.last().map(|entry| entry.log_id);
+        let promise = (lease == Lease::WantedWithLength).then(|| self.network.leases.stated());
+        let response = |outcome| messages::encode_append_response(&AppendResponse { outcome, promise });
         reply.send(match self.raft.append_entries(request).await {
             Ok(Ok(_)) => {
                 invariant!(
                     last.is_none_or(|last| self.log.has_synced(last)),
                     "entries are synced before they are acknowledged: {last:?}"
                 );
-                messages::encode_append_response(&Appended::Success)
+                response(Appended::Success)
             }
             Ok(Err(AppendError::Conflict { hint, .. })) => {
                 let may_hint = self.network.endpoint.feature_level().is_at_least(Level::FIFTH);
                 let hint = hint.filter(|_| may_hint).map(|hint| hint.log_ids).unwrap_or_default();
-                messages::encode_append_response(&Appended::Conflict { hint })
+                response(Appended::Conflict { hint })
             }
-            Ok(Err(AppendError::HigherVote(vote))) => messages::encode_append_response(&Appended::HigherVote(vote)),
+            Ok(Err(AppendError::HigherVote(vote))) => response(Appended::HigherVote(vote)),
             Err(_stopped) => Status::Failed.body(),
         });
         Ok(())

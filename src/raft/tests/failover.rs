@@ -43,6 +43,19 @@ async fn a_dead_leader_is_replaced_at_once_by_one_election() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_leader_that_restarts_at_once_does_not_end_the_quick_failover() {
+    for seed in 0..3 {
+        let mut world = World::at_latest_level(3, seed).await;
+        let began = Instant::now();
+        world.crash(1).await;
+        world.network.close_connections_to(NodeId(1));
+        world.restart(1).await;
+        world.write("after", 1).await;
+        assert!(began.elapsed() < SECOND / 4, "seed {seed}: {:?}", began.elapsed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_follower_with_the_longer_log_wins_without_delay_over_long_links() {
     for behind in [2, 3] {
         let mut world = World::at_latest_level(3, 0).await;

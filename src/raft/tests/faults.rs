@@ -291,6 +291,7 @@ async fn a_leader_that_was_suspended_no_longer_trusts_its_lease() {
     let group = &world.groups[&leader];
     // Only after this time can the clock show a full lease.
     sleep(Duration::from_secs(2)).await;
+    group.read_index(LeadershipCheck::Lease, within(100)).await.expect("the followers promise a lease");
     world.isolate(leader);
     group.read_index(LeadershipCheck::Lease, within(100)).await.expect("a quorum was heard just now");
     // For the others ten seconds pass, in which they elect a leader and write. The clock of this leader's timers stands

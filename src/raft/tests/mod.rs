@@ -9,4 +9,5 @@ mod seeds;
 mod sleep;
 mod slow;
 mod suite;
+mod timings;
 mod world;
