@@ -27,6 +27,10 @@ pub struct Candidacy {
 }
 
 impl Candidacy {
+    /// The `count` in the reply to `Enter` if the store knows that no call without a ticket has created the key. Otherwise the
+    /// `count` is 1, as it always is in release 0.5.
+    pub const COUNT_IF_GUARDED: i64 = 2;
+
     /// Its key.
     #[must_use]
     pub fn key(&self) -> Bytes {

@@ -74,13 +74,25 @@ pub struct Store {
     reply_room: u64,
     /// The last revision of etcd's API that has deleted very many keys. A snapshot does not have it.
     last_long_revision: i64,
+    /// No key above this revision was created by a call of etcd's `Lock` without a ticket. A snapshot does not have it.
+    last_ticketless_revision: i64,
     /// The locks that the last entry has ended. `None`: no record has ended.
     released: Option<Vec<(Version, Bytes)>>,
 }
 
 impl From<State> for Store {
     fn from(state: State) -> Self {
-        Self { state, snapshot: None, entry_ms: 0, reply_room: 0, last_long_revision: 0, released: None }
+        let etcd = state.extra.as_ref().and_then(|extra| extra.etcd.as_ref());
+        let last_ticketless_revision = etcd.map_or(0, |etcd| etcd.revisions.last());
+        Self {
+            state,
+            snapshot: None,
+            entry_ms: 0,
+            reply_room: 0,
+            last_long_revision: 0,
+            last_ticketless_revision,
+            released: None,
+        }
     }
 }
 

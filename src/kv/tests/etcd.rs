@@ -280,6 +280,24 @@ fn a_ticket_outlasts_a_snapshot_and_a_key_that_is_gone_is_not_made_again() {
 }
 
 #[test]
+fn a_key_counts_as_guarded_only_if_no_call_without_a_ticket_can_have_created_it() {
+    let is_guarded = |log: &mut Log, lease| {
+        let Ok(EtcdReply::Range(found)) = log.etcd(Etcd::Enter(candidacy(lease, 10))) else { panic!("no range") };
+        found.count == Candidacy::COUNT_IF_GUARDED
+    };
+    let mut log = Log::with_leases();
+    log.etcd(Etcd::Put(pb::PutRequest { prev_kv: true, ..candidacy(1, 0).put() })).unwrap();
+    assert!(!is_guarded(&mut log, 1));
+    assert!(is_guarded(&mut log, 2) && is_guarded(&mut log, 2));
+
+    log.store.freeze_with_history();
+    let mut log = Log { store: restore(&chunks(&mut log.store, 1 << 20)).unwrap(), ..log };
+    assert!(!is_guarded(&mut log, 1), "a snapshot does not say which call has created a key");
+    assert_eq!(log.leave(2, 10), 1);
+    assert!(is_guarded(&mut log, 2));
+}
+
+#[test]
 fn the_calls_of_a_lock_keep_their_bytes() {
     let asked = Candidacy { value: Some("v".into()), created: 5, ..candidacy(1, 10) };
     let bytes = |action| hex(&prost::Message::encode_to_vec(&meridian_etcd::Command::from(action)));

@@ -236,6 +236,8 @@ impl Writer<'_> {
         let view = self.view();
         let (before, revision, mut copier) = (view.get(&put.key), view.revision(), Copier::default());
         let prev_kv = before.filter(|_| put.prev_kv && self.lost.is_none()).map(|before| copier.copy(&put.key, before));
+        // Such a call asks for the previous key, to learn whether it has created its own.
+        let may_be_ticketless_call = before.is_none() && put.prev_kv && put.lease != 0;
         let before = before.unwrap_or_else(|| Value { created: revision, ..Value::default() });
         let value = Value {
             created: before.created,
@@ -246,6 +248,9 @@ impl Writer<'_> {
         };
         let (stored, expiry) = value.to_row();
         self.store.state.table.put(&put.key, &stored, version, expiry);
+        if may_be_ticketless_call {
+            self.store.last_ticketless_revision = revision;
+        }
         self.changed.iter_mut().for_each(|changed| changed.push(put.key.clone()));
         self.take_room(copier.bytes);
         pb::PutResponse { header: header_at(revision), prev_kv }
@@ -289,7 +294,10 @@ impl Writer<'_> {
             }
             Entering::Keep => {}
         }
-        let (reply, ticket) = self.view().standing(asked, was_own);
+        let (mut reply, ticket) = self.view().standing(asked, was_own);
+        if reply.kvs[0].create_revision > self.store.last_ticketless_revision {
+            reply.count = Candidacy::COUNT_IF_GUARDED;
+        }
         self.store.state.table.touch(&put.key, expiry_with(reply.kvs[0].lease.cast_unsigned(), ticket));
         Ok(reply)
     }
