@@ -109,7 +109,11 @@ fn settings(plan: &Plan, keep_trace: bool) -> Settings {
             ..RaftConfig::default()
         },
         replicas: plan.replicas,
-        feature_level: if plan.upgrade_at_ms.is_some() { Level::FIRST } else { Level::LATEST },
+        feature_level: match plan.upgrade_at_ms {
+            None => Level::LATEST,
+            Some(_) if plan.features.waiting_calls => features::waiting_calls::LEVEL_BEFORE,
+            Some(_) => Level::FIRST,
+        },
         links: plan.links.shape(),
         disks: SyncTime {
             min: us(plan.disks.min_us),

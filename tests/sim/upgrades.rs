@@ -2,22 +2,30 @@
 
 use crate::{
     background::BackgroundClients,
+    client::DEADLINE,
+    faults::Way,
+    features::waiting_calls::{Call, LEVEL_BEFORE, STORE},
     world::{PATIENCE, Settings, World, simulate},
 };
 use meridian::{
     env::spawn,
     error::{Error, Reason},
+    etcd::{Method, pb},
     feature::Level,
-    key::NodeId,
+    key::{Layout, NodeId},
     log::memory::Lose,
     node::raise_feature_level,
+    placement::SplitPoints,
     proof::workload::Workload,
 };
+use prost::Message;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
 crate::scenarios! {
     the_level_is_raised_when_every_node_knows_it,
+    a_lock_call_from_before_the_upgrade_leaves_the_key_of_its_retry,
+    a_retry_after_the_upgrade_leaves_the_key_of_the_lock_call_from_before,
 }
 
 const PAUSE: Duration = Duration::from_millis(5);
@@ -59,6 +67,62 @@ fn the_level_is_raised_when_every_node_knows_it() {
         world.until_stable().await;
         assert_eq!(world.check_level(), Ok(()));
     });
+}
+
+fn a_lock_call_from_before_the_upgrade_leaves_the_key_of_its_retry() {
+    in_each_upgrade(true);
+}
+
+fn a_retry_after_the_upgrade_leaves_the_key_of_the_lock_call_from_before() {
+    in_each_upgrade(false);
+}
+
+/// Runs [`standby_stays_the_only_holder`] with both methods, up to the first level with tickets and up to the latest.
+fn in_each_upgrade(is_first_lost: bool) {
+    let methods = [Method::Lock, Method::Campaign].into_iter();
+    for (method, to) in methods.flat_map(|method| [(method, Level::FIFTH), (method, Level::LATEST)]) {
+        simulate(1, Settings { feature_level: LEVEL_BEFORE, ..Settings::default() }, async |world| {
+            world.network().set_highest_level(NodeId(2), to);
+            standby_stays_the_only_holder(&world, method, is_first_lost).await;
+            assert_eq!(world.node(1).feature_level().get(), to);
+        });
+    }
+}
+
+async fn ask_store<R: Message + Default>(world: &World, method: Method, request: &impl Message) -> R {
+    let etcd = world.life(1).unwrap().responder.etcd().store(STORE);
+    let reply = world.on(1, etcd.call(method, request.encode_to_vec().into(), Instant::now() + PATIENCE)).await;
+    R::decode(reply.unwrap()).unwrap()
+}
+
+/// A standby calls before and after the upgrade. One call is at n3, and is given up while n3 is disconnected. The other one wins.
+async fn standby_stays_the_only_holder(world: &World, method: Method, is_first_lost: bool) {
+    world.form(3).await;
+    world.create_keyspace(1, STORE, Layout::Ordered, SplitPoints::Even(1)).await;
+    let [holder, standby, third] = [1, 2, 3];
+    for id in [holder, standby, third] {
+        ask_store::<pb::LeaseResponse>(world, Method::LeaseGrant, &pb::LeaseGrantRequest { ttl: 3_600, id }).await;
+    }
+    let call = |n, lease| {
+        let asked = pb::CampaignRequest { name: "job".into(), lease, value: "leader".into() };
+        Call::begin(world, n, method, &asked).unwrap()
+    };
+    assert!(call(1, holder).wins_within(PATIENCE).await);
+    let first = call(if is_first_lost { 3 } else { 1 }, standby);
+    sleep(DEADLINE).await;
+    assert_eq!(raise(world, 1).await, Ok(true));
+    sleep(DEADLINE).await;
+    let second = call(if is_first_lost { 1 } else { 3 }, standby);
+    sleep(DEADLINE).await;
+
+    let (lost, winning) = if is_first_lost { (first, second) } else { (second, first) };
+    world.isolate(3, Way::Both);
+    sleep(2 * DEADLINE).await;
+    drop(lost);
+    ask_store::<pb::HeaderResponse>(world, Method::LeaseRevoke, &pb::LeaseId { id: holder }).await;
+    assert!(winning.wins_within(PATIENCE).await);
+    world.heal();
+    assert!(!call(2, third).wins_within(Duration::from_secs(30)).await, "two leases hold the lock");
 }
 
 /// Raises the feature level after this time, and tries again until all nodes are in contact.

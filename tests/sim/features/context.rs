@@ -103,7 +103,11 @@ impl Context {
 
     /// Whether the cluster allows all features. One with a lost node may never be upgraded.
     pub(super) fn is_upgraded(&self) -> bool {
-        self.world.map().is_some_and(|map| map.feature_level() == Level::LATEST)
+        self.has_level(Level::LATEST)
+    }
+
+    pub(super) fn has_level(&self, level: Level) -> bool {
+        self.world.map().is_some_and(|map| map.feature_level() >= level)
     }
 
     /// Waits until the faults end, and for this time at most.

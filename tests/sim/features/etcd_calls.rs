@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::{future::BoxFuture, stream::BoxStream};
 use meridian::{
     env::spawn,
-    etcd::{Fault, Method, pb},
+    etcd::{Candidacy, Fault, Method, candidates, pb},
     proto::frame::framed,
     server::{
         Etcd, WatchOptions,
@@ -131,6 +131,24 @@ impl Store<'_> {
         let n = self.context.any_node(rng);
         let revoked = self.call::<pb::HeaderResponse>(n, Method::LeaseRevoke, &pb::LeaseId { id }, 2 * DEADLINE).await;
         revoked.err().is_none_or(|ended| ended.fault == Some(Fault::LEASE_NOT_FOUND))
+    }
+
+    /// Checks that the holder of a lock has the oldest key. So there is no second holder, because that one would fail this check.
+    pub(super) async fn check_held(self, rng: &mut StdRng, lock: &Bytes, lease: i64) {
+        let Some(found) = self.ask::<pb::RangeResponse>(rng, Method::Range, &candidates(lock)).await else { return };
+        let key = Candidacy { name: lock.clone(), lease, ..Candidacy::default() }.key();
+        let oldest = found.kvs.iter().min_by_key(|kv| kv.create_revision);
+        if oldest.is_none_or(|kv| kv.key != key) && self.lives(rng, lease).await {
+            let what = format!("the lease {lease:x} has won, and the keys are {:?}", found.kvs);
+            self.context.fail("etcd-lock-lost", what);
+        }
+    }
+
+    /// False also if the store does not answer.
+    async fn lives(self, rng: &mut StdRng, id: i64) -> bool {
+        let asked = pb::LeaseTimeToLiveRequest { id, keys: false };
+        let left = self.ask::<pb::LeaseTimeToLiveResponse>(rng, Method::LeaseTimeToLive, &asked).await;
+        left.is_some_and(|left| left.ttl >= 0)
     }
 
     /// Calls a method of `Lock` or `Election` at any node.

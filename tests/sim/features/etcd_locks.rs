@@ -79,30 +79,8 @@ impl Client<'_> {
             let _any = self.lock(lease, 8).await;
         }
         pause(&mut self.rng, 50..400).await;
-        self.check_held(lease).await;
+        self.store.check_held(&mut self.rng, &NAME.into(), lease).await;
         self.revoke(lease).await;
-    }
-
-    /// The holder has the oldest key. So there is no second holder, because that one would fail this check.
-    async fn check_held(&mut self, lease: i64) {
-        let Some(found) =
-            self.store.ask::<pb::RangeResponse>(&mut self.rng, Method::Range, &candidates(NAME.as_bytes())).await
-        else {
-            return;
-        };
-        let oldest = found.kvs.iter().min_by_key(|kv| kv.create_revision);
-        if oldest.is_none_or(|kv| kv.key != key_of(lease)) && self.lives(lease).await {
-            self.store
-                .context
-                .fail("etcd-lock-lost", format!("the lease {lease:x} has won, and the keys are {:?}", found.kvs));
-        }
-    }
-
-    /// False also if the store does not answer.
-    async fn lives(&mut self, id: i64) -> bool {
-        let asked = pb::LeaseTimeToLiveRequest { id, keys: false };
-        let left = self.store.ask::<pb::LeaseTimeToLiveResponse>(&mut self.rng, Method::LeaseTimeToLive, &asked).await;
-        left.is_some_and(|left| left.ttl >= 0)
     }
 
     async fn revoke(&mut self, id: i64) {

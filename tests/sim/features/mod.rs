@@ -12,6 +12,7 @@
 //! | `recovery` | `recovered` | a recovery loses only writes that the chosen replica lacked |
 //! | `etcd` | `_etcd`, `_etcd.a`, `_etcd.b` | replies and events agree with a model |
 //! | `etcd_locks` | `_etcd.locks` | a lock has one holder, and a cancelled call leaves no key |
+//! | `waiting_calls` | `_etcd.waits` | a lock has one holder, also if calls wait while the feature level rises |
 //! | `etcd_again` | `_etcd.again` | the revision of a store that is made again never falls |
 //! | `leader_zones` | `zoned`, and others | leaders come to the zones of their keyspace |
 //!
@@ -30,6 +31,7 @@ mod ordered;
 mod quota;
 mod recovery;
 mod ttl;
+pub(crate) mod waiting_calls;
 mod writes;
 
 use crate::{
@@ -48,7 +50,7 @@ use tokio::task::JoinHandle;
 const SHARE: f64 = 0.25;
 
 /// Each of these must have happened in many runs together.
-pub(crate) const COUNTED: [&str; 22] = [
+pub(crate) const COUNTED: [&str; 23] = [
     "ttl/expired",
     "ttl/not-expired",
     "quota/refused",
@@ -67,6 +69,7 @@ pub(crate) const COUNTED: [&str; 22] = [
     "etcd-locks/taken",
     "etcd-locks/cancelled",
     "etcd-again/remade",
+    "waiting-calls/won",
     "leader-zones/chosen",
     "leader-zones/judged",
     "features/split",
@@ -92,6 +95,9 @@ pub(crate) struct Features {
     pub(crate) etcd_locks: bool,
     /// A store that is dropped and made again.
     pub(crate) etcd_again: bool,
+    /// A cluster that is upgraded begins at a level that has etcd's locks, watches and transactions. Calls of those locks wait
+    /// through the upgrade.
+    pub(crate) waiting_calls: bool,
     /// Whether nodes have zones, and keyspaces name some for their leaders.
     pub(crate) leader_zones: bool,
     /// Whether partitions of the features' keyspaces are split and merged on request.
@@ -100,7 +106,7 @@ pub(crate) struct Features {
 
 impl Features {
     /// The ways to make a plan smaller.
-    pub(crate) const REMOVALS: [fn(&mut Self); 12] = [
+    pub(crate) const REMOVALS: [fn(&mut Self); 13] = [
         |features| features.ttl = false,
         |features| features.quota = false,
         |features| features.ordered_watch = false,
@@ -111,6 +117,7 @@ impl Features {
         |features| features.named_stores = false,
         |features| features.etcd_locks = false,
         |features| features.etcd_again = false,
+        |features| features.waiting_calls = false,
         |features| features.leader_zones = false,
         |features| features.reshape = false,
     ];
@@ -119,17 +126,20 @@ impl Features {
     /// start, which half of the plans have.
     pub(crate) fn of(seed: u64, has_latest_level: bool) -> Self {
         let has = |name: &str, share: f64| stream(seed, &format!("feature {name}")).random_bool(share);
+        // Watches, transactions and the waiters of Meridian's own lock run through the upgrade, too.
+        let waiting_calls = !has_latest_level && has("waiting calls", 0.4);
         Self {
             ttl: has("ttl", SHARE),
             quota: has("quota", SHARE),
-            ordered_watch: has("ordered watch", SHARE),
+            ordered_watch: waiting_calls || has("ordered watch", SHARE),
             mirror: has("mirror", SHARE),
-            coordination: has("coordination", SHARE),
+            coordination: waiting_calls || has("coordination", SHARE),
             recovery: has("recovery", SHARE),
             etcd: has_latest_level && has("etcd", 2.0 * SHARE),
             named_stores: has("named stores", 0.6),
             etcd_locks: has_latest_level && has("etcd locks", 2.0 * SHARE),
             etcd_again: has_latest_level && has("etcd again", 2.0 * SHARE),
+            waiting_calls,
             leader_zones: has("leader zones", SHARE),
             reshape: has("reshape", 0.5),
         }
@@ -231,6 +241,11 @@ impl Running {
             create(etcd_locks::STORE).await;
             let contend = |number| spawn(etcd_locks::contend(context(), Arc::clone(&self.etcd_locks), number));
             self.working.extend((0..etcd_locks::CLIENTS).map(contend));
+        }
+        if self.features.waiting_calls {
+            create(waiting_calls::STORE).await;
+            let stand_by = |number| spawn(waiting_calls::stand_by(context(), number));
+            self.working.extend((0..waiting_calls::CLIENTS).map(stand_by));
         }
         if self.features.etcd_again {
             self.disturbing.push(spawn(etcd_again::remake(context())));

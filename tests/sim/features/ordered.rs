@@ -8,6 +8,7 @@ use crate::gateways::router;
 use bytes::Bytes;
 use meridian::{
     error::{Error, ErrorKind},
+    feature::Level,
     proto::v1,
 };
 use parking_lot::Mutex;
@@ -31,7 +32,7 @@ pub(super) async fn watch(context: Arc<Context>, seen: Arc<Seen>) {
     let (rng, mut token) = (&mut context.stream("the ordered watch"), Bytes::new());
     loop {
         pause(rng, 50..500).await;
-        if !context.is_upgraded() {
+        if !context.has_level(Level::THIRD) {
             continue;
         }
         if let Err(error) = watch_for_a_while(&context, &seen, rng, &mut token).await {
@@ -71,7 +72,7 @@ async fn watch_for_a_while(context: &Context, seen: &Seen, rng: &mut StdRng, tok
 
 /// Waits until the watch has the last write. Checks that it has returned all changes, and no others.
 pub(super) async fn judge(context: &Context, writes: &Writes, seen: &Seen) {
-    if !context.is_upgraded() {
+    if !context.has_level(Level::THIRD) {
         return;
     }
     let last = writes.last_version();

@@ -9,6 +9,7 @@ use super::{
 use bytes::Bytes;
 use meridian::{
     error::Outcome,
+    feature::Level,
     proto::{
         op::{self, Answer, Op},
         v1::{self, batch_item},
@@ -108,7 +109,7 @@ pub(super) async fn transact(context: Arc<Context>, writes: Arc<Writes>) {
     let rng = &mut context.stream("transactions");
     while context.goes_on() {
         pause(rng, 100..600).await;
-        if !context.is_upgraded() {
+        if !context.has_level(Level::THIRD) {
             continue;
         }
         let first = rng.random_range(0..KEYS);
