@@ -24,6 +24,17 @@ impl Node {
         });
     }
 
+    /// Notes that a client whose certificate or login names no user has got the default store.
+    pub fn note_unknown_etcd_name(&self, name: &str) {
+        self.conditions.update(|own| own.note_unknown_name(name));
+    }
+
+    /// Some names of such clients, at all nodes. Clients have chosen them, so they may have any characters.
+    #[must_use]
+    pub fn unknown_etcd_names(&self) -> BTreeSet<String> {
+        self.conditions.unknown_names()
+    }
+
     /// The nodes that a new store with this number of replicas should avoid. 0 stands for the default of the cluster.
     #[must_use]
     pub fn avoided_by_etcd(&self, replicas: u32) -> BTreeSet<NodeId> {

@@ -16,6 +16,14 @@ pub(crate) const UNHEARD_IN_LARGE_MAX: usize = 16;
 const REFUSED_WATCH_MS: u64 = 60_000;
 /// A shortened history is reported for this long.
 const SHORTENED_HISTORY_MS: u64 = 3_600_000;
+/// An unknown name is reported for this long.
+const UNKNOWN_NAME_MS: u64 = 3_600_000;
+/// Its time is renewed only this often, because each change is news in a large cluster.
+const UNKNOWN_NAME_RENEWED_MS: u64 = 600_000;
+/// Most unknown names in a message.
+const UNKNOWN_NAMES_MAX: usize = 8;
+/// Longer unknown names are shortened to this many bytes.
+const UNKNOWN_NAME_BYTES_MAX: usize = 64;
 
 /// What a node tells of itself.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -71,6 +79,9 @@ pub(crate) struct Condition {
     /// Whether it has checked its surroundings since its start.
     #[prost(bool, tag = "31")]
     pub(crate) is_host_checked: bool,
+    /// Names without a user that have used the default store of etcd's API, each with its `runs_ms` at about the last time.
+    #[prost(btree_map = "string, uint64", tag = "40")]
+    pub(crate) unknown_names: BTreeMap<String, u64>,
 }
 
 /// A partition whose versions lie in the future.
@@ -119,6 +130,24 @@ impl Condition {
     /// Whether it has lately refused a watch of etcd's API.
     pub(crate) fn refuses_watches(&self) -> bool {
         self.watch_refused_ms.is_some_and(|at| self.runs_ms.saturating_sub(at) < REFUSED_WATCH_MS)
+    }
+
+    /// Notes that a client with this name has used the default store. Does nothing if the list is full.
+    pub(crate) fn note_unknown_name(&mut self, name: &str) {
+        let name =
+            (0..=name.len().min(UNKNOWN_NAME_BYTES_MAX)).rev().find_map(|end| name.get(..end)).unwrap_or_default();
+        let is_due = match self.unknown_names.get(name) {
+            Some(at) => self.runs_ms.saturating_sub(*at) >= UNKNOWN_NAME_RENEWED_MS,
+            None => self.unknown_names.len() < UNKNOWN_NAMES_MAX,
+        };
+        if is_due {
+            self.unknown_names.insert(name.to_owned(), self.runs_ms);
+        }
+    }
+
+    /// Forgets the unknown names that were not used lately.
+    pub(crate) fn expire_unknown_names(&mut self) {
+        self.unknown_names.retain(|_, at| self.runs_ms.saturating_sub(*at) < UNKNOWN_NAME_MS);
     }
 
     /// Whether it has lately shortened a history to make room on its disk.

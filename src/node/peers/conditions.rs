@@ -121,6 +121,16 @@ impl Conditions {
         nodes
     }
 
+    /// The names without a user that have lately used the default store of etcd's API, at any node.
+    pub(crate) fn unknown_names(&self) -> BTreeSet<String> {
+        let mut names = BTreeSet::new();
+        let mut add = |condition: &Condition| names.extend(condition.unknown_names.keys().cloned());
+        add(&self.own.lock());
+        self.others.lock().values().filter(|(at, _)| at.elapsed() < REMEMBERED).for_each(|(_, told)| add(told));
+        self.hearsay.for_each(|news| news.condition.iter().for_each(&mut add));
+        names
+    }
+
     /// For each group, the members that its leader has lately found behind.
     pub(crate) fn behind(&self) -> BTreeMap<PartitionId, BTreeSet<NodeId>> {
         let mut told = self.own.lock().behind.clone();
@@ -178,5 +188,24 @@ mod tests {
         assert_eq!(there.of(NodeId(1), true), known, "damaged bytes change nothing");
         there.receive(NodeId(1), b"");
         assert_eq!(there.of(NodeId(1), true), NodeFacts::default(), "it went back to an older release");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn few_and_short_unknown_names_are_told_until_they_are_no_longer_used() {
+        let (here, there) = (Conditions::default(), Conditions::default());
+        here.update(|own| {
+            own.note_unknown_name(&"€".repeat(1_000));
+            (0..100).for_each(|number| own.note_unknown_name(&number.to_string()));
+        });
+        there.receive(NodeId(1), &here.encode());
+        let names = there.unknown_names();
+        assert!(names.len() == 8 && names.contains(&"€".repeat(21)), "{names:?}");
+        here.update(|own| {
+            own.runs_ms += 3_000_000;
+            own.note_unknown_name("3");
+            own.runs_ms += 3_000_000;
+            own.expire_unknown_names();
+        });
+        assert_eq!(here.unknown_names(), ["3".to_owned()].into());
     }
 }

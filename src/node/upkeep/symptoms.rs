@@ -3,7 +3,10 @@
 //!
 //! The condition gets only values that stay the same while a symptom lasts, because each change is news in a large cluster.
 
-use crate::{Node, peers::liveness::PING_EVERY};
+use crate::{
+    Node,
+    peers::{condition::Condition, liveness::PING_EVERY},
+};
 use meridian_base::key::NodeId;
 use meridian_placement::diagnosis::HostFault;
 use meridian_telemetry as telemetry;
@@ -40,6 +43,7 @@ impl Symptoms {
             self.look_at_links(node, partners);
             self.look_at_quorums(node, partners);
             look_at_elections(node);
+            node.conditions.update(Condition::expire_unknown_names);
         }
     }
 

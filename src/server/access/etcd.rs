@@ -19,6 +19,11 @@ impl Sender {
         !self.is_anonymous() && (is_own || account.user.all_grants().any(|grant| grant.keyspace == store))
     }
 
+    /// The common name of the sender's certificate, if it names no user and an open cluster accepts it.
+    pub(crate) fn unknown_name(&self) -> Option<&str> {
+        if let (Proof::User(name), Rights::Everything) = (&self.proof, &self.rights) { Some(name) } else { None }
+    }
+
     /// Whether the sender has all rights that `earlier` had.
     pub(crate) fn has_rights_of(&self, earlier: &Self) -> bool {
         self.rights.include(&earlier.rights)
@@ -34,17 +39,9 @@ impl Process {
         self.check_keyspace(sender, |_| Ok(()))
     }
 
-    /// Checks that the sender can choose the store of its call. An open cluster accepts a certificate that names no user. But if
-    /// users have named stores, that name may be a mistyped one of theirs, and its client would take the default store for its own.
-    ///
-    /// # Errors
-    /// `PERMISSION_DENIED`.
-    pub(crate) fn check_chooses_store(&self, sender: &Sender) -> Result<(), Error> {
-        let (Proof::User(name), Rights::Everything) = (&sender.proof, &sender.rights) else { return Ok(()) };
-        match self.running()?.responder.node().routing().look().users().have_named_stores() {
-            true => Err(self.refuse(sender, no_user(name), false)),
-            false => Ok(()),
-        }
+    /// Refuses a sender whose certificate has this [unknown name](Sender::unknown_name).
+    pub(crate) fn refuse_unknown(&self, sender: &Sender, name: &str) -> Error {
+        self.refuse(sender, no_user(name), false)
     }
 }
 

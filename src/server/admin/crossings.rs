@@ -1,6 +1,6 @@
-//! The findings about users and roles whose rights cross stores of etcd's API.
+//! The findings about users and roles whose rights cross stores of etcd's API, and about clients that may be in the wrong store.
 //!
-//! Only shared roles and `root` can do that unnoticed, because their records do not say at which store they were granted. So these
+//! Only shared roles and `root` can cross stores unnoticed, because their records do not say at which store they were granted. So these
 //! findings are suspicions, and the rights stay until an operator decides.
 
 use crate::access::Sender;
@@ -10,13 +10,13 @@ use meridian_placement::{
     diagnosis::{Finding, Level},
     etcd_store_name,
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Most cases that a finding names.
 const CASES_MAX: usize = 10;
 
 /// They name the users of all tenants, so only the cluster's administrators get them.
-pub(super) fn findings(users: &Users, sender: &Sender) -> Vec<Finding> {
+pub(super) fn findings(users: &Users, unknown_names: &BTreeSet<String>, sender: &Sender) -> Vec<Finding> {
     if !sender.administers(ALL) {
         return Vec::new();
     }
@@ -34,7 +34,22 @@ pub(super) fn findings(users: &Users, sender: &Sender) -> Vec<Finding> {
         suspects.map(|account| account.name.clone()).collect(),
         "Run `etcdctl user revoke-role USER root` at the default store. Then grant root again at the store that is meant",
     );
-    roles.into_iter().chain(roots).collect()
+    roles.into_iter().chain(roots).chain(unknown_clients(users, unknown_names)).collect()
+}
+
+/// The clients that have got the default store under a name that no user has. Their names are escaped, because clients choose them.
+fn unknown_clients(users: &Users, names: &BTreeSet<String>) -> Option<Finding> {
+    if !users.is_open() || !users.have_named_stores() {
+        return None;
+    }
+    let unknown = names.iter().filter(|name| users.account_of_certificate(name).is_none() && !users.is_revoked(name));
+    let found = warning(
+        "clients of etcd's API use the default store under names that no user has",
+        unknown.map(|name| format!("{name:?}")).collect(),
+        "If such a client belongs to a named store, correct its login or certificate. Otherwise give it a user with \
+         `meridian user add NAME --write _etcd`",
+    )?;
+    Some(Finding { details: "A name stays here for up to an hour after its last call or login".to_owned(), ..found })
 }
 
 /// By the id of a role, the first of its users who is not at home in one of its stores.

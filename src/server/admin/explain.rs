@@ -99,7 +99,7 @@ pub(crate) fn with_backups(mut found: Diagnosis, node: &Node, sender: &Sender) -
     let map = node.routing().map();
     found.findings.extend(restores::findings(&map, sender));
     found.findings.extend(backups::findings(&map, sender, node.now_ms()));
-    found.findings.extend(crossings::findings(map.users(), sender));
+    found.findings.extend(crossings::findings(map.users(), &node.unknown_etcd_names(), sender));
     found.findings.sort_by_key(|finding| finding.level);
     found
 }

@@ -42,7 +42,7 @@ pub(super) struct Admitted {
 
 impl Admitted {
     /// Checks what can be checked before the body of a call is read.
-    pub(super) fn new(
+    pub(super) async fn new(
         process: Arc<Process>,
         client: Arc<Client>,
         method: Method,
@@ -61,6 +61,11 @@ impl Admitted {
             .iter()
             .any(|name| headers.get(*name).is_some_and(|value| value == "true"));
         let etcd = process.running()?.responder.etcd().store(client.store_of(&sender));
+        if let Some(name) = sender.unknown_name()
+            && !rights::admits_unknown_name(&client, &etcd, name, Instant::now() + patience).await?
+        {
+            return Err(rights::refusal(&sender, process.refuse_unknown(&sender, name)));
+        }
         Ok(Self { process, client, method, sender, etcd, patience, requires_leader })
     }
 

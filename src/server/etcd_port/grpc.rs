@@ -27,7 +27,7 @@ pub(super) async fn answer(
     let (head, mut body) = request.into_parts();
     let answered = async {
         let method = Method::at(head.uri.path()).ok_or_else(|| Method::missing(head.uri.path()))?;
-        let call = Admitted::new(process, client, method, &head.headers)?;
+        let call = Admitted::new(process, client, method, &head.headers).await?;
         let has_gzip = head.headers.get("grpc-encoding").is_some_and(|name| name == "gzip");
         if dispatch::is_stream(method) {
             let requests = message::read_all(body, REQUEST_BYTES_MAX, has_gzip).map_err(unreadable).boxed();

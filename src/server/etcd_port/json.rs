@@ -44,7 +44,8 @@ pub(super) async fn answer(
             Ok(page(StatusCode::OK, &json!({ "etcdserver": server, "etcdcluster": cluster, "storage": cluster })))
         }
         "/metrics" => {
-            metrics_page::text(Admitted::new(process, client, Method::Status, request.headers())).await.map(|text| {
+            let call = Admitted::new(process, client, Method::Status, request.headers()).await;
+            metrics_page::text(call).await.map(|text| {
                 let mut page = response(StatusCode::OK, Body::new(Full::new(Bytes::from(text))));
                 page.headers_mut()
                     .insert(header::CONTENT_TYPE, header::HeaderValue::from_static("text/plain; version=0.0.4"));
@@ -75,7 +76,8 @@ async fn call(
     if head.method != http::Method::POST || head.headers.contains_key(header::ORIGIN) {
         return Err(Fault::invalid("send the request with POST, and not from a web page"));
     }
-    let (call, described) = (Admitted::new(process, client, method, &head.headers)?, descriptor(method));
+    let call = Admitted::new(process, client, method, &head.headers).await?;
+    let described = descriptor(method);
     let (input, output) = (described.input(), described.output());
     let mut requests: Messages = objects(body).map(move |object| from_json(&input, &object?)).boxed();
     if !dispatch::is_stream(method) {

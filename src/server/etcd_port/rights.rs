@@ -59,9 +59,6 @@ pub(super) fn user_of(certificate: &[u8]) -> Option<Proof> {
 /// Checks that the sender may call a method at its store. Most methods need a right on some of its keys.
 pub(super) fn admit(process: &Process, client: &Client, method: Method, sender: &Sender) -> Result<(), Fault> {
     use Method::{Alarm, AuthStatus, LeaseGrant, LeaseKeepAlive, MemberList, RoleGet, Status, UserGet};
-    if client.store.is_none() {
-        process.check_chooses_store(sender).map_err(|error| refusal(sender, error))?;
-    }
     let store = client.store_of(sender);
     let checked = match method {
         // Clients ask this to find out whether they must log in.
@@ -72,6 +69,26 @@ pub(super) fn admit(process: &Process, client: &Client, method: Method, sender: 
         _ => process.check_sees(sender, store),
     };
     checked.map_err(|error| refusal(sender, error))
+}
+
+/// Whether an open cluster gives `store` to a client whose certificate or login has a name that no user has.
+///
+/// If users have named stores, the name may be a mistyped one of theirs, and its client would take an empty default store for its own.
+/// But a default store that is in use has clients that never needed a user. They keep it, and the doctor names them.
+pub(super) async fn admits_unknown_name(
+    client: &Client,
+    store: &Etcd,
+    name: &str,
+    deadline: Instant,
+) -> Result<bool, Fault> {
+    if client.store.is_some() || !store.node.routing().look().users().have_named_stores() {
+        return Ok(true);
+    }
+    let is_in_use = Box::pin(store.is_in_use(deadline)).await?;
+    if is_in_use {
+        store.node.note_unknown_etcd_name(name);
+    }
+    Ok(is_in_use)
 }
 
 pub(super) fn has_proof(client: &Client, headers: &HeaderMap) -> bool {

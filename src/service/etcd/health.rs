@@ -1,4 +1,4 @@
-//! Whether the store works, as this node sees it.
+//! Whether the store works and is in use, as this node sees it.
 //!
 //! Invariant: a probe creates nothing, because it needs no token. A store that the next request would create is healthy.
 
@@ -8,8 +8,10 @@ use super::{
     service::{Etcd, check_may_create},
 };
 use meridian_base::{error::ErrorKind, feature::Level};
-use meridian_etcd::Fault;
-use std::time::Duration;
+use meridian_etcd::{Fault, Method, pb};
+use meridian_proto::frame::PREFIX_BYTES;
+use prost::Message as _;
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 use tokio::time::{Instant, sleep};
 
 /// A call that requires a leader fails when there was none for this long: about two elections.
@@ -68,6 +70,48 @@ impl Etcd {
             Err(error) if error.kind() == ErrorKind::KeyspaceUnknown => Ok(()),
             answered => answered?.map(drop),
         }
+    }
+
+    /// Whether the store has or has had a key. That it exists says little, because any read creates the default store.
+    ///
+    /// # Errors
+    /// When the store does not answer.
+    pub async fn is_in_use(&self, deadline: Instant) -> Result<bool, Fault> {
+        let (partition, floor) = {
+            let map = self.node.routing().look();
+            let Some(store) = map.etcd_store(&self.name) else { return Ok(false) };
+            (store.id.0, map.policies().revision_floor(&self.name, store.keyspace))
+        };
+        if self.in_use.load(Relaxed) == partition {
+            return Ok(true);
+        }
+        // The first read needs no quorum, but may miss the first key.
+        for serializable in [true, false] {
+            let Some(all) = self.count_all(serializable, deadline).await? else { return Ok(false) };
+            if all.count > 0 || all.header.unwrap_or_default().revision > floor.max(1).cast_signed() {
+                self.in_use.store(partition, Relaxed);
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// `None`: the store has had no request yet.
+    async fn count_all(&self, serializable: bool, deadline: Instant) -> Result<Option<pb::RangeResponse>, Fault> {
+        let all = pb::RangeRequest {
+            key: "\0".into(),
+            range_end: "\0".into(),
+            count_only: true,
+            serializable,
+            ..Default::default()
+        };
+        let mut call = Call::decode(Method::Range, all.encode_to_vec().into())?;
+        call.creates_store = false;
+        let (reply, _) = match self.insist(&call, deadline).await {
+            Err(error) if error.kind() == ErrorKind::KeyspaceUnknown => return Ok(None),
+            answered => answered??,
+        };
+        pb::RangeResponse::decode(reply.slice(PREFIX_BYTES..)).map(Some).map_err(Fault::unavailable)
     }
 
     /// For a call that requires a leader. Waits for an election, but not for a quorum that is lost.

@@ -83,6 +83,8 @@ pub struct Etcd {
     /// Places for streams of watches that come from other nodes: those of this store, and those of all stores.
     pub(super) relayed: [Arc<Semaphore>; 2],
     pub(super) last_look: LastLook,
+    /// The partition of the store when it was last found [in use](Self::is_in_use). 0: it never was.
+    pub(super) in_use: AtomicU64,
     rate: Arc<Rate>,
     answers: Arc<Answers>,
     cluster_id: u64,
@@ -106,6 +108,7 @@ impl Etcd {
             requests: Default::default(),
             relayed: [Arc::new(Semaphore::new(RELAYED_MAX)), Arc::clone(&shared.relayed)],
             last_look: LastLook::default(),
+            in_use: AtomicU64::new(0),
             rate: Arc::clone(&shared.rate),
             answers: Answers::new(node.response_budget(), &shared.overdraft),
             cluster_id: cluster_id_of(&node, name),

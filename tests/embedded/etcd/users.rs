@@ -521,11 +521,59 @@ async fn a_common_name_stands_for_one_user_and_for_nobody_once_it_is_revoked() {
     set(&closed.admin, "kube", |etcd| *etcd = v1::EtcdUser { keyspace: A.into(), ..Default::default() }).await.unwrap();
     kube.put("k", "own", 0).await.unwrap();
     assert_eq!(nobody.read(range("k", "")).await.unwrap().kvs[0].value, "default");
-    is(stranger.read(range("k", "")).await, &Fault::DENIED);
+    assert_eq!(stranger.read(range("k", "")).await.unwrap().kvs[0].value, "default");
+    let warnings = admin.diagnose(&[]).await.unwrap().warnings.join("\n");
+    assert!(warnings.contains(r#"that no user has: "stranger""#), "{warnings}");
     let taken = set(&closed.admin, "other", |etcd| etcd.common_names = names).await.unwrap_err();
     assert!(taken.message().contains("stand for the user kube already"), "{taken}");
 
     closed.revoke("kube").await;
     is(kube.read(range("k", "")).await, &Fault::DENIED);
     stranger.read(range("k", "")).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unknown_login_keeps_a_default_store_that_is_in_use() {
+    let _shared = shared().await;
+    let stores = Stores::start(0).await;
+    let Stores { a, common, client, .. } = &stores;
+    let log_in = async |name| common.log_in(name, "any").await.map(drop);
+    a.add_user("tenant").await;
+    a.add_user("former").await;
+    a.send(Method::UserDelete, named("former")).await.unwrap();
+    common.read(range("k", "")).await.unwrap();
+    is(log_in("patroni").await, &Fault::AUTH_FAILED);
+
+    // The keys of a program that uses only leases can all be gone for a while.
+    let lease = grant(common, 600).await;
+    common.put("k", "", lease).await.unwrap();
+    common.send(Method::LeaseRevoke, pb::LeaseId { id: lease }).await.unwrap();
+    is(log_in("patroni").await, &Fault::AUTH_NOT_ENABLED);
+    is(log_in("a\n\u{1b}[2J").await, &Fault::AUTH_NOT_ENABLED);
+    is(log_in("former").await, &Fault::AUTH_FAILED);
+    let warnings = async || client.admin().diagnose(&[]).await.unwrap().warnings.join("\n");
+    let both = warnings().await;
+    assert!(both.contains(r#"that no user has: "a\n\u{1b}[2J"; "patroni""#), "{both}");
+    stores.user("patroni", &[(Right::Write, "_etcd", "")]).await;
+    assert!(!warnings().await.contains("patroni"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mistyped_certificate_gets_no_empty_default_store() {
+    let _shared = shared().await;
+    let closed = Closed::start_with(1, with_port()).await;
+    let admin = closed.admin.admin();
+    let mut anonymous = admin.users().await.unwrap().remove(0);
+    anonymous.grants.push(v1::Grant { right: Right::Admin.into(), keyspace: "*".into(), ..Default::default() });
+    let open =
+        v1::SetUserRequest { name: "anonymous".into(), was: anonymous.version, user: Some(anonymous), anyway: false };
+    admin.set_user(open).await.unwrap();
+    admin.create_keyspace(v1::CreateKeyspaceRequest { name: A.into(), ..Default::default() }).await.unwrap();
+    closed.add("kube", &[(Right::Write, A, "")]).await;
+    set(&closed.admin, "kube", |etcd| etcd.keyspace = A.into()).await.unwrap();
+
+    let mistyped = encrypted(&closed, Some("kbue")).await;
+    is(mistyped.read(range("k", "")).await, &Fault::DENIED);
+    encrypted(&closed, None).await.read(range("k", "")).await.unwrap();
+    is(mistyped.put("k", "", 0).await, &Fault::DENIED);
 }
