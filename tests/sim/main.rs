@@ -67,6 +67,7 @@ mod slow;
 mod splits;
 mod stable;
 mod suite;
+mod timings;
 mod trace;
 mod transfers;
 mod upgrades;

@@ -13,6 +13,7 @@ use crate::{
     features::Features,
     room::Room,
     slow::{self, Spell},
+    timings::Timing,
     trace::fnv,
 };
 use meridian::{
@@ -50,6 +51,9 @@ pub(crate) struct Plan {
     pub(crate) counts_as_large: bool,
     pub(crate) replicas: u32,
     pub(crate) raft: Raft,
+    /// If there are any, they replace the times of `raft` on node 1, 2, and so on. A restart takes the next one.
+    #[serde(default)]
+    pub(crate) timings: Vec<Timing>,
     pub(crate) links: Links,
     pub(crate) disks: Disks,
     /// The clocks of node 1, 2, and so on. Further nodes have correct clocks.
@@ -258,6 +262,7 @@ impl Plan {
                 is_soon_busy: stream(seed, "busy").random_bool(0.4),
                 ..raft(&mut stream(seed, "raft"))
             },
+            timings: Vec::new(),
             links: links(&mut stream(seed, "links")),
             disks: disks(&mut stream(seed, "disks")),
             clocks,
@@ -272,7 +277,8 @@ impl Plan {
             features: Features::of(seed, upgrade_at_ms.is_none()),
             spell: None,
         };
-        Self { spell: Spell::of(&plan), ..plan }
+        let plan = Self { spell: Spell::of(&plan), ..plan };
+        Self { timings: Timing::of(&plan), ..plan }
     }
 
     /// Whether the cluster replaces replicas of silent nodes within the run.

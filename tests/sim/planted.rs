@@ -16,6 +16,7 @@ use crate::{
     room::{Holder, Room, SmallDisks},
     run::run,
     slow::{Slowness, Spell},
+    timings::Timing,
     verdict::signature,
     world::expect_panics,
 };
@@ -227,7 +228,7 @@ fn provocation(bug: Bug) -> Provocation {
             crate::parts::without_logs,
             &["lost-", "stale-", "not-linearizable", REVERSION],
         ),
-        Bug::LeaseOfOwnLength => new(5, &[Register], &[], nothing, STALE),
+        Bug::LeaseOfOwnLength => new(10, &[Register], &[], one_long_lease, STALE),
         Bug::ChangeReturnsEarly => unreachable!("the drill detects {bug:?}"),
         Bug::CountInPieces => new(5, &[Bank], &[], nothing, &["wrong-count"]),
         Bug::BatchHalfApplied => new(5, &[Bank], &[], nothing, &["broken-sum"]),
@@ -390,6 +391,22 @@ fn reset_leaders(plan: &mut Plan) {
     };
     plan.faults = (0..4).map(reset).collect();
     plan.workloads.iter_mut().for_each(|work| work.deadline_ms = 150);
+}
+
+/// Node 1 has a longer lease than the others. Again and again its connections are reset, while clients still send it requests.
+fn one_long_lease(plan: &mut Plan) {
+    plan.timings = [1_350, 600, 600].map(Timing::with_lease).to_vec();
+    plan.chaos_ms = 2 * CHAOS_MS;
+    let reset = |round: u64| Planned {
+        at_ms: 1_500 + 5_000 * round,
+        for_ms: 1_500,
+        seed: 0,
+        fault: Fault::Reset { target: Target::Node(1) },
+    };
+    plan.faults = (0..4).map(reset).collect();
+    for work in &mut plan.workloads {
+        *work = Work { partitions: 3, clients: 16, deadline_ms: 60, ..work.clone() };
+    }
 }
 
 /// Of five replicas, two and then two others are disconnected from the rest.
@@ -562,6 +579,7 @@ pub(crate) fn plan(bug: Bug, seed: u64) -> Plan {
         counts_as_large: false,
         replicas: NODES as u32,
         raft: Raft { sleep_after_ms: 0, is_soon_busy: false, ..usual.raft.clone() },
+        timings: Vec::new(),
         chaos_ms: CHAOS_MS,
         clocks,
         sizing: None,

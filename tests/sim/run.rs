@@ -108,6 +108,7 @@ fn settings(plan: &Plan, keep_trace: bool) -> Settings {
             busy_from: if plan.raft.is_soon_busy { (1, 1) } else { RaftConfig::default().busy_from },
             ..RaftConfig::default()
         },
+        timings: plan.timings.clone(),
         replicas: plan.replicas,
         feature_level: match plan.upgrade_at_ms {
             None => Level::LATEST,

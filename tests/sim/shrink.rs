@@ -138,6 +138,7 @@ impl Shrinker {
         }
         self.attempt(|plan| (plan.nodes, plan.replicas) = (3, 3));
         self.attempt(|plan| plan.clocks.clear());
+        self.attempt(|plan| plan.timings.clear());
         self.attempt(|plan| plan.down_after_ms = usual_down_after_ms());
         self.attempt(|plan| plan.upgrade_at_ms = None);
         self.attempt(|plan| plan.room.histories = false);

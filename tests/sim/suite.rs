@@ -8,7 +8,7 @@ use crate::{
     plan::{KINDS, Plan},
     recoveries, replica_counts, restarts, room,
     run::run,
-    splits, transfers, upgrades,
+    splits, timings, transfers, upgrades,
 };
 use libtest_mimic::{Failed, Trial};
 use std::{path::Path, sync::OnceLock};
@@ -59,6 +59,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         replica_counts::SCENARIOS,
         restarts::SCENARIOS,
         room::SCENARIOS,
+        timings::SCENARIOS,
         upgrades::SCENARIOS,
     ]
     .concat();

@@ -8,6 +8,7 @@ use crate::{
     faults::Way,
     parts::Files,
     plan::{NodeClock, Sizing, stream, usual_down_after_ms},
+    timings::{self, Timing},
     trace::{Tap, Trace, Traffic},
 };
 use meridian::{
@@ -108,6 +109,8 @@ impl Clock for FakeClock {
 #[derive(Clone)]
 pub(crate) struct Settings {
     pub(crate) raft: RaftConfig,
+    /// See [`timings::config`].
+    pub(crate) timings: Vec<Timing>,
     pub(crate) replicas: u32,
     /// The feature level with which the cluster begins.
     pub(crate) feature_level: Level,
@@ -131,6 +134,7 @@ impl Default for Settings {
             Shape { delay_min: Duration::from_micros(100), delay_max: Duration::from_millis(2), ..Shape::default() };
         Self {
             raft: RaftConfig::default(),
+            timings: Vec::new(),
             replicas: 3,
             feature_level: Level::LATEST,
             links,
@@ -459,7 +463,8 @@ impl World {
             let syncing = sync(&machine.files.log, machine.pace);
             let snapshots = Arc::new(machine.files.snapshots.clone());
             let clock: Arc<dyn Clock> = Arc::clone(&machine.clock) as _;
-            let (engine, config) = (Arc::clone(&machine.files.log) as _, settings.raft.clone());
+            let engine = Arc::clone(&machine.files.log) as _;
+            let config = timings::config(settings, n, machine.lives - 1);
             let raft = RaftHub::new(Arc::clone(&endpoint), engine, snapshots, Arc::clone(&clock), config).unwrap();
             let split_bytes = settings.sizing.map(|sizing| sizing.split_bytes);
             let merge_after_ms =
