@@ -5,6 +5,7 @@
 use super::{
     failure::{OUTCOME_UNKNOWN, exit_code_of},
     options::Options,
+    output::print_message,
     text::KeyText,
 };
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
@@ -20,6 +21,7 @@ use meridian_proto::{
     op::{Answer, Op, Transact},
     v1,
 };
+use parking_lot::Mutex;
 use std::{future::Future, time::Duration};
 use tokio::time::{Instant, interval_at};
 
@@ -30,9 +32,23 @@ const CONNECT_MIN: Duration = Duration::from_secs(1);
 /// Time to go on while every endpoint refuses connections: a node that is starting listens soon.
 const REFUSED_MAX: Duration = Duration::from_secs(1);
 
+/// The same nodes are named again only after this time without a change.
+const WARN_AGAIN_AFTER: Duration = Duration::from_secs(10);
+
 /// A progress bar appears after this time, and is drawn this often.
 const BAR_AFTER: Duration = Duration::from_secs(1);
 const DRAW_EVERY: Duration = Duration::from_millis(200);
+
+/// Says which nodes have not confirmed a change. A command with many changes, such as a restore, does not repeat itself.
+fn warn_of_nodes_behind(nodes: &str) {
+    static LAST: Mutex<Option<(String, Instant)>> = Mutex::new(None);
+    let before = LAST.lock().replace((nodes.to_owned(), Instant::now()));
+    if before.is_none_or(|(named, at)| named != nodes || at.elapsed() >= WARN_AGAIN_AFTER) {
+        print_message(&format!(
+            "warning: these nodes have not confirmed the change, and may go on without it until they are in contact: {nodes}"
+        ));
+    }
+}
 
 /// A connection to the cluster.
 #[derive(Clone, Debug)]
@@ -151,6 +167,7 @@ impl Remote {
         }
         let builder = options.client().connect_deadline(deadline.max(CONNECT_MIN)).refused_deadline(refused);
         let client = builder.connect().await?;
+        client.on_nodes_behind(warn_of_nodes_behind);
         if let Some(kept) = kept {
             kept.keep(&options.endpoints, options.connected_with(), client.clone());
         }

@@ -280,6 +280,13 @@ impl Builder {
 }
 
 impl Client {
+    /// Calls `warn` with the names of the nodes that have not confirmed an administrative change, instead of logging them.
+    /// Only the first call has an effect.
+    #[doc(hidden)]
+    pub fn on_nodes_behind(&self, warn: fn(&str)) {
+        self.remote().on_nodes_behind.get_or_init(|| warn);
+    }
+
     /// Connects to the cluster to which these nodes belong. An address is `host:port`. One that answers is enough,
     /// since the client learns the others; give several in case a node is down.
     ///

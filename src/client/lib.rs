@@ -111,6 +111,8 @@ pub use keys::{IntegerKeys, IntoBytes, IntoKey, IntoRange, KeyType, RawKeys, Row
 pub use keyspace::Keyspace;
 pub use mirror::Mirror;
 pub use reads::{Count, Get, GetMany, Page, Running, Scan};
+#[doc(hidden)]
+pub use remote::unary::NODES_BEHIND_HEADER;
 pub use router::{Caller, Question, Router};
 pub use routing::Routing;
 pub use session::Session;

@@ -24,6 +24,7 @@ use meridian_transport::{
     Kind,
     endpoint::{Endpoint, Reply, Service},
 };
+use parking_lot::Mutex;
 use std::{
     sync::{Arc, Weak},
     time::Duration,
@@ -56,6 +57,7 @@ pub struct DriverClient {
     routing: Arc<Routing>,
     liveness: Liveness,
     replicas: Arc<Replicas>,
+    last_answerer: Mutex<Option<NodeId>>,
 }
 
 impl DriverClient {
@@ -70,7 +72,13 @@ impl DriverClient {
             routing: Arc::clone(routing),
             liveness: liveness.clone(),
             replicas: Arc::clone(replicas),
+            last_answerer: Mutex::default(),
         }
+    }
+
+    /// The node that has answered the latest command. Its replica of the driver has applied that command and all earlier ones.
+    pub(crate) fn last_answerer(&self) -> Option<NodeId> {
+        *self.last_answerer.lock()
     }
 
     /// The driver's members according to the map. On a founder that has no map yet, its own replica.
@@ -101,7 +109,10 @@ impl DriverClient {
                 asked.push(to);
                 self.check_readable(command).map_err(|error| error.outcome(outcome))?;
                 match self.execute_at(to, body.clone(), deadline).await {
-                    Ok(answer) => return answer.map_err(Into::into),
+                    Ok(answer) => {
+                        *self.last_answerer.lock() = Some(to);
+                        return answer.map_err(Into::into);
+                    }
                     Err(AttemptError::NotLeader(named)) if named.is_some() && named != leader => {
                         leader = named;
                         // A node that has just said that it does not lead is asked again after the pause.

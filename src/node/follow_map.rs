@@ -14,7 +14,7 @@ use super::{
     Node, driver_leader,
     leadership::leaders,
     machines::{DriverMachine, PartitionMachine},
-    maps::on_own_thread,
+    maps::{offer::Versions, on_own_thread},
     replicas::Replicas,
     reshape::{children, recovery},
 };
@@ -64,12 +64,14 @@ fn receive(node: &Node, from: NodeId, body: &[u8], reply: Reply) {
     let delta = MapDelta::decode(body).map_err(Error::from);
     match delta.and_then(|delta| delta.feature_level.ensure_known().map(|()| delta)) {
         Ok(delta) => {
+            let is_question = delta.to_version == 0;
             if apply(node, delta) == DeltaResult::OtherCluster {
                 tracing::error!(%from, "a map of another cluster was offered and refused");
             }
-            // Not the version in memory: only the map on disk survives a crash. The driver asks again until this node
-            // confirms that the change is durable.
-            reply.send(Bytes::copy_from_slice(&node.saved_map.version().to_be_bytes()));
+            // Only the map on disk survives a crash. The driver asks again until this node confirms that the change is
+            // durable.
+            let versions = if is_question { Versions::with_driver(node) } else { Versions::of(node) };
+            reply.send(versions.encode());
         }
         Err(error) => tracing::error!(%from, %error, "a change of the map cannot be used"),
     }
@@ -86,6 +88,7 @@ pub fn apply(node: &Node, delta: MapDelta) -> DeltaResult {
         if standing(&map) == Some(Standing::Removed) && standing(&old) != standing(&map) {
             tracing::warn!(node = %node.id(), "this node was removed from the cluster; its process can be stopped");
         }
+        node.drops.follow(node.id(), &old, &map, |id| node.partition(id).is_some());
         inform_transport(&node.endpoint, &map, &old);
         node.quotas.follow(&map);
         // Those who watch a dropped keyspace learn of that at once.

@@ -96,7 +96,7 @@ pub use limits::response_budget::{HeldBytes, ResponseBudget, SMALL_RESPONSE_BYTE
 pub use machines::lock_waits::{LockWaiter, LockWaits, lock_deadline};
 pub use machines::watchers::{Watcher, WatcherSet, Watchers};
 pub use machines::{DriverMachine, PartitionMachine};
-pub use maps::copies::nodes_behind;
+pub use maps::copies::{map_where, members_without_drop, nodes_behind, version_after_commands};
 pub use partition::lock_queues::{LockQueues, Place as LockPlace, Waited};
 pub use partition::traffic::ReplicaFigures;
 pub use partition::{CommittedWrite, Gauges, Partition, reservations::Reservations};
@@ -132,12 +132,15 @@ impl Node {
         let disk = parts.disk.clone();
         let node = Arc::new(Self::assemble(parts));
         follow_map::inform_transport(&node.endpoint, &node.routing.map(), &Map::default());
+        node.drops.follow(node.id(), &Map::default(), &node.routing.map(), |_| false);
+        node.replicas.raft.set_gate(Box::new(maps::fence::Fence::new(&node)));
         let weak = Arc::downgrade(&node);
         let driver = Arc::downgrade(node.driver());
         node.endpoint.register(Kind::DriverCommand, Arc::new(driver_client::DriverService(driver)));
         for kind in [Kind::MapChange, Kind::LongMapChange] {
             node.endpoint.register(kind, Arc::new(follow_map::MapService(Weak::clone(&weak), kind)));
         }
+        node.endpoint.register(Kind::MapRelay, Arc::new(maps::offer::RelayService(Weak::clone(&weak))));
         node.endpoint.register(Kind::LeaderNotice, Arc::new(leadership::leaders::LeaderService(Weak::clone(&weak))));
         node.endpoint.register(Kind::Ping, Arc::new(peers::liveness::PingService(node.liveness.clone())));
         node.endpoint.register(Kind::SplitPoint, Arc::new(reshape::split::SplitPointService(Weak::clone(&weak))));

@@ -16,6 +16,7 @@ use super::{
         response_budget::ResponseBudget,
     },
     machines::{DriverMachine, NewChildren},
+    maps::{drops::Drops, offer::PASSED_ON_MAX},
     partition::{Partition, PartitionContext, proposer::Proposer, traffic::ReplicaFigures},
     peers::{board::Board, conditions::Conditions, liveness::Liveness, messages::Label},
     replicas::Replicas,
@@ -44,7 +45,10 @@ use std::{
     },
     time::Duration,
 };
-use tokio::{sync::Notify, time::Instant};
+use tokio::{
+    sync::{Notify, Semaphore},
+    time::Instant,
+};
 
 /// Longest wait for the check of the clock, for a request that can do without it.
 const CLOCK_CHECK_MAX: Duration = Duration::from_secs(1);
@@ -106,6 +110,9 @@ pub struct Node {
     pub(super) quotas: Quotas,
     pub(super) replicas: Arc<Replicas>,
     pub(super) saved_map: SavedMap,
+    pub(super) drops: Arc<Drops>,
+    /// Limits the whole maps that this node sends to nodes that lag.
+    pub(super) maps_passed_on: Semaphore,
     pub(super) scale: Scale,
     pub(super) is_large: AtomicBool,
     /// The news for other nodes, while this one is in the placement driver of a large cluster.
@@ -169,6 +176,8 @@ impl Node {
             quotas,
             replicas,
             saved_map,
+            drops: Arc::default(),
+            maps_passed_on: Semaphore::new(PASSED_ON_MAX),
             scale,
             is_large: AtomicBool::new(false),
             board: Mutex::default(),

@@ -7,7 +7,7 @@ use meridian_base::{
     key::NodeId,
 };
 use meridian_placement::{Command, Reply};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 /// The feature level of the cluster, and whether it can be raised.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -53,17 +53,7 @@ pub async fn raise_feature_level(node: &Node, deadline: Instant) -> Result<bool,
         Reply::Reported { changed } => changed,
         other => return Err(Error::new(Reason::Internal, format!("the placement driver answered {other:?}"))),
     };
-    // The other nodes learn it with the same map as this one.
-    let in_map = async {
-        loop {
-            let map = node.routing.map();
-            if map.feature_level() >= possible {
-                return;
-            }
-            node.routing.newer_than(map.version()).await;
-        }
-    };
-    let _late = timeout_at(deadline, in_map).await;
+    crate::map_where(node, deadline, |map| map.feature_level() >= possible).await;
     node.feature_level().raise(possible);
     tracing::info!(from = %level, to = %possible, "the feature level of the cluster was raised");
     Ok(changed)

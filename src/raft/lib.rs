@@ -56,7 +56,7 @@ pub use group::{
 };
 pub use reads::leadership_check::{LeadershipCheck, ReadIndexError};
 pub use replica::{
-    hub::{RaftHub, Room},
+    hub::{Gate, RaftHub, Room},
     recover::{destroy_stored, recover_machine, stored_progress, voted_term},
     running::OpenError,
     seed::{SEED_AT, Seed, lacks_first_snapshot, seed, seed_log},

@@ -1,35 +1,18 @@
 //! Drops keyspaces, and restores or purges them. [`meridian_placement::policies`] says what a dropped keyspace is.
 
-use super::{access::Sender, topology::keyspace_to_pb};
+use super::{access::Sender, admin::effect::check_name_is_free, topology::keyspace_to_pb};
 use meridian_base::{
     error::{Error, Reason},
     feature::Level,
     key::KeyspaceId,
 };
-use meridian_node::Node;
+use meridian_node::{Node, map_where};
 use meridian_placement::{
     Command, Map, Reply,
     policies::{DROPPED_KEPT_MS, Dropped},
 };
 use meridian_proto::v1;
-use std::time::Duration;
-use tokio::time::{Instant, timeout_at};
-
-/// How long an answer waits until the map of this node shows a change.
-const SHOWN_WITHIN: Duration = Duration::from_secs(2);
-
-/// Waits until `holds` is true for the map of this node, but not for long. Returns the map.
-pub(super) async fn map_where(node: &Node, deadline: Instant, holds: impl Fn(&Map) -> bool) -> std::sync::Arc<Map> {
-    let shown = async {
-        while let map = node.routing().map()
-            && !holds(&map)
-        {
-            node.routing().newer_than(map.version()).await;
-        }
-    };
-    let _late = timeout_at(deadline.min(Instant::now() + SHOWN_WITHIN), shown).await;
-    node.routing().map()
-}
+use tokio::time::Instant;
 
 /// The dropped keyspaces that had this name, the oldest first.
 fn named(map: &Map, name: &str) -> Vec<KeyspaceId> {
@@ -93,6 +76,7 @@ pub(super) async fn restore(
     // Another node may have dropped it a moment ago.
     let map = map_where(node, deadline, |map| !named(map, name).is_empty()).await;
     let keyspace = named(&map, name).pop().ok_or_else(gone)?;
+    Box::pin(check_name_is_free(node, new_name, Some(keyspace), deadline)).await?;
     let reply =
         node.driver().execute(&Command::RestoreKeyspace { keyspace, name: new_name.to_owned() }, deadline).await;
     let next = match meridian_placement::is_etcd_store(new_name) {

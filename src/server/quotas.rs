@@ -1,8 +1,8 @@
 //! Quotas: what a request counts for, and the methods `SetQuota` and `ListQuotas`. [`meridian_node::Quotas`] counts.
 
-use super::{access::Sender, dropped::map_where, topology::visible};
+use super::{access::Sender, admin::effect::everywhere, topology::visible};
 use meridian_base::{error::Error, feature::Level};
-use meridian_node::{Demand, Node, QuotaUse, nodes_behind};
+use meridian_node::{Demand, Node, QuotaUse, map_where};
 use meridian_placement::{
     Command,
     access::{ALL, ANONYMOUS},
@@ -82,8 +82,8 @@ pub(super) async fn set(
         asked.applied_to(now) == now
     });
     let map = map.await;
-    let behind = nodes_behind(node, map.version(), deadline).await;
     if is_new && map.policies().quota(owner) != Quota::default() {
+        let behind = everywhere(node, deadline).await;
         let present = map.nodes().values().filter(|other| other.standing.is_present()).map(|other| other.id);
         let others: Vec<_> = present.filter(|id| *id != node.id() && !behind.contains(id)).collect();
         // The quota is set, so the answer must not come too late for the sake of its figures.

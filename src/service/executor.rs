@@ -34,7 +34,7 @@ use meridian_client::{
 };
 use meridian_kv as kv;
 use meridian_node::{Node, Partition, ResponseBudget, config::Limits};
-use meridian_placement::{LEASES_KEYSPACE, is_etcd_store};
+use meridian_placement::{LEASES_KEYSPACE, Map, is_etcd_store};
 use meridian_proto::{
     op::{self, Answer, Op},
     v1,
@@ -100,10 +100,15 @@ impl Executor {
         deadline: Instant,
     ) -> Vec<Result<Answer, Error>> {
         let is_write = is_write(requests.first().and_then(|request| request.op.as_ref()));
-        let mut answers = match self.call(requests.first(), deadline) {
+        let map = self.node.routing().map();
+        let mut answers = match self.call(&map, requests.first(), deadline) {
             Ok(Some(call)) => {
                 call.partition.group().until_free().await;
-                let answers = call.answer(requests).await;
+                let mut answers = call.answer(requests).await;
+                if call.has_lost_name(&map) {
+                    let error = self.dropped_meanwhile(call.partition.id, is_write);
+                    answers.iter_mut().filter(|answer| answer.is_ok()).for_each(|answer| *answer = Err(error.clone()));
+                }
                 call.count_answers(is_write, &answers);
                 answers
             }
@@ -124,7 +129,7 @@ impl Executor {
 
     /// Waits for changes in the partition that the request names.
     pub(crate) async fn watch(&self, request: Box<op::Request>, deadline: Instant) -> Result<Answer, Error> {
-        let call = self.call(Some(&request), deadline)?.ok_or_else(op::unknown)?;
+        let call = self.call(&self.node.routing().map(), Some(&request), deadline)?.ok_or_else(op::unknown)?;
         let tokens = convert::tokens_of(request.route.and_then(|route| route.tokens));
         let Some(Op::Watch(watch)) = request.op else { return Err(op::unknown()) };
         call.partition.group().until_free().await;
@@ -133,7 +138,7 @@ impl Executor {
 
     /// Checks what is the same for all requests that are like this one. `None` if it opens a session, which needs no
     /// partition.
-    fn call(&self, request: Option<&op::Request>, deadline: Instant) -> Result<Option<Call<'_>>, Error> {
+    fn call(&self, map: &Map, request: Option<&op::Request>, deadline: Instant) -> Result<Option<Call<'_>>, Error> {
         let op = request.and_then(|request| request.op.as_ref()).ok_or_else(op::unknown)?;
         let began = Instant::now();
         if began >= deadline {
@@ -153,7 +158,6 @@ impl Executor {
         if self.node.is_left_behind(&partition) {
             return Err(left_behind(&self.node, id));
         }
-        let map = self.node.routing().map();
         let name = op.keyspace();
         let keyspace = map.keyspace_by_name(name).ok_or_else(|| keyspace_unknown(name))?;
         let belongs = map.partition(id).is_some_and(|partition| partition.keyspace == keyspace.id);
@@ -190,6 +194,15 @@ impl Executor {
             opened: self.node.stamp(),
             clock_unchecked,
         }
+    }
+
+    /// The error in place of an answer from a keyspace that was dropped while the request was executed. The request may have
+    /// begun after the drop, if this node was out of contact.
+    fn dropped_meanwhile(&self, id: PartitionId, is_write: bool) -> Error {
+        if !is_write {
+            return self.not_here(id);
+        }
+        Error::new(Reason::OutcomeUnknown, "the keyspace was dropped during the write").outcome(Outcome::Unknown)
     }
 
     fn not_here(&self, id: PartitionId) -> Error {
@@ -258,6 +271,14 @@ fn names_leases(op: &Op) -> bool {
 }
 
 impl Call<'_> {
+    /// Whether the keyspace no longer has the name that it has in `earlier`.
+    fn has_lost_name(&self, earlier: &Map) -> bool {
+        let now = self.node.routing().look();
+        let Some(id) = self.counted.filter(|_| now.version() != earlier.version()) else { return false };
+        let [before, after] = [earlier, &**now].map(|map| map.keyspaces().get(&id).map(|keyspace| &keyspace.name));
+        before != after
+    }
+
     /// Answers the first requests, removes them, and returns one answer for each, in order.
     async fn answer(&self, requests: &mut Vec<op::Request>) -> Vec<Result<Answer, Error>> {
         let first = requests.first().and_then(|request| request.op.as_ref());

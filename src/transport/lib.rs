@@ -110,11 +110,13 @@ pub enum Kind {
     LongMapChange = 30,
     /// Watches, long replies and figures of the stores of etcd's API, for a node without a replica. From feature level 4 on.
     EtcdRelay = 31,
+    /// Asks a node to bring the map of a third one up to date. From feature level 2 on; releases before 0.6 drop it.
+    MapRelay = 32,
 }
 
 impl Kind {
     /// Every kind.
-    pub const ALL: [Self; 31] = [
+    pub const ALL: [Self; 32] = [
         Self::Ping,
         Self::RaftAppend,
         Self::RaftVote,
@@ -146,6 +148,7 @@ impl Kind {
         Self::News,
         Self::LongMapChange,
         Self::EtcdRelay,
+        Self::MapRelay,
     ];
 
     /// The usual lane of this kind.

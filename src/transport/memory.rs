@@ -103,6 +103,7 @@ const fn is_order_independent(frame: &Frame) -> bool {
         | Kind::ClientRequests
         | Kind::EtcdCalls
         | Kind::EtcdRelay
+        | Kind::MapRelay
         | Kind::News
         | Kind::HistoryQuery => true,
         Kind::RaftAppend | Kind::RaftTransfer | Kind::MapChange | Kind::LeaderNotice => false,

@@ -30,7 +30,11 @@ use meridian_proto::{
 };
 use node_calls::{NodeCalls, RelayNode};
 use parking_lot::Mutex;
-use std::{future::Future, sync::Arc, time::Duration};
+use std::{
+    future::Future,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 use tokio::{
     sync::Notify,
     time::{Instant, sleep, sleep_until, timeout_at},
@@ -67,6 +71,8 @@ pub struct RemoteCaller {
     contact_changed: Notify,
     /// A request waits for a newer map. The node that sends the map may be frozen.
     map_wanted: Notify,
+    /// Gets the names of the nodes that have not confirmed a change. Without it, they are logged.
+    pub(crate) on_nodes_behind: OnceLock<fn(&str)>,
 }
 
 /// Whether the cluster was reached yet.
@@ -106,7 +112,15 @@ impl RemoteCaller {
             contact: Mutex::default(),
             contact_changed: Notify::new(),
             map_wanted: Notify::new(),
+            on_nodes_behind: OnceLock::new(),
         })
+    }
+
+    fn warn_of_nodes_behind(&self, nodes: &str) {
+        match self.on_nodes_behind.get() {
+            Some(warn) => warn(nodes),
+            None => tracing::warn!(nodes, "these nodes have not confirmed a change of the cluster"),
+        }
     }
 
     /// Waits until a node has answered, at most until `deadline`. Gives up earlier if every address has refused for

@@ -17,6 +17,10 @@ use tonic::{
     codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
 };
 
+/// The header of the answer to an administrative change that names the nodes that have not confirmed it. It has their ids,
+/// with commas between them.
+pub const NODES_BEHIND_HEADER: &str = "meridian-nodes-behind";
+
 /// A call of a method. By default it may be repeated at another node.
 #[derive(Debug)]
 pub(crate) struct Unary {
@@ -53,10 +57,17 @@ impl Unary {
 
     #[inline(never)]
     fn call_for_bytes(self, remote: &RemoteCaller, deadline: Instant) -> BoxFuture<'_, Result<Bytes, Error>> {
-        Box::pin(async move { remote.call_any(self.repeat, deadline, |channel| self.send(channel, deadline)).await })
+        Box::pin(
+            async move { remote.call_any(self.repeat, deadline, |channel| self.send(remote, channel, deadline)).await },
+        )
     }
 
-    async fn send(&self, channel: Channel, deadline: Instant) -> Result<Response<Bytes>, Status> {
+    async fn send(
+        &self,
+        remote: &RemoteCaller,
+        channel: Channel,
+        deadline: Instant,
+    ) -> Result<Response<Bytes>, Status> {
         let mut request = Request::new(self.request.clone());
         if self.tells_deadline {
             // With the exact time, tonic could end the call first, with an error that looks like a lost connection.
@@ -66,7 +77,12 @@ impl Unary {
         let path = PathAndQuery::try_from(self.path.as_str()).expect("names of methods are plain words");
         let mut grpc = Grpc::new(channel).max_decoding_message_size(RECEIVED_BYTES_MAX);
         grpc.ready().await.map_err(|error| Status::unknown(format!("Service was not ready: {error}")))?;
-        grpc.unary(request, path, AsBytes).await
+        let response = grpc.unary(request, path, AsBytes).await?;
+        if let Some(ids) = response.metadata().get(NODES_BEHIND_HEADER).and_then(|ids| ids.to_str().ok()) {
+            let nodes = ids.split(',').map(|id| format!("n{id}")).collect::<Vec<_>>().join(", ");
+            remote.warn_of_nodes_behind(&nodes);
+        }
+        Ok(response)
     }
 }
 

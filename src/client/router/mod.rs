@@ -226,8 +226,17 @@ impl<C: Caller> Router<C> {
     }
 
     async fn keyspace_in_newer_map(&self, name: &str, version: u64, deadline: Instant) -> Result<KeyspaceInfo, Error> {
-        self.partitions.refresh_map(version, deadline.min(Instant::now() + REFRESH_MAX)).await;
-        let (found, version) = self.find_keyspace(name);
+        let until = deadline.min(Instant::now() + REFRESH_MAX);
+        let mut searched = version;
+        // The map that comes next may still be older than the keyspace.
+        let (found, version) = loop {
+            self.partitions.refresh_map(searched, until).await;
+            let (found, version) = self.find_keyspace(name);
+            if found.is_some() || version <= searched || Instant::now() >= until {
+                break (found, version);
+            }
+            searched = version;
+        };
         found.ok_or_else(|| {
             if version == 0 {
                 let message =

@@ -1,6 +1,9 @@
 //! How the map gets from the placement driver to each node. [`crate::follow_map`] acts on it.
 
 pub(crate) mod copies;
+pub(crate) mod drops;
+pub(crate) mod fence;
+pub(crate) mod offer;
 pub(crate) mod sender;
 
 use meridian_env as env;

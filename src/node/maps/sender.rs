@@ -3,9 +3,9 @@
 //! Each node is served by itself, so a frozen node delays neither the others nor the planner. A node answers with the
 //! version that it has [saved](crate::saved_map), and is asked again until that is the newest one.
 
-use super::with_whole;
+use super::{offer::Versions, with_whole};
 use crate::{Node, machines::DriverMachine};
-use bytes::{Buf as _, Bytes};
+use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use meridian_base::{feature::Level, key::NodeId};
 use meridian_placement::{Map, MapDelta};
@@ -93,7 +93,7 @@ impl Sender {
 
     async fn keep_up_to_date(&self, to: NodeId) -> Option<()> {
         let probe = self.group.read(|machine, _| probe(machine.state().map()));
-        let mut saved = send(&*self.node.upgrade()?, to, probe).await?;
+        let mut saved = send(&*self.node.upgrade()?, to, probe).await?.saved;
         // The version that the node should have in memory, and until when it may take to save it.
         let (mut sent, mut saved_by, mut answered_at) = (saved, Instant::now(), Instant::now());
         loop {
@@ -111,7 +111,7 @@ impl Sender {
             let (version, change) = self.change_since(sent).await;
             let is_long = change.len() > SHORT_BYTES_MAX;
             let _turn = if is_long { self.long_sends.acquire().await.ok() } else { None };
-            saved = send(&*self.node.upgrade()?, to, change).await?;
+            saved = send(&*self.node.upgrade()?, to, change).await?.saved;
             answered_at = Instant::now();
             if saved < sent && answered_at >= saved_by {
                 // It may lack the version from which the change started.
@@ -159,12 +159,12 @@ pub(super) fn probe(map: &Map) -> Bytes {
     MapDelta { cluster_id: map.cluster_id().to_owned(), from_version: Some(0), ..MapDelta::default() }.encode()
 }
 
-/// Sends a change of the map to a node. Returns the version that the node has saved by then.
-pub(super) async fn send(node: &Node, to: NodeId, change: Bytes) -> Option<u64> {
+/// Sends a change of the map to a node. Returns the versions that the node has by then.
+pub(super) async fn send(node: &Node, to: NodeId, change: Bytes) -> Option<Versions> {
     let is_long = change.len() > SHORT_BYTES_MAX;
     let kind =
         if is_long && node.feature_level().is_at_least(Level::FOURTH) { Kind::LongMapChange } else { Kind::MapChange };
-    let mut answer =
+    let answer =
         node.endpoint.call_while_moving(to, kind, change, if is_long { LONG_DEADLINE } else { DEADLINE }).await.ok()?;
-    answer.try_get_u64().ok()
+    Versions::decode(answer)
 }

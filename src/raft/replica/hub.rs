@@ -32,7 +32,7 @@ use parking_lot::RwLock;
 use std::{
     collections::BTreeMap,
     io,
-    sync::{Arc, atomic::AtomicU64},
+    sync::{Arc, OnceLock, atomic::AtomicU64},
     time::Duration,
 };
 use tokio::sync::{Notify, Semaphore, mpsc};
@@ -62,6 +62,22 @@ struct Route {
 }
 
 type Routes = Arc<RwLock<BTreeMap<PartitionId, Route>>>;
+
+/// Decides whether a message of another node reaches a replica. If not, the sender is told that there is no such replica.
+pub trait Gate: Send + Sync {
+    /// Whether the node `from` may take part in this group now. Must not block.
+    fn admits(&self, from: NodeId, group: PartitionId) -> bool;
+}
+
+/// The gate of a node, once it has one.
+#[derive(Clone, Default)]
+struct SharedGate(Arc<OnceLock<Box<dyn Gate>>>);
+
+impl SharedGate {
+    fn admits(&self, from: NodeId, group: PartitionId) -> bool {
+        self.0.get().is_none_or(|gate| gate.admits(from, group))
+    }
+}
 
 /// What a replica needs to say whether it still follows a leader.
 pub(crate) struct Voter {
@@ -103,6 +119,7 @@ pub struct RaftHub {
     pub(crate) checks: Arc<SharedChecks>,
     pub(crate) load: Arc<NodeLoad>,
     routes: Routes,
+    gate: SharedGate,
 }
 
 impl std::fmt::Debug for RaftHub {
@@ -135,11 +152,12 @@ impl RaftHub {
         let openraft = Arc::new(config.openraft()?);
         let leases = LeaseLengths::start(&engine, config.lease()).map_err(|error| error.to_string())?;
         let routes = Routes::default();
+        let gate = SharedGate::default();
         for kind in KINDS {
-            endpoint.register(kind, Arc::new(RequestRouter { kind, routes: Arc::clone(&routes) }));
+            endpoint.register(kind, Arc::new(RequestRouter { kind, routes: Arc::clone(&routes), gate: gate.clone() }));
         }
         for kind in [Kind::LeadershipCheck, Kind::LeadershipChecks] {
-            endpoint.register(kind, Arc::new(CheckAnswerer { kind, routes: Arc::clone(&routes) }));
+            endpoint.register(kind, Arc::new(CheckAnswerer { kind, routes: Arc::clone(&routes), gate: gate.clone() }));
         }
         let idle = IdleGroups::start(&endpoint, &config, Arc::clone(&leases));
         Ok(Arc::new(Self {
@@ -159,7 +177,13 @@ impl RaftHub {
             next_number: Arc::new(AtomicU64::new(env::random_u64() >> 1)),
             idle,
             routes,
+            gate,
         }))
+    }
+
+    /// From now on, `gate` decides which messages are delivered. Only the first call has an effect.
+    pub fn set_gate(&self, gate: Box<dyn Gate>) {
+        self.gate.0.get_or_init(|| gate);
     }
 
     /// Id of this node.
@@ -248,6 +272,7 @@ impl RaftHub {
 struct RequestRouter {
     kind: Kind,
     routes: Routes,
+    gate: SharedGate,
 }
 
 impl Service for RequestRouter {
@@ -259,6 +284,9 @@ impl Service for RequestRouter {
                 return;
             }
         };
+        if !self.gate.admits(from, address.group) {
+            return reply.send(Status::Unknown.body());
+        }
         let queue = match self.routes.read().get(&address.group) {
             Some(route) if route.replica == address.to => route.queue.clone(),
             _ => return reply.send(Status::Unknown.body()),
@@ -277,6 +305,7 @@ impl Service for RequestRouter {
 struct CheckAnswerer {
     kind: Kind,
     routes: Routes,
+    gate: SharedGate,
 }
 
 impl Service for CheckAnswerer {
@@ -296,6 +325,7 @@ impl Service for CheckAnswerer {
         let routes = self.routes.read();
         let status = |(address, vote): Question| {
             let route = routes.get(&address.group).filter(|route| route.replica == address.to);
+            let route = route.filter(|_| self.gate.admits(from, address.group));
             match route.map(|route| &route.voter) {
                 Some(Some(voter)) => {
                     voter.sleeper.wake();

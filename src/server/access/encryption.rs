@@ -13,8 +13,9 @@ use meridian_node::{
     Node,
     config::{NodeConfig, SettingError},
     identity::DataDir,
+    map_where,
 };
-use meridian_placement::{self as placement, Command, Reply};
+use meridian_placement::{self as placement, Command, Map, Reply};
 use meridian_proto::{
     internal::{PlainClientsRequest, internode_client::InternodeClient},
     v1,
@@ -22,7 +23,7 @@ use meridian_proto::{
 use meridian_tls::Certificates;
 use meridian_transport::security::Security;
 use std::{path::PathBuf, sync::Arc, time::Duration};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 
 /// How long a node waits for the others before it lets the cluster require TLS.
 const ASK_MAX: Duration = Duration::from_secs(2);
@@ -70,17 +71,7 @@ impl Process {
             Reply::Reported { changed } => changed,
             other => return Err(Error::new(Reason::Internal, format!("the placement driver answered {other:?}"))),
         };
-        // The other nodes learn it with the same map as this one.
-        let in_map = async {
-            loop {
-                let map = node.routing().map();
-                if map.requires_tls() {
-                    return;
-                }
-                node.routing().newer_than(map.version()).await;
-            }
-        };
-        let _late = timeout_at(deadline, in_map).await;
+        map_where(node, deadline, Map::requires_tls).await;
         if changed {
             tracing::info!("the cluster accepts only encrypted connections from now on");
         }

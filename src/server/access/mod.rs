@@ -374,7 +374,7 @@ impl Process {
 
     /// Makes a change for a sender who administers this keyspace, or everything ([`ALL`]), and writes it to the audit
     /// log. `what` describes the change; if it is empty, the request changes nothing and is not logged.
-    pub(super) async fn change<T>(
+    pub(super) async fn audited<T>(
         &self,
         sender: &Sender,
         keyspace: &str,

@@ -5,12 +5,11 @@
 
 use crate::{
     Process,
-    dropped::map_where,
     topology::{keyspace_to_pb, visible},
 };
 use meridian_base::words::counted;
 use meridian_base::{error::Error, feature::Level};
-use meridian_node::{self as node, Node};
+use meridian_node::{self as node, Node, map_where};
 use meridian_placement::{
     Command, Keyspace, Map, Reply,
     diagnosis::{Availability, View, obstacle_to_zone},
@@ -20,7 +19,7 @@ use meridian_placement::{
 use meridian_proto::{op::Op, v1};
 use meridian_service::executor::keyspace_unknown;
 use std::{collections::BTreeSet, time::Duration};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 /// How long the answer waits until the change has taken effect.
 const IN_EFFECT_MAX: Duration = Duration::from_secs(3);
@@ -41,14 +40,7 @@ pub(crate) async fn alter(
     let keyspace = found.ok_or_else(|| keyspace_unknown(&name))?;
     node.driver().execute(&Command::SetHistory { keyspace: keyspace.id, history_ms }, deadline).await?;
     let until = deadline.min(Instant::now() + IN_EFFECT_MAX);
-    let in_map = async {
-        while let map = node.routing().map()
-            && map.history_ms(keyspace.id) != history_ms
-        {
-            node.routing().newer_than(map.version()).await;
-        }
-    };
-    let _late = timeout_at(until, in_map).await;
+    map_where(node, until, |map| map.history_ms(keyspace.id) == history_ms).await;
     if history_ms > 0 {
         // Leaders follow the setting within a second. A snapshot lets their histories begin before the caller goes on.
         let mut snapshot = Op::Snapshot(v1::SnapshotRequest { keyspaces: vec![name] });

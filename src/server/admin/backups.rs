@@ -2,13 +2,14 @@
 //!
 //! Invariant: only users who may read every keyspace report targets or see them. So a tenant cannot silence a warning.
 
-use crate::{access::Sender, dropped::map_where};
+use super::effect::everywhere;
+use crate::access::Sender;
 use chrono::{DateTime, SecondsFormat};
 use meridian_base::{
     error::{Error, ErrorKind},
     feature::Level,
 };
-use meridian_node::Node;
+use meridian_node::{Node, map_where};
 use meridian_placement::{
     Command, Map, Reply,
     backups::{BackupTarget, ReportBackup, Schedule, shell_word},
@@ -71,7 +72,12 @@ pub(super) async fn report(
         ends_schedules: request.ends_schedules,
         wall_ms: node.now_ms(),
     };
-    Ok(v1::ReportBackupReply { changed: change_policies(node, &Command::ReportBackup(report), deadline).await? })
+    let changed = change_policies(node, &Command::ReportBackup(report), deadline).await?;
+    // A follower reports again and again, and must not wait for a slow node each time.
+    if changed && !request.follows {
+        everywhere(node, deadline).await;
+    }
+    Ok(v1::ReportBackupReply { changed })
 }
 
 /// A time in milliseconds since 1970, as `--at` reads it.

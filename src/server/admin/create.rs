@@ -1,15 +1,58 @@
-//! Turns a request for a new keyspace into a command of the placement driver.
+//! The method `Admin.CreateKeyspace`.
 
+use super::{alter::zone_warnings, effect::check_name_is_free};
+use crate::topology::keyspace_to_pb;
 use meridian_base::{
-    error::Error,
+    error::{Error, Reason},
     feature::Level,
-    key::{KeyKind, Layout},
+    key::{KeyKind, KeyspaceId, Layout},
 };
 use meridian_node::Node;
-use meridian_placement::{self as placement, Command, CreateKeyspace, SplitPoints};
+use meridian_placement::{self as placement, Command, CreateKeyspace, Reply, SplitPoints};
 use meridian_proto::v1;
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
 
-pub(super) fn command_of(mut request: v1::CreateKeyspaceRequest, node: &Node) -> Result<Command, Error> {
+/// How long an answer waits until this node knows the leaders of the new keyspace.
+const LED_WITHIN: Duration = Duration::from_secs(5);
+
+/// Creates a keyspace, or finds the one with these settings.
+pub(super) async fn create(
+    node: &Node,
+    request: v1::CreateKeyspaceRequest,
+    deadline: Instant,
+) -> Result<v1::CreateKeyspaceReply, Error> {
+    let name = request.name.clone();
+    let command = command_of(request, node)?;
+    check_name_is_free(node, &name, None, deadline).await?;
+    let (keyspace, created, mut warnings) = match node.driver().execute(&command, deadline).await? {
+        Reply::KeyspaceCreated { keyspace, created, warnings, .. } => (keyspace, created, warnings),
+        other => return Err(Error::new(Reason::Internal, format!("the placement driver answered {other:?}"))),
+    };
+    // A quarter of the time is left to ask the other nodes.
+    let now = Instant::now();
+    let patience = LED_WITHIN.min(deadline.saturating_duration_since(now) * 3 / 4);
+    let _late = timeout(patience, until_led(node, keyspace.id)).await;
+    let map = node.routing().map();
+    warnings.extend(zone_warnings(node, &map, &keyspace));
+    Ok(v1::CreateKeyspaceReply { keyspace: Some(keyspace_to_pb(&keyspace, &map)), created, warnings })
+}
+
+/// Waits until this node knows a keyspace and a leader of each of its partitions, because the caller may use it at once.
+async fn until_led(node: &Node, keyspace: KeyspaceId) {
+    let routing = node.routing();
+    loop {
+        let seen = routing.changes();
+        let map = routing.map();
+        let is_led = map.partitions_of(keyspace).all(|partition| routing.leader(partition.id).is_some());
+        if map.keyspaces().contains_key(&keyspace) && is_led {
+            return;
+        }
+        routing.changed_since(seen).await;
+    }
+}
+
+fn command_of(mut request: v1::CreateKeyspaceRequest, node: &Node) -> Result<Command, Error> {
     let zones = std::mem::take(&mut request.leaders_in);
     let create = create_of(request, node)?;
     if zones.is_empty() {

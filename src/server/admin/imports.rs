@@ -6,11 +6,12 @@ use super::{
     AdminService,
     backups::{change_policies, check_word},
     deadline_of,
+    effect::{Ending, everywhere},
 };
-use crate::{access::Sender, dropped::map_where};
+use crate::access::Sender;
 use meridian_base::{error::Error, feature::Level};
 use meridian_etcd::{Import, Imported, LeaseRange, pb};
-use meridian_node::{Demand, Node};
+use meridian_node::{Demand, Node, map_where};
 use meridian_placement::{
     Command, Map,
     backups::{ImportSource, Incomplete, MarkKeyspace, Marking},
@@ -23,7 +24,6 @@ use tonic::{Request, Response, Status};
 
 /// One call about one store.
 struct Step<'a> {
-    service: &'a AdminService,
     node: &'a Node,
     stores: &'a Stores,
     name: &'a str,
@@ -53,7 +53,7 @@ impl AdminService {
             let node = responder.node();
             node.feature_level().require(Level::FIFTH, "the import of an etcd")?;
             let stores = responder.etcd();
-            let step = Step { service: self, node, stores, name: &keyspace, cluster_id: source_cluster_id, deadline };
+            let step = Step { node, stores, name: &keyspace, cluster_id: source_cluster_id, deadline };
             match (begins, batch, ends) {
                 (Some(begin), None, false) => step.begin(begin).await,
                 (None, Some(batch), false) => step.write(import_of(batch, fencing_token), &sender).await,
@@ -61,7 +61,7 @@ impl AdminService {
                 _ => Err(Error::field("begins", "set exactly one of `begins`, `batch` and `ends`")),
             }
         };
-        self.0.change(&sender, &keyspace, &what, Box::pin(execute)).await
+        self.0.change(&sender, &keyspace, &what, Ending::by(deadline), Box::pin(execute)).await
     }
 }
 
@@ -102,9 +102,10 @@ impl Step<'_> {
         self.mark(Some(ImportSource { revision: 0, ..source.clone() })).await?;
         if !exists() {
             let create = v1::CreateKeyspaceRequest { name: self.name.to_owned(), ..Default::default() };
-            self.service.create(create, self.deadline).await?;
+            super::create::create(self.node, create, self.deadline).await?;
         }
-        // A client may have written its first key meanwhile.
+        // A client may have written its first key meanwhile, also at a node that had not closed the store yet.
+        everywhere(self.node, halfway_to(self.deadline)).await;
         let unused = self.check_unused(&self.look().await?, 0);
         if unused.is_err() && self.source_in(&self.node.routing().map())?.is_some_and(|known| known.revision == 0) {
             self.mark(None).await?;
@@ -178,6 +179,12 @@ impl Step<'_> {
         let name = self.name;
         Err(refusal(format!("the store {name} is not being imported any more: it was opened or dropped")))
     }
+}
+
+/// Leaves half of the time for the steps that follow.
+fn halfway_to(deadline: Instant) -> Instant {
+    let now = Instant::now();
+    now + deadline.saturating_duration_since(now) / 2
 }
 
 fn refusal(message: String) -> Error {

@@ -1,12 +1,12 @@
 //! The `Admin` service: forms the cluster, describes it, and changes nodes, keyspaces and partitions.
 //!
-//! Most changes are commands for the placement driver. A call returns when this node's own map shows the change, so
-//! that the caller's next request to this node finds it.
+//! Most changes are commands for the placement driver. A call returns when its change is in [`effect`] on all living nodes.
 
 pub(crate) mod alter;
 pub(crate) mod backups;
 mod create;
 mod crossings;
+pub(crate) mod effect;
 pub(crate) mod explain;
 mod imports;
 pub(crate) mod recover;
@@ -26,27 +26,29 @@ use super::{
     rows::kv,
     topology::{keyspace_to_pb, node_to_pb, partitions::check_whole, visible, visible_keyspaces},
 };
+use effect::Ending;
 use meridian_base::{
-    error::{Error, Reason},
+    error::Error,
     key::{DRIVER, NodeId, PartitionId},
 };
 use meridian_client::query;
 use meridian_node::{self as node, Node, Upgrade};
-use meridian_placement::{self as placement, Reply, access::ALL, diagnosis::Diagnosis};
+use meridian_placement::{self as placement, access::ALL, diagnosis::Diagnosis};
 use meridian_proto::{status_of, v1};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::Duration,
 };
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use v1::admin_server::Admin;
 
 /// How long a request waits for the placement driver.
 const DRIVER_DEADLINE: Duration = Duration::from_secs(10);
-/// How long an answer waits until this node's own map shows the change.
-const MAP_DEADLINE: Duration = Duration::from_secs(5);
+/// A node closes a plain connection a second after it has begun to require TLS. The answer must leave before.
+const PLAIN_ANSWER_MAX: Duration = Duration::from_millis(500);
+
 /// The service.
 #[derive(Clone)]
 pub(crate) struct AdminService(pub(crate) Arc<Process>);
@@ -62,33 +64,6 @@ impl AdminService {
         // The process of a removed node may still run.
         let alive = if other.standing.is_present() { found.alive.contains(&other.id) } else { node.alive };
         v1::Node { name: self.0.name_of(here, other.id), alive, ..node }
-    }
-
-    async fn create(
-        &self,
-        request: v1::CreateKeyspaceRequest,
-        deadline: Instant,
-    ) -> Result<v1::CreateKeyspaceReply, Error> {
-        let node = self.node()?;
-        let command = create::command_of(request, &node)?;
-        match node.driver().execute(&command, deadline).await? {
-            Reply::KeyspaceCreated { keyspace, created, mut warnings, .. } => {
-                // Waits until this node knows the keyspace and its leaders, because the caller may use it here at once.
-                let known = async {
-                    let mut seen = node.routing().changes();
-                    while !is_led(&node, &keyspace.name) {
-                        node.routing().changed_since(seen).await;
-                        seen = node.routing().changes();
-                    }
-                };
-                let _late = timeout_at(deadline.min(Instant::now() + MAP_DEADLINE), known).await;
-                let map = node.routing().map();
-                warnings.extend(alter::zone_warnings(&node, &map, &keyspace));
-                let keyspace = keyspace_to_pb(&keyspace, &map);
-                Ok(v1::CreateKeyspaceReply { keyspace: Some(keyspace), created, warnings })
-            }
-            other => Err(unexpected(&other)),
-        }
     }
 
     fn status(&self, sender: &Sender) -> v1::ClusterStatusReply {
@@ -192,18 +167,6 @@ fn deadline_of<T>(request: &Request<T>) -> Instant {
     Instant::now() + patience.map_or(DRIVER_DEADLINE, |patience| DRIVER_DEADLINE.min(patience - patience / 8))
 }
 
-/// Whether this node knows a leader for every partition of a keyspace.
-fn is_led(node: &Node, name: &str) -> bool {
-    let map = node.routing().map();
-    map.keyspace_by_name(name).is_some_and(|keyspace| {
-        map.partitions_of(keyspace.id).all(|partition| node.routing().leader(partition.id).is_some())
-    })
-}
-
-fn unexpected(reply: &Reply) -> Error {
-    Error::new(Reason::Internal, format!("the placement driver answered {reply:?}"))
-}
-
 impl AdminService {
     async fn init(&self, request: Request<v1::InitRequest>) -> Result<Response<v1::InitReply>, Status> {
         let sender = Sender::of(&request);
@@ -232,21 +195,24 @@ impl AdminService {
         &self,
         request: Request<v1::SetNodeStandingRequest>,
     ) -> Result<Response<v1::SetNodeStandingReply>, Status> {
-        let (sender, request) = (Sender::of(&request), request.into_inner());
+        let (sender, deadline, request) = (Sender::of(&request), deadline_of(&request), request.into_inner());
+        let given_up = (request.standing() == v1::NodeStanding::Leaving).then_some(NodeId(request.node));
+        let ending = Ending { given_up, ..Ending::by(deadline) };
         let standing = request.standing().as_str_name().trim_start_matches("NODE_STANDING_").to_lowercase();
         let what = format!("make node n{} {standing}", request.node);
         let what = if request.dry_run { "" } else { &what };
-        self.0.change(&sender, ALL, what, Box::pin(self.0.set_standing(request))).await
+        self.0.change(&sender, ALL, what, ending, Box::pin(self.0.set_standing(request))).await
     }
 
     async fn replace_node(
         &self,
         request: Request<v1::ReplaceNodeRequest>,
     ) -> Result<Response<v1::ReplaceNodeReply>, Status> {
-        let (sender, request) = (Sender::of(&request), request.into_inner());
+        let (sender, deadline, request) = (Sender::of(&request), deadline_of(&request), request.into_inner());
+        let ending = Ending { given_up: Some(NodeId(request.node)), ..Ending::by(deadline) };
         let what = format!("replace node n{}", request.node);
         let what = if request.dry_run { "" } else { &what };
-        self.0.change(&sender, ALL, what, Box::pin(self.0.replace(request))).await
+        self.0.change(&sender, ALL, what, ending, Box::pin(self.0.replace(request))).await
     }
 
     async fn raise_feature_level(
@@ -259,7 +225,7 @@ impl AdminService {
             let node = self.node()?;
             upgrade::raise(&node, request, deadline).await
         };
-        self.0.change(&sender, ALL, what, raise).await
+        self.0.change(&sender, ALL, what, Ending::by(deadline), raise).await
     }
 
     async fn require_tls(
@@ -267,7 +233,12 @@ impl AdminService {
         request: Request<v1::RequireTlsRequest>,
     ) -> Result<Response<v1::RequireTlsReply>, Status> {
         let (sender, deadline, request) = (Sender::of(&request), deadline_of(&request), request.into_inner());
-        self.0.change(&sender, ALL, "refuse plain connections", Box::pin(self.0.require_tls(request, deadline))).await
+        let mut ending = Ending::by(deadline);
+        if sender.is_anonymous() {
+            ending.within = PLAIN_ANSWER_MAX;
+        }
+        let require = Box::pin(self.0.require_tls(request, deadline));
+        self.0.change(&sender, ALL, "refuse plain connections", ending, require).await
     }
 
     async fn create_keyspace(
@@ -276,7 +247,8 @@ impl AdminService {
     ) -> Result<Response<v1::CreateKeyspaceReply>, Status> {
         let (sender, deadline, request) = (Sender::of(&request), deadline_of(&request), request.into_inner());
         let (name, what) = (request.name.clone(), format!("create keyspace {:?}", request.name));
-        self.0.change(&sender, &name, &what, self.create(request, deadline)).await
+        let create = async { create::create(&*self.node()?, request, deadline).await };
+        self.0.change(&sender, &name, &what, Ending::by(deadline), Box::pin(create)).await
     }
 
     async fn list_keyspaces(
@@ -308,7 +280,7 @@ impl AdminService {
             let node = self.node()?;
             reshape::split(&node, request, deadline).await
         };
-        self.0.change(&sender, &name, &what, split).await
+        self.0.change(&sender, &name, &what, Ending::by(deadline), split).await
     }
 
     async fn merge_partition(
@@ -322,7 +294,7 @@ impl AdminService {
             let node = self.node()?;
             reshape::merge(&node, &self.0.changes, request, deadline).await
         };
-        self.0.change(&sender, &self.keyspace_of(request.partition), &what, merge).await
+        self.0.change(&sender, &self.keyspace_of(request.partition), &what, Ending::by(deadline), merge).await
     }
 
     async fn recover_partition(
@@ -337,7 +309,7 @@ impl AdminService {
             let node = self.node()?;
             recover::partition(&node, &sender, &self.0.changes, request, deadline).await
         };
-        self.0.change(&sender, &self.keyspace_of(request.partition), what, recovery).await
+        self.0.change(&sender, &self.keyspace_of(request.partition), what, Ending::by(deadline), recovery).await
     }
 
     async fn explain_partition(
@@ -380,7 +352,7 @@ impl AdminService {
         let (sender, deadline, request) = (Sender::of(&request), deadline_of(&request), request.into_inner());
         let (request, anyway) = users::change_of_pb(request);
         let what = format!("{} user {:?}", if request.user.is_some() { "set" } else { "revoke" }, request.name);
-        self.0.change(&sender, ALL, &what, Box::pin(users::set(&self.0, request, anyway, deadline))).await
+        self.0.audited(&sender, ALL, &what, Box::pin(users::set(&self.0, request, anyway, deadline))).await
     }
 
     async fn alter_keyspace(
@@ -392,7 +364,7 @@ impl AdminService {
             request.name.clone(),
             format!("set the history of keyspace {:?} to {} ms", request.name, request.history_ms()),
         );
-        self.0.change(&sender, &name, &what, alter::alter(&self.0, request, deadline)).await
+        self.0.change(&sender, &name, &what, Ending::by(deadline), alter::alter(&self.0, request, deadline)).await
     }
 
     async fn drop_keyspace(
@@ -402,7 +374,11 @@ impl AdminService {
         let (sender, deadline, request) = (Sender::of(&request), deadline_of(&request), request.into_inner());
         let name = request.name.clone();
         let what = format!("drop keyspace {name:?}{}", if request.now { " for good" } else { "" });
-        self.0.change(&sender, &name, &what, async { dropped::drop(&*self.node()?, request, deadline).await }).await
+        self.0
+            .change(&sender, &name, &what, Ending::by(deadline), async {
+                dropped::drop(&*self.node()?, request, deadline).await
+            })
+            .await
     }
 
     async fn set_replicas(
@@ -413,18 +389,34 @@ impl AdminService {
         let v1::SetReplicasRequest { name, replicas } = request.get_ref();
         let affected = if name == placement::limits::DEFAULT_KEYSPACE { ALL } else { name };
         let set = async { alter::set_replicas(&*self.node()?, name, *replicas, deadline).await };
-        self.0.change(&sender, affected, &format!("set the replicas of keyspace {name:?} to {replicas}"), set).await
+        self.0
+            .change(
+                &sender,
+                affected,
+                &format!("set the replicas of keyspace {name:?} to {replicas}"),
+                Ending::by(deadline),
+                set,
+            )
+            .await
     }
 
     async fn set_leader_zones(
         &self,
         request: Request<v1::SetLeaderZonesRequest>,
     ) -> Result<Response<v1::SetLeaderZonesReply>, Status> {
-        let sender = Sender::of(&request);
+        let (sender, deadline) = (Sender::of(&request), deadline_of(&request));
         let v1::SetLeaderZonesRequest { name, leaders_in } = request.get_ref();
         let affected = if name == placement::limits::DEFAULT_KEYSPACE { ALL } else { name };
-        let set = async { alter::set_leader_zones(&*self.node()?, name, leaders_in, deadline_of(&request)).await };
-        self.0.change(&sender, affected, &format!("lead keyspace {name:?} in the zones {leaders_in:?}"), set).await
+        let set = async { alter::set_leader_zones(&*self.node()?, name, leaders_in, deadline).await };
+        self.0
+            .change(
+                &sender,
+                affected,
+                &format!("lead keyspace {name:?} in the zones {leaders_in:?}"),
+                Ending::by(deadline),
+                set,
+            )
+            .await
     }
 
     async fn purge_keyspace(
@@ -433,7 +425,15 @@ impl AdminService {
     ) -> Result<Response<v1::PurgeKeyspaceReply>, Status> {
         let (sender, deadline, name) = (Sender::of(&request), deadline_of(&request), &request.get_ref().name);
         let purge = async { dropped::purge(&*self.node()?, name, deadline).await };
-        self.0.change(&sender, name, &format!("delete the dropped keyspaces {name:?} for good"), purge).await
+        self.0
+            .change(
+                &sender,
+                name,
+                &format!("delete the dropped keyspaces {name:?} for good"),
+                Ending::by(deadline),
+                purge,
+            )
+            .await
     }
 
     async fn restore_keyspace(
@@ -445,7 +445,9 @@ impl AdminService {
         let new_name = if new_name.is_empty() { name } else { new_name };
         self.0.check_admin(&sender, new_name).map_err(|error| status_of(&error))?;
         let restore = async { dropped::restore(&*self.node()?, name, new_name, deadline).await };
-        self.0.change(&sender, name, &format!("restore keyspace {name:?} as {new_name:?}"), restore).await
+        self.0
+            .change(&sender, name, &format!("restore keyspace {name:?} as {new_name:?}"), Ending::by(deadline), restore)
+            .await
     }
 
     async fn set_quota(&self, request: Request<v1::SetQuotaRequest>) -> Result<Response<v1::SetQuotaReply>, Status> {
@@ -455,7 +457,9 @@ impl AdminService {
             false => format!("set the quota of user {:?}", request.user),
         };
         self.0
-            .change(&sender, ALL, &what, async { Box::pin(quotas::set(&*self.node()?, request, deadline)).await })
+            .change(&sender, ALL, &what, Ending::by(deadline), async {
+                Box::pin(quotas::set(&*self.node()?, request, deadline)).await
+            })
             .await
     }
 
@@ -479,7 +483,9 @@ impl AdminService {
             let store = self.0.running()?.responder.etcd().store(keyspace);
             Ok(v1::AdvanceEtcdReply { revision: Box::pin(store.advance(*revision, deadline)).await? })
         };
-        self.0.change(&sender, keyspace, &format!("etcd.Advance to revision {revision} in {keyspace:?}"), advance).await
+        let what = format!("etcd.Advance to revision {revision} in {keyspace:?}");
+        // This creates the default store if there is none.
+        self.0.change(&sender, keyspace, &what, Ending::by(deadline), advance).await
     }
 
     async fn list_etcd_stores(
@@ -497,7 +503,7 @@ impl AdminService {
         let (sender, deadline, request) = (Sender::of(&request), deadline_of(&request), request.into_inner());
         let what = format!("{} role {:?}", if request.role.is_some() { "set" } else { "remove" }, request.name);
         self.0
-            .change(&sender, ALL, &what, Box::pin(users::set_role(&self.0, users::role_of_pb(request), deadline)))
+            .audited(&sender, ALL, &what, Box::pin(users::set_role(&self.0, users::role_of_pb(request), deadline)))
             .await
     }
 
@@ -512,10 +518,9 @@ impl AdminService {
         &self,
         request: Request<v1::ReportBackupRequest>,
     ) -> Result<Response<v1::ReportBackupReply>, Status> {
-        let sender = Sender::of(&request);
+        let (sender, deadline) = (Sender::of(&request), deadline_of(&request));
         let asked = request.get_ref();
-        let noted =
-            async { backups::report(&*self.node()?, &sender, asked.clone(), deadline_of(&request)).await }.await;
+        let noted = async { backups::report(&*self.node()?, &sender, asked.clone(), deadline).await }.await;
         if asked.ends_schedules {
             self.0.audit.change(sender.who(), "end the schedules of backups", &noted);
         }
@@ -526,9 +531,11 @@ impl AdminService {
         &self,
         request: Request<v1::ReportRestoreRequest>,
     ) -> Result<Response<v1::ReportRestoreReply>, Status> {
-        let asked = request.get_ref();
-        let note = async { restores::report(&*self.node()?, asked.clone(), deadline_of(&request)).await };
-        self.0.change(&Sender::of(&request), &asked.keyspace, &restores::action_of(asked), note).await
+        let (asked, deadline) = (request.get_ref(), deadline_of(&request));
+        let note = async { restores::report(&*self.node()?, asked.clone(), deadline).await };
+        self.0
+            .change(&Sender::of(&request), &asked.keyspace, &restores::action_of(asked), Ending::by(deadline), note)
+            .await
     }
 
     async fn recover_cluster(
@@ -537,7 +544,7 @@ impl AdminService {
     ) -> Result<Response<v1::RecoverClusterReply>, Status> {
         let (sender, request) = (Sender::of(&request), request.into_inner());
         let what = if request.accept_data_loss { "recover the cluster from this node" } else { "" };
-        self.0.change(&sender, ALL, what, Box::pin(self.0.recover_cluster(request))).await
+        self.0.audited(&sender, ALL, what, Box::pin(self.0.recover_cluster(request))).await
     }
 }
 

@@ -5,16 +5,14 @@ use meridian_base::{
     error::{Error, Outcome, Reason},
     key::{NodeId, reasons},
 };
-use meridian_node::{Node, node_facts};
-use meridian_placement::{Assessment, Blocker, Command, Partition, Refusal, Reply, Standing, assess};
+use meridian_node::{Node, map_where, node_facts, version_after_commands};
+use meridian_placement::{Assessment, Blocker, Command, Map, Partition, Refusal, Reply, Standing, assess};
 use meridian_proto::v1;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 
 /// How long a request waits for the placement driver.
 const DRIVER_DEADLINE: Duration = Duration::from_secs(10);
-/// How long an answer waits until this node's own map shows the change.
-const MAP_DEADLINE: Duration = Duration::from_secs(5);
 /// How long a request to drain or remove a node waits for news that allow it, before it is refused.
 const REFUSED_AFTER: Duration = Duration::from_secs(2);
 /// Pause between two assessments during that wait.
@@ -66,11 +64,15 @@ impl Process {
             });
         }
         let command = Command::SetStanding { node: id, standing: asked };
-        match node.driver().execute(&command, Instant::now() + DRIVER_DEADLINE).await? {
+        let deadline = Instant::now() + DRIVER_DEADLINE;
+        match node.driver().execute(&command, deadline).await? {
             Reply::StandingSet { standing, changed } => {
-                // Waits until this node's map shows the change, because the caller may ask here next how far it has
-                // come.
-                let version = timeout(MAP_DEADLINE, wait_for_standing(&node, id, standing)).await.unwrap_or(0);
+                // The caller may ask next how far the change has come, and ignores answers with an older map.
+                let map = map_where(&node, deadline, |map| shows_standing(map, id, standing)).await;
+                let version = match shows_standing(&map, id, standing) {
+                    true => map.version(),
+                    false => version_after_commands(&node, deadline).await,
+                };
                 let (_, found) = assessed(&node, id, asked)?;
                 Ok(v1::SetNodeStandingReply { changed, ..standing_reply(standing, &found, version) })
             }
@@ -79,17 +81,10 @@ impl Process {
     }
 }
 
-/// Waits until this node's map shows that a node has this standing, or has left the cluster since. Returns the map's
-/// version.
-async fn wait_for_standing(node: &Node, id: NodeId, standing: Standing) -> u64 {
-    loop {
-        let map = node.routing().map();
-        let now = map.node(id).map_or(Standing::Gone, |node| node.standing);
-        if now == standing || !now.is_present() {
-            return map.version();
-        }
-        node.routing().newer_than(map.version()).await;
-    }
+/// Whether a node has this standing, or has left the cluster since.
+fn shows_standing(map: &Map, id: NodeId, standing: Standing) -> bool {
+    let now = map.node(id).map_or(Standing::Gone, |node| node.standing);
+    now == standing || !now.is_present()
 }
 
 fn standing_reply(standing: Standing, found: &Assessment, map_version: u64) -> v1::SetNodeStandingReply {

@@ -3,13 +3,14 @@
 //! A change is a command for the placement driver. The answer comes when every node in contact has the change, so that a
 //! revoked token is refused everywhere.
 
+use super::effect::everywhere;
 use crate::Process;
 use futures_util::future::join_all;
 use meridian_base::{
     error::{Error, Outcome, Reason},
     feature::Level,
 };
-use meridian_node::{Node, nodes_behind};
+use meridian_node::{Node, map_where};
 use meridian_placement::{
     Command, Map, Reply,
     access::{
@@ -19,10 +20,8 @@ use meridian_placement::{
 };
 use meridian_proto::v1;
 use std::time::Duration;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 
-/// How long an answer waits until all nodes have the change.
-const EVERYWHERE_MAX: Duration = Duration::from_secs(5);
 /// How long other nodes have to say whether programs without tokens use them.
 const ASK_MAX: Duration = Duration::from_secs(2);
 /// How long a node waits for the record that a change replaces.
@@ -124,17 +123,9 @@ async fn execute(
         Reply::Reported { changed } => changed,
         other => return Err(Error::new(Reason::Internal, format!("the placement driver answered {other:?}"))),
     };
-    let until = deadline.min(Instant::now() + EVERYWHERE_MAX);
-    let in_map = async {
-        while let map = node.routing().map()
-            && !is_in(&map)
-        {
-            node.routing().newer_than(map.version()).await;
-        }
-    };
     // Somebody else may have removed the record since. Then the map never has this one.
-    let _late = timeout_at(until, in_map).await;
-    let behind = nodes_behind(node, node.routing().map().version(), until).await;
+    map_where(node, deadline, is_in).await;
+    let behind = everywhere(node, deadline).await;
     Ok(v1::SetUserReply { changed, nodes_behind: behind.iter().map(|node| node.0).collect() })
 }
 

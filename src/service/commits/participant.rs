@@ -27,6 +27,14 @@ impl Voted {
     }
 }
 
+/// Whether a partition belongs to a keyspace that is dropped and can still be restored.
+fn is_dropped(node: &Node, id: PartitionId) -> bool {
+    let map = node.routing().look();
+    let is_kept = |keyspace| map.policies().dropped().iter().any(|(dropped, _)| *dropped == keyspace);
+    let keyspace = map.partition(id).and_then(|partition| map.keyspaces().get(&partition.keyspace));
+    keyspace.is_some_and(|keyspace| keyspace.is_internal() && is_kept(keyspace.id))
+}
+
 /// Proposes a step once. The error says whether it may have been applied.
 pub(super) async fn propose(
     node: &Node,
@@ -35,6 +43,11 @@ pub(super) async fn propose(
     deadline: Instant,
 ) -> Result<Voted, Error> {
     let is_prepare = matches!(step.phase, kv::Phase::Prepare(_));
+    if is_prepare && is_dropped(node, partition.id) {
+        // The coordinator may have been out of contact during the drop.
+        let message = "a keyspace of the transaction was dropped";
+        return Err(Error::new(Reason::KeyspaceUnknown, message).outcome(Outcome::NotApplied));
+    }
     let prolongs_expired =
         || partition.group().read(|machine, _| machine.store().prolongs_expired(&step, node.now_ms()));
     if is_prepare && (partition.lock_waits().is_wanted(&step) || prolongs_expired()) {

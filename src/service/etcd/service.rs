@@ -307,6 +307,7 @@ impl Etcd {
             Ok(executed) => executed,
             Err(fault) => return Ok(Err(fault)),
         };
+        self.check_not_dropped(replica, request)?;
         if let Reply::TimeToLive(left) = &mut reply {
             if !replica.partition.group().is_leader() {
                 let hint = self.node.hint(replica.partition.id);
@@ -320,6 +321,19 @@ impl Etcd {
         }
         let bytes = framed(reply, self.header(member, replica.term())).await;
         Ok(Ok((allowance.room.keep_for(bytes), index)))
+    }
+
+    /// Refuses an answer of a store that was dropped meanwhile. The request may have begun after the drop, if this node was
+    /// out of contact.
+    fn check_not_dropped(&self, replica: &Replica, request: &Request) -> Result<(), Error> {
+        if store_of(&self.node, &self.name) == Some(replica.partition.id) {
+            return Ok(());
+        }
+        let message = "the store was dropped during the request";
+        Err(match request {
+            Request::Write(_) => Error::new(Reason::OutcomeUnknown, message).outcome(Outcome::Unknown),
+            _ => Error::new(Reason::WrongPartition, message),
+        })
     }
 
     /// Executes a call that another node has passed on.
