@@ -19,6 +19,7 @@
 //! | [`process`], [`proxy`], [`network`], [`namespaces`], [`cluster`] | the processes, the network between them, and both together |
 //! | [`access`], [`strangers`] | certificates and users of a drill with TLS; clients that the cluster must refuse |
 //! | [`nemesis`], `faults`, [`operator`] | installs and heals faults; requests splits, merges and drains from the cluster |
+//! | [`keyspaces`] | drops and creates a keyspace under faults, and judges what the nodes answer then |
 //! | [`run`], `upgrade`, `encrypt` | a run from start to end; the end of an upgrade; encrypts a cluster that began plainly |
 //! | [`checks`], [`export`] | checks of the cluster as a whole; the files of a run |
 //!
@@ -35,6 +36,7 @@ pub mod cluster;
 mod encrypt;
 pub mod export;
 mod faults;
+pub mod keyspaces;
 pub mod namespaces;
 pub mod nemesis;
 pub mod network;

@@ -17,6 +17,7 @@ use super::{
     checks::{self, RunFacts},
     cluster::Cluster,
     encrypt, export,
+    keyspaces::{self, Keyspaces},
     namespaces::Namespaces,
     nemesis::Nemesis,
     network::Network,
@@ -35,7 +36,7 @@ use meridian_proof::{
     gateway::{Gateway, Library, Replaceable, SingleNode},
     history::{self, Event, Kind, Phase, Process, RunInfo},
     recorder::Recorder,
-    report::{CheckedWorkload, Outcome, Report},
+    report::{CheckedWorkload, Outcome, Report, Requirement},
     workload::{self, Summary, Workload},
 };
 use meridian_proto::v1::{self, CreateKeyspaceRequest, Right};
@@ -141,10 +142,11 @@ async fn run_phases(settings: &Settings, progress: &watch::Sender<Progress>) -> 
     let operator = connect(&cluster, &cluster.access).await?;
     let mut strangers = run.strangers(&cluster, &operator).await?;
     let mut nemesis = Nemesis::new(recorders, run.operator(operator), settings);
-    Box::pin(run.main(&mut cluster, &mut nemesis, &mut strangers)).await?;
+    let mut keyspaces = Keyspaces::new(cluster.access.clone(), cluster.addresses().to_vec(), settings.replicas);
+    Box::pin(run.main(&mut cluster, &mut nemesis, &mut strangers, &mut keyspaces)).await?;
     run.check_recovery(&mut cluster).await?;
     show("checking the histories");
-    let report = run.report(&mut cluster, &nemesis, &strangers)?;
+    let report = run.report(&mut cluster, &nemesis, &strangers, &keyspaces)?;
     for node in &mut cluster.nodes {
         node.kill()?;
     }
@@ -194,6 +196,14 @@ async fn gateways(
         gateways.push(Arc::new(gateway.map_err(|error| Error::NotReady(format!("a gateway to {error}")))?));
     }
     Ok(gateways)
+}
+
+/// The verdict of the workload `keyspaces`, and whether it has done enough for one.
+fn results_of(workload: &Keyspaces) -> (check::CheckResult, Requirement) {
+    let Keyspaces { judged, violations, .. } = workload;
+    let name = format!("{}: created and used", keyspaces::NAME);
+    let requirement = Requirement { name, want: "at least 2".to_owned(), got: judged.to_string(), ok: *judged >= 2 };
+    (checks::check_result(keyspaces::NAME, violations, ("keyspaces", *judged)), requirement)
 }
 
 /// Connects the client library to the cluster.
@@ -287,6 +297,7 @@ impl Run<'_> {
         cluster: &mut Cluster,
         nemesis: &mut Nemesis,
         strangers: &mut Strangers,
+        keyspaces: &mut Keyspaces,
     ) -> Result<(), Error> {
         self.show("running");
         let start =
@@ -320,6 +331,7 @@ impl Run<'_> {
             result = faults => result,
             never = self.count_operations() => never,
             never = strangers.run() => never,
+            never = keyspaces.run(|| self.is_under_faults()), if self.settings.recreates_keyspaces => never,
         };
         if !self.settings.encrypts_later() {
             self.set_phase(Phase::Heal);
@@ -358,6 +370,11 @@ impl Run<'_> {
         *strangers = self.strangers(cluster, &operator).await?;
         strangers.try_all_nodes().await;
         Ok(())
+    }
+
+    /// Whether a fault is installed now, or the drill has none to wait for.
+    fn is_under_faults(&self) -> bool {
+        self.settings.faults.is_empty() || !self.progress.borrow().fault.is_empty()
     }
 
     /// Updates the number of operations in the progress. Never returns.
@@ -466,7 +483,13 @@ impl Run<'_> {
     }
 
     /// Runs the checkers, and writes the report.
-    fn report(&self, cluster: &mut Cluster, nemesis: &Nemesis, strangers: &Strangers) -> Result<Report, Error> {
+    fn report(
+        &self,
+        cluster: &mut Cluster,
+        nemesis: &Nemesis,
+        strangers: &Strangers,
+        keyspaces: &Keyspaces,
+    ) -> Result<Report, Error> {
         let mut workloads = Vec::new();
         let mut summaries = Vec::new();
         let mut histories = Vec::new();
@@ -496,11 +519,14 @@ impl Run<'_> {
             let refused = strangers.refused.values().sum();
             cluster_results.push(checks::check_result("access", &strangers.violations, ("refused requests", refused)));
         }
+        let recreated = self.settings.recreates_keyspaces.then(|| results_of(keyspaces));
+        let (result, requirement) = recreated.unzip();
+        cluster_results.extend(result);
         let faults = |event: &&Event| event.process == Process::Nemesis && event.kind == Kind::Info;
         let events = histories.first().map(|(_, events)| events.iter().filter(faults).cloned().collect());
         let info = self.info(cluster, "cluster");
         workloads.push(CheckedWorkload { run: info, events: events.unwrap_or_default(), results: cluster_results });
-        let requirements = checks::requirements(&RunFacts {
+        let mut requirements = checks::requirements(&RunFacts {
             requested: &self.settings.faults,
             installed: &nemesis.installed,
             skipped: &nemesis.skipped,
@@ -510,6 +536,7 @@ impl Run<'_> {
             refused: &strangers.refused,
             summaries: &summaries,
         });
+        requirements.extend(requirement);
         let names: Vec<&str> = self.settings.workloads.iter().map(|workload| workload.name()).collect();
         let run = self.info(cluster, &names.join(", "));
         let report = Report { run, reproduce: self.settings.command(), workloads, requirements };

@@ -1,6 +1,6 @@
 //! The settings of a drill, and the kinds of faults.
 
-use crate::Error;
+use crate::{Error, keyspaces};
 use meridian_client::Builder;
 use meridian_proof::{
     history::{Mode, ReadMode},
@@ -245,6 +245,8 @@ pub struct Settings {
     pub faults: Vec<Fault>,
     /// The workloads, which all run at the same time.
     pub workloads: Vec<Workload>,
+    /// Whether the workload [`keyspaces`] runs, too. It has no history of its own.
+    pub recreates_keyspaces: bool,
     /// How long faults are installed. The drill goes on for longer until each fault has come.
     pub duration: Duration,
     /// Number of nodes.
@@ -293,7 +295,8 @@ impl Settings {
     #[must_use]
     pub fn command(&self) -> String {
         let faults: Vec<&str> = self.faults.iter().map(|fault| fault.name()).collect();
-        let workloads: Vec<&str> = self.workloads.iter().map(|workload| workload.name()).collect();
+        let mut workloads: Vec<&str> = self.workloads.iter().map(|workload| workload.name()).collect();
+        workloads.extend(self.recreates_keyspaces.then_some(keyspaces::NAME));
         let faults = if faults.is_empty() { "none".to_owned() } else { faults.join(",") };
         let seconds = self.duration.as_secs();
         let mut command = format!("meridian drill --seconds {seconds} --seed {} --faults {faults}", self.seed);
@@ -338,6 +341,13 @@ impl Settings {
     /// When they do not.
     pub fn validate(&self) -> Result<(), Error> {
         let refuse = |why: String| Err(Error::Impossible(why));
+        if self.recreates_keyspaces
+            && (self.workloads.is_empty() || !self.endpoints.is_empty() || self.beside.is_some())
+        {
+            return refuse(
+                "--workload keyspaces needs another workload, and neither --endpoints nor --beside".to_owned(),
+            );
+        }
         if !self.endpoints.is_empty() {
             let own = self.faults.iter().find(|fault| !fault.is_admin_request());
             if let Some(fault) = own {

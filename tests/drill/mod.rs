@@ -1,4 +1,6 @@
-//! Tests of `meridian drill` with real processes: five drills that must pass, and drills that must fail.
+//! Tests of `meridian drill` with real processes: drills that must pass, and drills that must fail.
+
+mod changes;
 
 use crate::processes::turns::{self, Share, Turn};
 use meridian::{
@@ -202,6 +204,34 @@ fn promises_are_kept_when_all_links_and_disks_are_slow() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+fn a_keyspace_that_is_dropped_and_created_under_faults_has_only_its_own_rows() {
+    let faults = "partition,one-way,ring,pause,kill";
+    let results = Runner::new().pass(25, &["--nodes", "3", "--faults", faults, "--workload", "counter,keyspaces"]);
+    let gates = results["gates"].as_array().unwrap();
+    assert!(gates.iter().any(|gate| gate["name"] == "keyspaces: created and used"), "{gates:?}");
+}
+
+/// Only a build with debug assertions has planted bugs.
+#[cfg(debug_assertions)]
+#[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+fn the_drill_finds_a_change_that_returns_early() {
+    use meridian::plant::{self, Bug};
+    // A fault shows the bug only if a command succeeds during it. A drill has about three faults.
+    const DRILLS_MAX: usize = 6;
+    let runner = Runner::new();
+    let words = ["--nodes", "3", "--seconds", "15", "--faults", "partition", "--workload", "counter,keyspaces"];
+    let is_found = (0..DRILLS_MAX).any(|_| {
+        let _may_not_exist = fs::remove_dir_all(runner.out());
+        let output = runner.command(&words).env(plant::VARIABLE, Bug::ChangeReturnsEarly.name()).output().unwrap();
+        let said = String::from_utf8_lossy(&output.stdout);
+        output.status.code() == Some(1) && said.contains("after `keyspace create drill-keyspaces-")
+    });
+    assert!(is_found);
+}
+
+#[test]
 fn a_drill_that_is_too_short_for_its_faults_runs_until_each_has_come() {
     let runner = Runner::new();
     // A round has at most two faults, and lasts longer than a second.
@@ -217,6 +247,7 @@ fn a_drill_that_cannot_run_ends_with_exit_code_7_and_the_reason() {
         (["--nodes", "1", "--replicas", "3"].as_slice(), "--replicas 3"),
         (&["--nodes", "1", "--replicas", "1"], "need --replicas 3"),
         (&["--faults", "kill,swap"], "needs --beside"),
+        (&["--workload", "keyspaces"], "needs another workload"),
         (&["--beside", "no-such-program"], "there is no such program"),
         (&["--endpoints", "127.0.0.1:1"], "127.0.0.1:1"),
         (&["--endpoints", "127.0.0.1:1", "--faults", "divide,replace"], "divide, merge and drain"),

@@ -60,7 +60,7 @@ pub struct Drill {
     #[arg(long, value_name = "LIST", value_parser = faults)]
     faults: Option<Faults>,
     /// Workloads to run at the same time: all, or some of register, levels, counter, rows, bank, transfers, transactions, leases,
-    /// watch, history, separated by commas; the last four not with --beside
+    /// watch, history, keyspaces, separated by commas; the last five not with --beside, and keyspaces not with --endpoints
     #[arg(long, default_value = "all", value_name = "LIST", value_parser = workloads)]
     workload: Workloads,
     /// Number of nodes
@@ -91,11 +91,15 @@ pub struct Drill {
     beside: Option<PathBuf>,
 }
 
-// New types, because clap reads a plain `Vec` as an argument that can be repeated.
+// A new type, because clap reads a plain `Vec` as an argument that can be repeated.
 #[derive(Clone, Debug)]
 struct Faults(Vec<Fault>);
 #[derive(Clone, Debug)]
-struct Workloads(Vec<Workload>);
+struct Workloads {
+    with_history: Vec<Workload>,
+    /// Whether `keyspaces` is named. `None` for `all`, which has it where it is possible.
+    has_keyspaces: Option<bool>,
+}
 
 fn faults(text: &str) -> Result<Faults, String> {
     Fault::parse_list(text).map(Faults)
@@ -103,23 +107,24 @@ fn faults(text: &str) -> Result<Faults, String> {
 
 fn workloads(text: &str) -> Result<Workloads, String> {
     if text == "all" {
-        return Ok(Workloads(Workload::ALL.to_vec()));
+        return Ok(Workloads { with_history: Workload::ALL.to_vec(), has_keyspaces: None });
     }
     let mut found = Vec::new();
-    for name in text.split(',') {
-        let workload = name.trim().parse().map_err(|error: meridian_base::error::Error| error.message.into_owned())?;
+    let names = || text.split(',').map(str::trim);
+    for name in names().filter(|name| *name != drill::keyspaces::NAME) {
+        let workload = name.parse().map_err(|error: meridian_base::error::Error| error.message.into_owned())?;
         if !found.contains(&workload) {
             found.push(workload);
         }
     }
-    Ok(Workloads(found))
+    Ok(Workloads { with_history: found, has_keyspaces: Some(names().any(|name| name == drill::keyspaces::NAME)) })
 }
 
 impl Drill {
     /// The workloads to run. A cluster with nodes of an older release is upgraded at the end of the drill, so those that
     /// need an upgraded one are left out of `all`.
     fn workloads(&self) -> Result<Vec<Workload>, Failure> {
-        let mut workloads = self.workload.0.clone();
+        let mut workloads = self.workload.with_history.clone();
         if self.beside.is_some() && workloads == Workload::ALL {
             workloads.retain(|workload| !workload.needs_upgrade());
         }
@@ -157,6 +162,7 @@ impl Drill {
         Ok(Settings {
             faults,
             workloads: self.workloads()?,
+            recreates_keyspaces: self.workload.has_keyspaces.unwrap_or_else(|| is_own && self.beside.is_none()),
             duration: Duration::from_secs(self.seconds),
             nodes: self.nodes.into(),
             replicas: self.replicas,
@@ -403,6 +409,14 @@ mod tests {
         assert!(!running.tls && running.command().ends_with(" --endpoints a:1 --tls certs/node"));
         assert!(settings("meridian drill --endpoints a:1 --tls").unwrap_err().contains("needs the folder"));
         assert!(settings("meridian drill --tls certs/node").unwrap_err().contains("makes certificates itself"));
+    }
+
+    #[test]
+    fn keyspaces_are_dropped_only_in_a_cluster_of_the_drill_with_one_release() {
+        let recreates = |options: &str| settings(&format!("meridian drill{options}")).unwrap().recreates_keyspaces;
+        assert!(recreates("") && recreates(" --workload rows,keyspaces"));
+        assert!(!recreates(" --workload rows") && !recreates(" --beside old") && !recreates(" --endpoints a:1"));
+        assert!(settings("meridian drill").unwrap().command().contains(",keyspaces --clients"));
     }
 
     #[test]
