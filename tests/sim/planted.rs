@@ -220,7 +220,7 @@ fn provocation(bug: Bug) -> Provocation {
         | Bug::AbortedWithoutRefusal) => {
             unreachable!("{bug:?} is in the list of the model")
         }
-        Bug::LockIgnoresUpgrade => new(5, &[Register], &[], nothing, &["etcd-lock-"]),
+        Bug::LockIgnoresUpgrade => new(2, &[Register], &[], upgraded_while_calls_wait, &["etcd-lock-lost"]),
         Bug::MissingPartIgnored => new(
             5,
             &[Register, Counter],
@@ -294,6 +294,11 @@ fn simulated() -> impl Iterator<Item = (usize, &'static Bug)> {
         .enumerate()
         .filter(|(_, bug)| **bug != IN_DRILL)
         .filter(|(_, bug)| !IN_MODEL.contains(bug) && OF_ETCD.iter().all(|(other, _)| other != *bug))
+}
+
+fn upgraded_while_calls_wait(plan: &mut Plan) {
+    plan.features.waiting_calls = true;
+    plan.upgrade_at_ms = Some(CHAOS_MS / 2);
 }
 
 fn small_disks(plan: &mut Plan) {
