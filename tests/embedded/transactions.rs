@@ -181,6 +181,61 @@ async fn a_transaction_that_cannot_end_says_why_and_writes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transaction_that_fails_in_a_read_or_a_check_is_not_applied() {
+    let _turn = shared().await;
+    let cluster = Cluster::start(1, 1).await;
+    let client = client(&cluster).await;
+    let missing = client.keyspace("missing");
+    for step in ["get", "scan", "scan_first", "require"] {
+        let failed = client.transaction(async |t| {
+            match step {
+                "get" => drop(t.get(&missing, "a").await?),
+                "scan" => drop(t.scan(&missing, ..).await?),
+                "scan_first" => drop(t.scan_first(&missing, .., 1).await?),
+                _ => t.require(&missing, "a", Expected::Version(7)),
+            }
+            Ok(())
+        });
+        let error = failed.await.unwrap_err();
+        assert_eq!((error.kind(), error.outcome()), (ErrorKind::KeyspaceUnknown, Some(Outcome::NotApplied)), "{step}");
+    }
+
+    let rows = client.keyspace("default");
+    let applied = client.transaction(async |t| {
+        t.put(&rows, "a", "1");
+        Ok(t)
+    });
+    let late = applied.await.unwrap().get(&rows, "b").await.unwrap_err();
+    assert_eq!(late.outcome(), None, "this transaction was applied");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reader_that_always_loses_ends_although_its_first_snapshot_fails() {
+    let _turn = shared().await;
+    let cluster = Cluster::start(1, 1).await;
+    let client = client(&cluster).await;
+    let rows = client.keyspace("default");
+    let later = client.keyspace("later");
+    let runs = AtomicU32::new(0);
+    let pair = client.transaction(async |t| {
+        let run = runs.fetch_add(1, Ordering::Relaxed) + 1;
+        if run == 1 {
+            // Each snapshot names this keyspace from now on, and fails until it exists.
+            t.get(&later, "a").await.unwrap_err();
+        }
+        let left = number(t.get(&rows, "a").await?);
+        if run == 3 {
+            cluster.create_split("later", &["m"], 1).await;
+        }
+        rows.batch().put("a", run.to_string()).put("b", run.to_string()).atomic().await?;
+        Ok((left, number(t.get(&rows, "b").await?)))
+    });
+    let (left, right) = pair.await.unwrap();
+    assert_eq!(left, right);
+    assert!(runs.into_inner() >= 5, "the runs 3 and 4 have no snapshot");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_plain_client_reads_then_checks_and_writes() {
     let _turn = shared().await;
     let cluster = Cluster::start(3, 3).await;

@@ -29,8 +29,7 @@ use meridian_proto::{
     v1::{self, batch_item},
 };
 use pinning::Pinning;
-use reads::Reads;
-use run::{Run, changed_rows, name_of_change, name_of_row};
+use run::{Run, changed_rows, name_of_change, name_of_row, not_applied};
 use std::{fmt, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -209,10 +208,14 @@ impl Transaction {
     /// version 0.
     ///
     /// # Errors
-    /// As [`Keyspace::get`]. If a row that was read before has changed meanwhile, the error is `TRANSACTION_CONFLICT`.
-    /// Return it: the transaction then runs again.
+    /// As [`Keyspace::get`], with the outcome `NotApplied`. If a row that was read before has changed meanwhile, the error
+    /// is `TRANSACTION_CONFLICT`. Return it: the transaction then runs again.
     pub async fn get<K: KeyType>(&self, keyspace: &Keyspace<K>, key: impl IntoKey<K>) -> Result<Option<Row<K>>, Error> {
         let place = (keyspace.name(), key.into_key());
+        self.get_at(place).await.map_err(|error| self.run.with_outcome(error))
+    }
+
+    async fn get_at<K: KeyType>(&self, place: Place) -> Result<Option<Row<K>>, Error> {
         if let Some(written) = self.run.state.lock().writes.get(&place) {
             return written.clone().map(|(value, _)| written_row(place.1.clone(), value)).transpose();
         }
@@ -239,10 +242,7 @@ impl Transaction {
         }
         let checks = self.run.state.lock().reads.checks();
         if self.run.prove(checks).await.is_err() {
-            // The code reads these rows again.
-            let mut state = self.run.state.lock();
-            state.reads = Reads::default();
-            state.rows.clear();
+            self.run.forget_reads();
         }
         reserved
     }
@@ -259,7 +259,7 @@ impl Transaction {
         keyspace: &Keyspace<K>,
         range: impl IntoRange<K>,
     ) -> Result<Vec<Row<K>>, Error> {
-        self.scan_range(keyspace, range.into_range(), None).await
+        self.scan_range(keyspace, range.into_range(), None).await.map_err(|error| self.run.with_outcome(error))
     }
 
     /// As [`Self::scan`], with the first `limit` rows of the range. The transaction depends only on the range up to the
@@ -273,7 +273,7 @@ impl Transaction {
         range: impl IntoRange<K>,
         limit: usize,
     ) -> Result<Vec<Row<K>>, Error> {
-        self.scan_range(keyspace, range.into_range(), Some(limit)).await
+        self.scan_range(keyspace, range.into_range(), Some(limit)).await.map_err(|error| self.run.with_outcome(error))
     }
 
     async fn scan_range<K: KeyType>(
@@ -397,7 +397,10 @@ impl Transaction {
             request.checks.splice(0..0, required);
             (request, count, state.session.clone(), written)
         };
-        let reply = self.run.client.router().end_transaction(request.clone(), self.run.deadline).await?;
+        let reply = match self.run.client.router().end_transaction(request.clone(), self.run.deadline).await {
+            Err(error) if request.writes.is_empty() => return Err(not_applied(error)),
+            ended => ended?,
+        };
         if !reply.applied {
             let changed = name_of_change(&request, &reply);
             if reply.changed_rows.first().is_some_and(|at| (*at as usize) < required) {

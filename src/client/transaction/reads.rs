@@ -12,11 +12,11 @@
 //! `a` was read, so it is proved. With the version 10, the run would have to verify that `a` is unchanged.
 //!
 //! A transaction over several partitions can get a version below the time of a read at which it was still open. So the time of
-//! a partition with locks proves nothing.
+//! a partition with locks proves nothing. Nor does any time below feature level 5: see [`Reads::at_level`].
 
 use crate::router::{mismatched, time_of};
 use bytes::Bytes;
-use meridian_base::{error::Error, key::Version};
+use meridian_base::{error::Error, feature::Level, key::Version};
 use meridian_proto::v1::{self, condition::Must};
 use std::collections::BTreeMap;
 
@@ -57,9 +57,19 @@ pub struct Reads {
     seen: Times,
     /// The checks in all verifies so far.
     checks_sent: usize,
+    /// Whether an answer may state an older epoch than its rows have.
+    doubts_epochs: bool,
 }
 
 impl Reads {
+    /// For a cluster that had this feature level before the first read.
+    ///
+    /// A node of release 0.4 states the epoch of its map, which learns of a merge later than the rows do. Only level 5
+    /// excludes such nodes. Below it, each read but the first needs a verify.
+    pub fn at_level(level: Level) -> Self {
+        Self { doubts_epochs: level < Level::FIFTH, ..Self::default() }
+    }
+
     /// How to send the next read.
     pub fn view(&self) -> View {
         self.view
@@ -119,7 +129,7 @@ impl Reads {
 
     /// Whether the partition of this read had reached `time` before the moment of the run.
     fn is_before_moment(&self, read: &v1::ReadInfo, time: Version) -> bool {
-        self.proved.get(&partition_of(read)).is_some_and(|proved| time <= *proved)
+        !self.doubts_epochs && self.proved.get(&partition_of(read)).is_some_and(|proved| time <= *proved)
     }
 
     /// Decides whether the checks after the first `before` are proved.
@@ -260,6 +270,17 @@ mod tests {
         assert!(add(&mut reads, 5, locked.clone()));
         assert!(!add(&mut reads, 5, at(1, 9)));
         assert!(add(&mut begun(), 5, locked), "these locks came after the first read");
+    }
+
+    #[test]
+    fn below_feature_level_5_no_time_proves_a_read() {
+        for (level, is_proved) in [(Level::FOURTH, false), (Level::FIFTH, true)] {
+            let mut reads = Reads::at_level(level);
+            assert!(add(&mut reads, 5, at(1, 9)), "one read is one moment");
+            assert_eq!(add(&mut reads, 5, at(1, 9)), is_proved);
+            verify(&mut reads);
+            assert_eq!(add_page(&mut reads, &[at(1, 9)]), is_proved);
+        }
     }
 
     #[test]

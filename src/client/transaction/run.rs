@@ -18,7 +18,7 @@ use futures_util::{
     future::{BoxFuture, Shared, WeakShared},
 };
 use meridian_base::{
-    error::{self, ErrorKind},
+    error::{self, ErrorKind, Outcome},
     feature::Level,
     key::{Version, printable},
 };
@@ -118,7 +118,20 @@ impl State {
 impl Run {
     pub(super) fn new(client: Client, deadline: Instant, pinning: Pinning) -> Arc<Self> {
         let pinned = pinning.pins_at_start().then(BTreeSet::new);
-        Arc::new(Self { client, deadline, state: Mutex::new(State { pinning, pinned, ..State::default() }) })
+        let reads = Reads::at_level(level_of(&client));
+        Arc::new(Self { client, deadline, state: Mutex::new(State { reads, pinning, pinned, ..State::default() }) })
+    }
+
+    /// Forgets all reads, so that the code makes them again.
+    pub(super) fn forget_reads(&self) {
+        let mut state = self.state.lock();
+        state.reads = Reads::at_level(level_of(&self.client));
+        state.rows.clear();
+    }
+
+    /// Gives the error of a read the outcome of the transaction. After its end, the writes may have been applied.
+    pub(super) fn with_outcome(&self, error: Error) -> Error {
+        if self.state.lock().has_ended { error } else { not_applied(error) }
     }
 
     fn left(&self) -> Duration {
@@ -211,7 +224,7 @@ impl Run {
                     return Ok(());
                 }
                 state.check_is_running()?;
-                let pins = state.reads.are_verifies_costly() && !state.pinning.is_impossible;
+                let pins = state.reads.are_verifies_costly() && state.pinning.may_try_snapshot();
                 state.step_under_way().unwrap_or_else(|| self.begin_step(&mut state, pins))
             };
             step.await?;
@@ -231,14 +244,14 @@ impl Run {
         step
     }
 
-    /// Pins the run to a new snapshot. If there is none, the transaction goes on by verifying.
+    /// Pins the run to a new snapshot. If there is none, the run goes on by verifying.
     async fn pin(&self) -> Result<(), Error> {
         let keyspaces = self.state.lock().pinning.keyspaces().clone();
         if let Some(at) = self.snapshot(&keyspaces).await {
             return self.verify(Some((at, keyspaces))).await;
         }
         let mut state = self.state.lock();
-        state.pinning.is_impossible = true;
+        state.pinning.note_failed_snapshot();
         state.pinned = None;
         state.reads.unpin();
         Ok(())
@@ -246,7 +259,7 @@ impl Run {
 
     async fn snapshot(&self, keyspaces: &BTreeSet<String>) -> Option<Version> {
         // Below this level, a later write can still get a version before the time of a snapshot.
-        if self.client.router().routing().look().feature_level() < Level::THIRD {
+        if level_of(&self.client) < Level::THIRD {
             return None;
         }
         let request = v1::SnapshotRequest { keyspaces: keyspaces.iter().cloned().collect() };
@@ -279,6 +292,15 @@ impl Run {
         state.pinned = snapshot.map(|(_, keyspaces)| keyspaces);
         Ok(())
     }
+}
+
+/// The feature level in the client's map. That of the cluster may be higher already.
+fn level_of(client: &Client) -> Level {
+    client.router().routing().look().feature_level()
+}
+
+pub(super) fn not_applied(error: impl Into<error::Error>) -> Error {
+    error.into().outcome(Outcome::NotApplied).into()
 }
 
 fn conflict_error(changed: &str) -> Error {
