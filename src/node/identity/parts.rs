@@ -237,3 +237,71 @@ impl FoundParts<'_> {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bytes::Bytes;
+
+    const LOG: LogEnd = LogEnd { id: 7, next_frame: 100 };
+    const KEY: ReplicaKey = (PartitionId(2), ReplicaId(5));
+
+    /// Judges a member whose only replica has this purge point and this snapshot.
+    fn check(owners: &Owners, log: LogEnd, purged: Option<u64>, snapshot: Option<Option<u64>>) -> Option<(Part, Flaw)> {
+        let replica = Recovered { purged: purged.map(|upto| (upto, Bytes::new())), ..Recovered::default() };
+        let found = FoundParts {
+            uuid: Some("me"),
+            node: Some(NodeId(1)),
+            map: &Map::default(),
+            owners,
+            log: Some(log),
+            replicas: &BTreeMap::from([(KEY, replica)]),
+            snapshots: &snapshot.map(|index| (KEY, index)).into_iter().collect(),
+        };
+        found.check().err().map(|bad| (bad.part, bad.flaw))
+    }
+
+    fn after_writes(mut owners: Owners, writes: usize) -> Owners {
+        for (part, owner) in owners.next_round("me", LOG).into_iter().take(writes) {
+            owners.0[part as usize] = Some(owner);
+        }
+        owners
+    }
+
+    #[test]
+    fn crashes_within_rounds_leave_parts_that_belong_together() {
+        let mut all = vec![Owners::default()];
+        for _round in 0..4 {
+            all = all.iter().flat_map(|owners| (0..=4).map(|writes| after_writes(owners.clone(), writes))).collect();
+            all.iter().for_each(|owners| assert_eq!(check(owners, LOG, None, None), None, "{owners:?}"));
+        }
+    }
+
+    #[test]
+    fn a_part_that_has_missed_one_round_is_named() {
+        let before = after_writes(Owners::default(), 4);
+        for part in Part::ALL {
+            let mut owners = after_writes(before.clone(), 4);
+            owners.0[part as usize] = before.of(part).cloned();
+            assert_eq!(check(&owners, LOG, None, None), Some((part, Flaw::Older)));
+        }
+    }
+
+    #[test]
+    fn the_log_may_have_grown_under_an_earlier_release_but_not_changed_or_shrunk() {
+        let owners = after_writes(Owners::default(), 4);
+        assert_eq!(check(&owners, LogEnd { next_frame: 5_000, ..LOG }, None, None), None);
+        assert_eq!(check(&owners, LogEnd { next_frame: 99, ..LOG }, None, None), Some((Part::Log, Flaw::Older)));
+        assert_eq!(check(&owners, LogEnd { id: 8, ..LOG }, None, None), Some((Part::Log, Flaw::Foreign)));
+    }
+
+    #[test]
+    fn a_purged_log_needs_a_snapshot_that_reaches_it() {
+        let check = |purged, snapshot| check(&Owners::default(), LOG, Some(purged), snapshot);
+        assert_eq!(check(50, Some(Some(50))), None);
+        assert_eq!(check(50, Some(Some(49))), Some((Part::Snapshots, Flaw::Older)));
+        assert_eq!(check(50, None), Some((Part::Snapshots, Flaw::Missing)));
+        assert_eq!(check(50, Some(None)), None, "a damaged snapshot stops only its replica");
+        assert_eq!(check(SEED_INDEX, None), None, "the parent's log creates this child again");
+    }
+}
