@@ -1,7 +1,6 @@
 //! Commands other than those about rows, and the examples in the documents.
 
-use super::{Cluster, changes_map};
-use crate::processes::maps::same_map;
+use super::Cluster;
 use rustix::process::{Pid, Signal, kill_process};
 use std::{
     fs,
@@ -87,10 +86,6 @@ fn the_examples_of_the_documents_run_from_top_to_bottom_on_dev() {
             });
             let (code, printed) = tries.find(|(code, _)| !is_transient(*code)).expect("the cluster answers");
             assert_eq!(code, example.code, "{page}: {}\n{printed}", example.command);
-            let words: Vec<&str> = example.command.split(' ').skip(1).collect();
-            if changes_map(&words) {
-                same_map(&cluster.endpoints);
-            }
         }
     }
 }

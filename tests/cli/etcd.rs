@@ -1,7 +1,6 @@
 //! etcd's own command line against a cluster: plain, and with certificates as Kubernetes has them.
 
 use super::wait_until;
-use crate::processes::maps::same_map;
 use serde_json::Value;
 use std::{
     io::{BufRead as _, BufReader, Write as _},
@@ -72,7 +71,6 @@ fn etcdctl_writes_locks_elects_and_mirrors() {
         run(dir, &format!("meridian etcd advance --revision 500 --endpoints {nodes}")).unwrap(),
         "the store _etcd has revision 500\n"
     );
-    same_map(&nodes);
     assert_eq!(ok("put from/a 1"), "OK\n");
     assert!(ok("get from/ --prefix -w fields").contains("\"ModRevision\" : 501"));
     let dump = run(dir, &format!("meridian kv dump --keyspace _etcd --format etcd --endpoints {nodes}")).unwrap();
@@ -167,7 +165,6 @@ fn etcdctl_manages_the_users_and_roles_of_a_named_store() {
     let refused = |user: &str, words: &str, why: &str| assert!(of(user, words).unwrap_err().contains(why), "{words}");
     assert!(meridian("user add t1 --etcd-store t1").unwrap_err().contains("there is no store"));
     meridian("keyspace create _etcd.t1").unwrap();
-    same_map(&nodes);
     let boss = format!("boss:{}", meridian("user add boss --etcd-store t1 --admin *").unwrap());
     meridian("user add t1 --etcd-store t1").unwrap();
     let tenant = format!("t1:{}", meridian("user token t1").unwrap());

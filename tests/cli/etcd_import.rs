@@ -4,7 +4,6 @@ use super::{
     etcd::{Running, command, run, start},
     wait_until,
 };
-use crate::processes::maps::same_map;
 use serde_json::{Value, json};
 use std::{
     cell::RefCell,
@@ -105,9 +104,7 @@ impl Setup {
 
     /// Runs an import that succeeds.
     fn import(&self, words: &str) -> Value {
-        let result = serde_json::from_str(&self.meridian(&format!("etcd import {words} -o json")).unwrap()).unwrap();
-        same_map(&self.nodes);
-        result
+        serde_json::from_str(&self.meridian(&format!("etcd import {words} -o json")).unwrap()).unwrap()
     }
 
     fn refused(&self, words: &str, why: &str) {
@@ -303,7 +300,6 @@ fn an_import_refuses_what_would_lose_keys() {
     setup.refused(&format!("etcd import {import}"), "the store _etcd.t1 is in use");
 
     setup.meridian("keyspace drop _etcd.t1").unwrap();
-    same_map(&setup.nodes);
     let again = setup.import(&format!("{import} --idle 0s --skip-oversized"));
     assert!(again["revision"].as_i64() > result["revision"].as_i64(), "the revision of a name never falls: {again}");
     assert!(again["warnings"].to_string().contains("had a higher revision"), "{again}");
@@ -353,7 +349,6 @@ fn users_and_roles_keep_their_rights_and_take_over_no_other_user() {
         setup.etcdctl(&etcd.flags, words).unwrap();
     }
     setup.meridian("keyspace create _etcd.other").unwrap();
-    same_map(&setup.nodes);
     setup.meridian("user add taken --etcd-store other").unwrap();
     let listed = |name: &str| {
         let users = setup.meridian("user list -o json").unwrap();

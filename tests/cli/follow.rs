@@ -179,9 +179,8 @@ fn a_dropped_keyspace_ends_no_backups_and_a_lost_grant_makes_them_partial() {
 
     fs::write(format!("{dir}/token"), cluster.ok("user add saver --read a --read c")).unwrap();
     let create = format!("backup create {dir}/own --token-file {dir}/token --full --keep 1ms");
-    wait_until("all nodes know the user", || cluster.code(&create).0 == 0);
+    cluster.ok(&create);
     cluster.ok("user set saver --read a");
-    wait_until("the lost grant is noticed", || cluster.code(&create).0 == 8);
     refuses(&cluster, &create, 8, "all keys of the keyspace c: the user of the backup may no longer read it");
     let oldest = cluster.ok(&format!("backup list {dir}/own -o plain")).lines().next().unwrap().to_owned();
     let kept = cluster.ok(&format!("backup verify {dir}/own --id {oldest}"));

@@ -21,10 +21,7 @@ mod settings;
 mod shell;
 mod targets;
 
-use crate::processes::{
-    maps::same_map,
-    turns::{self, Share, Turn},
-};
+use crate::processes::turns::{self, Share, Turn};
 use meridian::feature::Level;
 use serde_json::Value;
 use std::{
@@ -42,18 +39,6 @@ fn wait_until(what: &str, holds: impl Fn() -> bool) {
         holds()
     };
     assert!((0..2_500).any(look), "this did not happen in time: {what}");
-}
-
-/// Whether a command can return before its change of the map has reached all nodes.
-fn changes_map(words: &[&str]) -> bool {
-    matches!(
-        words,
-        ["keyspace", "create" | "alter" | "drop" | "restore", ..]
-            | ["partition", "split" | "merge", ..]
-            | ["node", "drain" | "resume", ..]
-            | ["backup", "restore", ..]
-            | ["bench" | "drill", ..]
-    )
 }
 
 /// A cluster that ends when the test ends.
@@ -79,19 +64,14 @@ impl Cluster {
         Self { endpoints: endpoints.join(","), child, _turn: Some(turn) }
     }
 
-    /// Runs a command. If it has changed the map, waits until all nodes have the change.
     fn run(&self, words: &[&str]) -> Output {
-        let output = Command::new(env!("CARGO_BIN_EXE_meridian"))
+        Command::new(env!("CARGO_BIN_EXE_meridian"))
             .args(words)
             .env("MERIDIAN_ENDPOINTS", &self.endpoints)
             .env_remove("MERIDIAN_OUTPUT")
             .stdin(Stdio::null())
             .output()
-            .unwrap();
-        if changes_map(words) {
-            same_map(&self.endpoints);
-        }
-        output
+            .unwrap()
     }
 
     /// Runs a command line. Returns its exit code and standard output.

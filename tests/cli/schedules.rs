@@ -1,12 +1,10 @@
 //! What the cluster knows of its backups, and who may tell it.
 
 use super::{Cluster, backups::refuses};
-use crate::processes::maps::same_map;
 use serde_json::{Value, json};
 use std::fs;
 
 fn status(cluster: &Cluster, options: &str) -> Value {
-    same_map(&cluster.endpoints);
     cluster.json(&format!("cluster status{options}"))
 }
 

@@ -29,7 +29,6 @@ async fn a_drop_is_undone_with_all_rows_also_after_a_restart() {
     let mut cluster = Cluster::on_disk(3, 3).await;
     let client = cluster.client().await;
     create(&client, "orders").await;
-    cluster.same_map().await;
     let orders = client.keyspace("orders");
     let version = orders.put("a", "first").await.unwrap().version;
     orders.put("z", "last").await.unwrap();
@@ -41,9 +40,7 @@ async fn a_drop_is_undone_with_all_rows_also_after_a_restart() {
         Ok::<_, meridian::client::Error>(())
     });
     assert_eq!(ended.await.unwrap().unwrap_err().kind(), ErrorKind::KeyspaceUnknown);
-    eventually("no rows", async || orders.get("a").await.err().filter(|e| e.kind() == ErrorKind::KeyspaceUnknown))
-        .await;
-    cluster.same_map().await;
+    assert_eq!(orders.get("a").await.unwrap_err().kind(), ErrorKind::KeyspaceUnknown);
     assert_eq!(dropped(&client).await, ["orders"]);
     assert!(client.admin().keyspaces().await.unwrap().iter().all(|keyspace| keyspace.name == "default"));
 
@@ -54,20 +51,16 @@ async fn a_drop_is_undone_with_all_rows_also_after_a_restart() {
     let client = Client::builder(cluster.dev.addresses()).deadline(PATIENCE).connect().await.unwrap();
     let (admin, orders) = (client.admin().within(PATIENCE), client.keyspace("orders"));
     create(&client, "orders").await;
-    cluster.same_map().await;
     assert_eq!(orders.count(..).await.unwrap(), 0, "a new keyspace with the name is empty");
     assert_eq!(admin.restore_keyspace("orders", "").await.unwrap_err().kind(), ErrorKind::KeyspaceExists);
     admin.restore_keyspace("orders", "before").await.unwrap();
-    cluster.same_map().await;
     let before = client.keyspace("before");
     assert_eq!(before.get("a").await.unwrap().unwrap().version, version);
     before.put("b", "it takes writes").await.unwrap();
     assert_eq!(before.count(..).await.unwrap(), 3);
 
     assert!(admin.drop_keyspace("before").await.unwrap() && admin.drop_keyspace_now("orders").await.unwrap());
-    cluster.same_map().await;
     assert!(admin.drop_keyspace_now("before").await.unwrap(), "it also deletes what was dropped before");
-    cluster.same_map().await;
     for name in ["orders", "before", "never"] {
         assert_eq!(admin.restore_keyspace(name, "").await.unwrap_err().kind(), ErrorKind::KeyspaceUnknown);
     }

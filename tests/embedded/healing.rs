@@ -175,7 +175,6 @@ async fn every_node_in_turn_is_drained_restarted_and_resumed_and_no_request_fail
     for index in 0..3 {
         let id = cluster.id_of(index);
         admin.set_node_standing(id, v1::NodeStanding::Draining, false).await.unwrap();
-        cluster.same_map().await;
         eventually("nothing led", async || {
             let now = admin.set_node_standing(id, v1::NodeStanding::Draining, true).await.ok()?;
             (now.leaders == 0).then_some(())
@@ -188,7 +187,6 @@ async fn every_node_in_turn_is_drained_restarted_and_resumed_and_no_request_fail
         cluster.dev.restart(index).await.unwrap();
         cluster.dev.healthy().await.unwrap();
         admin.set_node_standing(id, v1::NodeStanding::Active, false).await.unwrap();
-        cluster.same_map().await;
     }
     sum_is(&client, &stop, task).await;
     cluster.dev.stop().await;

@@ -9,7 +9,7 @@ fn set(node: u64, standing: v1::NodeStanding, dry_run: bool) -> v1::SetNodeStand
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
-async fn a_node_that_has_answered_a_command_shows_its_effect() {
+async fn each_node_shows_the_effect_of_a_command_that_has_returned() {
     let _turn = shared().await;
     let cluster = Cluster::start(3, 3).await;
     for index in 0..3 {
@@ -18,11 +18,13 @@ async fn a_node_that_has_answered_a_command_shows_its_effect() {
         for standing in [v1::NodeStanding::Draining, v1::NodeStanding::Active] {
             let told = admin.set_node_standing(set(other, standing, false)).await.unwrap().into_inner();
             assert!(told.changed && told.map_version > 0, "{told:?}");
-            let asked = admin.set_node_standing(set(other, standing, true)).await.unwrap().into_inner();
-            assert_eq!(asked.standing(), standing, "{asked:?}");
-            assert!(asked.map_version >= told.map_version);
+            for at in 0..3 {
+                let asked = cluster.admin(at).await.set_node_standing(set(other, standing, true)).await;
+                let asked = asked.unwrap().into_inner();
+                assert_eq!(asked.standing(), standing, "{asked:?}");
+                assert!(asked.map_version >= told.map_version);
+            }
         }
-        cluster.same_map().await;
     }
     cluster.dev.stop().await;
 }

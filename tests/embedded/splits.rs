@@ -99,18 +99,15 @@ async fn split(cluster: &Cluster, keyspace: &'static str) {
         let reply = admin.split_partition(request).await.unwrap().into_inner();
         assert!(reply.partition == partition || partition == 0);
     }
-    eventually("all splits", async || (cluster.partitions(keyspace).await.len() == SPLITS + 1).then_some(())).await;
+    assert_eq!(cluster.known_partitions(keyspace).await.len(), SPLITS + 1);
 }
 
 /// Merges all partitions into one, some with the next and some with the previous one.
 async fn merge_all(cluster: &Cluster, keyspace: &'static str) {
     let mut admin = cluster.admin(2).await;
     for n in (1..=SPLITS).rev() {
-        let ids = eventually("the last merge is known", async || {
-            let ids: Vec<u64> = cluster.partitions(keyspace).await.iter().map(|partition| partition.id).collect();
-            (ids.len() == n + 1).then_some(ids)
-        });
-        let ids = ids.await;
+        let ids: Vec<u64> = cluster.known_partitions(keyspace).await.iter().map(|partition| partition.id).collect();
+        assert_eq!(ids.len(), n + 1);
         let (left, right) = (ids[n / 2], ids[n / 2 + 1]);
         let (partition, with) = if n % 2 == 0 { (right, left) } else { (left, 0) };
         let reply = admin.merge_partition(v1::MergePartitionRequest { partition, with }).await.unwrap().into_inner();

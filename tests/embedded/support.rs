@@ -155,8 +155,8 @@ impl Cluster {
         (0..self.ids.len()).filter_map(|index| self.dev.node(index)?.node())
     }
 
-    /// Waits until each running node has the newest map that any of them has now. A node answers a command when its own
-    /// map shows the change, so the maps of the others can be behind. The placement driver needs a quorum for this.
+    /// Waits until each running node has the newest map that any of them has now. This is for changes that the cluster makes
+    /// by itself: a command needs no such wait. The placement driver needs a quorum for this.
     pub(crate) async fn same_map(&self) {
         let newest = self.nodes().map(|node| node.routing().map()).max_by_key(|map| map.version()).unwrap();
         let is_behind = |node: Arc<Node>| {
@@ -166,12 +166,12 @@ impl Cluster {
         eventually("the newest map at each node", async || (!self.nodes().any(is_behind)).then_some(())).await;
     }
 
-    /// Creates a keyspace, and waits until each running node knows it and its leaders.
+    /// Creates a keyspace, and waits until each running node and its replicas know the leaders.
     pub(crate) async fn create(&self, request: v1::CreateKeyspaceRequest) {
         let mut admin = self.admin(self.running()[0]).await;
         let name = request.name.clone();
         assert!(admin.create_keyspace(request).await.unwrap().into_inner().created);
-        eventually("the new keyspace at each node", async || {
+        eventually("the leaders of the new keyspace at each node", async || {
             self.nodes().all(|node| knows_leaders(&node, &name)).then_some(())
         })
         .await;
@@ -190,7 +190,7 @@ impl Cluster {
         self.create(v1::CreateKeyspaceRequest { name, keys, max, layout, partitions, ..Default::default() }).await;
     }
 
-    /// The partitions of a keyspace, with each change that any running node has answered. See [`Self::same_map`].
+    /// The partitions of a keyspace, with each move or split that any running node knows of. See [`Self::same_map`].
     pub(crate) async fn partitions(&self, keyspace: &str) -> Vec<v1::Partition> {
         self.same_map().await;
         self.known_partitions(keyspace).await

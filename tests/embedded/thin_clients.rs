@@ -95,11 +95,8 @@ async fn an_increment_with_a_ttl_needs_the_feature_level_in_one_partition_and_in
 
     cluster.admin(0).await.raise_feature_level(v1::RaiseFeatureLevelRequest::default()).await.unwrap();
     let mut topology = cluster.topology(0).await;
-    eventually("the new level", async || {
-        let endpoints = topology.list_endpoints(v1::ListEndpointsRequest {}).await.unwrap().into_inner();
-        (endpoints.feature_level >= 5).then_some(())
-    })
-    .await;
+    let endpoints = topology.list_endpoints(v1::ListEndpointsRequest {}).await.unwrap().into_inner();
+    assert!(endpoints.feature_level >= 5);
     eventually("the batch", async || kv.write(both.clone()).await.ok()).await;
     assert_ne!(kv.get(get("rows", "z", None)).await.unwrap().into_inner().row.unwrap().expires, 0);
 }

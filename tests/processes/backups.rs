@@ -45,7 +45,6 @@ async fn a_partition_without_a_quorum_is_named_and_stops_no_other() {
     let (mut fleet, dir) = (Fleet::start(3, &[]).await, tempfile::tempdir().unwrap());
     let dir = dir.path().to_str().unwrap();
     ok(&fleet, "keyspace create cache --replicas 1");
-    fleet.same_map();
     ok(&fleet, "kv put kept 1 --keyspace cache");
     let create = format!("backup create {dir}/made --patience 3s --metrics-file {dir}/m.prom --keep 1ms");
     let whole = json(&fleet, &format!("backup create {dir}/made --metrics-file {dir}/m.prom")).1;

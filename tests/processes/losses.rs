@@ -82,7 +82,6 @@ async fn a_cluster_that_has_died_in_steps_gets_all_rows_back_by_a_recovery_or_a_
     ok(&fleet, "keyspace create _etcd --replicas 1");
     ok(&fleet, "keyspace create hashed --replicas 1 --layout hashed --partitions 7");
     call(etcd, "maintenance/status", &json!({}));
-    fleet.same_map();
     put(etcd, "old0", 3);
     let follower = Follower::start(&fleet, target);
     verified(&fleet, target, ("_etcd", 1), 0).await;

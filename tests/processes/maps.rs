@@ -1,6 +1,6 @@
 //! Waits until a change of the map has reached all nodes.
 //!
-//! A command returns when the map of one node shows its change. On a busy machine, the next command may ask another node.
+//! This is for changes that the cluster makes by itself, such as the end of a removal. A command needs no such wait.
 
 use super::fleet::{PATIENCE, meridian};
 use serde_json::Value;

@@ -110,7 +110,6 @@ async fn a_directory_may_move_but_only_one_copy_of_it_is_used() {
 async fn an_old_copy_that_lacks_acknowledged_entries_is_refused() {
     let mut fleet = Fleet::start(3, &[]).await;
     fleet.ok(&["keyspace", "create", "spread", "--layout", "hashed", "--partitions", "8"]);
-    fleet.same_map();
     fleet.healthy().await;
     let copy = copied(&fleet, 2);
     // The other two nodes lead most of the partitions, and the third one acknowledges the writes to them.

@@ -21,7 +21,6 @@ fn text(output: &Output) -> String {
 async fn filled() -> (Fleet, String) {
     let fleet = Fleet::start(3, &[]).await;
     fleet.ok(&["keyspace", "create", "hashed", "--layout", "hashed", "--partitions", "4"]);
-    fleet.same_map();
     let client = fleet.client().await;
     for keyspace in ["default", "hashed"].map(|name| client.keyspace(name)) {
         let puts = (0..ROWS).map(|n| keyspace.put(format!("{n:03}"), n.to_string()).deadline(PATIENCE).into_future());

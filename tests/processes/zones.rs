@@ -59,7 +59,6 @@ async fn led_in(fleet: &Fleet, keyspace: &str, zone: &str) -> u64 {
 }
 
 fn zones_of(fleet: &Fleet, keyspace: &str) -> Value {
-    fleet.same_map();
     let shown: Value = serde_json::from_slice(&fleet.ok(&["keyspace", "show", keyspace, "-o", "json"])).unwrap();
     shown["leaders_in"].clone()
 }
@@ -100,7 +99,6 @@ async fn a_restore_keeps_the_zones_that_the_cluster_has() {
     let target = folder.path().join("backups").display().to_string();
     let fleet = start().await;
     ok(&fleet, "keyspace create rows --leaders-in west,north");
-    fleet.same_map();
     ok(&fleet, "kv put k v --keyspace rows");
     ok(&fleet, &format!("backup create {target}"));
     ok(&fleet, &format!("backup restore {target} --keyspace rows --as copy"));

@@ -84,7 +84,7 @@ async fn tenants_share_no_key_revision_lease_or_quota() {
     let listed: Vec<_> = listed.map(|(quota, of)| (quota, of.keys, of.revision, of.leases)).collect();
     assert_eq!(listed, [(0, 1, 2, 0), (1, 1, 2, 1), (2 << 30, 2, 3, 0)]);
     admin.drop_keyspace_now("_etcd.b").await.unwrap();
-    eventually("the default quota is gone", async || (admin.quotas().await.ok()?.len() == 1).then_some(())).await;
+    assert_eq!(admin.quotas().await.unwrap().len(), 1, "the default quota is gone");
 }
 
 #[tokio::test(flavor = "multi_thread")]

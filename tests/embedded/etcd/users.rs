@@ -236,7 +236,7 @@ async fn before_the_upgrade_calls_that_would_cross_stores_are_refused() {
     assert_eq!([moved, renamed].map(|refused| refused.unwrap_err().kind()), [ErrorKind::VersionMismatch; 2]);
 
     client.admin().raise_feature_level(false).await.unwrap();
-    eventually("the node has the level", async || b.send(Method::RoleAdd, named("app")).await.ok()).await;
+    b.send(Method::RoleAdd, named("app")).await.unwrap();
     a.forbid("app", "k").await;
     a.permit("app", Type::Readwrite, "l").await.unwrap();
     assert_eq!([stores.writes(&of_a, "l").await, stores.writes(&of_b, "l").await], [[true, false], [false, true]]);
@@ -258,10 +258,7 @@ async fn records_that_cross_stores_keep_their_rights_until_the_doctors_advice_is
     let owner = stores.user("owner", &[(Right::Write, A, "")]).await;
     set(client, "owner", |etcd| etcd.roles = vec!["root".into()]).await.unwrap();
     client.admin().raise_feature_level(false).await.unwrap();
-    eventually("the node has the level", async || {
-        set(client, "owner", |etcd| etcd.common_names = Some(Default::default())).await.ok()
-    })
-    .await;
+    set(client, "owner", |etcd| etcd.common_names = Some(Default::default())).await.unwrap();
 
     assert_eq!(stores.writes(&of_a, "k").await, [true, true]);
     owner.put("k", "", 0).await.unwrap();
