@@ -82,7 +82,10 @@ fn every_node_warns_of_timings_that_differ() {
 }
 
 fn a_leader_with_a_long_lease_keeps_its_idle_followers() {
-    simulate(1, with_leases([6_000, 900, 900]), async |world| {
+    let mut settings = with_leases([6_000, 900, 900]);
+    // An operator raises the heartbeat last.
+    settings.timings[0].heartbeat_ms = 150;
+    simulate(1, settings, async |world| {
         form(&world).await;
         let before = terms_at_first(&world);
         sleep(Duration::from_secs(60)).await;

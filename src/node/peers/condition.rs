@@ -79,6 +79,9 @@ pub(crate) struct Condition {
     /// Whether it has checked its surroundings since its start.
     #[prost(bool, tag = "31")]
     pub(crate) is_host_checked: bool,
+    /// Its values of the [shared settings](meridian_placement::diagnosis::SharedSetting), in their order.
+    #[prost(uint64, repeated, tag = "41")]
+    pub(crate) settings: Vec<u64>,
     /// Names without a user that have used the default store of etcd's API, each with its `runs_ms` at about the last time.
     #[prost(btree_map = "string, uint64", tag = "40")]
     pub(crate) unknown_names: BTreeMap<String, u64>,
@@ -174,6 +177,7 @@ impl Condition {
             has_etcd_port: self.has_etcd_port,
             refuses_watches: self.refuses_watches(),
             host: self.is_host_checked.then(|| HostFault::ALL.into_iter().filter_map(told).collect()),
+            settings: self.settings.clone(),
             ..NodeFacts::default()
         }
     }

@@ -5,7 +5,7 @@
 
 use crate::{
     Node,
-    peers::{condition::Condition, liveness::PING_EVERY},
+    peers::{condition::Condition, liveness::PING_EVERY, settings},
 };
 use meridian_base::key::NodeId;
 use meridian_placement::diagnosis::HostFault;
@@ -43,6 +43,8 @@ impl Symptoms {
             self.look_at_links(node, partners);
             self.look_at_quorums(node, partners);
             look_at_elections(node);
+            settings::publish(node);
+            settings::follow_leases(node, partners);
             node.conditions.update(Condition::expire_unknown_names);
         }
     }

@@ -163,6 +163,8 @@ pub struct NodeFacts {
     pub versions_ahead_ms: BTreeMap<PartitionId, u64>,
     /// The faults of its surroundings, with their causes. `None`: it has not checked them, or its release is older.
     pub host: Option<BTreeMap<HostFault, String>>,
+    /// Its values of the [shared settings](super::SharedSetting). Empty if its release is older.
+    pub settings: Vec<u64>,
 }
 
 impl NodeFacts {
@@ -195,6 +197,7 @@ impl Default for NodeFacts {
             clock_ms: None,
             versions_ahead_ms: BTreeMap::new(),
             host: None,
+            settings: Vec::new(),
         }
     }
 }

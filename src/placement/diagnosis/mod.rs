@@ -14,6 +14,7 @@
 //! | [`findings`] | the sentences for users |
 //! | `causes` | the findings about hung disks, full and long links, and frequent elections |
 //! | `host` | the findings about the surroundings of nodes |
+//! | `settings` | the findings about settings that differ between nodes |
 //! | `etcd` | the findings about the port of etcd's API |
 //! | `leader_zones` | why partitions are not led in the zones of their keyspaces |
 //! | `partition` | the state of one partition, and its reasons |
@@ -26,6 +27,7 @@ pub mod findings;
 mod host;
 mod leader_zones;
 mod partition;
+mod settings;
 #[cfg(test)]
 mod tests;
 pub mod view;
@@ -36,6 +38,7 @@ pub use figures::Figures;
 pub use findings::{Finding, Level, RESTARTING_MS};
 pub use leader_zones::{is_led_in_zone, obstacle_to_zone};
 pub use partition::{explain, state_of};
+pub use settings::SharedSetting;
 pub use view::{Availability, View};
 pub use words::time as duration_text;
 
@@ -65,6 +68,7 @@ pub fn diagnose(map: &Map, facts: &Facts, lost: &BTreeSet<NodeId>) -> Diagnosis 
     findings.extend(findings::all(&view, &figures));
     findings.extend(etcd::watches(&view));
     findings.extend(leader_zones::all(&view));
+    findings.extend(settings::all(&view));
     findings.sort_by_key(|finding| finding.level);
     let alive = view.alive.into_iter().filter(|node| facts.contact(*node) != Contact::NotYet).collect();
     Diagnosis { figures, findings, alive }
