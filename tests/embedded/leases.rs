@@ -4,6 +4,7 @@ use crate::support::{Cluster, PATIENCE, alone, eventually, shared};
 use meridian::{
     client::{Client, Error, ErrorKind, Keyspace, Outcome, Reason, Transaction},
     env::{Clock as _, SystemClock},
+    key::PartitionId,
     proto::v1,
 };
 use std::{future::IntoFuture as _, time::Duration};
@@ -124,6 +125,35 @@ async fn all_rows_of_a_revoked_lease_go_away_however_many_they_are() {
     rows.put("stays", "").await.unwrap();
     lease.revoke().await.unwrap();
     eventually("the rows end", async || (rows.count(..).await.unwrap() == 1).then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_rows_of_a_revoked_lease_go_away_although_their_partition_was_busy() {
+    let _turn = shared().await;
+    let cluster = Cluster::start(1, 1).await;
+    let client = client(&cluster).await;
+    let rows = client.keyspace("default");
+    let lease = client.lease(3_600 * SECOND).await.unwrap();
+    rows.put("held", "").lease(&lease).await.unwrap();
+    let id = PartitionId(cluster.led("default").await.id);
+    let partition = cluster.dev.node(0).unwrap().node().unwrap().partition(id).unwrap();
+    let (began, has_begun) = tokio::sync::oneshot::channel();
+    let (end, has_ended) = std::sync::mpsc::channel::<()>();
+    // A long read makes the replica busy, as a long entry does.
+    let long_read = meridian::env::spawn(async move {
+        let work = move |_: &_| {
+            began.send(()).unwrap();
+            has_ended.recv_timeout(PATIENCE).unwrap();
+        };
+        partition.group().read_long(work).await;
+    });
+    has_begun.await.unwrap();
+    lease.revoke().await.unwrap();
+    // The node looks for the rows meanwhile.
+    tokio::time::sleep(SECOND / 2).await;
+    end.send(()).unwrap();
+    long_read.await.unwrap();
+    gone(&rows, "held").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

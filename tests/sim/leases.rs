@@ -2,6 +2,7 @@
 
 use crate::{
     client::{DEADLINE, Level, Writer, get},
+    faults::Way,
     gateways::gateways,
     world::{PATIENCE, Settings, World, simulate},
 };
@@ -23,14 +24,20 @@ crate::scenarios! {
     no_renewed_lease_is_lost_in_a_hundred_leader_changes,
     a_new_cluster_grants_a_lease_when_it_has_compared_its_clock,
     a_short_lease_that_is_renewed_outlives_every_pause,
+    the_row_of_a_lease_that_is_revoked_during_a_failover_goes_away,
+    a_repeated_revocation_removes_the_row_that_the_first_has_left,
 }
 
 const TTL: Duration = Duration::from_secs(5);
 
 /// Grants a lease, or renews the one with this id. Returns its id; `None` if it has ended.
 async fn lease(gateway: &dyn Gateway, id: u64) -> Option<u64> {
+    ask(gateway, LeaseRequest { id, ttl_ms: if id == 0 { TTL.as_millis() as u64 } else { 0 }, revoke: false }).await
+}
+
+/// Repeats a request until it is answered. Returns the id of the lease; `None` if it has ended.
+async fn ask(gateway: &dyn Gateway, request: LeaseRequest) -> Option<u64> {
     let until = Instant::now() + PATIENCE;
-    let request = LeaseRequest { id, ttl_ms: if id == 0 { TTL.as_millis() as u64 } else { 0 }, revoke: false };
     loop {
         match gateway.lease(request, Instant::now() + DEADLINE).expect("nodes grant leases").await {
             Ok(reply) => return (reply.ttl_ms > 0).then_some(reply.id),
@@ -42,16 +49,21 @@ async fn lease(gateway: &dyn Gateway, id: u64) -> Option<u64> {
 
 /// Forms a cluster in which a row is tied to a lease. Returns a way to renew the lease, and its id.
 async fn begin(world: &World) -> (std::sync::Arc<dyn Gateway>, u64) {
+    begin_with(world, TTL).await
+}
+
+async fn begin_with(world: &World, ttl: Duration) -> (std::sync::Arc<dyn Gateway>, u64) {
     world.form(3).await;
     let gateway = gateways(world, &[1], 0).await.remove(0);
-    let id = lease(&*gateway, 0).await.expect("it was granted");
+    let ttl_ms = ttl.as_millis() as u64;
+    let id = ask(&*gateway, LeaseRequest { id: 0, ttl_ms, revoke: false }).await.expect("it was granted");
     let mut writer = Writer::open(world, "holder").await;
     let session = Some(writer.next());
     let put = PutRequest {
         keyspace: "default".to_owned(),
         key: "held".into(),
         value: "by the lease".into(),
-        ttl_ms: TTL.as_millis() as u64,
+        ttl_ms,
         lease: id,
         session,
         ..Default::default()
@@ -165,4 +177,41 @@ fn a_short_lease_that_is_renewed_outlives_every_pause() {
             });
         }
     }
+}
+
+/// Ties a row to a lease of an hour, and disconnects the row's leader. Returns a way to revoke the lease, and that request.
+async fn isolate_leader_of_row(world: &World) -> (std::sync::Arc<dyn Gateway>, LeaseRequest) {
+    let (_, id) = begin_with(world, Duration::from_secs(3_600)).await;
+    world.until_stable().await;
+    let leader_of = |keyspace| world.leader_of(world.partition_of(keyspace)).expect("led");
+    let (of_row, of_lease) = (leader_of("default"), leader_of(LEASES_KEYSPACE));
+    assert_ne!(of_row, of_lease, "the leaders are spread");
+    let gateway = gateways(world, &[of_lease], 0).await.remove(0);
+    world.isolate(of_row, Way::Both);
+    (gateway, LeaseRequest { id, ttl_ms: 0, revoke: true })
+}
+
+fn the_row_of_a_lease_that_is_revoked_during_a_failover_goes_away() {
+    simulate(1, Settings::default(), async |world| {
+        let (gateway, revoke) = isolate_leader_of_row(&world).await;
+        assert_eq!(ask(&*gateway, revoke).await, None);
+        sleep(Duration::from_secs(5)).await;
+        world.heal();
+        world.until_stable().await;
+        assert!(!row_is_there(&world).await);
+    });
+}
+
+fn a_repeated_revocation_removes_the_row_that_the_first_has_left() {
+    simulate(1, Settings::default(), async |world| {
+        let (gateway, revoke) = isolate_leader_of_row(&world).await;
+        assert_eq!(ask(&*gateway, revoke).await, None);
+        sleep(Duration::from_millis(20)).await;
+        world.heal();
+        sleep(Duration::from_secs(1)).await;
+        assert!(row_is_there(&world).await, "its leader has not heard of the revocation");
+        assert_eq!(ask(&*gateway, revoke).await, None);
+        sleep(Duration::from_secs(1)).await;
+        assert!(!row_is_there(&world).await);
+    });
 }

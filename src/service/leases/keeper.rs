@@ -108,11 +108,8 @@ pub(crate) async fn run(leases: Weak<Leases>, ended: Arc<EndedLeases>) {
         let now_ms = this.node.now_ms();
         keeper.note_delay(now_ms, planned_ms);
         let told = std::mem::take(&mut *ended.leases.lock());
-        let (pause, is_full) = keeper.look(&this, &told).await;
-        if is_full {
-            ended.add(told);
-        }
-        let pause = pause.max(PAUSE_MIN);
+        let pause = keeper.look(&this, &told).await.max(PAUSE_MIN);
+        ended.add(with_rows_left(&this.node, told));
         let done_ms = this.node.now_ms();
         keeper.note_delay(done_ms, now_ms + DEADLINE.as_millis() as u64);
         planned_ms = done_ms + pause.as_millis() as u64;
@@ -122,19 +119,40 @@ pub(crate) async fn run(leases: Weak<Leases>, ended: Arc<EndedLeases>) {
     }
 }
 
+/// Those of the `ended` leases that may still have rows on this node. They stay for the next look, whatever has kept this one
+/// from removing the rows: a busy replica, a failed question or write, or a partition without a leader.
+fn with_rows_left(node: &Node, ended: BTreeSet<u64>) -> BTreeSet<u64> {
+    let mut left = BTreeSet::new();
+    if ended.is_empty() {
+        return left;
+    }
+    for partition in node.partitions() {
+        let looked = partition.group().try_read(|machine| {
+            let store = machine.store();
+            // The leases of etcd's API have ids of their own.
+            if store.etcd().is_none() {
+                left.extend(ended.iter().filter(|lease| store.of_lease(**lease).next().is_some()));
+            }
+        });
+        if looked.is_none() {
+            return ended;
+        }
+    }
+    left
+}
+
 impl Keeper {
     /// Notes that it is `now_ms` when it should be `planned_ms` at the latest.
     fn note_delay(&mut self, now_ms: u64, planned_ms: u64) {
         self.leaderships.values_mut().for_each(|leadership| leadership.note_delay(now_ms, planned_ms));
     }
 
-    /// Looks at all partitions once. Returns the pause until the next look, and whether some partition had too many rows
-    /// for one look.
-    async fn look(&mut self, leases: &Arc<Leases>, ended: &BTreeSet<u64>) -> (Duration, bool) {
+    /// Looks at all partitions once. Returns the pause until the next look.
+    async fn look(&mut self, leases: &Arc<Leases>, ended: &BTreeSet<u64>) -> Duration {
         let node = &leases.node;
         let map = node.routing().map();
         let Some(keyspace) = map.keyspace_by_name(LEASES_KEYSPACE).map(|keyspace| keyspace.id) else {
-            return (LOOK_EVERY, false);
+            return LOOK_EVERY;
         };
         let now_ms = node.now_ms();
         let mut next_ms = now_ms + LOOK_EVERY.as_millis() as u64;
@@ -159,12 +177,11 @@ impl Keeper {
         }
         let asked = join_all(tied.iter().map(|(partition, due)| judge(leases, partition, due, now_ms))).await;
         let pause = Duration::from_millis(next_ms.saturating_sub(node.now_ms()));
-        let pause = match asked.contains(&false) {
+        match asked.contains(&false) {
             true => pause.min(ASK_AGAIN),
             false if is_full => Duration::ZERO,
             false => pause,
-        };
-        (pause, is_full)
+        }
     }
 
     /// Begins to remove the leases of a partition that are due at `now_ms`, unless that has begun already.

@@ -112,7 +112,13 @@ impl Leases {
     /// Renews or revokes a lease. An answer without a duration says that the lease has ended.
     async fn change(&self, user: &str, id: u64, revoke: bool, deadline: Instant) -> Result<v1::LeaseReply, Error> {
         let ended = v1::LeaseReply { id, ttl_ms: 0 };
-        let Some(row) = self.find(id, deadline).await? else { return Ok(ended) };
+        let Some(row) = self.find(id, deadline).await? else {
+            if revoke {
+                // An earlier attempt may have removed the lease, and failed before it told the other nodes.
+                meridian_node::tell_leases_ended(&self.node, &[id]);
+            }
+            return Ok(ended);
+        };
         let ttl_ms = ttl_ms_of(&row.value);
         if row.value.get(TTL_BYTES..) != Some(user.as_bytes()) {
             return Err(Error::of_kind(ErrorKind::PermissionDenied, "the lease was granted to another user"));
