@@ -12,15 +12,16 @@
 
 use super::{
     Store,
-    scan::{Page, SCAN_EXAMINED_MAX, ScanSpec, ScannedRow},
+    scan::{COUNTED_PER_VISIT, Page, SCAN_EXAMINED_MAX, ScanSpec, ScannedRow},
 };
 use crate::{
     bounds::{NotOwned, Part},
     lock::Lock,
-    table::{Expiry, History, PREFETCH_LINES, PackedRow, RowRef, prefetch_ahead},
+    table::{Expiry, History, PREFETCH_LINES, PackedRow, Position, RowRef, prefetch_ahead},
 };
 use bytes::Bytes;
 use meridian_base::{
+    invariant,
     key::{Layout, Span, Tokens, Version, successor, token},
     plant::{Bug, planted},
 };
@@ -109,7 +110,7 @@ impl Store {
         if part.span.is_empty() || since == 0 && history.is_some() && changes.is_none() {
             return Ok(PastPage { page: self.scan(spec, take)?, at, listed: Vec::new() });
         }
-        let page = Page {
+        let mut page = Page {
             count: 0,
             bytes: 0,
             examined: 0,
@@ -117,6 +118,14 @@ impl Store {
             covered_tokens: part.tokens,
             more: false,
         };
+        if spec.count_only
+            && since == 0
+            && let Some((count, examined)) = self.count_at(&part, at, history)
+        {
+            page.count = count;
+            page.examined = examined;
+            return Ok(PastPage { page, at, listed: Vec::new() });
+        }
         let mut filler = Filler { store: self, spec, part: &part, since, page, listed: Vec::new(), newest: 0 };
         let changed = changes.into_iter().flat_map(|history| history.keys_at(&part.span, at, spec.reverse));
         let (rows, lines) = (table.range(&part.span), if since > 0 || spec.keys_only { 1 } else { PREFETCH_LINES });
@@ -131,6 +140,34 @@ impl Store {
             history.is_some() || newest <= at && !table.may_have_lost(&page.covered, at, |key| part.contains(key));
         let at = if is_exact { at } else { self.changes_until(&page.covered) };
         Ok(PastPage { page, at, listed })
+    }
+
+    /// Counts the current rows, and takes back the changes after `at`. Returns the count and [`Page::examined`]. `None` if the
+    /// rows have to be read, or are fewer than the changes. Pages of one time add up to the same count.
+    fn count_at(&self, part: &Part, at: Version, history: Option<&History>) -> Option<(u64, u64)> {
+        let table = &self.state.table;
+        if part.filter.is_some() {
+            return None;
+        }
+        let now = self.count_rows(&part.span);
+        let mut examined = now / COUNTED_PER_VISIT;
+        let Some(history) = history else {
+            let is_unchanged = self.last_version() <= at && !table.may_have_lost(&part.span, at, |_| true);
+            return is_unchanged.then_some((now, examined));
+        };
+        let changes = || history.after(&Position::after(at));
+        if changes().nth(now.min(SCAN_EXAMINED_MAX) as usize).is_some() {
+            return None;
+        }
+        let mut added = 0;
+        for (version, key, before) in changes() {
+            examined += 1;
+            if part.span.contains(key) {
+                added += table.rows_added_by(key, version, before);
+            }
+        }
+        invariant!(added <= now.cast_signed(), "rows that were added and not removed exist");
+        Some((now.saturating_add_signed(-added), examined))
     }
 }
 

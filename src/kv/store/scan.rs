@@ -1,4 +1,7 @@
 //! Reads a range page by page: [`Store::scan`] reads one page of the part that lies in this partition.
+//!
+//! A count reads no rows: the tree knows how many lie between two keys. So it covers its whole part at one moment. Only a
+//! count of some of the partition's tokens has to look at each key, and comes in pages like a scan.
 
 use super::Store;
 use crate::bounds::{NotOwned, Part};
@@ -11,6 +14,12 @@ use meridian_base::plant::{Bug, planted};
 /// bounds how long they wait.
 pub const SCAN_EXAMINED_MAX: u64 = 65_536;
 
+/// Counting this many rows takes about as long as reading one.
+pub(super) const COUNTED_PER_VISIT: u64 = 1_024;
+
+/// Rows in a piece of a count, if [`Bug::CountInPieces`] is planted.
+const PLANTED_PIECE_ROWS: u64 = 2;
+
 /// Which rows to read.
 #[derive(Clone, Debug)]
 pub struct ScanSpec {
@@ -20,8 +29,7 @@ pub struct ScanSpec {
     pub tokens: Option<Tokens>,
     /// Largest key first.
     pub reverse: bool,
-    /// Most rows returned or counted. 0 counts as 1, so that every page makes progress. Counting all rows of the
-    /// partition reads none of them and ignores this limit.
+    /// Most rows in a page. 0 counts as 1, so that every page makes progress. A count that reads no rows ignores this limit.
     pub rows_max: u64,
     /// Most bytes of keys and values returned. The first row is returned whatever its size.
     pub bytes_max: u64,
@@ -59,10 +67,10 @@ impl<'a> ScannedRow<'a> {
 pub struct Page {
     /// Rows returned or counted.
     pub count: u64,
-    /// Bytes of the keys of these rows, and of their values unless `keys_only`; 0 if all rows of the partition were
-    /// counted.
+    /// Bytes of the keys of these rows, and of their values unless `keys_only`; 0 if they were counted without
+    /// reading them.
     pub bytes: u64,
-    /// Rows that were looked at.
+    /// Rows that were looked at, or that could have been in the time of a count.
     pub examined: u64,
     /// The interval of keys that the page covers completely. It begins where the requested span begins, and the next
     /// page begins where it ends. With `reverse` both are the other way round.
@@ -91,8 +99,12 @@ impl Store {
         if part.span.is_empty() {
             return Ok(page);
         }
-        if spec.count_only && self.is_whole(&part) {
-            page.count = self.rows();
+        if spec.count_only && planted(Bug::CountInPieces) {
+            return self.scan(&ScanSpec { count_only: false, rows_max: PLANTED_PIECE_ROWS, ..spec.clone() }, take);
+        }
+        if spec.count_only && part.filter.is_none() {
+            page.count = self.count_rows(&part.span);
+            page.examined = page.count / COUNTED_PER_VISIT;
             return Ok(page);
         }
         let rows = self.state.table.range(&part.span);
@@ -107,13 +119,13 @@ impl Store {
         Ok(page)
     }
 
-    /// Whether every row of the partition belongs to the part.
-    fn is_whole(&self, part: &Part) -> bool {
-        let possible_keys = match self.layout() {
-            Layout::Ordered => self.span().clone(),
-            Layout::Hashed => Span::all(),
+    /// Number of rows in a span, which must not be empty.
+    pub(super) fn count_rows(&self, span: &Span) -> u64 {
+        let has_all = match self.layout() {
+            Layout::Ordered => span.contains_span(self.span()),
+            Layout::Hashed => span.contains_span(&Span::all()),
         };
-        part.filter.is_none() && part.span.contains_span(&possible_keys)
+        if has_all { self.rows() } else { self.state.table.count(span) }
     }
 }
 

@@ -350,6 +350,14 @@ impl Table {
         self.history().and_then(|history| history.row_after(key, version)).unwrap_or_else(|| self.get(key))
     }
 
+    /// What a change in the history did to the number of rows: 1, 0 or -1. `before` is the row before it.
+    pub(super) fn rows_added_by(&self, key: &[u8], version: Version, before: Option<&PackedRow>) -> i64 {
+        match before {
+            None => 1,
+            Some(_) => -i64::from(self.row_after(key, version).is_none()),
+        }
+    }
+
     /// From now on [`Table::next_frozen`] returns the rows as they are at this moment.
     pub(super) fn freeze(&mut self) {
         let last =

@@ -1,7 +1,7 @@
 //! Reads at a time and differences, compared with copies of all rows that were made at those times.
 
 use super::*;
-use meridian_base::key::Version;
+use meridian_base::key::{Version, token};
 use std::collections::BTreeMap;
 
 type Rows = BTreeMap<Bytes, Row>;
@@ -62,6 +62,23 @@ proptest! {
                 Ok(row) => prop_assert_eq!(row.unwrap().map(|row| row.version), want.get(&key).map(|row| row.version)),
                 Err(none) => prop_assert!(none == NoRows::Forgotten && index < hold_at),
             }
+        }
+    }
+
+    #[test]
+    fn a_count_at_a_time_has_the_rows_of_that_time_or_says_that_it_does_not(
+        (layout, _) in any_partition(),
+        ops in prop::collection::vec(any_op(), 1..40),
+        (hold_at, span, tokens) in (0..50_usize, any_span(), any_tokens()),
+    ) {
+        let mut log = Log::new(layout, Span::all());
+        let spec = ScanSpec { count_only: true, tokens, ..everything(span) };
+        let has_token = |key: &Bytes| layout == Layout::Ordered || tokens.is_none_or(|asked| asked.contains(token(key)));
+        for (index, (at, rows)) in states(&mut log, ops, hold_at).iter().enumerate() {
+            let past = log.store.scan_at(&spec, *at, 0, |_| panic!("a count returns no rows")).unwrap();
+            let want = rows.keys().filter(|key| spec.span.contains(key) && has_token(key)).count() as u64;
+            prop_assert!(past.at == *at || index < hold_at);
+            prop_assert!(past.at != *at || past.page.count == want, "{:?} {:?}", past, rows);
         }
     }
 

@@ -76,11 +76,31 @@ fn a_count_returns_no_rows() {
     assert_eq!((whole.page.count, whole.rows.len(), whole.page.more), (4, 0, false));
     assert_eq!(whole.page.covered, span("a", Some("m")));
     assert_eq!(count(span("b", Some("d"))).page.count, 2);
-    let limited = scan(&log.store, &ScanSpec { count_only: true, rows_max: 1, ..everything(span("b", None)) }).unwrap();
-    assert_eq!(
-        (limited.page.count, limited.page.more, limited.page.covered),
-        (1, true, Span::new("b".into(), Some("b\0".into())))
-    );
+}
+
+#[test]
+fn a_count_of_more_rows_than_a_page_looks_at_is_one_answer_and_reads_few() {
+    const ROWS: u64 = SCAN_EXAMINED_MAX + 100;
+    let key = |n: u64| Bytes::copy_from_slice(&n.to_be_bytes());
+    for layout in [Layout::Ordered, Layout::Hashed] {
+        let mut log = Log::new(layout, Span::all());
+        log.command((0..ROWS).map(|n| Write { session: None, op: Op::Single(put(key(n), "")) }).collect());
+        let spec = ScanSpec { count_only: true, ..everything(Span::new(key(3), Some(key(ROWS - 4)))) };
+        let check = |page: Page, count| {
+            assert_eq!((page.count, page.more, &page.covered), (count, false, &spec.span));
+            assert!(page.examined < 100, "{page:?}");
+        };
+        let count_at = |log: &Log, at| log.store.scan_at(&spec, at, 0, |_| {}).unwrap().page;
+        check(scan(&log.store, &spec).unwrap().page, ROWS - 7);
+        check(count_at(&log, log.store.last_version()), ROWS - 7);
+        log.op(Op::Hold { id: 1, hold: Hold { window_ms: 60_000 } }).unwrap();
+        let at = log.store.last_version();
+        for change in [delete(key(1)), delete(key(5)), delete(key(6)), put(key(6), "again"), put(key(7), "new")] {
+            log.single(change);
+        }
+        check(scan(&log.store, &spec).unwrap().page, ROWS - 8);
+        check(count_at(&log, at), ROWS - 7);
+    }
 }
 
 #[test]

@@ -11,7 +11,7 @@ use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use meridian_base::{
     error::{Error, Outcome, Reason},
     feature::Level,
-    key::{Layout, Span},
+    key::{Layout, Span, Tokens},
 };
 use meridian_placement::Map;
 use meridian_proto::{
@@ -19,7 +19,7 @@ use meridian_proto::{
     v1,
 };
 use std::{
-    sync::atomic::{AtomicU64, Ordering},
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
     time::Duration,
 };
 use tokio::time::Instant;
@@ -27,6 +27,9 @@ use tokio::time::Instant;
 /// This many partitions are asked at the same time for each node of the cluster, within [`WINDOW`].
 const WINDOW_PER_NODE: usize = 8;
 const WINDOW: (usize, usize) = (32, 1_024);
+
+/// How often a range is counted at most, if it keeps being split and merged into one partition again.
+const COUNT_ATTEMPTS_MAX: usize = 3;
 
 /// The time that a count, a range delete or a snapshot may take, and how far it has come.
 #[derive(Debug)]
@@ -61,7 +64,7 @@ impl Steps {
 }
 
 impl<C: Caller> Router<C> {
-    /// Counts the rows of a range.
+    /// Counts the rows of a range. If one partition has all of them, the count is of one moment.
     pub(in crate::router) async fn count(
         &self,
         count: v1::CountRequest,
@@ -70,9 +73,29 @@ impl<C: Caller> Router<C> {
         let keyspace = self.keyspace(&count.keyspace, steps.deadline()).await?;
         let whole = query::span_of_query(keyspace.kind, count.range.as_ref(), &count.prefix)?;
         ReadLevel::of(count.options.as_ref())?;
+        let count = v1::CountRequest { prefix: Bytes::new(), ..count };
+        let is_at_a_time = count.options.as_ref().is_some_and(|options| options.at != 0);
+        for _ in 0..COUNT_ATTEMPTS_MAX {
+            let (total, was_asked_whole) = self.count_parts(keyspace, &whole, &count, steps).await?;
+            if is_at_a_time || !is_torn_by_merge(&total.reads, was_asked_whole) {
+                return Ok(total);
+            }
+        }
+        Err(Error::new(Reason::WrongPartition, "the range was split and merged during each count; count again"))
+    }
+
+    /// Adds up the answers of the partitions. Also returns whether one question was for the whole range.
+    async fn count_parts(
+        &self,
+        keyspace: KeyspaceInfo,
+        whole: &Span,
+        count: &v1::CountRequest,
+        steps: &Steps,
+    ) -> Result<(v1::CountReply, bool), Error> {
         let mut total = v1::CountReply::default();
-        let count = &v1::CountRequest { prefix: Bytes::new(), ..count };
+        let was_asked_whole = &AtomicBool::new(false);
         let ask = |part: Part| async move {
+            was_asked_whole.fetch_or(part.span == *whole && part.tokens == Tokens::ALL, Ordering::Relaxed);
             let range = Some(query::range_of_span(&part.span));
             let op = Op::Count(v1::CountRequest { range, ..count.clone() });
             let result =
@@ -82,13 +105,13 @@ impl<C: Caller> Router<C> {
                 });
             (part, result)
         };
-        self.ask_all(keyspace, whole, (steps, false), ask, |answer: v1::CountReply| {
+        self.ask_all(keyspace, whole.clone(), (steps, false), ask, |answer: v1::CountReply| {
             total.count += answer.count;
             total.reads.extend(answer.reads);
         })
         .await
         .map_err(|(error, _)| error)?;
-        Ok(total)
+        Ok((total, was_asked_whole.load(Ordering::Relaxed)))
     }
 
     /// Deletes the rows of a range, in each partition separately.
@@ -185,4 +208,14 @@ impl<C: Caller> Router<C> {
         }
         Ok(())
     }
+}
+
+/// Whether one partition gave all answers to a count, and gave several because the range was divided at the bounds before a
+/// merge. A node before release 0.6 also divides a large count by itself, and would do so again.
+fn is_torn_by_merge(reads: &[v1::ReadInfo], was_asked_whole: bool) -> bool {
+    let [first, _, ..] = reads else { return false };
+    let bounds = |read: &v1::ReadInfo| read.epoch.map(|epoch| epoch.bounds);
+    let is_one_partition = reads.iter().all(|read| read.partition == first.partition);
+    let has_new_bounds = reads.iter().any(|read| bounds(read) != bounds(first));
+    is_one_partition && (has_new_bounds || !was_asked_whole)
 }

@@ -250,6 +250,35 @@ fn rows(fake: &FakeCluster, keys: &[&'static str]) {
     }
 }
 
+/// The number of rows, and of the answers that were added up.
+async fn count_all(router: &TestRouter) -> (u64, usize) {
+    match run(router, request::Op::Count(v1::CountRequest::default())).await.unwrap() {
+        reply::Result::Count(reply) => (reply.count, reply.reads.len()),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_count_is_one_answer_after_a_merge_that_the_router_did_not_know() {
+    for (layout, split_at) in [(Layout::Ordered, Bytes::from("m")), (Layout::Hashed, position_of_token(1 << 63))] {
+        let fake = FakeCluster::new(layout, &[split_at]);
+        let router = Router::new(Arc::clone(&fake));
+        rows(&fake, &["a", "b", "x"]);
+        assert_eq!(count_all(&router).await, (3, 2));
+        fake.state.lock().merge(0);
+        assert_eq!(count_all(&router).await, (3, 1), "{layout:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_pieces_of_an_older_node_are_added_up_once() {
+    let (router, fake) = ordered(&[]);
+    rows(&fake, &["a", "b", "c"]);
+    fake.state.lock().rows_max = 2;
+    assert_eq!(count_all(&router).await, (3, 2));
+    assert_eq!(fake.state.lock().calls.len(), 2);
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_small_limit_does_not_ask_every_partition() {
     let (router, fake) = ordered(&["b", "c", "d", "e", "f", "g"]);

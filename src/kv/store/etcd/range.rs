@@ -8,7 +8,7 @@
 use super::view::EtcdView;
 use crate::{
     etcd::value::{Copier, Value},
-    store::past::merged,
+    store::{past::merged, scan::COUNTED_PER_VISIT},
     table::{PREFETCH_LINES, Position, prefetch_ahead},
 };
 use bytes::Bytes;
@@ -29,8 +29,6 @@ use meridian_etcd::{
 const STEP_KEYS: usize = if cfg!(test) { 3 } else { 2_048 };
 /// A step ends when it has copied this many bytes.
 const STEP_BYTES: u64 = 1 << 20;
-/// Counting this many keys takes about as long as reading one.
-const COUNTED_PER_VISIT: u64 = 1_024;
 
 /// A range that is being read.
 #[derive(Debug)]
@@ -174,8 +172,7 @@ impl RangeRead {
         for (examined, (version, key, before)) in changes.enumerate() {
             self.visited += 1;
             if span.contains(key) {
-                let exists = before.is_none() || view.table.row_after(key, version).is_some();
-                self.reply.count += i64::from(before.is_some()) - i64::from(exists);
+                self.reply.count -= view.table.rows_added_by(key, version, before);
             }
             if examined == STEP_KEYS {
                 return Some(Position { version, key: Some(Bytes::copy_from_slice(key)) });
