@@ -84,12 +84,19 @@ pub(crate) struct Scan {
     pub(crate) mode: ReadMode,
 }
 
-/// One row of an atomic batch. The batch is applied only if the row has the value `old`.
+/// The value of each row of an index. It is no number, so no checker takes it for a balance.
+pub(crate) const INDEX_VALUE: &str = "index";
+
+/// Changes one row in an atomic batch, and moves its row in an index. The batch is applied only if the row has the value `old`.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct Swap {
     pub(crate) key: String,
     pub(crate) old: String,
     pub(crate) new: String,
+    /// The key in the index that is deleted.
+    pub(crate) old_index: String,
+    /// The key in the index that is written.
+    pub(crate) new_index: String,
 }
 
 impl Op {
@@ -104,7 +111,7 @@ impl Op {
             Self::Scan(scan) => ("scan", None, scan.value(), Some(scan.mode)),
             Self::Batch(swaps) => {
                 let reads = swaps.iter().map(|swap| json!(["r", swap.key, swap.old]));
-                let writes = swaps.iter().map(|swap| json!(["w", swap.key, swap.new]));
+                let writes = swaps.iter().flat_map(Swap::writes);
                 ("batch", None, reads.chain(writes).collect(), None)
             }
             Self::Transaction(transaction) => ("txn", None, transaction.value(None), None),
@@ -171,7 +178,7 @@ impl Op {
                 op::Op::Watch(op::Watch { keyspace, token, query, ..Default::default() })
             }
             Self::Batch(swaps) => {
-                let items = swaps.into_iter().map(Swap::item).collect();
+                let items = swaps.into_iter().flat_map(Swap::items).collect();
                 op::Op::Write(v1::BatchRequest { keyspace, items, atomic: true, session, ..Default::default() })
             }
             Self::Transaction(_) => unreachable!("a transaction consists of several requests"),
@@ -208,10 +215,21 @@ impl Scan {
 }
 
 impl Swap {
-    fn item(self) -> v1::BatchItem {
+    fn writes(&self) -> [Json; 3] {
+        [
+            json!(["w", self.key, self.new]),
+            json!(["w", self.old_index, null]),
+            json!(["w", self.new_index, INDEX_VALUE]),
+        ]
+    }
+
+    fn items(self) -> [v1::BatchItem; 3] {
         let (key, value, condition) = (self.key.into(), self.new.into(), Some(condition(Some(self.old))));
         let put = v1::PutRequest { key, value, condition, ..Default::default() };
-        v1::BatchItem { op: Some(batch_item::Op::Put(put)) }
+        let remove = v1::DeleteRequest { key: self.old_index.into(), ..Default::default() };
+        let add = v1::PutRequest { key: self.new_index.into(), value: INDEX_VALUE.into(), ..Default::default() };
+        let ops = [batch_item::Op::Put(put), batch_item::Op::Delete(remove), batch_item::Op::Put(add)];
+        ops.map(|op| v1::BatchItem { op: Some(op) })
     }
 }
 

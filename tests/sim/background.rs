@@ -49,7 +49,7 @@ impl BackgroundClients {
 
     /// Number of acknowledged writes so far.
     pub(crate) fn written(&self) -> usize {
-        let is_write = |f: &str| !matches!(f, "read" | "scan");
+        let is_write = |f: &str| !matches!(f, "read" | "scan" | "count");
         self.recorder.with_events(|events| {
             events.iter().filter(|e| e.kind == Kind::Ok && e.process != Process::Nemesis && is_write(&e.f)).count()
         })

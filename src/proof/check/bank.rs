@@ -1,13 +1,16 @@
 //! Checks that atomic batches are visible completely or not at all. Clients transfer money between accounts with
 //! batches, so the sum of all balances never changes.
 //!
-//! There are two checks:
+//! There are three checks:
 //! * in every scan with a single page, at any consistency level, the balances must add up to the initial sum. Scans
 //!   with several pages are not checked, because each page shows a different moment. Snapshots are checked like scans;
+//! * a count that one partition has answered, or that was made at a snapshot, must have as many rows as were loaded.
+//!   Batches move rows of an index, and keep their number. Other counts are not checked, because each partition shows a
+//!   different moment;
 //! * there must be a linearization of all batches, strong scans and strong reads.
 //!
-//! The accounts are the keys that were written in the load phase. A balance is `AMOUNT` or `AMOUNT#TEXT`. The text can
-//! make values unique, so that the second check finds more.
+//! The accounts are the keys that got a balance in the load phase. A balance is `AMOUNT` or `AMOUNT#TEXT`. The text can
+//! make values unique, so that the last check finds more.
 
 use super::{
     CheckResult, Findings,
@@ -16,8 +19,8 @@ use super::{
     rows::{Scan, scans},
     search::{Entry, Role, SearchResult, search},
 };
-use crate::history::Phase;
-use std::collections::BTreeMap;
+use crate::{history::Phase, operation::INDEX_VALUE};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The value of an account. None if the row is absent.
 type Balance = Option<String>;
@@ -64,12 +67,14 @@ fn judge(history: &History<'_>) -> Findings {
         let done = snapshot.completion.filter(|_| snapshot.outcome() == Outcome::Ok);
         let Some(rows) = done.and_then(|done| done.value["rows"].as_array()) else { continue };
         findings.count("snapshots", 1);
+        let rows: Vec<_> = rows.iter().filter(|row| row[1] != INDEX_VALUE).collect();
         let sum: i64 = rows.iter().filter_map(|row| amount(row[1].as_str()?)).sum();
         if sum != total || rows.len() != accounts.len() {
             let what = format!("the {} accounts of a snapshot add up to {sum} and not to {total}", rows.len());
             findings.violation("broken-sum", None, what, &snapshot.events());
         }
     }
+    check_counts(history, &mut findings);
     let batches = history.ops.iter().filter(|op| op.f() == "batch" && op.outcome() == Outcome::Ok).count();
     findings.count("batches", batches as u64);
     check_order(history, &scans, &accounts, &mut findings);
@@ -91,6 +96,29 @@ fn accounts<'a>(history: &History<'a>) -> (BTreeMap<&'a str, i64>, u64) {
         }
     }
     (accounts, loaded_ns)
+}
+
+/// Checks that each count of one moment has as many rows as were loaded with its prefix.
+fn check_counts(history: &History<'_>, findings: &mut Findings) {
+    let succeeded = || history.ops.iter().filter(|op| op.outcome() == Outcome::Ok);
+    let loads = succeeded().filter(|op| op.invoke.phase == Phase::Load);
+    let loaded: BTreeSet<&str> = loads.filter_map(|op| op.invoke.key.as_deref()).collect();
+    for op in succeeded().filter(|op| op.f() == "count") {
+        let Some(result) = op.completion.map(|done| &done.value) else { continue };
+        let parts = result["parts"].as_array().into_iter().flatten();
+        let partitions: BTreeSet<u64> = parts.filter_map(|part| part.as_u64()).collect();
+        if result["snapshot"] != true && partitions.len() != 1 {
+            findings.count("counts of several moments", 1);
+            continue;
+        }
+        findings.count("counts of one moment", 1);
+        let prefix = result["prefix"].as_str().unwrap_or_default();
+        let rows = loaded.iter().filter(|key| key.starts_with(prefix)).count();
+        if result["count"] != rows {
+            let what = format!("a count found {} rows, but there are always {rows}", result["count"]);
+            findings.violation("wrong-count", None, what, &op.events());
+        }
+    }
 }
 
 /// Checks that a scan returns all accounts, and that their balances add up to `total`.

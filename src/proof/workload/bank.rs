@@ -3,24 +3,30 @@
 //!
 //! If the accounts lie in one partition, a scan requests all of them in one page. The page shows a single state of the
 //! partition, at every consistency level. If they are spread over partitions, clients read snapshots.
+//!
+//! Each account also has a row in an index, whose key depends on its balance, as in a leaderboard. A transfer moves these
+//! rows, and their number stays the same. So a count that adds up pieces of different moments misses a row or has it twice.
 
 use super::{client::Client, past};
 use crate::{
     history::Kind,
-    operation::{Op, Scan, Swap},
+    operation::{INDEX_VALUE, Op, Scan, Swap},
 };
+use meridian_base::key::token;
 use parking_lot::Mutex;
 use rand::{RngExt as _, seq::IteratorRandom as _};
 use std::collections::BTreeMap;
 
 /// The balance of every account at the start.
-pub(super) const INITIAL_BALANCE: i64 = 100;
+const INITIAL_BALANCE: i64 = 100;
 /// Maximum number of accounts: they must fit into one page.
 const ACCOUNTS_MAX: u32 = 40;
 /// The share of operations that are scans. The others are transfers.
 const SCAN_SHARE: f64 = 0.5;
 /// The share of operations that read a snapshot, if the accounts are spread.
 const SNAPSHOT_SHARE: f64 = 0.15;
+/// The share of operations that count rows. The other shares are parts of the rest.
+const COUNT_SHARE: f64 = 0.15;
 
 /// The accounts.
 #[derive(Debug)]
@@ -49,12 +55,31 @@ impl Bank {
         Self { accounts, is_spread: true, known: Mutex::default() }
     }
 
-    pub(super) fn accounts(&self) -> &[String] {
-        &self.accounts
+    /// The writes of the accounts and of their index at the start.
+    pub(super) fn initial_writes(&self) -> impl Iterator<Item = Op> {
+        self.accounts.iter().flat_map(|account| {
+            let balance = Op::Write { key: account.clone(), value: INITIAL_BALANCE.to_string() };
+            let index = Op::Write { key: self.index_key(account, INITIAL_BALANCE), value: INDEX_VALUE.to_owned() };
+            [balance, index]
+        })
+    }
+
+    /// All keys of the index begin with this. If the accounts are spread, the index lies among them.
+    const fn index_prefix(&self) -> &'static str {
+        if self.is_spread { "" } else { "index/" }
+    }
+
+    /// The key of an account in the index. It begins with a hash, so that each transfer moves it far.
+    fn index_key(&self, account: &str, balance: i64) -> String {
+        let name = format!("{account}={balance}");
+        format!("{}{:02x}/{name}", self.index_prefix(), token(name.as_bytes()) % 256)
     }
 
     pub(super) async fn step(&self, client: &mut Client) {
-        if self.is_spread {
+        if client.rng.random_bool(COUNT_SHARE) {
+            let at_snapshot = self.is_spread && client.rng.random_bool(0.5);
+            past::count(client, self.index_prefix(), at_snapshot).await;
+        } else if self.is_spread {
             let unknown = self.accounts.iter().filter(|account| !self.known.lock().contains_key(*account));
             match unknown.choose(&mut client.rng) {
                 _ if client.rng.random_bool(SNAPSHOT_SHARE) => past::read_snapshot(client).await,
@@ -99,8 +124,13 @@ impl Bank {
             let (Some(from), Some(to)) = (known.get(from), known.get(to)) else { return };
             (*from, *to)
         };
-        let swap =
-            |key: &String, old: i64, new: i64| Swap { key: key.clone(), old: old.to_string(), new: new.to_string() };
+        let swap = |key: &String, old: i64, new: i64| Swap {
+            key: key.clone(),
+            old: old.to_string(),
+            new: new.to_string(),
+            old_index: self.index_key(key, old),
+            new_index: self.index_key(key, new),
+        };
         let mut swaps = [swap(from, from_balance, from_balance - amount), swap(to, to_balance, to_balance + amount)];
         if client.rng.random_bool(0.5) {
             swaps.reverse();

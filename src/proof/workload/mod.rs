@@ -79,7 +79,7 @@ pub enum Workload {
     Counter,
     /// Inserts and deletes of rows in a whole range of keys, and scans with small pages.
     Rows,
-    /// Atomic transfers between accounts in one partition.
+    /// Atomic transfers between accounts in one partition, and counts of the rows that they move.
     Bank,
     /// The same between accounts in many partitions. Clients add up the balances in snapshots.
     Transfers,
@@ -304,7 +304,7 @@ pub struct Running {
     recorder: Arc<Recorder>,
 }
 
-/// Writes the initial values of a workload, in [`Phase::Load`]. Only the banks have some: the balances of their accounts.
+/// Writes the initial values of a workload, in [`Phase::Load`]. Only the banks have some: their accounts and an index.
 ///
 /// # Errors
 /// When a write did not succeed before `until`.
@@ -317,8 +317,7 @@ pub async fn load(
     let Shared::Bank(bank) = Shared::new(settings) else { return Ok(()) };
     recorder.set_phase(Phase::Load);
     let mut client = Client::new(Arc::new(settings.clone()), gateways.into(), Arc::clone(recorder), LOADER);
-    for account in bank.accounts() {
-        let write = Op::Write { key: account.clone(), value: bank::INITIAL_BALANCE.to_string() };
+    for write in bank.initial_writes() {
         retry_until_ok(&mut client, &write, None, until).await?;
     }
     recorder.set_phase(Phase::Main);

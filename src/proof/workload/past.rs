@@ -29,6 +29,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// The share of operations that read a snapshot.
 const SNAPSHOT_SHARE: f64 = 0.05;
+/// Others write for this long between a snapshot and its count.
+const COUNT_AFTER_SNAPSHOT: Duration = Duration::from_millis(20);
 const BACKUP_EVERY: Duration = Duration::from_millis(300);
 /// How long backups are kept, and how often one is full.
 const KEEP_MS: u64 = 4_000;
@@ -105,6 +107,16 @@ pub(super) async fn read_snapshot(client: &mut Client) {
     client.observe("snapshot", Box::pin(through.read_snapshot(Duration::from_millis(5), page_rows, reverse))).await;
 }
 
+/// Lets a client count the keys with a prefix, with a linearizable read or at a new snapshot.
+///
+/// The operation `count` ends with the value `{"prefix": PREFIX, "count": N, "snapshot": BOOL, "parts": [ID, …]}`. It has the
+/// id of a partition for each answer that was added up.
+pub(super) async fn count(client: &mut Client, prefix: &str, at_snapshot: bool) {
+    let Settings { keyspace, deadline, .. } = client.settings().clone();
+    let through = Through { gateway: client.any_gateway(), keyspace, deadline, until_newer: AtomicI32::new(-1) };
+    client.observe("count", Box::pin(through.count(prefix, at_snapshot))).await;
+}
+
 fn state(at: u64, rows: &[v1::Row]) -> Json {
     let row = |row: &v1::Row| {
         json!([String::from_utf8_lossy(&row.key), String::from_utf8_lossy(&row.value), row.version.to_string()])
@@ -131,6 +143,21 @@ impl Through {
             Answer::Snapshot(snapshot) => Ok(v1::ReadOptions { at: snapshot.at, ..Default::default() }),
             _ => Err(op::unknown()),
         }
+    }
+
+    async fn count(&self, prefix: &str, at_snapshot: bool) -> Result<Json, Error> {
+        let mut count = v1::CountRequest {
+            keyspace: self.keyspace.clone(),
+            prefix: prefix.to_owned().into(),
+            ..Default::default()
+        };
+        if at_snapshot {
+            count.options = Some(self.open_snapshot().await?);
+            sleep(COUNT_AFTER_SNAPSHOT).await;
+        }
+        let Answer::Count(reply) = self.send(Op::Count(count)).await? else { return Err(op::unknown()) };
+        let parts: Json = reply.reads.iter().map(|read| read.partition).collect();
+        Ok(json!({ "prefix": prefix, "count": reply.count, "snapshot": at_snapshot, "parts": parts }))
     }
 
     /// Opens a snapshot, and reads all its rows. Others write for the time `wait` between two pages.

@@ -404,6 +404,23 @@ fn banks() {
 }
 
 #[test]
+fn counts_of_banks() {
+    let found = |result: &str| {
+        let count = format!("2 9..10 count . null -> {result}");
+        let scan = r#"1 7..8 scan . {} -> {"kvs":[["a",10]]}"#;
+        let lines = ["0 0..1 write a 10 load", r#"0 2..3 write i/1 "index" load"#, scan, &count];
+        kinds(&check_history("bank", &history(&lines)))
+    };
+    let none: [&str; 0] = [];
+    assert_eq!(found(r#"{"prefix":"i/","count":1,"parts":[3]}"#), none);
+    assert_eq!(found(r#"{"prefix":"","count":2,"parts":[3]}"#), none);
+    assert_eq!(found(r#"{"prefix":"i/","count":2,"parts":[3]}"#), ["bank:wrong-count"]);
+    assert_eq!(found(r#"{"prefix":"i/","count":0,"parts":[3,3]}"#), ["bank:wrong-count"]);
+    assert_eq!(found(r#"{"prefix":"i/","count":0,"parts":[3,4]}"#), none);
+    assert_eq!(found(r#"{"prefix":"i/","count":0,"parts":[3,4],"snapshot":true}"#), ["bank:wrong-count"]);
+}
+
+#[test]
 fn durability() {
     run(&[
         (

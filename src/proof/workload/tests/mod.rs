@@ -59,7 +59,7 @@ fn check_form(events: &[Event]) {
         match event.kind {
             Kind::Ok => {
                 assert!(event.error.is_none(), "{event:?}");
-                assert!(event.srv.is_some() || matches!(event.f.as_str(), "lease" | "watch"), "{event:?}");
+                assert!(event.srv.is_some() || matches!(event.f.as_str(), "lease" | "watch" | "count"), "{event:?}");
             }
             Kind::Fail => assert!(event.error.as_ref().is_some_and(|error| error.definite), "{event:?}"),
             _ => {

@@ -142,6 +142,11 @@ impl Model {
             }
             op::Op::Watch(watch) => Answer::Scan(self.changes(&watch.token)),
             op::Op::Scan(scan) => Answer::Scan(self.scan(scan, node)),
+            op::Op::Count(count) => {
+                let (index, read) = self.serve(count.options, node);
+                let rows = self.states[index].1.keys().filter(|key| key.starts_with(&count.prefix)).count();
+                Answer::Count(v1::CountReply { count: rows as u64, reads: vec![read], covered: None })
+            }
             op::Op::OpenSession(_) => {
                 self.sessions += 1;
                 let client_id = Bytes::copy_from_slice(&u128::from(self.sessions).to_be_bytes());
@@ -312,10 +317,14 @@ impl Model {
             op::Op::Write(batch) => {
                 let mut items = Vec::new();
                 for (n, item) in batch.items.into_iter().enumerate() {
-                    let Some(batch_item::Op::Put(put)) = item.op else { panic!("only puts are expected") };
+                    let (key, condition, value) = match item.op {
+                        Some(batch_item::Op::Put(put)) => (put.key, put.condition, Some(put.value)),
+                        Some(batch_item::Op::Delete(delete)) => (delete.key, delete.condition, None),
+                        other => panic!("only puts and deletes are expected: {other:?}"),
+                    };
                     let mut unwritten = rows.clone();
                     let to = if torn && n > 0 { &mut unwritten } else { &mut rows };
-                    items.push(put_if(to, index, put.key, put.condition, Some(put.value)));
+                    items.push(put_if(to, index, key, condition, value));
                 }
                 let applied = items.iter().all(|item| item.applied);
                 if !applied {
