@@ -148,8 +148,9 @@ pub trait LogEngine: NodeMeta {
     /// Queues a change of a replica's log. Does not wait for the disk.
     fn submit(&self, group: PartitionId, replica: ReplicaId, record: Record, done: Option<OnDurable>);
 
-    /// Reads entries, including those submitted before this call. Starts at the first of `indexes` and returns as many
-    /// as exist and fit into `bytes_max` bytes, but at least one. Returns none if the first does not exist.
+    /// Reads entries, including those submitted before this call. Starts at the first of `indexes` and returns at most as
+    /// many as fit into `bytes_max` bytes, but at least one. Returns none if the first does not exist. The caller asks
+    /// again for the rest.
     fn read(&self, group: PartitionId, replica: ReplicaId, indexes: Range<u64>, bytes_max: usize, done: OnRead);
 
     /// The durable state of every replica, including what was submitted before this call. The node calls it when it

@@ -29,6 +29,8 @@ pub(super) enum Job {
     Meta { name: String, value: Bytes, done: OnDurable },
     /// Reads entries of a replica.
     Read { key: ReplicaKey, indexes: Range<u64>, bytes_max: usize, done: OnRead },
+    /// Reports that the thread that reads could not read entries.
+    ReadFailed { error: io::Error, done: OnRead },
     /// Reads the whole log, including all jobs before this one.
     Recover(SyncSender<io::Result<AllRecovered>>),
     /// Says whether room on the disk is scarce.
@@ -52,7 +54,7 @@ impl Job {
                 Record::Truncate { .. } | Record::Tombstone => 0,
             },
             Self::Meta { value, .. } => value.len(),
-            Self::Read { .. } | Self::Recover(_) | Self::Scarce(_) | Self::Probe => 0,
+            Self::Read { .. } | Self::ReadFailed { .. } | Self::Recover(_) | Self::Scarce(_) | Self::Probe => 0,
         };
         payload + JOB_BYTES
     }

@@ -232,7 +232,13 @@ fn a_missing_or_zeroed_end_leaves_the_state_after_some_record() {
     let (_, states) = traced(written.path(), 20);
     let last = path_of_last(written.path());
     let whole = fs::read(&last).unwrap();
-    for len in frame::HEAD_BYTES..whole.len() {
+    // A segment is removed only after the frame that frees it is synced. So no crash can tear that frame any more.
+    let id = frame::SegmentHead::decode(&whole).unwrap().id;
+    let borders = borders(&whole);
+    let oldest_at = |frame: &[usize]| frame::FrameHead::decode(id, &whole[frame[0]..]).unwrap().oldest;
+    let oldest = read::segments(written.path()).unwrap()[0];
+    let freeing = borders.windows(2).find(|frame| oldest_at(frame) == oldest).unwrap();
+    for len in freeing[1]..whole.len() {
         let mut zeroed = whole.clone();
         zeroed[len..].fill(0);
         for bytes in [&whole[..len], &zeroed] {

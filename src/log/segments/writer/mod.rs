@@ -3,11 +3,13 @@
 //! | file | what the writer does there |
 //! |---|---|
 //! | this one | takes jobs from the queue and writes them as one frame |
-//! | `entries` | reads entries again |
+//! | `entries` | looks up entries, which another thread reads |
 //! | `compaction` | removes old segments, and copies what is still needed of them |
 
 mod compaction;
 mod entries;
+#[cfg(test)]
+mod tests;
 
 pub use compaction::SEGMENTS_KEPT;
 
@@ -21,6 +23,7 @@ use super::{
 };
 use bytes::Bytes;
 use compaction::Compaction;
+use entries::Reader;
 use meridian_base::{
     invariant,
     plant::{Bug, planted},
@@ -50,6 +53,7 @@ pub(super) struct Writer {
     /// The newest commit hint of each replica, to be written with the next frame.
     hints: BTreeMap<ReplicaKey, Bytes>,
     compaction: Compaction,
+    reader: Reader,
     on_fatal: fn(&io::Error),
     control: Option<Arc<Control>>,
     failed: bool,
@@ -61,6 +65,8 @@ enum FollowUp {
     Record(ReplicaKey, io::Result<()>, Option<OnDurable>),
     /// Read entries.
     Read { key: ReplicaKey, indexes: Range<u64>, bytes_max: usize, done: OnRead },
+    /// End the use of the log, and fail the read.
+    ReadFailed(io::Error, OnRead),
     /// Read the whole log.
     Recover(SyncSender<io::Result<AllRecovered>>),
 }
@@ -88,6 +94,7 @@ impl Writer {
             meta,
             hints: BTreeMap::new(),
             compaction: Compaction::default(),
+            reader: Reader::default(),
             on_fatal,
             control,
             failed: false,
@@ -103,11 +110,7 @@ impl Writer {
             match self.queue.take(has_time.then_some(patience)) {
                 None => return self.close(),
                 Some(jobs) if jobs.is_empty() && shrinks => {
-                    // Compaction goes on with each frame, and a node with a full disk gets few writes.
-                    if self.commit().is_ok() {
-                        let cleaned = self.clean_up();
-                        let _ = self.or_fatal(cleaned);
-                    }
+                    self.write_idle_frame();
                     patience = IDLE;
                 }
                 Some(jobs) if jobs.is_empty() => patience = self.files.grow_spare(self.segment_bytes),
@@ -116,6 +119,14 @@ impl Writer {
                     patience = IDLE;
                 }
             }
+        }
+    }
+
+    /// Writes a frame for the compaction alone, which goes on only with each frame.
+    fn write_idle_frame(&mut self) {
+        if self.commit().is_ok() {
+            let cleaned = self.clean_up();
+            let _ = self.or_fatal(cleaned);
         }
     }
 
@@ -143,10 +154,11 @@ impl Writer {
                     };
                     report(key, result, done);
                 }
-                FollowUp::Read { key, indexes, bytes_max, done } => {
-                    let read = self.check_failed().and_then(|()| self.read_entries(key, indexes, bytes_max));
-                    done(read.map_err(|error| self.fatal(&error)));
-                }
+                FollowUp::Read { key, indexes, bytes_max, done } => match self.check_failed() {
+                    Ok(()) => self.start_read(key, indexes, bytes_max, done),
+                    Err(error) => done(Err(self.fatal(&error))),
+                },
+                FollowUp::ReadFailed(error, done) => done(Err(self.fatal(&error))),
                 FollowUp::Recover(to) => {
                     // Fails only if the waiting thread has panicked.
                     let _ = to.send(self.read_back());
@@ -193,7 +205,7 @@ impl Writer {
                     self.hints.remove(&key);
                 }
                 if matches!(record, Record::Tombstone | Record::Purge { .. }) {
-                    self.shrink_if_scarce();
+                    self.shrink();
                 }
                 (FollowUp::Record(key, Ok(()), done), sync)
             }
@@ -203,11 +215,14 @@ impl Writer {
                 (FollowUp::Record(ReplicaKey::default(), Ok(()), Some(done)), true)
             }
             Job::Read { key, indexes, bytes_max, done } => (FollowUp::Read { key, indexes, bytes_max, done }, false),
+            Job::ReadFailed { error, done } => (FollowUp::ReadFailed(error, done), false),
             Job::Recover(to) => (FollowUp::Recover(to), false),
             Job::Probe => (FollowUp::Record(ReplicaKey::default(), Ok(()), None), false),
             Job::Scarce(is_scarce) => {
                 self.files.is_scarce = is_scarce;
-                self.shrink_if_scarce();
+                if is_scarce {
+                    self.shrink();
+                }
                 (FollowUp::Record(ReplicaKey::default(), Ok(()), None), false)
             }
         }
@@ -246,7 +261,7 @@ impl Writer {
             let staged = self.number;
             self.begin_segment()?;
             let location = self.files.next_location(self.number);
-            self.replicas.values_mut().for_each(|replica| replica.move_runs(staged, location));
+            self.replicas.values_mut().for_each(|replica| replica.move_newest_frame(staged, location));
             if !self.files.append(&mut self.frame, self.number)? {
                 return Err(io::Error::new(io::ErrorKind::StorageFull, "no space left in a file of the reserve"));
             }
