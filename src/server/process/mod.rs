@@ -242,11 +242,7 @@ impl Process {
         if map.version() > 0 {
             self.security.set_requires_tls(map.requires_tls());
         }
-        let start = self.start.clone().unwrap_or_else(|| Start::unnumbered(env::random_u64()));
-        let (dial, security) = (self.config.dial.clone(), Arc::clone(&self.security));
-        let transport = TcpTransport::with_start(cluster_id.clone(), id, dial, start, security);
-        transport.set_name(&self.config.name);
-        transport.set_own_address(&self.advertised);
+        let transport = self.transport(&cluster_id, id);
         self.names.learn(id, &self.config.name);
         let endpoint = Endpoint::new(id, transport.clone());
         let clock = clock(self.control.as_ref());
@@ -302,6 +298,15 @@ impl Process {
         self.is_member.store(true, Ordering::Release);
         self.running.store(Some(Arc::new(Running { cluster_id, responder, frames, catch_up, syncs, owners })));
         Ok(node)
+    }
+
+    fn transport(&self, cluster_id: &str, id: NodeId) -> Arc<TcpTransport> {
+        let start = self.start.clone().unwrap_or_else(|| Start::unnumbered(env::random_u64()));
+        let (dial, security) = (self.config.dial.clone(), Arc::clone(&self.security));
+        let transport = TcpTransport::with_start(cluster_id.to_owned(), id, dial, start, security);
+        transport.set_name(&self.config.name);
+        transport.set_own_address(&self.advertised);
+        transport
     }
 
     fn map_saver(self: &Arc<Self>) -> node::SaveMap {
