@@ -5,7 +5,6 @@
 use super::{
     failure::{OUTCOME_UNKNOWN, exit_code_of},
     options::Options,
-    output::print_message,
     text::KeyText,
 };
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
@@ -22,7 +21,11 @@ use meridian_proto::{
     v1,
 };
 use parking_lot::Mutex;
-use std::{future::Future, time::Duration};
+use std::{
+    future::Future,
+    io::{self, Write as _},
+    time::Duration,
+};
 use tokio::time::{Instant, interval_at};
 
 /// The keyspace that always exists. Its keys are bytes.
@@ -44,9 +47,8 @@ fn warn_of_nodes_behind(nodes: &str) {
     static LAST: Mutex<Option<(String, Instant)>> = Mutex::new(None);
     let before = LAST.lock().replace((nodes.to_owned(), Instant::now()));
     if before.is_none_or(|(named, at)| named != nodes || at.elapsed() >= WARN_AGAIN_AFTER) {
-        print_message(&format!(
-            "warning: these nodes have not confirmed the change, and may go on without it until they are in contact: {nodes}"
-        ));
+        let warning = "these nodes have not confirmed the change, and may go on without it until they are in contact";
+        let _not_written = writeln!(io::stderr(), "warning: {warning}: {nodes}");
     }
 }
 

@@ -14,7 +14,7 @@ use super::{
     Node, driver_leader,
     leadership::leaders,
     machines::{DriverMachine, PartitionMachine},
-    maps::{offer::Versions, on_own_thread},
+    maps::{on_own_thread, versions::Versions},
     replicas::Replicas,
     reshape::{children, recovery},
 };

@@ -17,6 +17,7 @@
 //! | Who plans? | `driver_leader`, with the planners in [`meridian_placement`] |
 //! | How does a node reach the placement driver? | [`driver_client`] |
 //! | Who sends the map? When is it saved? Which nodes have the newest one? | `maps`, `saved_map` |
+//! | What keeps a node with an old map from using a dropped keyspace? | `maps::fence`, `drops` |
 //! | Which replicas run on a node, and when is one created or destroyed? | `follow_map`, with the list in `replicas` |
 //! | Who changes the members of a partition? | `reconcile` |
 //! | Where is a split planned, and who carries it out? | `reshape::split`; `reshape::children` opens the new partition |
@@ -57,6 +58,7 @@ mod cpu;
 mod disk;
 pub mod driver_client;
 mod driver_leader;
+mod drops;
 mod elections;
 mod etcd_port;
 mod follow_map;

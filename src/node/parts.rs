@@ -7,6 +7,7 @@ use super::{
     clock::time::{CLOCK_POLL, NodeTime},
     cpu::CpuUsage,
     driver_client::DriverClient,
+    drops::Drops,
     elections::Elections,
     identity::Folder,
     limits::full::Full,
@@ -16,7 +17,6 @@ use super::{
         response_budget::ResponseBudget,
     },
     machines::{DriverMachine, NewChildren},
-    maps::{drops::Drops, offer::PASSED_ON_MAX},
     partition::{Partition, PartitionContext, proposer::Proposer, traffic::ReplicaFigures},
     peers::{board::Board, conditions::Conditions, liveness::Liveness, messages::Label},
     replicas::Replicas,
@@ -50,6 +50,8 @@ use tokio::{
     time::Instant,
 };
 
+/// Most nodes that get the whole map from this one at the same time.
+const MAPS_PASSED_ON_MAX: usize = 2;
 /// Longest wait for the check of the clock, for a request that can do without it.
 const CLOCK_CHECK_MAX: Duration = Duration::from_secs(1);
 
@@ -177,7 +179,7 @@ impl Node {
             replicas,
             saved_map,
             drops: Arc::default(),
-            maps_passed_on: Semaphore::new(PASSED_ON_MAX),
+            maps_passed_on: Semaphore::new(MAPS_PASSED_ON_MAX),
             scale,
             is_large: AtomicBool::new(false),
             board: Mutex::default(),

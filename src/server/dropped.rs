@@ -1,6 +1,6 @@
 //! Drops keyspaces, and restores or purges them. [`meridian_placement::policies`] says what a dropped keyspace is.
 
-use super::{access::Sender, admin::effect::check_name_is_free, topology::keyspace_to_pb};
+use super::{access::Sender, effect::check_name_is_free, topology::keyspace_to_pb};
 use meridian_base::{
     error::{Error, Reason},
     feature::Level,

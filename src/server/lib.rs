@@ -36,6 +36,7 @@ mod cluster_recovery;
 mod console;
 pub mod dev;
 mod dropped;
+mod effect;
 mod etcd_port;
 mod forming;
 mod from_memory;

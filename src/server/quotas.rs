@@ -1,6 +1,6 @@
 //! Quotas: what a request counts for, and the methods `SetQuota` and `ListQuotas`. [`meridian_node::Quotas`] counts.
 
-use super::{access::Sender, admin::effect::everywhere, topology::visible};
+use super::{access::Sender, effect::everywhere, topology::visible};
 use meridian_base::{error::Error, feature::Level};
 use meridian_node::{Demand, Node, QuotaUse, map_where};
 use meridian_placement::{

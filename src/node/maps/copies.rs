@@ -6,7 +6,10 @@
 //!
 //! Invariant: the wait for a node ends early only if no node in contact hears it, or if its disk hangs.
 
-use super::offer::{Versions, ask, offer, offer_through};
+use super::{
+    offer::{ask, offer, offer_through},
+    versions::Versions,
+};
 use crate::Node;
 use futures_util::{StreamExt as _, stream};
 use meridian_base::key::{KeyspaceId, NodeId};

@@ -7,8 +7,8 @@
 //!
 //! Invariant: once a majority of a partition's replicas knows of a drop, no node without it commits an entry there.
 
-use super::{drops::Drops, offer::offer};
-use crate::Node;
+use super::offer::offer;
+use crate::{Node, drops::Drops};
 use meridian_base::key::{NodeId, PartitionId};
 use meridian_env as env;
 use meridian_raft::Gate;

@@ -1,10 +1,10 @@
 //! How the map gets from the placement driver to each node. [`crate::follow_map`] acts on it.
 
 pub(crate) mod copies;
-pub(crate) mod drops;
 pub(crate) mod fence;
 pub(crate) mod offer;
 pub(crate) mod sender;
+pub(crate) mod versions;
 
 use meridian_env as env;
 use meridian_placement::Map;

@@ -3,9 +3,12 @@
 //! A node answers every change of the map, also an empty one, with its [`Versions`]. If two nodes do not reach each other, a
 //! third one can ask in the place of the first ([`Kind::MapRelay`]).
 
-use super::sender::{encode_whole, probe, send};
+use super::{
+    sender::{encode_whole, probe, send},
+    versions::Versions,
+};
 use crate::Node;
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::Bytes;
 use meridian_base::{feature::Level, key::NodeId};
 use meridian_env as env;
 use meridian_transport::{
@@ -15,50 +18,8 @@ use meridian_transport::{
 use prost::Message;
 use std::{sync::Weak, time::Duration};
 
-/// Most nodes that get the whole map from this one at the same time.
-pub(crate) const PASSED_ON_MAX: usize = 2;
 /// Most time for a node to ask another one, and to answer.
 const RELAY_DEADLINE: Duration = Duration::from_secs(3);
-
-/// The versions of the maps that a node has.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Versions {
-    /// The map that survives a crash.
-    pub(crate) saved: u64,
-    /// The map by which the node executes requests.
-    pub(crate) used: u64,
-    /// The map in its replica of the placement driver. 0 if the node has none, or does not tell.
-    pub(crate) of_driver: u64,
-}
-
-impl Versions {
-    /// The versions of this node, without that of the driver.
-    pub(crate) fn of(node: &Node) -> Self {
-        Self { saved: node.saved_map.version(), used: node.routing.look().version(), of_driver: 0 }
-    }
-
-    /// All versions of this node. This waits while its replica of the driver applies a command.
-    pub(crate) fn with_driver(node: &Node) -> Self {
-        let of_driver = node.driver_group().map(|group| group.read(|machine, _| machine.state().map().version()));
-        Self { of_driver: of_driver.unwrap_or(0), ..Self::of(node) }
-    }
-
-    /// Releases before 0.6 write and read only the first number.
-    pub(crate) fn encode(self) -> Bytes {
-        let mut out = BytesMut::new();
-        for version in [self.saved, self.used, self.of_driver] {
-            out.put_u64(version);
-        }
-        out.freeze()
-    }
-
-    pub(super) fn decode(mut answer: Bytes) -> Option<Self> {
-        let saved = answer.try_get_u64().ok()?;
-        let used = answer.try_get_u64().unwrap_or(saved);
-        let of_driver = answer.try_get_u64().unwrap_or(0);
-        Some(Self { saved, used, of_driver })
-    }
-}
 
 /// The body of [`Kind::MapRelay`]. The answer has the [`Versions`] of that node, or is empty if it has not answered.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
@@ -118,16 +79,6 @@ impl Service for RelayService {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn an_answer_begins_with_the_saved_version_which_is_all_that_older_releases_tell() {
-        let versions = Versions { saved: 5, used: 6, of_driver: 7 };
-        let answer = versions.encode();
-        assert_eq!(answer[..8], 5_u64.to_be_bytes());
-        assert_eq!(Versions::decode(answer.clone()), Some(versions));
-        assert_eq!(Versions::decode(answer.slice(..8)), Some(Versions { saved: 5, used: 5, of_driver: 0 }));
-        assert_eq!(Versions::decode(Bytes::new()), None);
-    }
 
     #[test]
     fn a_request_to_pass_on_the_map_has_these_bytes() {

@@ -3,7 +3,7 @@
 //! Each node is served by itself, so a frozen node delays neither the others nor the planner. A node answers with the
 //! version that it has [saved](crate::saved_map), and is asked again until that is the newest one.
 
-use super::{offer::Versions, with_whole};
+use super::{versions::Versions, with_whole};
 use crate::{Node, machines::DriverMachine};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};

@@ -2,8 +2,7 @@
 //!
 //! Invariant: only users who may read every keyspace report targets or see them. So a tenant cannot silence a warning.
 
-use super::effect::everywhere;
-use crate::access::Sender;
+use crate::{access::Sender, effect::everywhere};
 use chrono::{DateTime, SecondsFormat};
 use meridian_base::{
     error::{Error, ErrorKind},

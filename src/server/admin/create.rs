@@ -1,7 +1,7 @@
 //! The method `Admin.CreateKeyspace`.
 
-use super::{alter::zone_warnings, effect::check_name_is_free};
-use crate::topology::keyspace_to_pb;
+use super::alter::zone_warnings;
+use crate::{effect::check_name_is_free, topology::keyspace_to_pb};
 use meridian_base::{
     error::{Error, Reason},
     feature::Level,

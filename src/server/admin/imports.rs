@@ -6,9 +6,11 @@ use super::{
     AdminService,
     backups::{change_policies, check_word},
     deadline_of,
+};
+use crate::{
+    access::Sender,
     effect::{Ending, everywhere},
 };
-use crate::access::Sender;
 use meridian_base::{error::Error, feature::Level};
 use meridian_etcd::{Import, Imported, LeaseRange, pb};
 use meridian_node::{Demand, Node, map_where};

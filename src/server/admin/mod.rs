@@ -1,12 +1,11 @@
 //! The `Admin` service: forms the cluster, describes it, and changes nodes, keyspaces and partitions.
 //!
-//! Most changes are commands for the placement driver. A call returns when its change is in [`effect`] on all living nodes.
+//! Most changes are commands for the placement driver. A call returns when its change is in [effect](crate::effect) on all living nodes.
 
 pub(crate) mod alter;
 pub(crate) mod backups;
 mod create;
 mod crossings;
-pub(crate) mod effect;
 pub(crate) mod explain;
 mod imports;
 pub(crate) mod recover;
@@ -21,12 +20,12 @@ use super::{
     Process,
     access::Sender,
     dropped,
+    effect::Ending,
     port::methods::methods,
     quotas, respond,
     rows::kv,
     topology::{keyspace_to_pb, node_to_pb, partitions::check_whole, visible, visible_keyspaces},
 };
-use effect::Ending;
 use meridian_base::{
     error::Error,
     key::{DRIVER, NodeId, PartitionId},

@@ -3,8 +3,7 @@
 //! A change is a command for the placement driver. The answer comes when every node in contact has the change, so that a
 //! revoked token is refused everywhere.
 
-use super::effect::everywhere;
-use crate::Process;
+use crate::{Process, effect::everywhere};
 use futures_util::future::join_all;
 use meridian_base::{
     error::{Error, Outcome, Reason},

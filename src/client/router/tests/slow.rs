@@ -11,6 +11,7 @@ use meridian_base::{
     error::{Error, Outcome, Reason},
     key::{Layout, NodeId},
 };
+use meridian_placement::MapDelta;
 use meridian_proto::{
     op::{self, Op},
     v1,
@@ -205,4 +206,44 @@ async fn a_slow_write_is_sent_again_when_all_connections_break() {
     let way = Way::new();
     way.fake.state.lock().faults = vec![Fault::AnswerHangs, Fault::RequestLost, Fault::RequestLost];
     assert_eq!(way.put().await, [1, 2, 3, 1]);
+}
+
+/// A client whose maps arrive late. The second one that it waits for has the keyspace.
+struct LateMaps {
+    fake: Arc<FakeCluster>,
+    routing: Routing,
+}
+
+impl Caller for LateMaps {
+    async fn call(&self, to: NodeId, question: Question<'_>, deadline: Instant) -> Result<v1::Reply, Error> {
+        question.send_by(self, to, deadline).await
+    }
+
+    async fn send(&self, to: NodeId, request: Outgoing<'_>, deadline: Instant) -> Result<op::Reply, Error> {
+        self.fake.send(to, request, deadline).await
+    }
+
+    fn routing(&self) -> &Routing {
+        &self.routing
+    }
+
+    async fn refresh(&self, than: u64) {
+        let mut delta = MapDelta::decode(&self.fake.routing.map().encode()).unwrap();
+        delta.to_version = than + 1;
+        if than == 0 {
+            delta.keyspaces.clear();
+            delta.partitions.clear();
+        }
+        let _result = self.routing.apply(delta);
+    }
+
+    fn prefer(&self) -> Option<NodeId> {
+        None
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_waits_for_a_new_keyspace_although_an_earlier_map_comes_first() {
+    let router = Router::new(LateMaps { fake: FakeCluster::new(Layout::Ordered, &[]), routing: Routing::new() });
+    router.execute_op(&mut put_of("a").into(), in_5_s()).await.unwrap();
 }

@@ -72,7 +72,7 @@ impl Drops {
     }
 
     /// The version of the latest drop of a keyspace with this name, and the members of all such keyspaces.
-    pub(super) fn of_name(&self, name: &str, except: Option<KeyspaceId>) -> (u64, BTreeSet<NodeId>) {
+    pub(crate) fn of_name(&self, name: &str, except: Option<KeyspaceId>) -> (u64, BTreeSet<NodeId>) {
         let state = self.0.read();
         let named = state.keyspaces.iter().filter(|(id, dropped)| dropped.name == name && Some(**id) != except);
         let version = named.clone().map(|(_, dropped)| dropped.version).max().unwrap_or(0);
