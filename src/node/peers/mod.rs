@@ -7,5 +7,4 @@ pub(crate) mod hearsay;
 pub(crate) mod levels;
 pub(crate) mod liveness;
 pub(crate) mod messages;
-pub(crate) mod settings;
 pub(crate) mod watched;

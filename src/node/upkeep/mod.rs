@@ -10,4 +10,5 @@ pub(crate) mod news;
 pub(crate) mod pings;
 pub(crate) mod progress;
 pub(crate) mod retention;
+mod settings;
 mod symptoms;

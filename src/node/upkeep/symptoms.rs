@@ -3,9 +3,10 @@
 //!
 //! The condition gets only values that stay the same while a symptom lasts, because each change is news in a large cluster.
 
+use super::settings;
 use crate::{
     Node,
-    peers::{condition::Condition, liveness::PING_EVERY, settings},
+    peers::{condition::Condition, liveness::PING_EVERY},
 };
 use meridian_base::key::NodeId;
 use meridian_placement::diagnosis::HostFault;

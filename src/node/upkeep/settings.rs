@@ -6,7 +6,7 @@ use meridian_placement::diagnosis::SharedSetting;
 use std::{collections::BTreeSet, time::Duration};
 
 /// Puts the values of this node into its condition.
-pub(crate) fn publish(node: &Node) {
+pub(super) fn publish(node: &Node) {
     let raft = node.replicas.raft.config();
     let value = |setting| match setting {
         SharedSetting::DownAfter => node.planner.down_after.as_millis() as u64,
@@ -21,7 +21,7 @@ pub(crate) fn publish(node: &Node) {
 }
 
 /// Tells the replicas of this node which leases its partners have.
-pub(crate) fn follow_leases(node: &Node, partners: &BTreeSet<NodeId>) {
+pub(super) fn follow_leases(node: &Node, partners: &BTreeSet<NodeId>) {
     let lease_ms =
         |id: &NodeId| node.conditions.told_by(*id, |told| SharedSetting::ElectionMax.among(&told.settings))?;
     let leases: Vec<Duration> = partners.iter().filter_map(lease_ms).map(Duration::from_millis).collect();
