@@ -2,6 +2,7 @@
 //! links are those of a drill, but each test sets its own faults.
 
 use crate::processes::{
+    etcd_json::{call, post},
     fleet::{PATIENCE, Ports, eventually, meridian},
     turns::{self, Share, Turn},
 };
@@ -15,6 +16,7 @@ use meridian::{
         settings::{Area, Settings},
     },
 };
+use serde_json::json;
 use std::{collections::BTreeMap, process::Output, time::Duration};
 use tempfile::TempDir;
 
@@ -30,7 +32,7 @@ struct Setup {
     /// The leader of the keyspace, which is another node.
     far: usize,
     keyspace: String,
-    _ports: Ports,
+    ports: Ports,
     _dir: TempDir,
     _turn: Turn,
 }
@@ -71,7 +73,7 @@ impl Setup {
         let (ports, dir) = (Ports::reserve(), tempfile::tempdir().unwrap());
         let cluster = start_cluster(&ports, &dir).await;
         let keyspace = String::new();
-        let mut setup = Self { cluster, driver: 0, far: 0, keyspace, _ports: ports, _dir: dir, _turn: turn };
+        let mut setup = Self { cluster, driver: 0, far: 0, keyspace, ports, _dir: dir, _turn: turn };
         let admin = Client::connect(setup.cluster.addresses()).await.unwrap().admin();
         for number in 0..20 {
             setup.keyspace = format!("orders{number}");
@@ -141,6 +143,31 @@ async fn a_put_after_drop_and_create_is_in_the_new_keyspace_although_a_link_stal
     let mut setup = Setup::start().await;
     setup.set_link(setup.driver, setup.far, Mode::Delayed { delay: Duration::from_secs(2) });
     setup.recreate_and_use().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+async fn a_put_at_etcds_port_is_in_the_new_store_although_a_link_stalls() {
+    let mut setup = Setup::start().await;
+    let (driver, far) = (setup.driver, setup.far);
+    let etcd = setup.ports.address(NODES);
+    let node = &mut setup.cluster.nodes[far];
+    node.kill().unwrap();
+    node.command.arguments.extend(["--etcd-listen".to_owned(), etcd.clone()]);
+    setup.heal().await;
+    // In base64, these keys are valid as they are.
+    call(&etcd, "kv/put", &json!({ "key": "old0" }));
+    setup.set_link(driver, far, Mode::Delayed { delay: Duration::from_secs(2) });
+    setup.ok(driver, "keyspace drop _etcd --now");
+    assert!(!setup.knows(far, "_etcd"));
+    setup.ok(driver, "keyspace create _etcd");
+    let put = post(&etcd, "kv/put", r#"{"key": "new0"}"#).unwrap();
+    setup.heal().await;
+    let all = call(&etcd, "kv/range", &json!({ "key": "AA==", "range_end": "AA==" }));
+    let keys: Vec<_> = all["kvs"].as_array().into_iter().flatten().map(|kv| &kv["key"]).collect();
+    // Over the stalled link, the put may also run out of time.
+    let is_unknown = put.contains("request timed out") && keys.is_empty();
+    assert!(keys == ["new0"] || is_unknown, "{keys:?} after {put}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

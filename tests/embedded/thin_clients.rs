@@ -97,7 +97,7 @@ async fn an_increment_with_a_ttl_needs_the_feature_level_in_one_partition_and_in
     let mut topology = cluster.topology(0).await;
     let endpoints = topology.list_endpoints(v1::ListEndpointsRequest {}).await.unwrap().into_inner();
     assert!(endpoints.feature_level >= 5);
-    eventually("the batch", async || kv.write(both.clone()).await.ok()).await;
+    kv.write(both).await.unwrap();
     assert_ne!(kv.get(get("rows", "z", None)).await.unwrap().into_inner().row.unwrap().expires, 0);
 }
 

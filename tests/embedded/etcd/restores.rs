@@ -4,7 +4,7 @@ use super::{
     operations::watch_of,
     support::{Caller, range, start},
 };
-use crate::support::{Cluster, PATIENCE, eventually, shared};
+use crate::support::{Cluster, PATIENCE, shared};
 use meridian::{
     backup::{self, BackupError, Connected, CreateOptions, Manifest, Progress, RestoreOptions, Restored, Target},
     error::Reason,
@@ -62,7 +62,7 @@ async fn each_restore_of_one_backup_has_higher_revisions_and_watches_begin_at_on
         if missing {
             // As after an interruption, or when a client was faster than the restore.
             cluster.create_split("_etcd", &[], 1).await;
-            eventually("an empty store", async || caller.put("other", "", 0).await.ok()).await;
+            caller.put("other", "", 0).await.unwrap();
         }
         saved.restore(&cluster, "_etcd", missing).await.unwrap();
         let mut stale = caller.watch(watch_of("k", "", seen + 1)).await.unwrap();
