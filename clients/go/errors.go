@@ -3,6 +3,7 @@ package meridian
 import (
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	pb "github.com/meridian-kv/meridian/clients/go/meridianv1"
@@ -164,7 +165,10 @@ func errorOfStatus(address string, err error) *Error {
 	case codes.DeadlineExceeded:
 		e.Kind = ErrDeadlineExceeded
 	case codes.ResourceExhausted:
-		e.Kind = "BATCH_TOO_LARGE"
+		// gRPC uses this code also for a peer that asks it to calm down. Only the text tells the two apart.
+		if strings.Contains(s.Message(), "larger than") || strings.Contains(s.Message(), "too large") {
+			e.Kind = "BATCH_TOO_LARGE"
+		}
 	case codes.Unimplemented:
 		e.Kind, e.Message = ErrVersionMismatch, address+" is no node of Meridian 0.4 or newer"
 	}

@@ -41,6 +41,19 @@ func (i *identity) check(l *link, patience time.Duration) *Error {
 	return nil
 }
 
+// checkOwner fails if a keyspace, a lease or a lock comes from a client of another cluster. A cluster whose nodes have
+// named no id counts as the same.
+func (c *Client) checkOwner(what string, owner *Client) *Error {
+	if owner == nil || owner == c {
+		return nil
+	}
+	ours, theirs := c.ClusterID(), owner.ClusterID()
+	if ours == theirs || ours == "" || theirs == "" {
+		return nil
+	}
+	return &Error{Kind: ErrClusterMismatch, Message: fmt.Sprintf("the %s belongs to cluster %s, not to %s", what, theirs, ours)}
+}
+
 func clusterOf(l *link, patience time.Duration) (string, error) {
 	if id := l.greeting.ClusterId; id != "" {
 		return id, nil

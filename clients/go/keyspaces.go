@@ -80,11 +80,14 @@ func (c *Client) Keyspaces(ctx context.Context) (names []string, err error) {
 // Snapshot returns a version at which all rows of these keyspaces can be read with [At], for five minutes. It has
 // every write that was acknowledged before.
 func (c *Client) Snapshot(ctx context.Context, keyspaces ...Keyspace) (version uint64, err error) {
+	call := c.begin(ctx, "snapshot", "")
 	var names []string
 	for _, keyspace := range keyspaces {
+		if failure := c.checkOwner("keyspace", keyspace.client); failure != nil {
+			return 0, call.end(failure)
+		}
 		names = append(names, keyspace.name)
 	}
-	call := c.begin(ctx, "snapshot", "")
 	version, failure := call.snapshot(names)
 	return version, call.end(failure)
 }

@@ -105,6 +105,9 @@ func (l *Lease) Revoke(ctx context.Context) error {
 	return c.end(l.revoke(c))
 }
 
+// discard revokes the lease in the background.
+func (l *Lease) discard() { go l.revoke(l.client.newCall(context.Background())) }
+
 func (l *Lease) revoke(c call) *Error {
 	l.end(&Error{Kind: ErrLeaseEnded, Message: "the lease was revoked"})
 	var reply *pb.LeaseReply

@@ -78,7 +78,7 @@ func (k Keyspace) TryLock(ctx context.Context, key string, ttl time.Duration) (l
 	if failure != nil {
 		w.dropLease()
 	} else if lock == nil {
-		// If this fails, the lease ends after its TTL. It has no row.
+		// If this fails, the lease ends after its TTL.
 		_ = w.lease.revoke(c)
 	}
 	return lock, lock != nil, c.end(failure)
@@ -128,11 +128,12 @@ func (w *contender) ensureLease(c call) (err *Error) {
 	return err
 }
 
-// put writes the row if there is none.
+// put writes the row if there is none. It returns no lock if the answer has outlasted the lease: another program may
+// have the row by then.
 func (w *contender) put(c call) (*Lock, *Error) {
 	put := Put(w.key, w.value, IfAbsent(), WithLease(w.lease))
 	written, err := w.keyspace.write(c, &put)
-	if !written.Applied {
+	if !written.Applied || !w.lease.Valid() {
 		return nil, err
 	}
 	return w.hold(written.Version), nil
@@ -148,7 +149,7 @@ func (w *contender) hold(version uint64) *Lock {
 // dropLease revokes the lease in the background. That removes the row if a write with an unknown outcome has made it.
 func (w *contender) dropLease() {
 	if w.lease != nil {
-		go w.lease.revoke(w.keyspace.client.newCall(context.Background()))
+		w.lease.discard()
 		w.lease = nil
 	}
 }
@@ -190,10 +191,19 @@ func (l *Lock) Held() bool { return l.ctx.Err() == nil && l.lease.Valid() }
 // Context ends when the lock is lost or released. [context.Cause] says why.
 func (l *Lock) Context() context.Context { return l.ctx }
 
-// Unlock releases the lock. If that fails, it is free after its TTL.
+// Unlock releases the lock. If that fails, the client tries on in the background, and the lock is free after its TTL at
+// the latest. A lock that was lost is no error.
 func (l *Lock) Unlock(ctx context.Context) error {
 	_, err := l.unlock(ctx)
 	return err
+}
+
+// Release is [Lock.Unlock], and also reports whether the lock was held until its release. If it was not, another program
+// may have had it meanwhile.
+func (l *Lock) Release(ctx context.Context) (wasHeld bool, err error) {
+	wasHeld = l.Held()
+	loss, err := l.unlock(ctx)
+	return wasHeld && loss == nil && err == nil, err
 }
 
 // unlock also says why the lock was lost before, if it was.
@@ -213,7 +223,13 @@ func (l *Lock) unlock(ctx context.Context) (loss, err error) {
 	if wasUnlocked || l.keyspace.client.ctx.Err() != nil {
 		loss = nil
 	}
-	return loss, c.end(cmp.Or(failure, l.lease.revoke(c.afresh())))
+	if failure != nil {
+		l.lease.discard()
+	} else {
+		// If this fails, the lease ends after its TTL. It has no row.
+		_ = l.lease.revoke(c)
+	}
+	return loss, c.end(failure)
 }
 
 // WithLock runs a function while it holds a lock. The context of the function also ends when the lock is lost. If it was

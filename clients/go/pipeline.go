@@ -42,6 +42,7 @@ type attempt struct {
 	body     []byte
 	hasRoute bool
 	trace    *Trace
+	ctx      context.Context
 	deadline time.Time
 	id       uint64
 	// As the monitor counts it.
@@ -83,7 +84,7 @@ func (a *attempt) size() int {
 }
 
 // exchange makes one attempt. An error has the outcome that a write would have.
-func (l *link) exchange(ctx context.Context, a *attempt) *Error {
+func (l *link) exchange(a *attempt) *Error {
 	if most := l.greeting.MessageBytesMax; uint64(a.size()) > most {
 		message := fmt.Sprintf("the request has %d bytes, and a node accepts %d", len(a.body), most)
 		return &Error{Kind: "BATCH_TOO_LARGE", Outcome: NotApplied, Message: message}
@@ -92,14 +93,14 @@ func (l *link) exchange(ctx context.Context, a *attempt) *Error {
 		return err
 	}
 	// A receive costs less than a select.
-	if cancelled := ctx.Done(); cancelled != nil {
+	if cancelled := a.ctx.Done(); cancelled != nil {
 		select {
 		case <-a.done:
 			return a.err
 		case <-cancelled:
 		}
 		l.mu.Lock()
-		l.abandon(a, errorOfContext(ctx))
+		l.abandon(a, errorOfContext(a.ctx))
 		l.mu.Unlock()
 	}
 	<-a.done
@@ -241,6 +242,11 @@ func (l *link) take(message []byte) (_ []byte, hasMore bool) {
 	for ; l.sentID < l.lastID; l.sentID++ {
 		a := l.pending[l.sentID+1]
 		if a == nil {
+			continue
+		}
+		// The goroutine of the caller may not have woken yet.
+		if a.ctx.Err() != nil {
+			l.abandon(a, errorOfContext(a.ctx))
 			continue
 		}
 		left := a.deadline.Sub(now)

@@ -32,10 +32,11 @@ func (c call) send(request *pb.Request, reply *pb.Reply) *Error {
 		return c.final(invalid("request", err.Error()), NotApplied)
 	}
 	a.trace = c.observed.trace()
+	a.ctx = c.ctx
 	a.deadline = c.deadline
 	return c.retry(func(l *link) *Error {
 		a.hasRoute = request.Route != nil
-		err := l.exchange(c.ctx, a)
+		err := l.exchange(a)
 		if err == nil {
 			err = decode(a.answer, reply)
 		}

@@ -80,7 +80,7 @@ func conflict() *Error {
 }
 
 // Transact runs a function as a transaction: all its writes are applied together, or none. The rows can lie in any
-// partitions and keyspaces.
+// partitions and keyspaces of the client's cluster.
 //
 // If a row that the function has read changes before the end, the function runs again, until the deadline. So it must
 // not have other effects. If it returns an error, nothing is written. A transaction that only reads takes a snapshot
@@ -223,11 +223,15 @@ func (t *Txn) commit(yields bool) *Error {
 	return nil
 }
 
-// readable returns why the run cannot read, if it cannot.
-func (t *Txn) readable() *Error {
+// checkOwner fails the run if a keyspace, a lease or a lock belongs to another cluster.
+func (t *Txn) checkOwner(what string, owner *Client) { t.fail(t.shared.client.checkOwner(what, owner)) }
+
+// readable returns why the run cannot read a keyspace, if it cannot.
+func (t *Txn) readable(k Keyspace) *Error {
 	if t.isOver.Load() {
 		return closed("transaction")
 	}
+	t.checkOwner("keyspace", k.client)
 	return t.err
 }
 
@@ -244,7 +248,7 @@ func (t *Txn) Get(k Keyspace, key string) (row Row, found bool, err error) {
 // GetMany reads rows as [Txn.Get] does, with one request. It returns them in the order of the keys, with nil for an
 // absent one.
 func (t *Txn) GetMany(k Keyspace, keys ...string) ([]*Row, error) {
-	if err := t.readable(); err != nil {
+	if err := t.readable(k); err != nil {
 		return nil, err
 	}
 	missing := slices.DeleteFunc(slices.Clone(keys), func(key string) bool {
@@ -301,7 +305,7 @@ func (t *Txn) addRow(at place, reply *pb.GetReply) {
 // Scan reads the rows of a range. The transaction also runs again if a row is added there. All its ranges together can
 // have 16,384 rows.
 func (t *Txn) Scan(k Keyspace, keys Range) ([]Row, error) {
-	if err := t.readable(); err != nil {
+	if err := t.readable(k); err != nil {
 		return nil, err
 	}
 	if t.fail(keys.check(true)); t.err != nil {
@@ -399,6 +403,8 @@ func (t *Txn) write(k Keyspace, w Write) {
 	t.writes[at] = w
 	t.shared.hasWritten = true
 	t.fail(w.err)
+	t.checkOwner("keyspace", k.client)
+	t.checkOwner("lease", w.leaseOwner)
 }
 
 // Put sets the value of a row when the transaction ends. The options can be [TTL] and [WithLease].
@@ -426,6 +432,7 @@ func (t *Txn) RequireVersion(k Keyspace, key string, version uint64) {
 	if t.isLate("RequireVersion") {
 		return
 	}
+	t.checkOwner("required row or lock", k.client)
 	check := &pb.RowCheck{Keyspace: k.name, Key: []byte(key), Condition: hasVersion(version)}
 	if version == 0 {
 		check.Condition = isAbsent()

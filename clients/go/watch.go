@@ -39,8 +39,8 @@ type Event struct {
 	Previous *Row
 }
 
-// Watch returns every change of some rows, once. It moves to another node by itself. Nothing is queued for a slow
-// reader. Only one goroutine may read it at a time.
+// Watch returns every change of some rows, once. It moves to another node by itself. gRPC holds up to 8 MiB for a
+// slow reader, and then the node waits. Only one goroutine may read it at a time.
 type Watch struct {
 	client  *Client
 	ctx     context.Context

@@ -25,6 +25,7 @@ type Write struct {
 	delta             int64
 	condition         *pb.Condition
 	ttlMs, lease      uint64
+	leaseOwner        *Client
 	session           *Session
 	err               *Error
 }
@@ -93,7 +94,12 @@ func TTL(ttl time.Duration) WriteOption {
 }
 
 // WithLease makes the row expire with the lease.
-func WithLease(lease *Lease) WriteOption { return writeOption(func(w *Write) { w.lease = lease.id }) }
+func WithLease(lease *Lease) WriteOption {
+	return writeOption(func(w *Write) {
+		w.lease = lease.id
+		w.leaseOwner = lease.client
+	})
+}
 
 func (w *Write) isIncrement() bool { return !w.isPut && !w.isDelete }
 
@@ -167,6 +173,9 @@ func (w *Write) item() *pb.BatchItem {
 // check refuses a write that is wrong, or that the cluster would apply without its TTL.
 func (w *Write) check(c *call) *Error {
 	err := w.err
+	if err == nil && w.leaseOwner != nil {
+		err = c.client.checkOwner("lease", w.leaseOwner)
+	}
 	if err == nil && w.ttlMs != 0 && w.isIncrement() {
 		err = c.requireLevel(incrementTTLLevel, "an increment with a TTL")
 	}

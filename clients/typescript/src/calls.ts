@@ -4,7 +4,7 @@ import { Leaders, type Place, type Route } from './connection/leaders.js';
 import type { Link } from './connection/link.js';
 import type { Method } from './connection/methods.js';
 import { Nearest } from './connection/nearest.js';
-import type { Caller } from './connection/pipeline.js';
+import { type Caller, SHARE_OF_NODE } from './connection/pipeline.js';
 import type { SecurityOptions } from './connection/security.js';
 import { Failure, MeridianError, type Outcome, cancelled, errorOf, isBrief, withOutcome } from './errors.js';
 import { type Reply, Request, type WriteSession } from './generated/meridian/v1/kv.js';
@@ -95,14 +95,13 @@ export class Calls {
     let outcome: Outcome = 'not applied';
     let pauses: Pauses | undefined;
     for (let count = 1; this.#goesOn(plan); count++) {
-      const link = (count === 1 && first) || this.home.link || (await this.#wait(this.home.search(), plan));
+      const link = (count === 1 && first) || this.home.link || (await this.#awaitHome(plan));
       if (!link) break;
       if (trace && !(link instanceof Failure)) {
         trace.attempts++;
         trace.address = link.address;
       }
-      // The node gives up a little earlier than the client, so that its error arrives.
-      const limitMs = Math.max(1, Math.min(ATTEMPT_MAX_MS, timeLeft(plan) * 0.9));
+      const limitMs = Math.max(1, Math.min(ATTEMPT_MAX_MS, timeLeft(plan) * SHARE_OF_NODE));
       const result = link instanceof Failure ? link : await attempt(link, limitMs);
       if (!(result instanceof Failure)) return result;
       // The outcome of SESSION_EXPIRED allows for earlier attempts, which this client has counted itself.
@@ -188,6 +187,12 @@ export class Calls {
     if (status.featureLevel >= level) return;
     const message = `${feature} needs feature level ${level}: upgrade all nodes, and run \`meridian cluster upgrade\``;
     throw errorOf('VERSION_MISMATCH', message, { outcome: 'not applied' });
+  }
+
+  /** Returns no link if the call has ended. The search can end before the timer fires, if the event loop was blocked. */
+  async #awaitHome(plan: Plan): Promise<Link | Failure | undefined> {
+    const found = await this.#wait(this.home.search(), plan);
+    return found instanceof Failure || this.#goesOn(plan) ? found : undefined;
   }
 
   #nearLink(route: Route | undefined): Link | undefined {

@@ -26,6 +26,11 @@ export interface ClientOptions extends SecurityOptions, CallOptions, Hooks {
 }
 
 const CLUSTER_ID: Rule = ['the id of a cluster', (text) => typeof text === 'string' && /^[!-~]{1,128}$/.test(text)];
+/** A call of a generator function runs none of its code. Unlike `util.types`, the tag also finds a bound one. */
+const NO_GENERATOR: Rule = [
+  'a plain or async function, and no generator',
+  (body) => !Object.prototype.toString.call(body).endsWith('GeneratorFunction]'),
+];
 const ADDRESS: Rule = ['host:port', (text) => typeof text === 'string' && /^(\[[\da-f:.]+\]|[\w.-]+):\d+$/i.test(text)];
 
 /**
@@ -116,12 +121,13 @@ export class Client implements Disposable {
 
   /**
    * Runs a function as a transaction: all its writes are applied together, or none. The rows can lie in any partitions
-   * and keyspaces.
+   * and keyspaces of the client's cluster.
    *
    * If a row that the function has read changes before the end, the function runs again, until the timeout. So it must
    * not have other effects. If it throws, or returns while a part of it waits for a read, nothing is written.
    */
   async transaction<T>(body: (t: Transaction) => T | Promise<T>, options: WriteOptions = {}): Promise<T> {
+    checkValue('the function of a transaction', body, NO_GENERATOR);
     check(options, WRITE);
     return this.#calls.run('transaction', '', options, (plan) =>
       Transaction.run(this.#calls, plan, body, options.session),
@@ -135,7 +141,10 @@ export class Client implements Disposable {
   async snapshot(keyspaces: readonly Keyspace[], options: CallOptions = {}): Promise<bigint> {
     check(options, CALL);
     const request = { keyspaces: keyspaces.map(({ name }) => name) };
-    const { at } = await this.#calls.run('snapshot', '', options, (plan) => this.#calls.unary(plan, SNAPSHOT, request));
+    const { at } = await this.#calls.run('snapshot', '', options, (plan) => {
+      for (const keyspace of keyspaces) this.#calls.dialer.identity.checkOwner('keyspace', keyspace);
+      return this.#calls.unary(plan, SNAPSHOT, request);
+    });
     return at;
   }
 

@@ -9,7 +9,17 @@ import { observe } from './session.js';
 import { Mirror } from './watch/mirror.js';
 import { WATCH, Watch, type WatchOptions } from './watch/watch.js';
 import type { Condition, Expiry, Write, WriteOptions, Written } from './writes.js';
-import { CONDITION, EXPIRY, WRITE, checkedItemOf, itemOf, sendBatch, sendWrite } from './writes.js';
+import {
+  CONDITION,
+  EXPIRY,
+  WRITE,
+  checkLease,
+  checkedItemOf,
+  itemOf,
+  leaseOf,
+  sendBatch,
+  sendWrite,
+} from './writes.js';
 
 /** The most rows in one answer. */
 const PAGE_ROWS_MAX = 10_000;
@@ -28,6 +38,11 @@ export class Keyspace {
   constructor(calls: Calls, name: string) {
     this.#calls = calls;
     this.name = name;
+  }
+
+  /** @internal */
+  get clusterId(): string | undefined {
+    return this.#calls.dialer.identity.id;
   }
 
   /** Reads one row. */
@@ -101,10 +116,9 @@ export class Keyspace {
     return this.#write('touch', item, options);
   }
 
-  #write(operation: string, item: BatchItem, options: WriteOptions): Promise<Written> {
-    const { session } = options;
+  #write(operation: string, item: BatchItem, options: WriteOptions & Expiry): Promise<Written> {
     return this.#calls.run(operation, this.name, options, (plan) =>
-      sendWrite(this.#calls, plan, this.name, item, session),
+      sendWrite(this.#calls, plan, this.name, item, options),
     );
   }
 
@@ -114,9 +128,10 @@ export class Keyspace {
     if (writes.length === 0) return [];
     const items = writes.map(checkedItemOf);
     const { session } = options;
-    return this.#calls.run('batch', this.name, options, (plan) =>
-      sendBatch(this.#calls, plan, this.name, items, session),
-    );
+    return this.#calls.run('batch', this.name, options, (plan) => {
+      for (const write of writes) checkLease(this.#calls, leaseOf(write));
+      return sendBatch(this.#calls, plan, this.name, items, session);
+    });
   }
 
   /**
@@ -126,6 +141,7 @@ export class Keyspace {
   async writeEach(writes: readonly Write[], options: WriteOptions = {}): Promise<(Written | MeridianError)[]> {
     check(options, WRITE);
     const items = writes.map(checkedItemOf);
+    const leases = writes.map(leaseOf);
     const deadline = options.timeoutMs && performance.now() + options.timeoutMs;
     const results = new Array<Written | MeridianError>(items.length);
     const waiting = items.entries();
@@ -133,7 +149,7 @@ export class Keyspace {
       for (const [at, item] of waiting) {
         const operation = item.put ? 'put' : item.delete ? 'delete' : 'increment';
         const timeoutMs = deadline && deadline - performance.now();
-        results[at] = await this.#write(operation, item, { ...options, timeoutMs }).catch(
+        results[at] = await this.#write(operation, item, { ...options, timeoutMs, lease: leases[at] }).catch(
           (error: MeridianError) => error,
         );
       }

@@ -46,6 +46,11 @@ export class Lease implements AsyncDisposable {
     return this.#id;
   }
 
+  /** @internal */
+  get clusterId(): string | undefined {
+    return this.#calls.dialer.identity.id;
+  }
+
   /** Whether the lease is sure to last at this moment. */
   get valid(): boolean {
     return !this.signal.aborted && this.#left() > 0;

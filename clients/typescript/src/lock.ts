@@ -69,7 +69,8 @@ export class Lock implements AsyncDisposable {
         void discard(lease, calls.plan({}));
         throw error;
       });
-      if (version !== undefined) return new Lock(calls, keyspace, bytes, version, lease);
+      // If the answer has outlasted the lease, another program may have the row.
+      if (version !== undefined && lease.valid) return new Lock(calls, keyspace, bytes, version, lease);
       await discard(lease, plan);
       return undefined;
     });
@@ -85,14 +86,33 @@ export class Lock implements AsyncDisposable {
     return this.#life.signal;
   }
 
-  /** Releases the lock. If that fails, it is free after its TTL. */
+  /**
+   * Releases the lock. If that fails, the client tries on in the background, and the lock is free after its TTL at the
+   * latest. A lock that was lost is no error.
+   */
   async unlock(): Promise<void> {
+    await this.release();
+  }
+
+  /**
+   * As `unlock`, and returns whether the lock was held until its release. If it was not, another program may have had it
+   * meanwhile.
+   */
+  async release(options: CallOptions = {}): Promise<boolean> {
+    check(options, CALL);
+    const wasHeld = this.held;
     this.#life.abort(errorOf('CANCELLED', 'the lock was released'));
     const { name } = this.keyspace;
     const item = itemOf({ delete: this.key, ifVersion: this.version });
-    await this.#calls.run('unlock', name, {}, (plan) =>
-      Promise.all([sendWrite(this.#calls, plan, name, item), this.#lease.end(plan)]),
-    );
+    return this.#calls.run('unlock', name, options, async (plan) => {
+      // The revocation removes the row, too. It comes second, so that the deletion tells whether the row was there.
+      const { applied } = await sendWrite(this.#calls, plan, name, item).catch((error: unknown) => {
+        void discard(this.#lease, this.#calls.plan({}));
+        throw error;
+      });
+      await discard(this.#lease, plan);
+      return wasHeld && applied;
+    });
   }
 
   [Symbol.asyncDispose](): Promise<void> {
@@ -134,6 +154,8 @@ const discard = (lease: Lease, plan: Plan): Promise<void> => lease.end(plan).cat
 class Waiter {
   readonly #reading: Reading;
   readonly #late: AbortSignal | undefined;
+  /** The time of `#late`, whose timer fires too late if the event loop was blocked. */
+  readonly #deadline: number;
   readonly #life: AbortController;
   #lease: Lease | undefined;
 
@@ -147,6 +169,7 @@ class Waiter {
     const { timeoutMs, signal } = options;
     this.#reading = new Reading(calls, keyspace, {});
     this.#reading.options.lockWaiter = randomOwner();
+    this.#deadline = performance.now() + (timeoutMs ?? Infinity);
     if (timeoutMs !== undefined) this.#late = AbortSignal.timeout(Math.min(Math.ceil(timeoutMs), 2 ** 31 - 1));
     this.#life = controllerOf(signal, this.#late, calls.life.signal);
   }
@@ -176,9 +199,15 @@ class Waiter {
     const { row, read } = await this.#reading.get(this.#plan(), this.key);
     if (read?.waitsSince) this.#reading.options.waitsSince = read.waitsSince;
     if (row?.value.toString() === valueOf(lease)) return row.version;
-    if (!row && !read?.isReserved) return claim(this.calls, this.#plan(), this.keyspace, this.key, lease);
+    if (!row && !read?.isReserved) return this.#claim(lease);
     if (!read?.waitsSince) await sleep(POLL_MS, this.#life.signal);
     return undefined;
+  }
+
+  #claim(lease: Lease): Promise<bigint | undefined> {
+    const plan = this.#plan();
+    plan.deadline = Math.min(plan.deadline, this.#deadline);
+    return claim(this.calls, plan, this.keyspace, this.key, lease);
   }
 
   /** Pauses after an error that can pass, and throws any other. */

@@ -127,8 +127,21 @@ const hasIncrementTtl = ({ increment }: BatchItem): boolean => Boolean(increment
 const requireIncrementTtl = (calls: Calls, plan: Plan): Promise<void> =>
   calls.requireLevel(plan, LEVEL_OF_INCREMENT_TTL, 'an increment with a TTL');
 
-/** Makes a single write. `reader` is the session that is to see it. */
-export async function sendWrite(calls: Calls, plan: Plan, keyspace: string, item: BatchItem, reader?: Session) {
+export const leaseOf = (write: Write): Lease | undefined => ('put' in write ? write.lease : undefined);
+
+export function checkLease(calls: Calls, lease: Lease | undefined): void {
+  calls.dialer.identity.checkOwner('lease', lease, 'not applied');
+}
+
+/** Makes a single write. `lease` is that of the item, and `session` is to see the write. */
+export async function sendWrite(
+  calls: Calls,
+  plan: Plan,
+  keyspace: string,
+  item: BatchItem,
+  { lease, session: reader }: WriteOptions & Expiry = {},
+) {
+  if (lease) checkLease(calls, lease);
   if (hasIncrementTtl(item)) await requireIncrementTtl(calls, plan);
   const request = requestOf(item);
   request.keyspace = keyspace;

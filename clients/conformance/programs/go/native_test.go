@@ -85,6 +85,7 @@ func TestWhatOnlyGoHas(t *testing.T) {
 		"logs and hooks have no keys and values":       testLog,
 		"a token function that fails is called again":  testTokenFunc,
 		"text that gRPC refuses does not end the link": testWrongText,
+		"calls and locks end":                          testEndings,
 	} {
 		t.Run(name, func(t *testing.T) { test(t, cluster) })
 	}

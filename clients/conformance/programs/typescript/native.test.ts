@@ -7,6 +7,7 @@ import { setImmediate as nextTurn, setTimeout as sleep } from 'node:timers/promi
 import { type LogRecord, MeridianError, connect } from 'meridian-kv';
 import { cluster, rows } from './cluster.js';
 import './bundles.test.js';
+import './endings.test.js';
 import './transactions.test.js';
 
 const warnings: string[] = [];

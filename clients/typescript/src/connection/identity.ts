@@ -1,9 +1,14 @@
 import type { ServiceError } from '@grpc/grpc-js';
-import { Failure, failureOfStatus } from '../errors.js';
+import { Failure, type Outcome, errorOf, failureOfStatus } from '../errors.js';
 import type { TopologyUpdate } from '../generated/meridian/v1/topology.js';
 import { within } from '../signals.js';
 import type { Link } from './link.js';
 import { WATCH_MAP } from './methods.js';
+
+/** A keyspace or a lease. */
+export interface Owned {
+  readonly clusterId: string | undefined;
+}
 
 /** The cluster that a client belongs to. */
 export class Identity {
@@ -23,6 +28,13 @@ export class Identity {
     }
     link.expect(this.id);
     return undefined;
+  }
+
+  /** Refuses a keyspace, a lease or a lock of another cluster. A cluster whose nodes have named no id counts as the same. */
+  checkOwner(what: string, owned: Owned | undefined, outcome?: Outcome): void {
+    const theirs = owned?.clusterId;
+    if (!theirs || !this.id || theirs === this.id) return;
+    throw errorOf('CLUSTER_MISMATCH', `the ${what} belongs to cluster ${theirs}, not to ${this.id}`, { outcome });
   }
 }
 

@@ -88,6 +88,7 @@ export class Link {
       'grpc.default_authority': name || address,
       ...(name && { 'grpc.ssl_target_name_override': name }),
     });
+    this.wire.ownDials(this.#channel.getChannel());
     if (token) this.#metadata.set('authorization', `Bearer ${token}`);
     this.#pipeline = new Pipeline({
       open: () => this.#openPipeline(),

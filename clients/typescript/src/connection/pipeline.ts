@@ -13,6 +13,9 @@ const TRACE_BYTES = 640;
 /** The tags of `PipelineRequest` and of `Request`. The rest of a request is encoded once for all its attempts. */
 const TAGS = { requests: 10, seen: 17, traces: 26, id: 8, deadlineMs: 16 };
 
+/** The share of a call's time that a node gets. It gives up a little earlier than the client, so that its error arrives. */
+export const SHARE_OF_NODE = 0.9;
+
 /** What an attempt needs to know of its call. */
 export interface Caller {
   /** By `performance.now()`. */
@@ -120,18 +123,27 @@ export class Pipeline {
   /** Sends the requests of this turn of the event loop, in as few messages as possible. */
   readonly #flush = (): void => {
     while (this.#unsent.size > 0) {
+      const message = this.#nextMessage();
+      if (!message) break;
       this.#stream ??= this.carrier.open().on('data', this.#receive);
       this.carrier.noteSend();
-      if (!this.#stream.write(this.#nextMessage())) return void this.#stream.once('drain', this.#flush);
+      if (!this.#stream.write(message)) return void this.#stream.once('drain', this.#flush);
     }
     this.#flushIsDue = false;
   };
 
-  #nextMessage(): Uint8Array {
+  /** Fails the requests whose time is over, and returns nothing if no other waits. Timers may not have fired yet. */
+  #nextMessage(): Uint8Array | undefined {
+    const now = performance.now();
     const message = new BinaryWriter().uint32(TAGS.seen).fixed64(this.carrier.seen());
     let bytes = 0;
     for (const attempt of this.#unsent) {
-      const { id, body, context, limitMs } = attempt;
+      const { id, body, context, deadline } = attempt;
+      if (now >= deadline) {
+        this.#abandon(attempt, new Failure('DEADLINE_EXCEEDED', 'the timeout has passed before the request was sent'));
+        continue;
+      }
+      const limitMs = Math.min(attempt.limitMs, (deadline - now) * SHARE_OF_NODE);
       if (bytes > 0 && bytes + body.length > MESSAGE_BYTES) break;
       bytes += body.length + ENVELOPE_BYTES + (context ? TRACE_BYTES : 0);
       this.#unsent.delete(attempt);
@@ -141,7 +153,7 @@ export class Pipeline {
       message.raw(body).join();
       if (context) RequestTrace.encode({ id: BigInt(id), ...context }, message.uint32(TAGS.traces).fork()).join();
     }
-    return message.finish();
+    return bytes > 0 ? message.finish() : undefined;
   }
 
   readonly #receive = ({ replies }: PipelineReply): void => {

@@ -1,8 +1,15 @@
 import type { Socket } from 'node:net';
-import type { ChannelCredentials } from '@grpc/grpc-js';
+import type { ChannelCredentials, ChannelInterface } from '@grpc/grpc-js';
+
+/** The private part of a channel that gets the address of each connection. */
+interface ChannelWithPool {
+  internalChannel?: {
+    subchannelPool?: { getOrCreateSubchannel?: (target: unknown, address: object, ...more: unknown[]) => unknown };
+  };
+}
 
 /**
- * Counts the bytes that arrive on the connection of one channel.
+ * Counts the bytes that arrive on the connection of one channel, and ends that connection.
  *
  * gRPC reports only whole messages. But it passes each new socket to the connector of the channel's credentials, also
  * without TLS, and a socket counts its bytes. If a release of gRPC does that in another way, only messages are counted.
@@ -11,6 +18,7 @@ export class Wire {
   #tcp: Socket | undefined;
   /** The socket that carries HTTP/2: the same one, or TLS on top of it. */
   #top: Socket | undefined;
+  readonly #dial = new AbortController();
   #messageBytes = 0;
   #isClosed = false;
 
@@ -33,6 +41,19 @@ export class Wire {
     };
   }
 
+  /**
+   * Lets `close` end a dial, too. gRPC never ends one, so a dead machine would keep the process alive for two minutes. But
+   * it passes each address to `net.connect` as the options, and these can have a signal. The channel must have a local
+   * pool. If a release of gRPC has other private parts, this has no effect.
+   */
+  ownDials(channel: ChannelInterface): void {
+    const pool = (channel as ChannelWithPool).internalChannel?.subchannelPool;
+    if (typeof pool?.getOrCreateSubchannel !== 'function') return;
+    const create = pool.getOrCreateSubchannel.bind(pool);
+    const { signal } = this.#dial;
+    pool.getOrCreateSubchannel = (target, address, ...more) => create(target, { ...address, signal }, ...more);
+  }
+
   /** Whether a part of a message counts, too. */
   get countsBytes(): boolean {
     return Boolean(this.#tcp?.bytesRead);
@@ -51,6 +72,10 @@ export class Wire {
   /** Ends the connection. gRPC would wait until the node has taken all bytes, which a frozen one never does. */
   close(): void {
     this.#isClosed = true;
-    setImmediate(() => (this.#top ?? this.#tcp)?.destroy?.());
+    setImmediate(() => {
+      const socket = this.#top ?? this.#tcp;
+      if (socket) socket.destroy?.();
+      else this.#dial.abort();
+    });
   }
 }

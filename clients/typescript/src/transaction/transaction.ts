@@ -1,5 +1,6 @@
 import { setImmediate as nextTurn } from 'node:timers/promises';
 import { type Calls, type Plan, timeLeft } from '../calls.js';
+import type { Owned } from '../connection/identity.js';
 import { MeridianError, cancelled, errorOf } from '../errors.js';
 import type { BatchItem, RowCheck, TransactReply } from '../generated/meridian/v1/kv.js';
 import * as types from '../generated/meridian/v1/types.js';
@@ -62,6 +63,8 @@ export class Transaction {
   #joined: { names: Map<string, RowName>; done: Promise<void> } | undefined;
   #state: State = 'running';
   #isChangedAfterReturn = false;
+  /** Set if the function has used an object of another cluster. It must not commit, even if it has caught the error. */
+  #refusal: MeridianError | undefined;
 
   private constructor(calls: Calls, plan: Plan, experience: Experience) {
     this.#calls = calls;
@@ -94,7 +97,7 @@ export class Transaction {
 
   /** Reads a row. One that this transaction has written has the version 0. */
   get(keyspace: Keyspace, key: Key): Promise<Row | undefined> {
-    return this.#read(() => this.#getMany(keyspace.name, [key]).then(([row]) => row));
+    return this.#read(() => this.#getMany(this.#ownName(keyspace), [key]).then(([row]) => row));
   }
 
   /**
@@ -102,22 +105,25 @@ export class Transaction {
    * request.
    */
   getMany(keyspace: Keyspace, keys: readonly Key[]): Promise<(Row | undefined)[]> {
-    return this.#read(() => this.#getMany(keyspace.name, keys));
+    return this.#read(() => this.#getMany(this.#ownName(keyspace), keys));
   }
 
   /** Reads the rows of a range. The transaction also runs again if a row is added there. Its ranges can have 16,384 rows. */
   scan(keyspace: Keyspace, options: ScanOptions = {}): Promise<Row[]> {
-    return this.#read(() => this.#scan(keyspace.name, options));
+    return this.#read(() => this.#scan(this.#ownName(keyspace), options));
   }
 
   /** Sets the value of a row when the transaction ends. */
-  put({ name }: Keyspace, key: Key, value: Bytes, options: Expiry = {}): void {
+  put(keyspace: Keyspace, key: Key, value: Bytes, options: Expiry = {}): void {
     check(options, EXPIRY);
+    this.#checkOwner('lease', options.lease);
+    const name = this.#ownName(keyspace);
     this.#write(nameOf(name, keyOf(key)), itemOf({ ...options, put: key, value }));
   }
 
   /** Removes a row when the transaction ends, if there is one. */
-  delete({ name }: Keyspace, key: Key): void {
+  delete(keyspace: Keyspace, key: Key): void {
+    const name = this.#ownName(keyspace);
     this.#write(nameOf(name, keyOf(key)), itemOf({ delete: key }));
   }
 
@@ -125,15 +131,31 @@ export class Transaction {
    * Lets the transaction end only if a row has this version, or with 0, if it is absent. Otherwise the error is
    * `REQUIREMENT_FAILED`, and the function does not run again.
    */
-  requireVersion({ name }: Keyspace, key: Key, version: bigint): void {
+  requireVersion(keyspace: Keyspace, key: Key, version: bigint): void {
     checkValue('version', version, VERSION);
+    this.#checkOwner('required row or lock', keyspace);
     this.#noteChange();
-    this.#required.push(checkOf(name, keyOf(key), version));
+    this.#required.push(checkOf(keyspace.name, keyOf(key), version));
   }
 
   /** Lets the transaction end only if the lock is still held. So a holder that was paused changes nothing. */
   require(lock: Lock): void {
     this.requireVersion(lock.keyspace, lock.key, lock.version);
+  }
+
+  #checkOwner(what: string, owned: Owned | undefined): void {
+    try {
+      this.#calls.dialer.identity.checkOwner(what, owned, 'not applied');
+    } catch (error) {
+      this.#refusal = error as MeridianError;
+      throw error;
+    }
+  }
+
+  /** Returns the name of a keyspace, unless it belongs to another cluster. */
+  #ownName(keyspace: Keyspace): string {
+    this.#checkOwner('keyspace', keyspace);
+    return keyspace.name;
   }
 
   #checkNotEnded(): void {
@@ -240,6 +262,7 @@ export class Transaction {
   }
 
   async #commit(yields: boolean): Promise<TransactReply | undefined> {
+    if (this.#refusal) throw this.#refusal;
     const reads = this.#reads;
     reads.isConflict = yields && [...this.#writes.keys()].some((id) => reads.rows.get(id)?.isTaken);
     if (reads.isConflict || this.#writes.size + this.#required.length === 0) return undefined;
