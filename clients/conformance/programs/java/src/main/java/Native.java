@@ -3,9 +3,11 @@ import io.meridian.client.Lock;
 import io.meridian.client.Meridian;
 import io.meridian.client.MeridianException;
 import io.meridian.client.Range;
+import io.meridian.client.Read;
 import io.meridian.client.Row;
 import io.meridian.client.Transaction;
 import io.meridian.client.Watch;
+import io.meridian.client.Write;
 import io.meridian.client.testing.TestCluster;
 import java.io.IOException;
 import java.lang.management.ManagementFactory;
@@ -24,24 +26,24 @@ import java.util.stream.IntStream;
 
 /** Tests what only Java has. */
 public final class Native {
-    private static final Duration HOUR = Duration.ofHours(1);
-    private static final Duration PATIENCE = Duration.ofMinutes(1);
+    static final Duration HOUR = Duration.ofHours(1);
+    static final Duration PATIENCE = Duration.ofMinutes(1);
 
     record Order(String item, int count) {}
 
     private Native() {}
 
-    private static void expect(Object expected, Object actual) {
+    static void expect(Object expected, Object actual) {
         if (!Objects.equals(expected, actual)) {
             throw new AssertionError(actual + " instead of " + expected);
         }
     }
 
-    private static String kindOf(Throwable thrown) {
+    static String kindOf(Throwable thrown) {
         return thrown instanceof MeridianException error ? error.kind() : kindOf(thrown.getCause());
     }
 
-    private static <T extends Throwable> T thrownBy(Class<T> type, Runnable call) {
+    static <T extends Throwable> T thrownBy(Class<T> type, Runnable call) {
         try {
             call.run();
         } catch (RuntimeException thrown) {
@@ -51,12 +53,15 @@ public final class Native {
     }
 
     /** Throws if a test fails. */
-    public static void main(String[] arguments) {
+    public static void main(String[] arguments) throws Exception {
+        Endings.run();
         try (var cluster = new TestCluster()) {
             var rows = cluster.createKeyspace("rows");
             futures(cluster, rows);
             watchesAndLimits(cluster, rows);
             anInterruptedThreadReleasesItsLock(rows);
+            aReleaseTellsWhetherTheLockWasLost(rows);
+            clientsOfOneClusterShareObjects(cluster, rows);
             aCancelledFutureEndsTheWaitForALock(cluster);
             aTransactionEndsWithItsFunction(cluster.client(), rows);
             aTransactionHasItsOwnTimeout(cluster.client(), rows);
@@ -124,6 +129,31 @@ public final class Native {
         lock.close();
         expect(true, Thread.interrupted());
         expect(Optional.empty(), rows.get("interrupted"));
+    }
+
+    private static void aReleaseTellsWhetherTheLockWasLost(Keyspace<String> rows) {
+        var kept = rows.lock("released", HOUR);
+        expect(true, kept.release());
+        expect(false, kept.release());
+
+        var lost = rows.lock("released", HOUR);
+        rows.put("released", "rival");
+        expect(false, lost.releaseAsync().join());
+        lost.close();
+        expect("rival", rows.get("released").orElseThrow().text());
+    }
+
+    private static void clientsOfOneClusterShareObjects(TestCluster cluster, Keyspace<String> rows) {
+        try (var other = Meridian.builder(cluster.addresses()).timeout(PATIENCE).connect();
+                var lease = other.lease(HOUR);
+                var lock = rows.lock("shared/lock", HOUR)) {
+            rows.write(Write.put("shared/1", "").lease(lease));
+            other.transact(t -> {
+                t.require(lock);
+                t.put(rows, "shared/2", "");
+            });
+            expect(3L, rows.count(Range.prefix("shared/"), Read.at(other.snapshot(rows))));
+        }
     }
 
     private static void aCancelledFutureEndsTheWaitForALock(TestCluster cluster) {

@@ -32,13 +32,7 @@ public final class AsyncKeyspace<K> {
 
     private <T> CompletableFuture<T> start(String operation, Function<Plan, CompletableFuture<T>> call) {
         var plan = new Plan(rows.timeout());
-        return cancelling(plan, rows.observe(operation, plan, () -> call.apply(plan)));
-    }
-
-    /** Cancels the plan when the caller cancels or completes the future. */
-    static <T> CompletableFuture<T> cancelling(Plan plan, CompletableFuture<T> future) {
-        future.whenComplete((result, thrown) -> plan.cancel());
-        return future;
+        return plan.cancelWith(rows.observe(operation, plan, () -> call.apply(plan)));
     }
 
     /** As {@link Keyspace#get(Object)}. */
@@ -119,15 +113,15 @@ public final class AsyncKeyspace<K> {
     /** As {@link Keyspace#lock(Object, Duration, Duration)}. Release the lock with {@link Lock#closeAsync}. */
     public CompletableFuture<Lock> lock(K key, Duration ttl, Duration wait) {
         var plan = new Plan(wait);
-        var taken = rows.observe("lock", plan, () -> new LockWaiter(rows, Range.encode(key), ttl, plan).take());
-        return cancelling(plan, handOver(taken, Lock::closeAsync));
+        var taken = rows.observe("lock", plan, () -> new LockWaiter(rows, Range.encode(key), ttl, plan).take(wait));
+        return plan.cancelWith(handOver(taken, Lock::closeAsync));
     }
 
     /** As {@link Keyspace#tryLock}. */
     public CompletableFuture<Optional<Lock>> tryLock(K key, Duration ttl) {
         var plan = new Plan(rows.timeout());
         var taken = rows.observe("tryLock", plan, () -> new LockWaiter(rows, Range.encode(key), ttl, plan).tryOnce());
-        return cancelling(plan, handOver(taken, lock -> lock.ifPresent(Lock::closeAsync)));
+        return plan.cancelWith(handOver(taken, lock -> lock.ifPresent(Lock::closeAsync)));
     }
 
     /** Returns a copy of the future. A result that comes after the caller has cancelled the copy is released. */

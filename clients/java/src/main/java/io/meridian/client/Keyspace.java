@@ -162,9 +162,12 @@ public final class Keyspace<K> {
         return lock(key, ttl, Duration.ofSeconds(Long.MAX_VALUE));
     }
 
-    /** As {@link #lock(Object, Duration)}, but fails with {@code DEADLINE_EXCEEDED} after a time. */
+    /**
+     * As {@link #lock(Object, Duration)}, but fails with {@code DEADLINE_EXCEEDED} after a time, which includes all
+     * requests. A wait of zero makes one attempt, within the timeout of the keyspace.
+     */
     public Lock lock(K key, Duration ttl, Duration wait) {
-        return rows.await("lock", wait, plan -> new LockWaiter(rows, Range.encode(key), ttl, plan).take());
+        return rows.await("lock", wait, plan -> new LockWaiter(rows, Range.encode(key), ttl, plan).take(wait));
     }
 
     /** Takes the lock if it is free now, also ahead of waiters. */

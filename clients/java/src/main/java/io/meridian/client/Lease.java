@@ -3,6 +3,7 @@ package io.meridian.client;
 import io.meridian.client.internal.Calls;
 import io.meridian.client.internal.Errors;
 import io.meridian.client.internal.Hooks;
+import io.meridian.client.internal.Identity;
 import io.meridian.client.internal.Link;
 import io.meridian.client.internal.Plan;
 import io.meridian.client.internal.Threads;
@@ -52,6 +53,10 @@ public final class Lease implements AutoCloseable {
             return link.unary(KvGrpc.getLeaseMethod(), request, plan)
                     .thenApply(reply -> new Lease(calls, reply.getId(), ttl.toNanos(), asked));
         });
+    }
+
+    Identity cluster() {
+        return calls.nodes.identity;
     }
 
     private long left() {

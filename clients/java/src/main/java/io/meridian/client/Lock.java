@@ -1,12 +1,15 @@
 package io.meridian.client;
 
 import com.google.protobuf.ByteString;
+import io.meridian.client.internal.Calls;
 import io.meridian.client.internal.Errors;
 import io.meridian.client.internal.Hooks;
 import io.meridian.client.internal.Plan;
 import io.meridian.client.internal.Threads;
 import java.lang.System.Logger.Level;
 import java.time.Duration;
+import java.util.Collections;
+import java.util.List;
 import java.util.concurrent.CompletableFuture;
 
 /**
@@ -62,23 +65,42 @@ public final class Lock implements AutoCloseable {
         return life.copy();
     }
 
-    /** As {@link #close}, without blocking. Cancelling the future does not stop the release. */
-    public CompletableFuture<Void> closeAsync() {
+    /** As {@link #release}, without blocking. Cancelling the future does not stop the release. */
+    public CompletableFuture<Boolean> releaseAsync() {
+        boolean wasHeld = isHeld();
         life.complete(Errors.of("CANCELLED", "the lock was released"));
         var plan = new Plan(rows.timeout());
         return rows.observe("unlock", plan, () -> {
             var deleted = rows.write(plan, Write.delete(key).ifVersion(version));
-            var revoked = deleted.handle((written, thrown) -> plan.step(rows.timeout()))
-                    .thenCompose(lease::revoke);
-            return CompletableFuture.allOf(deleted, revoked);
+            return deleted.handle((written, thrown) -> plan)
+                    .thenCompose(this::revokeLease)
+                    .thenCompose(none -> deleted)
+                    .thenApply(written -> wasHeld && written.applied());
         });
+    }
+
+    /** Completes without an error, at the latest when the plan is over. The revocation goes on after that. */
+    private CompletableFuture<Void> revokeLease(Plan plan) {
+        Calls calls = rows.calls();
+        Plan cleanUp = plan.step(Collections.max(List.of(rows.timeout(), calls.timeout)));
+        return calls.within(plan, lease.revoke(cleanUp)).handle((reply, thrown) -> null);
+    }
+
+    /** As {@link #close}, and returns whether the lock was held until now. False: it was lost, or released before. */
+    public boolean release() {
+        CompletableFuture<Boolean> released = releaseAsync();
+        Threads.checkMayBlock();
+        return Plan.join(released);
+    }
+
+    /** As {@link #close}, without blocking. Cancelling the future does not stop the release. */
+    public CompletableFuture<Void> closeAsync() {
+        return releaseAsync().thenApply(wasHeld -> null);
     }
 
     /** Releases the lock. If that fails, it is free after its TTL. An interrupt does not cancel this call. */
     @Override
     public void close() {
-        CompletableFuture<Void> released = closeAsync();
-        Threads.checkMayBlock();
-        Plan.join(released);
+        release();
     }
 }

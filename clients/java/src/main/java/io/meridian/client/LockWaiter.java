@@ -33,7 +33,6 @@ final class LockWaiter {
 
     private long waitsSince;
     private boolean hasAsked;
-    private boolean isFirstRound = true;
 
     LockWaiter(Rows<?> source, ByteString key, Duration ttl, Plan wait) {
         Write.millis(ttl);
@@ -58,17 +57,14 @@ final class LockWaiter {
                 });
     }
 
-    /** Waits for the lock until the plan is over. It outlasts outages, and the end of its lease. */
-    CompletableFuture<Lock> take() {
-        round();
+    /** Waits for the lock until the plan, which has this time, is over. It outlasts outages, and the end of its lease. */
+    CompletableFuture<Lock> take(Duration time) {
+        // Even a wait of zero takes a lock that is free.
+        round(time.isZero() || time.isNegative() ? wait.step(rows.timeout()) : wait);
         return result;
     }
 
-    private void round() {
-        // Even a wait of zero takes a lock that is free.
-        long limit = isFirstRound ? Math.max(wait.left(), new Plan(rows.timeout()).left()) : wait.left();
-        Plan plan = wait.step(Duration.ofNanos(limit));
-        isFirstRound = false;
+    private void round(Plan plan) {
         ensureLease(plan)
                 .thenCompose(none -> ask(plan))
                 .thenCompose(reply -> onAnswer(plan, reply))
@@ -79,14 +75,15 @@ final class LockWaiter {
     private void endRound(Optional<Lock> lock, Throwable thrown) {
         if (thrown != null) {
             giveUp(Errors.unwrap(thrown));
-        } else if (lock.isPresent()) {
+        } else if (lock.isPresent() && lock.get().isHeld()) {
+            // The lease may have ended while this step waited for a thread.
             result.complete(lock.get());
         } else if (calls.isCancelled(wait)) {
             giveUp(Errors.cancelled());
         } else if (wait.left() <= 0) {
             giveUp(Errors.of("DEADLINE_EXCEEDED", "the lock was not free in time"));
         } else {
-            round();
+            round(wait);
         }
     }
 

@@ -10,7 +10,7 @@ import io.meridian.client.internal.Hooks;
 import io.meridian.client.internal.Identity;
 import io.meridian.client.internal.Nodes;
 import io.meridian.client.internal.Plan;
-import io.meridian.client.internal.Threads;
+import io.meridian.client.internal.Transactions;
 import io.meridian.client.internal.security.Security;
 import io.meridian.client.internal.security.Tokens;
 import io.meridian.v1.AdminGrpc;
@@ -43,9 +43,11 @@ import java.util.stream.Stream;
  */
 public final class Meridian implements AutoCloseable {
     private final Calls calls;
+    private final Transactions transactions;
 
     private Meridian(Calls calls) {
         this.calls = calls;
+        transactions = new Transactions(calls);
     }
 
     /** Returns a client as soon as one of these nodes has answered. It learns other nodes by itself. */
@@ -286,9 +288,9 @@ public final class Meridian implements AutoCloseable {
     }
 
     /**
-     * As {@link #transactAndGet(Function)}. The function runs on a thread of the client, where it may block. 64 such
-     * transactions run at a time, and the wait of the others counts towards their timeouts. More threads start if the
-     * functions wait for something else than their own reads, such as for another transaction.
+     * As {@link #transactAndGet(Function)}. The function runs on a thread of the client, where it may block. Each client
+     * runs 64 such transactions at a time, and the wait of the others counts towards their timeouts. More threads start
+     * if the functions wait for something else than their own reads, such as for another transaction.
      */
     public <T> CompletableFuture<T> transactAsync(Function<Transaction, T> body) {
         return transactAsync(calls.timeout, body);
@@ -297,9 +299,9 @@ public final class Meridian implements AutoCloseable {
     /** As {@link #transactAsync(Function)}, with another limit for all runs together. */
     public <T> CompletableFuture<T> transactAsync(Duration timeout, Function<Transaction, T> body) {
         var plan = new Plan(timeout);
-        Supplier<CompletableFuture<T>> run = () -> Threads.transact(() -> Transaction.run(calls, plan, body));
+        Supplier<CompletableFuture<T>> run = () -> transactions.start(plan, () -> Transaction.run(calls, plan, body));
         var result = calls.nodes.hooks.observe("transaction", "", plan, () -> calls.admit(0, Outcome.NOT_APPLIED, run));
-        return AsyncKeyspace.cancelling(plan, result.copy());
+        return plan.cancelWith(result.copy());
     }
 
     /**
@@ -307,6 +309,12 @@ public final class Meridian implements AutoCloseable {
      * every write that was acknowledged before.
      */
     public long snapshot(Keyspace<?>... keyspaces) {
+        Identity own = calls.nodes.identity;
+        for (Keyspace<?> keyspace : keyspaces) {
+            if (own.differsFrom(keyspace.rows.cluster())) {
+                throw own.refusal("the keyspace", keyspace.rows.cluster());
+            }
+        }
         var request = SnapshotRequest.newBuilder()
                 .addAllKeyspaces(Stream.of(keyspaces).map(Keyspace::name).toList())
                 .build();

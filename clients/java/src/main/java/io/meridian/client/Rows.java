@@ -1,8 +1,10 @@
 package io.meridian.client;
 
 import com.google.protobuf.ByteString;
+import io.meridian.client.MeridianException.Outcome;
 import io.meridian.client.internal.Calls;
 import io.meridian.client.internal.Errors;
+import io.meridian.client.internal.Identity;
 import io.meridian.client.internal.Plan;
 import io.meridian.v1.BatchGetRequest;
 import io.meridian.v1.BatchRequest;
@@ -45,6 +47,10 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
 
     Rows<K> with(Session other, Duration time) {
         return new Rows<>(calls, name, keys, other, time);
+    }
+
+    Identity cluster() {
+        return calls.nodes.identity;
     }
 
     Row<K> row(io.meridian.v1.Row row) {
@@ -222,6 +228,10 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
         boolean returnsRows = false;
         boolean needsLevel = false;
         for (Write<K> write : writes) {
+            if (write.leaseCluster != null && cluster().differsFrom(write.leaseCluster)) {
+                MeridianException refusal = cluster().refusal("the lease", write.leaseCluster);
+                return CompletableFuture.failedFuture(Errors.with(refusal, Outcome.NOT_APPLIED));
+            }
             bytes += write.item.getSerializedSize();
             returnsRows |= Write.returnsRow(write.item);
             needsLevel |= write.isIncrementWithTtl();

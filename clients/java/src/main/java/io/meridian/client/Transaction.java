@@ -4,10 +4,12 @@ import com.google.protobuf.ByteString;
 import io.meridian.client.MeridianException.Outcome;
 import io.meridian.client.internal.Calls;
 import io.meridian.client.internal.Errors;
+import io.meridian.client.internal.Identity;
 import io.meridian.client.internal.Plan;
 import io.meridian.client.internal.Reads;
 import io.meridian.client.internal.Reads.Place;
 import io.meridian.client.internal.Threads;
+import io.meridian.client.internal.Transactions;
 import io.meridian.v1.BatchItem;
 import io.meridian.v1.BatchRequest;
 import io.meridian.v1.GetReply;
@@ -137,7 +139,8 @@ public final class Transaction {
             if (plan.left() <= pause + Math.min(RUN_RESERVE_MAX, System.nanoTime() - began)) {
                 throw conflict();
             }
-            if (!Threads.awaitCluster(() -> Threads.sleep(pause, new CompletableFuture<>())) || plan.isCancelled()) {
+            if (!Transactions.awaitCluster(() -> Threads.sleep(pause, new CompletableFuture<>()))
+                    || plan.isCancelled()) {
                 throw Errors.with(Errors.cancelled(), Outcome.NOT_APPLIED);
             }
         }
@@ -172,7 +175,7 @@ public final class Transaction {
 
     /** Reads rows as {@link #get} does. Returns them in the order of the keys. */
     public <K> List<Optional<Row<K>>> getMany(Keyspace<K> keyspace, List<K> keys) {
-        checkOpen();
+        checkUsable(keyspace);
         checkNoFailure();
         List<Place> places = keys.stream()
                 .map(key -> new Place(keyspace.name(), Range.encode(key)))
@@ -210,7 +213,7 @@ public final class Transaction {
 
     /** Reads the rows of a range. The transaction also runs again if a row is added there. Its ranges can have 16,384 rows. */
     public <K> List<Row<K>> scan(Keyspace<K> keyspace, Range<K> range) {
-        checkOpen();
+        checkUsable(keyspace);
         Read read = prepareRead(keyspace.name());
         List<Map.Entry<Place, BatchItem>> own = writesIn(keyspace.name(), range);
         var scan = range.scan.toBuilder().setWithChecks(true);
@@ -270,7 +273,10 @@ public final class Transaction {
 
     /** Makes a put or a delete when the transaction ends. It can have a TTL or a lease, but no condition. */
     public <K> void write(Keyspace<K> keyspace, Write<K> write) {
-        checkOpen();
+        checkUsable(keyspace);
+        if (write.leaseCluster != null) {
+            checkCluster("the lease", write.leaseCluster);
+        }
         if (write.hasCondition()
                 || write.item.hasIncrement()
                 || write.item.getPut().getTouch()) {
@@ -285,13 +291,15 @@ public final class Transaction {
      * {@code REQUIREMENT_FAILED}, and the function does not run again.
      */
     public <K> void requireVersion(Keyspace<K> keyspace, K key, long version) {
-        checkOpen();
+        checkUsable(keyspace);
         required.add(Reads.check(new Place(keyspace.name(), Range.encode(key)), version)
                 .build());
     }
 
     /** Lets the transaction end only if the lock is still held. So a holder that was paused changes nothing. */
     public void require(Lock lock) {
+        checkOpen();
+        checkCluster("the lock", lock.rows.cluster());
         requireVersion(new Keyspace<>(lock.rows), lock.key, lock.version());
     }
 
@@ -304,6 +312,21 @@ public final class Transaction {
     private void checkOpen() {
         if (isOver) {
             throw new IllegalStateException("the transaction has ended: use it only within its function");
+        }
+    }
+
+    private void checkUsable(Keyspace<?> keyspace) {
+        checkOpen();
+        checkCluster("the keyspace", keyspace.rows.cluster());
+    }
+
+    /** Ends the run if an object is of another cluster. Requests have only its name, which would mean other rows here. */
+    private void checkCluster(String object, Identity owner) {
+        Identity own = calls.nodes.identity;
+        if (own.differsFrom(owner)) {
+            checkNoFailure();
+            failure = Errors.with(own.refusal(object, owner), Outcome.NOT_APPLIED);
+            throw failure;
         }
     }
 
@@ -329,7 +352,7 @@ public final class Transaction {
     private <T> T await(Supplier<CompletableFuture<T>> call) {
         checkNoFailure();
         try {
-            return Threads.awaitCluster(() -> plan.await(call));
+            return Transactions.awaitCluster(() -> plan.await(call));
         } catch (MeridianException error) {
             isConflict = pinned != 0 && error.kind().equals("HISTORY_COMPACTED");
             failure = isConflict ? conflict() : Errors.with(error, Outcome.NOT_APPLIED);
@@ -431,7 +454,7 @@ public final class Transaction {
                 transaction.getSerializedSize(),
                 writes.values().stream().anyMatch(Write::returnsRow),
                 number -> Request.newBuilder().setWrite(batch.setSession(number)));
-        return Threads.awaitCluster(() -> plan.await(() -> calls.write(plan, outgoing)));
+        return Transactions.awaitCluster(() -> plan.await(() -> calls.write(plan, outgoing)));
     }
 
     /** Returns false if the function must run again. */

@@ -2,6 +2,7 @@ package io.meridian.client;
 
 import com.google.protobuf.ByteString;
 import io.meridian.client.internal.Errors;
+import io.meridian.client.internal.Identity;
 import io.meridian.v1.BatchItem;
 import io.meridian.v1.Condition;
 import io.meridian.v1.DeleteRequest;
@@ -16,10 +17,17 @@ import java.util.function.UnaryOperator;
 public final class Write<K> {
     final ByteString key;
     final BatchItem item;
+    /** The cluster of the write's lease. Null without a lease. */
+    final Identity leaseCluster;
 
     private Write(ByteString key, BatchItem.Builder item) {
+        this(key, item.build(), null);
+    }
+
+    private Write(ByteString key, BatchItem item, Identity leaseCluster) {
         this.key = key;
-        this.item = item.build();
+        this.item = item;
+        this.leaseCluster = leaseCluster;
     }
 
     /** Sets the value of a row. */
@@ -111,7 +119,7 @@ public final class Write<K> {
 
     /** Makes the row expire with the lease. */
     public Write<K> lease(Lease lease) {
-        return changePut(put -> put.setLease(lease.id()));
+        return new Write<>(key, changePut(put -> put.setLease(lease.id())).item, lease.cluster());
     }
 
     /** Asks for {@link Written#previous}. */
@@ -122,7 +130,7 @@ public final class Write<K> {
             case DELETE -> changed.getDeleteBuilder().setReturnPrevious(true);
             default -> changed.getIncrementBuilder().setReturnPrevious(true);
         }
-        return new Write<>(key, changed);
+        return new Write<>(key, changed.build(), leaseCluster);
     }
 
     /** The name for hooks. */
@@ -163,7 +171,8 @@ public final class Write<K> {
         if (!item.hasPut()) {
             throw new IllegalStateException("only a put can have a lease, and a delete can have no TTL");
         }
-        return new Write<>(key, item.toBuilder().setPut(change.apply(item.getPut().toBuilder())));
+        var changed = item.toBuilder().setPut(change.apply(item.getPut().toBuilder()));
+        return new Write<>(key, changed.build(), leaseCluster);
     }
 
     Request.Builder toRequest(String keyspace, WriteSession session) {

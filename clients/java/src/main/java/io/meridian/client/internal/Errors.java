@@ -119,6 +119,11 @@ public final class Errors {
                 || error.kind().equals("UNAUTHENTICATED") && !refusesToken(error);
     }
 
+    /** gRPC gives this error of HTTP/2 the same code as a message that is too large. Only the text tells them apart. */
+    private static boolean asksForCalm(Status status) {
+        return status.getDescription() != null && status.getDescription().contains("ENHANCE_YOUR_CALM");
+    }
+
     /** Reads the error of a gRPC call. One that no node has made is UNREACHABLE, unless a limit has caused it. */
     public static MeridianException ofStatus(String address, Throwable thrown) {
         Status status = Status.fromThrowable(thrown);
@@ -127,7 +132,7 @@ public final class Errors {
         }
         String kind = switch (status.getCode()) {
             case DEADLINE_EXCEEDED -> "DEADLINE_EXCEEDED";
-            case RESOURCE_EXHAUSTED -> "BATCH_TOO_LARGE";
+            case RESOURCE_EXHAUSTED -> asksForCalm(status) ? "UNREACHABLE" : "BATCH_TOO_LARGE";
             default -> "UNREACHABLE";
         };
         var error = builder(

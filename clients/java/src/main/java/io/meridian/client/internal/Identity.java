@@ -9,6 +9,7 @@ import io.grpc.Metadata;
 import io.grpc.MethodDescriptor;
 import io.grpc.StatusRuntimeException;
 import io.grpc.stub.MetadataUtils;
+import io.meridian.client.MeridianException;
 import io.meridian.v1.TopologyGrpc;
 import io.meridian.v1.WatchRequest;
 import java.util.NoSuchElementException;
@@ -29,6 +30,16 @@ public final class Identity implements ClientInterceptor {
 
     public String id() {
         return id.get();
+    }
+
+    /** Whether another client is known to belong to another cluster. The id is empty if the nodes have named none. */
+    public boolean differsFrom(Identity other) {
+        return !id().equals(other.id()) && !id().isEmpty() && !other.id().isEmpty();
+    }
+
+    /** The error for a keyspace, lease or lock that a client of another cluster has made. */
+    public MeridianException refusal(String object, Identity owner) {
+        return Errors.of("CLUSTER_MISMATCH", object + " belongs to cluster " + owner.id() + ", not to " + id());
     }
 
     @Override

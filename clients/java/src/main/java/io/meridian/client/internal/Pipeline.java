@@ -44,6 +44,8 @@ final class Pipeline {
         final int bytes;
         long id;
         boolean isSent;
+        /** The nanoseconds that were left when the attempt was sent. */
+        long left;
 
         Attempt(Request request, Plan plan) {
             this.request = request;
@@ -112,7 +114,7 @@ final class Pipeline {
             var message = PipelineRequest.newBuilder().setSeen(seen.get());
             for (Attempt attempt : attempts) {
                 // The node gives up a little earlier than the client, so that its error arrives.
-                long limit = Math.min(attempt.plan.left() / 10 * 9, Link.ATTEMPT_MAX);
+                long limit = Math.min(attempt.left / 10 * 9, Link.ATTEMPT_MAX);
                 int millis = (int) Math.max(1, limit / 1_000_000);
                 message.addRequests(
                         attempt.request.toBuilder().setId(attempt.id).setDeadlineMs(millis));
@@ -125,7 +127,10 @@ final class Pipeline {
         }
     }
 
-    /** Returns the requests of the next message. With none, the flush is over. */
+    /**
+     * Returns the requests of the next message. With none, the flush is over. A late or cancelled attempt is left out, and
+     * {@link #sweep} fails it.
+     */
     private synchronized List<Attempt> take() {
         List<Attempt> attempts = new ArrayList<>();
         long bytes = 0;
@@ -133,6 +138,10 @@ final class Pipeline {
                 all.hasNext();
                 all.remove()) {
             Attempt attempt = all.next();
+            attempt.left = attempt.plan.left();
+            if (attempt.left <= 0 || attempt.plan.isCancelled()) {
+                continue;
+            }
             bytes += attempt.bytes;
             if (bytes > MESSAGE_BYTES && !attempts.isEmpty()) {
                 break;

@@ -19,6 +19,8 @@ public final class Plan {
 
     private volatile long deadline;
     private volatile boolean isCancelled;
+    /** The future that the caller has, or null. */
+    private volatile CompletableFuture<?> result;
     /** The pauses that a cancellation ends. Null until there is one. */
     private List<CompletableFuture<?>> pauses;
 
@@ -59,8 +61,16 @@ public final class Plan {
         ended.forEach(pause -> pause.complete(null));
     }
 
+    /** Cancels the call when the caller cancels or completes this future. Returns the future. */
+    public <T> CompletableFuture<T> cancelWith(CompletableFuture<T> future) {
+        result = future;
+        future.whenComplete((value, thrown) -> cancel());
+        return future;
+    }
+
     public boolean isCancelled() {
-        return isCancelled || parent != null && parent.isCancelled();
+        // A future runs the caller's own callbacks first, so cancel() can come much later.
+        return isCancelled || result != null && result.isDone() || parent != null && parent.isCancelled();
     }
 
     /** Makes a cancellation complete the pause. */

@@ -42,6 +42,11 @@ final class Pool implements Executor {
         watch();
     }
 
+    /** Takes a task out of the queue, if it is still there. */
+    void remove(Runnable task) {
+        threads.remove(task);
+    }
+
     /** Runs a wait that needs no other task of the pool to end. */
     <T> T awaitCluster(Supplier<T> wait) {
         waiting.incrementAndGet();

@@ -8,7 +8,6 @@ import java.util.concurrent.Future;
 import java.util.concurrent.ScheduledThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
-import java.util.function.Supplier;
 
 /** The threads of all clients. They are daemons, and end when they have no work. */
 public final class Threads {
@@ -24,15 +23,6 @@ public final class Threads {
     public static final Executor WORKERS =
             Executors.newCachedThreadPool(work -> daemon(new Thread(work, "meridian-worker")));
 
-    /** This many asynchronous transactions run at a time. */
-    private static final int TRANSACTIONS_MAX = 64;
-
-    private static final Pool TRANSACTIONS = newTransactionPool();
-    /** For transactions that the function of another one starts. It may wait for them, so they skip the queue. */
-    private static final Pool NESTED = newTransactionPool();
-    /** The pool of a thread, while that runs a transaction. */
-    private static final ThreadLocal<Pool> RUNNING_IN = new ThreadLocal<>();
-
     private static final class CallbackThread extends Thread {
         CallbackThread(Runnable work) {
             super(work, "meridian-callback");
@@ -41,7 +31,7 @@ public final class Threads {
 
     private Threads() {}
 
-    private static Thread daemon(Thread thread) {
+    static Thread daemon(Thread thread) {
         thread.setDaemon(true);
         return thread;
     }
@@ -54,34 +44,9 @@ public final class Threads {
         return timer;
     }
 
-    private static Pool newTransactionPool() {
-        return new Pool(TRANSACTIONS_MAX, work -> daemon(new Thread(work, "meridian-transaction")));
-    }
-
     /** Runs a callback after some nanoseconds, unless the result is cancelled. */
     public static Future<?> after(long nanos, Runnable callback) {
         return TIMER.schedule(() -> CALLBACKS.execute(callback), nanos, TimeUnit.NANOSECONDS);
-    }
-
-    /** Runs a transaction in the background. */
-    public static <T> CompletableFuture<T> transact(Supplier<T> transaction) {
-        Pool pool = RUNNING_IN.get() == null ? TRANSACTIONS : NESTED;
-        return CompletableFuture.supplyAsync(
-                () -> {
-                    RUNNING_IN.set(pool);
-                    try {
-                        return transaction.get();
-                    } finally {
-                        RUNNING_IN.remove();
-                    }
-                },
-                pool);
-    }
-
-    /** Runs a wait of a transaction for its own request or pause, which is no reason for more threads. */
-    public static <T> T awaitCluster(Supplier<T> wait) {
-        Pool pool = RUNNING_IN.get();
-        return pool == null ? wait.get() : pool.awaitCluster(wait);
     }
 
     public static void checkMayBlock() {

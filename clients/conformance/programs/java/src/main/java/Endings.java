@@ -1,0 +1,296 @@
+import io.meridian.client.Keyspace;
+import io.meridian.client.Lock;
+import io.meridian.client.Meridian;
+import io.meridian.client.MeridianException;
+import io.meridian.client.MeridianException.Outcome;
+import io.meridian.client.Range;
+import io.meridian.client.Transaction;
+import io.meridian.client.Write;
+import io.meridian.client.Written;
+import io.meridian.client.internal.Stall;
+import java.io.DataInputStream;
+import java.io.IOException;
+import java.net.InetAddress;
+import java.net.ServerSocket;
+import java.net.Socket;
+import java.nio.ByteBuffer;
+import java.time.Duration;
+import java.util.List;
+import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.function.BooleanSupplier;
+import java.util.function.Consumer;
+
+/**
+ * Tests how calls end: late, cancelled or refused. A call that must end at its limit gets no answer, and every other
+ * limit is an hour. So no verdict depends on the speed of the machine.
+ */
+final class Endings {
+    private static final Duration SHORT = Duration.ofMillis(200);
+
+    private Endings() {}
+
+    /** Throws if a test fails. */
+    static void run() throws Exception {
+        aLatePutIsNotSent();
+        aCancelledPutIsNotSent();
+        aWaitForALockEndsAtItsLimit();
+        aLockIsNotReturnedAfterItsLease();
+        aReleaseEndsAtItsLimit();
+        aQueuedTransactionEndsAtItsLimit();
+        anOutageDelaysNoOtherClient();
+        aTransactionRefusesObjectsOfAnotherCluster();
+        otherCallsRefuseObjectsOfAnotherCluster();
+        anUnknownClusterIsNotRefused();
+        aRequestForCalmIsNoFinalError();
+    }
+
+    private static <T> T resultOf(CompletableFuture<T> call) throws Exception {
+        return call.get(Native.PATIENCE.toSeconds(), TimeUnit.SECONDS);
+    }
+
+    private static MeridianException errorOf(CompletableFuture<?> call) throws Exception {
+        try {
+            throw new AssertionError("the call has returned " + resultOf(call));
+        } catch (ExecutionException failed) {
+            return (MeridianException) failed.getCause();
+        }
+    }
+
+    private static void expectNotApplied(String kind, MeridianException error) {
+        Native.expect(kind, error.kind());
+        Native.expect(Optional.of(Outcome.NOT_APPLIED), error.outcome());
+    }
+
+    private static void eventually(BooleanSupplier condition) throws InterruptedException {
+        long began = System.nanoTime();
+        while (!condition.getAsBoolean()) {
+            Native.expect(true, System.nanoTime() - began < Native.PATIENCE.toNanos());
+            Thread.sleep(10);
+        }
+    }
+
+    /** Opens the client's session, and then holds the threads that would send its next request. */
+    private static void stallSending(Stall stall, Keyspace<String> rows) throws InterruptedException {
+        rows.put("first", "");
+        stall.holdTimer();
+        stall.holdCallbacks();
+        eventually(stall::holdsAllCallbacks);
+    }
+
+    private static void aLatePutIsNotSent() throws Exception {
+        try (var node = new MockNode("a");
+                var client = node.client().connect()) {
+            var rows = client.keyspace("rows");
+            CompletableFuture<Written<String>> late;
+            try (var stall = new Stall()) {
+                stallSending(stall, rows);
+                late = rows.withTimeout(SHORT).async().put("late", "");
+                Thread.sleep(SHORT.toMillis() + 1);
+                stall.releaseCallbacks();
+                rows.put("newer", "");
+            }
+            Native.expect(false, node.received().contains("put late"));
+            expectNotApplied("DEADLINE_EXCEEDED", errorOf(late));
+        }
+    }
+
+    private static void aCancelledPutIsNotSent() throws Exception {
+        var reported = new CompletableFuture<Void>();
+        try (var node = new MockNode("a");
+                var client = node.client()
+                        .onCall((operation, keyspace) -> end -> end.error().ifPresent(reported::completeExceptionally))
+                        .connect()) {
+            var rows = client.keyspace("rows");
+            try (var stall = new Stall()) {
+                stallSending(stall, rows);
+                var put = rows.async().put("cancelled", "");
+                // This callback runs before the one that the client has added.
+                var newer = put.exceptionally(thrown -> {
+                    stall.releaseCallbacks();
+                    return rows.put("newer", "");
+                });
+                put.cancel(true);
+                resultOf(newer);
+            }
+            Native.expect(false, node.received().contains("put cancelled"));
+            expectNotApplied("CANCELLED", errorOf(reported));
+        }
+    }
+
+    private static void aWaitForALockEndsAtItsLimit() throws Exception {
+        for (String step : List.of("grant", "get", "put")) {
+            try (var node = new MockNode("a");
+                    var client = node.client().connect()) {
+                node.hold(step);
+                var lock = client.keyspace("rows").async().lock("lock", Native.HOUR, SHORT);
+                Native.expect("DEADLINE_EXCEEDED", errorOf(lock).kind());
+            }
+        }
+    }
+
+    /** One message answers a deletion and the write of the lock. The callback of the deletion outlasts the lease. */
+    private static void aLockIsNotReturnedAfterItsLease() throws Exception {
+        var ttl = Duration.ofSeconds(1);
+        try (var node = new MockNode("a");
+                var client = node.client().connect()) {
+            var rows = client.keyspace("rows").async();
+            node.hold("delete", "put");
+            CompletableFuture<Boolean> isHeld;
+            try (var stall = new Stall()) {
+                var stalled = rows.write(Write.delete("other")).thenRun(stall::holdCallbacks);
+                eventually(() -> node.received().contains("delete other"));
+                isHeld = rows.lock("lock", ttl, Native.HOUR).thenApply(Lock::isHeld);
+                eventually(() -> node.received().contains("put lock"));
+                node.release();
+                resultOf(stalled);
+                Thread.sleep(ttl.toMillis() + 1);
+            }
+            // A second lease can end before this test looks at its lock.
+            Native.expect(true, resultOf(isHeld) || node.received().contains("revoke"));
+        }
+    }
+
+    private static void aReleaseEndsAtItsLimit() throws Exception {
+        try (var node = new MockNode("a");
+                var client = node.client().connect()) {
+            var lock = client.keyspace("rows").withTimeout(SHORT).lock("lock", Native.HOUR);
+            node.hold("delete", "revoke");
+            errorOf(lock.closeAsync());
+            eventually(() -> node.received().contains("revoke"));
+            // The release has ended, and its revocation still waits.
+            Native.expect(true, node.revokeSeconds() > Native.PATIENCE.toSeconds());
+        }
+    }
+
+    /** Returns when all threads for the client's transactions wait for the node. */
+    private static void occupyThreads(MockNode node, Meridian client) throws InterruptedException {
+        node.hold("get");
+        for (int count = 0; count < 64; count++) {
+            String key = Integer.toString(count);
+            client.transactAsync(t -> t.get(client.keyspace("rows"), key));
+            eventually(() -> node.received().contains("get " + key));
+        }
+    }
+
+    private static void aQueuedTransactionEndsAtItsLimit() throws Exception {
+        var hasRun = new AtomicBoolean();
+        try (var node = new MockNode("a");
+                var client = node.client().connect()) {
+            occupyThreads(node, client);
+            expectNotApplied("DEADLINE_EXCEEDED", errorOf(client.transactAsync(SHORT, t -> hasRun.getAndSet(true))));
+            var patient = client.transactAsync(t -> "done");
+            node.release();
+            Native.expect("done", resultOf(patient));
+            Native.expect(false, hasRun.get());
+        }
+    }
+
+    private static void anOutageDelaysNoOtherClient() throws Exception {
+        try (var lost = new MockNode("a");
+                var healthy = new MockNode("b");
+                var client = lost.client().connect();
+                var other = healthy.client().connect()) {
+            occupyThreads(lost, client);
+            Native.expect(Optional.empty(), resultOf(other.transactAsync(t -> t.get(other.keyspace("rows"), "a"))));
+        }
+    }
+
+    private static void aTransactionRefusesObjectsOfAnotherCluster() throws Exception {
+        try (var node = new MockNode("a");
+                var stranger = new MockNode("b");
+                var client = node.client().connect();
+                var other = stranger.client().connect()) {
+            var rows = client.keyspace("rows");
+            var foreign = other.keyspace("rows");
+            var lease = other.lease(Native.HOUR);
+            var lock = foreign.lock("lock", Native.HOUR);
+            List<Consumer<Transaction>> steps = List.of(
+                    t -> t.get(foreign, "a"),
+                    t -> t.getMany(foreign, List.of("a", "b")),
+                    t -> t.scan(foreign, Range.all()),
+                    t -> t.put(foreign, "a", ""),
+                    t -> t.delete(foreign, "a"),
+                    t -> t.requireVersion(foreign, "a", 0),
+                    t -> t.require(lock),
+                    t -> t.write(rows, Write.put("a", "").lease(lease)));
+            for (var step : steps) {
+                // A function that catches the refusal must not commit its other writes.
+                var moved = client.transactAsync(t -> {
+                    t.delete(rows, "a");
+                    return Native.thrownBy(MeridianException.class, () -> step.accept(t));
+                });
+                expectNotApplied("CLUSTER_MISMATCH", errorOf(moved));
+            }
+            Native.expect(List.of(), node.received());
+        }
+    }
+
+    private static void otherCallsRefuseObjectsOfAnotherCluster() throws Exception {
+        try (var node = new MockNode("a");
+                var stranger = new MockNode("b");
+                var client = node.client().connect();
+                var other = stranger.client().connect()) {
+            var rows = client.keyspace("rows").async();
+            var leased = Write.put("a", "").lease(other.lease(Native.HOUR));
+            for (var write : List.of(leased, leased.ifAbsent(), leased.returnPrevious())) {
+                expectNotApplied("CLUSTER_MISMATCH", errorOf(rows.write(write)));
+                expectNotApplied("CLUSTER_MISMATCH", errorOf(rows.batch(List.of(Write.delete("b"), write))));
+            }
+            var error = Native.thrownBy(MeridianException.class, () -> client.snapshot(other.keyspace("rows")));
+            Native.expect("CLUSTER_MISMATCH", error.kind());
+            Native.expect(List.of(), node.received());
+        }
+    }
+
+    private static void anUnknownClusterIsNotRefused() throws Exception {
+        try (var named = new MockNode("a");
+                var nameless = new MockNode("");
+                var client = named.client().connect();
+                var other = nameless.client().connect()) {
+            client.transact(t -> t.put(other.keyspace("rows"), "a", ""));
+            other.transact(t -> t.put(client.keyspace("rows"), "a", ""));
+            Native.expect(true, named.received().contains("WRITE"));
+            Native.expect(true, nameless.received().contains("WRITE"));
+        }
+    }
+
+    private static void aRequestForCalmIsNoFinalError() throws Exception {
+        var failure = new CompletableFuture<MeridianException>();
+        try (var listener = new ServerSocket(0, 1, InetAddress.getByName("127.0.0.1"))) {
+            var builder = Meridian.builder(List.of("127.0.0.1:" + listener.getLocalPort()));
+            // The first dial fails. The second one gets no token, which ends the test's client.
+            builder.tokenSource(() -> failure.isDone() ? "no token" : "mrd1.id.secret");
+            builder.onConnection(event -> event.cause().ifPresent(failure::complete));
+            var connected = CompletableFuture.supplyAsync(builder.timeout(Native.HOUR)::connect);
+            listener.setSoTimeout((int) Native.PATIENCE.toMillis());
+            try (var socket = listener.accept()) {
+                resetFirstStream(socket);
+                resultOf(failure);
+            }
+            Native.expect("INVALID_FIELD", errorOf(connected).kind());
+        }
+    }
+
+    /** Answers the first HEADERS frame of HTTP/2 with RST_STREAM and ENHANCE_YOUR_CALM, as RFC 9113 defines them. */
+    private static void resetFirstStream(Socket socket) throws IOException {
+        byte[] emptySettings = {0, 0, 0, 4, 0, 0, 0, 0, 0};
+        socket.getOutputStream().write(emptySettings);
+        var frames = new DataInputStream(socket.getInputStream());
+        frames.skipNBytes("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".length());
+        int type;
+        int stream;
+        do {
+            int lengthAndType = frames.readInt();
+            type = lengthAndType & 0xff;
+            frames.readByte();
+            stream = frames.readInt();
+            frames.skipNBytes(lengthAndType >>> 8);
+        } while (type != 1);
+        var reset = ByteBuffer.allocate(13).put(new byte[] {0, 0, 4, 3, 0});
+        socket.getOutputStream().write(reset.putInt(stream).putInt(0xb).array());
+    }
+}
