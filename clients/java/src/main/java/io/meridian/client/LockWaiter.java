@@ -16,6 +16,8 @@ import java.util.concurrent.ThreadLocalRandom;
  * also excludes clients that know no queue.
  */
 final class LockWaiter {
+    /** The least time for the first attempt, which takes three round trips. */
+    private static final Duration FIRST_ROUND_MIN = Duration.ofSeconds(1);
     /** The pause after an error, or if the node has given the waiter no place in a queue. */
     private static final long PAUSE = Duration.ofMillis(200).toNanos();
     /** The node keeps a get for a fifth of its deadline, and 2 s at most. */
@@ -59,8 +61,12 @@ final class LockWaiter {
 
     /** Waits for the lock until the plan, which has this time, is over. It outlasts outages, and the end of its lease. */
     CompletableFuture<Lock> take(Duration time) {
-        // Even a wait of zero takes a lock that is free.
-        round(time.isZero() || time.isNegative() ? wait.step(rows.timeout()) : wait);
+        // Even a wait that is shorter than one attempt takes a lock that is free.
+        if (time.isZero() || time.isNegative()) {
+            round(wait.step(rows.timeout()));
+        } else {
+            round(time.compareTo(FIRST_ROUND_MIN) < 0 ? wait.step(FIRST_ROUND_MIN) : wait);
+        }
         return result;
     }
 
