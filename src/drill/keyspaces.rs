@@ -1,7 +1,7 @@
 //! The workload `keyspaces`: drops and creates a keyspace while faults are installed, and uses it at once at every node.
 //!
 //! Each round drops the keyspace and creates it again, or begins with a new name. As soon as `create` has returned, each
-//! node gets reads of a row of the dropped keyspace, and a put. [`judge`] then compares the answers with the promise in
+//! node gets reads of a row of the dropped keyspace, and a put. `judge` then compares the answers with the promise in
 //! CONSISTENCY.md.
 //!
 //! Invariant: a name is given up after a command with an unknown outcome, because that command may still be executed.
