@@ -62,7 +62,11 @@ impl Files {
             replicas: &self.log.recover()?,
             snapshots: &snapshot_indexes(&self.snapshots)?,
         };
-        found.check().map_err(io::Error::other)?;
+        // A process that joins has checked its empty directory before, and saves its first map only when it has a log.
+        let is_joining = self.log_end.is_none() && self.owners == Owners::default();
+        if !is_joining {
+            found.check().map_err(io::Error::other)?;
+        }
         if self.log_end.is_some() {
             let of_earlier_release = FoundParts { owners: &Owners::default(), ..found };
             assert_eq!(of_earlier_release.check(), Ok(()), "whole files of n{n} are refused");
