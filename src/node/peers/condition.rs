@@ -82,7 +82,7 @@ pub(crate) struct Condition {
     /// Its values of the [shared settings](meridian_placement::diagnosis::SharedSetting), in their order.
     #[prost(uint64, repeated, tag = "41")]
     pub(crate) settings: Vec<u64>,
-    /// Names without a user that have used the default store of etcd's API, each with its `runs_ms` at about the last time.
+    /// Names without a user that have used etcd's default store, each with the approximate `runs_ms` of its latest call.
     #[prost(btree_map = "string, uint64", tag = "40")]
     pub(crate) unknown_names: BTreeMap<String, u64>,
 }

@@ -192,7 +192,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn few_and_short_unknown_names_are_told_until_they_are_no_longer_used() {
-        let (here, there) = (Conditions::default(), Conditions::default());
+        let here = Conditions::default();
+        let there = Conditions::default();
         here.update(|own| {
             own.note_unknown_name(&"€".repeat(1_000));
             (0..100).for_each(|number| own.note_unknown_name(&number.to_string()));

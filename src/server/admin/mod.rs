@@ -194,7 +194,9 @@ impl AdminService {
         &self,
         request: Request<v1::SetNodeStandingRequest>,
     ) -> Result<Response<v1::SetNodeStandingReply>, Status> {
-        let (sender, deadline, request) = (Sender::of(&request), deadline_of(&request), request.into_inner());
+        let sender = Sender::of(&request);
+        let deadline = deadline_of(&request);
+        let request = request.into_inner();
         let given_up = (request.standing() == v1::NodeStanding::Leaving).then_some(NodeId(request.node));
         let ending = Ending { given_up, ..Ending::by(deadline) };
         let standing = request.standing().as_str_name().trim_start_matches("NODE_STANDING_").to_lowercase();
@@ -207,7 +209,9 @@ impl AdminService {
         &self,
         request: Request<v1::ReplaceNodeRequest>,
     ) -> Result<Response<v1::ReplaceNodeReply>, Status> {
-        let (sender, deadline, request) = (Sender::of(&request), deadline_of(&request), request.into_inner());
+        let sender = Sender::of(&request);
+        let deadline = deadline_of(&request);
+        let request = request.into_inner();
         let ending = Ending { given_up: Some(NodeId(request.node)), ..Ending::by(deadline) };
         let what = format!("replace node n{}", request.node);
         let what = if request.dry_run { "" } else { &what };
@@ -403,7 +407,8 @@ impl AdminService {
         &self,
         request: Request<v1::SetLeaderZonesRequest>,
     ) -> Result<Response<v1::SetLeaderZonesReply>, Status> {
-        let (sender, deadline) = (Sender::of(&request), deadline_of(&request));
+        let sender = Sender::of(&request);
+        let deadline = deadline_of(&request);
         let v1::SetLeaderZonesRequest { name, leaders_in } = request.get_ref();
         let affected = if name == placement::limits::DEFAULT_KEYSPACE { ALL } else { name };
         let set = async { alter::set_leader_zones(&*self.node()?, name, leaders_in, deadline).await };
@@ -517,7 +522,8 @@ impl AdminService {
         &self,
         request: Request<v1::ReportBackupRequest>,
     ) -> Result<Response<v1::ReportBackupReply>, Status> {
-        let (sender, deadline) = (Sender::of(&request), deadline_of(&request));
+        let sender = Sender::of(&request);
+        let deadline = deadline_of(&request);
         let asked = request.get_ref();
         let noted = async { backups::report(&*self.node()?, &sender, asked.clone(), deadline).await }.await;
         if asked.ends_schedules {
@@ -530,7 +536,8 @@ impl AdminService {
         &self,
         request: Request<v1::ReportRestoreRequest>,
     ) -> Result<Response<v1::ReportRestoreReply>, Status> {
-        let (asked, deadline) = (request.get_ref(), deadline_of(&request));
+        let asked = request.get_ref();
+        let deadline = deadline_of(&request);
         let note = async { restores::report(&*self.node()?, asked.clone(), deadline).await };
         self.0
             .change(&Sender::of(&request), &asked.keyspace, &restores::action_of(asked), Ending::by(deadline), note)

@@ -302,7 +302,8 @@ impl Process {
 
     fn transport(&self, cluster_id: &str, id: NodeId) -> Arc<TcpTransport> {
         let start = self.start.clone().unwrap_or_else(|| Start::unnumbered(env::random_u64()));
-        let (dial, security) = (self.config.dial.clone(), Arc::clone(&self.security));
+        let dial = self.config.dial.clone();
+        let security = Arc::clone(&self.security);
         let transport = TcpTransport::with_start(cluster_id.to_owned(), id, dial, start, security);
         transport.set_name(&self.config.name);
         transport.set_own_address(&self.advertised);
