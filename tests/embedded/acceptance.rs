@@ -214,7 +214,7 @@ async fn a_range_transfers_hardly_more_rows_than_it_returns() {
     for n in 1_000..ROWS {
         numbers.put(n, vec![b'x'; 100]).await.unwrap();
     }
-    let moved = async || crate::surface::metric(&cluster, "meridian_scan_rows_returned_total").await;
+    let moved = async || crate::ports::surface::metric(&cluster, "meridian_scan_rows_returned_total").await;
     for limit in [1, 10, 99, 100, 101, 150, 250, 500, 1_599, 1_600] {
         for reverse in [false, true] {
             let before = moved().await;

@@ -2,7 +2,7 @@
 
 use super::support::start;
 use crate::{
-    console::{Browser, hex},
+    ports::console::{Browser, hex},
     support::{eventually, shared},
 };
 use serde_json::json;

@@ -5,8 +5,8 @@ use super::{
     support::{Caller, bytes, range, start, with_port},
 };
 use crate::{
-    access::add,
-    ordered::follow_until,
+    ports::access::add,
+    rows::ordered::follow_until,
     support::{Cluster, PATIENCE, equal_digests, eventually, shared},
 };
 use meridian::{

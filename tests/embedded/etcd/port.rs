@@ -6,7 +6,7 @@ use super::{
     support::{Caller, bytes, range, start, with_port},
 };
 use crate::{
-    access::add,
+    ports::access::add,
     support::{Cluster, PATIENCE, eventually, shared},
 };
 use meridian::{

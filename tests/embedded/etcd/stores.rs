@@ -7,7 +7,7 @@ use super::{
     support::{Caller, range, start, with_port},
 };
 use crate::{
-    access::add,
+    ports::access::add,
     support::{Cluster, eventually, shared},
 };
 use futures_util::{TryStreamExt as _, future::join_all};

@@ -7,8 +7,8 @@ use super::{
     support::{Caller, bytes, range, with_port},
 };
 use crate::{
-    access::{Closed, add},
     pki::{NODE, Wanted},
+    ports::access::{Closed, add},
     support::{Cluster, PATIENCE, eventually, shared},
 };
 use futures_util::future::join_all;

@@ -1,7 +1,7 @@
 //! A dropped keyspace can be restored, until a node needs its room.
 
 use crate::{
-    access::Closed,
+    ports::access::Closed,
     support::{Cluster, PATIENCE, eventually, shared},
 };
 use futures_util::TryStreamExt as _;

@@ -1,8 +1,8 @@
 //! Clients reach the cluster while some nodes hang, stop or have not joined yet.
 
 use crate::{
+    ports::surface::http,
     support::{Cluster, PATIENCE, alone, equal_digests, eventually, get, put, shared},
-    surface::http,
 };
 use bytes::Bytes;
 use meridian::{

@@ -1,7 +1,7 @@
 //! The number of replicas of a keyspace changes while clients work.
 
 use crate::{
-    access::Closed,
+    ports::access::Closed,
     support::{Cluster, PATIENCE, equal_digests, eventually, shared},
 };
 use meridian::{

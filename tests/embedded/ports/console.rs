@@ -1,7 +1,7 @@
 //! The web console, as programs and browsers reach it over HTTP. `tests/console` looks at its pages in a browser.
 
 use crate::{
-    access::Closed,
+    ports::access::Closed,
     support::{Cluster, PATIENCE, eventually, get, put, shared},
 };
 use meridian::{

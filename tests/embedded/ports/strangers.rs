@@ -2,7 +2,7 @@
 //! them.
 
 use crate::{
-    access::Closed,
+    ports::access::Closed,
     support::{Cluster, PATIENCE, get, put, shared},
 };
 use bytes::Bytes;

@@ -1,7 +1,7 @@
 //! Watching rows, with the client library and over plain gRPC.
 
+use crate::ports::surface::metric;
 use crate::support::{Cluster, PATIENCE, alone, eventually, put, reason, refusal, shared, text};
-use crate::surface::metric;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use meridian::{

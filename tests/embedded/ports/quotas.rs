@@ -1,7 +1,7 @@
 //! Quotas: a user at its limit is refused at every node, beside one that is not.
 
 use crate::{
-    access::Closed,
+    ports::access::Closed,
     support::{Cluster, eventually, put, refusal, shared},
 };
 use meridian::{

@@ -1,0 +1,11 @@
+//! The ports of a node: how callers reach them, who may use them, and what they serve besides rows.
+
+pub(crate) mod access;
+pub(crate) mod console;
+mod detours;
+mod encryption;
+mod quotas;
+mod reach;
+mod strangers;
+pub(crate) mod surface;
+mod thin_clients;
