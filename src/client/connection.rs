@@ -255,6 +255,17 @@ impl Builder {
     }
 
     async fn start(self) -> Result<Client, Error> {
+        let connect_deadline = self.connect_deadline;
+        let refused_max = self.refused_deadline.unwrap_or(connect_deadline);
+        let client = self.dial().await?;
+        client.wait_contact(Instant::now() + connect_deadline, refused_max).await?;
+        Ok(client)
+    }
+
+    /// Begins to connect, without waiting for a node. Several callers can then [wait](Client::wait_contact), each for its own
+    /// time.
+    #[doc(hidden)]
+    pub async fn dial(self) -> Result<Client, Error> {
         if self.addresses.is_empty() {
             return Err(error::Error::field("addresses", "give the address of at least one node").into());
         }
@@ -272,14 +283,18 @@ impl Builder {
             deadline: self.deadline,
             level: ClusterLevel::default(),
         };
-        let client = Client { shared: Arc::new(shared) };
-        let refused_max = self.refused_deadline.unwrap_or(self.connect_deadline);
-        remote.wait_contact(Instant::now() + self.connect_deadline, refused_max).await?;
-        Ok(client)
+        Ok(Client { shared: Arc::new(shared) })
     }
 }
 
 impl Client {
+    /// Waits until a node has answered after [`Builder::dial`]. Gives up at `deadline`, or when every address has refused for
+    /// `refused_max`.
+    #[doc(hidden)]
+    pub async fn wait_contact(&self, deadline: Instant, refused_max: Duration) -> Result<(), Error> {
+        Ok(self.remote().wait_contact(deadline, refused_max).await?)
+    }
+
     /// Calls `warn` with the names of the nodes that have not confirmed an administrative change, instead of logging them.
     /// Only the first call has an effect.
     #[doc(hidden)]
