@@ -35,19 +35,6 @@ def eventually(holds, what):
         time.sleep(0.05)
 
 
-def in_one_of_three_tries(check):
-    """For a check that a stall of the machine can fail, because clients rightly take a stall for a fault.
-
-    Use it only if a wrong client fails the check each time. `check` gets the number of the try.
-    """
-    for number in range(2):
-        try:
-            return check(number)
-        except AssertionError as error:
-            print("a try has failed:", error)
-    return check(2)
-
-
 def fetch(url):
     with build_opener(ProxyHandler({})).open(url, timeout=PATIENCE) as answer:
         return answer.read().decode()

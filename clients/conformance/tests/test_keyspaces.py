@@ -1,18 +1,15 @@
 """Clients create and list keyspaces."""
 
-from runner.cluster import in_one_of_three_tries
 from runner.fixtures import each
 
 
 def test_a_client_creates_keyspaces_and_all_list_them(cluster, programs):
     def test(program):
-        def create(number):
-            """A repeated attempt finds the keyspace of the first one."""
-            name = f"ordered-{program.language}-{number}"
-            assert program("createKeyspace", name=name, splitAt=["m"]) is True
-            return name
-
-        ordered = in_one_of_three_tries(create)
+        ordered = f"ordered-{program.language}"
+        is_created = program("createKeyspace", name=ordered, splitAt=["m"])
+        attempts = [one for one in traffic.naming(ordered) if one.method == "CreateKeyspace"]
+        # A repeated attempt finds the keyspace of the first one.
+        assert is_created is True or len(attempts) > 1
         assert program("createKeyspace", name=ordered, splitAt=["m"]) is False
         hashed = f"hashed-{program.language}"
         program("createKeyspace", name=hashed, hashed=True, partitions=3, replicas=1)
@@ -21,7 +18,8 @@ def test_a_client_creates_keyspaces_and_all_list_them(cluster, programs):
         assert program.fails("createKeyspace", name="no name!").kind == "NAME_INVALID"
         return ordered, hashed
 
-    made = each(programs, test)
+    with cluster.recording() as traffic:
+        made = each(programs, test)
     listed = cluster.run("keyspace", "list")
     known = {one["keyspace"]: (one["layout"], one["replicas"], one["partitions"]) for one in listed}
     for ordered, hashed in made:

@@ -4,9 +4,10 @@ from contextlib import ExitStack
 
 import pytest
 
-from runner.cluster import Cluster, eventually, in_one_of_three_tries
+from runner.cluster import Cluster, eventually
 from runner.fixtures import connect, each
 from runner.program import results
+from runner.stalls import Stalls
 
 MIB = 1 << 20
 #: HTTP/2 begins with a window of 64 KiB. A client that never widens it cannot have this much in flight.
@@ -46,16 +47,12 @@ def test_a_large_put_and_a_large_answer_cross_a_thin_link_once(nodes, running):
 
     def test(program):
         node = nodes[program.language]
-
-        def check(_):
-            with node.proxies[0].slowed(rate=MIB // 5) as (up, down):
-                connect([program], node.addresses)
-                assert program("put", key="large", value="x", repeat=MIB)["applied"]
-                assert len(program("get", key="large")["value"]) == MIB
-                # A second copy in either direction would come before this answer.
-                program("put", key="small", value="")
-                assert max(up.sent, down.sent) < 1.5 * MIB, program.language
-
-        in_one_of_three_tries(check)
+        with Stalls() as stalls, node.proxies[0].slowed(rate=MIB // 5) as (up, down):
+            connect([program], node.addresses)
+            assert program("put", key="large", value="x", repeat=MIB)["applied"]
+            assert len(program("get", key="large")["value"]) == MIB
+            # A second copy in either direction would come before this answer.
+            program("put", key="small", value="")
+        assert max(up.sent, down.sent) < (1.5 + stalls.count) * MIB, program.language
 
     each(running, test)

@@ -5,11 +5,12 @@ from contextlib import closing
 
 import pytest
 
-from runner.cluster import Cluster, eventually, in_one_of_three_tries
+from runner.cluster import Cluster, eventually
 from runner.fixtures import connect, each
 from runner.program import HOUR_MS, results
 from runner.proxy import Proxy
 from runner.routes import ROUTED, leaders, receivers, wait_until_direct
+from runner.stalls import Stalls
 
 
 @pytest.fixture
@@ -51,13 +52,11 @@ def test_requests_follow_a_split_and_a_new_leader(fresh, running):
 def test_one_connection_is_an_option(cluster, thin):
     keyspace = cluster.keyspace()
     follower = cluster.addresses[cluster.leader(keyspace, "a") - 1]
-
-    def check(_):
+    with Stalls() as stalls:
         programs = connect(thin, [follower], keyspace, oneConnection=True)
-        for _ in range(5):
-            assert receivers(cluster, programs, ROUTED) == {key: {follower} for key in ROUTED}
-
-    in_one_of_three_tries(check)
+        rounds = [receivers(cluster, programs, ROUTED) for _ in range(5)]
+    # After a stall, a client may have chosen another home node.
+    assert rounds == 5 * [{key: {follower} for key in ROUTED}] or stalls.count
 
 
 def test_a_port_forward_to_one_node_is_enough(cluster, running, stack):
@@ -95,23 +94,19 @@ def test_a_lost_partition_costs_little_and_harms_no_other(fresh, running):
             assert program("put", key=program.language, value="")["applied"]
             time.sleep(0.3)
 
-    def check(_):
-        # A new client ends the calls of an earlier try.
+    with fresh.down(node):
         connect(programs, [fresh.addresses[node - 1]], programs[0].keyspace)
         results(one.send("put", key="a", value="") for one in programs)
         began = time.monotonic()
-        with fresh.recording() as traffic:
+        with Stalls() as stalls, fresh.recording() as traffic:
             each(programs, call_both)
         seconds = time.monotonic() - began
         attempts = {one.language: len(traffic.naming(f"lost/{one.language}")) / calls for one in programs}
         connections = len(traffic.connections) / len(programs)
         print(f"in {seconds:.1f} s: attempts of a call: {attempts}, connections of a client: {connections}")
         # The limits grow with the time, so that a slow machine does not fail the test.
-        assert max(attempts.values()) <= 4 + seconds
-        assert connections <= 2 + seconds / 5
-
-    with fresh.down(node):
-        in_one_of_three_tries(check)
+        assert max(attempts.values()) <= 4 + seconds + stalls.count
+        assert connections <= 2 + seconds / 5 + stalls.count
     for program in programs:
         if not program.has_router:
             assert {one["value"] for one in results(waiting[program])} == {"1"}

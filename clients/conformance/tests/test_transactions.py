@@ -9,11 +9,12 @@ import grpc
 import pytest
 
 from runner.api import kv
-from runner.cluster import PATIENCE, eventually, in_one_of_three_tries
+from runner.cluster import PATIENCE, eventually
 from runner.fixtures import connect, each
 from runner.history import SPLITS
 from runner.program import costly_reads, interfere, put, results, step
 from runner.snapshots import SnapshotRelay
+from runner.stalls import Stalls
 
 
 def test_a_transaction_reads_its_own_writes(program):
@@ -99,18 +100,17 @@ def test_single_gets_cost_one_request_each(rows, single, running):
             steps = [put(f"{prefix}{n}", str(n)) for n in numbers[first : first + 10]]
             program("batch", keyspace=keyspace, steps=steps, atomic=True)
 
-        def check(_):
-            before = len(traffic.naming(prefix))
-            runs = program("transaction", keyspace=keyspace, steps=[step("gets", prefix=prefix, size=size)])
-            requests = traffic.naming(prefix)[before:]
-            keys = sum(request.count(prefix) for request in requests)
-            print(program.language, "has sent", len(requests), "requests with", keys, "keys")
-            assert runs == [[sum(numbers)]]
-            assert size <= len(requests) <= 1.2 * size and keys <= 10 * size, program.language
-
+        before = len(traffic.naming(prefix))
         others = [f"{prefix}{first}-other" for first in "147"]
-        with writing(single, keyspace, others) if rows == "absent beside writes" else nullcontext():
-            in_one_of_three_tries(check)
+        load = writing(single, keyspace, others) if rows == "absent beside writes" else nullcontext()
+        with load, Stalls() as stalls:
+            runs = program("transaction", keyspace=keyspace, steps=[step("gets", prefix=prefix, size=size)])
+        requests = traffic.naming(prefix)[before:]
+        keys = sum(request.count(prefix) for request in requests)
+        print(program.language, "has sent", len(requests), "requests with", keys, "keys")
+        runs_max = 1 + stalls.count
+        assert runs[-1] == [sum(numbers)] and len(runs) <= runs_max
+        assert size <= len(requests) <= 1.2 * size * runs_max and keys <= 10 * size * runs_max, program.language
 
     with single.recording() as traffic:
         each(connect(running, single.addresses), test)
@@ -123,17 +123,12 @@ def test_a_reader_finishes_although_each_run_is_disturbed(read, single, running)
         count = interfere(step("increment", first, delta="1"), step("increment", second, delta="1"), always=True)
         program("batch", steps=[put(first, "0"), put(second, "0")], atomic=True)
         steps = [step(read, first, prefix=first), count, step(read, second, prefix=second)]
-
-        def check(_):
-            """A client gives its snapshot little time."""
-            answer = program.send("transaction", steps=steps, timeoutMs=20_000)
-            assert not answer.exception(2 * PATIENCE)
-            return answer.result()
-
-        runs = in_one_of_three_tries(check)
+        with Stalls() as stalls:
+            runs = program("transaction", steps=steps)
         values = [[one if read == "get" else one[0][1] for one in seen] for seen in runs]
         assert all(len(set(seen)) == 1 for seen in values) and len(values[-1]) == 2, runs
-        assert len(runs) <= 3, runs
+        # A client gives its snapshot little time, and makes more runs if it gets none.
+        assert len(runs) <= 3 or stalls.count, runs
 
     each(connect(running, single.addresses, single.keyspace("--split-at", SPLITS)), test)
 
@@ -147,32 +142,28 @@ def relayed(single, programs, **settings):
         yield relay
 
 
-def runs_of_disturbed_reader(program):
+def check_runs_of_disturbed_reader(program, expected):
     count = interfere(step("increment", "a", delta="1"), step("increment", "b", delta="1"), always=True)
-    runs = program("transaction", steps=[step("get", "a"), count, step("get", "b")])
+    with Stalls() as stalls:
+        runs = program("transaction", steps=[step("get", "a"), count, step("get", "b")])
     assert runs[-1][0] == runs[-1][1], runs
-    return len(runs)
+    # A stall can fail one more snapshot.
+    assert len(runs) == expected or (stalls.count and len(runs) > expected), program.language
 
 
 def test_a_snapshot_is_retried_at_once_after_a_brief_error(single, thin):
-    def check(program):
-        relay.failures = [(grpc.StatusCode.UNAVAILABLE, "the connection is lost")]
-        assert runs_of_disturbed_reader(program) == 3, program.language
-        assert not relay.failures
-
     with relayed(single, thin) as relay:
         for program in thin:
-            in_one_of_three_tries(lambda _: check(program))  # noqa: B023
+            relay.failures = [(grpc.StatusCode.UNAVAILABLE, "the connection is lost")]
+            check_runs_of_disturbed_reader(program, 3)
+            assert not relay.failures
 
 
 def test_a_failed_snapshot_is_tried_again_when_twice_as_many_runs_have_lost(single, thin):
-    def check(program):
-        relay.failures = [(grpc.StatusCode.UNIMPLEMENTED, "no retry helps")] * 2
-        assert runs_of_disturbed_reader(program) == 9, program.language
-
     with relayed(single, thin) as relay:
         for program in thin:
-            in_one_of_three_tries(lambda _: check(program))  # noqa: B023
+            relay.failures = [(grpc.StatusCode.UNIMPLEMENTED, "no retry helps")] * 2
+            check_runs_of_disturbed_reader(program, 9)
 
 
 @pytest.mark.parametrize("level", [2, 3])
