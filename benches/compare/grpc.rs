@@ -19,7 +19,7 @@ use meridian::{
 };
 use prost::Message;
 use std::sync::Arc;
-use tokio::{net::TcpStream, sync::Mutex};
+use tokio::sync::Mutex;
 use tonic::codegen::http::{
     HeaderMap, HeaderValue, Method, Request, Version,
     header::{CONTENT_TYPE, TE, USER_AGENT},
@@ -106,7 +106,7 @@ impl Channel {
         {
             return Ok(ready);
         }
-        let stream = TcpStream::connect(self.authority.as_str()).await?;
+        let stream = env::net::Stream::connect(self.authority.as_str()).await?;
         stream.set_nodelay(true)?;
         let stream = match &self.tls {
             Some(certificates) => certificates.connect(stream, self.authority.as_str(), Protocol::Grpc).await?,

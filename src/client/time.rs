@@ -1,7 +1,7 @@
 //! A moment in the history of a cluster.
 
 use meridian_base::key::{VERSION_COUNTER_BITS, Version, version_at};
-use meridian_env::{Clock as _, SystemClock};
+use meridian_env::{self as env, Clock as _};
 use std::time::Duration;
 
 /// A moment at which rows can be read. Times are versions: a read at a time sees the writes with versions up to it.
@@ -25,7 +25,7 @@ impl Time {
     /// This long ago, by the clock of this machine.
     #[must_use]
     pub fn ago(time: Duration) -> Self {
-        Self::from_unix_ms(SystemClock.wall_ms().saturating_sub(time.as_millis().try_into().unwrap_or(u64::MAX)))
+        Self::from_unix_ms(env::clock().wall_ms().saturating_sub(time.as_millis().try_into().unwrap_or(u64::MAX)))
     }
 
     /// The time as a number that can be stored.

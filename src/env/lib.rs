@@ -1,4 +1,4 @@
-//! Time, randomness and tasks of a node. All other code gets them from here, so that a simulation can control them.
+//! Time, randomness, tasks and sockets of a node. All other code gets them from here, so that a simulation can control them.
 //!
 //! Each node has a [`Scope`], and all its tasks run inside it. A simulation runs many nodes in one thread:
 //!
@@ -8,6 +8,8 @@
 //! | randomness | A scope with a seed gives the same numbers in each run. Without a seed, they come from the system. |
 //! | a crash | [`Scope::abort_all`] ends every task of the node at the `await` that it has reached. |
 //! | a stopped process (`SIGSTOP`) | [`Scope::pause`]: no task of the node runs, while time goes on. |
+//!
+//! The simulation has its own network. Tests of real servers and clients get clocks and [sockets](net) from [`VirtualTime`].
 //!
 //! Invariants:
 //! * only this file calls `tokio::spawn`. A new task belongs to the scope of the task that spawned it;
@@ -19,7 +21,11 @@
 //!   make equal ids, and each would take the lock of the other for its own.
 
 pub mod names;
+pub mod net;
 pub mod race;
+mod virtual_time;
+
+pub use virtual_time::{VirtualTime, clock};
 
 use parking_lot::Mutex;
 use rand::{

@@ -24,7 +24,7 @@ use super::{
 use futures_util::{StreamExt as _, stream};
 use hyper::{Request, Response, body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use meridian_env as env;
+use meridian_env::{self as env, net};
 use meridian_proto::stream::CLUSTER_HEADER;
 use meridian_proto::{HTTP2_FRAME_BYTES, status_of};
 use meridian_telemetry::traces::Span;
@@ -37,7 +37,7 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::{net::TcpStream, time::timeout};
+use tokio::time::timeout;
 use tonic::{Status, body::Body, codegen::Service as _, service::Routes};
 
 /// Bytes that a client can send before they are read: on one stream, and on a whole connection. A stream carries one
@@ -58,7 +58,7 @@ const LAST_ANSWERS_MAX: Duration = Duration::from_secs(1);
 /// Accepts connections until the node stops. Each connection is served by a task of its own, which ends with the
 /// connection, even if that is later.
 pub(crate) async fn serve(
-    connections: impl stream::Stream<Item = io::Result<Connection<TcpStream>>>,
+    connections: impl stream::Stream<Item = io::Result<Connection<net::Stream>>>,
     kv: KvService,
     routes: Routes,
 ) {
@@ -84,7 +84,7 @@ pub(crate) async fn serve(
 
 /// Serves one connection until the client leaves. If the node stops first, until the last answer is sent.
 async fn serve_connection(
-    connection: Connection<TcpStream>,
+    connection: Connection<net::Stream>,
     http: http2::Builder<TokioExecutor>,
     kv: KvService,
     routes: Routes,

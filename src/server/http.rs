@@ -21,13 +21,10 @@ use axum::{
 };
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use meridian_env as env;
+use meridian_env::{self as env, net};
 use meridian_tls as tls;
 use std::{sync::Arc, time::Duration};
-use tokio::{
-    net::{TcpListener, TcpStream},
-    time::{sleep, timeout},
-};
+use tokio::time::{sleep, timeout};
 use tower::ServiceExt as _;
 
 /// How often the samples of histograms are counted into buckets. Until then each sample takes memory. Reading the
@@ -37,7 +34,7 @@ const UPKEEP_EVERY: Duration = Duration::from_secs(1);
 const HEAD_MAX: Duration = Duration::from_secs(60);
 
 /// Answers requests until the task is aborted.
-pub(crate) async fn serve(listener: TcpListener, process: Arc<Process>, console: Arc<Console>) {
+pub(crate) async fn serve(listener: net::Listener, process: Arc<Process>, console: Arc<Console>) {
     let app = Router::new()
         .route("/metrics", get(metrics))
         .route("/livez", get(livez))
@@ -62,7 +59,7 @@ pub(crate) async fn serve(listener: TcpListener, process: Arc<Process>, console:
 }
 
 /// Serves one connection until the client leaves.
-async fn serve_connection(stream: TcpStream, app: Router, process: Arc<Process>) {
+async fn serve_connection(stream: net::Stream, app: Router, process: Arc<Process>) {
     let Some((stream, reach)) = open(stream, &process).await else { return };
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
         request.extensions_mut().insert(reach);
@@ -76,7 +73,7 @@ async fn serve_connection(stream: TcpStream, app: Router, process: Arc<Process>)
 }
 
 /// Encrypts a connection if the client wants that. `None`: the client has left, or was refused.
-async fn open(stream: TcpStream, process: &Process) -> Option<(tls::Stream, Reach)> {
+async fn open(stream: net::Stream, process: &Process) -> Option<(tls::Stream, Reach)> {
     stream.set_nodelay(true).ok()?;
     let (local, from) = (stream.local_addr().ok()?, stream.peer_addr().ok());
     let is_loopback = local.ip().to_canonical().is_loopback();

@@ -69,7 +69,7 @@ use arc_swap::ArcSwapOption;
 use futures_util::future::BoxFuture;
 use meridian_base::error::Error;
 use meridian_client::query::MESSAGE_BYTES_MAX;
-use meridian_env::{self as env, Scope};
+use meridian_env::{self as env, Scope, net};
 use meridian_faults::Control;
 use meridian_node::{
     Node,
@@ -92,7 +92,6 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    net::{TcpListener, TcpSocket},
     sync::watch,
     time::{sleep, timeout},
 };
@@ -106,8 +105,6 @@ const CLOSE_MAX: Duration = Duration::from_secs(4);
 const END_MAX: Duration = Duration::from_secs(2);
 /// How long [`ServerHandle::stop`] waits for the disk to take the last round of `owner.json`.
 const LAST_ROUND_MAX: Duration = Duration::from_millis(500);
-/// Most connections that wait to be accepted.
-const BACKLOG: u32 = 1_024;
 /// Time between HTTP/2 pings to clients that send nothing.
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(10);
 
@@ -366,6 +363,7 @@ async fn start_process(
         audit: process::audit::Audit::default(),
         switches: std::sync::OnceLock::new(),
         newcomers: port::newcomers::Newcomers::default(),
+        passwords: etcd_port::Passwords::default(),
         identity: tokio::sync::Mutex::new(identity),
         failed,
         config,
@@ -384,7 +382,7 @@ async fn start_process(
 }
 
 /// Reserves the ports of etcd's API, and writes their numbers into the settings.
-fn reserve_for_etcd(config: &mut NodeConfig) -> Result<Vec<TcpSocket>, StartError> {
+fn reserve_for_etcd(config: &mut NodeConfig) -> Result<Vec<net::Port>, StartError> {
     let mut sockets = Vec::new();
     for port in &mut config.etcd_listen {
         let (socket, address) = reserve("etcd.listen", port.address)?;
@@ -395,7 +393,7 @@ fn reserve_for_etcd(config: &mut NodeConfig) -> Result<Vec<TcpSocket>, StartErro
 }
 
 /// Runs as the node that the data directory names, if it names one, and begins to accept connections.
-async fn serve(handle: ServerHandle, socket: TcpSocket, etcd: Vec<TcpSocket>) -> Result<ServerHandle, StartError> {
+async fn serve(handle: ServerHandle, socket: net::Port, etcd: Vec<net::Port>) -> Result<ServerHandle, StartError> {
     let ServerHandle { process, address, switch, .. } = &handle;
     let (scope, address) = (&process.scope, *address);
     let resumed = scope.run(Arc::clone(process).resume()).await;
@@ -443,23 +441,20 @@ fn known_starts(data: Option<&DataDir>) -> Result<(Option<Start>, Arc<KnownStart
 }
 
 /// Binds an address without listening on it yet, so that connections are refused.
-fn reserve(setting: &'static str, address: SocketAddr) -> Result<(TcpSocket, SocketAddr), StartError> {
+fn reserve(setting: &'static str, address: SocketAddr) -> Result<(net::Port, SocketAddr), StartError> {
     let reserved = || {
-        let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-        // Otherwise old connections of the previous process would block the address for a minute.
-        socket.set_reuseaddr(true)?;
-        socket.bind(address)?;
+        let socket = net::Port::reserve(address)?;
         let bound = socket.local_addr()?;
         Ok((socket, bound))
     };
     reserved().map_err(|source| StartError::Listen { setting, address, source })
 }
 
-fn listen_on(setting: &'static str, socket: TcpSocket, address: SocketAddr) -> Result<TcpListener, StartError> {
-    socket.listen(BACKLOG).map_err(|source| StartError::Listen { setting, address, source })
+fn listen_on(setting: &'static str, socket: net::Port, address: SocketAddr) -> Result<net::Listener, StartError> {
+    socket.listen().map_err(|source| StartError::Listen { setting, address, source })
 }
 
-async fn serve_grpc(process: Arc<Process>, listener: TcpListener, switch: KillSwitch) {
+async fn serve_grpc(process: Arc<Process>, listener: net::Listener, switch: KillSwitch) {
     let reflection = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(DESCRIPTORS)

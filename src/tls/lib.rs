@@ -37,7 +37,7 @@ pub use stream::Stream;
 
 use arc_swap::ArcSwap;
 use files::{Files, Loaded};
-use meridian_env::{Clock, SystemClock};
+use meridian_env::{Clock, SystemClock, net};
 use parking_lot::Mutex;
 use read_ahead::ReadAhead;
 use std::{
@@ -49,7 +49,7 @@ use std::{
     },
     time::Duration,
 };
-use tokio::{net::TcpStream, time::Instant};
+use tokio::time::Instant;
 use tokio_rustls::rustls::{self, pki_types::ServerName};
 
 /// The name that every node certificate has, unless the setting `tls.name` says otherwise.
@@ -280,7 +280,7 @@ impl Certificates {
     ///
     /// # Errors
     /// Why there is no encrypted connection. [`speaks_no_tls`] tells whether the other end knows no TLS.
-    pub async fn connect(&self, stream: TcpStream, address: &str, protocol: Protocol) -> io::Result<Stream> {
+    pub async fn connect(&self, stream: net::Stream, address: &str, protocol: Protocol) -> io::Result<Stream> {
         if self.names.or_host {
             self.refresh();
         }
@@ -297,7 +297,7 @@ impl Certificates {
     ///
     /// # Errors
     /// Why there is no encrypted connection.
-    pub async fn connect_web(&self, stream: TcpStream) -> io::Result<Stream> {
+    pub async fn connect_web(&self, stream: net::Stream) -> io::Result<Stream> {
         let connector = self.current.load().connector.clone();
         let connecting =
             connector.with_alpn(vec![WEB.to_vec()]).connect(self.names.node.clone(), ReadAhead::new(stream));
@@ -309,7 +309,7 @@ impl Certificates {
     ///
     /// # Errors
     /// Why the connection is refused.
-    pub async fn accept(&self, stream: TcpStream) -> io::Result<Accepted> {
+    pub async fn accept(&self, stream: net::Stream) -> io::Result<Accepted> {
         let acceptor = self.current.load().acceptor.clone();
         let acceptor = acceptor.ok_or_else(|| io::Error::other("this process has no certificate"))?;
         let mut stream =
@@ -326,7 +326,7 @@ impl Certificates {
     ///
     /// # Errors
     /// Why the connection is refused.
-    pub async fn accept_web(&self, stream: TcpStream) -> io::Result<Stream> {
+    pub async fn accept_web(&self, stream: net::Stream) -> io::Result<Stream> {
         let acceptor = self.current.load().web_acceptor.clone();
         let acceptor = acceptor.ok_or_else(|| io::Error::other("this process has no certificate"))?;
         let stream = Box::pin(acceptor.accept(ReadAhead::new(stream))).await.map_err(|error| self.explain(error))?;
@@ -337,7 +337,7 @@ impl Certificates {
     ///
     /// # Errors
     /// Why the connection is refused.
-    pub async fn accept_etcd(&self, stream: TcpStream) -> io::Result<EtcdAccepted> {
+    pub async fn accept_etcd(&self, stream: net::Stream) -> io::Result<EtcdAccepted> {
         let acceptor = self.current.load().etcd_acceptor.clone();
         let acceptor = acceptor.ok_or_else(|| io::Error::other("this process has no certificate"))?;
         let mut stream =

@@ -3,15 +3,13 @@
 //! rustls asks for 4 KiB at a time. Each of these reads would be a system call, and a page of a scan would take hundreds
 //! of them. So a connection on which much arrives gets a larger buffer.
 
+use meridian_env::net;
 use std::{
     io::{self, IoSlice},
     pin::Pin,
     task::{Context, Poll, ready},
 };
-use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::TcpStream,
-};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Size of the first buffer. Most connections of clients need no more.
 const BYTES_MIN: usize = 4 << 10;
@@ -20,7 +18,7 @@ const BYTES_MAX: usize = 256 << 10;
 
 /// A socket with a buffer for what has arrived. Writes go to the socket directly.
 #[derive(Debug)]
-pub struct ReadAhead<S = TcpStream> {
+pub struct ReadAhead<S = net::Stream> {
     stream: S,
     /// The bytes from `taken` to `filled` were not read yet.
     buffer: Vec<u8>,

@@ -1,22 +1,20 @@
 //! A connection that is plain or encrypted.
 
 use super::read_ahead::ReadAhead;
+use meridian_env::net;
 use std::{
     io::{self, IoSlice},
     pin::Pin,
     task::{Context, Poll},
 };
-use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::TcpStream,
-};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::TlsStream;
 
 /// A connection that is plain or encrypted.
 #[derive(Debug)]
 pub enum Stream {
     /// Everybody on the way can read and change what it carries.
-    Plain(TcpStream),
+    Plain(net::Stream),
     /// Encrypted, with a certificate of at least one end.
     Tls(Box<TlsStream<ReadAhead>>),
 }

@@ -1,9 +1,6 @@
 use super::*;
 use std::{fs, path::Path};
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpListener,
-};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 #[path = "../../tests/embedded/pki.rs"]
 mod pki;
@@ -57,8 +54,8 @@ async fn handshake(
     protocol: Protocol,
     node: &Certificates,
 ) -> (io::Result<Stream>, io::Result<Accepted>) {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    let listener = net::Listener::on_loopback().unwrap();
+    let stream = net::Stream::connect(listener.local_addr().unwrap()).await.unwrap();
     let connecting = async {
         let mut stream = client.connect(stream, address, protocol).await?;
         stream.read_u8().await?;
@@ -205,8 +202,8 @@ async fn a_wildcard_is_a_node_only_where_that_is_accepted() {
     for accepts in [false, true] {
         assert_eq!(handshake(&wildcard, "n1:1", Protocol::Grpc, &exact).await.1.is_ok(), accepts);
         assert_eq!(handshake(&exact, "n1:1", Protocol::Frames, &wildcard).await.0.is_ok(), accepts);
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let listener = net::Listener::on_loopback().unwrap();
+        let stream = net::Stream::connect(listener.local_addr().unwrap()).await.unwrap();
         let at_etcd_port = exact.accept_etcd(listener.accept().await.unwrap().0);
         let (_connected, accepted) = tokio::join!(wildcard.connect(stream, "n1:1", Protocol::Grpc), at_etcd_port);
         assert_eq!(accepted.unwrap().is_node, accepts);
@@ -273,8 +270,8 @@ async fn a_plain_server_and_a_silent_end_are_recognized() {
     let own = node(pki.issue("node", NODE)).unwrap();
     let closed = "closed the connection: it is just starting, or does not speak TLS";
     for (answer, told) in [(b"HTTP/1.1 400 Bad Request\r\n\r\n".as_slice(), NO_TLS), (b"", closed)] {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let listener = net::Listener::on_loopback().unwrap();
+        let stream = net::Stream::connect(listener.local_addr().unwrap()).await.unwrap();
         let plain = async {
             let mut stream = listener.accept().await.unwrap().0;
             stream.write_all(answer).await.unwrap();
@@ -309,7 +306,7 @@ async fn new_files_are_used_if_they_are_valid_together() {
 async fn openssl_gets_tls_1_3_or_1_2_and_no_ticket() {
     let pki = Pki::new();
     let own = node(pki.issue("node", NODE)).unwrap();
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let listener = net::Listener::on_loopback().unwrap();
     let port = listener.local_addr().unwrap().port();
     for (option, version) in [("-tls1_2", "TLSv1.2"), ("-servername node.meridian", "TLSv1.3")] {
         let folder = pki.path("node");

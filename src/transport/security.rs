@@ -10,7 +10,7 @@
 //! Invariant: in a cluster that requires TLS, nothing is sent on a plain connection, and nothing that comes on one is
 //! read beyond its first byte.
 
-use meridian_env::{names, race::Race};
+use meridian_env::{names, net, race::Race};
 use meridian_tls::{Accepted, Certificates, Protocol, Stream, speaks_no_tls};
 use parking_lot::Mutex;
 use std::{
@@ -20,7 +20,7 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::{net::TcpStream, sync::watch, time::Instant};
+use tokio::{sync::watch, time::Instant};
 
 /// How long one attempt to connect waits for a look-up. A later answer serves the next attempt.
 const LOOK_UP_MAX: Duration = Duration::from_secs(1);
@@ -171,7 +171,7 @@ impl Security {
     ///
     /// # Errors
     /// Why it is refused.
-    pub async fn accept(&self, stream: TcpStream) -> io::Result<Accepted> {
+    pub async fn accept(&self, stream: net::Stream) -> io::Result<Accepted> {
         match &self.certificates {
             Some(certificates) => certificates.accept(stream).await,
             None => Err(io::Error::other("this node was started without --tls")),
@@ -179,8 +179,8 @@ impl Security {
     }
 }
 
-async fn open(address: SocketAddr) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect(address).await?;
+async fn open(address: SocketAddr) -> io::Result<net::Stream> {
+    let stream = net::Stream::connect(address).await?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }

@@ -17,7 +17,7 @@ use meridian_base::{
     error::{Error, Reason},
     key::NodeId,
 };
-use meridian_env::names::Resolver;
+use meridian_env::{names::Resolver, net};
 use meridian_proto::{
     error_of,
     stream::{CLUSTER_HEADER, NODE_HEADER, PASS_TO_HEADER, other_cluster},
@@ -33,7 +33,6 @@ use std::{
 };
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
     time::{Instant, timeout},
 };
 use tonic::metadata::MetadataMap;
@@ -394,7 +393,7 @@ impl Dialer {
             return Err(io::ErrorKind::ConnectionAborted.into());
         }
         let began = Instant::now();
-        let stream = TcpStream::connect(self.at).await?;
+        let stream = net::Stream::connect(self.at).await?;
         let round_trip = *self.round_trip.get_or_init(|| began.elapsed());
         stream.set_nodelay(true)?;
         let stream = match self.certificates {
@@ -469,7 +468,7 @@ pub async fn refuses_plain(resolver: &Resolver, address: &str) -> bool {
     const GOAWAY: u8 = 7;
     let told = async {
         let addresses = resolver.addresses(address, REFUSAL_MAX).await?;
-        let mut stream = TcpStream::connect(&*addresses).await?;
+        let mut stream = net::Stream::connect(&*addresses).await?;
         stream.write_all(PREFACE).await?;
         // The head of a frame, with its type. Other nodes begin with their settings.
         let mut head = [0; 9];

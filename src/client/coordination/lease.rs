@@ -9,7 +9,7 @@ use crate::{
 };
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use meridian_base::error::{self, Reason};
-use meridian_env::{self as env, Clock as _, SystemClock};
+use meridian_env::{self as env, Clock as _};
 use meridian_proto::v1;
 use std::{sync::Arc, time::Duration};
 use tokio::{
@@ -143,12 +143,12 @@ struct Moment {
 
 impl Moment {
     fn now() -> Self {
-        Self { instant: Instant::now(), elapsed: SystemClock.elapsed() }
+        Self { instant: Instant::now(), elapsed: env::clock().elapsed() }
     }
 
     /// The time that has passed since then, also while the machine was suspended.
     fn age(&self) -> Duration {
-        self.instant.elapsed().max(SystemClock.elapsed().saturating_sub(self.elapsed))
+        self.instant.elapsed().max(env::clock().elapsed().saturating_sub(self.elapsed))
     }
 }
 

@@ -85,7 +85,7 @@ async fn authenticate(
 ) -> Result<String, Fault> {
     let token = match password_of(users, &name) {
         _ if Proof::of_token(&password).is_some() => password,
-        Some(stored) => passwords::token_of(&stored.id, password).await?,
+        Some(stored) => call.process.passwords.token_of(&stored.id, password).await?,
         None if may_go_on_without_token(call, users, &name).await? => return Err(Fault::AUTH_NOT_ENABLED),
         None => password,
     };
@@ -123,7 +123,7 @@ async fn change(call: &Admitted, users: &Users, message: Bytes) -> Result<(), Fa
     if locks_root_out(call, &name, message.clone())? {
         return Err(Fault::INVALID_AUTH);
     }
-    let password = new_password(method, users, message.clone()).await?;
+    let password = new_password(call, method, users, message.clone()).await?;
     let routing = call.etcd.node.routing();
     let changed = loop {
         let map = routing.map();
@@ -171,7 +171,7 @@ fn locks_root_out(call: &Admitted, name: &str, message: Bytes) -> Result<bool, F
 }
 
 /// The record of the password that a call sets.
-async fn new_password(method: Method, users: &Users, message: Bytes) -> Result<Option<Token>, Fault> {
+async fn new_password(call: &Admitted, method: Method, users: &Users, message: Bytes) -> Result<Option<Token>, Fault> {
     match method {
         Method::UserAdd => {
             let asked: pb::PasswordRequest = decode(message)?;
@@ -181,14 +181,14 @@ async fn new_password(method: Method, users: &Users, message: Bytes) -> Result<O
             if asked.password.is_empty() && !asked.hashed_password.is_empty() {
                 return Err(Fault::invalid("the password is hashed; send its text, or add the user without one"));
             }
-            passwords::record_of(asked.password, None).await.map(Some)
+            call.process.passwords.record_of(asked.password, None).await.map(Some)
         }
         Method::UserChangePassword => {
             let pb::AuthenticateRequest { name, password } = decode(message)?;
             if password.is_empty() {
                 return Err(Fault::invalid("the new password is empty or hashed; send its text"));
             }
-            passwords::record_of(password, password_of(users, &name)).await.map(Some)
+            call.process.passwords.record_of(password, password_of(users, &name)).await.map(Some)
         }
         _ => Ok(None),
     }

@@ -26,16 +26,13 @@ use hyper_util::{
     rt::{TokioExecutor, TokioIo, TokioTimer},
     server::conn::auto,
 };
-use meridian_env as env;
+use meridian_env::{self as env, net};
 use meridian_node::config::EtcdPort;
 use meridian_placement::etcd_keyspace;
 use meridian_proto::HTTP2_FRAME_BYTES;
 use meridian_service::etcd::Reach;
 use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
-use tokio::{
-    net::{TcpListener, TcpStream},
-    sync::watch,
-};
+use tokio::sync::watch;
 
 /// How long a client of HTTP/1 may take to send the head of a request. Idle connections end after this time, too.
 const HEAD_MAX: Duration = Duration::from_secs(120);
@@ -43,7 +40,7 @@ const HEAD_MAX: Duration = Duration::from_secs(120);
 const PREFACE_BYTES: usize = 24;
 
 /// Accepts connections until the node stops.
-pub(crate) async fn serve(process: Arc<Process>, listener: TcpListener, port: EtcdPort, switch: KillSwitch) {
+pub(crate) async fn serve(process: Arc<Process>, listener: net::Listener, port: EtcdPort, switch: KillSwitch) {
     let mut http = auto::Builder::new(TokioExecutor::new());
     http.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_MAX);
     // The settings of `calls::serve`, which gives their reasons. The two builders share no type or trait.
@@ -81,7 +78,7 @@ pub(crate) async fn serve(process: Arc<Process>, listener: TcpListener, port: Et
 }
 
 async fn serve_connection(
-    connection: Connection<TcpStream>,
+    connection: Connection<net::Stream>,
     http: auto::Builder<TokioExecutor>,
     port: EtcdPort,
     process: Arc<Process>,

@@ -31,3 +31,4 @@ mod rights;
 mod streams;
 
 pub(crate) use listener::serve;
+pub(crate) use passwords::Passwords;

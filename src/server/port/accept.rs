@@ -10,12 +10,10 @@
 //! | the last eighth, up to [`FOR_FILES`] | is closed, because a node that cannot open the next file of its log has to stop |
 
 use super::refusals;
+use meridian_env::net;
 use rustix::process::{Resource, getrlimit};
-use std::{io, os::fd::AsRawFd as _, time::Duration};
-use tokio::{
-    net::{TcpListener, TcpStream},
-    time::sleep,
-};
+use std::{io, time::Duration};
+use tokio::time::sleep;
 
 /// Descriptors that are kept for files and for connections to other nodes.
 const FOR_FILES: u64 = 64;
@@ -47,28 +45,29 @@ impl Shares {
 
 /// A listener that refuses connections when few descriptors are left.
 pub(crate) struct Acceptor {
-    listener: TcpListener,
+    listener: net::Listener,
     takes_guests: bool,
 }
 
 impl Acceptor {
     /// For a port that nodes or operators need.
-    pub(crate) const fn new(listener: TcpListener) -> Self {
+    pub(crate) const fn new(listener: net::Listener) -> Self {
         Self { listener, takes_guests: true }
     }
 
     /// For a port that only clients use.
-    pub(crate) const fn for_clients(listener: TcpListener) -> Self {
+    pub(crate) const fn for_clients(listener: net::Listener) -> Self {
         Self { listener, takes_guests: false }
     }
 
     /// Waits for the next connection. If it is a guest, also returns how many guests there may be.
-    pub(crate) async fn accept(&self) -> (TcpStream, Option<usize>) {
+    pub(crate) async fn accept(&self) -> (net::Stream, Option<usize>) {
         loop {
             match self.listener.accept().await {
                 Ok((stream, from)) => {
+                    let Some(descriptor) = stream.descriptor() else { return (stream, None) };
+                    let descriptor = u64::from(descriptor.unsigned_abs());
                     let Shares { clients, guests, .. } = Shares::now();
-                    let descriptor = u64::from(stream.as_raw_fd().unsigned_abs());
                     if descriptor < clients {
                         return (stream, None);
                     }

@@ -19,6 +19,7 @@ use super::{
 };
 use futures_util::{StreamExt as _, stream};
 use meridian_base::error::{Error, ErrorKind};
+use meridian_env::net;
 use meridian_tls::{self as tls, Protocol, Stream};
 use meridian_transport::{
     coalesce::CoalescedStream,
@@ -35,7 +36,6 @@ use std::{
 };
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf},
-    net::TcpStream,
     sync::watch,
     time::timeout,
 };
@@ -63,7 +63,7 @@ impl KillSwitch {
 pub(crate) fn incoming(
     acceptor: Acceptor,
     switch: KillSwitch,
-) -> impl stream::Stream<Item = io::Result<Connection<TcpStream>>> {
+) -> impl stream::Stream<Item = io::Result<Connection<net::Stream>>> {
     let accepted = stream::unfold(acceptor, |acceptor| async move { Some((acceptor.accept().await, acceptor)) });
     accepted.map(move |(stream, guests_max)| {
         stream.set_nodelay(true)?;
@@ -108,7 +108,7 @@ pub(crate) struct Connection<S> {
     guests_max: Option<usize>,
 }
 
-impl Connection<TcpStream> {
+impl Connection<net::Stream> {
     /// Gives the connection a place among the newcomers.
     pub(crate) fn admit(&self, newcomers: &Newcomers) -> Arc<Newcomer> {
         self.guests_max.map_or_else(|| newcomers.admit(), |places| newcomers.admit_guest(places))
@@ -270,7 +270,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Connection<S> {
 
 /// Tells a client or a node that this cluster accepts only encrypted connections, and closes the connection. Nothing
 /// that comes on it is looked at but the `first` byte.
-async fn refuse_plain(stream: TcpStream, first: u8) {
+async fn refuse_plain(stream: net::Stream, first: u8) {
     if first == GREETING[0] {
         let error = Error::of_kind(ErrorKind::Unauthenticated, format!("this cluster {}", tls::NEEDS_TLS));
         return refuse(stream, &error).await;
@@ -282,7 +282,7 @@ async fn refuse_plain(stream: TcpStream, first: u8) {
 }
 
 /// Sends an answer, and closes the connection.
-async fn refuse_with(mut stream: TcpStream, answer: &[u8]) {
+async fn refuse_with(mut stream: net::Stream, answer: &[u8]) {
     let told = async {
         stream.write_all(answer).await?;
         stream.shutdown().await?;
@@ -316,15 +316,14 @@ fn goaway(reason: &str) -> Vec<u8> {
 mod tests {
     use super::*;
     use futures_util::FutureExt as _;
-    use tokio::net::TcpListener;
 
     #[tokio::test]
     async fn looking_at_the_first_byte_does_not_consume_it() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = net::Listener::on_loopback().unwrap();
         let address = listener.local_addr().unwrap();
         let mut connections = Box::pin(incoming(Acceptor::new(listener), KillSwitch::default()));
         for speaks in ["PRI", "meridian"] {
-            let mut client = TcpStream::connect(address).await.unwrap();
+            let mut client = net::Stream::connect(address).await.unwrap();
             client.write_all(speaks.as_bytes()).await.unwrap();
             let connection = connections.next().await.unwrap().unwrap();
             let mut got = vec![0; speaks.len()];
@@ -339,8 +338,8 @@ mod tests {
 
     #[tokio::test]
     async fn of_a_stranger_only_the_first_bytes_are_read() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let listener = net::Listener::on_loopback().unwrap();
+        let mut client = net::Stream::connect(listener.local_addr().unwrap()).await.unwrap();
         let mut connections = Box::pin(incoming(Acceptor::new(listener), KillSwitch::default()));
         let sent: Vec<u8> = (0..100_000_u32).map(|n| b'P'.wrapping_add((n / 7) as u8)).collect();
         let sending = sent.clone();
@@ -360,11 +359,11 @@ mod tests {
 
     #[tokio::test]
     async fn in_a_cluster_that_requires_tls_plain_clients_learn_why_they_are_refused() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = net::Listener::on_loopback().unwrap();
         let address = listener.local_addr().unwrap();
         let mut connections = Box::pin(incoming(Acceptor::new(listener), KillSwitch::default()));
         for speaks in ["PRI * HTTP/2.0", "meridian", "GET / HTTP/1.1"] {
-            let mut client = TcpStream::connect(address).await.unwrap();
+            let mut client = net::Stream::connect(address).await.unwrap();
             client.write_all(speaks.as_bytes()).await.unwrap();
             let connection = connections.next().await.unwrap().unwrap();
             let mut told = Vec::new();

@@ -25,7 +25,7 @@ use meridian_base::{
     error::{Error, Outcome, Reason},
     key::NodeId,
 };
-use meridian_env::{self as env, Clock, Scope, SystemClock};
+use meridian_env::{self as env, Clock, Scope};
 use meridian_faults::{Control, ControlledClock};
 use meridian_log::{
     memory::MemoryLog,
@@ -72,7 +72,7 @@ pub(crate) fn cores() -> f64 {
 pub(super) fn clock(control: Option<&Arc<Control>>) -> Arc<dyn Clock> {
     match control {
         Some(control) => Arc::new(ControlledClock(Arc::clone(control))),
-        None => Arc::new(SystemClock),
+        None => Arc::new(env::clock()),
     }
 }
 
@@ -144,6 +144,7 @@ pub(crate) struct Process {
     pub(super) changes: Arc<finished::PastChanges>,
     pub(super) audit: Audit,
     pub(super) newcomers: Newcomers,
+    pub(super) passwords: super::etcd_port::Passwords,
     /// Set when the cluster is to continue from this node alone. Has a receiver if the process can do that.
     pub(super) recovery_asked: watch::Sender<bool>,
     /// Takes the requests of the console to kill or restart a node. Only `meridian dev` sets it.

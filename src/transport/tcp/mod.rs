@@ -306,8 +306,13 @@ async fn connect_and_send(lane: &Lane, epoch: u64, local: &LocalNode) -> Result<
 
     let ended = match stream {
         Stream::Plain(_) if local.security.requires_tls() => return Ok(()),
-        Stream::Plain(mut stream) => {
+        // The halves of a socket need no lock.
+        Stream::Plain(env::net::Stream::Tcp(mut stream)) => {
             let sent = send_frames(lane, epoch, level, levels, stream.split());
+            local.security.while_plain(sent).await.unwrap_or(Ok(Ok(())))
+        }
+        Stream::Plain(pipe) => {
+            let sent = send_frames(lane, epoch, level, levels, tokio::io::split(pipe));
             local.security.while_plain(sent).await.unwrap_or(Ok(Ok(())))
         }
         Stream::Tls(stream) => send_frames(lane, epoch, level, levels, tokio::io::split(stream)).await,
