@@ -9,10 +9,19 @@ from runner.cluster import PATIENCE, eventually
 from runner.fixtures import connect, each
 from runner.history import SPLITS, Load
 from runner.program import HOUR_MS, result, results
+from runner.stalls import STALL, Stalls
 
 FAULTS = {"killed": signal.SIGKILL, "frozen": signal.SIGSTOP, "restarted": signal.SIGTERM}
 #: The kinds of errors with which clients report a cluster that does not answer.
 OUTAGES = ("UNREACHABLE", "DEADLINE_EXCEEDED")
+#: The longest pause while a node fails, in seconds. Replacing a frozen leader takes about two.
+PAUSE_MAX = 8
+
+
+def check_pauses(pauses, stalls, config):
+    """The time in which the machine has stood still does not count."""
+    print("longest pauses:", {language: round(seconds, 1) for language, seconds in pauses.items()})
+    assert max(pauses.values()) <= (config.getoption("pause_max") or PAUSE_MAX) + stalls.count * STALL, pauses
 
 
 @pytest.mark.parametrize("fault", ["killed", "frozen", pytest.param("restarted", marks=pytest.mark.long)])
@@ -20,7 +29,7 @@ def test_no_call_fails_and_the_histories_are_right(fault, direct, running, pytes
     """The clients are told one address, and must learn the others."""
     programs = connect(running, direct.addresses[:1], direct.keyspace("--split-at", SPLITS))
     each(programs, lambda one: (one("watch", name="w", prefix=""), one("mirror", name="m", prefix="")))
-    with Load(direct, programs) as load:
+    with Stalls() as stalls, Load(direct, programs) as load:
         for node in range(3 if pytestconfig.getoption("long") else 1):
             load.progress()
             with direct.down(node, how=FAULTS[fault]):
@@ -30,8 +39,7 @@ def test_no_call_fails_and_the_histories_are_right(fault, direct, running, pytes
                     assert program("mirrored", name="m", at=version)[-1] == [f"node{node}", ""]
                 load.progress()
         load.progress()
-    print("longest calls:", {language: round(seconds, 1) for language, seconds in load.longest.items()})
-    assert max(load.longest.values()) <= (pytestconfig.getoption("pause_max") or PATIENCE)
+    check_pauses(load.longest, stalls, pytestconfig)
 
 
 @pytest.mark.parametrize("limit_ms", [300, 1000, 10_000])
@@ -56,13 +64,10 @@ def test_calls_with_any_limit_leave_a_frozen_node(limit_ms, direct, running, pyt
         eventually(has_recovered, f"calls of {program.language} succeed again")
         return successes[1] - frozen_at, outcomes
 
-    with direct.down(node, how=signal.SIGSTOP):
+    with direct.down(node, how=signal.SIGSTOP), Stalls() as stalls:
         frozen_at = time.monotonic()
         ends = dict(zip(programs, each(programs, test), strict=True))
-    pauses = {program.language: round(pause, 1) for program, (pause, _) in ends.items()}
-    print(f"pauses with a limit of {limit_ms} ms:", pauses)
-    # A client that relies on the ping of an idle connection needs half a minute.
-    assert max(pauses.values()) <= (pytestconfig.getoption("pause_max") or 20)
+    check_pauses({program.language: pause for program, (pause, _) in ends.items()}, stalls, pytestconfig)
     for program, (_, outcomes) in ends.items():
         unexplained = int(program("get", key=program.language)["value"]) - outcomes.count("applied")
         assert 0 <= unexplained <= outcomes.count("unknown"), program.language

@@ -12,6 +12,7 @@ from runner.fixtures import connect, each
 from runner.history import SPLITS
 from runner.program import Failure, put, result, results, step
 from runner.routes import ROUTED, wait_until_direct
+from runner.stalls import Stalls
 
 
 @contextmanager
@@ -28,10 +29,11 @@ def losing_answers(cluster, programs):
             proxy.disconnect_deaf()
 
 
-def has_given_up(program, request):
-    """The router gives up if it has reached no replica for a second, which a stalled machine can cause."""
-    error = request.exception(2 * PATIENCE)
-    return program.has_router and isinstance(error, Failure) and error.kind in ("OUTCOME_UNKNOWN", "UNREACHABLE")
+def has_given_up(program, request, stalls):
+    """The router gives up if it has reached no replica for a second. Only a stall of the machine excuses that."""
+    error = request.exception(0)
+    is_unreached = isinstance(error, Failure) and error.kind in ("OUTCOME_UNKNOWN", "UNREACHABLE")
+    return is_unreached and program.has_router and stalls.count > 0
 
 
 def lose_the_answer_to_each_kind_of_write(cluster, programs):
@@ -61,16 +63,18 @@ def lose_the_answer_to_each_kind_of_write(cluster, programs):
         program("batch", steps=[put(key + program.language) for key in ("c", "d", "h-", "t-")])
         program("batch", steps=[step("delete", key + program.language) for key in ("h-", "t-")])
     expected = {key + one.language: "1" for one in programs for key in "abenfxg"}
-    with losing_answers(cluster, programs):
-        sent = [(one, write, one.send(**write), test) for one in programs for write, test in writes(one.language)]
-        eventually(lambda: rows().keys() == expected.keys(), "all writes are applied")
+    with Stalls() as stalls:
+        with losing_answers(cluster, programs):
+            sent = [(one, write, one.send(**write), test) for one in programs for write, test in writes(one.language)]
+            eventually(lambda: rows().keys() == expected.keys(), "all writes are applied")
+        wait([future for _, _, future, _ in sent], 2 * PATIENCE)
     wrong = {one.language: [] for one in programs}
     for program, write, future, test in sent:
-        if not has_given_up(program, future) and not test(result(future)):
+        if not has_given_up(program, future, stalls) and not test(result(future)):
             wrong[program.language].append((write, result(future)))
     for key, value in rows().items() - expected.items():
         wrong[key[1:]].append((key, value))
-    return wrong, {program.language for program, _, future, _ in sent if has_given_up(program, future)}
+    return wrong, {program.language for program, _, future, _ in sent if has_given_up(program, future, stalls)}
 
 
 def test_a_write_whose_answer_is_lost_is_applied_once(cluster, programs):
@@ -108,16 +112,17 @@ def test_large_previous_rows_do_not_displace_the_answers_to_other_writes(cluster
     increments = {}
     # For each request, a row that shows that it was applied.
     expected = {}
-    with losing_answers(cluster, programs):
-        for program in programs:
-            counter = "b" + program.language
-            increments[program] = [program.send("increment", key=counter, delta="1") for _ in range(count)]
-            expected |= {request: (counter, str(count)) for request in increments[program]}
-            expected |= {program.send(**swap): (swap["key"], "") for swap in swaps(program)}
-        eventually(are_applied_or_over, "all writes are applied")
-    wait(expected, 2 * PATIENCE)
+    with Stalls() as stalls:
+        with losing_answers(cluster, programs):
+            for program in programs:
+                counter = "b" + program.language
+                increments[program] = [program.send("increment", key=counter, delta="1") for _ in range(count)]
+                expected |= {request: (counter, str(count)) for request in increments[program]}
+                expected |= {program.send(**swap): (swap["key"], "") for swap in swaps(program)}
+            eventually(are_applied_or_over, "all writes are applied")
+        wait(expected, 2 * PATIENCE)
     for program, requests in increments.items():
-        numbers = [int(result(one)["number"]) for one in requests if not has_given_up(program, one)]
+        numbers = [int(result(one)["number"]) for one in requests if not has_given_up(program, one, stalls)]
         assert len(set(numbers)) == len(numbers) <= int(rows()["b" + program.language]) <= count
 
 
