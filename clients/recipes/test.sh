@@ -28,6 +28,7 @@ rm -rf "$tools/program"
 cp -R "$here" "$tools/program"
 cd "$tools/program"
 cp "$root/docs/use/grpc.md" .
+cp "$root/clients/conformance/runner/nodes.py" tests
 mkdir proto
 cp -R "$root/proto/meridian" proto
 python -m grpc_tools.protoc -Iproto --python_out=. --pyi_out=. --grpc_python_out=. proto/meridian/v1/*.proto

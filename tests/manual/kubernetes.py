@@ -27,7 +27,11 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+sys.path.insert(0, str(Path(__file__).parents[2] / "clients/conformance"))
+from runner import nodes as conformance  # noqa: E402
+
 MERIDIAN = str(Path(os.environ.get("MERIDIAN_BIN", Path(__file__).parents[2] / "target/release/meridian")).resolve())
+os.environ["MERIDIAN_PROGRAM"] = MERIDIAN
 PATIENCE_S = 180
 MAPS = "/api/v1/namespaces/trial/configmaps"
 DEPLOYMENTS, PODS_EACH = 20, 5
@@ -78,19 +82,15 @@ class Nodes:
     """An encrypted cluster of Meridian, in which the user of the API server may write the store."""
 
     def __init__(self, stack: ExitStack, name: str) -> None:
-        self.stack, self.name = stack, name
-        self.addresses, self.ports = [free_address() for _ in range(3)], [free_address() for _ in range(3)]
-        self.processes = [self.start(index) for index in range(3)]
-        eventually("the cluster forms", lambda: self.run("init"))
-        eventually("the user is added", lambda: self.run("user add kube-apiserver --write _etcd"))
+        Path(name).mkdir()
+        self.cluster = conformance.Nodes(Path(name), tls=Path("certs/node"))
+        self.addresses = self.cluster.addresses
+        self.ports = [self.cluster.reserve_address() for _ in self.addresses]
+        self.cluster.flags = [["--etcd-listen", port] for port in self.ports]
+        stack.enter_context(self.cluster).run("user", "add", "kube-apiserver", "--write", "_etcd")
         user = "certs/users/kube-apiserver"
         self.flags = "--etcd-servers=" + ",".join(f"https://{port}" for port in self.ports)
         self.flags += f" --etcd-cafile={user}/ca.crt --etcd-certfile={user}/tls.crt --etcd-keyfile={user}/tls.key"
-
-    def start(self, index: int) -> subprocess.Popen[bytes]:
-        name, join = f"{self.name}{index}", ",".join(self.addresses)
-        listen = f"--listen {self.addresses[index]} --etcd-listen {self.ports[index]} --http 127.0.0.1:0"
-        return start(self.stack, name, f"meridian start --data {name} {listen} --join {join} --tls certs/node")
 
     def run(self, line: str) -> str:
         return meridian(f"{line} --tls certs/node --endpoints {','.join(self.addresses)}")
@@ -101,12 +101,8 @@ class Nodes:
         return self.addresses.index(next(node["address"] for node in nodes if node["id"] == leader))
 
     def kill_and_restart(self, indices: list[int]) -> None:
-        for index in indices:
-            self.processes[index].kill()
-            self.processes[index].wait()
-        time.sleep(5)
-        for index in indices:
-            self.processes[index] = self.start(index)
+        with self.cluster.down(*indices):
+            time.sleep(5)
 
 
 class Kubernetes:
