@@ -2,8 +2,9 @@
 FROM rust:1.90-slim AS build
 WORKDIR /src
 COPY Cargo.toml Cargo.lock build.rs ./
-# Cargo needs the benchmarks that Cargo.toml lists, although it does not build them here.
-COPY benches/*.rs benches/
+# Cargo needs the benchmarks and tests that Cargo.toml lists, although it does not build them here.
+COPY benches benches
+COPY tests tests
 # `meridian deploy` has the units built in.
 COPY deploy/systemd deploy/systemd
 COPY proto proto

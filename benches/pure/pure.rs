@@ -1,26 +1,25 @@
 //! Measures pure functions: rows of a partition, encoding of commands and messages, the ring of nodes, the map of
 //! partitions.
 //!
-//! `cargo bench --manifest-path benches/pure/Cargo.toml`; see benches/README.md. The planner and the balancer are
+//! `cargo bench-pure`; see benches/README.md. The planner and the balancer are
 //! measured by `placement`, because one call of them takes as long as thousands of samples here.
 //!
 //! Results are checked where that costs nothing beside the measured work.
 
 use bytes::{Bytes, BytesMut};
 use criterion::{BatchSize, BenchmarkGroup, Criterion, Throughput, measurement::WallTime};
-use meridian::{
+use meridian_base::{
     feature::Level,
     key::{KeyKind, KeyspaceId, Layout, PartitionId, Span, integer_key, version_at},
-    kv::{
-        Action, Command, Condition, Entry, Item, Op, Restore, ScanSpec, WriteId, SessionLimits, Store, StoreConfig,
-        Write,
-    },
-    placement::{self, CreateKeyspace, Map, Placer, RegisterNode, Ring, SplitPoints, State},
-    proto::{
-        batch::Requests,
-        rows::{Packer, unpack},
-        v1,
-    },
+};
+use meridian_kv::{
+    Action, Command, Condition, Entry, Item, Op, Restore, ScanSpec, SessionLimits, Store, StoreConfig, Write, WriteId,
+};
+use meridian_placement::{self as placement, CreateKeyspace, Map, Placer, RegisterNode, Ring, SplitPoints, State};
+use meridian_proto::{
+    batch::Requests,
+    rows::{Packer, unpack},
+    v1,
 };
 use prost::Message as _;
 use std::{

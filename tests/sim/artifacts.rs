@@ -5,7 +5,7 @@ use crate::{
     run::{Outcome, WorkloadResult, run},
     trace::fnv,
 };
-use meridian::proof::history::{self, RunInfo, SCHEMA};
+use meridian_proof::history::{self, RunInfo, SCHEMA};
 use std::{
     fs, io,
     path::{Path, PathBuf},
@@ -13,7 +13,7 @@ use std::{
 
 /// The folder of a failed run.
 pub(crate) fn folder(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("target/sim").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap().join("target/sim").join(name)
 }
 
 /// Runs a failed plan again to get a trace, and stores everything. Returns the folder.
@@ -43,7 +43,7 @@ fn info(plan: &Plan, outcome: &Outcome, result: &WorkloadResult) -> RunInfo {
     RunInfo {
         schema: SCHEMA.to_owned(),
         tool: "sim".to_owned(),
-        version: env!("MERIDIAN_VERSION").to_owned(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
         seed: plan.seed,
         plan_hash: format!("{:016x}", fnv(1, plan.to_json().as_bytes())),
         duration_ns: u64::try_from(outcome.simulated.as_nanos()).unwrap_or(u64::MAX),

@@ -2,13 +2,11 @@
 //! until it knows the outcome.
 
 use crate::world::{PATIENCE, World};
-use meridian::{
-    env::spawn,
-    error::{Error, Outcome, Reason},
-    proto::{
-        op::{self, Answer, Op},
-        v1,
-    },
+use meridian_base::error::{Error, Outcome, Reason};
+use meridian_env::spawn;
+use meridian_proto::{
+    op::{self, Answer, Op},
+    v1,
 };
 use std::time::Duration;
 use tokio::time::{Instant, sleep};

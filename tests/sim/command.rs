@@ -4,9 +4,10 @@
 use crate::{
     artifacts::keep,
     coverage::Coverage,
-    etcd, large,
+    etcd,
     plan::Plan,
     run::{Outcome, run},
+    scenarios::large,
     shrink::{Budget, shrink},
     verdict::signature,
 };
@@ -84,7 +85,7 @@ pub(crate) enum Sim {
         /// Print a plan that detects this planted bug; for `run`, set `MERIDIAN_PLANT` to the same bug
         #[cfg(debug_assertions)]
         #[arg(long)]
-        bug: Option<meridian::plant::Bug>,
+        bug: Option<meridian_base::plant::Bug>,
     },
 }
 

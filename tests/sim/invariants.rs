@@ -14,12 +14,10 @@ use crate::{
     verdict::{Failure, Failures},
     world::World,
 };
-use meridian::{
-    key::{DRIVER, NodeId, PartitionId, ReplicaId, VERSION_COUNTER_BITS},
-    node::Node,
-    placement::Map,
-    raft::{Group, Machine, Role, Status},
-};
+use meridian_base::key::{DRIVER, NodeId, PartitionId, ReplicaId, VERSION_COUNTER_BITS};
+use meridian_node::Node;
+use meridian_placement::Map;
+use meridian_raft::{Group, Machine, Role, Status};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,

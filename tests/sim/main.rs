@@ -7,21 +7,19 @@
 //! | file | what it has |
 //! |---|---|
 //! | `world` | the simulated machines, the nodes on them, and the network |
-//! | `plan`, `faults` | a random run as data: the cluster, the workloads, and which faults come when |
+//! | `plan` | a random run as data: the cluster, the workloads, and which faults come when |
+//! | `faults` | the kinds of faults, and the code that causes and ends them |
 //! | `run` | runs a plan, and checks all promises |
 //! | `features` | TTLs, quotas, recoveries, etcd's store, ordered watches and mirrors in a run: their clients and checkers |
-//! | `nemesis`, `operator` | cause the faults; drain, remove and recover nodes |
-//! | `parts` | the files of a machine, and starts without a part of them |
 //! | `room` | small disks and histories in these plans, with their checks |
 //! | `invariants`, `stable`, `verdict` | the checks: at any moment, after the faults, and of the answers to clients |
-//! | `replica_counts` | the fault that changes the number of replicas, and its check |
 //! | `backups` | makes backups and follows changes meanwhile, and compares them with the cluster |
 //! | `shrink`, `artifacts` | make a failing plan smaller, and store it |
 //! | `suite`, `command`, `coverage` | the tests of `cargo test`, the commands below, and what the runs have covered |
 //! | `planted` | checks that deliberate bugs are detected |
-//! | `etcd`, `etcd_model` | random requests of etcd's API with faults, and the model that checks the replies |
-//! | `large` | a cluster of up to 1,000 nodes |
-//! | the other files | scenarios written by hand, and their clients |
+//! | `etcd` | random requests of etcd's API with faults, and the model that checks the replies |
+//! | `scenarios` | scenarios written by hand, among them a cluster of up to 1,000 nodes |
+//! | `client`, `gateways` | how simulated clients reach the cluster |
 //!
 //! `cargo test --test sim` runs the scenarios, some seeds twice, all plans that once found a bug, and fixed seeds. `cargo
 //! test --test sim -- help` describes the commands for single runs and for searches. Set `SIM_LOG=info`, or any other
@@ -29,59 +27,37 @@
 
 #![allow(clippy::unwrap_used, reason = "a test stops at what it did not expect")]
 
-mod addresses;
 mod artifacts;
-mod background;
 mod backups;
-mod checks;
 mod client;
-mod clocks;
 mod command;
 mod coverage;
-mod disconnects;
 mod etcd;
-mod etcd_model;
-mod etcd_outages;
-mod everywhere;
 mod faults;
 mod features;
-mod forming;
 mod gateways;
 mod invariants;
-mod keyspaces;
-mod large;
-mod leases;
-mod nemesis;
-mod operator;
-mod parts;
 mod plan;
 #[cfg(debug_assertions)]
 mod planted;
-mod recoveries;
-mod replica_counts;
-mod restarts;
 mod room;
 mod run;
+mod scenarios;
 mod shrink;
-mod slow;
-mod splits;
 mod stable;
 mod suite;
-mod timings;
 mod trace;
-mod transfers;
-mod upgrades;
 mod verdict;
 mod world;
 
 /// Lists the scenarios of a module. If one is not listed, the compiler reports it as dead code.
-macro_rules! scenarios {
+macro_rules! list_scenarios {
     ($($name:ident),* $(,)?) => {
         pub(crate) const SCENARIOS: &[(&str, fn())] =
             &[$((concat!(module_path!(), "::", stringify!($name)), $name)),*];
     };
 }
-pub(crate) use scenarios;
+pub(crate) use list_scenarios as scenarios;
 
 /// The allocator of the binary. That of the system gets slow with the heap of a thousand nodes.
 #[global_allocator]
@@ -89,7 +65,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> std::process::ExitCode {
     #[cfg(debug_assertions)]
-    meridian::plant::set_from_env().unwrap();
+    meridian_base::plant::set_from_env().unwrap();
     match command::asked() {
         Some(command) => command.run(),
         None => libtest_mimic::run(&libtest_mimic::Arguments::from_args(), suite::trials()).exit_code(),

@@ -9,17 +9,17 @@
 
 use crate::{
     backups::BackupPlan,
-    faults::{Fault, Target, Way},
+    faults::{
+        Fault, Target, Way,
+        slow::{self, Spell},
+        timings::Timing,
+    },
     features::Features,
     room::Room,
-    slow::{self, Spell},
-    timings::Timing,
     trace::fnv,
 };
-use meridian::{
-    node::config::NodeConfig,
-    proof::workload::{Settings, Workload},
-};
+use meridian_node::config::NodeConfig;
+use meridian_proof::workload::{Settings, Workload};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -236,10 +236,10 @@ impl Plan {
         let mut faults = timeline(seed, nodes, &workloads, chaos_ms, down_after_ms);
         faults.extend(replica_changes(&mut stream(seed, "replicas"), nodes, &workloads, chaos_ms));
         faults.extend(slow::faults(seed, chaos_ms));
-        faults.extend(crate::addresses::faults(seed, nodes, chaos_ms));
+        faults.extend(crate::faults::addresses::faults(seed, nodes, chaos_ms));
         faults.extend(wrong_starts(&mut stream(seed, "wrong starts"), nodes, &workloads, chaos_ms));
-        faults.extend(crate::disconnects::resets(seed, &workloads, chaos_ms));
-        faults.extend(crate::parts::faults(seed, nodes, chaos_ms));
+        faults.extend(crate::scenarios::disconnects::resets(seed, &workloads, chaos_ms));
+        faults.extend(crate::faults::parts::faults(seed, nodes, chaos_ms));
         faults.sort_by_key(|planned| planned.at_ms);
         let room = Room::of(seed, nodes, chaos_ms);
         let mut clocks = clocks(&mut stream(seed, "clocks"), nodes);

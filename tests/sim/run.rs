@@ -5,41 +5,45 @@
 //! 3. All faults are healed. The cluster must recover by itself while clients still work.
 //! 4. The clients stop. All replicas must be equal, and everything is read once more.
 //! 5. All nodes lose power and restart, and step 4 is repeated.
-//! 6. In some plans, the cluster must then work with [slow](crate::slow) links and disks.
+//! 6. In some plans, the cluster must then work with [slow](crate::faults::slow) links and disks.
 //!
 //! Then checkers examine the answers that all clients got.
 
 use crate::{
     backups,
-    faults::Fault,
+    faults::{
+        Fault,
+        nemesis::{Nemesis, split_points},
+        replica_counts,
+    },
     features,
     gateways::gateways,
     invariants,
-    nemesis::{Nemesis, split_points},
     plan::{Plan, Raft, Work},
-    replica_counts, room, upgrades,
+    room,
+    scenarios::upgrades,
     verdict::{Failure, Failures, judged},
     world::{Settings, World, simulate_noting_panics},
 };
 use bytes::Bytes;
 use futures_util::future::{OptionFuture, join_all};
-use meridian::{
-    env::spawn,
+use meridian_base::{
     feature::Level,
     key::{Layout, NodeId, PartitionId, position},
-    log::memory::{Lose, SyncTime},
-    node::Scale,
-    placement::{Map, Standing},
-    proof::{
-        check::{CheckResult, replicas},
-        gateway::Gateway,
-        history::{Event, Kind, Phase, Process},
-        recorder::Recorder,
-        workload::{self, Summary},
-    },
-    proto::{op::Op, v1},
-    raft::RaftConfig,
 };
+use meridian_env::spawn;
+use meridian_log::memory::{Lose, SyncTime};
+use meridian_node::Scale;
+use meridian_placement::{Map, Standing};
+use meridian_proof::{
+    check::{CheckResult, replicas},
+    gateway::Gateway,
+    history::{Event, Kind, Phase, Process},
+    recorder::Recorder,
+    workload::{self, Summary},
+};
+use meridian_proto::{op::Op, v1};
+use meridian_raft::RaftConfig;
 use std::{collections::BTreeMap, future::Future, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
@@ -226,7 +230,9 @@ impl Course {
         done && self.demand("the cluster is whole", RESTS_WITHIN, shape).await
             && self.demand("no node that runs counts as dead", RESTS_WITHIN, || self.check_contacts()).await
             && self.demand("the feature level is raised", RESTS_WITHIN, level).await
-            && self.demand("the map has the new addresses", RESTS_WITHIN, || crate::addresses::check(&self.world)).await
+            && self
+                .demand("the map has the new addresses", RESTS_WITHIN, || crate::faults::addresses::check(&self.world))
+                .await
             && self.demand("keyspaces have the replicas that were asked for", RESTS_WITHIN, counts).await
     }
 
@@ -407,7 +413,7 @@ async fn ask(world: &World, n: u64, op: Op) -> Result<(), String> {
     }
     match crate::client::ask(world, n, op, PROBE_DEADLINE).await {
         Ok(_) => Ok(()),
-        Err(error) if error.reason == meridian::error::Reason::NotFound => Ok(()),
+        Err(error) if error.reason == meridian_base::error::Reason::NotFound => Ok(()),
         Err(error) => Err(format!("through node {n}: {error}")),
     }
 }

@@ -4,12 +4,10 @@ use crate::{
     trace::fnv,
     world::{World, eventually},
 };
-use meridian::{
-    key::{DRIVER, NodeId, PartitionId},
-    kv::Store,
-    node::{Node, diagnose},
-    placement::{Map, Partition},
-};
+use meridian_base::key::{DRIVER, NodeId, PartitionId};
+use meridian_kv::Store;
+use meridian_node::{Node, diagnose};
+use meridian_placement::{Map, Partition};
 use serde_json::{Value as Json, json};
 use std::{
     collections::{BTreeMap, BTreeSet},

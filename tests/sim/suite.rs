@@ -2,13 +2,17 @@
 //! and the random plans of fixed seeds. These together must also cover enough ([`Coverage::gaps`]).
 
 use crate::{
-    checks, clocks, command,
+    command,
     coverage::Coverage,
-    disconnects, etcd, etcd_outages, everywhere, forming, keyspaces, large, leases,
+    etcd::{self, outages as etcd_outages},
+    faults::{replica_counts, timings},
     plan::{KINDS, Plan},
-    recoveries, replica_counts, restarts, room,
+    room,
     run::run,
-    splits, timings, transfers, upgrades,
+    scenarios::{
+        checks, clocks, disconnects, everywhere, forming, keyspaces, large, leases, recoveries, restarts, splits,
+        transfers, upgrades,
+    },
 };
 use libtest_mimic::{Failed, Trial};
 use std::{path::Path, sync::OnceLock};
@@ -66,7 +70,7 @@ pub(crate) fn trials() -> Vec<Trial> {
     let mut trials: Vec<Trial> = directed
         .into_iter()
         .map(|(name, run)| {
-            Trial::test(name.trim_start_matches("sim::"), move || {
+            Trial::test(name.trim_start_matches("sim::").trim_start_matches("scenarios::"), move || {
                 run();
                 Ok(())
             })
@@ -114,14 +118,11 @@ fn twice(seed: u64) -> Result<(), Failed> {
     Ok(())
 }
 
-/// The plans under `tests/sim/regressions`.
+/// The plans in the folders of `tests/sim/regressions`, one folder for each subject.
 fn regressions() -> Vec<(String, String)> {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/sim/regressions");
-    let mut plans: Vec<_> = std::fs::read_dir(dir)
-        .into_iter()
-        .flatten()
-        .map(|entry| entry.unwrap().path())
-        .filter(|path| path.extension().is_some_and(|extension| extension == "json"))
+    let entries = |folder: &Path| std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    let mut plans: Vec<_> = entries(&Path::new(env!("CARGO_MANIFEST_DIR")).join("regressions"))
+        .flat_map(|subject| entries(&subject))
         .map(|path| {
             let name = path.file_stem().unwrap().to_string_lossy().into_owned();
             (name, std::fs::read_to_string(path).unwrap())

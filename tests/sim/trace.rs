@@ -1,10 +1,10 @@
 //! The trace of a run: one line per event, with its virtual time. Two runs of the same plan must have the same trace.
 
-use meridian::{
+use meridian_base::{
     feature::{ClusterLevel, Level},
     key::NodeId,
-    transport::{ConnectionLost, Frame, Kind, LaneId, SendError, Transport, link::Links},
 };
+use meridian_transport::{ConnectionLost, Frame, Kind, LaneId, SendError, Transport, link::Links};
 use std::{
     fmt,
     sync::{Arc, Mutex},
@@ -71,7 +71,7 @@ impl Traffic {
 /// Counts each message that a node sends, and adds it to the trace.
 pub(crate) struct Tap {
     pub(crate) from: NodeId,
-    pub(crate) book: Arc<crate::addresses::Book>,
+    pub(crate) book: Arc<crate::faults::addresses::Book>,
     pub(crate) port: Arc<dyn Transport>,
     pub(crate) trace: Arc<Trace>,
     pub(crate) traffic: Arc<Mutex<Traffic>>,

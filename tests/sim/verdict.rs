@@ -1,7 +1,7 @@
 //! The failures of a run. Each has a kind, a short text that is the same in all runs with this failure, and a
 //! description.
 
-use meridian::proof::{
+use meridian_proof::{
     check::{CheckResult, Valid, check_history},
     history::Event,
     workload::Workload,

@@ -4,33 +4,35 @@
 //! The next start of the node reads what is left on the disk. The time between a start and a crash is called a *life*.
 
 use crate::{
-    addresses::{self, Addresses, Book, Learning},
-    faults::Way,
-    parts::Files,
+    faults::{
+        Way,
+        addresses::{self, Addresses, Book, Learning},
+        parts::Files,
+        timings::{self, Timing},
+    },
     plan::{NodeClock, Sizing, stream, usual_down_after_ms},
-    timings::{self, Timing},
     trace::{Tap, Trace, Traffic},
 };
-use meridian::{
-    env::{Clock, Scope, spawn},
+use meridian_base::{
     feature::Level,
     key::{DRIVER, KeyKind, KeyspaceId, Layout, NodeId, PartitionId, Span},
-    log::{
-        LogEngine as _, NodeMeta as _,
-        memory::{Lose, MemoryLog, SyncTime},
-        snapshots::MemorySnapshots,
-    },
-    node::{
-        Budgets, Node, Parts, PlannerSettings, SaveMap, Scale,
-        config::{Limits, NodeConfig},
-    },
-    placement::{Command, CreateKeyspace, Map, RegisterNode, Reply, SplitPoints},
-    raft::{RaftConfig, RaftHub},
-    server::Responder,
-    transport::{
-        endpoint::Endpoint,
-        memory::{MemoryNetwork, Shape},
-    },
+};
+use meridian_env::{Clock, Scope, spawn};
+use meridian_log::{
+    LogEngine as _, NodeMeta as _,
+    memory::{Lose, MemoryLog, SyncTime},
+    snapshots::MemorySnapshots,
+};
+use meridian_node::{
+    Budgets, Node, Parts, PlannerSettings, SaveMap, Scale,
+    config::{Limits, NodeConfig},
+};
+use meridian_placement::{Command, CreateKeyspace, Map, RegisterNode, Reply, SplitPoints};
+use meridian_raft::{RaftConfig, RaftHub};
+use meridian_service::responder::Responder;
+use meridian_transport::{
+    endpoint::Endpoint,
+    memory::{MemoryNetwork, Shape},
 };
 use rand::{RngExt as _, rngs::StdRng};
 use std::{
@@ -440,7 +442,7 @@ impl World {
         assert!(machine.life.is_none() && !machine.crashing, "node {n} runs already");
         machine.check_files(n, &map)?;
         let mut recovered = machine.files.log.recover()?;
-        meridian::raft::unload_long_logs(recovered.values_mut(), 0);
+        meridian_raft::unload_long_logs(recovered.values_mut(), 0);
         if let Err(full) = machine.files.log.put_meta("map", map.encode()) {
             // A real process would have ended itself now.
             machine.files.log.crash(Lose::All);

@@ -122,7 +122,7 @@ fn a_link_to_nothing_is_a_fault() {
 fn the_page_of_errors_has_each_code_with_its_grpc_status() {
     let page = std::fs::read_to_string(root().join("docs/use/errors.md")).unwrap();
     let (explained, statuses) = page.split_once("| gRPC status |").unwrap();
-    for kind in meridian::error::ErrorKind::ALL {
+    for kind in meridian_base::error::ErrorKind::ALL {
         let code = format!("`{}`", kind.as_str());
         let row = statuses.lines().find(|line| line.starts_with(&format!("| {} ", kind.status())));
         assert!(explained.contains(&code) && row.is_some_and(|row| row.contains(&code)), "{code}");

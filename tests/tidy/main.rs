@@ -1,13 +1,11 @@
-//! Rules that the compiler does not check: circles of imports, words, sizes, module documentation, and the
-//! files for deployment.
+//! Rules that the compiler does not check: circles of imports, words, sizes, module documentation, links, and
+//! the files for monitoring.
 //!
 //! The rules read the sources as text. Each has a test with a snippet that breaks it.
 
 #![allow(clippy::unwrap_used, reason = "a test stops at what it did not expect")]
 
 mod circles;
-mod containers;
-mod deploy;
 mod documents;
 mod features;
 mod generated;
@@ -25,7 +23,7 @@ use std::{
 
 /// The root of the repository.
 pub(crate) fn root() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR"))
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap().to_owned()
 }
 
 fn rust_files(folder: &Path, into: &mut Vec<PathBuf>) {

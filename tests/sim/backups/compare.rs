@@ -6,15 +6,15 @@
 
 use super::{Backups, source::shape_of};
 use bytes::Bytes;
-use meridian::{
-    backup::{BackupError, Cluster as _, Manifest, Missing, Rows, SavedKeyspace, SavedQuota, Shape, Timeline, Wanted},
-    client::Time,
-    key::{Layout, Span, Version, position},
-    placement::Keyspace,
-    proto::{
-        op::{Answer, Op},
-        v1,
-    },
+use meridian_backup::{
+    BackupError, Cluster as _, Manifest, Missing, Rows, SavedKeyspace, SavedQuota, Shape, Timeline, Wanted,
+};
+use meridian_base::key::{Layout, Span, Version, position};
+use meridian_client::Time;
+use meridian_placement::Keyspace;
+use meridian_proto::{
+    op::{Answer, Op},
+    v1,
 };
 use serde_json::json;
 use std::collections::BTreeSet;

@@ -16,13 +16,12 @@ use crate::{
     world::World,
 };
 use futures_util::future::{join, join3};
-use meridian::{
-    backup::{self, BackupError, CreateOptions, FollowOptions, Manifest, Moment, Progress, Report, Target, Timeline},
-    client::Time,
-    env::spawn,
-    feature::Level,
-    key::Version,
+use meridian_backup::{
+    self as backup, BackupError, CreateOptions, FollowOptions, Manifest, Moment, Progress, Report, Target, Timeline,
 };
+use meridian_base::{feature::Level, key::Version};
+use meridian_client::Time;
+use meridian_env::spawn;
 use rand::RngExt as _;
 use serde::{Deserialize, Serialize};
 use source::Source;

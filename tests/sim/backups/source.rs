@@ -5,16 +5,16 @@ use crate::{
     world::World,
 };
 use futures_util::future::BoxFuture;
-use meridian::{
-    backup::{Cluster, Missing, Nodes, SavedQuota, Shape},
-    client::Router,
+use meridian_backup::{Cluster, Missing, Nodes, SavedQuota, Shape};
+use meridian_base::{
     error::Error,
     key::{KeyKind, Layout, PartitionId},
-    placement::{Keyspace, Map, recovery::INDEX_GAP},
-    proto::{
-        op::{Answer, Op},
-        v1,
-    },
+};
+use meridian_client::Router;
+use meridian_placement::{Keyspace, Map, recovery::INDEX_GAP};
+use meridian_proto::{
+    op::{Answer, Op},
+    v1,
 };
 use std::{
     collections::BTreeSet,

@@ -2,20 +2,23 @@
 //! workloads accept neither lost writes nor a partition with one replica.
 
 use super::{Backups, Then};
-use crate::{faults::Way, nemesis::split_points, verdict::Failure};
-use meridian::{
-    backup::{Cluster as _, Manifest, Timeline},
-    etcd::{Method, pb},
+use crate::{
+    faults::{Way, nemesis::split_points},
+    verdict::Failure,
+};
+use meridian_backup::{Cluster as _, Manifest, Timeline};
+use meridian_base::{
     feature::Level,
     key::{DRIVER, KeyKind, Layout, NodeId},
-    log::memory::Lose,
-    node::{SplitAt, merge_partitions, split_partition},
-    placement::{
-        Command, CreateKeyspace, Partition, RecoverPartition, SplitBy, SplitPoints,
-        backups::{Incomplete, MarkKeyspace, Marking, Part},
-    },
-    proto::{op::Op, v1},
 };
+use meridian_etcd::{Method, pb};
+use meridian_log::memory::Lose;
+use meridian_node::{SplitAt, merge_partitions, split_partition};
+use meridian_placement::{
+    Command, CreateKeyspace, Partition, RecoverPartition, SplitBy, SplitPoints,
+    backups::{Incomplete, MarkKeyspace, Marking, Part},
+};
+use meridian_proto::{op::Op, v1};
 use prost::Message as _;
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::{Instant, sleep, timeout};

@@ -2,25 +2,20 @@
 
 use crate::{
     client::{DEADLINE, scan},
-    faults::Fault,
+    faults::{Fault, nemesis::split_points},
     gateways::gateways,
-    nemesis::split_points,
     plan::{Plan, stream},
     verdict::{Failure, Failures},
     world::World,
 };
 use bytes::Bytes;
-use meridian::{
-    env::spawn,
-    error::Error,
-    feature::Level,
-    key::Layout,
-    node::{Node, SplitAt, merge_partitions, split_partition},
-    placement::{Partition, SplitBy},
-    proto::{
-        op::{self, Answer, Op},
-        v1,
-    },
+use meridian_base::{error::Error, feature::Level, key::Layout};
+use meridian_env::spawn;
+use meridian_node::{Node, SplitAt, merge_partitions, split_partition};
+use meridian_placement::{Partition, SplitBy};
+use meridian_proto::{
+    op::{self, Answer, Op},
+    v1,
 };
 use rand::{RngExt as _, rngs::StdRng, seq::IndexedRandom as _};
 use std::{

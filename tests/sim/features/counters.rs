@@ -6,7 +6,7 @@ use super::{
     context::{Context, key_of, pause},
     locks::KEYSPACE,
 };
-use meridian::proto::{
+use meridian_proto::{
     op::{Answer, Op},
     v1::{self, batch_item, batch_item_reply},
 };

@@ -1,8 +1,8 @@
-//! Clients of etcd's API: random transactions, reads, compactions, leases and watches. [`crate::etcd_model`] checks the replies.
+//! Clients of etcd's API: random transactions, reads, compactions, leases and watches. [`crate::etcd::model`] checks the replies.
 
 use super::Context;
 use crate::{
-    etcd_model::{Seen, Swap, Watched, revision_of, row_of},
+    etcd::model::{Seen, Swap, Watched, revision_of, row_of},
     world::{PATIENCE, World},
 };
 use bytes::Bytes;
@@ -11,15 +11,13 @@ use futures_util::{
     future::{join3, join5},
     stream,
 };
-use meridian::{
-    etcd::{
-        Fault, Method,
-        pb::{self, compare::TargetUnion, request_op::Request as Op, watch_request::RequestUnion},
-    },
-    key::{Layout, NodeId},
-    placement::{Command, SplitPoints, Step},
-    server::{Etcd, WatchOptions},
+use meridian_base::key::{Layout, NodeId};
+use meridian_etcd::{
+    Fault, Method,
+    pb::{self, compare::TargetUnion, request_op::Request as Op, watch_request::RequestUnion},
 };
+use meridian_placement::{Command, SplitPoints, Step};
+use meridian_service::etcd::{Etcd, WatchOptions};
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use std::{

@@ -10,18 +10,16 @@ use super::{
     context::pause,
     etcd_calls::{Store, watch_options},
 };
-use crate::{client::DEADLINE, etcd_model::revision_of};
+use crate::{client::DEADLINE, etcd::model::revision_of};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use meridian::{
-    etcd::{
-        Method,
-        pb::{self, watch_request::RequestUnion},
-    },
-    key::{KeyKind, KeyspaceId, Layout},
-    node::Node,
-    placement::{Command, CreateKeyspace, Map, SplitPoints, policies::Dropped},
-    server::{Etcd, retire_store},
+use meridian_base::key::{KeyKind, KeyspaceId, Layout};
+use meridian_etcd::{
+    Method,
+    pb::{self, watch_request::RequestUnion},
 };
+use meridian_node::Node;
+use meridian_placement::{Command, CreateKeyspace, Map, SplitPoints, policies::Dropped};
+use meridian_service::etcd::{Etcd, retire_store};
 use rand::{RngExt as _, rngs::StdRng, seq::IndexedRandom as _};
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -112,7 +110,7 @@ fn newest_at(context: &Context, n: u64) -> Option<KeyspaceId> {
 }
 
 /// Returns whether a watch from this revision ends as compacted before its first event.
-async fn resume(etcd: Arc<Etcd>, start_revision: i64) -> Result<bool, meridian::etcd::Fault> {
+async fn resume(etcd: Arc<Etcd>, start_revision: i64) -> Result<bool, meridian_etcd::Fault> {
     let create = pb::WatchCreateRequest { key: "k".into(), start_revision, ..Default::default() };
     let requests = stream::iter([Ok(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })]);
     let replies = etcd.watch(requests.boxed(), watch_options(), Instant::now() + DEADLINE).await?;

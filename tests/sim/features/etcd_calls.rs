@@ -4,14 +4,12 @@ use super::Context;
 use crate::{client::DEADLINE, world::World};
 use bytes::Bytes;
 use futures_util::{future::BoxFuture, stream::BoxStream};
-use meridian::{
-    env::spawn,
-    etcd::{Candidacy, Fault, Method, candidates, pb},
-    proto::frame::framed,
-    server::{
-        Etcd, WatchOptions,
-        etcd_elections::{self, Caller, Events},
-    },
+use meridian_env::spawn;
+use meridian_etcd::{Candidacy, Fault, Method, candidates, pb};
+use meridian_proto::frame::framed;
+use meridian_service::etcd::{
+    Etcd, WatchOptions,
+    elections::{self, Caller, Events},
 };
 use prost::Message;
 use rand::rngs::StdRng;
@@ -160,7 +158,7 @@ impl Store<'_> {
         patience: Duration,
     ) -> Result<(), Ended> {
         let message = Bytes::from(request.encode_to_vec());
-        let call = |etcd| etcd_elections::answer(Arc::new(Anybody(etcd)), method, message);
+        let call = |etcd| elections::answer(Arc::new(Anybody(etcd)), method, message);
         self.run(self.context.any_node(rng), patience, call).await.map(drop)
     }
 }

@@ -9,7 +9,7 @@ use super::{
     etcd_calls::{Ended, Store},
 };
 use bytes::Bytes;
-use meridian::etcd::{Candidacy, Method, candidates, pb};
+use meridian_etcd::{Candidacy, Method, candidates, pb};
 use parking_lot::Mutex;
 use rand::{RngExt as _, rngs::StdRng};
 use std::{sync::Arc, time::Duration};

@@ -4,13 +4,13 @@
 
 use super::{context::Context, etcd, writes};
 use crate::{
-    nemesis::split_points,
+    faults::nemesis::split_points,
     plan::{Plan, Work, stream},
 };
-use meridian::{
-    key::{KeyKind, Layout, NodeId},
-    node,
-    placement::{Command, CreateKeyspace, Map, Partition, Standing, diagnosis::Facts, limits::DEFAULT_KEYSPACE},
+use meridian_base::key::{KeyKind, Layout, NodeId};
+use meridian_node as node;
+use meridian_placement::{
+    Command, CreateKeyspace, Map, Partition, Standing, diagnosis::Facts, limits::DEFAULT_KEYSPACE,
 };
 use rand::{
     RngExt as _,

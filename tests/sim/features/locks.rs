@@ -4,7 +4,7 @@
 
 use super::context::{Context, key_of, pause};
 use bytes::Bytes;
-use meridian::proto::{
+use meridian_proto::{
     op::{Answer, Op},
     v1::{self, condition::Must},
 };

@@ -6,11 +6,11 @@ use super::{
 };
 use crate::gateways::router;
 use bytes::Bytes;
-use meridian::{
+use meridian_base::{
     error::{Error, ErrorKind},
     feature::Level,
-    proto::v1,
 };
+use meridian_proto::v1;
 use parking_lot::Mutex;
 use rand::{RngExt as _, rngs::StdRng};
 use std::sync::Arc;

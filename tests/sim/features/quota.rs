@@ -6,14 +6,12 @@ use super::{
     context::{Context, pause},
     writes::KEYSPACE,
 };
-use meridian::{
-    error::ErrorKind,
-    node::{Demand, Size},
-    placement::{
-        Command,
-        access::ANONYMOUS,
-        policies::{Owner, SetQuota},
-    },
+use meridian_base::error::ErrorKind;
+use meridian_node::{Demand, Size};
+use meridian_placement::{
+    Command,
+    access::ANONYMOUS,
+    policies::{Owner, SetQuota},
 };
 use std::sync::Arc;
 

@@ -12,17 +12,15 @@ use crate::{
 };
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
-use meridian::{
-    key::{NodeId, Replica, Span, position},
-    node::{Survey, recover_partition},
-    placement::{
-        Partition,
-        recovery::{SurveyedReplica, Survivor, TERM_GAP},
-    },
-    proto::{
-        op::{Answer, Op},
-        v1,
-    },
+use meridian_base::key::{NodeId, Replica, Span, position};
+use meridian_node::{Survey, recover_partition};
+use meridian_placement::{
+    Partition,
+    recovery::{SurveyedReplica, Survivor, TERM_GAP},
+};
+use meridian_proto::{
+    op::{Answer, Op},
+    v1,
 };
 use parking_lot::Mutex;
 use rand::{RngExt as _, rngs::StdRng, seq::IndexedRandom as _};

@@ -9,13 +9,10 @@ use super::{
     writes::{KEYSPACE, Write, Writes},
 };
 use bytes::Bytes;
-use meridian::{
-    error::Outcome,
-    key::VERSION_COUNTER_BITS,
-    proto::{
-        op::{Answer, Op},
-        v1,
-    },
+use meridian_base::{error::Outcome, key::VERSION_COUNTER_BITS};
+use meridian_proto::{
+    op::{Answer, Op},
+    v1,
 };
 use parking_lot::Mutex;
 use rand::RngExt as _;

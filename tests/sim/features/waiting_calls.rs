@@ -15,14 +15,12 @@ use futures_util::{
     future::BoxFuture,
     stream::{self, BoxStream},
 };
-use meridian::{
-    env::spawn,
-    etcd::{Fault, Method, pb},
-    feature::Level,
-    server::{
-        Etcd,
-        etcd_elections::{self, Caller, Events},
-    },
+use meridian_base::feature::Level;
+use meridian_env::spawn;
+use meridian_etcd::{Fault, Method, pb};
+use meridian_service::etcd::{
+    Etcd,
+    elections::{self, Caller, Events},
 };
 use prost::Message as _;
 use rand::{RngExt as _, rngs::StdRng};
@@ -87,7 +85,7 @@ impl Call {
     ) -> Option<Self> {
         let life = world.life(n)?;
         let caller = wrap(Anybody(life.responder.etcd().store(STORE)));
-        let calling = etcd_elections::answer(caller, method, asked.encode_to_vec().into());
+        let calling = elections::answer(caller, method, asked.encode_to_vec().into());
         let (cancel, cancelled) = oneshot::channel();
         let waiting = async move {
             tokio::select! {

@@ -7,13 +7,10 @@ use super::{
     quota,
 };
 use bytes::Bytes;
-use meridian::{
-    error::Outcome,
-    feature::Level,
-    proto::{
-        op::{self, Answer, Op},
-        v1::{self, batch_item},
-    },
+use meridian_base::{error::Outcome, feature::Level};
+use meridian_proto::{
+    op::{self, Answer, Op},
+    v1::{self, batch_item},
 };
 use parking_lot::Mutex;
 use rand::{RngExt as _, rngs::StdRng};

@@ -7,15 +7,12 @@ use crate::{
     world::World,
 };
 use bytes::Bytes;
-use meridian::{
-    env::spawn,
-    error::ErrorKind,
-    key::NodeId,
-    node::{Measured, Node, Partition, limit_disk, node_facts},
-    placement,
-    proto::{op::Op, v1},
-    raft::Room,
-};
+use meridian_base::{error::ErrorKind, key::NodeId};
+use meridian_env::spawn;
+use meridian_node::{Measured, Node, Partition, limit_disk, node_facts};
+use meridian_placement as placement;
+use meridian_proto::{op::Op, v1};
+use meridian_raft::Room;
 use rand::{RngExt as _, rngs::StdRng};
 use serde::{Deserialize, Serialize};
 use std::{

@@ -21,16 +21,16 @@ use crate::{
     world::World,
 };
 use bytes::Bytes;
-use meridian::{
-    env::spawn,
+use meridian_base::{
     error::{Error, Reason},
     feature::Level,
     key::{KeyKind, Layout},
-    placement::{Command, CreateKeyspace, SplitPoints},
-    proto::{
-        op::{self, Answer, Op},
-        v1,
-    },
+};
+use meridian_env::spawn;
+use meridian_placement::{Command, CreateKeyspace, SplitPoints};
+use meridian_proto::{
+    op::{self, Answer, Op},
+    v1,
 };
 use rand::RngExt as _;
 use serde::{Deserialize, Serialize};
@@ -116,7 +116,7 @@ async fn ended<T>(client: JoinHandle<T>, what: &str, failures: &Failures) -> Opt
 /// Any node that runs and belongs to the cluster.
 fn any_node(world: &World) -> Option<u64> {
     let (mut nodes, map) = (world.awake(), world.map()?);
-    nodes.retain(|n| map.node(meridian::key::NodeId(*n)).is_some_and(|node| node.standing.is_present()));
+    nodes.retain(|n| map.node(meridian_base::key::NodeId(*n)).is_some_and(|node| node.standing.is_present()));
     nodes.get(world.draw(nodes.len().max(1) as u64) as usize).copied()
 }
 

@@ -7,15 +7,13 @@ use crate::{
     world::{Settings, World, simulate},
 };
 use bytes::Bytes;
-use meridian::{
-    env::spawn,
-    error::ErrorKind,
-    node::{SplitAt, merge_partitions, split_partition},
-    placement::Command,
-    proto::{
-        op::{Answer, Op},
-        v1,
-    },
+use meridian_base::error::ErrorKind;
+use meridian_env::spawn;
+use meridian_node::{SplitAt, merge_partitions, split_partition};
+use meridian_placement::Command;
+use meridian_proto::{
+    op::{Answer, Op},
+    v1,
 };
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};

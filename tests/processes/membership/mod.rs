@@ -1,0 +1,16 @@
+//! How processes start, form a cluster, and join it.
+//!
+//! | module | tests |
+//! |---|---|
+//! | `addresses` | nodes change their addresses, and clients stay with their cluster |
+//! | `forming` | a cluster is formed only where there is none |
+//! | `identity`, `replace` | which process may join as which node |
+//! | `start` | how a process starts and stops |
+
+mod addresses;
+mod forming;
+mod identity;
+pub(super) mod replace;
+mod start;
+
+use super::fleet;

@@ -1,0 +1,170 @@
+//! Nodes that lost their disk, copied data directories, and several `init` commands at the same time.
+
+use super::{
+    fleet::{Fleet, PATIENCE, eventually, meridian, refused},
+    identity::ids,
+};
+use futures_util::future::join_all;
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
+};
+
+/// A process that ends with the test.
+struct Running(Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ended_already = self.0.kill();
+        let _ended_already = self.0.wait();
+    }
+}
+
+/// Copies files before folders. So in the copy of a running node, the log is not older than the rest.
+pub(crate) fn copy(from: &Path, to: &Path) {
+    fs::create_dir_all(to).unwrap();
+    let mut entries: Vec<_> = fs::read_dir(from).unwrap().map(|entry| entry.unwrap()).collect();
+    entries.retain(|entry| entry.path().extension().is_none_or(|extension| extension != "tmp"));
+    entries.sort_by_key(|entry| entry.path().is_dir());
+    for entry in entries {
+        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        if from.is_dir() {
+            copy(&from, &to);
+        } else {
+            fs::copy(&from, &to).unwrap();
+        }
+    }
+}
+
+/// Copies the data directory of a node.
+fn copied(fleet: &Fleet, index: usize) -> PathBuf {
+    let to = fleet.data(index).with_extension("copy");
+    copy(&fleet.data(index), &to);
+    to
+}
+
+/// Starts a node of the fleet from another data directory, at an address that no other node has.
+fn elsewhere(fleet: &Fleet, data: &Path) -> Command {
+    let mut command = meridian();
+    let (address, join) = (fleet.address(fleet.addresses().len()), fleet.addresses().join(","));
+    command.args(["start", "--listen", &address, "--join", &join, "--data"]).arg(data);
+    command
+}
+
+fn assert_refused((code, stderr): (Option<i32>, String), parts: &[&str]) {
+    assert_eq!(code, Some(1), "{stderr}");
+    for part in parts {
+        assert!(stderr.contains(part), "{part} in {stderr}");
+    }
+}
+
+#[tokio::test]
+async fn a_copy_of_a_running_node_is_refused_and_the_original_keeps_running() {
+    let mut fleet = Fleet::start(3, &[]).await;
+    let before = ids(&fleet).await;
+    let copy = copied(&fleet, 2);
+    assert_refused(refused(elsewhere(&fleet, &copy)).await, &["IDENTITY_MISMATCH", "runs already", "is a copy"]);
+    assert_eq!(ids(&fleet).await, before, "its address stays");
+    // The original is needed for a quorum now.
+    fleet.kill([1]);
+    fleet.client().await.keyspace("default").put("k", "v").await.unwrap();
+}
+
+#[tokio::test]
+async fn a_copy_of_a_cluster_of_one_node_is_refused_by_the_node_itself() {
+    let fleet = Fleet::start(1, &[]).await;
+    let mut command = meridian();
+    command.args(["start", "--listen", "127.0.0.1:0", "--http", "127.0.0.1:0", "--data"]).arg(copied(&fleet, 0));
+    assert_refused(refused(command).await, &["IDENTITY_MISMATCH", "runs already", "answers at its address"]);
+    fleet.client().await.keyspace("default").put("k", "v").await.unwrap();
+}
+
+#[tokio::test]
+async fn a_directory_may_move_but_only_one_copy_of_it_is_used() {
+    let mut fleet = Fleet::start(3, &[]).await;
+    let backup = copied(&fleet, 2);
+    fleet.terminate(2).await;
+    fleet.start_node(2);
+    fleet.healthy().await;
+    fleet.terminate(2).await;
+    // An old copy in place of the original.
+    let outdated = ["IDENTITY_MISMATCH", "another copy of this data directory"];
+    assert_refused(refused(elsewhere(&fleet, &backup)).await, &outdated);
+    // The latest data, at another address.
+    let moved = fleet.data(2).with_extension("moved");
+    copy(&fleet.data(2), &moved);
+    let _moved = Running(elsewhere(&fleet, &moved).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
+    let address = fleet.address(3);
+    let arrived = eventually(PATIENCE, "the moved node", || async {
+        let nodes = ids(&fleet).await;
+        let found = nodes.iter().any(|(at, _, alive)| *at == address && *alive) && nodes.len() == 3;
+        if found { Ok(()) } else { Err(format!("{nodes:?}")) }
+    });
+    arrived.await;
+    // The original comes back.
+    assert_refused(refused(fleet.command(2)).await, &outdated);
+}
+
+#[tokio::test]
+async fn an_old_copy_that_lacks_acknowledged_entries_is_refused() {
+    let mut fleet = Fleet::start(3, &[]).await;
+    fleet.ok(&["keyspace", "create", "spread", "--layout", "hashed", "--partitions", "8"]);
+    fleet.healthy().await;
+    let copy = copied(&fleet, 2);
+    // The other two nodes lead most of the partitions, and the third one acknowledges the writes to them.
+    let rows = fleet.client().await.keyspace("spread");
+    for key in 0..64 {
+        rows.put(format!("k{key}"), "v").await.unwrap();
+    }
+    crate::processes::storage::rescue::replicated(&fleet).await;
+    fleet.terminate(2).await;
+    fs::rename(fleet.data(2), fleet.data(2).with_extension("aside")).unwrap();
+    fs::rename(copy, fleet.data(2)).unwrap();
+    let mut command = elsewhere(&fleet, &fleet.data(2));
+    command.args(["--advertise", &fleet.address(2)]);
+    assert_refused(refused(command).await, &["IDENTITY_MISMATCH", "has acknowledged the log", "old copy"]);
+}
+
+#[tokio::test]
+async fn inits_at_the_same_moment_form_one_cluster() {
+    let fleet = Fleet::unformed(3, &[]).await;
+    let clients = join_all(fleet.addresses().into_iter().map(|address| fleet.client_of(vec![address]))).await;
+    let replies = join_all(clients.iter().map(async |client| client.admin().init(3).await.unwrap())).await;
+    assert_eq!(replies.iter().filter(|reply| reply.created).count(), 1, "{replies:?}");
+    assert!(replies.iter().all(|reply| reply.cluster_id == replies[0].cluster_id), "{replies:?}");
+    fleet.healthy().await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+async fn a_node_that_lost_its_disk_is_replaced_at_its_address() {
+    let mut fleet = Fleet::start(3, &[]).await;
+    fleet.client().await.keyspace("default").put("k", "v").await.unwrap();
+    let name = |nodes: &[(String, u64, bool)], index: usize| {
+        let mut at = nodes.iter().filter(|(address, _, _)| *address == fleet.address(index));
+        format!("n{}", at.next_back().unwrap().1)
+    };
+    let nodes = ids(&fleet).await;
+    let [second, third] = [1, 2].map(|index| name(&nodes, index));
+    let alive = fleet.run(&["node", "replace", &third]);
+    let told = format!("{third} is alive at {}", fleet.address(2));
+    assert!(String::from_utf8_lossy(&alive.stderr).contains(&told), "the operator sees which node that is: {alive:?}");
+    // An operator may use either command. Both repair the cluster.
+    for (index, words) in [(2, ["node", "replace", &third]), (1, ["node", "decommission", &second])] {
+        fleet.kill([index]);
+        let aside = fleet.data(index).with_extension("aside");
+        fs::rename(fleet.data(index), &aside).unwrap();
+        fleet.start_node(index);
+        eventually(PATIENCE, "a process that waits", || async {
+            let log = fleet.log_of(index);
+            // The log also has the lines of the killed process, which name the node that was replaced before.
+            if log.contains(&format!("meridian node replace {}", words[2])) { Ok(()) } else { Err(log) }
+        })
+        .await;
+        fleet.ok(&words);
+        fleet.healthy().await;
+        assert_refused(refused(elsewhere(&fleet, &aside)).await, &["NODE_REMOVED"]);
+    }
+    assert_eq!(fleet.client().await.keyspace("default").get("k").await.unwrap().unwrap().value, "v");
+}

@@ -1,0 +1,26 @@
+//! What happens to the data of a process: crashes, full and hung disks, lost files, and backups.
+//!
+//! | module | tests |
+//! |---|---|
+//! | `crash` | acknowledged writes survive kill -9 |
+//! | `disk` | the log does not grow without limit; a full disk refuses writes |
+//! | `durable` | files are private, and a node works although its output cannot be written |
+//! | `host` | nodes notice lost files, a lack of descriptors, and faults of certificates |
+//! | `invariants` | a node that breaks an invariant of Raft stops |
+//! | `losses` | lost rows never look like no rows; the printed commands bring them back |
+//! | `parts` | a node does not start with a part of its files |
+//! | `rescue` | a cluster continues from one node; a data directory becomes a backup |
+
+mod backups;
+mod crash;
+mod disk;
+mod durable;
+mod host;
+mod hung_disk;
+#[cfg(debug_assertions)]
+mod invariants;
+mod losses;
+mod parts;
+pub(super) mod rescue;
+
+use super::{etcd_json, fleet};

@@ -1,0 +1,79 @@
+//! Splits: how soon the map has the new partition, and where a busy partition is split.
+
+use crate::{
+    client::{DEADLINE, Level, Writer, get},
+    world::{Settings, World, eventually, simulate},
+};
+use meridian_node::{SplitAt, split_partition};
+use std::time::Duration;
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep},
+};
+
+crate::scenarios! {
+    the_map_has_a_new_partition_as_soon_as_a_quorum_has_opened_it,
+    a_busy_partition_is_split_in_the_middle_of_its_work,
+}
+
+/// Much shorter than the interval at which nodes check by themselves what is left to do.
+const SOON: Duration = Duration::from_millis(250);
+
+fn the_map_has_a_new_partition_as_soon_as_a_quorum_has_opened_it() {
+    for seed in 1..=10 {
+        simulate(seed, Settings::default(), async |world| {
+            world.form(3).await;
+            let id = world.partition_of("default");
+            let mut writer = Writer::open(&world, "writer").await;
+            for key in ["a", "z"] {
+                writer.put("default", key, "value").await;
+            }
+            world.until_stable().await;
+            let node = world.node(world.leader_of(id).expect("led"));
+            let begun = Instant::now();
+            split_partition(&node, id, SplitAt::Position("m".into()), begun + Duration::from_secs(5))
+                .await
+                .expect("split");
+            let took = begun.elapsed();
+            assert!(took < SOON, "seed {seed}: {took:?} until the map had the new partition");
+            world.until_stable().await;
+        });
+    }
+}
+
+/// Reads random rows, one after another, until the task is aborted.
+async fn read_on(world: World, reader: u64) {
+    loop {
+        let key = format!("k{}", world.draw(8));
+        let read = get(&world, 1 + reader % 3, "default", &key, &Level::Linearizable, DEADLINE).await;
+        assert!(read.expect("nothing fails here").found);
+        sleep(Duration::from_millis(10)).await;
+    }
+}
+
+fn a_busy_partition_is_split_in_the_middle_of_its_work() {
+    simulate(11, Settings::default(), async |world| {
+        world.form(3).await;
+        let mut writer = Writer::open(&world, "writer").await;
+        // Reading many bytes counts as work, so a few readers of large rows are enough.
+        for n in 0..8 {
+            writer.put("default", &format!("k{n}"), &"v".repeat(200 << 10)).await;
+        }
+        let mut readers = JoinSet::new();
+        for reader in 0..4 {
+            readers.spawn(read_on(world.clone(), reader));
+        }
+        let cut_at = || {
+            let map = world.map()?;
+            map.partition_table().values().map(|of| of.span.start.clone()).find(|start| !start.is_empty())
+        };
+        eventually("the partition is split", || cut_at().map(|_| ()).ok_or_else(|| "it is one partition".to_owned()))
+            .await;
+        readers.abort_all();
+        while let Some(ended) = readers.join_next().await {
+            assert!(ended.expect_err("it reads on").is_cancelled(), "a read failed");
+        }
+        let at = cut_at().expect("it was there");
+        assert!([b"k2", b"k3", b"k4", b"k5", b"k6"].iter().any(|key| at.as_ref() == *key), "{at:?}");
+    });
+}
