@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	pb "github.com/meridian-kv/meridian/clients/go/meridianv1"
@@ -367,17 +368,30 @@ func (c call) writeAtomically(sessions *writeSessions, batch *pb.BatchRequest, l
 }
 
 // WriteEach makes writes at the same time, in any order. Each is applied or fails on its own, and has its result and its
-// error at its index. [errors.Join] combines the errors. Each write has a default timeout of its own.
+// error at its index. [errors.Join] combines the errors.
+//
+// Without a deadline of the context, the default timeout of a write that waits for its turn begins anew whenever the
+// cluster has completed another one. So an outage ends all of them after one timeout.
 func (k Keyspace) WriteEach(ctx context.Context, writes ...Write) ([]Written, []error) {
 	results, failures := make([]Written, len(writes)), make([]error, len(writes))
 	var running sync.WaitGroup
 	slots := make(chan struct{}, writesAtOnce)
+	// The deadline of the writes that have not begun.
+	var deadline atomic.Pointer[time.Time]
+	deadline.Store(new(k.client.newCall(ctx).deadline))
 	for index, w := range writes {
 		slots <- struct{}{}
 		running.Add(1)
 		go func() {
 			defer running.Done()
-			results[index], failures[index] = k.writeOne(ctx, w)
+			c := k.begin(ctx, w.operation())
+			c.deadline = *deadline.Load()
+			written, err := k.write(c, &w)
+			if err == nil || !err.isBrief() {
+				deadline.Store(new(c.afresh().deadline))
+			}
+			results[index] = written
+			failures[index] = c.end(err)
 			<-slots
 		}()
 	}

@@ -1,5 +1,5 @@
 import type { Calls } from './calls.js';
-import type { MeridianError } from './errors.js';
+import { MeridianError } from './errors.js';
 import type { BatchItem } from './generated/meridian/v1/kv.js';
 import { Lock, type LockOptions } from './lock.js';
 import { type Bytes, COUNT, type CallOptions, FLAG, HEX, type Key, TIME, check, checkValue, keyOf } from './options.js';
@@ -28,6 +28,10 @@ const WINDOW = 1000;
 const INCREMENT = { ...WRITE, returnPrevious: FLAG, ttlMs: TIME };
 const DELETE = { ...WRITE, returnPrevious: FLAG, ...CONDITION };
 const PUT = { ...DELETE, ...EXPIRY };
+
+/** Whether the cluster has completed a write: it has applied it, or refused it for good. */
+const isFinal = (result: Written | MeridianError): boolean =>
+  !(result instanceof MeridianError && (result.retryable || result.kind === 'CLUSTER_MISMATCH'));
 
 /** A named collection of rows. Make it with {@link Client.keyspace}. */
 export class Keyspace {
@@ -136,22 +140,26 @@ export class Keyspace {
 
   /**
    * Makes writes in any order, up to 1,000 at a time. Each is applied or fails on its own. `timeoutMs` limits the whole
-   * call. Without it, each write has the default timeout.
+   * call. Without it, the default timeout of a write that waits for its turn begins anew whenever the cluster has
+   * completed another one. So an outage ends all of them after one timeout.
    */
   async writeEach(writes: readonly Write[], options: WriteOptions = {}): Promise<(Written | MeridianError)[]> {
     check(options, WRITE);
     const items = writes.map(checkedItemOf);
     const leases = writes.map(leaseOf);
-    const deadline = options.timeoutMs && performance.now() + options.timeoutMs;
+    const limitMs = options.timeoutMs ?? this.#calls.settings.timeoutMs;
+    let deadline = performance.now() + limitMs;
     const results = new Array<Written | MeridianError>(items.length);
     const waiting = items.entries();
     const work = async (): Promise<void> => {
       for (const [at, item] of waiting) {
         const operation = item.put ? 'put' : item.delete ? 'delete' : 'increment';
-        const timeoutMs = deadline && deadline - performance.now();
-        results[at] = await this.#write(operation, item, { ...options, timeoutMs, lease: leases[at] }).catch(
+        const timeoutMs = deadline - performance.now();
+        const result = await this.#write(operation, item, { ...options, timeoutMs, lease: leases[at] }).catch(
           (error: MeridianError) => error,
         );
+        results[at] = result;
+        if (options.timeoutMs === undefined && isFinal(result)) deadline = performance.now() + limitMs;
       }
     };
     await Promise.all(Array.from({ length: Math.min(WINDOW, items.length) }, work));

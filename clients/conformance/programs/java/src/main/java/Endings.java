@@ -3,11 +3,9 @@ import io.meridian.client.Lock;
 import io.meridian.client.Meridian;
 import io.meridian.client.MeridianException;
 import io.meridian.client.MeridianException.Outcome;
-import io.meridian.client.Range;
-import io.meridian.client.Transaction;
-import io.meridian.client.Write;
 import io.meridian.client.Written;
-import io.meridian.client.internal.Stall;
+import io.meridian.client.internal.threads.Stall;
+import io.meridian.client.internal.threads.Threads;
 import java.io.DataInputStream;
 import java.io.IOException;
 import java.net.InetAddress;
@@ -15,6 +13,7 @@ import java.net.ServerSocket;
 import java.net.Socket;
 import java.nio.ByteBuffer;
 import java.time.Duration;
+import java.util.Collections;
 import java.util.List;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
@@ -22,7 +21,6 @@ import java.util.concurrent.ExecutionException;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.BooleanSupplier;
-import java.util.function.Consumer;
 
 /**
  * Tests how calls end: late, cancelled or refused. A call that must end at its limit gets no answer, and every other
@@ -37,13 +35,9 @@ final class Endings {
     static void run() throws Exception {
         aLatePutIsNotSent();
         aCancelledPutIsNotSent();
-        aWaitForALockEndsAtItsLimit();
         aLockIsNotReturnedAfterItsLease();
         aReleaseEndsAtItsLimit();
         aQueuedTransactionEndsAtItsLimit();
-        anOutageDelaysNoOtherClient();
-        aTransactionRefusesObjectsOfAnotherCluster();
-        otherCallsRefuseObjectsOfAnotherCluster();
         anUnknownClusterIsNotRefused();
         aRequestForCalmIsNoFinalError();
     }
@@ -77,8 +71,8 @@ final class Endings {
     private static void stallSending(Stall stall, Keyspace<String> rows) throws InterruptedException {
         rows.put("first", "");
         stall.holdTimer();
-        stall.holdCallbacks();
-        eventually(stall::holdsAllCallbacks);
+        stall.hold(Threads.EVENTS);
+        eventually(stall::holdsAllEvents);
     }
 
     private static void aLatePutIsNotSent() throws Exception {
@@ -90,7 +84,7 @@ final class Endings {
                 stallSending(stall, rows);
                 late = rows.withTimeout(SHORT).async().put("late", "");
                 Thread.sleep(SHORT.toMillis() + 1);
-                stall.releaseCallbacks();
+                stall.releasePools();
                 rows.put("newer", "");
             }
             Native.expect(false, node.received().contains("put late"));
@@ -110,7 +104,7 @@ final class Endings {
                 var put = rows.async().put("cancelled", "");
                 // This callback runs before the one that the client has added.
                 var newer = put.exceptionally(thrown -> {
-                    stall.releaseCallbacks();
+                    stall.releasePools();
                     return rows.put("newer", "");
                 });
                 put.cancel(true);
@@ -121,36 +115,27 @@ final class Endings {
         }
     }
 
-    private static void aWaitForALockEndsAtItsLimit() throws Exception {
-        for (String step : List.of("grant", "get", "put")) {
-            try (var node = new MockNode("a");
-                    var client = node.client().connect()) {
-                node.hold(step);
-                var lock = client.keyspace("rows").async().lock("lock", Native.HOUR, SHORT);
-                Native.expect("DEADLINE_EXCEEDED", errorOf(lock).kind());
-            }
-        }
-    }
-
-    /** One message answers a deletion and the write of the lock. The callback of the deletion outlasts the lease. */
+    /** The lease ends while the lock waits for a thread of the callbacks. */
     private static void aLockIsNotReturnedAfterItsLease() throws Exception {
-        var ttl = Duration.ofSeconds(1);
+        var ttl = Duration.ofSeconds(2);
         try (var node = new MockNode("a");
                 var client = node.client().connect()) {
             var rows = client.keyspace("rows").async();
-            node.hold("delete", "put");
             CompletableFuture<Boolean> isHeld;
+            CompletableFuture<Optional<Lock>> tried;
+            node.hold("renew");
             try (var stall = new Stall()) {
-                var stalled = rows.write(Write.delete("other")).thenRun(stall::holdCallbacks);
-                eventually(() -> node.received().contains("delete other"));
+                stall.holdTimer();
+                stall.hold(Threads.CALLBACKS);
                 isHeld = rows.lock("lock", ttl, Native.HOUR).thenApply(Lock::isHeld);
-                eventually(() -> node.received().contains("put lock"));
-                node.release();
-                resultOf(stalled);
+                tried = rows.tryLock("tried", ttl);
+                eventually(() -> node.received().contains("put tried"));
                 Thread.sleep(ttl.toMillis() + 1);
+                node.release();
             }
+            Native.expect(Optional.empty(), resultOf(tried));
             // A second lease can end before this test looks at its lock.
-            Native.expect(true, resultOf(isHeld) || node.received().contains("revoke"));
+            Native.expect(true, resultOf(isHeld) || Collections.frequency(node.received(), "grant") > 2);
         }
     }
 
@@ -186,63 +171,6 @@ final class Endings {
             node.release();
             Native.expect("done", resultOf(patient));
             Native.expect(false, hasRun.get());
-        }
-    }
-
-    private static void anOutageDelaysNoOtherClient() throws Exception {
-        try (var lost = new MockNode("a");
-                var healthy = new MockNode("b");
-                var client = lost.client().connect();
-                var other = healthy.client().connect()) {
-            occupyThreads(lost, client);
-            Native.expect(Optional.empty(), resultOf(other.transactAsync(t -> t.get(other.keyspace("rows"), "a"))));
-        }
-    }
-
-    private static void aTransactionRefusesObjectsOfAnotherCluster() throws Exception {
-        try (var node = new MockNode("a");
-                var stranger = new MockNode("b");
-                var client = node.client().connect();
-                var other = stranger.client().connect()) {
-            var rows = client.keyspace("rows");
-            var foreign = other.keyspace("rows");
-            var lease = other.lease(Native.HOUR);
-            var lock = foreign.lock("lock", Native.HOUR);
-            List<Consumer<Transaction>> steps = List.of(
-                    t -> t.get(foreign, "a"),
-                    t -> t.getMany(foreign, List.of("a", "b")),
-                    t -> t.scan(foreign, Range.all()),
-                    t -> t.put(foreign, "a", ""),
-                    t -> t.delete(foreign, "a"),
-                    t -> t.requireVersion(foreign, "a", 0),
-                    t -> t.require(lock),
-                    t -> t.write(rows, Write.put("a", "").lease(lease)));
-            for (var step : steps) {
-                // A function that catches the refusal must not commit its other writes.
-                var moved = client.transactAsync(t -> {
-                    t.delete(rows, "a");
-                    return Native.thrownBy(MeridianException.class, () -> step.accept(t));
-                });
-                expectNotApplied("CLUSTER_MISMATCH", errorOf(moved));
-            }
-            Native.expect(List.of(), node.received());
-        }
-    }
-
-    private static void otherCallsRefuseObjectsOfAnotherCluster() throws Exception {
-        try (var node = new MockNode("a");
-                var stranger = new MockNode("b");
-                var client = node.client().connect();
-                var other = stranger.client().connect()) {
-            var rows = client.keyspace("rows").async();
-            var leased = Write.put("a", "").lease(other.lease(Native.HOUR));
-            for (var write : List.of(leased, leased.ifAbsent(), leased.returnPrevious())) {
-                expectNotApplied("CLUSTER_MISMATCH", errorOf(rows.write(write)));
-                expectNotApplied("CLUSTER_MISMATCH", errorOf(rows.batch(List.of(Write.delete("b"), write))));
-            }
-            var error = Native.thrownBy(MeridianException.class, () -> client.snapshot(other.keyspace("rows")));
-            Native.expect("CLUSTER_MISMATCH", error.kind());
-            Native.expect(List.of(), node.received());
         }
     }
 

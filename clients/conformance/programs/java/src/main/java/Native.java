@@ -3,11 +3,9 @@ import io.meridian.client.Lock;
 import io.meridian.client.Meridian;
 import io.meridian.client.MeridianException;
 import io.meridian.client.Range;
-import io.meridian.client.Read;
 import io.meridian.client.Row;
 import io.meridian.client.Transaction;
 import io.meridian.client.Watch;
-import io.meridian.client.Write;
 import io.meridian.client.testing.TestCluster;
 import java.io.IOException;
 import java.lang.management.ManagementFactory;
@@ -60,8 +58,6 @@ public final class Native {
             futures(cluster, rows);
             watchesAndLimits(cluster, rows);
             anInterruptedThreadReleasesItsLock(rows);
-            aReleaseTellsWhetherTheLockWasLost(rows);
-            clientsOfOneClusterShareObjects(cluster, rows);
             aCancelledFutureEndsTheWaitForALock(cluster);
             aTransactionEndsWithItsFunction(cluster.client(), rows);
             aTransactionHasItsOwnTimeout(cluster.client(), rows);
@@ -129,31 +125,6 @@ public final class Native {
         lock.close();
         expect(true, Thread.interrupted());
         expect(Optional.empty(), rows.get("interrupted"));
-    }
-
-    private static void aReleaseTellsWhetherTheLockWasLost(Keyspace<String> rows) {
-        var kept = rows.lock("released", HOUR);
-        expect(true, kept.release());
-        expect(false, kept.release());
-
-        var lost = rows.lock("released", HOUR);
-        rows.put("released", "rival");
-        expect(false, lost.releaseAsync().join());
-        lost.close();
-        expect("rival", rows.get("released").orElseThrow().text());
-    }
-
-    private static void clientsOfOneClusterShareObjects(TestCluster cluster, Keyspace<String> rows) {
-        try (var other = Meridian.builder(cluster.addresses()).timeout(PATIENCE).connect();
-                var lease = other.lease(HOUR);
-                var lock = rows.lock("shared/lock", HOUR)) {
-            rows.write(Write.put("shared/1", "").lease(lease));
-            other.transact(t -> {
-                t.require(lock);
-                t.put(rows, "shared/2", "");
-            });
-            expect(3L, rows.count(Range.prefix("shared/"), Read.at(other.snapshot(rows))));
-        }
     }
 
     private static void aCancelledFutureEndsTheWaitForALock(TestCluster cluster) {

@@ -2,7 +2,7 @@ package io.meridian.client;
 
 import io.meridian.client.internal.Errors;
 import io.meridian.client.internal.Plan;
-import io.meridian.client.internal.Threads;
+import io.meridian.client.internal.threads.Threads;
 import java.time.Duration;
 import java.util.List;
 import java.util.Optional;
@@ -32,7 +32,7 @@ public final class AsyncKeyspace<K> {
 
     private <T> CompletableFuture<T> start(String operation, Function<Plan, CompletableFuture<T>> call) {
         var plan = new Plan(rows.timeout());
-        return plan.cancelWith(rows.observe(operation, plan, () -> call.apply(plan)));
+        return plan.cancelWith(Threads.forProgram(rows.observe(operation, plan, () -> call.apply(plan))));
     }
 
     /** As {@link Keyspace#get(Object)}. */
@@ -61,33 +61,58 @@ public final class AsyncKeyspace<K> {
     }
 
     /**
-     * Makes writes in any order, up to 1,000 at a time. Each is applied or fails on its own, and its timeout begins with
-     * its turn.
+     * Makes writes in any order, up to 1,000 at a time. Each is applied or fails on its own. The timeout of a write that
+     * waits for its turn begins anew whenever the cluster has completed another one. So an outage ends all of them
+     * after one timeout.
      */
     public List<CompletableFuture<Written<K>>> writeEach(List<Write<K>> writes) {
-        var turns = new ConcurrentLinkedQueue<CompletableFuture<Void>>();
+        var turns = new Turns();
         var results = writes.stream().map(write -> writeInTurn(write, turns)).toList();
+        turns.noteProgress();
         for (int count = 0; count < Math.min(writes.size(), WINDOW); count++) {
-            beginNext(turns);
+            turns.beginNext();
         }
         return results;
     }
 
-    private CompletableFuture<Written<K>> writeInTurn(Write<K> write, Queue<CompletableFuture<Void>> turns) {
+    private CompletableFuture<Written<K>> writeInTurn(Write<K> write, Turns turns) {
         var turn = new CompletableFuture<Void>();
-        turns.add(turn);
+        turns.waiting.add(turn);
         return start(write.operation(), plan -> {
             var written = turn.thenCompose(begun -> {
-                plan.restart(rows.timeout());
+                plan.restart(rows.timeout().minusNanos(System.nanoTime() - turns.progressed));
                 return rows.write(plan, write);
             });
-            written.whenCompleteAsync((result, thrown) -> beginNext(turns), Threads.CALLBACKS);
-            return written.copy();
+            written.whenCompleteAsync((result, thrown) -> turns.end(thrown), Threads.EVENTS);
+            return written;
         });
     }
 
-    private static void beginNext(Queue<CompletableFuture<Void>> turns) {
-        Optional.ofNullable(turns.poll()).ifPresent(turn -> turn.complete(null));
+    /** The writes of one {@link #writeEach} that have not begun. */
+    private static final class Turns {
+        final Queue<CompletableFuture<Void>> waiting = new ConcurrentLinkedQueue<>();
+        /** When a write last had its final answer, by {@link System#nanoTime}. */
+        volatile long progressed;
+
+        void noteProgress() {
+            progressed = System.nanoTime();
+        }
+
+        /** Passes a turn on. The error may be null. */
+        void end(Throwable thrown) {
+            if (thrown == null || isRefusal(Errors.unwrap(thrown))) {
+                noteProgress();
+            }
+            beginNext();
+        }
+
+        private static boolean isRefusal(MeridianException error) {
+            return !Errors.isBrief(error) && !error.kind().equals("CANCELLED");
+        }
+
+        void beginNext() {
+            Optional.ofNullable(waiting.poll()).ifPresent(turn -> turn.complete(null));
+        }
     }
 
     /** As {@link Keyspace#batch}. */
@@ -113,7 +138,8 @@ public final class AsyncKeyspace<K> {
     /** As {@link Keyspace#lock(Object, Duration, Duration)}. Release the lock with {@link Lock#closeAsync}. */
     public CompletableFuture<Lock> lock(K key, Duration ttl, Duration wait) {
         var plan = new Plan(wait);
-        var taken = rows.observe("lock", plan, () -> new LockWaiter(rows, Range.encode(key), ttl, plan).take(wait));
+        var taken = rows.observe(
+                "lock", plan, () -> new LockWaiter(rows, Range.encode(key), ttl, plan).take(wait, Threads.CALLBACKS));
         return plan.cancelWith(handOver(taken, Lock::closeAsync));
     }
 
@@ -121,7 +147,17 @@ public final class AsyncKeyspace<K> {
     public CompletableFuture<Optional<Lock>> tryLock(K key, Duration ttl) {
         var plan = new Plan(rows.timeout());
         var taken = rows.observe("tryLock", plan, () -> new LockWaiter(rows, Range.encode(key), ttl, plan).tryOnce());
-        return plan.cancelWith(handOver(taken, lock -> lock.ifPresent(Lock::closeAsync)));
+        var held = Threads.forProgram(taken).thenApply(lock -> lock.filter(AsyncKeyspace::isHeldOrClose));
+        return plan.cancelWith(handOver(held, lock -> lock.ifPresent(Lock::closeAsync)));
+    }
+
+    /** A lock can be lost while it waits for the callbacks of other calls. */
+    private static boolean isHeldOrClose(Lock lock) {
+        boolean isHeld = lock.isHeld();
+        if (!isHeld) {
+            lock.closeAsync();
+        }
+        return isHeld;
     }
 
     /** Returns a copy of the future. A result that comes after the caller has cancelled the copy is released. */

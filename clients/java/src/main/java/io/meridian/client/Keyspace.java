@@ -1,6 +1,7 @@
 package io.meridian.client;
 
 import com.google.protobuf.ByteString;
+import io.meridian.client.internal.threads.Threads;
 import io.meridian.v1.GetReply;
 import java.time.Duration;
 import java.util.List;
@@ -167,7 +168,8 @@ public final class Keyspace<K> {
      * requests. A wait of zero makes one attempt, within the timeout of the keyspace.
      */
     public Lock lock(K key, Duration ttl, Duration wait) {
-        return rows.await("lock", wait, plan -> new LockWaiter(rows, Range.encode(key), ttl, plan).take(wait));
+        return rows.await(
+                "lock", wait, plan -> new LockWaiter(rows, Range.encode(key), ttl, plan).take(wait, Threads.EVENTS));
     }
 
     /** Takes the lock if it is free now, also ahead of waiters. */

@@ -6,8 +6,8 @@ import io.meridian.client.internal.Hooks;
 import io.meridian.client.internal.Identity;
 import io.meridian.client.internal.Link;
 import io.meridian.client.internal.Plan;
-import io.meridian.client.internal.Threads;
 import io.meridian.client.internal.routing.Pauses;
+import io.meridian.client.internal.threads.Threads;
 import io.meridian.v1.KvGrpc;
 import io.meridian.v1.LeaseReply;
 import io.meridian.v1.LeaseRequest;
@@ -131,6 +131,11 @@ public final class Lease implements AutoCloseable {
 
     /** Completes with the reason when the lease has ended or could not be renewed in time. */
     public CompletableFuture<MeridianException> ended() {
+        return Threads.forProgram(life);
+    }
+
+    /** As {@link #ended}, for a part of the client. */
+    CompletableFuture<MeridianException> shareLife() {
         return life.copy();
     }
 

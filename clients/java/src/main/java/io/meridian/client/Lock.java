@@ -5,7 +5,7 @@ import io.meridian.client.internal.Calls;
 import io.meridian.client.internal.Errors;
 import io.meridian.client.internal.Hooks;
 import io.meridian.client.internal.Plan;
-import io.meridian.client.internal.Threads;
+import io.meridian.client.internal.threads.Threads;
 import java.lang.System.Logger.Level;
 import java.time.Duration;
 import java.util.Collections;
@@ -31,7 +31,7 @@ public final class Lock implements AutoCloseable {
         this.key = key;
         this.lease = lease;
         this.version = version;
-        life = lease.ended();
+        life = lease.shareLife();
         Threads.after(CHECK_EVERY, this::check);
     }
 
@@ -62,11 +62,15 @@ public final class Lock implements AutoCloseable {
 
     /** Completes with the reason when the lock is lost or released. */
     public CompletableFuture<MeridianException> lost() {
-        return life.copy();
+        return Threads.forProgram(life);
     }
 
     /** As {@link #release}, without blocking. Cancelling the future does not stop the release. */
     public CompletableFuture<Boolean> releaseAsync() {
+        return Threads.forProgram(startRelease());
+    }
+
+    private CompletableFuture<Boolean> startRelease() {
         boolean wasHeld = isHeld();
         life.complete(Errors.of("CANCELLED", "the lock was released"));
         var plan = new Plan(rows.timeout());
@@ -88,7 +92,7 @@ public final class Lock implements AutoCloseable {
 
     /** As {@link #close}, and returns whether the lock was held until now. False: it was lost, or released before. */
     public boolean release() {
-        CompletableFuture<Boolean> released = releaseAsync();
+        CompletableFuture<Boolean> released = startRelease();
         Threads.checkMayBlock();
         return Plan.join(released);
     }

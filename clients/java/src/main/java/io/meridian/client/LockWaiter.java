@@ -4,11 +4,11 @@ import com.google.protobuf.ByteString;
 import io.meridian.client.internal.Calls;
 import io.meridian.client.internal.Errors;
 import io.meridian.client.internal.Plan;
-import io.meridian.client.internal.Threads;
 import io.meridian.v1.GetReply;
 import java.time.Duration;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Executor;
 import java.util.concurrent.ThreadLocalRandom;
 
 /**
@@ -30,6 +30,8 @@ final class LockWaiter {
     private final Plan wait;
     private final long waiter = ThreadLocalRandom.current().nextLong() | 1;
     private final CompletableFuture<Lock> result = new CompletableFuture<>();
+    /** Ends each round. It also completes the result, so that no queue lies between the check of a lock and its holder. */
+    private Executor finisher;
     /** Null while the waiter has none. */
     private Lease lease;
 
@@ -60,7 +62,8 @@ final class LockWaiter {
     }
 
     /** Waits for the lock until the plan, which has this time, is over. It outlasts outages, and the end of its lease. */
-    CompletableFuture<Lock> take(Duration time) {
+    CompletableFuture<Lock> take(Duration time, Executor finisher) {
+        this.finisher = finisher;
         // Even a wait that is shorter than one attempt takes a lock that is free.
         if (time.isZero() || time.isNegative()) {
             round(wait.step(rows.timeout()));
@@ -75,7 +78,7 @@ final class LockWaiter {
                 .thenCompose(none -> ask(plan))
                 .thenCompose(reply -> onAnswer(plan, reply))
                 .exceptionallyCompose(thrown -> onError(Errors.unwrap(thrown)))
-                .whenCompleteAsync(this::endRound, Threads.CALLBACKS);
+                .whenCompleteAsync(this::endRound, finisher);
     }
 
     private void endRound(Optional<Lock> lock, Throwable thrown) {

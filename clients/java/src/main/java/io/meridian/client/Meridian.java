@@ -10,9 +10,10 @@ import io.meridian.client.internal.Hooks;
 import io.meridian.client.internal.Identity;
 import io.meridian.client.internal.Nodes;
 import io.meridian.client.internal.Plan;
-import io.meridian.client.internal.Transactions;
 import io.meridian.client.internal.security.Security;
 import io.meridian.client.internal.security.Tokens;
+import io.meridian.client.internal.threads.Threads;
+import io.meridian.client.internal.transactions.Transactions;
 import io.meridian.v1.AdminGrpc;
 import io.meridian.v1.KvGrpc;
 import io.meridian.v1.ListKeyspacesRequest;
@@ -301,7 +302,7 @@ public final class Meridian implements AutoCloseable {
         var plan = new Plan(timeout);
         Supplier<CompletableFuture<T>> run = () -> transactions.start(plan, () -> Transaction.run(calls, plan, body));
         var result = calls.nodes.hooks.observe("transaction", "", plan, () -> calls.admit(0, Outcome.NOT_APPLIED, run));
-        return plan.cancelWith(result.copy());
+        return plan.cancelWith(Threads.forProgram(result));
     }
 
     /**

@@ -4,7 +4,7 @@ import com.google.protobuf.ByteString;
 import io.meridian.client.internal.Errors;
 import io.meridian.client.internal.Hooks;
 import io.meridian.client.internal.Plan;
-import io.meridian.client.internal.Threads;
+import io.meridian.client.internal.threads.Threads;
 import io.meridian.v1.RowChange;
 import java.lang.System.Logger.Level;
 import java.time.Duration;

@@ -4,7 +4,7 @@ import com.google.protobuf.ByteString;
 import io.meridian.client.internal.Errors;
 import io.meridian.client.internal.Feed;
 import io.meridian.client.internal.Plan;
-import io.meridian.client.internal.Threads;
+import io.meridian.client.internal.threads.Threads;
 import io.meridian.v1.RowChange;
 import io.meridian.v1.WatchRowsReply;
 import io.meridian.v1.WatchRowsRequest;
@@ -114,7 +114,9 @@ public final class Watch<K> implements AutoCloseable {
     private void listenOnce(Executor executor, Consumer<List<Event<K>>> listener, CompletableFuture<Void> end) {
         var reply = fetch == null ? feed.next() : fetch;
         fetch = null;
-        reply.thenApply(whole -> eventsOf(accept(whole)))
+        // The executor may run the listener on the thread that calls it.
+        Threads.forProgram(reply)
+                .thenApply(whole -> eventsOf(accept(whole)))
                 .thenCompose(events -> events.isEmpty()
                         ? CompletableFuture.<Void>completedFuture(null)
                         : CompletableFuture.runAsync(() -> listener.accept(events), executor))

@@ -3,6 +3,7 @@ package io.meridian.client.internal;
 import io.meridian.client.MeridianException;
 import io.meridian.client.MeridianException.Outcome;
 import io.meridian.client.internal.routing.Pauses;
+import io.meridian.client.internal.threads.Threads;
 import java.lang.System.Logger.Level;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.Function;
@@ -94,7 +95,7 @@ final class Call<T> extends CompletableFuture<T> {
         last = last == null || !Errors.isTimeout(error) ? error : last;
         long pause = pauses.after(error);
         if (mayPass && pause < plan.left() && !isOver()) {
-            calls.pause(plan, pause).thenRunAsync(() -> next(null), Threads.CALLBACKS);
+            calls.pause(plan, pause).thenRunAsync(() -> next(null), Threads.EVENTS);
         } else {
             giveUp();
         }

@@ -3,6 +3,7 @@ package io.meridian.client.internal;
 import io.grpc.MethodDescriptor;
 import io.meridian.client.MeridianException;
 import io.meridian.client.MeridianException.Outcome;
+import io.meridian.client.internal.threads.Threads;
 import io.meridian.v1.Consistency;
 import io.meridian.v1.ReadOptions;
 import io.meridian.v1.Reply;
@@ -103,7 +104,7 @@ public final class Calls {
                     }
                     throw isCancelled(plan) ? Errors.cancelled() : Errors.late();
                 },
-                Threads.CALLBACKS);
+                Threads.EVENTS);
     }
 
     /** Makes attempts of a call that may be repeated, at home. */

@@ -6,6 +6,7 @@ import io.meridian.client.internal.routing.Names;
 import io.meridian.client.internal.security.Security;
 import io.meridian.client.internal.security.Tokens;
 import io.meridian.client.internal.security.Tokens.Token;
+import io.meridian.client.internal.threads.Threads;
 import java.time.Duration;
 import java.util.ArrayDeque;
 import java.util.ArrayList;

@@ -64,7 +64,7 @@ public final class Errors {
         return of("CANCELLED", "the call was cancelled, or the client is closed");
     }
 
-    static MeridianException late() {
+    public static MeridianException late() {
         return of("DEADLINE_EXCEEDED", "the timeout has passed");
     }
 

@@ -1,6 +1,7 @@
 package io.meridian.client.internal;
 
 import com.google.protobuf.ByteString;
+import io.meridian.client.internal.threads.Threads;
 import io.meridian.v1.BatchItem;
 import io.meridian.v1.BatchRequest;
 import io.meridian.v1.KeyedItem;

@@ -15,6 +15,7 @@ import io.grpc.stub.MetadataUtils;
 import io.meridian.client.MeridianException;
 import io.meridian.client.hooks.ConnectionEvent;
 import io.meridian.client.internal.security.Tokens.Token;
+import io.meridian.client.internal.threads.Threads;
 import io.meridian.v1.ListEndpointsReply;
 import io.meridian.v1.ListEndpointsRequest;
 import io.meridian.v1.Reply;
@@ -95,7 +96,7 @@ public final class Link {
         @Override
         public void transportTerminated(Attributes attributes) {
             if (isUsed.get()) {
-                Threads.CALLBACKS.execute(() -> close("has ended"));
+                Threads.EVENTS.execute(() -> close("has ended"));
             }
         }
     }

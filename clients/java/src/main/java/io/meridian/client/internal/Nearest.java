@@ -1,5 +1,6 @@
 package io.meridian.client.internal;
 
+import io.meridian.client.internal.threads.Threads;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.Collections;

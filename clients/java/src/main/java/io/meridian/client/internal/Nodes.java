@@ -3,6 +3,7 @@ package io.meridian.client.internal;
 import io.meridian.client.MeridianException;
 import io.meridian.client.internal.security.Security;
 import io.meridian.client.internal.security.Tokens;
+import io.meridian.client.internal.threads.Threads;
 import io.meridian.v1.ListEndpointsReply;
 import java.lang.System.Logger.Level;
 import java.time.Duration;
@@ -137,8 +138,7 @@ public final class Nodes {
     /** Looks for a new home. The result is the old one if that works and there is no better one. */
     synchronized CompletableFuture<Link> search() {
         if (search == null) {
-            search = CompletableFuture.supplyAsync(this::find, Threads.WORKERS)
-                    .handleAsync(this::use, Threads.CALLBACKS);
+            search = CompletableFuture.supplyAsync(this::find, Threads.WORKERS).handleAsync(this::use, Threads.EVENTS);
         }
         return search;
     }

@@ -6,6 +6,7 @@ import io.grpc.Metadata;
 import io.grpc.Status;
 import io.meridian.client.MeridianException;
 import io.meridian.client.MeridianException.Outcome;
+import io.meridian.client.internal.threads.Threads;
 import io.meridian.v1.KvGrpc;
 import io.meridian.v1.PipelineReply;
 import io.meridian.v1.PipelineRequest;
@@ -98,7 +99,7 @@ final class Pipeline {
     private synchronized void flushLater() {
         if (!isFlushing) {
             isFlushing = true;
-            Threads.CALLBACKS.execute(this::flush);
+            Threads.EVENTS.execute(this::flush);
         }
     }
 
@@ -174,6 +175,8 @@ final class Pipeline {
                     answered[at].complete(reply);
                 }
             }
+            // gRPC delivers further messages in the same event, for as long as they arrive.
+            Threads.flushCallbacks();
         }
 
         @Override
@@ -209,8 +212,8 @@ final class Pipeline {
             }
         }
         if (!failed.isEmpty()) {
-            // The callbacks of callers must not delay the verdict on the link.
-            Threads.CALLBACKS.execute(() -> fail(failed, ended));
+            // The hooks of calls must not delay the verdict on the link.
+            Threads.EVENTS.execute(() -> fail(failed, ended));
         }
         return new Load(oldest, sentBytes);
     }

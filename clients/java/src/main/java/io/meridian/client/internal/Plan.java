@@ -1,6 +1,7 @@
 package io.meridian.client.internal;
 
 import io.meridian.client.MeridianException;
+import io.meridian.client.internal.threads.Threads;
 import io.meridian.v1.RequestTrace;
 import java.time.Duration;
 import java.util.ArrayList;

@@ -15,6 +15,7 @@ import io.grpc.netty.shaded.io.netty.channel.socket.nio.NioSocketChannel;
 import io.grpc.netty.shaded.io.netty.util.concurrent.DefaultThreadFactory;
 import io.meridian.client.internal.security.Security;
 import io.meridian.client.internal.security.Tokens.Token;
+import io.meridian.client.internal.threads.Threads;
 import java.time.Duration;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicLong;
@@ -74,7 +75,7 @@ final class Sockets {
         return channel.eventLoopGroup(loops)
                 .channelFactory(() -> new CountingSocket(received))
                 .overrideAuthority(credentials instanceof InsecureChannelCredentials ? address : security.tlsName())
-                .executor(Threads.CALLBACKS)
+                .executor(Threads.EVENTS)
                 .disableRetry()
                 .disableServiceConfigLookUp()
                 .maxInboundMessageSize(ANSWER_BYTES_MAX);

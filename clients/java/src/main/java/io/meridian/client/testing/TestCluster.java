@@ -2,7 +2,7 @@ package io.meridian.client.testing;
 
 import io.meridian.client.Keyspace;
 import io.meridian.client.Meridian;
-import io.meridian.client.internal.Threads;
+import io.meridian.client.internal.threads.Threads;
 import java.io.IOException;
 import java.io.UncheckedIOException;
 import java.time.Duration;

@@ -2,7 +2,7 @@ package io.meridian.client.internal.security;
 
 import io.meridian.client.MeridianException;
 import io.meridian.client.internal.Errors;
-import io.meridian.client.internal.Threads;
+import io.meridian.client.internal.threads.Threads;
 import java.io.IOException;
 import java.nio.charset.StandardCharsets;
 import java.nio.file.Files;

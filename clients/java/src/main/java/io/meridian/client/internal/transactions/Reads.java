@@ -1,6 +1,7 @@
-package io.meridian.client.internal;
+package io.meridian.client.internal.transactions;
 
 import com.google.protobuf.ByteString;
+import io.meridian.client.internal.Errors;
 import io.meridian.v1.Condition;
 import io.meridian.v1.GetReply;
 import io.meridian.v1.RangeCheck;

@@ -1,7 +1,12 @@
-package io.meridian.client.internal;
+package io.meridian.client.internal.transactions;
 
 import io.meridian.client.MeridianException;
 import io.meridian.client.MeridianException.Outcome;
+import io.meridian.client.internal.Calls;
+import io.meridian.client.internal.Errors;
+import io.meridian.client.internal.Plan;
+import io.meridian.client.internal.threads.Pool;
+import io.meridian.client.internal.threads.Threads;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Supplier;

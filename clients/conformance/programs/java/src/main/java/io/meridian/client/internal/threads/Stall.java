@@ -1,19 +1,20 @@
-package io.meridian.client.internal;
+package io.meridian.client.internal.threads;
 
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.Executor;
 
 /**
- * Holds the threads of all clients, as slow callbacks or a busy machine do, so that a test chooses the order of their
+ * Holds the threads of all clients, as slow hooks and callbacks or a busy machine do, so that a test chooses the order of their
  * work. It is in this package to reach the timer.
  */
 public final class Stall implements AutoCloseable {
-    /** More than there are threads for callbacks. The client adds some each second, unless the timer is held. */
-    private static final int SLOW_CALLBACKS = 4096;
+    /** More than a pool has threads. The client adds some each second, unless the timer is held. */
+    private static final int SLOW_TASKS = 4096;
 
     private final CompletableFuture<Void> timerGate = new CompletableFuture<>();
-    private final CompletableFuture<Void> callbackGate = new CompletableFuture<>();
+    private final CompletableFuture<Void> poolGate = new CompletableFuture<>();
     private final Set<Thread> held = ConcurrentHashMap.newKeySet();
 
     /** Returns when no timer fires any more. */
@@ -26,31 +27,31 @@ public final class Stall implements AutoCloseable {
         isHeld.join();
     }
 
-    /** Makes all later work of the callback threads wait. */
-    public void holdCallbacks() {
-        for (int count = 0; count < SLOW_CALLBACKS; count++) {
-            Threads.CALLBACKS.execute(() -> {
+    /** Makes all later work of a pool wait. */
+    public void hold(Executor pool) {
+        for (int count = 0; count < SLOW_TASKS; count++) {
+            pool.execute(() -> {
                 held.add(Thread.currentThread());
-                callbackGate.join();
+                poolGate.join();
             });
         }
     }
 
-    /** Whether the callback threads have ended all earlier work. */
-    public boolean holdsAllCallbacks() {
+    /** Whether the threads for events have ended all earlier work. */
+    public boolean holdsAllEvents() {
         return !held.isEmpty()
                 && Thread.getAllStackTraces().keySet().stream()
-                        .filter(thread -> thread.getName().equals("meridian-callback"))
+                        .filter(thread -> thread.getName().equals("meridian-event"))
                         .allMatch(held::contains);
     }
 
-    public void releaseCallbacks() {
-        callbackGate.complete(null);
+    public void releasePools() {
+        poolGate.complete(null);
     }
 
     @Override
     public void close() {
-        releaseCallbacks();
+        releasePools();
         timerGate.complete(null);
     }
 }

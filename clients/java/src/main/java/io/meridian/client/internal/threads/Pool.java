@@ -1,4 +1,4 @@
-package io.meridian.client.internal;
+package io.meridian.client.internal.threads;
 
 import java.time.Duration;
 import java.util.concurrent.Executor;
@@ -15,7 +15,7 @@ import java.util.function.Supplier;
  * A fixed number of threads for the code of programs. That code may wait for a task that is still in the queue, which
  * would be a deadlock. So the pool adds threads while its queue stands still, unless its threads wait for the cluster.
  */
-final class Pool implements Executor {
+public final class Pool implements Executor {
     private static final long CHECK_EVERY = Duration.ofMillis(100).toNanos();
     private static final int THREADS_MAX = 4096;
     private static final int IDLE_SECONDS = 10;
@@ -29,7 +29,7 @@ final class Pool implements Executor {
     private final AtomicLong endedWaits = new AtomicLong();
     private long lastProgress = -1;
 
-    Pool(int size, ThreadFactory factory) {
+    public Pool(int size, ThreadFactory factory) {
         this.size = size;
         threads = new ThreadPoolExecutor(
                 size, THREADS_MAX, IDLE_SECONDS, TimeUnit.SECONDS, new LinkedBlockingQueue<>(), factory);
@@ -43,12 +43,12 @@ final class Pool implements Executor {
     }
 
     /** Takes a task out of the queue, if it is still there. */
-    void remove(Runnable task) {
+    public void remove(Runnable task) {
         threads.remove(task);
     }
 
     /** Runs a wait that needs no other task of the pool to end. */
-    <T> T awaitCluster(Supplier<T> wait) {
+    public <T> T awaitCluster(Supplier<T> wait) {
         waiting.incrementAndGet();
         try {
             return wait.get();
