@@ -41,9 +41,9 @@ func (t *text) UnmarshalText(encoded []byte) error {
 
 type request struct {
 	ID, Request, Size, Limit, Repeat                      int
-	TimeoutMs, TTLMs, StalenessMs                         time.Duration
+	TimeoutMs, TTLMs, StalenessMs, BusyMs                 time.Duration
 	Op, Keyspace, Name, Session, Lease, Level, Token      string
-	TokenFile, CAFile, ClusterID                          string
+	TokenFile, CAFile, ClusterID, Client, Owner           string
 	Key, Value, Prefix                                    text
 	IfValue                                               *text
 	At, IfVersion                                         uint64 `json:",string"`
@@ -54,7 +54,7 @@ type request struct {
 	Steps                                                 []request
 	CAPem, Traceparent                                    string
 	TokenCallback, OneConnection, Hashed, Sizes           bool
-	ReturnPrevious, Previous, Always                      bool
+	ReturnPrevious, Previous, Always, Caught              bool
 	Replicas, Partitions                                  uint32
 	SplitAt                                               []text
 	JSON                                                  json.RawMessage
@@ -62,9 +62,10 @@ type request struct {
 
 type object = map[string]any
 
-var client *meridian.Client
+// The clients by their names.
+var clients sync.Map
 
-// The hooks of that client.
+// The hooks of the latest client.
 var hooks *observer
 
 // Sessions, watches, mirrors, leases and locks by their names, and the functions that cancel requests by their ids.
@@ -73,6 +74,25 @@ var held sync.Map
 func named[T any](name any) T {
 	value, _ := held.Load(name)
 	return value.(T)
+}
+
+func clientNamed(name string) *meridian.Client {
+	client, _ := clients.Load(name)
+	return client.(*meridian.Client)
+}
+
+func closeClient(name any) {
+	if client, ok := clients.Load(name); ok {
+		client.(*meridian.Client).Close()
+	}
+}
+
+// ownersOr returns the keyspace with the same name at the client `owner`, if the request names one.
+func (r request) ownersOr(rows meridian.Keyspace) meridian.Keyspace {
+	if r.Owner == "" {
+		return rows
+	}
+	return clientNamed(r.Owner).Keyspace(rows.Name())
 }
 
 func decimal(number uint64) string { return strconv.FormatUint(number, 10) }
@@ -211,51 +231,52 @@ func scan(ctx context.Context, rows meridian.Keyspace, r request) (any, error) {
 	return found, nil
 }
 
-func transaction(ctx context.Context, rows meridian.Keyspace, r request) (runs [][]any, err error) {
+// step returns what it has read, or nothing.
+func step(t *meridian.Txn, rows meridian.Keyspace, s request) (seen []any, err error) {
+	switch key := string(s.Key); s.Op {
+	case "get":
+		row, found, err := t.Get(rows, key)
+		return []any{valueOf(row, found)}, err
+	case "getMany":
+		_, err = t.GetMany(rows, stringsOf(s.Keys)...)
+	case "append":
+		row, _, err := t.Get(rows, key)
+		t.Put(rows, key, []byte(strings.TrimSpace(string(row.Value)+" "+string(s.Value))))
+		return nil, err
+	case "gets":
+		total, err := sum(t, rows, s)
+		return []any{total}, err
+	case "spoil":
+		row, _, err := t.Get(rows, key)
+		copy(row.Value, strings.Repeat("B", len(row.Value)))
+		return nil, err
+	case "scan":
+		found, err := t.Scan(rows, s.keys())
+		return []any{pairs(found)}, err
+	case "put":
+		t.Put(rows, key, []byte(s.Value), s.writeOptions()...)
+	case "delete":
+		t.Delete(rows, key)
+	case "require":
+		t.Require(named[*meridian.Lock](s.Name))
+	case "requireAbsent":
+		t.RequireVersion(rows, key, 0)
+	}
+	return nil, err
+}
+
+func transaction(ctx context.Context, client *meridian.Client, rows meridian.Keyspace, r request) (runs [][]any, err error) {
 	err = client.Transact(ctx, func(t *meridian.Txn) error {
 		runs = append(runs, []any{})
-		seen := &runs[len(runs)-1]
 		for _, s := range r.Steps {
-			switch key := string(s.Key); s.Op {
-			case "get", "append":
-				row, found, err := t.Get(rows, key)
-				if err != nil {
-					return err
-				} else if s.Op == "get" {
-					*seen = append(*seen, valueOf(row, found))
-				} else {
-					t.Put(rows, key, []byte(strings.TrimSpace(string(row.Value)+" "+string(s.Value))))
-				}
-			case "gets":
-				total, err := sum(t, rows, s)
-				if err != nil {
-					return err
-				}
-				*seen = append(*seen, total)
-			case "spoil":
-				row, _, err := t.Get(rows, key)
-				if err != nil {
-					return err
-				}
-				copy(row.Value, strings.Repeat("B", len(row.Value)))
-			case "scan":
-				found, err := t.Scan(rows, s.keys())
-				if err != nil {
-					return err
-				}
-				*seen = append(*seen, pairs(found))
-			case "put":
-				t.Put(rows, key, []byte(s.Value))
-			case "delete":
-				t.Delete(rows, key)
-			case "require":
-				t.Require(named[*meridian.Lock](s.Name))
-			case "interfere":
-				if len(runs) == 1 || s.Always {
-					if _, err := batch(ctx, rows, s); err != nil {
-						return err
-					}
-				}
+			seen, err := step(t, s.ownersOr(rows), s)
+			if s.Op == "interfere" && (len(runs) == 1 || s.Always) {
+				_, err = batch(ctx, rows, s)
+			}
+			if err == nil {
+				runs[len(runs)-1] = append(runs[len(runs)-1], seen...)
+			} else if !s.Caught {
+				return err
 			}
 		}
 		return nil
@@ -280,7 +301,7 @@ func integers(ctx context.Context, rows meridian.Keyspace, r request) (found []s
 	return found, nil
 }
 
-func connect(ctx context.Context, r request) (err error) {
+func connect(ctx context.Context, r request) error {
 	hooks = &observer{}
 	options := []meridian.Option{meridian.OnCall(hooks.onCall), meridian.OnConnection(hooks.onConnection)}
 	if r.TokenCallback {
@@ -303,22 +324,31 @@ func connect(ctx context.Context, r request) (err error) {
 	if r.ClusterID != "" {
 		options = append(options, meridian.ClusterID(r.ClusterID))
 	}
-	if client != nil {
-		client.Close()
+	closeClient(r.Client)
+	client, err := meridian.Connect(ctx, r.Addresses, append(options, meridian.Timeout(r.TimeoutMs*time.Millisecond))...)
+	if err == nil {
+		clients.Store(r.Client, client)
 	}
-	client, err = meridian.Connect(ctx, r.Addresses, options...)
 	return err
 }
 
 func run(ctx context.Context, r request) (any, error) {
-	if r.Op == "connect" {
-		return nil, connect(ctx, r)
-	}
-	rows, key := client.Keyspace(r.Keyspace), string(r.Key)
 	switch r.Op {
+	case "connect":
+		return nil, connect(ctx, r)
+	case "close":
+		closeClient(r.Client)
+		return nil, nil
 	case "cancel":
 		named[context.CancelFunc](r.Request)()
 		return nil, nil
+	}
+	return runCall(ctx, clientNamed(r.Client), r)
+}
+
+func runCall(ctx context.Context, client *meridian.Client, r request) (any, error) {
+	rows, key := client.Keyspace(r.Keyspace), string(r.Key)
+	switch r.Op {
 	case "get":
 		var level string
 		onRead := meridian.OnRead(func(info *pb.ReadInfo) { level = strings.ToLower(info.Consistency.String()) })
@@ -344,7 +374,7 @@ func run(ctx context.Context, r request) (any, error) {
 	case "batch":
 		return batch(ctx, rows, r)
 	case "transaction":
-		return transaction(ctx, rows, r)
+		return transaction(ctx, client, rows, r)
 	case "integers":
 		return integers(ctx, rows, r)
 	case "scan":
@@ -380,14 +410,47 @@ func run(ctx context.Context, r request) (any, error) {
 	case "clusterId":
 		return client.ClusterID(), nil
 	case "snapshot":
-		version, err := client.Snapshot(ctx, rows)
+		version, err := client.Snapshot(ctx, r.ownersOr(rows))
 		return decimal(version), err
+	case "keepBusy":
+		return keepBusy(ctx, rows, r)
 	}
-	return runNamed(ctx, rows, r)
+	return runNamed(ctx, client, rows, r)
+}
+
+// watch returns a watch that outlasts its request.
+func watch(ctx context.Context, rows meridian.Keyspace, r request) (*meridian.Watch, error) {
+	options := []meridian.WatchOption{meridian.After(r.Token)}
+	if r.Ordered {
+		options = append(options, meridian.Ordered())
+	}
+	if r.Previous {
+		options = append(options, meridian.WithPrevious())
+	}
+	life, end := context.WithCancel(context.WithoutCancel(ctx))
+	defer context.AfterFunc(ctx, end)()
+	return rows.Watch(life, r.keys(), options...)
+}
+
+func keepBusy(ctx context.Context, rows meridian.Keyspace, r request) (any, error) {
+	mirror, err := rows.Mirror(ctx, r.keys())
+	if err != nil {
+		return nil, err
+	}
+	defer mirror.Close()
+	lock, err := rows.Lock(ctx, string(r.Key), r.TTLMs*time.Millisecond)
+	if err != nil {
+		return nil, err
+	}
+	for end := time.Now().Add(r.BusyMs * time.Millisecond); err == nil && time.Now().Before(end); {
+		err = mirror.WaitFor(ctx, 0)
+		time.Sleep(5 * time.Millisecond)
+	}
+	return object{"held": lock.Held(), "rows": pairs(mirror.Rows())}, errors.Join(err, lock.Unlock(ctx))
 }
 
 // runNamed runs the operations that make or use something with a name.
-func runNamed(ctx context.Context, rows meridian.Keyspace, r request) (any, error) {
+func runNamed(ctx context.Context, client *meridian.Client, rows meridian.Keyspace, r request) (any, error) {
 	keep := func(made any, err error) (any, error) {
 		held.Store(r.Name, made)
 		return nil, err
@@ -398,14 +461,7 @@ func runNamed(ctx context.Context, rows meridian.Keyspace, r request) (any, erro
 	case "sessionToken":
 		return named[*meridian.Session](r.Name).Token(), nil
 	case "watch":
-		options := []meridian.WatchOption{meridian.After(r.Token)}
-		if r.Ordered {
-			options = append(options, meridian.Ordered())
-		}
-		if r.Previous {
-			options = append(options, meridian.WithPrevious())
-		}
-		return keep(rows.Watch(context.WithoutCancel(ctx), r.keys(), options...))
+		return keep(watch(ctx, rows, r))
 	case "next":
 		watch := named[*meridian.Watch](r.Name)
 		events, err := watch.Next()
@@ -446,6 +502,11 @@ func runNamed(ctx context.Context, rows meridian.Keyspace, r request) (any, erro
 		return object{"held": lock.Held(), "version": decimal(lock.Version())}, nil
 	case "unlock":
 		return nil, named[*meridian.Lock](r.Name).Unlock(ctx)
+	case "release":
+		return named[*meridian.Lock](r.Name).Release(ctx)
+	case "lost":
+		<-named[*meridian.Lock](r.Name).Context().Done()
+		return nil, nil
 	}
 	panic("unknown operation " + r.Op)
 }
@@ -460,6 +521,14 @@ func answer(id int, result any, err error) object {
 	return object{"id": id, "result": result}
 }
 
+func (r request) context() (context.Context, context.CancelFunc) {
+	traced := context.WithValue(context.Background(), traceparent{}, r.Traceparent)
+	if r.TimeoutMs == 0 {
+		return context.WithCancel(traced)
+	}
+	return context.WithTimeout(traced, r.TimeoutMs*time.Millisecond)
+}
+
 func main() {
 	var printing sync.Mutex
 	input, output := json.NewDecoder(bufio.NewReader(os.Stdin)), json.NewEncoder(os.Stdout)
@@ -468,8 +537,7 @@ func main() {
 		if err := input.Decode(&r); err != nil {
 			log.Fatal(err)
 		}
-		traced := context.WithValue(context.Background(), traceparent{}, r.Traceparent)
-		ctx, cancel := context.WithTimeout(traced, r.TimeoutMs*time.Millisecond)
+		ctx, cancel := r.context()
 		held.Store(r.ID, cancel)
 		go func() {
 			defer cancel()
@@ -479,8 +547,8 @@ func main() {
 			_ = output.Encode(answer(r.ID, result, err))
 		}()
 	}
-	if client != nil {
-		client.Close()
+	for name := range clients.Range {
+		closeClient(name)
 	}
 	// Goroutines do not keep a process alive, so this looks for them.
 	for end := time.Now().Add(20 * time.Second); runtime.NumGoroutine() > 1; time.Sleep(10 * time.Millisecond) {

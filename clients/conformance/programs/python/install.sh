@@ -4,6 +4,7 @@
 . "$(dirname "$0")/../install.sh"
 
 "$root/clients/python/test.sh" --quiet
-python=(env "PYTHONPATH=$root/clients/python/python" "$root/target/python/bin/python" "$here/program.py")
-command_of program "${python[@]}"
-command_of planted env MERIDIAN_PLANT=retry-renumbered "${python[@]}"
+python=(env "PYTHONPATH=$root/clients/python/python" "$root/target/python/bin/python")
+command_of python "${python[@]}"
+command_of program "${python[@]}" "$here/program.py"
+command_of planted env MERIDIAN_PLANT=retry-renumbered "${python[@]}" "$here/program.py"

@@ -3,11 +3,15 @@
 import asyncio
 import json
 import sys
+import time
+from contextlib import nullcontext, suppress
 from pathlib import Path
 
-from meridian_kv import AsyncClient, MeridianError, Session, to_json
+from meridian_kv import AsyncClient, Client, MeridianError, Session, to_json
 
-client = None
+#: The clients by their names, and the addresses of each.
+clients = {}
+addresses = {}
 #: Sessions, watches, mirrors, leases and locks by their names, and the tasks of requests by their ids.
 held = {}
 
@@ -29,7 +33,7 @@ def pairs(rows):
 
 
 def seconds(r, name):
-    return r[name] / 1000 if name in r else None
+    return r[name] / 1000 if r.get(name) else None
 
 
 def written(result):
@@ -44,7 +48,7 @@ def condition(r):
 def read(r):
     return {
         "consistency": None if r.get("level") == "bounded" else r.get("level"),
-        "max_staleness": seconds(r, "stalenessMs"),
+        "max_staleness": r["stalenessMs"] / 1000 if "stalenessMs" in r else None,
         "at": int(r["at"]) if "at" in r else None,
         "or_degrade": r.get("weaker", False),
     }
@@ -60,39 +64,48 @@ async def batch(rows, r):
                 writes.delete(raw(s["key"]))
             case "increment":
                 writes.increment(raw(s["key"]), int(s["delta"]), ttl=seconds(s, "ttlMs"))
-    items = (await writes.write(atomic=r.get("atomic", False))).items
+    items = (await writes.write(atomic=r.get("atomic", False), deadline=seconds(r, "timeoutMs"))).items
     for item in items:
         if isinstance(item, MeridianError):
             raise item
     return [item.applied for item in items]
 
 
-async def transaction(rows, r):
+async def step(t, rows, s, seen):
+    """Adds what the step reads to `seen`."""
+    match s["op"]:
+        case "get":
+            seen.append(value_of(await t.get(rows, s["key"])))
+        case "gets":
+            found = [await t.get(rows, f"{s['prefix']}{number}") for number in range(s["size"])]
+            seen.append(sum(int(row.value) for row in found if row))
+        case "spoil":
+            await t.get(rows, s["key"])  # its bytes cannot be changed
+        case "append":
+            t.put(rows, s["key"], f"{value_of(await t.get(rows, s['key'])) or ''} {s['value']}".strip())
+        case "scan":
+            seen.append(pairs(await t.scan_prefix(rows, s["prefix"])))
+        case "put":
+            t.put(rows, s["key"], s["value"])
+        case "delete":
+            t.delete(rows, s["key"])
+        case "require":
+            t.require_lock(held[s["name"]])
+        case "requireAbsent":
+            t.require(rows, s["key"], if_absent=True)
+        case "interfere":
+            await batch(rows, s)
+
+
+async def transaction(client, rows, r):
     runs = []
 
     async def body(t):
         runs.append(seen := [])
         for s in r["steps"]:
-            match s["op"]:
-                case "get":
-                    seen.append(value_of(await t.get(rows, s["key"])))
-                case "gets":
-                    found = [await t.get(rows, f"{s['prefix']}{number}") for number in range(s["size"])]
-                    seen.append(sum(int(row.value) for row in found if row))
-                case "spoil":
-                    await t.get(rows, s["key"])  # its bytes cannot be changed
-                case "append":
-                    t.put(rows, s["key"], f"{value_of(await t.get(rows, s['key'])) or ''} {s['value']}".strip())
-                case "scan":
-                    seen.append(pairs(await t.scan_prefix(rows, s["prefix"])))
-                case "put":
-                    t.put(rows, s["key"], s["value"])
-                case "delete":
-                    t.delete(rows, s["key"])
-                case "require":
-                    t.require_lock(held[s["name"]])
-                case "interfere" if len(runs) == 1 or s.get("always"):
-                    await batch(rows, s)
+            if s["op"] != "interfere" or len(runs) == 1 or s.get("always"):
+                with suppress(MeridianError) if s.get("caught") else nullcontext():
+                    await step(t, clients[s["owner"]].keyspace(r["keyspace"]) if "owner" in s else rows, s, seen)
 
     await client.transaction(body, deadline=seconds(r, "timeoutMs"))
     return runs
@@ -109,16 +122,37 @@ async def page(rows, r):
 
 
 async def connect(r):
-    global client
     limits = {"deadline": seconds(r, "timeoutMs"), "connect_deadline": seconds(r, "timeoutMs")}
     ca = {"ca_file": r.get("caFile"), "ca_pem": r.get("caPem")}
     file = r.get("tokenFile")
     token = {"token_callback": Path(file).read_text} if r.get("tokenCallback") else {"token_file": file}
     client = AsyncClient(r["addresses"], cluster_id=r.get("clusterId"), **ca, **token, **limits)
-    await client.connect()
+    clients[r.get("client")] = client
+    addresses[r.get("client")] = r["addresses"]
+    if not r.get("lazy"):
+        await client.connect()
 
 
-async def create_keyspace(r):
+async def occupy(r):
+    """Blocks the event loop, after the requests that have arrived with this one have begun."""
+    await asyncio.sleep(0)
+    time.sleep(seconds(r, "busyMs"))
+
+
+def keep_busy(r):
+    """Uses the blocking client, whose callers run its background work."""
+    with Client(addresses[r.get("client")], deadline=seconds(r, "timeoutMs")) as client:
+        rows = client.keyspace(r["keyspace"])
+        mirror = client.mirror(rows.watch_prefix(r["prefix"]))
+        with client.lease(seconds(r, "ttlMs")) as lease, rows.lock(r["key"], lease) as lock:
+            end = time.monotonic() + seconds(r, "busyMs")
+            while time.monotonic() < end:
+                mirror.wait_for(0)
+                time.sleep(0.005)
+            return {"held": lock.is_held, "rows": pairs(mirror.rows())}
+
+
+async def create_keyspace(client, r):
     layout = "hashed" if r.get("hashed") else "ordered"
     counts = {"replicas": r.get("replicas", 0), "partitions": r.get("partitions", 0)}
     split_at = map(raw, r.get("splitAt", []))
@@ -126,8 +160,23 @@ async def create_keyspace(r):
 
 
 async def run(r):
-    if r["op"] == "connect":
-        return await connect(r)
+    match r["op"]:
+        case "connect":
+            return await connect(r)
+        case "close":
+            return await clients.pop(r.get("client")).close()
+        case "cancel":
+            if task := held.get(r["request"]):
+                task.cancel()
+            return None
+        case "occupy":
+            return await occupy(r)
+        case "keepBusy":
+            return await asyncio.to_thread(keep_busy, r)
+    return await run_call(clients[r.get("client")], r)
+
+
+async def run_call(client, r):
     rows, key, prefix = client.keyspace(r["keyspace"]), raw(r.get("key")), raw(r.get("prefix"))
     call = {"deadline": seconds(r, "timeoutMs"), "session": held.get(r.get("session"))}
     expiry = {"ttl": seconds(r, "ttlMs"), "lease": held.get(r.get("lease"))}
@@ -136,7 +185,7 @@ async def run(r):
             row, info = await rows.get_with_info(key, **read(r), **call)
             return {"value": value_of(row), "version": str(row.version if row else 0), "level": info.consistency}
         case "getMany":
-            return [value_of(row) for row in await rows.get_many(map(raw, r["keys"]))]
+            return [value_of(row) for row in await rows.get_many(map(raw, r["keys"]), **call)]
         case "put":
             value, if_absent = raw(r["value"]) * r.get("repeat", 1), r.get("ifAbsent", False)
             flags = {"if_absent": if_absent, "return_previous": r.get("returnPrevious", False)}
@@ -159,7 +208,7 @@ async def run(r):
         case "batch":
             return await batch(rows, r)
         case "transaction":
-            return await transaction(rows, r)
+            return await transaction(client, rows, r)
         case "integers":
             numbers = client.integer_keyspace(r["keyspace"])
             for number in r["numbers"]:
@@ -172,26 +221,28 @@ async def run(r):
         case "page":
             return await page(rows, r)
         case "count":
-            return await rows.count_prefix(prefix)
+            return await rows.count_prefix(prefix, **call)
         case "deleteRange":
-            return await rows.delete_prefix(prefix)
+            return await rows.delete_prefix(prefix, **call)
         case "createKeyspace":
-            return await create_keyspace(r)
+            return await create_keyspace(client, r)
         case "keyspaces":
             return [keyspace.name for keyspace in await client.admin.keyspaces()]
         case "clusterId":
             return await client.cluster_id()
         case "snapshot":
             return str(await client.snapshot(r["keyspace"]))
-    return await run_named(rows, r, r.get("name"))
+    return await run_named(client, rows, r, r.get("name"))
 
 
-async def run_named(rows, r, name):
+async def lease_of(client, r):
+    return held[r["lease"]] if "lease" in r else await client.lease(seconds(r, "ttlMs"))
+
+
+async def run_named(client, rows, r, name):
     """Runs the operations that make or use something with a name."""
     token = bytes.fromhex(r.get("token", "")) or None
     match r["op"]:
-        case "cancel":
-            held[r["request"]].cancel()
         case "session":
             held[name] = Session(token)
         case "sessionToken":
@@ -217,10 +268,9 @@ async def run_named(rows, r, name):
         case "revoke":
             await held[name].revoke()
         case "lock":
-            lease = await client.lease(seconds(r, "ttlMs"))
-            held[name] = await rows.lock(raw(r["key"]), lease, within=seconds(r, "timeoutMs"))
+            held[name] = await rows.lock(raw(r["key"]), await lease_of(client, r), within=seconds(r, "timeoutMs"))
         case "tryLock":
-            lock = await rows.try_lock(raw(r["key"]), await client.lease(seconds(r, "ttlMs")))
+            lock = await rows.try_lock(raw(r["key"]), await lease_of(client, r))
             if lock:
                 held[name] = lock
             return lock is not None
@@ -228,6 +278,10 @@ async def run_named(rows, r, name):
             return {"held": held[name].is_held, "version": str(held[name].version)}
         case "unlock":
             await held[name].release()
+        case "release":
+            return await held[name].release()
+        case "lost":
+            await held[name].wait_until_lost()
         case unknown:
             raise ValueError(f"unknown operation {unknown}")
     return None
@@ -250,7 +304,7 @@ async def main():
     async for line in lines:
         r = json.loads(line)
         held[r["id"]] = asyncio.create_task(answer(r))
-    if client:
+    for client in clients.values():
         await client.close()
 
 

@@ -1,19 +1,21 @@
 // The TypeScript program of the conformance suite. clients/conformance/README.md describes its operations.
 import { AsyncLocalStorage } from 'node:async_hooks';
+import { once } from 'node:events';
 import { readFile } from 'node:fs/promises';
 import { createInterface } from 'node:readline';
+import { setTimeout as sleep } from 'node:timers/promises';
 import { type Client, type Keyspace, MeridianError, type Row, Session, type Written, connect } from 'meridian-kv';
 import type { CallOptions, Hooks, Lease, Lock, Mirror, ReadOptions, Transaction, Watch, Write } from 'meridian-kv';
 
 type Texts = 'op' | 'keyspace' | 'name' | 'key' | 'value' | 'prefix' | 'delta';
-type MaybeTexts = 'session' | 'lease' | 'level' | 'token' | 'at' | 'ifVersion' | 'ifValue';
+type MaybeTexts = 'session' | 'lease' | 'level' | 'token' | 'at' | 'ifVersion' | 'ifValue' | 'client' | 'owner';
 type Flags = 'ifAbsent' | 'ifPresent' | 'atomic' | 'reverse' | 'ordered' | 'weaker' | 'previous' | 'returnPrevious';
 type Request = Record<Texts, string> &
-  Record<'id' | 'request' | 'size' | 'timeoutMs' | 'ttlMs', number> &
+  Record<'id' | 'request' | 'size' | 'timeoutMs' | 'ttlMs' | 'busyMs', number> &
   Record<'addresses' | 'numbers' | 'keys', string[]> &
   Partial<Record<MaybeTexts | 'tokenFile' | 'caFile' | 'caPem' | 'clusterId' | 'traceparent', string>> &
   Partial<Record<'limit' | 'repeat' | 'stalenessMs' | 'replicas' | 'partitions', number>> &
-  Partial<Record<Flags | 'tokenCallback' | 'oneConnection' | 'hashed' | 'sizes' | 'always', boolean>> & {
+  Partial<Record<Flags | 'tokenCallback' | 'oneConnection' | 'hashed' | 'sizes' | 'always' | 'caught', boolean>> & {
     steps: Request[];
     splitAt?: string[];
     json: unknown;
@@ -21,7 +23,7 @@ type Request = Record<Texts, string> &
 
 const OBSERVED_MAX = 1000;
 
-let client: Client;
+const clients = new Map<string | undefined, Client>();
 /** Sessions, watches, mirrors, leases and locks. */
 const held = new Map<string | undefined, unknown>();
 const running = new Map<number, AbortController>();
@@ -34,6 +36,8 @@ const pairs = (rows: Row[]) => rows.map((row) => [row.key.toString('latin1'), te
 const written = ({ applied, version, number }: Written) => ({ applied, version, number: number ?? 0n });
 const rangeOf = (r: Request) => ({ prefix: bytes(r.prefix), reverse: r.reverse, limit: r.limit });
 const sessionOf = (r: Request) => ({ session: held.get(r.session) as Session | undefined });
+/** The keyspace with the same name at the client `owner`, if the request names one. */
+const ownersOr = (r: Request, rows: Keyspace) => (r.owner ? clients.get(r.owner)!.keyspace(rows.name) : rows);
 /** The client warns of options that are set to undefined. */
 const given = <T extends object>(options: T): T =>
   Object.fromEntries(Object.entries(options).filter(([, value]) => value !== undefined)) as T;
@@ -75,11 +79,24 @@ function takeObserved(): object {
 }
 
 async function reconnect(r: Request, call: CallOptions): Promise<void> {
-  client?.close();
+  clients.get(r.client)?.close();
   takeObserved();
   const { tokenFile, caFile, caPem, clusterId, oneConnection } = r;
   const token = r.tokenCallback ? { tokenCallback: () => readFile(tokenFile!, 'utf8') } : { tokenFile };
-  client = await connect(r.addresses, { ...call, ...token, ...hooks, caFile, caPem, clusterId, oneConnection });
+  const options = { ...call, ...token, ...hooks, caFile, caPem, clusterId, oneConnection };
+  clients.set(r.client, await connect(r.addresses, options));
+}
+
+/** Blocks the event loop, after the requests that have arrived with this one have begun. */
+function occupy(ms: number): void {
+  process.nextTick(() => Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ms));
+}
+
+async function keepBusy(rows: Keyspace, r: Request, call: CallOptions): Promise<object> {
+  using mirror = await rows.mirror({ ...call, prefix: bytes(r.prefix) });
+  await using lock = await rows.lock(r.key, { ...call, ttlMs: r.ttlMs });
+  for (const end = performance.now() + r.busyMs; performance.now() < end; await sleep(5)) await mirror.waitFor(0n);
+  return { held: lock.held, rows: pairs(mirror.rows()) };
 }
 
 async function sumOfGets(t: Transaction, rows: Keyspace, { prefix, size }: Request): Promise<number> {
@@ -96,7 +113,7 @@ async function all(rows: AsyncIterable<Row>): Promise<Row[]> {
 
 async function batch(rows: Keyspace, r: Request, call: CallOptions): Promise<boolean[]> {
   const writes = r.steps.map((s): Write => {
-    if (s.op === 'put') return { put: bytes(s.key), value: bytes(s.value), ...conditionOf(s) };
+    if (s.op === 'put') return { put: bytes(s.key), value: bytes(s.value), ...conditionOf(s), ...expiryOf(s) };
     if (s.op === 'delete') return { delete: bytes(s.key) };
     return given({ increment: bytes(s.key), by: BigInt(s.delta), ttlMs: s.ttlMs });
   });
@@ -106,20 +123,28 @@ async function batch(rows: Keyspace, r: Request, call: CallOptions): Promise<boo
   });
 }
 
-async function transaction(rows: Keyspace, r: Request, call: CallOptions): Promise<unknown[][]> {
+/** Adds what the step reads to `seen`. */
+async function step(t: Transaction, rows: Keyspace, s: Request, seen: unknown[]): Promise<void> {
+  if (s.op === 'get') seen.push(text(await t.get(rows, s.key)));
+  if (s.op === 'getMany') await t.getMany(rows, s.keys);
+  if (s.op === 'gets') seen.push(await sumOfGets(t, rows, s));
+  if (s.op === 'spoil') (await t.get(rows, s.key))?.value.fill('B');
+  if (s.op === 'append') t.put(rows, s.key, `${text(await t.get(rows, s.key)) ?? ''} ${s.value}`.trim());
+  if (s.op === 'scan') seen.push(pairs(await t.scan(rows, rangeOf(s))));
+  if (s.op === 'put') t.put(rows, s.key, s.value, expiryOf(s));
+  if (s.op === 'delete') t.delete(rows, s.key);
+  if (s.op === 'require') t.require(held.get(s.name) as Lock);
+  if (s.op === 'requireAbsent') t.requireVersion(rows, s.key, 0n);
+}
+
+async function transaction(client: Client, rows: Keyspace, r: Request, call: CallOptions): Promise<unknown[][]> {
   const runs: unknown[][] = [];
   await client.transaction(async (t) => {
     const seen: unknown[] = [];
     runs.push(seen);
     for (const s of r.steps) {
-      if (s.op === 'get') seen.push(text(await t.get(rows, s.key)));
-      if (s.op === 'gets') seen.push(await sumOfGets(t, rows, s));
-      if (s.op === 'spoil') (await t.get(rows, s.key))?.value.fill('B');
-      if (s.op === 'append') t.put(rows, s.key, `${text(await t.get(rows, s.key)) ?? ''} ${s.value}`.trim());
-      if (s.op === 'scan') seen.push(pairs(await t.scan(rows, rangeOf(s))));
-      if (s.op === 'put') t.put(rows, s.key, s.value);
-      if (s.op === 'delete') t.delete(rows, s.key);
-      if (s.op === 'require') t.require(held.get(s.name) as Lock);
+      const done = step(t, ownersOr(s, rows), s, seen);
+      await (s.caught ? Promise.allSettled([done]) : done);
       if (s.op === 'interfere' && (s.always || runs.length === 1)) await batch(rows, s, call);
     }
   }, call);
@@ -128,13 +153,17 @@ async function transaction(rows: Keyspace, r: Request, call: CallOptions): Promi
 
 async function run(r: Request, call: CallOptions): Promise<unknown> {
   if (r.op === 'connect') return reconnect(r, call);
+  if (r.op === 'cancel') return running.get(r.request)?.abort();
+  if (r.op === 'occupy') return occupy(r.busyMs);
+  const client = clients.get(r.client)!;
   const rows = client.keyspace(r.keyspace);
   const key = bytes(r.key ?? '');
   const write = { ...call, ...sessionOf(r) };
-  const keep = (made: unknown): void => void held.set(r.name, made);
   switch (r.op) {
-    case 'cancel':
-      return running.get(r.request)?.abort();
+    case 'close':
+      return client.close();
+    case 'keepBusy':
+      return keepBusy(rows, r, call);
     case 'observed':
       return takeObserved();
     case 'createKeyspace': {
@@ -170,7 +199,7 @@ async function run(r: Request, call: CallOptions): Promise<unknown> {
     case 'batch':
       return batch(rows, r, call);
     case 'transaction':
-      return transaction(rows, r, call);
+      return transaction(client, rows, r, call);
     case 'integers':
       for (const number of r.numbers) await rows.put(BigInt(number), '', call);
       return (await all(rows.scan({ ...call, from: 1n }))).map((row) => row.intKey());
@@ -189,7 +218,17 @@ async function run(r: Request, call: CallOptions): Promise<unknown> {
     case 'clusterId':
       return client.clusterId;
     case 'snapshot':
-      return client.snapshot([rows], call);
+      return client.snapshot([ownersOr(r, rows)], call);
+  }
+  return runNamed(client, r, call);
+}
+
+/** Runs the operations that make or use something with a name. */
+async function runNamed(client: Client, r: Request, call: CallOptions): Promise<unknown> {
+  const rows = client.keyspace(r.keyspace);
+  const key = bytes(r.key ?? '');
+  const keep = (made: unknown): void => void held.set(r.name, made);
+  switch (r.op) {
     case 'session':
       return keep(new Session(r.token));
     case 'sessionToken':
@@ -229,6 +268,12 @@ async function run(r: Request, call: CallOptions): Promise<unknown> {
       return { held: (held.get(r.name) as Lock).held, version: (held.get(r.name) as Lock).version };
     case 'unlock':
       return (held.get(r.name) as Lock).unlock();
+    case 'release':
+      return (held.get(r.name) as Lock).release(call);
+    case 'lost': {
+      const { signal } = held.get(r.name) as Lock;
+      return signal.aborted ? null : void (await once(signal, 'abort'));
+    }
   }
   throw new Error(`unknown operation ${r.op}`);
 }
@@ -244,11 +289,11 @@ createInterface(process.stdin)
     const controller = new AbortController();
     running.set(r.id, controller);
     void traceparent
-      .run(r.traceparent, run, r, { timeoutMs: r.timeoutMs, signal: controller.signal })
+      .run(r.traceparent, run, r, given({ timeoutMs: r.timeoutMs || undefined, signal: controller.signal }))
       .then((result) => ({ result: result ?? null }), failed)
       .then((answer) => {
         running.delete(r.id);
         console.log(JSON.stringify({ id: r.id, ...answer }, (_, v: unknown) => (typeof v === 'bigint' ? `${v}` : v)));
       });
   })
-  .on('close', () => client?.close());
+  .on('close', () => clients.forEach((client) => client.close()));

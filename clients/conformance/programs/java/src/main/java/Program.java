@@ -36,10 +36,16 @@ import java.util.List;
 import java.util.Locale;
 import java.util.Map;
 import java.util.Optional;
+import java.util.concurrent.CancellationException;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionException;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.locks.LockSupport;
+import java.util.function.Function;
 import java.util.stream.IntStream;
 import java.util.stream.Stream;
 
@@ -47,15 +53,19 @@ import java.util.stream.Stream;
 public final class Program {
     private static final class Request {
         int id, request, size, limit, repeat, replicas, partitions;
-        long timeoutMs, ttlMs, stalenessMs, at, ifVersion, delta;
+        long timeoutMs, ttlMs, stalenessMs, at, ifVersion, delta, busyMs;
         String op, keyspace, name, session, lease, level, token, key, value, prefix, ifValue;
-        String tokenFile, caFile, caPem, clusterId, traceparent;
+        String tokenFile, caFile, caPem, clusterId, traceparent, owner;
+        String client = "";
         boolean ifAbsent, ifPresent, atomic, reverse, ordered, weaker;
-        boolean tokenCallback, oneConnection, hashed, returnPrevious, sizes, previous, always;
+        boolean tokenCallback, oneConnection, hashed, returnPrevious, sizes, previous, always, caught, pooled;
         List<String> addresses, numbers, keys, splitAt;
         JsonElement json;
         List<Request> steps;
     }
+
+    /** The client adds 10 to 20 threads a second while callbacks wait for one. */
+    private static final int BLOCKING_CALLBACKS = 150;
 
     private static final Gson JSON = new GsonBuilder().serializeNulls().create();
     /** Sessions, watches, mirrors, leases and locks by their names, and the futures of requests by their ids. */
@@ -63,7 +73,8 @@ public final class Program {
 
     private static final Codec<JsonElement> JSON_VALUES = new GsonCodec<>(JsonElement.class);
 
-    private static volatile Meridian client;
+    private static final Map<String, Meridian> CLIENTS = new ConcurrentHashMap<>();
+    /** The hooks of the latest client. */
     private static volatile Observed observed;
 
     private Program() {}
@@ -122,10 +133,20 @@ public final class Program {
 
     private static List<Boolean> batch(Keyspace<ByteString> rows, Request r) {
         var writes = r.steps.stream().map(Program::write).toList();
-        var results = r.atomic
-                ? rows.batch(writes).stream()
-                : rows.async().writeEach(writes).stream().map(one -> one.join());
-        return results.map(one -> one.applied()).toList();
+        var results = r.atomic ? rows.batch(writes) : joinAll(rows.async().writeEach(writes));
+        return results.stream().map(one -> one.applied()).toList();
+    }
+
+    /** Waits until all calls have ended. An interrupt cancels them. */
+    private static <T> List<T> joinAll(List<CompletableFuture<T>> calls) {
+        try {
+            CompletableFuture.allOf(calls.toArray(CompletableFuture<?>[]::new)).get();
+        } catch (InterruptedException interrupted) {
+            calls.forEach(call -> call.cancel(true));
+        } catch (ExecutionException failed) {
+            throw new CompletionException(failed.getCause());
+        }
+        return calls.stream().map(CompletableFuture::join).toList();
     }
 
     private static long sum(Transaction t, Keyspace<ByteString> rows, Request s) {
@@ -154,37 +175,97 @@ public final class Program {
                 : pairs(found.toList());
     }
 
-    private static Object transaction(Keyspace<ByteString> rows, Request r) {
-        var runs = new ArrayList<List<Object>>();
-        client.transact(Duration.ofMillis(r.timeoutMs), t -> {
-            var seen = new ArrayList<>();
-            runs.add(seen);
-            for (Request s : r.steps) {
-                switch (s.op) {
-                    case "get" -> seen.add(text(t.get(rows, bytes(s.key))));
-                    case "gets" -> seen.add(sum(t, rows, s));
-                    // A ByteString cannot be changed.
-                    case "spoil" -> t.get(rows, bytes(s.key));
-                    case "append" ->
-                        t.put(
-                                rows,
-                                bytes(s.key),
-                                t.get(rows, bytes(s.key))
-                                                .map(row -> row.text() + " ")
-                                                .orElse("")
-                                        + s.value);
-                    case "scan" -> seen.add(pairs(t.scan(rows, range(s))));
-                    case "require" -> t.require(named(s.name));
-                    case "interfere" -> {
-                        if (runs.size() == 1 || s.always) {
-                            batch(rows, s);
-                        }
-                    }
-                    default -> t.write(rows, write(s));
+    /** The keyspace with the same name at the client {@code owner}, if the request names one. */
+    private static Keyspace<ByteString> ownersOr(Request r, Keyspace<ByteString> rows) {
+        return r.owner == null ? rows : CLIENTS.get(r.owner).byteKeyspace(rows.name());
+    }
+
+    /** Adds what the step reads to {@code seen}. */
+    private static void step(Transaction t, Keyspace<ByteString> rows, Request s, List<Object> seen) {
+        switch (s.op) {
+            case "get" -> seen.add(text(t.get(rows, bytes(s.key))));
+            case "getMany" ->
+                t.getMany(rows, s.keys.stream().map(Program::bytes).toList());
+            case "gets" -> seen.add(sum(t, rows, s));
+            // A ByteString cannot be changed.
+            case "spoil" -> t.get(rows, bytes(s.key));
+            case "append" -> {
+                String old =
+                        t.get(rows, bytes(s.key)).map(row -> row.text() + " ").orElse("");
+                t.put(rows, bytes(s.key), old + s.value);
+            }
+            case "scan" -> seen.add(pairs(t.scan(rows, range(s))));
+            case "require" -> t.require(named(s.name));
+            case "requireAbsent" -> t.requireVersion(rows, bytes(s.key), 0);
+            case "interfere" -> batch(rows, s);
+            default -> t.write(rows, write(s));
+        }
+    }
+
+    private static List<List<Object>> runSteps(
+            Transaction t, Keyspace<ByteString> rows, Request r, List<List<Object>> runs) {
+        var seen = new ArrayList<>();
+        runs.add(seen);
+        for (Request s : r.steps) {
+            try {
+                if (!s.op.equals("interfere") || runs.size() == 1 || s.always) {
+                    step(t, ownersOr(s, rows), s, seen);
+                }
+            } catch (MeridianException error) {
+                if (!s.caught) {
+                    throw error;
                 }
             }
-        });
+        }
         return runs;
+    }
+
+    private static Object transaction(Meridian client, Keyspace<ByteString> rows, Request r) {
+        var runs = new ArrayList<List<Object>>();
+        Function<Transaction, Object> body = t -> runSteps(t, rows, r, runs);
+        var timeout = Duration.ofMillis(r.timeoutMs);
+        if (r.pooled) {
+            return joinAll(List.of(client.transactAsync(timeout, body))).get(0);
+        }
+        return r.timeoutMs == 0 ? client.transactAndGet(body) : client.transactAndGet(timeout, body);
+    }
+
+    /** Returns when callbacks, which block for some time, have taken all threads that the client has for them. */
+    private static void occupy(Keyspace<ByteString> rows, long millis) {
+        var caller = Thread.currentThread();
+        var isBlocking = new CompletableFuture<Void>();
+        var end = new CompletableFuture<Void>();
+        Runnable block = () -> {
+            if (Thread.currentThread() != caller) {
+                isBlocking.complete(null);
+                end.join();
+            }
+        };
+        for (int count = 0; count < BLOCKING_CALLBACKS; count++) {
+            var lock = rows.async().tryLock(bytes("occupied"), Duration.ofSeconds(10));
+            lock.thenAccept(taken -> taken.ifPresent(Lock::closeAsync)).thenRun(block);
+        }
+        isBlocking.completeOnTimeout(null, millis, TimeUnit.MILLISECONDS).join();
+        end.completeOnTimeout(null, millis, TimeUnit.MILLISECONDS);
+        // The other callbacks follow the first one.
+        LockSupport.parkNanos(Duration.ofMillis(300).toNanos());
+    }
+
+    private static Object keepBusy(Keyspace<ByteString> rows, Request r) {
+        try (var mirror = rows.mirror(range(r));
+                var lock = rows.lock(bytes(r.key), Duration.ofMillis(r.ttlMs))) {
+            occupy(rows, r.busyMs);
+            long end = System.nanoTime() + Duration.ofMillis(r.busyMs - 500).toNanos();
+            while (System.nanoTime() < end) {
+                mirror.waitFor(0);
+                LockSupport.parkNanos(Duration.ofMillis(5).toNanos());
+            }
+            return Map.of("held", lock.isHeld(), "rows", pairs(mirror.rows()));
+        }
+    }
+
+    private static void close(String name) {
+        Optional.ofNullable(CLIENTS.get(name)).ifPresent(Meridian::close);
     }
 
     private static void connect(Request r) {
@@ -199,33 +280,45 @@ public final class Program {
         }
         Optional.ofNullable(r.caFile).map(Path::of).ifPresent(builder::caFile);
         Optional.ofNullable(r.clusterId).ifPresent(builder::clusterId);
-        Optional.ofNullable(client).ifPresent(Meridian::close);
-        client = builder.connect();
+        close(r.client);
+        CLIENTS.put(r.client, builder.connect());
     }
 
     private static Object run(Request r) {
-        if (r.op.equals("connect")) {
-            connect(r);
-            return null;
-        }
         Observed.TRACEPARENT.set(r.traceparent == null ? "" : r.traceparent);
-        var plain = client.byteKeyspace(r.keyspace).withTimeout(Duration.ofMillis(r.timeoutMs));
-        var rows = r.session == null ? plain : plain.in(named(r.session));
-        return switch (r.op) {
-            case "get" -> {
-                var answer = new HashMap<String, String>();
-                var row = rows.get(
-                        bytes(r.key),
-                        read(r).onRead(info -> answer.put(
-                                "level",
-                                info.getConsistency()
-                                        .name()
-                                        .substring("CONSISTENCY_".length())
-                                        .toLowerCase(Locale.ROOT))));
-                answer.put("value", text(row));
-                answer.put("version", row.map(Row::version).orElse(0L).toString());
-                yield answer;
+        switch (r.op) {
+            case "connect" -> connect(r);
+            case "close" -> close(r.client);
+            case "cancel" -> Program.<Future<?>>named(r.request).cancel(true);
+            case "occupy" -> occupy(keyspace(r), r.busyMs);
+            default -> {
+                return runCall(CLIENTS.get(r.client), keyspace(r), r);
             }
+        }
+        return null;
+    }
+
+    private static Keyspace<ByteString> keyspace(Request r) {
+        var rows = CLIENTS.get(r.client).byteKeyspace(r.keyspace);
+        rows = r.timeoutMs == 0 ? rows : rows.withTimeout(Duration.ofMillis(r.timeoutMs));
+        return r.session == null ? rows : rows.in(named(r.session));
+    }
+
+    private static Object get(Keyspace<ByteString> rows, Request r) {
+        var answer = new HashMap<String, String>();
+        var row = rows.get(bytes(r.key), read(r).onRead(info -> {
+            String level = info.getConsistency().name().substring("CONSISTENCY_".length());
+            answer.put("level", level.toLowerCase(Locale.ROOT));
+        }));
+        answer.put("value", text(row));
+        answer.put("version", row.map(Row::version).orElse(0L).toString());
+        return answer;
+    }
+
+    private static Object runCall(Meridian client, Keyspace<ByteString> rows, Request r) {
+        return switch (r.op) {
+            case "get" -> get(rows, r);
+            case "keepBusy" -> keepBusy(rows, r);
             case "getMany" ->
                 rows.getMany(r.keys.stream().map(Program::bytes).toList()).stream()
                         .map(Program::text)
@@ -241,7 +334,7 @@ public final class Program {
                         "" + written.number());
             }
             case "batch" -> batch(rows, r);
-            case "transaction" -> transaction(rows, r);
+            case "transaction" -> transaction(client, rows, r);
             case "integers" -> {
                 var numbers = client.integerKeyspace(r.keyspace);
                 r.numbers.forEach(number -> numbers.put(Long.parseUnsignedLong(number), ""));
@@ -272,15 +365,14 @@ public final class Program {
                 rows.get(bytes(r.key)).map(row -> row.decode(JSON_VALUES)).orElse(null);
             case "observed" -> observed.take();
             case "clusterId" -> client.clusterId();
-            case "snapshot" -> "" + client.snapshot(rows);
-            default -> runNamed(rows, r);
+            case "snapshot" -> "" + client.snapshot(ownersOr(r, rows));
+            default -> runNamed(client, rows, r);
         };
     }
 
     /** Runs the operations that make or use something with a name. */
-    private static Object runNamed(Keyspace<ByteString> rows, Request r) {
+    private static Object runNamed(Meridian client, Keyspace<ByteString> rows, Request r) {
         switch (r.op) {
-            case "cancel" -> Program.<Future<?>>named(r.request).cancel(true);
             case "session" -> HELD.put(r.name, new Session(r.token));
             case "sessionToken" -> {
                 return Program.<Session>named(r.name).token();
@@ -328,6 +420,10 @@ public final class Program {
                 return Map.of("held", lock.isHeld(), "version", "" + lock.version());
             }
             case "unlock" -> Program.<Lock>named(r.name).close();
+            case "release" -> {
+                return Program.<Lock>named(r.name).release();
+            }
+            case "lost" -> Program.<Lock>named(r.name).lost().join();
             default -> throw new IllegalArgumentException("unknown operation " + r.op);
         }
         return null;
@@ -337,6 +433,8 @@ public final class Program {
         var answer = new HashMap<String, Object>(Map.of("id", r.id));
         try {
             answer.put("result", run(r));
+        } catch (CancellationException cancelled) {
+            answer.putAll(Map.of("kind", "CANCELLED", "outcome", "unknown", "waits", false, "message", ""));
         } catch (RuntimeException thrown) {
             if ((thrown instanceof CompletionException ? thrown.getCause() : thrown)
                     instanceof MeridianException error) {
@@ -360,15 +458,25 @@ public final class Program {
     }
 
     /** Ends with its input. */
-    public static void main(String[] arguments) throws IOException {
+    public static void main(String[] arguments) throws IOException, InterruptedException, ExecutionException {
         var threads = Executors.newCachedThreadPool();
         var output = new PrintStream(System.out, true, UTF_8);
         var input = new BufferedReader(new InputStreamReader(System.in, UTF_8));
         for (String line; (line = input.readLine()) != null; ) {
             Request r = JSON.fromJson(line, Request.class);
-            HELD.put(r.id, threads.submit(() -> output.println(JSON.toJson(answer(r)))));
+            // A task that is cancelled before it has begun would never answer.
+            var hasBegun = new CompletableFuture<Void>();
+            Future<?> task = threads.submit(() -> {
+                hasBegun.complete(null);
+                output.println(JSON.toJson(answer(r)));
+            });
+            HELD.put(r.id, task);
+            hasBegun.join();
+            if (r.op.equals("occupy")) {
+                task.get();
+            }
         }
-        Optional.ofNullable(client).ifPresent(Meridian::close);
+        CLIENTS.keySet().forEach(Program::close);
         threads.shutdown();
     }
 }
