@@ -54,7 +54,7 @@ type request struct {
 	Steps                                                 []request
 	CAPem, Traceparent                                    string
 	TokenCallback, OneConnection, Hashed, Sizes           bool
-	ReturnPrevious, Previous, Always, Caught              bool
+	KeysOnly, ReturnPrevious, Previous, Always, Caught    bool
 	Replicas, Partitions                                  uint32
 	SplitAt                                               []text
 	JSON                                                  json.RawMessage
@@ -125,6 +125,9 @@ func (r request) keys() meridian.Range {
 	keys := meridian.Prefix(string(r.Prefix))
 	if r.Reverse {
 		keys = keys.Reverse()
+	}
+	if r.KeysOnly {
+		keys = keys.KeysOnly()
 	}
 	if r.Limit > 0 {
 		keys = keys.Limit(r.Limit)

@@ -45,6 +45,10 @@ def condition(r):
     return {"if_present": r.get("ifPresent", False), "if_version": version, "if_value": raw(r.get("ifValue"))}
 
 
+def parts(r):
+    return {"keys_only": r.get("keysOnly", False)}
+
+
 def read(r):
     return {
         "consistency": None if r.get("level") == "bounded" else r.get("level"),
@@ -114,7 +118,7 @@ async def transaction(client, rows, r):
 async def page(rows, r):
     found, token = [], bytes.fromhex(r["token"])
     while True:
-        scan = rows.scan_prefix(raw(r["prefix"]), page_rows=r["size"] - len(found), page_token=token)
+        scan = rows.scan_prefix(raw(r["prefix"]), page_rows=r["size"] - len(found), page_token=token, **parts(r))
         part = await anext(scan.pages())
         found, token = found + part.rows, part.next
         if not token or len(found) == r["size"]:
@@ -215,7 +219,8 @@ async def run_call(client, r):
                 await numbers.put(int(number), "")
             return [str(row.key) for row in await numbers.scan(1).all()]
         case "scan":
-            scan = rows.scan_prefix(prefix, reverse=r.get("reverse", False), limit=r.get("limit"), **read(r), **call)
+            order = {"reverse": r.get("reverse", False), "limit": r.get("limit")}
+            scan = rows.scan_prefix(prefix, **order, **parts(r), **read(r), **call)
             found = await scan.all()
             return [[text(row.key), len(row.value)] for row in found] if r.get("sizes") else pairs(found)
         case "page":
@@ -249,12 +254,12 @@ async def run_named(client, rows, r, name):
             return held[name].token.hex()
         case "watch":
             flags = {"ordered": r.get("ordered", False), "previous": r.get("previous", False)}
-            held[name] = rows.watch_prefix(raw(r["prefix"]), token=token, **flags)
+            held[name] = rows.watch_prefix(raw(r["prefix"]), token=token, **flags, **parts(r))
             await held[name].begin()
         case "next":
             return {"events": pairs(await held[name].next_group()), "token": held[name].token.hex()}
         case "mirror":
-            held[name] = await client.mirror(rows.watch_prefix(raw(r["prefix"])))
+            held[name] = await client.mirror(rows.watch_prefix(raw(r["prefix"]), **parts(r)))
         case "mirrored":
             await held[name].wait_for(int(r.get("at", 0)))
             return pairs(held[name].rows())

@@ -18,6 +18,7 @@ type Request = Record<Texts, string> &
   Partial<Record<Flags | 'tokenCallback' | 'oneConnection' | 'hashed' | 'sizes' | 'always' | 'caught', boolean>> & {
     steps: Request[];
     splitAt?: string[];
+    keysOnly?: boolean;
     json: unknown;
   };
 
@@ -34,7 +35,7 @@ const bytes = (text: string): Buffer => Buffer.from(text, 'latin1');
 const text = (row: Row | undefined): string | null => row?.value.toString('latin1') ?? null;
 const pairs = (rows: Row[]) => rows.map((row) => [row.key.toString('latin1'), text(row)]);
 const written = ({ applied, version, number }: Written) => ({ applied, version, number: number ?? 0n });
-const rangeOf = (r: Request) => ({ prefix: bytes(r.prefix), reverse: r.reverse, limit: r.limit });
+const rangeOf = (r: Request) => ({ prefix: bytes(r.prefix), reverse: r.reverse, limit: r.limit, keysOnly: r.keysOnly });
 const sessionOf = (r: Request) => ({ session: held.get(r.session) as Session | undefined });
 /** The keyspace with the same name at the client `owner`, if the request names one. */
 const ownersOr = (r: Request, rows: Keyspace) => (r.owner ? clients.get(r.owner)!.keyspace(rows.name) : rows);
@@ -234,8 +235,8 @@ async function runNamed(client: Client, r: Request, call: CallOptions): Promise<
     case 'sessionToken':
       return (held.get(r.name) as Session).token;
     case 'watch': {
-      const { token, ordered, previous } = r;
-      return keep(await rows.watch({ ...call, prefix: bytes(r.prefix), token, ordered, previous }));
+      const { token, ordered, previous, keysOnly } = r;
+      return keep(await rows.watch({ ...call, prefix: bytes(r.prefix), token, ordered, previous, keysOnly }));
     }
     case 'next': {
       const watch = held.get(r.name) as Watch;
@@ -243,7 +244,7 @@ async function runNamed(client: Client, r: Request, call: CallOptions): Promise<
       return { events, token: watch.token };
     }
     case 'mirror':
-      return keep(await rows.mirror({ ...call, prefix: bytes(r.prefix) }));
+      return keep(await rows.mirror({ ...call, prefix: bytes(r.prefix), keysOnly: r.keysOnly }));
     case 'mirrored':
       await (held.get(r.name) as Mirror).waitFor(BigInt(r.at ?? 0), call);
       return pairs((held.get(r.name) as Mirror).rows());

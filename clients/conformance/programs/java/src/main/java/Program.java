@@ -57,7 +57,7 @@ public final class Program {
         String op, keyspace, name, session, lease, level, token, key, value, prefix, ifValue;
         String tokenFile, caFile, caPem, clusterId, traceparent, owner;
         String client = "";
-        boolean ifAbsent, ifPresent, atomic, reverse, ordered, weaker;
+        boolean ifAbsent, ifPresent, atomic, reverse, ordered, weaker, keysOnly;
         boolean tokenCallback, oneConnection, hashed, returnPrevious, sizes, previous, always, caught, pooled;
         List<String> addresses, numbers, keys, splitAt;
         JsonElement json;
@@ -102,6 +102,7 @@ public final class Program {
 
     private static Range<ByteString> range(Request r) {
         var range = r.reverse ? Range.prefix(bytes(r.prefix)).reverse() : Range.prefix(bytes(r.prefix));
+        range = r.keysOnly ? range.keysOnly() : range;
         return r.limit > 0 ? range.limit(r.limit) : range;
     }
 
