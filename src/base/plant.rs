@@ -287,6 +287,15 @@ bugs! {
     /// A `Lock` that began before `cluster upgrade` removes the key with which a later call has won.
     LockIgnoresUpgrade = "lock-ignores-upgrade", "release 0.5", "the locks of etcd's API";
 
+    // Locks of the client library.
+
+    /// The library gives up the deletion of a lock's row after one try, although the lease lives on.
+    LockCleanedUpOnce = "lock-cleaned-up-once", "release 0.5", "a lock that nobody holds";
+    /// The clean-up of a lock does not stop a write of the row that is still on its way.
+    LateLockWriteIgnored = "late-lock-write-ignored", "release 0.5", "a lock that nobody holds";
+    /// The write of a lock's row goes on in the background after its call has ended.
+    CancelledLockWriteSent = "cancelled-lock-write-sent", "release 0.5", "a write that is sent after its call has ended";
+
     // Changes of a running cluster.
 
     /// A member starts although a part of its files is missing, foreign or old.

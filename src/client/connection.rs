@@ -5,13 +5,13 @@ use super::{
     channel::Connector,
     keys::{IntegerKeys, RawKeys},
     remote::RemoteCaller,
-    router::Router,
+    router::{Caller as _, Router},
     user_token::{TokenCallback, TokenSource},
 };
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use meridian_base::{
-    error::{self, Outcome},
+    error::{self, Outcome, Reason},
     feature::{ClusterLevel, Level},
     key::KeyKind,
 };
@@ -21,17 +21,28 @@ use meridian_proto::{
     v1::{self, batch_item},
 };
 use meridian_tls::{self as tls, Certificates};
-use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    path::PathBuf,
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
 use tokio::{task::JoinHandle, time::Instant};
 
 /// The deadline of operations that do not set one, unless [`Builder::deadline`] changes it.
 pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(5);
+/// See [`Client::shortest_limit`].
+const LIMIT_MIN: Duration = Duration::from_secs(1);
+/// Round trips of a call that must first connect, open a session, read and write.
+const ROUND_TRIPS_OF_FIRST_CALL: u32 = 8;
 
 /// A connection to a cluster.
 ///
 /// A client learns all nodes and partitions of the cluster, sends each request to a node that can serve it, and repeats
 /// requests that failed because a node was lost. It is cheap to clone, and all clones share the same connections: make
 /// one client for each process, not one for each task. It must be used inside a Tokio runtime.
+///
+/// Its connections and background work end when its last clone is dropped. Keyspaces, leases, locks and watches have clones.
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Shared>,
@@ -44,6 +55,8 @@ struct Shared {
     deadline: Duration,
     /// The cluster is known to have at least this feature level.
     level: ClusterLevel,
+    /// Whether a lease was granted, so that the cluster has the keyspace of leases.
+    has_granted: AtomicBool,
 }
 
 impl Drop for Shared {
@@ -282,6 +295,7 @@ impl Builder {
             router: Router::new(Arc::clone(&remote)),
             deadline: self.deadline,
             level: ClusterLevel::default(),
+            has_granted: AtomicBool::new(false),
         };
         Ok(Client { shared: Arc::new(shared) })
     }
@@ -357,6 +371,22 @@ impl Client {
         self.remote().cluster_id().map(str::to_owned)
     }
 
+    /// Checks that a keyspace, a lease or a lock (`what`) of the client `owner` belongs to the cluster of this client. A
+    /// cluster that has no id yet counts as the same.
+    ///
+    /// # Errors
+    /// `CLUSTER_MISMATCH`, with the outcome `NotApplied`.
+    #[doc(hidden)]
+    pub fn check_same_cluster(&self, what: &str, owner: &Self) -> Result<(), Error> {
+        match (self.remote().cluster_id(), owner.remote().cluster_id()) {
+            (Some(ours), Some(theirs)) if ours != theirs => {
+                let message = format!("the {what} belongs to cluster {theirs}, not to {ours}");
+                Err(error::Error::new(Reason::ClusterMismatch, message).outcome(Outcome::NotApplied).into())
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Begins a session, so that reads see earlier writes. See [`Session`].
     #[must_use]
     pub fn session(&self) -> Session {
@@ -385,10 +415,11 @@ impl Client {
     }
 
     async fn check_and_execute(&self, mut op: Op, deadline: Duration) -> Result<Answer, Error> {
+        let deadline = Instant::now() + deadline;
         if let Some(level) = level_for_ttl(&op) {
-            Box::pin(self.check_level(level)).await?;
+            Box::pin(self.check_level(level, deadline)).await?;
         }
-        self.execute_op(&mut op, deadline).await
+        Ok(self.shared.router.execute_op(&mut op, deadline).await?)
     }
 
     /// Executes an operation without a time to live. Takes the content out of `op`.
@@ -406,7 +437,7 @@ impl Client {
     }
 
     /// Checks that the cluster has the feature level for a time to live. Older nodes would ignore it, and keep the row.
-    pub(super) async fn check_level(&self, needed: Level) -> Result<(), Error> {
+    pub(super) async fn check_level(&self, needed: Level, deadline: Instant) -> Result<(), Error> {
         let level = &self.shared.level;
         if level.is_at_least(needed) {
             return Ok(());
@@ -414,8 +445,9 @@ impl Client {
         level.raise(self.router().routing().look().feature_level());
         // The map may be older than an upgrade.
         if !level.is_at_least(needed) {
+            let admin = self.admin().within(deadline.saturating_duration_since(Instant::now()));
             let status =
-                self.admin().status().await.map_err(|error| error::Error::from(error).outcome(Outcome::NotApplied))?;
+                admin.status().await.map_err(|error| error::Error::from(error).outcome(Outcome::NotApplied))?;
             level.raise(Level::from_number(status.feature_level));
         }
         let what = if needed == Level::SECOND { "a time to live" } else { "an increment with a time to live" };
@@ -424,6 +456,15 @@ impl Client {
 
     pub(super) fn deadline(&self) -> Duration {
         self.shared.deadline
+    }
+
+    /// The least time for a grant of a lease, and for the first attempt of a wait for a lock. Both take several round trips.
+    pub(super) fn shortest_limit(&self) -> Duration {
+        LIMIT_MIN.max(ROUND_TRIPS_OF_FIRST_CALL * self.router().caller().round_trip())
+    }
+
+    pub(super) fn has_granted(&self) -> &AtomicBool {
+        &self.shared.has_granted
     }
 }
 

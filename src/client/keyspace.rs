@@ -138,7 +138,7 @@ impl<K: KeyType> Keyspace<K> {
     }
 
     pub(super) fn write<W: SingleWrite>(&self, write: W) -> Write<K, W> {
-        Write { keyspace: self.clone(), write, session: None, deadline: self.client.deadline() }
+        Write { keyspace: self.clone(), write, refusal: None, session: None, deadline: self.client.deadline() }
     }
 
     fn scan_of(&self, request: v1::ScanRequest) -> Scan<K> {

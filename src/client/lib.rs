@@ -64,6 +64,7 @@
 //! Invariants:
 //! * the error of a write says "not applied" only if the write was not applied and will not be;
 //! * a write is sent again only in the same session and with the same number;
+//! * nothing is sent after the deadline of its call, or after its future was dropped, except to clean up a lock or a lease;
 //! * nothing here panics, and every wait has a limit.
 
 mod admin;
@@ -104,6 +105,8 @@ pub use coordination::lease::{Expiry, Lease};
 #[doc(hidden)]
 pub use coordination::lock::holder_of;
 pub use coordination::lock::{Guard, Lock};
+#[doc(hidden)]
+pub use coordination::lock_row;
 pub use error::Error;
 #[cfg(feature = "json")]
 pub use keys::json::to_json;

@@ -9,17 +9,20 @@
 //! Invariants:
 //! * each request ends once: with the answer of the node, at its deadline, or with the loss of the connection;
 //! * an error says `NotApplied` only if the request was never written to the stream;
+//! * a request is written to the stream only before its deadline, and while its caller waits;
 //! * the requests under way, the queued messages and their bytes are bounded;
 //! * a request does not wait longer than half of its time for a free slot, and the node learns how much time is left:
 //!   it does not work for callers who have given up.
 
 mod bundle;
+mod pending;
 
 use super::{
     channel::{ConnectLimit, Connector, Target, cluster_id},
     query,
     router::reminder::{self, REMIND_AFTER},
 };
+use futures_util::{Stream, StreamExt as _};
 use meridian_base::error::{Error, ErrorKind, Outcome, Reason};
 use meridian_env as env;
 use meridian_proto::{
@@ -28,8 +31,8 @@ use meridian_proto::{
     op, plain, stream, v1,
 };
 use parking_lot::Mutex;
+use pending::{Answer, Pending, PendingRequests};
 use prost::DecodeError;
-use slab::Slab;
 use std::{
     convert::Infallible,
     sync::{
@@ -40,6 +43,7 @@ use std::{
 };
 use tokio::{
     sync::{Notify, Semaphore, SemaphorePermit, mpsc},
+    task::AbortHandle,
     time::{Instant, sleep_until, timeout},
 };
 use tokio_stream::wrappers::ReceiverStream;
@@ -50,8 +54,8 @@ pub const IN_FLIGHT_MAX: usize = 16_384;
 const MESSAGE_REQUESTS_MAX: usize = 4_096;
 /// A message takes no further request once it has this size. So one large request can exceed it.
 const MESSAGE_BYTES: usize = 1 << 20;
-/// Messages that wait for the stream to take them.
-const MESSAGES_QUEUED_MAX: usize = 2;
+/// Batches of requests that wait for the stream to take them.
+const BATCHES_QUEUED_MAX: usize = 2;
 /// Largest message that is accepted from a node.
 pub const RECEIVED_BYTES_MAX: usize = 16 << 20;
 /// The name of [`RECEIVED_BYTES_MAX`] in release 0.1.
@@ -62,12 +66,19 @@ const NO_REQUEST: u64 = 0;
 /// For this time after a connection was lost or refused, requests fail without a try.
 const DOWN_FOR: Duration = Duration::from_millis(100);
 
-/// A connection to one node. Dropping it ends the connection.
+/// A connection to one node. Dropping it ends the connection, or the attempt to make one.
 #[derive(Debug)]
 pub struct Pipeline {
     address: String,
     shared: Arc<Shared>,
     queue: mpsc::Sender<Queued>,
+    task: AbortHandle,
+}
+
+impl Drop for Pipeline {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
 }
 
 /// A request that was not sent yet.
@@ -113,66 +124,6 @@ impl State {
     }
 }
 
-/// The requests that have no answer yet.
-///
-/// The id of a request is its index in `requests` plus a multiple of [`IN_FLIGHT_MAX`]. An index is used again after
-/// the answer, an id never. So an answer that comes after its request has ended finds nothing, instead of the next
-/// request at that index.
-#[derive(Debug, Default)]
-struct PendingRequests {
-    requests: Slab<Pending>,
-    /// Ids given so far.
-    ids: u64,
-}
-
-impl PendingRequests {
-    fn add(&mut self, body: Vec<u8>, deadline: Instant, answer: reminder::Sender<Answer>) -> u64 {
-        self.ids += 1;
-        let entry = self.requests.vacant_entry();
-        assert!(entry.key() < IN_FLIGHT_MAX, "each request holds a slot, and there are no more slots than that");
-        let id = self.ids * IN_FLIGHT_MAX as u64 + entry.key() as u64;
-        entry.insert(Pending { id, unsent: Some(body), looks: 0, deadline, answer });
-        id
-    }
-
-    /// Reminds the requests that were new at the last call.
-    fn remind(&mut self) {
-        for (_, request) in &mut self.requests {
-            request.looks = request.looks.saturating_add(1);
-            if request.looks == 2 {
-                request.answer.remind();
-            }
-        }
-    }
-
-    fn find(&mut self, id: u64) -> Option<&mut Pending> {
-        self.requests.get_mut(index_of(id)).filter(|pending| pending.id == id)
-    }
-
-    fn remove(&mut self, id: u64) -> Option<Pending> {
-        self.find(id)?;
-        Some(self.requests.remove(index_of(id)))
-    }
-}
-
-const fn index_of(id: u64) -> usize {
-    id as usize % IN_FLIGHT_MAX
-}
-
-#[derive(Debug)]
-struct Pending {
-    id: u64,
-    /// The body, until it is sent. In the queue, it would outlive its caller for as long as the node is frozen.
-    unsent: Option<Vec<u8>>,
-    /// How often [`PendingRequests::remind`] has seen it.
-    looks: u8,
-    deadline: Instant,
-    answer: reminder::Sender<Answer>,
-}
-
-/// The bytes of a reply, or why there is none.
-type Answer = Result<Part, Error>;
-
 impl Pipeline {
     /// Prepares a connection to `address`, `host:port`. Must be called inside a Tokio runtime.
     ///
@@ -192,8 +143,8 @@ impl Pipeline {
     pub(super) fn to(target: Target) -> Self {
         let (shared, address) = (Arc::new(Shared::new(IN_FLIGHT_MAX)), target.address().to_owned());
         let (queue, queued) = mpsc::channel(IN_FLIGHT_MAX);
-        env::spawn(Arc::clone(&shared).run(queued, target));
-        Self { address, shared, queue }
+        let task = env::spawn(Arc::clone(&shared).run(queued, target)).abort_handle();
+        Self { address, shared, queue, task }
     }
 
     /// The address of the node.
@@ -335,15 +286,6 @@ impl Drop for ReleaseCallers<'_> {
     }
 }
 
-impl Pending {
-    /// Fails the request. The outcome is `Unknown` if a node may have executed it, else `NotApplied`. A node that refuses
-    /// the user of a pipeline does not read its requests.
-    fn fail(self, error: Error) {
-        let outcome = if self.unsent.is_none() && !is_denied(&error) { Outcome::Unknown } else { Outcome::NotApplied };
-        self.answer.send(Err(error.outcome(outcome)));
-    }
-}
-
 /// Raises a number that many threads read, and writes to it only if it grows.
 #[inline]
 pub(super) fn raise(highest: &AtomicU64, number: u64) {
@@ -432,7 +374,7 @@ impl Shared {
     }
 
     /// Connects whenever there are requests to send.
-    async fn serve(&self, mut queue: mpsc::Receiver<Queued>, target: &Target) {
+    async fn serve(self: &Arc<Self>, mut queue: mpsc::Receiver<Queued>, target: &Target) {
         let mut batch = Vec::new();
         let mut limit = ConnectLimit::FIRST;
         while queue.recv_many(&mut batch, MESSAGE_REQUESTS_MAX).await > 0 {
@@ -454,7 +396,7 @@ impl Shared {
 
     /// Makes one connection and uses it until it is lost. `batch` holds the first requests.
     async fn connected(
-        &self,
+        self: &Arc<Self>,
         queue: &mut mpsc::Receiver<Queued>,
         batch: &mut Vec<Queued>,
         target: &Target,
@@ -463,8 +405,8 @@ impl Shared {
         let channel = target.open(limit).await?;
         self.state.lock().handshake_time = Some(channel.round_trip());
         let limit = limit.over(channel.round_trip());
-        let (out, outgoing) = mpsc::channel(MESSAGES_QUEUED_MAX);
-        let opened = stream::open(channel.clone(), ReceiverStream::new(outgoing), RECEIVED_BYTES_MAX);
+        let (out, outgoing) = mpsc::channel(BATCHES_QUEUED_MAX);
+        let opened = stream::open(channel.clone(), Arc::clone(self).messages(outgoing), RECEIVED_BYTES_MAX);
         let opened = limit.run(async { opened.await.map_err(|status| proto::error_of(&status)) });
         // Both share a round trip. The stream carries no request before the proof.
         let (proof, opened) = tokio::join!(cluster_id::prove(&channel, limit), opened);
@@ -480,11 +422,9 @@ impl Shared {
         };
         let write = async {
             loop {
-                while let Some((_, message)) = self.next_message(batch) {
-                    if out.send(message).await.is_err() {
-                        // The stream is lost. `read` ends with the reason.
-                        return std::future::pending().await;
-                    }
+                if out.send(batch.split_off(0)).await.is_err() {
+                    // The stream is lost. `read` ends with the reason.
+                    return std::future::pending().await;
                 }
                 if queue.recv_many(batch, MESSAGE_REQUESTS_MAX).await == 0 {
                     return;
@@ -506,9 +446,21 @@ impl Shared {
         }
     }
 
+    /// Makes each message only when the stream takes it. Until then, its requests can still end unsent.
+    fn messages(self: Arc<Self>, batches: mpsc::Receiver<Vec<Queued>>) -> impl Stream<Item = Requests> {
+        ReceiverStream::new(batches).flat_map(move |mut batch| {
+            let shared = Arc::clone(&self);
+            futures_util::stream::iter(std::iter::from_fn(move || Some(shared.next_message(&mut batch)?.1)))
+        })
+    }
+
     /// Takes requests out of `batch`, up to one message, and marks them as sent. Leaves out those whose callers have
-    /// given up. Returns the number of requests in the message, too.
+    /// given up, and those whose deadlines have passed: [`Self::expire`] may wake later, and fails them. Returns the number
+    /// of requests in the message, too.
     fn next_message(&self, batch: &mut Vec<Queued>) -> Option<(usize, Requests)> {
+        if batch.is_empty() {
+            return None;
+        }
         let mut bytes = 0;
         let take = batch.iter().take_while(|request| {
             let with_this = bytes + request.bytes + batch::REQUEST_HEAD_BYTES_MAX;
@@ -522,18 +474,14 @@ impl Shared {
         batch::put_seen(&mut message, self.seen.load(Ordering::Relaxed));
         let (mut state, now) = (self.state.lock(), Instant::now());
         for Queued { id, .. } in batch.drain(..take) {
-            let Some(request) = state.pending.find(id) else { continue };
+            let Some(request) = state.pending.find(id).filter(|request| now < request.deadline) else { continue };
             let body = request.unsent.take().expect("a request is queued once");
             let left_ms = request.deadline.saturating_duration_since(now).as_millis();
             batch::put_request(&mut message, id, u32::try_from(left_ms).unwrap_or(u32::MAX).max(1), &body);
             count += 1;
         }
         drop(state);
-        match count == 0 {
-            true if batch.is_empty() => None,
-            true => self.next_message(batch),
-            false => Some((count, Requests::of_pieces(vec![message.into()]))),
-        }
+        if count == 0 { self.next_message(batch) } else { Some((count, Requests::of_pieces(vec![message.into()]))) }
     }
 
     /// Hands each answer to its caller, who decodes it.

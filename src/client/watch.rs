@@ -1,7 +1,7 @@
 //! Watching rows: every change of a range of keys, in order, from any earlier moment on.
 
 use super::{
-    Error, Keyspace, Row,
+    Client, Error, Keyspace, Row,
     keys::{IntoBytes, IntoRange, KeyType, RawKeys},
     router::WatchBatch,
 };
@@ -115,6 +115,10 @@ impl<K: KeyType> Watch<K> {
         self
     }
 
+    pub(super) fn client(&self) -> &Client {
+        self.keyspace.client()
+    }
+
     pub(super) fn into_request(self) -> v1::WatchRowsRequest {
         v1::WatchRowsRequest { keyspace: self.keyspace.name(), ..self.request }
     }
@@ -161,7 +165,7 @@ pub struct Events<K: KeyType = RawKeys> {
 impl<K: KeyType> Events<K> {
     /// Waits until the watch has begun: from then on it misses no change.
     ///
-    /// To keep a copy of some rows up to date, use [`Client::mirror`](super::Client::mirror).
+    /// To keep a copy of some rows up to date, use [`Client::mirror`].
     ///
     /// # Errors
     /// Any [`ErrorKind`](super::ErrorKind).

@@ -96,6 +96,8 @@ fn with_outcome(error: Error, applied: bool) -> Error {
 pub struct Write<K: KeyType, W> {
     pub(super) keyspace: Keyspace<K>,
     pub(super) write: W,
+    /// Why the write must not be sent: its lease belongs to another cluster.
+    pub(super) refusal: Option<Error>,
     pub(super) session: Option<Session>,
     pub(super) deadline: Duration,
 }
@@ -164,17 +166,21 @@ impl<K: KeyType, W: SingleWrite> IntoFuture for Write<K, W> {
     type IntoFuture = Running<Written<K>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        let Self { keyspace, mut write, session, deadline } = self;
+        let Self { keyspace, mut write, refusal, session, deadline } = self;
+        if let Some(refusal) = refusal {
+            return Box::pin(std::future::ready(Err(refusal)));
+        }
         *write.fields().0 = keyspace.name();
         // This is made outside of the future to keep the future small: an argument of an `async fn` is stored in it
         // twice.
         let mut op = Op::from(write.into_op());
         let level = level_for_ttl(&op);
         Box::pin(async move {
+            let deadline = Instant::now() + deadline;
             if let Some(level) = level {
-                Box::pin(keyspace.client().check_level(level)).await?;
+                Box::pin(keyspace.client().check_level(level, deadline)).await?;
             }
-            let reply = keyspace.client().router().write_row(&mut op, Instant::now() + deadline).await?;
+            let reply = keyspace.client().router().write_row(&mut op, deadline).await?;
             let written = Written::of_pb(reply)?;
             if let Some(session) = &session {
                 written.add_to(session)?;

@@ -2,19 +2,19 @@
 
 use crate::world::World;
 use futures_util::future::BoxFuture;
-use meridian::{
-    client::{
-        Caller, Question, Router, Routing,
-        router::{Awaited, Outgoing},
-    },
-    env::spawn,
+use meridian_base::{
     error::{Error, Hint, Outcome, Reason},
     key::NodeId,
-    proof::gateway::{Gateway, LeaseAnswer},
-    proto::{
-        op::{self, Answer},
-        v1,
-    },
+};
+use meridian_client::{
+    Caller, Question, Router, Routing,
+    router::{Awaited, Outgoing},
+};
+use meridian_env::spawn;
+use meridian_proof::gateway::{Gateway, LeaseAnswer};
+use meridian_proto::{
+    op::{self, Answer},
+    v1,
 };
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -183,11 +183,16 @@ impl Caller for Links {
     }
 }
 
-/// A router of the client library, with the map of some node.
-pub(crate) async fn router(world: &World) -> Router<Links> {
+/// Links with the map of some node.
+pub(crate) async fn links(world: &World) -> Links {
     let links = Links { world: world.clone(), routing: Routing::new() };
     links.learn().await;
-    Router::new(links)
+    links
+}
+
+/// A router of the client library over such links.
+pub(crate) async fn router(world: &World) -> Router<Links> {
+    Router::new(links(world).await)
 }
 
 /// One gateway for each of these nodes, and some routers.

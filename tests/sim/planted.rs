@@ -1,4 +1,4 @@
-//! Checks that the simulation detects every bug of [`meridian::plant`].
+//! Checks that the simulation detects every bug of [`meridian_base::plant`].
 //!
 //! For each bug there is a kind of plan that makes it likely to show ([`provocation`]). The test plants the bug, and
 //! runs such plans with the seeds 1, 2, 3 and so on, until a run fails in a way that this bug is known to cause. This
@@ -10,22 +10,22 @@
 
 use crate::{
     backups::with_recovery,
-    faults::{Fault, Target, Way},
+    faults::{
+        Fault, Target, Way,
+        slow::{Slowness, Spell},
+        timings::Timing,
+    },
     features::Features,
     plan::{Disks, Links, NodeClock, Plan, Planned, Raft, Work, fault, stream},
     room::{Holder, Room, SmallDisks},
     run::run,
-    slow::{Slowness, Spell},
-    timings::Timing,
     verdict::signature,
     world::expect_panics,
 };
 use Workload::{Bank, Counter, Leases, Levels, Register, Rows, Transactions, Transfers, Watch};
 use libtest_mimic::{Failed, Trial};
-use meridian::{
-    plant::{self, Bug},
-    proof::workload::{Settings, Workload},
-};
+use meridian_base::plant::{self, Bug};
+use meridian_proof::workload::{Settings, Workload};
 use rand::{RngExt as _, rngs::StdRng};
 use std::{collections::BTreeMap, sync::OnceLock};
 
@@ -186,6 +186,10 @@ fn provocation(bug: Bug) -> Provocation {
         Bug::RevisionBeginsAgain => {
             new(2, &[Register], &[], |plan| plan.features.etcd_again = true, &["etcd-revision-"])
         }
+        Bug::LockCleanedUpOnce | Bug::LateLockWriteIgnored => {
+            new(10, &[Register], &[], bad_endings, &["liveness: a lock that nobody holds"])
+        }
+        Bug::CancelledLockWriteSent => new(2, &[Register], &[], bad_endings, &["sent-after-the-end"]),
         Bug::DeadLockWaiterStays => {
             new(2, &[Register], &[], |plan| plan.features.coordination = true, &["liveness: a free lock goes"])
         }
@@ -225,7 +229,7 @@ fn provocation(bug: Bug) -> Provocation {
             5,
             &[Register, Counter],
             &[],
-            crate::parts::without_logs,
+            crate::faults::parts::without_logs,
             &["lost-", "stale-", "not-linearizable", REVERSION],
         ),
         Bug::LeaseOfOwnLength => new(10, &[Register], &[], one_long_lease, STALE),
@@ -299,6 +303,11 @@ fn simulated() -> impl Iterator<Item = (usize, &'static Bug)> {
 fn upgraded_while_calls_wait(plan: &mut Plan) {
     plan.features.waiting_calls = true;
     plan.upgrade_at_ms = Some(CHAOS_MS / 2);
+}
+
+fn bad_endings(plan: &mut Plan) {
+    plan.features.endings = true;
+    plan.chaos_ms = 3 * CHAOS_MS;
 }
 
 fn small_disks(plan: &mut Plan) {

@@ -1,5 +1,6 @@
 //! Leases and times to live: rows that end by themselves.
 
+use super::lock_row::LeaseOfRows;
 use crate::{
     Client, Error, Increment, Put,
     keys::{KeyType, Row},
@@ -11,7 +12,10 @@ use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use meridian_base::error::{self, Reason};
 use meridian_env::{self as env, Clock as _};
 use meridian_proto::v1;
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 use tokio::{
     sync::watch,
     task::JoinHandle,
@@ -20,7 +24,7 @@ use tokio::{
 
 /// A lease is renewed after this part of its duration.
 const RENEWALS: u32 = 3;
-/// Least time to grant a lease. The first one creates the keyspace of leases.
+/// Least time for the answer to the first grant of a client, which may have to create the keyspace of leases.
 const GRANT_MIN: Duration = Duration::from_secs(10);
 /// Pause after a renewal that failed.
 const RETRY_EVERY: Duration = Duration::from_millis(200);
@@ -69,13 +73,18 @@ impl<K: KeyType> Put<K> {
     /// # }
     /// ```
     pub fn ttl(mut self, ttl: Duration) -> Self {
-        (self.write.ttl_ms, self.write.lease) = (millis(ttl), 0);
+        self.write.ttl_ms = millis(ttl);
+        self.write.lease = 0;
+        self.refusal = None;
         self
     }
 
-    /// Ties the row to a lease: it is removed when the lease has ended.
+    /// Ties the row to a lease: it is removed when the lease has ended. With a lease of another cluster, the write fails
+    /// with `CLUSTER_MISMATCH`.
     pub fn lease(mut self, lease: &Lease) -> Self {
-        (self.write.ttl_ms, self.write.lease) = (millis(lease.ttl()), lease.id());
+        self.write.ttl_ms = millis(lease.ttl());
+        self.write.lease = lease.id();
+        self.refusal = self.keyspace.client().check_same_cluster("lease", lease.client()).err();
         self
     }
 }
@@ -121,6 +130,7 @@ struct Renewed {
     ttl: Duration,
     state: watch::Receiver<State>,
     renewing: JoinHandle<()>,
+    of_rows: Arc<LeaseOfRows>,
 }
 
 /// What is known of a lease.
@@ -155,14 +165,20 @@ impl Moment {
 impl Client {
     /// Grants a lease. It lasts for `ttl` after each renewal; the library renews it after each third of this time.
     ///
+    /// The call has the deadline of the client, and at least a second. The first grant of a client may have to create the
+    /// keyspace of leases. So once it has reached a node, it waits up to 10 s for the answer.
+    ///
     /// # Errors
     /// `INVALID_FIELD` if the time is shorter than a second or longer than a day. `VERSION_MISMATCH` if the cluster was
     /// not upgraded yet.
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
         let mut asked = Moment::now();
-        let deadline = asked.instant + self.deadline().max(GRANT_MIN);
+        let send_by = asked.instant + self.deadline().max(self.shortest_limit());
+        let deadline = if self.has_granted().load(Relaxed) { send_by } else { send_by.max(asked.instant + GRANT_MIN) };
         let request = v1::LeaseRequest { ttl_ms: millis(ttl), ..Default::default() };
-        let v1::LeaseReply { id, ttl_ms } = self.lease_call(request, deadline).await?;
+        let grant = Unary::new("Kv/Lease", &request).with_timeout().sent_by(send_by);
+        let v1::LeaseReply { id, ttl_ms } = grant.call(self.remote(), deadline).await?;
+        self.has_granted().store(true, Relaxed);
         let ttl = Duration::from_millis(ttl_ms);
         if asked.age() > ttl / RENEWALS {
             asked = Moment::now();
@@ -174,7 +190,8 @@ impl Client {
         }
         let (sender, state) = watch::channel(State { renewed: asked, ended: false });
         let renewing = env::spawn(renew(self.clone(), id, ttl, sender));
-        Ok(Lease(Arc::new(Renewed { client: self.clone(), id, ttl, state, renewing })))
+        let of_rows = LeaseOfRows::new(id, ttl, renewing.abort_handle());
+        Ok(Lease(Arc::new(Renewed { client: self.clone(), id, ttl, state, renewing, of_rows })))
     }
 
     /// Grants, renews or revokes a lease through any node.
@@ -258,8 +275,17 @@ impl Lease {
         }
     }
 
-    /// Why the rows of the lease are not sure to exist any more.
-    pub(crate) fn end_error(&self) -> error::Error {
+    pub(super) fn client(&self) -> &Client {
+        &self.0.client
+    }
+
+    pub(super) fn of_rows(&self) -> Arc<LeaseOfRows> {
+        Arc::clone(&self.0.of_rows)
+    }
+
+    /// As [`Self::ended`]. Returns why the rows of the lease are not sure to exist any more.
+    pub(super) async fn end(&self) -> error::Error {
+        self.ended().await;
         let message = if self.0.state.borrow().ended {
             "the lease has ended, because it was not renewed in time"
         } else {

@@ -1,15 +1,20 @@
 //! Locks: rows that only one program can write at a time.
 
-use super::queue::{Turn, Waiter};
+use super::{
+    lock_row::{Attempt, LockRow, OwnRow, Taken},
+    queue::{Turn, Waiter},
+};
 use crate::{
-    Client, Error, Expected, Keyspace, Lease, Running, Transaction, Written,
+    Client, Error, Expected, Keyspace, Lease, Running, Transaction,
     keys::{IntoBytes, IntoKey, KeyType, RawKeys},
 };
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use meridian_base::error::{self, ErrorKind, Outcome, Reason};
 use meridian_env as env;
 use std::{
     future::{IntoFuture, pending},
+    sync::Arc,
     time::Duration,
 };
 use tokio::{
@@ -48,18 +53,27 @@ pub struct Lock<K: KeyType = RawKeys> {
 pub struct Guard<K: KeyType = RawKeys> {
     keyspace: Keyspace<K>,
     key: Bytes,
-    version: u64,
+    row: OwnRow,
     lease: Lease,
-    is_released: bool,
     /// What has happened to the row, if it is not that of this holder any more.
     loss: watch::Receiver<Option<String>>,
-    looking: JoinHandle<()>,
+    looking: Looking,
+}
+
+/// The task that reads the row of a held lock.
+#[derive(Debug)]
+struct Looking(JoinHandle<()>);
+
+impl Drop for Looking {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
 }
 
 /// How an attempt to take a lock has ended.
 enum Found {
-    /// The attempt holds the lock, whose row has this version.
-    Held(u64),
+    /// The attempt has written the row.
+    Held(OwnRow),
     Obstacle(Obstacle),
 }
 
@@ -141,6 +155,9 @@ impl<K: KeyType> Lock<K> {
 
     /// Gives up after this time, with the error `DEADLINE_EXCEEDED`. Without it, the wait lasts as long as the lease,
     /// also while a quota refuses the row of the lock.
+    ///
+    /// Even a short wait takes a free lock: its first attempt has about a second. A wait of zero makes one attempt, within
+    /// the deadline of the client.
     pub fn within(mut self, time: Duration) -> Self {
         self.within = Some(time);
         self
@@ -153,29 +170,53 @@ impl<K: KeyType> Lock<K> {
         self.errors.subscribe()
     }
 
-    /// Takes the lock if it is free at this moment, also ahead of its waiters. `None`: somebody else holds it.
+    /// Takes the lock if it is free at this moment, also ahead of its waiters. `None`: somebody else holds it, or may hold
+    /// it, because the lease has ended during the call.
     ///
     /// # Errors
-    /// As a put. `DEADLINE_EXCEEDED` if the lease has ended.
+    /// As a put. `DEADLINE_EXCEEDED` if the lease has ended. After any error the lock is not held, and the client removes its
+    /// row in the background if it was written.
     pub async fn try_once(self) -> Result<Option<Guard<K>>, Error> {
+        let mut attempt = self.attempt()?;
         if !self.lease.is_valid() {
             return Err(lease_ended(None));
         }
-        match self.attempt().write(&self.lease).await? {
-            Found::Held(version) => Ok(Some(Guard::new(self.keyspace, self.key, version, self.lease))),
-            Found::Obstacle(_) => Ok(None),
+        match attempt.write(Instant::now() + self.keyspace.client().deadline()).await? {
+            Taken::Ours(row) if self.lease.is_valid() => Ok(Some(self.into_guard(row))),
+            _ => Ok(None),
         }
     }
 
-    fn attempt(&self) -> Attempt<K> {
-        // Tells this attempt from others with the same lease, also if the answer to the write is lost.
-        let value = [&self.holder[..], format!(" {:016x}", env::random_u64()).as_bytes()].concat().into();
-        Attempt { keyspace: self.keyspace.clone(), key: self.key.clone(), value, writing: None, may_hold: false }
+    fn attempt(&self) -> Result<Attempt, Error> {
+        let client = self.keyspace.client();
+        client.check_same_cluster("lease", self.lease.client())?;
+        let row = LockRow {
+            writer: Arc::new(client.clone()),
+            keyspace: self.keyspace.name(),
+            key: self.key.clone(),
+            lease: self.lease.of_rows(),
+        };
+        Ok(Attempt::new(row, self.holder.clone()))
+    }
+
+    fn into_guard(self, row: OwnRow) -> Guard<K> {
+        let Self { keyspace, key, lease, .. } = self;
+        let (sender, loss) = watch::channel(None);
+        let looking = env::spawn(keyspace.clone().look_at_lock(key.clone(), row.version(), sender));
+        Guard { keyspace, key, row, lease, loss, looking: Looking(looking) }
+    }
+
+    /// How long a wait of this `time` may take, with its first attempt.
+    fn longest_wait(&self, time: Duration) -> Duration {
+        let client = self.keyspace.client();
+        client.shortest_limit().max(if time.is_zero() { client.deadline() } else { time })
     }
 
     async fn run(self) -> Result<Guard<K>, Error> {
-        let deadline = self.within.map(|time| Instant::now() + time);
-        let mut attempt = self.attempt();
+        let began = Instant::now();
+        let deadline = self.within.map(|time| began + time);
+        let end = self.within.map(|time| began + self.longest_wait(time));
+        let mut attempt = self.attempt()?;
         let mut waiter = Waiter::new(self.keyspace.client().clone(), self.keyspace.name(), self.key.clone());
         let mut last_error = None;
         let mut pause = Duration::ZERO;
@@ -190,39 +231,72 @@ impl<K: KeyType> Lock<K> {
             let turn = tokio::select! {
                 biased;
                 () = self.lease.ended() => break,
-                () = until(deadline), if last_error.is_some() => break,
+                () = until(if last_error.is_some() { deadline } else { end }) => break,
                 turn = asked => turn,
             };
             let found = match turn {
                 // Without time to wait for a turn, this is a try-lock.
-                Ok(Turn::OfAnother) if is_over(deadline) => attempt.write(&self.lease).await,
-                Ok(turn) => attempt.take(turn, &self.lease, &mut waiter).await,
+                Ok(Turn::OfAnother) if is_over(deadline) => self.write(&mut attempt, end).await,
+                Ok(turn) => self.take(turn, &mut attempt, &mut waiter, end).await,
                 Err(error) => Err(error),
             };
             report(&self.errors, found.as_ref().err());
             pause = if found.is_ok() && waiter.is_queued() { Duration::ZERO } else { RETRY_AFTER };
             last_error = Some(match found {
-                Ok(Found::Held(version)) => return Ok(Guard::new(self.keyspace, self.key, version, self.lease)),
+                Ok(Found::Held(row)) if self.lease.is_valid() => return Ok(self.into_guard(row)),
+                // The answer has outlasted the lease, so another program may have the row by now.
+                Ok(Found::Held(_)) => return Err(lease_ended(None)),
                 Ok(Found::Obstacle(obstacle)) => obstacle.error(),
                 // The lease tells when to give up.
-                Err(error) if may_pass(&error) => {
-                    let message = format!("the lock could not be taken in time: {}", error.message());
-                    error::Error::new(Reason::DeadlineExceeded, message)
-                }
+                Err(error) if may_pass(&error) => not_in_time(error.message()),
                 Err(error) => return Err(error),
             });
         }
         match last_error {
-            Some(error) if is_over(deadline) => {
-                if attempt.may_hold {
-                    attempt.take_back().await?;
-                    attempt.may_hold = false;
-                }
-                Err(error.outcome(Outcome::NotApplied).into())
-            }
+            Some(error) if is_over(deadline) => Err(error.outcome(Outcome::NotApplied).into()),
+            None if is_over(end) => Err(not_in_time("the cluster did not answer").outcome(Outcome::NotApplied).into()),
             last_error => Err(lease_ended(last_error)),
         }
     }
+
+    /// Takes the lock if it is the turn of this waiter.
+    async fn take(
+        &self,
+        turn: Turn,
+        attempt: &mut Attempt,
+        waiter: &mut Waiter,
+        end: Option<Instant>,
+    ) -> Result<Found, Error> {
+        match turn {
+            Turn::Taken(row) => Ok(match attempt.recognize(&row) {
+                Some(own) => Found::Held(own),
+                None => Found::Obstacle(Obstacle { ends: row.lease != 0 || row.expires != 0, value: row.value }),
+            }),
+            Turn::OfAnother => Ok(Found::Obstacle(Obstacle::UNKNOWN)),
+            Turn::Ours => {
+                let found = self.write(attempt, end).await?;
+                if matches!(found, Found::Held(_)) {
+                    waiter.served();
+                }
+                Ok(found)
+            }
+        }
+    }
+
+    /// Writes the row, unless there is one. Ends with the wait at the latest.
+    async fn write(&self, attempt: &mut Attempt, end: Option<Instant>) -> Result<Found, Error> {
+        let deadline = Instant::now() + self.keyspace.client().deadline();
+        Ok(match attempt.write(end.map_or(deadline, |end| end.min(deadline))).await? {
+            Taken::Ours(row) => Found::Held(row),
+            // It was written just now, probably by somebody who takes the same lock. The next read tells.
+            Taken::OfAnother(Some(row)) => Found::Obstacle(Obstacle { value: row.value, ends: true }),
+            Taken::OfAnother(None) => Found::Obstacle(Obstacle::UNKNOWN),
+        })
+    }
+}
+
+fn not_in_time(why: &str) -> error::Error {
+    error::Error::new(Reason::DeadlineExceeded, format!("the lock could not be taken in time: {why}"))
 }
 
 fn is_over(deadline: Option<Instant>) -> bool {
@@ -260,81 +334,6 @@ fn report(errors: &watch::Sender<Option<Error>>, error: Option<&Error>) {
     }
 }
 
-/// What an attempt to take a lock writes. If the attempt is dropped before its end, the row is deleted again.
-struct Attempt<K: KeyType> {
-    keyspace: Keyspace<K>,
-    key: Bytes,
-    value: Bytes,
-    /// The write that waits for its answer.
-    writing: Option<Running<Written<K>>>,
-    /// Whether a write was sent whose answer was lost, or has not come yet.
-    may_hold: bool,
-}
-
-impl<K: KeyType> Attempt<K> {
-    /// Takes the lock if it is the turn of this waiter.
-    async fn take(&mut self, turn: Turn, lease: &Lease, waiter: &mut Waiter) -> Result<Found, Error> {
-        match turn {
-            Turn::Taken(row) => Ok(self.found(row.value, row.version, row.lease != 0 || row.expires != 0)),
-            Turn::OfAnother => Ok(Found::Obstacle(Obstacle::UNKNOWN)),
-            Turn::Ours => {
-                let found = self.write(lease).await?;
-                if matches!(found, Found::Held(_)) {
-                    waiter.served();
-                }
-                Ok(found)
-            }
-        }
-    }
-
-    /// Writes the row, unless there is one.
-    async fn write(&mut self, lease: &Lease) -> Result<Found, Error> {
-        // If the caller stops to wait during the write, the row is deleted again.
-        let might_hold = std::mem::replace(&mut self.may_hold, true);
-        let put = self.keyspace.put_bytes(self.key.clone(), self.value.clone());
-        let written = self.writing.insert(put.if_absent().lease(lease).return_previous().into_future()).await;
-        self.writing = None;
-        self.may_hold = might_hold || written.as_ref().is_err_and(Error::maybe_applied);
-        let written = written?;
-        Ok(match written.previous {
-            _ if written.applied => self.found(self.value.clone(), written.version, true),
-            // It was written just now, probably by somebody who takes the same lock. The next read tells.
-            Some(row) => self.found(row.value, row.version, true),
-            None => Found::Obstacle(Obstacle::UNKNOWN),
-        })
-    }
-
-    /// Judges the row of the lock. If this attempt has written it, the caller must make its guard.
-    fn found(&mut self, value: Bytes, version: u64, ends: bool) -> Found {
-        if value != self.value {
-            return Found::Obstacle(Obstacle { value, ends });
-        }
-        self.may_hold = false;
-        Found::Held(version)
-    }
-
-    fn take_back(&self) -> Running<Written<K>> {
-        self.keyspace.delete_bytes(self.key.clone()).when(Expected::Value(self.value.clone())).into_future()
-    }
-}
-
-impl<K: KeyType> Drop for Attempt<K> {
-    fn drop(&mut self) {
-        if self.may_hold && tokio::runtime::Handle::try_current().is_ok() {
-            let writing = self.writing.take();
-            let deleted = self.take_back();
-            env::spawn(async {
-                // The leader checks the lease before it writes the row, so the deletion could overtake the write.
-                if let Some(writing) = writing {
-                    drop(writing.await);
-                }
-                // If this fails, the row ends with its lease.
-                drop(deleted.await);
-            });
-        }
-    }
-}
-
 impl<K: KeyType> IntoFuture for Lock<K> {
     type Output = Result<Guard<K>, Error>;
     type IntoFuture = Running<Guard<K>>;
@@ -366,12 +365,6 @@ impl<K: KeyType> Keyspace<K> {
 }
 
 impl<K: KeyType> Guard<K> {
-    fn new(keyspace: Keyspace<K>, key: Bytes, version: u64, lease: Lease) -> Self {
-        let (sender, loss) = watch::channel(None);
-        let looking = env::spawn(keyspace.clone().look_at_lock(key.clone(), version, sender));
-        Self { keyspace, key, version, lease, is_released: false, loss, looking }
-    }
-
     /// The keyspace of the lock.
     #[must_use]
     pub fn keyspace(&self) -> &Keyspace<K> {
@@ -387,7 +380,7 @@ impl<K: KeyType> Guard<K> {
     /// The version of the lock's row. As long as the row has this version, nobody else can have taken the lock.
     #[must_use]
     pub fn version(&self) -> u64 {
-        self.version
+        self.row.version()
     }
 
     /// Whether the lock is held at this moment. False when its lease is not [valid](Lease::is_valid) any more. If
@@ -400,25 +393,51 @@ impl<K: KeyType> Guard<K> {
     /// Waits until the lock is not [held](Self::is_held) any more. Returns why: `REQUIREMENT_FAILED` if somebody has
     /// deleted or overwritten its row, and `UNREACHABLE` if its lease has ended.
     pub async fn lost(&self) -> Error {
-        let mut loss = self.loss.clone();
-        let message = tokio::select! {
-            // Only a runtime that ends drops the sender before.
-            Ok(loss) = loss.wait_for(Option::is_some) => loss.clone(),
-            () = self.lease.ended() => None,
-        };
-        match message {
-            Some(message) => error::Error::of_kind(ErrorKind::RequirementFailed, message).into(),
-            None => self.lease.end_error().into(),
+        match self.loss().await {
+            Some(error) => error,
+            // Only a runtime that ends stops the looking before.
+            None => self.lease.end().await.into(),
         }
     }
 
-    /// Releases the lock.
+    /// As [`Self::lost`], without a borrow of the guard. `None`: the guard was released or dropped first.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn loss(&self) -> BoxFuture<'static, Option<Error>> {
+        let mut loss = self.loss.clone();
+        let lease = self.lease.clone();
+        Box::pin(async move {
+            tokio::select! {
+                biased;
+                loss = loss.wait_for(Option::is_some) => {
+                    let message = loss.ok()?.clone()?;
+                    Some(error::Error::of_kind(ErrorKind::RequirementFailed, message).into())
+                }
+                error = lease.end() => Some(error.into()),
+            }
+        })
+    }
+
+    /// Releases the lock. That it was lost before is no error; [`Self::release`] tells.
     ///
     /// # Errors
-    /// If no node could do it. Then the lock is released when its lease ends.
-    pub async fn unlock(mut self) -> Result<(), Error> {
-        self.is_released = true;
-        release(&self.keyspace, self.key.clone(), self.version).await
+    /// If no node could do it in time. Then the client goes on trying in the background, until the lease has ended. It does
+    /// the same if this future is dropped.
+    pub async fn unlock(self) -> Result<(), Error> {
+        self.release().await.map(drop)
+    }
+
+    /// As [`Self::unlock`], and returns whether the lock was held until its release. If it was not, another program may
+    /// have had it meanwhile.
+    ///
+    /// # Errors
+    /// As [`Self::unlock`].
+    pub async fn release(self) -> Result<bool, Error> {
+        let was_held = self.is_held();
+        // The looking would take this deletion for a loss.
+        drop(self.looking);
+        let was_there = self.row.delete(Instant::now() + self.keyspace.client().deadline()).await?;
+        Ok(was_held && was_there)
     }
 }
 
@@ -442,27 +461,10 @@ impl Transaction {
     /// # }
     /// ```
     pub fn require_lock<K: KeyType>(&self, guard: &Guard<K>) {
-        // Any key can be given as bytes.
-        let keyspace: Keyspace = guard.keyspace.client().keyspace(guard.keyspace.name());
-        self.require(&keyspace, &guard.key, Expected::Version(guard.version));
-    }
-}
-
-async fn release<K: KeyType>(keyspace: &Keyspace<K>, key: Bytes, version: u64) -> Result<(), Error> {
-    keyspace.delete_bytes(key).when(Expected::Version(version)).await.map(drop)
-}
-
-impl<K: KeyType> Drop for Guard<K> {
-    fn drop(&mut self) {
-        self.looking.abort();
-        if !self.is_released && tokio::runtime::Handle::try_current().is_ok() {
-            let (keyspace, key, version) = (self.keyspace.clone(), self.key.clone(), self.version);
-            // The lease has to last until then, or the row would be removed by both.
-            let lease = self.lease.clone();
-            env::spawn(async move {
-                let _released_later = release(&keyspace, key, version).await;
-                drop(lease);
-            });
+        if self.accepts("lock", &guard.keyspace) {
+            // Any key can be given as bytes.
+            let keyspace: Keyspace = guard.keyspace.client().keyspace(guard.keyspace.name());
+            self.require(&keyspace, &guard.key, Expected::Version(guard.version()));
         }
     }
 }

@@ -2,4 +2,5 @@
 
 pub(crate) mod lease;
 pub(crate) mod lock;
+pub mod lock_row;
 mod queue;

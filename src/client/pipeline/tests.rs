@@ -1,9 +1,9 @@
 //! The pipeline and the client library with a small server on the loopback.
 
-use super::*;
+use super::{pending::index_of, *};
 use crate::{Client, Consistency};
 use bytes::Bytes;
-use futures_util::{StreamExt as _, TryStreamExt as _, future::BoxFuture, stream::BoxStream};
+use futures_util::{TryStreamExt as _, future::BoxFuture, stream::BoxStream};
 use meridian_proto::stream::{BYTES_MAX_HEADER, PASS_TO_HEADER};
 use std::{
     net::SocketAddr,
@@ -313,6 +313,15 @@ async fn requests_whose_callers_have_given_up_are_not_sent() {
     let left_ms = u128::from(requests[0].deadline_ms);
     assert!((1..=1_000).contains(&left_ms), "the node learns how much time is left: {left_ms} ms");
     assert!(shared.next_message(&mut batch).is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_is_not_sent_after_its_deadline_even_if_the_timer_is_late() {
+    let shared = Shared::new(1);
+    let mut batch = vec![queued(&shared, get("a"))];
+    tokio::time::advance(Duration::from_secs(3)).await;
+    assert!(shared.next_message(&mut batch).is_none());
+    assert!(shared.take_late()[0].unsent.is_some(), "so it fails as not applied");
 }
 
 #[test]

@@ -59,6 +59,15 @@ pub(crate) enum Repeat {
     IfNotExecuted,
 }
 
+/// The time that a call at any node has.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Limits {
+    /// The call is not sent, or sent again, from this time on.
+    send_by: Instant,
+    /// The end of the wait for its answer.
+    deadline: Instant,
+}
+
 /// The connections and the map of one client.
 #[derive(Debug)]
 pub struct RemoteCaller {
@@ -333,17 +342,17 @@ impl RemoteCaller {
     pub(crate) async fn call_any<T, F>(
         &self,
         repeat: Repeat,
-        deadline: Instant,
+        limits: Limits,
         call: impl Fn(Channel) -> F,
     ) -> Result<T, Error>
     where
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
         let token_changes = self.nodes.token_changes();
-        match self.call_with_token(repeat, deadline, &call).await {
+        match self.call_with_token(repeat, limits, &call).await {
             Err(refusal) if refusal.kind() == ErrorKind::Unauthenticated => {
-                self.nodes.renew_token(token_changes, &refusal, deadline).await?;
-                self.call_with_token(repeat, deadline, &call).await
+                self.nodes.renew_token(token_changes, &refusal, limits.send_by).await?;
+                self.call_with_token(repeat, limits, &call).await
             }
             done => done,
         }
@@ -353,12 +362,13 @@ impl RemoteCaller {
     async fn call_with_token<T, F>(
         &self,
         repeat: Repeat,
-        deadline: Instant,
+        limits: Limits,
         call: &impl Fn(Channel) -> F,
     ) -> Result<T, Error>
     where
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
+        let Limits { send_by, deadline } = limits;
         let mut errors = ConnectionErrors::default();
         let mut limit = ConnectLimit::FIRST;
         loop {
@@ -367,7 +377,10 @@ impl RemoteCaller {
             let mut nodes = race(addresses.clone(), ConnectLimit::LONGEST, connect);
             let mut refusal = None;
             let mut is_late = false;
-            while let Ok(Some((address, node))) = timeout_at(deadline, nodes.next()).await {
+            // A task that wakes late can find a connection although the time is over.
+            while let Ok(Some((address, node))) = timeout_at(send_by, nodes.next()).await
+                && Instant::now() < send_by
+            {
                 let error = match node {
                     Ok(channel) => {
                         let late =
@@ -389,7 +402,7 @@ impl RemoteCaller {
                 }
             }
             // A node that did not answer may only be busy: it gets more time.
-            if refusal.is_some() || !is_late || Instant::now() >= deadline {
+            if refusal.is_some() || !is_late || Instant::now() >= send_by {
                 return Err(refusal.unwrap_or_else(|| errors.unreached(&addresses)));
             }
             limit = limit.after(Reason::DeadlineExceeded);
@@ -480,6 +493,10 @@ impl Caller for Arc<RemoteCaller> {
     }
 
     fn reminds(&self) -> bool {
+        true
+    }
+
+    fn queues_requests(&self) -> bool {
         true
     }
 

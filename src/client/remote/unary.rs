@@ -3,7 +3,7 @@
 //! The messages pass as bytes. Generated gRPC clients are generic, so each crate would compile tonic's client again for
 //! each method that it calls.
 
-use super::{RemoteCaller, Repeat};
+use super::{Limits, RemoteCaller, Repeat};
 use crate::{channel::Channel, pipeline::RECEIVED_BYTES_MAX};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use futures_util::future::BoxFuture;
@@ -28,13 +28,15 @@ pub(crate) struct Unary {
     request: Bytes,
     repeat: Repeat,
     tells_deadline: bool,
+    /// The call is not sent after this time. `None`: its deadline.
+    send_by: Option<Instant>,
 }
 
 impl Unary {
     /// `method` is a service and one of its methods in the package `meridian.v1`, such as `Admin/Init`.
     pub(crate) fn new(method: &str, request: &impl Message) -> Self {
         let (path, request) = (format!("/meridian.v1.{method}"), request.encode_to_vec().into());
-        Self { path, request, repeat: Repeat::Always, tells_deadline: false }
+        Self { path, request, repeat: Repeat::Always, tells_deadline: false, send_by: None }
     }
 
     pub(crate) fn repeat(self, repeat: Repeat) -> Self {
@@ -44,6 +46,11 @@ impl Unary {
     /// Tells the node how long this client waits, so that the node answers in this time.
     pub(crate) fn with_timeout(self) -> Self {
         Self { tells_deadline: true, ..self }
+    }
+
+    /// Gives up earlier than at the deadline if no node was reached by this time.
+    pub(crate) fn sent_by(self, time: Instant) -> Self {
+        Self { send_by: Some(time), ..self }
     }
 
     /// Makes the call.
@@ -57,8 +64,9 @@ impl Unary {
 
     #[inline(never)]
     fn call_for_bytes(self, remote: &RemoteCaller, deadline: Instant) -> BoxFuture<'_, Result<Bytes, Error>> {
+        let limits = Limits { send_by: self.send_by.unwrap_or(deadline), deadline };
         Box::pin(
-            async move { remote.call_any(self.repeat, deadline, |channel| self.send(remote, channel, deadline)).await },
+            async move { remote.call_any(self.repeat, limits, |channel| self.send(remote, channel, deadline)).await },
         )
     }
 

@@ -149,6 +149,12 @@ impl Attempts {
         self.has_open = has_open;
     }
 
+    /// Whether only open attempts may have written, and all of them end within a pause.
+    pub(super) fn may_end_unsent(&self, request: &PartitionRequest<'_>) -> bool {
+        let ends_soon = Instant::now() + PAUSE_MAX >= request.deadline;
+        request.effect != Effect::Read && self.has_open && !self.may_have_written && ends_soon
+    }
+
     /// Whether this node should forward the request: it has named a leader that the request did not reach.
     pub(super) fn should_forward(&self, request: &PartitionRequest<'_>, node: NodeId) -> bool {
         let has_same_answer = match request.op {
@@ -421,7 +427,7 @@ const fn is_decided_by_log(reason: Reason) -> bool {
 }
 
 /// Whether the attempt that ended with this error has not written anything and will not.
-fn has_certainly_not_written(error: &Error) -> bool {
+pub(super) fn has_certainly_not_written(error: &Error) -> bool {
     match error.outcome {
         // The partition says `Unknown` because it knows nothing of earlier attempts. Those were judged by their own
         // errors.

@@ -177,6 +177,12 @@ pub trait Caller: Send + Sync + 'static {
         false
     }
 
+    /// Whether a request can wait for a connection until its deadline. Only its error then tells that it was never sent.
+    #[doc(hidden)]
+    fn queues_requests(&self) -> bool {
+        false
+    }
+
     /// The round trip to the cluster, as far as it is known.
     #[doc(hidden)]
     fn round_trip(&self) -> Duration {

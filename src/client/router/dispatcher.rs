@@ -15,7 +15,7 @@
 //! * only some requests wait for a partition without a quorum ([`LostPartitions`]).
 
 use super::{
-    attempts::{ATTEMPT_MIN, Attempts, end_of_turn},
+    attempts::{ATTEMPT_MIN, Attempts, end_of_turn, has_certainly_not_written},
     caller::{Awaited, Caller, Outgoing},
     map_version,
     partition_request::{PartitionReply, PartitionRequest, Timing},
@@ -102,6 +102,12 @@ pub(super) struct Dispatcher<C> {
     pings: Arc<Pings>,
     retry_budget: RetryBudget,
     lost: LostPartitions,
+}
+
+impl<C> Drop for Dispatcher<C> {
+    fn drop(&mut self) {
+        self.replicas.close();
+    }
 }
 
 impl<C: Caller> Dispatcher<C> {
@@ -288,7 +294,7 @@ impl<C: Caller> Dispatcher<C> {
     ) -> Result<PartitionReply, Error> {
         let mut open = OpenAttempts::default();
         let mut attempts = first.as_ref().map_or_else(Attempts::new, |(first, _)| Attempts::after_first(first.began));
-        let (mut to, mut until) = if let Some((first, awaited)) = first {
+        let turn = if let Some((first, awaited)) = first {
             attempts.note_leader(self.replicas.routing().leader(first.to.partition));
             open.add(first.to, awaited);
             (first.to, first.end_of_turn)
@@ -296,6 +302,22 @@ impl<C: Caller> Dispatcher<C> {
             Box::pin(self.wait_for_needed_map(request)).await?;
             Box::pin(self.next_turn(request, &mut attempts, &mut open)).await?
         };
+        match self.take_turns(request, &mut attempts, &mut open, turn).await {
+            Err(error) if self.replicas.caller().queues_requests() && attempts.may_end_unsent(request) => {
+                Box::pin(self.end_open_attempts(request, &mut attempts, &mut open, error)).await
+            }
+            ended => ended,
+        }
+    }
+
+    /// Gives one node after the other its turn, until the request has ended. The first turn has begun.
+    async fn take_turns<'a>(
+        &'a self,
+        request: &'a PartitionRequest<'_>,
+        attempts: &mut Attempts,
+        open: &mut OpenAttempts<'a>,
+        (mut to, mut until): (Destination, Instant),
+    ) -> Result<PartitionReply, Error> {
         loop {
             let ended =
                 open.wait(&self.replicas, &self.pings, request, to, until, |node| attempts.lacks_quorum(node)).await;
@@ -313,7 +335,7 @@ impl<C: Caller> Dispatcher<C> {
                             }
                             return Ok(reply);
                         }
-                        Err(error) => Box::pin(self.learn(request, &mut attempts, from, error)).await?,
+                        Err(error) => Box::pin(self.learn(request, attempts, from, error)).await?,
                     }
                     // The failure of an earlier attempt does not end this turn.
                     if open.find(to.partition, to.node).is_some() {
@@ -321,8 +343,32 @@ impl<C: Caller> Dispatcher<C> {
                     }
                 }
             }
-            (to, until) = Box::pin(self.next_turn(request, &mut attempts, &mut open)).await?;
+            (to, until) = Box::pin(self.next_turn(request, attempts, open)).await?;
         }
+    }
+
+    /// Waits for the open attempts of a write that has ended with the error `unknown`. If none of them has left this
+    /// process, the write was not applied.
+    async fn end_open_attempts(
+        &self,
+        request: &PartitionRequest<'_>,
+        attempts: &mut Attempts,
+        open: &mut OpenAttempts<'_>,
+        unknown: Error,
+    ) -> Result<PartitionReply, Error> {
+        if unknown.reason != Reason::OutcomeUnknown {
+            return Err(unknown);
+        }
+        while !open.is_empty() {
+            let TurnEnd::Answered(from, answer) = open.next().await else { return Err(unknown) };
+            match self.reply_of(from, answer, attempts.count()) {
+                Ok(reply) => return Ok(reply),
+                Err(error) if has_certainly_not_written(&error) => {}
+                Err(_) => return Err(unknown),
+            }
+        }
+        attempts.set_open(false);
+        Err(attempts.give_up(request))
     }
 
     /// Chooses the next node, and sends the request there unless it is open there. Also returns the end of the turn.

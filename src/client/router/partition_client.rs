@@ -11,7 +11,7 @@ use super::{
     mismatched,
     partition_request::{Effect, Locate, PartitionReply, PartitionRequest, Patience},
     replicas::is_unavailable,
-    write_sessions::{SessionsByKind, Ticket},
+    write_sessions::{SessionsByKind, Ticket, no_session_in_time},
 };
 use crate::{
     consistency::{self, ReadLevel, Serve},
@@ -180,7 +180,7 @@ impl<C: Caller> PartitionClient<C> {
                 Some(ticket) => ticket,
                 None => {
                     let open = || self.open_session(leader, &ahead, deadline);
-                    Box::pin(sessions.next_or_open(open)).await?
+                    Box::pin(sessions.next_or_open(deadline, open)).await?
                 }
             };
             set_session(op, Some(ticket.to_pb()));
@@ -235,7 +235,7 @@ impl<C: Caller> PartitionClient<C> {
                 continue;
             }
             let open = || self.open_session(None, &[], deadline);
-            let Ok(ticket) = self.sessions.of(write).next_or_open(open).await else { break };
+            let Ok(ticket) = self.sessions.of(write).next_or_open(deadline, open).await else { break };
             set_session(write, Some(ticket.to_pb()));
             tickets.push(Some(ticket));
         }
@@ -282,7 +282,7 @@ impl<C: Caller> PartitionClient<C> {
         let nodes = replicas.session_openers(first, ahead);
         let mut last = match nodes.is_empty() {
             true => Error::new(Reason::NotInitialized, "no node is known yet"),
-            false => Error::new(Reason::DeadlineExceeded, "the deadline passed before the write had a session"),
+            false => no_session_in_time(),
         };
         let mut nodes = nodes.into_iter();
         let mut open = FuturesUnordered::new();

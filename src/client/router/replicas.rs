@@ -23,7 +23,10 @@ use std::{
     sync::atomic::{AtomicUsize, Ordering},
     time::Duration,
 };
-use tokio::time::{Instant, timeout_at};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout_at},
+};
 
 /// How long linearizable reads stay with the leader after a transaction has reserved a row of its partition.
 const HOT_FOR: Duration = Duration::from_secs(10);
@@ -37,6 +40,15 @@ pub(super) struct Replicas<C> {
     hot: Mutex<BTreeMap<PartitionId, Instant>>,
     /// Goes up with every choice between equal nodes, to spread the requests over them.
     turn: AtomicUsize,
+    /// Whether the router was dropped.
+    is_closed: watch::Sender<bool>,
+}
+
+impl<C> Replicas<C> {
+    /// Ends all pings, which would keep the connections of a dropped router open.
+    pub(super) fn close(&self) {
+        self.is_closed.send_replace(true);
+    }
 }
 
 impl<C: Caller> Replicas<C> {
@@ -47,6 +59,17 @@ impl<C: Caller> Replicas<C> {
             distances: Distances::default(),
             hot: Mutex::default(),
             turn: AtomicUsize::new(0),
+            is_closed: watch::Sender::new(false),
+        }
+    }
+
+    /// Sends an [`Outgoing::ping`]. `None`: there is no reply, or the router was dropped.
+    pub(super) async fn ping(&self, node: NodeId, partition: PartitionId, deadline: Instant) -> Option<op::Reply> {
+        let mut is_closed = self.is_closed.subscribe();
+        tokio::select! {
+            biased;
+            _ = is_closed.wait_for(|is_closed| *is_closed) => None,
+            reply = self.caller.send(node, Outgoing::ping(partition), deadline) => reply.ok(),
         }
     }
 

@@ -15,13 +15,17 @@
 //!   retry.
 
 use bytes::Bytes;
-use meridian_base::{error::Error, key::NodeId};
+use meridian_base::{
+    error::{Error, Outcome, Reason},
+    key::NodeId,
+};
 use meridian_proto::{
     op::Op,
     v1::{self, batch_item},
 };
 use parking_lot::Mutex;
 use std::{collections::VecDeque, future::Future, sync::Arc};
+use tokio::time::{Instant, timeout_at};
 
 /// Numbers from the lowest outstanding one to the highest. Further writes go into a new session.
 const SPAN_MAX: usize = 4_096;
@@ -124,15 +128,16 @@ impl WriteSessions {
         current.and_then(Ticket::next)
     }
 
-    /// The next number, if need be in a new session: `open` returns one, with the node that opened it.
-    pub(super) async fn next_or_open<F>(&self, open: impl Fn() -> F) -> Result<Ticket, Error>
+    /// The next number, if need be in a new session: `open` returns one, with the node that opened it. While another
+    /// write opens one, this waits until its own `deadline` at most.
+    pub(super) async fn next_or_open<F>(&self, deadline: Instant, open: impl Fn() -> F) -> Result<Ticket, Error>
     where
         F: Future<Output = Result<(NodeId, v1::OpenSessionReply), Error>>,
     {
         if let Some(ticket) = self.next() {
             return Ok(ticket);
         }
-        let _opening = self.opening.lock().await;
+        let _opening = timeout_at(deadline, self.opening.lock()).await.map_err(|_late| no_session_in_time())?;
         if let Some(ticket) = self.next() {
             return Ok(ticket);
         }
@@ -151,6 +156,11 @@ impl WriteSessions {
             *current = None;
         }
     }
+}
+
+pub(super) fn no_session_in_time() -> Error {
+    Error::new(Reason::DeadlineExceeded, "the deadline passed before the write had a session")
+        .outcome(Outcome::NotApplied)
 }
 
 impl Ticket {
@@ -184,7 +194,14 @@ impl Drop for Ticket {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::sync::atomic::{AtomicU64, Ordering};
+    use std::{
+        sync::atomic::{AtomicU64, Ordering},
+        time::Duration,
+    };
+
+    fn soon() -> Instant {
+        Instant::now() + Duration::from_secs(60)
+    }
 
     #[tokio::test]
     async fn many_writers_open_one_session_and_the_slowest_write_stays_outstanding() {
@@ -198,14 +215,14 @@ mod tests {
                 v1::OpenSessionReply { client_id: Bytes::from_static(&[7; 16]), opened, clock_unchecked: false },
             ))
         };
-        let (a, b) = tokio::join!(sessions.next_or_open(open), sessions.next_or_open(open));
+        let (a, b) = tokio::join!(sessions.next_or_open(soon(), open), sessions.next_or_open(soon(), open));
         let (a, b) = (a.unwrap(), b.unwrap());
         assert_eq!((a.to_pb().sequence, b.to_pb().sequence, b.to_pb().opened), (1, 2, 1));
         assert_eq!(b.to_pb().acknowledged_below, 1);
         drop(a);
         assert_eq!(b.to_pb().acknowledged_below, 2);
         sessions.abandon(&b);
-        let c = sessions.next_or_open(open).await.unwrap().to_pb();
+        let c = sessions.next_or_open(soon(), open).await.unwrap().to_pb();
         assert_eq!((c.sequence, c.opened), (1, 2));
     }
 
@@ -232,12 +249,25 @@ mod tests {
                 v1::OpenSessionReply { client_id: Bytes::from_static(&[7; 16]), opened, clock_unchecked: false },
             ))
         };
-        let slow = sessions.next_or_open(open).await.unwrap();
+        let slow = sessions.next_or_open(soon(), open).await.unwrap();
         for _ in 1..SPAN_MAX {
-            assert_eq!(sessions.next_or_open(open).await.unwrap().to_pb().opened, 1);
+            assert_eq!(sessions.next_or_open(soon(), open).await.unwrap().to_pb().opened, 1);
         }
-        let next = sessions.next_or_open(open).await.unwrap().to_pb();
+        let next = sessions.next_or_open(soon(), open).await.unwrap().to_pb();
         assert_eq!((next.opened, next.sequence, next.acknowledged_below), (2, 1, 1));
         assert_eq!((slow.to_pb().opened, slow.to_pb().acknowledged_below), (1, 1));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_write_waits_for_the_session_of_another_only_until_its_own_deadline() {
+        let sessions = WriteSessions::default();
+        let deadline = soon();
+        let error = tokio::select! {
+            biased;
+            _ = sessions.next_or_open(deadline + Duration::from_secs(60), std::future::pending) => unreachable!(),
+            late = sessions.next_or_open(deadline, std::future::pending) => late.unwrap_err(),
+            () = tokio::time::sleep_until(deadline + Duration::from_secs(1)) => panic!("it still waits"),
+        };
+        assert_eq!((error.reason, error.outcome), (Reason::DeadlineExceeded, Some(Outcome::NotApplied)));
     }
 }

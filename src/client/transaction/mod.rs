@@ -114,7 +114,8 @@ impl Client {
     ///
     /// # Errors
     /// Those of `body`; `TRANSACTION_CONFLICT` if rows kept changing until the deadline; `ROW_LOCKED` if another
-    /// transaction kept one locked; `CROSS_PARTITION` below feature level 3. See [`Error::outcome`].
+    /// transaction kept one locked; `CROSS_PARTITION` below feature level 3; `CLUSTER_MISMATCH` for a keyspace or a lock
+    /// of another cluster. See [`Error::outcome`].
     pub async fn transaction<T, F>(&self, body: impl FnMut(Transaction) -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<T, Error>>,
@@ -211,6 +212,7 @@ impl Transaction {
     /// As [`Keyspace::get`], with the outcome `NotApplied`. If a row that was read before has changed meanwhile, the error
     /// is `TRANSACTION_CONFLICT`. Return it: the transaction then runs again.
     pub async fn get<K: KeyType>(&self, keyspace: &Keyspace<K>, key: impl IntoKey<K>) -> Result<Option<Row<K>>, Error> {
+        self.run.client.check_same_cluster("keyspace", keyspace.client())?;
         let place = (keyspace.name(), key.into_key());
         self.get_at(place).await.map_err(|error| self.run.with_outcome(error))
     }
@@ -282,6 +284,7 @@ impl Transaction {
         range: v1::KeyRange,
         limit: Option<usize>,
     ) -> Result<Vec<Row<K>>, Error> {
+        self.run.client.check_same_cluster("keyspace", keyspace.client())?;
         let name = keyspace.name();
         let written = self.writes_in(&name, &crate::query::span_of_range(&range));
         // Deleted rows do not count, so as many more are needed.
@@ -313,7 +316,7 @@ impl Transaction {
 
     /// Sets the value of a row when the transaction ends, and creates the row if there is none.
     pub fn put<K: KeyType>(&self, keyspace: &Keyspace<K>, key: impl IntoKey<K>, value: impl IntoBytes) {
-        self.write((keyspace.name(), key.into_key()), Some((value.into_bytes(), 0)));
+        self.write(keyspace, key.into_key(), Some((value.into_bytes(), 0)));
     }
 
     /// As [`Self::put`], for a row that is removed after `ttl`.
@@ -324,15 +327,29 @@ impl Transaction {
         value: impl IntoBytes,
         ttl: Duration,
     ) {
-        self.write((keyspace.name(), key.into_key()), Some((value.into_bytes(), super::writes::millis(ttl))));
+        self.write(keyspace, key.into_key(), Some((value.into_bytes(), super::writes::millis(ttl))));
     }
 
     /// Deletes a row when the transaction ends, if there is one.
     pub fn delete<K: KeyType>(&self, keyspace: &Keyspace<K>, key: impl IntoKey<K>) {
-        self.write((keyspace.name(), key.into_key()), None);
+        self.write(keyspace, key.into_key(), None);
     }
 
-    fn write(&self, place: Place, value: Option<(Bytes, u64)>) {
+    /// Whether the keyspace belongs to the cluster of this transaction. If not, the transaction fails when it ends. `what` is
+    /// the keyspace or its lock, for the message.
+    pub(super) fn accepts<K: KeyType>(&self, what: &str, keyspace: &Keyspace<K>) -> bool {
+        let Err(refusal) = self.run.client.check_same_cluster(what, keyspace.client()) else { return true };
+        self.run.state.lock().refusal.get_or_insert(refusal);
+        false
+    }
+
+    fn write<K: KeyType>(&self, keyspace: &Keyspace<K>, key: Bytes, value: Option<(Bytes, u64)>) {
+        if self.accepts("keyspace", keyspace) {
+            self.write_at((keyspace.name(), key), value);
+        }
+    }
+
+    fn write_at(&self, place: Place, value: Option<(Bytes, u64)>) {
         let mut state = self.run.state.lock();
         if state.has_ended {
             tracing::error!(keyspace = place.0, "a write after the end of its transaction is dropped");
@@ -355,8 +372,11 @@ impl Transaction {
     /// Makes the end of the transaction depend on a row, without reading it. If the row is not as expected then, nothing
     /// is written, and the error is `REQUIREMENT_FAILED`. The transaction does not run again.
     pub fn require<K: KeyType>(&self, keyspace: &Keyspace<K>, key: impl IntoKey<K>, expected: Expected) {
-        let (keyspace, key, condition) = (keyspace.name(), key.into_key(), expected.into_pb());
-        self.run.state.lock().required.push(v1::RowCheck { keyspace, key, condition, read_at: 0 });
+        if self.accepts("keyspace", keyspace) {
+            let condition = expected.into_pb();
+            let check = v1::RowCheck { keyspace: keyspace.name(), key: key.into_key(), condition, read_at: 0 };
+            self.run.state.lock().required.push(check);
+        }
     }
 
     /// Adds the writes to a session: later reads in that session see them.
@@ -381,6 +401,9 @@ impl Transaction {
     async fn commit(&self, yields: bool) -> Result<Result<(), String>, Error> {
         let (request, required, session, written) = {
             let mut state = self.run.state.lock();
+            if let Some(refusal) = state.refusal.take() {
+                return Err(refusal);
+            }
             if let Some((keyspace, key)) = state.hot.first_to_wait_for().filter(|_| yields) {
                 return Ok(Err(name_of_row(keyspace, key)));
             }

@@ -58,6 +58,8 @@ pub(super) struct State {
     pub(super) required: Vec<v1::RowCheck>,
     /// What has changed, so that this run is in vain.
     pub(super) conflict: Option<String>,
+    /// Why the run must not be committed: the code has given it a keyspace or a lock of another cluster.
+    pub(super) refusal: Option<Error>,
     pub(super) session: Option<Session>,
     pub(super) hot: HotRows,
     /// The rows that the commit has written. That has ended their reservations.

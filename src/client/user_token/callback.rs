@@ -11,7 +11,7 @@ use meridian_base::error::Error;
 use meridian_env as env;
 use parking_lot::Mutex;
 use std::{fmt, panic::AssertUnwindSafe, sync::Arc, time::Duration};
-use tokio::time::timeout;
+use tokio::{task::AbortHandle, time::timeout};
 
 /// Time limit for one call of the function.
 const CALL_MAX: Duration = Duration::from_secs(10);
@@ -23,9 +23,18 @@ type Call = Shared<BoxFuture<'static, Result<(), Error>>>;
 pub struct TokenCallback(AssertUnwindSafe<Arc<Inner>>);
 
 struct Inner {
-    function: Box<Function>,
+    function: Arc<Function>,
     token: Mutex<String>,
-    latest: Mutex<Option<Call>>,
+    /// The call under way, and its task.
+    latest: Mutex<Option<(Call, AbortHandle)>>,
+}
+
+impl Drop for Inner {
+    fn drop(&mut self) {
+        if let Some((_, task)) = self.latest.get_mut() {
+            task.abort();
+        }
+    }
 }
 
 impl Clone for TokenCallback {
@@ -40,7 +49,7 @@ impl TokenCallback {
         F: Future<Output = Result<String, E>> + Send + 'static,
         E: fmt::Display,
     {
-        let function = Box::new(move || function().map_err(|error| error.to_string()).boxed());
+        let function = Arc::new(move || function().map_err(|error| error.to_string()).boxed());
         Self(AssertUnwindSafe(Arc::new(Inner { function, token: Mutex::default(), latest: Mutex::default() })))
     }
 
@@ -49,36 +58,38 @@ impl TokenCallback {
         self.0.token.lock().clone()
     }
 
-    /// Calls the function, or waits for the call under way. The call goes on if this future is dropped.
+    /// Calls the function, or waits for the call under way. The call goes on if this future is dropped, and ends with
+    /// the last clone of the callback.
     pub(super) async fn call(&self) -> Result<(), Error> {
         let call = {
             let mut latest = self.0.latest.lock();
-            latest.get_or_insert_with(|| self.begin_call()).clone()
+            latest.get_or_insert_with(|| self.begin_call()).0.clone()
         };
         call.await
     }
 
-    fn begin_call(&self) -> Call {
-        let inner = Arc::clone(&self.0);
+    fn begin_call(&self) -> (Call, AbortHandle) {
+        let function = Arc::clone(&self.0.function);
+        let inner = Arc::downgrade(&self.0);
         let task = env::spawn(async move {
-            let called = inner.call_function().await;
+            let called = call_function(&*function).await;
+            let Some(inner) = inner.upgrade() else { return Ok(()) };
+            let stored = called.map(|token| *inner.token.lock() = token);
             *inner.latest.lock() = None;
-            called
+            stored
         });
-        task.map(|called| called.unwrap_or_else(|_| Err(failed("was cancelled")))).boxed().shared()
+        let abort = task.abort_handle();
+        (task.map(|called| called.unwrap_or_else(|_| Err(failed("was cancelled")))).boxed().shared(), abort)
     }
 }
 
-impl Inner {
-    async fn call_function(&self) -> Result<(), Error> {
-        let called = AssertUnwindSafe(async { (self.function)().await }).catch_unwind();
-        match timeout(CALL_MAX, called).await {
-            Ok(Ok(Ok(token))) => *self.token.lock() = token,
-            Ok(Ok(Err(error))) => return Err(failed(&format!("has failed: {error}"))),
-            Ok(Err(_panic)) => return Err(failed("has panicked")),
-            Err(_late) => return Err(failed(&format!("gave no answer within {} s", CALL_MAX.as_secs()))),
-        }
-        Ok(())
+async fn call_function(function: &Function) -> Result<String, Error> {
+    let called = AssertUnwindSafe(async { function().await }).catch_unwind();
+    match timeout(CALL_MAX, called).await {
+        Ok(Ok(Ok(token))) => Ok(token),
+        Ok(Ok(Err(error))) => Err(failed(&format!("has failed: {error}"))),
+        Ok(Err(_panic)) => Err(failed("has panicked")),
+        Err(_late) => Err(failed(&format!("gave no answer within {} s", CALL_MAX.as_secs()))),
     }
 }
 
@@ -111,5 +122,17 @@ mod tests {
         }
         callback.call().await.unwrap();
         assert_eq!(callback.last_token(), "token 5");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_ends_with_its_callback() {
+        let (sender, mut receiver) = tokio::sync::mpsc::channel::<()>(1);
+        let callback = TokenCallback::new(move || {
+            let held = sender.clone();
+            async move { held.closed().map(|()| Err::<String, _>("closed")).await }
+        });
+        timeout(Duration::from_millis(1), callback.call()).await.unwrap_err();
+        drop(callback);
+        assert_eq!(timeout(CALL_MAX / 2, receiver.recv()).await, Ok(None));
     }
 }

@@ -4,6 +4,7 @@ mod across;
 mod answers;
 mod bundles;
 mod edges;
+mod endings;
 mod hot_rows;
 mod items;
 mod leases;

@@ -13,10 +13,8 @@ use super::{
 };
 use crate::{client::DEADLINE, gateways};
 use bytes::Bytes;
-use meridian::{
-    client::{Error, Router, Row, Time, keys, router},
-    proto::v1,
-};
+use meridian_client::{Error, Router, Row, Time, keys, router};
+use meridian_proto::v1;
 use parking_lot::Mutex;
 use rand::RngExt as _;
 use std::{collections::BTreeMap, marker::PhantomData, sync::Arc, time::Duration};
@@ -31,11 +29,19 @@ impl Client {
     const fn deadline(&self) -> Duration {
         self.1
     }
+
+    #[expect(clippy::unused_self, clippy::unnecessary_wraps, reason = "a simulation has one cluster")]
+    const fn check_same_cluster(&self, _what: &str, _owner: ()) -> Result<(), Error> {
+        Ok(())
+    }
 }
 
 struct Watch<K>(&'static str, PhantomData<K>);
 
 impl<K> Watch<K> {
+    #[expect(clippy::unused_self, reason = "a simulation has one cluster")]
+    const fn client(&self) {}
+
     fn into_request(self) -> v1::WatchRowsRequest {
         v1::WatchRowsRequest { keyspace: self.0.into(), ..Default::default() }
     }

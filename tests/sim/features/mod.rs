@@ -8,6 +8,7 @@
 //! | `ordered` | `shared` | a watch has each change once, by version, with whole transactions |
 //! | `mirror` | `shared` | a mirror has the rows of one moment, which only moves on |
 //! | `locks` | `coordination` | waiters keep their places, and dead ones do not block a lock |
+//! | `endings` | `endings` | a lock that nobody holds becomes free, and a call that has ended sends no write |
 //! | `counters` | `coordination` | the first increment starts the TTL, and later ones keep it |
 //! | `recovery` | `recovered` | a recovery loses only writes that the chosen replica lacked |
 //! | `etcd` | `_etcd`, `_etcd.a`, `_etcd.b` | replies and events agree with a model |
@@ -20,6 +21,7 @@
 
 mod context;
 mod counters;
+mod endings;
 pub(crate) mod etcd;
 mod etcd_again;
 pub(crate) mod etcd_calls;
@@ -40,7 +42,9 @@ use crate::{
     world::World,
 };
 use context::Context;
-use meridian::{env::spawn, key::Layout, placement::SplitPoints};
+use meridian_base::key::Layout;
+use meridian_env::spawn;
+use meridian_placement::SplitPoints;
 use rand::RngExt as _;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -50,7 +54,7 @@ use tokio::task::JoinHandle;
 const SHARE: f64 = 0.25;
 
 /// Each of these must have happened in many runs together.
-pub(crate) const COUNTED: [&str; 23] = [
+pub(crate) const COUNTED: [&str; 27] = [
     "ttl/expired",
     "ttl/not-expired",
     "quota/refused",
@@ -60,6 +64,10 @@ pub(crate) const COUNTED: [&str; 23] = [
     "mirror/moments",
     "locks/taken",
     "locks/died",
+    "endings/taken",
+    "endings/cancelled",
+    "endings/answers-lost",
+    "endings/late",
     "counters/expired",
     "counters/kept",
     "recovery/done",
@@ -87,6 +95,8 @@ pub(crate) struct Features {
     pub(crate) mirror: bool,
     /// The queue of a lock, and counters with a TTL.
     pub(crate) coordination: bool,
+    /// Locks and puts of the client library whose calls are cancelled, or lose their answers.
+    pub(crate) endings: bool,
     pub(crate) recovery: bool,
     pub(crate) etcd: bool,
     /// With `etcd`: whether there are two named stores too, whose replicas are moved.
@@ -106,12 +116,13 @@ pub(crate) struct Features {
 
 impl Features {
     /// The ways to make a plan smaller.
-    pub(crate) const REMOVALS: [fn(&mut Self); 13] = [
+    pub(crate) const REMOVALS: [fn(&mut Self); 14] = [
         |features| features.ttl = false,
         |features| features.quota = false,
         |features| features.ordered_watch = false,
         |features| features.mirror = false,
         |features| features.coordination = false,
+        |features| features.endings = false,
         |features| features.recovery = false,
         |features| features.etcd = false,
         |features| features.named_stores = false,
@@ -134,6 +145,7 @@ impl Features {
             ordered_watch: waiting_calls || has("ordered watch", SHARE),
             mirror: has("mirror", SHARE),
             coordination: waiting_calls || has("coordination", SHARE),
+            endings: has("endings", SHARE),
             recovery: has("recovery", SHARE),
             etcd: has_latest_level && has("etcd", 2.0 * SHARE),
             named_stores: has("named stores", 0.6),
@@ -163,34 +175,39 @@ pub(crate) struct Running {
     recovery: Arc<recovery::Rows>,
     etcd: Vec<Arc<etcd::Clients>>,
     etcd_locks: Arc<etcd_locks::Seen>,
+    endings: Arc<endings::Seen>,
 }
 
 impl Running {
+    fn new(context: Context, features: Features) -> Self {
+        Self {
+            context: Arc::new(context),
+            features,
+            disturbing: Vec::new(),
+            working: Vec::new(),
+            following: Vec::new(),
+            writes: Arc::default(),
+            ttl: Arc::default(),
+            ordered: Arc::default(),
+            mirror: Arc::default(),
+            recovery: Arc::default(),
+            etcd: Vec::new(),
+            etcd_locks: Arc::default(),
+            endings: Arc::default(),
+        }
+    }
+
     /// Creates the keyspaces, and starts the clients.
     pub(crate) async fn start(world: &World, plan: &Plan, failures: &Arc<Failures>) -> Self {
-        let (context, features) = (Arc::new(Context::new(world, plan, failures)), plan.features);
-        let (disturbing, working, following, writes, ttl, ordered, mirror, recovery, etcd, etcd_locks) =
-            Default::default();
-        let mut this = Self {
-            context,
-            features,
-            disturbing,
-            working,
-            following,
-            writes,
-            ttl,
-            ordered,
-            mirror,
-            recovery,
-            etcd,
-            etcd_locks,
-        };
+        let features = plan.features;
+        let mut this = Self::new(Context::new(world, plan, failures), features);
         let context = || Arc::clone(&this.context);
         let has_transactions = features.quota || features.ordered_watch || features.mirror;
         for (keyspace, is_used) in [
             (writes::KEYSPACE, has_transactions || features.ttl),
             (recovery::KEYSPACE, features.recovery),
             (locks::KEYSPACE, features.coordination),
+            (endings::KEYSPACE, features.endings),
         ] {
             if is_used {
                 this.context.create_keyspace(keyspace).await;
@@ -242,6 +259,10 @@ impl Running {
             let contend = |number| spawn(etcd_locks::contend(context(), Arc::clone(&self.etcd_locks), number));
             self.working.extend((0..etcd_locks::CLIENTS).map(contend));
         }
+        if self.features.endings {
+            let work = |client| spawn(endings::work(context(), Arc::clone(&self.endings), client));
+            self.working.extend((0..endings::CLIENTS).map(work));
+        }
         if self.features.waiting_calls {
             create(waiting_calls::STORE).await;
             let stand_by = |number| spawn(waiting_calls::stand_by(context(), number));
@@ -283,6 +304,9 @@ impl Running {
             self.following.drain(..).for_each(|task| task.abort());
             for clients in &self.etcd {
                 etcd::judge(context, clients).await;
+            }
+            if features.endings {
+                endings::judge(context, &self.endings).await;
             }
             self.recovery.note_crashes(&context.world);
             self.check_at_rest().await;

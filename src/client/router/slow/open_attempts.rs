@@ -80,7 +80,7 @@ impl<'a> OpenAttempts<'a> {
     }
 
     /// Waits until any attempt ends. Each does by the deadline of the request.
-    fn next(&mut self) -> impl Future<Output = TurnEnd> {
+    pub(crate) fn next(&mut self) -> impl Future<Output = TurnEnd> {
         poll_fn(|cx| {
             for index in 0..self.0.len() {
                 if let Poll::Ready(answer) = self.0[index].1.as_mut().poll(cx) {

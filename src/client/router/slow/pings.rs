@@ -1,8 +1,8 @@
 //! Asks the members of a partition who leads it, while requests to it are slow. An answer also shows that its node is alive.
 //!
-//! All slow requests to a partition share the pings. [`Outgoing::ping`] is the message.
+//! All slow requests to a partition share the pings. [`Replicas::ping`] sends one.
 
-use crate::router::{Caller, Outgoing, replicas::Replicas};
+use crate::router::{Caller, replicas::Replicas};
 use meridian_base::{
     error::{Error, Reason},
     key::{NodeId, PartitionId},
@@ -69,9 +69,9 @@ pub(in crate::router) fn ping_members<C: Caller>(
 
 async fn ping<C: Caller>(replicas: Arc<Replicas<C>>, pings: Arc<Pings>, partition: PartitionId, node: NodeId) {
     let began = Instant::now();
-    let reply = replicas.caller().send(node, Outgoing::ping(partition), began + PING_MAX).await;
+    let reply = replicas.ping(node, partition, began + PING_MAX).await;
     let is_alive = match reply.map(|reply| reply.result) {
-        Ok(Some(Answer::Error(error))) => {
+        Some(Some(Answer::Error(error))) => {
             let error = Error::from(error);
             if let Some(hint) = &error.hint {
                 replicas.routing().learn(hint);
@@ -79,7 +79,7 @@ async fn ping<C: Caller>(replicas: Arc<Replicas<C>>, pings: Arc<Pings>, partitio
             pings.note_quorum((partition, node), &error);
             error.reason == Reason::NotLeader
         }
-        other => other.is_ok(),
+        other => other.is_some(),
     };
     if is_alive {
         replicas.note_answer(node);

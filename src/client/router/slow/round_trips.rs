@@ -4,7 +4,7 @@
 //! measured. Only reads start a measurement and none waits for it, so a router without reads sends nothing.
 
 use crate::router::{
-    Caller, Outgoing,
+    Caller,
     replicas::{Replicas, is_contact_lost},
 };
 use meridian_base::{
@@ -106,7 +106,7 @@ async fn take_samples<C: Caller>(replicas: Weak<Replicas<C>>, partition: Partiti
 /// How long a node takes to answer a ping. `None`: it does not answer, or cannot serve anybody.
 async fn time_ping<C: Caller>(replicas: &Replicas<C>, partition: PartitionId, node: NodeId) -> Option<Duration> {
     let began = Instant::now();
-    let reply = replicas.caller().send(node, Outgoing::ping(partition), began + SAMPLE_TIME_MAX).await.ok()?;
+    let reply = replicas.ping(node, partition, began + SAMPLE_TIME_MAX).await?;
     let is_lost =
         matches!(&reply.result, Some(Answer::Error(error)) if is_contact_lost(Error::from(error.clone()).reason));
     (!is_lost).then(|| began.elapsed())
