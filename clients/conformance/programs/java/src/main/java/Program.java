@@ -65,7 +65,7 @@ public final class Program {
     }
 
     /** The client adds 10 to 20 threads a second while callbacks wait for one. */
-    private static final int BLOCKING_CALLBACKS = 150;
+    private static final int BLOCKING_CALLBACKS = 1000;
 
     private static final Gson JSON = new GsonBuilder().serializeNulls().create();
     /** Sessions, watches, mirrors, leases and locks by their names, and the futures of requests by their ids. */
@@ -234,22 +234,19 @@ public final class Program {
     /** Returns when callbacks, which block for some time, have taken all threads that the client has for them. */
     private static void occupy(Keyspace<ByteString> rows, long millis) {
         var caller = Thread.currentThread();
-        var isBlocking = new CompletableFuture<Void>();
         var end = new CompletableFuture<Void>();
-        Runnable block = () -> {
-            if (Thread.currentThread() != caller) {
-                isBlocking.complete(null);
-                end.join();
-            }
-        };
+        // Such a wait fails on a thread of the client, and needs no node.
+        var hasty = rows.withTimeout(Duration.ZERO).async();
         for (int count = 0; count < BLOCKING_CALLBACKS; count++) {
-            var lock = rows.async().tryLock(bytes("occupied"), Duration.ofSeconds(10));
-            lock.thenAccept(taken -> taken.ifPresent(Lock::closeAsync)).thenRun(block);
+            hasty.lock(bytes("occupied"), Duration.ofSeconds(1), Duration.ZERO).whenComplete((lock, thrown) -> {
+                if (Thread.currentThread() != caller) {
+                    end.join();
+                }
+            });
         }
-        isBlocking.completeOnTimeout(null, millis, TimeUnit.MILLISECONDS).join();
-        end.completeOnTimeout(null, millis, TimeUnit.MILLISECONDS);
-        // The other callbacks follow the first one.
+        // Lets the waits reach their callbacks.
         LockSupport.parkNanos(Duration.ofMillis(300).toNanos());
+        end.completeOnTimeout(null, millis, TimeUnit.MILLISECONDS);
     }
 
     private static Object keepBusy(Keyspace<ByteString> rows, Request r) {
@@ -414,8 +411,11 @@ public final class Program {
             }
             case "lease" -> HELD.put(r.name, client.lease(Duration.ofMillis(r.ttlMs)));
             case "revoke" -> Program.<Lease>named(r.name).close();
-            case "lock" ->
-                HELD.put(r.name, rows.lock(bytes(r.key), Duration.ofMillis(r.ttlMs), Duration.ofMillis(r.timeoutMs)));
+            case "lock" -> {
+                // The limit of a wait is not that of its keyspace.
+                var plain = client.byteKeyspace(r.keyspace);
+                HELD.put(r.name, plain.lock(bytes(r.key), Duration.ofMillis(r.ttlMs), Duration.ofMillis(r.timeoutMs)));
+            }
             case "held" -> {
                 Lock lock = named(r.name);
                 return Map.of("held", lock.isHeld(), "version", "" + lock.version());
