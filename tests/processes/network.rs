@@ -81,7 +81,7 @@ impl Encrypted {
         let paths = Paths { folder: None, ca_file: Some(self.folder().join("ca.crt")) };
         let (certificates, address) = (Certificates::of_client(paths, NODE_NAME).unwrap(), self.fleet.address(0));
         let stream = TcpStream::connect(&address).await.unwrap();
-        let stream = certificates.connect(stream, &address, Protocol::Grpc).await.unwrap();
+        let stream = certificates.connect(stream.into(), &address, Protocol::Grpc).await.unwrap();
         let (calls, connection) = h2::client::handshake(stream).await.unwrap();
         meridian::env::spawn(connection);
         let request = Request::post(format!("https://node.meridian/meridian.v1.Kv/{method}"))
