@@ -4,9 +4,8 @@
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> std::process::ExitCode {
-    // Turns off transparent huge pages. The kernel fills a huge page with zeros when any part of it is first used.
-    // openraft allocates 1.6 MiB per replica and uses little of it. Without huge pages an idle replica takes a tenth of
-    // the memory, and writes are faster. A kernel without huge pages refuses the call, which does no harm.
+    // Turns off transparent huge pages. The kernel fills all 2 MiB of one when any part is first used, so the partly
+    // used blocks of the allocator would count in full. A kernel without huge pages refuses the call, which does no harm.
     #[cfg(target_os = "linux")]
     let _refused = rustix::thread::disable_transparent_huge_pages(true);
     meridian::version::set_build(env!("MERIDIAN_VERSION"));

@@ -3,7 +3,7 @@
 pub mod codec;
 pub mod error;
 pub mod feature;
-mod invariant;
+pub mod invariant;
 pub mod key;
 pub mod plant;
 pub mod version;

@@ -7,7 +7,7 @@
 //! record that would break this is refused and changes nothing.
 
 use super::Record;
-use meridian_base::invariant;
+use meridian_base::hard_invariant;
 use std::{io, ops::Range};
 
 /// The indexes of one replica's log.
@@ -63,7 +63,10 @@ impl Extent {
         }
         let end = first.checked_add(count).ok_or_else(|| refused("log index overflow"))?;
         self.live = if self.live.is_empty() { first..end } else { self.live.start..end };
-        invariant!(self.purged.is_none_or(|purged| self.live.start == purged + 1), "entries follow the purged ones");
+        hard_invariant!(
+            self.purged.is_none_or(|purged| self.live.start == purged + 1),
+            "entries follow the purged ones"
+        );
         Ok(())
     }
 

@@ -101,8 +101,6 @@ impl RaftConfig {
             api_channel_size: Some(CORE_QUEUE),
             notification_channel_size: Some(CORE_QUEUE),
             state_machine_channel_size: Some(MACHINE_QUEUE),
-            // Nobody reads these statistics, and each stage would cost memory per group.
-            log_stage_capacity: Some(1),
             ..Config::default()
         };
         config.validate().map_err(|error| error.to_string())

@@ -11,7 +11,7 @@
 //! * the stored length goes down only when it covers what is left of all earlier promises.
 
 use bytes::Bytes;
-use meridian_base::invariant;
+use meridian_base::hard_invariant;
 use meridian_env as env;
 use meridian_log::LogEngine;
 use parking_lot::Mutex;
@@ -83,7 +83,7 @@ impl LeaseLengths {
     /// For how long a promise that is given now holds, even if the node restarts with other settings.
     pub(crate) fn stated(&self) -> Duration {
         let stated = self.own.min(self.state.lock().stored);
-        invariant!(stated <= STATED_MAX, "a stored length has a limit");
+        hard_invariant!(stated <= STATED_MAX, "a stored length has a limit");
         stated
     }
 

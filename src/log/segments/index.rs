@@ -16,7 +16,7 @@
 
 use super::super::{EntryBytes, Record, extent::Extent};
 use bytes::Bytes;
-use meridian_base::invariant;
+use meridian_base::hard_invariant;
 use std::{
     collections::{BTreeMap, VecDeque},
     ops::Range,
@@ -125,7 +125,7 @@ impl Stretch {
 
     /// Adds the next run, and joins it with the last one if they share a frame. Returns false if it needs another stretch.
     fn push(&mut self, run: &Run) -> bool {
-        invariant!(self.end.index == run.indexes.start, "runs are in the order of indexes, without a gap");
+        hard_invariant!(self.end.index == run.indexes.start, "runs are in the order of indexes, without a gap");
         let last = self.run(self.starts.len() - 1).location;
         if last != run.location {
             if last.frame > run.location.frame || self.starts.len() == STRETCH_RUNS_MAX {
@@ -212,7 +212,7 @@ impl ReplicaIndex {
             }
             Record::Append { .. } | Record::Committed(_) => {}
         }
-        invariant!(
+        hard_invariant!(
             self.stretches.front().zip(self.stretches.back()).map_or(self.extent.live.is_empty(), |(first, last)| {
                 self.extent.live == (first.border(0).index..last.end.index)
             }),
@@ -272,7 +272,7 @@ impl ReplicaIndex {
     pub(super) fn move_run(&mut self, run: &Run, to: Location) {
         let position = self.position_of(run.indexes.start);
         let stretch = &mut self.stretches[position];
-        invariant!(stretch.run(0) == *run, "runs are copied in the order of their frames");
+        hard_invariant!(stretch.run(0) == *run, "runs are copied in the order of their frames");
         stretch.starts.pop_front();
         if stretch.starts.is_empty() {
             self.stretches.remove(position);

@@ -13,7 +13,7 @@
 //! * it counts only in the term in which the request was sent.
 
 use crate::storage::state_machine::Raft;
-use meridian_base::{invariant, key::ReplicaId};
+use meridian_base::{hard_invariant, key::ReplicaId};
 use meridian_env::Clock;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
@@ -76,7 +76,7 @@ impl QuorumContact {
     /// Records that `by` follows the leader of `term`, and has answered a request that was sent at `asked_at`. `lease` is the
     /// length of its promise, if it has stated one.
     pub(crate) fn record(&self, by: ReplicaId, term: u64, asked_at: Duration, lease: Option<Duration>) {
-        invariant!(asked_at <= self.now(), "a request is sent before it is answered");
+        hard_invariant!(asked_at <= self.now(), "a request is sent before it is answered");
         let raise = |times: &mut Times, time| {
             let latest = times.entry(by).or_insert((term, time));
             *latest = (*latest).max((term, time));

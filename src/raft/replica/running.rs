@@ -32,7 +32,7 @@ use crate::{
     types::{Leadership, SnapshotMeta, Types, watch},
 };
 use meridian_base::{
-    invariant,
+    hard_invariant,
     key::{PartitionId, Replica, ReplicaId},
 };
 use meridian_env as env;
@@ -145,6 +145,9 @@ impl RunningReplica {
         let me = Replica { id: replica, node: hub.node() };
         let log = Log::open(&hub.storage.engine, (group, replica), found, hub.config.log_keep_bytes)
             .map_err(OpenError::Log)?;
+        if let Some(snapshot) = begun.last_log_id {
+            log.check_continues(snapshot).map_err(OpenError::Log)?;
+        }
         snapshots.take_at_bytes.store(hub.config.snapshot_bytes, Ordering::Release);
         let (machine, released) = StateMachine::new(Arc::clone(&cell), Arc::clone(&snapshots), log.clone(), begun);
         let pauses = LeaderPauses::new(Arc::clone(&hub.leases));
@@ -297,7 +300,10 @@ impl RunningReplica {
         };
         let Some(upto) = snapshot.map(|snapshot| snapshot.min(keep_from).min(needed_by_none)) else { return };
         if purged < Some(upto) {
-            invariant!(upto <= self.snapshots.stored_index(), "the log is purged only up to a stored snapshot: {upto}");
+            hard_invariant!(
+                upto <= self.snapshots.stored_index(),
+                "the log is purged only up to a stored snapshot: {upto}"
+            );
             self.server.network.purge_wanted.store(upto, Ordering::Release);
             // Fails if the replica has stopped; then there is nothing to purge.
             let _ = self.raft.trigger().purge_log(upto).await;

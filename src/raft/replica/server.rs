@@ -35,7 +35,7 @@ use crate::{
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use meridian_base::{
     feature::Level,
-    invariant,
+    hard_invariant,
     key::{Replica, ReplicaId},
 };
 use meridian_transport::{Kind, endpoint::Reply};
@@ -202,7 +202,7 @@ impl Server {
         let response = |outcome| messages::encode_append_response(&AppendResponse { outcome, promise });
         reply.send(match self.raft.append_entries(request).await {
             Ok(Ok(_)) => {
-                invariant!(
+                hard_invariant!(
                     last.is_none_or(|last| self.log.has_synced(last)),
                     "entries are synced before they are acknowledged: {last:?}"
                 );
@@ -246,7 +246,7 @@ impl Server {
         request.leadership_transfer_from = transferring.or_else(|| early.as_ref().map(|early| early.against));
         reply.send(match self.raft.vote(request).await {
             Ok(response) => {
-                invariant!(
+                hard_invariant!(
                     !response.vote_granted || self.log.vote() >= Some(response.vote),
                     "a vote is synced before it is granted"
                 );

@@ -19,7 +19,7 @@ use crate::{
 use bytes::Bytes;
 use futures_util::{Stream, stream};
 use meridian_base::{
-    invariant,
+    hard_invariant, invariant,
     key::{PartitionId, ReplicaId},
     plant::{Bug, planted},
 };
@@ -113,7 +113,7 @@ impl Contents {
                 self.last()
             )));
         }
-        invariant!(self.last() < Some(entry.log_id), "the terms of a log only rise: {}", entry.log_id);
+        hard_invariant!(self.last() < Some(entry.log_id), "the terms of a log only rise: {}", entry.log_id);
         self.bytes += entry_size(&entry);
         self.memory_bytes += entry_size(&entry);
         self.entries.push_back(entry);
@@ -149,11 +149,11 @@ impl Contents {
 
     /// Truncates the log: drops `index` and all later entries. They are not applied, so they are in memory.
     fn truncate_from(&mut self, index: u64) {
-        invariant!(
+        hard_invariant!(
             self.committed.is_none_or(|committed| committed.index < index || !self.contains(&committed)),
             "no committed entry is truncated: {index}"
         );
-        invariant!(
+        hard_invariant!(
             self.on_disk.back().is_none_or(|(last, _)| last.index < index),
             "only entries in memory are truncated"
         );
@@ -184,6 +184,21 @@ impl Contents {
     }
 }
 
+/// What the engine has reported of appended entries.
+struct Syncs {
+    /// The newest entry that has been synced.
+    newest: Option<LogId>,
+    /// How long the latest entries took to become durable.
+    time: Duration,
+}
+
+impl Syncs {
+    fn record(&mut self, synced: Option<LogId>, time: Duration) {
+        self.newest = self.newest.max(synced);
+        self.time = time;
+    }
+}
+
 struct Shared {
     group: PartitionId,
     replica: ReplicaId,
@@ -191,10 +206,7 @@ struct Shared {
     contents: Mutex<Contents>,
     vote: Mutex<Option<Vote>>,
     vote_times: Arc<VoteTimes>,
-    /// How long the latest entries took to become durable.
-    sync_time: Arc<Mutex<Duration>>,
-    /// The newest entry that has been synced. Only builds with debug assertions keep it up to date.
-    synced: Arc<Mutex<Option<LogId>>>,
+    syncs: Arc<Mutex<Syncs>>,
     /// [`MEMORY_BYTES`], or less if the settings say so.
     memory_bytes: u64,
 }
@@ -223,7 +235,7 @@ impl Log {
 
     /// How long the latest entries took to become durable.
     pub(crate) fn sync_time(&self) -> Duration {
-        *self.0.sync_time.lock()
+        self.0.syncs.lock().time
     }
 
     pub(crate) fn vote_times(&self) -> &Arc<VoteTimes> {
@@ -232,8 +244,8 @@ impl Log {
 
     /// For assertions: whether this entry or a newer one has been synced, or has been replaced by a snapshot.
     pub(crate) fn has_synced(&self, entry: LogId) -> bool {
-        let purged = self.0.contents.lock().purged;
-        Some(entry) <= purged.max(*self.0.synced.lock())
+        let synced = self.0.syncs.lock().newest;
+        Some(entry) <= synced || Some(entry) <= self.0.contents.lock().purged
     }
 
     /// Position of the last entry; `None` if the log never had one.
@@ -245,7 +257,7 @@ impl Log {
     /// entries stay in memory, and no more than [`MEMORY_BYTES`].
     ///
     /// # Errors
-    /// When the entries are damaged or not contiguous.
+    /// When the entries are damaged, not contiguous, or out of order.
     pub(crate) fn open(
         engine: &Arc<dyn LogEngine>,
         (group, replica): (PartitionId, ReplicaId),
@@ -259,11 +271,14 @@ impl Log {
             ..Contents::default()
         };
         for (marker, bytes) in &found.unloaded {
-            contents.on_disk.push_back((codec::decode_log_id(marker)?, *bytes));
+            let log_id = codec::decode_log_id(marker)?;
+            check_order(contents.last(), log_id)?;
+            contents.on_disk.push_back((log_id, *bytes));
             contents.bytes += bytes;
         }
         for (index, bytes) in &found.entries {
             let entry = decode_entry_at(*index, bytes)?;
+            check_order(contents.last(), entry.log_id)?;
             contents.push(entry).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
         }
         // The committed position is not synced together with the entries. It counts only if its entry has survived.
@@ -276,13 +291,27 @@ impl Log {
             group,
             replica,
             engine: Arc::clone(engine),
-            synced: Arc::new(Mutex::new(contents.last())),
+            syncs: Arc::new(Mutex::new(Syncs { newest: contents.last(), time: Duration::ZERO })),
             contents: Mutex::new(contents),
             vote: Mutex::new(vote),
             vote_times: Arc::default(),
-            sync_time: Arc::default(),
             memory_bytes,
         })))
+    }
+
+    /// Checks that the entries which will be applied after this snapshot belong to it.
+    ///
+    /// # Errors
+    /// When the log passes the snapshot with an entry of an earlier term. Then the two files come from different histories.
+    pub(crate) fn check_continues(&self, snapshot: LogId) -> io::Result<()> {
+        let contents = self.0.contents.lock();
+        // A log that ends before the snapshot is replaced by it.
+        if contents.last() <= Some(snapshot) {
+            return Ok(());
+        }
+        let on_disk = contents.on_disk.iter().map(|(log_id, _)| *log_id);
+        let mut all = on_disk.chain(contents.entries.iter().map(|entry| entry.log_id));
+        all.find(|next| next.index > snapshot.index).map_or(Ok(()), |next| check_order(Some(snapshot), next))
     }
 
     /// Size of all entries, in bytes.
@@ -416,7 +445,7 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        invariant!(self.vote() <= Some(*vote), "the vote only rises: {vote} after {:?}", self.vote());
+        hard_invariant!(self.vote() <= Some(*vote), "the vote only rises: {vote} after {:?}", self.vote());
         if planted(Bug::VoteNotPersisted) {
             *self.0.vote.lock() = Some(*vote);
             return Ok(());
@@ -434,7 +463,7 @@ impl RaftLogStorage<Types> for Log {
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         if let Some(committed) = committed {
             let before = self.0.contents.lock().committed.replace(committed);
-            invariant!(before <= Some(committed), "the commit index only rises: {committed} after {before:?}");
+            hard_invariant!(before <= Some(committed), "the commit index only rises: {committed} after {before:?}");
             self.submit(Record::Committed(codec::encode_log_id(&committed)), None);
         }
         Ok(())
@@ -465,15 +494,11 @@ impl RaftLogStorage<Types> for Log {
                 callback.io_completed(Ok(()));
             }
             Some(first) => {
-                let progress = cfg!(debug_assertions).then(|| (Arc::clone(&self.0.synced), self.last()));
-                let sync_time = Arc::clone(&self.0.sync_time);
+                let last = self.last();
+                let syncs = Arc::clone(&self.0.syncs);
                 let began = Instant::now();
                 let done = move |result: io::Result<()>| {
-                    *sync_time.lock() = began.elapsed();
-                    if let Some((synced, last)) = progress.filter(|_| result.is_ok()) {
-                        let mut synced = synced.lock();
-                        *synced = last.max(*synced);
-                    }
+                    syncs.lock().record(last.filter(|_| result.is_ok()), began.elapsed());
                     callback.io_completed(
                         result.or_else(|error| if planted(Bug::FsyncErrorIgnored) { Ok(()) } else { Err(error) }),
                     );
@@ -503,6 +528,16 @@ impl RaftLogStorage<Types> for Log {
         }
         self.submit(Record::Purge { upto: log_id.index, marker: codec::encode_log_id(&log_id) }, None);
         Ok(())
+    }
+}
+
+/// Refuses a stored entry whose term is lower than that of the entry before it.
+fn check_order(before: Option<LogId>, next: LogId) -> io::Result<()> {
+    match before {
+        Some(before) if next <= before => {
+            Err(io::Error::new(io::ErrorKind::InvalidData, format!("entry {next} cannot follow entry {before}")))
+        }
+        _ => Ok(()),
     }
 }
 

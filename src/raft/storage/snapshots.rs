@@ -19,7 +19,7 @@ use crate::{
 };
 use bytes::{BufMut as _, Bytes, BytesMut};
 use meridian_base::{
-    invariant,
+    hard_invariant,
     key::{PartitionId, ReplicaId},
 };
 use meridian_env as env;
@@ -245,7 +245,7 @@ impl ReplicaSnapshots {
     async fn finish(&self, writer: Box<dyn SnapshotWriter>, meta: &SnapshotMeta) -> io::Result<SnapshotHandle> {
         self.simulate_disk().await;
         let index = position(meta.last_log_id.as_ref()).index;
-        invariant!(self.stored_index() <= index, "no snapshot replaces a newer one: {index}");
+        hard_invariant!(self.stored_index() <= index, "no snapshot replaces a newer one: {index}");
         let meta = codec::encode_meta(meta);
         let handle = self.io(move || writer.finish(meta)).await?;
         self.stored_bytes.store(handle.len, Ordering::Release);

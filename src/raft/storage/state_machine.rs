@@ -14,7 +14,7 @@ use crate::{
 };
 use futures_util::{Stream, StreamExt as _};
 use meridian_base::{
-    invariant,
+    hard_invariant,
     plant::{Bug, planted},
 };
 use openraft::{
@@ -72,9 +72,9 @@ impl StateMachine {
                 None
             }
         };
-        invariant!(self.applied < Some(log_id), "entries are applied in order: {log_id} after {:?}", self.applied);
+        hard_invariant!(self.applied < Some(log_id), "entries are applied in order: {log_id} after {:?}", self.applied);
         // openraft's own tests of a state machine leave gaps.
-        invariant!(
+        hard_invariant!(
             cfg!(test) || self.applied.is_none_or(|applied| applied.index + 1 == log_id.index),
             "no entry is skipped: {log_id}"
         );
@@ -137,7 +137,7 @@ impl RaftStateMachine<Types> for StateMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, content: Content) -> io::Result<()> {
-        invariant!(meta.last_log_id >= self.applied, "a snapshot undoes no applied entry: {:?}", self.applied);
+        hard_invariant!(meta.last_log_id >= self.applied, "a snapshot undoes no applied entry: {:?}", self.applied);
         self.snapshots.install(&*self.cell, meta, content).await?;
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();

@@ -308,6 +308,7 @@ async fn a_group_of_one_restarts_alone() {
 
 #[tokio::test(start_paused = true)]
 async fn damaged_logs_are_refused() {
+    use crate::types::{Entry, Payload, codec, log_id};
     let mut world = World::with_group(1, RaftConfig::default()).await;
     world.write("x", 1).await;
     let hub = std::sync::Arc::clone(&world.nodes[&1].process.as_ref().unwrap().hub);
@@ -326,10 +327,17 @@ async fn damaged_logs_are_refused() {
     damaged.entries.insert(middle, bytes::Bytes::from_static(b"?"));
     let error = open(damaged).await;
     assert!(error.to_string().contains(&middle.to_string()), "{error}");
+    let last = *found.entries.keys().next_back().unwrap();
+    let mut older = found.clone();
+    let entry = Entry { log_id: log_id(0, 0, last), payload: Payload::Blank };
+    let mut bytes = bytes::BytesMut::new();
+    codec::put_entry(&mut bytes, &entry);
+    older.entries.insert(last, [&found.entries[&last][..1], &bytes].concat().into());
+    let error = open(older).await;
+    assert!(error.to_string().contains("cannot follow"), "{error}");
     // A log that was purged needs the snapshot up to which it was purged.
     let mut purged = found;
-    let last = *purged.entries.keys().next_back().unwrap();
-    let marker = crate::types::codec::encode_log_id(&crate::types::log_id(1, 1, last));
+    let marker = codec::encode_log_id(&log_id(1, 1, last));
     purged.entries.clear();
     purged.purged = Some((last, marker));
     assert!(matches!(open(purged).await, OpenError::State(_)));

@@ -179,3 +179,16 @@ async fn entries_that_left_the_memory_are_read_from_disk() {
     evicted_entries_are_read_from_disk(Arc::new(SegmentLog::open(dir.path(), SegmentOptions::default()).unwrap()))
         .await;
 }
+
+#[tokio::test]
+async fn a_log_that_passes_its_snapshot_with_an_earlier_term_is_refused() {
+    let engine: Arc<dyn LogEngine> = Arc::new(MemoryLog::immediate());
+    let mut log = open(&engine, (PartitionId(1), ReplicaId(1)), &Recovered::default());
+    let entries = [(1, 1), (1, 2), (1, 3), (3, 4)];
+    let entries = entries.map(|(term, index)| Entry { log_id: log_id(term, 1, index), payload: Payload::Blank });
+    log.blocking_append(entries).await.unwrap();
+    assert!(log.check_continues(log_id(1, 1, 2)).is_ok());
+    assert!(log.check_continues(log_id(4, 1, 2)).is_ok(), "the snapshot replaces the whole log");
+    let error = log.check_continues(log_id(2, 1, 2)).unwrap_err();
+    assert!(error.to_string().contains("cannot follow"), "{error}");
+}

@@ -81,6 +81,7 @@ pub async fn run(args: Dev, options: &Options, output: &mut Output) -> Result<()
     let http_port = args.http_port.unwrap_or_else(above);
     crate::forced_stop::arm()?;
     telemetry::install_logs(&args.log, LogFormat::Text);
+    meridian_base::invariant::stop_with(super::start::stop_node);
     let (down_after_ms, split_bytes) = (args.down_after, args.split_bytes);
     let (tls_dir, tls_name) = (options.tls_dir.as_ref().map(PathBuf::from), options.tls_name.clone());
     let etcd_port = |port| meridian_node::config::EtcdPort { address: (Ipv4Addr::LOCALHOST, port).into(), store: None };

@@ -173,6 +173,7 @@ pub async fn run(mut args: Start, output: &mut Output) -> Result<(), Failure> {
     forced_stop::arm()?;
     telemetry::install_logs(&config.log_level, config.log_format);
     telemetry::log_panics();
+    meridian_base::invariant::stop_with(stop_node);
     prepare_process();
     let is_warning_wanted = !config.insecure;
     if let Some(endpoint) = &config.otlp_endpoint {
@@ -234,6 +235,12 @@ fn open_warning(address: SocketAddr, accepts_plain: bool) -> Option<String> {
              docs/operate/security.md says how to encrypt them, and --insecure silences this warning"
         )
     })
+}
+
+/// Ends the process like a crash, because an invariant of Raft or of the log is broken. The other replicas go on.
+pub(super) fn stop_node(broken: &str) -> ! {
+    tracing::error!("{broken}; the node stops, so that it acknowledges nothing wrongly. Please report this fault");
+    telemetry::abort()
 }
 
 /// Makes new files private, and allows as many open files as the system grants.

@@ -7,6 +7,9 @@ use std::borrow::Cow;
 /// Most columns. Spreadsheets have as many.
 const COLUMNS_MAX: usize = 16_384;
 
+/// The error of a row that ends within quotes.
+const NEVER_CLOSED: &str = "a field begins with a quote that is never closed";
+
 /// How a table separates its fields.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Dialect {
@@ -84,7 +87,7 @@ impl Dialect {
 fn unquoted(mut tail: &[u8]) -> Result<(Vec<u8>, &[u8]), String> {
     let mut field = Vec::new();
     loop {
-        let end = memchr::memchr(b'"', tail).ok_or("a field begins with a quote that is never closed")?;
+        let end = memchr::memchr(b'"', tail).ok_or(NEVER_CLOSED)?;
         field.extend_from_slice(&tail[..end]);
         tail = &tail[end + 1..];
         let Some(more) = tail.strip_prefix(b"\"") else { return Ok((field, tail)) };
@@ -115,7 +118,7 @@ mod tests {
                 let line: Vec<u8> = (0..7).map(|place| b"\", a"[number >> (2 * place) & 3]).collect();
                 let is_open = match dialect.split(&line) {
                     Ok(_) => false,
-                    Err(error) if error.contains("never closed") => true,
+                    Err(error) if error == NEVER_CLOSED => true,
                     Err(_) => continue,
                 };
                 assert_eq!(dialect.ends_in_quotes(&line, false), is_open, "{}", shown(&line));

@@ -25,7 +25,7 @@ use bytes::Bytes;
 use compaction::Compaction;
 use entries::Reader;
 use meridian_base::{
-    invariant,
+    hard_invariant,
     plant::{Bug, planted},
 };
 use meridian_faults::Control;
@@ -140,11 +140,11 @@ impl Writer {
             follow_ups.push(follow_up);
         }
         let written = if sync { self.commit() } else { self.check_failed() };
-        invariant!(
+        hard_invariant!(
             written.is_err() || self.frame.len() == frame::HEAD_BYTES,
             "no record is acknowledged before its sync"
         );
-        invariant!(written.is_err() || !self.failed, "nothing is acknowledged after a failed write");
+        hard_invariant!(written.is_err() || !self.failed, "nothing is acknowledged after a failed write");
         for follow_up in follow_ups {
             match follow_up {
                 FollowUp::Record(key, staged, done) => {
