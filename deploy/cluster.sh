@@ -362,7 +362,11 @@ up() {
   stop_removed
   say "healthy: $(members | wc -l | tr -d ' ') nodes, $REPLICAS replicas. Try:"
   printf '%s\n' "$BIN --endpoints $(addresses) kv put hello world && $BIN --endpoints $(addresses) kv get hello"
+  show_warnings
 }
+
+# The plain status prints the warnings to standard error.
+show_warnings() { meridian cluster status -o plain >/dev/null || true; }
 
 status() {
   local i pid removed
@@ -440,6 +444,7 @@ roll() {
   trap - EXIT
   say "every node was restarted"
   await_health
+  show_warnings
 }
 
 # Hands the command line over to `meridian deploy` if it is about other machines. Otherwise returns.

@@ -1,4 +1,4 @@
-# Tests of the alerts about backups: promtool test rules deploy/monitoring/alerts.test.yaml
+# Tests of the alerts: promtool test rules deploy/monitoring/alerts.test.yaml
 rule_files: [alerts.yaml]
 evaluation_interval: 5m
 tests:
@@ -48,3 +48,44 @@ tests:
       - { series: 'kube_cronjob_status_active{cronjob="meridian-backup"}', values: "1x12" }
     promql_expr_test:
       - { eval_time: 1h, expr: *firing, exp_samples: [{ labels: '{alertname="MeridianBackupFailed"}', value: 2 }] }
+  - name: two nodes do not reach each other, and only one node knows it
+    interval: 1m
+    input_series:
+      - { series: 'meridian_findings{instance="a",kind="disconnected",level="problem"}', values: "0x20" }
+      - { series: 'meridian_findings{instance="b",kind="disconnected",level="problem"}', values: "1x12 0x7" }
+    promql_expr_test:
+      - { eval_time: 0m, expr: &found 'count by (alertname, kind) (ALERTS{alertstate="firing"})', exp_samples: [] }
+      - { eval_time: 10m, expr: *found, exp_samples: [{ labels: '{alertname="MeridianProblem",kind="disconnected"}', value: 1 }] }
+      - { eval_time: 20m, expr: *found, exp_samples: [] }
+  - name: the driver has no leader, and a later release has a new kind
+    interval: 1m
+    input_series:
+      - { series: 'meridian_findings{kind="driver_no_leader",level="outage"}', values: "1x10" }
+      - { series: 'meridian_findings{kind="new",level="starting"}', values: "1x10" }
+    promql_expr_test:
+      - eval_time: 10m
+        expr: *found
+        exp_samples:
+          - { labels: '{alertname="MeridianOutage",kind="driver_no_leader"}', value: 1 }
+          - { labels: '{alertname="MeridianProblem",kind="new"}', value: 1 }
+  - name: a finding with its own alert fires only that, and warnings fire no general alert
+    interval: 1m
+    input_series:
+      - { series: 'meridian_findings{kind="no_quorum",level="outage"}', values: "1x10 0x70" }
+      - { series: 'meridian_partitions_without_quorum', values: "3x10 0x70" }
+      - { series: 'meridian_findings{kind="drained",level="warning"}', values: "1x80" }
+    promql_expr_test:
+      - { eval_time: 10m, expr: *found, exp_samples: [{ labels: '{alertname="MeridianPartitionsWithoutQuorum"}', value: 1 }] }
+      - { eval_time: 80m, expr: *found, exp_samples: [] }
+  - name: the node with an expired certificate is no target
+    interval: 1m
+    input_series:
+      - { series: 'meridian_findings{kind="certificate_expired",level="problem"}', values: "1x70" }
+    promql_expr_test:
+      - { eval_time: 70m, expr: *found, exp_samples: [{ labels: '{alertname="MeridianUnhealthy"}', value: 1 }] }
+  - name: a node could not write its owner.json
+    interval: 1m
+    input_series:
+      - { series: 'meridian_host_fault{kind="owner_unwritten"}', values: "1x10" }
+    promql_expr_test:
+      - { eval_time: 10m, expr: *found, exp_samples: [{ labels: '{alertname="MeridianOwnerUnwritten",kind="owner_unwritten"}', value: 1 }] }

@@ -21,6 +21,33 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not answer"
           description: Start it again, or replace it if its disk is lost.
+      # These two cover each finding that has no rule of its own, also those of later releases.
+      - alert: MeridianOutage
+        expr: >
+          max by (kind) (meridian_findings{level=~"outage",
+          kind!~"no_quorum|driver_no_quorum|no_leader|disk_full|hung_disk|files_lost|keyspace_incomplete"}) > 0
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "The cluster has an outage: {{ $labels.kind }}"
+          description: "`meridian cluster doctor` says what to do. See docs/operate/findings.md."
+      - alert: MeridianProblem
+        expr: >
+          max by (kind) (meridian_findings{level=~"problem|starting",
+          kind!~"no_leader|behind|too_few_replicas|disk_full|hung_disk|files_lost|disk_unchecked|descriptors_used_up|certificate_expired"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The cluster has a problem: {{ $labels.kind }}"
+          description: "`meridian cluster doctor` says what to do. See docs/operate/findings.md."
+      # This also fires if findings take turns, or if the node with the fault is no target of Prometheus.
+      - alert: MeridianUnhealthy
+        expr: max(meridian_findings{level=~"outage|problem|starting"}) > 0
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: The cluster has been unhealthy for an hour
+          description: "`meridian cluster doctor` says why."
       - alert: MeridianPartitionsWithoutQuorum
         expr: max(meridian_partitions_without_quorum) > 0
         for: 10s
@@ -211,6 +238,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot check its surroundings ({{ $labels.kind }})"
           description: "`meridian cluster doctor` names the cause. See docs/operate/host-checks.md."
+      - alert: MeridianOwnerUnwritten
+        expr: meridian_host_fault{kind="owner_unwritten"} == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} could not write its owner.json"
+          description: "`meridian cluster doctor` names the cause. See docs/operate/replace-a-node.md."
       - alert: MeridianConnectionsRefused
         expr: rate(meridian_connections_refused_total[5m]) > 0
         for: 15m

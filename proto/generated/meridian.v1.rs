@@ -2987,6 +2987,9 @@ pub struct ClusterStatusReply {
     /// True if the cluster is not healthy only because stores of etcd's API refuse calls until they are restored.
     #[prost(bool, tag = "43")]
     pub lacks_only_rows: bool,
+    /// As in `DiagnoseReply`.
+    #[prost(message, repeated, tag = "44")]
+    pub findings: ::prost::alloc::vec::Vec<Finding>,
 }
 /// Lets the cluster accept only encrypted connections.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3451,7 +3454,7 @@ pub struct DiagnoseRequest {
     pub if_lost: ::prost::alloc::vec::Vec<u64>,
 }
 /// What is wrong in the cluster.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DiagnoseReply {
     /// The problems, for people: one line each, the worst first. Empty: nothing is wrong.
     #[prost(string, repeated, tag = "1")]
@@ -3487,6 +3490,28 @@ pub struct DiagnoseReply {
     /// What should be done although nothing is wrong now, for people: one line each.
     #[prost(string, repeated, tag = "11")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The problems, the warnings and what is changing, for programs, the worst first. Nodes before release 0.6 send none.
+    #[prost(message, repeated, tag = "12")]
+    pub findings: ::prost::alloc::vec::Vec<Finding>,
+}
+/// One thing that is wrong, should be done, or is changing.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Finding {
+    /// A stable name, such as `no_quorum`. docs/operate/findings.md lists them. Later releases add more.
+    #[prost(string, tag = "1")]
+    pub kind: ::prost::alloc::string::String,
+    /// `outage`, `problem` or `starting`, which make the cluster unhealthy; `warning`; or `change`.
+    #[prost(string, tag = "2")]
+    pub level: ::prost::alloc::string::String,
+    /// What is the case and what to do, for people. The wording may change.
+    #[prost(string, tag = "3")]
+    pub text: ::prost::alloc::string::String,
+    /// Ids of the nodes that it is about.
+    #[prost(uint64, repeated, tag = "4")]
+    pub nodes: ::prost::alloc::vec::Vec<u64>,
+    /// Ids of the partitions that it is about, at most 1,000.
+    #[prost(uint64, repeated, tag = "5")]
+    pub partitions: ::prost::alloc::vec::Vec<u64>,
 }
 /// Drops a keyspace with all its rows.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

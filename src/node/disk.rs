@@ -11,7 +11,7 @@ use super::{Node, Partition, identity::LOCK_FILE, parts::Disk};
 use budget::ReplicaSize;
 use measure::FileSystem;
 use meridian_base::plant::{Bug, planted};
-use meridian_placement::diagnosis::HostFault;
+use meridian_placement::diagnosis::Kind;
 use meridian_raft::Room;
 use meridian_telemetry as telemetry;
 use std::{io, sync::Weak, time::Duration};
@@ -81,7 +81,7 @@ pub(super) async fn run(node: Weak<Node>, disk: Disk) {
         let Some(this) = node.upgrade() else { return };
         failures = if checked.is_err() { failures + 1 } else { 0 };
         let failure = checked.err().filter(|_| failures >= FAILURES_MIN).map(|error| error.to_string());
-        this.set_host_fault(HostFault::DiskUnchecked, failure.as_deref());
+        this.set_host_fault(Kind::DiskUnchecked, failure.as_deref());
         this.conditions.update(|own| own.slow_sync_ms = slow);
         let mut pause = LOOK_EVERY_MAX;
         if let Some(fullest) = systems.iter().min_by_key(|system| system.free_percent()) {

@@ -2,23 +2,18 @@
 //!
 //! [`placement::diagnosis`] judges. This module gives it what the node knows.
 
-use super::{Node, PartitionMachine, limits::full::Full, maps::with_whole};
+use super::{Node, PartitionMachine, limits::full::Full};
 use meridian_base::key::{DRIVER, NodeId, PartitionId};
 use meridian_placement::{
     self as placement, Map, Standing,
     diagnosis::{Availability, Contact, Diagnosis, Facts, NodeFacts, View},
 };
 use meridian_raft::{Group, LeadershipCheck, Machine, ReadIndexError, Role};
-use meridian_telemetry as telemetry;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
     time::Duration,
 };
 use tokio::time::Instant;
-
-/// Readers of the metrics share a diagnosis for this long.
-const PUBLISHED_FOR: Duration = Duration::from_secs(1);
 
 /// A node whose disk has hung for this long does not serve.
 const UNREADY_AFTER: Duration = Duration::from_secs(10);
@@ -61,29 +56,6 @@ pub(crate) fn facts_of(node: &Node, nodes: impl Iterator<Item = NodeId>) -> Fact
     };
     let down_after_ms = node.planner.down_after.as_millis() as u64;
     Facts { me: node.id(), down_after_ms, nodes: nodes.map(|id| (id, known(id))).collect(), leaders: BTreeMap::new() }
-}
-
-/// Sets the metrics of the whole cluster. This looks at every partition, so it is done when the metrics are read.
-pub async fn publish_diagnosis(node: &Arc<Node>) {
-    let mut published_at = node.published_at.lock().await;
-    if published_at.is_some_and(|at| at.elapsed() < PUBLISHED_FOR) {
-        return;
-    }
-    let (map, this) = (node.routing.map(), Arc::clone(node));
-    let figures = with_whole(&map, move || diagnose(&this, &BTreeSet::new()).figures).await;
-    let driver_stopped = map.driver().is_some() && !figures.driver.has_quorum;
-    let without_quorum = figures.without_quorum().len() + usize::from(driver_stopped);
-    let behind: usize = figures.behind.values().map(Vec::len).sum();
-    metrics::gauge!(telemetry::PARTITIONS_WITHOUT_QUORUM).set(without_quorum as f64);
-    metrics::gauge!(telemetry::PARTITIONS_LEADERLESS).set(figures.leaderless.len() as f64);
-    metrics::gauge!(telemetry::PARTITIONS_UNDERREPLICATED).set(figures.underreplicated.len() as f64);
-    metrics::gauge!(telemetry::REPLICAS_BEHIND).set(behind as f64);
-    let policies = map.policies();
-    let backup_ms = policies.newest_backup().map_or(0, |(_, ms)| ms);
-    metrics::gauge!(telemetry::CLUSTER_BACKUP_SECONDS).set((backup_ms / 1_000) as f64);
-    metrics::gauge!(telemetry::BACKUP_SCHEDULES_LATE).set(policies.late_schedules(node.now_ms()) as f64);
-    metrics::gauge!(telemetry::KEYSPACES_INCOMPLETE).set(policies.incomplete().count() as f64);
-    *published_at = Some(Instant::now());
 }
 
 /// What is wrong with the cluster, as this node sees it, or would be wrong if the nodes in `lost` failed, too.

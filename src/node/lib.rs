@@ -87,9 +87,7 @@ mod upkeep;
 
 pub use disk::{DiskBudget, Measured, limit_disk};
 pub use follow_map::apply as apply_map;
-pub use health::{
-    Lag, check_disk, check_progress, check_serving, diagnose, facts, lag, node_facts, publish_diagnosis, voters_here,
-};
+pub use health::{Lag, check_disk, check_progress, check_serving, diagnose, facts, lag, node_facts, voters_here};
 pub use leadership::hand_over::hand_over_all;
 pub use limits::admission::{Admission, Budgets, ROW_BYTES, WritePermit};
 pub use limits::full::Full;
@@ -99,6 +97,7 @@ pub use machines::lock_waits::{LockWaiter, LockWaits, lock_deadline};
 pub use machines::watchers::{Watcher, WatcherSet, Watchers};
 pub use machines::{DriverMachine, PartitionMachine};
 pub use maps::copies::{map_where, members_without_drop, nodes_behind, version_after_commands};
+pub use maps::with_whole;
 pub use partition::lock_queues::{LockQueues, Place as LockPlace, Waited};
 pub use partition::traffic::ReplicaFigures;
 pub use partition::{CommittedWrite, Gauges, Partition, reservations::Reservations};

@@ -122,8 +122,6 @@ pub struct Node {
     pub(super) label: Mutex<Label>,
     /// Leases that have ended since the last ping, in a large cluster.
     pub(super) ended_leases: Mutex<Vec<u64>>,
-    /// When the metrics of the whole cluster were set.
-    pub(super) published_at: tokio::sync::Mutex<Option<Instant>>,
     pub(super) cpu: CpuUsage,
     pub(super) elections: Mutex<Elections>,
     /// The groups whose replicas here make no progress.
@@ -185,7 +183,6 @@ impl Node {
             board: Mutex::default(),
             label: Mutex::new(Label { highest_level: Level::LATEST.number(), ..Label::default() }),
             ended_leases: Mutex::default(),
-            published_at: Default::default(),
             cpu: CpuUsage::new(busy_cores),
             elections: Mutex::default(),
             stuck: Mutex::default(),

@@ -8,6 +8,7 @@
 
 use super::{
     Process,
+    admin::findings,
     console::{Console, Reach},
     port::{accept::Acceptor, refusals},
 };
@@ -106,9 +107,7 @@ pub(crate) async fn upkeep() {
 }
 
 async fn metrics(State(process): State<Arc<Process>>) -> impl IntoResponse {
-    if let Ok(running) = process.running() {
-        meridian_node::publish_diagnosis(running.responder.node()).await;
-    }
+    findings::publish(&process).await;
     let handle = meridian_telemetry::install_metrics();
     ([("content-type", "text/plain; version=0.0.4")], handle.render())
 }

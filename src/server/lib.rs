@@ -16,7 +16,7 @@
 //! | the `Topology` service | `topology` |
 //! | certificates; who sends a request, and whether they may | `access` |
 //! | the checks of the surroundings; saving rows after files are lost | `host`, `from_memory` |
-//! | health checks and metrics | `health`, `http` |
+//! | health checks, findings and metrics | `health`, `admin::findings`, `http` |
 //! | etcd's API | `etcd_port` |
 //! | the web console | `console` |
 //! | a whole cluster in one process | [`dev`] |
@@ -363,6 +363,7 @@ async fn start_process(
         audit: process::audit::Audit::default(),
         switches: std::sync::OnceLock::new(),
         newcomers: port::newcomers::Newcomers::default(),
+        published_at: tokio::sync::Mutex::default(),
         passwords: etcd_port::Passwords::default(),
         identity: tokio::sync::Mutex::new(identity),
         failed,

@@ -1,6 +1,6 @@
 //! Metrics, logs and [`traces`].
 //!
-//! This file has the names of all metrics. They follow `meridian_<subsystem>_<what>_<unit>[_total]`, in seconds and
+//! This file has the table of all metrics. Their names follow `meridian_<subsystem>_<what>_<unit>[_total]`, in seconds and
 //! bytes. A label has few possible values: it is never a key, a client or a partition, because Prometheus keeps a time
 //! series for each value.
 
@@ -21,120 +21,146 @@ use std::{
     time::Duration,
 };
 
-/// Time from the arrival of a request to its answer. Labels: `method`, `code` (the reason of an error, or `OK`).
-pub const RPC_DURATION_SECONDS: &str = "meridian_rpc_duration_seconds";
-/// Replicas on this node. Label `state`: `asleep` (its group is idle and sends no heartbeats), else `leader` or
-/// `follower`, which includes learners.
-pub const RAFT_GROUPS: &str = "meridian_raft_groups";
-/// Elections that a replica of this node has won.
-pub const RAFT_LEADER_CHANGES_TOTAL: &str = "meridian_raft_leader_changes_total";
-/// Time until the leader has applied an entry that it proposed. Rises when disks or followers are slow.
-pub const RAFT_PROPOSE_TO_APPLY_SECONDS: &str = "meridian_raft_propose_to_apply_seconds";
-/// Time to write and sync records of the log. No write is answered before that.
-pub const LOG_SYNC_SECONDS: &str = "meridian_log_sync_seconds";
-/// Client writes in one log entry.
-pub const WRITE_BATCH_ITEMS: &str = "meridian_write_batch_items";
-/// Reads served, by `consistency` and `role`.
-pub const READ_SERVED_TOTAL: &str = "meridian_read_served_total";
-/// Staleness that BOUNDED reads report to clients.
-pub const READ_STALENESS_SECONDS: &str = "meridian_read_staleness_seconds";
-/// Rows returned by scans.
-pub const SCAN_ROWS_RETURNED_TOTAL: &str = "meridian_scan_rows_returned_total";
-/// Requests that wait for changes of rows on this node.
-pub const WATCHERS: &str = "meridian_watchers";
-/// Clients in the queues of the locks that this node leads.
-pub const LOCK_WAITERS: &str = "meridian_lock_waiters";
-/// How far back the shortest history of this node's replicas reaches. 0 if none keeps one.
-pub const HISTORY_REACH_SECONDS: &str = "meridian_history_reach_seconds";
-/// Attempts at transactions over several partitions that this node has coordinated. Label `outcome`: `committed`;
-/// `declined` if a check or a condition did not hold; `aborted` if it met a lock or a fault.
-pub const TRANSACTIONS_TOTAL: &str = "meridian_transactions_total";
-/// Transactions that this node has ended for a lost coordinator.
-pub const TRANSACTIONS_TAKEN_OVER_TOTAL: &str = "meridian_transactions_taken_over_total";
-/// Parts of transactions that lock rows in the partitions that this node leads.
-pub const TRANSACTIONS_OPEN: &str = "meridian_transactions_open";
-/// For how long this node has seen the oldest of them.
-pub const TRANSACTION_OLDEST_SECONDS: &str = "meridian_transaction_oldest_seconds";
-/// Requests that had to wait for a lock. Label `kind`: `read`, `write` or `transaction`.
-pub const LOCK_WAITS_TOTAL: &str = "meridian_lock_waits_total";
-/// When the newest backup was made, in seconds since 1970. Label `target`. Nodes do not have it: `meridian backup create`
-/// writes it to a file for the node exporter.
-pub const BACKUP_NEWEST_SECONDS: &str = "meridian_backup_newest_timestamp_seconds";
-/// The newest moment that can be restored whole; 0 if none is known.
-pub const CLUSTER_BACKUP_SECONDS: &str = "meridian_cluster_backup_timestamp_seconds";
-/// Scheduled backup commands that have stopped or fail.
-pub const BACKUP_SCHEDULES_LATE: &str = "meridian_backup_schedules_late";
-/// Keyspaces whose restore or import has not finished, or that have lost rows.
-pub const KEYSPACES_INCOMPLETE: &str = "meridian_keyspaces_incomplete";
-/// Changes sent to watchers.
-pub const WATCH_CHANGES_TOTAL: &str = "meridian_watch_changes_total";
-/// Requests refused because a budget was used up. Label `budget`: `node_writes`, `node_bytes`, `partition_writes`,
-/// `partition_bytes`, `queue_time`, `deadline`, `memory`, `disk` and `quota`, which never refuse deletes; `partition_queue`,
-/// `proposed_bytes`, `link` and `rate`, which do; `answer_bytes`, which refuses requests whose answers are large.
-pub const ADMISSION_REJECTED_TOTAL: &str = "meridian_admission_rejected_total";
-/// The used part of a budget. Label `budget`: `node_writes`, `node_bytes`, `answer_bytes`, `memory` and `disk` (bytes).
-pub const ADMISSION_USED: &str = "meridian_admission_used";
-/// The limit of a budget, with the labels of [`ADMISSION_USED`]. 0 means no limit.
-pub const ADMISSION_LIMIT: &str = "meridian_admission_limit";
-/// Repeated writes that were answered with the result of the first attempt instead of being applied again.
-pub const DEDUPE_HITS_TOTAL: &str = "meridian_dedupe_hits_total";
-/// Bytes of keys and values held by this node's replicas.
-pub const MEM_BYTES: &str = "meridian_mem_bytes";
-/// Rows held by this node's replicas.
-pub const ROWS: &str = "meridian_rows";
-/// Partitions without a known leader, as this node sees them.
-pub const PARTITIONS_LEADERLESS: &str = "meridian_partitions_without_leader";
-/// Partitions with fewer replicas than their keyspace asks for, as this node sees them.
-pub const PARTITIONS_UNDERREPLICATED: &str = "meridian_partitions_underreplicated";
-/// Partitions without a quorum of reachable replicas, as this node sees them.
-pub const PARTITIONS_WITHOUT_QUORUM: &str = "meridian_partitions_without_quorum";
-/// Replicas in contact that lack log entries for some time, as this node sees them. They cannot take over, so another
-/// failure may stop writes.
-pub const REPLICAS_BEHIND: &str = "meridian_replicas_behind";
-/// How far the wall clock of this node is ahead of the median of all nodes; negative if it is behind. Rows and leases do
-/// not depend on it.
-pub const CLOCK_AHEAD_SECONDS: &str = "meridian_clock_ahead_seconds";
-/// Age of the running write or sync of the log; 0 if none runs.
-pub const LOG_SYNC_RUNNING_SECONDS: &str = "meridian_log_sync_running_seconds";
-/// Round trip to another node, by peer; 0 if it is out of contact.
-pub const LINK_ROUND_TRIP_SECONDS: &str = "meridian_link_round_trip_seconds";
-/// For how long the link to another node has been full, by peer.
-pub const LINK_FULL_SECONDS: &str = "meridian_link_full_seconds";
-/// 1 if a quorum is too far away for this node to lead.
-pub const QUORUM_TOO_FAR: &str = "meridian_quorum_too_far";
-/// Groups whose leadership this node has lost four times in two minutes.
-pub const RAFT_GROUPS_UNSTEADY: &str = "meridian_raft_groups_unsteady";
-/// Free space on the disk with the data of this node.
-pub const DISK_FREE_BYTES: &str = "meridian_disk_free_bytes";
-/// Size of the disk with the data of this node.
-pub const DISK_SIZE_BYTES: &str = "meridian_disk_size_bytes";
-/// Snapshots that this node received from leaders and installed, because it was too far behind to catch up from the
-/// log.
-pub const RAFT_SNAPSHOTS_INSTALLED_TOTAL: &str = "meridian_raft_snapshots_installed_total";
+/// A metric, as `/metrics` and docs/operate/metrics.md describe it.
+#[derive(Clone, Copy, Debug)]
+pub struct Metric {
+    /// Its name.
+    pub name: &'static str,
+    /// `counter`, `gauge` or `histogram`.
+    pub kind: &'static str,
+    /// What it shows.
+    pub help: &'static str,
+}
+
+macro_rules! catalogue {
+    ($($(#[doc = $doc:literal])+ $constant:ident: $kind:ident = $name:literal;)*) => {
+        $($(#[doc = $doc])+ pub const $constant: &str = $name;)*
+
+        /// All metrics.
+        pub const METRICS: &[Metric] =
+            &[$(Metric { name: $name, kind: stringify!($kind), help: concat!($($doc),+).trim_ascii() }),*];
+    };
+}
+
+catalogue! {
+    /// Findings of `meridian cluster doctor`, as this node sees them. Labels: `kind` and `level`.
+    FINDINGS: gauge = "meridian_findings";
+    /// Time from the arrival of a request to its answer. Labels: `method`, `code` (the reason of an error, or `OK`).
+    RPC_DURATION_SECONDS: histogram = "meridian_rpc_duration_seconds";
+    /// Replicas on this node. Label `state`: `asleep` (its group is idle and sends no heartbeats), else `leader` or
+    /// `follower`, which includes learners.
+    RAFT_GROUPS: gauge = "meridian_raft_groups";
+    /// Elections that a replica of this node has won.
+    RAFT_LEADER_CHANGES_TOTAL: counter = "meridian_raft_leader_changes_total";
+    /// Time until the leader has applied an entry that it proposed. Rises when disks or followers are slow.
+    RAFT_PROPOSE_TO_APPLY_SECONDS: histogram = "meridian_raft_propose_to_apply_seconds";
+    /// Time to write and sync records of the log. No write is answered before that.
+    LOG_SYNC_SECONDS: histogram = "meridian_log_sync_seconds";
+    /// Client writes in one log entry.
+    WRITE_BATCH_ITEMS: histogram = "meridian_write_batch_items";
+    /// Reads served, by `consistency` and `role`.
+    READ_SERVED_TOTAL: counter = "meridian_read_served_total";
+    /// Staleness that BOUNDED reads report to clients.
+    READ_STALENESS_SECONDS: histogram = "meridian_read_staleness_seconds";
+    /// Rows returned by scans.
+    SCAN_ROWS_RETURNED_TOTAL: counter = "meridian_scan_rows_returned_total";
+    /// Requests that wait for changes of rows on this node.
+    WATCHERS: gauge = "meridian_watchers";
+    /// Clients in the queues of the locks that this node leads.
+    LOCK_WAITERS: gauge = "meridian_lock_waiters";
+    /// How far back the shortest history of this node's replicas reaches. 0 if none keeps one.
+    HISTORY_REACH_SECONDS: gauge = "meridian_history_reach_seconds";
+    /// Attempts at transactions over several partitions that this node has coordinated. Label `outcome`: `committed`;
+    /// `declined` if a check or a condition did not hold; `aborted` if it met a lock or a fault.
+    TRANSACTIONS_TOTAL: counter = "meridian_transactions_total";
+    /// Transactions that this node has ended for a lost coordinator.
+    TRANSACTIONS_TAKEN_OVER_TOTAL: counter = "meridian_transactions_taken_over_total";
+    /// Parts of transactions that lock rows in the partitions that this node leads.
+    TRANSACTIONS_OPEN: gauge = "meridian_transactions_open";
+    /// For how long this node has seen the oldest part of a transaction that locks rows.
+    TRANSACTION_OLDEST_SECONDS: gauge = "meridian_transaction_oldest_seconds";
+    /// Requests that had to wait for a lock. Label `kind`: `read`, `write`, `transaction` or `reservation`.
+    LOCK_WAITS_TOTAL: counter = "meridian_lock_waits_total";
+    /// When the newest backup was made, in seconds since 1970. Label `target`. Nodes do not have it: `meridian backup create`
+    /// writes it to a file for the node exporter.
+    BACKUP_NEWEST_SECONDS: gauge = "meridian_backup_newest_timestamp_seconds";
+    /// The newest moment that can be restored whole, in seconds since 1970; 0 if none is known.
+    CLUSTER_BACKUP_SECONDS: gauge = "meridian_cluster_backup_timestamp_seconds";
+    /// Scheduled backup commands that have stopped or fail.
+    BACKUP_SCHEDULES_LATE: gauge = "meridian_backup_schedules_late";
+    /// Keyspaces whose restore or import has not finished, or that have lost rows.
+    KEYSPACES_INCOMPLETE: gauge = "meridian_keyspaces_incomplete";
+    /// Changes sent to watchers.
+    WATCH_CHANGES_TOTAL: counter = "meridian_watch_changes_total";
+    /// Requests refused because a budget was used up. Label `budget`: `node_writes`, `node_bytes`, `partition_writes`,
+    /// `partition_bytes`, `queue_time`, `deadline`, `memory`, `disk` and `quota`, which never refuse deletes; `partition_queue`,
+    /// `proposed_bytes`, `link` and `rate`, which do; `answer_bytes`, which refuses requests whose answers are large.
+    ADMISSION_REJECTED_TOTAL: counter = "meridian_admission_rejected_total";
+    /// The used part of a budget. Label `budget`: `node_writes`, `node_bytes`, `answer_bytes`, `memory` and `disk` (bytes).
+    ADMISSION_USED: gauge = "meridian_admission_used";
+    /// The limit of a budget, with the labels of `meridian_admission_used`. 0 means no limit.
+    ADMISSION_LIMIT: gauge = "meridian_admission_limit";
+    /// Repeated writes that were answered with the result of the first attempt instead of being applied again.
+    DEDUPE_HITS_TOTAL: counter = "meridian_dedupe_hits_total";
+    /// Bytes of keys and values held by this node's replicas. Label `kind`: `rows` or `history`.
+    MEM_BYTES: gauge = "meridian_mem_bytes";
+    /// Rows held by this node's replicas.
+    ROWS: gauge = "meridian_rows";
+    /// Partitions without a known leader, as this node sees them.
+    PARTITIONS_LEADERLESS: gauge = "meridian_partitions_without_leader";
+    /// Partitions with fewer replicas than their keyspace asks for, as this node sees them.
+    PARTITIONS_UNDERREPLICATED: gauge = "meridian_partitions_underreplicated";
+    /// Partitions without a quorum of reachable replicas, as this node sees them.
+    PARTITIONS_WITHOUT_QUORUM: gauge = "meridian_partitions_without_quorum";
+    /// Replicas in contact that lack log entries for some time, as this node sees them. They cannot take over, so another
+    /// failure may stop writes.
+    REPLICAS_BEHIND: gauge = "meridian_replicas_behind";
+    /// How far the wall clock of this node is ahead of the median of all nodes; negative if it is behind. Rows and leases do
+    /// not depend on it.
+    CLOCK_AHEAD_SECONDS: gauge = "meridian_clock_ahead_seconds";
+    /// Age of the running write or sync of the log; 0 if none runs.
+    LOG_SYNC_RUNNING_SECONDS: gauge = "meridian_log_sync_running_seconds";
+    /// Round trip to another node, by `peer`; 0 if it is out of contact.
+    LINK_ROUND_TRIP_SECONDS: gauge = "meridian_link_round_trip_seconds";
+    /// For how long the link to another node has been full, by `peer`.
+    LINK_FULL_SECONDS: gauge = "meridian_link_full_seconds";
+    /// 1 if a quorum is too far away for this node to lead.
+    QUORUM_TOO_FAR: gauge = "meridian_quorum_too_far";
+    /// Groups whose leadership this node has lost four times in two minutes.
+    RAFT_GROUPS_UNSTEADY: gauge = "meridian_raft_groups_unsteady";
+    /// Free space on the disk with the data of this node.
+    DISK_FREE_BYTES: gauge = "meridian_disk_free_bytes";
+    /// Size of the disk with the data of this node.
+    DISK_SIZE_BYTES: gauge = "meridian_disk_size_bytes";
+    /// Snapshots that this node received from leaders and installed, because it was too far behind to catch up from the
+    /// log.
+    RAFT_SNAPSHOTS_INSTALLED_TOTAL: counter = "meridian_raft_snapshots_installed_total";
+    /// Largest number of log entries that a replica is behind, over all groups whose leader is on this node.
+    RAFT_LOG_LAG_ENTRIES: gauge = "meridian_raft_log_lag_entries";
+    /// Time until the certificate of this node or its CA expires; negative afterwards. Only nodes with `tls.dir` have it.
+    CERTIFICATE_EXPIRES_SECONDS: gauge = "meridian_certificate_expires_seconds";
+    /// 1 while this node has a fault in its surroundings, by the `kind` of its finding.
+    HOST_FAULT: gauge = "meridian_host_fault";
+    /// File descriptors in use.
+    OPEN_FILES: gauge = "meridian_open_files";
+    /// Most file descriptors that the system allows.
+    OPEN_FILES_LIMIT: gauge = "meridian_open_files_limit";
+    /// Connections that were refused, by `kind`: `handshake`, `plain` or `descriptors`.
+    CONNECTIONS_REFUSED_TOTAL: counter = "meridian_connections_refused_total";
+    /// Requests without a token.
+    REQUESTS_ANONYMOUS_TOTAL: counter = "meridian_requests_anonymous_total";
+    /// 1 if strangers can use the cluster, else 0. Label `by`: `plain` (it accepts plain connections), `anonymous` (it
+    /// accepts requests without a token).
+    CLUSTER_OPEN: gauge = "meridian_cluster_open";
+    /// Log lines that could not be written to standard error.
+    LOG_LINES_LOST_TOTAL: counter = "meridian_log_lines_lost_total";
+    /// Always 1. Label `version`: the version of this binary, with the commit if it is known.
+    BUILD_INFO: gauge = "meridian_build_info";
+}
+
 /// Message of the log line about each installed snapshot. Drills search the logs for it, because the counter starts
 /// again at zero with the process.
 pub const SNAPSHOT_INSTALLED: &str = "a snapshot of the leader's is in force";
-/// Largest number of log entries that a replica is behind, over all groups whose leader is on this node.
-pub const RAFT_LOG_LAG_ENTRIES: &str = "meridian_raft_log_lag_entries";
-/// Time until the certificate of this node or its CA expires; negative afterwards. Only nodes with `tls.dir` have it.
-pub const CERTIFICATE_EXPIRES_SECONDS: &str = "meridian_certificate_expires_seconds";
-/// 1 while this node has a fault in its surroundings, by kind. docs/operate/host-checks.md lists the kinds.
-pub const HOST_FAULT: &str = "meridian_host_fault";
-/// File descriptors in use.
-pub const OPEN_FILES: &str = "meridian_open_files";
-/// Most file descriptors that the system allows.
-pub const OPEN_FILES_LIMIT: &str = "meridian_open_files_limit";
-/// Connections that were refused, by kind: `handshake`, `plain` or `descriptors`.
-pub const CONNECTIONS_REFUSED_TOTAL: &str = "meridian_connections_refused_total";
-/// Requests without a token.
-pub const REQUESTS_ANONYMOUS_TOTAL: &str = "meridian_requests_anonymous_total";
-/// 1 if strangers can use the cluster, else 0. Label `by`: `plain` (it accepts plain connections), `anonymous` (it
-/// accepts requests without a token).
-pub const CLUSTER_OPEN: &str = "meridian_cluster_open";
-/// Log lines that could not be written to standard error.
-pub const LOG_LINES_LOST_TOTAL: &str = "meridian_log_lines_lost_total";
-/// Always 1. Label `version`: the version of this binary, with the commit if it is known.
-pub const BUILD_INFO: &str = "meridian_build_info";
 
 /// Buckets of every `_seconds` histogram.
 const SECONDS: &[f64] =
@@ -158,66 +184,18 @@ pub fn install_metrics() -> &'static PrometheusHandle {
         if metrics::set_global_recorder(recorder).is_err() {
             tracing::warn!("another metrics recorder is installed in this process; /metrics stays empty");
         }
-        describe();
+        METRICS.iter().for_each(describe);
         gauge!(BUILD_INFO, "version" => meridian_base::version::of_build()).set(1.0);
         handle
     })
 }
 
-fn describe() {
-    describe_histogram!(RPC_DURATION_SECONDS, "Time from the arrival of a request to its answer.");
-    describe_gauge!(RAFT_GROUPS, "Replicas on this node by state.");
-    describe_gauge!(HISTORY_REACH_SECONDS, "How far back the shortest history of the replicas reaches.");
-    describe_counter!(TRANSACTIONS_TOTAL, "Attempts at transactions over several partitions, by outcome.");
-    describe_counter!(TRANSACTIONS_TAKEN_OVER_TOTAL, "Transactions that were ended for a lost coordinator.");
-    describe_gauge!(TRANSACTIONS_OPEN, "Parts of transactions that lock rows in the partitions that this node leads.");
-    describe_gauge!(TRANSACTION_OLDEST_SECONDS, "Age of the oldest transaction that locks rows there.");
-    describe_counter!(LOCK_WAITS_TOTAL, "Requests that had to wait for a locked row.");
-    describe_gauge!(LOCK_WAITERS, "Clients that wait in the queue of a lock.");
-    describe_gauge!(WATCHERS, "Requests that wait for changes of rows.");
-    describe_counter!(WATCH_CHANGES_TOTAL, "Changes sent to watchers.");
-    describe_counter!(RAFT_LEADER_CHANGES_TOTAL, "Elections won by replicas of this node.");
-    describe_counter!(RAFT_SNAPSHOTS_INSTALLED_TOTAL, "Snapshots received from leaders and installed.");
-    describe_histogram!(RAFT_PROPOSE_TO_APPLY_SECONDS, "Time until the leader has applied an entry that it proposed.");
-    describe_histogram!(LOG_SYNC_SECONDS, "Time to write and sync records of the log.");
-    describe_histogram!(WRITE_BATCH_ITEMS, "Client writes in one log entry.");
-    describe_counter!(READ_SERVED_TOTAL, "Reads served, by consistency and role.");
-    describe_histogram!(READ_STALENESS_SECONDS, "Staleness that BOUNDED reads report to clients.");
-    describe_counter!(SCAN_ROWS_RETURNED_TOTAL, "Rows returned by scans.");
-    describe_counter!(ADMISSION_REJECTED_TOTAL, "Requests refused because a budget was used up.");
-    describe_gauge!(
-        ADMISSION_USED,
-        "Used part of a budget: writes that wait for an answer, their bytes, bytes in memory and on disk."
-    );
-    describe_gauge!(ADMISSION_LIMIT, "Limit of a budget; 0 means no limit.");
-    describe_counter!(DEDUPE_HITS_TOTAL, "Repeated writes answered with the result of the first attempt.");
-    describe_gauge!(MEM_BYTES, "Bytes of keys and values held by this node's replicas.");
-    describe_gauge!(ROWS, "Rows held by this node's replicas.");
-    describe_gauge!(PARTITIONS_LEADERLESS, "Partitions without a known leader.");
-    describe_gauge!(PARTITIONS_UNDERREPLICATED, "Partitions with fewer replicas than their keyspace asks for.");
-    describe_gauge!(PARTITIONS_WITHOUT_QUORUM, "Partitions without a quorum of reachable replicas.");
-    describe_gauge!(CLUSTER_BACKUP_SECONDS, "The newest moment that can be restored whole; 0 if none is known.");
-    describe_gauge!(BACKUP_SCHEDULES_LATE, "Scheduled backup commands that have stopped or fail.");
-    describe_gauge!(KEYSPACES_INCOMPLETE, "Keyspaces whose restore has not finished, or that have lost rows.");
-    describe_gauge!(REPLICAS_BEHIND, "Replicas in contact that have not caught up, and cannot take over.");
-    describe_gauge!(CLOCK_AHEAD_SECONDS, "How far the wall clock is ahead of the median of all nodes.");
-    describe_gauge!(LOG_SYNC_RUNNING_SECONDS, "Age of the running write or sync of the log; 0 if none runs.");
-    describe_gauge!(LINK_ROUND_TRIP_SECONDS, "Round trip to another node, by peer; 0 if it is out of contact.");
-    describe_gauge!(LINK_FULL_SECONDS, "For how long the link to another node has been full, by peer.");
-    describe_gauge!(QUORUM_TOO_FAR, "1 if a quorum is too far away for this node to lead.");
-    describe_gauge!(RAFT_GROUPS_UNSTEADY, "Groups whose leadership this node has lost four times in two minutes.");
-    describe_gauge!(DISK_FREE_BYTES, "Free space on the disk with the data.");
-    describe_gauge!(DISK_SIZE_BYTES, "Size of the disk with the data.");
-    describe_gauge!(RAFT_LOG_LAG_ENTRIES, "Largest number of entries that a replica is behind a leader on this node.");
-    describe_gauge!(CERTIFICATE_EXPIRES_SECONDS, "Time until the certificate of this node or its CA expires.");
-    describe_gauge!(HOST_FAULT, "1 while this node has a fault in its surroundings, by kind.");
-    describe_gauge!(OPEN_FILES, "File descriptors in use.");
-    describe_gauge!(OPEN_FILES_LIMIT, "Most file descriptors that the system allows.");
-    describe_counter!(CONNECTIONS_REFUSED_TOTAL, "Connections that were refused, by kind.");
-    describe_counter!(REQUESTS_ANONYMOUS_TOTAL, "Requests without a token.");
-    describe_gauge!(CLUSTER_OPEN, "1 if plain connections or requests without a token are accepted.");
-    describe_counter!(LOG_LINES_LOST_TOTAL, "Log lines that could not be written to standard error.");
-    describe_gauge!(BUILD_INFO, "Always 1, labelled with the version.");
+fn describe(metric: &Metric) {
+    match metric.kind {
+        "counter" => describe_counter!(metric.name, metric.help),
+        "histogram" => describe_histogram!(metric.name, metric.help),
+        _ => describe_gauge!(metric.name, metric.help),
+    }
 }
 
 /// Records several requests that were answered at the same time.

@@ -6,7 +6,10 @@
 //! The test needs the programs `chromium`, `node` and `npm`. It installs the two packages in `package.json` into the build
 //! folder. `SHOTS=FOLDER cargo test --test binary console:: -- --ignored` keeps a picture of every page.
 
-use crate::processes::turns::{self, Share};
+use crate::processes::{
+    fleet::meridian,
+    turns::{self, Share},
+};
 use meridian::{
     client::{Client, Consistency, Guard},
     node::config::NodeConfig,
@@ -70,6 +73,11 @@ async fn fill(cluster: &DevCluster) -> Guard {
     rows.put("json", json).ttl(Duration::from_secs(3_600)).await.unwrap();
     let lease = client.lease(Duration::from_secs(600)).await.unwrap();
     client.lock("zzz/nightly", &lease).holder("cron on h2").await.unwrap()
+}
+
+fn run_node_command(cluster: &DevCluster, command: &str) {
+    let output = meridian().args(["node", command, "n2", "--endpoints", &cluster.addresses()[0]]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
 }
 
 /// A second cluster, of one node, which accepts only encrypted connections and users with a token.
@@ -147,6 +155,8 @@ async fn every_page_works_in_a_browser() {
                             .await
                             .unwrap()
                     }
+                    "drain n2" => run_node_command(&cluster, "drain"),
+                    "resume n2" => run_node_command(&cluster, "resume"),
                     "kill the chosen node" => {
                         let Switch { address, runs } = switched.recv().await.unwrap();
                         assert!(!runs);

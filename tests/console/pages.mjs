@@ -266,6 +266,15 @@ try {
     await visitor.context().close();
   });
 
+  await step('a warning', async () => {
+    await go(page, 'overview');
+    await please('drain n2');
+    await page.locator('.health.warn').getByRole('heading', { name: /healthy, but has 1 warning. n2.* is drained/ }).waitFor();
+    await keep(page, 'warning');
+    await please('resume n2');
+    await page.locator('.health.good').getByRole('heading', { name: 'All is well' }).waitFor();
+  });
+
   await step('a node is down', async () => {
     await go(page, 'overview');
     await page.getByRole('button', { name: 'Kill n3' }).click();

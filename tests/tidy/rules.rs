@@ -37,7 +37,7 @@ const WIRE: &[&str] =
 
 /// The labels of metrics. Everybody may read `/metrics`, so no label has a key, a keyspace or a user as its value.
 const LABELS: &[&str] =
-    &["budget", "by", "code", "consistency", "kind", "method", "outcome", "peer", "role", "state", "version"];
+    &["budget", "by", "code", "consistency", "kind", "level", "method", "outcome", "peer", "role", "state", "version"];
 
 /// Words that have another name here, with that name. One word per idea.
 const OTHER_WORDS: &[(&str, &str)] = &[

@@ -280,6 +280,8 @@ type ClusterStatusReply struct {
 	BackupTargets []*BackupTarget `protobuf:"bytes,42,rep,name=backup_targets,json=backupTargets,proto3" json:"backup_targets,omitempty"`
 	// True if the cluster is not healthy only because stores of etcd's API refuse calls until they are restored.
 	LacksOnlyRows bool `protobuf:"varint,43,opt,name=lacks_only_rows,json=lacksOnlyRows,proto3" json:"lacks_only_rows,omitempty"`
+	// As in `DiagnoseReply`.
+	Findings      []*Finding `protobuf:"bytes,44,rep,name=findings,proto3" json:"findings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -480,6 +482,13 @@ func (x *ClusterStatusReply) GetLacksOnlyRows() bool {
 		return x.LacksOnlyRows
 	}
 	return false
+}
+
+func (x *ClusterStatusReply) GetFindings() []*Finding {
+	if x != nil {
+		return x.Findings
+	}
+	return nil
 }
 
 // Lets the cluster accept only encrypted connections.
@@ -2690,7 +2699,9 @@ type DiagnoseReply struct {
 	// Number of members of the placement driver.
 	DriverMembers uint32 `protobuf:"varint,10,opt,name=driver_members,json=driverMembers,proto3" json:"driver_members,omitempty"`
 	// What should be done although nothing is wrong now, for people: one line each.
-	Warnings      []string `protobuf:"bytes,11,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	Warnings []string `protobuf:"bytes,11,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	// The problems, the warnings and what is changing, for programs, the worst first. Nodes before release 0.6 send none.
+	Findings      []*Finding `protobuf:"bytes,12,rep,name=findings,proto3" json:"findings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2802,6 +2813,95 @@ func (x *DiagnoseReply) GetWarnings() []string {
 	return nil
 }
 
+func (x *DiagnoseReply) GetFindings() []*Finding {
+	if x != nil {
+		return x.Findings
+	}
+	return nil
+}
+
+// One thing that is wrong, should be done, or is changing.
+type Finding struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A stable name, such as `no_quorum`. docs/operate/findings.md lists them. Later releases add more.
+	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
+	// `outage`, `problem` or `starting`, which make the cluster unhealthy; `warning`; or `change`.
+	Level string `protobuf:"bytes,2,opt,name=level,proto3" json:"level,omitempty"`
+	// What is the case and what to do, for people. The wording may change.
+	Text string `protobuf:"bytes,3,opt,name=text,proto3" json:"text,omitempty"`
+	// Ids of the nodes that it is about.
+	Nodes []uint64 `protobuf:"varint,4,rep,packed,name=nodes,proto3" json:"nodes,omitempty"`
+	// Ids of the partitions that it is about, at most 1,000.
+	Partitions    []uint64 `protobuf:"varint,5,rep,packed,name=partitions,proto3" json:"partitions,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Finding) Reset() {
+	*x = Finding{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[38]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Finding) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Finding) ProtoMessage() {}
+
+func (x *Finding) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[38]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Finding.ProtoReflect.Descriptor instead.
+func (*Finding) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{38}
+}
+
+func (x *Finding) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *Finding) GetLevel() string {
+	if x != nil {
+		return x.Level
+	}
+	return ""
+}
+
+func (x *Finding) GetText() string {
+	if x != nil {
+		return x.Text
+	}
+	return ""
+}
+
+func (x *Finding) GetNodes() []uint64 {
+	if x != nil {
+		return x.Nodes
+	}
+	return nil
+}
+
+func (x *Finding) GetPartitions() []uint64 {
+	if x != nil {
+		return x.Partitions
+	}
+	return nil
+}
+
 // Drops a keyspace with all its rows.
 type DropKeyspaceRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2815,7 +2915,7 @@ type DropKeyspaceRequest struct {
 
 func (x *DropKeyspaceRequest) Reset() {
 	*x = DropKeyspaceRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[38]
+	mi := &file_meridian_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2827,7 +2927,7 @@ func (x *DropKeyspaceRequest) String() string {
 func (*DropKeyspaceRequest) ProtoMessage() {}
 
 func (x *DropKeyspaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[38]
+	mi := &file_meridian_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2840,7 +2940,7 @@ func (x *DropKeyspaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropKeyspaceRequest.ProtoReflect.Descriptor instead.
 func (*DropKeyspaceRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *DropKeyspaceRequest) GetName() string {
@@ -2870,7 +2970,7 @@ type DropKeyspaceReply struct {
 
 func (x *DropKeyspaceReply) Reset() {
 	*x = DropKeyspaceReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[39]
+	mi := &file_meridian_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2882,7 +2982,7 @@ func (x *DropKeyspaceReply) String() string {
 func (*DropKeyspaceReply) ProtoMessage() {}
 
 func (x *DropKeyspaceReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[39]
+	mi := &file_meridian_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2895,7 +2995,7 @@ func (x *DropKeyspaceReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropKeyspaceReply.ProtoReflect.Descriptor instead.
 func (*DropKeyspaceReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *DropKeyspaceReply) GetDropped() bool {
@@ -2923,7 +3023,7 @@ type PurgeKeyspaceRequest struct {
 
 func (x *PurgeKeyspaceRequest) Reset() {
 	*x = PurgeKeyspaceRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[40]
+	mi := &file_meridian_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2935,7 +3035,7 @@ func (x *PurgeKeyspaceRequest) String() string {
 func (*PurgeKeyspaceRequest) ProtoMessage() {}
 
 func (x *PurgeKeyspaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[40]
+	mi := &file_meridian_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2948,7 +3048,7 @@ func (x *PurgeKeyspaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeKeyspaceRequest.ProtoReflect.Descriptor instead.
 func (*PurgeKeyspaceRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *PurgeKeyspaceRequest) GetName() string {
@@ -2969,7 +3069,7 @@ type PurgeKeyspaceReply struct {
 
 func (x *PurgeKeyspaceReply) Reset() {
 	*x = PurgeKeyspaceReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[41]
+	mi := &file_meridian_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2981,7 +3081,7 @@ func (x *PurgeKeyspaceReply) String() string {
 func (*PurgeKeyspaceReply) ProtoMessage() {}
 
 func (x *PurgeKeyspaceReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[41]
+	mi := &file_meridian_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2994,7 +3094,7 @@ func (x *PurgeKeyspaceReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeKeyspaceReply.ProtoReflect.Descriptor instead.
 func (*PurgeKeyspaceReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *PurgeKeyspaceReply) GetPurged() uint32 {
@@ -3017,7 +3117,7 @@ type RestoreKeyspaceRequest struct {
 
 func (x *RestoreKeyspaceRequest) Reset() {
 	*x = RestoreKeyspaceRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[42]
+	mi := &file_meridian_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3029,7 +3129,7 @@ func (x *RestoreKeyspaceRequest) String() string {
 func (*RestoreKeyspaceRequest) ProtoMessage() {}
 
 func (x *RestoreKeyspaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[42]
+	mi := &file_meridian_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3042,7 +3142,7 @@ func (x *RestoreKeyspaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreKeyspaceRequest.ProtoReflect.Descriptor instead.
 func (*RestoreKeyspaceRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *RestoreKeyspaceRequest) GetName() string {
@@ -3070,7 +3170,7 @@ type RestoreKeyspaceReply struct {
 
 func (x *RestoreKeyspaceReply) Reset() {
 	*x = RestoreKeyspaceReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[43]
+	mi := &file_meridian_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3082,7 +3182,7 @@ func (x *RestoreKeyspaceReply) String() string {
 func (*RestoreKeyspaceReply) ProtoMessage() {}
 
 func (x *RestoreKeyspaceReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[43]
+	mi := &file_meridian_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3095,7 +3195,7 @@ func (x *RestoreKeyspaceReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreKeyspaceReply.ProtoReflect.Descriptor instead.
 func (*RestoreKeyspaceReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *RestoreKeyspaceReply) GetKeyspace() *Keyspace {
@@ -3124,7 +3224,7 @@ type User struct {
 
 func (x *User) Reset() {
 	*x = User{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[44]
+	mi := &file_meridian_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3136,7 +3236,7 @@ func (x *User) String() string {
 func (*User) ProtoMessage() {}
 
 func (x *User) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[44]
+	mi := &file_meridian_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3149,7 +3249,7 @@ func (x *User) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use User.ProtoReflect.Descriptor instead.
 func (*User) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *User) GetName() string {
@@ -3195,7 +3295,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[45]
+	mi := &file_meridian_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3207,7 +3307,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[45]
+	mi := &file_meridian_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3220,7 +3320,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *Grant) GetRight() Right {
@@ -3259,7 +3359,7 @@ type UserToken struct {
 
 func (x *UserToken) Reset() {
 	*x = UserToken{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[46]
+	mi := &file_meridian_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3271,7 +3371,7 @@ func (x *UserToken) String() string {
 func (*UserToken) ProtoMessage() {}
 
 func (x *UserToken) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[46]
+	mi := &file_meridian_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3284,7 +3384,7 @@ func (x *UserToken) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UserToken.ProtoReflect.Descriptor instead.
 func (*UserToken) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *UserToken) GetId() string {
@@ -3317,7 +3417,7 @@ type ListUsersRequest struct {
 
 func (x *ListUsersRequest) Reset() {
 	*x = ListUsersRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[47]
+	mi := &file_meridian_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3329,7 +3429,7 @@ func (x *ListUsersRequest) String() string {
 func (*ListUsersRequest) ProtoMessage() {}
 
 func (x *ListUsersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[47]
+	mi := &file_meridian_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3342,7 +3442,7 @@ func (x *ListUsersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListUsersRequest.ProtoReflect.Descriptor instead.
 func (*ListUsersRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 // The users.
@@ -3360,7 +3460,7 @@ type ListUsersReply struct {
 
 func (x *ListUsersReply) Reset() {
 	*x = ListUsersReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[48]
+	mi := &file_meridian_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3372,7 +3472,7 @@ func (x *ListUsersReply) String() string {
 func (*ListUsersReply) ProtoMessage() {}
 
 func (x *ListUsersReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[48]
+	mi := &file_meridian_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3385,7 +3485,7 @@ func (x *ListUsersReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListUsersReply.ProtoReflect.Descriptor instead.
 func (*ListUsersReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ListUsersReply) GetUsers() []*User {
@@ -3427,7 +3527,7 @@ type SetUserRequest struct {
 
 func (x *SetUserRequest) Reset() {
 	*x = SetUserRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[49]
+	mi := &file_meridian_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3439,7 +3539,7 @@ func (x *SetUserRequest) String() string {
 func (*SetUserRequest) ProtoMessage() {}
 
 func (x *SetUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[49]
+	mi := &file_meridian_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3452,7 +3552,7 @@ func (x *SetUserRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetUserRequest.ProtoReflect.Descriptor instead.
 func (*SetUserRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *SetUserRequest) GetName() string {
@@ -3496,7 +3596,7 @@ type SetUserReply struct {
 
 func (x *SetUserReply) Reset() {
 	*x = SetUserReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[50]
+	mi := &file_meridian_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3508,7 +3608,7 @@ func (x *SetUserReply) String() string {
 func (*SetUserReply) ProtoMessage() {}
 
 func (x *SetUserReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[50]
+	mi := &file_meridian_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3521,7 +3621,7 @@ func (x *SetUserReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetUserReply.ProtoReflect.Descriptor instead.
 func (*SetUserReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *SetUserReply) GetChanged() bool {
@@ -3551,7 +3651,7 @@ type AlterKeyspaceRequest struct {
 
 func (x *AlterKeyspaceRequest) Reset() {
 	*x = AlterKeyspaceRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[51]
+	mi := &file_meridian_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3563,7 +3663,7 @@ func (x *AlterKeyspaceRequest) String() string {
 func (*AlterKeyspaceRequest) ProtoMessage() {}
 
 func (x *AlterKeyspaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[51]
+	mi := &file_meridian_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3576,7 +3676,7 @@ func (x *AlterKeyspaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AlterKeyspaceRequest.ProtoReflect.Descriptor instead.
 func (*AlterKeyspaceRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *AlterKeyspaceRequest) GetName() string {
@@ -3604,7 +3704,7 @@ type AlterKeyspaceReply struct {
 
 func (x *AlterKeyspaceReply) Reset() {
 	*x = AlterKeyspaceReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[52]
+	mi := &file_meridian_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3616,7 +3716,7 @@ func (x *AlterKeyspaceReply) String() string {
 func (*AlterKeyspaceReply) ProtoMessage() {}
 
 func (x *AlterKeyspaceReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[52]
+	mi := &file_meridian_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3629,7 +3729,7 @@ func (x *AlterKeyspaceReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AlterKeyspaceReply.ProtoReflect.Descriptor instead.
 func (*AlterKeyspaceReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *AlterKeyspaceReply) GetKeyspace() *Keyspace {
@@ -3653,7 +3753,7 @@ type SetReplicasRequest struct {
 
 func (x *SetReplicasRequest) Reset() {
 	*x = SetReplicasRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[53]
+	mi := &file_meridian_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3665,7 +3765,7 @@ func (x *SetReplicasRequest) String() string {
 func (*SetReplicasRequest) ProtoMessage() {}
 
 func (x *SetReplicasRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[53]
+	mi := &file_meridian_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3678,7 +3778,7 @@ func (x *SetReplicasRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetReplicasRequest.ProtoReflect.Descriptor instead.
 func (*SetReplicasRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *SetReplicasRequest) GetName() string {
@@ -3709,7 +3809,7 @@ type SetLeaderZonesRequest struct {
 
 func (x *SetLeaderZonesRequest) Reset() {
 	*x = SetLeaderZonesRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[54]
+	mi := &file_meridian_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3721,7 +3821,7 @@ func (x *SetLeaderZonesRequest) String() string {
 func (*SetLeaderZonesRequest) ProtoMessage() {}
 
 func (x *SetLeaderZonesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[54]
+	mi := &file_meridian_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3734,7 +3834,7 @@ func (x *SetLeaderZonesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetLeaderZonesRequest.ProtoReflect.Descriptor instead.
 func (*SetLeaderZonesRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *SetLeaderZonesRequest) GetName() string {
@@ -3764,7 +3864,7 @@ type SetLeaderZonesReply struct {
 
 func (x *SetLeaderZonesReply) Reset() {
 	*x = SetLeaderZonesReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[55]
+	mi := &file_meridian_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3776,7 +3876,7 @@ func (x *SetLeaderZonesReply) String() string {
 func (*SetLeaderZonesReply) ProtoMessage() {}
 
 func (x *SetLeaderZonesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[55]
+	mi := &file_meridian_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3789,7 +3889,7 @@ func (x *SetLeaderZonesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetLeaderZonesReply.ProtoReflect.Descriptor instead.
 func (*SetLeaderZonesReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *SetLeaderZonesReply) GetKeyspace() *Keyspace {
@@ -3819,7 +3919,7 @@ type SetReplicasReply struct {
 
 func (x *SetReplicasReply) Reset() {
 	*x = SetReplicasReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[56]
+	mi := &file_meridian_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3831,7 +3931,7 @@ func (x *SetReplicasReply) String() string {
 func (*SetReplicasReply) ProtoMessage() {}
 
 func (x *SetReplicasReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[56]
+	mi := &file_meridian_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3844,7 +3944,7 @@ func (x *SetReplicasReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetReplicasReply.ProtoReflect.Descriptor instead.
 func (*SetReplicasReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *SetReplicasReply) GetKeyspace() *Keyspace {
@@ -3880,7 +3980,7 @@ type SetQuotaRequest struct {
 
 func (x *SetQuotaRequest) Reset() {
 	*x = SetQuotaRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[57]
+	mi := &file_meridian_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3892,7 +3992,7 @@ func (x *SetQuotaRequest) String() string {
 func (*SetQuotaRequest) ProtoMessage() {}
 
 func (x *SetQuotaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[57]
+	mi := &file_meridian_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3905,7 +4005,7 @@ func (x *SetQuotaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetQuotaRequest.ProtoReflect.Descriptor instead.
 func (*SetQuotaRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *SetQuotaRequest) GetKeyspace() string {
@@ -3954,7 +4054,7 @@ type SetQuotaReply struct {
 
 func (x *SetQuotaReply) Reset() {
 	*x = SetQuotaReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[58]
+	mi := &file_meridian_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3966,7 +4066,7 @@ func (x *SetQuotaReply) String() string {
 func (*SetQuotaReply) ProtoMessage() {}
 
 func (x *SetQuotaReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[58]
+	mi := &file_meridian_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3979,7 +4079,7 @@ func (x *SetQuotaReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetQuotaReply.ProtoReflect.Descriptor instead.
 func (*SetQuotaReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *SetQuotaReply) GetQuota() *Quota {
@@ -3998,7 +4098,7 @@ type ListQuotasRequest struct {
 
 func (x *ListQuotasRequest) Reset() {
 	*x = ListQuotasRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[59]
+	mi := &file_meridian_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4010,7 +4110,7 @@ func (x *ListQuotasRequest) String() string {
 func (*ListQuotasRequest) ProtoMessage() {}
 
 func (x *ListQuotasRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[59]
+	mi := &file_meridian_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4023,7 +4123,7 @@ func (x *ListQuotasRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQuotasRequest.ProtoReflect.Descriptor instead.
 func (*ListQuotasRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 // The quotas.
@@ -4037,7 +4137,7 @@ type ListQuotasReply struct {
 
 func (x *ListQuotasReply) Reset() {
 	*x = ListQuotasReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[60]
+	mi := &file_meridian_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4049,7 +4149,7 @@ func (x *ListQuotasReply) String() string {
 func (*ListQuotasReply) ProtoMessage() {}
 
 func (x *ListQuotasReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[60]
+	mi := &file_meridian_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4062,7 +4162,7 @@ func (x *ListQuotasReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQuotasReply.ProtoReflect.Descriptor instead.
 func (*ListQuotasReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *ListQuotasReply) GetQuotas() []*Quota {
@@ -4097,7 +4197,7 @@ type Quota struct {
 
 func (x *Quota) Reset() {
 	*x = Quota{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[61]
+	mi := &file_meridian_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4109,7 +4209,7 @@ func (x *Quota) String() string {
 func (*Quota) ProtoMessage() {}
 
 func (x *Quota) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[61]
+	mi := &file_meridian_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4122,7 +4222,7 @@ func (x *Quota) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Quota.ProtoReflect.Descriptor instead.
 func (*Quota) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *Quota) GetKeyspace() string {
@@ -4194,7 +4294,7 @@ type RecoverClusterRequest struct {
 
 func (x *RecoverClusterRequest) Reset() {
 	*x = RecoverClusterRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[62]
+	mi := &file_meridian_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4206,7 +4306,7 @@ func (x *RecoverClusterRequest) String() string {
 func (*RecoverClusterRequest) ProtoMessage() {}
 
 func (x *RecoverClusterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[62]
+	mi := &file_meridian_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4219,7 +4319,7 @@ func (x *RecoverClusterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverClusterRequest.ProtoReflect.Descriptor instead.
 func (*RecoverClusterRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *RecoverClusterRequest) GetAcceptDataLoss() bool {
@@ -4261,7 +4361,7 @@ type RecoverClusterReply struct {
 
 func (x *RecoverClusterReply) Reset() {
 	*x = RecoverClusterReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[63]
+	mi := &file_meridian_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4273,7 +4373,7 @@ func (x *RecoverClusterReply) String() string {
 func (*RecoverClusterReply) ProtoMessage() {}
 
 func (x *RecoverClusterReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[63]
+	mi := &file_meridian_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4286,7 +4386,7 @@ func (x *RecoverClusterReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverClusterReply.ProtoReflect.Descriptor instead.
 func (*RecoverClusterReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *RecoverClusterReply) GetRecovered() bool {
@@ -4360,7 +4460,7 @@ type KeptKeyspace struct {
 
 func (x *KeptKeyspace) Reset() {
 	*x = KeptKeyspace{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[64]
+	mi := &file_meridian_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4372,7 +4472,7 @@ func (x *KeptKeyspace) String() string {
 func (*KeptKeyspace) ProtoMessage() {}
 
 func (x *KeptKeyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[64]
+	mi := &file_meridian_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4385,7 +4485,7 @@ func (x *KeptKeyspace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeptKeyspace.ProtoReflect.Descriptor instead.
 func (*KeptKeyspace) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *KeptKeyspace) GetName() string {
@@ -4420,7 +4520,7 @@ type AdvanceEtcdRequest struct {
 
 func (x *AdvanceEtcdRequest) Reset() {
 	*x = AdvanceEtcdRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[65]
+	mi := &file_meridian_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4432,7 +4532,7 @@ func (x *AdvanceEtcdRequest) String() string {
 func (*AdvanceEtcdRequest) ProtoMessage() {}
 
 func (x *AdvanceEtcdRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[65]
+	mi := &file_meridian_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4445,7 +4545,7 @@ func (x *AdvanceEtcdRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdvanceEtcdRequest.ProtoReflect.Descriptor instead.
 func (*AdvanceEtcdRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *AdvanceEtcdRequest) GetRevision() uint64 {
@@ -4466,7 +4566,7 @@ type AdvanceEtcdReply struct {
 
 func (x *AdvanceEtcdReply) Reset() {
 	*x = AdvanceEtcdReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[66]
+	mi := &file_meridian_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4478,7 +4578,7 @@ func (x *AdvanceEtcdReply) String() string {
 func (*AdvanceEtcdReply) ProtoMessage() {}
 
 func (x *AdvanceEtcdReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[66]
+	mi := &file_meridian_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4491,7 +4591,7 @@ func (x *AdvanceEtcdReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdvanceEtcdReply.ProtoReflect.Descriptor instead.
 func (*AdvanceEtcdReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *AdvanceEtcdReply) GetRevision() uint64 {
@@ -4514,7 +4614,7 @@ type AdvanceEtcdStoreRequest struct {
 
 func (x *AdvanceEtcdStoreRequest) Reset() {
 	*x = AdvanceEtcdStoreRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[67]
+	mi := &file_meridian_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4526,7 +4626,7 @@ func (x *AdvanceEtcdStoreRequest) String() string {
 func (*AdvanceEtcdStoreRequest) ProtoMessage() {}
 
 func (x *AdvanceEtcdStoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[67]
+	mi := &file_meridian_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4539,7 +4639,7 @@ func (x *AdvanceEtcdStoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdvanceEtcdStoreRequest.ProtoReflect.Descriptor instead.
 func (*AdvanceEtcdStoreRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *AdvanceEtcdStoreRequest) GetKeyspace() string {
@@ -4578,7 +4678,7 @@ type ImportEtcdRequest struct {
 
 func (x *ImportEtcdRequest) Reset() {
 	*x = ImportEtcdRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[68]
+	mi := &file_meridian_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4590,7 +4690,7 @@ func (x *ImportEtcdRequest) String() string {
 func (*ImportEtcdRequest) ProtoMessage() {}
 
 func (x *ImportEtcdRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[68]
+	mi := &file_meridian_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4603,7 +4703,7 @@ func (x *ImportEtcdRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportEtcdRequest.ProtoReflect.Descriptor instead.
 func (*ImportEtcdRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *ImportEtcdRequest) GetKeyspace() string {
@@ -4661,7 +4761,7 @@ type ImportEtcdBegin struct {
 
 func (x *ImportEtcdBegin) Reset() {
 	*x = ImportEtcdBegin{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[69]
+	mi := &file_meridian_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4673,7 +4773,7 @@ func (x *ImportEtcdBegin) String() string {
 func (*ImportEtcdBegin) ProtoMessage() {}
 
 func (x *ImportEtcdBegin) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[69]
+	mi := &file_meridian_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4686,7 +4786,7 @@ func (x *ImportEtcdBegin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportEtcdBegin.ProtoReflect.Descriptor instead.
 func (*ImportEtcdBegin) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *ImportEtcdBegin) GetEndpoints() string {
@@ -4718,7 +4818,7 @@ type ImportEtcdBatch struct {
 
 func (x *ImportEtcdBatch) Reset() {
 	*x = ImportEtcdBatch{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[70]
+	mi := &file_meridian_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4730,7 +4830,7 @@ func (x *ImportEtcdBatch) String() string {
 func (*ImportEtcdBatch) ProtoMessage() {}
 
 func (x *ImportEtcdBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[70]
+	mi := &file_meridian_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4743,7 +4843,7 @@ func (x *ImportEtcdBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportEtcdBatch.ProtoReflect.Descriptor instead.
 func (*ImportEtcdBatch) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *ImportEtcdBatch) GetKeys() []*ImportEtcdKey {
@@ -4788,7 +4888,7 @@ type ImportEtcdKey struct {
 
 func (x *ImportEtcdKey) Reset() {
 	*x = ImportEtcdKey{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[71]
+	mi := &file_meridian_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4800,7 +4900,7 @@ func (x *ImportEtcdKey) String() string {
 func (*ImportEtcdKey) ProtoMessage() {}
 
 func (x *ImportEtcdKey) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[71]
+	mi := &file_meridian_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4813,7 +4913,7 @@ func (x *ImportEtcdKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportEtcdKey.ProtoReflect.Descriptor instead.
 func (*ImportEtcdKey) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *ImportEtcdKey) GetKey() []byte {
@@ -4873,7 +4973,7 @@ type ImportEtcdLeases struct {
 
 func (x *ImportEtcdLeases) Reset() {
 	*x = ImportEtcdLeases{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[72]
+	mi := &file_meridian_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4885,7 +4985,7 @@ func (x *ImportEtcdLeases) String() string {
 func (*ImportEtcdLeases) ProtoMessage() {}
 
 func (x *ImportEtcdLeases) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[72]
+	mi := &file_meridian_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4898,7 +4998,7 @@ func (x *ImportEtcdLeases) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportEtcdLeases.ProtoReflect.Descriptor instead.
 func (*ImportEtcdLeases) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *ImportEtcdLeases) GetFirst() int64 {
@@ -4941,7 +5041,7 @@ type ImportEtcdReply struct {
 
 func (x *ImportEtcdReply) Reset() {
 	*x = ImportEtcdReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[73]
+	mi := &file_meridian_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4953,7 +5053,7 @@ func (x *ImportEtcdReply) String() string {
 func (*ImportEtcdReply) ProtoMessage() {}
 
 func (x *ImportEtcdReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[73]
+	mi := &file_meridian_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4966,7 +5066,7 @@ func (x *ImportEtcdReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportEtcdReply.ProtoReflect.Descriptor instead.
 func (*ImportEtcdReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *ImportEtcdReply) GetIsApplied() bool {
@@ -5013,7 +5113,7 @@ type ListEtcdStoresRequest struct {
 
 func (x *ListEtcdStoresRequest) Reset() {
 	*x = ListEtcdStoresRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[74]
+	mi := &file_meridian_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5025,7 +5125,7 @@ func (x *ListEtcdStoresRequest) String() string {
 func (*ListEtcdStoresRequest) ProtoMessage() {}
 
 func (x *ListEtcdStoresRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[74]
+	mi := &file_meridian_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5038,7 +5138,7 @@ func (x *ListEtcdStoresRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEtcdStoresRequest.ProtoReflect.Descriptor instead.
 func (*ListEtcdStoresRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 // The stores of etcd's API.
@@ -5052,7 +5152,7 @@ type ListEtcdStoresReply struct {
 
 func (x *ListEtcdStoresReply) Reset() {
 	*x = ListEtcdStoresReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[75]
+	mi := &file_meridian_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5064,7 +5164,7 @@ func (x *ListEtcdStoresReply) String() string {
 func (*ListEtcdStoresReply) ProtoMessage() {}
 
 func (x *ListEtcdStoresReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[75]
+	mi := &file_meridian_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5077,7 +5177,7 @@ func (x *ListEtcdStoresReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEtcdStoresReply.ProtoReflect.Descriptor instead.
 func (*ListEtcdStoresReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *ListEtcdStoresReply) GetStores() []*EtcdStore {
@@ -5104,7 +5204,7 @@ type EtcdStore struct {
 
 func (x *EtcdStore) Reset() {
 	*x = EtcdStore{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[76]
+	mi := &file_meridian_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5116,7 +5216,7 @@ func (x *EtcdStore) String() string {
 func (*EtcdStore) ProtoMessage() {}
 
 func (x *EtcdStore) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[76]
+	mi := &file_meridian_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5129,7 +5229,7 @@ func (x *EtcdStore) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdStore.ProtoReflect.Descriptor instead.
 func (*EtcdStore) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *EtcdStore) GetKeyspace() string {
@@ -5189,7 +5289,7 @@ type EtcdFigures struct {
 
 func (x *EtcdFigures) Reset() {
 	*x = EtcdFigures{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[77]
+	mi := &file_meridian_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5201,7 +5301,7 @@ func (x *EtcdFigures) String() string {
 func (*EtcdFigures) ProtoMessage() {}
 
 func (x *EtcdFigures) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[77]
+	mi := &file_meridian_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5214,7 +5314,7 @@ func (x *EtcdFigures) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdFigures.ProtoReflect.Descriptor instead.
 func (*EtcdFigures) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *EtcdFigures) GetLeader() uint64 {
@@ -5304,7 +5404,7 @@ type EtcdUser struct {
 
 func (x *EtcdUser) Reset() {
 	*x = EtcdUser{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[78]
+	mi := &file_meridian_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5316,7 +5416,7 @@ func (x *EtcdUser) String() string {
 func (*EtcdUser) ProtoMessage() {}
 
 func (x *EtcdUser) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[78]
+	mi := &file_meridian_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5329,7 +5429,7 @@ func (x *EtcdUser) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdUser.ProtoReflect.Descriptor instead.
 func (*EtcdUser) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *EtcdUser) GetKeyspace() string {
@@ -5364,7 +5464,7 @@ type CommonNames struct {
 
 func (x *CommonNames) Reset() {
 	*x = CommonNames{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[79]
+	mi := &file_meridian_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5376,7 +5476,7 @@ func (x *CommonNames) String() string {
 func (*CommonNames) ProtoMessage() {}
 
 func (x *CommonNames) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[79]
+	mi := &file_meridian_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5389,7 +5489,7 @@ func (x *CommonNames) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommonNames.ProtoReflect.Descriptor instead.
 func (*CommonNames) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *CommonNames) GetNames() []string {
@@ -5412,7 +5512,7 @@ type SetEtcdUserRequest struct {
 
 func (x *SetEtcdUserRequest) Reset() {
 	*x = SetEtcdUserRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[80]
+	mi := &file_meridian_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5424,7 +5524,7 @@ func (x *SetEtcdUserRequest) String() string {
 func (*SetEtcdUserRequest) ProtoMessage() {}
 
 func (x *SetEtcdUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[80]
+	mi := &file_meridian_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5437,7 +5537,7 @@ func (x *SetEtcdUserRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetEtcdUserRequest.ProtoReflect.Descriptor instead.
 func (*SetEtcdUserRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *SetEtcdUserRequest) GetChange() *SetUserRequest {
@@ -5469,7 +5569,7 @@ type EtcdRole struct {
 
 func (x *EtcdRole) Reset() {
 	*x = EtcdRole{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[81]
+	mi := &file_meridian_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5481,7 +5581,7 @@ func (x *EtcdRole) String() string {
 func (*EtcdRole) ProtoMessage() {}
 
 func (x *EtcdRole) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[81]
+	mi := &file_meridian_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5494,7 +5594,7 @@ func (x *EtcdRole) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdRole.ProtoReflect.Descriptor instead.
 func (*EtcdRole) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *EtcdRole) GetPermissions() []*EtcdPermission {
@@ -5535,7 +5635,7 @@ type EtcdPermission struct {
 
 func (x *EtcdPermission) Reset() {
 	*x = EtcdPermission{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[82]
+	mi := &file_meridian_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5547,7 +5647,7 @@ func (x *EtcdPermission) String() string {
 func (*EtcdPermission) ProtoMessage() {}
 
 func (x *EtcdPermission) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[82]
+	mi := &file_meridian_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5560,7 +5660,7 @@ func (x *EtcdPermission) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdPermission.ProtoReflect.Descriptor instead.
 func (*EtcdPermission) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *EtcdPermission) GetRight() Right {
@@ -5607,7 +5707,7 @@ type SetEtcdRoleRequest struct {
 
 func (x *SetEtcdRoleRequest) Reset() {
 	*x = SetEtcdRoleRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[83]
+	mi := &file_meridian_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5619,7 +5719,7 @@ func (x *SetEtcdRoleRequest) String() string {
 func (*SetEtcdRoleRequest) ProtoMessage() {}
 
 func (x *SetEtcdRoleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[83]
+	mi := &file_meridian_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5632,7 +5732,7 @@ func (x *SetEtcdRoleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetEtcdRoleRequest.ProtoReflect.Descriptor instead.
 func (*SetEtcdRoleRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *SetEtcdRoleRequest) GetName() string {
@@ -5677,7 +5777,7 @@ type BackupTarget struct {
 
 func (x *BackupTarget) Reset() {
 	*x = BackupTarget{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[84]
+	mi := &file_meridian_v1_admin_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5689,7 +5789,7 @@ func (x *BackupTarget) String() string {
 func (*BackupTarget) ProtoMessage() {}
 
 func (x *BackupTarget) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[84]
+	mi := &file_meridian_v1_admin_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5702,7 +5802,7 @@ func (x *BackupTarget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupTarget.ProtoReflect.Descriptor instead.
 func (*BackupTarget) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{84}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *BackupTarget) GetTarget() string {
@@ -5770,7 +5870,7 @@ type ReportBackupRequest struct {
 
 func (x *ReportBackupRequest) Reset() {
 	*x = ReportBackupRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[85]
+	mi := &file_meridian_v1_admin_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5782,7 +5882,7 @@ func (x *ReportBackupRequest) String() string {
 func (*ReportBackupRequest) ProtoMessage() {}
 
 func (x *ReportBackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[85]
+	mi := &file_meridian_v1_admin_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5795,7 +5895,7 @@ func (x *ReportBackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportBackupRequest.ProtoReflect.Descriptor instead.
 func (*ReportBackupRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{85}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *ReportBackupRequest) GetTarget() string {
@@ -5858,7 +5958,7 @@ type ReportBackupReply struct {
 
 func (x *ReportBackupReply) Reset() {
 	*x = ReportBackupReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[86]
+	mi := &file_meridian_v1_admin_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5870,7 +5970,7 @@ func (x *ReportBackupReply) String() string {
 func (*ReportBackupReply) ProtoMessage() {}
 
 func (x *ReportBackupReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[86]
+	mi := &file_meridian_v1_admin_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5883,7 +5983,7 @@ func (x *ReportBackupReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportBackupReply.ProtoReflect.Descriptor instead.
 func (*ReportBackupReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{86}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *ReportBackupReply) GetChanged() bool {
@@ -5908,7 +6008,7 @@ type KeyspacePart struct {
 
 func (x *KeyspacePart) Reset() {
 	*x = KeyspacePart{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[87]
+	mi := &file_meridian_v1_admin_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5920,7 +6020,7 @@ func (x *KeyspacePart) String() string {
 func (*KeyspacePart) ProtoMessage() {}
 
 func (x *KeyspacePart) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[87]
+	mi := &file_meridian_v1_admin_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5933,7 +6033,7 @@ func (x *KeyspacePart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspacePart.ProtoReflect.Descriptor instead.
 func (*KeyspacePart) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{87}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *KeyspacePart) GetStart() []byte {
@@ -5975,7 +6075,7 @@ type IncompleteKeyspace struct {
 
 func (x *IncompleteKeyspace) Reset() {
 	*x = IncompleteKeyspace{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[88]
+	mi := &file_meridian_v1_admin_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5987,7 +6087,7 @@ func (x *IncompleteKeyspace) String() string {
 func (*IncompleteKeyspace) ProtoMessage() {}
 
 func (x *IncompleteKeyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[88]
+	mi := &file_meridian_v1_admin_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6000,7 +6100,7 @@ func (x *IncompleteKeyspace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IncompleteKeyspace.ProtoReflect.Descriptor instead.
 func (*IncompleteKeyspace) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{88}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *IncompleteKeyspace) GetName() string {
@@ -6050,7 +6150,7 @@ type ReportRestoreRequest struct {
 
 func (x *ReportRestoreRequest) Reset() {
 	*x = ReportRestoreRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[89]
+	mi := &file_meridian_v1_admin_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6062,7 +6162,7 @@ func (x *ReportRestoreRequest) String() string {
 func (*ReportRestoreRequest) ProtoMessage() {}
 
 func (x *ReportRestoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[89]
+	mi := &file_meridian_v1_admin_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6075,7 +6175,7 @@ func (x *ReportRestoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportRestoreRequest.ProtoReflect.Descriptor instead.
 func (*ReportRestoreRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{89}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *ReportRestoreRequest) GetKeyspace() string {
@@ -6132,7 +6232,7 @@ type RestoreBegin struct {
 
 func (x *RestoreBegin) Reset() {
 	*x = RestoreBegin{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[90]
+	mi := &file_meridian_v1_admin_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6144,7 +6244,7 @@ func (x *RestoreBegin) String() string {
 func (*RestoreBegin) ProtoMessage() {}
 
 func (x *RestoreBegin) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[90]
+	mi := &file_meridian_v1_admin_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6157,7 +6257,7 @@ func (x *RestoreBegin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreBegin.ProtoReflect.Descriptor instead.
 func (*RestoreBegin) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{90}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *RestoreBegin) GetTarget() string {
@@ -6208,7 +6308,7 @@ type RestoreEnd struct {
 
 func (x *RestoreEnd) Reset() {
 	*x = RestoreEnd{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[91]
+	mi := &file_meridian_v1_admin_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6220,7 +6320,7 @@ func (x *RestoreEnd) String() string {
 func (*RestoreEnd) ProtoMessage() {}
 
 func (x *RestoreEnd) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[91]
+	mi := &file_meridian_v1_admin_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6233,7 +6333,7 @@ func (x *RestoreEnd) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreEnd.ProtoReflect.Descriptor instead.
 func (*RestoreEnd) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{91}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *RestoreEnd) GetUnixMs() uint64 {
@@ -6261,7 +6361,7 @@ type ReportRestoreReply struct {
 
 func (x *ReportRestoreReply) Reset() {
 	*x = ReportRestoreReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[92]
+	mi := &file_meridian_v1_admin_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6273,7 +6373,7 @@ func (x *ReportRestoreReply) String() string {
 func (*ReportRestoreReply) ProtoMessage() {}
 
 func (x *ReportRestoreReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[92]
+	mi := &file_meridian_v1_admin_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6286,7 +6386,7 @@ func (x *ReportRestoreReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportRestoreReply.ProtoReflect.Descriptor instead.
 func (*ReportRestoreReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{92}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *ReportRestoreReply) GetChanged() bool {
@@ -6308,7 +6408,7 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x18\n" +
 	"\acreated\x18\x02 \x01(\bR\acreated\"\x16\n" +
-	"\x14ClusterStatusRequest\"\xe0\a\n" +
+	"\x14ClusterStatusRequest\"\x92\b\n" +
 	"\x12ClusterStatusReply\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x12\n" +
@@ -6338,7 +6438,8 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\x0ebackup_unix_ms\x18( \x01(\x04R\fbackupUnixMs\x12\x16\n" +
 	"\x06backup\x18) \x01(\tR\x06backup\x12@\n" +
 	"\x0ebackup_targets\x18* \x03(\v2\x19.meridian.v1.BackupTargetR\rbackupTargets\x12&\n" +
-	"\x0flacks_only_rows\x18+ \x01(\bR\rlacksOnlyRows\"+\n" +
+	"\x0flacks_only_rows\x18+ \x01(\bR\rlacksOnlyRows\x120\n" +
+	"\bfindings\x18, \x03(\v2\x14.meridian.v1.FindingR\bfindings\"+\n" +
 	"\x11RequireTlsRequest\x12\x16\n" +
 	"\x06anyway\x18\x01 \x01(\bR\x06anyway\"+\n" +
 	"\x0fRequireTlsReply\x12\x18\n" +
@@ -6492,7 +6593,7 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\x06result\x18\x04 \x01(\tR\x06result\x12\x14\n" +
 	"\x05times\x18\x05 \x01(\rR\x05times\"*\n" +
 	"\x0fDiagnoseRequest\x12\x17\n" +
-	"\aif_lost\x18\x01 \x03(\x04R\x06ifLost\"\xf9\x02\n" +
+	"\aif_lost\x18\x01 \x03(\x04R\x06ifLost\"\xab\x03\n" +
 	"\rDiagnoseReply\x12\x1a\n" +
 	"\bproblems\x18\x01 \x03(\tR\bproblems\x12\x1e\n" +
 	"\n" +
@@ -6508,7 +6609,16 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"driverLive\x12%\n" +
 	"\x0edriver_members\x18\n" +
 	" \x01(\rR\rdriverMembers\x12\x1a\n" +
-	"\bwarnings\x18\v \x03(\tR\bwarnings\";\n" +
+	"\bwarnings\x18\v \x03(\tR\bwarnings\x120\n" +
+	"\bfindings\x18\f \x03(\v2\x14.meridian.v1.FindingR\bfindings\"}\n" +
+	"\aFinding\x12\x12\n" +
+	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x14\n" +
+	"\x05level\x18\x02 \x01(\tR\x05level\x12\x12\n" +
+	"\x04text\x18\x03 \x01(\tR\x04text\x12\x14\n" +
+	"\x05nodes\x18\x04 \x03(\x04R\x05nodes\x12\x1e\n" +
+	"\n" +
+	"partitions\x18\x05 \x03(\x04R\n" +
+	"partitions\";\n" +
 	"\x13DropKeyspaceRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03now\x18\x02 \x01(\bR\x03now\"Z\n" +
@@ -6810,7 +6920,7 @@ func file_meridian_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_meridian_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_meridian_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 96)
+var file_meridian_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 97)
 var file_meridian_v1_admin_proto_goTypes = []any{
 	(Right)(0),                       // 0: meridian.v1.Right
 	(*InitRequest)(nil),              // 1: meridian.v1.InitRequest
@@ -6851,207 +6961,210 @@ var file_meridian_v1_admin_proto_goTypes = []any{
 	(*Decision)(nil),                 // 36: meridian.v1.Decision
 	(*DiagnoseRequest)(nil),          // 37: meridian.v1.DiagnoseRequest
 	(*DiagnoseReply)(nil),            // 38: meridian.v1.DiagnoseReply
-	(*DropKeyspaceRequest)(nil),      // 39: meridian.v1.DropKeyspaceRequest
-	(*DropKeyspaceReply)(nil),        // 40: meridian.v1.DropKeyspaceReply
-	(*PurgeKeyspaceRequest)(nil),     // 41: meridian.v1.PurgeKeyspaceRequest
-	(*PurgeKeyspaceReply)(nil),       // 42: meridian.v1.PurgeKeyspaceReply
-	(*RestoreKeyspaceRequest)(nil),   // 43: meridian.v1.RestoreKeyspaceRequest
-	(*RestoreKeyspaceReply)(nil),     // 44: meridian.v1.RestoreKeyspaceReply
-	(*User)(nil),                     // 45: meridian.v1.User
-	(*Grant)(nil),                    // 46: meridian.v1.Grant
-	(*UserToken)(nil),                // 47: meridian.v1.UserToken
-	(*ListUsersRequest)(nil),         // 48: meridian.v1.ListUsersRequest
-	(*ListUsersReply)(nil),           // 49: meridian.v1.ListUsersReply
-	(*SetUserRequest)(nil),           // 50: meridian.v1.SetUserRequest
-	(*SetUserReply)(nil),             // 51: meridian.v1.SetUserReply
-	(*AlterKeyspaceRequest)(nil),     // 52: meridian.v1.AlterKeyspaceRequest
-	(*AlterKeyspaceReply)(nil),       // 53: meridian.v1.AlterKeyspaceReply
-	(*SetReplicasRequest)(nil),       // 54: meridian.v1.SetReplicasRequest
-	(*SetLeaderZonesRequest)(nil),    // 55: meridian.v1.SetLeaderZonesRequest
-	(*SetLeaderZonesReply)(nil),      // 56: meridian.v1.SetLeaderZonesReply
-	(*SetReplicasReply)(nil),         // 57: meridian.v1.SetReplicasReply
-	(*SetQuotaRequest)(nil),          // 58: meridian.v1.SetQuotaRequest
-	(*SetQuotaReply)(nil),            // 59: meridian.v1.SetQuotaReply
-	(*ListQuotasRequest)(nil),        // 60: meridian.v1.ListQuotasRequest
-	(*ListQuotasReply)(nil),          // 61: meridian.v1.ListQuotasReply
-	(*Quota)(nil),                    // 62: meridian.v1.Quota
-	(*RecoverClusterRequest)(nil),    // 63: meridian.v1.RecoverClusterRequest
-	(*RecoverClusterReply)(nil),      // 64: meridian.v1.RecoverClusterReply
-	(*KeptKeyspace)(nil),             // 65: meridian.v1.KeptKeyspace
-	(*AdvanceEtcdRequest)(nil),       // 66: meridian.v1.AdvanceEtcdRequest
-	(*AdvanceEtcdReply)(nil),         // 67: meridian.v1.AdvanceEtcdReply
-	(*AdvanceEtcdStoreRequest)(nil),  // 68: meridian.v1.AdvanceEtcdStoreRequest
-	(*ImportEtcdRequest)(nil),        // 69: meridian.v1.ImportEtcdRequest
-	(*ImportEtcdBegin)(nil),          // 70: meridian.v1.ImportEtcdBegin
-	(*ImportEtcdBatch)(nil),          // 71: meridian.v1.ImportEtcdBatch
-	(*ImportEtcdKey)(nil),            // 72: meridian.v1.ImportEtcdKey
-	(*ImportEtcdLeases)(nil),         // 73: meridian.v1.ImportEtcdLeases
-	(*ImportEtcdReply)(nil),          // 74: meridian.v1.ImportEtcdReply
-	(*ListEtcdStoresRequest)(nil),    // 75: meridian.v1.ListEtcdStoresRequest
-	(*ListEtcdStoresReply)(nil),      // 76: meridian.v1.ListEtcdStoresReply
-	(*EtcdStore)(nil),                // 77: meridian.v1.EtcdStore
-	(*EtcdFigures)(nil),              // 78: meridian.v1.EtcdFigures
-	(*EtcdUser)(nil),                 // 79: meridian.v1.EtcdUser
-	(*CommonNames)(nil),              // 80: meridian.v1.CommonNames
-	(*SetEtcdUserRequest)(nil),       // 81: meridian.v1.SetEtcdUserRequest
-	(*EtcdRole)(nil),                 // 82: meridian.v1.EtcdRole
-	(*EtcdPermission)(nil),           // 83: meridian.v1.EtcdPermission
-	(*SetEtcdRoleRequest)(nil),       // 84: meridian.v1.SetEtcdRoleRequest
-	(*BackupTarget)(nil),             // 85: meridian.v1.BackupTarget
-	(*ReportBackupRequest)(nil),      // 86: meridian.v1.ReportBackupRequest
-	(*ReportBackupReply)(nil),        // 87: meridian.v1.ReportBackupReply
-	(*KeyspacePart)(nil),             // 88: meridian.v1.KeyspacePart
-	(*IncompleteKeyspace)(nil),       // 89: meridian.v1.IncompleteKeyspace
-	(*ReportRestoreRequest)(nil),     // 90: meridian.v1.ReportRestoreRequest
-	(*RestoreBegin)(nil),             // 91: meridian.v1.RestoreBegin
-	(*RestoreEnd)(nil),               // 92: meridian.v1.RestoreEnd
-	(*ReportRestoreReply)(nil),       // 93: meridian.v1.ReportRestoreReply
-	nil,                              // 94: meridian.v1.ListUsersReply.EtcdUsersEntry
-	nil,                              // 95: meridian.v1.ListUsersReply.EtcdRolesEntry
-	nil,                              // 96: meridian.v1.ImportEtcdLeases.TtlsEntry
-	(*Replica)(nil),                  // 97: meridian.v1.Replica
-	(*Node)(nil),                     // 98: meridian.v1.Node
-	(NodeStanding)(0),                // 99: meridian.v1.NodeStanding
-	(KeyKind)(0),                     // 100: meridian.v1.KeyKind
-	(Layout)(0),                      // 101: meridian.v1.Layout
-	(*Keyspace)(nil),                 // 102: meridian.v1.Keyspace
-	(*Partition)(nil),                // 103: meridian.v1.Partition
+	(*Finding)(nil),                  // 39: meridian.v1.Finding
+	(*DropKeyspaceRequest)(nil),      // 40: meridian.v1.DropKeyspaceRequest
+	(*DropKeyspaceReply)(nil),        // 41: meridian.v1.DropKeyspaceReply
+	(*PurgeKeyspaceRequest)(nil),     // 42: meridian.v1.PurgeKeyspaceRequest
+	(*PurgeKeyspaceReply)(nil),       // 43: meridian.v1.PurgeKeyspaceReply
+	(*RestoreKeyspaceRequest)(nil),   // 44: meridian.v1.RestoreKeyspaceRequest
+	(*RestoreKeyspaceReply)(nil),     // 45: meridian.v1.RestoreKeyspaceReply
+	(*User)(nil),                     // 46: meridian.v1.User
+	(*Grant)(nil),                    // 47: meridian.v1.Grant
+	(*UserToken)(nil),                // 48: meridian.v1.UserToken
+	(*ListUsersRequest)(nil),         // 49: meridian.v1.ListUsersRequest
+	(*ListUsersReply)(nil),           // 50: meridian.v1.ListUsersReply
+	(*SetUserRequest)(nil),           // 51: meridian.v1.SetUserRequest
+	(*SetUserReply)(nil),             // 52: meridian.v1.SetUserReply
+	(*AlterKeyspaceRequest)(nil),     // 53: meridian.v1.AlterKeyspaceRequest
+	(*AlterKeyspaceReply)(nil),       // 54: meridian.v1.AlterKeyspaceReply
+	(*SetReplicasRequest)(nil),       // 55: meridian.v1.SetReplicasRequest
+	(*SetLeaderZonesRequest)(nil),    // 56: meridian.v1.SetLeaderZonesRequest
+	(*SetLeaderZonesReply)(nil),      // 57: meridian.v1.SetLeaderZonesReply
+	(*SetReplicasReply)(nil),         // 58: meridian.v1.SetReplicasReply
+	(*SetQuotaRequest)(nil),          // 59: meridian.v1.SetQuotaRequest
+	(*SetQuotaReply)(nil),            // 60: meridian.v1.SetQuotaReply
+	(*ListQuotasRequest)(nil),        // 61: meridian.v1.ListQuotasRequest
+	(*ListQuotasReply)(nil),          // 62: meridian.v1.ListQuotasReply
+	(*Quota)(nil),                    // 63: meridian.v1.Quota
+	(*RecoverClusterRequest)(nil),    // 64: meridian.v1.RecoverClusterRequest
+	(*RecoverClusterReply)(nil),      // 65: meridian.v1.RecoverClusterReply
+	(*KeptKeyspace)(nil),             // 66: meridian.v1.KeptKeyspace
+	(*AdvanceEtcdRequest)(nil),       // 67: meridian.v1.AdvanceEtcdRequest
+	(*AdvanceEtcdReply)(nil),         // 68: meridian.v1.AdvanceEtcdReply
+	(*AdvanceEtcdStoreRequest)(nil),  // 69: meridian.v1.AdvanceEtcdStoreRequest
+	(*ImportEtcdRequest)(nil),        // 70: meridian.v1.ImportEtcdRequest
+	(*ImportEtcdBegin)(nil),          // 71: meridian.v1.ImportEtcdBegin
+	(*ImportEtcdBatch)(nil),          // 72: meridian.v1.ImportEtcdBatch
+	(*ImportEtcdKey)(nil),            // 73: meridian.v1.ImportEtcdKey
+	(*ImportEtcdLeases)(nil),         // 74: meridian.v1.ImportEtcdLeases
+	(*ImportEtcdReply)(nil),          // 75: meridian.v1.ImportEtcdReply
+	(*ListEtcdStoresRequest)(nil),    // 76: meridian.v1.ListEtcdStoresRequest
+	(*ListEtcdStoresReply)(nil),      // 77: meridian.v1.ListEtcdStoresReply
+	(*EtcdStore)(nil),                // 78: meridian.v1.EtcdStore
+	(*EtcdFigures)(nil),              // 79: meridian.v1.EtcdFigures
+	(*EtcdUser)(nil),                 // 80: meridian.v1.EtcdUser
+	(*CommonNames)(nil),              // 81: meridian.v1.CommonNames
+	(*SetEtcdUserRequest)(nil),       // 82: meridian.v1.SetEtcdUserRequest
+	(*EtcdRole)(nil),                 // 83: meridian.v1.EtcdRole
+	(*EtcdPermission)(nil),           // 84: meridian.v1.EtcdPermission
+	(*SetEtcdRoleRequest)(nil),       // 85: meridian.v1.SetEtcdRoleRequest
+	(*BackupTarget)(nil),             // 86: meridian.v1.BackupTarget
+	(*ReportBackupRequest)(nil),      // 87: meridian.v1.ReportBackupRequest
+	(*ReportBackupReply)(nil),        // 88: meridian.v1.ReportBackupReply
+	(*KeyspacePart)(nil),             // 89: meridian.v1.KeyspacePart
+	(*IncompleteKeyspace)(nil),       // 90: meridian.v1.IncompleteKeyspace
+	(*ReportRestoreRequest)(nil),     // 91: meridian.v1.ReportRestoreRequest
+	(*RestoreBegin)(nil),             // 92: meridian.v1.RestoreBegin
+	(*RestoreEnd)(nil),               // 93: meridian.v1.RestoreEnd
+	(*ReportRestoreReply)(nil),       // 94: meridian.v1.ReportRestoreReply
+	nil,                              // 95: meridian.v1.ListUsersReply.EtcdUsersEntry
+	nil,                              // 96: meridian.v1.ListUsersReply.EtcdRolesEntry
+	nil,                              // 97: meridian.v1.ImportEtcdLeases.TtlsEntry
+	(*Replica)(nil),                  // 98: meridian.v1.Replica
+	(*Node)(nil),                     // 99: meridian.v1.Node
+	(NodeStanding)(0),                // 100: meridian.v1.NodeStanding
+	(KeyKind)(0),                     // 101: meridian.v1.KeyKind
+	(Layout)(0),                      // 102: meridian.v1.Layout
+	(*Keyspace)(nil),                 // 103: meridian.v1.Keyspace
+	(*Partition)(nil),                // 104: meridian.v1.Partition
 }
 var file_meridian_v1_admin_proto_depIdxs = []int32{
-	97,  // 0: meridian.v1.ClusterStatusReply.driver_members:type_name -> meridian.v1.Replica
-	98,  // 1: meridian.v1.ClusterStatusReply.nodes:type_name -> meridian.v1.Node
-	85,  // 2: meridian.v1.ClusterStatusReply.backup_targets:type_name -> meridian.v1.BackupTarget
-	9,   // 3: meridian.v1.RaiseFeatureLevelReply.behind:type_name -> meridian.v1.NodeFeatureLevel
-	12,  // 4: meridian.v1.ListNodesReply.nodes:type_name -> meridian.v1.NodeStatus
-	98,  // 5: meridian.v1.NodeStatus.node:type_name -> meridian.v1.Node
-	99,  // 6: meridian.v1.SetNodeStandingRequest.standing:type_name -> meridian.v1.NodeStanding
-	99,  // 7: meridian.v1.SetNodeStandingReply.standing:type_name -> meridian.v1.NodeStanding
-	17,  // 8: meridian.v1.SetNodeStandingReply.refused:type_name -> meridian.v1.NodeBlocker
-	17,  // 9: meridian.v1.SetNodeStandingReply.waiting:type_name -> meridian.v1.NodeBlocker
-	99,  // 10: meridian.v1.ReplaceNodeReply.standing:type_name -> meridian.v1.NodeStanding
-	17,  // 11: meridian.v1.ReplaceNodeReply.refused:type_name -> meridian.v1.NodeBlocker
-	100, // 12: meridian.v1.CreateKeyspaceRequest.keys:type_name -> meridian.v1.KeyKind
-	101, // 13: meridian.v1.CreateKeyspaceRequest.layout:type_name -> meridian.v1.Layout
-	102, // 14: meridian.v1.CreateKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
-	26,  // 15: meridian.v1.RecoverPartitionReply.replicas:type_name -> meridian.v1.SurveyedReplica
-	102, // 16: meridian.v1.ListKeyspacesReply.keyspaces:type_name -> meridian.v1.Keyspace
-	29,  // 17: meridian.v1.ListKeyspacesReply.dropped:type_name -> meridian.v1.DroppedKeyspace
-	89,  // 18: meridian.v1.ListKeyspacesReply.incomplete:type_name -> meridian.v1.IncompleteKeyspace
-	102, // 19: meridian.v1.DroppedKeyspace.keyspace:type_name -> meridian.v1.Keyspace
-	102, // 20: meridian.v1.GetKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
-	103, // 21: meridian.v1.GetKeyspaceReply.partitions:type_name -> meridian.v1.Partition
-	32,  // 22: meridian.v1.GetKeyspaceReply.statuses:type_name -> meridian.v1.PartitionStatus
-	33,  // 23: meridian.v1.PartitionStatus.load:type_name -> meridian.v1.PartitionLoad
-	103, // 24: meridian.v1.ExplainPartitionReply.partition:type_name -> meridian.v1.Partition
-	32,  // 25: meridian.v1.ExplainPartitionReply.status:type_name -> meridian.v1.PartitionStatus
-	36,  // 26: meridian.v1.ExplainPartitionReply.decisions:type_name -> meridian.v1.Decision
-	102, // 27: meridian.v1.RestoreKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
-	46,  // 28: meridian.v1.User.grants:type_name -> meridian.v1.Grant
-	47,  // 29: meridian.v1.User.tokens:type_name -> meridian.v1.UserToken
-	0,   // 30: meridian.v1.Grant.right:type_name -> meridian.v1.Right
-	45,  // 31: meridian.v1.ListUsersReply.users:type_name -> meridian.v1.User
-	94,  // 32: meridian.v1.ListUsersReply.etcd_users:type_name -> meridian.v1.ListUsersReply.EtcdUsersEntry
-	95,  // 33: meridian.v1.ListUsersReply.etcd_roles:type_name -> meridian.v1.ListUsersReply.EtcdRolesEntry
-	45,  // 34: meridian.v1.SetUserRequest.user:type_name -> meridian.v1.User
-	102, // 35: meridian.v1.AlterKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
-	102, // 36: meridian.v1.SetLeaderZonesReply.keyspace:type_name -> meridian.v1.Keyspace
-	102, // 37: meridian.v1.SetReplicasReply.keyspace:type_name -> meridian.v1.Keyspace
-	62,  // 38: meridian.v1.SetQuotaReply.quota:type_name -> meridian.v1.Quota
-	62,  // 39: meridian.v1.ListQuotasReply.quotas:type_name -> meridian.v1.Quota
-	65,  // 40: meridian.v1.RecoverClusterReply.keyspaces:type_name -> meridian.v1.KeptKeyspace
-	70,  // 41: meridian.v1.ImportEtcdRequest.begins:type_name -> meridian.v1.ImportEtcdBegin
-	71,  // 42: meridian.v1.ImportEtcdRequest.batch:type_name -> meridian.v1.ImportEtcdBatch
-	72,  // 43: meridian.v1.ImportEtcdBatch.keys:type_name -> meridian.v1.ImportEtcdKey
-	73,  // 44: meridian.v1.ImportEtcdBatch.leases:type_name -> meridian.v1.ImportEtcdLeases
-	96,  // 45: meridian.v1.ImportEtcdLeases.ttls:type_name -> meridian.v1.ImportEtcdLeases.TtlsEntry
-	77,  // 46: meridian.v1.ListEtcdStoresReply.stores:type_name -> meridian.v1.EtcdStore
-	78,  // 47: meridian.v1.EtcdStore.figures:type_name -> meridian.v1.EtcdFigures
-	80,  // 48: meridian.v1.EtcdUser.common_names:type_name -> meridian.v1.CommonNames
-	50,  // 49: meridian.v1.SetEtcdUserRequest.change:type_name -> meridian.v1.SetUserRequest
-	79,  // 50: meridian.v1.SetEtcdUserRequest.etcd:type_name -> meridian.v1.EtcdUser
-	83,  // 51: meridian.v1.EtcdRole.permissions:type_name -> meridian.v1.EtcdPermission
-	0,   // 52: meridian.v1.EtcdPermission.right:type_name -> meridian.v1.Right
-	82,  // 53: meridian.v1.SetEtcdRoleRequest.role:type_name -> meridian.v1.EtcdRole
-	88,  // 54: meridian.v1.IncompleteKeyspace.parts:type_name -> meridian.v1.KeyspacePart
-	88,  // 55: meridian.v1.ReportRestoreRequest.part:type_name -> meridian.v1.KeyspacePart
-	91,  // 56: meridian.v1.ReportRestoreRequest.begins:type_name -> meridian.v1.RestoreBegin
-	92,  // 57: meridian.v1.ReportRestoreRequest.ended:type_name -> meridian.v1.RestoreEnd
-	88,  // 58: meridian.v1.RestoreEnd.lost:type_name -> meridian.v1.KeyspacePart
-	79,  // 59: meridian.v1.ListUsersReply.EtcdUsersEntry.value:type_name -> meridian.v1.EtcdUser
-	82,  // 60: meridian.v1.ListUsersReply.EtcdRolesEntry.value:type_name -> meridian.v1.EtcdRole
-	1,   // 61: meridian.v1.Admin.Init:input_type -> meridian.v1.InitRequest
-	3,   // 62: meridian.v1.Admin.ClusterStatus:input_type -> meridian.v1.ClusterStatusRequest
-	10,  // 63: meridian.v1.Admin.ListNodes:input_type -> meridian.v1.ListNodesRequest
-	13,  // 64: meridian.v1.Admin.SetNodeStanding:input_type -> meridian.v1.SetNodeStandingRequest
-	15,  // 65: meridian.v1.Admin.ReplaceNode:input_type -> meridian.v1.ReplaceNodeRequest
-	7,   // 66: meridian.v1.Admin.RaiseFeatureLevel:input_type -> meridian.v1.RaiseFeatureLevelRequest
-	5,   // 67: meridian.v1.Admin.RequireTls:input_type -> meridian.v1.RequireTlsRequest
-	18,  // 68: meridian.v1.Admin.CreateKeyspace:input_type -> meridian.v1.CreateKeyspaceRequest
-	27,  // 69: meridian.v1.Admin.ListKeyspaces:input_type -> meridian.v1.ListKeyspacesRequest
-	30,  // 70: meridian.v1.Admin.GetKeyspace:input_type -> meridian.v1.GetKeyspaceRequest
-	20,  // 71: meridian.v1.Admin.SplitPartition:input_type -> meridian.v1.SplitPartitionRequest
-	22,  // 72: meridian.v1.Admin.MergePartition:input_type -> meridian.v1.MergePartitionRequest
-	24,  // 73: meridian.v1.Admin.RecoverPartition:input_type -> meridian.v1.RecoverPartitionRequest
-	34,  // 74: meridian.v1.Admin.ExplainPartition:input_type -> meridian.v1.ExplainPartitionRequest
-	37,  // 75: meridian.v1.Admin.Diagnose:input_type -> meridian.v1.DiagnoseRequest
-	48,  // 76: meridian.v1.Admin.ListUsers:input_type -> meridian.v1.ListUsersRequest
-	50,  // 77: meridian.v1.Admin.SetUser:input_type -> meridian.v1.SetUserRequest
-	39,  // 78: meridian.v1.Admin.DropKeyspace:input_type -> meridian.v1.DropKeyspaceRequest
-	43,  // 79: meridian.v1.Admin.RestoreKeyspace:input_type -> meridian.v1.RestoreKeyspaceRequest
-	41,  // 80: meridian.v1.Admin.PurgeKeyspace:input_type -> meridian.v1.PurgeKeyspaceRequest
-	52,  // 81: meridian.v1.Admin.AlterKeyspace:input_type -> meridian.v1.AlterKeyspaceRequest
-	54,  // 82: meridian.v1.Admin.SetReplicas:input_type -> meridian.v1.SetReplicasRequest
-	55,  // 83: meridian.v1.Admin.SetLeaderZones:input_type -> meridian.v1.SetLeaderZonesRequest
-	58,  // 84: meridian.v1.Admin.SetQuota:input_type -> meridian.v1.SetQuotaRequest
-	60,  // 85: meridian.v1.Admin.ListQuotas:input_type -> meridian.v1.ListQuotasRequest
-	66,  // 86: meridian.v1.Admin.AdvanceEtcd:input_type -> meridian.v1.AdvanceEtcdRequest
-	68,  // 87: meridian.v1.Admin.AdvanceEtcdStore:input_type -> meridian.v1.AdvanceEtcdStoreRequest
-	75,  // 88: meridian.v1.Admin.ListEtcdStores:input_type -> meridian.v1.ListEtcdStoresRequest
-	81,  // 89: meridian.v1.Admin.SetEtcdUser:input_type -> meridian.v1.SetEtcdUserRequest
-	84,  // 90: meridian.v1.Admin.SetEtcdRole:input_type -> meridian.v1.SetEtcdRoleRequest
-	63,  // 91: meridian.v1.Admin.RecoverCluster:input_type -> meridian.v1.RecoverClusterRequest
-	86,  // 92: meridian.v1.Admin.ReportBackup:input_type -> meridian.v1.ReportBackupRequest
-	90,  // 93: meridian.v1.Admin.ReportRestore:input_type -> meridian.v1.ReportRestoreRequest
-	69,  // 94: meridian.v1.Admin.ImportEtcd:input_type -> meridian.v1.ImportEtcdRequest
-	2,   // 95: meridian.v1.Admin.Init:output_type -> meridian.v1.InitReply
-	4,   // 96: meridian.v1.Admin.ClusterStatus:output_type -> meridian.v1.ClusterStatusReply
-	11,  // 97: meridian.v1.Admin.ListNodes:output_type -> meridian.v1.ListNodesReply
-	14,  // 98: meridian.v1.Admin.SetNodeStanding:output_type -> meridian.v1.SetNodeStandingReply
-	16,  // 99: meridian.v1.Admin.ReplaceNode:output_type -> meridian.v1.ReplaceNodeReply
-	8,   // 100: meridian.v1.Admin.RaiseFeatureLevel:output_type -> meridian.v1.RaiseFeatureLevelReply
-	6,   // 101: meridian.v1.Admin.RequireTls:output_type -> meridian.v1.RequireTlsReply
-	19,  // 102: meridian.v1.Admin.CreateKeyspace:output_type -> meridian.v1.CreateKeyspaceReply
-	28,  // 103: meridian.v1.Admin.ListKeyspaces:output_type -> meridian.v1.ListKeyspacesReply
-	31,  // 104: meridian.v1.Admin.GetKeyspace:output_type -> meridian.v1.GetKeyspaceReply
-	21,  // 105: meridian.v1.Admin.SplitPartition:output_type -> meridian.v1.SplitPartitionReply
-	23,  // 106: meridian.v1.Admin.MergePartition:output_type -> meridian.v1.MergePartitionReply
-	25,  // 107: meridian.v1.Admin.RecoverPartition:output_type -> meridian.v1.RecoverPartitionReply
-	35,  // 108: meridian.v1.Admin.ExplainPartition:output_type -> meridian.v1.ExplainPartitionReply
-	38,  // 109: meridian.v1.Admin.Diagnose:output_type -> meridian.v1.DiagnoseReply
-	49,  // 110: meridian.v1.Admin.ListUsers:output_type -> meridian.v1.ListUsersReply
-	51,  // 111: meridian.v1.Admin.SetUser:output_type -> meridian.v1.SetUserReply
-	40,  // 112: meridian.v1.Admin.DropKeyspace:output_type -> meridian.v1.DropKeyspaceReply
-	44,  // 113: meridian.v1.Admin.RestoreKeyspace:output_type -> meridian.v1.RestoreKeyspaceReply
-	42,  // 114: meridian.v1.Admin.PurgeKeyspace:output_type -> meridian.v1.PurgeKeyspaceReply
-	53,  // 115: meridian.v1.Admin.AlterKeyspace:output_type -> meridian.v1.AlterKeyspaceReply
-	57,  // 116: meridian.v1.Admin.SetReplicas:output_type -> meridian.v1.SetReplicasReply
-	56,  // 117: meridian.v1.Admin.SetLeaderZones:output_type -> meridian.v1.SetLeaderZonesReply
-	59,  // 118: meridian.v1.Admin.SetQuota:output_type -> meridian.v1.SetQuotaReply
-	61,  // 119: meridian.v1.Admin.ListQuotas:output_type -> meridian.v1.ListQuotasReply
-	67,  // 120: meridian.v1.Admin.AdvanceEtcd:output_type -> meridian.v1.AdvanceEtcdReply
-	67,  // 121: meridian.v1.Admin.AdvanceEtcdStore:output_type -> meridian.v1.AdvanceEtcdReply
-	76,  // 122: meridian.v1.Admin.ListEtcdStores:output_type -> meridian.v1.ListEtcdStoresReply
-	51,  // 123: meridian.v1.Admin.SetEtcdUser:output_type -> meridian.v1.SetUserReply
-	51,  // 124: meridian.v1.Admin.SetEtcdRole:output_type -> meridian.v1.SetUserReply
-	64,  // 125: meridian.v1.Admin.RecoverCluster:output_type -> meridian.v1.RecoverClusterReply
-	87,  // 126: meridian.v1.Admin.ReportBackup:output_type -> meridian.v1.ReportBackupReply
-	93,  // 127: meridian.v1.Admin.ReportRestore:output_type -> meridian.v1.ReportRestoreReply
-	74,  // 128: meridian.v1.Admin.ImportEtcd:output_type -> meridian.v1.ImportEtcdReply
-	95,  // [95:129] is the sub-list for method output_type
-	61,  // [61:95] is the sub-list for method input_type
-	61,  // [61:61] is the sub-list for extension type_name
-	61,  // [61:61] is the sub-list for extension extendee
-	0,   // [0:61] is the sub-list for field type_name
+	98,  // 0: meridian.v1.ClusterStatusReply.driver_members:type_name -> meridian.v1.Replica
+	99,  // 1: meridian.v1.ClusterStatusReply.nodes:type_name -> meridian.v1.Node
+	86,  // 2: meridian.v1.ClusterStatusReply.backup_targets:type_name -> meridian.v1.BackupTarget
+	39,  // 3: meridian.v1.ClusterStatusReply.findings:type_name -> meridian.v1.Finding
+	9,   // 4: meridian.v1.RaiseFeatureLevelReply.behind:type_name -> meridian.v1.NodeFeatureLevel
+	12,  // 5: meridian.v1.ListNodesReply.nodes:type_name -> meridian.v1.NodeStatus
+	99,  // 6: meridian.v1.NodeStatus.node:type_name -> meridian.v1.Node
+	100, // 7: meridian.v1.SetNodeStandingRequest.standing:type_name -> meridian.v1.NodeStanding
+	100, // 8: meridian.v1.SetNodeStandingReply.standing:type_name -> meridian.v1.NodeStanding
+	17,  // 9: meridian.v1.SetNodeStandingReply.refused:type_name -> meridian.v1.NodeBlocker
+	17,  // 10: meridian.v1.SetNodeStandingReply.waiting:type_name -> meridian.v1.NodeBlocker
+	100, // 11: meridian.v1.ReplaceNodeReply.standing:type_name -> meridian.v1.NodeStanding
+	17,  // 12: meridian.v1.ReplaceNodeReply.refused:type_name -> meridian.v1.NodeBlocker
+	101, // 13: meridian.v1.CreateKeyspaceRequest.keys:type_name -> meridian.v1.KeyKind
+	102, // 14: meridian.v1.CreateKeyspaceRequest.layout:type_name -> meridian.v1.Layout
+	103, // 15: meridian.v1.CreateKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	26,  // 16: meridian.v1.RecoverPartitionReply.replicas:type_name -> meridian.v1.SurveyedReplica
+	103, // 17: meridian.v1.ListKeyspacesReply.keyspaces:type_name -> meridian.v1.Keyspace
+	29,  // 18: meridian.v1.ListKeyspacesReply.dropped:type_name -> meridian.v1.DroppedKeyspace
+	90,  // 19: meridian.v1.ListKeyspacesReply.incomplete:type_name -> meridian.v1.IncompleteKeyspace
+	103, // 20: meridian.v1.DroppedKeyspace.keyspace:type_name -> meridian.v1.Keyspace
+	103, // 21: meridian.v1.GetKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	104, // 22: meridian.v1.GetKeyspaceReply.partitions:type_name -> meridian.v1.Partition
+	32,  // 23: meridian.v1.GetKeyspaceReply.statuses:type_name -> meridian.v1.PartitionStatus
+	33,  // 24: meridian.v1.PartitionStatus.load:type_name -> meridian.v1.PartitionLoad
+	104, // 25: meridian.v1.ExplainPartitionReply.partition:type_name -> meridian.v1.Partition
+	32,  // 26: meridian.v1.ExplainPartitionReply.status:type_name -> meridian.v1.PartitionStatus
+	36,  // 27: meridian.v1.ExplainPartitionReply.decisions:type_name -> meridian.v1.Decision
+	39,  // 28: meridian.v1.DiagnoseReply.findings:type_name -> meridian.v1.Finding
+	103, // 29: meridian.v1.RestoreKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	47,  // 30: meridian.v1.User.grants:type_name -> meridian.v1.Grant
+	48,  // 31: meridian.v1.User.tokens:type_name -> meridian.v1.UserToken
+	0,   // 32: meridian.v1.Grant.right:type_name -> meridian.v1.Right
+	46,  // 33: meridian.v1.ListUsersReply.users:type_name -> meridian.v1.User
+	95,  // 34: meridian.v1.ListUsersReply.etcd_users:type_name -> meridian.v1.ListUsersReply.EtcdUsersEntry
+	96,  // 35: meridian.v1.ListUsersReply.etcd_roles:type_name -> meridian.v1.ListUsersReply.EtcdRolesEntry
+	46,  // 36: meridian.v1.SetUserRequest.user:type_name -> meridian.v1.User
+	103, // 37: meridian.v1.AlterKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	103, // 38: meridian.v1.SetLeaderZonesReply.keyspace:type_name -> meridian.v1.Keyspace
+	103, // 39: meridian.v1.SetReplicasReply.keyspace:type_name -> meridian.v1.Keyspace
+	63,  // 40: meridian.v1.SetQuotaReply.quota:type_name -> meridian.v1.Quota
+	63,  // 41: meridian.v1.ListQuotasReply.quotas:type_name -> meridian.v1.Quota
+	66,  // 42: meridian.v1.RecoverClusterReply.keyspaces:type_name -> meridian.v1.KeptKeyspace
+	71,  // 43: meridian.v1.ImportEtcdRequest.begins:type_name -> meridian.v1.ImportEtcdBegin
+	72,  // 44: meridian.v1.ImportEtcdRequest.batch:type_name -> meridian.v1.ImportEtcdBatch
+	73,  // 45: meridian.v1.ImportEtcdBatch.keys:type_name -> meridian.v1.ImportEtcdKey
+	74,  // 46: meridian.v1.ImportEtcdBatch.leases:type_name -> meridian.v1.ImportEtcdLeases
+	97,  // 47: meridian.v1.ImportEtcdLeases.ttls:type_name -> meridian.v1.ImportEtcdLeases.TtlsEntry
+	78,  // 48: meridian.v1.ListEtcdStoresReply.stores:type_name -> meridian.v1.EtcdStore
+	79,  // 49: meridian.v1.EtcdStore.figures:type_name -> meridian.v1.EtcdFigures
+	81,  // 50: meridian.v1.EtcdUser.common_names:type_name -> meridian.v1.CommonNames
+	51,  // 51: meridian.v1.SetEtcdUserRequest.change:type_name -> meridian.v1.SetUserRequest
+	80,  // 52: meridian.v1.SetEtcdUserRequest.etcd:type_name -> meridian.v1.EtcdUser
+	84,  // 53: meridian.v1.EtcdRole.permissions:type_name -> meridian.v1.EtcdPermission
+	0,   // 54: meridian.v1.EtcdPermission.right:type_name -> meridian.v1.Right
+	83,  // 55: meridian.v1.SetEtcdRoleRequest.role:type_name -> meridian.v1.EtcdRole
+	89,  // 56: meridian.v1.IncompleteKeyspace.parts:type_name -> meridian.v1.KeyspacePart
+	89,  // 57: meridian.v1.ReportRestoreRequest.part:type_name -> meridian.v1.KeyspacePart
+	92,  // 58: meridian.v1.ReportRestoreRequest.begins:type_name -> meridian.v1.RestoreBegin
+	93,  // 59: meridian.v1.ReportRestoreRequest.ended:type_name -> meridian.v1.RestoreEnd
+	89,  // 60: meridian.v1.RestoreEnd.lost:type_name -> meridian.v1.KeyspacePart
+	80,  // 61: meridian.v1.ListUsersReply.EtcdUsersEntry.value:type_name -> meridian.v1.EtcdUser
+	83,  // 62: meridian.v1.ListUsersReply.EtcdRolesEntry.value:type_name -> meridian.v1.EtcdRole
+	1,   // 63: meridian.v1.Admin.Init:input_type -> meridian.v1.InitRequest
+	3,   // 64: meridian.v1.Admin.ClusterStatus:input_type -> meridian.v1.ClusterStatusRequest
+	10,  // 65: meridian.v1.Admin.ListNodes:input_type -> meridian.v1.ListNodesRequest
+	13,  // 66: meridian.v1.Admin.SetNodeStanding:input_type -> meridian.v1.SetNodeStandingRequest
+	15,  // 67: meridian.v1.Admin.ReplaceNode:input_type -> meridian.v1.ReplaceNodeRequest
+	7,   // 68: meridian.v1.Admin.RaiseFeatureLevel:input_type -> meridian.v1.RaiseFeatureLevelRequest
+	5,   // 69: meridian.v1.Admin.RequireTls:input_type -> meridian.v1.RequireTlsRequest
+	18,  // 70: meridian.v1.Admin.CreateKeyspace:input_type -> meridian.v1.CreateKeyspaceRequest
+	27,  // 71: meridian.v1.Admin.ListKeyspaces:input_type -> meridian.v1.ListKeyspacesRequest
+	30,  // 72: meridian.v1.Admin.GetKeyspace:input_type -> meridian.v1.GetKeyspaceRequest
+	20,  // 73: meridian.v1.Admin.SplitPartition:input_type -> meridian.v1.SplitPartitionRequest
+	22,  // 74: meridian.v1.Admin.MergePartition:input_type -> meridian.v1.MergePartitionRequest
+	24,  // 75: meridian.v1.Admin.RecoverPartition:input_type -> meridian.v1.RecoverPartitionRequest
+	34,  // 76: meridian.v1.Admin.ExplainPartition:input_type -> meridian.v1.ExplainPartitionRequest
+	37,  // 77: meridian.v1.Admin.Diagnose:input_type -> meridian.v1.DiagnoseRequest
+	49,  // 78: meridian.v1.Admin.ListUsers:input_type -> meridian.v1.ListUsersRequest
+	51,  // 79: meridian.v1.Admin.SetUser:input_type -> meridian.v1.SetUserRequest
+	40,  // 80: meridian.v1.Admin.DropKeyspace:input_type -> meridian.v1.DropKeyspaceRequest
+	44,  // 81: meridian.v1.Admin.RestoreKeyspace:input_type -> meridian.v1.RestoreKeyspaceRequest
+	42,  // 82: meridian.v1.Admin.PurgeKeyspace:input_type -> meridian.v1.PurgeKeyspaceRequest
+	53,  // 83: meridian.v1.Admin.AlterKeyspace:input_type -> meridian.v1.AlterKeyspaceRequest
+	55,  // 84: meridian.v1.Admin.SetReplicas:input_type -> meridian.v1.SetReplicasRequest
+	56,  // 85: meridian.v1.Admin.SetLeaderZones:input_type -> meridian.v1.SetLeaderZonesRequest
+	59,  // 86: meridian.v1.Admin.SetQuota:input_type -> meridian.v1.SetQuotaRequest
+	61,  // 87: meridian.v1.Admin.ListQuotas:input_type -> meridian.v1.ListQuotasRequest
+	67,  // 88: meridian.v1.Admin.AdvanceEtcd:input_type -> meridian.v1.AdvanceEtcdRequest
+	69,  // 89: meridian.v1.Admin.AdvanceEtcdStore:input_type -> meridian.v1.AdvanceEtcdStoreRequest
+	76,  // 90: meridian.v1.Admin.ListEtcdStores:input_type -> meridian.v1.ListEtcdStoresRequest
+	82,  // 91: meridian.v1.Admin.SetEtcdUser:input_type -> meridian.v1.SetEtcdUserRequest
+	85,  // 92: meridian.v1.Admin.SetEtcdRole:input_type -> meridian.v1.SetEtcdRoleRequest
+	64,  // 93: meridian.v1.Admin.RecoverCluster:input_type -> meridian.v1.RecoverClusterRequest
+	87,  // 94: meridian.v1.Admin.ReportBackup:input_type -> meridian.v1.ReportBackupRequest
+	91,  // 95: meridian.v1.Admin.ReportRestore:input_type -> meridian.v1.ReportRestoreRequest
+	70,  // 96: meridian.v1.Admin.ImportEtcd:input_type -> meridian.v1.ImportEtcdRequest
+	2,   // 97: meridian.v1.Admin.Init:output_type -> meridian.v1.InitReply
+	4,   // 98: meridian.v1.Admin.ClusterStatus:output_type -> meridian.v1.ClusterStatusReply
+	11,  // 99: meridian.v1.Admin.ListNodes:output_type -> meridian.v1.ListNodesReply
+	14,  // 100: meridian.v1.Admin.SetNodeStanding:output_type -> meridian.v1.SetNodeStandingReply
+	16,  // 101: meridian.v1.Admin.ReplaceNode:output_type -> meridian.v1.ReplaceNodeReply
+	8,   // 102: meridian.v1.Admin.RaiseFeatureLevel:output_type -> meridian.v1.RaiseFeatureLevelReply
+	6,   // 103: meridian.v1.Admin.RequireTls:output_type -> meridian.v1.RequireTlsReply
+	19,  // 104: meridian.v1.Admin.CreateKeyspace:output_type -> meridian.v1.CreateKeyspaceReply
+	28,  // 105: meridian.v1.Admin.ListKeyspaces:output_type -> meridian.v1.ListKeyspacesReply
+	31,  // 106: meridian.v1.Admin.GetKeyspace:output_type -> meridian.v1.GetKeyspaceReply
+	21,  // 107: meridian.v1.Admin.SplitPartition:output_type -> meridian.v1.SplitPartitionReply
+	23,  // 108: meridian.v1.Admin.MergePartition:output_type -> meridian.v1.MergePartitionReply
+	25,  // 109: meridian.v1.Admin.RecoverPartition:output_type -> meridian.v1.RecoverPartitionReply
+	35,  // 110: meridian.v1.Admin.ExplainPartition:output_type -> meridian.v1.ExplainPartitionReply
+	38,  // 111: meridian.v1.Admin.Diagnose:output_type -> meridian.v1.DiagnoseReply
+	50,  // 112: meridian.v1.Admin.ListUsers:output_type -> meridian.v1.ListUsersReply
+	52,  // 113: meridian.v1.Admin.SetUser:output_type -> meridian.v1.SetUserReply
+	41,  // 114: meridian.v1.Admin.DropKeyspace:output_type -> meridian.v1.DropKeyspaceReply
+	45,  // 115: meridian.v1.Admin.RestoreKeyspace:output_type -> meridian.v1.RestoreKeyspaceReply
+	43,  // 116: meridian.v1.Admin.PurgeKeyspace:output_type -> meridian.v1.PurgeKeyspaceReply
+	54,  // 117: meridian.v1.Admin.AlterKeyspace:output_type -> meridian.v1.AlterKeyspaceReply
+	58,  // 118: meridian.v1.Admin.SetReplicas:output_type -> meridian.v1.SetReplicasReply
+	57,  // 119: meridian.v1.Admin.SetLeaderZones:output_type -> meridian.v1.SetLeaderZonesReply
+	60,  // 120: meridian.v1.Admin.SetQuota:output_type -> meridian.v1.SetQuotaReply
+	62,  // 121: meridian.v1.Admin.ListQuotas:output_type -> meridian.v1.ListQuotasReply
+	68,  // 122: meridian.v1.Admin.AdvanceEtcd:output_type -> meridian.v1.AdvanceEtcdReply
+	68,  // 123: meridian.v1.Admin.AdvanceEtcdStore:output_type -> meridian.v1.AdvanceEtcdReply
+	77,  // 124: meridian.v1.Admin.ListEtcdStores:output_type -> meridian.v1.ListEtcdStoresReply
+	52,  // 125: meridian.v1.Admin.SetEtcdUser:output_type -> meridian.v1.SetUserReply
+	52,  // 126: meridian.v1.Admin.SetEtcdRole:output_type -> meridian.v1.SetUserReply
+	65,  // 127: meridian.v1.Admin.RecoverCluster:output_type -> meridian.v1.RecoverClusterReply
+	88,  // 128: meridian.v1.Admin.ReportBackup:output_type -> meridian.v1.ReportBackupReply
+	94,  // 129: meridian.v1.Admin.ReportRestore:output_type -> meridian.v1.ReportRestoreReply
+	75,  // 130: meridian.v1.Admin.ImportEtcd:output_type -> meridian.v1.ImportEtcdReply
+	97,  // [97:131] is the sub-list for method output_type
+	63,  // [63:97] is the sub-list for method input_type
+	63,  // [63:63] is the sub-list for extension type_name
+	63,  // [63:63] is the sub-list for extension extendee
+	0,   // [0:63] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_admin_proto_init() }
@@ -7064,16 +7177,16 @@ func file_meridian_v1_admin_proto_init() {
 	file_meridian_v1_admin_proto_msgTypes[11].OneofWrappers = []any{}
 	file_meridian_v1_admin_proto_msgTypes[25].OneofWrappers = []any{}
 	file_meridian_v1_admin_proto_msgTypes[31].OneofWrappers = []any{}
-	file_meridian_v1_admin_proto_msgTypes[51].OneofWrappers = []any{}
-	file_meridian_v1_admin_proto_msgTypes[57].OneofWrappers = []any{}
-	file_meridian_v1_admin_proto_msgTypes[85].OneofWrappers = []any{}
+	file_meridian_v1_admin_proto_msgTypes[52].OneofWrappers = []any{}
+	file_meridian_v1_admin_proto_msgTypes[58].OneofWrappers = []any{}
+	file_meridian_v1_admin_proto_msgTypes[86].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_admin_proto_rawDesc), len(file_meridian_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   96,
+			NumMessages:   97,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -163,6 +163,17 @@ impl Output {
         }
     }
 
+    /// Prints a sentence below a table. In other formats it goes to standard error, because scripts compare their output.
+    ///
+    /// # Errors
+    /// When stdout cannot be written.
+    pub fn remark(&mut self, text: &str) -> Result<(), Failure> {
+        if self.format == Format::Table {
+            return self.sentence(text);
+        }
+        self.flush().map(|()| print_message(text))
+    }
+
     /// Writes out everything that was printed so far.
     ///
     /// # Errors

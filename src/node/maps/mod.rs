@@ -13,7 +13,7 @@ use meridian_placement::Map;
 const QUICK_PARTITIONS_MAX: usize = 4_096;
 
 /// Does work that takes the longer the larger the map is. With a large map, it runs on a thread of its own.
-pub(crate) async fn with_whole<T: Send + 'static>(map: &Map, work: impl FnOnce() -> T + Send + 'static) -> T {
+pub async fn with_whole<T: Send + 'static>(map: &Map, work: impl FnOnce() -> T + Send + 'static) -> T {
     if map.partition_table().len() <= QUICK_PARTITIONS_MAX { work() } else { on_own_thread(work).await }
 }
 

@@ -5,7 +5,7 @@
 //! clocks, and ignores what follows them. The fields from 10 to 19 belong to `quotas`.
 
 use meridian_base::key::{NodeId, PartitionId};
-use meridian_placement::diagnosis::{HostFault, NodeFacts};
+use meridian_placement::diagnosis::{Kind, NodeFacts};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Most nodes and most groups in a message.
@@ -73,7 +73,7 @@ pub(crate) struct Condition {
     /// Groups whose leadership it loses again and again.
     #[prost(uint64, repeated, tag = "25")]
     pub(crate) unsteady: Vec<u64>,
-    /// The faults of its surroundings, by [name](HostFault::name), with their causes.
+    /// The faults of its surroundings, by the name of their [kind](Kind::name), with their causes.
     #[prost(btree_map = "string, string", tag = "30")]
     pub(crate) host_faults: BTreeMap<String, String>,
     /// Whether it has checked its surroundings since its start.
@@ -160,7 +160,7 @@ impl Condition {
 
     pub(crate) fn facts(&self) -> NodeFacts {
         let behind = |one: &GroupBehind| (PartitionId(one.group), one.nodes.iter().copied().map(NodeId).collect());
-        let told = |fault: HostFault| Some((fault, self.host_faults.get(fault.name())?.clone()));
+        let told = |fault: Kind| Some((fault, self.host_faults.get(fault.name())?.clone()));
         NodeFacts {
             runs_ms: self.runs_ms,
             unheard: Some(self.unheard.iter().copied().map(NodeId).collect()),
@@ -176,7 +176,7 @@ impl Condition {
             shortens_history: self.shortens_history(),
             has_etcd_port: self.has_etcd_port,
             refuses_watches: self.refuses_watches(),
-            host: self.is_host_checked.then(|| HostFault::ALL.into_iter().filter_map(told).collect()),
+            host: self.is_host_checked.then(|| Kind::of_host().filter_map(told).collect()),
             settings: self.settings.clone(),
             ..NodeFacts::default()
         }

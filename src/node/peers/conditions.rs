@@ -5,7 +5,7 @@ use super::{
     hearsay::Hearsay,
 };
 use meridian_base::key::{NodeId, PartitionId};
-use meridian_placement::diagnosis::{HostFault, NodeFacts};
+use meridian_placement::diagnosis::{Kind, NodeFacts};
 use parking_lot::Mutex;
 use prost::Message as _;
 use std::{
@@ -61,7 +61,7 @@ impl Conditions {
     /// For how long another node has run without its files. The planner treats it as absent.
     pub(crate) fn without_files_for(&self, node: NodeId) -> Option<Duration> {
         self.told_by(node, |told| {
-            let since_ms = told.hung_since_ms.filter(|_| told.host_faults.contains_key(HostFault::FilesLost.name()))?;
+            let since_ms = told.hung_since_ms.filter(|_| told.host_faults.contains_key(Kind::FilesLost.name()))?;
             Some(Duration::from_millis(told.runs_ms.saturating_sub(since_ms)))
         })?
     }

@@ -9,7 +9,7 @@ use crate::{
     peers::{condition::Condition, liveness::PING_EVERY},
 };
 use meridian_base::key::NodeId;
-use meridian_placement::diagnosis::HostFault;
+use meridian_placement::diagnosis::Kind;
 use meridian_telemetry as telemetry;
 use std::{collections::BTreeSet, time::Duration};
 
@@ -55,7 +55,7 @@ impl Symptoms {
         self.waited = wait.running.min(self.waited + 2 * PING_EVERY);
         // After a loss the log answers nothing. All nodes treat that as a hung disk, but operators get the real cause.
         let loss = node.lost_files();
-        node.set_host_fault(HostFault::FilesLost, loss);
+        node.set_host_fault(Kind::FilesLost, loss);
         if loss.is_some() {
             node.admission.set_files_lost();
         }

@@ -1,7 +1,8 @@
 //! The findings about nodes that are alive but hindered: closed ports, hung disks, full and long links, and frequent elections.
 
 use super::{
-    findings::{Finding, Level, PAIRS_MAX, alive_with, finding},
+    findings::{Finding, PAIRS_MAX, alive_with},
+    kinds::{Kind, Level},
     view::{Availability, View, nodes_of},
     words::{self, verb},
 };
@@ -17,10 +18,11 @@ pub(super) fn all(view: &View<'_>) -> Vec<Finding> {
 }
 
 fn unreached(view: &View<'_>) -> Option<Finding> {
-    let nodes = view.alive.iter().filter(|node| view.is_unreached(**node)).filter_map(|node| view.map.node(*node));
+    let ids: Vec<NodeId> = view.alive.iter().copied().filter(|node| view.is_unreached(*node)).collect();
+    let nodes = ids.iter().filter_map(|node| view.map.node(*node));
     let named: Vec<String> = nodes.take(PAIRS_MAX).map(|node| format!("{} at {}", node.id, node.address)).collect();
     let what = format!("no node reaches {}, although {}", named.join(", "), verb(named.len(), "it runs", "they run"));
-    (!named.is_empty()).then(|| finding(Level::Problem, what, "Check `advertise` and the firewall there", ""))
+    (!named.is_empty()).then(|| Kind::Unreached.finding(what, "Check `advertise` and the firewall there", "").on(&ids))
 }
 
 fn hung_disks(view: &View<'_>) -> Option<Finding> {
@@ -42,7 +44,12 @@ fn hung_disks(view: &View<'_>) -> Option<Finding> {
         (Level::Problem, "Other nodes take over")
     };
     let details = format!("{effect}; a node exits when a sync has hung for a minute");
-    Some(finding(level, what, format!("Check the {disk} and the kernel's log there"), details))
+    Some(
+        Kind::HungDisk
+            .finding(what, format!("Check the {disk} and the kernel's log there"), details)
+            .at(level)
+            .on(&hung),
+    )
 }
 
 fn far_quorums(view: &View<'_>) -> Option<Finding> {
@@ -67,7 +74,7 @@ fn far_quorums(view: &View<'_>) -> Option<Finding> {
     };
     let level =
         if view.map.partition_table().values().any(has_no_near_member) { Level::Outage } else { Level::Warning };
-    Some(finding(level, what, action, "Higher values make a failover slower"))
+    Some(Kind::FarQuorum.finding(what, action, "Higher values make a failover slower").at(level).on(&far))
 }
 
 fn full_links(view: &View<'_>) -> Option<Finding> {
@@ -80,18 +87,22 @@ fn full_links(view: &View<'_>) -> Option<Finding> {
     };
     let level = if links.iter().any(delays_member) { Level::Problem } else { Level::Warning };
     let details = "Writes that cannot reach a quorum in time are refused as OVERLOADED";
-    (!links.is_empty()).then(|| finding(level, what, "Write less, or get more bandwidth", details))
+    let nodes = links.iter().flat_map(|(from, to)| [from, to]);
+    (!links.is_empty())
+        .then(|| Kind::FullLink.finding(what, "Write less, or get more bandwidth", details).at(level).on(nodes))
 }
 
 fn frequent_elections(view: &View<'_>) -> Option<Finding> {
     let nodes = alive_with(view, |known| !known.unsteady.is_empty());
     let known = nodes.iter().filter_map(|node| view.facts.nodes.get(node));
-    let groups: BTreeSet<PartitionId> = known.flat_map(|known| &known.unsteady).copied().collect();
+    let groups = Vec::from_iter(known.flat_map(|known| &known.unsteady).copied().collect::<BTreeSet<PartitionId>>());
     let what = format!(
         "elections are frequent: {} repeatedly lost the leadership of {}",
         words::all_of(&nodes),
-        words::partitions(&Vec::from_iter(groups))
+        words::partitions(&groups)
     );
     let action = "Look there for lost packets, a lack of CPU, and long round trips in `meridian node list`";
-    (!nodes.is_empty()).then(|| finding(Level::Warning, what, action, "Requests wait during each election"))
+    (!nodes.is_empty()).then(|| {
+        Kind::FrequentElections.finding(what, action, "Requests wait during each election").on(&nodes).of(&groups)
+    })
 }

@@ -5,7 +5,8 @@
 
 use super::{
     facts::NodeFacts,
-    findings::{Finding, Level},
+    findings::Finding,
+    kinds::Kind,
     view::{View, nodes_of},
     words::{self, verb},
 };
@@ -38,8 +39,8 @@ pub(super) fn watches(view: &View<'_>) -> Option<Finding> {
     } else {
         return None;
     };
-    let details = "A client whose watches are refused gets no events, and may report no error".to_owned();
-    Some(Finding { level: Level::Warning, what, action, details })
+    let details = "A client whose watches are refused gets no events, and may report no error";
+    Some(Kind::EtcdWatchesRefused.finding(what, action, details).on(&refusing).of(&[store.id]))
 }
 
 #[cfg(test)]

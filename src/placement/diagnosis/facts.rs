@@ -1,5 +1,6 @@
 //! What a node knows about the state of the cluster besides the map.
 
+use super::kinds::Kind;
 use meridian_base::key::{NodeId, PartitionId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,91 +36,6 @@ pub enum Contact {
     NotYet,
     /// The node that looks is no partner of it, and has no news from the placement driver.
     Unwatched,
-}
-
-/// Something that is wrong in the surroundings of a node.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum HostFault {
-    /// Files of its data directory are gone. It acknowledges nothing more.
-    FilesLost,
-    /// Its data directory cannot be examined.
-    DiskUnchecked,
-    /// It refuses clients for lack of file descriptors.
-    DescriptorsUsedUp,
-    /// It will soon lack file descriptors.
-    DescriptorsLow,
-    /// A certificate of its chain has expired.
-    CertificateExpired,
-    /// A certificate of its chain expires soon.
-    CertificateExpires,
-    /// It could not start again with its TLS files.
-    TlsFilesUnusable,
-    /// Its certificate has the name of nodes only by a wildcard.
-    WildcardCertificate,
-    /// A setting makes wildcard certificates count as nodes.
-    WildcardsAccepted,
-    /// Its look-ups of names fail or are slow.
-    NameLookups,
-    /// Its limit for rows is above the memory that it may use.
-    MemoryLimit,
-    /// Another check cannot be made.
-    CheckFailed,
-}
-
-impl HostFault {
-    /// All faults, the worst first.
-    pub const ALL: [Self; 12] = [
-        Self::FilesLost,
-        Self::DiskUnchecked,
-        Self::DescriptorsUsedUp,
-        Self::DescriptorsLow,
-        Self::CertificateExpired,
-        Self::CertificateExpires,
-        Self::TlsFilesUnusable,
-        Self::WildcardCertificate,
-        Self::WildcardsAccepted,
-        Self::NameLookups,
-        Self::MemoryLimit,
-        Self::CheckFailed,
-    ];
-
-    /// Its name in the metrics and between nodes. Never change one.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::FilesLost => "files_lost",
-            Self::DiskUnchecked => "disk_unchecked",
-            Self::DescriptorsUsedUp => "descriptors_used_up",
-            Self::DescriptorsLow => "descriptors_low",
-            Self::CertificateExpired => "certificate_expired",
-            Self::CertificateExpires => "certificate_expires",
-            Self::TlsFilesUnusable => "tls_files_unusable",
-            Self::WildcardCertificate => "wildcard_certificate",
-            Self::WildcardsAccepted => "wildcards_accepted",
-            Self::NameLookups => "name_lookups",
-            Self::MemoryLimit => "memory_limit",
-            Self::CheckFailed => "check_failed",
-        }
-    }
-
-    /// The end of a sentence that begins with "the node has".
-    #[must_use]
-    pub const fn description(self) -> &'static str {
-        match self {
-            Self::FilesLost => "lost files",
-            Self::DiskUnchecked => "a data directory that cannot be checked",
-            Self::DescriptorsUsedUp => "no file descriptors left for clients",
-            Self::DescriptorsLow => "few file descriptors left",
-            Self::CertificateExpired => "an expired certificate",
-            Self::CertificateExpires => "a certificate that expires soon",
-            Self::TlsFilesUnusable => "TLS files that cannot be used",
-            Self::WildcardCertificate => "a wildcard certificate",
-            Self::WildcardsAccepted => "a setting that makes wildcard certificates count as nodes",
-            Self::NameLookups => "slow or failing look-ups of names",
-            Self::MemoryLimit => "less memory than the settings assume",
-            Self::CheckFailed => "a check that cannot be made",
-        }
-    }
 }
 
 /// What is known of one node.
@@ -162,7 +78,7 @@ pub struct NodeFacts {
     /// Some partitions that it leads, each with how far its versions are ahead of the median of the wall clocks.
     pub versions_ahead_ms: BTreeMap<PartitionId, u64>,
     /// The faults of its surroundings, with their causes. `None`: it has not checked them, or its release is older.
-    pub host: Option<BTreeMap<HostFault, String>>,
+    pub host: Option<BTreeMap<Kind, String>>,
     /// Its values of the [shared settings](super::SharedSetting). Empty if its release is older.
     pub settings: Vec<u64>,
 }
@@ -170,7 +86,7 @@ pub struct NodeFacts {
 impl NodeFacts {
     /// Whether the node has told of this fault.
     #[must_use]
-    pub fn has(&self, fault: HostFault) -> bool {
+    pub fn has(&self, fault: Kind) -> bool {
         self.host.as_ref().is_some_and(|faults| faults.contains_key(&fault))
     }
 }

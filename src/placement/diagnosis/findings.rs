@@ -3,6 +3,7 @@
 use super::{
     facts::{Contact, Facts, NodeFacts},
     figures::Figures,
+    kinds::{Kind, Level},
     view::{Availability, View, nodes_of, quorum},
     words::{self, verb},
 };
@@ -22,27 +23,16 @@ const CATCHING_UP_MS: u64 = 60_000;
 const REPLICAS_SAFE: u32 = 3;
 /// Most findings of the same kind.
 const NODES_MAX: usize = 10;
+/// Most partitions that a finding lists, so that the answers of a large cluster stay small.
+const PARTITIONS_MAX: usize = 1_000;
 /// Most pairs of nodes that are named.
 pub(super) const PAIRS_MAX: usize = 5;
-
-/// How bad a finding is, the worst first.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Level {
-    /// Requests fail, or wait.
-    Outage,
-    /// Requests are answered, but the next failure may stop them, or they are slow.
-    Problem,
-    /// Something has just started, and needs some seconds.
-    Starting,
-    /// All is well, but somebody should look at this.
-    Warning,
-    /// A change that the cluster makes by itself.
-    Change,
-}
 
 /// One thing that is wrong, should be done, or is changing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Finding {
+    /// What it is about.
+    pub kind: Kind,
     /// How bad it is.
     pub level: Level,
     /// What is the case.
@@ -51,6 +41,10 @@ pub struct Finding {
     pub action: String,
     /// What else is good to know. May be empty.
     pub details: String,
+    /// The nodes that it is about.
+    pub nodes: Vec<NodeId>,
+    /// The first partitions that it is about.
+    pub partitions: Vec<PartitionId>,
 }
 
 impl std::fmt::Display for Finding {
@@ -63,13 +57,38 @@ impl std::fmt::Display for Finding {
     }
 }
 
-pub(super) fn finding(
-    level: Level,
-    what: impl Into<String>,
-    action: impl Into<String>,
-    details: impl Into<String>,
-) -> Finding {
-    Finding { level, what: what.into(), action: action.into(), details: details.into() }
+impl Kind {
+    /// A finding of this kind, at its worst level.
+    pub fn finding(self, what: impl Into<String>, action: impl Into<String>, details: impl Into<String>) -> Finding {
+        Finding {
+            kind: self,
+            level: self.levels()[0].0,
+            what: what.into(),
+            action: action.into(),
+            details: details.into(),
+            nodes: Vec::new(),
+            partitions: Vec::new(),
+        }
+    }
+}
+
+impl Finding {
+    /// Sets the level. The table must list it, because the metrics and the alerts follow the table.
+    #[must_use]
+    pub fn at(self, level: Level) -> Self {
+        debug_assert!(self.kind.levels().iter().any(|(listed, _)| *listed == level), "{self:?} at {level:?}");
+        Self { level, ..self }
+    }
+
+    /// Names the nodes that it is about.
+    pub(super) fn on<'a>(self, nodes: impl IntoIterator<Item = &'a NodeId>) -> Self {
+        Self { nodes: nodes.into_iter().copied().collect::<BTreeSet<_>>().into_iter().collect(), ..self }
+    }
+
+    /// Names the partitions that it is about.
+    pub(super) fn of(self, partitions: &[PartitionId]) -> Self {
+        Self { partitions: partitions.iter().take(PARTITIONS_MAX).copied().collect(), ..self }
+    }
 }
 
 /// The findings about nodes and partitions.
@@ -157,7 +176,7 @@ fn no_quorum(view: &View<'_>, figures: &Figures) -> Option<Finding> {
         }
         false => format!("{}. {details}", without_driver(view)),
     };
-    (count > 0).then(|| finding(Level::Outage, what, repair(view, &partitions), details))
+    (count > 0).then(|| Kind::NoQuorum.finding(what, repair(view, &partitions), details).of(&stopped))
 }
 
 /// The way out if the placement driver has lost its quorum for good.
@@ -170,18 +189,20 @@ fn without_driver(view: &View<'_>) -> String {
 
 fn driver_stopped(view: &View<'_>, figures: &Figures) -> Option<Finding> {
     let Some(driver) = view.map.driver() else {
-        return Some(finding(Level::Starting, "this node does not have the map of its cluster yet", "", ""));
+        let what = "this node does not have the map of its cluster yet";
+        return Some(Kind::JustStarted.finding(what, "", "").on([&view.facts.me]));
     };
     let effect = "nothing is repaired, moved or created, and no node can join";
     if !figures.driver.has_quorum {
         let what = format!("the placement driver has no quorum: {effect}");
         let needs_way_out = figures.without_quorum().is_empty() && view.has_lost_majority(driver);
         let details = if needs_way_out { without_driver(view) } else { String::new() };
-        return Some(finding(Level::Outage, what, repair(view, &[driver]), details));
+        return Some(Kind::DriverNoQuorum.finding(what, repair(view, &[driver]), details));
     }
     let level = if view.facts.is_starting() { Level::Starting } else { Level::Outage };
     let what = format!("the placement driver has no leader: {effect}");
-    (!figures.driver.is_led).then(|| finding(level, what, "", "An election takes about a second"))
+    (!figures.driver.is_led)
+        .then(|| Kind::DriverNoLeader.finding(what, "", "An election takes about a second").at(level))
 }
 
 fn no_leader(view: &View<'_>, figures: &Figures) -> Option<Finding> {
@@ -197,7 +218,9 @@ fn no_leader(view: &View<'_>, figures: &Figures) -> Option<Finding> {
         verb(led.len(), "has", "have"),
         words::partitions(&led)
     );
-    (!led.is_empty()).then(|| finding(level, what, "", "An election takes about a second; requests wait for it"))
+    (!led.is_empty()).then(|| {
+        Kind::NoLeader.finding(what, "", "An election takes about a second; requests wait for it").at(level).of(&led)
+    })
 }
 
 /// The live nodes for which this holds.
@@ -210,7 +233,7 @@ fn memory_full(view: &View<'_>) -> Option<Finding> {
     let full = alive_with(view, |known| known.is_full);
     let what =
         format!("the memory of {} is full: partitions there accept only reads and deletes", words::all_of(&full));
-    (!full.is_empty()).then(|| finding(Level::Outage, what, "Delete rows, or add nodes", ""))
+    (!full.is_empty()).then(|| Kind::MemoryFull.finding(what, "Delete rows, or add nodes", "").on(&full))
 }
 
 fn disk_full(view: &View<'_>) -> Option<Finding> {
@@ -230,14 +253,16 @@ fn disk_full(view: &View<'_>) -> Option<Finding> {
     };
     let what = format!("the {disk} of {} {is} full: {effect}", words::all_of(&full));
     let details = "Delete no file of a node; see \"Full disk\" in docs/operate/operations.md";
-    Some(finding(level, what, "Remove other files from the disk, delete rows, or add nodes", details))
+    let action = "Remove other files from the disk, delete rows, or add nodes";
+    Some(Kind::DiskFull.finding(what, action, details).at(level).on(&full).of(&stopped))
 }
 
 fn history_shortened(view: &View<'_>) -> Option<Finding> {
     let nodes = alive_with(view, |known| known.shortens_history);
     let what = format!("within the last hour, {} gave up history to make room on the disk", words::all_of(&nodes));
     let details = "Reads at a time and watches reach back less far than asked for";
-    (!nodes.is_empty()).then(|| finding(Level::Warning, what, "Make room on the disk, or add nodes", details))
+    (!nodes.is_empty())
+        .then(|| Kind::HistoryShortened.finding(what, "Make room on the disk, or add nodes", details).on(&nodes))
 }
 
 fn not_heard_yet(view: &View<'_>) -> Option<Finding> {
@@ -245,14 +270,15 @@ fn not_heard_yet(view: &View<'_>) -> Option<Finding> {
     let unheard = |node: &&NodeId| view.facts.contact(**node) == Contact::NotYet;
     let unheard: Vec<NodeId> = view.alive.iter().filter(unheard).copied().collect();
     let what = format!("{me} has just started, and has not heard from {} yet", words::all_of(&unheard));
-    (!unheard.is_empty()).then(|| finding(Level::Starting, what, "", ""))
+    (!unheard.is_empty()).then(|| Kind::JustStarted.finding(what, "", "").on([&me]))
 }
 
 fn unwatched(view: &View<'_>) -> Option<Finding> {
     let count = view.facts.nodes.values().filter(|known| known.contact == Contact::Unwatched).count();
     let what = format!("{} has no news from the placement driver, and knows only how its partners are", view.facts.me);
     let details = format!("{count} other {} as alive", verb(count, "node counts", "nodes count"));
-    (count > 0).then(|| finding(Level::Problem, what, "Ask a member of the placement driver", details))
+    (count > 0)
+        .then(|| Kind::NoNews.finding(what, "Ask a member of the placement driver", details).on([&view.facts.me]))
 }
 
 fn out_of_contact(view: &View<'_>, figures: &Figures) -> Option<Finding> {
@@ -278,16 +304,18 @@ fn out_of_contact(view: &View<'_>, figures: &Figures) -> Option<Finding> {
         "The replicas there are being replaced on other nodes".to_owned()
     };
     let what = format!("{} {} out of contact", words::all_of(&silent), verb(silent.len(), "is", "are"));
-    Some(finding(Level::Problem, what, format!("Start {them}{unless}"), details))
+    Some(Kind::OutOfContact.finding(what, format!("Start {them}{unless}"), details).on(&silent))
 }
 
 fn disconnected(view: &View<'_>) -> Option<Finding> {
     let pair = |(a, b): &(NodeId, NodeId)| format!("{a} and {b}");
-    let mut all = view.disconnected.iter().filter(|(a, b)| !view.is_unreached(*a) && !view.is_unreached(*b));
-    let pairs: Vec<String> = all.by_ref().take(PAIRS_MAX).map(pair).collect();
-    let more = if all.next().is_some() { ", …" } else { "" };
+    let all =
+        Vec::from_iter(view.disconnected.iter().filter(|(a, b)| !view.is_unreached(*a) && !view.is_unreached(*b)));
+    let pairs: Vec<String> = all.iter().copied().take(PAIRS_MAX).map(pair).collect();
+    let more = if all.len() > PAIRS_MAX { ", …" } else { "" };
+    let nodes = all.iter().flat_map(|(a, b)| [a, b]);
     let what = format!("these nodes do not reach each other, though others reach them: {}{more}", pairs.join(", "));
-    (!pairs.is_empty()).then(|| finding(Level::Problem, what, "Check the network between them", ""))
+    (!pairs.is_empty()).then(|| Kind::Disconnected.finding(what, "Check the network between them", "").on(nodes))
 }
 
 /// Whether a node has just started, and may still be catching up.
@@ -299,13 +327,14 @@ fn is_catching_up(view: &View<'_>, node: NodeId) -> bool {
 fn behind(view: &View<'_>, figures: &Figures) -> Vec<Finding> {
     let one = |(node, partitions): (&NodeId, &Vec<PartitionId>)| {
         let what = format!("{node} has not caught up, and cannot take over: {}", words::partitions(partitions));
-        if let Some(cause) = view.slowed_by(*node) {
-            return finding(Level::Problem, what, "", cause);
-        }
-        if is_catching_up(view, *node) {
-            return finding(Level::Starting, what, "", "It has just started");
-        }
-        finding(Level::Problem, what, format!("Look at the log of {node}"), "")
+        let found = match view.slowed_by(*node) {
+            Some(cause) => Kind::Behind.finding(what, "", cause).at(Level::Problem),
+            None if is_catching_up(view, *node) => {
+                Kind::Behind.finding(what, "", "It has just started").at(Level::Starting)
+            }
+            None => Kind::Behind.finding(what, format!("Look at the log of {node}"), "").at(Level::Problem),
+        };
+        found.on([node]).of(partitions)
     };
     figures.behind.iter().take(NODES_MAX).map(one).collect()
 }
@@ -318,18 +347,21 @@ fn slow_disks(view: &View<'_>) -> Option<Finding> {
         let fast = view.able(partition).into_iter().filter(|node| !slow.contains(node)).count();
         fast < quorum(partition)
     };
-    let slowed = view.map.partition_table().values().filter(|partition| partition.id != DRIVER).filter(waits).count();
+    let slowed = view.map.partition_table().values().filter(|partition| partition.id != DRIVER).filter(waits);
+    let slowed: Vec<PartitionId> = slowed.map(|partition| partition.id).collect();
     let (nodes, time) = (words::all_of(&slow), words::time(longest.into()));
     let what = format!(
         "the {} of {nodes} {} slow: a sync takes up to {time}",
         verb(slow.len(), "disk", "disks"),
         verb(slow.len(), "is", "are")
     );
-    Some(if slowed == 0 {
-        finding(Level::Warning, what, "", "Writes do not wait for it, because the other replicas are faster")
+    Some(if slowed.is_empty() {
+        let details = "Writes do not wait for it, because the other replicas are faster";
+        Kind::SlowDisk.finding(what, "", details).at(Level::Warning).on(&slow)
     } else {
-        let what = format!("{what}, and writes to {} wait for that", words::count(slowed));
-        finding(Level::Problem, what, "Find out what else uses the disk, or replace it", "")
+        let what = format!("{what}, and writes to {} wait for that", words::count(slowed.len()));
+        let action = "Find out what else uses the disk, or replace it";
+        Kind::SlowDisk.finding(what, action, "").at(Level::Problem).on(&slow).of(&slowed)
     })
 }
 
@@ -355,7 +387,7 @@ fn few_replicas(view: &View<'_>, figures: &Figures) -> Option<Finding> {
     let (have_place, has_lost_nodes) =
         (few.iter().all(has_place), view.map.nodes().values().any(|node| node.standing == Standing::Removed));
     if view.facts.is_starting() && (have_place || !has_lost_nodes) {
-        return Some(finding(Level::Starting, what, "", "They are made as nodes join"));
+        return Some(Kind::TooFewReplicas.finding(what, "", "They are made as nodes join").at(Level::Starting).of(few));
     }
     let (action, details) = if have_place {
         ("", "The missing ones are being made".to_owned())
@@ -365,7 +397,7 @@ fn few_replicas(view: &View<'_>, figures: &Figures) -> Option<Finding> {
             format!("{} has {} of {}, each on a node of its own", first.id, view.remaining(first), wanted(first)),
         )
     };
-    Some(finding(Level::Problem, what, action, details))
+    Some(Kind::TooFewReplicas.finding(what, action, details).at(Level::Problem).of(few))
 }
 
 /// The driver's group gets more members as nodes join.
@@ -378,9 +410,11 @@ fn driver_members(view: &View<'_>, figures: &Figures) -> Option<Finding> {
             driver.remaining,
             counted(driver.wanted, "member")
         );
-        return Some(finding(level, what, "", "Until then, the loss of one node can stop it"));
+        return Some(Kind::DriverMembers.finding(what, "", "Until then, the loss of one node can stop it").at(level));
     }
-    (!driver.is_stable).then(|| finding(Level::Change, "the members of the placement driver are changing", "", ""))
+    (!driver.is_stable).then(|| {
+        Kind::DriverMembers.finding("the members of the placement driver are changing", "", "").at(Level::Change)
+    })
 }
 
 /// Partitions that lose their quorum with the next node: because members are missing, or because they have too few.
@@ -391,11 +425,12 @@ fn fragile(view: &View<'_>, figures: &Figures) -> Vec<Finding> {
         keyspace.is_some_and(|keyspace| keyspace.replicas < REPLICAS_SAFE)
     };
     let (small, thin): (Vec<&Partition>, Vec<&Partition>) = fragile.partition(is_small);
-    let sentence = |partitions: &[&Partition], too: &str| {
+    let finding = |kind: Kind, level, partitions: &[&Partition], too: &str, details: &str| {
         let nodes: BTreeSet<NodeId> = partitions.iter().flat_map(|partition| view.able(partition)).collect();
         let nodes = Vec::from_iter(nodes);
         let (count, most) = (words::count(partitions.len()), verb(partitions.len(), "", "up to "));
-        format!("if {} fails{too}, {most}{count} will have no quorum", words::one_of(&nodes))
+        let what = format!("if {} fails{too}, {most}{count} will have no quorum", words::one_of(&nodes));
+        kind.finding(what, "", details).at(level).on(&nodes).of(&Vec::from_iter(partitions.iter().map(|one| one.id)))
     };
     let mut found = Vec::new();
     if !thin.is_empty() {
@@ -408,12 +443,12 @@ fn fragile(view: &View<'_>, figures: &Figures) -> Vec<Finding> {
         };
         let is_starting = view.facts.is_starting() || thin.iter().all(is_temporary);
         let level = if is_starting { Level::Starting } else { Level::Problem };
-        found.push(finding(level, sentence(&thin, " too"), "", ""));
+        found.push(finding(Kind::Fragile, level, &thin, " too", ""));
     }
     if !small.is_empty() {
         let details = "Their keyspaces have fewer than 3 replicas; after `meridian keyspace alter NAME --replicas 3` they \
                        survive the loss of a node";
-        found.push(finding(Level::Warning, sentence(&small, ""), "", details));
+        found.push(finding(Kind::SmallKeyspace, Level::Warning, &small, "", details));
     }
     found
 }
@@ -424,7 +459,7 @@ fn drained(view: &View<'_>) -> Option<Finding> {
     let what =
         format!("{} {} drained, and will lead no partition", words::all_of(&drained), verb(drained.len(), "is", "are"));
     let action = "After the maintenance, run `meridian node resume`";
-    (!drained.is_empty()).then(|| finding(Level::Warning, what, action, ""))
+    (!drained.is_empty()).then(|| Kind::Drained.finding(what, action, "").on(&drained))
 }
 
 fn clocks(facts: &Facts) -> Vec<Finding> {
@@ -434,12 +469,12 @@ fn clocks(facts: &Facts) -> Vec<Finding> {
         && facts.clocks().len() == 2
     {
         let what = format!("the clocks of {a} and {b} differ by {}", words::time(ahead.unsigned_abs()));
-        return vec![finding(Level::Warning, what, "Set the wrong one", details)];
+        return vec![Kind::ClockWrong.finding(what, "Set the wrong one", details).on([a, b])];
     }
     let one = |(node, ahead): &(NodeId, i64)| {
         let side = if *ahead > 0 { "ahead" } else { "behind" };
         let what = format!("the clock of {node} is {} {side}", words::time(ahead.unsigned_abs()));
-        finding(Level::Warning, what, "Set it", details)
+        Kind::ClockWrong.finding(what, "Set it", details).on([node])
     };
     wrong.iter().take(NODES_MAX).map(one).collect()
 }
@@ -451,7 +486,7 @@ fn versions_ahead(facts: &Facts) -> Option<Finding> {
         format!("the versions of {} are up to {} ahead of the clocks", words::partitions(&ids), words::time(most_ms));
     let details = "This ends when the clocks get there. Until then, reads and restores at a time of day miss newer writes, \
                    and rows with a TTL can expire early if all nodes restart at once";
-    Some(finding(Level::Warning, what, "Check the clocks, and restart only one node at a time", details))
+    Some(Kind::VersionsAhead.finding(what, "Check the clocks, and restart only one node at a time", details).of(&ids))
 }
 
 fn disks_almost_full(facts: &Facts) -> Option<Finding> {
@@ -465,7 +500,8 @@ fn disks_almost_full(facts: &Facts) -> Option<Finding> {
         words::all_of(&nodes),
         verb(nodes.len(), "is", "are")
     );
-    Some(finding(Level::Warning, what, "Make room there", "Partitions on a full disk accept only reads and deletes"))
+    let details = "Partitions on a full disk accept only reads and deletes";
+    Some(Kind::DiskAlmostFull.finding(what, "Make room there", details).on(&nodes))
 }
 
 fn in_one_zone(figures: &Figures) -> Option<Finding> {
@@ -473,12 +509,12 @@ fn in_one_zone(figures: &Figures) -> Option<Finding> {
     let (count, verb) = (words::count(found.len()), verb(found.len(), "has", "have"));
     let what =
         format!("{count} {verb} all replicas in one zone, though there are others: {}", words::partitions(found));
-    (!found.is_empty()).then(|| finding(Level::Warning, what, "", ""))
+    (!found.is_empty()).then(|| Kind::InOneZone.finding(what, "", "").of(found))
 }
 
 fn changing(figures: &Figures) -> Option<Finding> {
     let found = &figures.changing;
     let (count, verb) = (words::count(found.len()), verb(found.len(), "is", "are"));
     let what = format!("{count} {verb} being created, moved, split or merged: {}", words::partitions(found));
-    (!found.is_empty()).then(|| finding(Level::Change, what, "", "Requests are answered meanwhile"))
+    (!found.is_empty()).then(|| Kind::Changing.finding(what, "", "Requests are answered meanwhile").of(found))
 }

@@ -1,74 +1,102 @@
 //! The findings about the surroundings of nodes: files, descriptors, certificates, name servers and the memory limit.
 
 use super::{
-    facts::HostFault,
-    findings::{Finding, Level, alive_with, finding},
+    findings::{Finding, alive_with},
+    kinds::{Kind, Level},
     view::{Availability, View, nodes_of},
     words::{self, verb},
 };
 use crate::partition::Partition;
 
+impl Kind {
+    /// For a fault in the surroundings of a node, the end of a sentence that begins with "the node has".
+    #[must_use]
+    pub const fn host_fault(self) -> Option<&'static str> {
+        Some(match self {
+            Self::FilesLost => "lost files",
+            Self::DiskUnchecked => "a data directory that cannot be checked",
+            Self::OwnerUnwritten => "an owner.json that it could not write",
+            Self::DescriptorsUsedUp => "no file descriptors left for clients",
+            Self::DescriptorsLow => "few file descriptors left",
+            Self::CertificateExpired => "an expired certificate",
+            Self::CertificateExpires => "a certificate that expires soon",
+            Self::TlsFilesUnusable => "TLS files that cannot be used",
+            Self::WildcardCertificate => "a wildcard certificate",
+            Self::WildcardsAccepted => "a setting that makes wildcard certificates count as nodes",
+            Self::NameLookups => "slow or failing look-ups of names",
+            Self::MemoryLimit => "less memory than the settings assume",
+            Self::CheckFailed => "a check that cannot be made",
+            _ => return None,
+        })
+    }
+
+    /// All faults in the surroundings of a node.
+    pub fn of_host() -> impl Iterator<Item = Self> {
+        Self::ALL.iter().copied().filter(|kind| kind.host_fault().is_some())
+    }
+}
+
 pub(super) fn all(view: &View<'_>) -> Vec<Finding> {
-    HostFault::ALL.into_iter().filter_map(|fault| one(view, fault)).collect()
+    Kind::of_host().filter_map(|fault| one(view, fault)).collect()
 }
 
 /// The finding about all nodes with this fault. It has the cause that the first of them tells.
-fn one(view: &View<'_>, fault: HostFault) -> Option<Finding> {
+fn one(view: &View<'_>, fault: Kind) -> Option<Finding> {
     let nodes = alive_with(view, |known| known.has(fault));
     let first = nodes.first()?;
     let cause = view.facts.nodes.get(first)?.host.as_ref()?.get(&fault)?;
     let place = if nodes.len() > 1 { format!("on {first}, ") } else { String::new() };
     let has = verb(nodes.len(), "has", "have");
-    let what = format!("{} {has} {}: {place}{cause}", words::all_of(&nodes), fault.description());
-    let (level, action, details) = advice(view, fault);
-    Some(finding(level, what, action, details))
+    let what = format!("{} {has} {}: {place}{cause}", words::all_of(&nodes), fault.host_fault()?);
+    let found = match fault {
+        Kind::FilesLost if view.map.partition_table().values().any(|one| needs_lost_files(view, one)) => {
+            let action = "Stop no node: first save the rows with `meridian backup create TARGET --from-memory --users`";
+            let details = "Some rows may exist only in memory; see \"Lost files\" in docs/operate/host-checks.md";
+            fault.finding(what, action, details)
+        }
+        Kind::FilesLost => {
+            let action = "Stop the process, run `meridian node replace`, and start it with an empty data directory";
+            let details = "Such a node acknowledges nothing, and the other nodes have all rows";
+            fault.finding(what, action, details).at(Level::Problem)
+        }
+        _ => {
+            let (action, details) = advice(fault);
+            fault.finding(what, action, details)
+        }
+    };
+    Some(found.on(&nodes))
 }
 
-/// The level of a fault, what to do, and what else to know.
-fn advice(view: &View<'_>, fault: HostFault) -> (Level, &'static str, &'static str) {
+/// What to do about a fault, and what else to know.
+const fn advice(fault: Kind) -> (&'static str, &'static str) {
     const MORE_FILES: &str =
         "Find the program that leaks connections, or allow more open files (ulimit -n, LimitNOFILE=)";
     const RENEW: &str = "Renew it: see \"Renew certificates\" in docs/operate/security.md";
     match fault {
-        HostFault::FilesLost if view.map.partition_table().values().any(|one| needs_lost_files(view, one)) => (
-            Level::Outage,
-            "Stop no node: first save the rows with `meridian backup create TARGET --from-memory --users`",
-            "Some rows may exist only in memory; see \"Lost files\" in docs/operate/host-checks.md",
+        Kind::DiskUnchecked => ("Check the disk and the permissions", "Lost files and a full disk can go unnoticed"),
+        Kind::OwnerUnwritten => (
+            "Check the disk and the permissions, then restart the node",
+            "Its next start may not notice an old copy of log/",
         ),
-        HostFault::FilesLost => (
-            Level::Problem,
-            "Stop the process, run `meridian node replace`, and start it with an empty data directory",
-            "Such a node acknowledges nothing, and the other nodes have all rows",
-        ),
-        HostFault::DiskUnchecked => {
-            (Level::Problem, "Check the disk and the permissions", "Lost files and a full disk can go unnoticed")
-        }
-        HostFault::DescriptorsUsedUp => (Level::Problem, MORE_FILES, "New clients are refused, but nodes get in"),
-        HostFault::DescriptorsLow => (Level::Warning, MORE_FILES, ""),
-        HostFault::CertificateExpired => (Level::Problem, RENEW, "Programs that check it cannot connect"),
-        HostFault::CertificateExpires => (Level::Warning, RENEW, ""),
-        HostFault::TlsFilesUnusable => {
-            (Level::Warning, "Correct them before the next restart", "The earlier files stay in use until then")
-        }
-        HostFault::WildcardCertificate => (
-            Level::Warning,
+        Kind::DescriptorsUsedUp => (MORE_FILES, "New clients are refused, but nodes get in"),
+        Kind::DescriptorsLow => (MORE_FILES, ""),
+        Kind::CertificateExpired => (RENEW, "Programs that check it cannot connect"),
+        Kind::CertificateExpires => (RENEW, ""),
+        Kind::TlsFilesUnusable => ("Correct them before the next restart", "The earlier files stay in use until then"),
+        Kind::WildcardCertificate => (
             "Give all nodes certificates with the exact name",
             "Until then, every matching wildcard certificate of the CA has all permissions",
         ),
-        HostFault::WildcardsAccepted => {
-            (Level::Warning, "Remove it once all nodes have certificates with the exact name", "")
-        }
-        HostFault::NameLookups => (
-            Level::Warning,
+        Kind::WildcardsAccepted => ("Remove it once all nodes have certificates with the exact name", ""),
+        Kind::NameLookups => (
             "Check the name servers in /etc/resolv.conf, and the record",
             "Nodes use the last known addresses, but a restarted node knows none",
         ),
-        HostFault::MemoryLimit => (
-            Level::Warning,
+        Kind::MemoryLimit => (
             "Lower the setting, or give the node more memory",
             "The kernel would kill the node before it refuses writes",
         ),
-        HostFault::CheckFailed => (Level::Warning, "", "See docs/operate/host-checks.md"),
+        _ => ("", "See docs/operate/host-checks.md"),
     }
 }
 

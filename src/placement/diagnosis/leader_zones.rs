@@ -3,7 +3,8 @@
 //! The findings are only warnings, because such partitions work. They name no keyspace, because every user sees them.
 
 use super::{
-    findings::{Finding, Level, finding},
+    findings::Finding,
+    kinds::{Kind, Level},
     view::{View, nodes_of},
     words::{self, verb},
 };
@@ -170,7 +171,8 @@ pub(super) fn all(view: &View<'_>) -> Vec<Finding> {
             _ => String::new(),
         };
         let level = if cause.passes_by_itself() { Level::Change } else { Level::Warning };
-        finding(level, what, action, format!("Writes from that zone take longer for {}", words::partitions(&ids)))
+        let details = format!("Writes from that zone take longer for {}", words::partitions(&ids));
+        Kind::LeaderZone.finding(what, action, details).at(level).of(&ids)
     };
     by_cause.into_iter().take(FINDINGS_MAX).map(describe).collect()
 }

@@ -1,7 +1,6 @@
 //! What is wrong with the cluster, and what would still work without certain nodes.
 //!
-//! This is the only place that judges. `meridian cluster status`, `cluster doctor`, `partition why`, `/readyz`, the
-//! metrics and the web console all show its findings, so they cannot contradict each other.
+//! It judges nodes and partitions. The server adds the findings about backups, users and the upgrade, and shows all of them.
 //!
 //! A node needs for that only its map and the [`Facts`] that it knows. So every node can answer, even when the placement
 //! driver cannot.
@@ -11,6 +10,7 @@
 //! | [`facts`] | what a node knows besides the map |
 //! | [`view`] | which nodes and replicas can do their work |
 //! | [`figures`] | the partitions by what holds for them |
+//! | [`kinds`] | the table of all kinds of findings, with their alerts |
 //! | [`findings`] | the sentences for users |
 //! | `causes` | the findings about hung disks, full and long links, and frequent elections |
 //! | `host` | the findings about the surroundings of nodes |
@@ -25,6 +25,7 @@ pub mod facts;
 pub mod figures;
 pub mod findings;
 mod host;
+pub mod kinds;
 mod leader_zones;
 mod partition;
 mod settings;
@@ -33,9 +34,10 @@ mod tests;
 pub mod view;
 mod words;
 
-pub use facts::{Contact, Facts, HostFault, NodeFacts};
+pub use facts::{Contact, Facts, NodeFacts};
 pub use figures::Figures;
-pub use findings::{Finding, Level, RESTARTING_MS};
+pub use findings::{Finding, RESTARTING_MS};
+pub use kinds::{Kind, Level};
 pub use leader_zones::{is_led_in_zone, obstacle_to_zone};
 pub use partition::{explain, state_of};
 pub use settings::SharedSetting;
@@ -43,7 +45,7 @@ pub use view::{Availability, View};
 pub use words::time as duration_text;
 
 use super::map::Map;
-use meridian_base::key::NodeId;
+use meridian_base::{key::NodeId, words::counted};
 use std::collections::BTreeSet;
 
 /// What is wrong with the cluster, what should be done, and what is changing.
@@ -91,6 +93,13 @@ impl Diagnosis {
         self.findings.first().is_some_and(|worst| worst.level == Level::Starting)
     }
 
+    /// Whether the cluster is not healthy only because stores of etcd's API wait for a restore.
+    #[must_use]
+    pub fn lacks_only_rows(&self) -> bool {
+        let mut problems = self.findings.iter().filter(|one| one.level < Level::Warning);
+        !self.is_healthy() && problems.all(|one| one.kind == Kind::KeyspaceIncomplete)
+    }
+
     /// What keeps the cluster from being healthy, the worst first.
     #[must_use]
     pub fn problems(&self) -> Vec<String> {
@@ -112,7 +121,7 @@ impl Diagnosis {
     /// The state of the cluster in one or two sentences, and how bad it is. `None`: all is well.
     #[must_use]
     pub fn headline(&self) -> (Option<Level>, String) {
-        let Some(worst) = self.findings.first().filter(|one| one.level < Level::Warning) else {
+        let Some(worst) = self.findings.first().filter(|one| one.level <= Level::Warning) else {
             let (nodes, verb) = if self.alive.len() == 1 { ("node", "is") } else { ("nodes", "are") };
             let sentence = format!(
                 "All is well: {} {nodes} {verb} in contact, and every partition has all its replicas.",
@@ -123,6 +132,10 @@ impl Diagnosis {
         let mut sentence = worst.what.clone();
         if let Some(first) = sentence.get_mut(..1).filter(|_| !sentence_begins_with_id(&worst.what)) {
             first.make_ascii_uppercase();
+        }
+        if worst.level == Level::Warning {
+            let count = counted(self.warnings().len(), "warning");
+            sentence = format!("The cluster is healthy, but has {count}. {sentence}");
         }
         let served = if worst.level == Level::Problem { " All rows can still be read and written." } else { "" };
         let action = if worst.action.is_empty() { String::new() } else { format!(" {}.", worst.action) };

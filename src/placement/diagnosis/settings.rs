@@ -2,11 +2,7 @@
 //!
 //! No promise rests on equal settings, and a rolling restart passes through unequal ones. So these are only warnings.
 
-use super::{
-    findings::{Finding, Level, finding},
-    view::View,
-    words,
-};
+use super::{findings::Finding, kinds::Kind, view::View, words};
 use meridian_base::key::NodeId;
 use std::collections::BTreeMap;
 
@@ -100,7 +96,11 @@ fn one(view: &View<'_>, setting: SharedSetting) -> Option<Finding> {
     let values: Vec<String> = nodes_by_value.iter().take(VALUES_MAX).map(describe).collect();
     let more = if nodes_by_value.len() > VALUES_MAX { "; …" } else { "" };
     let what = format!("the setting {} differs between nodes: {}{more}", setting.name(), values.join("; "));
-    Some(finding(Level::Warning, what, "Set the same value on every node", setting.effect()))
+    Some(
+        Kind::SettingsDiffer
+            .finding(what, "Set the same value on every node", setting.effect())
+            .on(nodes_by_value.values().flatten()),
+    )
 }
 
 #[cfg(test)]

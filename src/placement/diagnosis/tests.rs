@@ -250,14 +250,42 @@ fn each_fault_is_named() {
 }
 
 #[test]
+fn findings_name_their_kinds_nodes_and_partitions() {
+    let state = cluster_of(3);
+    let ids: Vec<PartitionId> = data(&state).map(|one| one.id).collect();
+    let named = |facts: &Facts| {
+        let found = found(&state, facts).findings;
+        Vec::from_iter(found.into_iter().map(|one| (one.kind, BTreeSet::from_iter(one.nodes), one.partitions)))
+    };
+    let one_lost = [(Kind::OutOfContact, nodes([3]), vec![]), (Kind::Fragile, nodes([1, 2]), ids.clone())];
+    let mut led_by_n1 = without(&state, &[3], 10_000);
+    led_by_n1.leaders.values_mut().for_each(|node| *node = NodeId(1));
+    assert_eq!(named(&led_by_n1), one_lost);
+    let mut unled = facts(&state);
+    unled.leaders.clear();
+    assert_eq!(named(&unled), [(Kind::DriverNoLeader, nodes([]), vec![]), (Kind::NoLeader, nodes([]), ids)]);
+}
+
+#[test]
+fn the_headline_names_warnings() {
+    let state = cluster_of(3);
+    let mut facts = facts(&state);
+    on(&mut facts, 3).disk_left_percent = Some(4);
+    let sentence =
+        "The cluster is healthy, but has 1 warning. The disk of n3 is almost full: 4 % are left. Make room there.";
+    assert_eq!(found(&state, &facts).headline(), (Some(Level::Warning), sentence.to_owned()));
+}
+
+#[test]
 fn each_fault_of_a_host_is_named_with_its_cause() {
     let state = cluster_of(3);
-    for fault in HostFault::ALL {
+    for fault in Kind::of_host() {
         let mut facts = facts(&state);
         on(&mut facts, 2).host = Some([(fault, "the cause".to_owned())].into());
         let worst = found(&state, &facts).findings.remove(0);
-        assert_eq!(worst.what, format!("n2 has {}: the cause", fault.description()));
+        assert_eq!(worst.what, format!("n2 has {}: the cause", fault.host_fault().unwrap()));
         assert!(worst.level > Level::Outage);
+        assert_eq!((worst.kind, worst.nodes), (fault, vec![NodeId(2)]));
     }
 }
 
@@ -279,7 +307,7 @@ fn a_cause_on_all_nodes_comes_first_and_no_recovery_is_advised() {
         }
     };
     check("n1, n2 and n3 hang", Level::Outage, |known| known.hung_sync_ms = Some(9_000));
-    check("have lost files", Level::Outage, |known| known.host = Some([(HostFault::FilesLost, String::new())].into()));
+    check("have lost files", Level::Outage, |known| known.host = Some([(Kind::FilesLost, String::new())].into()));
     check("too far", Level::Outage, |known| known.far_quorum_ms = Some(600));
     check("links are full", Level::Problem, |known| known.full_links = nodes([2, 3]));
     check("are slow", Level::Problem, |known| known.slow_sync_ms = Some(1_000));

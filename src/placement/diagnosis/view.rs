@@ -4,7 +4,10 @@
 //! alive if the node that looks hears it, or hears of it from others.
 //! So all nodes judge alike, also those that do not reach each other.
 
-use super::facts::{Contact, Facts, HostFault};
+use super::{
+    facts::{Contact, Facts},
+    kinds::Kind,
+};
 use crate::{map::Map, partition::Partition};
 use meridian_base::key::{NodeId, PartitionId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -62,7 +65,7 @@ impl<'a> View<'a> {
         }
         let disconnected = disconnected(facts, &alive);
         let live = || facts.nodes.iter().filter(|(id, _)| alive.contains(id));
-        let hung = live().filter(|(_, known)| known.hung_sync_ms.is_some() || known.has(HostFault::FilesLost));
+        let hung = live().filter(|(_, known)| known.hung_sync_ms.is_some() || known.has(Kind::FilesLost));
         let hung = hung.map(|(id, _)| *id).collect();
         let links = live().flat_map(|(from, known)| known.full_links.iter().map(|to| (*from, *to)));
         let full_links = links.filter(|(_, to)| alive.contains(to)).collect();
@@ -85,7 +88,7 @@ impl<'a> View<'a> {
     /// The known reason for which a node gets or stores entries slowly, as a sentence.
     pub(crate) fn slowed_by(&self, node: NodeId) -> Option<&'static str> {
         let known = self.facts.nodes.get(&node).filter(|known| !known.is_disk_full)?;
-        if known.has(HostFault::FilesLost) {
+        if known.has(Kind::FilesLost) {
             Some("It has lost files")
         } else if known.hung_sync_ms.is_some() {
             Some("Its disk hangs")
@@ -98,7 +101,7 @@ impl<'a> View<'a> {
 
     /// Whether a node is alive, and has lost files.
     pub(super) fn has_lost_files(&self, node: NodeId) -> bool {
-        self.alive.contains(&node) && self.facts.nodes.get(&node).is_some_and(|known| known.has(HostFault::FilesLost))
+        self.alive.contains(&node) && self.facts.nodes.get(&node).is_some_and(|known| known.has(Kind::FilesLost))
     }
 
     /// Whether too few members of a partition are alive for a quorum. Only then can a recovery be needed.

@@ -151,6 +151,11 @@ impl Sender {
         request.extensions().get().cloned().unwrap_or_default()
     }
 
+    /// Sees every finding, because the metrics only count them.
+    pub(super) fn of_metrics() -> Self {
+        Self { rights: Rights::Everything, ..Self::default() }
+    }
+
     /// The sender as the audit log names them.
     pub(super) fn who(&self) -> Who<'_> {
         let user = match (&self.proof, &self.rights) {

@@ -1,10 +1,13 @@
 //! How open the cluster is: whether it accepts plain connections, and requests without a token.
 //!
 //! An open cluster keeps working, but everybody who can reach its nodes can use it. So its nodes say that it is open, in
-//! a metric and in the answer to `Diagnose`.
+//! a metric and in findings.
 
 use crate::Process;
-use meridian_placement::access::ANONYMOUS;
+use meridian_placement::{
+    access::ANONYMOUS,
+    diagnosis::{Finding, Kind},
+};
 use meridian_telemetry as telemetry;
 use metrics::{counter, gauge};
 use std::{net::IpAddr, sync::Arc, time::Duration};
@@ -28,7 +31,7 @@ impl Process {
     }
 
     /// Says that others in the network can use the cluster, for people. Nothing if only this machine reaches the node.
-    pub(crate) fn openness_warnings(&self) -> Vec<String> {
+    pub(crate) fn openness_warnings(&self) -> Vec<Finding> {
         let for_etcd =
             self.config.etcd_listen.iter().map(|port| port.address).find(|address| !address.ip().is_loopback());
         warnings(for_etcd.unwrap_or(self.config.listen).ip(), self.accepts_plain(), self.accepts_anonymous())
@@ -36,13 +39,15 @@ impl Process {
 }
 
 /// The warnings of a node that listens on this address.
-fn warnings(listens_on: IpAddr, accepts_plain: bool, accepts_anonymous: bool) -> Vec<String> {
+fn warnings(listens_on: IpAddr, accepts_plain: bool, accepts_anonymous: bool) -> Vec<Finding> {
     const PLAIN: &str = "the nodes accept plain connections: others in the network can read and change what is sent; see \
                          `meridian cluster encrypt`";
     const ANONYMOUS: &str = "requests without a token are accepted: whoever can reach a node can use the cluster; see \
                              \"Users\" in docs/operate/security.md";
-    let found = [(accepts_plain, PLAIN), (accepts_anonymous, ANONYMOUS)].into_iter();
-    found.filter(|(is_open, _)| *is_open && !listens_on.is_loopback()).map(|(_, warning)| warning.to_owned()).collect()
+    let found =
+        [(accepts_plain, Kind::PlainConnections, PLAIN), (accepts_anonymous, Kind::AnonymousRequests, ANONYMOUS)];
+    let found = found.into_iter().filter(|(is_open, ..)| *is_open && !listens_on.is_loopback());
+    found.map(|(_, kind, what)| kind.finding(what, "", "")).collect()
 }
 
 /// Publishes metrics until the task is aborted.
@@ -65,7 +70,9 @@ mod tests {
 
     #[test]
     fn an_open_node_warns_if_other_machines_can_reach_it() {
-        let warnings = |ip: &str, plain, anonymous| warnings(ip.parse().unwrap(), plain, anonymous).concat();
+        let warnings = |ip: &str, plain, anonymous| -> String {
+            warnings(ip.parse().unwrap(), plain, anonymous).iter().map(Finding::to_string).collect()
+        };
         for ip in ["0.0.0.0", "10.0.0.1", "::"] {
             assert!(warnings(ip, true, false).contains("plain connections"));
             assert!(warnings(ip, false, true).contains("without a token"));

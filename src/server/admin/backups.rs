@@ -12,7 +12,7 @@ use meridian_node::{Node, map_where};
 use meridian_placement::{
     Command, Map, Reply,
     backups::{BackupTarget, ReportBackup, Schedule, shell_word},
-    diagnosis::{self, Finding, duration_text},
+    diagnosis::{Finding, Kind, duration_text},
 };
 use meridian_proto::v1;
 use tokio::time::Instant;
@@ -126,15 +126,13 @@ pub(super) fn findings(map: &Map, sender: &Sender, now_ms: u64) -> Vec<Finding> 
                 false => format!("fails: {failure}"),
             };
             let off = format!("`meridian backup schedule {} --off`", shell_word(target));
-            found.push(Finding {
-                level: diagnosis::Level::Warning,
-                what: format!("`backup {command}` to {target} {state}"),
-                action: format!("Look at the log of its unit or job. If it is no longer wanted, run {off}"),
-                details: match known.newest_whole_ms {
-                    0 => "No whole backup is known there".to_owned(),
-                    ms => format!("The newest whole moment there is {}", utc_text(ms)),
-                },
-            });
+            let what = format!("`backup {command}` to {target} {state}");
+            let action = format!("Look at the log of its unit or job. If it is no longer wanted, run {off}");
+            let details = match known.newest_whole_ms {
+                0 => "No whole backup is known there".to_owned(),
+                ms => format!("The newest whole moment there is {}", utc_text(ms)),
+            };
+            found.push(Kind::BackupLate.finding(what, action, details));
         }
     }
     found

@@ -7,7 +7,7 @@ use crate::access::Sender;
 use meridian_placement::{
     ETCD_KEYSPACE,
     access::{ALL, Account, ROOT_ROLE, Role, User, Users},
-    diagnosis::{Finding, Level},
+    diagnosis::{Finding, Kind},
     etcd_store_name,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +23,7 @@ pub(super) fn findings(users: &Users, unknown_names: &BTreeSet<String>, sender: 
     let outsiders = outsiders(users);
     let shared = users.roles().iter().filter(|(_, role)| role.keyspace.is_empty());
     let roles = warning(
+        Kind::EtcdRolesCross,
         "roles of etcd's API give rights across stores",
         shared.filter_map(|(id, role)| crossing(id, role, outsiders.get(id).copied())).collect(),
         "At feature level 5, run `etcdctl user revoke-role` for the users of such a role and `etcdctl role delete` at each of its \
@@ -30,6 +31,7 @@ pub(super) fn findings(users: &Users, unknown_names: &BTreeSet<String>, sender: 
     );
     let suspects = users.accounts().filter(|account| has_stray_root(&account.user));
     let roots = warning(
+        Kind::EtcdRolesCross,
         "the role root makes users of named stores admins of the default store",
         suspects.map(|account| account.name.clone()).collect(),
         "Run `etcdctl user revoke-role USER root` at the default store. Then grant root again at the store that is meant",
@@ -44,6 +46,7 @@ fn unknown_clients(users: &Users, names: &BTreeSet<String>) -> Option<Finding> {
     }
     let unknown = names.iter().filter(|name| users.account_of_certificate(name).is_none() && !users.is_revoked(name));
     let found = warning(
+        Kind::EtcdNamesUnknown,
         "clients of etcd's API use the default store under names that no user has",
         unknown.map(|name| format!("{name:?}")).collect(),
         "If such a client belongs to a named store, correct its login or certificate. Otherwise give it a user with \
@@ -82,14 +85,10 @@ fn has_stray_root(user: &User) -> bool {
         && user.grants.iter().all(|grant| grant.keyspace != ETCD_KEYSPACE && grant.keyspace != ALL)
 }
 
-fn warning(what: &str, mut cases: Vec<String>, action: &str) -> Option<Finding> {
+fn warning(kind: Kind, what: &str, mut cases: Vec<String>, action: &str) -> Option<Finding> {
     let more = cases.len().saturating_sub(CASES_MAX);
     cases.truncate(CASES_MAX);
     cases.extend((more > 0).then(|| format!("and {more} more")));
-    (!cases.is_empty()).then(|| Finding {
-        level: Level::Warning,
-        what: format!("{what}: {}", cases.join("; ")),
-        action: action.to_owned(),
-        details: "`meridian user list` shows the roles of each user".to_owned(),
-    })
+    let what = format!("{what}: {}", cases.join("; "));
+    (!cases.is_empty()).then(|| kind.finding(what, action, "`meridian user list` shows the roles of each user"))
 }

@@ -1,7 +1,8 @@
 //! Explains the state of partitions, and what would be lost if nodes failed, for the `Admin` service.
 
-use super::{backups, crossings, restores, upgrade};
+use super::findings;
 use crate::{
+    Process,
     access::Sender,
     topology::{keyspace_to_pb, partition_to_pb},
 };
@@ -13,7 +14,7 @@ use meridian_node::{self as node, Node, ROW_BYTES, query_driver};
 use meridian_placement::{
     self as placement, PartitionLoad,
     decisions::{DecisionRecord, ExplainQuery},
-    diagnosis::{self, Availability, Diagnosis, View},
+    diagnosis::{self, Availability, View},
 };
 use meridian_proto::v1;
 use meridian_service::commits;
@@ -94,30 +95,22 @@ pub(crate) async fn partition(
     })
 }
 
-/// Adds the findings about backups, restores and users. They name keyspaces, targets and users, so they depend on who asks.
-pub(crate) fn with_backups(mut found: Diagnosis, node: &Node, sender: &Sender) -> Diagnosis {
-    let map = node.routing().map();
-    found.findings.extend(restores::findings(&map, sender));
-    found.findings.extend(backups::findings(&map, sender, node.now_ms()));
-    found.findings.extend(crossings::findings(map.users(), &node.unknown_etcd_names(), sender));
-    found.findings.sort_by_key(|finding| finding.level);
-    found
-}
-
 /// What is wrong in the cluster, or would be wrong if the nodes `if_lost` failed too.
-pub(crate) fn diagnose(node: &Node, sender: &Sender, if_lost: &[u64]) -> Result<v1::DiagnoseReply, Error> {
+pub(crate) fn diagnose(
+    process: &Process,
+    node: &Node,
+    sender: &Sender,
+    if_lost: &[u64],
+) -> Result<v1::DiagnoseReply, Error> {
     let map = node.routing().map();
     if let Some(unknown) = if_lost.iter().find(|id| map.node(NodeId(**id)).is_none()) {
         return Err(Error::field("if_lost", format!("there is no node n{unknown}; `meridian node list` shows all")));
     }
-    let found = node::diagnose(node, &if_lost.iter().copied().map(NodeId).collect());
-    let found = with_backups(found, node, sender);
-    let (problems, mut warnings) = (found.problems(), found.warnings());
-    warnings.extend(upgrade::reminder(node));
-    let figures = found.figures;
+    let found = findings::gather(process, node, sender, &if_lost.iter().copied().map(NodeId).collect());
+    let figures = &found.figures;
     let ids = |partitions: &[PartitionId]| partitions.iter().map(|id| id.0).collect();
     Ok(v1::DiagnoseReply {
-        problems,
+        problems: found.problems(),
         unreadable: ids(figures.with(Availability::Unavailable)),
         without_quorum: ids(figures.with(Availability::StaleReads)),
         fragile: ids(figures.with(Availability::Fragile)),
@@ -127,6 +120,7 @@ pub(crate) fn diagnose(node: &Node, sender: &Sender, if_lost: &[u64]) -> Result<
         needed_nodes: figures.needed_nodes.keys().map(|node| node.0).collect(),
         driver_live: figures.driver.able as u32,
         driver_members: figures.driver.members as u32,
-        warnings,
+        warnings: found.warnings(),
+        findings: found.findings.iter().map(findings::to_pb).collect(),
     })
 }

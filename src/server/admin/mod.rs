@@ -7,6 +7,7 @@ pub(crate) mod backups;
 mod create;
 mod crossings;
 pub(crate) mod explain;
+pub(crate) mod findings;
 mod imports;
 pub(crate) mod recover;
 pub(crate) mod replace;
@@ -66,16 +67,15 @@ impl AdminService {
     }
 
     fn status(&self, sender: &Sender) -> v1::ClusterStatusReply {
-        let Ok(node) = self.node() else {
-            return v1::ClusterStatusReply {
-                problems: vec![self.0.not_running().message.into_owned()],
-                ..v1::ClusterStatusReply::default()
-            };
+        let node = match self.node().map_err(findings::not_running) {
+            Ok(node) => node,
+            Err(found) => {
+                let findings = vec![findings::to_pb(&found)];
+                return v1::ClusterStatusReply { problems: vec![found.what], findings, ..Default::default() };
+            }
         };
         let map = node.routing().map();
-        let found = node::diagnose(&node, &BTreeSet::new());
-        let has_healthy_nodes = found.is_healthy();
-        let found = explain::with_backups(found, &node, sender);
+        let found = findings::gather(&self.0, &node, sender, &BTreeSet::new());
         let figures = &found.figures;
         let ids = |partitions: &[PartitionId]| partitions.iter().map(|id| id.0).collect();
         let replica =
@@ -105,7 +105,8 @@ impl AdminService {
             backup_unix_ms: map.policies().newest_backup().map_or(0, |(_, ms)| ms),
             backup: backups::newest_text(&map, sender, node.now_ms()),
             backup_targets: backups::targets(&map, sender, node.now_ms()),
-            lacks_only_rows: has_healthy_nodes && !found.is_healthy(),
+            lacks_only_rows: found.lacks_only_rows(),
+            findings: found.findings.iter().map(findings::to_pb).collect(),
         }
     }
 
@@ -330,11 +331,7 @@ impl AdminService {
 
     async fn diagnose(&self, request: Request<v1::DiagnoseRequest>) -> Result<Response<v1::DiagnoseReply>, Status> {
         let sender = Sender::of(&request);
-        let mut found =
-            respond(self.node().and_then(|node| explain::diagnose(&node, &sender, &request.get_ref().if_lost)))?;
-        let warnings = &mut found.get_mut().warnings;
-        warnings.extend(self.0.openness_warnings());
-        Ok(found)
+        respond(self.node().and_then(|node| explain::diagnose(&self.0, &node, &sender, &request.get_ref().if_lost)))
     }
 
     async fn list_users(

@@ -12,7 +12,7 @@ use meridian_placement::{
         ImportSource, Incomplete, MarkKeyspace, Marking, Part, RestoreEnd, RestoreLine, Source, moment_options,
         shell_word,
     },
-    diagnosis::{self, Finding},
+    diagnosis::{self, Finding, Kind},
     is_etcd_store,
 };
 use meridian_proto::v1;
@@ -100,12 +100,8 @@ fn import_finding(sender: &Sender, name: &str, source: &ImportSource) -> Finding
     let details = format!(
         "To finish it, stop the clients of that etcd and run `{import}` with its earlier options. To give it up, run `meridian keyspace drop {name}`"
     );
-    Finding {
-        level: diagnosis::Level::Warning,
-        what: format!("the import of the store {name} from etcd has not finished, so this store refuses calls"),
-        action: String::new(),
-        details: if sender.reads_all(name) { details } else { String::new() },
-    }
+    let what = format!("the import of the store {name} from etcd has not finished, so this store refuses calls");
+    Kind::ImportUnfinished.finding(what, "", if sender.reads_all(name) { &details } else { "" })
 }
 
 fn finding(map: &Map, sender: &Sender, name: &str, mark: &Incomplete) -> Finding {
@@ -127,12 +123,9 @@ fn finding(map: &Map, sender: &Sender, name: &str, mark: &Incomplete) -> Finding
         let accept = format!("`meridian keyspace accept-loss {name}`");
         details = format!("Unless a restore is running, run `{commands}`. To go on without the rows, run {accept}");
     }
-    Finding {
-        level: if is_closed { diagnosis::Level::Outage } else { diagnosis::Level::Warning },
-        what: if is_closed { format!("{cause}, so this store refuses calls") } else { cause },
-        action: String::new(),
-        details,
-    }
+    let level = if is_closed { diagnosis::Level::Outage } else { diagnosis::Level::Warning };
+    let what = if is_closed { format!("{cause}, so this store refuses calls") } else { cause };
+    Kind::KeyspaceIncomplete.finding(what, "", details).at(level)
 }
 
 /// A finding for each keyspace that lacks rows.

@@ -2,6 +2,7 @@
 
 use meridian_base::{error::Error, feature::Level};
 use meridian_node::{Node, Upgrade, raise_feature_level};
+use meridian_placement::diagnosis::{Finding, Kind};
 use meridian_proto::v1;
 use tokio::time::Instant;
 
@@ -27,12 +28,11 @@ pub(crate) async fn raise(
 }
 
 /// Reminds of `meridian cluster upgrade` if all nodes know a higher level than the cluster has.
-pub(crate) fn reminder(node: &Node) -> Option<String> {
+pub(crate) fn reminder(node: &Node) -> Option<Finding> {
     let Upgrade { level, possible, .. } = Upgrade::look(node);
-    (possible > level).then(|| {
-        format!(
-            "all nodes know feature level {possible}, and the cluster has level {level}: when no node has to go back \
-             to the older release, run `meridian cluster upgrade`"
-        )
-    })
+    let what = format!(
+        "all nodes know feature level {possible}, and the cluster has level {level}: when no node has to go back \
+         to the older release, run `meridian cluster upgrade`"
+    );
+    (possible > level).then(|| Kind::UpgradeUnfinished.finding(what, "", ""))
 }

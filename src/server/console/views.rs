@@ -7,7 +7,7 @@ use super::{
     super::{
         Process,
         access::Sender,
-        admin::{backups::newest_target, explain::with_backups},
+        admin::{backups::newest_target, findings},
     },
     figures::{pulse, reads, traffic},
     heat::{Band, TIERS},
@@ -16,7 +16,7 @@ use super::{
     text,
 };
 use meridian_base::key::{DRIVER, Epoch, KeyKind, Layout, NodeId, PartitionId};
-use meridian_node::{self as node, Node};
+use meridian_node::Node;
 use meridian_placement::{
     self as placement, Map,
     diagnosis::{Diagnosis, Level},
@@ -81,7 +81,7 @@ impl View {
         let seen = Seen::of(&map, sender);
         let mut events = Vec::new();
         let has_figures = self.show == "nodes";
-        let found = with_backups(node::diagnose(node, &BTreeSet::new()), node, sender);
+        let found = findings::gather(process, node, sender, &BTreeSet::new());
         let figures = history.nodes.iter().filter(|_| has_figures);
         let mut overview = overview((process, node), &map, &seen, &found, figures);
         overview["backup"] = backup(&map, sender, node.now_ms());
@@ -322,7 +322,7 @@ fn health(found: &Diagnosis) -> Value {
         Some(Level::Outage) => "bad",
         Some(_) => "warn",
     };
-    let details = found.problems().into_iter().chain(found.warnings()).chain(found.changes());
+    let details = found.findings.iter().map(ToString::to_string);
     json!({ "level": level, "sentence": sentence, "problems": details.take(PROBLEMS_MAX).collect::<Vec<_>>() })
 }
 

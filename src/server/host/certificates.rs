@@ -6,7 +6,7 @@
 use super::{Faults, blocking};
 use crate::{Process, access::encryption::WILDCARDS_FILE};
 use meridian_base::words::counted;
-use meridian_placement::diagnosis::{HostFault, NodeFacts};
+use meridian_placement::diagnosis::{Kind, NodeFacts};
 use meridian_telemetry as telemetry;
 use meridian_tls::{Certificates, LOOK_EVERY};
 use meridian_transport::security::NO_CERTIFICATE;
@@ -42,13 +42,12 @@ impl Check {
         let Some(certificates) = process.security.certificates() else { return Faults::new() };
         let mut faults = dates(certificates);
         if let [Some(error), Some(_)] = &self.errors {
-            faults.push((HostFault::TlsFilesUnusable, error.clone()));
+            faults.push((Kind::TlsFilesUnusable, error.clone()));
         }
         if certificates.is_wildcard() {
-            faults
-                .push((HostFault::WildcardCertificate, format!("tls.crt lacks the name {}", process.config.tls_name)));
+            faults.push((Kind::WildcardCertificate, format!("tls.crt lacks the name {}", process.config.tls_name)));
         } else if process.config.tls_accept_wildcards {
-            faults.push((HostFault::WildcardsAccepted, "tls.accept_wildcards is set".to_owned()));
+            faults.push((Kind::WildcardsAccepted, "tls.accept_wildcards is set".to_owned()));
         } else if certificates.accepts_wildcards() && all_have_exact_names(process) {
             certificates.accept_wildcards(false);
             tracing::info!("all nodes have certificates with the exact name; wildcards no longer count as nodes");
@@ -91,7 +90,7 @@ fn all_have_exact_names(process: &Process) -> bool {
     let Ok(running) = process.running() else { return false };
     let node = running.responder.node();
     let facts = meridian_node::node_facts(node, &node.routing().map());
-    let is_exact = |known: &NodeFacts| known.host.is_some() && !known.has(HostFault::WildcardCertificate);
+    let is_exact = |known: &NodeFacts| known.host.is_some() && !known.has(Kind::WildcardCertificate);
     !facts.nodes.is_empty() && facts.nodes.values().all(is_exact)
 }
 
@@ -100,16 +99,16 @@ fn dates(certificates: &Certificates) -> Faults {
     let expiry = certificates.expiry();
     if !expiry.is_some_and(|expiry| expiry.is_ca_checked) {
         let cause = "the dates of the CA in ca.crt cannot be read; is it of X.509 version 1?";
-        faults.push((HostFault::CheckFailed, cause.to_owned()));
+        faults.push((Kind::CheckFailed, cause.to_owned()));
     }
     if let Some((expiry, left_s)) = expiry.zip(certificates.expires_in()) {
         metrics::gauge!(telemetry::CERTIFICATE_EXPIRES_SECONDS).set(left_s as f64);
         let which = if expiry.is_of_ca { "the CA in ca.crt" } else { "a certificate in tls.crt" };
         faults.extend(match left_s {
-            ..0 => Some((HostFault::CertificateExpired, format!("{which} has expired"))),
-            0..DAY_S => Some((HostFault::CertificateExpires, format!("{which} expires within a day"))),
+            ..0 => Some((Kind::CertificateExpired, format!("{which} has expired"))),
+            0..DAY_S => Some((Kind::CertificateExpires, format!("{which} expires within a day"))),
             DAY_S..EXPIRES_SOON_S => Some((
-                HostFault::CertificateExpires,
+                Kind::CertificateExpires,
                 format!("{which} expires within {}", counted(left_s / DAY_S + 1, "day")),
             )),
             _ => None,

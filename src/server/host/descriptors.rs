@@ -1,25 +1,25 @@
 //! Counts the open files of the process.
 
 use crate::port::accept::Shares;
-use meridian_placement::diagnosis::HostFault;
+use meridian_placement::diagnosis::Kind;
 use meridian_telemetry as telemetry;
 use std::fs;
 
 /// Has an entry for each descriptor.
 const FOLDER: &str = if cfg!(target_os = "linux") { "/proc/self/fd" } else { "/dev/fd" };
 
-pub(super) fn look() -> Option<(HostFault, String)> {
+pub(super) fn look() -> Option<(Kind, String)> {
     let Shares { limit, clients, .. } = Shares::now();
     let open = match fs::read_dir(FOLDER) {
         Ok(entries) => entries.count() as u64,
         Err(error) if error.raw_os_error() == Some(rustix::io::Errno::MFILE.raw_os_error()) => limit,
         Err(error) => {
-            return Some((HostFault::CheckFailed, format!("open files cannot be counted: {FOLDER}: {error}")));
+            return Some((Kind::CheckFailed, format!("open files cannot be counted: {FOLDER}: {error}")));
         }
     };
     metrics::gauge!(telemetry::OPEN_FILES).set(open as f64);
     metrics::gauge!(telemetry::OPEN_FILES_LIMIT).set(limit as f64);
-    let levels = [(HostFault::DescriptorsUsedUp, clients), (HostFault::DescriptorsLow, clients - clients / 5)];
+    let levels = [(Kind::DescriptorsUsedUp, clients), (Kind::DescriptorsLow, clients - clients / 5)];
     let (fault, least) = levels.into_iter().find(|(_, least)| open >= *least)?;
     Some((fault, format!("{least} or more of {limit} open files are in use")))
 }

@@ -3,7 +3,7 @@
 use super::blocking;
 use crate::process::memory::{machine_bytes, read_limit};
 use meridian_node::{Budgets, config::NodeConfig};
-use meridian_placement::diagnosis::HostFault;
+use meridian_placement::diagnosis::Kind;
 use std::path::Path;
 
 pub(super) struct Check {
@@ -17,9 +17,9 @@ impl Check {
     }
 
     /// Reads the limit again. `root` is the root directory of the machine's files.
-    pub(super) async fn look(&mut self, config: &NodeConfig, root: &Path) -> Option<(HostFault, String)> {
+    pub(super) async fn look(&mut self, config: &NodeConfig, root: &Path) -> Option<(Kind, String)> {
         let root = root.to_owned();
-        let unknown = |why: &str| (HostFault::CheckFailed, format!("the memory limit cannot be read: {why}"));
+        let unknown = |why: &str| (Kind::CheckFailed, format!("the memory limit cannot be read: {why}"));
         let bytes = match blocking(move || read_limit(&root)).await {
             Ok((Some(bytes), None)) => bytes,
             Ok((None, None)) => return cfg!(target_os = "linux").then(|| unknown("/proc/meminfo is missing")),
@@ -30,7 +30,7 @@ impl Check {
             tracing::info!(bytes, for_rows = budgets.memory_bytes_max, "the memory limit has changed");
         }
         self.budgets = budgets;
-        excess(config, bytes).map(|cause| (HostFault::MemoryLimit, cause))
+        excess(config, bytes).map(|cause| (Kind::MemoryLimit, cause))
     }
 }
 
@@ -71,10 +71,10 @@ mod tests {
             assert_eq!(check.budgets.memory_bytes_max, Some(for_rows));
         }
         config.budgets.memory_bytes_max = Some(16_000_000);
-        assert_eq!(check.look(&config, root).await.unwrap().0, HostFault::MemoryLimit);
+        assert_eq!(check.look(&config, root).await.unwrap().0, Kind::MemoryLimit);
         fs::remove_file(&limit).unwrap();
         fs::create_dir(&limit).unwrap();
-        assert_eq!(check.look(&NodeConfig::default(), root).await.unwrap().0, HostFault::CheckFailed);
+        assert_eq!(check.look(&NodeConfig::default(), root).await.unwrap().0, Kind::CheckFailed);
         assert_eq!(check.budgets.memory_bytes_max, Some(16_000_000));
     }
 }

@@ -11,7 +11,7 @@ pub(crate) mod memory;
 mod names;
 
 use crate::Process;
-use meridian_placement::diagnosis::HostFault;
+use meridian_placement::diagnosis::Kind;
 use std::{path::Path, sync::Arc, time::Duration};
 use tokio::{
     task::spawn_blocking,
@@ -26,10 +26,10 @@ const CHECK_EVERY_MAX: Duration = Duration::from_secs(15);
 /// How often a process that is no node yet looks whether it has become one.
 const WAIT_EVERY: Duration = Duration::from_millis(200);
 /// The faults that the node sets itself.
-const OF_DISK: [HostFault; 2] = [HostFault::FilesLost, HostFault::DiskUnchecked];
+const OF_DISK: [Kind; 2] = [Kind::FilesLost, Kind::DiskUnchecked];
 
 /// Faults with their causes.
-type Faults = Vec<(HostFault, String)>;
+type Faults = Vec<(Kind, String)>;
 
 /// Checks until the task is aborted.
 pub(crate) async fn run(process: Arc<Process>) {
@@ -43,12 +43,14 @@ pub(crate) async fn run(process: Arc<Process>) {
             continue;
         };
         let began = Instant::now();
-        faults.extend(blocking(descriptors::look).await.unwrap_or_else(|why| Some((HostFault::CheckFailed, why))));
+        faults.extend(blocking(descriptors::look).await.unwrap_or_else(|why| Some((Kind::CheckFailed, why))));
         let pause = (PAUSE_FACTOR * began.elapsed()).clamp(CHECK_EVERY, CHECK_EVERY_MAX);
         faults.extend(memory.look(&process.config, Path::new("/")).await);
         node.resize_memory(&memory.budgets);
         faults.extend(names.look(&node));
-        for fault in HostFault::ALL.into_iter().filter(|fault| !OF_DISK.contains(fault)) {
+        let unwritten = process.running().ok().and_then(|running| running.owners.as_ref()?.failure());
+        faults.extend(unwritten.map(|cause| (Kind::OwnerUnwritten, cause)));
+        for fault in Kind::of_host().filter(|fault| !OF_DISK.contains(fault)) {
             let causes: Vec<&str> =
                 faults.iter().filter(|(kind, _)| *kind == fault).map(|(_, cause)| &**cause).collect();
             node.set_host_fault(fault, (!causes.is_empty()).then(|| causes.join("; ")).as_deref());

@@ -4,7 +4,7 @@
 
 use meridian_env::names::{self, Trouble};
 use meridian_node::Node;
-use meridian_placement::diagnosis::HostFault;
+use meridian_placement::diagnosis::Kind;
 use std::{net::SocketAddr, time::Duration};
 use tokio::time::Instant;
 
@@ -23,14 +23,14 @@ pub(super) struct Check {
 }
 
 impl Check {
-    pub(super) fn look(&mut self, node: &Node) -> Option<(HostFault, String)> {
+    pub(super) fn look(&mut self, node: &Node) -> Option<(Kind, String)> {
         if self.looked_at.is_none_or(|at| at.elapsed() >= LOOK_UP_EVERY) {
             self.looked_at = Some(Instant::now());
             let watched = watched_names(node);
             self.count_round(&watched, names::troubles());
             watched.iter().for_each(|name| names::refresh(name));
         }
-        self.cause().map(|cause| (HostFault::NameLookups, cause))
+        self.cause().map(|cause| (Kind::NameLookups, cause))
     }
 
     fn count_round(&mut self, watched: &[String], mut troubles: Vec<Trouble>) {

@@ -13,6 +13,7 @@ use meridian_node::identity::{
     parts::{FoundParts, snapshot_indexes},
 };
 use meridian_placement::Map;
+use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};
 use tokio::time::sleep;
 
@@ -25,25 +26,36 @@ pub(crate) struct OwnerWriter {
     uuid: String,
     log: SyncedEnd,
     /// Held during a write, because all writes use the same temporary files.
-    writing: parking_lot::Mutex<()>,
+    writing: Mutex<()>,
+    /// Why the latest round was not written. A note does not make up for that.
+    round_failure: Mutex<Option<String>>,
+    /// Why the latest note was not written.
+    note_failure: Mutex<Option<String>>,
 }
 
 impl OwnerWriter {
     /// Writes a new round to all parts. Blocks.
     fn write_round(&self, data: &DataDir) {
-        self.write(data, || data.write_round(&self.uuid, self.log.get()));
+        self.write(data, &self.round_failure, || data.write_round(&self.uuid, self.log.get()));
+    }
+
+    /// Why the files are not current, if a write has failed.
+    pub(crate) fn failure(&self) -> Option<String> {
+        self.round_failure.lock().clone().or_else(|| self.note_failure.lock().clone())
     }
 
     /// A failure does not stop the node: the files stay true, and only detect fewer old copies.
-    fn write(&self, data: &DataDir, write: impl FnOnce() -> Result<(), DataDirError>) {
+    fn write(&self, data: &DataDir, failure: &Mutex<Option<String>>, write: impl FnOnce() -> Result<(), DataDirError>) {
         let _writing = self.writing.lock();
         // A folder that has taken the place of a lost one must not pass for it at the next start.
         if data.inventory().check().is_err() || data.inventory().loss().is_some() {
             return;
         }
-        if let Err(error) = write() {
+        let error = write().err().map(|error| error.to_string());
+        if let Some(error) = &error {
             tracing::warn!(%error, "owner.json was not written, so the next start may not notice an old copy of log/");
         }
+        *failure.lock() = error;
     }
 }
 
@@ -82,7 +94,13 @@ impl Process {
 
     /// Writes the round of this start, and keeps the length of the log noted from now on. Blocks.
     pub(super) fn begin_owning(self: &Arc<Self>, uuid: &str, log: SyncedEnd) -> Option<Arc<OwnerWriter>> {
-        let writer = Arc::new(OwnerWriter { uuid: uuid.to_owned(), log, writing: parking_lot::Mutex::default() });
+        let writer = Arc::new(OwnerWriter {
+            uuid: uuid.to_owned(),
+            log,
+            writing: Mutex::default(),
+            round_failure: Mutex::default(),
+            note_failure: Mutex::default(),
+        });
         let data = self.data.as_ref()?;
         meridian_env::blocking(|| writer.write_round(data));
         meridian_env::spawn(Arc::clone(self).keep_log_length(Arc::clone(&writer)));
@@ -102,7 +120,7 @@ impl Process {
             let writer = Arc::clone(&writer);
             let note = move || {
                 if let Some(data) = &process.data {
-                    writer.write(data, || data.note_log_end(end));
+                    writer.write(data, &writer.note_failure, || data.note_log_end(end));
                 }
             };
             let _cancelled = tokio::task::spawn_blocking(note).await;

@@ -144,6 +144,8 @@ pub(crate) struct Process {
     pub(super) changes: Arc<finished::PastChanges>,
     pub(super) audit: Audit,
     pub(super) newcomers: Newcomers,
+    /// When the metrics of the whole cluster were set.
+    pub(super) published_at: tokio::sync::Mutex<Option<tokio::time::Instant>>,
     pub(super) passwords: super::etcd_port::Passwords,
     /// Set when the cluster is to continue from this node alone. Has a receiver if the process can do that.
     pub(super) recovery_asked: watch::Sender<bool>,

@@ -97,6 +97,8 @@ class ClusterStatusReply:
     #: True if the cluster is not healthy only because stores of etcd's API refuse calls until they
     #: are restored.
     lacks_only_rows: bool
+    #: As in `DiagnoseReply`.
+    findings: list[Finding]
 
 
 @dataclass(frozen=True)
@@ -423,6 +425,26 @@ class DiagnoseReply:
     driver_members: int
     #: What should be done although nothing is wrong now, for people: one line each.
     warnings: list[str]
+    #: The problems, the warnings and what is changing, for programs, the worst first. Nodes before
+    #: release 0.6 send none.
+    findings: list[Finding]
+
+
+@dataclass(frozen=True)
+class Finding:
+    """One thing that is wrong, should be done, or is changing."""
+
+    #: A stable name, such as `no_quorum`. docs/operate/findings.md lists them. Later releases add
+    #: more.
+    kind: str
+    #: `outage`, `problem` or `starting`, which make the cluster unhealthy; `warning`; or `change`.
+    level: str
+    #: What is the case and what to do, for people. The wording may change.
+    text: str
+    #: Ids of the nodes that it is about.
+    nodes: list[int]
+    #: Ids of the partitions that it is about, at most 1,000.
+    partitions: list[int]
 
 
 @dataclass(frozen=True)

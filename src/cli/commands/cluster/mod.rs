@@ -104,7 +104,10 @@ async fn status(remote: &Remote, output: &mut Output) -> Result<(), Failure> {
     let status = remote.cluster_status().await?;
     match output.format {
         Format::Json => output.json(&status_json(&status)),
-        Format::Plain => output.line(if status.healthy { "healthy" } else { "unhealthy" }),
+        Format::Plain => {
+            output.line(if status.healthy { "healthy" } else { "unhealthy" })?;
+            print_lines("warning", &status.warnings, &Names::of(&status.nodes), output)
+        }
         Format::Table => {
             let names = Names::of(&status.nodes);
             let health = match (status.healthy, status.starting) {
@@ -135,7 +138,7 @@ async fn status(remote: &Remote, output: &mut Output) -> Result<(), Failure> {
 }
 
 fn print_lines(kind: &str, lines: &[String], names: &Names, output: &mut Output) -> Result<(), Failure> {
-    lines.iter().try_for_each(|line| output.sentence(&format!("{kind}: {}", annotate(names, line))))
+    lines.iter().try_for_each(|line| output.remark(&format!("{kind}: {}", annotate(names, line))))
 }
 
 /// Adds the names of nodes to a sentence. The commands in it stay as they are.
@@ -173,6 +176,7 @@ fn status_json(status: &v1::ClusterStatusReply) -> Value {
         "partitions_without_quorum": status.partitions_without_quorum,
         "problems": status.problems,
         "warnings": status.warnings,
+        "findings": findings_json(&status.findings, &status.problems, &status.warnings),
         "feature_level": status.feature_level,
         "feature_level_possible": status.feature_level_possible,
         "requires_tls": status.requires_tls,
@@ -180,6 +184,17 @@ fn status_json(status: &v1::ClusterStatusReply) -> Value {
         "newest_backup": time_json(status.backup_unix_ms),
         "backup_targets": status.backup_targets.iter().map(target_json).collect::<Vec<_>>(),
     })
+}
+
+/// Nodes before release 0.6 send only sentences. These get the kind `unknown`, because an empty list would mean that all is well.
+fn findings_json(findings: &[v1::Finding], problems: &[String], warnings: &[String]) -> Vec<Value> {
+    let object = |kind: &str, level: &str, text: &str, nodes: &[u64], partitions: &[u64]| json!({ "kind": kind, "level": level, "text": text, "nodes": nodes, "partitions": partitions });
+    if findings.is_empty() {
+        let sentences =
+            problems.iter().map(|text| ("problem", text)).chain(warnings.iter().map(|text| ("warning", text)));
+        return sentences.map(|(level, text)| object("unknown", level, text, &[], &[])).collect();
+    }
+    findings.iter().map(|one| object(&one.kind, &one.level, &one.text, &one.nodes, &one.partitions)).collect()
 }
 
 fn time_json(unix_ms: u64) -> Value {
@@ -226,6 +241,7 @@ async fn doctor(args: &Doctor, remote: &Remote, output: &mut Output) -> Result<(
             "driver_live": found.driver_live,
             "driver_members": found.driver_members,
             "warnings": found.warnings,
+            "findings": findings_json(&found.findings, &found.problems, &found.warnings),
             "newest_backup": time_json(status.backup_unix_ms),
         })),
         Format::Plain | Format::Table => {
@@ -234,9 +250,7 @@ async fn doctor(args: &Doctor, remote: &Remote, output: &mut Output) -> Result<(
                 output.line("no problems")?;
             }
             found.problems.iter().try_for_each(|problem| output.sentence(&annotate(&names, problem)))?;
-            // Scripts compare the plain output with "no problems".
-            let warnings = if output.format == Format::Table { &*found.warnings } else { &[] };
-            print_lines("warning", warnings, &names, output)?;
+            print_lines("warning", &found.warnings, &names, output)?;
             if output.format == Format::Table && status.backup_unix_ms > 0 {
                 output.line(&format!("newest backup: {}", status.backup))?;
             }
@@ -248,6 +262,14 @@ async fn doctor(args: &Doctor, remote: &Remote, output: &mut Output) -> Result<(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_sentences_of_an_older_node_become_findings() {
+        let found = findings_json(&[], &["n2 is out of contact".to_owned()], &["n3 is drained".to_owned()]);
+        let unknown =
+            |level, text| json!({ "kind": "unknown", "level": level, "text": text, "nodes": [], "partitions": [] });
+        assert_eq!(found, [unknown("problem", "n2 is out of contact"), unknown("warning", "n3 is drained")]);
+    }
 
     #[test]
     fn long_lists_of_ids_are_shortened() {

@@ -38,8 +38,9 @@ pub(super) fn result(fleet: &Fleet, plan: &Plan, output: &mut Output) -> Result<
     match output.format {
         Format::Json => output.json(&json!({
             "changed": changed, "cluster_id": state.cluster_id, "nodes": nodes, "endpoints": endpoints, "tls": tls,
+            "warnings": status.warnings,
         })),
-        Format::Plain => output.line(&endpoints.join(",")),
+        Format::Plain => output.line(&endpoints.join(",")).and_then(|()| warn(&status.warnings, output)),
         Format::Table => {
             let program = quoted(&std::env::args_os().next().unwrap_or_default().to_string_lossy());
             let unchanged = if changed { "" } else { "; nothing was changed" };
@@ -65,9 +66,13 @@ pub(super) fn result(fleet: &Fleet, plan: &Plan, output: &mut Output) -> Result<
                     "next: `meridian cluster upgrade` finishes the upgrade; after it, there is no way back",
                 )?;
             }
-            Ok(())
+            warn(&status.warnings, output)
         }
     }
+}
+
+fn warn(warnings: &[String], output: &mut Output) -> Result<(), Failure> {
+    warnings.iter().try_for_each(|line| output.remark(&format!("warning: {line}")))
 }
 
 /// A word that can be pasted into a shell.
@@ -131,13 +136,16 @@ pub(super) fn status(survey: &Survey, output: &mut Output) -> Result<(), Failure
             "healthy": status.healthy, "cluster_id": state.cluster_id, "hosts": objects, "problems": problems, "warnings": warnings,
             "generation": state.generation, "newest_backup": status.newest_backup,
         }))?,
-        Format::Plain => output.line(if status.healthy { "healthy" } else { "unhealthy" })?,
+        Format::Plain => {
+output.line(if status.healthy { "healthy" } else { "unhealthy" })?;
+warn(&warnings, output)?;
+}
         Format::Table => {
             output.table(&["HOST", "NODE", "ADDRESS", "ZONE", "STATE", "INSTALLED"], rows)?;
             output.line(if status.healthy { "healthy" } else { "NOT healthy" })?;
             output.line(&format!("newest backup: {}", newest_backup(status)))?;
             problems.iter().try_for_each(|line| output.sentence(&format!("problem: {line}")))?;
-            warnings.iter().try_for_each(|line| output.sentence(&format!("warning: {line}")))?;
+            warn(&warnings, output)?;
         }
     }
     if status.cluster_id.is_empty() {
