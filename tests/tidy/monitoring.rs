@@ -22,7 +22,7 @@ fn alerts_and_dashboard_ask_for_existing_metrics() {
     for file in [
         "deploy/monitoring/alerts.yaml",
         "deploy/monitoring/grafana.json",
-        "docs/operate/monitoring.md",
+        "docs/operate/host-checks.md",
         "docs/operate/security.md",
     ] {
         let text = fs::read_to_string(root().join(file)).unwrap();
