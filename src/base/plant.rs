@@ -306,6 +306,8 @@ bugs! {
     ChangeReturnsEarly = "change-returns-early", "release 0.5", "the drill (a write in a dropped keyspace)";
     /// A count adds up pieces of one partition that were read at different moments.
     CountInPieces = "count-in-pieces", "release 0.5", "bank (a count that never existed)";
+    /// A leader with a full disk overlooks that its successor is drained, and a drained leader that its successor is full.
+    SuccessorByOneFault = "successor-by-one-fault", "release 0.5", "terms under faults that last";
 }
 
 /// Whether this bug is planted: never, in a build without debug assertions.

@@ -90,7 +90,7 @@ struct Disk {
     /// No sync ends before this.
     stalled_until: Option<Instant>,
     waits: Waits,
-    /// Whether the next sync is to run even without records.
+    /// Whether a sync is to run even without records. One that is running counts.
     is_probed: bool,
     failed: Option<Failed>,
     /// What is on the disk without the page cache. Set only with a planted bug: a sync had failed, and the node started
@@ -199,7 +199,7 @@ impl MemoryLog {
     pub async fn run(&self, time: SyncTime) {
         loop {
             let count = self.ready();
-            let is_probed = std::mem::take(&mut self.disk.lock().is_probed);
+            let is_probed = self.disk.lock().is_probed;
             if count == 0 && !is_probed {
                 self.submitted.notified().await;
                 continue;
@@ -215,6 +215,7 @@ impl MemoryLog {
                 sleep_until(until).await;
             }
             self.disk.lock().waits.end();
+            self.disk.lock().is_probed = false;
             self.sync_first(count);
         }
     }
@@ -419,12 +420,9 @@ impl LogEngine for MemoryLog {
         self.disk.lock().waits.current()
     }
 
-    /// Syncs only a disk that is stalled, because another one has nothing to show.
     fn probe(&self) {
-        if self.stalled_until().is_some() {
-            self.disk.lock().is_probed = true;
-            self.submitted.notify_one();
-        }
+        self.disk.lock().is_probed = true;
+        self.submitted.notify_one();
     }
 
     /// A simulated disk returns only the records that were synced.

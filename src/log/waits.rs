@@ -13,6 +13,8 @@ const HUNG_AFTER: (Duration, Duration) = (Duration::from_secs(2), Duration::from
 pub struct DiskWait {
     /// The age of the running write with its sync; zero if none runs.
     pub running: Duration,
+    /// How long the write before it took.
+    pub latest: Duration,
     /// How long the latest writes took, without a single stall.
     pub usual: Duration,
     /// From this age on, the write hangs. It is higher on a disk whose latest writes were slow.
@@ -45,6 +47,7 @@ impl Waits {
         let [.., usual, _longest] = sorted;
         DiskWait {
             running: self.began.map(|began| began.elapsed()).unwrap_or_default(),
+            latest: self.latest[0],
             usual,
             hung_after: (HUNG_FACTOR * usual).clamp(HUNG_AFTER.0, HUNG_AFTER.1),
         }

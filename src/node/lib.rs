@@ -23,10 +23,8 @@
 //! | Where is a split planned, and who carries it out? | `reshape::split`; `reshape::children` opens the new partition |
 //! | Where is a merge planned, and who carries it out? | `reshape::merge` |
 //! | How does a partition continue after it has lost its quorum? | `reshape::recovery` |
-//! | Who gives up leaderships when a node drains or stops? | `leadership::hand_over` |
-//! | Who gives them up when the disk hangs or a link is lost? | `leadership::evacuation`; `leadership::fitness` decides |
+//! | Who chooses the next leader? When does a leader hand over, and who does it? | `leadership::rank`; `leadership::schedule`, `leadership::hand_over` |
 //! | Who notices hung disks, slow links, frequent elections and stuck replicas? | `upkeep::symptoms`, `elections`, `upkeep::progress` |
-//! | Who moves a leadership to the node that the map prefers? | `leadership::preferred_leader` |
 //! | How do other nodes learn who leads a partition? | `leadership::leaders` |
 //! | How does a write reach the log? | [`partition`] |
 //! | Where do requests wait for locked rows? | `machines::lock_waits` |
@@ -156,7 +154,7 @@ impl Node {
             node.endpoint.register(kind, Arc::new(upkeep::load_reports::LoadService(Weak::clone(&weak), kind)));
         }
         env::spawn(upkeep::load_reports::run(Weak::clone(&weak)));
-        env::spawn(leadership::preferred_leader::run(Weak::clone(&weak)));
+        env::spawn(leadership::hand_over::run(Weak::clone(&weak)));
         env::spawn(follow_map::run(Weak::clone(&weak), node.routing.map()));
         env::spawn(reconcile::run(Weak::clone(&weak)));
         env::spawn(upkeep::progress::run(Weak::clone(&weak)));

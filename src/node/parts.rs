@@ -135,6 +135,10 @@ pub struct Node {
     pub(super) follow_map: Arc<Notify>,
     /// Wakes [`super::reconcile`]: a group that this node leads may differ from the map.
     pub(super) reconcile: Arc<Notify>,
+    /// Wakes [`super::leadership::hand_over`]: this node leads a group that it should not lead.
+    pub(super) hand_overs: Arc<Notify>,
+    /// Wakes [`super::upkeep::heartbeat`] before its time.
+    pub(super) ping_now: Arc<Notify>,
     /// The node is about to stop, and hands over every leadership that it has or gets.
     pub(super) handing_over: AtomicBool,
     pub(super) stopping: AtomicBool,
@@ -191,6 +195,8 @@ impl Node {
             soft_state: Mutex::new(SoftState::new(&planner)),
             follow_map,
             reconcile,
+            hand_overs: Arc::default(),
+            ping_now: Arc::default(),
             handing_over: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
             time,

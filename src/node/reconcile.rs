@@ -1,7 +1,7 @@
 //! Brings the groups that this node leads to the state that the map asks for.
 //!
 //! A group has little to do most of the time. When its leader or the map changes, [`next_task`] compares the two and
-//! returns the next thing to do: hand over the leadership, change the members, split, merge, or report to the placement
+//! returns the next thing to do: wait for a hand-over, change the members, split, merge, or report to the placement
 //! driver what the group has become. Then they are compared again.
 //!
 //! Tasks run at the same time, so that one that takes long, for example because a new member does not answer, delays no
@@ -11,13 +11,17 @@
 
 use super::{
     Node,
-    leadership::hand_over,
+    leadership::{
+        hand_over::hand_over,
+        rank::{Reason, Successor, Voters},
+        voters::should_not_lead,
+    },
     reshape::{children, merge, split},
 };
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use meridian_base::key::{DRIVER, PartitionId, Replica};
 use meridian_placement::{Command, Map, Phase};
-use meridian_raft::{Goal, Role};
+use meridian_raft::{Goal, MembersError, Role};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Weak},
@@ -38,8 +42,8 @@ const OTHER_TASKS_MAX: usize = 64;
 
 /// What to do for a group that this node leads.
 enum Task {
-    /// This node should not lead the group. Hands the leadership to this replica.
-    HandOver(Replica),
+    /// This node should not lead the group. Everything else is left to its successor.
+    AwaitHandOver,
     /// Changes the members to the target. With `after`, the members are written to the log again after this index, even
     /// if they are the target already. From then on, a leader that still follows a cancelled target fails to change
     /// them, see [`Goal::after`].
@@ -140,13 +144,9 @@ fn next_task(node: &Node, map: &Map, id: PartitionId) -> Option<Task> {
     let Some(partition) = map.partition(id) else {
         return children::parent_of(map, id).map(|parent| Task::ReportChild { parent });
     };
-    if hand_over::should_not_lead(node, map) {
-        // A voter that is being removed would hand the leadership back, and the members would never change.
-        let mut staying = status.clone();
-        staying.voters.retain(|voter| partition.target.contains(voter));
-        if let Some(to) = hand_over::successor(node, map, id, &staying) {
-            return Some(Task::HandOver(to));
-        }
+    let successor = || Voters::of(node, map, id, &status).successor(|_| false);
+    if should_not_lead(node, map) && successor().is_some() {
+        return Some(Task::AwaitHandOver);
     }
     // A merge comes before a change of members, which may take long, because clients wait for the merge.
     if let Some(step) = merge::next_step(node, map, partition) {
@@ -181,7 +181,7 @@ async fn run_task(node: &Node, id: PartitionId) {
         Some(Task::Split) => split::propose(node, &map, id).await,
         Some(Task::ReportChild { parent }) => split::report_child(node, parent, id).await,
         Some(Task::Merge(step)) => merge::take_step(node, &map, id, step).await,
-        Some(Task::HandOver(to)) => hand_over::try_transfer(node, id, to).await,
+        Some(Task::AwaitHandOver) => node.hand_overs.notify_one(),
         Some(Task::SetMembers { target, after }) => set_members(node, id, &target, after).await,
         Some(Task::ReportMembers { at, members }) => {
             let report = Command::ReportMembers { partition: id, members_epoch: at, members };
@@ -200,7 +200,11 @@ async fn set_members(node: &Node, id: PartitionId, target: &[Replica], after: Op
         let now = map.partition(id).filter(|now| now.target == target);
         now.is_some_and(|now| settled_at.is_none_or(|at| now.allows_member_change(at)))
     };
-    let goal = Goal { target, after, allows: &allows };
+    let successors = || {
+        let status = node.replicas.status(id);
+        status.map(|status| Voters::of(node, &node.routing.map(), id, &status).in_order()).unwrap_or_default()
+    };
+    let goal = Goal { target, after, allows: &allows, successors: &successors };
     let done = if id == DRIVER {
         let Some(group) = node.driver_group() else { return };
         group.set_members(goal, deadline).await
@@ -210,6 +214,7 @@ async fn set_members(node: &Node, id: PartitionId, target: &[Replica], after: Op
     };
     match done {
         Ok(()) => node.reconcile.notify_one(),
+        Err(MembersError::MustHandOver { to }) => hand_over(node, id, Successor { to, reason: Reason::Removal }).await,
         Err(error) => tracing::info!(partition = %id, %error, "members are not changed yet"),
     }
 }

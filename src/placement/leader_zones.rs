@@ -8,7 +8,7 @@
 //! | [`Placer::extend_in`](crate::Placer::extend_in) | gives these zones the first replicas of a new or repaired partition |
 //! | [`plan_members`](crate::planner::plan_members) | moves a replica to each zone that lacks one, and puts the best replica first in the target |
 //! | [`Balancer`](crate::Balancer) | moves leaders and last replicas only within their zones |
-//! | the leader of a partition | hands over to the first of [`LeaderZones::better_leaders`] that is fit to lead |
+//! | the leader of a partition | hands over to a voter with a better [`LeaderZones::rank`] that is fit to lead |
 //!
 //! The order of a target does not follow the health of the nodes. The leaders judge that themselves, so they also find the
 //! next zone while the placement driver has no quorum.
@@ -17,10 +17,9 @@ use crate::{
     command::{Field, Refusal},
     limits::{DEFAULT_KEYSPACE, LABEL_BYTES_MAX, LEADER_ZONES_MAX},
     map::{LEASES_KEYSPACE, Map},
-    partition::Partition,
     policies::ZoneList,
 };
-use meridian_base::key::{KeyspaceId, NodeId, Replica};
+use meridian_base::key::{KeyspaceId, NodeId};
 use std::{collections::BTreeSet, fmt};
 
 /// Most zones that an error names.
@@ -79,17 +78,6 @@ impl<'a> LeaderZones<'a> {
     #[must_use]
     pub fn includes(self, node: NodeId) -> bool {
         self.rank(node) < self.names.len()
-    }
-
-    /// The replicas to which `leader` should hand over, the best first: the preferred leader, and all others in a better
-    /// zone than its own. A leadership that follows this list never comes back to a node.
-    #[must_use]
-    pub fn better_leaders(self, partition: &Partition, leader: NodeId) -> Vec<Replica> {
-        let mut ranked = partition.target.clone();
-        ranked.sort_by_key(|replica| self.rank(replica.node));
-        let preferred = ranked.first().map(|first| first.node).filter(|first| *first != leader);
-        ranked.retain(|replica| Some(replica.node) == preferred || self.rank(replica.node) < self.rank(leader));
-        ranked
     }
 }
 

@@ -52,7 +52,7 @@ pub use config::RaftConfig;
 pub use group::{
     Group, ReadPoint, Role, Status, WriteError,
     links::Capacity,
-    members::{Goal, MembersError},
+    members::{Goal, LAG_MAX, MembersError},
 };
 pub use reads::leadership_check::{LeadershipCheck, ReadIndexError};
 pub use replica::{

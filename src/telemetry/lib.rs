@@ -52,6 +52,8 @@ catalogue! {
     RAFT_GROUPS: gauge = "meridian_raft_groups";
     /// Elections that a replica of this node has won.
     RAFT_LEADER_CHANGES_TOTAL: counter = "meridian_raft_leader_changes_total";
+    /// Leaderships that this node has handed over, by `reason`.
+    RAFT_HAND_OVERS_TOTAL: counter = "meridian_raft_hand_overs_total";
     /// Time until the leader has applied an entry that it proposed. Rises when disks or followers are slow.
     RAFT_PROPOSE_TO_APPLY_SECONDS: histogram = "meridian_raft_propose_to_apply_seconds";
     /// Time to write and sync records of the log. No write is answered before that.
@@ -126,7 +128,7 @@ catalogue! {
     LINK_FULL_SECONDS: gauge = "meridian_link_full_seconds";
     /// 1 if a quorum is too far away for this node to lead.
     QUORUM_TOO_FAR: gauge = "meridian_quorum_too_far";
-    /// Groups whose leadership this node has lost four times in two minutes.
+    /// Groups whose leadership this node has lost or handed over four times in two minutes.
     RAFT_GROUPS_UNSTEADY: gauge = "meridian_raft_groups_unsteady";
     /// Free space on the disk with the data of this node.
     DISK_FREE_BYTES: gauge = "meridian_disk_free_bytes";

@@ -63,6 +63,7 @@ impl Coverage {
             "fault/reset",
             "fault/all-slow",
             "fault/swap-addresses",
+            "lasting/rested",
             "slow/bytes-compared",
             "slow/leaders-compared",
             "slow/stalls",

@@ -11,6 +11,7 @@ use crate::{
     backups::BackupPlan,
     faults::{
         Fault, Target, Way,
+        lasting::Lasting,
         slow::{self, Spell},
         timings::Timing,
     },
@@ -78,6 +79,9 @@ pub(crate) struct Plan {
     pub(crate) faults: Vec<Planned>,
     #[serde(default)]
     pub(crate) features: Features,
+    /// Faults that last, after the other checks.
+    #[serde(default)]
+    pub(crate) lasting: Option<Lasting>,
     /// Slow links and disks at the end of the run.
     #[serde(default)]
     pub(crate) spell: Option<Spell>,
@@ -275,9 +279,10 @@ impl Plan {
             workloads,
             chaos_ms,
             features: Features::of(seed, upgrade_at_ms.is_none()),
+            lasting: None,
             spell: None,
         };
-        let plan = Self { spell: Spell::of(&plan), ..plan };
+        let plan = Self { lasting: Lasting::of(&plan), spell: Spell::of(&plan), ..plan };
         Self { timings: Timing::of(&plan), ..plan }
     }
 

@@ -12,6 +12,7 @@ use crate::{
     backups::with_recovery,
     faults::{
         Fault, Target, Way,
+        lasting::Lasting,
         slow::{Slowness, Spell},
         timings::Timing,
     },
@@ -98,6 +99,7 @@ fn provocation(bug: Bug) -> Provocation {
     let nothing: fn(&mut Plan) = |_| {};
     match bug {
         Bug::LateAnswerEndsSession => new(2, &[Register], &[], thin_links, &["slow: bytes", "slow: call"]),
+        Bug::SuccessorByOneFault => new(5, &[Register], &[], full_and_drained, &["terms-keep-rising"]),
         Bug::HistoryDroppedEarly => new(5, &[Watch], &[], nothing, &["lost-event"]),
         Bug::TimeNotClosed => new(80, &[Workload::History], &[], slow_links, &["wrong-snapshot"]),
         Bug::SnapshotOpenedEarly => new(10, &[Workload::History], &[], nothing, &["stale-snapshot"]),
@@ -602,6 +604,7 @@ pub(crate) fn plan(bug: Bug, seed: u64) -> Plan {
         backups: None,
         workloads,
         faults: planned,
+        lasting: None,
         spell: None,
         features: Features::default(),
         ..usual
@@ -701,6 +704,12 @@ pub(crate) fn trials() -> Vec<Trial> {
         trials.push(Trial::test("planted::table", table));
     }
     trials
+}
+
+/// One node stays full, and another one drained.
+fn full_and_drained(plan: &mut Plan) {
+    plan.chaos_ms = 1_000;
+    plan.lasting = Some(Lasting { link: None });
 }
 
 /// Values of a megabyte cross links of 10 Mbit/s.

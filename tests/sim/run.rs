@@ -5,7 +5,8 @@
 //! 3. All faults are healed. The cluster must recover by itself while clients still work.
 //! 4. The clients stop. All replicas must be equal, and everything is read once more.
 //! 5. All nodes lose power and restart, and step 4 is repeated.
-//! 6. In some plans, the cluster must then work with [slow](crate::faults::slow) links and disks.
+//! 6. In some plans, leaders must come to rest under [faults that last](crate::faults::lasting).
+//! 7. In some plans, the cluster must then work with [slow](crate::faults::slow) links and disks.
 //!
 //! Then checkers examine the answers that all clients got.
 
@@ -204,6 +205,7 @@ impl Course {
             self.power_loss().await;
             self.demand_equality("after a restart of everything").await;
             features.check_at_rest().await;
+            OptionFuture::from(plan.lasting.map(|lasting| lasting.run(world, &self.failures))).await;
             OptionFuture::from(plan.spell.map(|spell| spell.run(world, &self.failures))).await;
         }
         watching.abort();

@@ -132,6 +132,7 @@ impl Shrinker {
     }
 
     fn simplify(&mut self) {
+        self.attempt(|plan| plan.lasting = None);
         self.attempt(|plan| plan.spell = None);
         for remove in Features::REMOVALS {
             self.attempt(|plan| remove(&mut plan.features));

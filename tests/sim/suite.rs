@@ -10,8 +10,8 @@ use crate::{
     room,
     run::run,
     scenarios::{
-        checks, clocks, disconnects, everywhere, forming, keyspaces, large, leases, recoveries, restarts, splits,
-        transfers, upgrades,
+        checks, clocks, disconnects, everywhere, forming, keyspaces, large, leaders, leases, recoveries, restarts,
+        splits, transfers, upgrades,
     },
 };
 use libtest_mimic::{Failed, Trial};
@@ -58,6 +58,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         transfers::SCENARIOS,
         keyspaces::SCENARIOS,
         large::SCENARIOS,
+        leaders::SCENARIOS,
         leases::SCENARIOS,
         recoveries::SCENARIOS,
         replica_counts::SCENARIOS,

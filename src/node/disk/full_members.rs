@@ -2,7 +2,7 @@
 //!
 //! | the members with room | the leader |
 //! |---|---|
-//! | are a quorum | accepts writes, and sends the full members only heartbeats. If its own disk is full, it hands over |
+//! | are a quorum | accepts writes, and sends the full members only heartbeats |
 //! | are no quorum | refuses writes that can add bytes, and sends deletes to all members |
 //!
 //! A full member can only make room if it learns that rows were deleted. So whenever the rows have become fewer than it has,
@@ -10,11 +10,10 @@
 
 use crate::{Node, Partition, limits::full::Full};
 use meridian_base::key::{NodeId, PartitionId, Replica};
-use meridian_env as env;
 use meridian_raft::Status;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, atomic::Ordering},
+    sync::atomic::Ordering,
     time::Duration,
 };
 use tokio::time::Instant;
@@ -25,8 +24,6 @@ const DELETED_BYTES_MIN: u64 = 32 << 10;
 const CATCH_UP_MAX: Duration = Duration::from_secs(120);
 /// A change of members that takes longer may need the full members: it needs a quorum of the old and of the new ones.
 const JOINT_MAX: Duration = Duration::from_secs(2);
-/// Pause between two attempts to hand over a partition.
-const HAND_OVER_EVERY: Duration = Duration::from_secs(1);
 
 /// What a node remembers of the partitions that it leads and that have a member with a full disk.
 #[derive(Default)]
@@ -41,7 +38,6 @@ struct Led {
     /// While they catch up: the log index to reach, and since when.
     goal: Option<(u64, Instant)>,
     joint_since: Option<Instant>,
-    handed_over_at: Option<Instant>,
 }
 
 impl FullMembers {
@@ -80,7 +76,7 @@ fn is_full(node: &Node, member: &Replica) -> bool {
 }
 
 impl Led {
-    fn look(&mut self, node: &Node, partition: &Arc<Partition>, status: &Status, behind: Option<&BTreeSet<NodeId>>) {
+    fn look(&mut self, node: &Node, partition: &Partition, status: &Status, behind: Option<&BTreeSet<NodeId>>) {
         let (now, group) = (Instant::now(), partition.group());
         let lag = |member: &Replica| status.lag.get(&member.id).copied().unwrap_or(0);
         let (full, mut able): (Vec<Replica>, Vec<Replica>) =
@@ -113,15 +109,6 @@ impl Led {
             group.withhold_from(full.iter().map(|member| member.node).collect());
         } else {
             group.resume_sending();
-        }
-
-        let may_hand_over = are_spared && self.handed_over_at.is_none_or(|at| now - at >= HAND_OVER_EVERY);
-        if let Some(to) = able.into_iter().min_by_key(lag).filter(|_| may_hand_over && node.admission.is_disk_full()) {
-            self.handed_over_at = Some(now);
-            node.elections.lock().note_hand_over(partition.id);
-            let partition = Arc::clone(partition);
-            // If it fails, a later look tries again.
-            env::spawn(async move { drop(partition.group().transfer(to.id).await) });
         }
     }
 }

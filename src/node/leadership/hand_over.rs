@@ -1,123 +1,106 @@
-//! Hands leaderships over to other nodes, when this node drains, leaves the cluster or stops.
-//!
-//! Invariants:
-//! * a leadership goes to a voter that is in contact, and whose disk does not hang. The group itself refuses one that
-//!   lacks too many entries;
-//! * a node that drains or leaves hands nothing to another node that drains or leaves, because that one would hand it
-//!   back.
+//! Carries out all hand-overs of this node, also of groups that sleep. [`super::rank`] chooses the successors, and
+//! [`super::schedule`] the time.
 
-use super::fitness::zone_rank;
-use crate::Node;
-use futures_util::{StreamExt as _, stream};
-use meridian_base::key::{DRIVER, PartitionId, Replica};
-use meridian_placement::{Map, Standing};
-use meridian_raft::{Group, Machine, MembersError, Status};
-use std::{sync::atomic::Ordering, time::Duration};
-use tokio::time::timeout;
+use super::{
+    rank::{Reason, Successor, Voters},
+    schedule::Schedule,
+};
+use crate::{Node, peers::liveness::PING_EVERY};
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use meridian_base::key::{DRIVER, PartitionId};
+use meridian_raft::{Group, Leadership, Machine};
+use meridian_telemetry as telemetry;
+use std::{
+    sync::{Arc, Weak, atomic::Ordering},
+    time::Duration,
+};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 /// Most time to hand over everything before a stop.
 const HAND_OVER_DEADLINE: Duration = Duration::from_secs(5);
+/// Pause between two looks at a group before a stop.
+const STOP_POLL: Duration = Duration::from_millis(5);
 /// Most time for a successor to be elected, besides the four syncs and round trips of an election.
 const ELECTION_DEADLINE: Duration = Duration::from_secs(2);
-/// Pause before a successor that lacks entries is asked again.
-const RETRY_EVERY: Duration = Duration::from_millis(50);
-/// Groups that are handed over at the same time.
-const HAND_OVERS_MAX: usize = 32;
+/// Pause after a hand-over that the group has refused.
+const RETRY_AFTER: Duration = Duration::from_millis(50);
+
+/// Hands over the groups that have a better voter, for as long as the node runs.
+pub(crate) async fn run(node: Weak<Node>) {
+    let mut ticks = interval(PING_EVERY);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut schedule = Schedule::default();
+    let mut jobs = FuturesUnordered::new();
+    loop {
+        let Some(this) = node.upgrade() else { return };
+        for (id, successor) in schedule.begin(&this) {
+            let this = Arc::clone(&this);
+            jobs.push(async move {
+                hand_over(&this, id, successor).await;
+                id
+            });
+        }
+        let woken = Arc::clone(&this.hand_overs);
+        drop(this);
+        let has_more = schedule.is_at_limit();
+        while !(has_more && jobs.is_empty()) {
+            tokio::select! {
+                biased;
+                Some(id) = jobs.next(), if !jobs.is_empty() => schedule.end(id),
+                () = woken.notified() => break,
+                _ = ticks.tick() => break,
+            }
+        }
+    }
+}
+
+/// Asks a successor once to take over a group, and waits for its election. If that fails, the caller tries again.
+pub(crate) async fn hand_over(node: &Node, id: PartitionId, successor: Successor) {
+    if let Some(partition) = node.partition(id) {
+        transfer(partition.group(), successor).await;
+    } else if let Some(group) = node.driver_group().filter(|_| id == DRIVER) {
+        transfer(&group, successor).await;
+    }
+}
+
+async fn transfer<M: Machine>(group: &Group<M>, Successor { to, reason }: Successor) {
+    let reason = reason.name();
+    let mut leadership = group.watch_leadership();
+    let before = group.leadership();
+    if let Err(error) = group.transfer(to.id).await {
+        tracing::info!(partition = %group.id(), to = %to.node, %reason, %error, "its leadership is not handed over yet");
+        return sleep(RETRY_AFTER).await;
+    }
+    tracing::info!(partition = %group.id(), to = %to.node, %reason, "handing over its leadership");
+    metrics::counter!(telemetry::RAFT_HAND_OVERS_TOTAL, "reason" => reason).increment(1);
+    let has_new_leader = |now: Leadership| now != before && now.leader.is_some();
+    let elected = async { while !has_new_leader(group.leadership()) && leadership.changed().await.is_ok() {} };
+    let _late = timeout(ELECTION_DEADLINE + 4 * group.commit_time(), elected).await;
+}
 
 /// Hands over the leadership of every group before the node stops. Waits until every group with a replica here is led
 /// by another node, but at most five seconds, and not for groups that no other node can lead. If this node is elected
 /// again later, it hands over that leadership, too.
 pub async fn hand_over_all(node: &Node) {
     node.handing_over.store(true, Ordering::Release);
+    // The others must know of the stop, or they might hand leaderships back.
+    node.ping_now.notify_one();
+    node.hand_overs.notify_one();
     // Those who wait for changes go on at other nodes.
     node.partitions().iter().for_each(|partition| partition.watchers().wake_all());
-    // Includes groups that this node does not lead: one that is electing a leader may still choose this node.
-    let mut ids: Vec<_> = node.partitions().iter().map(|partition| partition.id).collect();
-    ids.push(DRIVER);
-    let jobs = stream::iter(ids.into_iter().map(|id| hand_over(node, id))).buffer_unordered(HAND_OVERS_MAX);
-    let _late = timeout(HAND_OVER_DEADLINE, jobs.collect::<Vec<()>>()).await;
-}
-
-async fn hand_over(node: &Node, id: PartitionId) {
-    if id == DRIVER {
-        let Some(group) = node.driver_group() else { return };
-        return hand_over_group(node, &group).await;
-    }
-    let Some(partition) = node.partition(id) else { return };
-    hand_over_group(node, partition.group()).await;
-}
-
-/// Hands over the leadership of one group. Does not end when this node has stopped leading, but when it knows the new
-/// leader: clients that still ask here must learn which node to ask.
-async fn hand_over_group<M: Machine>(node: &Node, group: &Group<M>) {
-    let mut leadership = group.watch_leadership();
-    loop {
-        let leader = leadership.borrow_and_update().leader;
-        if leader.is_some_and(|leader| leader != group.replica()) {
-            return;
-        }
-        let Some(to) = successor(node, &node.routing.map(), group.id(), &group.status()) else { return };
-        let election = ELECTION_DEADLINE + 4 * group.commit_time();
-        let wait = match leader {
-            None => election,
-            Some(_here) => match group.transfer(to.id).await {
-                // `NotLeader`: `crate::reconcile` has transferred it already.
-                Ok(()) | Err(MembersError::NotLeader { .. }) => election,
-                // The successor lacks entries.
-                Err(MembersError::Refused(_)) => RETRY_EVERY,
-                Err(_) => return,
-            },
-        };
-        match timeout(wait, leadership.changed()).await {
-            Ok(Err(_stopped)) => return,
-            Err(_elapsed) if wait == election => return,
-            Ok(Ok(())) | Err(_) => {}
+    let deadline = Instant::now() + HAND_OVER_DEADLINE;
+    let ids: Vec<_> = node.partitions().iter().map(|partition| partition.id).chain([DRIVER]).collect();
+    for id in ids {
+        while Instant::now() < deadline && awaits_successor(node, id) {
+            sleep(STOP_POLL).await;
         }
     }
 }
 
-/// Whether this node should lead no group.
-pub(crate) fn should_not_lead(node: &Node, map: &Map) -> bool {
-    let standing = map.node(node.id()).map(|node| node.standing);
-    node.handing_over.load(Ordering::Acquire) || matches!(standing, Some(Standing::Draining | Standing::Leaving))
-}
-
-/// The replica that should lead a group instead of this node's. Prefers nodes that keep their leaderships, then the
-/// zones in which the keyspace is to be led, then the replica that lacks the fewest entries. `None` if there is no
-/// suitable one.
-pub(crate) fn successor(node: &Node, map: &Map, id: PartitionId, status: &Status) -> Option<Replica> {
-    let standing = |replica: &Replica| map.node(replica.node).map(|node| node.standing);
-    let keeps_leading = |replica: &Replica| standing(replica).is_some_and(Standing::takes_replicas);
-    // A node that stops cannot get the leadership back. So even a draining node is better than none.
-    let accepts_any = node.handing_over.load(Ordering::Acquire);
-    let suits = |replica: &&Replica| {
-        let works = node.liveness.is_alive(replica.node) && !node.conditions.is_hung(replica.node);
-        replica.node != node.id() && works && (keeps_leading(replica) || accepts_any)
-    };
-    let lag = |replica: &Replica| status.lag.get(&replica.id).copied().unwrap_or(u64::MAX);
-    let rank = |replica: &Replica| {
-        map.partition(id).map_or(0, |partition| zone_rank(node, map, partition, replica.node, lag(replica)))
-    };
-    status
-        .voters
-        .iter()
-        .filter(suits)
-        .min_by_key(|replica| (!keeps_leading(replica), rank(replica), lag(replica), replica.id))
-        .copied()
-}
-
-/// Asks a replica once to take over the leadership of a group. If it does not, the caller tries again later.
-pub(crate) async fn try_transfer(node: &Node, id: PartitionId, to: Replica) {
-    tracing::info!(partition = %id, to = %to.node, "handing over its leadership");
-    node.elections.lock().note_hand_over(id);
-    let asked = if id == DRIVER {
-        let Some(group) = node.driver_group() else { return };
-        group.transfer(to.id).await
-    } else {
-        let Some(partition) = node.partition(id) else { return };
-        partition.group().transfer(to.id).await
-    };
-    if let Err(error) = asked {
-        tracing::info!(partition = %id, %error, "its leadership is not handed over yet");
-    }
+/// Whether another node can lead a group, and none is known to. An election that is under way may still choose this node,
+/// and clients that ask here must learn the new leader.
+fn awaits_successor(node: &Node, id: PartitionId) -> bool {
+    let status = node.replicas.status(id).filter(|status| status.leader.is_none_or(|leader| leader.node == node.id()));
+    let next = status.and_then(|status| Voters::of(node, &node.routing.map(), id, &status).successor(|_| false));
+    next.is_some_and(|next| next.reason == Reason::Stop)
 }

@@ -73,6 +73,12 @@ pub(crate) struct Condition {
     /// Groups whose leadership it loses again and again.
     #[prost(uint64, repeated, tag = "25")]
     pub(crate) unsteady: Vec<u64>,
+    /// Whether it is about to stop. Releases before 0.6 do not tell.
+    #[prost(bool, optional, tag = "26")]
+    pub(crate) is_stopping: Option<bool>,
+    /// Whether its syncs are too slow for a hand-over that can wait. Unlike `slow_sync_ms`, this follows each sync.
+    #[prost(bool, tag = "27")]
+    pub(crate) has_slow_syncs: bool,
     /// The faults of its surroundings, by the name of their [kind](Kind::name), with their causes.
     #[prost(btree_map = "string, string", tag = "30")]
     pub(crate) host_faults: BTreeMap<String, String>,

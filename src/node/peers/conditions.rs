@@ -53,6 +53,11 @@ impl Conditions {
         self.others.lock().get(&node).map(|(_, condition)| look(condition))
     }
 
+    /// Calls `look` with the condition of this node.
+    pub(crate) fn told_here<T>(&self, look: impl FnOnce(&Condition) -> T) -> T {
+        look(&self.own.lock())
+    }
+
     /// Whether another node has said that its disk hangs.
     pub(crate) fn is_hung(&self, node: NodeId) -> bool {
         self.told_by(node, |told| told.hung_since_ms.is_some()) == Some(true)

@@ -14,7 +14,7 @@ use crate::{
     clock::hlc::AHEAD_MS_MAX,
     disk::FullMembers,
     health,
-    leadership::{evacuation::Evacuation, leaders},
+    leadership::leaders,
     limits::quotas::Size,
     peers::{
         condition::{PartitionAhead, UNHEARD_IN_LARGE_MAX},
@@ -28,7 +28,11 @@ use meridian_base::{
 use meridian_placement as placement;
 use meridian_raft::{Group, Machine};
 use meridian_telemetry as telemetry;
-use std::{cmp::Reverse, collections::BTreeSet, sync::Weak};
+use std::{
+    cmp::Reverse,
+    collections::BTreeSet,
+    sync::{Arc, Weak},
+};
 use tokio::time::{MissedTickBehavior, interval};
 
 /// After this many pings (5 s), a node repeats to those that it pings which partitions it leads, in case a notice was lost.
@@ -47,9 +51,13 @@ pub(crate) async fn run(node: Weak<Node>) {
     let (mut followers, mut was_full, mut was_wrong) = (Followers::default(), false, false);
     let (mut purger, mut full_members) = (Purger::default(), FullMembers::default());
     let mut symptoms = Symptoms::default();
-    let mut evacuation = Evacuation::default();
+    let Some(ping_now) = node.upgrade().map(|this| Arc::clone(&this.ping_now)) else { return };
     loop {
-        ticks.tick().await;
+        tokio::select! {
+            biased;
+            _ = ticks.tick() => {}
+            () = ping_now.notified() => {}
+        }
         let Some(this) = node.upgrade() else { return };
         let map = this.routing.map();
         partners.follow(&this, &map);
@@ -58,7 +66,6 @@ pub(crate) async fn run(node: Weak<Node>) {
         warn_once(&mut was_full, is_full, "the memory is full; partitions here accept only reads and deletes");
         watch_others(&this, &map, &partners.nodes, &mut followers);
         symptoms.look(&this, &partners.nodes);
-        evacuation.look(&this, &map);
         full_members.look(&this, &followers.behind());
         purger.look(&this, &map);
         pings::send(&this, &map, &measure_quotas(&this, &map));
@@ -124,6 +131,7 @@ fn watch_others(node: &Node, map: &placement::Map, others: &BTreeSet<NodeId>, fo
     let ahead = partitions_ahead(node);
     node.conditions.update(|own| {
         own.ahead = ahead;
+        own.is_stopping = Some(node.hands_over());
         own.runs_ms = node.liveness.runs_for().as_millis() as u64;
         (own.map_version, own.may_miss_more) = (Some(map.version()), may_miss_more);
         own.set_others(unheard.into_iter(), &followers.behind());
@@ -147,7 +155,7 @@ fn partitions_ahead(node: &Node) -> Vec<PartitionAhead> {
 }
 
 /// Shortens the longest log if a start would need more than `room` bytes besides the rows.
-fn keep_startable(partitions: &[std::sync::Arc<crate::Partition>], room: u64) {
+fn keep_startable(partitions: &[Arc<crate::Partition>], room: u64) {
     /// A running replica keeps as much of its log in memory.
     const SURPLUS_BYTES_MIN: u64 = 1 << 20;
     let surplus = || partitions.iter().map(|one| (one.group().start_surplus_bytes(), one.group()));

@@ -15,6 +15,8 @@ use std::{collections::BTreeSet, time::Duration};
 
 /// After this many pings (1 s), the disk is probed and the links are examined.
 const ROUND_EVERY_PINGS: u64 = 4;
+/// Writes pause for five to ten syncs during a hand-over. With such syncs, that is worse than a leader in the wrong place.
+const SLOW_SYNC: Duration = Duration::from_millis(250);
 /// A link is reported when it has been full for this long.
 const FULL_LINK_AFTER: Duration = Duration::from_secs(4);
 /// A quorum is reported when it was too far in this many rounds in a row. A busy node delays single round trips.
@@ -70,7 +72,10 @@ impl Symptoms {
         }
         node.liveness.set_disk_hung_for(hung_for);
         let began_ms = hung_for.map(|time| node.liveness.runs_for().saturating_sub(time).as_millis() as u64);
-        node.conditions.update(|own| own.hung_since_ms = began_ms.map(|ms| own.hung_since_ms.unwrap_or(ms)));
+        node.conditions.update(|own| {
+            own.hung_since_ms = began_ms.map(|ms| own.hung_since_ms.unwrap_or(ms));
+            own.has_slow_syncs = wait.running.max(wait.latest).max(wait.usual) >= SLOW_SYNC;
+        });
     }
 
     fn look_at_links(&mut self, node: &Node, partners: &BTreeSet<NodeId>) {

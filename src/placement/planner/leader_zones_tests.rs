@@ -214,21 +214,6 @@ fn the_child_of_a_split_and_leases_are_led_in_the_zone() {
 }
 
 #[test]
-fn a_leader_hands_over_only_to_the_preferred_one_or_a_better_zone() {
-    let (mut state, _) = cluster("aabbc");
-    let keyspace = create_in(&mut state, "a,b", 5, 1);
-    let mut partition = state.map().partitions_of(keyspace).next().unwrap().clone();
-    partition.target.sort_by_key(|replica| std::cmp::Reverse(replica.node));
-    let better = |state: &State, leader| -> Vec<u64> {
-        let better = state.map().leader_zones(keyspace).better_leaders(&partition, NodeId(leader));
-        better.iter().map(|replica| replica.node.0).collect()
-    };
-    assert_eq!([2, 1, 3, 5].map(|leader| better(&state, leader)), [vec![], vec![2], vec![2, 1], vec![2, 1, 4, 3]]);
-    state.apply(set(keyspace, "")).unwrap();
-    assert_eq!([5, 1].map(|leader| better(&state, leader)), [vec![], vec![5]]);
-}
-
-#[test]
 fn wrong_zones_are_refused() {
     let (mut state, _) = cluster("abc");
     let keyspace = create_in(&mut state, "a", 3, 1);

@@ -15,9 +15,9 @@
 //! * A replica votes only after it has caught up, so no change lowers the number of live votes.
 //! * The group gets fewer voters only while most of those that stay answer. Otherwise it could not commit the change, nor
 //!   anything after it.
-//! * A leader that is not in the target transfers the leadership to a voter of the target before it is removed. The new
-//!   leader takes the remaining steps. If no voter of the target catches up within [`SUCCESSOR_PATIENCE`], the leader
-//!   is removed without a transfer.
+//! * A leader that is not in the target stops before its own removal, and names the first of [`Goal::successors`] that
+//!   stays and has caught up. The caller hands over, and the new leader takes the remaining steps. If no voter of the
+//!   target catches up within [`SUCCESSOR_PATIENCE`], the leader is removed without a transfer.
 //! * When the goal is out of date, or another leader began the change that is under way, no further step towards the
 //!   target is taken. That change is only brought to an end: the joint configuration is left, and learners are removed.
 //!   Then the goal decides whether a new change may begin.
@@ -39,7 +39,7 @@ use std::{
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// A replica has caught up when it lacks at most this many entries.
-const LAG_MAX: u64 = 128;
+pub const LAG_MAX: u64 = 128;
 
 /// Time between two looks at the progress.
 const POLL_EVERY: Duration = Duration::from_millis(50);
@@ -57,8 +57,14 @@ pub enum MembersError {
     /// This replica does not lead, or has just stopped leading.
     #[error("not the leader")]
     NotLeader {
-        /// The leader, as far as this replica knows, or the replica that is about to take over.
+        /// The leader, as far as this replica knows.
         leader: Option<Replica>,
+    },
+    /// This leader is to be removed next. It must transfer its leadership first.
+    #[error("{} must lead first", to.node)]
+    MustHandOver {
+        /// The voter that should continue the change.
+        to: Replica,
     },
     /// The deadline passed. The group may have taken any number of steps.
     #[error("not in time")]
@@ -83,13 +89,22 @@ pub struct Goal<'a> {
     /// written at this index, which has one set of voters and no learners. `None` asks whether a change that has begun
     /// may continue.
     pub allows: &'a (dyn Fn(Option<u64>) -> bool + Sync),
+    /// The voters in the order in which they should succeed a leader that is removed. Those that it omits come last.
+    pub successors: &'a (dyn Fn() -> Vec<Replica> + Sync),
 }
 
 impl<'a> Goal<'a> {
     /// The goal that these replicas are the voters, whatever the members are now.
     #[must_use]
     pub fn new(target: &'a [Replica]) -> Self {
-        Self { target, after: None, allows: &|_| true }
+        Self { target, after: None, allows: &|_| true, successors: &Vec::new }
+    }
+
+    /// Names the best successor among the `ready` replicas of the target.
+    fn hand_over_to(&self, ready: &BTreeSet<u64>) -> MembersError {
+        let mut in_order = (self.successors)().into_iter().chain(self.target.iter().copied());
+        let to = in_order.find(|replica| ready.contains(&replica.id.0)).expect("the target has them");
+        MembersError::MustHandOver { to }
     }
 
     /// The node of each replica of the target.
@@ -123,8 +138,8 @@ enum Step {
     CatchUp(BTreeSet<u64>),
     /// Waits until a voter of the target has caught up, which can then lead.
     AwaitSuccessor,
-    /// Transfers the leadership to this voter of the target, before this leader is removed.
-    TransferLeadership(u64),
+    /// One of these voters of the target must lead, before this leader is removed.
+    HandOver(BTreeSet<u64>),
     SetVoters(BTreeSet<u64>),
     Remove(BTreeSet<u64>),
 }
@@ -203,9 +218,9 @@ fn next_step(view: &View, me: u64, target: &BTreeMap<u64, NodeId>) -> Step {
             return Step::SetVoters(wanted);
         }
         // While clients write, every voter lacks a few entries. The successor gets them before it takes over.
-        let lag = |id: &&u64| view.lag.get(id).copied().filter(|lag| *lag <= LAG_MAX);
-        if let Some(successor) = wanted.intersection(&voters).filter(|id| lag(id).is_some()).min_by_key(lag) {
-            return Step::TransferLeadership(*successor);
+        let ready: BTreeSet<u64> = wanted.intersection(&voters).filter(|id| !behind(id)).copied().collect();
+        if !ready.is_empty() {
+            return Step::HandOver(ready);
         }
         // If no old voter can lead, the new ones are added first, and this leader stays until one of them can.
         let with_me: BTreeSet<u64> = wanted.iter().copied().chain([me]).collect();
@@ -271,7 +286,7 @@ impl RunningReplica {
                 // until then. The next leader continues.
                 _ if view.lacks(self.me.id) => None,
                 // This changes no members, so it is enough that the target is still wanted.
-                step @ Step::TransferLeadership(_) if (goal.allows)(None) => Some(step),
+                step @ Step::HandOver(_) if (goal.allows)(None) => Some(step),
                 _ if !view.allowed_by(&goal, changing.lock().as_ref()) => Some(withdraw(&view)?),
                 Step::Done => Some(Step::LeaveJoint),
                 step => Some(step),
@@ -289,11 +304,7 @@ impl RunningReplica {
                     sleep(POLL_EVERY).await;
                     continue;
                 }
-                Some(Step::TransferLeadership(to)) => {
-                    self.transfer(ReplicaId(to)).await?;
-                    let leader = nodes.get(&to).map(|node| Replica { id: ReplicaId(to), node: *node });
-                    return Err(MembersError::NotLeader { leader });
-                }
+                Some(Step::HandOver(ready)) => return Err(goal.hand_over_to(&ready)),
                 Some(Step::LeaveJoint) => ChangeMembers::AddVoterIds(BTreeSet::new()),
                 Some(Step::AddLearner(replica)) => ChangeMembers::AddNodes([(replica.id.0, replica.node)].into()),
                 Some(Step::SetVoters(voters)) => ChangeMembers::ReplaceAllVoters(voters),
@@ -400,11 +411,7 @@ mod tests {
         assert_eq!(step(&view(&[&[1]], &[2], &[(2, LAG_MAX)]), &[1, 2]), Step::SetVoters(set(&[1, 2])));
         assert_eq!(step(&view(&[&[1], &[1, 2]], &[], &[]), &[1, 2]), Step::LeaveJoint);
         assert_eq!(step(&view(&[&[1, 2]], &[9], &[]), &[1, 2]), Step::Remove(set(&[9])));
-        assert_eq!(
-            step(&view(&[&[1, 2]], &[], &[(2, 0)]), &[2]),
-            Step::TransferLeadership(2),
-            "the leader leaves last"
-        );
+        assert_eq!(step(&view(&[&[1, 2]], &[], &[(2, 0)]), &[2]), Step::HandOver(set(&[2])), "the leader leaves last");
     }
 
     #[test]
@@ -414,7 +421,7 @@ mod tests {
         let under_writes = view(three, &[4], &[(2, 70), (3, 9), (4, 30)]);
         assert_eq!(
             step(&under_writes, &[2, 3, 4]),
-            Step::TransferLeadership(3),
+            Step::HandOver(set(&[2, 3])),
             "nobody has every entry while others write"
         );
         let slow = view(three, &[], &[(2, LAG_MAX + 1), (3, LAG_MAX + 1)]);
@@ -430,7 +437,7 @@ mod tests {
             Step::SetVoters(set(&[1, 2])),
             "the only replica moves"
         );
-        assert_eq!(step(&view(&[&[1, 2]], &[], &[(2, 5)]), &[2]), Step::TransferLeadership(2));
+        assert_eq!(step(&view(&[&[1, 2]], &[], &[(2, 5)]), &[2]), Step::HandOver(set(&[2])));
         assert_eq!(step(&view(three, &[], &[(2, 0)]), &[1, 2]), Step::SetVoters(set(&[1, 2])), "this leader stays");
     }
 

@@ -329,9 +329,11 @@ async fn members_change_from_one_to_three_to_others() {
         let leader = world.leader().await;
         match world.groups[&leader].set_members(Goal::new(&others), within(10_000)).await {
             Ok(()) => break,
-            Err(MembersError::NotLeader { .. }) => tokio::time::sleep(Duration::from_millis(50)).await,
+            Err(MembersError::MustHandOver { to }) => world.groups[&leader].transfer(to.id).await.unwrap(),
+            Err(MembersError::NotLeader { .. }) => {}
             Err(error) => panic!("{error}"),
         }
+        tokio::time::sleep(Duration::from_millis(50)).await;
     }
     for n in [1, 2] {
         world.groups.remove(&n).unwrap().destroy().await.unwrap();
@@ -382,8 +384,10 @@ async fn a_leader_that_is_to_be_removed_transfers_first_also_under_constant_writ
             loop {
                 assert!(Instant::now() < deadline, "never done");
                 for group in world.groups.values().filter(|group| group.is_leader()) {
-                    if group.set_members(Goal::new(&target), within(10_000)).await.is_ok() {
-                        return;
+                    match group.set_members(Goal::new(&target), within(10_000)).await {
+                        Ok(()) => return,
+                        Err(MembersError::MustHandOver { to }) => group.transfer(to.id).await.unwrap(),
+                        Err(_) => {}
                     }
                 }
                 tokio::time::sleep(Duration::from_millis(10)).await;

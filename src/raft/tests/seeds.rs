@@ -123,7 +123,7 @@ async fn a_group_without_a_quorum_is_recovered_from_all_entries_of_one_replica()
     world.open(joins).await;
     let (group, target) = (world.groups[&leader].clone(), [fresh, joins]);
     let goal = move || async move {
-        let goal = Goal { target: &target, after: None, allows: &|_| true };
+        let goal = Goal::new(&target);
         group.set_members(goal, within(10_000)).await
     };
     world.on(leader, goal()).await.unwrap();

@@ -1,6 +1,7 @@
 //! The faults of a run, as data. Their names in JSON are part of stored plans and must not change.
 
 pub(crate) mod addresses;
+pub(crate) mod lasting;
 pub(crate) mod nemesis;
 pub(crate) mod operator;
 pub(crate) mod parts;

@@ -196,7 +196,7 @@ impl Spell {
 }
 
 /// The nodes that run and belong to the cluster.
-fn members(world: &World) -> Vec<u64> {
+pub(crate) fn members(world: &World) -> Vec<u64> {
     let map = world.map().expect("it runs");
     let is_present = |n: &u64| map.node(NodeId(*n)).is_some_and(|node| node.standing.is_present());
     world.running().into_iter().filter(is_present).collect()
@@ -225,7 +225,7 @@ async fn demand_writes(world: &World, when: &str, failures: &Failures) {
 }
 
 /// The term of each group, and the nodes on which the map wants it, the leader first.
-fn terms(world: &World) -> BTreeMap<PartitionId, (u64, Vec<NodeId>)> {
+pub(crate) fn terms(world: &World) -> BTreeMap<PartitionId, (u64, Vec<NodeId>)> {
     let map = world.map().expect("it runs");
     let mut terms = BTreeMap::new();
     for node in members(world).into_iter().map(|n| world.node(n)) {

@@ -8,6 +8,7 @@ pub(crate) mod everywhere;
 pub(crate) mod forming;
 pub(crate) mod keyspaces;
 pub(crate) mod large;
+pub(crate) mod leaders;
 pub(crate) mod leases;
 pub(crate) mod recoveries;
 pub(crate) mod restarts;
