@@ -36,8 +36,21 @@ const WIRE: &[&str] =
     &["proto/", "service/", "server/", "client/", "cli/", "backup/", "proof/", "drill/", "transport/tcp/"];
 
 /// The labels of metrics. Everybody may read `/metrics`, so no label has a key, a keyspace or a user as its value.
-const LABELS: &[&str] =
-    &["budget", "by", "code", "consistency", "kind", "level", "method", "outcome", "peer", "role", "state", "version"];
+const LABELS: &[&str] = &[
+    "budget",
+    "by",
+    "code",
+    "consistency",
+    "kind",
+    "level",
+    "method",
+    "outcome",
+    "peer",
+    "reason",
+    "role",
+    "state",
+    "version",
+];
 
 /// Words that have another name here, with that name. One word per idea.
 const OTHER_WORDS: &[(&str, &str)] = &[
