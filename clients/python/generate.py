@@ -29,6 +29,7 @@ TO_BLOCKING = [
     (r"\bAwaitable\[(\w+)\]", r"\1"),
     (r"\bAwaitable, ", ""),
     (r"__a(enter|exit|iter|next)__", r"__\1__"),
+    (r"StopAsyncIteration", "StopIteration"),
     (r"is_async=True", "is_async=False"),
 ]
 

@@ -3,30 +3,51 @@
 //! Requests and answers are messages of the gRPC API, so a new command is one line in [`admin`].
 
 use crate::{
-    client::Core,
+    client::{Call, Core},
     errors::value_error,
     messages::{Message, message},
 };
 use meridian::{client::Admin, proto::v1};
 use pyo3::{prelude::*, types::PyDict};
 
+/// The commands that change nothing, so that their errors have no outcome.
+const READS: &[&str] = &[
+    "status",
+    "nodes",
+    "users",
+    "keyspaces",
+    "keyspace",
+    "dropped_keyspaces",
+    "quotas",
+    "partitions",
+    "explain_partition",
+    "diagnose",
+];
+
+/// A command that has begun.
+struct Command<'a> {
+    core: &'a Core,
+    py: Python<'a>,
+    call: Call,
+}
+
 /// Runs a command whose answer is the message `$reply`, or a list of such messages.
 macro_rules! command {
-    ($core:expr, $py:expr, |$admin:ident| $call:expr => $reply:literal) => {
-        $core.run($py, move |client| async move {
-            let $admin: Admin = client.admin();
+    ($command:expr, |$admin:ident| $call:expr => $reply:literal) => {
+        $command.core.run($command.py, $command.call, move |client, deadline| async move {
+            let $admin: Admin = client.admin().within(deadline.left());
             Ok(Message($reply, $call.await?))
         })
     };
-    ($core:expr, $py:expr, |$admin:ident| $call:expr => [$reply:literal]) => {
-        $core.run($py, move |client| async move {
-            let $admin: Admin = client.admin();
+    ($command:expr, |$admin:ident| $call:expr => [$reply:literal]) => {
+        $command.core.run($command.py, $command.call, move |client, deadline| async move {
+            let $admin: Admin = client.admin().within(deadline.left());
             Ok($call.await?.into_iter().map(|item| Message($reply, item)).collect::<Vec<_>>())
         })
     };
-    ($core:expr, $py:expr, |$admin:ident| $call:expr) => {
-        $core.run($py, move |client| async move {
-            let $admin: Admin = client.admin();
+    ($command:expr, |$admin:ident| $call:expr) => {
+        $command.core.run($command.py, $command.call, move |client, deadline| async move {
+            let $admin: Admin = client.admin().within(deadline.left());
             $call.await
         })
     };
@@ -35,110 +56,110 @@ macro_rules! command {
 /// Runs the command `name` with the fields of its request.
 #[pyfunction]
 pub(crate) fn admin(core: &Bound<'_, Core>, name: &str, fields: &Bound<'_, PyDict>) -> PyResult<Py<PyAny>> {
-    let (core, py) = (core.get(), core.py());
+    let command = Command { core: core.get(), py: core.py(), call: Call::command(!READS.contains(&name)) };
     match name {
         "init" => {
             let v1::InitRequest { replicas, .. } = message("InitRequest", fields)?;
-            command!(core, py, |admin| admin.init(replicas) => "InitReply")
+            command!(command, |admin| admin.init(replicas) => "InitReply")
         }
-        "status" => command!(core, py, |admin| admin.status() => "ClusterStatusReply"),
-        "nodes" => command!(core, py, |admin| admin.nodes() => ["NodeStatus"]),
+        "status" => command!(command, |admin| admin.status() => "ClusterStatusReply"),
+        "nodes" => command!(command, |admin| admin.nodes() => ["NodeStatus"]),
         "set_node_standing" => {
             let request: v1::SetNodeStandingRequest = message("SetNodeStandingRequest", fields)?;
             let (node, standing, dry_run) = (request.node, request.standing(), request.dry_run);
-            command!(core, py, |admin| admin.set_node_standing(node, standing, dry_run) => "SetNodeStandingReply")
+            command!(command, |admin| admin.set_node_standing(node, standing, dry_run) => "SetNodeStandingReply")
         }
         "replace_node" => {
             let v1::ReplaceNodeRequest { node, dry_run } = message("ReplaceNodeRequest", fields)?;
-            command!(core, py, |admin| admin.replace_node(node, dry_run) => "ReplaceNodeReply")
+            command!(command, |admin| admin.replace_node(node, dry_run) => "ReplaceNodeReply")
         }
         "raise_feature_level" => {
             let v1::RaiseFeatureLevelRequest { dry_run } = message("RaiseFeatureLevelRequest", fields)?;
-            command!(core, py, |admin| admin.raise_feature_level(dry_run) => "RaiseFeatureLevelReply")
+            command!(command, |admin| admin.raise_feature_level(dry_run) => "RaiseFeatureLevelReply")
         }
-        "users" => command!(core, py, |admin| admin.users() => ["User"]),
+        "users" => command!(command, |admin| admin.users() => ["User"]),
         "set_user" => {
             let request = message("SetUserRequest", fields)?;
-            command!(core, py, |admin| admin.set_user(request) => "SetUserReply")
+            command!(command, |admin| admin.set_user(request) => "SetUserReply")
         }
         "require_tls" => {
             let v1::RequireTlsRequest { anyway } = message("RequireTlsRequest", fields)?;
-            command!(core, py, |admin| admin.require_tls(anyway))
+            command!(command, |admin| admin.require_tls(anyway))
         }
-        _ => keyspace_command(core, py, name, fields),
+        _ => keyspace_command(command, name, fields),
     }
 }
 
-fn keyspace_command(core: &Core, py: Python<'_>, name: &str, fields: &Bound<'_, PyDict>) -> PyResult<Py<PyAny>> {
+fn keyspace_command(command: Command<'_>, name: &str, fields: &Bound<'_, PyDict>) -> PyResult<Py<PyAny>> {
     match name {
         "create_keyspace" => {
             let request = message("CreateKeyspaceRequest", fields)?;
-            command!(core, py, |admin| admin.create_keyspace(request) => "CreateKeyspaceReply")
+            command!(command, |admin| admin.create_keyspace(request) => "CreateKeyspaceReply")
         }
-        "keyspaces" => command!(core, py, |admin| admin.keyspaces() => ["Keyspace"]),
+        "keyspaces" => command!(command, |admin| admin.keyspaces() => ["Keyspace"]),
         "keyspace" => {
             let v1::GetKeyspaceRequest { name } = message("GetKeyspaceRequest", fields)?;
-            command!(core, py, |admin| admin.keyspace(&name) => "GetKeyspaceReply")
+            command!(command, |admin| admin.keyspace(&name) => "GetKeyspaceReply")
         }
         "alter_keyspace" => {
             let request = message("AlterKeyspaceRequest", fields)?;
-            command!(core, py, |admin| admin.alter_keyspace(request) => "AlterKeyspaceReply")
+            command!(command, |admin| admin.alter_keyspace(request) => "AlterKeyspaceReply")
         }
         "set_replicas" => {
             let v1::SetReplicasRequest { name, replicas } = message("SetReplicasRequest", fields)?;
-            command!(core, py, |admin| admin.set_replicas(&name, replicas) => "SetReplicasReply")
+            command!(command, |admin| admin.set_replicas(&name, replicas) => "SetReplicasReply")
         }
         "set_leader_zones" => {
             let v1::SetLeaderZonesRequest { name, leaders_in } = message("SetLeaderZonesRequest", fields)?;
-            command!(core, py, |admin| admin.set_leader_zones(&name, &leaders_in) => "SetLeaderZonesReply")
+            command!(command, |admin| admin.set_leader_zones(&name, &leaders_in) => "SetLeaderZonesReply")
         }
         "purge_keyspace" => {
             let v1::PurgeKeyspaceRequest { name } = message("PurgeKeyspaceRequest", fields)?;
-            command!(core, py, |admin| admin.purge_keyspace(&name))
+            command!(command, |admin| admin.purge_keyspace(&name))
         }
         "drop_keyspace" => {
             let request = message("DropKeyspaceRequest", fields)?;
-            command!(core, py, |admin| async { admin.drop_keyspace_with(request).await.map(|reply| reply.dropped) })
+            command!(command, |admin| async { admin.drop_keyspace_with(request).await.map(|reply| reply.dropped) })
         }
         "restore_keyspace" => {
             let v1::RestoreKeyspaceRequest { name, new_name } = message("RestoreKeyspaceRequest", fields)?;
-            command!(core, py, |admin| admin.restore_keyspace(&name, &new_name) => "Keyspace")
+            command!(command, |admin| admin.restore_keyspace(&name, &new_name) => "Keyspace")
         }
-        "dropped_keyspaces" => command!(core, py, |admin| admin.dropped_keyspaces() => ["DroppedKeyspace"]),
+        "dropped_keyspaces" => command!(command, |admin| admin.dropped_keyspaces() => ["DroppedKeyspace"]),
         "set_quota" => {
             let request = message("SetQuotaRequest", fields)?;
-            command!(core, py, |admin| admin.set_quota(request) => "Quota")
+            command!(command, |admin| admin.set_quota(request) => "Quota")
         }
-        "quotas" => command!(core, py, |admin| admin.quotas() => ["Quota"]),
-        _ => partition_command(core, py, name, fields),
+        "quotas" => command!(command, |admin| admin.quotas() => ["Quota"]),
+        _ => partition_command(command, name, fields),
     }
 }
 
-fn partition_command(core: &Core, py: Python<'_>, name: &str, fields: &Bound<'_, PyDict>) -> PyResult<Py<PyAny>> {
+fn partition_command(command: Command<'_>, name: &str, fields: &Bound<'_, PyDict>) -> PyResult<Py<PyAny>> {
     match name {
         "partitions" => {
             let v1::ListPartitionsRequest { keyspace, .. } = message("ListPartitionsRequest", fields)?;
-            command!(core, py, |admin| admin.partitions(&keyspace) => "ListPartitionsReply")
+            command!(command, |admin| admin.partitions(&keyspace) => "ListPartitionsReply")
         }
         "split_partition" => {
             let request = message("SplitPartitionRequest", fields)?;
-            command!(core, py, |admin| admin.split_partition(request) => "SplitPartitionReply")
+            command!(command, |admin| admin.split_partition(request) => "SplitPartitionReply")
         }
         "merge_partition" => {
             let v1::MergePartitionRequest { partition, with } = message("MergePartitionRequest", fields)?;
-            command!(core, py, |admin| admin.merge_partition(partition, with) => "MergePartitionReply")
+            command!(command, |admin| admin.merge_partition(partition, with) => "MergePartitionReply")
         }
         "recover_partition" => {
             let request = message("RecoverPartitionRequest", fields)?;
-            command!(core, py, |admin| admin.recover_partition(request) => "RecoverPartitionReply")
+            command!(command, |admin| admin.recover_partition(request) => "RecoverPartitionReply")
         }
         "explain_partition" => {
             let v1::ExplainPartitionRequest { partition } = message("ExplainPartitionRequest", fields)?;
-            command!(core, py, |admin| admin.explain_partition(partition) => "ExplainPartitionReply")
+            command!(command, |admin| admin.explain_partition(partition) => "ExplainPartitionReply")
         }
         "diagnose" => {
             let v1::DiagnoseRequest { if_lost } = message("DiagnoseRequest", fields)?;
-            command!(core, py, |admin| admin.diagnose(&if_lost) => "DiagnoseReply")
+            command!(command, |admin| admin.diagnose(&if_lost) => "DiagnoseReply")
         }
         _ => Err(value_error(format!("there is no command {name}"))),
     }

@@ -94,6 +94,7 @@ pub(crate) fn to_bytes(value: &Bound<'_, PyAny>) -> PyResult<Bytes> {
 }
 
 /// A time: a number of seconds, or a `datetime.timedelta`.
+#[derive(Clone, Copy)]
 pub(crate) struct Seconds(pub(crate) Duration);
 
 impl FromPyObject<'_, '_> for Seconds {
@@ -160,7 +161,7 @@ fn consistency(level: &Bound<'_, PyAny>) -> PyResult<Consistency> {
     }
 }
 
-/// Applies [`ReadOptions`] to an operation.
+/// Applies [`ReadOptions`] to an operation, except the deadline.
 macro_rules! read_with {
     ($operation:expr, $options:expr) => {{
         let (mut operation, options) = ($operation, $options);
@@ -173,10 +174,7 @@ macro_rules! read_with {
         if options.or_degrade {
             operation = operation.or_degrade();
         }
-        match options.deadline {
-            Some(deadline) => operation.deadline(deadline),
-            None => operation,
-        }
+        operation
     }};
 }
 pub(crate) use read_with;
@@ -197,17 +195,14 @@ impl FromPyObject<'_, '_> for WriteOptions {
     }
 }
 
-/// Applies [`WriteOptions`] to an operation.
+/// Applies [`WriteOptions`] to an operation, except the deadline.
 macro_rules! write_with {
     ($operation:expr, $options:expr) => {{
         let (mut operation, options) = ($operation, $options);
         if let Some(session) = &options.session {
             operation = operation.session(session);
         }
-        match options.deadline {
-            Some(deadline) => operation.deadline(deadline),
-            None => operation,
-        }
+        operation
     }};
 }
 pub(crate) use write_with;

@@ -1,15 +1,22 @@
 //! Batches of writes.
+//!
+//! A write takes the items out of the batch. If it fails and has applied nothing, the batch gets them back for a retry. A new
+//! item discards them, because a program that goes on with other items was told that these will not be applied.
 
 use crate::{
     arguments::{Condition, KeyKind, Seconds, WriteOptions, to_bytes, write_with},
+    client::Call,
+    errors,
     keyspace::Rows,
     output::WrittenBatch,
 };
 use bytes::Bytes;
-use meridian::client::{self, Expected, RawKeys};
+use meridian::client::{self, BatchWritten, Error, Expected, RawKeys};
 use parking_lot::Mutex;
 use pyo3::prelude::*;
+use std::sync::Arc;
 
+#[derive(Clone)]
 enum Item {
     Put(Bytes, Bytes, Option<Expected>, Option<Seconds>),
     Delete(Bytes, Option<Expected>),
@@ -30,12 +37,72 @@ impl Item {
     }
 }
 
+#[derive(Default)]
+struct Items {
+    list: Vec<Item>,
+    /// Whether `list` came back from a failed write.
+    has_failed: bool,
+    /// Counts all items that were ever added.
+    added: u64,
+}
+
+impl Items {
+    fn push(&mut self, item: Item) {
+        if std::mem::take(&mut self.has_failed) {
+            self.list.clear();
+        }
+        self.list.push(item);
+        self.added += 1;
+    }
+}
+
+/// The items of a write under way. Dropping this gives them back, unless one may have been applied.
+struct Writing {
+    batch: Arc<Mutex<Items>>,
+    list: Vec<Item>,
+    /// [`Items::added`] when the write began.
+    added: u64,
+    may_be_applied: bool,
+}
+
+impl Writing {
+    fn begin(batch: &Arc<Mutex<Items>>) -> Self {
+        let mut items = batch.lock();
+        let list = std::mem::take(&mut items.list);
+        Self { batch: Arc::clone(batch), list, added: items.added, may_be_applied: false }
+    }
+
+    async fn send(mut self, empty: client::Batch<RawKeys>) -> Result<BatchWritten<RawKeys>, Error> {
+        let batch = self.list.iter().cloned().fold(empty, |batch, item| item.add_to(batch));
+        self.may_be_applied = true;
+        let written = batch.await;
+        self.may_be_applied = match &written {
+            Ok(written) => written.items.iter().any(|item| item.as_ref().err().is_none_or(Error::maybe_applied)),
+            Err(error) => error.maybe_applied(),
+        };
+        written
+    }
+}
+
+impl Drop for Writing {
+    fn drop(&mut self) {
+        if self.may_be_applied || self.list.is_empty() {
+            return;
+        }
+        let mut items = self.batch.lock();
+        if items.added == self.added {
+            items.list = std::mem::take(&mut self.list);
+            items.has_failed = true;
+        }
+    }
+}
+
 /// Writes that are collected, and then sent in one request.
 #[pyclass(frozen)]
 pub(crate) struct Batch {
     rows: Py<Rows>,
     kind: KeyKind,
-    items: Mutex<Vec<Item>>,
+    items: Arc<Mutex<Items>>,
 }
 
 #[pymethods]
@@ -43,7 +110,7 @@ impl Batch {
     #[new]
     fn new(rows: Py<Rows>) -> Self {
         let kind = rows.get().kind;
-        Self { rows, kind, items: Mutex::default() }
+        Self { rows, kind, items: Arc::default() }
     }
 
     fn put(
@@ -71,19 +138,21 @@ impl Batch {
     }
 
     fn __len__(&self) -> usize {
-        self.items.lock().len()
+        self.items.lock().list.len()
     }
 
-    /// Sends the items. The batch is empty afterwards.
     fn write(&self, py: Python<'_>, atomic: bool, options: WriteOptions) -> PyResult<Py<PyAny>> {
         let (rows, kind) = (self.rows.get(), self.kind);
         let open = rows.opener();
-        let items = std::mem::take(&mut *self.items.lock());
-        rows.core.get().run(py, move |client| async move {
-            let batch = items.into_iter().fold(open(&client)?.batch(), |batch, item| item.add_to(batch));
-            let batch = write_with!(batch, options);
+        let writing = Writing::begin(&self.items);
+        rows.core.get().run(py, Call::write(options.deadline), move |client, deadline| async move {
+            let batch = write_with!(open(&client)?.batch(), options).deadline(deadline.left());
             let batch = if atomic { batch.atomic() } else { batch };
-            Ok(WrittenBatch(kind, batch.await?))
+            Ok(WrittenBatch(kind, writing.send(batch).await?))
         })
+    }
+
+    fn __reduce__(&self) -> PyResult<()> {
+        Err(errors::cannot_be_pickled("a batch"))
     }
 }

@@ -5,7 +5,7 @@ use meridian::{
     error,
 };
 use pyo3::{
-    exceptions::{PyRuntimeError, PyValueError},
+    exceptions::{PyRuntimeError, PyTypeError, PyValueError},
     prelude::*,
     sync::PyOnceLock,
     types::PyDict,
@@ -52,6 +52,14 @@ pub(crate) fn is_of_parent() -> PyErr {
     PyRuntimeError::new_err(
         "this belongs to the process that was forked; begin a new scan, transaction, watch, lease or lock here",
     )
+}
+
+/// The exception for pickling something that has a connection.
+pub(crate) fn cannot_be_pickled(what: &str) -> PyErr {
+    PyTypeError::new_err(format!(
+        "{what} cannot be pickled, because it needs the connections of its process; \
+         pass addresses, names and keys, and make a client in the other process"
+    ))
 }
 
 /// The exception for arguments that do not go together.

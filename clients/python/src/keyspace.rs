@@ -8,8 +8,8 @@ use crate::{
         Condition, Expiry, KeyKind, Range, ReadOptions, Seconds, WriteOptions, is_single, read_with, to_bytes,
         write_with,
     },
-    client::Core,
-    errors::value_error,
+    client::{Call, Core},
+    errors::{self, value_error},
     messages::Message,
     output::{ReadRow, ReadRows, WrittenRow},
     scan::{self, Pages, ScanOptions},
@@ -31,7 +31,7 @@ pub(crate) struct Rows {
 
 impl Rows {
     /// Makes the handle of the Rust library, when there is a client. Fails if the keyspace has keys of the other kind.
-    pub(crate) fn opener(&self) -> impl FnOnce(&Client) -> Result<Keyspace, Error> + Send + use<> {
+    pub(crate) fn opener(&self) -> impl FnOnce(&Client) -> Result<Keyspace, Error> + Clone + Send + Sync + use<> {
         let (name, kind) = (self.name.clone(), self.kind);
         move |client: &Client| {
             if kind == KeyKind::Integers && client.has_integer_keys(&name) == Some(false) {
@@ -61,8 +61,8 @@ impl Rows {
         confirm_absent: Option<bool>,
     ) -> PyResult<Py<PyAny>> {
         let (open, kind, key) = (self.opener(), self.kind, self.kind.key(key)?);
-        self.core.get().run(py, move |client| async move {
-            let get = read_with!(open(&client)?.get(key), options);
+        self.core.get().run(py, Call::read(options.deadline), move |client, deadline| async move {
+            let get = read_with!(open(&client)?.get(key), options).deadline(deadline.left());
             let get = if let Some(confirm) = confirm_absent { get.confirm_absent(confirm) } else { get };
             Ok(get.await?.map(|row| ReadRow(kind, row)))
         })
@@ -76,8 +76,8 @@ impl Rows {
         confirm_absent: Option<bool>,
     ) -> PyResult<Py<PyAny>> {
         let (open, kind, key) = (self.opener(), self.kind, self.kind.key(key)?);
-        self.core.get().run(py, move |client| async move {
-            let get = read_with!(open(&client)?.get(key), options);
+        self.core.get().run(py, Call::read(options.deadline), move |client, deadline| async move {
+            let get = read_with!(open(&client)?.get(key), options).deadline(deadline.left());
             let get = if let Some(confirm) = confirm_absent { get.confirm_absent(confirm) } else { get };
             let (row, info) = get.with_info().await?;
             Ok((row.map(|row| ReadRow(kind, row)), Message("ReadInfo", info)))
@@ -92,8 +92,8 @@ impl Rows {
         confirm_absent: Option<bool>,
     ) -> PyResult<Py<PyAny>> {
         let (open, kind, key) = (self.opener(), self.kind, self.kind.key(key)?);
-        self.core.get().run(py, move |client| async move {
-            let get = read_with!(open(&client)?.get(key), options);
+        self.core.get().run(py, Call::read(options.deadline), move |client, deadline| async move {
+            let get = read_with!(open(&client)?.get(key), options).deadline(deadline.left());
             let get = if let Some(confirm) = confirm_absent { get.confirm_absent(confirm) } else { get };
             let found = get.with_expiry().await?;
             Ok(found.map(|(row, expiry)| (ReadRow(kind, row), (expiry.at_unix_ms, expiry.lease))))
@@ -107,21 +107,26 @@ impl Rows {
         }
         let keys: PyResult<Vec<_>> = keys.try_iter()?.map(|key| self.kind.key(&key?)).collect();
         let (open, kind, keys) = (self.opener(), self.kind, keys?);
-        self.core.get().run(py, move |client| async move {
-            let rows = read_with!(open(&client)?.get_many(keys), options).await?;
+        self.core.get().run(py, Call::read(options.deadline), move |client, deadline| async move {
+            let rows = read_with!(open(&client)?.get_many(keys), options).deadline(deadline.left()).await?;
             Ok(rows.into_iter().map(|row| row.map(|row| ReadRow(kind, row))).collect::<Vec<_>>())
         })
     }
 
     /// The page tokens of the parts of a scan.
     fn split(&self, py: Python<'_>, scan: ScanOptions<'_>, options: ReadOptions, parts: usize) -> PyResult<Py<PyAny>> {
+        let call = Call::read(options.deadline);
         let (open, scan) = (self.opener(), scan::prepare(self.kind, scan, options)?);
-        self.core.get().run(py, move |client| async move { scan(&open(&client)?).tokens_of_parts(parts).await })
+        self.core.get().run(py, call, move |client, deadline| async move {
+            scan(&open(&client)?).deadline(deadline.left()).tokens_of_parts(parts).await
+        })
     }
 
     fn count(&self, py: Python<'_>, range: Range<'_>, options: ReadOptions) -> PyResult<Py<PyAny>> {
         let (open, range) = (self.opener(), self.kind.range(&range)?);
-        self.core.get().run(py, move |client| async move { read_with!(open(&client)?.count(range), options).await })
+        self.core.get().run(py, Call::read(options.deadline), move |client, deadline| async move {
+            read_with!(open(&client)?.count(range), options).deadline(deadline.left()).await
+        })
     }
 
     fn put(
@@ -135,8 +140,8 @@ impl Rows {
         options: WriteOptions,
     ) -> PyResult<Py<PyAny>> {
         let (open, kind, key, value) = (self.opener(), self.kind, self.kind.key(key)?, to_bytes(value)?);
-        self.core.get().run(py, move |client| async move {
-            let put = write_with!(open(&client)?.put(key, value), options);
+        self.core.get().run(py, Call::write(options.deadline), move |client, deadline| async move {
+            let put = write_with!(open(&client)?.put(key, value), options).deadline(deadline.left());
             let put = if let Some(condition) = condition.0 { put.when(condition) } else { put };
             let put = expiry.applied_to(put);
             let put = if return_previous { put.return_previous() } else { put };
@@ -156,8 +161,8 @@ impl Rows {
         if matches!(expiry, Expiry::Never) {
             return Err(value_error("give ttl or lease; a put without them makes a row stay"));
         }
-        self.core.get().run(py, move |client| async move {
-            let touch = expiry.applied_to(write_with!(open(&client)?.touch(key), options));
+        self.core.get().run(py, Call::write(options.deadline), move |client, deadline| async move {
+            let touch = expiry.applied_to(write_with!(open(&client)?.touch(key), options).deadline(deadline.left()));
             let touch = if let Some(condition) = condition.0 { touch.when(condition) } else { touch };
             Ok(WrittenRow(kind, touch.await?))
         })
@@ -182,8 +187,8 @@ impl Rows {
         options: WriteOptions,
     ) -> PyResult<Py<PyAny>> {
         let (open, kind, key) = (self.opener(), self.kind, self.kind.key(key)?);
-        self.core.get().run(py, move |client| async move {
-            let delete = write_with!(open(&client)?.delete(key), options);
+        self.core.get().run(py, Call::write(options.deadline), move |client, deadline| async move {
+            let delete = write_with!(open(&client)?.delete(key), options).deadline(deadline.left());
             let delete = if let Some(condition) = condition.0 { delete.when(condition) } else { delete };
             let delete = if must_exist { delete.must_exist() } else { delete };
             let delete = if return_previous { delete.return_previous() } else { delete };
@@ -204,13 +209,13 @@ impl Rows {
         let (open, kind, key) = (self.opener(), self.kind, self.kind.key(key)?);
         let expected = expected.map_or(Ok(Expected::Absent), |value| to_bytes(&value).map(Expected::Value))?;
         let value = value.map(|value| to_bytes(&value)).transpose()?;
-        self.core.get().run(py, move |client| async move {
+        self.core.get().run(py, Call::write(options.deadline), move |client, deadline| async move {
             let rows = open(&client)?;
             let write = match value {
                 Some(value) => rows.compare_and_set(key, expected, value),
                 None => rows.compare_and_delete(key, expected),
             };
-            let write = write_with!(write, options);
+            let write = write_with!(write, options).deadline(deadline.left());
             let write = if return_previous { write.return_previous() } else { write };
             Ok(WrittenRow(kind, write.await?))
         })
@@ -226,8 +231,8 @@ impl Rows {
         options: WriteOptions,
     ) -> PyResult<Py<PyAny>> {
         let (open, kind, key) = (self.opener(), self.kind, self.kind.key(key)?);
-        self.core.get().run(py, move |client| async move {
-            let increment = write_with!(open(&client)?.increment(key, delta), options);
+        self.core.get().run(py, Call::write(options.deadline), move |client, deadline| async move {
+            let increment = write_with!(open(&client)?.increment(key, delta), options).deadline(deadline.left());
             let increment = if let Some(Seconds(ttl)) = ttl { increment.ttl(ttl) } else { increment };
             let increment = if return_previous { increment.return_previous() } else { increment };
             Ok(WrittenRow(kind, increment.await?))
@@ -236,26 +241,38 @@ impl Rows {
 
     fn delete_range(&self, py: Python<'_>, range: Range<'_>, options: WriteOptions) -> PyResult<Py<PyAny>> {
         let (open, range) = (self.opener(), self.kind.range(&range)?);
-        self.core
-            .get()
-            .run(py, move |client| async move { write_with!(open(&client)?.delete_range(range), options).await })
+        self.core.get().run(py, Call::write(options.deadline), move |client, deadline| async move {
+            write_with!(open(&client)?.delete_range(range), options).deadline(deadline.left()).await
+        })
     }
 
     /// Reads all rows of a range at once.
     fn scan(&self, py: Python<'_>, scan: ScanOptions<'_>, options: ReadOptions) -> PyResult<Py<PyAny>> {
+        let call = Call::read(options.deadline);
         let (open, kind, begin) = (self.opener(), self.kind, scan::prepare(self.kind, scan, options)?);
-        self.core.get().run(py, move |client| async move { Ok(ReadRows(kind, begin(&open(&client)?).await?)) })
+        self.core.get().run(py, call, move |client, deadline| async move {
+            Ok(ReadRows(kind, scan::all(begin(&open(&client)?), deadline).await?))
+        })
     }
 
     /// Begins to read a range page by page.
     fn pages(&self, scan: ScanOptions<'_>, options: ReadOptions) -> PyResult<Pages> {
+        let deadline = options.deadline;
         let (open, begin) = (self.opener(), scan::prepare(self.kind, scan, options)?);
-        Ok(Pages::new(self.core.get().handle()?, self.kind, move |client| open(client).map(|rows| begin(&rows))))
+        Ok(Pages::new(self.core.get().handle()?, self.kind, deadline, move |client| {
+            open(client).map(|rows| begin(&rows))
+        }))
     }
 
     /// Prepares to follow the changes of a range.
-    fn watch(&self, watch: WatchOptions<'_>) -> PyResult<Changes> {
+    fn watch(&self, py: Python<'_>, watch: WatchOptions<'_>) -> PyResult<Changes> {
         let (open, begin) = (self.opener(), watch::prepare(self.kind, watch)?);
-        Ok(Changes::new(self.core.get().handle()?, self.kind, move |client| open(client).map(|rows| begin(&rows))))
+        Changes::new(self.core.clone_ref(py), self.kind, move |client| {
+            open.clone()(client).map(|rows| begin.clone()(&rows))
+        })
+    }
+
+    fn __reduce__(&self) -> PyResult<()> {
+        Err(errors::cannot_be_pickled("a keyspace or a scan"))
     }
 }

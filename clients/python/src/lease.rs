@@ -2,7 +2,7 @@
 
 use crate::{
     arguments::Seconds,
-    client::{Core, Handle},
+    client::{Call, Core, Handle},
     errors,
     output::Output,
     process::OfProcess,
@@ -65,7 +65,9 @@ impl Lease {
     fn grant(core: &Bound<'_, Core>, ttl: Seconds) -> PyResult<Py<PyAny>> {
         let (py, handle) = (core.py(), core.get().handle()?);
         let of_lease = handle.clone();
-        handle.run_until_cancelled(py, move |client| async move { Ok(Held::new(of_lease, client.lease(ttl.0).await?)) })
+        handle.run(py, Call::grant(), move |client, deadline| async move {
+            Ok(Held::new(of_lease, deadline.of_first_grant().limit(client.lease(ttl.0)).await?))
+        })
     }
 
     #[getter]
@@ -85,14 +87,18 @@ impl Lease {
 
     fn wait_until_ended(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         let lease = self.inner()?.clone();
-        self.0.handle().run_until_cancelled(py, |_client| async move {
+        self.0.handle().wait(py, async move {
             lease.ended().await;
             Ok(())
         })
     }
 
     fn revoke(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
-        let lease = self.inner()?.clone();
-        self.0.handle().run(py, |_client| lease.revoke())
+        let task = self.0.handle().clean_up(self.inner()?.clone().revoke())?;
+        self.0.handle().wait(py, async move { task.await.unwrap_or_else(|_cancelled| Err(errors::closed())) })
+    }
+
+    fn __reduce__(&self) -> PyResult<()> {
+        Err(errors::cannot_be_pickled("a lease"))
     }
 }

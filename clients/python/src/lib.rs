@@ -4,9 +4,7 @@
 //!
 //! | module | task |
 //! |---|---|
-//! | [`engine`] | runs the futures of a client: in the thread that waits, or in one of its own |
-//! | [`mailbox`] | brings answers to event loops |
-//! | [`client`] | connects, and runs operations |
+//! | [`client`] | connects, runs operations within their deadlines, and brings answers to threads and event loops |
 //! | [`keyspace`], [`scan`], [`batch`], [`transaction`], [`watch`], [`mirror`], [`lease`], [`lock`], [`admin`] | the operations |
 //! | [`arguments`], [`output`], [`messages`], [`errors`] | convert between Python and Rust |
 //!
@@ -16,12 +14,10 @@ mod admin;
 mod arguments;
 mod batch;
 mod client;
-mod engine;
 mod errors;
 mod keyspace;
 mod lease;
 mod lock;
-mod mailbox;
 mod messages;
 mod mirror;
 mod output;
@@ -43,7 +39,7 @@ mod _core {
         errors::error_kinds,
         keyspace::Rows,
         lease::Lease,
-        lock::Lock,
+        lock::{Lock, holding::release_all},
         mirror::Mirror,
         output::{Row, Written},
         scan::Pages,

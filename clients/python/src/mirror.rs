@@ -2,7 +2,7 @@
 
 use crate::{
     arguments::{KeyKind, Seconds},
-    client::Handle,
+    client::{Call, Handle},
     errors,
     keyspace::Rows,
     output::{Output, ReadRow, ReadRows},
@@ -54,7 +54,7 @@ impl Mirror {
     fn open(py: Python<'_>, rows: &Rows, watch: WatchOptions<'_>) -> PyResult<Py<PyAny>> {
         let (keyspace, kind, watch) = (rows.opener(), rows.kind, watch::prepare(rows.kind, watch)?);
         let handle = rows.core.get().handle()?;
-        handle.clone().run_until_cancelled(py, move |client| async move {
+        handle.clone().run(py, Call::read(None), move |client, _deadline| async move {
             let reading = client.mirror(watch(&keyspace(&client)?)).await?;
             let open = Open { waiting: reading.clone().into(), reading, closed: Semaphore::new(0) };
             Ok(Self { handle, kind, open: OfProcess::new(Mutex::new(Some(Arc::new(open)))) })
@@ -91,7 +91,7 @@ impl Mirror {
     /// Returns false if the time has passed without a change, or the mirror was closed meanwhile.
     fn changed(&self, py: Python<'_>, within: Option<Seconds>) -> PyResult<Py<PyAny>> {
         let (open, within) = (self.opened()?, within.map_or(Duration::MAX, |within| within.0));
-        self.handle.run_until_cancelled(py, move |_client| async move {
+        self.handle.wait(py, async move {
             let changed = pin!(timeout(within, async { open.waiting.lock().await.changed().await }));
             Ok(matches!(select(changed, pin!(open.closed.acquire())).await, Either::Left((Ok(_), _))))
         })
@@ -99,12 +99,16 @@ impl Mirror {
 
     fn wait_for(&self, py: Python<'_>, version: u64) -> PyResult<Py<PyAny>> {
         let open = self.opened()?;
-        self.handle.run_until_cancelled(py, move |_client| async move { open.reading.wait_for(version).await })
+        self.handle.wait(py, async move { open.reading.wait_for(version).await })
     }
 
     fn close(&self) {
         if let Some(open) = self.open.get().and_then(|open| open.lock().take()) {
             open.closed.close();
         }
+    }
+
+    fn __reduce__(&self) -> PyResult<()> {
+        Err(errors::cannot_be_pickled("a mirror"))
     }
 }

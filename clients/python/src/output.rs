@@ -6,6 +6,7 @@ use meridian::{
     client::{self, BatchWritten, Error, RawKeys},
     proto::v1,
 };
+use prost::Message as _;
 use pyo3::{
     IntoPyObjectExt as _,
     prelude::*,
@@ -155,7 +156,7 @@ impl Output for ReadRows {
 
 /// The result of a write.
 ///
-/// An unmet condition is no error: `applied` is false then, and nothing has changed.
+/// An unmet condition is no error: `applied` is false then, and nothing has changed. So is the result itself in an `if`.
 #[pyclass(frozen, module = "meridian_kv")]
 pub(crate) struct Written {
     /// Whether the write was applied. False if its condition was not met.
@@ -176,12 +177,32 @@ pub(crate) struct Written {
     info: v1::WriteInfo,
 }
 
+/// The fields of [`Written`] in a pickle. The last one is the encoded `info`.
+type WrittenFields = (bool, u64, bool, Option<Py<Row>>, Option<i64>, Vec<u8>);
+
 #[pymethods]
 impl Written {
     /// Makes `Written[bytes]` possible in annotations.
     #[classmethod]
     fn __class_getitem__<'py>(class: &Bound<'py, PyType>, key: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
         generic(class, key)
+    }
+
+    fn __bool__(&self) -> bool {
+        self.applied
+    }
+
+    fn __reduce__<'py>(&self, py: Python<'py>) -> PyResult<(Bound<'py, PyAny>, (WrittenFields,))> {
+        let previous = self.previous.as_ref().map(|row| row.clone_ref(py));
+        let fields = (self.applied, self.version, self.existed, previous, self.number, self.info.encode_to_vec());
+        Ok((py.get_type::<Self>().getattr("_unpickle")?, (fields,)))
+    }
+
+    #[classmethod]
+    fn _unpickle(_class: &Bound<'_, PyType>, fields: WrittenFields) -> PyResult<Self> {
+        let (applied, version, existed, previous, number, info) = fields;
+        let info = v1::WriteInfo::decode(info.as_slice()).map_err(errors::value_error)?;
+        Ok(Self { applied, version, existed, previous, number, info })
     }
 
     /// Which partition and which node applied the write.

@@ -2,15 +2,15 @@
 
 use crate::{
     arguments::{KeyKind, Range, ReadOptions, read_with, to_bytes},
-    client::Handle,
+    client::{Call, Deadline, Handle},
     errors,
     output::ReadPage,
     process::OfProcess,
 };
-use futures_util::{Stream, StreamExt as _};
-use meridian::client::{Client, Error, Keyspace, Page, RawKeys, Scan};
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
+use meridian::client::{Client, Error, Keyspace, Page, RawKeys, Row, Scan};
 use pyo3::prelude::*;
-use std::{pin::Pin, sync::Arc};
+use std::{pin::Pin, sync::Arc, time::Duration};
 use tokio::sync::Mutex;
 
 /// What a scan reads: a range or a prefix; then whether it is reversed, its limit, whether only keys are returned, rows
@@ -33,7 +33,10 @@ pub(crate) fn prepare(
             Some(prefix) => rows.scan_prefix(prefix),
             None => rows.scan(range),
         };
-        let mut scan = read_with!(scan, options);
+        let mut scan = read_with!(scan, &options);
+        if let Some(deadline) = options.deadline {
+            scan = scan.deadline(deadline);
+        }
         if reverse {
             scan = scan.reverse();
         }
@@ -53,6 +56,16 @@ pub(crate) fn prepare(
     })
 }
 
+/// Reads all rows. `deadline` is that of the first page.
+pub(crate) async fn all(scan: Scan<RawKeys>, deadline: Deadline) -> Result<Vec<Row<RawKeys>>, Error> {
+    let mut pages = scan.pages();
+    let Some(Page { mut rows, .. }) = deadline.limit(pages.try_next()).await? else { return Ok(Vec::new()) };
+    while let Some(page) = pages.try_next().await? {
+        rows.extend(page.rows);
+    }
+    Ok(rows)
+}
+
 type PageStream = Pin<Box<dyn Stream<Item = Result<Page<RawKeys>, Error>> + Send>>;
 
 type MakeScan = Box<dyn FnOnce(&Client) -> Result<Scan<RawKeys>, Error> + Send>;
@@ -68,6 +81,8 @@ enum State {
 pub(crate) struct Pages {
     handle: Handle,
     kind: KeyKind,
+    /// The time for each page, if it is not that of the client.
+    deadline: Option<Duration>,
     state: OfProcess<Arc<Mutex<State>>>,
 }
 
@@ -75,10 +90,11 @@ impl Pages {
     pub(crate) fn new(
         handle: Handle,
         kind: KeyKind,
+        deadline: Option<Duration>,
         begin: impl FnOnce(&Client) -> Result<Scan<RawKeys>, Error> + Send + 'static,
     ) -> Self {
         let state = OfProcess::new(Arc::new(Mutex::new(State::New(Box::new(begin)))));
-        Self { handle, kind, state }
+        Self { handle, kind, deadline, state }
     }
 }
 
@@ -87,14 +103,14 @@ impl Pages {
     /// The next page; `None` after the last one.
     fn next(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         let (kind, state) = (self.kind, Arc::clone(self.state.get().ok_or_else(errors::is_of_parent)?));
-        self.handle.run(py, move |client| async move {
+        self.handle.run(py, Call::read(self.deadline), move |client, deadline| async move {
             let mut state = state.lock().await;
             let mut pages = match std::mem::replace(&mut *state, State::Over) {
                 State::New(begin) => begin(&client)?.pages().boxed(),
                 State::Begun(pages) => pages,
                 State::Over => return Ok(None),
             };
-            let Some(page) = pages.next().await.transpose()? else { return Ok(None) };
+            let Some(page) = deadline.limit(pages.try_next()).await? else { return Ok(None) };
             *state = State::Begun(pages);
             Ok(Some(ReadPage(kind, page)))
         })

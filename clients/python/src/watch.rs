@@ -5,20 +5,24 @@
 
 use crate::{
     arguments::{KeyKind, Range, Seconds, to_bytes},
-    client::Handle,
+    client::{Call, Core, Deadline, Link},
     errors,
     output::{Output as _, ReadRow},
     process::OfProcess,
 };
-use meridian::client::{Client, Error, Event, Events, Keyspace, Watch};
+use bytes::Bytes;
+use futures_util::future::{Either, select};
+use meridian::client::{Client, Error, Event, Events, Keyspace, Running, Watch};
 use parking_lot::Mutex;
-use pyo3::{prelude::*, types::PyBytes};
+use pyo3::{exceptions::PyRuntimeError, prelude::*, types::PyBytes};
 use std::{
     future::{Future, poll_fn},
     pin::pin,
     sync::Arc,
     task::{Context, Poll},
+    time::Duration,
 };
+use tokio::{sync::Semaphore, time::timeout};
 
 /// What a watch follows: a range or a prefix; then a token to continue from, whether the row before each change is wanted,
 /// whether only keys are, and whether the changes are ordered.
@@ -29,7 +33,7 @@ pub(crate) type WatchOptions<'py> =
 pub(crate) fn prepare(
     kind: KeyKind,
     watch: WatchOptions<'_>,
-) -> PyResult<impl FnOnce(&Keyspace) -> Watch + Send + use<>> {
+) -> PyResult<impl FnOnce(&Keyspace) -> Watch + Clone + Send + Sync + use<>> {
     let (range, prefix, token, previous, keys_only, ordered) = watch;
     let range = kind.range(&range)?;
     let prefix = prefix.map(|prefix| to_bytes(&prefix)).transpose()?;
@@ -52,57 +56,102 @@ pub(crate) fn prepare(
     })
 }
 
+/// Makes the watch of the Rust library, once there is a client.
+type Begin = Arc<dyn Fn(&Client) -> Result<Watch, Error> + Send + Sync>;
+
 /// The changes of one watch.
 #[pyclass(frozen)]
 pub(crate) struct Changes {
-    handle: Handle,
+    core: Py<Core>,
     kind: KeyKind,
-    state: OfProcess<Arc<Shared>>,
+    begin: Begin,
+    /// `None` before the first wait, so that a forked process can begin the watch. Locked only while Python is attached.
+    state: Mutex<Option<OfProcess<Arc<Shared>>>>,
 }
 
 struct Shared {
-    /// Held by the one who waits. The stream can wake only one.
-    turn: tokio::sync::Mutex<()>,
+    /// Held by the one who waits. The stream can wake only one. It has the wait for a connection, which goes on across short
+    /// waits, so that one of them reports its error.
+    turn: tokio::sync::Mutex<Option<Running<(Client, Deadline)>>>,
     /// Locked for moments only, so that changes and the token can be taken while another thread waits.
     stream: Mutex<Stream>,
+    /// Has no permits. Closing it wakes those who wait.
+    closed: Semaphore,
 }
 
-/// What follows the rows, once there is a client.
-struct Stream {
-    begin: Option<Box<dyn FnOnce(&Client) -> Result<Watch, Error> + Send>>,
-    events: Option<Events>,
+enum Stream {
+    New,
+    Begun(Box<Events>),
+    /// Has the last token.
+    Closed(Option<Bytes>),
 }
 
 /// Polls for something that a stream waits for.
 type PollUntil = fn(&mut Events, &mut Context<'_>) -> Poll<Result<(), Error>>;
 
+impl Stream {
+    fn token(&self) -> Option<Bytes> {
+        match self {
+            Self::New => None,
+            Self::Begun(events) => events.token(),
+            Self::Closed(token) => token.clone(),
+        }
+    }
+}
+
 impl Shared {
-    async fn wait(&self, client: &Client, until: PollUntil) -> Result<(), Error> {
-        let _turn = self.turn.lock().await;
+    fn new() -> Arc<Self> {
+        let stream = Mutex::new(Stream::New);
+        Arc::new(Self { turn: tokio::sync::Mutex::default(), stream, closed: Semaphore::new(0) })
+    }
+
+    async fn wait(&self, link: Arc<Link>, begin: &Begin, until: PollUntil) -> Result<(), Error> {
+        let mut turn = self.turn.lock().await;
+        let connected = turn.get_or_insert_with(|| Box::pin(async move { link.client(Call::unlimited()).await })).await;
+        *turn = None;
+        let (client, _deadline) = connected?;
         poll_fn(|context| {
-            let Stream { begin, events } = &mut *self.stream.lock();
-            if let Some(begin) = begin.take() {
-                *events = Some(begin(client)?.events());
+            let stream = &mut *self.stream.lock();
+            if matches!(stream, Stream::New) {
+                *stream = Stream::Begun(Box::new(begin(&client)?.events()));
             }
-            events.as_mut().map_or(Poll::Ready(Ok(())), |events| until(events, context))
+            match stream {
+                Stream::Begun(events) => until(events, context),
+                Stream::New | Stream::Closed(_) => Poll::Ready(Ok(())),
+            }
         })
         .await
     }
 }
 
 impl Changes {
+    /// Fails if the client is closed.
     pub(crate) fn new(
-        handle: Handle,
+        core: Py<Core>,
         kind: KeyKind,
-        begin: impl FnOnce(&Client) -> Result<Watch, Error> + Send + 'static,
-    ) -> Self {
-        let stream = Stream { begin: Some(Box::new(begin)), events: None };
-        let shared = Shared { turn: tokio::sync::Mutex::default(), stream: Mutex::new(stream) };
-        Self { handle, kind, state: OfProcess::new(Arc::new(shared)) }
+        begin: impl Fn(&Client) -> Result<Watch, Error> + Send + Sync + 'static,
+    ) -> PyResult<Self> {
+        core.get().handle()?;
+        Ok(Self { core, kind, begin: Arc::new(begin), state: Mutex::default() })
     }
 
-    fn shared(&self) -> PyResult<&Arc<Shared>> {
-        self.state.get().ok_or_else(errors::is_of_parent)
+    /// The state of the watch, which belongs to this process from now on.
+    fn shared(&self) -> PyResult<Arc<Shared>> {
+        let mut state = self.state.lock();
+        state.get_or_insert_with(|| OfProcess::new(Shared::new())).get().cloned().ok_or_else(errors::is_of_parent)
+    }
+
+    /// Uses the stream, without beginning the watch.
+    fn with_stream<T>(&self, action: impl FnOnce(&mut Stream) -> T) -> PyResult<T> {
+        match &*self.state.lock() {
+            None => Ok(action(&mut Stream::New)),
+            Some(shared) => Ok(action(&mut shared.get().ok_or_else(errors::is_of_parent)?.stream.lock())),
+        }
+    }
+
+    /// Uses the changes that have come. `None`: the watch has not begun, or is closed.
+    fn with_events<T>(&self, action: impl FnOnce(&mut Events) -> T) -> PyResult<Option<T>> {
+        self.with_stream(|stream| if let Stream::Begun(events) = stream { Some(action(events)) } else { None })
     }
 
     fn to_python<'py>(&self, py: Python<'py>, change: Event) -> PyResult<Change<'py>> {
@@ -111,16 +160,21 @@ impl Changes {
         Ok((self.kind.to_python(py, &key)?, version, value.map(|value| PyBytes::new(py, &value)), previous))
     }
 
-    /// Waits, for at most `timeout`. Returns false if that was not enough.
-    fn wait(&self, py: Python<'_>, timeout: Option<Seconds>, until: PollUntil) -> PyResult<Py<PyAny>> {
-        let shared = Arc::clone(self.shared()?);
-        self.handle.run_until_cancelled(py, move |client| async move {
-            let wait = shared.wait(&client, until);
-            match timeout {
-                None => wait.await.map(|()| true),
-                Some(Seconds(time)) => {
-                    tokio::time::timeout(time, wait).await.map_or(Ok(false), |done| done.map(|()| true))
-                }
+    /// Waits until the condition holds, the time has passed, or the watch is closed. The time includes connecting.
+    fn wait(&self, py: Python<'_>, time: Option<Seconds>, until: PollUntil) -> PyResult<Py<PyAny>> {
+        let shared = self.shared()?;
+        if shared.closed.is_closed() {
+            return Err(PyRuntimeError::new_err("the watch is closed"));
+        }
+        let handle = self.core.get().handle()?;
+        let link = handle.link()?;
+        let begin = Arc::clone(&self.begin);
+        let time = time.map_or(Duration::MAX, |Seconds(time)| time);
+        handle.wait(py, async move {
+            let wait = pin!(timeout(time, shared.wait(link, &begin, until)));
+            match select(wait, pin!(shared.closed.acquire())).await {
+                Either::Left((Ok(result), _)) => result,
+                Either::Left((Err(_), _)) | Either::Right(_) => Ok(()),
             }
         })
     }
@@ -140,14 +194,14 @@ impl Changes {
 
     /// The next change, if it has come already, as a tuple: key, version, value, and the row before.
     fn take<'py>(&self, py: Python<'py>) -> PyResult<Option<Change<'py>>> {
-        let change = self.shared()?.stream.lock().events.as_mut().and_then(Events::next_ready);
+        let change = self.with_events(Events::next_ready)?.flatten();
         let Some(change) = change else { return Ok(None) };
         self.to_python(py, change.map_err(|error| errors::to_python(py, &error))?).map(Some)
     }
 
     /// The same for the next change and those behind it with the same version.
     fn take_group<'py>(&self, py: Python<'py>) -> PyResult<Vec<Change<'py>>> {
-        let group = self.shared()?.stream.lock().events.as_mut().map_or(Ok(Vec::new()), Events::next_ready_group);
+        let group = self.with_events(Events::next_ready_group)?.unwrap_or(Ok(Vec::new()));
         let group = group.map_err(|error| errors::to_python(py, &error))?;
         group.into_iter().map(|change| self.to_python(py, change)).collect()
     }
@@ -155,8 +209,24 @@ impl Changes {
     /// Where to continue after the last change that was taken. `None` before the watch has begun.
     #[getter]
     fn token<'py>(&self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyBytes>>> {
-        let token = self.shared()?.stream.lock().events.as_ref().and_then(Events::token);
-        Ok(token.map(|token| PyBytes::new(py, &token)))
+        Ok(self.with_stream(|stream| stream.token())?.map(|token| PyBytes::new(py, &token)))
+    }
+
+    #[getter]
+    fn is_closed(&self) -> PyResult<bool> {
+        self.with_stream(|stream| matches!(stream, Stream::Closed(_)))
+    }
+
+    fn close(&self) {
+        // A forked process leaves the watch of its parent alone.
+        let Ok(shared) = self.shared() else { return };
+        let mut stream = shared.stream.lock();
+        *stream = Stream::Closed(stream.token());
+        shared.closed.close();
+    }
+
+    fn __reduce__(&self) -> PyResult<()> {
+        Err(errors::cannot_be_pickled("a watch"))
     }
 }
 

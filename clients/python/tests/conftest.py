@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Iterator
 
 import pytest
 import pytest_asyncio
+from relay import Relay, relayed_node
 
 from meridian_kv import AsyncClient, AsyncKeyspace, Client, Keyspace
 from meridian_kv.testing import Cluster
@@ -34,3 +35,10 @@ async def async_client(meridian_cluster: Cluster) -> AsyncIterator[AsyncClient]:
 def async_rows(async_client: AsyncClient, rows: Keyspace[bytes]) -> AsyncKeyspace[bytes]:
     """The keyspace of `rows`, for event loops."""
     return async_client.keyspace(rows.name)
+
+
+@pytest.fixture(scope="session")
+def relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Relay]:
+    """The way to a second cluster, of one node."""
+    with relayed_node(tmp_path_factory.mktemp("node")) as relay:
+        yield relay

@@ -10,6 +10,7 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
@@ -82,6 +83,31 @@ def test_wrong_settings_are_refused(refusing: str, tmp_path: os.PathLike[str]) -
         Client(refusing, token="a", token_file="b")
     with pytest.raises(ValueError, match="number of seconds"):
         Client(refusing, deadline=-1)
+
+
+def test_what_needs_a_connection_says_why_it_cannot_be_pickled(meridian_client: Client, rows: Keyspace[bytes]) -> None:
+    with meridian_client.lease(60) as lease, rows.lock("lock", lease) as lock:
+        watch = rows.watch()
+        made = [rows, rows.scan().split(2)[0], rows.batch(), watch, meridian_client.mirror(watch), lease, lock]
+        for each in [meridian_client, meridian_client.admin, *made]:
+            with pytest.raises(TypeError, match="make a client in the other process"):
+                pickle.dumps(each)
+
+
+def test_calls_that_need_no_wait_do_not_stop_the_background(meridian_cluster: Cluster, rows: Keyspace[bytes]) -> None:
+    with meridian_cluster.client() as client:
+        mirror = client.mirror(client.keyspace(rows.name).watch())
+        mirror.wait_for(version := rows.put("first", "").version)
+        with ThreadPoolExecutor(1) as thread:
+            # Several changes, because a pause of this thread lets some through in any case.
+            for change in map(str, range(20)):
+                thread.submit(rows.put, change, "")
+                until = time.monotonic() + 20
+                while mirror.get(change) is None:
+                    assert time.monotonic() < until
+                    mirror.wait_for(version)
+                    client.connect()
+                    time.sleep(0.001)
 
 
 def test_a_closed_client_says_so(meridian_cluster: Cluster) -> None:

@@ -47,6 +47,26 @@ def test_two_forks_never_hold_the_same_lock(rows: Keyspace[bytes], meridian_clie
             process.kill()
 
 
+def test_a_fork_can_begin_a_watch_of_its_parent(rows: Keyspace[bytes]) -> None:
+    new = rows.watch()
+    begun = rows.watch()
+    begun.begin()
+
+    def follow() -> None:
+        new.begin()
+        rows.put("a", "1")
+        assert next(new).key == b"a"
+        with pytest.raises(RuntimeError, match="forked"):
+            next(begun)
+        begun.close()
+
+    assert new.token is None
+    fork = multiprocessing.get_context("fork").Process(target=follow, daemon=True)
+    fork.start()
+    fork.join(120)
+    assert fork.exitcode == 0 and next(begun).key == b"a"
+
+
 @contextmanager
 def new_cluster(port: int) -> Iterator[None]:
     command = [find_program(), "-o", "json", "dev", "--nodes=1", f"--base-port={port}", "--http-port=0"]

@@ -103,7 +103,8 @@ def test_a_try_lock_does_not_wait(rows: Keyspace[bytes], meridian_client: Client
         assert lock is not None and rows.try_lock("lock", lease) is None
         with lock, pytest.raises(DeadlineExceededError, match="the first"):
             rows.lock("lock", lease, within=0.3)
-        assert rows.try_lock("lock", lease) is not None
+        lock = rows.try_lock("lock", lease)
+        assert lock is not None
     with pytest.raises(DeadlineExceededError, match="lease has ended"):
         meridian_client.try_lock("late", lease)
 

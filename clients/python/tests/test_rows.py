@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+import pickle
 from datetime import timedelta
 
 import pytest
@@ -94,6 +95,23 @@ def test_a_batch_has_a_result_for_each_item(rows: Keyspace[bytes]) -> None:
     assert not isinstance(c, MeridianError) and not c.existed
     assert isinstance(text, NotANumberError)
     assert rows.batch().put("a", "2").delete("text").write(atomic=True).applied
+
+
+def test_the_truth_of_a_result_is_whether_it_was_applied(rows: Keyspace[bytes]) -> None:
+    assert rows.put("job", "mine", if_absent=True)
+    assert not rows.put("job", "no, mine", if_absent=True)
+    assert not rows.compare_and_set("job", "free", "no, mine")
+    assert not rows.batch().put("job", "no, mine", if_absent=True).write(atomic=True)
+    assert rows.batch().delete("job").write()
+
+
+def test_results_can_be_pickled(rows: Keyspace[bytes]) -> None:
+    rows.put("n", "1")
+    written = rows.increment("n", return_previous=True)
+    copy = pickle.loads(pickle.dumps(written))
+    assert (repr(copy), copy.info) == (repr(written), written.info) and copy.previous.value == b"1"
+    batch = rows.batch().put("n", "0", if_absent=True).write()
+    assert repr(pickle.loads(pickle.dumps(batch))) == repr(batch)
 
 
 def keys(found: list[Row[bytes]]) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator
 
 import pytest
 
@@ -113,6 +114,46 @@ async def test_on_an_event_loop(async_client: AsyncClient, async_rows: AsyncKeys
 
     numbers = await asyncio.gather(*[async_client.transaction(add) for _ in range(5)])
     assert sorted(numbers) == [1, 2, 3, 4, 5]
+
+
+def test_a_function_that_would_not_run_is_refused(meridian_client: Client, rows: Keyspace[bytes]) -> None:
+    def generator(t: Transaction) -> Iterator[None]:
+        t.put(rows, "a", "1")
+        yield
+
+    async def coroutine(t: Transaction) -> None:
+        t.put(rows, "a", "1")
+
+    async def async_generator(t: Transaction) -> AsyncIterator[None]:
+        t.put(rows, "a", "1")
+        yield
+
+    def around(body: Callable[[Transaction], object]) -> Callable[[Transaction], object]:
+        def outer(t: Transaction) -> object:
+            t.put(rows, "b", "1")
+            return body(t)
+
+        return outer
+
+    bodies: list[Callable[[Transaction], object]] = [generator, coroutine, async_generator]
+    for body in [*bodies, *map(around, bodies)]:
+        with pytest.raises(TypeError, match="cannot be a generator"):
+            meridian_client.transaction(body)
+    assert rows.count() == 0
+    # A generator over what was read is an ordinary result.
+    rows.put("c", "1")
+    assert list(meridian_client.transaction(lambda t: (row.key for row in t.scan(rows)))) == [b"c"]
+
+
+async def test_a_forgotten_await_is_refused(async_client: AsyncClient, async_rows: AsyncKeyspace[bytes]) -> None:
+    async def inner(t: AsyncTransaction) -> None:
+        t.put(async_rows, "a", "1")
+
+    async def outer(t: AsyncTransaction) -> object:
+        return inner(t)
+
+    with pytest.raises(TypeError, match="must await"):
+        await async_client.transaction(outer)
 
 
 def test_it_cannot_be_used_after_its_end(meridian_client: Client, rows: Keyspace[bytes]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import queue
 import threading
 
 import pytest
@@ -78,6 +79,37 @@ def test_closing_the_client_ends_a_watch(meridian_cluster: Cluster) -> None:
     assert ended
     with pytest.raises(RuntimeError, match="client is closed"):
         next(watch)
+
+
+def test_closing_a_watch_ends_its_loop_and_keeps_its_token(rows: Keyspace[bytes]) -> None:
+    watch = rows.watch()
+    watch.begin()
+    seen: queue.Queue[bytes] = queue.Queue()
+
+    def follow() -> None:
+        for event in watch:
+            seen.put(event.key)
+        seen.put(b"the end")
+
+    threading.Thread(target=follow, daemon=True).start()
+    rows.put("a", "1")
+    assert seen.get(timeout=60) == b"a"
+    watch.close()
+    watch.close()
+    assert seen.get(timeout=60) == b"the end"
+    with pytest.raises(RuntimeError, match="watch is closed"):
+        watch.next(timeout=0)
+    rows.put("b", "2")
+    assert next(rows.watch(token=watch.token)).key == b"b"
+
+
+async def test_closing_a_watch_wakes_a_task(async_rows: AsyncKeyspace[bytes]) -> None:
+    watch = async_rows.watch()
+    waiting = asyncio.ensure_future(watch.next_group())
+    await asyncio.sleep(0)
+    watch.close()
+    assert await asyncio.wait_for(waiting, 60) == []
+    assert [event async for event in watch] == []
 
 
 def test_other_requests_go_on_while_a_thread_watches(rows: Keyspace[bytes]) -> None:

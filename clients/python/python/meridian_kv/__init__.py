@@ -43,6 +43,7 @@ from ._errors import (
     LeaderUnknownError,
     LeaseEndedError,
     LeaseDroppedWarning,
+    LockDroppedWarning,
     MemoryFullError,
     MeridianError,
     NameInvalidError,
@@ -79,9 +80,13 @@ from ._errors import (
     VersionMismatchError,
     WrongPartitionError,
 )
+from ._exit import ReleaseAtExit as _ReleaseAtExit
 from ._json import to_json
 from ._results import BatchWritten, Event, Expiry, Page
 from ._sync import Admin, Batch, Client, Keyspace, Lease, Lock, Mirror, Scan, Transaction, Watch
+
+# No function refers to the names of this module, so the exit drops them even while daemon threads exist.
+_at_exit = _ReleaseAtExit()
 
 __all__ = [
     "AccessError",
@@ -121,6 +126,7 @@ __all__ = [
     "LeaseEndedError",
     "LeaseDroppedWarning",
     "Lock",
+    "LockDroppedWarning",
     "MemoryFullError",
     "MeridianError",
     "Mirror",

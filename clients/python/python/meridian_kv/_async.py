@@ -11,6 +11,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, Literal, SupportsIndex, TypeAlias, TypeVar
 
 from . import messages
+from ._bodies import check_body, check_result
 from ._core import Batch as _Batch
 from ._core import Core as _Core
 from ._core import Lease as _Lease
@@ -19,7 +20,9 @@ from ._core import Mirror as _Mirror
 from ._core import Row, Rows, Run, Runs, Session, Written
 from ._core import admin as _admin
 from ._entering import enterable
-from ._errors import LeaseDroppedWarning, MeridianError, waiting_for_changes
+from ._errors import LeaseDroppedWarning, LockDroppedWarning, MeridianError, waiting_for_changes
+from ._greenlets import note_holder, refuse_deadlock
+from ._keeping import Origin
 from ._results import BatchWritten, Event, Expiry, Page
 from ._time import Moment, version_of
 
@@ -54,8 +57,9 @@ class AsyncClient:
 
     Args:
         addresses: The address of at least one node, as `host:port`. Name several in case a node is down.
-        deadline: How long an operation may take, in seconds; 5 by default.
-        connect_deadline: How long to wait for a first node to answer; 5 seconds by default.
+        deadline: How long an operation may take, in seconds; 5 by default. That includes connecting.
+        connect_deadline: How long to wait for a first node to answer; 5 seconds by default. If it is longer, operations
+            wait that long only if neither they nor the client were given a `deadline`.
         refused_deadline: Gives up sooner if every address refuses connections.
         ca_file: Encrypts all connections. The file has the certificate of the CA of the nodes: `ca.crt`.
         ca_pem: The content of that file, instead of `ca_file`.
@@ -110,7 +114,10 @@ class AsyncClient:
         return found
 
     async def close(self) -> None:
-        """Ends all connections. The client cannot be used afterwards."""
+        """Ends all calls and connections. The client cannot be used afterwards.
+
+        Releases that have begun go on for up to half a second. Locks that are still held end with their leases.
+        """
         self._core.close()
 
     async def __aenter__(self) -> Self:
@@ -174,12 +181,18 @@ class AsyncClient:
         Raises:
             TransactionConflictError: Rows kept changing until the deadline.
             RowLockedError: Another transaction kept a row locked until the deadline.
+            ClusterMismatchError: `body` has used a keyspace or a lock of another cluster. Nothing is written, even if
+                `body` catches this.
+            TypeError: `body` is a generator, or a coroutine that this client would not await.
         """
+        check_body(body, is_async=True)
         runs = Runs(self._core, deadline)
         run = await runs.next(False)
         while True:
+            transaction = AsyncTransaction(run)
             try:
-                result = await body(AsyncTransaction(run))
+                result = await body(transaction)
+                check_result(result, transaction)
             except Exception:
                 run = await runs.next(False)
                 if run is None:
@@ -232,6 +245,8 @@ class AsyncClient:
         >>> if lock := await client.try_lock("nightly-report", lease):
         ...     async with lock:
         ...         pass
+
+        Keep the result in a variable: a lock is released when nothing refers to it.
         """
         return await self.keyspace().try_lock(name, lease, holder=holder)
 
@@ -257,7 +272,8 @@ class AsyncKeyspace(Generic[K]):
     * `deadline`: how long the operation may take, in seconds. For scans: each page.
 
     All writes accept `session`, which will see the write, and `deadline`. A write has at most one condition: `if_absent`,
-    `if_present`, `if_version` or `if_value`. If it is not met, nothing changes and `Written.applied` is false.
+    `if_present`, `if_version` or `if_value`. If it is not met, nothing changes and `Written.applied` is false. So is the
+    result itself in an `if`.
     """
 
     def __init__(self, rows: Rows, name: str) -> None:
@@ -626,6 +642,8 @@ class AsyncKeyspace(Generic[K]):
         self, key: Key, lease: AsyncLease, *, holder: Value = "", within: Seconds | None = None
     ) -> AsyncLock:
         """Takes a lock: writes a row with this key as soon as there is none. The arguments are those of `client.lock`."""
+        if within is None:
+            refuse_deadlock(self._rows, key, is_async=True)
         return AsyncLock(await _Lock.take(self._rows, key, lease._lease, holder, within), self._rows)
 
     async def try_lock(self, key: Key, lease: AsyncLease, *, holder: Value = "") -> AsyncLock | None:
@@ -671,7 +689,7 @@ class AsyncScan(Generic[K]):
 
 
 class AsyncWatch(Generic[K]):
-    """The changes of some rows, as an iterator without an end. `keyspace.watch()` and `keyspace.watch_prefix()` make it.
+    """The changes of some rows, as an iterator that only `close` ends. `keyspace.watch()` and `watch_prefix()` make it.
 
     For each key the events are in order, and none is missing or comes twice, whatever happens to partitions and nodes.
     Short outages only delay them. After an error, you may go on: the watch continues at the same place.
@@ -698,6 +716,8 @@ class AsyncWatch(Generic[K]):
 
     async def __anext__(self) -> Event[K]:
         while (event := self._changes.take()) is None:
+            if self._changes.is_closed:
+                raise StopAsyncIteration
             with waiting_for_changes():
                 await self._changes.ready(None)
         return Event(*event)
@@ -729,6 +749,13 @@ class AsyncWatch(Generic[K]):
         Store it together with the effect of the events. Then each takes effect once, also if the program is stopped.
         """
         return self._changes.token
+
+    def close(self) -> None:
+        """Stops following the rows. Loops over the watch end, and calls that wait return without an event.
+
+        Later calls raise `RuntimeError`, but `token` stays.
+        """
+        self._changes.close()
 
 
 class AsyncMirror(Generic[K]):
@@ -853,12 +880,27 @@ class AsyncLease:
 class AsyncLock:
     """A lock that this program holds. `client.lock()` and `keyspace.lock()` take one.
 
-    It is released when the `with` block ends, or else with its lease. A program that stood still may hold it no more without
-    knowing that. To be sure, make your changes in a transaction with `t.require_lock(lock)`.
+    It is released when the `with` block ends, when nothing refers to it any more, and when the program ends normally. So
+    `if client.try_lock(…):` releases it at once, with a `LockDroppedWarning`. At the latest, it ends with its lease.
+
+    A program that stood still may hold it no more without knowing that. To be sure, make your changes in a transaction with
+    `t.require_lock(lock)`.
     """
 
     def __init__(self, lock: _Lock, rows: Rows) -> None:
-        self._lock, self._rows = lock, rows
+        self._lock = lock
+        self._rows = rows
+        self._origin = Origin(is_async=True)
+        note_holder(lock)
+
+    def __del__(self) -> None:
+        try:
+            is_dropped = self._lock.is_held and not sys.is_finalizing()
+        except RuntimeError:  # it belongs to the process that was forked
+            return
+        if is_dropped and not self._origin.was_kept(sys._getframe().f_back):
+            message = "nothing keeps this lock, so it is released; keep it in a variable and release it, or use `with`"
+            warnings.warn(message, LockDroppedWarning, stacklevel=2)
 
     @property
     def version(self) -> int:
@@ -870,9 +912,17 @@ class AsyncLock:
         """Whether the lock is sure to be held at this moment."""
         return self._lock.is_held
 
-    async def release(self) -> None:
-        """Releases the lock. If no node could do it, the lock is released when its lease ends."""
-        await self._lock.release()
+    async def wait_until_lost(self) -> None:
+        """Waits until the lock is not held any more: its lease has ended, its row has changed, or it was released."""
+        with waiting_for_changes():
+            await self._lock.wait_until_lost()
+
+    async def release(self) -> bool:
+        """Releases the lock, and returns whether it was held until now. A lost lock is no error, nor is a second release.
+
+        After an error or a cancellation, the client goes on trying for as long as the lease lasts.
+        """
+        return await self._lock.release()
 
     async def __aenter__(self) -> Self:
         return self
@@ -939,7 +989,9 @@ class AsyncBatch(Generic[K]):
         session: Session | None = None,
         deadline: Seconds | None = None,
     ) -> BatchWritten[K]:
-        """Sends the items. The batch is empty afterwards.
+        """Sends the items, and empties the batch.
+
+        If errors have kept all items from being applied, they stay for another `write`. To add an item discards them.
 
         Each row is written on its own, and can fail on its own: see `BatchWritten.items`. With `atomic`, all items are
         applied or none.
@@ -1014,7 +1066,7 @@ class AsyncTransaction:
 
         So a program that has lost the lock without knowing it changes nothing.
         """
-        self._run.require_lock(lock._rows, lock._lock)
+        self._run.require_lock(lock._lock)
 
     def discard_writes(self) -> None:
         """Forgets all writes so far."""

@@ -22,6 +22,10 @@ class LeaseDroppedWarning(RuntimeWarning):
     """A lease with rows has ended because nothing refers to it. Python would hide a `ResourceWarning` by default."""
 
 
+class LockDroppedWarning(RuntimeWarning):
+    """A lock was released because the program did not keep it, as in `if client.try_lock(…):`."""
+
+
 class MeridianError(Exception):
     """Why an operation failed, and for a write, whether it was applied.
 
@@ -73,7 +77,7 @@ class MeridianError(Exception):
 
     @property
     def maybe_applied(self) -> bool:
-        """Whether the write was or may have been applied. Read the row before you repeat such a write."""
+        """Whether the write was or may have been applied, or may still be. Repeat such a write only with a condition."""
         return self.outcome in ("applied", "unknown")
 
     def __str__(self) -> str:

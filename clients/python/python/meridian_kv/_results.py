@@ -29,12 +29,15 @@ class Page(Generic[K]):
 
 @dataclass(frozen=True)
 class BatchWritten(Generic[K]):
-    """The result of a batch."""
+    """The result of a batch. In an `if`, it is true if every item was applied."""
 
     #: Whether every item was applied.
     applied: bool
     #: One result for each item, in the order of the items. An item that failed has its error here.
     items: list[Written[K] | MeridianError]
+
+    def __bool__(self) -> bool:
+        return self.applied
 
 
 @dataclass(frozen=True)

@@ -3,11 +3,15 @@
 //! The thread that runs the requests never waits for the interpreter: it puts answers into a list and rings a bell, which
 //! is a socket that the event loop watches. Answers that arrive together ring once. The event loop then takes all of them
 //! and sets the results of their futures.
+//!
+//! Each future can stop its request: see `python/meridian_kv/_answer.py`.
 
+use super::link::Link;
 use crate::errors;
+use futures_util::future::AbortHandle;
 use meridian::client::Error;
 use parking_lot::Mutex;
-use pyo3::{intern, prelude::*, types::PyTuple};
+use pyo3::{intern, prelude::*, sync::PyOnceLock, types::PyTuple};
 use slab::Slab;
 use std::{
     io::{Read as _, Write as _},
@@ -19,13 +23,13 @@ use std::{
 };
 
 /// Makes the Python object of an answer. It runs in the thread of the event loop.
-pub(crate) type Answer = Result<Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>, Error>;
+pub(super) type Answer = Result<Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>, Error>;
 
 /// The futures of one event loop that wait for answers.
 #[pyclass(frozen)]
-pub(crate) struct Mailbox {
+pub(super) struct Mailbox {
     event_loop: Py<PyAny>,
-    waiting: Mutex<Slab<Py<PyAny>>>,
+    waiting: Mutex<Slab<(Py<PyAny>, AbortHandle)>>,
     answers: Arc<Answers>,
     bell: UnixStream,
 }
@@ -38,14 +42,27 @@ struct Answers {
 }
 
 /// Where the answer to one request goes. If it is dropped without an answer, the request fails.
-pub(crate) struct Address {
+pub(super) struct Address {
     answers: Arc<Answers>,
     index: Option<usize>,
+    /// For a write that began without a connection: the link for which it waits.
+    connecting: Option<Arc<Link>>,
+}
+
+/// Stops a request when it is called.
+#[pyclass(frozen)]
+struct Stop(AbortHandle);
+
+#[pymethods]
+impl Stop {
+    fn __call__(&self) {
+        self.0.abort();
+    }
 }
 
 impl Mailbox {
     /// Makes a mailbox for the running event loop, and has the loop watch its bell.
-    pub(crate) fn new(event_loop: &Bound<'_, PyAny>) -> PyResult<Py<Self>> {
+    pub(super) fn new(event_loop: &Bound<'_, PyAny>) -> PyResult<Py<Self>> {
         let py = event_loop.py();
         let (bell, other_end) = UnixStream::pair()?;
         bell.set_nonblocking(true)?;
@@ -60,19 +77,27 @@ impl Mailbox {
     }
 
     /// The event loop to which the answers go.
-    pub(crate) fn event_loop(&self) -> &Py<PyAny> {
+    pub(super) fn event_loop(&self) -> &Py<PyAny> {
         &self.event_loop
     }
 
-    /// Makes a future of the event loop, and the address for its answer.
-    pub(crate) fn expect(&self, py: Python<'_>) -> PyResult<(Py<PyAny>, Address)> {
-        let future = self.event_loop.call_method0(py, intern!(py, "create_future"))?;
-        let index = self.waiting.lock().insert(future.clone_ref(py));
-        Ok((future, Address { answers: Arc::clone(&self.answers), index: Some(index) }))
+    /// Makes a future of the running event loop, and the address for its answer. Cancelling the future uses `stop`.
+    pub(super) fn expect(
+        &self,
+        py: Python<'_>,
+        stop: AbortHandle,
+        connecting: Option<Arc<Link>>,
+    ) -> PyResult<(Py<PyAny>, Address)> {
+        static FUTURE: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
+        let future = FUTURE.import(py, "meridian_kv._answer", "Answer")?.call0()?.unbind();
+        future.setattr(py, intern!(py, "stop"), Stop(stop.clone()))?;
+        let index = self.waiting.lock().insert((future.clone_ref(py), stop));
+        Ok((future, Address { answers: Arc::clone(&self.answers), index: Some(index), connecting }))
     }
 
-    /// Has the event loop forget the mailbox when the last answer has come.
-    pub(crate) fn close(&self) {
+    /// Stops all requests. The event loop forgets the mailbox when the last answer has come.
+    pub(super) fn close(&self) {
+        self.waiting.lock().iter().for_each(|(_, (_, stop))| stop.abort());
         self.answers.is_closed.store(true, Ordering::Release);
         self.answers.ring();
     }
@@ -86,7 +111,7 @@ impl Mailbox {
         while (&self.bell).read(&mut rings).is_ok_and(|count| count == rings.len()) {}
         let ready = std::mem::take(&mut *self.answers.ready.lock());
         for (index, answer) in ready {
-            let future = self.waiting.lock().remove(index);
+            let (future, _stop) = self.waiting.lock().remove(index);
             resolve(future.bind(py), answer)?;
         }
         if self.answers.is_closed.load(Ordering::Acquire) && self.waiting.lock().is_empty() {
@@ -121,7 +146,7 @@ impl Answers {
 impl Address {
     /// Delivers the answer. Must be called in a task: the bell rings after the tasks that are ready now, so that answers
     /// that came in one message wake the event loop once.
-    pub(crate) fn deliver(mut self, answer: Answer) {
+    pub(super) fn deliver(mut self, answer: Answer) {
         if self.put(answer) {
             let answers = Arc::clone(&self.answers);
             tokio::spawn(async move { answers.ring() });
@@ -139,8 +164,12 @@ impl Address {
 
 impl Drop for Address {
     fn drop(&mut self) {
-        // The client was closed.
-        if self.put(Err(errors::closed())) {
+        if self.index.is_none() {
+            return;
+        }
+        // The client was closed, or the future was cancelled and ignores this.
+        let error = self.connecting.as_deref().map_or_else(errors::closed, Link::error_of_closed_write);
+        if self.put(Err(error)) {
             self.answers.ring();
         }
     }

@@ -6,12 +6,14 @@
 //!
 //! The client of an event loop may not block its thread, so the thread in the background runs all of its tasks. Requests
 //! that are submitted while it works wake it once.
+//!
+//! After the client was closed, that thread gives releases of locks a moment to finish. Then it drops all tasks, and with
+//! them all connections and dials.
 
-use crate::errors;
 use parking_lot::Mutex;
 use pyo3::{exceptions::PyOSError, prelude::*};
 use std::{
-    future::Future,
+    future::{Future, poll_fn},
     io,
     pin::{Pin, pin},
     sync::{
@@ -22,22 +24,24 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    runtime::{Builder, EnterGuard, Runtime},
-    sync::Notify,
-    task::yield_now,
+    runtime::{Builder, Handle, Runtime},
+    sync::{Notify, watch},
+    task::{JoinHandle, yield_now},
     time::timeout,
 };
 
 /// A waiting thread looks this often whether it got a signal, such as that of Ctrl-C.
 const SIGNALS_EVERY: Duration = Duration::from_millis(50);
-/// The thread in the background takes over when no request has begun for this time.
+/// The thread in the background takes over when no caller has run the tasks for this time.
 const IDLE: Duration = Duration::from_millis(50);
+/// How long clean-ups go on after the client was closed, or after the program has ended.
+pub(crate) const CLEAN_UP_MAX: Duration = Duration::from_millis(500);
 
 /// A future without a result, which the thread in the background runs.
 type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Runs the futures of one client. Dropping it ends them.
-pub(crate) struct Engine {
+pub(super) struct Engine {
     is_async: bool,
     shared: Arc<Shared>,
 }
@@ -47,66 +51,84 @@ struct Shared {
     is_closed: AtomicBool,
     /// Wakes the thread in the background: a caller wants to run the tasks, there are new ones, or the end has come.
     wake: Notify,
-    /// Number of calls of [`Engine::wait`].
+    /// Counts the callers that had to wait, and so have run the tasks.
     waits: AtomicU64,
     submitted: Mutex<Vec<Task>>,
+    /// Each clean-up under way has a receiver.
+    clean_ups: watch::Sender<()>,
 }
 
 impl Engine {
     /// `is_async`: the client is used from event loops, with [`Self::submit`] instead of [`Self::wait`].
-    pub(crate) fn new(is_async: bool) -> PyResult<Self> {
+    pub(super) fn new(is_async: bool) -> PyResult<Self> {
         let shared = Shared {
             runtime: Builder::new_current_thread().enable_all().build()?,
             is_closed: AtomicBool::new(false),
             wake: Notify::new(),
             waits: AtomicU64::new(0),
             submitted: Mutex::default(),
+            clean_ups: watch::Sender::new(()),
         };
         let shared = Arc::new(shared);
         let background = Arc::clone(&shared);
         let run = if is_async { Shared::run_submitted } else { Shared::run_while_idle };
-        let thread = thread::Builder::new().name("meridian".to_owned()).spawn(move || run(&background));
+        let thread = thread::Builder::new().name("meridian".to_owned()).spawn(move || {
+            run(&background);
+            background.finish_clean_ups();
+        });
         thread.map_err(|error: io::Error| PyOSError::new_err(format!("cannot start a thread: {error}")))?;
         Ok(Self { is_async, shared })
     }
 
     /// Whether the client is used from event loops.
-    pub(crate) fn is_async(&self) -> bool {
+    pub(super) fn is_async(&self) -> bool {
         self.is_async
     }
 
-    /// Waits for a future without holding the interpreter. Other threads of Python go on.
+    /// Waits for a future without holding the interpreter. Other threads of Python go on. `None`: the client was closed.
     ///
     /// # Errors
-    /// What a signal handler raises, such as `KeyboardInterrupt`, or that the client was closed. The future is dropped then.
-    pub(crate) fn wait<T: Send>(&self, py: Python<'_>, future: impl Future<Output = T> + Send) -> PyResult<T> {
+    /// What a signal handler raises, such as `KeyboardInterrupt`. The future is dropped then.
+    pub(super) fn wait<T: Send>(&self, py: Python<'_>, future: impl Future<Output = T> + Send) -> PyResult<Option<T>> {
         // A future that is dropped early may begin tasks, for example to release a lock.
-        let _context = self.enter();
+        let _context = self.shared.runtime.enter();
         let mut future = pin!(future);
         loop {
             if let Some(answer) = py.detach(|| self.shared.run_until_signals_are_due(future.as_mut())) {
-                return Ok(answer);
+                return Ok(Some(answer));
             }
             py.check_signals()?;
             if self.shared.is_closed() {
-                return Err(errors::to_python(py, &errors::closed()));
+                return Ok(None);
             }
         }
     }
 
-    /// Lets this thread begin tasks of the client, until the guard is dropped.
-    pub(crate) fn enter(&self) -> EnterGuard<'_> {
-        self.shared.runtime.enter()
+    pub(super) fn runtime(&self) -> &Handle {
+        self.shared.runtime.handle()
+    }
+
+    /// Begins a task that frees something on the cluster. No cancellation ends it, and it outlasts [`Self::close`] by up to
+    /// [`CLEAN_UP_MAX`].
+    pub(super) fn clean_up<T: Send + 'static>(
+        &self,
+        future: impl Future<Output = T> + Send + 'static,
+    ) -> JoinHandle<T> {
+        let under_way = self.shared.clean_ups.subscribe();
+        self.shared.runtime.spawn(async move {
+            let _under_way = under_way;
+            future.await
+        })
     }
 
     /// Ends all waits and all tasks.
-    pub(crate) fn close(&self) {
+    pub(super) fn close(&self) {
         self.shared.is_closed.store(true, Ordering::Release);
         self.shared.wake.notify_one();
     }
 
     /// Has the thread in the background run a future. After the client was closed, drops it.
-    pub(crate) fn submit(&self, task: Task) {
+    pub(super) fn submit(&self, task: Task) {
         let mut submitted = self.shared.submitted.lock();
         if self.shared.is_closed() {
             return;
@@ -125,11 +147,17 @@ impl Drop for Engine {
 }
 
 impl Shared {
-    fn run_until_signals_are_due<F: Future>(&self, future: Pin<&mut F>) -> Option<F::Output> {
-        self.waits.fetch_add(1, Ordering::Relaxed);
-        // Ends the turn of the thread in the background. If that thread misses this, the answer comes nevertheless: that
-        // thread then runs the tasks, and only this one request takes longer.
-        self.wake.notify_waiters();
+    fn run_until_signals_are_due<F: Future>(&self, mut future: Pin<&mut F>) -> Option<F::Output> {
+        // A future that is ready at once runs no task, so it must leave them to the thread in the background.
+        let mut has_waited = false;
+        let future = poll_fn(|context| {
+            let answer = future.as_mut().poll(context);
+            if answer.is_pending() && !has_waited {
+                has_waited = true;
+                self.take_over();
+            }
+            answer
+        });
         self.runtime.block_on(async {
             let answer = timeout(SIGNALS_EVERY, future).await.ok();
             if answer.is_none() {
@@ -139,6 +167,18 @@ impl Shared {
             }
             answer
         })
+    }
+
+    /// Ends the turn of the thread in the background. If that thread misses this, the answer comes nevertheless: that thread
+    /// then runs the tasks, and only this one request takes longer.
+    fn take_over(&self) {
+        self.waits.fetch_add(1, Ordering::Relaxed);
+        self.wake.notify_waiters();
+    }
+
+    fn finish_clean_ups(&self) {
+        // What is left ends with its lease.
+        let _late = self.runtime.block_on(async { timeout(CLEAN_UP_MAX, self.clean_ups.closed()).await });
     }
 
     fn is_closed(&self) -> bool {
