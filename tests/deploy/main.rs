@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test stops at what it did not expect")]
 
 mod containers;
+mod monitoring;
 mod scripts;
 
 use std::path::PathBuf;
