@@ -16,6 +16,7 @@ from meridian_kv import (
     AsyncKeyspace,
     AsyncLease,
     Client,
+    DeadlineExceededError,
     Keyspace,
     Lease,
     LockDroppedWarning,
@@ -86,6 +87,18 @@ async def test_a_lock_that_a_task_returns_must_be_released(async_client: AsyncCl
     async with async_client.lease(600) as lease:
         with pytest.warns(LockDroppedWarning):
             await take(lease)
+
+
+@pytest.mark.parametrize("method", ["lock", "try_lock"])
+async def test_a_lock_that_is_lost_while_the_loop_is_busy_is_not_returned(
+    rows: Keyspace[bytes], async_rows: AsyncKeyspace[bytes], lease: Lease, method: str
+) -> None:
+    taking = asyncio.ensure_future(getattr(async_rows, method)("lock", lease))
+    await asyncio.sleep(0)
+    eventually(lambda: rows.get("lock"))
+    lease.revoke()
+    with suppress(DeadlineExceededError):
+        assert await taking is None
 
 
 def test_a_release_tells_whether_the_lock_was_lost(rows: Keyspace[bytes], lease: Lease) -> None:

@@ -644,12 +644,16 @@ class AsyncKeyspace(Generic[K]):
         """Takes a lock: writes a row with this key as soon as there is none. The arguments are those of `client.lock`."""
         if within is None:
             refuse_deadlock(self._rows, key, is_async=True)
-        return AsyncLock(await _Lock.take(self._rows, key, lease._lease, holder, within), self._rows)
+        # A lock can be lost while its answer waits for a busy program.
+        while not (taken := await _Lock.take(self._rows, key, lease._lease, holder, within)).is_held:
+            del taken
+            within = None if within is None else 0
+        return AsyncLock(taken, self._rows)
 
     async def try_lock(self, key: Key, lease: AsyncLease, *, holder: Value = "") -> AsyncLock | None:
         """Takes a lock if it is free now, as `client.try_lock` does."""
         taken = await _Lock.try_take(self._rows, key, lease._lease, holder)
-        return None if taken is None else AsyncLock(taken, self._rows)
+        return AsyncLock(taken, self._rows) if taken and taken.is_held else None
 
 
 class AsyncScan(Generic[K]):

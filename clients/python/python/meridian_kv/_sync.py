@@ -640,12 +640,16 @@ class Keyspace(Generic[K]):
         """Takes a lock: writes a row with this key as soon as there is none. The arguments are those of `client.lock`."""
         if within is None:
             refuse_deadlock(self._rows, key, is_async=False)
-        return Lock(_Lock.take(self._rows, key, lease._lease, holder, within), self._rows)
+        # A lock can be lost while its answer waits for a busy program.
+        while not (taken := _Lock.take(self._rows, key, lease._lease, holder, within)).is_held:
+            del taken
+            within = None if within is None else 0
+        return Lock(taken, self._rows)
 
     def try_lock(self, key: Key, lease: Lease, *, holder: Value = "") -> Lock | None:
         """Takes a lock if it is free now, as `client.try_lock` does."""
         taken = _Lock.try_take(self._rows, key, lease._lease, holder)
-        return None if taken is None else Lock(taken, self._rows)
+        return Lock(taken, self._rows) if taken and taken.is_held else None
 
 
 class Scan(Generic[K]):
