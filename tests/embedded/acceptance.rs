@@ -1,7 +1,8 @@
 //! Acceptance tests: each operation that Meridian was asked to have, as its users would check it.
 
 use crate::support::{
-    Cluster, between, eventually, get, increment, keys_of, level, pages, put, reason, refusal, scan, shared, text,
+    Cluster, Metrics, between, eventually, get, increment, keys_of, level, pages, put, reason, refusal, scan, text,
+    virtual_time,
 };
 use futures_util::TryStreamExt as _;
 use meridian::{
@@ -12,9 +13,9 @@ use meridian::{
 use std::collections::BTreeSet;
 
 /// S0: string keys, inclusive ranges, over partitions.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn inclusive_string_ranges_are_whole_sorted_and_without_duplicates_over_partitions() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     cluster.create_split("words", &["b", "c", "m"], 3).await;
     let words = cluster.client().await.keyspace("words");
@@ -42,9 +43,9 @@ async fn inclusive_string_ranges_are_whole_sorted_and_without_duplicates_over_pa
 }
 
 /// S1: integer keys, half-open ranges.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn half_open_integer_ranges_and_their_edges() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     const M: u64 = 1_000;
     let cluster = Cluster::start(3, 3).await;
     cluster.create_even("numbers", M, v1::Layout::Ordered, 4).await;
@@ -87,9 +88,9 @@ async fn half_open_integer_ranges_and_their_edges() {
 }
 
 /// S2: rows that do not exist.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn absent_rows_are_answers_and_a_deleted_row_is_absent_on_every_replica() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     cluster.create_split("rows", &[], 3).await;
     let partition = cluster.led("rows").await.id;
@@ -131,10 +132,10 @@ async fn absent_rows_are_answers_and_a_deleted_row_is_absent_on_every_replica() 
 }
 
 /// S2: an eventual get finds a row that the asked replica does not have yet, because the node then asks the leader.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn an_eventual_get_right_after_the_write_finds_the_row_through_every_node() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     cluster.create_split("rows", &[], 3).await;
     let mut kvs = vec![cluster.kv(0).await, cluster.kv(1).await, cluster.kv(2).await];
@@ -148,60 +149,13 @@ async fn an_eventual_get_right_after_the_write_finds_the_row_through_every_node(
     }
 }
 
-/// S2: the same without a leader. The node then asks the other members.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_eventual_get_finds_a_row_that_its_replica_has_missed() {
-    let _turn = shared().await;
-    let mut cluster = Cluster::on_disk(5, 5).await;
-    cluster.create_split("rows", &[], 5).await;
-    let partition = cluster.led("rows").await.id;
-    let leader = cluster.index_of(cluster.led("rows").await.leader);
-    let missed = (leader + 1) % 5;
-    cluster.dev.kill(missed);
-    let through = cluster.running()[0];
-    cluster.kv(through).await.put(put("rows", "late", "there")).await.unwrap();
-    // One member that has the row stays. Together with the one that missed it, that is no quorum, so the latter cannot
-    // catch up.
-    let keeper = (leader + 2) % 5;
-    let mut pipe = cluster.pipe(keeper).await;
-    eventually("the row on the member that stays", async || {
-        let own = pipe.get(partition, get("rows", "late", level(v1::Consistency::Eventual))).await.unwrap();
-        own.found.then_some(())
-    })
-    .await;
-    for index in (0..5).filter(|index| *index != missed && *index != keeper) {
-        cluster.dev.kill(index);
-    }
-    cluster.dev.restart(missed).await.unwrap();
-    let mut pipe = eventually("the member that is back hosts its replica", async || {
-        let mut pipe = cluster.pipe(missed).await;
-        let own = pipe.get(partition, get("rows", "late", level(v1::Consistency::Eventual))).await;
-        own.is_ok().then_some(pipe)
-    })
-    .await;
-    let own = pipe.get(partition, get("rows", "late", level(v1::Consistency::Eventual))).await.unwrap();
-    assert!(!own.found, "this replica has missed the row");
-    let mut kv = cluster.kv(missed).await;
-    // The connection between the two may still be coming up.
-    let reply = eventually("the row by way of the other member", async || {
-        let reply = kv.get(get("rows", "late", level(v1::Consistency::Eventual))).await.unwrap().into_inner();
-        reply.found.then_some(reply)
-    })
-    .await;
-    let read = reply.read.unwrap();
-    assert_eq!(read.node, cluster.id_of(keeper), "the reply says who had it");
-    assert_eq!(read.consistency(), v1::Consistency::Eventual);
-    let weak = v1::ReadOptions { confirm_absent: Some(false), ..level(v1::Consistency::Eventual).unwrap() };
-    let unconfirmed = kv.get(get("rows", "late", Some(weak))).await.unwrap().into_inner();
-    assert!(!unconfirmed.found && unconfirmed.read.unwrap().node == cluster.id_of(missed), "not asked to confirm");
-}
-
 /// S0: a range over several partitions transfers no more rows than it returns.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_range_transfers_hardly_more_rows_than_it_returns() {
-    let _turn = crate::support::alone().await;
+    let _time = virtual_time();
     const ROWS: u64 = 1_600;
+    let metrics = Metrics::of_this_test();
     let cluster = Cluster::start(3, 3).await;
     cluster.create_even("numbers", ROWS, v1::Layout::Ordered, 16).await;
     let client = cluster.client().await;
@@ -214,26 +168,29 @@ async fn a_range_transfers_hardly_more_rows_than_it_returns() {
     for n in 1_000..ROWS {
         numbers.put(n, vec![b'x'; 100]).await.unwrap();
     }
-    let moved = async || crate::ports::surface::metric(&cluster, "meridian_scan_rows_returned_total").await;
+    let moved = || metrics.sum("meridian_scan_rows_returned_total");
     for limit in [1, 10, 99, 100, 101, 150, 250, 500, 1_599, 1_600] {
         for reverse in [false, true] {
-            let before = moved().await;
+            let before = moved();
             let scan = numbers.scan(..).limit(limit);
             let scan = if reverse { scan.reverse() } else { scan };
             assert_eq!(scan.await.unwrap().len() as u64, limit);
-            let rows = moved().await - before;
-            assert!(rows <= limit as f64 * 1.1, "{rows} rows were moved for {limit} (reverse: {reverse})");
+            let rows = moved() - before;
+            assert!(
+                (limit as f64..=limit as f64 * 1.1).contains(&rows),
+                "{rows} rows were moved for {limit} (reverse: {reverse})"
+            );
         }
     }
-    let before = moved().await;
+    let before = moved();
     assert_eq!(numbers.count(..).await.unwrap(), ROWS);
-    assert_eq!(moved().await, before, "a count moves no rows");
+    assert_eq!(moved(), before, "a count moves no rows");
     let request = v1::ScanRequest { keys_only: true, ..scan("numbers", None) };
     let all = pages(&mut cluster.kv(0).await, request).await.unwrap();
     assert!(all.iter().flat_map(|page| &page.rows).all(|row| row.value.is_empty()), "keys only means keys only");
     assert_eq!(all.iter().map(|page| page.rows.len()).sum::<usize>() as u64, ROWS);
     // Pages asked for one by one, by token, move no more either.
-    let before = moved().await;
+    let before = moved();
     let mut request = v1::ScanRequest { page_rows: 150, ..scan("numbers", None) };
     let (mut kv, mut rows) = (cluster.kv(1).await, 0);
     loop {
@@ -245,15 +202,15 @@ async fn a_range_transfers_hardly_more_rows_than_it_returns() {
         request.page_token = page.next_page_token;
     }
     assert_eq!(rows, ROWS);
-    let rows = moved().await - before;
+    let rows = moved() - before;
     assert!(rows <= ROWS as f64 * 1.1, "{rows} rows were moved for {ROWS} in pages");
 }
 
 /// The remaining operations, on every node.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn every_operation_works_through_every_node() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     cluster.create_split("all", &["h", "p"], 3).await;
     for index in 0..3 {
@@ -305,4 +262,55 @@ pub(crate) async fn every_operation(kv: &mut v1::kv_client::KvClient<tonic::tran
     assert_eq!(kv.delete_range(some).await.unwrap().into_inner().deleted, 4);
     let rest = v1::DeleteRangeRequest { keyspace: keyspace.into(), ..Default::default() };
     assert_eq!(kv.delete_range(rest).await.unwrap().into_inner().deleted, 2);
+}
+
+mod real_clock {
+    use super::*;
+
+    /// S2: the same without a leader. The node then asks the other members.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_eventual_get_finds_a_row_that_its_replica_has_missed() {
+        let mut cluster = Cluster::on_disk(5, 5).await;
+        cluster.create_split("rows", &[], 5).await;
+        let partition = cluster.led("rows").await.id;
+        let leader = cluster.index_of(cluster.led("rows").await.leader);
+        let missed = (leader + 1) % 5;
+        cluster.dev.kill(missed);
+        let through = cluster.running()[0];
+        cluster.kv(through).await.put(put("rows", "late", "there")).await.unwrap();
+        // One member that has the row stays. Together with the one that missed it, that is no quorum, so the latter cannot
+        // catch up.
+        let keeper = (leader + 2) % 5;
+        let mut pipe = cluster.pipe(keeper).await;
+        eventually("the row on the member that stays", async || {
+            let own = pipe.get(partition, get("rows", "late", level(v1::Consistency::Eventual))).await.unwrap();
+            own.found.then_some(())
+        })
+        .await;
+        for index in (0..5).filter(|index| *index != missed && *index != keeper) {
+            cluster.dev.kill(index);
+        }
+        cluster.dev.restart(missed).await.unwrap();
+        let mut pipe = eventually("the member that is back hosts its replica", async || {
+            let mut pipe = cluster.pipe(missed).await;
+            let own = pipe.get(partition, get("rows", "late", level(v1::Consistency::Eventual))).await;
+            own.is_ok().then_some(pipe)
+        })
+        .await;
+        let own = pipe.get(partition, get("rows", "late", level(v1::Consistency::Eventual))).await.unwrap();
+        assert!(!own.found, "this replica has missed the row");
+        let mut kv = cluster.kv(missed).await;
+        // The connection between the two may still be coming up.
+        let reply = eventually("the row by way of the other member", async || {
+            let reply = kv.get(get("rows", "late", level(v1::Consistency::Eventual))).await.unwrap().into_inner();
+            reply.found.then_some(reply)
+        })
+        .await;
+        let read = reply.read.unwrap();
+        assert_eq!(read.node, cluster.id_of(keeper), "the reply says who had it");
+        assert_eq!(read.consistency(), v1::Consistency::Eventual);
+        let weak = v1::ReadOptions { confirm_absent: Some(false), ..level(v1::Consistency::Eventual).unwrap() };
+        let unconfirmed = kv.get(get("rows", "late", Some(weak))).await.unwrap().into_inner();
+        assert!(!unconfirmed.found && unconfirmed.read.unwrap().node == cluster.id_of(missed), "not asked to confirm");
+    }
 }

@@ -1,7 +1,6 @@
 //! The programs in `examples/` run.
 
-use crate::support::{Cluster, PATIENCE, shared};
-use meridian::client::Client;
+use crate::support::{Cluster, virtual_time};
 
 #[allow(dead_code, reason = "their main functions are for `cargo run --example`")]
 #[path = "../../examples/basics.rs"]
@@ -25,12 +24,11 @@ mod sessions;
 #[path = "../../examples/transactions.rs"]
 mod transactions;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn every_example_succeeds_on_a_new_cluster_and_again() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
-    // The examples do not retry, and the machine may be busy.
-    let client = Client::builder(cluster.dev.addresses()).deadline(PATIENCE).connect().await.unwrap();
+    let client = cluster.client().await;
     for _ in 0..2 {
         basics::run(client.clone()).await.unwrap();
         ranges::run(client.clone()).await.unwrap();

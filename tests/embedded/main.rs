@@ -1,7 +1,11 @@
 //! Tests of whole clusters over real gRPC, as users of the client library or of another language see them.
 //!
-//! Every test starts its own cluster in this process, on its own loopback ports. A test that measures time runs alone
-//! ([`support::alone`]); the others run at the same time ([`support::shared`]).
+//! Every test starts its own cluster in this process. Most tests run in [virtual time](meridian::env::VirtualTime): their
+//! nodes store everything in memory, connections are pipes, and the clock advances only when all tasks wait. So the load of the
+//! machine changes nothing, and limits on time are exact.
+//!
+//! A test that needs data directories, threads or another program stands in a module `real_clock`. It uses loopback ports, and
+//! asserts no duration.
 
 #![expect(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 

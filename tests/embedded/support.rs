@@ -1,8 +1,11 @@
 //! Starts clusters for the tests, and helps to send requests to them.
 
 use bytes::Bytes;
+use http::Uri;
+use hyper_util::rt::TokioIo;
 use meridian::{
     client::{Client, Reason},
+    env::{VirtualTime, net},
     key::PartitionId,
     node::{Node, config::NodeConfig},
     proto::{
@@ -12,29 +15,78 @@ use meridian::{
     server::dev::{DevCluster, DevConfig},
     telemetry::{LogFormat, install_logs},
 };
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use metrics::LocalRecorderGuard;
+use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusRecorder};
+use std::{collections::BTreeMap, fmt::Display, io, sync::Arc, time::Duration};
 use tempfile::TempDir;
 use tokio::{
-    sync::{RwLock, RwLockReadGuard, RwLockWriteGuard, mpsc},
+    sync::mpsc,
     time::{Instant, sleep, timeout},
 };
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming, transport::Channel};
+use tonic::{
+    Status, Streaming,
+    transport::{Channel, Endpoint},
+};
 use v1::{admin_client::AdminClient, kv_client::KvClient, reply, request, topology_client::TopologyClient};
 
 /// Most time that a test waits for something.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
-static MACHINE: RwLock<()> = RwLock::const_new(());
-
-/// Lets a test run at the same time as others.
-pub(crate) async fn shared() -> RwLockReadGuard<'static, ()> {
-    MACHINE.read().await
+/// Lets the test run in virtual time until it drops the result. The test needs `#[tokio::test(start_paused = true)]`.
+pub(crate) fn virtual_time() -> VirtualTime {
+    VirtualTime::begin()
 }
 
-/// Lets a test run while no other test of this binary does.
-pub(crate) async fn alone() -> RwLockWriteGuard<'static, ()> {
-    MACHINE.write().await
+/// A channel of plain gRPC. It connects for the first call, and again when it has lost its connection.
+pub(crate) fn lazy_channel(address: impl Display) -> Channel {
+    endpoint(address).connect_with_connector_lazy(tower::service_fn(dial))
+}
+
+/// The same, connected at once.
+pub(crate) async fn channel(address: impl Display) -> Result<Channel, tonic::transport::Error> {
+    endpoint(address).connect_with_connector(tower::service_fn(dial)).await
+}
+
+fn endpoint(address: impl Display) -> Endpoint {
+    Endpoint::from_shared(format!("http://{address}")).unwrap()
+}
+
+/// tonic's own connector would open a socket, also in virtual time.
+async fn dial(uri: Uri) -> io::Result<TokioIo<net::Stream>> {
+    let stream = net::Stream::connect(uri.authority().unwrap().as_str()).await?;
+    stream.set_nodelay(true)?;
+    Ok(TokioIo::new(stream))
+}
+
+/// The metrics of the nodes of one test in virtual time. `/metrics` has those of all tests in the process.
+pub(crate) struct Metrics {
+    recorder: &'static PrometheusRecorder,
+    _installed: LocalRecorderGuard<'static>,
+}
+
+impl Metrics {
+    /// Records what nodes count on this thread. Call it before they start.
+    pub(crate) fn of_this_test() -> Self {
+        let recorder = Box::leak(Box::new(PrometheusBuilder::new().build_recorder()));
+        Self { recorder, _installed: metrics::set_default_local_recorder(recorder) }
+    }
+
+    /// The sum of a metric over its labels.
+    pub(crate) fn sum(&self, name: &str) -> f64 {
+        let of_name = |line: &&str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with([' ', '{']));
+        let text = self.recorder.handle().render();
+        text.lines().filter(of_name).map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()).sum()
+    }
+}
+
+/// Starts a development cluster, after a check that the test is named for its clock.
+pub(crate) async fn start_dev(config: DevConfig) -> DevCluster {
+    let is_named_real = std::thread::current().name().unwrap().contains("::real_clock::");
+    assert_ne!(VirtualTime::is_on(), is_named_real, "a test calls `virtual_time`, or stands in a module `real_clock`");
+    assert!(is_named_real || config.data.is_none(), "virtual time does not wait for a log on disk");
+    install_logs(&std::env::var("RUST_LOG").unwrap_or_else(|_| "error".to_owned()), LogFormat::Text);
+    DevCluster::start(config).await.unwrap()
 }
 
 /// Calls `look` until it returns something.
@@ -85,10 +137,15 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Starts nodes that store everything in memory.
     pub(crate) async fn start(nodes: usize, replicas: u32) -> Self {
-        Self::new(nodes, replicas, None, NodeConfig::default()).await
+        Self::start_with(nodes, replicas, NodeConfig::default()).await
     }
 
-    /// Starts nodes with data directories.
+    /// Starts nodes that store everything in memory, with these settings.
+    pub(crate) async fn start_with(nodes: usize, replicas: u32, template: NodeConfig) -> Self {
+        Self::new(nodes, replicas, None, template).await
+    }
+
+    /// Starts nodes with data directories, so that they can be restarted. This needs the real clock.
     pub(crate) async fn on_disk(nodes: usize, replicas: u32) -> Self {
         Self::on_disk_with(nodes, replicas, NodeConfig::default()).await
     }
@@ -104,10 +161,9 @@ impl Cluster {
 
     /// Starts the cluster that `config` describes, with its data in this directory, if there is one.
     pub(crate) async fn of(config: DevConfig, data: Option<TempDir>) -> Self {
-        install_logs(&std::env::var("RUST_LOG").unwrap_or_else(|_| "error".to_owned()), LogFormat::Text);
         let folder = data.as_ref().map(|data| data.path().to_owned());
         let nodes = config.nodes;
-        let dev = DevCluster::start(DevConfig { data: folder, ..config }).await.unwrap();
+        let dev = start_dev(DevConfig { data: folder, ..config }).await;
         let ids = (0..nodes).map(|index| dev.node(index).unwrap().node().unwrap().id().0).collect();
         Self { dev, ids, _data: data }
     }
@@ -119,8 +175,7 @@ impl Cluster {
     }
 
     pub(crate) async fn channel(&self, index: usize) -> Channel {
-        let address = format!("http://{}", self.dev.addresses()[index]);
-        Channel::from_shared(address).unwrap().connect().await.unwrap()
+        channel(&self.dev.addresses()[index]).await.unwrap()
     }
 
     /// A plain gRPC client of one node.

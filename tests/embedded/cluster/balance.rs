@@ -1,8 +1,12 @@
 //! A new node gets its share of the replicas, leaderships go to the preferred nodes, and then nothing moves any more.
 //! The cluster can explain each decision.
 
-use crate::support::{Cluster, alone, eventually};
-use meridian::proto::v1;
+use crate::support::{Cluster, eventually, virtual_time};
+use meridian::{
+    node::config::{NodeConfig, Storage},
+    proto::v1,
+    server,
+};
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::{Instant, sleep};
 
@@ -40,20 +44,11 @@ async fn in_time<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_new_node_gets_its_share_and_then_nothing_moves() {
-    let _turn = alone().await;
-    let mut cluster = Cluster::on_disk(4, 3).await;
-    let late = (0..4).rev().find(|index| cluster.id_of(*index) != 1).unwrap();
-    let late_id = cluster.id_of(late);
-    cluster.dev.kill(late);
-    let first = cluster.running()[0];
-    eventually("the node is missed", async || {
-        let status = cluster.admin(first).await.cluster_status(v1::ClusterStatusRequest {}).await.unwrap().into_inner();
-        status.nodes.iter().any(|node| node.id == late_id && !node.alive).then_some(())
-    })
-    .await;
+    let _time = virtual_time();
+    let cluster = Cluster::start(3, 3).await;
     cluster.create_even("wide", 0, v1::Layout::Hashed, 12).await;
     let client = cluster.client().await;
     let value = "v".repeat(8 << 10);
@@ -61,9 +56,13 @@ async fn a_new_node_gets_its_share_and_then_nothing_moves() {
         client.keyspace("wide").put(format!("key{i:05}"), value.clone()).await.unwrap();
     }
     let before = keyspace(&cluster, "wide").await;
-    assert!(before.partitions.iter().all(|partition| partition.replicas.iter().all(|replica| replica.node != late_id)));
 
-    cluster.dev.restart(late).await.unwrap();
+    let loopback = "127.0.0.1:0".parse().unwrap();
+    let join = cluster.dev.addresses();
+    let config =
+        NodeConfig { storage: Storage::Memory, listen: loopback, http: loopback, join, ..NodeConfig::default() };
+    let late = server::start(config).await.unwrap();
+    let late_id = eventually("the new node has joined", async || late.node()).await.id().0;
     let share = in_time("the late node has its share", async || {
         let now = keyspace(&cluster, "wide").await;
         let even = max_over_mean(&now, 4).is_some_and(|most| most <= 1.25);
@@ -81,7 +80,7 @@ async fn a_new_node_gets_its_share_and_then_nothing_moves() {
         let mut found = None;
         for partition in &before.partitions {
             let request = v1::ExplainPartitionRequest { partition: partition.id };
-            let told = cluster.admin(first).await.explain_partition(request).await.unwrap().into_inner();
+            let told = cluster.admin(0).await.explain_partition(request).await.unwrap().into_inner();
             assert_eq!(told.keyspace, "wide");
             found = told.decisions.into_iter().find(is_move).or(found);
         }
@@ -92,7 +91,7 @@ async fn a_new_node_gets_its_share_and_then_nothing_moves() {
     // Without two of its members, the first partition would have no quorum.
     let members: Vec<u64> = keyspace(&cluster, "wide").await.partitions[0].replicas.iter().map(|r| r.node).collect();
     let if_lost = members[..2].to_vec();
-    let found = cluster.admin(first).await.diagnose(v1::DiagnoseRequest { if_lost }).await.unwrap().into_inner();
+    let found = cluster.admin(0).await.diagnose(v1::DiagnoseRequest { if_lost }).await.unwrap().into_inner();
     assert!(found.without_quorum.contains(&asked), "{found:?}");
     assert!(found.problems.iter().any(|problem| problem.contains("EVENTUAL reads only")), "{found:?}");
 

@@ -2,7 +2,7 @@
 
 use crate::{
     ports::access::Closed,
-    support::{Cluster, PATIENCE, eventually, shared},
+    support::{Cluster, PATIENCE, eventually, virtual_time},
 };
 use futures_util::TryStreamExt as _;
 use meridian::{
@@ -22,55 +22,11 @@ async fn create(client: &Client, name: &str) {
     client.admin().create_keyspace(request).await.unwrap();
 }
 
-#[tokio::test]
-#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
-async fn a_drop_is_undone_with_all_rows_also_after_a_restart() {
-    let _turn = shared().await;
-    let mut cluster = Cluster::on_disk(3, 3).await;
-    let client = cluster.client().await;
-    create(&client, "orders").await;
-    let orders = client.keyspace("orders");
-    let version = orders.put("a", "first").await.unwrap().version;
-    orders.put("z", "last").await.unwrap();
-    let mut watch = orders.watch(..).events();
-    watch.started().await.unwrap();
-    assert!(client.admin().drop_keyspace("orders").await.unwrap());
-    let ended = timeout(PATIENCE, async {
-        while watch.try_next().await?.is_some() {}
-        Ok::<_, meridian::client::Error>(())
-    });
-    assert_eq!(ended.await.unwrap().unwrap_err().kind(), ErrorKind::KeyspaceUnknown);
-    assert_eq!(orders.get("a").await.unwrap_err().kind(), ErrorKind::KeyspaceUnknown);
-    assert_eq!(dropped(&client).await, ["orders"]);
-    assert!(client.admin().keyspaces().await.unwrap().iter().all(|keyspace| keyspace.name == "default"));
-
-    (0..3).for_each(|index| cluster.dev.kill(index));
-    for index in 0..3 {
-        cluster.dev.restart(index).await.unwrap();
-    }
-    let client = Client::builder(cluster.dev.addresses()).deadline(PATIENCE).connect().await.unwrap();
-    let (admin, orders) = (client.admin().within(PATIENCE), client.keyspace("orders"));
-    create(&client, "orders").await;
-    assert_eq!(orders.count(..).await.unwrap(), 0, "a new keyspace with the name is empty");
-    assert_eq!(admin.restore_keyspace("orders", "").await.unwrap_err().kind(), ErrorKind::KeyspaceExists);
-    admin.restore_keyspace("orders", "before").await.unwrap();
-    let before = client.keyspace("before");
-    assert_eq!(before.get("a").await.unwrap().unwrap().version, version);
-    before.put("b", "it takes writes").await.unwrap();
-    assert_eq!(before.count(..).await.unwrap(), 3);
-
-    assert!(admin.drop_keyspace("before").await.unwrap() && admin.drop_keyspace_now("orders").await.unwrap());
-    assert!(admin.drop_keyspace_now("before").await.unwrap(), "it also deletes what was dropped before");
-    for name in ["orders", "before", "never"] {
-        assert_eq!(admin.restore_keyspace(name, "").await.unwrap_err().kind(), ErrorKind::KeyspaceUnknown);
-    }
-}
-
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_node_makes_room_in_the_oldest_dropped_keyspace_first() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let budgets = BudgetSettings { memory_bytes_max: Some(4 * bounds::MEMORY_BYTES_MIN), ..BudgetSettings::default() };
-    let cluster = Cluster::on_disk_with(1, 1, NodeConfig { budgets, ..NodeConfig::default() }).await;
+    let cluster = Cluster::start_with(1, 1, NodeConfig { budgets, ..NodeConfig::default() }).await;
     let client = cluster.client().await;
     let fill = async |name: &str, rows: usize| {
         create(&client, name).await;
@@ -88,9 +44,9 @@ async fn a_node_makes_room_in_the_oldest_dropped_keyspace_first() {
     eventually("a purge", async || (dropped(&client).await == ["newer"]).then_some(())).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_restore_needs_the_right_to_both_names() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let closed = Closed::start(1).await;
     let token = closed.add("shop", &[(Right::Admin, "mine", "")]).await;
     let shop = closed.client().token(token).connect().await.unwrap();
@@ -104,4 +60,51 @@ async fn a_restore_needs_the_right_to_both_names() {
         assert_eq!(refused.kind(), ErrorKind::PermissionDenied, "{name} as {new_name}");
     }
     shop.admin().restore_keyspace("mine", "").await.unwrap();
+}
+
+mod real_clock {
+    use super::*;
+
+    #[tokio::test]
+    #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+    async fn a_drop_is_undone_with_all_rows_also_after_a_restart() {
+        let mut cluster = Cluster::on_disk(3, 3).await;
+        let client = cluster.client().await;
+        create(&client, "orders").await;
+        let orders = client.keyspace("orders");
+        let version = orders.put("a", "first").await.unwrap().version;
+        orders.put("z", "last").await.unwrap();
+        let mut watch = orders.watch(..).events();
+        watch.started().await.unwrap();
+        assert!(client.admin().drop_keyspace("orders").await.unwrap());
+        let ended = timeout(PATIENCE, async {
+            while watch.try_next().await?.is_some() {}
+            Ok::<_, meridian::client::Error>(())
+        });
+        assert_eq!(ended.await.unwrap().unwrap_err().kind(), ErrorKind::KeyspaceUnknown);
+        assert_eq!(orders.get("a").await.unwrap_err().kind(), ErrorKind::KeyspaceUnknown);
+        assert_eq!(dropped(&client).await, ["orders"]);
+        assert!(client.admin().keyspaces().await.unwrap().iter().all(|keyspace| keyspace.name == "default"));
+
+        (0..3).for_each(|index| cluster.dev.kill(index));
+        for index in 0..3 {
+            cluster.dev.restart(index).await.unwrap();
+        }
+        let client = Client::builder(cluster.dev.addresses()).deadline(PATIENCE).connect().await.unwrap();
+        let (admin, orders) = (client.admin().within(PATIENCE), client.keyspace("orders"));
+        create(&client, "orders").await;
+        assert_eq!(orders.count(..).await.unwrap(), 0, "a new keyspace with the name is empty");
+        assert_eq!(admin.restore_keyspace("orders", "").await.unwrap_err().kind(), ErrorKind::KeyspaceExists);
+        admin.restore_keyspace("orders", "before").await.unwrap();
+        let before = client.keyspace("before");
+        assert_eq!(before.get("a").await.unwrap().unwrap().version, version);
+        before.put("b", "it takes writes").await.unwrap();
+        assert_eq!(before.count(..).await.unwrap(), 3);
+
+        assert!(admin.drop_keyspace("before").await.unwrap() && admin.drop_keyspace_now("orders").await.unwrap());
+        assert!(admin.drop_keyspace_now("before").await.unwrap(), "it also deletes what was dropped before");
+        for name in ["orders", "before", "never"] {
+            assert_eq!(admin.restore_keyspace(name, "").await.unwrap_err().kind(), ErrorKind::KeyspaceUnknown);
+        }
+    }
 }

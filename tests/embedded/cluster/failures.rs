@@ -2,7 +2,7 @@
 
 use crate::{
     acceptance::every_operation,
-    support::{Cluster, alone, between, eventually, get, keys_of, level, pages, put, refusal, scan, shared, text},
+    support::{Cluster, between, eventually, get, keys_of, level, pages, put, refusal, scan, text, virtual_time},
 };
 use futures_util::TryStreamExt as _;
 use meridian::{
@@ -128,19 +128,19 @@ fn names_members_and_hint(error: &meridian::error::Error, members: &[v1::Replica
     assert!(error.retry_after_ms > 0, "when to try again is not said: {whole}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn one_dead_of_three_everything_works_within_5_s() {
-    let _turn = alone().await;
+    let _time = virtual_time();
     let mut cluster = with_rows(3).await;
     let leader = cluster.index_of(cluster.led("rows").await.leader);
     cluster.dev.kill(leader);
     everything_works_in_time(&cluster, Instant::now()).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn two_dead_of_three_eventual_reads_answer_within_1_s_and_the_rest_is_refused_within_2_s() {
-    let _turn = alone().await;
+    let _time = virtual_time();
     let mut cluster = with_rows(3).await;
     let leader = cluster.index_of(cluster.led("rows").await.leader);
     let mut kv = cluster.kv((leader + 1) % 3).await;
@@ -153,10 +153,10 @@ async fn two_dead_of_three_eventual_reads_answer_within_1_s_and_the_rest_is_refu
     eventual_reads_answer_in_time(&mut kv).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_leader_left_alone_of_three_refuses_within_2_s_too() {
-    let _turn = alone().await;
+    let _time = virtual_time();
     let mut cluster = with_rows(3).await;
     let leader = cluster.index_of(cluster.led("rows").await.leader);
     let mut kv = cluster.kv(leader).await;
@@ -168,10 +168,10 @@ async fn a_leader_left_alone_of_three_refuses_within_2_s_too() {
     eventual_reads_answer_in_time(&mut kv).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn of_five_two_may_die_for_everything_and_four_for_eventual_reads() {
-    let _turn = alone().await;
+    let _time = virtual_time();
     let mut cluster = with_rows(5).await;
     let leader = cluster.index_of(cluster.led("rows").await.leader);
     let [second, third, last, keeper] = [1, 2, 3, 4].map(|step| (leader + step) % 5);
@@ -246,30 +246,30 @@ fn assert_same(got: &[String], want: &[String]) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leader_killed_in_mid_scan_leaves_no_gap_and_no_duplicate() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     streams_through_a_death(v1::Layout::Ordered, v1::Order::Ascending).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leader_killed_in_mid_scan_backwards_leaves_no_gap_and_no_duplicate() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     streams_through_a_death(v1::Layout::Ordered, v1::Order::Descending).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leader_killed_in_mid_scan_of_a_hashed_keyspace_leaves_no_gap_and_no_duplicate() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     streams_through_a_death(v1::Layout::Hashed, v1::Order::Ascending).await;
 }
 
 /// When the node that streams dies, another node continues from the last page token. The client library does that
 /// itself.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_scan_continues_on_another_node_by_token_or_by_the_client_library() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let mut cluster = Cluster::start(3, 3).await;
     let want = with_long_partitions(&cluster, "long", v1::Layout::Ordered).await;
     let client = cluster.client().await;
@@ -295,10 +295,10 @@ async fn a_scan_continues_on_another_node_by_token_or_by_the_client_library() {
     assert_same(&by_library, &want);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_scan_can_skip_partitions_that_do_not_answer_and_names_their_ranges() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let mut cluster = Cluster::start(3, 3).await;
     // With one replica each, the death of a node makes whole partitions unavailable.
     cluster.create_split("rows", &["b", "c", "d", "e", "f"], 1).await;
@@ -358,30 +358,33 @@ fn range_of(partition: &v1::Partition) -> Option<v1::KeyRange> {
     Some(v1::KeyRange { lower: bound(&partition.start, true), upper: bound(&partition.end, false) })
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
-async fn after_nodes_have_returned_writes_work_and_no_acknowledged_row_is_missing() {
-    let _turn = shared().await;
-    let mut cluster = Cluster::on_disk(3, 3).await;
-    cluster.create_split("rows", &[], 3).await;
-    let mut acknowledged = Vec::new();
-    for round in 0..3 {
-        let client = cluster.client().await;
-        let rows = client.keyspace("rows");
-        for n in 0..20 {
-            let key = format!("{round} {n:02}");
-            rows.put(&key, "v").await.unwrap();
-            acknowledged.push(key);
+mod real_clock {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+    async fn after_nodes_have_returned_writes_work_and_no_acknowledged_row_is_missing() {
+        let mut cluster = Cluster::on_disk(3, 3).await;
+        cluster.create_split("rows", &[], 3).await;
+        let mut acknowledged = Vec::new();
+        for round in 0..3 {
+            let client = cluster.client().await;
+            let rows = client.keyspace("rows");
+            for n in 0..20 {
+                let key = format!("{round} {n:02}");
+                rows.put(&key, "v").await.unwrap();
+                acknowledged.push(key);
+            }
+            let first = cluster.kill_leader("rows").await;
+            let second = cluster.running()[0];
+            cluster.dev.kill(second);
+            for index in [first, second] {
+                cluster.dev.restart(index).await.unwrap();
+            }
+            cluster.dev.healthy().await.unwrap();
         }
-        let first = cluster.kill_leader("rows").await;
-        let second = cluster.running()[0];
-        cluster.dev.kill(second);
-        for index in [first, second] {
-            cluster.dev.restart(index).await.unwrap();
-        }
-        cluster.dev.healthy().await.unwrap();
+        let mut kv = cluster.kv(0).await;
+        let all = eventually("a linearizable scan", async || pages(&mut kv, scan("rows", None)).await.ok()).await;
+        assert_same(&keys_of(&all), &acknowledged);
     }
-    let mut kv = cluster.kv(0).await;
-    let all = eventually("a linearizable scan", async || pages(&mut kv, scan("rows", None)).await.ok()).await;
-    assert_same(&keys_of(&all), &acknowledged);
 }

@@ -1,16 +1,16 @@
 //! Commands of an operator to nodes.
 
-use crate::support::{Cluster, refusal, shared};
+use crate::support::{Cluster, refusal, virtual_time};
 use meridian::{error::Reason, proto::v1};
 
 fn set(node: u64, standing: v1::NodeStanding, dry_run: bool) -> v1::SetNodeStandingRequest {
     v1::SetNodeStandingRequest { node, standing: standing.into(), dry_run }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn each_node_shows_the_effect_of_a_command_that_has_returned() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     for index in 0..3 {
         // The command goes to a node that need not lead the placement driver, and concerns another one.
@@ -29,10 +29,10 @@ async fn each_node_shows_the_effect_of_a_command_that_has_returned() {
     cluster.dev.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_refusal_names_each_reason_once() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     cluster.create_even("many", 1 << 20, v1::Layout::Ordered, 24).await;
     let mut admin = cluster.admin(0).await;

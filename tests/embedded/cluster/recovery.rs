@@ -1,6 +1,6 @@
 //! Recovery of partitions that have lost their quorum for good, after an operator has accepted the loss of data.
 
-use crate::support::{Cluster, equal_digests, eventually, get, increment, level, put, reason, refusal, shared};
+use crate::support::{Cluster, equal_digests, eventually, get, increment, level, put, reason, refusal};
 use meridian::{
     client::Reason,
     key::{PartitionId, ReplicaId},
@@ -52,76 +52,6 @@ async fn rehearse(cluster: &Cluster, partition: u64) -> v1::RecoverPartitionRepl
     let now = cluster.partitions("rows").await;
     assert_eq!((&now[0].replicas, now[0].epoch), (&before[0].replicas, before[0].epoch), "nothing was changed");
     said
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
-async fn a_partition_without_a_quorum_is_recovered_from_the_remaining_replica() {
-    let _turn = shared().await;
-    let mut cluster = Cluster::on_disk(5, 3).await;
-    cluster.create_split("rows", &[], 3).await;
-    let before = cluster.led("rows").await;
-    let (id, mut kv) = (before.id, cluster.kv(cluster.index_of(before.leader)).await);
-    for n in 0..EARLY {
-        kv.put(put("rows", &format!("early{n:02}"), "kept")).await.unwrap();
-    }
-    let v1::OpenSessionReply { client_id, opened, .. } =
-        kv.open_session(v1::OpenSessionRequest {}).await.unwrap().into_inner();
-    let session = Some(v1::WriteSession { client_id, opened, sequence: 1, acknowledged_below: 1 });
-    let counted = v1::IncrementRequest { session, ..increment("rows", "n", 5) };
-    let first = kv.increment(counted.clone()).await.unwrap().into_inner();
-    equal_digests(&cluster, id, 3).await;
-    let refused = refusal(cluster.admin(0).await.recover_partition(recover(id, true, 0)).await);
-    assert_eq!(refused.reason, Reason::InvalidField);
-    assert!(refused.message.contains("are in contact"), "{}", refused.message);
-    for n in 0..LATE {
-        kv.put(put("rows", &format!("late{n:02}"), "perhaps")).await.unwrap();
-    }
-    let (lost, left) = kill_quorum(&mut cluster).await;
-    let at_once = cluster.admin(left).await.recover_partition(recover(id, false, 0)).await;
-    assert!(!at_once.as_ref().is_err_and(|refused| refused.message().contains("are in contact")), "{at_once:?}");
-    let mut kv = cluster.kv(left).await;
-    eventually("no write", async || {
-        (reason(kv.put(put("rows", "early00", "new")).await) == Reason::NoQuorum).then_some(())
-    })
-    .await;
-    let survivor = cluster.id_of(left);
-    let said = rehearse(&cluster, id).await;
-    assert_eq!(said.survivor, survivor);
-    assert_eq!(said.replicas.iter().filter(|replica| replica.runs).count(), 1, "{said:?}");
-    assert!(said.losses.iter().any(|loss| loss.contains("are lost")), "{said:?}");
-    let mut admin = cluster.admin(left).await;
-    eventually("the advice to recover", async || {
-        let problems = admin.diagnose(v1::DiagnoseRequest::default()).await.unwrap().into_inner().problems;
-        problems.into_iter().find(|problem| problem.contains("partition recover"))
-    })
-    .await;
-    for (partition, from, why) in
-        [(99, 0, "no partition"), (0, 0, "placement driver"), (id, cluster.id_of(lost[0]), "no replica of it runs")]
-    {
-        let refused = refusal(admin.recover_partition(recover(partition, true, from)).await);
-        assert!(refused.message.contains(why), "{}", refused.message);
-    }
-
-    let done = admin.recover_partition(recover(id, true, 0)).await.unwrap().into_inner();
-    assert_eq!((done.recovered, done.survivor), (true, survivor));
-    // A client that has lost this answer asks another node.
-    for index in cluster.running() {
-        let again = cluster.admin(index).await.recover_partition(recover(id, true, 0)).await.unwrap().into_inner();
-        assert_eq!((again.recovered, again.survivor), (true, survivor), "at node {index}");
-    }
-    holds_what_was_left(&cluster, &counted, &first).await;
-    let decision = audit(&cluster, id).await;
-    assert!(decision.what.contains(&format!("n{survivor} alone")), "{decision:?}");
-    gives_up(&mut cluster, &before, &lost).await;
-    for index in 0..5 {
-        cluster.dev.kill(index);
-    }
-    for index in 0..5 {
-        cluster.dev.restart(index).await.unwrap();
-    }
-    assert_eq!(audit(&cluster, id).await, decision, "it is kept for good");
-    cluster.dev.stop().await;
 }
 
 /// Checks that every level works again, that the late rows are a prefix of those written, and that a repeated write is
@@ -179,4 +109,77 @@ async fn gives_up(cluster: &mut Cluster, before: &v1::Partition, lost: &[usize])
     let mut kv = cluster.kv(lost[0]).await;
     let row = kv.get(get("rows", "early00", None)).await.unwrap().into_inner().row;
     assert_eq!(row.unwrap().value, "new", "also through a node that was away");
+}
+
+mod real_clock {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+    async fn a_partition_without_a_quorum_is_recovered_from_the_remaining_replica() {
+        let mut cluster = Cluster::on_disk(5, 3).await;
+        cluster.create_split("rows", &[], 3).await;
+        let before = cluster.led("rows").await;
+        let (id, mut kv) = (before.id, cluster.kv(cluster.index_of(before.leader)).await);
+        for n in 0..EARLY {
+            kv.put(put("rows", &format!("early{n:02}"), "kept")).await.unwrap();
+        }
+        let v1::OpenSessionReply { client_id, opened, .. } =
+            kv.open_session(v1::OpenSessionRequest {}).await.unwrap().into_inner();
+        let session = Some(v1::WriteSession { client_id, opened, sequence: 1, acknowledged_below: 1 });
+        let counted = v1::IncrementRequest { session, ..increment("rows", "n", 5) };
+        let first = kv.increment(counted.clone()).await.unwrap().into_inner();
+        equal_digests(&cluster, id, 3).await;
+        let refused = refusal(cluster.admin(0).await.recover_partition(recover(id, true, 0)).await);
+        assert_eq!(refused.reason, Reason::InvalidField);
+        assert!(refused.message.contains("are in contact"), "{}", refused.message);
+        for n in 0..LATE {
+            kv.put(put("rows", &format!("late{n:02}"), "perhaps")).await.unwrap();
+        }
+        let (lost, left) = kill_quorum(&mut cluster).await;
+        let at_once = cluster.admin(left).await.recover_partition(recover(id, false, 0)).await;
+        assert!(!at_once.as_ref().is_err_and(|refused| refused.message().contains("are in contact")), "{at_once:?}");
+        let mut kv = cluster.kv(left).await;
+        eventually("no write", async || {
+            (reason(kv.put(put("rows", "early00", "new")).await) == Reason::NoQuorum).then_some(())
+        })
+        .await;
+        let survivor = cluster.id_of(left);
+        let said = rehearse(&cluster, id).await;
+        assert_eq!(said.survivor, survivor);
+        assert_eq!(said.replicas.iter().filter(|replica| replica.runs).count(), 1, "{said:?}");
+        assert!(said.losses.iter().any(|loss| loss.contains("are lost")), "{said:?}");
+        let mut admin = cluster.admin(left).await;
+        eventually("the advice to recover", async || {
+            let problems = admin.diagnose(v1::DiagnoseRequest::default()).await.unwrap().into_inner().problems;
+            problems.into_iter().find(|problem| problem.contains("partition recover"))
+        })
+        .await;
+        for (partition, from, why) in
+            [(99, 0, "no partition"), (0, 0, "placement driver"), (id, cluster.id_of(lost[0]), "no replica of it runs")]
+        {
+            let refused = refusal(admin.recover_partition(recover(partition, true, from)).await);
+            assert!(refused.message.contains(why), "{}", refused.message);
+        }
+
+        let done = admin.recover_partition(recover(id, true, 0)).await.unwrap().into_inner();
+        assert_eq!((done.recovered, done.survivor), (true, survivor));
+        // A client that has lost this answer asks another node.
+        for index in cluster.running() {
+            let again = cluster.admin(index).await.recover_partition(recover(id, true, 0)).await.unwrap().into_inner();
+            assert_eq!((again.recovered, again.survivor), (true, survivor), "at node {index}");
+        }
+        holds_what_was_left(&cluster, &counted, &first).await;
+        let decision = audit(&cluster, id).await;
+        assert!(decision.what.contains(&format!("n{survivor} alone")), "{decision:?}");
+        gives_up(&mut cluster, &before, &lost).await;
+        for index in 0..5 {
+            cluster.dev.kill(index);
+        }
+        for index in 0..5 {
+            cluster.dev.restart(index).await.unwrap();
+        }
+        assert_eq!(audit(&cluster, id).await, decision, "it is kept for good");
+        cluster.dev.stop().await;
+    }
 }

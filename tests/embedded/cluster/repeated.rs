@@ -1,9 +1,10 @@
 //! Requests of an operator that are repeated because the first answer was lost: none is executed twice.
 
-use crate::support::{Cluster, eventually, put, shared};
+use crate::support::{Cluster, eventually, put, virtual_time};
 use bytes::Bytes;
 use meridian::{
     client::{Client, Outcome, Reason},
+    env::net,
     proto::v1,
     server::{
         StartError,
@@ -16,14 +17,13 @@ use std::sync::{
 };
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::{TcpListener, TcpStream},
     sync::Notify,
 };
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_split_at_a_key_and_a_merge_of_two_partitions_can_be_repeated_at_every_node() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     cluster.create_split("rows", &[], 3).await;
     let parent = cluster.partitions("rows").await[0].id;
@@ -53,8 +53,9 @@ async fn a_split_at_a_key_and_a_merge_of_two_partitions_can_be_repeated_at_every
 
 /// Forwards bytes between a client and a node. After the client has sent the bytes `request`, the answers of the node
 /// are not forwarded any more, and `lose` ends the connection.
-async fn forward(client: TcpStream, node: TcpStream, request: &[u8], lose: &Notify) {
-    let ((mut from_client, mut to_client), (mut from_node, mut to_node)) = (client.into_split(), node.into_split());
+async fn forward(client: net::Stream, node: net::Stream, request: &[u8], lose: &Notify) {
+    let (mut from_client, mut to_client) = tokio::io::split(client);
+    let (mut from_node, mut to_node) = tokio::io::split(node);
     let requested = AtomicBool::new(false);
     let requests = async {
         let mut bytes = vec![0; 64 << 10];
@@ -79,24 +80,24 @@ async fn forward(client: TcpStream, node: TcpStream, request: &[u8], lose: &Noti
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_split_in_the_middle_whose_answer_is_lost_is_not_repeated() {
     const KEYSPACE: &str = "split-once";
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     cluster.create_split(KEYSPACE, &[], 3).await;
     let mut kv = cluster.kv(0).await;
     for key in ["a", "b", "c", "d", "e", "f", "g", "h"] {
         kv.put(put(KEYSPACE, key, "row")).await.unwrap();
     }
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let listener = net::Listener::on_loopback().unwrap();
     let endpoint = listener.local_addr().unwrap().to_string();
     let (node, lose) = (cluster.dev.addresses()[0].clone(), Arc::new(Notify::new()));
     let losing = Arc::clone(&lose);
     let _task = meridian::env::spawn(async move {
         loop {
             let (client, _) = listener.accept().await.unwrap();
-            let (node, lose) = (TcpStream::connect(&node).await.unwrap(), Arc::clone(&losing));
+            let (node, lose) = (net::Stream::connect(&node).await.unwrap(), Arc::clone(&losing));
             let _task = meridian::env::spawn(async move { forward(client, node, KEYSPACE.as_bytes(), &lose).await });
         }
     });
@@ -115,23 +116,27 @@ async fn a_split_in_the_middle_whose_answer_is_lost_is_not_repeated() {
     assert_eq!(cluster.partitions(KEYSPACE).await.len(), 2);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
-async fn a_development_cluster_continues_with_its_data_after_it_gets_other_ports() {
-    let _turn = shared().await;
-    let data = tempfile::tempdir().unwrap();
-    let config = DevConfig { data: Some(data.path().to_owned()), ..DevConfig::default() };
-    let first = DevCluster::start(config.clone()).await.unwrap();
-    let before = first.addresses();
-    Client::connect(before.clone()).await.unwrap().keyspace("default").put("k", "v").await.unwrap();
-    first.stop().await;
-    let second = eventually("the data of the stopped nodes", async || match DevCluster::start(config.clone()).await {
-        Err(StartError::DataDir(_) | StartError::Log { .. }) => None,
-        started => Some(started.unwrap()),
-    })
-    .await;
-    assert_ne!(second.addresses(), before);
-    let row = Client::connect(second.addresses()).await.unwrap().keyspace("default").get("k").await.unwrap();
-    assert_eq!(row.unwrap().value, "v");
-    second.stop().await;
+mod real_clock {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+    async fn a_development_cluster_continues_with_its_data_after_it_gets_other_ports() {
+        let data = tempfile::tempdir().unwrap();
+        let config = DevConfig { data: Some(data.path().to_owned()), ..DevConfig::default() };
+        let first = DevCluster::start(config.clone()).await.unwrap();
+        let before = first.addresses();
+        Client::connect(before.clone()).await.unwrap().keyspace("default").put("k", "v").await.unwrap();
+        first.stop().await;
+        let second =
+            eventually("the data of the stopped nodes", async || match DevCluster::start(config.clone()).await {
+                Err(StartError::DataDir(_) | StartError::Log { .. }) => None,
+                started => Some(started.unwrap()),
+            })
+            .await;
+        assert_ne!(second.addresses(), before);
+        let row = Client::connect(second.addresses()).await.unwrap().keyspace("default").get("k").await.unwrap();
+        assert_eq!(row.unwrap().value, "v");
+        second.stop().await;
+    }
 }

@@ -2,7 +2,7 @@
 
 use crate::{
     ports::access::Closed,
-    support::{Cluster, PATIENCE, equal_digests, eventually, shared},
+    support::{Cluster, PATIENCE, equal_digests, eventually, virtual_time},
 };
 use meridian::{
     client::{Admin, ErrorKind},
@@ -25,9 +25,9 @@ fn keyspace(name: &str) -> v1::CreateKeyspaceRequest {
     v1::CreateKeyspaceRequest { name: name.into(), split_at: vec!["m".into()], ..Default::default() }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn no_write_is_lost_or_repeated_while_replicas_come_and_go() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 1).await;
     let client = cluster.client().await;
     let (admin, rows, is_done) = (client.admin().within(PATIENCE), client.keyspace("rows"), AtomicBool::new(false));
@@ -55,9 +55,9 @@ async fn no_write_is_lost_or_repeated_while_replicas_come_and_go() {
     assert_eq!((again.created, again.keyspace.unwrap().replicas), (false, 2), "as a program does at every start");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn lowering_removes_the_replicas_of_a_dead_node() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let mut cluster = Cluster::start(3, 3).await;
     cluster.create(keyspace("rows")).await;
     cluster.dev.healthy().await.unwrap();
@@ -73,10 +73,10 @@ async fn lowering_removes_the_replicas_of_a_dead_node() {
     assert!(kept.into_iter().all(|replica| replica.node != cluster.id_of(2)));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn wrong_numbers_names_and_users_are_refused() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let closed = Closed::start(1).await;
     let token = closed.add("shop", &[(Right::Admin, "mine", ""), (Right::Admin, "default", "")]).await;
     let (shop, admin) = (closed.client().token(token).connect().await.unwrap().admin(), closed.admin.admin());

@@ -1,26 +1,30 @@
 //! The cluster splits large partitions and merges idle neighbours by itself. It also splits busy partitions; the
-//! simulation tests that (`tests/sim/dividing.rs`), because there the result does not depend on the load of the
-//! machine.
+//! simulation tests that, because work takes no virtual time.
 
-use crate::support::{Cluster, PATIENCE, eventually, pages, put, scan, shared};
+use crate::support::{Cluster, eventually, pages, put, scan, virtual_time};
 use meridian::{
     node::config::{NodeConfig, bounds},
     proto::v1,
 };
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, AtomicU64, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::Duration,
 };
-use tokio::task::JoinSet;
+use tokio::{task::JoinSet, time::sleep};
 
 /// Least number of rows, of about 1 KiB each: about twenty times the size at which a partition is split.
 const ROWS_MIN: u64 = 1_200;
 /// Least number of partitions that result.
 const PARTITIONS_MIN: usize = 8;
+/// With this pause of each writer, the splits need about as long as the rows.
+const WRITE_PAUSE: Duration = Duration::from_millis(50);
 
 async fn cluster() -> Cluster {
     let template = NodeConfig { split_bytes: Some(bounds::SPLIT_BYTES_MIN), ..NodeConfig::default() };
-    Cluster::on_disk_with(3, 3, template).await
+    Cluster::start_with(3, 3, template).await
 }
 
 /// The decisions of the placement driver about the partitions of a keyspace.
@@ -47,7 +51,8 @@ fn write_on(client: &meridian::client::Client, keyspace: &'static str, stop: &Ar
                 if stop.load(Ordering::Relaxed) && n >= ROWS_MIN {
                     return;
                 }
-                rows.put(format!("{n:06}"), vec![b'v'; 1_000]).deadline(PATIENCE).await.unwrap();
+                rows.put(format!("{n:06}"), vec![b'v'; 1_000]).await.unwrap();
+                sleep(WRITE_PAUSE).await;
             }
         });
     }
@@ -55,7 +60,7 @@ fn write_on(client: &meridian::client::Client, keyspace: &'static str, stop: &Ar
 }
 
 async fn grows(layout: v1::Layout, keyspace: &'static str) {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = cluster().await;
     cluster.create_even(keyspace, 0, layout, 1).await;
     let stop = Arc::default();
@@ -82,24 +87,24 @@ async fn grows(layout: v1::Layout, keyspace: &'static str) {
     eventually("the reason of a split", async || decisions(&cluster, keyspace).await.into_iter().find(is_split)).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn an_ordered_keyspace_that_grows_is_split() {
     grows(v1::Layout::Ordered, "ordered").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_hashed_keyspace_that_grows_is_split() {
     grows(v1::Layout::Hashed, "hashed").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn idle_neighbours_that_a_split_created_are_merged() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let template = NodeConfig { merge_after_ms: bounds::MERGE_AFTER_MS_MIN, ..NodeConfig::default() };
-    let cluster = Cluster::on_disk_with(3, 3, template).await;
+    let cluster = Cluster::start_with(3, 3, template).await;
     cluster.create_even("idle", 0, v1::Layout::Ordered, 1).await;
     cluster.create_even("asked-for", 0, v1::Layout::Hashed, 2).await;
     let mut kv = cluster.kv(0).await;

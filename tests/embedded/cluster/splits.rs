@@ -1,6 +1,8 @@
 //! Partitions are split and merged while clients read and write.
 
-use crate::support::{Cluster, PATIENCE, eventually, get, increment, level, pages, put, refusal, scan, shared, text};
+use crate::support::{
+    Cluster, PATIENCE, eventually, get, increment, level, pages, put, refusal, scan, text, virtual_time,
+};
 use bytes::Bytes;
 use meridian::{
     client::Reason,
@@ -65,7 +67,7 @@ async fn look(
 /// Calls `work`, which changes the partitions of a keyspace, while clients increment counters in it and scan it. Every
 /// increment must count once, and every scan must return all keys.
 async fn under_load(layout: v1::Layout, keyspace: &'static str, work: impl AsyncFnOnce(&Cluster)) {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     cluster.create_even(keyspace, 0, layout, 1).await;
     let mut kv = cluster.kv(0).await;
@@ -121,19 +123,19 @@ async fn split_and_merge(cluster: &Cluster, keyspace: &'static str) {
     merge_all(cluster, keyspace).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_ordered_keyspace_is_split_and_merged_under_load() {
     under_load(v1::Layout::Ordered, "ordered", async |cluster| split_and_merge(cluster, "ordered").await).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_hashed_keyspace_is_split_and_merged_under_load() {
     under_load(v1::Layout::Hashed, "hashed", async |cluster| split_and_merge(cluster, "hashed").await).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_impossible_split_is_refused_with_the_reason() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(1, 1).await;
     let mut admin = cluster.admin(0).await;
     let split = |keyspace: &str, partition, at: &'static [u8]| v1::SplitPartitionRequest {
@@ -157,9 +159,9 @@ async fn an_impossible_split_is_refused_with_the_reason() {
 
 /// After a merge, every replica of the remaining partition serves the sessions of the other one, and answers repeated
 /// writes from it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn sessions_and_repeated_writes_survive_a_merge() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     cluster.create_split("rows", &["m"], 3).await;
     let [left, right] = cluster.partitions("rows").await.iter().map(|p| p.id).collect::<Vec<_>>().try_into().unwrap();
@@ -181,9 +183,9 @@ async fn sessions_and_repeated_writes_survive_a_merge() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_impossible_merge_is_refused_with_the_reason() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     cluster.create_split("rows", &["g", "n"], 3).await;
     let mut admin = cluster.admin(0).await;

@@ -3,13 +3,13 @@
 use super::support::start;
 use crate::{
     ports::console::{Browser, hex},
-    support::{eventually, shared},
+    support::{eventually, virtual_time},
 };
 use serde_json::json;
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn the_console_lists_a_store_last_and_shows_the_values_of_its_clients() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let (cluster, nodes) = start(1).await;
     eventually("the store takes a key", async || nodes[0].put("colour", "blue", 0).await.ok()).await;
     let browser = Browser::new(cluster.dev.http_addresses()[0]);

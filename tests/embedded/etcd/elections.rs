@@ -4,7 +4,7 @@ use super::{
     operations::grant,
     support::{Caller, RealEtcd, bytes, range, start, with_port},
 };
-use crate::support::{Cluster, PATIENCE, eventually, shared};
+use crate::support::{Cluster, PATIENCE, eventually, virtual_time};
 use meridian::{
     etcd::{Fault, Method, pb},
     server::dev::DevConfig,
@@ -61,17 +61,9 @@ async fn locks_and_elections(caller: &Caller) {
     assert_eq!(of_first(Method::Proclaim).await.unwrap_err().message(), "election: not leader");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs etcd"]
-async fn etcd_passes_the_same_steps() {
-    let _shared = shared().await;
-    let etcd = RealEtcd::start().await;
-    locks_and_elections(&Caller::of(etcd.address)).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn candidates_win_in_turn_and_leave_with_their_calls_or_leases() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let (_cluster, callers) = start(1).await;
     let caller = &callers[0];
     locks_and_elections(caller).await;
@@ -90,9 +82,9 @@ async fn candidates_win_in_turn_and_leave_with_their_calls_or_leases() {
 }
 
 /// Below feature level 5 the store has no tickets, and the node keeps the lock in another way.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_holder_that_gives_up_a_second_call_keeps_the_lock() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     for feature_level in [4, 5] {
         let config = DevConfig { nodes: 1, replicas: 1, feature_level, template: with_port(), ..DevConfig::default() };
         let cluster = Cluster::of(DevConfig { base_port: 0, http_port: 0, ..config }, None).await;
@@ -110,5 +102,16 @@ async fn a_holder_that_gives_up_a_second_call_keeps_the_lock() {
         leaving.abort();
         eventually("the other client has left", async || (keys().await == 1).then_some(())).await;
         assert_eq!(caller.read(range("l/", "l0")).await.unwrap().kvs[0].key, key);
+    }
+}
+
+mod real_clock {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs etcd"]
+    async fn etcd_passes_the_same_steps() {
+        let etcd = RealEtcd::start().await;
+        locks_and_elections(&Caller::of(etcd.address)).await;
     }
 }

@@ -5,9 +5,10 @@ use super::{
     operations::{grant, is, watch_of},
     support::{Caller, bytes, range, with_port},
 };
-use crate::support::{Cluster, PATIENCE, eventually, shared};
+use crate::support::{Cluster, PATIENCE, eventually, virtual_time};
 use futures_util::{TryStreamExt as _, future::join_all};
 use meridian::{
+    env::net,
     etcd::{
         Fault, Method,
         pb::{self, range_request::SortTarget, request_op::Request},
@@ -17,7 +18,6 @@ use meridian::{
 use std::{net::SocketAddr, sync::mpsc, time::Duration};
 use tokio::{
     io::AsyncWriteExt as _,
-    net::TcpStream,
     sync::oneshot,
     time::{sleep, timeout},
 };
@@ -25,7 +25,7 @@ use tokio::{
 /// One node with the stores `a` and `b`, each at a port of its own.
 async fn two_stores(config: NodeConfig) -> (Cluster, [SocketAddr; 2]) {
     let etcd_listen = ["a", "b"].map(|store| format!("127.0.0.1:0={store}").parse().unwrap()).into();
-    let cluster = Cluster::on_disk_with(1, 1, NodeConfig { etcd_listen, ..config }).await;
+    let cluster = Cluster::start_with(1, 1, NodeConfig { etcd_listen, ..config }).await;
     for name in ["_etcd.a", "_etcd.b"] {
         cluster.create_split(name, &[], 1).await;
     }
@@ -52,46 +52,11 @@ async fn fill(caller: &Caller, keys: usize, value_bytes: usize) {
     }
 }
 
-/// The long work lasts until the neighbour is done, and the node has one thread. So the test ends only if nothing waits for it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
-async fn a_neighbour_is_served_and_its_leases_end_during_long_work_of_a_store() {
-    let _shared = shared().await;
-    let (cluster, addresses) = two_stores(with_rate(0)).await;
-    let [tenant, neighbour] = addresses.map(Caller::of);
-    grant(&tenant, 600).await;
-    let node = cluster.dev.node(0).unwrap().node().unwrap();
-    let store = node.partition(node.routing().map().etcd_store("_etcd.a").unwrap().id).unwrap();
-    let (begun, has_begun) = oneshot::channel();
-    let (end, may_end) = mpsc::channel::<()>();
-    let work = meridian::env::spawn(async move {
-        let mut has_ended_in_time = false;
-        store.group().change_local(|_| {
-            begun.send(()).unwrap();
-            has_ended_in_time = may_end.recv_timeout(PATIENCE).is_ok();
-        });
-        has_ended_in_time
-    });
-    has_begun.await.unwrap();
-    // More requests than the runtime has threads for those that block.
-    let flood = join_all((0..600).map(|_| tenant.read(pb::RangeRequest { serializable: true, ..range("k", "") })));
-    let beside = async {
-        neighbour.put("k", "", grant(&neighbour, 2).await).await.unwrap();
-        eventually("the lease ends", async || (neighbour.read(range("k", "")).await.unwrap().count == 0).then_some(()))
-            .await;
-        assert_eq!(cluster.client().await.admin().etcd_stores().await.unwrap()[1].figures.unwrap().leases, 0);
-        end.send(()).unwrap();
-    };
-    let (answers, ()) = tokio::join!(flood, beside);
-    assert!(work.await.unwrap());
-    assert!(answers.iter().all(Result::is_ok));
-}
-
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_long_deletion_is_one_revision_with_all_its_events() {
     const KEYS: usize = 20_000;
-    let _shared = shared().await;
+    let _time = virtual_time();
     let (_cluster, addresses) = two_stores(with_rate(0)).await;
     let tenant = Caller::of(addresses[0]);
     fill(&tenant, KEYS, 1).await;
@@ -105,11 +70,11 @@ async fn a_long_deletion_is_one_revision_with_all_its_events() {
     assert_eq!(watching.next().await.unwrap().events[0].kv.as_ref().unwrap().mod_revision, next);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn lists_stay_within_the_share_of_their_store() {
     const BUDGET: u64 = 48 << 20;
-    let _shared = shared().await;
+    let _time = virtual_time();
     let budgets = BudgetSettings { bytes_max: Some(BUDGET), ..BudgetSettings::default() };
     let (cluster, addresses) = two_stores(NodeConfig { budgets, ..with_rate(0) }).await;
     let [tenant, neighbour] = addresses.map(Caller::of);
@@ -135,7 +100,7 @@ async fn lists_stay_within_the_share_of_their_store() {
     // This client reads nothing, so its answer keeps the overdraft.
     let body = r#"{"key":"aw==","range_end":"bA=="}"#;
     let request = format!("POST /v3/kv/range HTTP/1.1\r\nhost: a\r\ncontent-length: {}\r\n\r\n{body}", body.len());
-    let mut stalled = TcpStream::connect(addresses[0]).await.unwrap();
+    let mut stalled = net::Stream::connect(addresses[0]).await.unwrap();
     stalled.write_all(request.as_bytes()).await.unwrap();
     let refused = eventually("a list is refused", async || tenant.read(range("k", "l")).await.err()).await;
     is(Err::<(), _>(refused), &Fault::TOO_MANY_REQUESTS);
@@ -148,9 +113,9 @@ async fn lists_stay_within_the_share_of_their_store() {
     assert_eq!((status, list["kvs"].as_array().unwrap().len(), list["count"].as_str()), (200, 40, Some("2000")));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn the_revision_of_a_name_never_falls() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let (cluster, addresses) = two_stores(with_rate(0)).await;
     let [a, b] = addresses.map(Caller::of);
     let admin = cluster.client().await.admin();
@@ -185,9 +150,9 @@ async fn the_revision_of_a_name_never_falls() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn status_metrics_and_a_stream_with_a_sort_target_are_answered_as_in_etcd() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let (_cluster, addresses) = two_stores(with_rate(0)).await;
     let caller = Caller::of(addresses[0]);
     assert_eq!(post(addresses[0], "/v3/election/leader", "", r#"{"name":"ZQ=="}"#).await.0, 500);
@@ -201,9 +166,49 @@ async fn status_metrics_and_a_stream_with_a_sort_target_are_answered_as_in_etcd(
         caller.stream(Method::RangeStream, asked).await.try_collect().await.unwrap();
     let kvs: Vec<_> = pages.into_iter().filter_map(|page| page.range_response).flat_map(|page| page.kvs).collect();
     assert_eq!(kvs, caller.read(range("k", "l")).await.unwrap().kvs);
-    let mut stream = TcpStream::connect(addresses[0]).await.unwrap();
+    let mut stream = net::Stream::connect(addresses[0]).await.unwrap();
     stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.unwrap();
     let mut page = String::new();
     timeout(PATIENCE, tokio::io::AsyncReadExt::read_to_string(&mut stream, &mut page)).await.unwrap().unwrap();
     assert_eq!(page.contains("\nprocess_resident_memory_bytes "), cfg!(target_os = "linux"), "{page}");
+}
+
+mod real_clock {
+    use super::*;
+
+    /// The long work lasts until the neighbour is done, and the node has one thread. So the test ends only if nothing waits for it.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+    async fn a_neighbour_is_served_and_its_leases_end_during_long_work_of_a_store() {
+        let (cluster, addresses) = two_stores(with_rate(0)).await;
+        let [tenant, neighbour] = addresses.map(Caller::of);
+        grant(&tenant, 600).await;
+        let node = cluster.dev.node(0).unwrap().node().unwrap();
+        let store = node.partition(node.routing().map().etcd_store("_etcd.a").unwrap().id).unwrap();
+        let (begun, has_begun) = oneshot::channel();
+        let (end, may_end) = mpsc::channel::<()>();
+        let work = meridian::env::spawn(async move {
+            let mut has_ended_in_time = false;
+            store.group().change_local(|_| {
+                begun.send(()).unwrap();
+                has_ended_in_time = may_end.recv_timeout(PATIENCE).is_ok();
+            });
+            has_ended_in_time
+        });
+        has_begun.await.unwrap();
+        // More requests than the runtime has threads for those that block.
+        let flood = join_all((0..600).map(|_| tenant.read(pb::RangeRequest { serializable: true, ..range("k", "") })));
+        let beside = async {
+            neighbour.put("k", "", grant(&neighbour, 2).await).await.unwrap();
+            eventually("the lease ends", async || {
+                (neighbour.read(range("k", "")).await.unwrap().count == 0).then_some(())
+            })
+            .await;
+            assert_eq!(cluster.client().await.admin().etcd_stores().await.unwrap()[1].figures.unwrap().leases, 0);
+            end.send(()).unwrap();
+        };
+        let (answers, ()) = tokio::join!(flood, beside);
+        assert!(work.await.unwrap());
+        assert!(answers.iter().all(Result::is_ok));
+    }
 }

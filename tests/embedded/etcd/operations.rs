@@ -2,12 +2,12 @@
 
 use super::{
     beside::post,
-    support::{Caller, bytes, range, start, with_port},
+    support::{Caller, bytes, on_disk, range, start, with_port},
 };
 use crate::{
     ports::access::add,
     rows::ordered::follow_until,
-    support::{Cluster, PATIENCE, equal_digests, eventually, shared},
+    support::{Cluster, PATIENCE, equal_digests, eventually, virtual_time},
 };
 use meridian::{
     backup::{self, Connected, CreateOptions, Progress, Report, RestoreOptions, Target, Timeline},
@@ -34,9 +34,9 @@ pub(super) async fn grant(caller: &Caller, ttl: i64) -> i64 {
     caller.call::<pb::LeaseResponse>(Method::LeaseGrant, pb::LeaseGrantRequest { ttl, id: 0 }).await.unwrap().id
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn before_the_upgrade_a_node_without_a_replica_passes_only_requests_on() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let config = DevConfig {
         nodes: 4,
         base_port: 0,
@@ -83,51 +83,10 @@ async fn before_the_upgrade_a_node_without_a_replica_passes_only_requests_on() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
-async fn revisions_history_and_leases_outlive_a_restart_of_all_nodes() {
-    let _shared = shared().await;
-    let (mut cluster, callers) = start(3).await;
-    let (long, short) = (grant(&callers[0], 600).await, grant(&callers[0], 1).await);
-    for (key, value, lease) in [("a", "1", 0), ("a", "2", long), ("b", "ends", short)] {
-        callers[1].put(key, value, lease).await.unwrap();
-    }
-    let mut quiet =
-        callers[2].watch(pb::WatchCreateRequest { progress_notify: true, ..watch_of("z", "", 0) }).await.unwrap();
-    while quiet.next().await.unwrap().header.unwrap().revision < 5 {}
-    assert_eq!(callers[0].read(range("b", "")).await.unwrap().count, 0, "revision 5 is the end of the short lease");
-    let put = |key| pb::RequestOp {
-        request: Some(pb::request_op::Request::RequestPut(pb::PutRequest { key: bytes(key), ..Default::default() })),
-    };
-    let unsorted = pb::TxnRequest { success: ["e", "c", "d"].map(put).into(), ..Default::default() };
-    callers[0].call::<pb::TxnResponse>(Method::Txn, unsorted).await.unwrap();
-    let store = cluster.led("_etcd").await.id;
-    equal_digests(&cluster, store, 3).await;
-    for index in 0..3 {
-        let replica =
-            cluster.dev.node(index).unwrap().node().unwrap().partition(meridian::key::PartitionId(store)).unwrap();
-        replica.group().snapshot_now(tokio::time::Instant::now() + PATIENCE).await.unwrap();
-    }
-    (0..3).for_each(|index| cluster.dev.kill(index));
-    for index in 0..3 {
-        cluster.dev.restart(index).await.unwrap();
-    }
-    let old =
-        eventually("a leader", async || callers[0].read(pb::RangeRequest { revision: 2, ..range("a", "") }).await.ok())
-            .await;
-    assert_eq!((old.kvs[0].value.as_ref(), old.header.unwrap().revision), (b"1".as_slice(), 6));
-    let mut watching = callers[0].watch(watch_of("\0", "\0", 1)).await.unwrap();
-    assert!(watching.next().await.unwrap().created);
-    let events = watching.next().await.unwrap().events;
-    assert_eq!(events.into_iter().flat_map(|event| event.kv.unwrap().key).collect::<Vec<_>>(), b"aabbecd");
-    let revoked = callers[0].call::<pb::HeaderResponse>(Method::LeaseRevoke, pb::LeaseId { id: long }).await.unwrap();
-    assert_eq!(revoked.header.unwrap().revision, 7);
-}
-
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn without_a_quorum_calls_that_require_a_leader_fail() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let (mut cluster, mut callers) = start(3).await;
     callers[0].put("a", "1", 0).await.unwrap();
     equal_digests(&cluster, cluster.followed("_etcd").await.id, 3).await;
@@ -148,9 +107,9 @@ async fn without_a_quorum_calls_that_require_a_leader_fail() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_long_list_shows_one_revision_and_a_large_revision_comes_in_fragments() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let (_cluster, callers) = start(1).await;
     let (caller, value) = (&callers[0], "v".repeat(400));
     for first in (0..6_400).step_by(128) {
@@ -181,9 +140,9 @@ async fn a_long_list_shows_one_revision_and_a_large_revision_comes_in_fragments(
     is(caller.put("a", &"v".repeat(3 << 19), 0).await, &Fault::TOO_LARGE);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn users_have_their_grants_on_the_store() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let (cluster, callers) = start(1).await;
     let (admin, anybody) = (cluster.client().await, &callers[0]);
     let log_in = async |name: &str, password: &str| {
@@ -234,9 +193,9 @@ async fn users_have_their_grants_on_the_store() {
     is(watching.next().await, &Fault::INVALID_TOKEN);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn the_ordinary_api_reads_the_store_but_neither_writes_nor_splits_it() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let (cluster, callers) = start(1).await;
     callers[0].put("a", "1", 0).await.unwrap();
     let client = cluster.client().await;
@@ -255,9 +214,9 @@ async fn the_ordinary_api_reads_the_store_but_neither_writes_nor_splits_it() {
     is(callers[0].read(pb::RangeRequest { revision: 2, ..range("a", "") }).await, &Fault::COMPACTED);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_dropped_store_is_not_replaced_by_an_empty_one() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let (cluster, callers) = start(1).await;
     callers[0].put("a", "1", 0).await.unwrap();
     let mut admin = cluster.admin(0).await;
@@ -269,51 +228,19 @@ async fn a_dropped_store_is_not_replaced_by_an_empty_one() {
     assert_eq!(callers[0].put("a", "2", 0).await.unwrap(), 3);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn the_port_waits_for_the_feature_level() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let config = DevConfig { nodes: 1, replicas: 1, feature_level: 2, template: with_port(), ..DevConfig::default() };
     let cluster = Cluster::of(config, None).await;
     let refused = Caller::of(cluster.dev.etcd_addresses()[0]).put("a", "1", 0).await.unwrap_err();
     assert!(refused.code() == Code::Unavailable && refused.message().contains("meridian cluster upgrade"), "{refused}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_backup_restores_keys_with_their_revisions_and_ends_old_watches() {
-    let _shared = shared().await;
-    let ((cluster, callers), (fresh, fresh_callers), folder) =
-        (start(1).await, start(1).await, TempDir::new().unwrap());
-    let caller = &callers[0];
-    for (key, value, lease) in [("a", "1", 0), ("b", "1", 0), ("a", "2", 0), ("event", "", grant(caller, 600).await)] {
-        caller.put(key, value, lease).await.unwrap();
-    }
-    // Both are beyond the limits of other keyspaces.
-    caller.put(&"a".repeat(64 << 10), &"v".repeat(1_400 << 10), 0).await.unwrap();
-    let saved = caller.read(range("a", "c")).await.unwrap().kvs;
-    let connected =
-        async |cluster: &Cluster| Connected { client: cluster.client().await, deadline: PATIENCE, patience: PATIENCE };
-    let (target, progress) = (Target::open(folder.path().to_str().unwrap(), true).unwrap(), Progress::default());
-    let manifest =
-        backup::create(&connected(&cluster).await, &target, &CreateOptions::default(), &progress).await.unwrap();
-
-    backup::restore(&connected(&fresh).await, &target, &manifest, &RestoreOptions::default(), &progress).await.unwrap();
-    let restored = fresh_callers[0].read(range("\0", "\0")).await.unwrap();
-    assert!(restored.kvs == saved && restored.header.unwrap().revision > 1_000_000_006);
-
-    let delete = pb::DeleteRangeRequest { key: bytes("b"), ..Default::default() };
-    caller.call::<pb::DeleteRangeResponse>(Method::DeleteRange, delete).await.unwrap();
-    let mut watching = caller.watch(watch_of("b", "", 0)).await.unwrap();
-    assert!(watching.next().await.unwrap().created);
-    let missing = RestoreOptions { missing: true, ..RestoreOptions::default() };
-    backup::restore(&connected(&cluster).await, &target, &manifest, &missing, &progress).await.unwrap();
-    assert!(watching.next().await.unwrap().compact_revision > 1_000_000_000);
-    assert_eq!(caller.read(range("a", "c")).await.unwrap().kvs, saved);
-}
-
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn incremental_backups_and_followed_changes_restore_the_store() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let ((cluster, callers), target, progress) = (start(1).await, Target::in_memory(), Progress::default());
     let connected =
         async |cluster: &Cluster| Connected { client: cluster.client().await, deadline: PATIENCE, patience: PATIENCE };
@@ -354,11 +281,11 @@ async fn incremental_backups_and_followed_changes_restore_the_store() {
     assert_eq!((expected.len(), restore().await), (2, expected));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_stream_with_the_most_watches_gives_each_its_events_and_refuses_one_more() {
     const WATCHES: i64 = 65_536;
-    let _shared = shared().await;
+    let _time = virtual_time();
     let (_cluster, callers) = start(1).await;
     let of = |id: i64| watch_of(&id.to_string(), "", 0);
     let mut watching = callers[0].watch(of(0)).await.unwrap();
@@ -377,5 +304,92 @@ async fn a_stream_with_the_most_watches_gives_each_its_events_and_refuses_one_mo
         let (change, progress) = (watching.next().await.unwrap(), watching.next().await.unwrap());
         assert_eq!((change.watch_id, change.events.len()), (id, 1));
         assert_eq!((progress.watch_id, progress.header.unwrap().revision), (-1, revision));
+    }
+}
+
+mod real_clock {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+    async fn revisions_history_and_leases_outlive_a_restart_of_all_nodes() {
+        let (mut cluster, callers) = on_disk(3).await;
+        let (long, short) = (grant(&callers[0], 600).await, grant(&callers[0], 1).await);
+        for (key, value, lease) in [("a", "1", 0), ("a", "2", long), ("b", "ends", short)] {
+            callers[1].put(key, value, lease).await.unwrap();
+        }
+        let mut quiet =
+            callers[2].watch(pb::WatchCreateRequest { progress_notify: true, ..watch_of("z", "", 0) }).await.unwrap();
+        while quiet.next().await.unwrap().header.unwrap().revision < 5 {}
+        assert_eq!(callers[0].read(range("b", "")).await.unwrap().count, 0, "revision 5 is the end of the short lease");
+        let put = |key| pb::RequestOp {
+            request: Some(pb::request_op::Request::RequestPut(pb::PutRequest {
+                key: bytes(key),
+                ..Default::default()
+            })),
+        };
+        let unsorted = pb::TxnRequest { success: ["e", "c", "d"].map(put).into(), ..Default::default() };
+        callers[0].call::<pb::TxnResponse>(Method::Txn, unsorted).await.unwrap();
+        let store = cluster.led("_etcd").await.id;
+        equal_digests(&cluster, store, 3).await;
+        for index in 0..3 {
+            let replica =
+                cluster.dev.node(index).unwrap().node().unwrap().partition(meridian::key::PartitionId(store)).unwrap();
+            replica.group().snapshot_now(tokio::time::Instant::now() + PATIENCE).await.unwrap();
+        }
+        (0..3).for_each(|index| cluster.dev.kill(index));
+        for index in 0..3 {
+            cluster.dev.restart(index).await.unwrap();
+        }
+        let old = eventually("a leader", async || {
+            callers[0].read(pb::RangeRequest { revision: 2, ..range("a", "") }).await.ok()
+        })
+        .await;
+        assert_eq!((old.kvs[0].value.as_ref(), old.header.unwrap().revision), (b"1".as_slice(), 6));
+        let mut watching = callers[0].watch(watch_of("\0", "\0", 1)).await.unwrap();
+        assert!(watching.next().await.unwrap().created);
+        let events = watching.next().await.unwrap().events;
+        assert_eq!(events.into_iter().flat_map(|event| event.kv.unwrap().key).collect::<Vec<_>>(), b"aabbecd");
+        let revoked =
+            callers[0].call::<pb::HeaderResponse>(Method::LeaseRevoke, pb::LeaseId { id: long }).await.unwrap();
+        assert_eq!(revoked.header.unwrap().revision, 7);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_backup_restores_keys_with_their_revisions_and_ends_old_watches() {
+        let ((cluster, callers), (fresh, fresh_callers), folder) =
+            (start(1).await, start(1).await, TempDir::new().unwrap());
+        let caller = &callers[0];
+        for (key, value, lease) in
+            [("a", "1", 0), ("b", "1", 0), ("a", "2", 0), ("event", "", grant(caller, 600).await)]
+        {
+            caller.put(key, value, lease).await.unwrap();
+        }
+        // Both are beyond the limits of other keyspaces.
+        caller.put(&"a".repeat(64 << 10), &"v".repeat(1_400 << 10), 0).await.unwrap();
+        let saved = caller.read(range("a", "c")).await.unwrap().kvs;
+        let connected = async |cluster: &Cluster| Connected {
+            client: cluster.client().await,
+            deadline: PATIENCE,
+            patience: PATIENCE,
+        };
+        let (target, progress) = (Target::open(folder.path().to_str().unwrap(), true).unwrap(), Progress::default());
+        let manifest =
+            backup::create(&connected(&cluster).await, &target, &CreateOptions::default(), &progress).await.unwrap();
+
+        backup::restore(&connected(&fresh).await, &target, &manifest, &RestoreOptions::default(), &progress)
+            .await
+            .unwrap();
+        let restored = fresh_callers[0].read(range("\0", "\0")).await.unwrap();
+        assert!(restored.kvs == saved && restored.header.unwrap().revision > 1_000_000_006);
+
+        let delete = pb::DeleteRangeRequest { key: bytes("b"), ..Default::default() };
+        caller.call::<pb::DeleteRangeResponse>(Method::DeleteRange, delete).await.unwrap();
+        let mut watching = caller.watch(watch_of("b", "", 0)).await.unwrap();
+        assert!(watching.next().await.unwrap().created);
+        let missing = RestoreOptions { missing: true, ..RestoreOptions::default() };
+        backup::restore(&connected(&cluster).await, &target, &manifest, &missing, &progress).await.unwrap();
+        assert!(watching.next().await.unwrap().compact_revision > 1_000_000_000);
+        assert_eq!(caller.read(range("a", "c")).await.unwrap().kvs, saved);
     }
 }

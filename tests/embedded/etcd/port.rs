@@ -7,9 +7,10 @@ use super::{
 };
 use crate::{
     ports::access::add,
-    support::{Cluster, PATIENCE, eventually, shared},
+    support::{Cluster, PATIENCE, eventually, virtual_time},
 };
 use meridian::{
+    env::net,
     etcd::{Fault, Method, pb},
     node::config::NodeConfig,
     proto::v1::{self, Right},
@@ -17,7 +18,6 @@ use meridian::{
 use std::time::Duration;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
     time::timeout,
 };
 use tonic::Status;
@@ -31,9 +31,9 @@ async fn set_quota(cluster: &Cluster, quota: v1::SetQuotaRequest) {
     cluster.client().await.admin().set_quota(v1::SetQuotaRequest { keyspace: "_etcd".into(), ..quota }).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn probes_create_no_store_and_report_a_full_one() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let (cluster, callers) = start(1).await;
     let (caller, address) = (&callers[0], cluster.dev.etcd_addresses()[0]);
     for path in ["/health", "/readyz", "/readyz/linearizable_read", "/livez"] {
@@ -64,9 +64,9 @@ async fn probes_create_no_store_and_report_a_full_one() {
     eventually("the alarm ends", async || alarms().await.is_empty().then_some(())).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_quota_of_requests_does_not_count_leases() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let (cluster, callers) = start(1).await;
     let caller = &callers[0];
     caller.put("a", "", 0).await.unwrap();
@@ -80,9 +80,9 @@ async fn a_quota_of_requests_does_not_count_leases() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_user_can_neither_renew_the_lease_of_another_nor_put_a_key_on_it() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let (cluster, callers) = start(1).await;
     let admin = cluster.client().await;
     let user = async |name, prefix| {
@@ -107,11 +107,11 @@ async fn a_user_can_neither_renew_the_lease_of_another_nor_put_a_key_on_it() {
     assert_eq!(renew(&b, id).await.unwrap(), 0, "everybody may learn that a lease has ended");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn an_empty_token_is_none_and_members_have_the_address_of_their_setting() {
     const URL: &str = "https://etcd.example:443";
-    let _shared = shared().await;
-    let cluster = Cluster::on_disk_with(1, 1, NodeConfig { etcd_advertise: Some(URL.into()), ..with_port() }).await;
+    let _time = virtual_time();
+    let cluster = Cluster::start_with(1, 1, NodeConfig { etcd_advertise: Some(URL.into()), ..with_port() }).await;
     let caller = Caller::of(cluster.dev.etcd_addresses()[0]);
     for (name, value) in [("token", ""), ("authorization", ""), ("authorization", "Bearer ")] {
         Caller { headers: vec![(name, value.into())], ..caller.clone() }.put("a", "", 0).await.unwrap();
@@ -122,19 +122,19 @@ async fn an_empty_token_is_none_and_members_have_the_address_of_their_setting() 
     assert_eq!(listed.members[0].client_ur_ls, [URL]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_connection_without_calls_stays_if_its_client_speaks_http2() {
     const PREFACE_AND_SETTINGS: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
     const PING: &[u8] = b"\0\0\x08\x06\0\0\0\0\0still on";
     const GOAWAY: u8 = 7;
-    let _shared = shared().await;
+    let _time = virtual_time();
     let (cluster, _) = start(1).await;
     let connect = async |first: &[u8]| {
-        let mut stream = TcpStream::connect(cluster.dev.etcd_addresses()[0]).await.unwrap();
+        let mut stream = net::Stream::connect(cluster.dev.etcd_addresses()[0]).await.unwrap();
         stream.write_all(first).await.unwrap();
         stream
     };
-    let ping = async |stream: &mut TcpStream| {
+    let ping = async |stream: &mut net::Stream| {
         stream.write_all(PING).await.unwrap();
         let mut payload = Vec::new();
         while payload != b"still on" {
@@ -153,20 +153,28 @@ async fn a_connection_without_calls_stays_if_its_client_speaks_http2() {
     ping(&mut idle).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
-async fn a_new_store_is_on_the_node_with_the_port() {
-    let _shared = shared().await;
-    let mut cluster = Cluster::on_disk(3, 1).await;
-    cluster.dev.stop_node(2).await;
-    cluster.dev.configure(2, |config| config.etcd_listen = with_port().etcd_listen);
-    cluster.dev.restart(2).await.unwrap();
-    cluster.dev.healthy().await.unwrap();
-    let (first, with_port) = (cluster.dev.node(0).unwrap().node().unwrap(), cluster.id_of(2));
-    eventually("the first node knows of the port", async || {
-        first.avoided_by_etcd(0).iter().map(|node| node.0).eq([0, 1].map(|index| cluster.id_of(index))).then_some(())
-    })
-    .await;
-    cluster.create(v1::CreateKeyspaceRequest { name: "_etcd".into(), ..Default::default() }).await;
-    assert_eq!(cluster.led("_etcd").await.leader, with_port);
+mod real_clock {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+    async fn a_new_store_is_on_the_node_with_the_port() {
+        let mut cluster = Cluster::on_disk(3, 1).await;
+        cluster.dev.stop_node(2).await;
+        cluster.dev.configure(2, |config| config.etcd_listen = with_port().etcd_listen);
+        cluster.dev.restart(2).await.unwrap();
+        cluster.dev.healthy().await.unwrap();
+        let (first, with_port) = (cluster.dev.node(0).unwrap().node().unwrap(), cluster.id_of(2));
+        eventually("the first node knows of the port", async || {
+            first
+                .avoided_by_etcd(0)
+                .iter()
+                .map(|node| node.0)
+                .eq([0, 1].map(|index| cluster.id_of(index)))
+                .then_some(())
+        })
+        .await;
+        cluster.create(v1::CreateKeyspaceRequest { name: "_etcd".into(), ..Default::default() }).await;
+        assert_eq!(cluster.led("_etcd").await.leader, with_port);
+    }
 }

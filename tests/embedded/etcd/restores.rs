@@ -4,7 +4,7 @@ use super::{
     operations::watch_of,
     support::{Caller, range, start},
 };
-use crate::support::{Cluster, PATIENCE, shared};
+use crate::support::{Cluster, PATIENCE, virtual_time};
 use meridian::{
     backup::{self, BackupError, Connected, CreateOptions, Manifest, Progress, RestoreOptions, Restored, Target},
     error::Reason,
@@ -48,9 +48,9 @@ async fn watch_from_now(caller: &Caller) -> i64 {
     put
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn each_restore_of_one_backup_has_higher_revisions_and_watches_begin_at_once() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let (cluster, callers) = start(1).await;
     let (caller, client) = (&callers[0], cluster.client().await);
     assert_eq!(client.admin().advance_etcd(500).await.unwrap(), 500);
@@ -84,9 +84,9 @@ async fn each_restore_of_one_backup_has_higher_revisions_and_watches_begin_at_on
     assert_eq!(revision(caller).await, seen, "a restore that writes nothing ends no watch");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_copy_has_the_large_rows_of_the_store_or_names_them() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let (cluster, callers) = start(1).await;
     let long_key = "z".repeat(5_000);
     for (key, bytes) in [("a", 1), ("large", 1_200_000), ("m", 1), ("n", 1), ("o", 1), (&long_key, 1)] {
@@ -94,7 +94,7 @@ async fn a_copy_has_the_large_rows_of_the_store_or_names_them() {
     }
     let saved = Saved::of(&cluster).await;
     let limits = Limits { batch_items_max: 2, ..Limits::default() };
-    let small = Cluster::on_disk_with(1, 1, NodeConfig { limits, ..NodeConfig::default() }).await;
+    let small = Cluster::start_with(1, 1, NodeConfig { limits, ..NodeConfig::default() }).await;
     assert_eq!(saved.restore(&small, "check-{}", false).await.unwrap().written, 6);
     // The copy can be backed up, too.
     Saved::of(&small).await;

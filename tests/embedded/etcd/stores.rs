@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     ports::access::add,
-    support::{Cluster, eventually, shared},
+    support::{Cluster, eventually, virtual_time},
 };
 use futures_util::{TryStreamExt as _, future::join_all};
 use meridian::{
@@ -24,7 +24,7 @@ use meridian::{
 /// Each node has a port for all stores, one for `a` and one for `b`.
 async fn with_ports(nodes: usize, etcd_store_requests_per_s: Option<u64>) -> Cluster {
     let etcd_listen = ["", "=a", "=b"].map(|store| format!("127.0.0.1:0{store}").parse().unwrap()).into();
-    Cluster::on_disk_with(nodes, 1, NodeConfig { etcd_listen, etcd_store_requests_per_s, ..with_port() }).await
+    Cluster::start_with(nodes, 1, NodeConfig { etcd_listen, etcd_store_requests_per_s, ..with_port() }).await
 }
 
 fn address(cluster: &Cluster, node: usize, port: usize) -> std::net::SocketAddr {
@@ -42,10 +42,10 @@ async fn tenant(cluster: &Cluster, name: &str, prefix: &'static str) -> Vec<(&'s
     vec![("token", token)]
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn tenants_share_no_key_revision_lease_or_quota() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let cluster = with_ports(1, None).await;
     let ([common, at_a, at_b], admin) =
         ([0, 1, 2].map(|port| Caller::of(address(&cluster, 0, port))), cluster.client().await.admin());
@@ -87,10 +87,10 @@ async fn tenants_share_no_key_revision_lease_or_quota() {
     assert_eq!(admin.quotas().await.unwrap().len(), 1, "the default quota is gone");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_flood_waits_and_is_refused_only_in_its_own_store() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let cluster = with_ports(1, Some(1)).await;
     let [a, b] = [1, 2].map(|port| Caller::of(address(&cluster, 0, port)));
     for name in ["_etcd.a", "_etcd.b"] {
@@ -104,9 +104,9 @@ async fn a_flood_waits_and_is_refused_only_in_its_own_store() {
     is(refused.await, &Fault::TOO_MANY_REQUESTS);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_node_without_a_replica_serves_watches_and_long_replies() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let mut cluster = with_ports(2, None).await;
     let headers = tenant(&cluster, "a", "k").await;
     let member = cluster.index_of(cluster.led("_etcd.a").await.leader);
@@ -141,9 +141,9 @@ async fn a_node_without_a_replica_serves_watches_and_long_replies() {
     assert_eq!(watching.next().await.unwrap_err().code(), tonic::Code::Unavailable);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_store_is_restored_under_any_name_with_its_quota_users_and_roles() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let ((source, callers), copy) = (start(1).await, with_ports(1, None).await);
     let (headers, admin) = (tenant(&source, "a", "").await, source.client().await.admin());
     Caller { headers: headers.clone(), ..callers[0].clone() }.put("k", "v", 0).await.unwrap();

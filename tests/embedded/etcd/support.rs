@@ -1,6 +1,6 @@
 //! A cluster with etcd's port, a real etcd, and a client for both.
 
-use crate::support::{Cluster, PATIENCE, eventually};
+use crate::support::{Cluster, PATIENCE, eventually, lazy_channel};
 use bytes::Bytes;
 use meridian::{
     etcd::{Method, pb},
@@ -24,7 +24,15 @@ pub(super) fn with_port() -> NodeConfig {
 
 /// Starts nodes with the port, and connects to each.
 pub(super) async fn start(nodes: usize) -> (Cluster, Vec<Caller>) {
-    let cluster = Cluster::on_disk_with(nodes, nodes.min(3) as u32, with_port()).await;
+    connected(Cluster::start_with(nodes, nodes.min(3) as u32, with_port()).await)
+}
+
+/// The same with data directories.
+pub(super) async fn on_disk(nodes: usize) -> (Cluster, Vec<Caller>) {
+    connected(Cluster::on_disk_with(nodes, nodes.min(3) as u32, with_port()).await)
+}
+
+fn connected(cluster: Cluster) -> (Cluster, Vec<Caller>) {
     let callers = cluster.dev.etcd_addresses().into_iter().map(Caller::of).collect();
     (cluster, callers)
 }
@@ -99,7 +107,7 @@ pub(super) struct Caller {
 
 impl Caller {
     pub(super) fn of(address: SocketAddr) -> Self {
-        Self { channel: Channel::from_shared(format!("http://{address}")).unwrap().connect_lazy(), headers: Vec::new() }
+        Self { channel: lazy_channel(address), headers: Vec::new() }
     }
 
     async fn prepare<T>(

@@ -9,13 +9,14 @@ use super::{
 use crate::{
     pki::{NODE, Wanted},
     ports::access::{Closed, add},
-    support::{Cluster, PATIENCE, eventually, shared},
+    support::{Cluster, PATIENCE, eventually, virtual_time},
 };
 use futures_util::future::join_all;
 use hyper_util::rt::TokioIo;
 use meridian::{
     backup::{self, CreateOptions, Progress, Target},
     client::{Client, ErrorKind},
+    env::net,
     etcd::{
         Fault, Method,
         pb::{self, permission::Type, watch_request::RequestUnion},
@@ -27,7 +28,7 @@ use meridian::{
 };
 use prost::Message;
 use std::sync::Arc;
-use tokio::{net::TcpStream, time::timeout};
+use tokio::time::timeout;
 use tonic::{Code, Status, transport::Endpoint};
 
 const A: &str = "_etcd.a";
@@ -159,9 +160,9 @@ impl Caller {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn one_script_gives_each_store_its_own_role() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let stores = Stores::start(0).await;
     let Stores { a, b, common, .. } = &stores;
     let of_a = a.set_up("of-a", "k").await;
@@ -185,9 +186,9 @@ async fn one_script_gives_each_store_its_own_role() {
     assert_eq!(stores.warnings().await, "");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn root_stays_at_the_store_that_has_granted_it() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let stores = Stores::start(0).await;
     let Stores { a, b, client, .. } = &stores;
     let owner = stores.user("owner", &[(Right::Read, A, "")]).await;
@@ -213,9 +214,9 @@ async fn root_stays_at_the_store_that_has_granted_it() {
     assert_eq!(stores.warnings().await, "");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn before_the_upgrade_calls_that_would_cross_stores_are_refused() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let stores = Stores::start(4).await;
     let Stores { a, b, client, .. } = &stores;
     let of_a = a.set_up("of-a", "k").await;
@@ -243,9 +244,9 @@ async fn before_the_upgrade_calls_that_would_cross_stores_are_refused() {
     assert_eq!(stores.warnings().await, "");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn records_that_cross_stores_keep_their_rights_until_the_doctors_advice_is_taken() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let stores = Stores::start(4).await;
     let Stores { a, b, common, client, .. } = &stores;
     // These are the records that release 0.4 has stored.
@@ -282,9 +283,9 @@ async fn records_that_cross_stores_keep_their_rights_until_the_doctors_advice_is
     assert_eq!(stores.warnings().await, "");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn restored_users_get_no_role_of_another_store() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let (source, copy) = tokio::join!(Stores::start(0), Stores::start(0));
     let of_a = source.a.set_up("of-a", "saved").await;
     let of_b = source.b.set_up("of-b", "saved").await;
@@ -311,9 +312,9 @@ async fn restored_users_get_no_role_of_another_store() {
     assert_eq!(copy.client.admin().users_and_roles().await.unwrap(), restored);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn an_open_stream_of_watches_follows_its_users_rights() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let stores = Stores::start(0).await;
     let a = &stores.a;
     let app = a.set_up("app", "one").await;
@@ -332,9 +333,9 @@ async fn an_open_stream_of_watches_follows_its_users_rights() {
     assert_eq!(watching.next().await.unwrap_err().code(), Code::Unavailable);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn idle_streams_and_waiting_locks_end_when_their_user_gets_another_store() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let stores = Stores::start(0).await;
     let Stores { a, client, .. } = &stores;
     let app = stores.user("app", &[(Right::Write, A, ""), (Right::Write, B, "")]).await;
@@ -370,9 +371,9 @@ async fn idle_streams_and_waiting_locks_end_when_their_user_gets_another_store()
     assert_eq!(at_its_port.next().await.unwrap().events.len(), 1, "its port chooses the store");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn each_renewal_is_checked_against_the_rights_of_its_time() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let stores = Stores::start(0).await;
     let a = &stores.a;
     let app = a.set_up("app", "one").await;
@@ -387,9 +388,9 @@ async fn each_renewal_is_checked_against_the_rights_of_its_time() {
     is(timeout(PATIENCE, renewals.message()).await.unwrap(), &Fault::INVALID_TOKEN);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn changes_of_one_record_at_the_same_time_all_succeed() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let stores = Stores::start(0).await;
     let a = &stores.a;
     a.set_up("app", "k").await;
@@ -403,9 +404,9 @@ async fn changes_of_one_record_at_the_same_time_all_succeed() {
     assert_eq!([a.permissions("app").await.unwrap().len(), a.roles_of("app").await.len()], [9, 9]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn users_without_permissions_get_what_etcd_gives_them_but_only_at_their_store() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let stores = Stores::start(0).await;
     let Stores { a, b, .. } = &stores;
     let idle = a.add_user("idle").await;
@@ -428,9 +429,9 @@ async fn users_without_permissions_get_what_etcd_gives_them_but_only_at_their_st
     is(reader.send(Method::LeaseRevoke, pb::LeaseId { id }).await, &Fault::DENIED);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn root_permissions_and_passwords_have_etcds_rules() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let stores = Stores::start(0).await;
     let a = &stores.a;
     let root = stores.user("root", &[(Right::Admin, "*", "")]).await.at(a);
@@ -455,9 +456,9 @@ async fn root_permissions_and_passwords_have_etcds_rules() {
     is(app.send(Method::Status, pb::Empty {}).await, &Fault::INVALID_TOKEN);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_revoked_or_mistyped_login_does_not_go_on_in_the_default_store() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let stores = Stores::start(0).await;
     let Stores { a, common, cluster, .. } = &stores;
     let log_in = async |port: &Caller, name| port.log_in(name, "any").await.map(drop);
@@ -482,7 +483,7 @@ async fn encrypted(closed: &Closed, common_name: Option<&str>) -> Caller {
     let connect = move |_uri| {
         let certificates = Arc::clone(&certificates);
         async move {
-            let stream = TcpStream::connect(address).await?;
+            let stream = net::Stream::connect(address).await?;
             certificates.connect(stream, NODE_NAME, Protocol::Grpc).await.map(TokioIo::new)
         }
     };
@@ -490,9 +491,9 @@ async fn encrypted(closed: &Closed, common_name: Option<&str>) -> Caller {
     Caller { channel: endpoint.connect_with_connector(tower::service_fn(connect)).await.unwrap(), headers: Vec::new() }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_common_name_stands_for_one_user_and_for_nobody_once_it_is_revoked() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let closed = Closed::start_with(1, with_port()).await;
     let admin = closed.admin.admin();
     let nobody = encrypted(&closed, None).await;
@@ -529,9 +530,9 @@ async fn a_common_name_stands_for_one_user_and_for_nobody_once_it_is_revoked() {
     stranger.read(range("k", "")).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn an_unknown_login_keeps_a_default_store_that_is_in_use() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let stores = Stores::start(0).await;
     let Stores { a, common, client, .. } = &stores;
     let log_in = async |name| common.log_in(name, "any").await.map(drop);
@@ -555,9 +556,9 @@ async fn an_unknown_login_keeps_a_default_store_that_is_in_use() {
     assert!(!warnings().await.contains("patroni"));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_mistyped_certificate_gets_no_empty_default_store() {
-    let _shared = shared().await;
+    let _time = virtual_time();
     let closed = Closed::start_with(1, with_port()).await;
     let admin = closed.admin.admin();
     let mut anonymous = admin.users().await.unwrap().remove(0);

@@ -2,14 +2,14 @@
 
 use crate::{
     pki::{NODE, Pki},
-    support::{Cluster, PATIENCE, eventually, shared},
+    support::{Cluster, PATIENCE, eventually, start_dev, virtual_time},
 };
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream::BoxStream};
 use hyper_util::rt::TokioIo;
 use meridian::{
     client::{Builder, Client, Consistency, Error, ErrorKind, Outcome},
-    env::{Clock as _, SystemClock},
+    env::{self, Clock as _, net},
     node::config::{BudgetSettings, NodeConfig, bounds},
     proto::{
         batch::Requests,
@@ -22,7 +22,7 @@ use meridian::{
 use sha2::{Digest as _, Sha256};
 use std::{fs, io, sync::Arc, time::Duration};
 use tempfile::TempDir;
-use tokio::{net::TcpStream, sync::mpsc, time::timeout};
+use tokio::{sync::mpsc, time::timeout};
 use tonic::{
     Code, Request,
     codegen::http::{Uri, uri::PathAndQuery},
@@ -36,7 +36,7 @@ pub(crate) struct Closed {
     pub(crate) cluster: DevCluster,
     pub(crate) pki: Pki,
     pub(crate) admin: Client,
-    data: TempDir,
+    data: Option<TempDir>,
 }
 
 impl Closed {
@@ -46,11 +46,20 @@ impl Closed {
 
     /// Starts nodes with these settings.
     pub(crate) async fn start_with(nodes: usize, template: NodeConfig) -> Self {
-        let (pki, data) = (Pki::new(), TempDir::new().unwrap());
+        Self::new(nodes, template, None).await
+    }
+
+    /// Starts nodes with data directories.
+    async fn on_disk(nodes: usize) -> Self {
+        Self::new(nodes, NodeConfig::default(), Some(TempDir::new().unwrap())).await
+    }
+
+    async fn new(nodes: usize, template: NodeConfig, data: Option<TempDir>) -> Self {
+        let pki = Pki::new();
         let template = NodeConfig { tls_dir: Some(pki.issue("node", NODE)), ..template };
-        let (replicas, folder) = (nodes as u32, Some(data.path().to_owned()));
-        let config = DevConfig { nodes, replicas, data: folder, template, ..DevConfig::default() };
-        let cluster = DevCluster::start(config).await.unwrap();
+        let folder = data.as_ref().map(|data| data.path().to_owned());
+        let config = DevConfig { nodes, replicas: nodes as u32, data: folder, template, ..DevConfig::default() };
+        let cluster = start_dev(config).await;
         let admin = Client::builder(cluster.addresses()).tls_dir(pki.path("node")).deadline(PATIENCE);
         let admin = admin.connect().await.unwrap();
         Self { cluster, pki, admin, data }
@@ -89,7 +98,7 @@ impl Closed {
 }
 
 async fn encrypted(certificates: &Certificates, address: &str) -> io::Result<Stream> {
-    certificates.connect(TcpStream::connect(address).await?, address, Protocol::Grpc).await
+    certificates.connect(net::Stream::connect(address).await?, address, Protocol::Grpc).await
 }
 
 impl Closed {
@@ -167,10 +176,10 @@ async fn refusal(channel: &Channel, path: &str, token: &str) -> Option<Code> {
     Some(status.code()).filter(|code| [Code::Unauthenticated, Code::PermissionDenied].contains(code))
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn every_method_needs_a_user_with_the_right() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let closed = Closed::start(1).await;
     let nobody = closed.add("nobody", &[]).await;
     let boss = closed.add("boss", &[(Right::Admin, "orders", "")]).await;
@@ -208,7 +217,7 @@ async fn every_method_needs_a_user_with_the_right() {
     let began = tokio::time::Instant::now();
     let error = closed.client().connect().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unauthenticated, "{error}");
-    assert!(began.elapsed() < Duration::from_secs(4), "it does not wait for the deadline");
+    assert!(began.elapsed() < Duration::from_millis(100), "it does not wait for the deadline");
     closed.cluster.stop().await;
 }
 
@@ -218,9 +227,9 @@ fn denied<T: std::fmt::Debug>(answer: Result<T, Error>) -> Error {
     error
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn users_reach_only_the_rows_of_their_grants() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let closed = Closed::start(1).await;
     for (name, layout) in [("catalog", v1::Layout::Ordered), ("events", v1::Layout::Hashed)] {
         let request = v1::CreateKeyspaceRequest { name: name.into(), layout: layout as i32, ..Default::default() };
@@ -299,51 +308,6 @@ async fn users_reach_only_the_rows_of_their_grants() {
     closed.cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
-async fn a_revoked_token_is_refused_everywhere_and_after_a_restart_without_the_others() {
-    let _turn = shared().await;
-    let mut closed = Closed::start(3).await;
-    let (old, kept) =
-        (closed.add("old", &[(Right::Write, "*", "")]).await, closed.add("kept", &[(Right::Read, "*", "")]).await);
-    let client = closed.client().token(&old).connect().await.unwrap();
-    let rows = client.keyspace("default");
-    rows.put("k", "v").await.unwrap();
-    assert!(closed.revoke("old").await.is_empty());
-    // Its connections were open before.
-    for _ in 0..10 {
-        assert_eq!(rows.get("k").await.unwrap_err().kind(), ErrorKind::Unauthenticated);
-    }
-    let get = || {
-        // A replica that is alone may not know yet that the row was committed, and then finds none.
-        let (consistency, confirm_absent) = (v1::Consistency::Eventual as i32, Some(false));
-        let options = v1::ReadOptions { consistency, confirm_absent, ..Default::default() };
-        v1::GetRequest { key: "k".into(), options: Some(options), ..Default::default() }
-    };
-    let check = async |channel: Channel| {
-        let mut node = KvClient::new(channel);
-        node.get(with(&kept, get())).await.unwrap();
-        for token in ["", old.as_str()] {
-            assert_eq!(node.get(with(token, get())).await.unwrap_err().code(), Code::Unauthenticated);
-        }
-    };
-    for index in 0..3 {
-        check(closed.channel(index).await).await;
-    }
-    // A node that was away refuses from the beginning what was revoked in the meantime.
-    let away = closed.add("away", &[(Right::Read, "*", "")]).await;
-    closed.cluster.kill(2);
-    assert_eq!(closed.revoke("away").await.len(), 1, "the node that is away is named");
-    closed.cluster.restart(2).await.unwrap();
-    let mut node = KvClient::new(closed.channel(2).await);
-    assert_eq!(node.get(with(&away, get())).await.unwrap_err().code(), Code::Unauthenticated);
-
-    (0..3).for_each(|index| closed.cluster.kill(index));
-    closed.cluster.restart(0).await.unwrap();
-    check(closed.channel(0).await).await;
-    closed.cluster.stop().await;
-}
-
 /// Takes the values that a watch shows, until it ends. Tells each of them at once.
 async fn watched(
     mut values: BoxStream<'static, Result<Vec<Bytes>, ErrorKind>>,
@@ -357,10 +321,10 @@ async fn watched(
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn an_open_watch_shows_nothing_that_was_written_after_its_user_lost_the_right() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let closed = Closed::start(3).await;
     let rows = closed.admin.keyspace("default");
     for (name, end) in [
@@ -378,10 +342,8 @@ async fn an_open_watch_shows_nothing_that_was_written_after_its_user_lost_the_ri
         let replies = replies.map_ok(|reply| reply.changes.into_iter().map(|change| change.value).collect());
         let ((to_library, mut by_library), (to_program, mut by_program)) =
             (mpsc::unbounded_channel(), mpsc::unbounded_channel());
-        let watches = [
-            meridian::env::spawn(watched(events.boxed(), to_library)),
-            meridian::env::spawn(watched(replies.boxed(), to_program)),
-        ];
+        let watches =
+            [env::spawn(watched(events.boxed(), to_library)), env::spawn(watched(replies.boxed(), to_program))];
         // Both watches have begun when they show a row. Then they wait for the next one.
         for seen in [&mut by_library, &mut by_program] {
             eventually("the first row", async || {
@@ -394,7 +356,7 @@ async fn an_open_watch_shows_nothing_that_was_written_after_its_user_lost_the_ri
             "revoked" => assert!(closed.revoke(name).await.is_empty()),
             "narrowed" => closed.change(name, |user| user.grants[0].prefix = "b/".into()).await,
             _ => {
-                let soon = SystemClock.wall_ms() + 2_000;
+                let soon = env::clock().wall_ms() + 2_000;
                 closed.change(name, |user| user.tokens[0].expires_unix_ms = soon).await;
                 rows.put("a/salary", "before").await.unwrap();
                 eventually("the end of the token", async || user.keyspace("default").get("k").await.err()).await;
@@ -413,9 +375,9 @@ async fn an_open_watch_shows_nothing_that_was_written_after_its_user_lost_the_ri
     closed.cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn neither_headers_nor_other_nodes_give_rights() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let closed = Closed::start(3).await;
     closed.admin.keyspace("default").put("k", "v").await.unwrap();
     let token = closed.add("nobody", &[(Right::Write, "other", "")]).await;
@@ -438,9 +400,9 @@ async fn neither_headers_nor_other_nodes_give_rights() {
     closed.cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn rights_hold_while_the_memory_is_full() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let budgets = BudgetSettings { memory_bytes_max: Some(bounds::MEMORY_BYTES_MIN), ..BudgetSettings::default() };
     let closed = Closed::start_with(1, NodeConfig { budgets, ..NodeConfig::default() }).await;
     let reader = closed.add("reader", &[(Right::Read, "*", "")]).await;
@@ -466,30 +428,9 @@ async fn rights_hold_while_the_memory_is_full() {
     closed.cluster.stop().await;
 }
 
-/// The map has the users. A node whose disk is full gets new ones, and only cannot keep them.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
-async fn a_node_that_cannot_save_the_users_refuses_a_revoked_token() {
-    let _turn = shared().await;
-    let closed = Closed::start(3).await;
-    let token = closed.add("shop", &[(Right::Read, "*", "")]).await;
-    let get = || with(&token, v1::GetRequest { key: "k".into(), ..Default::default() });
-    let mut node = KvClient::new(closed.channel(2).await);
-    node.get(get()).await.unwrap();
-    let saved = closed.data.path().join("node3/map.bin");
-    fs::remove_file(&saved).unwrap();
-    fs::create_dir_all(saved.join("in the way")).unwrap();
-    assert_eq!(closed.revoke("shop").await.len(), 1, "the node may come back with the old users");
-    eventually("a refusal", async || {
-        node.get(get()).await.err().filter(|status| status.code() == Code::Unauthenticated)
-    })
-    .await;
-    closed.cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn unknown_methods_are_unimplemented_for_everybody() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let closed = Closed::start(1).await;
     let token = closed.add("shop", &[(Right::Read, "*", "")]).await;
     let channel = closed.channel(0).await;
@@ -505,9 +446,9 @@ async fn unknown_methods_are_unimplemented_for_everybody() {
     closed.cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_open_cluster_stays_open_and_limits_only_users_with_tokens() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(1, 1).await;
     let anybody = cluster.client().await;
     let close = v1::SetUserRequest { name: "anonymous".into(), anyway: true, ..Default::default() };
@@ -528,4 +469,72 @@ async fn an_open_cluster_stays_open_and_limits_only_users_with_tokens() {
     assert_eq!(error.kind(), ErrorKind::Unauthenticated, "{error}");
     let error = Client::builder(["n1.example:7170"]).token(token).connect().await.unwrap_err();
     assert!(error.kind() == ErrorKind::InvalidField && error.message().contains("plain connection"), "{error}");
+}
+
+mod real_clock {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+    async fn a_revoked_token_is_refused_everywhere_and_after_a_restart_without_the_others() {
+        let mut closed = Closed::on_disk(3).await;
+        let (old, kept) =
+            (closed.add("old", &[(Right::Write, "*", "")]).await, closed.add("kept", &[(Right::Read, "*", "")]).await);
+        let client = closed.client().token(&old).connect().await.unwrap();
+        let rows = client.keyspace("default");
+        rows.put("k", "v").await.unwrap();
+        assert!(closed.revoke("old").await.is_empty());
+        // Its connections were open before.
+        for _ in 0..10 {
+            assert_eq!(rows.get("k").await.unwrap_err().kind(), ErrorKind::Unauthenticated);
+        }
+        let get = || {
+            // A replica that is alone may not know yet that the row was committed, and then finds none.
+            let (consistency, confirm_absent) = (v1::Consistency::Eventual as i32, Some(false));
+            let options = v1::ReadOptions { consistency, confirm_absent, ..Default::default() };
+            v1::GetRequest { key: "k".into(), options: Some(options), ..Default::default() }
+        };
+        let check = async |channel: Channel| {
+            let mut node = KvClient::new(channel);
+            node.get(with(&kept, get())).await.unwrap();
+            for token in ["", old.as_str()] {
+                assert_eq!(node.get(with(token, get())).await.unwrap_err().code(), Code::Unauthenticated);
+            }
+        };
+        for index in 0..3 {
+            check(closed.channel(index).await).await;
+        }
+        // A node that was away refuses from the beginning what was revoked in the meantime.
+        let away = closed.add("away", &[(Right::Read, "*", "")]).await;
+        closed.cluster.kill(2);
+        assert_eq!(closed.revoke("away").await.len(), 1, "the node that is away is named");
+        closed.cluster.restart(2).await.unwrap();
+        let mut node = KvClient::new(closed.channel(2).await);
+        assert_eq!(node.get(with(&away, get())).await.unwrap_err().code(), Code::Unauthenticated);
+
+        (0..3).for_each(|index| closed.cluster.kill(index));
+        closed.cluster.restart(0).await.unwrap();
+        check(closed.channel(0).await).await;
+        closed.cluster.stop().await;
+    }
+
+    /// The map has the users. A node whose disk is full gets new ones, and only cannot keep them.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+    async fn a_node_that_cannot_save_the_users_refuses_a_revoked_token() {
+        let closed = Closed::on_disk(3).await;
+        let token = closed.add("shop", &[(Right::Read, "*", "")]).await;
+        let get = || with(&token, v1::GetRequest { key: "k".into(), ..Default::default() });
+        let mut node = KvClient::new(closed.channel(2).await);
+        node.get(get()).await.unwrap();
+        let saved = closed.data.as_ref().unwrap().path().join("node3/map.bin");
+        fs::remove_file(&saved).unwrap();
+        fs::create_dir_all(saved.join("in the way")).unwrap();
+        assert_eq!(closed.revoke("shop").await.len(), 1, "the node may come back with the old users");
+        eventually("a refusal", async || {
+            node.get(get()).await.err().filter(|status| status.code() == Code::Unauthenticated)
+        })
+        .await;
+        closed.cluster.stop().await;
+    }
 }

@@ -2,10 +2,11 @@
 
 use crate::{
     ports::access::Closed,
-    support::{Cluster, PATIENCE, eventually, get, put, shared},
+    support::{Cluster, PATIENCE, eventually, get, put, virtual_time},
 };
 use meridian::{
     client::Client,
+    env::net,
     proto::v1::{self, Right},
     tls::{Certificates, NODE_NAME, Paths, Stream},
 };
@@ -13,7 +14,6 @@ use serde_json::{Value, json};
 use std::{net::SocketAddr, sync::Arc};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
     time::timeout,
 };
 
@@ -43,7 +43,7 @@ impl Browser {
     }
 
     async fn connect(&self) -> Stream {
-        let stream = TcpStream::connect(self.address).await.unwrap();
+        let stream = net::Stream::connect(self.address).await.unwrap();
         match &self.tls {
             None => Stream::Plain(stream),
             Some(tls) => tls.connect_web(stream).await.unwrap(),
@@ -114,9 +114,9 @@ pub(crate) fn hex(text: &str) -> String {
     text.bytes().map(|byte| format!("{byte:02x}")).collect()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn every_node_serves_the_page_and_its_calls() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     let client = cluster.client().await;
     client.keyspace("default").put("user/<b>", "<script>alert(1)</script>").await.unwrap();
@@ -145,9 +145,9 @@ async fn every_node_serves_the_page_and_its_calls() {
     assert_eq!(browser.send("GET /metrics", "", &[("host", "prometheus")]).await.code, 200);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn requests_of_other_pages_and_all_that_write_are_refused() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(1, 1).await;
     let address = cluster.dev.http_addresses()[0];
     let browser = Browser::new(address);
@@ -183,9 +183,9 @@ async fn requests_of_other_pages_and_all_that_write_are_refused() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_session_may_read_what_its_token_allows_and_ends_with_it() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let closed = Closed::start(1).await;
     let orders = v1::CreateKeyspaceRequest { name: "orders".to_owned(), ..Default::default() };
     closed.admin.admin().create_keyspace(orders).await.unwrap();
@@ -225,10 +225,10 @@ async fn write_some(client: &Client, keys: std::ops::Range<u32>) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn the_heat_map_has_the_traffic_and_the_splits_also_after_the_driver_has_died() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let mut cluster = Cluster::start(3, 3).await;
     let client = cluster.client().await;
     let status = cluster.admin(0).await.cluster_status(v1::ClusterStatusRequest {}).await.unwrap().into_inner();
@@ -269,10 +269,10 @@ fn totals(traffic: &Value) -> [u64; 5] {
     std::array::from_fn(|at| traffic.as_array().unwrap().iter().map(|point| count(point, at)).sum())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn each_request_counts_once_and_the_rows_of_a_keyspace_are_exact() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     // With one node, no change of a leader makes a client repeat a request.
     let cluster = Cluster::start(1, 1).await;
     cluster.create_split("shop", &["b", "c"], 1).await;
@@ -306,10 +306,10 @@ async fn each_request_counts_once_and_the_rows_of_a_keyspace_are_exact() {
     browser.event("show=overview", "pulse", |pulse| pulse["keyspaces"][&id]["rows"] == 333).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn an_outage_has_no_leaders_and_shows_its_failures() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let mut cluster = Cluster::start(3, 3).await;
     cluster.create_split("shop", &["b", "c"], 3).await;
     (1..3).for_each(|index| cluster.dev.kill(index));
@@ -333,10 +333,10 @@ async fn an_outage_has_no_leaders_and_shows_its_failures() {
     assert_eq!(totals(&traffic), [0, 0, 0, 0, 1], "{traffic}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_node_without_a_replica_of_the_driver_asks_a_member() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(6, 3).await;
     // Six nodes in one process can be slow.
     let client = Client::builder(cluster.dev.addresses()).deadline(PATIENCE).connect().await.unwrap();

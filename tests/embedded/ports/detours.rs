@@ -1,9 +1,10 @@
 //! Clients that can connect to one node only: behind a firewall, or through a port that is forwarded to one node.
 
-use crate::support::{eventually, shared};
+use crate::support::{eventually, virtual_time};
 use futures_util::TryStreamExt as _;
 use meridian::{
     client::Client,
+    env::net,
     node::config::{NodeConfig, Storage},
     proto::v1,
     server::{self, ServerHandle},
@@ -16,10 +17,7 @@ use std::{
     },
     time::Duration,
 };
-use tokio::{
-    io::copy_bidirectional,
-    net::{TcpListener, TcpStream},
-};
+use tokio::io::copy_bidirectional;
 
 /// The address that a node tells others. Once it is closed, only other nodes can connect there.
 struct Gate {
@@ -30,7 +28,7 @@ struct Gate {
 
 impl Gate {
     async fn open() -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = net::Listener::on_loopback().unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let (to, is_closed) = (Arc::<OnceLock<SocketAddr>>::default(), Arc::<AtomicBool>::default());
         let gate = Self { address, to: Arc::clone(&to), is_closed: Arc::clone(&is_closed) };
@@ -44,7 +42,7 @@ impl Gate {
                     let mut first = [0];
                     if outside.peek(&mut first).await.is_ok() && !(first == *b"P" && is_closed.load(Ordering::Relaxed))
                     {
-                        let (mut outside, mut inside) = (outside, TcpStream::connect(to).await.unwrap());
+                        let (mut outside, mut inside) = (outside, net::Stream::connect(to).await.unwrap());
                         let _ended = copy_bidirectional(&mut outside, &mut inside).await;
                     }
                 });
@@ -80,9 +78,9 @@ async fn behind_gates() -> Vec<ServerHandle> {
     nodes
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn one_node_that_can_be_reached_is_enough_for_every_operation() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let nodes = behind_gates().await;
     let client = Client::connect([nodes[0].address().to_string()]).await.unwrap();
     let split_at = vec!["h".into(), "p".into()];

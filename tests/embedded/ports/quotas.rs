@@ -2,7 +2,7 @@
 
 use crate::{
     ports::access::Closed,
-    support::{Cluster, eventually, put, refusal, shared},
+    support::{Cluster, eventually, put, refusal, virtual_time},
 };
 use meridian::{
     client::{Client, ErrorKind, Outcome},
@@ -27,10 +27,10 @@ async fn user(closed: &Closed, name: &str, keyspaces: &[&str]) -> Client {
     closed.client().token(closed.add(name, &grants).await).connect().await.unwrap()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_keyspace_at_its_limit_refuses_every_write_that_can_add_and_nothing_else() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     cluster.create_split("rows", &["5"], 3).await;
     let client = cluster.client().await;
@@ -76,9 +76,9 @@ async fn a_keyspace_at_its_limit_refuses_every_write_that_can_add_and_nothing_el
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_user_at_its_limit_does_not_stop_another_and_cannot_raise_it() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let closed = Closed::start(3).await;
     let (loud, quiet) = (user(&closed, "loud", &["a", "b"]).await, user(&closed, "quiet", &["c"]).await);
     let limit = v1::SetQuotaRequest { bytes_max: Some(2_000), ..of_user("loud") };
@@ -95,9 +95,9 @@ async fn a_user_at_its_limit_does_not_stop_another_and_cannot_raise_it() {
     assert_eq!(quiet.admin().quotas().await.unwrap(), [], "the quota of another user is not shown");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn requests_beyond_a_rate_are_refused_and_the_library_waits() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(1, 1).await;
     cluster.create_split("slow", &[], 1).await;
     let (client, mut kv) = (cluster.client().await, cluster.kv(0).await);

@@ -3,18 +3,17 @@
 
 use crate::{
     ports::access::Closed,
-    support::{Cluster, PATIENCE, get, put, shared},
+    support::{Cluster, PATIENCE, get, put, virtual_time},
 };
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use h2::{RecvStream, client::SendRequest};
 use http::{Request, Response};
-use meridian::proto::v1::Right;
+use meridian::{env::net, proto::v1::Right};
 use prost::Message as _;
 use std::{future::Future, io, pin::Pin, time::Duration};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
-    net::TcpStream,
     task::JoinSet,
     time::{sleep, timeout},
 };
@@ -36,7 +35,7 @@ async fn read_to_end(mut stream: impl AsyncRead + Unpin) -> io::Result<()> {
 
 /// Begins to speak, and says nothing more.
 async fn silent(closed: &Closed, says: &'static [u8]) -> io::Result<Stranger> {
-    let mut stream = TcpStream::connect(&closed.cluster.addresses()[0]).await?;
+    let mut stream = net::Stream::connect(&closed.cluster.addresses()[0]).await?;
     stream.write_all(says).await?;
     Ok(Box::pin(read_to_end(stream)))
 }
@@ -101,10 +100,10 @@ fn ask(
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn clients_are_answered_while_strangers_use_all_their_places() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let closed = Closed::start(1).await;
     let token = closed.add("shop", &[(Right::Write, "*", "")]).await;
     let known = closed.client().token(&token).connect().await.unwrap();
@@ -132,9 +131,9 @@ async fn clients_are_answered_while_strangers_use_all_their_places() {
     closed.cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_stranger_gets_only_sixteen_answers_at_the_same_time() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let closed = Closed::start(1).await;
     let token = closed.add("shop", &[(Right::Read, "*", "")]).await;
     closed.cluster.node(0).unwrap().limit_strangers(12, PATIENCE * 3);
@@ -157,16 +156,16 @@ async fn a_stranger_gets_only_sixteen_answers_at_the_same_time() {
 }
 
 /// After a node stood still, it finds all calls that came meanwhile at once, and their clients have given them up.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn calls_that_were_given_up_do_not_end_the_connection() {
     const CALLS: u32 = 500;
     /// A request for `http://node/`, in the shortest form: `POST`, `http` and `/` are in the table of HTTP/2.
     const HEADERS: &[u8] = &[0x83, 0x86, 0x84, 1, 4, b'n', b'o', b'd', b'e'];
     const PING: &[u8] = b"\0\0\x08\x06\0\0\0\0\0still on";
     const PONG: &[u8] = b"\0\0\x08\x06\x01\0\0\0\0still on";
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(1, 1).await;
-    let mut stream = TcpStream::connect(&cluster.dev.addresses()[0]).await.unwrap();
+    let mut stream = net::Stream::connect(&cluster.dev.addresses()[0]).await.unwrap();
     let frame = |kind: u8, flags: u8, call: u32, content: &[u8]| {
         [&[0, 0, content.len() as u8, kind, flags][..], &(2 * call + 1).to_be_bytes(), content].concat()
     };
@@ -180,14 +179,14 @@ async fn calls_that_were_given_up_do_not_end_the_connection() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn an_open_cluster_recognizes_a_client_by_its_first_request() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(1, 1).await;
     let (node, address) = (cluster.dev.node(0).unwrap(), &cluster.dev.addresses()[0]);
     node.limit_strangers(12, PATIENCE * 3);
-    let calls = open(TcpStream::connect(address).await.unwrap()).await.unwrap();
+    let calls = open(net::Stream::connect(address).await.unwrap()).await.unwrap();
     let message = get("default", "k", None).encode_to_vec();
     let read = async || {
         let answer = timeout(PATIENCE, ask(&calls, GET, "", Some(&message))).await.unwrap().unwrap();
@@ -197,7 +196,7 @@ async fn an_open_cluster_recognizes_a_client_by_its_first_request() {
     node.limit_strangers(12, Duration::from_secs(1));
     let mut late = cluster.kv(0).await;
     for says in [b"".as_slice(), PREFACE, b"meridian", b"meridian\0\0\0\x09"] {
-        let mut stream = TcpStream::connect(address).await.unwrap();
+        let mut stream = net::Stream::connect(address).await.unwrap();
         stream.write_all(says).await.unwrap();
         let _reset = timeout(PATIENCE, read_to_end(stream)).await.expect("the node closes it");
     }

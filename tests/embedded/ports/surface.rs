@@ -1,8 +1,8 @@
 //! The services besides reads and writes: topology, placement, health, reflection and metrics.
 
-use crate::support::{Cluster, PATIENCE, alone, eventually, get, put, shared};
+use crate::support::{Cluster, PATIENCE, eventually, get, put, virtual_time};
 use bytes::Bytes;
-use meridian::proto::v1;
+use meridian::{env::net, proto::v1};
 use prost::Message as _;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,7 +11,6 @@ use std::{
 };
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
     time::{Instant, timeout},
 };
 use tonic::codegen::http::Request;
@@ -23,7 +22,7 @@ use tonic_reflection::pb::v1::{
 
 /// Fetches a path over HTTP: the status code and the body.
 pub(crate) async fn http(address: SocketAddr, path: &str) -> (u16, String) {
-    let mut stream = TcpStream::connect(address).await.unwrap();
+    let mut stream = net::Stream::connect(address).await.unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nHost: meridian\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut answer = String::new();
@@ -32,17 +31,9 @@ pub(crate) async fn http(address: SocketAddr, path: &str) -> (u16, String) {
     (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
 }
 
-/// The sum of a metric over its labels. All nodes of the process share their metrics.
-pub(crate) async fn metric(cluster: &Cluster, name: &str) -> f64 {
-    let (code, text) = http(cluster.dev.http_addresses()[cluster.running()[0]], "/metrics").await;
-    assert_eq!(code, 200);
-    let of_name = |line: &&str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with([' ', '{']));
-    text.lines().filter(of_name).map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()).sum()
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_topology_watch_receives_every_change() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let mut cluster = Cluster::start(3, 3).await;
     let mut watches = Vec::new();
     for index in 0..3 {
@@ -95,9 +86,9 @@ async fn next(
     timeout(PATIENCE, found).await.unwrap_or_else(|_| panic!("never pushed: {what}"))
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn reflection_lists_the_services_and_health_serves() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(1, 1).await;
     let channel = cluster.channel(0).await;
     let ask = ServerReflectionRequest {
@@ -122,53 +113,10 @@ async fn reflection_lists_the_services_and_health_serves() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn metrics_and_probes_answer_under_their_documented_names() {
-    let _turn = shared().await;
-    let mut cluster = Cluster::on_disk(3, 3).await;
-    let mut kv = cluster.kv(0).await;
-    kv.put(put("default", "k", "v")).await.unwrap();
-    kv.get(get("default", "k", None)).await.unwrap();
-    kv.scan(crate::support::scan("default", None)).await.unwrap();
-    for name in [
-        "meridian_rpc_duration_seconds_bucket{method=\"Put\",code=\"OK\"",
-        "meridian_read_served_total{consistency=\"linearizable\",role=\"leader\"}",
-        "meridian_raft_propose_to_apply_seconds_count",
-        "meridian_log_sync_seconds_count",
-        "meridian_raft_leader_changes_total",
-        "meridian_raft_groups{state=\"leader\"}",
-        "meridian_write_batch_items_count",
-        "meridian_scan_rows_returned_total",
-        "meridian_build_info{version=",
-        "meridian_rows",
-        "meridian_mem_bytes",
-        "meridian_partitions_without_leader",
-        "meridian_partitions_underreplicated",
-    ] {
-        eventually(name, async || {
-            let (code, text) = http(cluster.dev.http_addresses()[0], "/metrics").await;
-            assert_eq!(code, 200);
-            text.contains(name).then_some(())
-        })
-        .await;
-    }
-    assert_eq!(http(cluster.dev.http_addresses()[0], "/livez").await.0, 200);
-    eventually("readiness", async || (http(cluster.dev.http_addresses()[0], "/readyz").await.0 == 200).then_some(()))
-        .await;
-    cluster.dev.kill(1);
-    cluster.dev.kill(2);
-    eventually("no readiness without leaders", async || {
-        let (code, why) = http(cluster.dev.http_addresses()[0], "/readyz").await;
-        (code == 503 && why.contains("no quorum") && why.contains("Start")).then_some(())
-    })
-    .await;
-    assert_eq!(http(cluster.dev.http_addresses()[0], "/livez").await.0, 200, "the process itself is alive");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn requests_continue_when_the_leader_of_the_placement_driver_dies() {
-    let _turn = alone().await;
+    let _time = virtual_time();
     let mut cluster = Cluster::start(5, 3).await;
     cluster.create_even("busy", 0, v1::Layout::Hashed, 16).await;
     let status = async |index: usize| {
@@ -236,7 +184,7 @@ async fn requests_continue_when_the_leader_of_the_placement_driver_dies() {
 /// Makes a call whose message is sent in these pieces. Returns the headers and trailers by name, and the body of the
 /// answer.
 async fn call(address: &str, method: &str, pieces: &[&[u8]]) -> (BTreeMap<String, Bytes>, Vec<u8>) {
-    let (mut calls, connection) = h2::client::handshake(TcpStream::connect(address).await.unwrap()).await.unwrap();
+    let (mut calls, connection) = h2::client::handshake(net::Stream::connect(address).await.unwrap()).await.unwrap();
     let connection = meridian::env::spawn(connection);
     let request = Request::post(format!("http://{address}/meridian.v1.Kv/{method}"))
         .header("te", "trailers")
@@ -264,9 +212,9 @@ fn error_in(words: &BTreeMap<String, Bytes>) -> meridian::error::Error {
     meridian::proto::error_of(&tonic::Status::from_header_map(&headers).unwrap())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_answer_does_not_depend_on_how_the_message_was_divided() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(1, 1).await;
     cluster.kv(0).await.put(put("", "k", "v")).await.unwrap();
     let address = &cluster.dev.addresses()[0];
@@ -290,4 +238,52 @@ async fn an_answer_does_not_depend_on_how_the_message_was_divided() {
     let damaged = [&[1], &row[1..]].concat();
     let (words, _) = call(address, "Get", &[&damaged]).await;
     assert_eq!(words["grpc-status"], "13", "the message claims to be compressed, but no encoding is named: {words:?}");
+}
+
+mod real_clock {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn metrics_and_probes_answer_under_their_documented_names() {
+        let mut cluster = Cluster::on_disk(3, 3).await;
+        let mut kv = cluster.kv(0).await;
+        kv.put(put("default", "k", "v")).await.unwrap();
+        kv.get(get("default", "k", None)).await.unwrap();
+        kv.scan(crate::support::scan("default", None)).await.unwrap();
+        for name in [
+            "meridian_rpc_duration_seconds_bucket{method=\"Put\",code=\"OK\"",
+            "meridian_read_served_total{consistency=\"linearizable\",role=\"leader\"}",
+            "meridian_raft_propose_to_apply_seconds_count",
+            "meridian_log_sync_seconds_count",
+            "meridian_raft_leader_changes_total",
+            "meridian_raft_groups{state=\"leader\"}",
+            "meridian_write_batch_items_count",
+            "meridian_scan_rows_returned_total",
+            "meridian_build_info{version=",
+            "meridian_rows",
+            "meridian_mem_bytes",
+            "meridian_partitions_without_leader",
+            "meridian_partitions_underreplicated",
+        ] {
+            eventually(name, async || {
+                let (code, text) = http(cluster.dev.http_addresses()[0], "/metrics").await;
+                assert_eq!(code, 200);
+                text.contains(name).then_some(())
+            })
+            .await;
+        }
+        assert_eq!(http(cluster.dev.http_addresses()[0], "/livez").await.0, 200);
+        eventually("readiness", async || {
+            (http(cluster.dev.http_addresses()[0], "/readyz").await.0 == 200).then_some(())
+        })
+        .await;
+        cluster.dev.kill(1);
+        cluster.dev.kill(2);
+        eventually("no readiness without leaders", async || {
+            let (code, why) = http(cluster.dev.http_addresses()[0], "/readyz").await;
+            (code == 503 && why.contains("no quorum") && why.contains("Start")).then_some(())
+        })
+        .await;
+        assert_eq!(http(cluster.dev.http_addresses()[0], "/livez").await.0, 200, "the process itself is alive");
+    }
 }

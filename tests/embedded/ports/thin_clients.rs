@@ -1,6 +1,6 @@
 //! What the nodes do for clients that do not follow the map, as those for Go, TypeScript and Java.
 
-use crate::support::{Cluster, PATIENCE, eventually, get, increment, put, reason, refusal, scan, shared};
+use crate::support::{Cluster, PATIENCE, eventually, get, increment, put, reason, refusal, scan, virtual_time};
 use futures_util::{StreamExt as _, stream};
 use meridian::{
     error::Reason,
@@ -17,9 +17,9 @@ fn lock_waiter(lock_waiter: u64, waits_since: u64) -> v1::GetRequest {
     get("default", "lock", Some(v1::ReadOptions { lock_waiter, waits_since, ..Default::default() }))
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn each_node_names_the_leader_of_each_range() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     cluster.create_split("rows", &["g", "n", "t"], 1).await;
     let partitions = cluster.partitions("rows").await;
@@ -41,9 +41,9 @@ async fn each_node_names_the_leader_of_each_range() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn only_a_pipeline_that_asks_for_heartbeats_gets_them_while_its_request_waits() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(1, 1).await;
     let mut kv = cluster.kv(0).await;
     kv.put(put("default", "lock", "held")).await.unwrap();
@@ -60,9 +60,9 @@ async fn only_a_pipeline_that_asks_for_heartbeats_gets_them_while_its_request_wa
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_follower_lets_no_waiter_pass_the_queue_of_a_lock() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     eventually("one answer from a leader, and two refusals", async || {
         let partition = cluster.followed("default").await;
@@ -80,9 +80,9 @@ async fn a_follower_lets_no_waiter_pass_the_queue_of_a_lock() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_increment_with_a_ttl_needs_the_feature_level_in_one_partition_and_in_several() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster =
         Cluster::of(DevConfig { nodes: 1, replicas: 1, feature_level: 4, ..DevConfig::default() }, None).await;
     cluster.create_split("rows", &["m"], 1).await;
@@ -101,9 +101,9 @@ async fn an_increment_with_a_ttl_needs_the_feature_level_in_one_partition_and_in
     assert_ne!(kv.get(get("rows", "z", None)).await.unwrap().into_inner().row.unwrap().expires, 0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_check_of_a_scan_of_the_past_fails_for_a_row_that_has_changed_since() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(1, 1).await;
     let mut kv = cluster.kv(0).await;
     kv.put(put("default", "a", "old")).await.unwrap();
@@ -115,10 +115,10 @@ async fn the_check_of_a_scan_of_the_past_fails_for_a_row_that_has_changed_since(
     assert_eq!(checked.unwrap().into_inner().changed_ranges, [0]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn of_many_requests_for_a_lost_partition_most_are_told_to_pause() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let mut cluster = Cluster::start(3, 3).await;
     cluster.create_split("lost", &[], 1).await;
     cluster.kill_leader("lost").await;

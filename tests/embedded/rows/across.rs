@@ -1,6 +1,6 @@
 //! Transactions and atomic batches over several partitions and keyspaces.
 
-use crate::support::{Cluster, PATIENCE, eventually, increment, put, reason, shared};
+use crate::support::{Cluster, PATIENCE, eventually, increment, put, reason, virtual_time};
 use meridian::{
     client::{Client, Consistency, ErrorKind, Expected, Outcome, Reason, Row, Transaction},
     key::{Layout, Span},
@@ -25,9 +25,9 @@ async fn merge_first_two(client: &Client, keyspace: &str) {
     eventually("a merge", async || client.admin().merge_partition(ids[0], ids[1]).await.ok()).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn transfers_between_keyspaces_keep_the_sum_for_every_reader_while_partitions_change() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     cluster.create_split("ordered", &["1", "2"], 3).await;
     let hashed = v1::CreateKeyspaceRequest {
@@ -69,9 +69,9 @@ async fn transfers_between_keyspaces_keep_the_sum_for_every_reader_while_partiti
     tasks.join_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn conditions_ranges_and_locks_count_wherever_their_rows_lie() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     cluster.create_split("two", &["m"], 3).await;
     let client = client(&cluster).await;
@@ -110,9 +110,9 @@ async fn conditions_ranges_and_locks_count_wherever_their_rows_lie() {
     assert_eq!(number(rows.get("a").await.unwrap()), 11);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_repeated_request_is_applied_once_through_any_node_and_after_a_merge() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     cluster.create_split("two", &["m"], 3).await;
     cluster.create_even("numbers", 100, v1::Layout::Ordered, 1).await;
@@ -185,53 +185,9 @@ async fn prepare(cluster: &Cluster, keyspaces: [&str; 2], key: &'static str, par
     true
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
-async fn a_lock_waits_for_a_lost_anchor_says_so_and_ends_when_the_anchor_is_back() {
-    let _turn = shared().await;
-    let mut cluster = Cluster::on_disk(3, 3).await;
-    cluster.create_split("single", &[], 1).await;
-    let lost = cluster.led("single").await;
-    let index = cluster.index_of(lost.leader);
-    cluster.dev.stop_node(index).await;
-    let client = client(&cluster).await;
-    let rows = client.keyspace("default");
-    rows.put("locked", "1").await.unwrap();
-    eventually("a lock", async || prepare(&cluster, ["single", "default"], "locked", &[1]).await.then_some(())).await;
-
-    let patience = Duration::from_millis(1_500);
-    let write = eventually("an answer in time", async || {
-        Some(rows.put("locked", "2").deadline(patience).await.unwrap_err())
-            .filter(|error| error.kind() == ErrorKind::RowLocked)
-    });
-    assert_eq!(write.await.outcome(), Some(Outcome::NotApplied));
-    assert!(rows.get("locked").deadline(patience).await.is_err() && rows.count(..).deadline(patience).await.is_err());
-    assert_eq!(number(rows.get("locked").consistency(Consistency::Eventual).await.unwrap()), 1);
-    rows.put("free", "1").await.unwrap();
-    assert!(rows.get("free").with_info().await.unwrap().1.has_locks);
-    assert_eq!(rows.scan(..).limit(1).await.unwrap().len(), 1, "the page ends before the lock");
-
-    let findings = client.admin().explain_partition(cluster.led("default").await.id).await.unwrap().findings.join("\n");
-    assert!(
-        findings.contains("has locked \"locked\" for") && findings.contains(&format!("decision of p{}", lost.id)),
-        "{findings}"
-    );
-    let both = async |t: Transaction| {
-        t.put(&rows, "never", "1");
-        t.put(&client.keyspace("single"), "never", "1");
-        Ok(())
-    };
-    let refused = client.transaction(both).await.unwrap_err();
-    assert_eq!((refused.reason(), refused.outcome()), (Reason::NoQuorum, Some(Outcome::NotApplied)));
-
-    cluster.dev.restart(index).await.unwrap();
-    assert_eq!(rows.increment("locked", 1).await.unwrap().number, Some(2), "the anchor has never prepared");
-    assert!(rows.get("never").await.unwrap().is_none());
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_transaction_without_its_coordinator_commits_only_if_all_parts_are_prepared() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     cluster.create_split("other", &[], 3).await;
     let client = client(&cluster).await;
@@ -242,5 +198,56 @@ async fn a_transaction_without_its_coordinator_commits_only_if_all_parts_are_pre
     for name in names {
         let rows = client.keyspace(name);
         assert_eq!([number(rows.get("half").await.unwrap()), number(rows.get("whole").await.unwrap())], [0, 7]);
+    }
+}
+
+mod real_clock {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+    async fn a_lock_waits_for_a_lost_anchor_says_so_and_ends_when_the_anchor_is_back() {
+        let mut cluster = Cluster::on_disk(3, 3).await;
+        cluster.create_split("single", &[], 1).await;
+        let lost = cluster.led("single").await;
+        let index = cluster.index_of(lost.leader);
+        cluster.dev.stop_node(index).await;
+        let client = client(&cluster).await;
+        let rows = client.keyspace("default");
+        rows.put("locked", "1").await.unwrap();
+        eventually("a lock", async || prepare(&cluster, ["single", "default"], "locked", &[1]).await.then_some(()))
+            .await;
+
+        let patience = Duration::from_millis(1_500);
+        let write = eventually("an answer in time", async || {
+            Some(rows.put("locked", "2").deadline(patience).await.unwrap_err())
+                .filter(|error| error.kind() == ErrorKind::RowLocked)
+        });
+        assert_eq!(write.await.outcome(), Some(Outcome::NotApplied));
+        assert!(
+            rows.get("locked").deadline(patience).await.is_err() && rows.count(..).deadline(patience).await.is_err()
+        );
+        assert_eq!(number(rows.get("locked").consistency(Consistency::Eventual).await.unwrap()), 1);
+        rows.put("free", "1").await.unwrap();
+        assert!(rows.get("free").with_info().await.unwrap().1.has_locks);
+        assert_eq!(rows.scan(..).limit(1).await.unwrap().len(), 1, "the page ends before the lock");
+
+        let findings =
+            client.admin().explain_partition(cluster.led("default").await.id).await.unwrap().findings.join("\n");
+        assert!(
+            findings.contains("has locked \"locked\" for") && findings.contains(&format!("decision of p{}", lost.id)),
+            "{findings}"
+        );
+        let both = async |t: Transaction| {
+            t.put(&rows, "never", "1");
+            t.put(&client.keyspace("single"), "never", "1");
+            Ok(())
+        };
+        let refused = client.transaction(both).await.unwrap_err();
+        assert_eq!((refused.reason(), refused.outcome()), (Reason::NoQuorum, Some(Outcome::NotApplied)));
+
+        cluster.dev.restart(index).await.unwrap();
+        assert_eq!(rows.increment("locked", 1).await.unwrap().number, Some(2), "the anchor has never prepared");
+        assert!(rows.get("never").await.unwrap().is_none());
     }
 }

@@ -1,6 +1,6 @@
 //! Answers have a limited size. If something does not fit, the answer says how to get the rest.
 
-use crate::support::{Cluster, PATIENCE, eventually, get, refusal, scan, shared};
+use crate::support::{Cluster, PATIENCE, eventually, get, refusal, scan, virtual_time};
 use bytes::Bytes;
 use meridian::{
     client::{Outcome, Reason},
@@ -19,7 +19,7 @@ const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
 /// A cluster of one node with rows of 1 MB.
 async fn with_large_rows(keys: impl Iterator<Item = usize>, template: NodeConfig) -> Cluster {
-    let cluster = Cluster::on_disk_with(1, 1, template).await;
+    let cluster = Cluster::start_with(1, 1, template).await;
     let default = cluster.client().await.keyspace("default");
     for key in keys {
         default.put(name(key), vec![b'v'; MB]).await.unwrap();
@@ -40,9 +40,9 @@ fn pop(key: usize) -> v1::BatchItem {
     v1::BatchItem { op: Some(Op::Delete(v1::DeleteRequest { key, return_previous, ..Default::default() })) }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn many_large_rows_are_refused_or_answered_in_parts() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = with_large_rows(0..20, NodeConfig::default()).await;
     let mut kv = cluster.kv(0).await;
     let the_same = v1::BatchGetRequest { keys: vec![name(0).into(); 1_000], ..Default::default() };
@@ -87,9 +87,9 @@ fn get_of(key: usize) -> v1::GetRequest {
     get("default", &name(key), None)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_batch_deletes_no_row_that_it_cannot_return() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = with_large_rows(0..16, NodeConfig::default()).await;
     let mut kv = cluster.kv(0).await;
     let batch = |keys: std::ops::Range<usize>, atomic| v1::BatchRequest {
@@ -136,9 +136,9 @@ async fn a_batch_deletes_no_row_that_it_cannot_return() {
     assert_eq!(count(&cluster).await, 0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn answers_that_clients_do_not_read_are_limited_by_a_budget() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     const BUDGET: u64 = 6 << 20;
     let budgets = BudgetSettings { bytes_max: Some(BUDGET), ..BudgetSettings::default() };
     let template = NodeConfig { budgets, deadline_default_ms: 400, ..NodeConfig::default() };
@@ -150,7 +150,9 @@ async fn answers_that_clients_do_not_read_are_limited_by_a_budget() {
     // A client buffers the first pages of a stream. The others wait on the node until the client reads.
     let refused = eventually("a budget that is used up", async || {
         let mut other = cluster.kv(0).await;
-        streams.push(other.scan_stream(scan("default", None)).await.unwrap().into_inner());
+        // A page of several rows would free its first rows when it finds no room for the next.
+        let request = v1::ScanRequest { page_rows: 1, ..scan("default", None) };
+        streams.push(other.scan_stream(request).await.unwrap().into_inner());
         kv.get(get_of(0)).await.err()
     })
     .await;
@@ -163,13 +165,13 @@ async fn answers_that_clients_do_not_read_are_limited_by_a_budget() {
     assert_eq!(row.unwrap().value.len(), MB);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_forwarded_batch_read_waits_for_room_only_if_its_answer_is_large() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     const BUDGET: u64 = 6 << 20;
     let budgets = BudgetSettings { bytes_max: Some(BUDGET), ..BudgetSettings::default() };
     let template = NodeConfig { budgets, deadline_default_ms: 2_000, ..NodeConfig::default() };
-    let cluster = Cluster::on_disk_with(2, 1, template).await;
+    let cluster = Cluster::start_with(2, 1, template).await;
     cluster.create_split("rows", &[], 1).await;
     let rows = cluster.client().await.keyspace("rows");
     rows.put("small", "v").await.unwrap();
@@ -191,11 +193,11 @@ async fn a_forwarded_batch_read_waits_for_room_only_if_its_answer_is_large() {
     assert_eq!(found[0].row.as_ref().unwrap().value.len(), 100_000);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn configured_batch_limits_apply_in_every_layer() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let limits = Limits { batch_items_max: 3_000, batch_bytes_max: 10 << 20, ..Limits::default() };
-    let cluster = Cluster::on_disk_with(1, 1, NodeConfig { limits, ..NodeConfig::default() }).await;
+    let cluster = Cluster::start_with(1, 1, NodeConfig { limits, ..NodeConfig::default() }).await;
     let mut kv = cluster.kv(0).await;
     let batch = |count: usize, bytes: usize, atomic| {
         let put = |key| v1::PutRequest { key: name(key).into(), value: vec![1; bytes].into(), ..Default::default() };

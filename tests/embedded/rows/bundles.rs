@@ -1,6 +1,6 @@
 //! Requests that arrive on their own share bundles, and each still gets its own answer.
 
-use crate::support::{Cluster, get, increment, put, reason, shared};
+use crate::support::{Cluster, get, increment, put, reason, virtual_time};
 use futures_util::future::join_all;
 use meridian::{
     error::Reason,
@@ -11,9 +11,9 @@ use meridian::{
 };
 use std::collections::BTreeSet;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn calls_of_many_connections_get_their_own_answers_and_errors_through_any_node() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     cluster.kv(0).await.put(put("default", "text", "no number")).await.unwrap();
     let connections = join_all((0..6).map(|n| cluster.kv(n % 3))).await;
@@ -31,10 +31,10 @@ async fn calls_of_many_connections_get_their_own_answers_and_errors_through_any_
     assert_eq!(numbers, (1..=120).collect(), "each was applied once");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_pipeline_without_routes_gets_more_rows_than_fit_into_one_message() {
     const ROWS: u64 = 24;
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     let value_of = |id: u64| format!("{id:02}").repeat(200_000);
     for id in 0..ROWS {

@@ -1,7 +1,7 @@
 //! Edge cases, each with its documented answer.
 
 use crate::support::{
-    Cluster, between, eventually, get, increment, keys_of, level, pages, put, reason, refusal, scan, shared,
+    Cluster, between, eventually, get, increment, keys_of, level, pages, put, reason, refusal, scan, virtual_time,
 };
 use bytes::Bytes;
 use meridian::{
@@ -38,9 +38,9 @@ fn get_bytes(key: impl Into<Bytes>) -> v1::GetRequest {
     v1::GetRequest { key: key.into(), ..Default::default() }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_empty_key_and_keys_of_any_bytes_work_like_others() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let (_cluster, mut kv, _) = three().await;
     let keys: [&[u8]; 7] = [b"", b"\0", b"\0\0", b"a\0b", b"\xfe\xff", b"\xff", b"\xff\xff\xff"];
     for key in keys {
@@ -62,9 +62,9 @@ async fn the_empty_key_and_keys_of_any_bytes_work_like_others() {
     assert!(kv.scan(scan("", None)).await.unwrap().into_inner().rows.is_empty());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn keys_of_4_kib_and_values_of_1_mib_fit_and_one_byte_more_is_refused() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let (cluster, mut kv, _) = three().await;
     let (key, long) = (vec![0xff; 4 << 10], vec![0xff; (4 << 10) + 1]);
     let (value, large) = (vec![b'v'; 1 << 20], vec![b'v'; (1 << 20) + 1]);
@@ -95,9 +95,9 @@ async fn keys_of_4_kib_and_values_of_1_mib_fit_and_one_byte_more_is_refused() {
     assert_eq!(rows.get(&key[..]).await.unwrap().unwrap().value.len(), 1 << 20);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn inverted_ranges_are_refused_and_equal_or_empty_ones_are_empty() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let (_cluster, mut kv, _) = three().await;
     kv.put(put("", "b", "v")).await.unwrap();
     let inverted = between((b"c", true), (b"a", true));
@@ -137,9 +137,9 @@ async fn inverted_ranges_are_refused_and_equal_or_empty_ones_are_empty() {
 }
 
 /// The bytes of a negative integer from another language are never accepted as a key.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn negative_integers_and_integers_outside_of_the_domain_are_refused_at_the_border() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let (cluster, mut kv, _) = three().await;
     cluster.create_even("small", 1_000, v1::Layout::Ordered, 2).await;
     cluster.create_even("full", u64::MAX, v1::Layout::Hashed, 2).await;
@@ -179,10 +179,10 @@ async fn negative_integers_and_integers_outside_of_the_domain_are_refused_at_the
     assert_eq!(wrong.scan(..).await.unwrap_err().reason(), Reason::KeyOutOfDomain);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn unknown_keyspaces_and_reserved_names_are_refused_by_name() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let (_cluster, mut kv, mut admin) = three().await;
     for name in ["nobody", "_driver", "DEFAULT", "a b"] {
         let refused = refusal(kv.get(get(name, "k", None)).await);
@@ -212,9 +212,9 @@ async fn unknown_keyspaces_and_reserved_names_are_refused_by_name() {
     assert_eq!(reason(kv.get(get("brief", "k", None)).await), Reason::KeyspaceUnknown, "dropped is gone");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn more_replicas_than_nodes_work_with_a_warning() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let (_cluster, mut kv, mut admin) = three().await;
     let create = |replicas| v1::CreateKeyspaceRequest { name: "wide".into(), replicas, ..Default::default() };
     let reply = admin.create_keyspace(create(5)).await.unwrap().into_inner();
@@ -233,9 +233,9 @@ async fn more_replicas_than_nodes_work_with_a_warning() {
     assert_eq!((refused.reason, &*refused.field), (Reason::InvalidField, "replicas"), "{refused}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_deadline_already_past_applies_nothing_and_says_so() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let (cluster, mut kv, _) = three().await;
     let rows = cluster.client().await.keyspace("default");
     let late = rows.put("late", "v").deadline(Duration::ZERO).await.unwrap_err();
@@ -244,24 +244,27 @@ async fn a_deadline_already_past_applies_nothing_and_says_so() {
     assert_eq!((late.reason(), late.outcome()), (Reason::DeadlineExceeded, None));
     let late = rows.scan(..).deadline(Duration::ZERO).await.unwrap_err();
     assert_eq!(late.reason(), Reason::DeadlineExceeded);
-    for timeout in ["0m", "1n"] {
-        let mut request = tonic::Request::new(put("default", "late", "v"));
-        request.metadata_mut().insert("grpc-timeout", timeout.parse().unwrap());
-        // The answer depends on who notices it first: the node or the caller's gRPC library.
-        let late = [Code::DeadlineExceeded, Code::Cancelled];
-        let status = kv.put(request).await.unwrap_err();
-        assert!(late.contains(&status.code()), "{timeout}: {status:?}");
-        let mut request = tonic::Request::new(get("default", "late", None));
-        request.metadata_mut().insert("grpc-timeout", timeout.parse().unwrap());
-        let status = kv.get(request).await.unwrap_err();
-        assert!(late.contains(&status.code()), "{timeout}: {status:?}");
-    }
-    assert!(rows.get("late").await.unwrap().is_none(), "nothing was applied");
+    times_out_in_plain_grpc(&mut kv, "0m").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+/// Checks that a put and a get with this `grpc-timeout` fail, and that the row is absent.
+async fn times_out_in_plain_grpc(kv: &mut KvClient<Channel>, timeout: &str) {
+    let mut request = tonic::Request::new(put("default", "late", "v"));
+    request.metadata_mut().insert("grpc-timeout", timeout.parse().unwrap());
+    // The answer depends on who notices it first: the node or the caller's gRPC library.
+    let late = [Code::DeadlineExceeded, Code::Cancelled];
+    let status = kv.put(request).await.unwrap_err();
+    assert!(late.contains(&status.code()), "{status:?}");
+    let mut request = tonic::Request::new(get("default", "late", None));
+    request.metadata_mut().insert("grpc-timeout", timeout.parse().unwrap());
+    let status = kv.get(request).await.unwrap_err();
+    assert!(late.contains(&status.code()), "{status:?}");
+    assert!(!kv.get(get("default", "late", None)).await.unwrap().into_inner().found, "nothing was applied");
+}
+
+#[tokio::test(start_paused = true)]
 async fn unknown_enum_values_never_give_a_weaker_answer() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let (cluster, mut kv, mut admin) = three().await;
     kv.put(put("", "k", "v")).await.unwrap();
     let unknown = v1::ReadOptions { consistency: 77, ..Default::default() };
@@ -303,9 +306,9 @@ async fn unknown_enum_values_never_give_a_weaker_answer() {
     assert_eq!(row.value, "v", "nothing of all that has written");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_damaged_message_ends_its_stream_with_the_reason() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let (_cluster, mut kv, _) = three().await;
     let first = v1::Request { id: 1, op: Some(Op::Put(put("", "first", "v"))), ..Default::default() };
     let bytes = [&*Requests::of(&[first]).encode_to_vec(), b"\x0a\x05id"].concat();
@@ -317,9 +320,9 @@ async fn a_damaged_message_ends_its_stream_with_the_reason() {
     assert!(!kv.get(get("", "first", None)).await.unwrap().into_inner().found, "nothing of the message is done");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn requests_in_one_message_succeed_and_fail_independently() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let (cluster, _, _) = three().await;
     cluster.create_split("halves", &["m"], 3).await;
     let lower = cluster.led("halves").await;
@@ -369,9 +372,9 @@ fn batch(keyspace: &str, keys: &[&str], atomic: bool) -> v1::BatchRequest {
     v1::BatchRequest { keyspace: keyspace.into(), items, atomic, ..Default::default() }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn below_feature_level_3_an_atomic_batch_over_two_partitions_is_refused_and_applies_nothing() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let config = meridian::server::dev::DevConfig { feature_level: 2, ..Default::default() };
     let cluster = Cluster::of(config, None).await;
     let mut kv = cluster.kv(0).await;
@@ -394,9 +397,9 @@ async fn below_feature_level_3_an_atomic_batch_over_two_partitions_is_refused_an
     assert!(two.get("d").await.unwrap().is_none());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn empty_too_large_and_ambiguous_batches_are_refused() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let (_cluster, mut kv, _) = three().await;
     let names: Vec<String> = (0..1_001).map(|n| format!("key {n}")).collect();
     let keys: Vec<&str> = names.iter().map(String::as_str).collect();
@@ -428,9 +431,9 @@ async fn empty_too_large_and_ambiguous_batches_are_refused() {
     assert_eq!(reason(kv.batch_get(many).await), Reason::BatchTooLarge);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn increments_of_other_values_and_beyond_64_bits_change_nothing() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let (_cluster, mut kv, _) = three().await;
     for (value, delta, want) in [
         ("9223372036854775807", 1, Reason::NumberOverflow),
@@ -452,9 +455,9 @@ async fn increments_of_other_values_and_beyond_64_bits_change_nothing() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn must_exist_and_unmet_conditions_answer_differently() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let (_cluster, mut kv, _) = three().await;
     let delete = v1::DeleteRequest { key: "k".into(), must_exist: true, ..Default::default() };
     let refused = refusal(kv.delete(delete.clone()).await);
@@ -469,9 +472,9 @@ async fn must_exist_and_unmet_conditions_answer_differently() {
     assert!(kv.delete(delete).await.unwrap().into_inner().existed);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn page_tokens_that_are_damaged_or_of_another_query_are_refused() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let (cluster, mut kv, _) = three().await;
     cluster.create_split("other", &[], 3).await;
     for key in ["a", "b", "c", "d"] {
@@ -505,4 +508,15 @@ async fn page_tokens_that_are_damaged_or_of_another_query_are_refused() {
     }
     let bigger = v1::ScanRequest { page_rows: 2, ..next };
     assert_eq!(kv.scan(bigger).await.unwrap().into_inner().rows.len(), 2, "the size of a page may change");
+}
+
+mod real_clock {
+    use super::*;
+
+    /// In virtual time, a node begins a write within a nanosecond.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_timeout_below_a_millisecond_is_not_taken_for_none() {
+        let (_cluster, mut kv, _) = three().await;
+        times_out_in_plain_grpc(&mut kv, "1n").await;
+    }
 }

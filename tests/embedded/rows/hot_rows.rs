@@ -1,6 +1,6 @@
 //! Transactions wait for their turns at hot rows.
 
-use crate::support::{Cluster, PATIENCE, eventually, get, put, shared};
+use crate::support::{Cluster, PATIENCE, eventually, get, put, virtual_time};
 use futures_util::future::join_all;
 use meridian::{
     client::{Client, Transaction},
@@ -8,11 +8,11 @@ use meridian::{
 };
 use std::sync::atomic::{AtomicU32, Ordering};
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn programs_that_write_hot_rows_in_any_order_all_commit() {
     const CLIENTS: u32 = 24;
     const ROUNDS: u32 = 4;
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     cluster.create_split("wide", &["m"], 3).await;
     let connect = async |_| Client::builder(cluster.dev.addresses()).deadline(4 * PATIENCE).connect().await.unwrap();
@@ -39,13 +39,13 @@ async fn programs_that_write_hot_rows_in_any_order_all_commit() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_transaction_that_has_lost_reserves_its_row_for_the_next_run() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     let (client, kv) = (cluster.client().await, cluster.kv(0).await);
     let rows = client.keyspace("default");
-    // On a slow machine, a turn can be over before the test has seen it.
+    // A turn is short, and can be over before the test has seen it.
     eventually("another program sees the reservation", async || {
         let runs = AtomicU32::new(0);
         let seen = client.transaction(async |t| {
@@ -63,9 +63,9 @@ async fn a_transaction_that_has_lost_reserves_its_row_for_the_next_run() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_reservation_refuses_nothing_and_ends_with_a_write_or_a_release() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     let kv = cluster.kv(1).await;
     let is_reserved = async |reserve_for, release| {

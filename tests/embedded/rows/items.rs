@@ -1,7 +1,7 @@
 //! Requests of plain gRPC whose fields could be taken to mean something else: batches under a session, keyspaces of items,
 //! leases that have ended, and prefixes.
 
-use crate::support::{Cluster, eventually, get, increment, put, refusal, shared, text};
+use crate::support::{Cluster, eventually, get, increment, put, refusal, text, virtual_time};
 use meridian::{
     client::{ErrorKind, Outcome, Reason},
     proto::{
@@ -58,9 +58,9 @@ async fn value(kv: &mut Kv, keyspace: &str, key: &str) -> Option<String> {
     kv.get(get(keyspace, key, None)).await.unwrap().into_inner().row.map(|row| text(&row.value))
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_batch_that_is_not_atomic_is_applied_once_through_any_node_and_after_splits_and_merges() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let (cluster, mut kv) = start().await;
     let (at, client) = (session(&mut kv).await, cluster.client().await);
     kv.put(put("k", "text", "no number")).await.unwrap();
@@ -88,9 +88,9 @@ async fn a_batch_that_is_not_atomic_is_applied_once_through_any_node_and_after_s
     assert_eq!(value(&mut kv, "k", "a").await.unwrap(), "2", "another sequence is another batch");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_write_goes_to_the_keyspace_that_it_names_or_is_refused() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let (_cluster, mut kv) = start().await;
     let named = |key| vec![item(put("k", key, "v"))];
     assert!(kv.transact(transaction("", named("a"))).await.unwrap().into_inner().applied);
@@ -113,9 +113,9 @@ async fn a_write_goes_to_the_keyspace_that_it_names_or_is_refused() {
     assert_eq!([value(&mut kv, "k", "d").await, value(&mut kv, "default", "d").await], [None, None]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_write_with_a_lease_that_has_ended_is_refused_unless_it_repeats_one_that_was_applied() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let (_cluster, mut kv) = start().await;
     let at = session(&mut kv).await;
     let tied = |key, lease| v1::PutRequest { lease, ..put("k", key, "v") };
@@ -153,9 +153,9 @@ async fn a_write_with_a_lease_that_has_ended_is_refused_unless_it_repeats_one_th
     assert_eq!(left, [Some("1".into()), None, Some("2".into())]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_prefix_limits_deletions_and_reads_with_and_without_a_route() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let (cluster, mut kv) = start().await;
     for key in ["a", "tmp", "tmp/1", "tmp/2", "z"] {
         kv.put(put("default", key, "v")).await.unwrap();
@@ -177,9 +177,9 @@ async fn a_prefix_limits_deletions_and_reads_with_and_without_a_route() {
     assert_eq!(kv.count(v1::CountRequest::default()).await.unwrap().into_inner().count, 2);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_failed_transaction_without_writes_has_no_outcome() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(1, 1).await;
     let condition = Some(v1::Condition { must: Some(v1::condition::Must::Absent(true)) });
     let checks = vec![v1::RowCheck { keyspace: "unknown".into(), key: "a".into(), condition, read_at: 0 }];

@@ -1,9 +1,9 @@
 //! Times to live, leases and locks.
 
-use crate::support::{Cluster, PATIENCE, alone, eventually, shared};
+use crate::support::{Cluster, PATIENCE, eventually, virtual_time};
 use meridian::{
     client::{Client, Error, ErrorKind, Keyspace, Outcome, Reason, Transaction},
-    env::{Clock as _, SystemClock},
+    env::{self, Clock as _},
     key::PartitionId,
     proto::v1,
 };
@@ -16,7 +16,7 @@ async fn client(cluster: &Cluster) -> Client {
     Client::builder(cluster.dev.addresses()).deadline(PATIENCE).connect().await.unwrap()
 }
 
-/// A request that waits for a busy machine.
+/// A request that waits until there is a leader again.
 fn patient<T>(message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request.set_timeout(PATIENCE);
@@ -31,13 +31,13 @@ async fn gone(rows: &Keyspace, key: &str) {
     eventually("the row ends", async || (!has(rows, key).await).then_some(())).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_row_with_a_time_to_live_ends_without_another_write() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     let rows = client(&cluster).await.keyspace("default");
     rows.put("stays", "1").await.unwrap();
-    let now_ms = SystemClock.wall_ms();
+    let now_ms = env::clock().wall_ms();
     rows.put("ends", "1").ttl(SECOND).await.unwrap();
     rows.put("later", "1").ttl(1_000 * SECOND).await.unwrap();
     let (row, expiry) = rows.get("later").with_expiry().await.unwrap().unwrap();
@@ -52,9 +52,9 @@ async fn a_row_with_a_time_to_live_ends_without_another_write() {
     crate::support::equal_digests(&cluster, partition, 3).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_later_put_decides_whether_a_row_ends() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(1, 1).await;
     let rows = client(&cluster).await.keyspace("default");
     for key in ["put", "count"] {
@@ -68,10 +68,10 @@ async fn a_later_put_decides_whether_a_row_ends() {
     assert_eq!((refused.reason(), refused.field()), (Reason::InvalidField, "ttl_ms"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn rows_stay_as_long_as_their_lease_is_renewed() {
-    let _turn = alone().await;
+    let _time = virtual_time();
     let mut cluster = Cluster::start(3, 3).await;
     let client = client(&cluster).await;
     let rows = client.keyspace("default");
@@ -89,9 +89,9 @@ async fn rows_stay_as_long_as_their_lease_is_renewed() {
     gone(&rows, "node").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_lease_that_nobody_renews_ends_and_takes_its_rows_with_it() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     let rows = client(&cluster).await.keyspace("default");
     // As a program in another language does it, without the library.
@@ -112,9 +112,9 @@ async fn a_lease_that_nobody_renews_ends_and_takes_its_rows_with_it() {
     assert!(kv.lease(wrong).await.unwrap_err().message().contains("1000 to 86400000"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn all_rows_of_a_revoked_lease_go_away_however_many_they_are() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(1, 1).await;
     let client = client(&cluster).await;
     let rows = client.keyspace("default");
@@ -127,38 +127,9 @@ async fn all_rows_of_a_revoked_lease_go_away_however_many_they_are() {
     eventually("the rows end", async || (rows.count(..).await.unwrap() == 1).then_some(())).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_rows_of_a_revoked_lease_go_away_although_their_partition_was_busy() {
-    let _turn = shared().await;
-    let cluster = Cluster::start(1, 1).await;
-    let client = client(&cluster).await;
-    let rows = client.keyspace("default");
-    let lease = client.lease(3_600 * SECOND).await.unwrap();
-    rows.put("held", "").lease(&lease).await.unwrap();
-    let id = PartitionId(cluster.led("default").await.id);
-    let partition = cluster.dev.node(0).unwrap().node().unwrap().partition(id).unwrap();
-    let (began, has_begun) = tokio::sync::oneshot::channel();
-    let (end, has_ended) = std::sync::mpsc::channel::<()>();
-    // A long read makes the replica busy, as a long entry does.
-    let long_read = meridian::env::spawn(async move {
-        let work = move |_: &_| {
-            began.send(()).unwrap();
-            has_ended.recv_timeout(PATIENCE).unwrap();
-        };
-        partition.group().read_long(work).await;
-    });
-    has_begun.await.unwrap();
-    lease.revoke().await.unwrap();
-    // The node looks for the rows meanwhile.
-    tokio::time::sleep(SECOND / 2).await;
-    end.send(()).unwrap();
-    long_read.await.unwrap();
-    gone(&rows, "held").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn only_one_program_holds_a_lock() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     let client = client(&cluster).await;
     let rows = client.keyspace("default");
@@ -204,9 +175,9 @@ async fn only_one_program_holds_a_lock() {
     next.unlock().await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_cancelled_attempt_leaves_no_lock_behind() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     let client = client(&cluster).await;
     let (lease, other) = (client.lease(600 * SECOND).await.unwrap(), client.lease(600 * SECOND).await.unwrap());
@@ -222,4 +193,39 @@ async fn a_cancelled_attempt_leaves_no_lock_behind() {
     revoked.revoke().await.unwrap();
     assert!(!lease.is_valid());
     lease.ended().await;
+}
+
+mod real_clock {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_rows_of_a_revoked_lease_go_away_although_their_partition_was_busy() {
+        let cluster = Cluster::start(1, 1).await;
+        let client = client(&cluster).await;
+        let rows = client.keyspace("default");
+        let lease = client.lease(3_600 * SECOND).await.unwrap();
+        rows.put("held", "").lease(&lease).await.unwrap();
+        cluster.create_split("free", &[], 1).await;
+        let free = client.keyspace("free");
+        free.put("held", "").lease(&lease).await.unwrap();
+        let id = PartitionId(cluster.led("default").await.id);
+        let partition = cluster.dev.node(0).unwrap().node().unwrap().partition(id).unwrap();
+        let (began, has_begun) = tokio::sync::oneshot::channel();
+        let (end, has_ended) = std::sync::mpsc::channel::<()>();
+        // A long read makes the replica busy, as a long entry does.
+        let long_read = env::spawn(async move {
+            let work = move |_: &_| {
+                began.send(()).unwrap();
+                has_ended.recv_timeout(PATIENCE).unwrap();
+            };
+            partition.group().read_long(work).await;
+        });
+        has_begun.await.unwrap();
+        lease.revoke().await.unwrap();
+        // When the row in the other partition is gone, the node has looked for the rows of the lease.
+        gone(&free, "held").await;
+        end.send(()).unwrap();
+        long_read.await.unwrap();
+        gone(&rows, "held").await;
+    }
 }

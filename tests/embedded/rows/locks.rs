@@ -1,14 +1,14 @@
 //! What the holder of a lock is told.
 
-use crate::support::{Cluster, PATIENCE, shared};
+use crate::support::{Cluster, PATIENCE, virtual_time};
 use meridian::client::{Client, ErrorKind};
 use std::time::Duration;
 
 const LEASE: Duration = Duration::from_secs(600);
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_holder_learns_that_the_row_of_its_lock_was_deleted_or_overwritten() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(1, 1).await;
     let client = Client::builder(cluster.dev.addresses()).deadline(PATIENCE).connect().await.unwrap();
     let (rows, lease) = (client.keyspace("default"), client.lease(LEASE).await.unwrap());

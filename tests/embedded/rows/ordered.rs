@@ -1,17 +1,18 @@
 //! Ordered watches, and what builds on them: mirrors, and backups that follow changes.
 
-use crate::support::{Cluster, PATIENCE, eventually, put, shared, text};
+use crate::support::{Cluster, PATIENCE, eventually, put, text, virtual_time};
 use futures_util::{FutureExt as _, future::join};
 use meridian::{
     backup::{self, Connected, CreateOptions, FollowOptions, Report, Rows, Target, Timeline},
     client::{Client, Event, Events, Keyspace, Mirror, Reason, Row, Time},
+    env::Scope,
     key::{Span, version_at},
     node::config::{BudgetSettings, NodeConfig},
     proto::v1,
     server::dev::DevConfig,
 };
 use std::time::Duration;
-use tokio::{runtime::Builder, sync::mpsc, task::block_in_place, time::timeout};
+use tokio::{sync::mpsc, time::timeout};
 
 async fn group(events: &mut Events) -> Vec<Event> {
     timeout(PATIENCE, events.next_group()).await.expect("events in time").unwrap()
@@ -36,9 +37,9 @@ async fn overflow(rows: &Keyspace) {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn changes_come_by_version_past_quiet_partitions_a_split_and_a_dead_leader() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let mut cluster = Cluster::start(3, 3).await;
     cluster.create_split("three", &["m", "quiet"], 3).await;
     let client = cluster.client().await;
@@ -69,9 +70,9 @@ async fn changes_come_by_version_past_quiet_partitions_a_split_and_a_dead_leader
     assert_eq!(seen, written);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_transaction_of_several_pages_comes_together() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(1, 1).await;
     cluster.create_split("two", &["m"], 1).await;
     let (rows, mut kv) = (cluster.client().await.keyspace("two"), cluster.kv(0).await);
@@ -93,9 +94,9 @@ async fn a_transaction_of_several_pages_comes_together() {
     assert_eq!((group(&mut rest).await.len(), group(&mut rest).await.len()), (2, 1));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn order_needs_the_feature_level() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let config = DevConfig { nodes: 1, replicas: 1, feature_level: 2, ..DevConfig::default() };
     let cluster = Cluster::of(config, None).await;
     let client = cluster.client().await;
@@ -107,22 +108,22 @@ async fn order_needs_the_feature_level() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_mirror_follows_its_rows_also_after_their_changes_were_forgotten() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = forgetful().await;
     let rows = cluster.client().await.keyspace("default");
     rows.batch().put("c/gone", "1").put("c/kept", "1").put("other", "1").await.unwrap();
     let (before, addresses) = (rows.scan_prefix("c/").await.unwrap(), cluster.dev.addresses());
-    // The mirror's task runs only within `block_on`, so it falls behind in between.
-    let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-    let mut mirror = block_in_place(|| {
-        runtime.block_on(async {
-            let client = Client::builder(addresses).deadline(PATIENCE).connect().await.unwrap();
-            client.mirror(client.keyspace("default").watch_prefix("c/")).await.unwrap()
-        })
+    // The program with the mirror is paused during the writes, so the mirror falls behind.
+    let program = Scope::random();
+    let mirror = program.run(async {
+        let client = Client::builder(addresses).deadline(PATIENCE).connect().await.unwrap();
+        client.mirror(client.keyspace("default").watch_prefix("c/")).await.unwrap()
     });
+    let mut mirror = mirror.await;
+    program.pause();
     let copy = |mirror: &Mirror| mirror.read(|rows| rows.values().cloned().collect::<Vec<_>>());
     let mut copies = vec![(copy(&mirror), before)];
     for is_forgotten in [false, true, false] {
@@ -131,10 +132,11 @@ async fn a_mirror_follows_its_rows_also_after_their_changes_were_forgotten() {
         if is_forgotten {
             overflow(&rows).await;
         }
-        let waited = block_in_place(|| runtime.block_on(mirror.wait_for(version)));
+        program.resume();
+        let waited = mirror.wait_for(version).await;
+        program.pause();
         copies.push((waited.map(|()| copy(&mirror)).unwrap_or_default(), rows.scan_prefix("c/").await.unwrap()));
     }
-    runtime.shutdown_background();
     assert!(copies.iter().all(|(copy, rows)| copy == rows), "{copies:#?}");
     assert!(mirror.error().is_none() && mirror.changed().now_or_never().is_some() && mirror.get("c/new3").is_some());
 }
@@ -165,9 +167,9 @@ pub(crate) async fn follow_until(
     reports
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn followed_changes_restore_each_version_and_forgotten_ones_are_a_gap() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = forgetful().await;
     cluster.create_split("two", &["m"], 1).await;
     let (client, target) = (cluster.client().await, Target::in_memory());
@@ -201,10 +203,10 @@ async fn followed_changes_restore_each_version_and_forgotten_ones_are_a_gap() {
     assert_eq!((*from, *to), (timeline.newest().unwrap(), backup.moment()));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn transactions_over_several_partitions_are_whole_in_watches_and_mirrors() {
     const ROUNDS: usize = 40;
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     cluster.create_split("three", &["m", "t"], 3).await;
     let client = cluster.client().await;

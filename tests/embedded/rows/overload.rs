@@ -3,7 +3,7 @@
 //! Refused writes are not applied and say when to try again. Accepted writes are applied. Deletes and reads still work,
 //! no leader changes, and afterwards writes are accepted at once.
 
-use crate::support::{Cluster, PATIENCE, eventually, get, keys_of, level, pages, put, refusal, scan, shared};
+use crate::support::{Cluster, PATIENCE, eventually, get, keys_of, level, pages, put, refusal, scan, virtual_time};
 use meridian::{
     client::{Outcome, Reason},
     error::Error,
@@ -41,11 +41,11 @@ fn is_refused(error: &Error, reason: Reason) {
     assert!(error.message.contains("deletes and reads go on"), "{error}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn writes_beyond_the_budget_are_refused_and_the_others_applied() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let budgets = BudgetSettings { writes_max: WRITES_MAX, ..BudgetSettings::default() };
-    let cluster = Cluster::on_disk_with(3, 3, NodeConfig { budgets, ..NodeConfig::default() }).await;
+    let cluster = Cluster::start_with(3, 3, NodeConfig { budgets, ..NodeConfig::default() }).await;
     cluster.create_split("rows", &[], 3).await;
     let partition = cluster.followed("rows").await;
     let mut pipe = cluster.pipe(cluster.index_of(partition.leader)).await;
@@ -88,9 +88,9 @@ async fn writes_beyond_the_budget_are_refused_and_the_others_applied() {
     assert_eq!(terms(&cluster, partition.id), before, "a leader has changed");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_node_with_full_memory_accepts_deletes_and_then_writes_again() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let budgets = BudgetSettings { memory_bytes_max: Some(bounds::MEMORY_BYTES_MIN), ..BudgetSettings::default() };
     let raft = RaftSettings {
         snapshot_bytes: 32 << 10,
@@ -98,7 +98,7 @@ async fn a_node_with_full_memory_accepts_deletes_and_then_writes_again() {
         log_keep_bytes: 4 << 10,
         ..RaftSettings::default()
     };
-    let cluster = Cluster::on_disk_with(3, 3, NodeConfig { budgets, raft, ..NodeConfig::default() }).await;
+    let cluster = Cluster::start_with(3, 3, NodeConfig { budgets, raft, ..NodeConfig::default() }).await;
     cluster.create_split("rows", &[], 3).await;
     let partition = cluster.followed("rows").await;
     let before = terms(&cluster, partition.id);
@@ -150,22 +150,29 @@ async fn a_node_with_full_memory_accepts_deletes_and_then_writes_again() {
     assert_eq!(terms(&cluster, partition.id), before, "a leader has changed");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn logs_alone_do_not_fill_the_memory() {
-    let _turn = shared().await;
-    let budgets = BudgetSettings { memory_bytes_max: Some(bounds::MEMORY_BYTES_MIN), ..BudgetSettings::default() };
-    let cluster = Cluster::on_disk_with(1, 1, NodeConfig { budgets, ..NodeConfig::default() }).await;
-    cluster.create_split("rows", &["b", "c"], 1).await;
-    let mut kv = cluster.kv(0).await;
-    let value = "v".repeat(100_000);
-    // Each log could keep 1 MiB in memory, which is the limit of the whole node. None is long enough for a snapshot.
-    for _ in 0..15 {
-        for key in ["a", "b", "c"] {
-            kv.put(put("rows", key, &value)).await.unwrap();
-            kv.delete(delete(key)).await.unwrap();
+mod real_clock {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn logs_alone_do_not_fill_the_memory() {
+        let budgets = BudgetSettings { memory_bytes_max: Some(bounds::MEMORY_BYTES_MIN), ..BudgetSettings::default() };
+        let cluster = Cluster::on_disk_with(1, 1, NodeConfig { budgets, ..NodeConfig::default() }).await;
+        cluster.create_split("rows", &["b", "c"], 1).await;
+        let mut kv = cluster.kv(0).await;
+        let value = "v".repeat(100_000);
+        // Each log could keep 1 MiB in memory, which is the limit of the whole node. None is long enough for a snapshot.
+        for _ in 0..15 {
+            for key in ["a", "b", "c"] {
+                kv.put(put("rows", key, &value)).await.unwrap();
+                kv.delete(delete(key)).await.unwrap();
+            }
         }
+        let node = cluster.dev.node(0).unwrap().node().unwrap();
+        eventually("logs that leave room", async || {
+            let log_bytes: u64 = node.partitions().iter().map(|held| held.group().log_memory_bytes()).sum();
+            (log_bytes < bounds::MEMORY_BYTES_MIN).then_some(())
+        })
+        .await;
+        kv.put(put("rows", "a", &value)).await.unwrap();
     }
-    // By then the node has measured its memory.
-    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
-    kv.put(put("rows", "a", &value)).await.unwrap();
 }

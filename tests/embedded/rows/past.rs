@@ -1,6 +1,6 @@
 //! Snapshots and reads at a time, through the client library and plain gRPC.
 
-use crate::support::{Cluster, eventually, get, put, reason, shared};
+use crate::support::{Cluster, eventually, get, put, reason, virtual_time};
 use meridian::{
     backup::{self, Connected, CreateOptions, Progress, RestoreOptions, Target},
     client::{Consistency, ErrorKind, Reason, Time},
@@ -9,9 +9,9 @@ use meridian::{
 };
 use std::time::Duration;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_snapshot_stays_the_same_through_writes_a_split_and_a_lost_leader() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let mut cluster = Cluster::start(3, 3).await;
     cluster.create_even("numbers", 100, v1::Layout::Hashed, 3).await;
     let client = cluster.client().await;
@@ -32,9 +32,9 @@ async fn a_snapshot_stays_the_same_through_writes_a_split_and_a_lost_leader() {
     assert_eq!(snapshot.integer_keyspace("numbers").count(..).await.unwrap(), 1);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn each_node_answers_at_a_time_and_refuses_the_future_and_the_forgotten() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     let at = |at| get("default", "a", Some(v1::ReadOptions { at, ..Default::default() }));
     let forgotten = cluster.kv(0).await.put(put("default", "a", "first")).await.unwrap().into_inner().version;
@@ -56,9 +56,9 @@ async fn each_node_answers_at_a_time_and_refuses_the_future_and_the_forgotten() 
     assert_eq!(reason(kv.snapshot(internal).await), Reason::KeyspaceUnknown);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_writes_of_a_client_keep_their_order_although_a_partition_is_ahead() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     cluster.create_split("two", &["m"], 3).await;
     let rows = cluster.client().await.keyspace("two");
@@ -68,30 +68,9 @@ async fn the_writes_of_a_client_keep_their_order_although_a_partition_is_ahead()
     assert!(now + version_at(800) < first.version && first.version < second.version, "{first:?} {second:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
-async fn partitions_follow_the_history_of_their_keyspace_also_after_a_restart() {
-    let _turn = shared().await;
-    let mut cluster = Cluster::on_disk(1, 1).await;
-    let id = meridian::key::PartitionId(cluster.led("default").await.id);
-    for history_ms in [600_000, 0] {
-        let request = v1::AlterKeyspaceRequest { name: "default".into(), history_ms: Some(history_ms) };
-        cluster.client().await.admin().alter_keyspace(request).await.unwrap();
-        cluster.dev.stop_node(0).await;
-        cluster.dev.restart(0).await.unwrap();
-        cluster.dev.healthy().await.unwrap();
-        assert_eq!(cluster.client().await.admin().keyspaces().await.unwrap()[0].history_ms, history_ms);
-        eventually("the hold is as the setting", async || {
-            let hold = cluster.dev.node(0)?.node()?.partition(id)?.group().read(|machine, _| machine.store().hold(2));
-            (hold.map_or(0, |hold| hold.window_ms) == history_ms).then_some(())
-        })
-        .await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_restored_row_ends_when_it_would_have_also_if_only_its_end_has_changed() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(1, 1).await;
     let (client, time) = (cluster.client().await, Duration::from_secs(20));
     let (connected, target, progress) = (
@@ -112,4 +91,29 @@ async fn a_restored_row_ends_when_it_would_have_also_if_only_its_end_has_changed
     let mut row = async |keyspace| kv.get(get(keyspace, "session", None)).await.unwrap().into_inner().row.unwrap();
     let (old, new) = (row("default").await, row("new").await);
     assert!(new.value == "anna" && new.expires.abs_diff(old.expires) < 20_000, "{old:?} {new:?}");
+}
+
+mod real_clock {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+    async fn partitions_follow_the_history_of_their_keyspace_also_after_a_restart() {
+        let mut cluster = Cluster::on_disk(1, 1).await;
+        let id = meridian::key::PartitionId(cluster.led("default").await.id);
+        for history_ms in [600_000, 0] {
+            let request = v1::AlterKeyspaceRequest { name: "default".into(), history_ms: Some(history_ms) };
+            cluster.client().await.admin().alter_keyspace(request).await.unwrap();
+            cluster.dev.stop_node(0).await;
+            cluster.dev.restart(0).await.unwrap();
+            cluster.dev.healthy().await.unwrap();
+            assert_eq!(cluster.client().await.admin().keyspaces().await.unwrap()[0].history_ms, history_ms);
+            eventually("the hold is as the setting", async || {
+                let hold =
+                    cluster.dev.node(0)?.node()?.partition(id)?.group().read(|machine, _| machine.store().hold(2));
+                (hold.map_or(0, |hold| hold.window_ms) == history_ms).then_some(())
+            })
+            .await;
+        }
+    }
 }

@@ -1,6 +1,6 @@
 //! Scans over many partitions, compared with an ordered map in memory.
 
-use crate::support::{Cluster, PATIENCE, between, eventually, keys_of, pages, scan, shared};
+use crate::support::{Cluster, PATIENCE, between, eventually, keys_of, pages, scan, virtual_time};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use meridian::{
     client::{Consistency, IntegerKeys, Keyspace, RawKeys, Reason, Row},
@@ -29,7 +29,7 @@ async fn load(numbers: &Keyspace<IntegerKeys>, model: &BTreeMap<u64, String>) {
     let rows: Vec<(u64, String)> = model.iter().map(|(key, value)| (*key, value.clone())).collect();
     let batches = rows.chunks(1_000).map(async |rows| {
         let mut left = rows.to_vec();
-        // A busy machine refuses some rows, and the library retries only a share of its writes.
+        // A node may refuse some rows, and the library retries only a share of its writes.
         eventually("a batch is written", async || {
             let batch = left.iter().fold(numbers.batch(), |batch, (key, value)| batch.put(*key, value));
             let mut items = batch.deadline(PATIENCE).await.unwrap().items.into_iter();
@@ -48,10 +48,10 @@ fn pairs(rows: Vec<Row<IntegerKeys>>) -> Vec<(u64, String)> {
     rows.into_iter().map(|row| (row.key, String::from_utf8(row.value.to_vec()).unwrap())).collect()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_hundred_thousand_integers_over_sixteen_partitions_read_like_a_map() {
     const M: u64 = 100_000;
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     cluster.create_even("numbers", M, v1::Layout::Ordered, 16).await;
     assert_eq!(cluster.partitions("numbers").await.len(), 16);
@@ -94,18 +94,12 @@ async fn only_the_owners_answer(cluster: &Cluster) {
     const WIDTH: u64 = 10_000;
     let number = |key: &[u8], otherwise| if key.is_empty() { otherwise } else { integer_of_key(key).unwrap() };
     let mut kv = cluster.kv(1).await;
+    let partitions = cluster.partitions("numbers").await;
     let mut starts: Vec<u64> = (0..=90_000).step_by(WIDTH as usize).collect();
     starts.extend([1, 3_125, 6_250, 6_249, 12_345, 43_749, 50_001, 77_777, 89_999]);
     for start in starts {
         let range = between((&integer_key(start), true), (&integer_key(start + WIDTH), false));
-        // The load may have made a partition too busy, so that it is being split now.
-        let (got, partitions) = loop {
-            let before = cluster.partitions("numbers").await;
-            let got = pages(&mut kv, scan("numbers", range.clone())).await.unwrap();
-            if cluster.partitions("numbers").await.len() == before.len() {
-                break (got, before);
-            }
-        };
+        let got = pages(&mut kv, scan("numbers", range)).await.unwrap();
         let keys: Vec<u64> = got.iter().flat_map(|p| &p.rows).map(|row| integer_of_key(&row.key).unwrap()).collect();
         assert_eq!(keys, (start..start + WIDTH).collect::<Vec<_>>());
         let asked: BTreeSet<u64> = got.iter().flat_map(|page| &page.reads).map(|read| read.partition).collect();
@@ -226,9 +220,9 @@ async fn in_pages(cluster: &Cluster, name: &str, all: &[Vec<u8>]) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_hashed_keyspace_reads_in_key_order_in_every_way() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     cluster.create_even("hashed", 0, v1::Layout::Hashed, 8).await;
     reads_like_a_set(&cluster, "hashed").await;
@@ -237,18 +231,18 @@ async fn a_hashed_keyspace_reads_in_key_order_in_every_way() {
     assert_eq!(reads.len(), 8, "every partition has a share of any prefix");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_ordered_keyspace_reads_in_key_order_in_every_way() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     cluster.create_split("ordered", &["us", "user/", "user/9", "user/m", "zz"], 3).await;
     reads_like_a_set(&cluster, "ordered").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn integers_in_a_hashed_keyspace_read_in_order() {
     const M: u64 = 5_000;
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     cluster.create_even("hashed", M, v1::Layout::Hashed, 4).await;
     let numbers = cluster.client().await.integer_keyspace("hashed");
@@ -263,9 +257,9 @@ async fn integers_in_a_hashed_keyspace_read_in_order() {
     assert_eq!(numbers.count(..).await.unwrap(), (model.len() - some.len()) as u64);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_page_ends_before_it_becomes_too_large_for_a_message() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     cluster.create_split("large", &["m"], 3).await;
     let rows = cluster.client().await.keyspace("large");

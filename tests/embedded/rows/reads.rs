@@ -1,6 +1,6 @@
 //! Consistency levels of reads: which writes each level sees, which replica answers, and what the reply says about it.
 
-use crate::support::{Cluster, PATIENCE, Pipe, alone, eventually, get, level, pages, put, refusal, scan, shared};
+use crate::support::{Cluster, PATIENCE, Pipe, eventually, get, level, pages, put, refusal, scan, virtual_time};
 use meridian::{
     client::{Consistency, Reason, Session},
     proto::v1::{self, Consistency as Level, Role, staleness::Known},
@@ -42,9 +42,9 @@ fn assert_told(read: &v1::ReadInfo, partition: u64, consistency: Level) {
     assert!(!read.degraded);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn linearizable_reads_on_every_replica_see_the_acknowledged_write() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let mut world = world().await;
     let mut followers = 0;
     for round in 0..50 {
@@ -72,9 +72,9 @@ async fn linearizable_reads_on_every_replica_see_the_acknowledged_write() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn lease_reads_through_every_node_see_the_acknowledged_write_and_are_served_by_the_leader() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let world = world().await;
     for round in 0..20 {
         let value = round.to_string();
@@ -85,6 +85,21 @@ async fn lease_reads_through_every_node_see_the_acknowledged_write_and_are_serve
         let read = reply.read.unwrap();
         assert_told(&read, world.partition, Level::Lease);
         assert_eq!((read.role(), known(&read)), (Role::Leader, Known::None(true)));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn at_the_leader_only_a_linearizable_read_needs_a_round_trip_to_a_follower() {
+    const DELAY: Duration = Duration::from_millis(20);
+    let time = virtual_time();
+    let mut world = world().await;
+    world.cluster.kv(0).await.put(put("rows", "k", "v")).await.unwrap();
+    time.set_delay(DELAY);
+    for (consistency, round_trips) in [(Level::Eventual, 1), (Level::Linearizable, 2), (Level::Lease, 1)] {
+        let began = Instant::now();
+        let reply = world.pipes[world.leader].get(world.partition, get("rows", "k", level(consistency))).await;
+        assert!(reply.unwrap().found);
+        assert_eq!(began.elapsed(), 2 * DELAY * round_trips, "{consistency:?}");
     }
 }
 
@@ -105,10 +120,10 @@ async fn keep_writing(
     })
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_bounded_read_never_claims_less_staleness_than_it_has() {
     const BOUND_MS: u64 = 200;
-    let _turn = shared().await;
+    let _time = virtual_time();
     let mut world = world().await;
     world.cluster.kv(0).await.put(put("rows", "k", "0")).await.unwrap();
     let (stop, stopped) = tokio::sync::watch::channel(false);
@@ -152,10 +167,10 @@ async fn a_bounded_read_never_claims_less_staleness_than_it_has() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn without_a_leader_a_bounded_read_is_refused_once_its_bound_has_passed() {
-    let _turn = alone().await;
+    let _time = virtual_time();
     let mut world = world().await;
     let survivor = (world.leader + 1) % 3;
     world.cluster.kv(0).await.put(put("rows", "k", "v")).await.unwrap();
@@ -192,9 +207,9 @@ async fn without_a_leader_a_bounded_read_is_refused_once_its_bound_has_passed() 
     assert!(matches!(by_any.reason, Reason::TooStale | Reason::NoQuorum), "{by_any}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_session_reads_its_own_writes_from_every_replica() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let mut world = world().await;
     let client = world.cluster.client().await;
     let rows = client.keyspace("rows");
@@ -223,9 +238,9 @@ async fn a_session_reads_its_own_writes_from_every_replica() {
 }
 
 /// Reads of a session never go back, whichever replica answers.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn reads_of_a_session_never_go_back() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let world = world().await;
     world.cluster.kv(0).await.put(put("rows", "k", "0")).await.unwrap();
     let (stop, stopped) = tokio::sync::watch::channel(false);
@@ -241,9 +256,9 @@ async fn reads_of_a_session_never_go_back() {
     writer.await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn eventual_reads_are_served_by_every_replica_and_say_so() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let mut world = world().await;
     world.cluster.kv(0).await.put(put("rows", "k", "v")).await.unwrap();
     for index in 0..3 {
@@ -263,10 +278,10 @@ async fn eventual_reads_are_served_by_every_replica_and_say_so() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_degraded_read_is_weaker_only_without_a_quorum_and_says_so() {
-    let _turn = alone().await;
+    let _time = virtual_time();
     let mut world = world().await;
     let survivor = (world.leader + 1) % 3;
     world.cluster.kv(0).await.put(put("rows", "k", "v")).await.unwrap();

@@ -1,7 +1,7 @@
 //! Write sessions: a repeated write is applied once and gets the same answer again, on any node and after any change of
 //! leaders.
 
-use crate::support::{Cluster, get, increment, put, reason, refusal, shared};
+use crate::support::{Cluster, get, increment, put, reason, refusal, virtual_time};
 use meridian::{
     client::{Outcome, Reason},
     proto::v1,
@@ -32,43 +32,9 @@ impl Writer {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
-async fn the_same_sequence_through_other_nodes_and_after_the_leaders_death_is_applied_once() {
-    let _turn = shared().await;
-    let mut cluster = Cluster::on_disk(3, 3).await;
-    cluster.create_split("once", &[], 3).await;
-    let writer = Writer::open(&mut cluster.kv(0).await).await;
-    let first = cluster.kv(0).await.increment(writer.add(1, 5)).await.unwrap().into_inner();
-    assert_eq!((first.number, first.info.as_ref().unwrap().replayed), (Some(5), false));
-    let again = async |cluster: &Cluster, what: &str| {
-        for index in cluster.running() {
-            let reply = cluster.kv(index).await.increment(writer.add(1, 5)).await.unwrap().into_inner();
-            let (now, then) = (reply.info.as_ref().unwrap(), first.info.as_ref().unwrap());
-            assert!(now.replayed, "{what}, through node {index}: applied again");
-            assert_eq!((reply.number, reply.version, reply.applied), (first.number, first.version, true), "{what}");
-            assert!(now.log_index > then.log_index, "{what}: the index is that of this answer");
-        }
-    };
-    again(&cluster, "at once").await;
-    let dead = cluster.kill_leader("once").await;
-    again(&cluster, "after the leader's death").await;
-    cluster.dev.restart(dead).await.unwrap();
-    cluster.dev.healthy().await.unwrap();
-    let dead = cluster.kill_leader("once").await;
-    again(&cluster, "after the next leader's death").await;
-    cluster.dev.restart(dead).await.unwrap();
-    cluster.dev.healthy().await.unwrap();
-    let row = cluster.kv(0).await.get(get("once", "n", None)).await.unwrap().into_inner().row.unwrap();
-    assert_eq!((&row.value[..], row.version), (&b"5"[..], first.version), "one increment, one version");
-    // A sequence of the same session that was never sent is new.
-    let second = cluster.kv(1).await.increment(writer.add(2, 1)).await.unwrap().into_inner();
-    assert_eq!((second.number, second.info.unwrap().replayed), (Some(6), false));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn every_kind_of_write_is_answered_again_and_not_applied_again() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let mut cluster = Cluster::start(3, 3).await;
     cluster.create_split("once", &[], 3).await;
     let mut kv = cluster.kv(0).await;
@@ -135,9 +101,9 @@ fn number_of(item: &v1::BatchItemReply) -> Option<i64> {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_sequence_that_is_reused_or_forgotten_is_refused() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     cluster.create_split("once", &[], 3).await;
     let mut kv = cluster.kv(1).await;
@@ -169,75 +135,110 @@ async fn a_sequence_that_is_reused_or_forgotten_is_refused() {
     assert_eq!(row.value, "6", "5 and 1, each once");
 }
 
-/// The client library repeats failed writes in its own sessions, so each increment counts once.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
-async fn increments_of_the_client_library_count_once_while_leaders_die() {
-    const WRITERS: usize = 8;
-    let _turn = shared().await;
-    let mut cluster = Cluster::on_disk(3, 3).await;
-    cluster.create_split("once", &[], 3).await;
-    let client = cluster.client().await;
-    let (stop, stopped) = tokio::sync::watch::channel(false);
-    let mut writers = tokio::task::JoinSet::new();
-    for writer in 0..WRITERS {
-        let (once, stopped) = (client.keyspace("once"), stopped.clone());
-        writers.spawn(async move {
-            let (key, mut applied) = (format!("counter {writer}"), 0);
-            while !*stopped.borrow() {
-                // Longer than any election, so that nothing ends unknown.
-                let written = once.increment(&key, 1).deadline(crate::support::PATIENCE).await.unwrap();
-                applied += 1;
-                assert_eq!(written.number, Some(applied), "{key}: an increment was lost or applied twice");
-            }
-            (key, applied)
-        });
-    }
-    for _ in 0..2 {
-        let dead = cluster.kill_leader("once").await;
-        cluster.led("once").await;
-        cluster.dev.restart(dead).await.unwrap();
-        cluster.dev.healthy().await.unwrap();
-    }
-    stop.send(true).unwrap();
-    let mut totals = BTreeMap::new();
-    while let Some(done) = writers.join_next().await {
-        let (key, applied) = done.unwrap();
-        totals.insert(key, applied);
-    }
-    assert_eq!(totals.len(), WRITERS);
-    for (key, applied) in totals {
-        let row = client.keyspace("once").get(&key).await.unwrap().unwrap();
-        assert_eq!(row.value, applied.to_string(), "{key}");
-    }
-}
+mod real_clock {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
-async fn versions_of_a_key_increase_while_leaders_change() {
-    let _turn = shared().await;
-    let mut cluster = Cluster::on_disk(3, 3).await;
-    cluster.create_split("rows", &[], 3).await;
-    let mut highest = BTreeMap::new();
-    let mut terms = Vec::new();
-    for round in 0..4 {
-        for index in cluster.running() {
-            let mut kv = cluster.kv(index).await;
-            for key in ["a", "b"] {
-                let written = kv.put(put("rows", key, &round.to_string())).await.unwrap().into_inner();
-                let before = highest.insert(key, written.version).unwrap_or(0);
-                assert!(written.version > before, "{key} went from {before} to {}", written.version);
-                let row = kv.get(get("rows", key, None)).await.unwrap().into_inner().row.unwrap();
-                assert_eq!(row.version, written.version, "the row has the version that its writer was told");
-                terms.push(written.info.unwrap().term);
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+    async fn the_same_sequence_through_other_nodes_and_after_the_leaders_death_is_applied_once() {
+        let mut cluster = Cluster::on_disk(3, 3).await;
+        cluster.create_split("once", &[], 3).await;
+        let writer = Writer::open(&mut cluster.kv(0).await).await;
+        let first = cluster.kv(0).await.increment(writer.add(1, 5)).await.unwrap().into_inner();
+        assert_eq!((first.number, first.info.as_ref().unwrap().replayed), (Some(5), false));
+        let again = async |cluster: &Cluster, what: &str| {
+            for index in cluster.running() {
+                let reply = cluster.kv(index).await.increment(writer.add(1, 5)).await.unwrap().into_inner();
+                let (now, then) = (reply.info.as_ref().unwrap(), first.info.as_ref().unwrap());
+                assert!(now.replayed, "{what}, through node {index}: applied again");
+                assert_eq!((reply.number, reply.version, reply.applied), (first.number, first.version, true), "{what}");
+                assert!(now.log_index > then.log_index, "{what}: the index is that of this answer");
             }
-        }
-        let deleted = v1::DeleteRequest { keyspace: "rows".into(), key: "b".into(), ..Default::default() };
-        cluster.kv(cluster.running()[0]).await.delete(deleted).await.unwrap();
-        let dead = cluster.kill_leader("rows").await;
-        cluster.led("rows").await;
+        };
+        again(&cluster, "at once").await;
+        let dead = cluster.kill_leader("once").await;
+        again(&cluster, "after the leader's death").await;
         cluster.dev.restart(dead).await.unwrap();
         cluster.dev.healthy().await.unwrap();
+        let dead = cluster.kill_leader("once").await;
+        again(&cluster, "after the next leader's death").await;
+        cluster.dev.restart(dead).await.unwrap();
+        cluster.dev.healthy().await.unwrap();
+        let row = cluster.kv(0).await.get(get("once", "n", None)).await.unwrap().into_inner().row.unwrap();
+        assert_eq!((&row.value[..], row.version), (&b"5"[..], first.version), "one increment, one version");
+        // A sequence of the same session that was never sent is new.
+        let second = cluster.kv(1).await.increment(writer.add(2, 1)).await.unwrap().into_inner();
+        assert_eq!((second.number, second.info.unwrap().replayed), (Some(6), false));
     }
-    assert!(terms.is_sorted() && terms.first() < terms.last(), "leaders have changed: {terms:?}");
+
+    /// The client library repeats failed writes in its own sessions, so each increment counts once.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+    async fn increments_of_the_client_library_count_once_while_leaders_die() {
+        const WRITERS: usize = 8;
+        let mut cluster = Cluster::on_disk(3, 3).await;
+        cluster.create_split("once", &[], 3).await;
+        let client = cluster.client().await;
+        let (stop, stopped) = tokio::sync::watch::channel(false);
+        let mut writers = tokio::task::JoinSet::new();
+        for writer in 0..WRITERS {
+            let (once, stopped) = (client.keyspace("once"), stopped.clone());
+            writers.spawn(async move {
+                let (key, mut applied) = (format!("counter {writer}"), 0);
+                while !*stopped.borrow() {
+                    // Longer than any election, so that nothing ends unknown.
+                    let written = once.increment(&key, 1).deadline(crate::support::PATIENCE).await.unwrap();
+                    applied += 1;
+                    assert_eq!(written.number, Some(applied), "{key}: an increment was lost or applied twice");
+                }
+                (key, applied)
+            });
+        }
+        for _ in 0..2 {
+            let dead = cluster.kill_leader("once").await;
+            cluster.led("once").await;
+            cluster.dev.restart(dead).await.unwrap();
+            cluster.dev.healthy().await.unwrap();
+        }
+        stop.send(true).unwrap();
+        let mut totals = BTreeMap::new();
+        while let Some(done) = writers.join_next().await {
+            let (key, applied) = done.unwrap();
+            totals.insert(key, applied);
+        }
+        assert_eq!(totals.len(), WRITERS);
+        for (key, applied) in totals {
+            let row = client.keyspace("once").get(&key).await.unwrap().unwrap();
+            assert_eq!(row.value, applied.to_string(), "{key}");
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+    async fn versions_of_a_key_increase_while_leaders_change() {
+        let mut cluster = Cluster::on_disk(3, 3).await;
+        cluster.create_split("rows", &[], 3).await;
+        let mut highest = BTreeMap::new();
+        let mut terms = Vec::new();
+        for round in 0..4 {
+            for index in cluster.running() {
+                let mut kv = cluster.kv(index).await;
+                for key in ["a", "b"] {
+                    let written = kv.put(put("rows", key, &round.to_string())).await.unwrap().into_inner();
+                    let before = highest.insert(key, written.version).unwrap_or(0);
+                    assert!(written.version > before, "{key} went from {before} to {}", written.version);
+                    let row = kv.get(get("rows", key, None)).await.unwrap().into_inner().row.unwrap();
+                    assert_eq!(row.version, written.version, "the row has the version that its writer was told");
+                    terms.push(written.info.unwrap().term);
+                }
+            }
+            let deleted = v1::DeleteRequest { keyspace: "rows".into(), key: "b".into(), ..Default::default() };
+            cluster.kv(cluster.running()[0]).await.delete(deleted).await.unwrap();
+            let dead = cluster.kill_leader("rows").await;
+            cluster.led("rows").await;
+            cluster.dev.restart(dead).await.unwrap();
+            cluster.dev.healthy().await.unwrap();
+        }
+        assert!(terms.is_sorted() && terms.first() < terms.last(), "leaders have changed: {terms:?}");
+    }
 }

@@ -1,6 +1,6 @@
 //! Transactions through the client library and plain gRPC.
 
-use crate::support::{Cluster, PATIENCE, eventually, get, put, reason, shared};
+use crate::support::{Cluster, PATIENCE, eventually, get, put, reason, virtual_time};
 use meridian::{
     client::{Client, Error, ErrorKind, Expected, Outcome, Reason, Transaction},
     proto::v1,
@@ -15,10 +15,10 @@ fn number(row: Option<meridian::client::Row>) -> i64 {
     row.map_or(0, |row| std::str::from_utf8(&row.value).unwrap().parse().unwrap())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn transfers_of_many_clients_keep_the_sum_and_every_reader_sees_it() {
     const ACCOUNTS: u64 = 5;
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     let client = client(&cluster).await;
     let accounts = client.keyspace("default");
@@ -53,9 +53,9 @@ async fn transfers_of_many_clients_keep_the_sum_and_every_reader_sees_it() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_transaction_runs_again_when_a_row_or_a_range_that_it_has_read_changes() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     let client = client(&cluster).await;
     let rows = client.keyspace("default");
@@ -81,9 +81,9 @@ async fn a_transaction_runs_again_when_a_row_or_a_range_that_it_has_read_changes
     assert_eq!(rows.get("count").await.unwrap().unwrap().value, "1");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_code_of_a_transaction_never_sees_rows_of_different_times() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     cluster.create_split("wide", &["m"], 3).await;
     let client = client(&cluster).await;
@@ -109,9 +109,9 @@ async fn the_code_of_a_transaction_never_sees_rows_of_different_times() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_writes_of_a_transaction_are_seen_by_its_scans() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(1, 1).await;
     let client = client(&cluster).await;
     let rows = client.keyspace("default");
@@ -138,9 +138,9 @@ async fn the_writes_of_a_transaction_are_seen_by_its_scans() {
     assert_eq!(rows.count(..).await.unwrap(), 4, "the writes were discarded");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_transaction_that_cannot_end_says_why_and_writes_nothing() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     let client = client(&cluster).await;
     let rows = client.keyspace("default");
@@ -180,9 +180,9 @@ async fn a_transaction_that_cannot_end_says_why_and_writes_nothing() {
     assert_eq!(rows.get("never").await.unwrap(), None);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_transaction_that_fails_in_a_read_or_a_check_is_not_applied() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(1, 1).await;
     let client = client(&cluster).await;
     let missing = client.keyspace("missing");
@@ -209,9 +209,9 @@ async fn a_transaction_that_fails_in_a_read_or_a_check_is_not_applied() {
     assert_eq!(late.outcome(), None, "this transaction was applied");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_reader_that_always_loses_ends_although_its_first_snapshot_fails() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(1, 1).await;
     let client = client(&cluster).await;
     let rows = client.keyspace("default");
@@ -235,9 +235,9 @@ async fn a_reader_that_always_loses_ends_although_its_first_snapshot_fails() {
     assert!(runs.into_inner() >= 5, "the runs 3 and 4 have no snapshot");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_plain_client_reads_then_checks_and_writes() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     let mut kv = cluster.kv(1).await;
     for (key, value) in [("a", "1"), ("b", "1"), ("c", "1")] {
@@ -288,9 +288,9 @@ async fn a_plain_client_reads_then_checks_and_writes() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_wrong_transaction_is_not_blamed_on_an_old_node() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(1, 1).await;
     let op = v1::batch_item::Op::Put(v1::PutRequest { key: "a".into(), ..Default::default() });
     let write = |op| v1::KeyedItem { keyspace: String::new(), item: Some(v1::BatchItem { op }) };

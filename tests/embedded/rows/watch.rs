@@ -1,7 +1,6 @@
 //! Watching rows, with the client library and over plain gRPC.
 
-use crate::ports::surface::metric;
-use crate::support::{Cluster, PATIENCE, alone, eventually, put, reason, refusal, shared, text};
+use crate::support::{Cluster, Metrics, PATIENCE, eventually, put, reason, refusal, text, virtual_time};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use meridian::{
@@ -29,11 +28,12 @@ async fn begun(rows: &Keyspace) -> Events {
     events
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn thousands_of_watches_leave_room_for_other_requests() {
     const WATCHES: usize = 5_000;
-    let _turn = alone().await;
+    let _time = virtual_time();
+    let metrics = Metrics::of_this_test();
     let cluster = Cluster::start(1, 1).await;
     let rows = cluster.client().await.keyspace("default");
     let watches = (0..WATCHES).map(|number| rows.watch(format!("{number}")..=format!("{number}")).events());
@@ -44,7 +44,7 @@ async fn thousands_of_watches_leave_room_for_other_requests() {
     let mut changed = futures_util::stream::select_all(watches);
     let changed = meridian::env::spawn(async move { changed.try_next().await });
     eventually("all of them wait for changes", async || {
-        (metric(&cluster, "meridian_watchers").await >= WATCHES as f64).then_some(())
+        (metrics.sum("meridian_watchers") >= WATCHES as f64).then_some(())
     })
     .await;
     rows.put("7", "new").await.unwrap();
@@ -52,9 +52,9 @@ async fn thousands_of_watches_leave_room_for_other_requests() {
     assert_eq!(shown(&event), "7=new");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_watch_has_every_change_in_order_with_the_rows_before() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     let rows = cluster.client().await.keyspace("default");
     rows.put("svc/a", "0").await.unwrap();
@@ -86,9 +86,9 @@ async fn a_watch_has_every_change_in_order_with_the_rows_before() {
     assert_eq!(seen, expected);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_token_continues_after_exactly_the_events_that_were_taken() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     cluster.create_split("split", &["m"], 3).await;
     cluster.create_even("hashed", 0, v1::Layout::Hashed, 3).await;
@@ -113,9 +113,9 @@ async fn a_token_continues_after_exactly_the_events_that_were_taken() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_cancelled_wait_leaves_the_event_and_the_token() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(1, 1).await;
     let rows = cluster.client().await.keyspace("default");
     let mut events = begun(&rows).await;
@@ -134,9 +134,9 @@ async fn a_cancelled_wait_leaves_the_event_and_the_token() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_watch_goes_on_through_splits_merges_and_dead_leaders() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let mut cluster = Cluster::start(3, 3).await;
     cluster.create_split("moving", &[], 3).await;
     let client = cluster.client().await;
@@ -181,9 +181,9 @@ async fn a_watch_goes_on_through_splits_merges_and_dead_leaders() {
     assert_eq!(by_key(&seen), by_key(&written));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_token_that_is_too_old_is_refused_with_one_that_works() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let budgets = BudgetSettings { history_bytes_max: Some(0), ..BudgetSettings::default() };
     let template = NodeConfig { budgets, ..NodeConfig::default() };
     let cluster = Cluster::of(DevConfig { nodes: 1, replicas: 1, template, ..DevConfig::default() }, None).await;
@@ -206,9 +206,9 @@ async fn a_token_that_is_too_old_is_refused_with_one_that_works() {
     assert_eq!(other.reason(), Reason::PageTokenInvalid);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn plain_grpc_clients_watch_through_any_node_and_continue_by_their_token() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     let partition = cluster.led("default").await;
     let request = v1::WatchRowsRequest { prefix: "a".into(), previous: true, ..Default::default() };
@@ -239,9 +239,9 @@ async fn plain_grpc_clients_watch_through_any_node_and_continue_by_their_token()
     assert_eq!(refusal(kv.watch_rows(damaged).await).field, "token");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_watch_needs_the_feature_level() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let config = DevConfig { nodes: 1, replicas: 1, feature_level: 1, ..DevConfig::default() };
     let cluster = Cluster::of(config, None).await;
     let error = cluster.client().await.keyspace("default").watch(..).events().next().await.unwrap().unwrap_err();
@@ -250,9 +250,9 @@ async fn a_watch_needs_the_feature_level() {
 }
 
 /// Whether an integer keyspace can be watched, and a range of it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn integer_keys_are_watched_as_integers() {
-    let _turn = shared().await;
+    let _time = virtual_time();
     let cluster = Cluster::start(1, 1).await;
     cluster.create_even("numbers", 100, v1::Layout::Ordered, 2).await;
     let numbers = cluster.client().await.integer_keyspace("numbers");
