@@ -6,7 +6,8 @@ use std::{collections::BTreeSet, fs};
 /// Whether `name` is a test or a module.
 ///
 /// The first part is a test binary or a module of `src/`, and the others are modules in it. The last part is a module or a
-/// test. Example: `embedded::reads::reads_of_a_session_never_go_back` must be a function in `tests/embedded/reads.rs`.
+/// test. Example: `embedded::rows::reads::reads_of_a_session_never_go_back` must be a function in
+/// `tests/embedded/rows/reads.rs`.
 fn exists(name: &str) -> bool {
     let (Some((modules, last)), Some((top, _))) = (name.rsplit_once("::"), name.split_once("::")) else { return false };
     let mut files = Vec::new();
@@ -19,8 +20,10 @@ fn exists(name: &str) -> bool {
     files.iter().any(|path| {
         let named: BTreeSet<String> =
             path.with_extension("").iter().map(|part| part.to_string_lossy().into()).collect();
-        let is_last = named.contains(last) || fs::read_to_string(path).unwrap().contains(&function);
-        is_last && modules.split("::").all(|module| named.contains(module))
+        let text = fs::read_to_string(path).unwrap();
+        let is_last = named.contains(last) || text.contains(&function);
+        is_last
+            && modules.split("::").all(|module| named.contains(module) || text.contains(&format!("mod {module} {{")))
     })
 }
 
@@ -32,5 +35,5 @@ fn every_test_that_proves_a_promise_exists() {
     assert!(names.len() > 20, "the names are found: {names:?}");
     let missing: Vec<&&str> = names.iter().filter(|name| !exists(name)).collect();
     assert!(missing.is_empty(), "proofs.md names tests that do not exist: {missing:#?}");
-    assert!(!exists("embedded::reads::no_such_test"));
+    assert!(!exists("embedded::rows::reads::no_such_test"));
 }
