@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `data` | a file of rows is the same after it was loaded and dumped |
 //! | `events` | a watch continues after each kind of end |
+//! | `findings` | the status, the doctor and the metrics show the same findings |
 //! | `locks` | a command ends before somebody else gets its lock |
 //! | `operator` | commands that change nodes and partitions |
 //! | `script` | `deploy/cluster.sh` |
@@ -11,6 +12,7 @@
 
 mod data;
 mod events;
+mod findings;
 mod locks;
 mod operator;
 mod script;

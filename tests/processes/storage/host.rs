@@ -44,7 +44,7 @@ fn connect_http(fleet: &Fleet, index: usize) -> io::Result<TcpStream> {
     TcpStream::connect((address.ip(), address.port() + HTTP_PORT_OFFSET))
 }
 
-fn page(fleet: &Fleet, index: usize, path: &str) -> String {
+pub(crate) fn page(fleet: &Fleet, index: usize, path: &str) -> String {
     let mut answer = String::new();
     let read = connect_http(fleet, index).and_then(|mut stream| {
         stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;

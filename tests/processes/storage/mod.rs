@@ -15,7 +15,7 @@ mod backups;
 mod crash;
 mod disk;
 mod durable;
-mod host;
+pub(super) mod host;
 mod hung_disk;
 #[cfg(debug_assertions)]
 mod invariants;
