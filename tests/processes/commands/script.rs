@@ -116,10 +116,16 @@ fn a_running_cluster_gets_etcds_port_by_a_roll_and_keeps_it_until_it_is_turned_o
     assert!(std::net::TcpStream::connect(etcd.address(0)).is_err());
 }
 
-/// The variable with the program of an old release, from which `roll` upgrades. Without it, this is a copy of today's.
+/// The variable with the program that the nodes begin with. `.ci/soak` sets it to the last release, which makes the roll an
+/// upgrade. Without it, they begin with a copy of today's program.
 const RELEASED: &str = "RELEASED_PROGRAM";
 
 const ROWS: u64 = 100;
+
+fn version_of(program: &Path) -> String {
+    let printed = Command::new(program).arg("--version").output().unwrap().stdout;
+    String::from_utf8(printed).unwrap().trim().to_owned()
+}
 
 /// Writes and reads rows until it is told to stop. Every request must succeed, and every read must return the last value.
 /// Returns the number of rounds.
@@ -142,7 +148,7 @@ async fn use_rows(client: Client, mut stop: watch::Receiver<bool>) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
-async fn roll_upgrades_and_goes_back_and_no_request_fails() {
+async fn a_roll_changes_the_program_of_each_node_and_no_request_fails() {
     let script = Script { dir: tempfile::tempdir().unwrap(), ports: Ports::reserve() };
     let (new, old) = (Path::new(env!("CARGO_BIN_EXE_meridian")), script.dir.path().join("meridian"));
     fs::copy(std::env::var_os(RELEASED).map_or_else(|| new.to_owned(), PathBuf::from), &old).unwrap();
@@ -170,6 +176,7 @@ async fn roll_upgrades_and_goes_back_and_no_request_fails() {
     let rounds = requests.await.unwrap();
     assert!(rounds > 0);
     assert_eq!(script.row(&["count", "-o", "plain"]), format!("{ROWS}\n"));
+    println!("rolled from {} to {}", version_of(&old), version_of(new));
 }
 
 #[test]
