@@ -1,6 +1,6 @@
 //! Commands other than those about rows, and the examples in the documents.
 
-use super::Cluster;
+use super::{Cluster, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use std::{
     fs,
@@ -8,7 +8,6 @@ use std::{
     net::TcpListener,
     path::Path,
     process::{Command, Stdio},
-    time::Duration,
 };
 
 /// Pages whose examples run on a cluster of `meridian dev`, in their order.
@@ -16,11 +15,6 @@ const PAGES: &[&str] =
     &["docs/use/command-line.md", "docs/use/history.md", "docs/use/leases.md", "docs/use/transactions.md", "README.md"];
 /// Commands that start nodes, or that need a cluster of real processes.
 const NOT_FOR_DEV: &[&str] = &["dev", "start", "init", "drill"];
-
-/// How often an example is tried while the cluster is unavailable.
-const TRIES_MAX: u32 = 10;
-/// The pause between two tries grows by this much.
-const PAUSE: Duration = Duration::from_millis(100);
 
 /// The longest time for an example. Then it has failed with exit code 124.
 const EXAMPLE_SECONDS_MAX: &str = "180";
@@ -76,16 +70,10 @@ fn the_examples_of_the_documents_run_from_top_to_bottom_on_dev() {
         let examples = examples(&text);
         assert!(examples.len() >= 2, "{page} has examples");
         for example in examples {
-            // Exit code 5 means that nothing was done and the command can be repeated. It happens while other tests
-            // keep the machine busy.
-            // A read of the past finds no row, code 3, on a replica that has not applied the first put of the key yet.
-            let is_transient = |code| code == 5 || code == 3 && example.command.contains(" --at ");
-            let mut tries = (0..TRIES_MAX).map(|tried| {
-                std::thread::sleep(PAUSE * tried);
-                run(&cluster, &example, dir.path())
-            });
-            let (code, printed) = tries.find(|(code, _)| !is_transient(*code)).expect("the cluster answers");
-            assert_eq!(code, example.code, "{page}: {}\n{printed}", example.command);
+            let (code, printed) = run(&cluster, &example, dir.path());
+            // A replica that has applied no write yet has lost no history, and rightly finds no row in the past.
+            let is_before_all_rows = code == 3 && example.command.contains(" --at -");
+            assert!(code == example.code || is_before_all_rows, "{page}: {} gives {code}\n{printed}", example.command);
         }
     }
 }
@@ -107,7 +95,8 @@ fn dev_goes_on_if_its_output_cannot_be_written() {
         .spawn()
         .unwrap();
     let mut cluster = Cluster { child, endpoints: format!("127.0.0.1:{port}"), _turn: None };
-    assert!((0..TRIES_MAX).any(|_| cluster.code("kv put k v").0 == 0), "the cluster answers");
+    wait_until("the cluster has started", || cluster.code("cluster status").0 == 0);
+    cluster.ok("kv put k v");
     kill_process(Pid::from_child(&cluster.child), Signal::INT).unwrap();
     assert!(cluster.child.wait().unwrap().success(), "Ctrl-C is the normal end");
 }

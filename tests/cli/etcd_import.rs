@@ -10,7 +10,6 @@ use std::{
     fs::{self, File},
     net::TcpListener,
     process::Stdio,
-    time::Duration,
 };
 use tempfile::TempDir;
 
@@ -258,7 +257,9 @@ fn leases_expire_only_after_the_import() {
     setup.etcdctl(&etcd.flags, &format!("put leased yes --lease {lease}")).unwrap();
     setup.wait_for(1, 1);
     drop(following);
-    std::thread::sleep(Duration::from_secs(7));
+    // By the cluster's own clock, more than the TTL of the lease passes.
+    setup.meridian("kv put timer 1 --ttl 7s").unwrap();
+    wait_until("the timer has expired", || setup.meridian("kv count").unwrap() == "0\n");
     assert_eq!(setup.counts(), json!([1, 1]));
     assert_eq!(setup.import(&format!("{address} --idle 0s"))["leases"], 1);
     setup.wait_for(0, 0);

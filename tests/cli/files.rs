@@ -1,6 +1,6 @@
 //! `kv load` and `kv dump`, with files as people have them.
 
-use super::Cluster;
+use super::{Cluster, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use std::{
     fs,
@@ -8,7 +8,6 @@ use std::{
     os::unix::fs::{PermissionsExt as _, symlink},
     path::Path,
     process::{Command, Stdio},
-    time::Duration,
 };
 
 fn load(cluster: &Cluster, file: &Path, options: &str) -> (i32, String) {
@@ -85,13 +84,7 @@ fn an_interrupted_load_names_the_line_to_continue_from() {
     stdin.write_all(rows.concat().as_bytes()).unwrap();
     // Standard input stays open, so the load waits for more rows.
     let written = || cluster.ok("kv count").trim().parse::<usize>().unwrap();
-    let has_begun = (0..200).any(|_| {
-        written() > 0 || {
-            std::thread::sleep(Duration::from_millis(50));
-            false
-        }
-    });
-    assert!(has_begun);
+    wait_until("the load has begun", || written() > 0);
     kill_process(Pid::from_child(&load), Signal::INT).unwrap();
     let ended = load.wait_with_output().unwrap();
     drop(stdin);

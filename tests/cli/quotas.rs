@@ -16,6 +16,7 @@ fn a_new_quota_shows_its_use_and_a_lock_says_that_it_waits_for_it() {
     }
     let quota = cluster.json("keyspace quota rows --rows 2 --bytes 2GB --deadline 2m");
     assert_eq!([&quota["rows"], &quota["bytes"], &quota["bytes_max"]], [4, 8, 2_000_000_000]);
+    // docs/operate/keyspaces.md says for how long a node still accepts writes.
     for node in cluster.endpoints.split(',') {
         let put = format!("kv put a 1 --keyspace rows --endpoints {node}");
         wait_until("the node refuses writes", || cluster.error(&put).1.contains("QUOTA_EXCEEDED"));

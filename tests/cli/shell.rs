@@ -1,6 +1,6 @@
 //! `meridian shell`, in a terminal and with a script.
 
-use super::Cluster;
+use super::{Cluster, wait_until};
 use std::{
     fs,
     io::{Read as _, Write as _},
@@ -181,14 +181,7 @@ fn a_node_of_dev_is_killed_and_restarted_on_the_keyboard() {
     let becomes = |expected: &str| {
         let doctor = ["cluster", "doctor", "-o", "plain", "--endpoints", &endpoints];
         let says = || Command::new(env!("CARGO_BIN_EXE_meridian")).args(doctor).output().unwrap().stdout;
-        let mut answers = (0..600).map(|_| String::from_utf8(says()).unwrap());
-        assert!(
-            answers.any(|said| said.contains(expected) || {
-                std::thread::sleep(Duration::from_millis(100));
-                false
-            }),
-            "{expected}"
-        );
+        wait_until(expected, || String::from_utf8(says()).unwrap().contains(expected));
     };
     terminal.types("2\r");
     terminal.shows("killed n2");

@@ -104,16 +104,7 @@ pub(crate) struct Fleet {
 impl Fleet {
     /// Starts and forms a cluster, and waits until it is healthy. `settings` are additional flags for every node.
     pub(crate) async fn start(nodes: usize, settings: &[&str]) -> Self {
-        Self::start_with(nodes, settings, Share::HalfCore).await
-    }
-
-    /// The same, with a core of its own. For tests that measure time.
-    pub(crate) async fn start_timed(nodes: usize, settings: &[&str]) -> Self {
-        Self::start_with(nodes, settings, Share::Core).await
-    }
-
-    async fn start_with(nodes: usize, settings: &[&str], share: Share) -> Self {
-        let fleet = Self::unformed_in(turns::take(share).await, nodes, settings);
+        let fleet = Self::unformed(nodes, settings).await;
         let formed = fleet.client().await.admin().init(nodes.min(3) as u32).await.unwrap();
         assert!(formed.created);
         fleet.healthy().await;
@@ -122,10 +113,7 @@ impl Fleet {
 
     /// Starts nodes that do not form a cluster yet.
     pub(crate) async fn unformed(nodes: usize, settings: &[&str]) -> Self {
-        Self::unformed_in(turns::take(Share::HalfCore).await, nodes, settings)
-    }
-
-    fn unformed_in(turn: Turn, nodes: usize, settings: &[&str]) -> Self {
+        let turn = turns::take(Share::HalfCore).await;
         let mut fleet = Self {
             dir: tempfile::tempdir().unwrap(),
             ports: Ports::reserve(),
@@ -261,11 +249,6 @@ impl Fleet {
             })
             .await;
         }
-    }
-
-    /// Waits until each node has the newest map that any of them has now. All nodes must run.
-    pub(crate) fn same_map(&self) {
-        super::maps::same_map(&self.addresses().join(","));
     }
 
     /// Runs a command against all nodes.

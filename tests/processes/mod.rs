@@ -2,7 +2,7 @@
 //!
 //! | module | tests |
 //! |---|---|
-//! | `fleet`, `maps`, `turns` | none: they start and stop the processes, and wait for them |
+//! | `fleet`, `turns` | none: they start and stop the processes, and wait for them |
 //! | `commands` | commands and scripts of users |
 //! | `membership` | how processes start, form a cluster and join it |
 //! | `storage` | crashes, disks, lost files and backups |
@@ -14,7 +14,6 @@
 mod commands;
 pub(crate) mod etcd_json;
 pub(crate) mod fleet;
-pub(crate) mod maps;
 mod membership;
 mod network;
 mod reach;

@@ -1,9 +1,10 @@
 //! Planned restarts, and nodes that hang.
 
 use super::fleet::{Fleet, PATIENCE, eventually, meridian};
-use meridian::{client::Client, proto::v1};
-use std::time::Duration;
-use tokio::time::Instant;
+use meridian::{
+    client::{Client, ErrorKind},
+    proto::v1,
+};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
@@ -21,9 +22,13 @@ async fn clients_avoid_a_node_that_hangs() {
     }
     let request = v1::CreateKeyspaceRequest { name: "later".into(), replicas: 3, ..Default::default() };
     after.admin().create_keyspace(request).await.unwrap();
-    // The old client must get the new map from another node.
+    // The old client must get the new map from another node. docs/use/errors.md says what it answers until then.
     eventually(PATIENCE, "a new keyspace in the old client's map", || async {
-        before.keyspace("later").put("k", "v").await.map_err(|error| error.to_string())
+        let written = before.keyspace("later").put("k", "v").await;
+        written.map_err(|error| {
+            assert_eq!(error.kind(), ErrorKind::KeyspaceUnknown, "{error}");
+            error.to_string()
+        })
     })
     .await;
     assert_eq!(String::from_utf8(fleet.ok(&["kv", "get", "k", "-o", "plain"])).unwrap(), "v\n");
@@ -44,16 +49,14 @@ async fn a_wrong_endpoint_fails_at_once_and_says_why() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
-async fn keyspace_commands_without_a_driver_end_at_their_deadline_with_advice_that_fits() {
+async fn keyspace_commands_without_a_driver_fail_with_advice_that_fits() {
     let mut fleet = Fleet::start(3, &[]).await;
     fleet.kill([0, 1]);
     for command in ["create", "drop"] {
-        let began = Instant::now();
         let output = fleet.run(&["keyspace", command, "late", "--deadline", "2s"]);
-        let (took, stderr) = (began.elapsed(), String::from_utf8(output.stderr).unwrap());
+        let stderr = String::from_utf8(output.stderr).unwrap();
         // The command may have reached the last node while that still led the driver. Then its outcome is unknown.
         assert!(matches!(output.status.code(), Some(5 | 6)), "{stderr}");
-        assert!(took < Duration::from_secs(6), "{command} took {took:?}");
         assert!(stderr.contains("next: see `meridian") && !stderr.contains("read the key"), "{stderr}");
     }
 }

@@ -19,7 +19,7 @@ static FREE: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new((*CORES * CLU
 pub(crate) enum Share {
     /// For a cluster that mostly waits.
     HalfCore,
-    /// For a drill, a browser, or a test that measures time.
+    /// For a drill, a browser, or a large cluster.
     Core,
 }
 

@@ -17,7 +17,6 @@ async fn start() -> Fleet {
     (0..ZONES.len()).for_each(|index| start_in_zone(&mut fleet, index));
     shows(&fleet, "node list", &ZONES).await;
     fleet.healthy().await;
-    fleet.same_map();
     fleet
 }
 

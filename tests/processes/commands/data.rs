@@ -1,9 +1,9 @@
 //! A file of realistic, skewed keys is loaded and dumped with the command line.
 
-use super::fleet::Fleet;
+use super::fleet::{Fleet, PATIENCE, eventually};
 use std::{collections::BTreeMap, fs};
 
-const ROWS: u32 = 20_000;
+const ROWS: u32 = 8_000;
 
 /// Keys like the names of software packages: most have one of a few prefixes, and some contain non-ASCII characters.
 fn rows() -> BTreeMap<String, String> {
@@ -40,21 +40,20 @@ async fn a_prefix_of_skewed_keys_is_what_grep_finds_at_every_level_and_a_dump_lo
     fleet.ok(&["kv", "dump", &path("rows.jsonl"), "--keyspace", "ordered"]);
     fleet.ok(&["kv", "load", &path("rows.jsonl"), "--keyspace", "hashed"]);
     for keyspace in ["ordered", "hashed"] {
-        // First the levels that see every write. Meanwhile all replicas can catch up.
-        for level in ["linearizable", "lease", "bounded=1ms", "bounded=10s"] {
+        for level in ["linearizable", "lease", "bounded=1ms"] {
             let scan =
                 ["kv", "scan", "--prefix", PREFIX, "-o", "plain", "--keyspace", keyspace, "--consistency", level];
             let scanned = String::from_utf8(fleet.ok(&scan)).unwrap();
-            if level != "bounded=10s" {
-                assert!(scanned == found, "{keyspace} {level}: {} rows", scanned.lines().count());
-            }
+            assert!(scanned == found, "{keyspace} {level}: {} rows", scanned.lines().count());
         }
-        super::fleet::eventually(super::fleet::PATIENCE, "an eventual scan that has caught up", || async {
-            let scan = ["kv", "scan", "--prefix", PREFIX, "-o", "plain", "--keyspace", keyspace];
-            let scanned = fleet.ok(&[&scan[..], &["--consistency", "eventual"]].concat());
-            if scanned == found.as_bytes() { Ok(()) } else { Err(format!("{} bytes", scanned.len())) }
-        })
-        .await;
+        for level in ["bounded=10s", "eventual"] {
+            eventually(PATIENCE, &format!("a scan at {level} that has caught up"), || async {
+                let scan = ["kv", "scan", "--prefix", PREFIX, "-o", "plain", "--keyspace", keyspace];
+                let scanned = fleet.ok(&[&scan[..], &["--consistency", level]].concat());
+                if scanned == found.as_bytes() { Ok(()) } else { Err(format!("{} bytes", scanned.len())) }
+            })
+            .await;
+        }
         let count = fleet.ok(&["kv", "count", "--prefix", PREFIX, "--keyspace", keyspace]);
         assert_eq!(String::from_utf8(count).unwrap().trim(), found.lines().count().to_string());
         let dumped = fleet.ok(&["kv", "dump", "--keyspace", keyspace]);

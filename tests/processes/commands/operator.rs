@@ -56,12 +56,10 @@ async fn decommission_says_that_the_node_is_removed_and_takes_the_name_of_a_dead
     let mut fleet = Fleet::start(3, &[]).await;
     let mut named = Extra::start(&fleet, 3, &["--name", "berlin"], "n4 berlin").await;
     let _unnamed = Extra::start(&fleet, 4, &[], "n5").await;
-    fleet.same_map();
     let told = format!("n5 at {} is removed", fleet.address(4));
     for _may_be_repeated in 0..2 {
         let removed = stdout(&fleet.run(&["node", "decommission", "n5"]));
         assert!(removed.starts_with(&told), "{removed}");
-        fleet.same_map();
     }
 
     named.kill();

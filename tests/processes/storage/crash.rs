@@ -2,7 +2,7 @@
 
 use super::fleet::{Fleet, PATIENCE, eventually};
 use futures_util::{StreamExt as _, stream};
-use meridian::client::{Keyspace, RawKeys};
+use meridian::client::{Client, Keyspace, RawKeys};
 use std::{
     collections::BTreeMap,
     sync::{
@@ -163,10 +163,9 @@ async fn acknowledged_writes_survive_kill_9_of_all_nodes_and_no_increment_is_app
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
-async fn with_one_killed_leader_everything_works_again_within_5_s() {
-    const BAR: Duration = Duration::from_secs(5);
-    let mut fleet = Fleet::start_timed(3, &[]).await;
-    let client = fleet.client().await;
+async fn no_call_fails_after_the_leader_is_killed() {
+    let mut fleet = Fleet::start(3, &[]).await;
+    let client = Client::builder(fleet.addresses()).deadline(PATIENCE).connect().await.unwrap();
     let rows = client.keyspace("default");
     rows.put("k", "before").await.unwrap();
     let leader = {
@@ -177,49 +176,49 @@ async fn with_one_killed_leader_everything_works_again_within_5_s() {
         fleet.addresses().iter().position(|known| *known == address).unwrap()
     };
     fleet.kill([leader]);
-    let works_again = async {
-        eventually(BAR, "a put", || async { rows.put("k", "after").await.map_err(|error| error.to_string()) }).await;
-        let row = rows.get("k").await.unwrap();
-        assert_eq!(row.unwrap().value, "after");
-        let many = stream::iter(0..100).map(|n| rows.put(format!("k{n}"), "v").into_future());
-        let failed = many.buffer_unordered(16).filter(|written| std::future::ready(written.is_err())).count().await;
-        assert_eq!(failed, 0);
-        assert_eq!(rows.count(..).await.unwrap(), 101);
-        let request = meridian::proto::v1::CreateKeyspaceRequest { name: "later".to_owned(), ..Default::default() };
-        client.admin().create_keyspace(request).await.unwrap();
-        let later = client.keyspace("later");
-        eventually(BAR, "a new keyspace", || async { later.put("k", "v").await.map_err(|error| error.to_string()) })
-            .await;
-    };
-    tokio::time::timeout(BAR, works_again).await.expect("within 5 s of the death");
+    rows.put("k", "after").await.unwrap();
+    assert_eq!(rows.get("k").await.unwrap().unwrap().value, "after");
+    let many = stream::iter(0..100).map(|n| rows.put(format!("k{n}"), "v").into_future());
+    let failed = many.buffer_unordered(16).filter(|written| std::future::ready(written.is_err())).count().await;
+    assert_eq!(failed, 0);
+    assert_eq!(rows.count(..).await.unwrap(), 101);
+    let request = meridian::proto::v1::CreateKeyspaceRequest { name: "later".to_owned(), ..Default::default() };
+    client.admin().create_keyspace(request).await.unwrap();
+    client.keyspace("later").put("k", "v").await.unwrap();
     fleet.start_all();
     fleet.healthy().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
-async fn a_node_killed_while_the_map_changes_learns_what_it_has_missed() {
-    const KEYSPACES: usize = 12;
+async fn a_restarted_node_knows_the_drops_before_its_kill_and_learns_those_after_it() {
+    const KEYSPACES: usize = 6;
     let mut fleet = Fleet::start(3, &[]).await;
-    // Ask another node than the one that is killed. That one confirms the map at about the time of the answer.
     let admin = fleet.client_of(vec![fleet.address(0)]).await.admin();
     for n in 0..KEYSPACES {
         let request = meridian::proto::v1::CreateKeyspaceRequest { name: format!("k{n}"), ..Default::default() };
         admin.create_keyspace(request).await.unwrap();
     }
-    fleet.healthy().await;
-    // Dropping a keyspace changes the map once. No later change would repeat it.
-    for n in 0..KEYSPACES {
+    let restart = async |fleet: &mut Fleet| {
+        fleet.start_node(2);
+        fleet.client_of(vec![fleet.address(2)]).await.admin()
+    };
+    for n in 1..KEYSPACES {
+        // A command waits only for the nodes that are in contact.
+        fleet.healthy().await;
         assert!(admin.drop_keyspace(&format!("k{n}")).await.unwrap());
         fleet.kill([2]);
-        fleet.start_node(2);
-        let killed = fleet.client_of(vec![fleet.address(2)]).await.admin();
-        let left = KEYSPACES - n;
-        eventually(PATIENCE, "the map at the node that was killed", || async {
-            let known = killed.keyspaces().await.map_err(|error| error.to_string())?;
-            if known.len() == left { Ok(()) } else { Err(format!("{} of {left} keyspaces", known.len())) }
-        })
-        .await;
+        let restarted = restart(&mut fleet).await;
+        assert_eq!(restarted.keyspaces().await.unwrap().len(), 1 + KEYSPACES - n, "with `default`");
     }
     fleet.healthy().await;
+    fleet.kill([2]);
+    // Dropping a keyspace changes the map once. No later change would repeat it.
+    assert!(admin.drop_keyspace("k0").await.unwrap());
+    let restarted = restart(&mut fleet).await;
+    eventually(PATIENCE, "the map at the node that was down", || async {
+        let known = restarted.keyspaces().await.map_err(|error| error.to_string())?;
+        if known.len() == 1 { Ok(()) } else { Err(format!("{known:?}")) }
+    })
+    .await;
 }

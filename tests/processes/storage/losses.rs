@@ -93,12 +93,12 @@ async fn a_cluster_that_has_died_in_steps_gets_all_rows_back_by_a_recovery_or_a_
         hashed.put(key, "v").deadline(PATIENCE).await.unwrap();
     }
     verified(&fleet, target, ("hashed", ROWS), 0).await;
-    eventually(PATIENCE, "the cluster knows its backups", || async {
-        let status = json(&fleet, "cluster status").1;
+    eventually(PATIENCE, "the surviving node knows the backups", || async {
+        let asked = meridian().args(["cluster", "status", "-o", "json", "--endpoints", &fleet.address(2)]).output();
+        let status: Value = serde_json::from_slice(&asked.unwrap().stdout).unwrap_or_default();
         status["newest_backup"].as_str().map(drop).ok_or_else(|| status.to_string())
     })
     .await;
-    fleet.same_map();
 
     let first = node_of_store(&fleet).await;
     fleet.kill([first]);
