@@ -31,6 +31,7 @@ pub mod text;
 
 use clap::{Arg, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use failure::Failure;
+use meridian_node::config::VARIABLE_PREFIX;
 use options::{Format, Options};
 use output::{Output, print_message};
 use std::process::ExitCode;
@@ -109,9 +110,7 @@ enum Command {
 /// Runs the command line of this process.
 #[must_use]
 pub fn main() -> ExitCode {
-    let (commands, words) =
-        (help::shortened(without_empty_variables(Cli::command())), Vec::from_iter(std::env::args_os()));
-    let matches = help::parse(&commands, &words).unwrap_or_else(|error| error.exit());
+    let matches = parse_arguments().unwrap_or_else(|error| error.exit());
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     cli.options.complete(&matches);
     if !matches!(cli.command, Command::Start(_)) && !supervise::keeper::is_this_process() {
@@ -141,6 +140,17 @@ pub fn main() -> ExitCode {
     };
     meridian_telemetry::flush_logs();
     code
+}
+
+/// Parses the arguments of this process.
+///
+/// Each walk through all commands takes longer than a get. So the help is only prepared for a line that needs it.
+fn parse_arguments() -> Result<clap::ArgMatches, clap::Error> {
+    let words = Vec::from_iter(std::env::args_os());
+    let has_empty_variable = std::env::vars_os()
+        .any(|(name, value)| value.is_empty() && name.to_string_lossy().starts_with(VARIABLE_PREFIX));
+    let commands = || if has_empty_variable { without_empty_variables(Cli::command()) } else { Cli::command() };
+    commands().try_get_matches_from(&words).or_else(|_| help::parse(&help::shortened(commands()), &words))
 }
 
 /// Makes clap ignore empty variables. It would otherwise read them as options with wrong values.
