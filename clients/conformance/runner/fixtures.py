@@ -8,6 +8,7 @@ import pytest
 
 from runner.cluster import Cluster
 from runner.collector import Collector
+from runner.gate import GatedNode
 from runner.history import SPLITS
 from runner.program import Program, results
 
@@ -89,6 +90,20 @@ def single(tmp_path_factory, collector):
 
 @pytest.fixture(scope="session")
 def running(start):
+    with ExitStack() as exits:
+        yield start(exits)
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    """One node behind a gate."""
+    with GatedNode(tmp_path_factory.mktemp("gated")) as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def own(start):
+    """Programs that no other module uses, for tests that leave many clients, leases and locks behind."""
     with ExitStack() as exits:
         yield start(exits)
 

@@ -5,6 +5,7 @@ import json
 import subprocess
 import threading
 from concurrent.futures import Future
+from contextlib import contextmanager
 from pathlib import Path
 
 from runner.cluster import PATIENCE
@@ -29,9 +30,10 @@ class Program:
         self.has_router = language in ("rust", "python")
         #: The keyspace of requests that name none.
         self.keyspace = "default"
-        self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=1 << 16)
         self._ids, self._waiting, self._writing = itertools.count(1), {}, threading.Lock()
         self._is_killed = False
+        self._is_collecting = False
         threading.Thread(target=self._read, daemon=True).start()
 
     def send(self, op, **fields):
@@ -42,8 +44,20 @@ class Program:
         request = {"id": future.id, "op": op, "keyspace": self.keyspace, "timeoutMs": PATIENCE * 1000, **fields}
         with self._writing:
             self.process.stdin.write(json.dumps(request).encode() + b"\n")
-            self.process.stdin.flush()
+            if not self._is_collecting:
+                self.process.stdin.flush()
         return future
+
+    @contextmanager
+    def together(self):
+        """The requests of a block reach the program in one piece."""
+        self._is_collecting = True
+        try:
+            yield
+        finally:
+            with self._writing:
+                self._is_collecting = False
+                self.process.stdin.flush()
 
     def __call__(self, op, **fields):
         return result(self.send(op, **fields))

@@ -297,8 +297,8 @@ async def answer(r):
         fields = {"result": await run(r)}
     except MeridianError as e:
         fields = {"kind": e.kind, "outcome": e.outcome or "", "waits": bool(e.retry_after), "message": e.message}
-    except asyncio.CancelledError:
-        fields = {"kind": "CANCELLED", "outcome": "unknown", "waits": False, "message": ""}
+    except (asyncio.CancelledError, RuntimeError) as e:  # the latter is for the use of a closed client
+        fields = {"kind": "CANCELLED", "outcome": "unknown", "waits": False, "message": str(e)}
     print(json.dumps({"id": r["id"], **fields}), flush=True)
     del held[r["id"]]
 

@@ -10,7 +10,7 @@ use meridian::proto::v1;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use std::{any::Any, collections::HashMap, sync::Arc, sync::LazyLock, time::Duration};
+use std::{any::Any, collections::HashMap, sync::Arc, sync::LazyLock, time::Duration, time::Instant};
 
 #[derive(Deserialize, Default)]
 #[serde(default, rename_all = "camelCase")]
@@ -18,6 +18,8 @@ struct Request {
     id: u64,
     request: u64,
     op: String,
+    client: String,
+    owner: Option<String>,
     keyspace: String,
     name: String,
     key: String,
@@ -44,10 +46,12 @@ struct Request {
     timeout_ms: u64,
     ttl_ms: u64,
     staleness_ms: u64,
+    busy_ms: u64,
     if_absent: bool,
     if_present: bool,
     atomic: bool,
     reverse: bool,
+    keys_only: bool,
     ordered: bool,
     weaker: bool,
     token_callback: bool,
@@ -56,6 +60,7 @@ struct Request {
     previous: bool,
     sizes: bool,
     always: bool,
+    caught: bool,
     split_at: Vec<String>,
     addresses: Vec<String>,
     numbers: Vec<String>,
@@ -66,7 +71,7 @@ struct Request {
 type Answer = Result<Value, Error>;
 type SharedEvents = Arc<tokio::sync::Mutex<Events>>;
 
-/// The client, sessions, watches, mirrors, leases and locks by their names, and the means to cancel requests by their ids.
+/// Clients, sessions, watches, mirrors, leases and locks by their names, and the means to cancel requests by their ids.
 static HELD: LazyLock<Mutex<HashMap<String, Box<dyn Any + Send>>>> = LazyLock::new(Mutex::default);
 
 fn keep(name: &str, made: impl Any + Send) -> Value {
@@ -80,6 +85,15 @@ fn with<T: Any, R>(name: &str, look: impl FnOnce(&T) -> R) -> R {
 
 fn named<T: Any + Clone>(name: &str) -> T {
     with(name, T::clone)
+}
+
+fn client_key(name: &str) -> String {
+    format!("client {name}")
+}
+
+fn take_guard(name: &str) -> Guard {
+    let guard = HELD.lock().remove(name).and_then(|guard| guard.downcast::<Arc<Guard>>().ok());
+    Arc::into_inner(*guard.expect("a lock")).expect("no request waits for its loss")
 }
 
 fn raw(text: &str) -> Bytes {
@@ -116,6 +130,19 @@ impl Request {
         Duration::from_millis(self.timeout_ms)
     }
 
+    /// `None`: the call has the deadline of its client.
+    fn limit(&self) -> Option<Duration> {
+        (self.timeout_ms > 0).then(|| self.timeout())
+    }
+
+    /// The keyspace of this request, at the client `owner` if there is one.
+    fn keyspace_of(&self, owner: Option<&str>, client: &Client) -> Keyspace {
+        match owner {
+            Some(owner) => named::<Client>(&client_key(owner)).keyspace(&self.keyspace),
+            None => client.keyspace(&self.keyspace),
+        }
+    }
+
     fn ttl(&self) -> Option<Duration> {
         (self.ttl_ms > 0).then(|| Duration::from_millis(self.ttl_ms))
     }
@@ -150,9 +177,10 @@ fn maybe<T, V>(call: T, value: Option<V>, change: impl FnOnce(T, V) -> T) -> T {
 }
 
 macro_rules! with_options {
-    ($call:expr, $r:expr) => {
-        maybe($call.deadline($r.timeout()), $r.session.as_deref(), |call, name| call.session(&named(name)))
-    };
+    ($call:expr, $r:expr) => {{
+        let call = maybe($call, $r.limit(), |call, limit| call.deadline(limit));
+        maybe(call, $r.session.as_deref(), |call, name| call.session(&named(name)))
+    }};
 }
 
 async fn batch(rows: &Keyspace, r: &Request) -> Answer {
@@ -165,6 +193,7 @@ async fn batch(rows: &Keyspace, r: &Request) -> Answer {
             None => writes.increment(raw(&s.key), number(&s.delta)),
         },
     });
+    let writes = with_options!(writes, r);
     let items = if r.atomic { writes.atomic() } else { writes }.await?.items;
     items.into_iter().map(|item| Ok(item?.applied)).collect()
 }
@@ -190,24 +219,31 @@ async fn step(t: &Transaction, rows: &Keyspace, s: &Request) -> Result<Option<Va
         }
         "put" => t.put(rows, key, raw(&s.value)),
         "delete" => t.delete(rows, key),
-        "require" => with(&s.name, |guard: &Guard| t.require_lock(guard)),
+        "require" => with(&s.name, |guard: &Arc<Guard>| t.require_lock(guard)),
+        "requireAbsent" => t.require(rows, key, Expected::Absent),
         _ => drop(batch(rows, s).await?),
     }
     Ok(None)
 }
 
-async fn transaction(client: &Client, rows: &Keyspace, r: &Request) -> Answer {
+async fn transaction(client: &Client, r: &Request) -> Answer {
     let runs = &Mutex::new(Vec::new());
     let body = |t| async move {
         let run = runs.lock().len();
         runs.lock().push(Vec::new());
         for s in r.steps.iter().filter(|s| s.op != "interfere" || run == 0 || s.always) {
-            let seen = step(&t, rows, s).await?;
-            runs.lock()[run].extend(seen);
+            match step(&t, &r.keyspace_of(s.owner.as_deref(), client), s).await {
+                Ok(seen) => runs.lock()[run].extend(seen),
+                Err(_) if s.caught => {}
+                Err(error) => return Err(error),
+            }
         }
         Ok(())
     };
-    client.transaction_within(r.timeout(), body).await?;
+    match r.limit() {
+        Some(limit) => client.transaction_within(limit, body).await?,
+        None => client.transaction(body).await?,
+    }
     Ok(json!(*runs.lock()))
 }
 
@@ -216,6 +252,7 @@ async fn page(rows: &Keyspace, r: &Request) -> Answer {
     loop {
         let missing = u32::try_from(r.size - found.len()).expect("a small page");
         let scan = rows.scan_prefix(raw(&r.prefix)).page_rows(missing).page_token(token);
+        let scan = if r.keys_only { scan.keys_only() } else { scan };
         let part = scan.pages().try_next().await?.expect("a scan has a first page");
         found.extend(part.rows);
         token = part.next;
@@ -234,7 +271,7 @@ async fn connect(r: &Request) -> Answer {
     let builder = maybe(builder, r.cluster_id.as_ref(), |builder, id| builder.cluster_id(id));
     let builder = maybe(builder, r.ca_file.as_ref(), |builder, file| builder.ca_file(file));
     let builder = maybe(builder, r.ca_pem.as_ref(), |builder, pem| builder.ca_pem(pem));
-    Ok(keep("client", builder.connect().await?))
+    Ok(keep(&client_key(&r.client), builder.connect().await?))
 }
 
 async fn create_keyspace(client: &Client, r: &Request) -> Answer {
@@ -252,15 +289,39 @@ async fn create_keyspace(client: &Client, r: &Request) -> Answer {
 async fn scan(rows: &Keyspace, r: &Request) -> Answer {
     let scan = with_options!(rows.scan_prefix(raw(&r.prefix)).consistency(r.consistency()), r);
     let scan = maybe(if r.reverse { scan.reverse() } else { scan }, r.limit, |scan, rows| scan.limit(rows));
+    let scan = if r.keys_only { scan.keys_only() } else { scan };
     let found = maybe(scan, r.time(), |scan, time| scan.at(time)).await?;
     Ok(if r.sizes { found.iter().map(|row| json!([text(&row.key), row.value.len()])).collect() } else { pairs(&found) })
 }
 
 async fn run(r: &Request) -> Answer {
-    if r.op == "connect" {
-        return connect(r).await;
+    match r.op.as_str() {
+        "connect" => connect(r).await,
+        "close" => Ok(json!(drop(HELD.lock().remove(&client_key(&r.client))))),
+        "cancel" => Ok(json!(with(&r.request.to_string(), future::AbortHandle::abort))),
+        _ => run_call(named(&client_key(&r.client)), r).await,
     }
-    let client: Client = named("client");
+}
+
+async fn keep_busy(client: &Client, rows: &Keyspace, r: &Request) -> Answer {
+    let mirror = client.mirror(rows.watch_prefix(raw(&r.prefix))).await?;
+    let guard = rows.lock(raw(&r.key), &lease_of(client, r).await?).await?;
+    let end = Instant::now() + Duration::from_millis(r.busy_ms);
+    while Instant::now() < end {
+        mirror.wait_for(0).await?;
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    Ok(json!({"held": guard.is_held(), "rows": mirror.read(|rows| pairs(rows.values()))}))
+}
+
+async fn lease_of(client: &Client, r: &Request) -> Result<Lease, Error> {
+    match &r.lease {
+        Some(name) => Ok(named(name)),
+        None => client.lease(Duration::from_millis(r.ttl_ms)).await,
+    }
+}
+
+async fn run_call(client: Client, r: &Request) -> Answer {
     let rows = client.keyspace(&r.keyspace);
     let key = raw(&r.key);
     let range = raw(&r.prefix)..raw(&format!("{}\u{ff}", r.prefix));
@@ -274,7 +335,7 @@ async fn run(r: &Request) -> Answer {
             json!({"value": row.map(|row| text(&row.value)), "version": version, "level": level})
         }
         "getMany" => {
-            let found = rows.get_many(r.keys.iter().map(|key| raw(key))).await?;
+            let found = with_options!(rows.get_many(r.keys.iter().map(|key| raw(key))), r).await?;
             found.into_iter().map(|row| row.map(|row| text(&row.value))).collect()
         }
         "put" | "touch" => {
@@ -302,7 +363,7 @@ async fn run(r: &Request) -> Answer {
         "createKeyspace" => create_keyspace(&client, r).await?,
         "keyspaces" => client.admin().keyspaces().await?.into_iter().map(|keyspace| keyspace.name).collect(),
         "batch" => batch(&rows, r).await?,
-        "transaction" => transaction(&client, &rows, r).await?,
+        "transaction" => transaction(&client, r).await?,
         "integers" => {
             let numbers = client.integer_keyspace(&r.keyspace);
             for key in &r.numbers {
@@ -312,8 +373,8 @@ async fn run(r: &Request) -> Answer {
         }
         "scan" => scan(&rows, r).await?,
         "page" => page(&rows, r).await?,
-        "count" => json!(rows.count(range).await?),
-        "deleteRange" => json!(rows.delete_range(range).await?),
+        "count" => json!(with_options!(rows.count(range), r).await?),
+        "deleteRange" => json!(with_options!(rows.delete_range(range), r).await?),
         "clusterId" => json!(client.cluster_id()),
         "snapshot" => json!(client.snapshot([&r.keyspace]).await?.time().version().to_string()),
         _ => run_named(&client, &rows, r).await?,
@@ -324,11 +385,12 @@ async fn run(r: &Request) -> Answer {
 async fn run_named(client: &Client, rows: &Keyspace, r: &Request) -> Answer {
     let (name, ttl) = (r.name.as_str(), Duration::from_millis(r.ttl_ms));
     Ok(match r.op.as_str() {
-        "cancel" => json!(with(&r.request.to_string(), future::AbortHandle::abort)),
+        "keepBusy" => keep_busy(client, rows, r).await?,
         "session" => keep(name, Session::from_token(unhex(&r.token))?),
         "sessionToken" => json!(hex(&with(name, Session::token))),
         "watch" => {
             let watch = rows.watch_prefix(raw(&r.prefix)).from(unhex(&r.token));
+            let watch = if r.keys_only { watch.keys_only() } else { watch };
             let watch = if r.previous { watch.previous() } else { watch };
             let mut events = if r.ordered { watch.ordered() } else { watch }.events();
             events.started().await?;
@@ -341,7 +403,10 @@ async fn run_named(client: &Client, rows: &Keyspace, r: &Request) -> Answer {
                 group.iter().map(|one| json!([text(&one.key), one.value.as_deref().map(text)])).collect();
             json!({"events": group, "token": hex(&events.token().unwrap_or_default())})
         }
-        "mirror" => keep(name, Arc::new(client.mirror(rows.watch_prefix(raw(&r.prefix))).await?)),
+        "mirror" => {
+            let watch = r.keyspace_of(r.owner.as_deref(), client).watch_prefix(raw(&r.prefix));
+            keep(name, Arc::new(client.mirror(if r.keys_only { watch.keys_only() } else { watch }).await?))
+        }
         "mirrored" => {
             let mirror: Arc<Mirror> = named(name);
             mirror.wait_for(r.time().map_or(0, Time::version)).await?;
@@ -353,17 +418,19 @@ async fn run_named(client: &Client, rows: &Keyspace, r: &Request) -> Answer {
         ),
         "leaseValid" => json!(with(name, Lease::is_valid)),
         "tryLock" => {
-            let guard = rows.lock(raw(&r.key), &client.lease(ttl).await?).try_once().await?;
-            json!(guard.map(|guard| keep(name, guard)).is_some())
+            let guard = rows.lock(raw(&r.key), &lease_of(client, r).await?).try_once().await?;
+            json!(guard.map(|guard| keep(name, Arc::new(guard))).is_some())
         }
         "lease" => keep(name, client.lease(ttl).await?),
         "revoke" => json!(named::<Lease>(name).revoke().await?),
-        "lock" => keep(name, rows.lock(raw(&r.key), &client.lease(ttl).await?).within(r.timeout()).await?),
-        "held" => with(name, |guard: &Guard| json!({"held": guard.is_held(), "version": guard.version().to_string()})),
-        "unlock" => {
-            let guard = HELD.lock().remove(name).and_then(|guard| guard.downcast::<Guard>().ok());
-            json!(guard.expect("a lock").unlock().await?)
+        "lock" => keep(name, Arc::new(rows.lock(raw(&r.key), &lease_of(client, r).await?).within(r.timeout()).await?)),
+        "held" => {
+            let guard: Arc<Guard> = named(name);
+            json!({"held": guard.is_held(), "version": guard.version().to_string()})
         }
+        "lost" => json!(drop(named::<Arc<Guard>>(name).lost().await)),
+        "unlock" => json!(take_guard(name).unlock().await?),
+        "release" => json!(take_guard(name).release().await?),
         unknown => panic!("unknown operation {unknown}"),
     })
 }
