@@ -205,16 +205,34 @@ pub fn announce(text: &str) {
     let _not_written = written.recv_timeout(ANNOUNCE_WAIT_MAX);
 }
 
+/// The words of a line. A command is one word, because it would do something else if it were pasted in pieces. A command
+/// stands in backticks, or is the whole line.
+fn words(text: &str) -> Vec<&str> {
+    if text.starts_with("meridian ") {
+        return vec![text];
+    }
+    let mut words = Vec::new();
+    let mut start = 0;
+    let mut is_quoted = false;
+    for (end, _) in text.match_indices(' ') {
+        let piece = text[..end].rsplit(' ').next().unwrap_or_default();
+        is_quoted |= piece.trim_start_matches('(').starts_with('`');
+        is_quoted &= !piece.trim_end_matches([',', '.', ';', ':', ')']).ends_with('`');
+        if !is_quoted {
+            words.push(&text[start..end]);
+            start = end + 1;
+        }
+    }
+    words.push(&text[start..]);
+    words
+}
+
 /// A line of text in lines of at most this many characters, broken between words. Only a word that is longer by itself
 /// exceeds it. The lines after the first are indented by two more blanks.
 fn wrapped(text: &str, width: usize) -> Vec<String> {
-    // Pasted in pieces, this command would run without its range.
-    if text.contains("meridian backup restore ") {
-        return vec![text.to_owned()];
-    }
     let (indent, text) = text.split_at(text.len() - text.trim_start_matches(' ').len());
     let mut lines = vec![indent.to_owned()];
-    for word in text.split(' ') {
+    for word in words(text) {
         let line = lines.last_mut().expect("there is a first line");
         let has_word = !line.trim().is_empty();
         if has_word && line.chars().count() + 1 + word.chars().count() > width {
@@ -371,6 +389,10 @@ mod tests {
         assert_eq!(within(Some(20)), "refused: without\n  this node p3 has\n  no quorum\n");
         assert_eq!((within(Some(80)), within(None)), (format!("{text}\n"), format!("{text}\n")));
         assert_eq!(wrapped("  next: try again later", 20), ["  next: try again", "    later"]);
+        let command = "meridian backup restore 'a`b' --missing --from 8";
+        assert_eq!(wrapped(&format!("  {command}"), 20), [format!("  {command}")]);
+        let whole = format!("  `{command}`,");
+        assert_eq!(wrapped(&format!("run `{command}`, or `wait` a bit"), 20), ["run", &whole, "  or `wait` a bit"]);
         let long = printed_within(Some(20), |output| output.sentence(&"k".repeat(30)).unwrap());
         assert_eq!(long, format!("{}\n", "k".repeat(30)), "a key stays whole, so that it can be copied");
     }
