@@ -41,9 +41,10 @@ fn rust_files(folder: &Path, into: &mut Vec<PathBuf>) {
 }
 
 #[test]
-fn no_folder_of_the_sources_has_more_than_twenty_files() {
+fn no_folder_of_the_sources_or_tests_has_more_than_twenty_files() {
     let mut files = Vec::new();
     rust_files(&root().join("src"), &mut files);
+    rust_files(&root().join("tests"), &mut files);
     let mut crowded = BTreeMap::<_, usize>::new();
     files.iter().for_each(|file| *crowded.entry(file.parent()).or_default() += 1);
     crowded.retain(|_, files| *files > 20);
