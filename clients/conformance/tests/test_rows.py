@@ -24,6 +24,21 @@ def test_keys_and_values_are_any_bytes(program):
     assert program("get", key="")["value"] == "empty key"
 
 
+def test_keys_only_leaves_out_the_values(program):
+    program("batch", steps=[put(key, "value") for key in "anx"])
+    keys = [[key, ""] for key in "anx"]
+    assert program("scan", prefix="", keysOnly=True) == keys
+    assert program("scan", prefix="", keysOnly=True, reverse=True, limit=2) == keys[:0:-1]
+    first = program("page", prefix="", keysOnly=True, size=2, token="")
+    assert first["rows"] + program("page", prefix="", keysOnly=True, size=2, token=first["token"])["rows"] == keys
+    program("watch", name="w", prefix="", keysOnly=True)
+    program("mirror", name="m", prefix="", keysOnly=True)
+    version = program("put", key="y", value="value")["version"]
+    assert program("next", name="w")["events"] == [["y", ""]]
+    assert program("mirrored", name="m", at=version) == [*keys, ["y", ""]]
+    assert program("scan", prefix="") == [[key, "value"] for key in "anxy"]
+
+
 def test_numbers_have_64_bits(program, cluster):
     assert program("increment", key="n", delta=str(2**63 - 2))["number"] == str(2**63 - 2)
     assert program("increment", key="n", delta="1")["number"] == str(2**63 - 1)
