@@ -72,18 +72,8 @@ pub(super) fn start_in(
     snapshots: FailingSnapshots,
     map: Map,
 ) -> Arc<Node> {
-    start_as(NodeId(1), Arc::new(SystemClock), network, log, snapshots, map)
-}
-
-/// The same, with this id and this clock.
-pub(super) fn start_as(
-    id: NodeId,
-    clock: Arc<dyn Clock>,
-    network: &MemoryNetwork,
-    log: &Arc<MemoryLog>,
-    snapshots: FailingSnapshots,
-    map: Map,
-) -> Arc<Node> {
+    let id = NodeId(1);
+    let clock: Arc<dyn Clock> = Arc::new(SystemClock);
     let endpoint = Endpoint::new(id, network.port(id));
     network.attach(id, Arc::clone(&endpoint) as _);
     // A snapshot after every few entries, one at a time.

@@ -10,8 +10,8 @@ use crate::{
     room,
     run::run,
     scenarios::{
-        checks, clocks, disconnects, everywhere, forming, keyspaces, large, leaders, leases, recoveries, restarts,
-        splits, transfers, upgrades,
+        checks, clocks, disconnects, everywhere, forming, hindered, keyspaces, large, leaders, leases, recoveries,
+        restarts, splits, transfers, upgrades,
     },
 };
 use libtest_mimic::{Failed, Trial};
@@ -56,6 +56,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         splits::SCENARIOS,
         forming::SCENARIOS,
         transfers::SCENARIOS,
+        hindered::SCENARIOS,
         keyspaces::SCENARIOS,
         large::SCENARIOS,
         leaders::SCENARIOS,

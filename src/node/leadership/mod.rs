@@ -1,7 +1,5 @@
 //! Moves leaderships between nodes, and announces them.
 
-#[cfg(test)]
-mod evacuation_tests;
 pub(crate) mod hand_over;
 pub(crate) mod leaders;
 pub(crate) mod rank;

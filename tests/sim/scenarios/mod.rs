@@ -6,6 +6,7 @@ pub(crate) mod clocks;
 pub(crate) mod disconnects;
 pub(crate) mod everywhere;
 pub(crate) mod forming;
+pub(crate) mod hindered;
 pub(crate) mod keyspaces;
 pub(crate) mod large;
 pub(crate) mod leaders;
