@@ -142,7 +142,7 @@ kinds! {
     /// Nodes have more to send than their links carry.
     FullLink = "full_link", "networks.md#a-full-link", Problem => PROBLEM, Warning => alert("MeridianLinkFull", "5m");
     /// Nodes lose the leadership of the same groups again and again.
-    FrequentElections = "frequent_elections", "networks.md#what-the-default-settings-need",
+    FrequentElections = "frequent_elections", "nodes.md#leaders-move-again-and-again",
         Warning => alert("MeridianFrequentElections", "1m");
 
     /// The memory of nodes is full, so their partitions accept only reads and deletes.
