@@ -22,7 +22,12 @@ impl<T> OfProcess<T> {
         self.value.as_ref().filter(|_| self.process == process::id())
     }
 
-    /// The same, without a reference.
+    /// The value, for a caller that has just checked the process. The check is a system call.
+    pub(crate) fn get_checked_before(&self) -> Option<&T> {
+        self.value.as_ref()
+    }
+
+    /// As [`Self::get`], without a reference.
     pub(crate) fn into_inner(mut self) -> Option<T> {
         if self.process == process::id() { self.value.take() } else { None }
     }

@@ -11,7 +11,7 @@ use crate::errors;
 use futures_util::future::AbortHandle;
 use meridian::client::Error;
 use parking_lot::Mutex;
-use pyo3::{intern, prelude::*, sync::PyOnceLock, types::PyTuple};
+use pyo3::{intern, prelude::*, sync::PyOnceLock};
 use slab::Slab;
 use std::{
     io::{Read as _, Write as _},
@@ -111,8 +111,12 @@ impl Mailbox {
         while (&self.bell).read(&mut rings).is_ok_and(|count| count == rings.len()) {}
         let ready = std::mem::take(&mut *self.answers.ready.lock());
         for (index, answer) in ready {
-            let (future, _stop) = self.waiting.lock().remove(index);
-            resolve(future.bind(py), answer)?;
+            let (future, stop) = self.waiting.lock().remove(index);
+            // Closing the client also stops a request, but its future still needs the error.
+            let is_cancelled = stop.is_aborted() && future.call_method0(py, intern!(py, "done"))?.is_truthy(py)?;
+            if !is_cancelled {
+                resolve(future.bind(py), answer)?;
+            }
         }
         if self.answers.is_closed.load(Ordering::Acquire) && self.waiting.lock().is_empty() {
             self.event_loop.call_method1(py, intern!(py, "remove_reader"), (self.bell.as_raw_fd(),))?;
@@ -123,16 +127,12 @@ impl Mailbox {
 
 fn resolve(future: &Bound<'_, PyAny>, answer: Answer) -> PyResult<()> {
     let py = future.py();
-    // The task that waited was cancelled.
-    if future.call_method0(intern!(py, "done"))?.is_truthy()? {
-        return Ok(());
-    }
     let result = answer.map_err(|error| errors::to_python(py, &error)).and_then(|make| make(py));
     let (method, result) = match result {
         Ok(result) => (intern!(py, "set_result"), result),
         Err(error) => (intern!(py, "set_exception"), error.into_value(py).into_any()),
     };
-    future.call_method1(method, PyTuple::new(py, [result])?)?;
+    future.call_method1(method, (result,))?;
     Ok(())
 }
 

@@ -112,7 +112,7 @@ impl Core {
         F: Future<Output = Result<T, Error>> + Send + 'static,
     {
         let connection = self.connection()?;
-        connection.get().ok_or_else(errors::client_is_closed)?.run(py, call, operation)
+        connection.get_checked_before().ok_or_else(errors::client_is_closed)?.run(py, call, operation)
     }
 }
 
