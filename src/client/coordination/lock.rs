@@ -461,7 +461,7 @@ impl Transaction {
     /// # }
     /// ```
     pub fn require_lock<K: KeyType>(&self, guard: &Guard<K>) {
-        if self.accepts("lock", &guard.keyspace) {
+        if self.check_cluster("lock", &guard.keyspace).is_ok() {
             // Any key can be given as bytes.
             let keyspace: Keyspace = guard.keyspace.client().keyspace(guard.keyspace.name());
             self.require(&keyspace, &guard.key, Expected::Version(guard.version()));

@@ -212,7 +212,7 @@ impl Transaction {
     /// As [`Keyspace::get`], with the outcome `NotApplied`. If a row that was read before has changed meanwhile, the error
     /// is `TRANSACTION_CONFLICT`. Return it: the transaction then runs again.
     pub async fn get<K: KeyType>(&self, keyspace: &Keyspace<K>, key: impl IntoKey<K>) -> Result<Option<Row<K>>, Error> {
-        self.run.client.check_same_cluster("keyspace", keyspace.client())?;
+        self.check_cluster("keyspace", keyspace)?;
         let place = (keyspace.name(), key.into_key());
         self.get_at(place).await.map_err(|error| self.run.with_outcome(error))
     }
@@ -284,7 +284,7 @@ impl Transaction {
         range: v1::KeyRange,
         limit: Option<usize>,
     ) -> Result<Vec<Row<K>>, Error> {
-        self.run.client.check_same_cluster("keyspace", keyspace.client())?;
+        self.check_cluster("keyspace", keyspace)?;
         let name = keyspace.name();
         let written = self.writes_in(&name, &crate::query::span_of_range(&range));
         // Deleted rows do not count, so as many more are needed.
@@ -335,16 +335,15 @@ impl Transaction {
         self.write(keyspace, key.into_key(), None);
     }
 
-    /// Whether the keyspace belongs to the cluster of this transaction. If not, the transaction fails when it ends. `what` is
-    /// the keyspace or its lock, for the message.
-    pub(super) fn accepts<K: KeyType>(&self, what: &str, keyspace: &Keyspace<K>) -> bool {
-        let Err(refusal) = self.run.client.check_same_cluster(what, keyspace.client()) else { return true };
-        self.run.state.lock().refusal.get_or_insert(refusal);
-        false
+    /// Refuses a keyspace of another cluster. Then the transaction also fails when it ends, because a write cannot return the
+    /// error, and the code may ignore that of a read. `what` is the keyspace or its lock, for the message.
+    pub(super) fn check_cluster<K: KeyType>(&self, what: &str, keyspace: &Keyspace<K>) -> Result<(), Error> {
+        let checked = self.run.client.check_same_cluster(what, keyspace.client());
+        checked.inspect_err(|refusal| self.run.state.lock().refusal = Some(refusal.clone()))
     }
 
     fn write<K: KeyType>(&self, keyspace: &Keyspace<K>, key: Bytes, value: Option<(Bytes, u64)>) {
-        if self.accepts("keyspace", keyspace) {
+        if self.check_cluster("keyspace", keyspace).is_ok() {
             self.write_at((keyspace.name(), key), value);
         }
     }
@@ -372,7 +371,7 @@ impl Transaction {
     /// Makes the end of the transaction depend on a row, without reading it. If the row is not as expected then, nothing
     /// is written, and the error is `REQUIREMENT_FAILED`. The transaction does not run again.
     pub fn require<K: KeyType>(&self, keyspace: &Keyspace<K>, key: impl IntoKey<K>, expected: Expected) {
-        if self.accepts("keyspace", keyspace) {
+        if self.check_cluster("keyspace", keyspace).is_ok() {
             let condition = expected.into_pb();
             let check = v1::RowCheck { keyspace: keyspace.name(), key: key.into_key(), condition, read_at: 0 };
             self.run.state.lock().required.push(check);

@@ -13,7 +13,7 @@ use std::{future::IntoFuture, net::SocketAddr, time::Duration};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split},
     sync::watch,
-    time::{Instant, sleep, timeout},
+    time::{sleep, timeout},
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -228,6 +228,22 @@ async fn a_lock_that_nobody_holds_becomes_free_while_its_lease_lives_on() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_lease_takes_no_further_lock_while_very_many_of_its_releases_fail() {
+    let _time = virtual_time();
+    let cluster = Relayed::start(1).await;
+    let client = cluster.client(PATIENCE).await;
+    let lease = client.lease(LONG_LEASE).await.unwrap();
+    let guards = (0..1_024).map(|n| client.try_lock(format!("lock {n}"), &lease));
+    let guards = futures_util::future::try_join_all(guards).await.unwrap();
+    cluster.set(Link::Down);
+    drop(guards);
+    sleep(2 * SECOND).await;
+    assert_eq!(client.try_lock("further", &lease).await.unwrap_err().kind(), ErrorKind::Overloaded);
+    cluster.set(Link::Up);
+    assert!(client.lock("further", &lease).within(PATIENCE).await.unwrap().is_held());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_waiter_whose_answer_is_late_finds_its_own_row() {
     let _time = virtual_time();
     let cluster = Relayed::start(1).await;
@@ -318,7 +334,8 @@ async fn objects_of_another_cluster_are_refused_and_those_of_another_client_are_
             client.transaction(async |t| t.get(&theirs, "a").await.map(drop)).await,
             client.transaction(async |t| t.scan(&theirs, ..).await.map(drop)).await,
         ];
-        let steps: [&dyn Fn(&Transaction); 5] = [
+        let steps: [&dyn Fn(&Transaction); 6] = [
+            &|t| drop(t.get(&theirs, "a").now_or_never()),
             &|t| t.put(&theirs, "a", "1"),
             &|t| t.put_for(&theirs, "a", "1", LONG_LEASE),
             &|t| t.delete(&theirs, "a"),
