@@ -7,58 +7,29 @@ from __future__ import annotations
 
 import os
 import random
-import socket
-import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
-
 from meridian_kv import Client, Transaction, UnavailableError
+from runner.nodes import Nodes
 
-SCRIPT = Path(__file__).parents[3] / "deploy" / "cluster.sh"
 ACCOUNTS = [f"{n:02}" for n in range(20)]
 TOTAL = 100 * len(ACCOUNTS)
 
 
-def free_base_port() -> int:
-    """The first of three ports for gRPC. Those for HTTP are higher by 100."""
-    for base in random.sample(range(21_000, 29_000, 200), 40):
-        with suppress(OSError), ExitStack() as listeners:
-            for offset in (0, 1, 2, 100, 101, 102):
-                listeners.enter_context(socket.create_server(("127.0.0.1", base + offset)))
-            return base
-    raise OSError("no ports are free")
-
-
-class Processes:
-    """Three nodes with data on disk."""
-
-    def __init__(self, folder: Path) -> None:
-        self.folder, self.port = folder, free_base_port()
-
-    def run(self, *arguments: str) -> None:
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("MERIDIAN_")}
-        environment["MERIDIAN_BIN"] = os.environ["MERIDIAN_PROGRAM"]
-        subprocess.run([str(SCRIPT), *arguments, "--dir", str(self.folder)], env=environment, check=True, timeout=120)
-
-
 @pytest.fixture
-def processes(tmp_path: Path) -> Iterator[Processes]:
-    cluster = Processes(tmp_path / "cluster")
-    try:
-        cluster.run("up", "--nodes", "3", "--base-port", str(cluster.port))
-        yield cluster
-    finally:
-        cluster.run("down")
+def nodes(tmp_path: Path) -> Iterator[Nodes]:
+    with Nodes(tmp_path) as started:
+        yield started
 
 
-def test_the_sum_never_changes_while_nodes_are_killed(processes: Processes) -> None:
-    client = Client(",".join(f"127.0.0.1:{processes.port + n}" for n in range(3)), deadline=20)
+def test_the_sum_never_changes_while_nodes_are_killed(nodes: Nodes) -> None:
+    client = Client(",".join(nodes.addresses), deadline=20)
     client.admin.create_keyspace("bank", split_at=ACCOUNTS[1:])
     bank = client.keyspace("bank")
     choices = random.Random(1)
@@ -107,9 +78,8 @@ def test_the_sum_never_changes_while_nodes_are_killed(processes: Processes) -> N
         try:
             for kill in range(int(os.environ.get("BANK_KILLS", "2"))):
                 wait_for_progress()
-                processes.run("kill", str(kill % 3 + 1))
-                wait_for_progress()
-                processes.run("start", str(kill % 3 + 1))
+                with nodes.down(kill % 3):
+                    wait_for_progress()
         finally:
             stop.set()
     for worker in workers:
