@@ -88,6 +88,9 @@ fn of_node(node: &Node, map: &Map, id: NodeId) -> Voter {
         let own = node.conditions.told_here(from_condition);
         return Voter { is_stopping: node.hands_over(), is_full: node.admission.is_disk_full(), is_drained, ..own };
     }
-    let told = node.conditions.told_by(id, from_condition).unwrap_or(Voter { has_old_rules: true, ..Voter::default() });
+    let told = node
+        .conditions
+        .told_by(id, from_condition)
+        .unwrap_or_else(|| Voter { has_old_rules: true, ..Voter::default() });
     Voter { is_full: node.liveness.full(id) == Some(Full::Disk), is_drained, ..told }
 }
