@@ -18,7 +18,7 @@ use tokio::time::sleep;
 crate::scenarios! {
     a_full_leader_passes_over_a_drained_node,
     a_drained_node_keeps_what_a_stopping_node_gave_it,
-    a_leader_that_is_removed_passes_over_a_full_node,
+    a_leader_that_is_removed_passes_over_a_drained_node,
     no_leadership_returns_while_syncs_are_slow,
     frequent_hand_overs_are_frequent_elections,
 }
@@ -80,22 +80,24 @@ fn a_drained_node_keeps_what_a_stopping_node_gave_it() {
     });
 }
 
-fn a_leader_that_is_removed_passes_over_a_full_node() {
+fn a_leader_that_is_removed_passes_over_a_drained_node() {
     for at in [1, 2] {
         simulate(1, Settings::default(), async |world| {
             world.form(4).await;
             world.create_keyspace(1, "rows", Layout::Ordered, split_points(false, 1)).await;
             world.until_stable().await;
             let id = world.partition_of("rows");
-            let partition = world.map().unwrap().partition(id).unwrap().clone();
-            let [leader, full, well] = [0, at, 3 - at].map(|at| partition.target[at].node);
+            let partition = || world.map().unwrap().partition(id).unwrap().clone();
+            let [leader, drained, well] = [0, at, 3 - at].map(|at| partition().target[at].node);
             until_led_by(&world, &[id], leader.0).await;
-            set_full(&world, full.0, true);
-            sleep(SECOND).await;
-            let spare = (1..=4).map(NodeId).find(|node| partition.replica_on(*node).is_none()).unwrap();
-            let step = Step::SetTarget { partition: id, epoch: partition.epoch, nodes: vec![well, full, spare] };
-            let moving = async { drop(world.drive(1, Command::Step(step)).await) };
-            check_one_election(&world, &[id], well.0, moving).await;
+            set_standing(&world, drained.0, Standing::Draining).await;
+            world.until_stable().await;
+            let term = terms(&world)[&id].0;
+            let spare = (1..=4).map(NodeId).find(|node| partition().replica_on(*node).is_none()).unwrap();
+            let step = Step::SetTarget { partition: id, epoch: partition().epoch, nodes: vec![drained, well, spare] };
+            world.drive(1, Command::Step(step)).await;
+            until_led_by(&world, &[id], well.0).await;
+            assert_eq!(terms(&world)[&id].0, term + 1);
         });
     }
 }
