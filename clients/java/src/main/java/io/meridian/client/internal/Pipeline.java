@@ -162,6 +162,8 @@ final class Pipeline {
 
         @Override
         public void onMessage(PipelineReply message) {
+            // gRPC delivers further messages in the same event, for as long as they arrive.
+            Threads.flushCallbacks();
             Attempt[] answered = new Attempt[message.getRepliesCount()];
             synchronized (Pipeline.this) {
                 Arrays.setAll(
@@ -175,8 +177,6 @@ final class Pipeline {
                     answered[at].complete(reply);
                 }
             }
-            // gRPC delivers further messages in the same event, for as long as they arrive.
-            Threads.flushCallbacks();
         }
 
         @Override

@@ -11,6 +11,7 @@ import java.util.concurrent.Future;
 import java.util.concurrent.ScheduledThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
+import java.util.concurrent.atomic.AtomicInteger;
 
 /** The threads of all clients. They are daemons, and end when they have no work. */
 public final class Threads {
@@ -20,12 +21,20 @@ public final class Threads {
     /** The number of threads for work that does not block. */
     public static final int CORES = Math.max(2, Math.min(Runtime.getRuntime().availableProcessors(), 8));
 
-    private static final Pool EVENT_POOL = new Pool(CORES, work -> daemon(new EventThread(work)));
+    /** Half of its threads may run callbacks after their events. */
+    private static final Pool EVENT_POOL = new Pool(2 * CORES, work -> daemon(new EventThread(work)));
 
-    /** For answers and timers. Of the program's code, only hooks run here, so that no callback delays a renewal. */
+    private static final Pool CALLBACK_POOL = new Pool(CORES, work -> daemon(new CallbackThread(work)));
+    /** The tasks with callbacks that run in either pool, or wait. */
+    private static final AtomicInteger CALLBACK_TASKS = new AtomicInteger();
+
+    /** For answers and timers. It has threads left however many callbacks block, so that none delays a renewal. */
     public static final Executor EVENTS = task -> EVENT_POOL.execute(() -> runEvent(task));
     /** Completes the futures of the program. A callback that blocks delays other callbacks. */
-    public static final Executor CALLBACKS = new Pool(CORES, work -> daemon(new CallbackThread(work)));
+    public static final Executor CALLBACKS = task -> {
+        CALLBACK_TASKS.incrementAndGet();
+        CALLBACK_POOL.execute(() -> runCallbacks(task));
+    };
     /** For dials, tokens and mirrors, which block. */
     public static final Executor WORKERS =
             Executors.newCachedThreadPool(work -> daemon(new Thread(work, "meridian-worker")));
@@ -37,8 +46,8 @@ public final class Threads {
     }
 
     private static final class EventThread extends Thread {
-        /** The completions that wait for {@link #flushCallbacks}. One change of threads for all costs less. */
-        private List<Runnable> completions = new ArrayList<>();
+        /** The futures of the program that are completed after the event. Null between events. */
+        private List<Runnable> completions;
 
         EventThread(Runnable work) {
             super(work, "meridian-event");
@@ -48,14 +57,37 @@ public final class Threads {
     private Threads() {}
 
     private static void runEvent(Runnable task) {
+        var thread = (EventThread) Thread.currentThread();
+        thread.completions = new ArrayList<>();
         try {
             task.run();
         } finally {
-            flushCallbacks();
+            List<Runnable> completions = thread.completions;
+            thread.completions = null;
+            if (!completions.isEmpty()) {
+                completeAfterEvent(() -> completions.forEach(Runnable::run));
+            }
         }
     }
 
-    /** Returns a copy of the future for the program. Its callbacks run on no thread of {@link #EVENTS}. */
+    /** A change of threads takes CPU time, so it is only made if this thread cannot be spared. */
+    private static void completeAfterEvent(Runnable task) {
+        if (CALLBACK_TASKS.incrementAndGet() <= CORES) {
+            runCallbacks(task);
+        } else {
+            CALLBACK_POOL.execute(() -> runCallbacks(task));
+        }
+    }
+
+    private static void runCallbacks(Runnable task) {
+        try {
+            task.run();
+        } finally {
+            CALLBACK_TASKS.decrementAndGet();
+        }
+    }
+
+    /** Returns a copy of the future for the program. Its callbacks never run in the middle of an event. */
     public static <T> CompletableFuture<T> forProgram(CompletableFuture<T> source) {
         var copy = new CompletableFuture<T>();
         source.whenComplete((result, thrown) -> toProgram(() -> {
@@ -70,14 +102,14 @@ public final class Threads {
     }
 
     private static void toProgram(Runnable completion) {
-        if (Thread.currentThread() instanceof EventThread thread) {
+        if (Thread.currentThread() instanceof EventThread thread && thread.completions != null) {
             thread.completions.add(completion);
         } else {
             completion.run();
         }
     }
 
-    /** Passes the results that this thread has for the program to {@link #CALLBACKS}. Each event ends with this. */
+    /** Passes the results that this event has for the program so far to {@link #CALLBACKS}. For events that go on. */
     public static void flushCallbacks() {
         if (Thread.currentThread() instanceof EventThread thread && !thread.completions.isEmpty()) {
             List<Runnable> completions = thread.completions;
