@@ -7,21 +7,35 @@
 //! While several scans wait for their turn, a new scan does not begin its leadership check yet ([`Pages::few_wait`]).
 //! The scans that arrive in the meantime then share one check. This delays no page, because the new scan would have to
 //! wait for its turn anyway.
+//!
+//! A stream reads pages ahead, and nothing polls those scans while its client does not read. Such a scan keeps its turn, or its
+//! place in the queue. So no scan waits while the turns stand still: it then packs its page without one.
 
 use bytes::BytesMut;
 use parking_lot::Mutex;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use tokio::sync::{Notify, Semaphore, SemaphorePermit};
+use std::{
+    pin::pin,
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+    time::Duration,
+};
+use tokio::{
+    sync::{Notify, Semaphore, SemaphorePermit},
+    time::timeout,
+};
 
 /// While at least this many scans wait for their turn, new scans wait before their leadership check. Those that have a
 /// check already keep the threads busy until the next one is done.
 const MANY: usize = 2;
+/// The turns stand still if none has ended for this long. A page takes about a millisecond.
+const STILL_AFTER: Duration = Duration::from_millis(5);
 
 /// The turns, and the memory of pages that have been sent.
 pub(crate) struct Pages {
     turns: Semaphore,
     /// Scans that wait for their turn.
     waiting: AtomicUsize,
+    /// How many turns have ended.
+    ended: AtomicUsize,
     few_wait: Notify,
     memory: Mutex<Vec<BytesMut>>,
 }
@@ -33,6 +47,7 @@ impl Pages {
         Self {
             turns: Semaphore::new(threads),
             waiting: AtomicUsize::new(0),
+            ended: AtomicUsize::new(0),
             few_wait: Notify::new(),
             memory: Mutex::default(),
         }
@@ -42,19 +57,35 @@ impl Pages {
     pub(crate) async fn few_wait(&self) {
         let few_wait = self.few_wait.notified();
         if self.waiting.load(Relaxed) >= MANY {
-            few_wait.await;
+            self.while_turns_end(few_wait).await;
+        }
+    }
+
+    /// Waits for `future`. `None`: the turns stand still.
+    async fn while_turns_end<T>(&self, future: impl Future<Output = T>) -> Option<T> {
+        let mut future = pin!(future);
+        loop {
+            let ended = self.ended.load(Relaxed);
+            match timeout(STILL_AFTER, &mut future).await {
+                Ok(output) => return Some(output),
+                Err(_late) if self.ended.load(Relaxed) == ended => return None,
+                Err(_late) => {}
+            }
         }
     }
 
     /// Waits until a page may be packed.
     pub(crate) async fn turn(&self) -> Turn<'_> {
         let waits = Waits::new(self);
-        let permit = self.turns.acquire().await.expect("the semaphore is never closed");
+        let permit = match self.turns.try_acquire() {
+            Ok(permit) => Some(permit),
+            Err(_taken) => self.while_turns_end(self.turns.acquire()).await.and_then(Result::ok),
+        };
         drop(waits);
         // Lets the task that sends the previous page run first.
         tokio::task::yield_now().await;
         let memory = self.memory.lock().pop().unwrap_or_default();
-        Turn { pages: self, memory, _permit: permit }
+        Turn { pages: self, memory, permit }
     }
 }
 
@@ -81,11 +112,13 @@ pub(crate) struct Turn<'a> {
     pages: &'a Pages,
     /// Memory for the page. Parts that are split off return to it when the last reference to them is dropped.
     pub(crate) memory: BytesMut,
-    _permit: SemaphorePermit<'a>,
+    /// `None`: the turns stood still.
+    permit: Option<SemaphorePermit<'a>>,
 }
 
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
+        self.pages.ended.fetch_add(usize::from(self.permit.is_some()), Relaxed);
         self.pages.memory.lock().push(std::mem::take(&mut self.memory));
     }
 }
@@ -94,9 +127,8 @@ impl Drop for Turn<'_> {
 mod tests {
     use super::*;
     use futures_util::FutureExt as _;
-    use std::pin::pin;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn scans_that_arrive_while_several_wait_continue_together() {
         let pages = Pages::new();
         assert!(pages.few_wait().now_or_never().is_some());

@@ -165,6 +165,21 @@ async fn answers_that_clients_do_not_read_are_limited_by_a_budget() {
     assert_eq!(row.unwrap().value.len(), MB);
 }
 
+/// A stream of large pages reads ahead, and its scans stop wherever they are when its client stops reading.
+#[tokio::test(start_paused = true)]
+async fn a_client_that_does_not_read_its_scans_stops_no_other_scan() {
+    let _time = virtual_time();
+    let cluster = with_large_rows(0..8, NodeConfig::default()).await;
+    let default = cluster.client().await.keyspace("default");
+    let mut unread = Vec::new();
+    for _ in 0..4 {
+        let request = v1::ScanRequest { page_rows: 1, ..scan("default", None) };
+        unread.push(cluster.kv(0).await.scan_stream(request).await.unwrap());
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        assert_eq!(default.scan(..).limit(1).await.unwrap().len(), 1);
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_forwarded_batch_read_waits_for_room_only_if_its_answer_is_large() {
     let _time = virtual_time();
