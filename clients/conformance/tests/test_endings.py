@@ -18,6 +18,7 @@ from runner.gate import operation_of
 from runner.program import HOUR_MS, put, result, results, step
 from runner.stalls import STALL, Stalls
 
+MIB = 1 << 20
 LIMIT_MS = 1000
 #: The seconds that a call may take beyond its limit. A call that misses its ending lasts for as long as the trouble.
 SLACK = 8
@@ -91,7 +92,9 @@ class Cell:
         self.request.add_done_callback(lambda _: setattr(self, "seconds", time.monotonic() - began))
 
     def operations(self, requests):
-        found = {operation_of(request) for request in requests if request.count(self.key)}
+        # Searching the ballast for each cell would take seconds.
+        small = (request for request in requests if len(request.encoded) < MIB)
+        found = {operation_of(request) for request in small if request.count(self.key)}
         # A lock leaves its queue, and deletes a row that it may have written.
         return found - {"get", "delete"} if self.call in LOCKS else found
 
@@ -271,7 +274,7 @@ def test_behind_other_requests(node, own, stack, pause_max):
     table = Table(stack, node, own, ["deadline", "cancellation"])
     node.gate.hold_requests()
     ballast = [
-        client.send("put", key=f"{client.name}ballast", value="x", repeat=1 << 20, ifPresent=True)
+        client.send("put", key=f"{client.name}ballast", value="x", repeat=MIB, ifPresent=True)
         for client in table.clients()
         for _ in range(BALLAST)
     ]

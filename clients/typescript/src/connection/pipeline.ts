@@ -54,6 +54,10 @@ export class Pipeline {
   #flushIsDue = false;
   /** The bytes of requests whose callers gave up after the last answer. They may still be on their way. */
   #abandonedBytes = 0;
+  /** The bytes of messages that the stream has not passed to its socket. */
+  #writingBytes = 0;
+  /** Whether the flush waits until fewer bytes are being written. */
+  #isFull = false;
 
   constructor(private readonly carrier: Carrier) {}
 
@@ -127,10 +131,22 @@ export class Pipeline {
       if (!message) break;
       this.#stream ??= this.carrier.open().on('data', this.#receive);
       this.carrier.noteSend();
-      if (!this.#stream.write(message)) return void this.#stream.once('drain', this.#flush);
+      this.#writingBytes += message.length;
+      const hasRoom = this.#stream.write(message, () => this.#onWritten(message.length));
+      // The stream takes 16 messages of any size, and a call that ends cannot take its request back from there.
+      this.#isFull = this.#writingBytes >= MESSAGE_BYTES;
+      if (this.#isFull) return;
+      if (!hasRoom) return void this.#stream.once('drain', this.#flush);
     }
     this.#flushIsDue = false;
   };
+
+  #onWritten(bytes: number): void {
+    this.#writingBytes -= bytes;
+    if (!this.#isFull || this.#writingBytes >= MESSAGE_BYTES) return;
+    this.#isFull = false;
+    this.#flush();
+  }
 
   /** Fails the requests whose time is over, and returns nothing if no other waits. Timers may not have fired yet. */
   #nextMessage(): Uint8Array | undefined {
