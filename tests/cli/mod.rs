@@ -21,7 +21,10 @@ mod settings;
 mod shell;
 mod targets;
 
-use crate::processes::turns::{self, Share, Turn};
+use crate::processes::{
+    fleet::PATIENT_DEADLINE,
+    turns::{self, Share, Turn},
+};
 use meridian::feature::Level;
 use serde_json::Value;
 use std::{
@@ -64,14 +67,14 @@ impl Cluster {
         Self { endpoints: endpoints.join(","), child, _turn: Some(turn) }
     }
 
+    fn command(&self) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_meridian"));
+        command.env("MERIDIAN_ENDPOINTS", &self.endpoints).env_remove("MERIDIAN_OUTPUT").stdin(Stdio::null());
+        command
+    }
+
     fn run(&self, words: &[&str]) -> Output {
-        Command::new(env!("CARGO_BIN_EXE_meridian"))
-            .args(words)
-            .env("MERIDIAN_ENDPOINTS", &self.endpoints)
-            .env_remove("MERIDIAN_OUTPUT")
-            .stdin(Stdio::null())
-            .output()
-            .unwrap()
+        self.command().args(words).output().unwrap()
     }
 
     /// Runs a command line. Returns its exit code and standard output.
@@ -83,7 +86,7 @@ impl Cluster {
     }
 
     fn ok(&self, line: &str) -> String {
-        let output = self.run(&line.split(' ').collect::<Vec<_>>());
+        let output = self.command().args(line.split(' ')).env("MERIDIAN_DEADLINE", PATIENT_DEADLINE).output().unwrap();
         assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).unwrap()
     }

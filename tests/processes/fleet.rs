@@ -20,6 +20,8 @@ use tokio::time::{Instant, sleep};
 
 /// Most time to wait for something that has no time limit of its own.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+/// The deadline of commands that must succeed. The default of 5 s would test the speed of the machine.
+pub(crate) const PATIENT_DEADLINE: &str = "30s";
 /// Pause between two checks.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 /// Lines of a node's log that are shown when a test fails.
@@ -253,12 +255,18 @@ impl Fleet {
 
     /// Runs a command against all nodes.
     pub(crate) fn run(&self, words: &[&str]) -> std::process::Output {
-        meridian().args(words).args(["--endpoints", &self.addresses().join(",")]).output().unwrap()
+        self.command_of(words).output().unwrap()
+    }
+
+    fn command_of(&self, words: &[&str]) -> Command {
+        let mut command = meridian();
+        command.args(words).args(["--endpoints", &self.addresses().join(",")]);
+        command
     }
 
     /// Runs a command that must succeed. Returns its standard output.
     pub(crate) fn ok(&self, words: &[&str]) -> Vec<u8> {
-        let output = self.run(words);
+        let output = self.command_of(words).env("MERIDIAN_DEADLINE", PATIENT_DEADLINE).output().unwrap();
         assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));
         output.stdout
     }

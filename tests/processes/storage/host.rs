@@ -81,12 +81,9 @@ async fn nodes_without_their_files_acknowledge_nothing_and_their_rows_are_saved(
     shows(r#"meridian_host_fault{kind="files_lost"} 1"#, || page(&fleet, 0, "/metrics")).await;
     put(20..40).await;
     // The node without files cannot begin its share of new partitions, so others must.
-    eventually(PATIENCE, "a new keyspace", || async {
-        let _may_exist = run(&fleet, "keyspace create later --layout hashed --partitions 12");
-        run(&fleet, "kv scan --keyspace later")
-    })
-    .await;
-    let before = succeeds(&fleet, "kv scan --keyspace orders -o plain").await;
+    run(&fleet, "keyspace create later --layout hashed --partitions 12 --deadline 60s").unwrap();
+    run(&fleet, "kv scan --keyspace later --deadline 60s").unwrap();
+    let before = run(&fleet, "kv scan --keyspace orders -o plain --deadline 60s").unwrap();
     assert_eq!(before.lines().count(), 40);
 
     for data in [1, 2].map(|index| fleet.data(index)) {
@@ -103,7 +100,7 @@ async fn nodes_without_their_files_acknowledge_nothing_and_their_rows_are_saved(
 
     let fleet = Fleet::start(3, &[]).await;
     run(&fleet, &format!("backup restore {target} --users")).unwrap();
-    assert_eq!(succeeds(&fleet, "kv scan --keyspace orders -o plain").await, before);
+    assert_eq!(run(&fleet, "kv scan --keyspace orders -o plain").unwrap(), before);
 }
 
 #[tokio::test]
