@@ -10,7 +10,8 @@ use meridian::proto::v1;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use std::{any::Any, collections::HashMap, sync::Arc, sync::LazyLock, time::Duration, time::Instant};
+use std::{any::Any, collections::HashMap, sync::Arc, sync::LazyLock, time::Duration};
+use tokio::time::Instant;
 
 #[derive(Deserialize, Default)]
 #[serde(default, rename_all = "camelCase")]
