@@ -186,7 +186,8 @@ fn urls(file: &File<'_>) -> Vec<String> {
 fn labels(file: &File<'_>) -> Vec<String> {
     let mut faults = Vec::new();
     for name in ["counter!(", "gauge!(", "histogram!("] {
-        for (at, _) in file.text.match_indices(name) {
+        // A description has no labels.
+        for (at, _) in file.text.match_indices(name).filter(|(at, _)| !file.text[..*at].ends_with("describe_")) {
             let call = file.text[at..].split(';').next().unwrap_or_default();
             let found = call.match_indices("\" =>").filter_map(|(end, _)| call[..end].rsplit('"').next());
             for label in found.filter(|label| !LABELS.contains(label)) {

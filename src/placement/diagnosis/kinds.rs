@@ -117,7 +117,7 @@ kinds! {
     /// Keyspaces with fewer than three replicas do not survive the loss of a node.
     SmallKeyspace = "small_keyspace", "keyspaces.md#change-the-number-of-replicas", Warning => None;
     /// Partitions have all replicas in one zone, although there are other zones.
-    InOneZone = "in_one_zone", "zones.md#zones-and-regions", Warning => None;
+    InOneZone = "in_one_zone", "keyspaces.md#balance", Warning => None;
     /// Partitions are not led in the first zone of their keyspace.
     LeaderZone = "leader_zone", "zones.md#leaders-are-not-in-their-zone", Warning | Change => None;
     /// Partitions are being created, moved, split or merged.
