@@ -1,11 +1,14 @@
 //! Runs real servers and clients in virtual time, for tests.
 
-use crate::{Clock, SystemClock, net::memory::Network};
-use std::{cell::RefCell, marker::PhantomData, rc::Rc, sync::Arc, time::Duration};
+use crate::{
+    Clock, SystemClock,
+    net::memory::{self, Network},
+};
+use std::{cell::Cell, marker::PhantomData, rc::Rc, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 thread_local! {
-    static CURRENT: RefCell<Option<(Origin, Arc<Network>)>> = const { RefCell::new(None) };
+    static ORIGIN: Cell<Option<Origin>> = const { Cell::new(None) };
 }
 
 /// While this exists, the thread's [`clock`] follows tokio's, and its [connections](crate::net) are pipes in memory.
@@ -28,14 +31,15 @@ impl VirtualTime {
         assert!(!Self::is_on(), "this thread is in virtual time already");
         let origin = Origin { instant: Instant::now(), wall_ms: SystemClock.wall_ms() };
         let network = Network::new();
-        CURRENT.set(Some((origin, Arc::clone(&network))));
+        ORIGIN.set(Some(origin));
+        memory::CURRENT.set(Some(Arc::clone(&network)));
         Self { network, stays_on_its_thread: PhantomData }
     }
 
     /// Whether this thread is in virtual time.
     #[must_use]
     pub fn is_on() -> bool {
-        CURRENT.with_borrow(Option::is_some)
+        ORIGIN.get().is_some()
     }
 
     /// Sets the time that bytes need from now on, in each direction of each connection. It is 1 ms at first.
@@ -46,19 +50,15 @@ impl VirtualTime {
 
 impl Drop for VirtualTime {
     fn drop(&mut self) {
-        CURRENT.set(None);
+        ORIGIN.set(None);
+        memory::CURRENT.set(None);
     }
-}
-
-/// The network in memory, if this thread is in virtual time.
-pub(crate) fn network() -> Option<Arc<Network>> {
-    CURRENT.try_with(|current| Some(Arc::clone(&current.borrow().as_ref()?.1))).ok().flatten()
 }
 
 /// The machine's clocks, unless this thread is in [`VirtualTime`].
 #[must_use]
 pub fn clock() -> impl Clock {
-    ThreadClock(CURRENT.try_with(|current| Some(current.borrow().as_ref()?.0)).ok().flatten())
+    ThreadClock(ORIGIN.get())
 }
 
 /// The moment at which virtual time began.

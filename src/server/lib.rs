@@ -17,7 +17,7 @@
 //! | certificates; who sends a request, and whether they may | `access` |
 //! | the checks of the surroundings; saving rows after files are lost | `host`, `from_memory` |
 //! | health checks, findings and metrics | `health`, `admin::findings`, `http` |
-//! | etcd's API | `etcd_port` |
+//! | etcd's API | `etcd_port`, `passwords` |
 //! | the web console | `console` |
 //! | a whole cluster in one process | [`dev`] |
 //!
@@ -44,6 +44,7 @@ mod health;
 mod host;
 mod http;
 mod internode;
+mod passwords;
 mod port;
 mod process;
 mod quotas;
@@ -364,7 +365,7 @@ async fn start_process(
         switches: std::sync::OnceLock::new(),
         newcomers: port::newcomers::Newcomers::default(),
         published_at: tokio::sync::Mutex::default(),
-        passwords: etcd_port::Passwords::default(),
+        passwords: passwords::Passwords::default(),
         identity: tokio::sync::Mutex::new(identity),
         failed,
         config,

@@ -2,7 +2,7 @@
 
 use super::pipe::Pipe;
 use parking_lot::Mutex;
-use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{cell::RefCell, collections::BTreeMap, io, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{sync::mpsc, time::sleep};
 
 /// The time that bytes need in one direction, unless a test changes it. It is one tick of tokio's timers. Without a delay,
@@ -11,9 +11,19 @@ const DELAY: Duration = Duration::from_millis(1);
 /// Free ports are taken from this number on, in turn.
 const FREE_PORTS_FROM: u16 = 32_768;
 
+thread_local! {
+    /// The network of this thread, while it is in virtual time.
+    pub(crate) static CURRENT: RefCell<Option<Arc<Network>>> = const { RefCell::new(None) };
+}
+
+/// The network in memory, if this thread is in virtual time.
+pub(super) fn current() -> Option<Arc<Network>> {
+    CURRENT.try_with(|current| current.borrow().clone()).ok().flatten()
+}
+
 #[derive(Debug)]
 pub(crate) struct Network {
-    pub(crate) delay: Mutex<Duration>,
+    pub(crate) delay: Arc<Mutex<Duration>>,
     ports: Mutex<Ports>,
 }
 
@@ -35,10 +45,10 @@ impl Ports {
 
 impl Network {
     pub(crate) fn new() -> Arc<Self> {
-        Arc::new(Self { delay: Mutex::new(DELAY), ports: Mutex::default() })
+        Arc::new(Self { delay: Arc::new(Mutex::new(DELAY)), ports: Mutex::default() })
     }
 
-    pub(super) fn delay(&self) -> Duration {
+    fn delay(&self) -> Duration {
         *self.delay.lock()
     }
 
@@ -61,7 +71,7 @@ impl Network {
         sleep(2 * self.delay()).await;
         let queue = self.ports.lock().reserved.get(&to.port()).cloned().flatten();
         let queue = queue.ok_or(io::ErrorKind::ConnectionRefused)?;
-        let (client, server) = Pipe::pair(&self, from, to);
+        let (client, server) = Pipe::pair(&self.delay, from, to);
         queue.send(server).await.map_err(|_closed| io::ErrorKind::ConnectionRefused)?;
         Ok(client)
     }

@@ -8,7 +8,6 @@ mod pipe;
 pub use memory::{MemoryListener, MemoryPort};
 pub use pipe::Pipe;
 
-use crate::virtual_time;
 use std::{
     io::{self, IoSlice},
     net::SocketAddr,
@@ -39,7 +38,7 @@ impl Stream {
     /// # Errors
     /// Why there is no connection.
     pub async fn connect(to: impl ToSocketAddrs) -> io::Result<Self> {
-        let Some(network) = virtual_time::network() else { return TcpStream::connect(to).await.map(Self::Tcp) };
+        let Some(network) = memory::current() else { return TcpStream::connect(to).await.map(Self::Tcp) };
         let address = lookup_host(to).await?.next().ok_or(io::ErrorKind::InvalidInput)?;
         network.connect(address).await.map(Self::Memory)
     }
@@ -172,7 +171,7 @@ impl Port {
     /// # Errors
     /// The address is in use, or is none of this machine.
     pub fn reserve(address: SocketAddr) -> io::Result<Self> {
-        if let Some(network) = virtual_time::network() {
+        if let Some(network) = memory::current() {
             return network.reserve(address).map(Self::Memory);
         }
         let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;

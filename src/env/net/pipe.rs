@@ -1,6 +1,5 @@
 //! A connection in memory. Bytes arrive in order, after the delay of the network, and so does the end of the stream.
 
-use super::memory::Network;
 use parking_lot::Mutex;
 use std::{
     collections::VecDeque,
@@ -9,6 +8,7 @@ use std::{
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, Waker, ready},
+    time::Duration,
 };
 use tokio::{
     io::ReadBuf,
@@ -21,7 +21,8 @@ pub(super) const BUFFER_BYTES: usize = 256 << 10;
 /// One end of a connection in memory.
 #[derive(Debug)]
 pub struct Pipe {
-    network: Arc<Network>,
+    /// The delay of the network.
+    delay: Arc<Mutex<Duration>>,
     incoming: Arc<Mutex<Direction>>,
     outgoing: Arc<Mutex<Direction>>,
     pub(super) local: SocketAddr,
@@ -80,9 +81,8 @@ fn wake(waiting: &mut Option<Waker>) {
 
 impl Pipe {
     /// The ends at `from` and at `to`.
-    pub(super) fn pair(network: &Arc<Network>, from: SocketAddr, to: SocketAddr) -> (Self, Self) {
-        let end =
-            |incoming, outgoing, local, peer| Self { network: Arc::clone(network), incoming, outgoing, local, peer };
+    pub(super) fn pair(delay: &Arc<Mutex<Duration>>, from: SocketAddr, to: SocketAddr) -> (Self, Self) {
+        let end = |incoming, outgoing, local, peer| Self { delay: Arc::clone(delay), incoming, outgoing, local, peer };
         let there = Arc::default();
         let back = Arc::default();
         (end(Arc::clone(&back), Arc::clone(&there), from, to), end(there, back, to, from))
@@ -90,7 +90,7 @@ impl Pipe {
 
     /// When something arrives that is sent now.
     fn arrival(&self) -> Instant {
-        Instant::now() + self.network.delay()
+        Instant::now() + *self.delay.lock()
     }
 
     pub(super) fn poll_peek(&self, cx: &mut Context<'_>, into: &mut [u8]) -> Poll<usize> {

@@ -6,9 +6,9 @@
 use super::{
     auth_changes::{Scope, ZERO},
     calls::{Admitted, decode},
-    passwords, rights,
+    rights,
 };
-use crate::{access::Proof, admin::users};
+use crate::{access::Proof, admin::users, passwords};
 use bytes::Bytes;
 use meridian_base::{
     error::{Error, ErrorKind},

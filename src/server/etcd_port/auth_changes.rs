@@ -5,7 +5,8 @@
 //! Below feature level 5, a role cannot name its store, so all stores share the names. A call that would break the invariant is
 //! refused then.
 
-use super::{calls::decode, passwords};
+use super::calls::decode;
+use crate::passwords;
 use bytes::Bytes;
 use meridian_base::{feature::Level, key::Span};
 use meridian_etcd::{

@@ -5,7 +5,7 @@
 //! | `rights` | who sends a call, to which store, and whether they may |
 //! | `calls` | one call, as a message and its answer in protobuf |
 //! | `streams` | watches; how open streams follow changes of their sender |
-//! | `auth`, `auth_changes`, `passwords` | the service `Auth`: logging in, users and roles |
+//! | `auth`, `auth_changes` | the service `Auth`: logging in, users and roles |
 //! | `elections` | the services `Lock` and `Election` |
 //! | `range_stream` | a range in pages |
 //! | `dispatch` | which of these answers a method |
@@ -24,11 +24,9 @@ mod json;
 mod json_text;
 mod listener;
 mod metrics_page;
-mod passwords;
 mod probes;
 mod range_stream;
 mod rights;
 mod streams;
 
 pub(crate) use listener::serve;
-pub(crate) use passwords::Passwords;

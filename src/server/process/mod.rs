@@ -146,7 +146,7 @@ pub(crate) struct Process {
     pub(super) newcomers: Newcomers,
     /// When the metrics of the whole cluster were set.
     pub(super) published_at: tokio::sync::Mutex<Option<tokio::time::Instant>>,
-    pub(super) passwords: super::etcd_port::Passwords,
+    pub(super) passwords: crate::passwords::Passwords,
     /// Set when the cluster is to continue from this node alone. Has a receiver if the process can do that.
     pub(super) recovery_asked: watch::Sender<bool>,
     /// Takes the requests of the console to kill or restart a node. Only `meridian dev` sets it.

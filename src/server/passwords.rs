@@ -18,12 +18,12 @@ const ROUNDS: NonZeroU32 = NonZeroU32::new(100_000).expect("it is not 0");
 /// Longest wait for the other passwords.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
-pub(super) fn is_password(token: &Token) -> bool {
+pub(crate) fn is_password(token: &Token) -> bool {
     token.id.starts_with(MARK)
 }
 
 /// Gives a user this password instead of the one that it has. `None`: no password.
-pub(super) fn replace(tokens: &mut Vec<Token>, password: Option<&Token>) {
+pub(crate) fn replace(tokens: &mut Vec<Token>, password: Option<&Token>) {
     if password.is_none_or(|password| !tokens.contains(password)) {
         tokens.retain(|token| !is_password(token));
         tokens.extend(password.cloned());
@@ -43,7 +43,7 @@ impl Default for Passwords {
 
 impl Passwords {
     /// The record for a password. If it is the `stored` one again, the record stays, and so do the logins and their streams.
-    pub(super) async fn record_of(&self, password: String, stored: Option<&Token>) -> Result<Token, Fault> {
+    pub(crate) async fn record_of(&self, password: String, stored: Option<&Token>) -> Result<Token, Fault> {
         if let Some(stored) = stored
             && self.record_with(stored.id.clone(), password.clone()).await? == *stored
         {
@@ -57,7 +57,7 @@ impl Passwords {
     }
 
     /// The text of the token with this id. It is valid if the password is right.
-    pub(super) async fn token_of(&self, id: &str, password: String) -> Result<String, Fault> {
+    pub(crate) async fn token_of(&self, id: &str, password: String) -> Result<String, Fault> {
         Ok(format!("mrd1.{id}.{}", self.secret_of(id.to_owned(), password).await?))
     }
 
