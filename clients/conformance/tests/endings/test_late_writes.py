@@ -10,7 +10,7 @@ from runner.clients import Client
 from runner.cluster import PATIENCE, eventually
 from runner.gate import operation_of
 
-PAGE = Path(__file__).parents[3] / "docs/use/errors.md"
+PAGE = Path(__file__).parents[4] / "docs/use/errors.md"
 #: Follows the recipe. It tells of each failed put, and writes when it gets a line.
 CALLER = """
 import sys
