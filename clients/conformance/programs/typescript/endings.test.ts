@@ -112,3 +112,20 @@ void test('a generator is refused as the function of a transaction', async () =>
   // A function may return one.
   await single.client.transaction(() => rows.scan());
 });
+
+void test('a connection that is cancelled in the turn in which it began is not dialled again', async (t) => {
+  const sockets: net.Socket[] = [];
+  const server = net.createServer((socket) => sockets.push(socket.on('error', () => {})));
+  t.after(() => {
+    sockets.forEach((socket) => socket.destroy());
+    server.close();
+  });
+  await once(server.listen(0, '127.0.0.1'), 'listening');
+  const { port } = server.address() as net.AddressInfo;
+  const controller = new AbortController();
+  setImmediate(() => controller.abort());
+  await assert.rejects(connect([`127.0.0.1:${port}`], { signal: controller.signal }), { kind: 'CANCELLED' });
+  // gRPC would dial again after about 1 s and 2.6 s.
+  await new Promise((resolve) => setTimeout(resolve, 3500));
+  assert.ok(sockets.length <= 1, `${sockets.length} connections`);
+});

@@ -267,6 +267,8 @@ export class Link {
     clearTimeout(this.#ticker);
     this.#pipeline.close(failure);
     this.#channel.close();
+    // gRPC reports the address of a new channel in the next turn. If the channel is closed by then, it would dial for ever.
+    setImmediate(() => this.#channel.close());
     this.wire.close();
     if (this.#isStarted) report(this.context.hooks, 'closed', this.address, failure.message);
   }

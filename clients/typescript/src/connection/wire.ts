@@ -73,9 +73,10 @@ export class Wire {
   close(): void {
     this.#isClosed = true;
     setImmediate(() => {
-      const socket = this.#top ?? this.#tcp;
-      if (socket) socket.destroy?.();
-      else this.#dial.abort();
+      this.#top?.destroy?.();
+      this.#tcp?.destroy?.();
+      // These sockets may belong to an attempt that has failed, and gRPC may be dialling again.
+      this.#dial.abort();
     });
   }
 }
