@@ -51,7 +51,15 @@ export class Wire {
     if (typeof pool?.getOrCreateSubchannel !== 'function') return;
     const create = pool.getOrCreateSubchannel.bind(pool);
     const { signal } = this.#dial;
-    pool.getOrCreateSubchannel = (target, address, ...more) => create(target, { ...address, signal }, ...more);
+    const withSignal = (address: object): object => ({
+      ...address,
+      // gRPC may dial once more after the close. With a signal that has aborted, Node.js would connect and leak the socket.
+      get signal(): AbortSignal {
+        signal.throwIfAborted();
+        return signal;
+      },
+    });
+    pool.getOrCreateSubchannel = (target, address, ...more) => create(target, withSignal(address), ...more);
   }
 
   /** Whether a part of a message counts, too. */
