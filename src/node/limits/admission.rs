@@ -264,6 +264,12 @@ impl Admission {
         is_scarce.then_some(limit / 16)
     }
 
+    /// The bytes that the node may still take before its memory is full. `None`: it has no limit.
+    #[must_use]
+    pub fn free_memory_bytes(&self) -> Option<u64> {
+        Some(self.memory_bytes_max()?.saturating_sub(self.memory.load(Ordering::Relaxed)))
+    }
+
     /// The bytes that these rows leave below the memory limit, if there is one.
     pub(crate) fn memory_beside(&self, rows: u64, row_bytes: u64) -> Option<u64> {
         Some(self.memory_bytes_max()?.saturating_sub(memory_bytes(rows, row_bytes, 0)))
