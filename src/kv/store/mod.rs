@@ -246,6 +246,13 @@ impl Store {
         self.state.table.bytes()
     }
 
+    /// Bytes of memory that the rows hold, without the history. Replicas differ in it, so it must not decide what a log
+    /// entry does.
+    #[must_use]
+    pub fn held_bytes(&self) -> u64 {
+        self.bytes() + 40 * self.rows()
+    }
+
     /// Number of clients whose answers are remembered.
     #[must_use]
     pub fn sessions(&self) -> usize {
