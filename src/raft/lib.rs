@@ -63,6 +63,7 @@ pub use replica::{
 };
 pub use storage::unload::unload_long_logs;
 pub use storage::{
+    intake::Incoming,
     machine::{LogPosition, Machine, Restorer},
     snapshots::Claim,
     stored::Storage,

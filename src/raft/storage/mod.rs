@@ -2,7 +2,9 @@
 //!
 //! openraft calls [`log`] and [`state_machine`]. The layers above implement the trait in [`machine`]. [`snapshots`]
 //! takes the state of a machine, and replaces a machine by a received state.
+//! [`intake`] decides how many states a node receives at once.
 
+pub(crate) mod intake;
 pub(crate) mod log;
 pub(crate) mod machine;
 pub(crate) mod snapshots;
