@@ -350,10 +350,11 @@ define_settings! {
         #[setting("raft.log_bytes_max")]
         log_bytes_max: u64 = 128 << 20,
 
-        /// Most bytes of snapshots that this node sends to other nodes per second.
-        // Moves a partition in about a second, and leaves half of a gigabit network to clients.
+        /// Most bytes of snapshots that this node sends to other nodes per second. `auto` is half of the measured rate
+        /// of the link, and at least 64MiB.
+        // Leaves half of the network to clients.
         #[setting("raft.snapshot_bytes_per_s", allowed = bounds::SNAPSHOT_BYTES_PER_S_MIN..=u64::MAX)]
-        snapshot_bytes_per_s: u64 = 64 << 20,
+        snapshot_bytes_per_s: Option<u64> = None,
     }
 }
 

@@ -41,8 +41,8 @@ pub struct RaftConfig {
     pub proposed_bytes_max: u64,
     /// Snapshots that a node takes at the same time.
     pub snapshots_at_a_time: usize,
-    /// Bytes of snapshots per second that a node sends, over all transfers.
-    pub snapshot_bytes_per_s: u64,
+    /// Bytes of snapshots per second that a node sends, over all transfers. `None`: it follows the links.
+    pub snapshot_bytes_per_s: Option<u64>,
     /// A node is busy when this many groups, and this many entries in all, are proposed on it in a tenth of a second. It
     /// then sends fewer messages; see `network::pace`.
     pub busy_from: (u32, u32),
@@ -60,7 +60,7 @@ impl Default for RaftConfig {
             log_bytes_max: 128 << 20,
             proposed_bytes_max: 64 << 20,
             snapshots_at_a_time: 2,
-            snapshot_bytes_per_s: 64 << 20,
+            snapshot_bytes_per_s: None,
             busy_from: (4, 30),
         }
     }

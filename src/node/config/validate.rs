@@ -140,6 +140,9 @@ impl NodeConfig {
         errors.require("split_bytes", self.split_bytes != Some(0), || {
             format!("0 is not allowed; it must be {} or more", units::bytes_text(bounds::SPLIT_BYTES_MIN))
         });
+        errors.require("raft.snapshot_bytes_per_s", self.raft.snapshot_bytes_per_s != Some(0), || {
+            format!("0B is not allowed; it must be {} or more", units::bytes_text(bounds::SNAPSHOT_BYTES_PER_S_MIN))
+        });
         // One partition may use half of the budget, and the largest batch must fit into that.
         let items = (limits.batch_items_max as u64).saturating_mul(bounds::ITEM_BYTES);
         let least = items.saturating_add(limits.batch_bytes_max as u64).saturating_mul(2);

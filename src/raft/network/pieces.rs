@@ -85,7 +85,7 @@ impl PeerClient {
                 if piece.last {
                     return Err(NetworkError::from_string("the snapshot is shorter than it should be").into());
                 }
-                self.network.rate_limit.take(piece.content.len()).await;
+                self.network.rate_limit.take(piece.content.len(), self.link.bytes_per_s(LaneId::Bulk)).await;
                 self.link.room(LaneId::Bulk, piece.content.len()).await;
                 sent = piece.end();
                 in_flight.push_back((sent, self.send_piece(&piece)));

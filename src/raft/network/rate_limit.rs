@@ -2,33 +2,39 @@
 //! thus leave bandwidth for clients.
 //!
 //! Invariant: pieces leave in the order in which they were announced. Each one waits for the time that those before it
-//! need at this rate.
+//! need at their rates.
 
 use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
+/// The least rate that follows a link: half of a gigabit network. On slower links, the window of the link limits the
+/// transfers.
+const AUTO_BYTES_PER_S_MIN: u64 = 64 << 20;
+
 /// A rate that several transfers share.
 #[derive(Debug)]
 pub(crate) struct RateLimit {
-    bytes_per_s: u64,
+    bytes_per_s: Option<u64>,
     /// When the pieces that were announced so far are through at this rate.
     free_at: Mutex<Option<Instant>>,
 }
 
 impl RateLimit {
-    /// A limit of `bytes_per_s`, at least 1.
-    pub(crate) fn new(bytes_per_s: u64) -> Self {
-        Self { bytes_per_s: bytes_per_s.max(1), free_at: Mutex::default() }
+    /// A limit of `bytes_per_s`, at least 1. With `None`, transfers take half of what their link carries.
+    pub(crate) fn new(bytes_per_s: Option<u64>) -> Self {
+        Self { bytes_per_s, free_at: Mutex::default() }
     }
 
-    /// Announces a piece of this size and waits until it may be sent.
-    pub(crate) async fn take(&self, bytes: usize) {
+    /// Announces a piece of this size, for a link whose rate may have been measured. Waits until it may be sent.
+    pub(crate) async fn take(&self, bytes: usize, link_bytes_per_s: Option<u64>) {
+        let auto = (link_bytes_per_s.unwrap_or(0) / 2).max(AUTO_BYTES_PER_S_MIN);
+        let bytes_per_s = self.bytes_per_s.unwrap_or(auto).max(1);
         let begin = {
             let mut free_at = self.free_at.lock();
             let now = Instant::now();
             let begin = free_at.map_or(now, |at| at.max(now));
-            *free_at = Some(begin + Duration::from_secs_f64(bytes as f64 / self.bytes_per_s as f64));
+            *free_at = Some(begin + Duration::from_secs_f64(bytes as f64 / bytes_per_s as f64));
             begin
         };
         sleep_until(begin).await;
@@ -41,15 +47,26 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn transfers_share_the_rate_and_unused_time_is_lost() {
-        let (rate_limit, began) = (RateLimit::new(1_000), Instant::now());
-        rate_limit.take(500).await;
+        let (rate_limit, began) = (RateLimit::new(Some(1_000)), Instant::now());
+        rate_limit.take(500, Some(1 << 30)).await;
         assert_eq!(began.elapsed(), Duration::ZERO, "the first goes at once");
-        tokio::join!(rate_limit.take(1_000), rate_limit.take(250));
+        tokio::join!(rate_limit.take(1_000, None), rate_limit.take(250, None));
         assert_eq!(began.elapsed().as_millis(), 1_500, "500 and 1,000 bytes are before the last");
         tokio::time::sleep(Duration::from_secs(60)).await;
         let again = Instant::now();
-        rate_limit.take(2_000).await;
-        rate_limit.take(1).await;
+        rate_limit.take(2_000, None).await;
+        rate_limit.take(1, None).await;
         assert_eq!(again.elapsed().as_millis(), 2_000);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn without_a_setting_transfers_take_half_of_a_fast_link() {
+        for (link, seconds) in [(None, 16), (Some(1 << 20), 16), (Some(128 << 20), 16), (Some(1 << 30), 2)] {
+            let rate_limit = RateLimit::new(None);
+            let began = Instant::now();
+            rate_limit.take(1 << 30, link).await;
+            rate_limit.take(1, link).await;
+            assert_eq!(began.elapsed().as_secs(), seconds, "{link:?}");
+        }
     }
 }

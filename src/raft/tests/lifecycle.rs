@@ -118,7 +118,7 @@ async fn a_replica_gets_entries_if_they_are_smaller_than_a_snapshot() {
 #[tokio::test(start_paused = true)]
 async fn a_break_of_the_connection_delays_a_snapshot_and_does_not_restart_it() {
     // Sending the snapshot takes ten seconds.
-    let config = RaftConfig { snapshot_bytes_per_s: 300_000, ..frugal() };
+    let config = RaftConfig { snapshot_bytes_per_s: Some(300_000), ..frugal() };
     let mut world = World::with_group(1, config).await;
     for n in 0..300 {
         world.write(&format!("key{n}"), "x".repeat(10_000)).await;
