@@ -8,6 +8,7 @@
 //! |---|---|
 //! | this one | the traits, and what goes through them |
 //! | `extent` | which entries exist, and which changes are refused; the same for all engines |
+//! | `usage` | what the log takes, and who holds its oldest segment |
 //! | [`segments`] | the log on disk |
 //! | [`memory`] | the log in memory, also as the simulated disk of tests |
 //! | [`snapshots`] | the snapshots, on disk and in memory |
@@ -33,8 +34,10 @@ pub mod segments;
 pub mod snapshots;
 #[cfg(test)]
 mod testing;
+mod usage;
 mod waits;
 
+pub use usage::{Holder, LogUsage};
 pub use waits::DiskWait;
 
 use bytes::Bytes;
@@ -129,6 +132,14 @@ impl Recovered {
     pub fn purged_upto(&self) -> Option<u64> {
         self.purged.as_ref().map(|(upto, _)| *upto)
     }
+
+    /// About how many bytes the entries after a snapshot have. A start replays them.
+    #[must_use]
+    pub fn bytes_after(&self, snapshot: Option<u64>) -> u64 {
+        let unloaded: u64 = self.unloaded.iter().map(|(_, bytes)| bytes).sum();
+        let after = self.entries.range(snapshot.map_or(0, |index| index + 1)..);
+        unloaded + after.map(|(_, entry)| entry.len() as u64).sum::<u64>()
+    }
 }
 
 /// Passes the result of a record to its callback. A failed record that has none is logged.
@@ -159,6 +170,9 @@ pub trait LogEngine: NodeMeta {
     /// # Errors
     /// When the stored bytes are damaged or cannot be read. The error names the place.
     fn recover(&self) -> io::Result<BTreeMap<(PartitionId, ReplicaId), Recovered>>;
+
+    /// What the log takes. Visits each replica, but waits for no disk. Records that are not durable yet may be left out.
+    fn usage(&self) -> LogUsage;
 
     /// How long the log has been waiting for its disk.
     fn disk_wait(&self) -> DiskWait;

@@ -15,8 +15,8 @@
 //! * everything follows from the order of calls and the given seeds.
 
 use super::{
-    DiskWait, EntryBytes, LogEngine, NodeMeta, OnDurable, OnRead, Record, Recovered, ReplicaKey, extent::Extent,
-    report, waits::Waits,
+    DiskWait, EntryBytes, Holder, LogEngine, LogUsage, NodeMeta, OnDurable, OnRead, Record, Recovered, ReplicaKey,
+    extent::Extent, report, waits::Waits,
 };
 use bytes::Bytes;
 use meridian_base::{
@@ -41,25 +41,42 @@ use tokio::{
 /// Most records that may wait for a simulated disk. If there are more, the test has not started the disk's task.
 pub const QUEUE_RECORDS: usize = 1 << 20;
 
+/// The oldest of this many parts of the log stands for the oldest segment.
+const SEGMENTS: u64 = 4;
+
 /// One replica's log.
 #[derive(Clone, Debug, Default)]
 struct Replica {
     extent: Extent,
     content: Recovered,
+    /// For each entry, how many bytes of entries the disk had got before it.
+    positions: VecDeque<u64>,
+    /// Bytes of the entries.
+    bytes: u64,
     /// Index of an entry that is damaged.
     damaged: Option<u64>,
 }
 
 impl Replica {
-    fn apply(&mut self, record: &Record) -> io::Result<()> {
+    /// Applies a record, and adds the bytes of its entries to `written`.
+    fn apply(&mut self, record: &Record, written: &mut u64) -> io::Result<()> {
         let removed = self.extent.admit(record)?;
         self.damaged = self.damaged.filter(|index| !removed.contains(index));
         for index in removed {
-            self.content.entries.remove(&index);
+            self.bytes -= self.content.entries.remove(&index).map_or(0, |entry| entry.len() as u64);
+            match record {
+                Record::Truncate { .. } => self.positions.pop_back(),
+                _ => self.positions.pop_front(),
+            };
         }
         match record {
             Record::Append { first, entries } => {
-                self.content.entries.extend((*first..).zip(entries.iter().map(EntryBytes::joined)))
+                self.content.entries.extend((*first..).zip(entries.iter().map(EntryBytes::joined)));
+                for entry in entries {
+                    self.positions.push_back(*written);
+                    *written += entry.count() as u64;
+                    self.bytes += entry.count() as u64;
+                }
             }
             Record::Vote(vote) => self.content.vote = Some(vote.clone()),
             Record::Truncate { .. } => {}
@@ -81,6 +98,8 @@ struct Waiting {
 #[derive(Default)]
 struct Disk {
     durable: BTreeMap<ReplicaKey, Replica>,
+    /// Bytes of all entries that have ever become durable.
+    written: u64,
     meta: BTreeMap<String, Bytes>,
     waiting: VecDeque<Waiting>,
     /// Set if the next sync is to fail.
@@ -96,6 +115,12 @@ struct Disk {
     /// What is on the disk without the page cache. Set only with a planted bug: a sync had failed, and the node started
     /// again without writing the records of that sync again.
     without_page_cache: Option<BTreeMap<ReplicaKey, Replica>>,
+}
+
+impl Disk {
+    fn apply(&mut self, key: ReplicaKey, record: &Record) -> io::Result<()> {
+        self.durable.entry(key).or_default().apply(record, &mut self.written)
+    }
 }
 
 /// A sync has failed. Until a crash nothing is written and no callback runs.
@@ -184,7 +209,8 @@ impl MemoryLog {
     #[must_use]
     pub fn copy(&self) -> Self {
         let disk = self.disk.lock();
-        let copy = Disk { durable: disk.durable.clone(), meta: disk.meta.clone(), ..Disk::default() };
+        let copy =
+            Disk { durable: disk.durable.clone(), written: disk.written, meta: disk.meta.clone(), ..Disk::default() };
         Self { disk: Mutex::new(copy), immediate: self.immediate, ..Self::immediate() }
     }
 
@@ -251,7 +277,7 @@ impl MemoryLog {
         let batch: Vec<Waiting> = disk.waiting.drain(..count).collect();
         let mut outcomes = Vec::with_capacity(batch.len());
         for Waiting { key, record, done } in batch {
-            outcomes.push((key, disk.durable.entry(key).or_default().apply(&record), done));
+            outcomes.push((key, disk.apply(key, &record), done));
         }
         drop(disk);
         for (key, result, done) in outcomes {
@@ -342,7 +368,7 @@ impl MemoryLog {
         };
         for (key, record) in survivors {
             // A record that cannot follow those before it would have been refused without the crash too.
-            let _ = disk.durable.entry(key).or_default().apply(&record);
+            let _ = disk.apply(key, &record);
         }
         drop(disk);
         drop(dones); // After the lock is released: dropping a callback may run any code.
@@ -384,7 +410,7 @@ impl LogEngine for MemoryLog {
         let key = (group, replica);
         let mut disk = self.disk.lock();
         if self.immediate {
-            let result = disk.durable.entry(key).or_default().apply(&record);
+            let result = disk.apply(key, &record);
             drop(disk);
             report(key, result, done);
             return;
@@ -408,12 +434,27 @@ impl LogEngine for MemoryLog {
             let mut known = disk.durable.get(&key).map_or_else(Cow::default, Cow::Borrowed);
             for waiting in disk.waiting.iter().filter(|waiting| waiting.key == key) {
                 // A refused record changes nothing.
-                let _ = known.to_mut().apply(&waiting.record);
+                let _ = known.to_mut().apply(&waiting.record, &mut 0);
             }
             let live = indexes.map_while(|index| known.content.entries.get(&index));
             within(live, bytes_max).cloned().collect()
         };
         done(Ok(entries));
+    }
+
+    /// As of a log on disk that is compacted as soon as half of it is dead.
+    fn usage(&self) -> LogUsage {
+        let disk = self.disk.lock();
+        let live_bytes = disk.durable.values().map(|replica| replica.bytes).sum();
+        let start = disk.durable.values().filter_map(|replica| replica.positions.front()).min();
+        let start = start.copied().unwrap_or(disk.written);
+        let limit = start + (disk.written - start) / SEGMENTS;
+        let holder = |(&(group, replica), log): (&ReplicaKey, &Replica)| {
+            let last = log.positions.partition_point(|position| *position <= limit).checked_sub(1)?;
+            Some(Holder { group, replica, upto: log.extent.live.start + last as u64, live_bytes: log.bytes })
+        };
+        let oldest = disk.durable.iter().filter_map(holder).collect();
+        LogUsage { file_bytes: (disk.written - start).min(2 * live_bytes), live_bytes, oldest }
     }
 
     fn disk_wait(&self) -> DiskWait {
@@ -430,7 +471,7 @@ impl LogEngine for MemoryLog {
         let mut disk = self.disk.lock();
         for replica in disk.durable.values_mut().filter(|_| planted(Bug::DamageTakenForTornTail)) {
             if let Some(from) = replica.damaged.take() {
-                replica.apply(&Record::Truncate { from })?;
+                replica.apply(&Record::Truncate { from }, &mut 0)?;
             }
         }
         if let Some((key, index)) = disk.durable.iter().find_map(|(key, replica)| Some((*key, replica.damaged?))) {

@@ -205,7 +205,7 @@ proptest! {
             if n >= synced {
                 possible.push(model.clone().map(|replica| replica.content));
             }
-            let _ = model[usize::from(*at == B)].apply(record);
+            let _ = model[usize::from(*at == B)].apply(record, &mut 0);
         }
         possible.push(model.map(|replica| replica.content));
         if all {

@@ -135,7 +135,7 @@ impl Files {
             }
             segments.push(1);
         }
-        let mut found = found.map_or_else(|| read::load(dir, &segments), Ok)?;
+        let mut found = found.map_or_else(|| read::load(dir, &segments, &Default::default()), Ok)?;
         let maybe_unsynced = std::mem::take(&mut found.maybe_unsynced);
         if !begun {
             lock.write_all_at(LOCK_CONTENT, 0)?;

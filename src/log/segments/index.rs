@@ -268,6 +268,12 @@ impl ReplicaIndex {
         self.stretches.iter().map(|stretch| stretch.bytes_before(limit)).sum()
     }
 
+    /// The highest index of an entry in a frame before `limit`.
+    pub(super) fn last_before(&self, limit: u64) -> Option<u64> {
+        let stretch = self.stretches.iter().rfind(|stretch| stretch.starts[0].1.frame < limit)?;
+        Some(stretch.border(stretch.starts.partition_point(|(_, location)| location.frame < limit)).index - 1)
+    }
+
     /// Notes that the first run of a stretch has been copied to the newest frame, which is at `to`.
     pub(super) fn move_run(&mut self, run: &Run, to: Location) {
         let position = self.position_of(run.indexes.start);

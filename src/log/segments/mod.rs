@@ -50,6 +50,7 @@ mod frame;
 #[doc(hidden)]
 pub mod fuzz;
 mod index;
+mod progress;
 mod queue;
 mod read;
 mod sync_times;
@@ -61,11 +62,12 @@ mod writer;
 mod tests;
 
 pub use files::SPARE_FILE;
+pub use progress::ScanProgress;
 pub use queue::{QUEUE_BYTES_MAX, SYNC_BYTES_MAX};
 pub use writer::SEGMENTS_KEPT;
 
 use super::{
-    DiskWait, LogEngine, NodeMeta, OnDurable, OnRead, Record, Recovered, ReplicaKey, inventory::Inventory,
+    DiskWait, LogEngine, LogUsage, NodeMeta, OnDurable, OnRead, Record, Recovered, ReplicaKey, inventory::Inventory,
     reserve::Reserve,
 };
 use bytes::Bytes;
@@ -135,7 +137,7 @@ impl Default for SegmentOptions {
 #[must_use]
 pub fn read_stopped(dir: &std::path::Path) -> (BTreeMap<(PartitionId, ReplicaId), Recovered>, Option<io::Error>) {
     let mut found = LogOnDisk::default();
-    let damage = read::segments(dir).and_then(|segments| found.read(dir, &segments)).err();
+    let damage = read::segments(dir).and_then(|segments| found.read(dir, &segments, &ScanProgress::default())).err();
     (found.all_recovered(), damage)
 }
 
@@ -145,6 +147,7 @@ pub struct SegmentLog {
     syncs: Arc<SyncTimes>,
     end: SyncedEnd,
     meta: Meta,
+    usage: Arc<Mutex<LogUsage>>,
     dir: PathBuf,
     writer: ThreadId,
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -196,8 +199,10 @@ impl SegmentLog {
         let end = files.end.clone();
         let writer =
             Writer::new((files, found), Arc::clone(&queue), Arc::clone(&meta), segment_bytes, on_fatal, control);
+        let usage = Arc::clone(&writer.usage);
+        writer.publish_usage();
         let thread = thread::Builder::new().name("log-writer".into()).spawn(move || writer.run())?;
-        Ok(Self { queue, syncs, end, meta, dir, writer: thread.thread().id(), thread: Mutex::new(Some(thread)) })
+        Ok(Self { queue, syncs, end, meta, usage, dir, writer: thread.thread().id(), thread: Mutex::new(Some(thread)) })
     }
 
     /// How long the last writes took.
@@ -244,6 +249,10 @@ impl LogEngine for SegmentLog {
 
     fn recover(&self) -> io::Result<BTreeMap<ReplicaKey, Recovered>> {
         self.queue.take_recovered().map_or_else(|| self.push_and_wait(Job::Recover), Ok)
+    }
+
+    fn usage(&self) -> LogUsage {
+        self.usage.lock().clone()
     }
 
     fn disk_wait(&self) -> DiskWait {

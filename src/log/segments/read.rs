@@ -23,6 +23,7 @@ use super::{
     super::{Recovered, ReplicaKey},
     frame::{Change, FrameHead, HEAD_BYTES, Item, SegmentHead, items},
     index::{Location, SmallValue, SmallValues},
+    progress::ScanProgress,
 };
 use bytes::Bytes;
 use meridian_base::plant::{Bug, planted};
@@ -101,9 +102,11 @@ pub(super) fn segments(dir: &Path) -> io::Result<Vec<u64>> {
 ///
 /// # Errors
 /// When they cannot be read, or bytes that were synced have changed. The error names the place.
-pub(super) fn load(dir: &Path, segments: &[u64]) -> io::Result<LogOnDisk> {
+pub(super) fn load(dir: &Path, segments: &[u64], progress: &ScanProgress) -> io::Result<LogOnDisk> {
     let mut found = LogOnDisk::default();
-    found.read(dir, segments).map(|()| found)
+    found.read(dir, segments, progress)?;
+    progress.finish();
+    Ok(found)
 }
 
 /// The segments that may hold frames of a failed sync. Only frames of the last sync can be affected, since the next
@@ -117,11 +120,15 @@ fn maybe_unsynced(before: Option<SegmentBytes>, mut last: SegmentBytes, end: u64
 
 impl LogOnDisk {
     /// Applies all frames of `segments`. After an error, those before the damage are applied.
-    pub(super) fn read(&mut self, dir: &Path, segments: &[u64]) -> io::Result<()> {
+    pub(super) fn read(&mut self, dir: &Path, segments: &[u64], progress: &ScanProgress) -> io::Result<()> {
+        for segment in segments {
+            progress.add_due(fs::metadata(path_of(dir, *segment))?.len());
+        }
         let mut before = None;
         for (i, segment) in segments.iter().enumerate() {
             let path = path_of(dir, *segment);
             let bytes = read(&path)?;
+            progress.add_done(bytes.len() as u64);
             let head = SegmentHead::decode(&bytes).map_err(|why| corrupt(dir, format!("{}: {why}", path.display())))?;
             if i == 0 {
                 (self.id, self.next) = (head.id, head.first);

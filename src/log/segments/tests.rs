@@ -256,7 +256,7 @@ fn a_log_without_entries_does_not_grow() {
         }
         log.recover().unwrap(); // Waits until the writer has cleaned up.
         let path = dir.path().join("log");
-        let found = read::load(&path, &read::segments(&path).unwrap()).unwrap();
+        let found = read::load(&path, &read::segments(&path).unwrap(), &Default::default()).unwrap();
         assert!(found.meta.contains_key("once"), "{n}");
     }
     let segments = read::segments(&dir.path().join("log")).unwrap();
@@ -378,7 +378,8 @@ fn a_torn_end_is_truncated_and_damage_before_it_is_refused() {
     let segment = read::path_of(&dir.path().join("log"), 1);
     let mut whole = fs::read(&segment).unwrap();
     // Where the last frame begins, which was written when the log was closed.
-    let end = usize::try_from(read::load(&dir.path().join("log"), &[1]).unwrap().end).unwrap() - frame::HEAD_BYTES;
+    let end = usize::try_from(read::load(&dir.path().join("log"), &[1], &Default::default()).unwrap().end).unwrap()
+        - frame::HEAD_BYTES;
     whole.extend([0; 1_000]);
     let entry = |n: u64| {
         let text = format!("e{n}");

@@ -2,6 +2,7 @@
 
 use super::{
     files,
+    progress::ScanProgress,
     read::{self, AllRecovered, LogOnDisk, ReplicaOnDisk},
     synced_end::LogEnd,
 };
@@ -20,7 +21,7 @@ impl UnopenedLog {
     ///
     /// # Errors
     /// When the directory is in use, cannot be read, or holds damaged bytes. The error names the place.
-    pub fn read(dir: &Path) -> io::Result<Option<Self>> {
+    pub fn read(dir: &Path, progress: &ScanProgress) -> io::Result<Option<Self>> {
         if !dir.is_dir() && dir.try_exists().is_ok() {
             return Ok(None);
         }
@@ -30,7 +31,7 @@ impl UnopenedLog {
         if segments.is_empty() {
             return Ok(None);
         }
-        Ok(Some(Self { lock, found: read::load(dir, &segments)? }))
+        Ok(Some(Self { lock, found: read::load(dir, &segments, progress)? }))
     }
 
     /// Its id and length.

@@ -5,7 +5,7 @@
 use super::Process;
 use crate::StartError;
 use meridian_log::{
-    segments::{SyncedEnd, UnopenedLog},
+    segments::{ScanProgress, SyncedEnd, UnopenedLog},
     snapshots::FileSnapshots,
 };
 use meridian_node::identity::{
@@ -62,7 +62,8 @@ impl OwnerWriter {
 /// Reads the log, and checks that all parts belong together. Changes no file. Returns the log, if there is one.
 pub(crate) fn check(data: &DataDir, identity: &Identity, map: &Map) -> Result<Option<UnopenedLog>, StartError> {
     let [_, log_folder, snapshots_folder] = data.folders();
-    let log = UnopenedLog::read(&log_folder.path).map_err(StartError::at(&log_folder.path))?;
+    let log =
+        UnopenedLog::read(&log_folder.path, &ScanProgress::default()).map_err(StartError::at(&log_folder.path))?;
     let snapshots = match snapshots_folder.path.is_dir() {
         true => snapshot_indexes(&FileSnapshots::for_reading(snapshots_folder.path.clone())),
         false => Ok(Default::default()),

@@ -100,7 +100,7 @@ fn traced(dir: &Path, rounds: u64) -> (Vec<Op>, Vec<Everything>) {
 }
 
 fn read_only(dir: &Path) -> io::Result<Everything> {
-    let found = read::load(dir, &read::segments(dir)?)?;
+    let found = read::load(dir, &read::segments(dir)?, &Default::default())?;
     Ok(without_hints(found.all_recovered()))
 }
 
@@ -259,7 +259,7 @@ fn every_changed_bit_of_what_was_synced_is_found() {
     let (_, states) = traced(written.path(), 20);
     let dir = written.path();
     let segments = read::segments(dir).unwrap();
-    let end = usize::try_from(read::load(dir, &segments).unwrap().end).unwrap();
+    let end = usize::try_from(read::load(dir, &segments, &Default::default()).unwrap().end).unwrap();
     let mut refused = 0;
     for segment in &segments {
         let path = read::path_of(dir, *segment);

@@ -14,7 +14,7 @@ mod tests;
 pub use compaction::SEGMENTS_KEPT;
 
 use super::{
-    super::{OnDurable, OnRead, Record, ReplicaKey, report},
+    super::{Holder, LogUsage, OnDurable, OnRead, Record, ReplicaKey, report},
     files::Files,
     frame,
     index::{ReplicaIndex, SmallValue},
@@ -54,6 +54,7 @@ pub(super) struct Writer {
     hints: BTreeMap<ReplicaKey, Bytes>,
     compaction: Compaction,
     reader: Reader,
+    pub(super) usage: Arc<Mutex<LogUsage>>,
     on_fatal: fn(&io::Error),
     control: Option<Arc<Control>>,
     failed: bool,
@@ -95,6 +96,7 @@ impl Writer {
             hints: BTreeMap::new(),
             compaction: Compaction::default(),
             reader: Reader::default(),
+            usage: Arc::default(),
             on_fatal,
             control,
             failed: false,
@@ -279,7 +281,22 @@ impl Writer {
         if self.files.len() >= self.segment_bytes {
             self.begin_segment()?;
         }
+        self.publish_usage();
         self.end_segment_early()
+    }
+
+    pub(super) fn publish_usage(&self) {
+        let runs = self.replicas.values().flat_map(ReplicaIndex::oldest_runs);
+        let start = runs.map(|run| run.location.frame).min().unwrap_or(0);
+        let limit = self.files.segments.values().copied().find(|first| *first > start).unwrap_or(u64::MAX);
+        let file_bytes = (self.files.segments.len() as u64 - 1) * self.segment_bytes + self.files.len();
+        let mut usage = LogUsage { file_bytes, ..LogUsage::default() };
+        for (&(group, replica), index) in &self.replicas {
+            let live_bytes = index.live_bytes(u64::MAX);
+            usage.live_bytes += live_bytes;
+            usage.oldest.extend(index.last_before(limit).map(|upto| Holder { group, replica, upto, live_bytes }));
+        }
+        *self.usage.lock() = usage;
     }
 
     fn begin_segment(&mut self) -> io::Result<()> {
@@ -317,7 +334,7 @@ impl Writer {
     /// Reads the whole log, and adds the commit hints that have not been written.
     fn read_back(&self) -> io::Result<AllRecovered> {
         let segments: Vec<u64> = self.files.segments.keys().copied().collect();
-        let mut found = read::load(&self.files.dir, &segments)?.all_recovered();
+        let mut found = read::load(&self.files.dir, &segments, &Default::default())?.all_recovered();
         for (key, hint) in &self.hints {
             found.entry(*key).or_default().committed = Some(hint.clone());
         }
