@@ -89,3 +89,10 @@ tests:
       - { series: 'meridian_host_fault{kind="owner_unwritten"}', values: "1x10" }
     promql_expr_test:
       - { eval_time: 10m, expr: *found, exp_samples: [{ labels: '{alertname="MeridianOwnerUnwritten",kind="owner_unwritten"}', value: 1 }] }
+  - name: the certificate of a client expires, and is replaced
+    interval: 1m
+    input_series:
+      - { series: 'meridian_client_certificate_expires_seconds', values: "1000000x5 +Inf +Inf +Inf +Inf +Inf" }
+    promql_expr_test:
+      - { eval_time: 5m, expr: *found, exp_samples: [{ labels: '{alertname="MeridianClientCertificateExpires"}', value: 1 }] }
+      - { eval_time: 10m, expr: *found, exp_samples: [] }

@@ -117,6 +117,8 @@ async fn serve_connection(
     if origin.caller == Caller::Node {
         newcomer.recognize();
     }
+    // This port accepts no other certificates than those of nodes.
+    let _in_use = connection.certificate().and_then(|shown| kv.0.client_certificates.note(shown, from, true));
     let origin = Arc::new(origin);
     let service = service_fn(|request: Request<Incoming>| {
         let client = Span::of_client(|name| request.headers().get(name)?.to_str().ok());

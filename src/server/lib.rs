@@ -364,6 +364,7 @@ async fn start_process(
         audit: process::audit::Audit::default(),
         switches: std::sync::OnceLock::new(),
         newcomers: port::newcomers::Newcomers::default(),
+        client_certificates: host::clients::ClientCertificates::default(),
         published_at: tokio::sync::Mutex::default(),
         passwords: passwords::Passwords::default(),
         identity: tokio::sync::Mutex::new(identity),

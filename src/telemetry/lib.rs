@@ -141,6 +141,9 @@ catalogue! {
     RAFT_LOG_LAG_ENTRIES: gauge = "meridian_raft_log_lag_entries";
     /// Time until the certificate of this node or its CA expires; negative afterwards. Only nodes with `tls.dir` have it.
     CERTIFICATE_EXPIRES_SECONDS: gauge = "meridian_certificate_expires_seconds";
+    /// Time until the first certificate expires that a client uses at this node; infinite if there is none. Only nodes with
+    /// `tls.dir` have it.
+    CLIENT_CERTIFICATE_EXPIRES_SECONDS: gauge = "meridian_client_certificate_expires_seconds";
     /// 1 while this node has a fault in its surroundings, by the `kind` of its finding.
     HOST_FAULT: gauge = "meridian_host_fault";
     /// File descriptors in use.

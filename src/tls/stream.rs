@@ -19,6 +19,15 @@ pub enum Stream {
     Tls(Box<TlsStream<ReadAhead>>),
 }
 
+impl Stream {
+    /// The certificate that the other end has shown, in DER. The handshake has checked it.
+    #[must_use]
+    pub fn peer_certificate(&self) -> Option<&[u8]> {
+        let Self::Tls(stream) = self else { return None };
+        Some(stream.get_ref().1.peer_certificates()?.first()?)
+    }
+}
+
 /// Calls a method of the stream inside.
 macro_rules! inner {
     ($stream:expr, $method:ident($($argument:expr),*)) => {

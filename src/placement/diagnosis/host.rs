@@ -20,6 +20,7 @@ impl Kind {
             Self::DescriptorsLow => "few file descriptors left",
             Self::CertificateExpired => "an expired certificate",
             Self::CertificateExpires => "a certificate that expires soon",
+            Self::ClientCertificateExpires => "a client whose certificate expires soon",
             Self::TlsFilesUnusable => "TLS files that cannot be used",
             Self::WildcardCertificate => "a wildcard certificate",
             Self::WildcardsAccepted => "a setting that makes wildcard certificates count as nodes",
@@ -82,6 +83,10 @@ const fn advice(fault: Kind) -> (&'static str, &'static str) {
         Kind::DescriptorsLow => (MORE_FILES, ""),
         Kind::CertificateExpired => (RENEW, "Programs that check it cannot connect"),
         Kind::CertificateExpires => (RENEW, ""),
+        Kind::ClientCertificateExpires => (
+            "Give the program a new one from `meridian cert renew DIR --keep-ca`, and restart it",
+            "With an expired certificate it cannot connect again",
+        ),
         Kind::TlsFilesUnusable => ("Correct them before the next restart", "The earlier files stay in use until then"),
         Kind::WildcardCertificate => (
             "Give all nodes certificates with the exact name",

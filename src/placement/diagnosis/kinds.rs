@@ -181,6 +181,9 @@ kinds! {
     /// The certificate of a node or its CA expires within two weeks.
     CertificateExpires = "certificate_expires", "security.md#renew-certificates",
         Warning => alert("MeridianCertificateExpires", "0s");
+    /// A certificate that a client uses expires within two weeks, or has expired. Only administrators see this.
+    ClientCertificateExpires = "client_certificate_expires", "security.md#certificates-of-clients",
+        Warning => alert("MeridianClientCertificateExpires", "0s");
     /// A node uses its earlier TLS files, and would not start with the current ones.
     TlsFilesUnusable = "tls_files_unusable", "security.md#renew-certificates",
         Warning => alert("MeridianTlsFilesUnusable", "5m");

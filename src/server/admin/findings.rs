@@ -6,7 +6,10 @@ use super::{backups, crossings, restores, upgrade};
 use crate::{Process, access::Sender};
 use meridian_base::{error::Error, key::NodeId};
 use meridian_node::{self as node, Node};
-use meridian_placement::diagnosis::{Diagnosis, Finding, Kind};
+use meridian_placement::{
+    access::ALL,
+    diagnosis::{Diagnosis, Finding, Kind},
+};
 use meridian_proto::v1;
 use meridian_telemetry as telemetry;
 use metrics::gauge;
@@ -20,6 +23,9 @@ const PUBLISHED_FOR: Duration = Duration::from_secs(1);
 pub(crate) fn gather(process: &Process, node: &Node, sender: &Sender, lost: &BTreeSet<NodeId>) -> Diagnosis {
     let map = node.routing().map();
     let mut found = node::diagnose(node, lost);
+    if !sender.administers(ALL) {
+        found.findings.retain(|finding| finding.kind != Kind::ClientCertificateExpires);
+    }
     found.findings.extend(restores::findings(&map, sender));
     found.findings.extend(backups::findings(&map, sender, node.now_ms()));
     found.findings.extend(crossings::findings(map.users(), &node.unknown_etcd_names(), sender));

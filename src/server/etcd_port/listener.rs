@@ -97,6 +97,8 @@ async fn serve_connection(
         Caller::Node => Proof::Certificate,
         Caller::Plain | Caller::Encrypted => certificate.as_deref().and_then(rights::user_of).unwrap_or_default(),
     };
+    let is_node = caller == Caller::Node;
+    let _in_use = certificate.as_deref().and_then(|shown| process.client_certificates.note(shown, from, is_node));
     if certificate.is_some() {
         newcomer.recognize();
     } else if caller == Caller::Plain || process.accepts_anonymous() {

@@ -3,9 +3,12 @@
 //! A node that has had a wildcard certificate accepts such certificates until every node has told that it has none. So the
 //! nodes can get exact certificates one after the other, with or without restarts.
 
-use super::{Faults, blocking};
+use super::{
+    Faults, blocking,
+    clients::{EXPIRES_SOON_S, expires_within},
+};
 use crate::{Process, access::encryption::WILDCARDS_FILE};
-use meridian_base::words::counted;
+use meridian_env::Clock as _;
 use meridian_placement::diagnosis::{Kind, NodeFacts};
 use meridian_telemetry as telemetry;
 use meridian_tls::{Certificates, LOOK_EVERY};
@@ -13,9 +16,6 @@ use meridian_transport::security::NO_CERTIFICATE;
 use std::{fs, io, path::Path, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-const DAY_S: i64 = 24 * 3_600;
-/// A certificate that ends within this time is reported.
-const EXPIRES_SOON_S: i64 = 14 * DAY_S;
 /// Files that cannot be used are read again after this time, and reported only then: somebody may be copying them.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
@@ -34,13 +34,14 @@ impl Check {
         if self.read_at.is_none_or(|at| at.elapsed() >= pause) {
             self.read_at = Some(Instant::now());
             match process.security.certificates() {
-                Some(certificates) => self.reload(Arc::clone(certificates)).await,
+                Some(certificates) => self.reload(process, Arc::clone(certificates)).await,
                 None if process.security.requires_tls() => tracing::error!("{NO_CERTIFICATE}"),
                 None => {}
             }
         }
         let Some(certificates) = process.security.certificates() else { return Faults::new() };
         let mut faults = dates(certificates);
+        faults.extend(process.client_certificates.look((meridian_env::clock().wall_ms() / 1_000).cast_signed()));
         if let [Some(error), Some(_)] = &self.errors {
             faults.push((Kind::TlsFilesUnusable, error.clone()));
         }
@@ -56,10 +57,13 @@ impl Check {
         faults
     }
 
-    async fn reload(&mut self, certificates: Arc<Certificates>) {
+    async fn reload(&mut self, process: &Process, certificates: Arc<Certificates>) {
         let reloaded = blocking(move || certificates.reload()).await.flatten();
         match &reloaded {
-            Ok(true) => tracing::info!("new connections use the new TLS files"),
+            Ok(true) => {
+                tracing::info!("new connections use the new TLS files");
+                process.client_certificates.replace_those_of_nodes();
+            }
             Err(error) if self.errors[0].as_ref() != Some(error) => {
                 tracing::error!(%error, "the new TLS files cannot be used; the old ones stay in use");
             }
@@ -104,15 +108,10 @@ fn dates(certificates: &Certificates) -> Faults {
     if let Some((expiry, left_s)) = expiry.zip(certificates.expires_in()) {
         metrics::gauge!(telemetry::CERTIFICATE_EXPIRES_SECONDS).set(left_s as f64);
         let which = if expiry.is_of_ca { "the CA in ca.crt" } else { "a certificate in tls.crt" };
-        faults.extend(match left_s {
-            ..0 => Some((Kind::CertificateExpired, format!("{which} has expired"))),
-            0..DAY_S => Some((Kind::CertificateExpires, format!("{which} expires within a day"))),
-            DAY_S..EXPIRES_SOON_S => Some((
-                Kind::CertificateExpires,
-                format!("{which} expires within {}", counted(left_s / DAY_S + 1, "day")),
-            )),
-            _ => None,
-        });
+        if left_s < EXPIRES_SOON_S {
+            let kind = if left_s < 0 { Kind::CertificateExpired } else { Kind::CertificateExpires };
+            faults.push((kind, format!("{which} {}", expires_within(left_s))));
+        }
     }
     faults
 }

@@ -6,6 +6,7 @@
 //! Invariant: a check that cannot be made is a fault.
 
 mod certificates;
+pub(crate) mod clients;
 mod descriptors;
 pub(crate) mod memory;
 mod names;

@@ -211,6 +211,13 @@ impl Connection<net::Stream> {
     }
 }
 
+impl Connection<Stream> {
+    /// The certificate that the client has shown, in DER.
+    pub(crate) fn certificate(&self) -> Option<&[u8]> {
+        self.stream.get_ref().peer_certificate()
+    }
+}
+
 impl<S> Connection<S> {
     fn check(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         if !self.dead && self.killed.as_mut().poll(cx).is_ready() {

@@ -144,6 +144,7 @@ pub(crate) struct Process {
     pub(super) changes: Arc<finished::PastChanges>,
     pub(super) audit: Audit,
     pub(super) newcomers: Newcomers,
+    pub(super) client_certificates: crate::host::clients::ClientCertificates,
     /// When the metrics of the whole cluster were set.
     pub(super) published_at: tokio::sync::Mutex<Option<tokio::time::Instant>>,
     pub(super) passwords: crate::passwords::Passwords,

@@ -177,6 +177,12 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.instance }} or its CA expires in {{ $value | humanizeDuration }}"
           description: "`meridian cert renew` makes a new one. Nodes read it without a restart."
+      - alert: MeridianClientCertificateExpires
+        expr: meridian_client_certificate_expires_seconds < 14 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: "The certificate of a client of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          description: "`meridian cluster doctor` names the client. Give it a new certificate, and restart it."
       - alert: MeridianFilesLost
         expr: meridian_host_fault{kind="files_lost"} == 1
         labels: { severity: critical }

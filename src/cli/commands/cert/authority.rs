@@ -98,6 +98,17 @@ impl Authority {
         self.sign(params, now)
     }
 
+    /// The user of a certificate that [`Self::issue_to_user`] has made. For any other, a renewal would not keep what it says.
+    pub(super) fn user_of(&self, pem: &str) -> anyhow::Result<String> {
+        let certificate = parse(pem).context("it has no certificate in PEM")?.swap_remove(0);
+        let certificate = certificate.tbs_certificate();
+        ensure!(certificate.issuer().to_string() == format!("CN={}", name_of(&self.key)), "another CA has issued it");
+        let subject = certificate.subject().to_string();
+        let name = subject.strip_prefix("CN=").and_then(|name| user_name(name).ok());
+        let has_hosts = certificate.get_extension::<SubjectAltName>()?.is_some();
+        name.filter(|_| !has_hosts).with_context(|| format!("another program has made it, for {subject:?}"))
+    }
+
     fn sign(&self, mut params: CertificateParams, now: Duration) -> anyhow::Result<(String, String)> {
         ensure!(
             now < self.until,

@@ -1,5 +1,5 @@
-//! The files of `meridian cert`. They are written once, and no command replaces them but `cert renew`, with `--finish` or
-//! `--keep-ca`.
+//! The files of `meridian cert`. They are written once, and no command replaces them but `cert user`, and `cert renew` with
+//! `--finish` or `--keep-ca`.
 //!
 //! Invariants:
 //! * only the owner may read a private key;

@@ -11,8 +11,8 @@
 //! | `certs/users/NAME/` | the same files for a user who connects to etcd's port |
 //! | `certs/renewal/` | while the CA is replaced: the new CA key, and a folder for each step |
 //!
-//! The certificates of nodes are valid for 27 months, and the CA for ten years. `cert renew --keep-ca` makes new certificates of
-//! the same CA in the same folders. They can be copied to the nodes at any time and in any order.
+//! The certificates of nodes and users are valid for 27 months, and the CA for ten years. `cert renew --keep-ca` makes new
+//! certificates of the same CA in the same folders. They can be copied to their machines at any time and in any order.
 //!
 //! The CA is replaced in three steps. Nodes with the files of one step accept those with the files of the step
 //! before and after it, so the files can be copied to one node after the other while the cluster runs.
@@ -22,21 +22,27 @@
 
 mod authority;
 mod files;
+mod users;
 
-use crate::{failure::Failure, options::Format, output::Output};
+use crate::{
+    failure::Failure,
+    options::Format,
+    output::{Output, print_message},
+};
 use anyhow::{Context as _, bail};
 pub(crate) use authority::host_name;
 use authority::{Authority, Content, NODE, each_certificate, user_name};
 use clap::{Args, Subcommand};
 use files::{AUTHORITIES, CERTIFICATE, KEY, OF_NODE};
 use meridian_env::{Clock as _, SystemClock};
-use serde_json::json;
+use serde_json::{Value, json};
 use std::{
     fs,
     path::{Path, PathBuf},
     slice,
     time::Duration,
 };
+use users::Renewed;
 
 const CA_KEY: &str = "ca.key";
 /// Folder with the certificate that all nodes can share.
@@ -89,7 +95,7 @@ pub struct User {
 pub struct Renew {
     /// Folder of the CA
     dir: PathBuf,
-    /// Keep the CA, and only replace the certificates of the nodes in their folders: copy them to the nodes in any order
+    /// Keep the CA, and only replace the certificates of nodes and users in their folders: copy them in any order
     #[arg(long, conflicts_with = "finish")]
     keep_ca: bool,
     /// When all nodes have the files of the last step: use the new CA from now on, and delete the old one
@@ -106,7 +112,7 @@ pub fn run(command: &Command, output: &mut Output) -> Result<(), Failure> {
     match command {
         Command::New(args) => new(args, now, output),
         Command::Node(args) => node(args, now, output),
-        Command::User(args) => user(args, now, output),
+        Command::User(args) => users::run(args, now, output),
         Command::Renew(Renew { dir, finish: true, .. }) => finish(dir, output),
         Command::Renew(Renew { dir, keep_ca: true, .. }) => reissue(dir, now, output),
         Command::Renew(Renew { dir, .. }) => renew(dir, now, output),
@@ -162,6 +168,11 @@ pub(crate) fn folder_for(dir: &Path, name: &String) -> anyhow::Result<Option<Pat
     Ok((!dir.join(CA_KEY).try_exists()?).then(|| dir.join(NODES)))
 }
 
+/// The folder with the certificates of users, if there are any.
+pub(crate) fn folder_of_users(dir: &Path) -> Option<PathBuf> {
+    users::folders(dir).is_ok_and(|folders| !folders.is_empty()).then(|| dir.join(USERS))
+}
+
 /// Makes the CA and the certificates that are missing for these hosts. An interruption leaves no incomplete folder in `dir`.
 pub(crate) fn provide(dir: &Path, names: &[String]) -> anyhow::Result<()> {
     let (now, partial) = (Duration::from_millis(SystemClock.wall_ms()), dir.with_extension("partial"));
@@ -197,25 +208,6 @@ fn files_of_new_ca(dir: &Path, names: &[String], now: Duration) -> anyhow::Resul
     Ok(new)
 }
 
-fn user(User { dir, name }: &User, now: Duration, output: &mut Output) -> Result<(), Failure> {
-    let (folder, renewal) = (dir.join(USERS).join(name), dir.join(RENEWAL));
-    // From the first step of a renewal on, nodes accept both CAs, and from the last one on only the new one.
-    let (authority, certificates) = if files::exist(&files_of_renewal(&renewal))? {
-        let both = files::read(&renewal.join(STEPS[0]).join(AUTHORITIES))?;
-        (Authority::read(&files::read(&renewal.join(CA_KEY))?, &both)?, both)
-    } else {
-        read_authority(dir)?
-    };
-    let new = files::of_node(&folder, &authority.issue_to_user(name, now)?, &certificates);
-    if files::exist(&OF_NODE.map(|file| folder.join(file)))? {
-        new.iter().try_for_each(|(path, content)| files::rewrite(path, content))?;
-    } else {
-        files::write(&new)?;
-    }
-    print_for(slice::from_ref(&folder), Content { names: vec![name.clone()], ..content(&folder)? }, true, output)?;
-    advise(output, &format!("next: meridian user add {name} --write _etcd"))
-}
-
 /// Replaces the certificates that the CA has issued by new ones with the same names.
 fn reissue(dir: &Path, now: Duration, output: &mut Output) -> Result<(), Failure> {
     let (authority, _) = read_authority(dir)?;
@@ -225,8 +217,46 @@ fn reissue(dir: &Path, now: Duration, output: &mut Output) -> Result<(), Failure
         files::rewrite(&folder.join(KEY), &key)?;
         files::rewrite(&folder.join(CERTIFICATE), &certificate)?;
     }
-    folders.iter().try_for_each(|folder| print(slice::from_ref(folder), true, output))?;
-    advise(output, "next: copy each folder to its nodes again, in any order; they use the new files within a minute")
+    let users = users::renew(dir, now)?;
+    // Scripts copy the folders in this output to nodes, so those of users are not among them.
+    for (place, folder) in folders.iter().enumerate() {
+        if place == 0 && output.format == Format::Json {
+            let mut object = to_json(slice::from_ref(folder), &content(folder)?, true);
+            object["users"] = users.iter().map(user_to_json).collect();
+            output.json(&object)?;
+        } else {
+            print(slice::from_ref(folder), true, output)?;
+        }
+    }
+    advise(output, "next: copy each folder to its nodes again, in any order; they use the new files within a minute")?;
+    print_users(users, output)
+}
+
+fn user_to_json(Renewed { folder, result }: &Renewed) -> Value {
+    let folder = folder.display().to_string();
+    match result {
+        Ok(Content { names, until }) => json!({ "folder": folder, "name": names[0], "valid_until": until }),
+        Err(why) => json!({ "folder": folder, "error": why }),
+    }
+}
+
+/// Tells people which users have new certificates, and warns in all formats of those that have none.
+fn print_users(users: Vec<Renewed>, output: &mut Output) -> Result<(), Failure> {
+    let mut has_new = false;
+    for Renewed { folder, result } in users {
+        match result {
+            Ok(content) if output.format == Format::Table => {
+                print_for(&[folder], content, true, output)?;
+                has_new = true;
+            }
+            Ok(_) => {}
+            Err(why) => print_message(&format!("warning: {} was not renewed: {why}", folder.display())),
+        }
+    }
+    if has_new {
+        advise(output, "next: copy each user's folder to its programs, and restart them; `deploy` does not do this")?;
+    }
+    Ok(())
 }
 
 fn renew(dir: &Path, now: Duration, output: &mut Output) -> Result<(), Failure> {
@@ -262,8 +292,9 @@ fn renew(dir: &Path, now: Duration, output: &mut Output) -> Result<(), Failure> 
         output,
         "tokens stay valid; clients that name a CA file need the ca.crt of the first folder before the second",
     )?;
-    if dir.join(USERS).exists() {
-        advise(output, "users with certificates need new ones before the second folder: meridian cert user")?;
+    for folder in users::folders(dir)? {
+        let remedy = users::remedy(dir, &folder);
+        advise(output, &format!("before the second folder, {} needs a new certificate: {remedy}", folder.display()))?;
     }
     advise(output, &format!("at the end: meridian cert renew {} --finish", dir.display()))
 }
@@ -290,25 +321,26 @@ fn print(folders: &[PathBuf], changed: bool, output: &mut Output) -> Result<(), 
     print_for(folders, content(&folders[0])?, changed, output)
 }
 
-fn print_for(
-    folders: &[PathBuf],
-    Content { names, until }: Content,
-    changed: bool,
-    output: &mut Output,
-) -> Result<(), Failure> {
-    let folders: Vec<String> = folders.iter().map(|folder| folder.display().to_string()).collect();
+fn print_for(folders: &[PathBuf], content: Content, changed: bool, output: &mut Output) -> Result<(), Failure> {
+    let paths = paths_of(folders);
     match output.format {
-        Format::Json => {
-            output.json(&json!({ "changed": changed, "folders": folders, "names": names, "valid_until": until }))
-        }
-        Format::Plain => folders.iter().try_for_each(|folder| output.line(folder)),
+        Format::Json => output.json(&to_json(folders, &content, changed)),
+        Format::Plain => paths.iter().try_for_each(|path| output.line(path)),
         Format::Table => {
             let done = if changed { "wrote" } else { "nothing was changed, because there are certificates in" };
-            let date = until.split('T').next().unwrap_or_default();
-            output.sentence(&format!("{done} {}", folders.join(", ")))?;
-            output.sentence(&format!("valid until {date} for {}", names.join(", ")))
+            let date = content.until.split('T').next().unwrap_or_default();
+            output.sentence(&format!("{done} {}", paths.join(", ")))?;
+            output.sentence(&format!("valid until {date} for {}", content.names.join(", ")))
         }
     }
+}
+
+fn to_json(folders: &[PathBuf], Content { names, until }: &Content, changed: bool) -> Value {
+    json!({ "changed": changed, "folders": paths_of(folders), "names": names, "valid_until": until })
+}
+
+fn paths_of(folders: &[PathBuf]) -> Vec<String> {
+    folders.iter().map(|folder| folder.display().to_string()).collect()
 }
 
 /// Prints a sentence for people.

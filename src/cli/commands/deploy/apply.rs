@@ -85,6 +85,16 @@ fn check_further(fleet: &Fleet, files: &[Files], plan: &mut Plan) {
             ));
         }
     }
+    let has_other_certificate = |at: usize| {
+        let theirs = survey.facts[at].as_ref().ok().and_then(|facts| facts.files.get(CERTIFICATE));
+        theirs.is_some_and(|theirs| *theirs != digest(&files[at][CERTIFICATE]))
+    };
+    if let Some(users) =
+        cert::folder_of_users(&fleet.folder.certs()).filter(|_| survey.hosts().any(has_other_certificate))
+    {
+        plan.notes
+            .push(format!("only nodes get new certificates: copy those in {} to their programs", users.display()));
+    }
     if let Some(path) = survey.state.spec.backup.as_ref().and_then(|backup| backups::missing_file(fleet, backup)) {
         plan.notes.push(format!("{} is missing, so the host of the backups keeps its files", path.display()));
     }
