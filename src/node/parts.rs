@@ -266,6 +266,12 @@ impl Node {
         self.liveness.hearsay.label(node)
     }
 
+    /// The log and the snapshots of its replicas.
+    #[must_use]
+    pub fn storage(&self) -> &meridian_raft::Storage {
+        &self.replicas.raft.storage
+    }
+
     /// Sends and receives messages.
     #[must_use]
     pub const fn endpoint(&self) -> &Arc<Endpoint> {

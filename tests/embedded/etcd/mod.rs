@@ -9,5 +9,5 @@ mod port;
 mod requests;
 mod restores;
 mod stores;
-mod support;
+pub(crate) mod support;
 mod users;

@@ -18,7 +18,7 @@ use tonic::{Request, Status, Streaming, client::Grpc, transport::Channel};
 use tonic_prost::ProstCodec;
 
 /// Settings with the port.
-pub(super) fn with_port() -> NodeConfig {
+pub(crate) fn with_port() -> NodeConfig {
     NodeConfig { etcd_listen: vec!["127.0.0.1:0".parse().unwrap()], etcd_progress_ms: 200, ..NodeConfig::default() }
 }
 
@@ -93,20 +93,20 @@ pub(super) fn range(key: &str, range_end: &str) -> pb::RangeRequest {
     pb::RangeRequest { key: bytes(key), range_end: bytes(range_end), ..Default::default() }
 }
 
-pub(super) fn bytes(text: &str) -> Bytes {
+pub(crate) fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
 /// A client of one node.
 #[derive(Clone)]
-pub(super) struct Caller {
+pub(crate) struct Caller {
     pub(super) channel: Channel,
     /// Sent with each call.
-    pub(super) headers: Vec<(&'static str, String)>,
+    pub(crate) headers: Vec<(&'static str, String)>,
 }
 
 impl Caller {
-    pub(super) fn of(address: SocketAddr) -> Self {
+    pub(crate) fn of(address: SocketAddr) -> Self {
         Self { channel: lazy_channel(address), headers: Vec::new() }
     }
 
@@ -133,7 +133,7 @@ impl Caller {
         ))
     }
 
-    pub(super) async fn call<R: Message + Default + 'static>(
+    pub(crate) async fn call<R: Message + Default + 'static>(
         &self,
         method: Method,
         message: impl Message + 'static,
@@ -153,7 +153,7 @@ impl Caller {
     }
 
     /// Returns the revision of the put.
-    pub(super) async fn put(&self, key: &str, value: &str, lease: i64) -> Result<i64, Status> {
+    pub(crate) async fn put(&self, key: &str, value: &str, lease: i64) -> Result<i64, Status> {
         let put = pb::PutRequest { key: bytes(key), value: bytes(value), lease, ..Default::default() };
         Ok(self.call::<pb::PutResponse>(Method::Put, put).await?.header.unwrap().revision)
     }
@@ -171,7 +171,7 @@ impl Caller {
     }
 
     /// Opens a stream with a first watch.
-    pub(super) async fn watch(&self, create: pb::WatchCreateRequest) -> Result<Watching, Status> {
+    pub(crate) async fn watch(&self, create: pb::WatchCreateRequest) -> Result<Watching, Status> {
         let (requests, sent) = mpsc::channel(64);
         let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
         requests.send(pb::WatchRequest { request_union }).await.unwrap();
@@ -181,7 +181,7 @@ impl Caller {
 }
 
 /// A stream of watches.
-pub(super) struct Watching {
+pub(crate) struct Watching {
     requests: mpsc::Sender<pb::WatchRequest>,
     replies: Streaming<pb::WatchResponse>,
 }
@@ -191,7 +191,7 @@ impl Watching {
         self.requests.send(pb::WatchRequest { request_union: Some(request) }).await.unwrap();
     }
 
-    pub(super) async fn next(&mut self) -> Result<pb::WatchResponse, Status> {
+    pub(crate) async fn next(&mut self) -> Result<pb::WatchResponse, Status> {
         Ok(timeout(PATIENCE, self.replies.message()).await.expect("a message comes")?.expect("the stream goes on"))
     }
 }
