@@ -24,18 +24,17 @@ pub struct RaftConfig {
     pub election_ms: Range<u64>,
     /// A group sleeps when nothing was asked of it for this long; see `idle`. With 0 it never sleeps.
     pub sleep_after_ms: u64,
-    /// A snapshot is taken when the log has grown since the last one by the largest of these: this many bytes, the size
-    /// of the last snapshot, and the replica's share of `log_node_bytes`. When nothing is written any more, this many
-    /// bytes and a quarter of the last snapshot are enough. `replica::maintenance` has the reasons.
+    /// The least debt for which a replica takes a snapshot, while its node is within its budget. `replica::snapshot_rule` has
+    /// the rule.
     pub snapshot_bytes: u64,
-    /// Bytes by which the logs of a node may grow in total before their replicas take snapshots. Each replica has an
-    /// equal share. With 0, the shares do not count.
+    /// The debt of a node that is written to may be this much, but at least four times `snapshot_bytes`, plus twice its rows.
+    /// While it is below half of this, replicas put off snapshots that would cost much.
     pub log_node_bytes: u64,
-    /// The latest entries, of about this many bytes, stay in the log after a snapshot, for replicas that are a little
-    /// behind. Of the applied entries, at most this many bytes stay in memory, and at most a megabyte.
+    /// A replica that does not know what the other members have keeps its latest entries, of about this many bytes. Of the
+    /// applied entries, at most this many bytes stay in memory, and at most a megabyte.
     pub log_keep_bytes: u64,
-    /// While a log is smaller than this or than the last snapshot, it keeps the entries that another replica still
-    /// lacks. Once it is larger, such a replica gets a snapshot.
+    /// A log keeps the entries that another member lacks, unless they are more than this and more than the rows. Then that
+    /// member gets a snapshot. See `replica::purge_rule`.
     pub log_bytes_max: u64,
     /// Bytes of commands that may be proposed and not yet applied, per group.
     pub proposed_bytes_max: u64,
@@ -92,7 +91,7 @@ impl RaftConfig {
             quorum_loss_probe_interval: None,
             removed_leader_step_down: StepDownPolicy::After(self.heartbeat_ms * 2),
             backoff: Some("50ms 100ms 200ms ...1s".to_owned()),
-            // openraft does neither by itself: `replica::maintenance` takes snapshots and purges the log, by bytes.
+            // openraft does neither by itself: `replica::compactor` takes snapshots and purges the log, by bytes.
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
             purge_batch_size: 1,

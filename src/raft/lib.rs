@@ -56,10 +56,11 @@ pub use group::{
 };
 pub use reads::leadership_check::{LeadershipCheck, ReadIndexError};
 pub use replica::{
-    hub::{Gate, RaftHub, Room},
+    hub::{Gate, RaftHub},
     recover::{destroy_stored, recover_machine, stored_progress, voted_term},
     running::OpenError,
     seed::{SEED_AT, Seed, lacks_first_snapshot, seed, seed_log},
+    snapshot_rule::Room,
 };
 pub use storage::unload::unload_long_logs;
 pub use storage::{

@@ -145,6 +145,7 @@ impl SnapshotStore for FileSnapshots {
             readers: Arc::clone(&self.readers),
             inventory: Arc::clone(&self.inventory),
             is_own: false,
+            is_hurried: false,
             unfinished,
             path,
             id,
@@ -201,6 +202,7 @@ struct FileWriter {
     inventory: Arc<Inventory>,
     /// Whether it may take room from the reserve.
     is_own: bool,
+    is_hurried: bool,
     unfinished: PathBuf,
     path: PathBuf,
     id: u64,
@@ -248,7 +250,7 @@ impl FileWriter {
         self.len += chunk.len() as u64;
         if self.chunks.is_multiple_of(SYNC_CHUNKS) {
             self.control.as_ref().map_or(Ok(()), |control| control.before_sync())?;
-            sync_and_pause(&self.file)?;
+            if self.is_hurried { self.file.sync_data() } else { sync_and_pause(&self.file) }?;
         }
         Ok(())
     }
@@ -266,6 +268,10 @@ impl SnapshotWriter for FileWriter {
 
     fn allow_reserve(&mut self) {
         self.is_own = true;
+    }
+
+    fn set_hurried(&mut self, is_hurried: bool) {
+        self.is_hurried = is_hurried;
     }
 
     fn finish(mut self: Box<Self>, meta: Bytes) -> io::Result<SnapshotHandle> {

@@ -66,6 +66,9 @@ pub trait SnapshotWriter: Send {
     /// Lets the snapshot take room from the [reserve](crate::reserve), because it frees more when it is done.
     fn allow_reserve(&mut self) {}
 
+    /// Says whether to go on without the pauses that leave the disk to the log.
+    fn set_hurried(&mut self, _is_hurried: bool) {}
+
     /// Makes the snapshot durable. It replaces the replica's last one. `meta` is stored with it.
     ///
     /// # Errors

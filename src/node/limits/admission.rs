@@ -270,11 +270,6 @@ impl Admission {
         Some(self.memory_bytes_max()?.saturating_sub(self.memory.load(Ordering::Relaxed)))
     }
 
-    /// The bytes that these rows leave below the memory limit, if there is one.
-    pub(crate) fn memory_beside(&self, rows: u64, row_bytes: u64) -> Option<u64> {
-        Some(self.memory_bytes_max()?.saturating_sub(memory_bytes(rows, row_bytes, 0)))
-    }
-
     /// How many bytes of replaced rows may be remembered. If rows and logs leave little room, it is less: history goes
     /// before a write is refused.
     pub(crate) fn history_bytes_max(&self, rows: u64, row_bytes: u64, log_bytes: u64) -> u64 {

@@ -65,6 +65,7 @@ pub(crate) async fn run(node: Weak<Node>) {
         let is_full = this.admission.is_full();
         warn_once(&mut was_full, is_full, "the memory is full; partitions here accept only reads and deletes");
         watch_others(&this, &map, &partners.nodes, &mut followers);
+        this.replicas.raft.note_absent(partners.nodes.iter().copied().filter(|id| !this.liveness.is_alive(*id)));
         symptoms.look(&this, &partners.nodes);
         full_members.look(&this, &followers.behind());
         purger.look(&this, &map);
@@ -154,18 +155,6 @@ fn partitions_ahead(node: &Node) -> Vec<PartitionAhead> {
     ahead
 }
 
-/// Shortens the longest log if a start would need more than `room` bytes besides the rows.
-fn keep_startable(partitions: &[Arc<crate::Partition>], room: u64) {
-    /// A running replica keeps as much of its log in memory.
-    const SURPLUS_BYTES_MIN: u64 = 1 << 20;
-    let surplus = || partitions.iter().map(|one| (one.group().start_surplus_bytes(), one.group()));
-    if surplus().map(|(bytes, _)| bytes).sum::<u64>() > room
-        && let Some((SURPLUS_BYTES_MIN.., longest)) = surplus().max_by_key(|(bytes, _)| *bytes)
-    {
-        longest.begin_snapshot();
-    }
-}
-
 /// Measures the rows and logs on this node, and tells [`crate::limits::admission`], which limits them. If memory is scarce,
 /// most of the logs leave it first. Otherwise the logs of many partitions could fill it, even without any rows.
 fn measure_memory(node: &Node) {
@@ -184,9 +173,6 @@ fn measure_memory(node: &Node) {
         log_bytes = measure_logs();
     }
     node.admission.set_memory(rows, row_bytes, log_bytes);
-    if let Some(room) = node.admission.memory_beside(rows, row_bytes) {
-        keep_startable(&partitions, room);
-    }
     retention::limit_memory(&partitions, node.admission.history_bytes_max(rows, row_bytes, log_bytes));
     retention::release_unused(&partitions);
     retention::follow_settings(&node.routing.map(), &partitions);

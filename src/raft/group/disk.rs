@@ -1,7 +1,7 @@
 //! What a node asks of a [`Group`] when its own disk, or that of another member, is short of room.
 
 use super::Group;
-use crate::{replica::running::FULL_LOG_BYTES_MAX, storage::machine::Machine};
+use crate::{replica::purge::FULL_LOG_BYTES_MAX, storage::machine::Machine};
 use meridian_base::key::NodeId;
 use meridian_env as env;
 use std::{
@@ -19,6 +19,19 @@ impl<M: Machine> Group<M> {
     #[must_use]
     pub fn stored_snapshot_bytes(&self) -> u64 {
         self.0.running.snapshots.stored_bytes()
+    }
+
+    /// Whether a split should wait for a snapshot: the first one of this replica or of its last child, or one that is overdue.
+    /// A split aborts the running snapshot, so a fast load would otherwise store none. If so, the snapshot no longer pauses.
+    #[must_use]
+    pub fn hurry_before_split(&self) -> bool {
+        let running = &self.0.running;
+        let is_overdue = running.is_snapshotting() && running.debt().is_overdue(&running.hub.config);
+        let must_wait = is_overdue || !running.snapshots.is_durable() || !running.cell.may_freeze();
+        if must_wait {
+            running.snapshots.hurry();
+        }
+        must_wait
     }
 
     /// Changes what this replica keeps besides the replicated state. The effect of no entry may depend on it.

@@ -40,12 +40,7 @@ use openraft::{
     errors::{InitializeError, RaftError},
 };
 use parking_lot::Mutex;
-use std::{
-    collections::BTreeMap,
-    io,
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 use tokio::{
     sync::oneshot,
     time::{Instant, timeout_at},
@@ -452,19 +447,6 @@ impl<M: Machine> Group<M> {
     #[must_use]
     pub fn log_memory_bytes(&self) -> u64 {
         self.0.running.log.memory_bytes()
-    }
-
-    /// By how many bytes the log since the last snapshot exceeds the state. A start reads the log before it builds the state, so it
-    /// needs this much more memory than the running replica.
-    #[must_use]
-    pub fn start_surplus_bytes(&self) -> u64 {
-        let running = &self.0.running;
-        running.snapshots.bytes_since.load(Ordering::Acquire).saturating_sub(running.cell.bytes())
-    }
-
-    /// Begins a snapshot in the background, unless one is under way. The log is purged afterwards.
-    pub fn begin_snapshot(&self) {
-        self.0.running.begin_snapshot();
     }
 
     /// Drops the oldest applied log entries from memory until the others take no more than `memory_bytes`. They stay

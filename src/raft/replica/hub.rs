@@ -16,6 +16,7 @@ use crate::{
         rate_limit::RateLimit,
     },
     reads::shared_checks::{Question, SharedChecks},
+    replica::{compactor::Compactor, snapshot_rule::Room},
     storage::{log::Log, stored::Storage},
     types::codec::RaftDecoder,
 };
@@ -35,7 +36,7 @@ use std::{
     sync::{Arc, OnceLock, atomic::AtomicU64},
     time::Duration,
 };
-use tokio::sync::{Notify, Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc};
 
 /// A request from another replica of the group.
 pub(crate) struct Request {
@@ -85,32 +86,17 @@ pub(crate) struct Voter {
     pub(crate) sleeper: Arc<Sleeper>,
 }
 
-/// How much room the disk of a node has left.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub enum Room {
-    /// Logs may grow as the settings say.
-    #[default]
-    Enough,
-    /// Replicas take snapshots early and one at a time, and keep little of their logs.
-    Scarce,
-    /// Writes of clients are refused. Replicas keep even less.
-    Full,
-}
-
 /// What the replicas of a node share. There is one per node.
 pub struct RaftHub {
     pub(crate) endpoint: Arc<Endpoint>,
     /// The log and the snapshots.
     pub storage: Storage,
-    room: parking_lot::Mutex<Room>,
-    /// Wakes the replicas again and again while room on the disk is scarce.
-    pub(crate) room_wanted: Notify,
+    pub(crate) compactor: Arc<Compactor>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) config: RaftConfig,
     pub(crate) leases: Arc<LeaseLengths>,
     pub(crate) openraft: Arc<Config>,
-    pub(crate) snapshot_slots: Semaphore,
-    /// Slots for the first snapshots of seeded replicas. They are separate because the snapshot of a parent waits for
+    /// Slots for the first snapshots of seeded replicas. They are not the compactor's, because the snapshot of a parent waits for
     /// the first snapshot of its child.
     pub(crate) first_snapshot_slots: Semaphore,
     pub(crate) snapshot_rate: Arc<RateLimit>,
@@ -164,13 +150,11 @@ impl RaftHub {
             checks: SharedChecks::new(Arc::clone(&endpoint)),
             load: NodeLoad::new(config.busy_from),
             endpoint,
+            compactor: Compactor::start(&config, &engine),
             storage: Storage { engine, snapshots },
-            room: Default::default(),
-            room_wanted: Notify::new(),
             clock,
             openraft,
             snapshot_rate: Arc::new(RateLimit::new(config.snapshot_bytes_per_s)),
-            snapshot_slots: Semaphore::new(config.snapshots_at_a_time.max(1)),
             first_snapshot_slots: Semaphore::new(config.snapshots_at_a_time.max(1)),
             config,
             leases,
@@ -213,22 +197,19 @@ impl RaftHub {
     /// Says how much room the disk has left. Unless it is enough, each call lets all replicas check whether they can make
     /// some.
     pub fn set_room(&self, room: Room) {
-        let before = std::mem::replace(&mut *self.room.lock(), room);
+        let before = std::mem::replace(&mut *self.compactor.room.lock(), room);
         if (before == Room::Enough) != (room == Room::Enough) {
             self.storage.engine.set_scarce(room != Room::Enough);
         }
         if room != Room::Enough {
-            self.room_wanted.notify_waiters();
+            self.compactor.growth.wake();
         }
     }
 
-    pub(crate) fn room(&self) -> Room {
-        *self.room.lock()
-    }
-
-    /// Each replica's equal share of `log_node_bytes`: a log that has grown by less needs no snapshot.
-    pub(crate) fn log_share(&self) -> u64 {
-        self.config.log_node_bytes / self.routes.read().len().max(1) as u64
+    /// Says which other nodes are out of contact, or do not run their replicas yet. The node calls this in each heartbeat.
+    /// Followers keep the entries that these nodes lack, because they may become leaders.
+    pub fn note_absent(&self, nodes: impl IntoIterator<Item = NodeId>) {
+        self.compactor.note_absent(nodes);
     }
 
     /// Reads what the log holds of a replica that no longer runs, including everything that it submitted. This reads

@@ -1,42 +1,18 @@
 //! Opens a replica, and looks after it while it runs.
 //!
-//! Each replica has one task that
-//!
-//! * publishes who leads the group;
-//! * lets the replica campaign when the leader's process has died (`campaign`);
-//! * takes a snapshot when the log has grown enough, and then purges the log.
-//!
-//! # When a snapshot is due
-//!
-//! A snapshot contains all rows, so a large partition must not write one for each few megabytes of log. It waits until
-//! the log has grown by as many bytes as the last snapshot has, or the rows if they have become fewer. This bounds three
-//! things, whatever the size of the partition:
-//!
-//! * **Writes to the disk.** While rows are overwritten, each byte is written twice: to the log and to a snapshot.
-//!   While rows are added, each snapshot is about twice as large as the one before. So all of them together have about
-//!   twice the bytes of the rows.
-//! * **Space on the disk.** The log is as large as the last snapshot or as the replica's share of `log_node_bytes`,
-//!   besides what other replicas still need.
-//! * **Time for a restart.** The replica reads its snapshot, and replays this log.
-//!
-//! With half of the size, a restart would replay half as much, and overwritten rows would be written three times.
-//!
-//! Once nothing is written any more, a quarter is enough ([`IDLE_PART`]). Otherwise the log would stay long until the
-//! next write.
-//!
-//! While [room](Room) on the disk is scarce, a quarter is always enough, and a sixteenth if the disk is full. Then a
-//! snapshot is also due when the rows and their history have shrunk by a sixteenth, or by a sixty-fourth if the disk is full:
-//! only a new snapshot frees their room.
+//! Each replica has one task, which runs no timer. It publishes who leads the group, and lets the replica campaign when the
+//! leader's process has died (`campaign`). Snapshots and purges are the job of the node's `compactor`.
 
 use crate::{
     replica::{
-        hub::{RaftHub, Room, Voter},
+        hub::{RaftHub, Voter},
         running::{OpenError, RunningReplica},
         seed, server,
     },
     storage::{
         machine::AnyMachine,
-        snapshots::{Claim, ReplicaSnapshots, SnapshotTaker},
+        snapshots::{Claim, ReplicaSnapshots},
+        taker::SnapshotTaker,
     },
     types::{Leadership, SnapshotMeta, Types, watch},
 };
@@ -45,24 +21,8 @@ use meridian_base::key::{NodeId, PartitionId, Replica, ReplicaId};
 use meridian_env as env;
 use meridian_log::Recovered;
 use openraft::ServerState;
-use std::{
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
-use tokio::{
-    sync::mpsc,
-    time::{Instant, sleep_until, timeout},
-};
-
-/// Time between two looks at the log when nothing else calls for one.
-const MAINTENANCE_EVERY: Duration = Duration::from_secs(5);
-
-/// When nothing is written, a snapshot is due once the log has grown by the size of the last snapshot divided by this.
-/// If clients write a little now and then, all snapshots together thus have at most four times the bytes of the log.
-const IDLE_PART: u64 = 4;
-
-/// Time limit for a snapshot. Afterwards its slot goes to another replica.
-const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(600);
+use std::sync::{Arc, atomic::Ordering};
+use tokio::sync::mpsc;
 
 impl RunningReplica {
     /// Opens the replica and lets it take part in its group.
@@ -98,7 +58,8 @@ impl RunningReplica {
         if !hub.add(group, replica, requests) {
             return Err(OpenError::AlreadyOpen);
         }
-        let snapshots = Arc::new(ReplicaSnapshots::new(group, replica, Arc::clone(&hub.storage.snapshots)));
+        let snapshots = ReplicaSnapshots::new(group, replica, Arc::clone(&hub.storage.snapshots));
+        let snapshots = Arc::new(snapshots.counted_in(&hub.compactor.growth));
         let meta = begun.as_ref().map(|(meta, _)| meta.clone()).unwrap_or_default();
         // This snapshot must hold the state as it is now, before any entry is applied to it.
         let first = begun.and_then(|(meta, claim)| SnapshotTaker::first(&cell, &snapshots, meta, claim));
@@ -111,7 +72,7 @@ impl RunningReplica {
             env::spawn(async move {
                 let _slot = running.hub.first_snapshot_slots.acquire().await;
                 first.store().await;
-                running.snapshotting.store(false, Ordering::Release);
+                running.end_snapshotting();
             });
         }
         // Requests of other replicas have waited until here; now they are answered.
@@ -119,6 +80,7 @@ impl RunningReplica {
         running.end_lease_of_seed(found).await;
         hub.idle.add(group, Arc::clone(&running.reads.sleeper));
         hub.add_voter(group, replica, Voter { log: running.log.clone(), sleeper: Arc::clone(&running.reads.sleeper) });
+        hub.compactor.add(group, replica, Arc::downgrade(&running) as _);
         env::spawn(server::run(Arc::clone(&running.server), queue));
         env::spawn(Arc::clone(&running).watch_over());
         Ok(running)
@@ -131,9 +93,7 @@ impl RunningReplica {
             let members = (*now.membership_config.log_id(), *now.committed_membership_config.log_id());
             (now.vote, now.state, now.current_leader, members)
         });
-        let mut maintenance = Instant::now() + MAINTENANCE_EVERY;
         let mut ended = self.hub.endpoint.lost_connections();
-        let mut last_bytes = 0;
         self.publish(&server);
         while !self.is_stopping() {
             tokio::select! {
@@ -144,20 +104,8 @@ impl RunningReplica {
                         break;
                     }
                 }
-                () = self.snapshots.due.notified() => self.consider_snapshot(false),
-                () = self.hub.room_wanted.notified() => self.make_room().await,
                 // It fails only if this task has missed some nodes. A node that stays away is reported again.
                 node = ended.recv() => node.into_iter().for_each(|node| self.connection_ended(node)),
-                () = sleep_until(maintenance) => {
-                    maintenance = Instant::now() + MAINTENANCE_EVERY;
-                    self.server.forget_stalled();
-                    let bytes = self.snapshots.bytes_since.load(Ordering::Acquire);
-                    self.consider_snapshot(bytes == last_bytes);
-                    last_bytes = bytes;
-                    if !self.snapshotting.load(Ordering::Acquire) {
-                        self.purge_log().await;
-                    }
-                }
             }
         }
         if !self.stopping.swap(true, Ordering::AcqRel) {
@@ -191,68 +139,6 @@ impl RunningReplica {
         });
         if changed {
             self.reads.sleeper.wake();
-        }
-    }
-
-    /// Takes a snapshot if the log has grown enough: by `snapshot_bytes`, by the size of the last snapshot or of the
-    /// state, whichever is smaller, and by the replica's share of `log_node_bytes`. When nothing is written any more
-    /// (`writes_stopped`), the share does not count, and the size counts less.
-    fn consider_snapshot(self: &Arc<Self>, writes_stopped: bool) {
-        let since = self.snapshots.bytes_since.load(Ordering::Acquire);
-        let least = self.hub.config.snapshot_bytes;
-        if !writes_stopped {
-            if since < self.snapshots.take_at_bytes.load(Ordering::Acquire) {
-                return;
-            }
-            // Snapshot and state may have other sizes than when the limit was set.
-            let mark = least.max(self.snapshot_size()).max(self.hub.log_share());
-            self.snapshots.take_at_bytes.store(mark, Ordering::Release);
-        }
-        let take_at_bytes = self.snapshots.take_at_bytes.load(Ordering::Acquire);
-        let mark = if writes_stopped { least.max(self.snapshot_size() / IDLE_PART) } else { take_at_bytes };
-        if since >= mark {
-            self.begin_snapshot();
-        }
-    }
-
-    /// Takes a snapshot or purges the log, if that frees room on the disk.
-    async fn make_room(self: &Arc<Self>) {
-        if self.snapshotting.load(Ordering::Acquire) || self.snapshots.has_failed_lately() {
-            return;
-        }
-        let (since, bytes) = (self.snapshots.bytes_since.load(Ordering::Acquire), self.cell.snapshot_bytes());
-        let (least, part) = if self.hub.room() == Room::Full { (32 << 10, 16) } else { (1 << 20, IDLE_PART) };
-        let before = self.snapshots.state_bytes.load(Ordering::Acquire);
-        let has_shrunk = before.saturating_sub(bytes) >= least.max(before / (4 * part));
-        if has_shrunk || since >= least.max(self.snapshots.stored_bytes().min(bytes) / part) {
-            self.begin_snapshot();
-        } else {
-            self.purge_log().await;
-        }
-    }
-
-    pub(crate) fn begin_snapshot(self: &Arc<Self>) {
-        if self.snapshotting.swap(true, Ordering::AcqRel) {
-            return;
-        }
-        let running = Arc::clone(self);
-        env::spawn(async move {
-            running.snapshot_and_purge().await;
-            running.snapshotting.store(false, Ordering::Release);
-        });
-    }
-
-    async fn snapshot_and_purge(&self) {
-        // Waits before it takes a slot: another snapshot that this one waits for may need the slot.
-        if timeout(SNAPSHOT_DEADLINE, self.cell.freezable()).await.is_err() {
-            return;
-        }
-        // The disk is sure to have room for only one.
-        let slots = if self.hub.room() == Room::Enough { 1 } else { self.hub.config.snapshots_at_a_time.max(1) };
-        let Ok(_slots) = self.hub.snapshot_slots.acquire_many(slots as u32).await else { return };
-        let deadline = Instant::now() + SNAPSHOT_DEADLINE;
-        if self.take_snapshot(deadline).await.is_some() {
-            self.purge_log().await;
         }
     }
 }

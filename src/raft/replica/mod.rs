@@ -1,20 +1,27 @@
 //! One replica of one group, without the type of its machine.
 //!
+//! * [`snapshot_rule`] and [`purge_rule`]: when a replica takes a snapshot, and how far it purges its log;
+//! * [`compactor`]: the task of a node that applies these rules;
 //! * [`hub`]: what all replicas of a node share;
 //! * [`seed`] and [`recover`]: work on the stored data of a replica that is not running;
 //! * [`promise`]: when a follower may vote before the lease is over;
 //! * [`server`]: answers the requests of the other replicas;
 //! * [`running`]: a running replica, and what can be done with it;
+//! * [`purge`]: what a replica does for the compactor;
 //! * [`failover`]: holds requests while a leader is replaced;
 //! * [`campaign`]: replaces a leader soon after its process has died;
 //! * [`maintenance`]: opens a replica and looks after it.
 
 pub(crate) mod campaign;
+pub(crate) mod compactor;
 pub(crate) mod failover;
 pub(crate) mod hub;
 pub(crate) mod maintenance;
 pub(crate) mod promise;
+pub(crate) mod purge;
+pub(crate) mod purge_rule;
 pub(crate) mod recover;
 pub(crate) mod running;
 pub(crate) mod seed;
 pub(crate) mod server;
+pub(crate) mod snapshot_rule;

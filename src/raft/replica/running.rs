@@ -2,9 +2,7 @@
 //!
 //! [`super::maintenance`] opens replicas and looks after them.
 //!
-//! Invariants:
-//! * the log is purged only up to a stored snapshot;
-//! * nothing is stored for a replica after its tombstone.
+//! Invariant: nothing is stored for a replica after its tombstone.
 
 use crate::{
     idle::Sleeper,
@@ -16,13 +14,7 @@ use crate::{
         leadership_check::{Leader, LeadershipCheck},
         read_index::ReadIndexes,
     },
-    replica::{
-        failover::Failover,
-        hub::{RaftHub, Room},
-        promise::Promise,
-        recover, seed,
-        server::Server,
-    },
+    replica::{failover::Failover, hub::RaftHub, promise::Promise, purge_rule::Guess, recover, seed, server::Server},
     storage::{
         log::Log,
         machine::AnyMachine,
@@ -31,10 +23,7 @@ use crate::{
     },
     types::{Leadership, SnapshotMeta, Types, watch},
 };
-use meridian_base::{
-    hard_invariant,
-    key::{PartitionId, Replica, ReplicaId},
-};
+use meridian_base::key::{PartitionId, Replica, ReplicaId};
 use meridian_env as env;
 use meridian_log::Recovered;
 use openraft::{RaftMetrics, async_runtime::watch::WatchReceiver as _, raft::TransferLeaderRequest};
@@ -52,16 +41,11 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-/// How long openraft may take to learn of a snapshot that was stored. It never learns of one that could not be taken.
+/// How long openraft may take to learn of a snapshot that was stored.
 const KNOWN_DEADLINE: Duration = Duration::from_secs(5);
 
 /// How long openraft may take to drop the machine once its core has stopped.
 const RELEASE_DEADLINE: Duration = Duration::from_secs(10);
-
-/// While room on the disk is scarce, a log keeps at most this many bytes after a snapshot.
-const SCARCE_KEEP_BYTES: u64 = 64 << 10;
-/// While the disk is full, a log keeps at most this many bytes for replicas that are behind.
-pub(crate) const FULL_LOG_BYTES_MAX: u64 = 16 << 20;
 
 /// Why a replica could not be opened.
 #[derive(Debug, thiserror::Error)]
@@ -96,6 +80,7 @@ pub(crate) struct RunningReplica {
     pub(crate) proposed_bytes: Arc<AtomicU64>,
     /// Whether a task is taking a snapshot, or waits until it can.
     pub(crate) snapshotting: AtomicBool,
+    pub(crate) guess: Mutex<Guess>,
     pub(crate) server: Arc<Server>,
     pub(crate) withheld: Arc<Withheld>,
     pub(crate) failover: Failover,
@@ -148,7 +133,6 @@ impl RunningReplica {
         if let Some(snapshot) = begun.last_log_id {
             log.check_continues(snapshot).map_err(OpenError::Log)?;
         }
-        snapshots.take_at_bytes.store(hub.config.snapshot_bytes, Ordering::Release);
         let (machine, released) = StateMachine::new(Arc::clone(&cell), Arc::clone(&snapshots), log.clone(), begun);
         let pauses = LeaderPauses::new(Arc::clone(&hub.leases));
         let network = network(hub, (group, replica), &snapshots, &pauses, &log);
@@ -196,6 +180,7 @@ impl RunningReplica {
             stopping: AtomicBool::new(false),
             proposed_bytes: Arc::default(),
             snapshotting: AtomicBool::new(false),
+            guess: Mutex::default(),
             server,
             withheld,
             failover: Failover::default(),
@@ -246,11 +231,6 @@ impl RunningReplica {
         look(&self.raft.metrics().borrow_watched())
     }
 
-    /// Size of the last snapshot, or of the state if that has become smaller.
-    pub(crate) fn snapshot_size(&self) -> u64 {
-        self.snapshots.stored_bytes().min(self.cell.bytes())
-    }
-
     /// Takes a snapshot now. Returns its index once openraft knows of it.
     pub(crate) async fn take_snapshot(&self, deadline: Instant) -> Option<u64> {
         let at_least = self.cell.applied_index().applied();
@@ -259,6 +239,9 @@ impl RunningReplica {
         finished.as_mut().enable();
         self.raft.trigger().snapshot().await.ok()?;
         timeout_at(deadline, finished).await.ok()?;
+        if self.snapshots.stored_index() < at_least {
+            return None;
+        }
         let mut metrics = self.raft.metrics();
         let known = async {
             loop {
@@ -270,44 +253,6 @@ impl RunningReplica {
             }
         };
         timeout_at(deadline.min(Instant::now() + KNOWN_DEADLINE), known).await.ok()?
-    }
-
-    /// Purges the entries that the snapshot holds, except for the last [`log_keep_bytes`](crate::RaftConfig) of
-    /// the log, and except for entries that another replica still lacks while the log is smaller than `log_bytes_max`
-    /// or than the snapshot. To send a larger snapshot would take longer than to send these entries. And while a
-    /// snapshot is sent, its receiver must not lose the entries after it, or it would need another snapshot.
-    pub(crate) async fn purge_log(&self) {
-        let (config, room) = (&self.hub.config, self.hub.room());
-        let keep_bytes = config.log_keep_bytes.min(if room == Room::Enough { u64::MAX } else { SCARCE_KEEP_BYTES });
-        let Some(keep_from) = self.log.index_before_last(keep_bytes) else { return };
-        let (snapshot, purged, slowest) = self.metrics(|metrics| {
-            let slowest = metrics.replication.as_ref().and_then(|replication| {
-                let node = |id: &u64| metrics.membership_config.membership().get_node(id).copied();
-                replication
-                    .iter()
-                    .filter(|(id, _)| **id != self.me.id.0 && node(id).is_none_or(|node| !self.withheld.contains(node)))
-                    .map(|(_, at)| at.map_or(0, |at| at.index))
-                    .min()
-            });
-            (metrics.snapshot.map(|at| at.index), metrics.purged.map(|at| at.index), slowest)
-        });
-        let needed_by_none = match slowest {
-            Some(slowest) if room == Room::Full => {
-                slowest.max(self.log.index_before_last(FULL_LOG_BYTES_MAX).unwrap_or(0))
-            }
-            Some(slowest) if self.log.bytes() < config.log_bytes_max.max(self.snapshot_size()) => slowest,
-            _ => u64::MAX,
-        };
-        let Some(upto) = snapshot.map(|snapshot| snapshot.min(keep_from).min(needed_by_none)) else { return };
-        if purged < Some(upto) {
-            hard_invariant!(
-                upto <= self.snapshots.stored_index(),
-                "the log is purged only up to a stored snapshot: {upto}"
-            );
-            self.server.network.purge_wanted.store(upto, Ordering::Release);
-            // Fails if the replica has stopped; then there is nothing to purge.
-            let _ = self.raft.trigger().purge_log(upto).await;
-        }
     }
 
     /// Stops taking part in the group. Returns when the replica writes nothing more, so not while a sync of its vote

@@ -94,7 +94,7 @@ pub trait Machine: Send + Sync + Sized + 'static {
     /// Approximate size of the state in bytes.
     fn bytes(&self) -> u64;
 
-    /// The same, with what a snapshot has besides the replicated state.
+    /// About how large a snapshot would be now. Must be cheap.
     fn snapshot_bytes(&self) -> u64 {
         self.bytes()
     }
@@ -141,6 +141,7 @@ pub(crate) struct Summary {
     pub bytes: u64,
     snapshot_bytes: u64,
     is_watched: bool,
+    may_freeze: bool,
 }
 
 impl<M: Machine> State<M> {
@@ -150,6 +151,7 @@ impl<M: Machine> State<M> {
             bytes: self.machine.bytes(),
             snapshot_bytes: self.machine.snapshot_bytes(),
             is_watched: self.machine.is_watched(),
+            may_freeze: self.machine.may_freeze(),
         }
     }
 
@@ -209,6 +211,8 @@ impl<M: Machine> AnyRestorer for ErasedRestorer<M> {
 pub(crate) trait AnyMachine: Send + Sync + 'static {
     /// Applies the entries in order, and then sends the replies.
     fn apply(&self, items: Vec<EntryToApply>);
+    /// See [`Machine::may_freeze`].
+    fn may_freeze(&self) -> bool;
     /// See [`Machine::freezable`].
     fn freezable(&self) -> BoxFuture<'static, ()>;
     /// Begins a snapshot and returns the machine's generation. `None` if the machine allows no snapshot now.
@@ -312,6 +316,10 @@ impl<M: Machine> AnyMachine for MachineCell<M> {
         for (responder, answer) in answers {
             responder.send(answer);
         }
+    }
+
+    fn may_freeze(&self) -> bool {
+        self.summary().may_freeze
     }
 
     fn freezable(&self) -> BoxFuture<'static, ()> {

@@ -1,4 +1,4 @@
-//! The snapshots of one replica: taking, storing, restoring and receiving them.
+//! The snapshots of one replica: storing, restoring and receiving them.
 //!
 //! A machine gives its state in chunks. The stored content is the chunks one after the other, each with its length in
 //! four bytes before it. On the way to another node the content is divided into pieces of other sizes; [`ChunkDecoder`]
@@ -14,7 +14,11 @@
 //! * Nothing is stored after [`ReplicaSnapshots::close`].
 
 use crate::{
-    storage::machine::{AnyMachine, AnyRestorer, Restored, SnapshotStep, position},
+    storage::{
+        growth::{Growth, NodeGrowth},
+        machine::{AnyMachine, AnyRestorer, Restored, position},
+        receivers::Receivers,
+    },
     types::{SnapshotMeta, Types, codec},
 };
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -25,7 +29,7 @@ use meridian_base::{
 use meridian_env as env;
 use meridian_log::snapshots::{CHUNK_BYTES as STORED_CHUNK_BYTES, SnapshotHandle, SnapshotStore, SnapshotWriter};
 use meridian_telemetry as telemetry;
-use openraft::{RaftSnapshotBuilder, alias::SnapshotOf};
+use openraft::alias::SnapshotOf;
 use rand::RngExt as _;
 use std::{
     io,
@@ -37,11 +41,17 @@ use std::{
 };
 use tokio::{
     sync::{Mutex, Notify},
-    time::Instant,
+    time::{Instant, timeout},
 };
 
 /// See [`ReplicaSnapshots::has_failed_lately`].
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(2);
+
+/// Longest wait of a transfer for a new snapshot.
+const FRESH_DEADLINE: Duration = Duration::from_secs(120);
+
+/// A request for a new snapshot counts as repeated for this long after one was granted.
+const FRESH_REPEATED_WITHIN: Duration = Duration::from_secs(60);
 
 /// Size of the chunks that a machine is asked for. The machine is locked while it makes one.
 pub(crate) const FREEZE_BYTES: usize = 128 << 10;
@@ -77,32 +87,43 @@ struct FirstSnapshot {
     claims: Vec<Claim>,
 }
 
+/// See [`ReplicaSnapshots::freshen`].
+#[derive(Default)]
+struct FreshRequest {
+    is_waiting: bool,
+    is_granted: bool,
+    /// When the last request that was granted has been answered.
+    served_at: Option<Instant>,
+}
+
 /// Stores the snapshots of one replica, and counts how much the log has grown since the last one.
 pub(crate) struct ReplicaSnapshots {
     group: PartitionId,
     replica: ReplicaId,
     store: Arc<dyn SnapshotStore>,
     /// Held while the stored snapshot is replaced.
-    replacing: Mutex<()>,
+    pub(super) replacing: Mutex<()>,
     /// `None` once a snapshot is stored, and for a replica that began with an empty state.
     first: parking_lot::Mutex<Option<FirstSnapshot>>,
     closed: AtomicBool,
-    taking: AtomicBool,
+    pub(super) taking: AtomicBool,
+    /// Whether the snapshot that is being taken goes on without pauses.
+    pub(super) is_hurried: AtomicBool,
     /// Size of the stored snapshot; 0 if there is none.
     stored_bytes: AtomicU64,
     /// Log index of the stored snapshot; 0 if there is none.
     stored_index: AtomicU64,
     /// How large the state was that the stored snapshot has.
-    pub state_bytes: AtomicU64,
+    state_bytes: AtomicU64,
     /// When a snapshot last failed.
     failed_at: parking_lot::Mutex<Option<Instant>>,
-    /// Size of the entries that were applied since the last snapshot began.
-    pub bytes_since: AtomicU64,
-    /// When `bytes_since` reaches this size, `replica::maintenance` considers a snapshot. It first sets this limit
-    /// anew, because a larger snapshot may have been stored.
-    pub take_at_bytes: AtomicU64,
-    /// Notified when `bytes_since` has reached `take_at_bytes`.
-    pub due: Notify,
+    /// The entries that were applied after the stored snapshot.
+    growth: parking_lot::Mutex<Growth>,
+    node_growth: Option<Arc<NodeGrowth>>,
+    fresh: parking_lot::Mutex<FreshRequest>,
+    fresh_answered: Notify,
+    /// The replicas for which this one keeps the log after a snapshot.
+    pub receivers: Receivers,
     /// Notified when a snapshot was taken, refused or installed.
     pub finished: Notify,
 }
@@ -117,19 +138,121 @@ impl ReplicaSnapshots {
             first: parking_lot::Mutex::default(),
             closed: AtomicBool::new(false),
             taking: AtomicBool::new(false),
+            is_hurried: AtomicBool::new(false),
             stored_bytes: AtomicU64::new(0),
             stored_index: AtomicU64::new(0),
             state_bytes: AtomicU64::new(0),
             failed_at: parking_lot::Mutex::default(),
-            bytes_since: AtomicU64::new(0),
-            take_at_bytes: AtomicU64::new(u64::MAX),
-            due: Notify::new(),
+            growth: parking_lot::Mutex::default(),
+            node_growth: None,
+            fresh: parking_lot::Mutex::default(),
+            fresh_answered: Notify::new(),
+            receivers: Receivers::default(),
             finished: Notify::new(),
         }
     }
 
+    /// Counts the applied entries for the node, too.
+    pub(crate) fn counted_in(self, node: &Arc<NodeGrowth>) -> Self {
+        Self { node_growth: Some(Arc::clone(node)), ..self }
+    }
+
+    /// Counts entries that were applied.
+    pub(super) fn grow(&self, more: Growth) {
+        self.growth.lock().add(more);
+        self.node_growth.iter().for_each(|node| node.add(more.bytes));
+    }
+
+    /// The entries that were applied after the stored snapshot.
+    pub(crate) fn growth(&self) -> Growth {
+        *self.growth.lock()
+    }
+
+    /// What [`AnyMachine::snapshot_bytes`] was for the stored snapshot.
+    pub(crate) fn state_bytes(&self) -> u64 {
+        self.state_bytes.load(Ordering::Acquire)
+    }
+
+    /// Notes that a new snapshot has a state of this size, with the `covered` entries.
+    pub(super) fn note_stored(&self, state_bytes: u64, covered: Growth) {
+        self.state_bytes.store(state_bytes, Ordering::Release);
+        self.growth.lock().subtract(covered);
+    }
+
+    pub(super) fn note_failure(&self, error: &io::Error) {
+        let (group, replica) = (self.group, self.replica);
+        tracing::error!(%group, %replica, %error, "no snapshot could be taken; the log grows until one can");
+        self.pause();
+    }
+
+    /// Makes [`Self::has_failed_lately`] true.
+    pub(crate) fn pause(&self) {
+        *self.failed_at.lock() = Some(Instant::now());
+    }
+
+    /// Lets the snapshot that is being taken, or the next one, go on without pauses.
+    pub(crate) fn hurry(&self) {
+        self.is_hurried.store(true, Ordering::Release);
+    }
+
+    /// Asks for a new snapshot before a transfer, and waits for it. The node takes one only if that saves the receiver many
+    /// bytes, as after a split. Returns whether a newer snapshot is stored now.
+    pub(crate) async fn freshen(&self) -> bool {
+        let Some(node) = &self.node_growth else { return false };
+        let before = self.stored_index();
+        let answered = self.fresh_answered.notified();
+        self.fresh.lock().is_waiting = true;
+        node.wake();
+        let _either = timeout(FRESH_DEADLINE, answered).await;
+        self.stored_index() > before
+    }
+
+    /// Returns whether a transfer waits for a new snapshot, and `is_worth_it`. If it is not, the transfer goes on. The argument
+    /// of `is_worth_it` says whether another transfer has just got a new snapshot.
+    pub(crate) fn decide_on_fresh(&self, is_worth_it: impl FnOnce(bool) -> bool) -> bool {
+        let mut fresh = self.fresh.lock();
+        if !fresh.is_waiting {
+            return false;
+        }
+        if is_worth_it(fresh.served_at.is_some_and(|at| at.elapsed() < FRESH_REPEATED_WITHIN)) {
+            fresh.is_granted = true;
+            self.hurry();
+            return true;
+        }
+        drop(fresh);
+        self.answer_fresh();
+        false
+    }
+
+    /// Ends the wait of the transfers.
+    pub(crate) fn answer_fresh(&self) {
+        let mut fresh = self.fresh.lock();
+        if std::mem::take(&mut fresh.is_granted) {
+            fresh.served_at = Some(Instant::now());
+        }
+        fresh.is_waiting = false;
+        self.fresh_answered.notify_waiters();
+    }
+
+    /// Whether the store waits for a disk.
+    pub(super) fn is_on_disk(&self) -> bool {
+        self.store.blocking()
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.closed.load(Ordering::Acquire)
+    }
+
+    /// Notes that the replica begins with a state that is not durable.
+    pub(super) fn expect_first(&self, meta: SnapshotMeta, claim: Claim) {
+        *self.first.lock() = Some(FirstSnapshot { meta, claims: vec![claim] });
+    }
+
     /// Runs `work` on a thread that may wait for a disk, or be busy for long.
-    async fn io<T: Send + 'static>(&self, work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    pub(super) async fn io<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
         if !self.store.blocking() {
             return work();
         }
@@ -139,6 +262,7 @@ impl ReplicaSnapshots {
     /// Stores nothing from now on. Waits until the snapshot that is being stored is done.
     pub(crate) async fn close(&self) {
         self.closed.store(true, Ordering::Release);
+        self.answer_fresh();
         drop(self.replacing.lock().await);
     }
 
@@ -198,12 +322,12 @@ impl ReplicaSnapshots {
         Ok(Some(Snapshot { meta, snapshot: Content::Stored(handle) }))
     }
 
-    async fn create(&self) -> io::Result<Box<dyn SnapshotWriter>> {
+    pub(super) async fn create(&self) -> io::Result<Box<dyn SnapshotWriter>> {
         let (store, group, replica) = (Arc::clone(&self.store), self.group, self.replica);
         self.io(move || store.create(group, replica)).await
     }
 
-    async fn write(
+    pub(super) async fn write(
         &self,
         mut writer: Box<dyn SnapshotWriter>,
         pieces: Vec<Bytes>,
@@ -242,7 +366,11 @@ impl ReplicaSnapshots {
         Ok(())
     }
 
-    async fn finish(&self, writer: Box<dyn SnapshotWriter>, meta: &SnapshotMeta) -> io::Result<SnapshotHandle> {
+    pub(super) async fn finish(
+        &self,
+        writer: Box<dyn SnapshotWriter>,
+        meta: &SnapshotMeta,
+    ) -> io::Result<SnapshotHandle> {
         self.simulate_disk().await;
         let index = position(meta.last_log_id.as_ref()).index;
         hard_invariant!(self.stored_index() <= index, "no snapshot replaces a newer one: {index}");
@@ -293,7 +421,7 @@ impl ReplicaSnapshots {
             Content::Received(Received { writer, restored }) => {
                 cell.freezable().await;
                 let _turn = self.replacing.lock().await;
-                if self.closed.load(Ordering::Acquire) {
+                if self.is_closed() {
                     return Err(io::Error::other("the replica is stopping"));
                 }
                 self.finish(writer, meta).await?;
@@ -303,8 +431,7 @@ impl ReplicaSnapshots {
             }
             Content::Nothing => return Err(io::Error::other("there is no snapshot to install")),
         }
-        self.state_bytes.store(cell.snapshot_bytes(), Ordering::Release);
-        self.bytes_since.store(0, Ordering::Release);
+        self.note_stored(cell.snapshot_bytes(), self.growth());
         self.finished.notify_waiters();
         Ok(())
     }
@@ -325,118 +452,7 @@ fn damaged(why: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("damaged snapshot: {why}"))
 }
 
-/// Takes one snapshot. The snapshot ends when this is dropped.
-pub(crate) struct SnapshotTaker {
-    cell: Arc<dyn AnyMachine>,
-    snapshots: Arc<ReplicaSnapshots>,
-    meta: SnapshotMeta,
-    generation: u64,
-}
-
-impl SnapshotTaker {
-    /// Begins a snapshot of the current state, which `meta` describes. `None` while another snapshot is being taken,
-    /// and while the machine allows none.
-    pub(crate) fn begin(
-        cell: &Arc<dyn AnyMachine>,
-        snapshots: &Arc<ReplicaSnapshots>,
-        meta: SnapshotMeta,
-    ) -> Option<Self> {
-        if snapshots.taking.swap(true, Ordering::AcqRel) {
-            return None;
-        }
-        let Some(generation) = cell.freeze() else {
-            snapshots.taking.store(false, Ordering::Release);
-            snapshots.finished.notify_waiters();
-            return None;
-        };
-        snapshots.bytes_since.store(0, Ordering::Release);
-        Some(Self { cell: Arc::clone(cell), snapshots: Arc::clone(snapshots), meta, generation })
-    }
-
-    /// Begins the snapshot of the state that a seeded replica begins with. The state is durable when this snapshot is,
-    /// or a later one.
-    pub(crate) fn first(
-        cell: &Arc<dyn AnyMachine>,
-        snapshots: &Arc<ReplicaSnapshots>,
-        meta: SnapshotMeta,
-        claim: Claim,
-    ) -> Option<Self> {
-        *snapshots.first.lock() = Some(FirstSnapshot { meta: meta.clone(), claims: vec![claim] });
-        Self::begin(cell, snapshots, meta)
-    }
-
-    /// Takes the snapshot and stores it.
-    pub(crate) async fn store(mut self) {
-        // `build_snapshot` has logged any error.
-        let _ = self.build_snapshot().await;
-    }
-
-    async fn take(&mut self) -> io::Result<Snapshot> {
-        let state_bytes = self.cell.snapshot_bytes();
-        let mut writer = self.snapshots.create().await?;
-        writer.allow_reserve();
-        loop {
-            match self.cell.freeze_next(self.generation, FREEZE_BYTES) {
-                SnapshotStep::Chunk(chunk) => writer = self.snapshots.write(writer, with_length(chunk)).await?,
-                SnapshotStep::End => break,
-                SnapshotStep::Aborted => return self.previous().await,
-            }
-            tokio::task::yield_now().await;
-        }
-        let _turn = self.snapshots.replacing.lock().await;
-        if self.snapshots.closed.load(Ordering::Acquire) || self.cell.generation() != self.generation {
-            return self.previous().await;
-        }
-        let handle = self.snapshots.finish(writer, &self.meta).await?;
-        self.snapshots.state_bytes.store(state_bytes, Ordering::Release);
-        Ok(Snapshot { meta: self.meta.clone(), snapshot: Content::Stored(handle) })
-    }
-
-    /// The previous snapshot, if there is one.
-    async fn previous(&self) -> io::Result<Snapshot> {
-        // If a received snapshot has replaced the machine, it is newer, and this one need not be repeated.
-        if self.cell.generation() == self.generation {
-            self.retry_soon();
-        }
-        Ok(self.snapshots.latest().await?.unwrap_or_else(nothing))
-    }
-
-    /// Makes `replica::maintenance` begin another snapshot when it next looks at the log, which is still too long.
-    fn retry_soon(&self) {
-        self.snapshots.bytes_since.fetch_max(self.snapshots.take_at_bytes.load(Ordering::Acquire), Ordering::AcqRel);
-    }
-}
-
-/// The result for openraft if there is no snapshot.
-fn nothing() -> Snapshot {
-    Snapshot { meta: SnapshotMeta::default(), snapshot: Content::Nothing }
-}
-
-impl Drop for SnapshotTaker {
-    fn drop(&mut self) {
-        self.cell.thaw(self.generation);
-        self.snapshots.taking.store(false, Ordering::Release);
-        self.snapshots.finished.notify_waiters();
-    }
-}
-
-impl RaftSnapshotBuilder<Types> for SnapshotTaker {
-    type SnapshotData = Content;
-
-    /// Never returns an error: openraft would stop the replica for good, while a missing snapshot only lets the log
-    /// grow.
-    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        Ok(self.take().await.unwrap_or_else(|error| {
-            let (group, replica) = (self.snapshots.group, self.snapshots.replica);
-            tracing::error!(%group, %replica, %error, "no snapshot could be taken; the log grows until one can");
-            *self.snapshots.failed_at.lock() = Some(Instant::now());
-            self.retry_soon();
-            nothing()
-        }))
-    }
-}
-
-fn with_length(chunk: Bytes) -> Vec<Bytes> {
+pub(super) fn with_length(chunk: Bytes) -> Vec<Bytes> {
     let len = u32::try_from(chunk.len()).expect("a chunk is far below 4 GiB");
     vec![Bytes::copy_from_slice(&len.to_be_bytes()), chunk]
 }

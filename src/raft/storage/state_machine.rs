@@ -6,9 +6,11 @@
 
 use crate::{
     storage::{
+        growth::Growth,
         log::{self, Log},
         machine::{AnyMachine, EntryToApply, position},
-        snapshots::{Content, ReplicaSnapshots, Snapshot, SnapshotTaker},
+        snapshots::{Content, ReplicaSnapshots, Snapshot},
+        taker::SnapshotTaker,
     },
     types::{Entry, LogId, Payload, SnapshotMeta, StoredMembership, Types},
 };
@@ -24,7 +26,7 @@ use openraft::{
 use std::{
     io,
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
 };
 use tokio::sync::oneshot;
 
@@ -83,6 +85,7 @@ impl StateMachine {
     }
 
     fn apply_batch(&self, items: Vec<EntryToApply>, bytes: u64) -> io::Result<()> {
+        let growth = Growth { entries: items.len() as u64, bytes };
         catch_unwind(AssertUnwindSafe(|| self.cell.apply(items))).map_err(|_| {
             tracing::error!(applied = ?self.applied, "the machine panicked; the replica stops");
             io::Error::other("the machine panicked")
@@ -90,10 +93,7 @@ impl StateMachine {
         if let Some(applied) = self.applied {
             self.log.evict_applied(applied.index);
         }
-        let since = self.snapshots.bytes_since.fetch_add(bytes, Ordering::AcqRel) + bytes;
-        if since >= self.snapshots.take_at_bytes.load(Ordering::Acquire) {
-            self.snapshots.due.notify_one();
-        }
+        self.snapshots.grow(growth);
         Ok(())
     }
 }

@@ -5,8 +5,9 @@ use crate::{
     storage::{
         log::{Log, entry_size},
         machine::{AnyMachine, LogPosition, MachineCell},
-        snapshots::{Content, IncomingSnapshot, ReplicaSnapshots, Snapshot, SnapshotTaker},
+        snapshots::{Content, IncomingSnapshot, ReplicaSnapshots, Snapshot},
         state_machine::StateMachine,
+        taker::SnapshotTaker,
     },
     types::{Cmd, Entry, LogId, Payload, SnapshotMeta, StoredMembership, Types, log_id},
 };
