@@ -1,4 +1,4 @@
-//! A connection that several commands use, one after the other. `meridian shell` has one.
+//! Connections that outlive a command: the one that the lines of `meridian shell` share, and the last one of the process.
 
 use meridian_client::Client;
 use parking_lot::Mutex;
@@ -41,5 +41,24 @@ impl Kept {
     /// Lets the next command connect again.
     pub fn forget(&self) {
         *self.connection.lock() = None;
+    }
+}
+
+/// The client that was connected last. The process closes it before it ends. All clones share it.
+#[derive(Clone, Default, Debug)]
+pub struct LastClient(Arc<Mutex<Option<Client>>>);
+
+impl LastClient {
+    /// Notes a new client.
+    pub fn set(&self, client: Client) {
+        *self.0.lock() = Some(client);
+    }
+
+    /// Closes the client, if there is one.
+    pub async fn close(&self) {
+        let last = self.0.lock().take();
+        if let Some(client) = last {
+            client.close().await;
+        }
     }
 }

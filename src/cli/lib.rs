@@ -125,7 +125,8 @@ pub fn main() -> ExitCode {
         return ExitCode::from(failure::USAGE);
     }
     let mut output = Output::stdout(cli.options.output);
-    let result = runtime_for(&mut cli.command).and_then(|runtime| runtime.block_on(Box::pin(run(cli, &mut output))));
+    let runtime = runtime_for(&mut cli.command);
+    let result = runtime.and_then(|runtime| runtime.block_on(Box::pin(run_and_close(cli, &mut output))));
     // Also prints what a command wrote before it failed.
     let flushed = output.flush();
     let result = result.and(flushed);
@@ -168,6 +169,13 @@ fn runtime_for(command: &mut Command) -> Result<tokio::runtime::Runtime, Failure
         runtime.worker_threads(threads);
     }
     Ok(runtime.event_interval(EVENT_INTERVAL).enable_all().build()?)
+}
+
+async fn run_and_close(cli: Cli, output: &mut Output) -> Result<(), Failure> {
+    let last_client = cli.options.last_client.clone();
+    let result = run(cli, output).await;
+    last_client.close().await;
+    result
 }
 
 async fn run(cli: Cli, output: &mut Output) -> Result<(), Failure> {

@@ -2,7 +2,10 @@
 //!
 //! Invariant: an unknown consistency level is a usage error, never a weaker read.
 
-use super::{failure::Failure, kept::Kept};
+use super::{
+    failure::Failure,
+    kept::{Kept, LastClient},
+};
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use bytes::Bytes;
 use clap::{ArgMatches, Args, ValueEnum, parser::ValueSource};
@@ -69,6 +72,9 @@ pub struct Options {
     /// Connection that is kept for the next command. Without it, each command makes its own.
     #[arg(skip)]
     pub kept: Option<Kept>,
+    /// The client to close at the end.
+    #[arg(skip)]
+    pub last_client: LastClient,
 }
 
 impl Options {
@@ -133,7 +139,7 @@ impl Options {
         #[rustfmt::skip]
         let Self {
             endpoints, keyspace, consistency, deadline, output, hex, tls_dir, tls_name, ca_file, token_file, given: _, kept,
-            cluster_id,
+            cluster_id, last_client,
         } = base.clone();
         let last = matches.subcommand().map_or(matches, |(_, matches)| matches);
         let inherits = |id| last.value_source(id) != Some(ValueSource::CommandLine);
@@ -149,6 +155,7 @@ impl Options {
         inherit(inherits("ca_file"), &mut self.ca_file, ca_file);
         inherit(inherits("token_file"), &mut self.token_file, token_file);
         self.kept = kept;
+        self.last_client = last_client;
     }
 }
 

@@ -170,6 +170,7 @@ impl Remote {
         let builder = options.client().connect_deadline(deadline.max(CONNECT_MIN)).refused_deadline(refused);
         let client = builder.connect().await?;
         client.on_nodes_behind(warn_of_nodes_behind);
+        options.last_client.set(client.clone());
         if let Some(kept) = kept {
             kept.keep(&options.endpoints, options.connected_with(), client.clone());
         }

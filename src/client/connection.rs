@@ -27,7 +27,10 @@ use std::{
     sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
-use tokio::{task::JoinHandle, time::Instant};
+use tokio::{
+    task::JoinHandle,
+    time::{Instant, timeout},
+};
 
 /// The deadline of operations that do not set one, unless [`Builder::deadline`] changes it.
 pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(5);
@@ -35,6 +38,8 @@ pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(5);
 const LIMIT_MIN: Duration = Duration::from_secs(1);
 /// Round trips of a call that must first connect, open a session, read and write.
 const ROUND_TRIPS_OF_FIRST_CALL: u32 = 8;
+/// Longest wait of [`Client::close`].
+const CLOSE_MAX: Duration = Duration::from_millis(500);
 
 /// A connection to a cluster.
 ///
@@ -43,6 +48,7 @@ const ROUND_TRIPS_OF_FIRST_CALL: u32 = 8;
 /// one client for each process, not one for each task. It must be used inside a Tokio runtime.
 ///
 /// Its connections and background work end when its last clone is dropped. Keyspaces, leases, locks and watches have clones.
+/// A program that has written should end with [`Self::close`].
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Shared>,
@@ -339,6 +345,20 @@ impl Client {
             token: None,
             cluster_id: None,
         }
+    }
+
+    /// Tells the cluster that the writes so far will not be repeated, and drops this clone. Other clones go on working.
+    ///
+    /// Partitions remember the answers to a client's latest writes. Without this call, those take memory for another hour.
+    /// It waits for half a second at most, and sends nothing if there are only a few answers.
+    pub async fn close(self) {
+        let _late = timeout(CLOSE_MAX, self.acknowledge_answers()).await;
+    }
+
+    /// Boxed, so that the router is compiled here. The deadline lets a busy node apply what arrives after the client has ended.
+    #[inline(never)]
+    fn acknowledge_answers(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.router().acknowledge_answers(Instant::now() + DEADLINE_DEFAULT))
     }
 
     /// Opens a keyspace whose keys are bytes or text. Every cluster has one, named `default`.

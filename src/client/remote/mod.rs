@@ -516,6 +516,10 @@ impl Caller for Arc<RemoteCaller> {
     fn may_omit_route(&self) -> bool {
         true
     }
+
+    fn can_be_closed(&self) -> bool {
+        true
+    }
 }
 
 #[cfg(test)]

@@ -207,6 +207,12 @@ pub trait Caller: Send + Sync + 'static {
         false
     }
 
+    /// Whether the router notes which answers it has to acknowledge when its client is closed. A server is never closed.
+    #[doc(hidden)]
+    fn can_be_closed(&self) -> bool {
+        false
+    }
+
     /// How far each stream of pages reads ahead. A server has the streams of many clients.
     #[doc(hidden)]
     fn reach(&self) -> super::Reach {

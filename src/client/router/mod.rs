@@ -69,6 +69,7 @@ pub use watch::{OLDEST_TOKEN_FACT, RowWatch, WatchBatch};
 use self::{dispatcher::REFRESH_MAX, partition_client::PartitionClient};
 use super::{query, routing::Routing};
 use bytes::Bytes;
+use futures_util::future::join_all;
 use meridian_base::{
     error::{Error, Outcome, Reason},
     key::{KeyKind, KeyspaceId, Layout, PartitionId, position},
@@ -214,6 +215,12 @@ impl<C: Caller> Router<C> {
             self.write_in(keyspace, op, deadline).await
         };
         written.await.map_err(or_not_applied)
+    }
+
+    /// Lets the partitions forget the answers to all writes that are over. If that fails, the answers end with their session.
+    pub(crate) async fn acknowledge_answers(&self, deadline: Instant) {
+        let mut writes = self.partitions.take_acknowledgements();
+        join_all(writes.iter_mut().map(|(_, write)| self.write_row(write, deadline))).await;
     }
 
     /// Finds a keyspace by its name. If the map has none, waits a little for a newer map.

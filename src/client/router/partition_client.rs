@@ -186,8 +186,12 @@ impl<C: Caller> PartitionClient<C> {
             set_session(op, Some(ticket.to_pb()));
             let write = PartitionRequest::write(locate, op, tokens, Effect::Write, deadline);
             let error = match self.dispatcher.send(&write).await {
+                Ok(reply) => {
+                    self.note_answer(&ticket, reply.partition, op, &reply.result);
+                    return Ok(reply);
+                }
                 Err(error) if is_session_refused(&error) => error,
-                other => return other,
+                Err(error) => return Err(error),
             };
             sessions.abandon(&ticket);
             if tried == SESSIONS_PER_WRITE_MAX {
@@ -220,6 +224,9 @@ impl<C: Caller> PartitionClient<C> {
             return (Vec::new(), writes.into_iter().map(OpenWrite::unsent).collect());
         };
         let answers = self.dispatcher.wait_for_bundle(&first, &mut awaited).await;
+        for ((write, ticket), answer) in writes.iter_mut().zip(&tickets).zip(&answers) {
+            ticket.iter().for_each(|ticket| self.note_answer(ticket, partition, write, answer));
+        }
         let others = writes.into_iter().zip(awaited).zip(tickets).skip(answers.len());
         let open = others.map(|((op, answer), ticket)| OpenWrite { op, first: Some((first, answer)), ticket });
         let open = open.collect();
@@ -259,12 +266,26 @@ impl<C: Caller> PartitionClient<C> {
             let effect = if write.ticket.is_some() { Effect::Write } else { Effect::WriteInSessionOfCaller };
             let request = PartitionRequest::write(locate, op, None, effect, deadline);
             let written = Box::pin(self.dispatcher.resume(&request, first)).await;
+            if let (Some(ticket), Ok(reply)) = (&write.ticket, &written) {
+                self.note_answer(ticket, reply.partition, op, &reply.result);
+            }
             let is_refused = written.as_ref().is_err_and(is_session_refused);
             let Some(ticket) = write.ticket.take().filter(|_| is_refused) else { return written };
             self.sessions.of(op).abandon(&ticket);
             set_session(op, None);
         }
         self.write(locate, op, None, deadline).await
+    }
+
+    fn note_answer(&self, ticket: &Ticket, partition: PartitionId, write: &mut Op, answer: &Answer) {
+        if self.caller().can_be_closed() {
+            ticket.note_answer(partition, write, answer);
+        }
+    }
+
+    /// See [`SessionsByKind::take_acknowledgements`].
+    pub(super) fn take_acknowledgements(&self) -> Vec<(Ticket, Op)> {
+        self.sessions.take_acknowledgements()
     }
 
     /// Opens a session at the node `first` if it answers, else at another one. Nodes that are `ahead` come last.

@@ -7,6 +7,8 @@
 //! A partition also limits the bytes that it keeps for a session, and forgets its oldest answers beyond that. So writes that
 //! return previous rows have [sessions of their own](SessionsByKind): their large answers never push out those of other writes.
 //!
+//! A client that ends sends no further write. So it acknowledges its last answers when it is closed (`remembered`).
+//!
 //! Invariants:
 //! * a number is used for one write only, and is outstanding until that write is over and will not be sent again;
 //! * `acknowledged_below` never passes an outstanding number;
@@ -14,21 +16,26 @@
 //!   session. If more writes followed a slow one, the partition would forget the slow one's answer and refuse its
 //!   retry.
 
+mod remembered;
+
 use bytes::Bytes;
 use meridian_base::{
     error::{Error, Outcome, Reason},
-    key::NodeId,
+    key::{NodeId, PartitionId},
 };
 use meridian_proto::{
-    op::Op,
+    op::{Answer, Op},
     v1::{self, batch_item},
 };
 use parking_lot::Mutex;
+use remembered::Remembered;
 use std::{collections::VecDeque, future::Future, sync::Arc};
 use tokio::time::{Instant, timeout_at};
 
 /// Numbers from the lowest outstanding one to the highest. Further writes go into a new session.
 const SPAN_MAX: usize = 4_096;
+/// A client that is closed acknowledges the answers of its latest sessions, up to this many of each kind.
+const RECENT_MAX: usize = 64;
 
 /// The sessions of one router.
 #[derive(Debug, Default)]
@@ -53,6 +60,21 @@ impl SessionsByKind {
         };
         if has_previous { &self.with_previous } else { &self.plain }
     }
+
+    /// Writes that change no row, and let partitions forget the answers to all writes that are over.
+    pub(super) fn take_acknowledgements(&self) -> Vec<(Ticket, Op)> {
+        let mut writes = Vec::new();
+        for kind in [&self.plain, &self.with_previous] {
+            for session in kind.recent.lock().iter() {
+                for delete in session.remembered.lock().take_acknowledgements() {
+                    let Some(ticket) = Ticket::next(Arc::clone(session)) else { break };
+                    let numbered = v1::DeleteRequest { session: Some(ticket.to_pb()), ..delete };
+                    writes.push((ticket, Op::Delete(numbered)));
+                }
+            }
+        }
+        writes
+    }
 }
 
 pub(super) fn returns_previous(item: &v1::BatchItem) -> bool {
@@ -69,6 +91,8 @@ pub(super) fn returns_previous(item: &v1::BatchItem) -> bool {
 #[derive(Debug, Default)]
 pub(super) struct WriteSessions {
     current: Mutex<Option<Arc<WriteSession>>>,
+    /// The latest sessions, the oldest first.
+    recent: Mutex<VecDeque<Arc<WriteSession>>>,
     /// Held while a session is being opened. Other writers wait for that session instead of opening more.
     opening: tokio::sync::Mutex<()>,
 }
@@ -80,6 +104,7 @@ struct WriteSession {
     /// When it was opened, by the clock of that node.
     opened: u64,
     numbers: Mutex<Numbers>,
+    remembered: Mutex<Remembered>,
 }
 
 /// Which numbers of a session are outstanding.
@@ -142,8 +167,14 @@ impl WriteSessions {
             return Ok(ticket);
         }
         let (opened_by, v1::OpenSessionReply { client_id, opened, .. }) = open().await?;
-        let session = Arc::new(WriteSession { opened_by, client_id, opened, numbers: Mutex::default() });
+        let (numbers, remembered) = Default::default();
+        let session = Arc::new(WriteSession { opened_by, client_id, opened, numbers, remembered });
         let first = Ticket::next(Arc::clone(&session)).expect("a new session has numbers");
+        let mut recent = self.recent.lock();
+        if recent.len() == RECENT_MAX {
+            recent.pop_front();
+        }
+        recent.push_back(Arc::clone(&session));
         *self.current.lock() = Some(session);
         Ok(first)
     }
@@ -172,6 +203,11 @@ impl Ticket {
     /// The node that opened the session.
     pub(super) fn opened_by(&self) -> NodeId {
         self.session.opened_by
+    }
+
+    /// Notes that a partition has answered the write with this number, and remembers the answer.
+    pub(super) fn note_answer(&self, partition: PartitionId, write: &mut Op, answer: &Answer) {
+        self.session.remembered.lock().note(partition, write, answer);
     }
 
     /// The session as the request carries it.
