@@ -268,6 +268,11 @@ impl Sessions {
         self.evict_beyond_limits(id);
     }
 
+    /// When the least recently used client last wrote. `None` if there is no client.
+    pub(super) fn oldest_use(&self) -> Option<Version> {
+        self.by_use.first().map(|(last_used, _)| *last_used)
+    }
+
     /// Forgets clients that have not written for too long.
     pub(super) fn expire(&mut self, now: Version) {
         while let Some((last_used, id)) = self.by_use.first().copied() {

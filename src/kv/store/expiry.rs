@@ -1,8 +1,11 @@
-//! Removes the rows whose time to live has ended, and tells leaders which rows are due.
+//! Removes the rows whose time to live has ended, and tells leaders when a row, a session or a change in the history is due.
 //!
 //! The log is the clock: a row ends with the first entry whose stamp is not below its end. All replicas apply the same
 //! entries, so they remove the same rows at the same place in the log. If no write comes, the leader proposes an empty
 //! entry (`node::expiry`).
+//!
+//! Each entry also forgets idle sessions and old changes. These need not go on time, so they become due with a delay. One
+//! empty entry then removes all that have ended meanwhile.
 //!
 //! Rows that are tied to a lease are not removed here. Their leader removes them with an ordinary deletion, once it knows
 //! that the lease has ended (`server::leases`).
@@ -20,11 +23,22 @@ use crate::{
     table::Expiry,
 };
 use bytes::Bytes;
-use meridian_base::key::token;
+use meridian_base::key::{VERSION_COUNTER_BITS, Version, token};
 
 /// Most rows that one entry removes because their time has come. The next entry removes more. This number is part of the
 /// format: replicas with different numbers would have different rows.
 pub(crate) const ENDED_ROWS_MAX: usize = 4_096;
+
+/// A session or a change is due when it is older than its time by this part of that time: five minutes for an hour.
+const DELAY_PART: u64 = 12;
+/// The shortest such delay.
+const DELAY_MS_MIN: u64 = 60_000;
+
+/// When something from the time `since` is due, if it is kept for `kept_ms`.
+fn due_ms(since: Version, kept_ms: u64) -> u64 {
+    let delay_ms = (kept_ms / DELAY_PART).max(DELAY_MS_MIN);
+    (since >> VERSION_COUNTER_BITS).saturating_add(kept_ms).saturating_add(delay_ms)
+}
 
 impl Store {
     /// Removes the rows that have ended at the time of the entry that is being applied. They get a version of their own,
@@ -45,10 +59,33 @@ impl Store {
         }
     }
 
-    /// No row with a time to live ends before this time, in milliseconds since 1970. `None` if there is no such row.
+    /// When the partition needs its next entry, to remove a row, a session or a change in the history. The time is in
+    /// milliseconds since 1970. `None` if nothing ends by itself.
     #[must_use]
     pub fn next_end_ms(&self) -> Option<u64> {
-        Some(self.state.table.next_end_ms()).filter(|at_ms| *at_ms > 0 && self.state.bounds.sealed().is_none())
+        let ends = [self.next_row_end_ms(), self.next_session_end_ms(), self.next_history_end_ms()];
+        ends.into_iter().flatten().min().filter(|_| self.sealed().is_none())
+    }
+
+    /// No row with a time to live ends before this time, in milliseconds since 1970. `None` if there is no such row.
+    #[must_use]
+    pub fn next_row_end_ms(&self) -> Option<u64> {
+        Some(self.state.table.next_end_ms()).filter(|at_ms| *at_ms > 0 && self.sealed().is_none())
+    }
+
+    fn next_session_end_ms(&self) -> Option<u64> {
+        let sessions = &self.state.sessions;
+        Some(due_ms(sessions.oldest_use()?, sessions.limits().idle_ms_max))
+    }
+
+    /// A store of etcd's API keeps a change until it is compacted. An entry forgets a limited number of them, so a large
+    /// compaction needs further entries.
+    fn next_history_end_ms(&self) -> Option<u64> {
+        let extra = self.state.extra.as_ref()?;
+        let (oldest, _) = self.changed_after(0).next()?;
+        let is_needed = extra.etcd.as_ref().is_some_and(|etcd| oldest > etcd.needless_until());
+        let window_ms = extra.holds().values().map(|hold| hold.window_ms).max();
+        (!is_needed).then(|| due_ms(oldest, window_ms.unwrap_or(0)))
     }
 
     /// Whether this step would lock a row that has expired at `now_ms`, and that stays only because it is locked.
@@ -56,7 +93,7 @@ impl Store {
     #[must_use]
     pub fn prolongs_expired(&self, step: &Step, now_ms: u64) -> bool {
         let Phase::Prepare(prepare) = &step.phase else { return false };
-        if !self.has_locks() || self.next_end_ms().is_none_or(|next_ms| next_ms > now_ms) {
+        if !self.has_locks() || self.next_row_end_ms().is_none_or(|next_ms| next_ms > now_ms) {
             return false;
         }
         let State { table, records, .. } = &self.state;

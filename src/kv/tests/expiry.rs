@@ -145,7 +145,7 @@ fn rows_keep_their_end_in_snapshots_splits_and_merges() {
     log.store.freeze();
     let restored = restore(&chunks(&mut log.store, 1 << 20)).unwrap();
     assert_eq!((rows(&restored), restored.digest()), (rows(&log.store), log.store.digest()));
-    assert_eq!(restored.next_end_ms(), Some(START_MS + 10));
+    assert_eq!(restored.next_row_end_ms(), Some(START_MS + 10));
     assert_eq!(restored.leased().count(), 1);
 
     let split = Split {
@@ -178,4 +178,43 @@ fn format(log: &mut Log) -> u8 {
     let header = log.store.freeze_next(1 << 20).unwrap();
     log.store.thaw();
     header[4 + 1 + "MERIDIAN-KV".len()]
+}
+
+/// Writes an empty entry whenever one is due, until none is needed. Returns their number.
+fn write_due_entries(log: &mut Log) -> usize {
+    let mut entries = 0;
+    while let Some(due_ms) = log.store.next_end_ms() {
+        log.now_ms = log.now_ms.max(due_ms);
+        log.command(Vec::new());
+        entries += 1;
+        assert!(entries < 100, "an entry that is due removes something");
+    }
+    entries
+}
+
+#[test]
+fn the_sessions_of_an_hour_end_with_twelve_entries() {
+    let mut log = Log::all();
+    for client in 1..=3_600 {
+        let session = WriteId { opened: version_at(log.now_ms), ..session(client, 1) };
+        log.write(Some(session), Op::Single(put("a", "v")));
+        log.now_ms += 1_000;
+    }
+    assert_eq!(log.store.next_end_ms(), Some(START_MS + 65 * 60_000));
+    assert_eq!(write_due_entries(&mut log), 12);
+    assert_eq!((log.store.sessions(), log.store.session_bytes()), (0, 0));
+}
+
+#[test]
+fn a_history_ends_with_one_entry_a_minute() {
+    let mut log = Log::all();
+    log.op(Op::Hold { id: 1, hold: Hold { window_ms: 300_000 } }).unwrap();
+    assert_eq!(log.store.next_end_ms(), None, "a hold alone needs no entry");
+    for _ in 0..300 {
+        log.single(put("a", "v"));
+        log.now_ms += 1_000;
+    }
+    assert_eq!(log.store.next_end_ms(), Some(START_MS + 360_000));
+    assert!(write_due_entries(&mut log) <= 6);
+    assert_eq!(log.store.history_bytes(), 0);
 }

@@ -112,9 +112,9 @@ impl PartitionMachine {
     }
 
     fn apply_entry(&mut self, index: u64, entry: &kv::Entry) -> Vec<kv::Reply> {
-        let end_before = self.store.next_end_ms();
+        let end_before = self.store.next_row_end_ms();
         let replies = self.apply_writes(index, entry);
-        let end = self.store.next_end_ms();
+        let end = self.store.next_row_end_ms();
         if end != end_before && end.is_some_and(|end| end_before.is_none_or(|before| end < before)) {
             self.new_children.rows_end_sooner.notify_one();
         }

@@ -1,7 +1,8 @@
-//! Removes rows whose time to live has ended, also when no write comes.
+//! Removes expired rows, idle sessions and old changes, also when no write comes.
 //!
-//! A row ends with the first log entry whose stamp is not before its end (`kv::store`). While a partition is written,
-//! this needs no help. Otherwise its leader writes an empty entry when a row is due. So a partition can sleep until then.
+//! They end with the first log entry whose stamp is not before their end (`kv::store`). While a partition is written,
+//! this needs no help. Otherwise its leader writes an empty entry when one of them is due. So a partition can sleep until
+//! then. The entry needs no permit, so it also frees memory on a node that is full.
 
 use crate::{Node, Partition};
 use meridian_base::key::{PartitionId, Version};
@@ -21,25 +22,36 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 /// How long an empty entry may take.
 const ENTRY_DEADLINE: Duration = Duration::from_secs(5);
+/// Pause after an empty entry has failed.
+const RETRY_AFTER: Duration = Duration::from_millis(250);
 
-/// Removes rows that are due, for as long as the node runs.
+/// Removes what is due, for as long as the node runs.
 pub(crate) async fn run(node: Weak<Node>) {
     // Partitions whose empty entry is under way.
     let writing: Arc<Mutex<BTreeSet<PartitionId>>> = Arc::default();
     let Some(sooner) = node.upgrade().map(|this| this.replicas.rows_end_sooner()) else { return };
     loop {
         let Some(this) = node.upgrade() else { return };
-        let (now_ms, mut pause) = (this.now_ms(), LOOK_EVERY);
+        let now_ms = this.now_ms();
+        let mut pause = LOOK_EVERY;
         for partition in this.partitions() {
-            let next_ms = partition.group().try_read(|machine| machine.store().next_end_ms()).flatten();
-            let leads = |_: &u64| partition.group().is_leader() && partition.may_stamp();
-            let Some(next_ms) = next_ms.filter(leads) else { continue };
-            pause = pause.min(Duration::from_millis(next_ms.saturating_sub(now_ms)));
-            if next_ms <= now_ms && writing.lock().insert(partition.id) {
-                let (stamp, writing) = (this.stamp(), Arc::clone(&writing));
+            let Some(next_ms) = partition.group().try_read(|machine| machine.store().next_end_ms()).flatten() else {
+                continue;
+            };
+            let left = Duration::from_millis(next_ms.saturating_sub(now_ms));
+            if left >= pause || !partition.group().is_leader() || !partition.may_stamp() {
+                continue;
+            }
+            if !left.is_zero() {
+                pause = left;
+            } else if writing.lock().insert(partition.id) {
+                let (stamp, writing, sooner) = (this.stamp(), Arc::clone(&writing), Arc::clone(&sooner));
                 env::spawn(async move {
-                    write_stamp(&partition, stamp).await;
+                    if !write_stamp(&partition, stamp).await {
+                        tokio::time::sleep(RETRY_AFTER).await;
+                    }
                     writing.lock().remove(&partition.id);
+                    sooner.notify_one();
                 });
             }
         }
@@ -56,9 +68,12 @@ pub fn write_empty_entry(node: &Node, partition: &Arc<Partition>) {
     env::spawn(async move { write_stamp(&partition, stamp).await });
 }
 
-async fn write_stamp(partition: &Partition, stamp: Version) {
+/// Returns whether the entry was applied.
+async fn write_stamp(partition: &Partition, stamp: Version) -> bool {
     let command = kv::Command { stamp, writes: Vec::new() };
-    if let Err(error) = partition.group().write(command.encode(), Instant::now() + ENTRY_DEADLINE).await {
+    let written = partition.group().write(command.encode(), Instant::now() + ENTRY_DEADLINE).await;
+    if let Err(error) = &written {
         tracing::debug!(partition = %partition.id, ?error, "an entry that says what time it is was not written");
     }
+    written.is_ok()
 }
