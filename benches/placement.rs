@@ -53,7 +53,7 @@ fn main() {
 }
 
 fn load(bytes: u64, reads_per_s: u32) -> PartitionLoad {
-    PartitionLoad { bytes, rows: bytes / 256, reads_per_s, writes_per_s: reads_per_s / 4, traffic_per_s: 0 }
+    PartitionLoad { bytes, rows: bytes / 256, reads_per_s, writes_per_s: reads_per_s / 4, ..PartitionLoad::default() }
 }
 
 /// A simple random number generator that always gives the same numbers.

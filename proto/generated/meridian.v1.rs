@@ -3397,6 +3397,9 @@ pub struct PartitionLoad {
     /// About how much memory its rows take on the node of each replica.
     #[prost(uint64, tag = "6")]
     pub memory_bytes: u64,
+    /// Bytes of the answers that each replica remembers, so that a repeated write is applied once. 0 below feature level 6.
+    #[prost(uint64, tag = "7")]
+    pub answer_bytes: u64,
 }
 /// Asks for an explanation of one partition's state.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

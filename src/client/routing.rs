@@ -234,6 +234,7 @@ fn delta_of(update: v1::TopologyUpdate, from_version: u64) -> MapDelta {
         feature_level: Level::from_number(update.feature_level),
         users: None,
         requires_tls: false,
+        nodes_removed: Vec::new(),
     }
 }
 

@@ -17,7 +17,9 @@ use super::{
 };
 use meridian_base::key::NodeId;
 use meridian_env as env;
-use meridian_placement::{self as placement, Balancer, Command, Decision, Health, Map, Standing, State};
+use meridian_placement::{
+    self as placement, Balancer, Command, Decision, Health, Map, Standing, State, policies::Quota,
+};
 use meridian_raft::{Group, Role};
 use std::{
     collections::BTreeMap,
@@ -34,6 +36,8 @@ use tokio::{
 const PLAN_EVERY: Duration = Duration::from_millis(200);
 /// Pause before the leader compares the loads of the nodes again.
 const BALANCE_EVERY: Duration = Duration::from_secs(1);
+/// Pause before the leader looks again for nodes and quotas that have ended.
+const SWEEP_EVERY: Duration = Duration::from_secs(10);
 /// Most time for one command, besides the time for links and disks.
 const COMMAND_DEADLINE: Duration = Duration::from_millis(1_500);
 
@@ -63,6 +67,10 @@ pub(super) async fn run(node: Weak<Node>, group: Group<DriverMachine>) {
         write_decisions(&node, &group, decisions).await;
         leader.merge_timeouts.cancel_late(&group).await;
         remove_departed(&group).await;
+        if leader.swept.is_none_or(|at| at.elapsed() >= SWEEP_EVERY) {
+            leader.swept = Some(Instant::now());
+            sweep(&node, &group).await;
+        }
     }
 }
 
@@ -102,6 +110,27 @@ async fn remove_departed(group: &Group<DriverMachine>) {
     }
 }
 
+/// Removes the nodes and quotas that [ended](placement::ended) long enough ago.
+async fn sweep(node: &Node, group: &Group<DriverMachine>) {
+    if !node.is_clock_checked() || !node.is_clock_compared() {
+        return;
+    }
+    let now_ms = node.now_ms();
+    let Some(command) = group.read(|machine, _| machine.state().due_sweep(now_ms)) else { return };
+    let before = group.read(|machine, _| machine.state().map().clone());
+    if let Err(error) = group.write(command.encode(), command_deadline(group)).await {
+        return tracing::debug!(?error, "ended nodes and quotas were not swept yet");
+    }
+    let after = group.read(|machine, _| machine.state().map().clone());
+    for id in before.nodes().keys().filter(|id| after.has_forgotten(**id)) {
+        tracing::info!(node = %id, "the node has left the cluster an hour ago, and is no longer listed");
+    }
+    for (owner, _) in before.policies().quotas().filter(|(owner, _)| after.policies().quota(*owner) == Quota::default())
+    {
+        tracing::info!("the quota of {owner} is removed, because nothing has had that name for long");
+    }
+}
+
 /// What a leader remembers for as long as it leads.
 #[derive(Default)]
 struct Leader {
@@ -117,6 +146,8 @@ struct Leader {
     /// The map version and the health of the nodes when the latest plan was empty. While both stay the same, the next
     /// plan would be empty, too. With many partitions, planning takes much CPU time.
     nothing_to_do: Option<(u64, placement::liveness::Summary)>,
+    /// When it last looked for nodes and quotas that have ended.
+    swept: Option<Instant>,
     /// Cancels merges that take too long.
     merge_timeouts: merge::Timeouts,
 }

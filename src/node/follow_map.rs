@@ -79,7 +79,7 @@ fn receive(node: &Node, from: NodeId, body: &[u8], reply: Reply) {
 
 /// Uses a change of the map for routing, and wakes the task that follows it.
 pub fn apply(node: &Node, delta: MapDelta) -> DeltaResult {
-    let standing = |map: &Map| map.node(node.id()).map(|node| node.standing);
+    let standing = |map: &Map| map.standing_of(node.id());
     let old = node.routing.map();
     let result = node.routing.apply(delta);
     if result == DeltaResult::Applied {

@@ -91,7 +91,7 @@ pub fn check_disk(node: &Node) -> Result<(), String> {
 /// Why it cannot.
 pub fn check_serving(node: &Node) -> Result<(), String> {
     let map = node.routing.map();
-    match map.node(node.id()).map(|node| node.standing) {
+    match map.standing_of(node.id()) {
         None => return Err("this node does not have the map of its cluster yet".to_owned()),
         Some(Standing::Removed | Standing::Gone) => {
             return Err("this node was removed from its cluster; its process can be stopped".to_owned());

@@ -22,6 +22,7 @@ pub use encoding::{decode_answer, encode_answer};
 use super::{
     access::{SetRole, SetUser},
     backups::{MarkKeyspace, ReportBackup},
+    ended::Sweep,
     map::{Keyspace, Standing},
     policies::{Dropped, SetQuota},
     store_names::RetireStore,
@@ -204,6 +205,9 @@ pub enum Command {
         /// In the order of preference.
         zones: Vec<String>,
     },
+    /// Removes nodes and quotas that [ended](crate::ended) long enough ago.
+    #[serde(skip)]
+    Sweep(Sweep),
 }
 
 /// Recovers a partition from a single replica, the survivor.

@@ -176,7 +176,7 @@ impl ExplainReply {
     /// The message as bytes.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        codec::encode(self)
+        crate::load::encode_with_answers(self, &self.loads)
     }
 
     /// Reads what [`ExplainReply::encode`] wrote.
@@ -184,7 +184,7 @@ impl ExplainReply {
     /// # Errors
     /// When the bytes are damaged or have another format.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        codec::decode("answer of the driver", bytes)
+        crate::load::decode_with_answers("answer of the driver", bytes, |reply: &mut Self| &mut reply.loads)
     }
 }
 

@@ -27,6 +27,7 @@
 //! | How does a partition continue without its quorum? | [`recovery`] |
 //! | When was the last backup? Which keyspaces lack rows? | [`backups`] |
 //! | With which revision does a store of etcd's API begin? | [`store_names`] |
+//! | When do removed nodes and unused quotas leave the map? | [`ended`] |
 //! | Who may do what? | [`access`] |
 //!
 //! This module is pure: it has no clock, no randomness, no input or output. Times and outside ids are arguments.
@@ -46,6 +47,7 @@ mod codec;
 pub mod command;
 pub mod decisions;
 pub mod diagnosis;
+pub mod ended;
 pub mod leader_zones;
 pub mod limits;
 pub mod liveness;

@@ -28,7 +28,7 @@ pub const WEIGHT_MILLI: RangeInclusive<u32> = 10..=10_000;
 pub const PARTITIONS_PER_CREATE_MAX: usize = 1_024;
 /// Most bytes of a split point.
 pub const SPLIT_POINT_BYTES_MAX: usize = 1_024;
-/// Most nodes ever registered.
+/// Most nodes in the map, with those that have [ended](crate::ended) and not left it yet.
 pub const NODES_MAX: usize = 10_000;
 /// Most keyspaces at one time; see [`at_level`].
 pub const KEYSPACES_MAX: usize = 1_024;

@@ -4,12 +4,15 @@
 //! what is useful, and never for what must be correct.
 //!
 //! A report has about ten bytes per partition: a list of [`PartitionLoad`]s, ordered by id, in variable-length
-//! integers.
+//! integers. From feature level 6 on, the bytes of remembered answers follow.
 
-use super::codec::{self, DecodeError};
+use super::{
+    codec::{self, DecodeError},
+    messages::LoadsMessage,
+};
 use bytes::Bytes;
 use meridian_base::key::PartitionId;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::BTreeMap;
 
 /// Memory that a replica takes on its node besides its rows. It is counted so that the balancer also spreads empty
@@ -41,9 +44,18 @@ pub struct PartitionLoad {
     pub writes_per_s: u32,
     /// Bytes read and written per second. Other CPU time is counted as the bytes that would cost as much.
     pub traffic_per_s: u32,
+    /// Bytes of the answers that it remembers for its clients. 0 below feature level 6.
+    #[serde(skip)]
+    pub answer_bytes: u64,
 }
 
 impl PartitionLoad {
+    /// The bytes that a merge moves into the left neighbour.
+    #[must_use]
+    pub const fn merged_bytes(&self) -> u64 {
+        self.bytes + self.answer_bytes
+    }
+
     /// Memory that a replica takes on its node, in bytes.
     #[must_use]
     pub const fn size(&self) -> u64 {
@@ -83,11 +95,10 @@ impl Loads {
         for (id, new) in &report.0 {
             let old = self.0.entry(*id).or_insert(*new);
             *old = PartitionLoad {
-                bytes: new.bytes,
-                rows: new.rows,
                 reads_per_s: blend(old.reads_per_s, new.reads_per_s),
                 writes_per_s: blend(old.writes_per_s, new.writes_per_s),
                 traffic_per_s: blend(old.traffic_per_s, new.traffic_per_s),
+                ..*new
             };
         }
     }
@@ -101,6 +112,8 @@ impl Loads {
             reads_per_s: whole.reads_per_s / 2,
             writes_per_s: whole.writes_per_s / 2,
             traffic_per_s: whole.traffic_per_s / 2,
+            // Both sides remember all answers.
+            answer_bytes: whole.answer_bytes,
         };
         self.0.extend([(partition, half), (child, half)]);
     }
@@ -108,7 +121,8 @@ impl Loads {
     /// The report as bytes.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        codec::encode(&self.0.iter().collect::<Vec<_>>())
+        let loads: Vec<_> = self.0.iter().map(|(id, load)| (*id, *load)).collect();
+        encode_with_answers(&loads, &loads)
     }
 
     /// Reads what [`Loads::encode`] wrote.
@@ -116,9 +130,33 @@ impl Loads {
     /// # Errors
     /// When the bytes are damaged or have another format.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let loads: Vec<(PartitionId, PartitionLoad)> = codec::decode("report of loads", bytes)?;
+        let loads: LoadList = decode_with_answers("report of loads", bytes, |loads| loads)?;
         Ok(Self(loads.into_iter().collect()))
     }
+}
+
+type LoadList = Vec<(PartitionId, PartitionLoad)>;
+
+/// Encodes a value that contains these loads. It needs format 4 only if one of them has [`PartitionLoad::answer_bytes`].
+pub(super) fn encode_with_answers(value: &impl Serialize, loads: &[(PartitionId, PartitionLoad)]) -> Bytes {
+    let format3 = codec::encode(value);
+    let with_answers = loads.iter().filter(|(_, load)| load.answer_bytes > 0);
+    let answer_bytes: BTreeMap<u64, u64> = with_answers.map(|(id, load)| (id.0, load.answer_bytes)).collect();
+    if answer_bytes.is_empty() { format3 } else { codec::encode_message(&LoadsMessage { format3, answer_bytes }) }
+}
+
+/// Reads what [`encode_with_answers`] wrote. `loads_of` finds the loads in the value.
+pub(super) fn decode_with_answers<T: DeserializeOwned>(
+    what: &'static str,
+    bytes: &[u8],
+    loads_of: fn(&mut T) -> &mut LoadList,
+) -> Result<T, DecodeError> {
+    let Some(message) = codec::decode_message::<LoadsMessage>(what, bytes)? else { return codec::decode(what, bytes) };
+    let mut value = codec::decode(what, &message.format3)?;
+    for (id, load) in loads_of(&mut value) {
+        load.answer_bytes = message.answer_bytes.get(&id.0).copied().unwrap_or(0);
+    }
+    Ok(value)
 }
 
 #[cfg(test)]
@@ -140,12 +178,27 @@ mod tests {
 
     #[test]
     fn reports_are_short_and_can_be_read_again() {
-        let load =
-            PartitionLoad { bytes: 64 << 20, rows: 500_000, reads_per_s: 1_200, writes_per_s: 90, traffic_per_s: 0 };
+        let load = PartitionLoad {
+            bytes: 64 << 20,
+            rows: 500_000,
+            reads_per_s: 1_200,
+            writes_per_s: 90,
+            ..Default::default()
+        };
         let loads = Loads((1..=100).map(|id| (PartitionId(id * 977), load)).collect());
         let bytes = loads.encode();
         assert_eq!(Loads::decode(&bytes), Ok(loads));
         assert!(bytes.len() <= 100 * 16, "{} bytes", bytes.len());
         assert!(Loads::decode(&bytes[..bytes.len() - 1]).is_err());
+    }
+
+    #[test]
+    fn only_a_report_with_answers_has_the_new_format() {
+        for (answer_bytes, encoded) in [(0, "0301070500000000"), (9, "040a080301070500000000120408071009")] {
+            let loads =
+                Loads([(PartitionId(7), PartitionLoad { bytes: 5, answer_bytes, ..Default::default() })].into());
+            assert_eq!(codec::hex(&loads.encode()), encoded);
+            assert_eq!(Loads::decode(&loads.encode()), Ok(loads));
+        }
     }
 }

@@ -14,6 +14,7 @@
 mod check;
 mod chunked;
 mod concerns;
+mod forgotten;
 mod names;
 
 pub use chunked::ChunkedMap;
@@ -178,6 +179,9 @@ pub struct MapDelta {
     /// All quotas and dropped keyspaces.
     #[serde(skip)]
     pub policies: Policies,
+    /// Nodes that have [left the map](crate::ended).
+    #[serde(skip)]
+    pub nodes_removed: Vec<NodeId>,
 }
 
 impl MapDelta {
@@ -196,6 +200,7 @@ impl MapDelta {
             requires_tls,
             history_ms: self.history_ms.clone(),
             policies: self.policies.unless_empty(),
+            nodes_removed: self.nodes_removed.iter().map(|id| id.0).collect(),
         })
     }
 
@@ -211,8 +216,10 @@ impl MapDelta {
         let delta = codec::decode(WHAT, &message.format3)?;
         let users = message.users.map(|users| Arc::new(Users::of_message(users)));
         let feature_level = Level::from_number(message.feature_level);
-        let DeltaMessage { requires_tls, history_ms, policies, .. } = message;
-        Ok(Self { feature_level, users, requires_tls, history_ms, policies: policies.unwrap_or_default(), ..delta })
+        let nodes_removed = message.nodes_removed.into_iter().map(NodeId).collect();
+        let policies = message.policies.unwrap_or_default();
+        let DeltaMessage { requires_tls, history_ms, .. } = message;
+        Ok(Self { feature_level, users, requires_tls, history_ms, policies, nodes_removed, ..delta })
     }
 }
 
@@ -436,6 +443,7 @@ impl Map {
             requires_tls: self.requires_tls,
             history_ms: self.history_ms.clone(),
             policies: self.policies.clone(),
+            nodes_removed: Vec::new(),
         }
     }
 
@@ -458,6 +466,9 @@ impl Map {
         }
         for id in &delta.keyspaces_removed {
             self.remove_keyspace(*id);
+        }
+        for id in delta.nodes_removed {
+            self.remove_node(id);
         }
         for node in delta.nodes {
             self.put_node(node);

@@ -11,6 +11,7 @@
 use super::{
     access::{SetRole, SetUser, UsersMessage},
     backups::{MarkKeyspace, ReportBackup},
+    ended::{Ended, Sweep},
     policies::{Dropped, Policies, SetQuota},
     store_names::RetireStore,
 };
@@ -34,6 +35,9 @@ pub(super) struct StateMessage {
     /// From feature level 3 on.
     #[prost(message, optional, tag = "12")]
     pub(super) policies: Option<Policies>,
+    /// From feature level 6 on.
+    #[prost(message, optional, tag = "13")]
+    pub(super) ended: Option<Ended>,
 }
 
 /// A change of the map, or the whole map.
@@ -54,6 +58,19 @@ pub(super) struct DeltaMessage {
     /// From feature level 3 on.
     #[prost(message, optional, tag = "12")]
     pub(super) policies: Option<Policies>,
+    /// From feature level 6 on.
+    #[prost(uint64, repeated, tag = "13")]
+    pub(super) nodes_removed: Vec<u64>,
+}
+
+/// A report of loads, or an answer with loads. From feature level 6 on.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct LoadsMessage {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub(super) format3: Bytes,
+    /// By the id of the partition.
+    #[prost(btree_map = "uint64, uint64", tag = "2")]
+    pub(super) answer_bytes: BTreeMap<u64, u64>,
 }
 
 /// A command.
@@ -68,7 +85,7 @@ pub(super) struct CommandMessage {
     /// Of `Bootstrap`: whether every request needs a token.
     #[prost(bool, tag = "11")]
     pub(super) is_closed: bool,
-    #[prost(oneof = "NewCommand", tags = "3, 4, 10, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23")]
+    #[prost(oneof = "NewCommand", tags = "3, 4, 10, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24")]
     pub(super) new: Option<NewCommand>,
     /// Of `Bootstrap`: whether the new cluster accepts only encrypted connections.
     #[prost(bool, tag = "5")]
@@ -108,6 +125,8 @@ pub(super) enum NewCommand {
     SetLeaderZones(SetLeaderZones),
     #[prost(message, tag = "23")]
     CreateWithLeaderZones(CreateWithLeaderZones),
+    #[prost(message, tag = "24")]
+    Sweep(Sweep),
 }
 
 /// Lets the cluster accept only encrypted connections.

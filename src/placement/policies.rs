@@ -21,7 +21,8 @@ const DROPPED_PREFIX: &str = "_dropped.";
 /// The quotas, the dropped keyspaces and the backups of a cluster.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Policies {
-    /// By the name of the keyspace. Like a grant, a quota also holds for a later keyspace of that name.
+    /// By the name of the keyspace. Like a grant, a quota also holds for a later keyspace of that name, until it is
+    /// [swept](crate::ended).
     #[prost(btree_map = "string, message", tag = "1")]
     keyspace_quotas: BTreeMap<String, Quota>,
     #[prost(btree_map = "string, message", tag = "2")]
@@ -43,6 +44,9 @@ pub struct Policies {
     /// By the id of the keyspace. No list is empty.
     #[prost(btree_map = "uint64, message", tag = "8")]
     pub(super) leader_zones: BTreeMap<u64, ZoneList>,
+    /// From feature level 6 on: the highest id of the nodes that have left the map.
+    #[prost(uint64, tag = "9")]
+    pub(super) highest_forgotten_node: u64,
 }
 
 /// The zones in which a keyspace is to be led, the best first.

@@ -2332,7 +2332,9 @@ type PartitionLoad struct {
 	// takes the same time.
 	TrafficPerS uint32 `protobuf:"varint,5,opt,name=traffic_per_s,json=trafficPerS,proto3" json:"traffic_per_s,omitempty"`
 	// About how much memory its rows take on the node of each replica.
-	MemoryBytes   uint64 `protobuf:"varint,6,opt,name=memory_bytes,json=memoryBytes,proto3" json:"memory_bytes,omitempty"`
+	MemoryBytes uint64 `protobuf:"varint,6,opt,name=memory_bytes,json=memoryBytes,proto3" json:"memory_bytes,omitempty"`
+	// Bytes of the answers that each replica remembers, so that a repeated write is applied once. 0 below feature level 6.
+	AnswerBytes   uint64 `protobuf:"varint,7,opt,name=answer_bytes,json=answerBytes,proto3" json:"answer_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2405,6 +2407,13 @@ func (x *PartitionLoad) GetTrafficPerS() uint32 {
 func (x *PartitionLoad) GetMemoryBytes() uint64 {
 	if x != nil {
 		return x.MemoryBytes
+	}
+	return 0
+}
+
+func (x *PartitionLoad) GetAnswerBytes() uint64 {
+	if x != nil {
+		return x.AnswerBytes
 	}
 	return 0
 }
@@ -6568,7 +6577,7 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\tpartition\x18\x01 \x01(\x04R\tpartition\x12\x14\n" +
 	"\x05state\x18\x02 \x01(\tR\x05state\x123\n" +
 	"\x04load\x18\x03 \x01(\v2\x1a.meridian.v1.PartitionLoadH\x00R\x04load\x88\x01\x01B\a\n" +
-	"\x05_load\"\xc2\x01\n" +
+	"\x05_load\"\xe5\x01\n" +
 	"\rPartitionLoad\x12\x14\n" +
 	"\x05bytes\x18\x01 \x01(\x04R\x05bytes\x12\x12\n" +
 	"\x04rows\x18\x02 \x01(\x04R\x04rows\x12\x1e\n" +
@@ -6576,7 +6585,8 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\fwrites_per_s\x18\x04 \x01(\rR\n" +
 	"writesPerS\x12\"\n" +
 	"\rtraffic_per_s\x18\x05 \x01(\rR\vtrafficPerS\x12!\n" +
-	"\fmemory_bytes\x18\x06 \x01(\x04R\vmemoryBytes\"7\n" +
+	"\fmemory_bytes\x18\x06 \x01(\x04R\vmemoryBytes\x12!\n" +
+	"\fanswer_bytes\x18\a \x01(\x04R\vanswerBytes\"7\n" +
 	"\x17ExplainPartitionRequest\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\x04R\tpartition\"\x99\x02\n" +
 	"\x15ExplainPartitionReply\x124\n" +

@@ -67,6 +67,7 @@ pub fn print_all(all: &[Listed<'_>], names: &Names, output: &mut Output) -> Resu
                 "ROWS",
                 "READS/S",
                 "WRITES/S",
+                "ANSWERS",
             ];
             let mut rows: Vec<Vec<String>> =
                 lines.map(|(keyspace, partition, status)| row(keyspace, partition, status, names)).collect();
@@ -74,7 +75,7 @@ pub fn print_all(all: &[Listed<'_>], names: &Names, output: &mut Output) -> Resu
                 header.remove(0);
                 rows.iter_mut().for_each(|row| drop(row.remove(0)));
             }
-            let spare = ["TERM", "EPOCH", "MEMORY", "WRITES/S", "READS/S", "ROWS", "SIZE"];
+            let spare = ["TERM", "EPOCH", "ANSWERS", "MEMORY", "WRITES/S", "READS/S", "ROWS", "SIZE"];
             output.table_with_spare_columns(&header, rows, &spare)
         }
     }
@@ -102,6 +103,7 @@ fn row(keyspace: &v1::Keyspace, partition: &v1::Partition, status: v1::Partition
         rows,
         reads,
         writes,
+        status.load.map_or_else(|| "-".to_owned(), |load| size(load.answer_bytes)),
     ]
 }
 
@@ -174,6 +176,7 @@ pub fn load_json(load: Option<v1::PartitionLoad>) -> Value {
         json!({
             "bytes": load.bytes, "rows": load.rows, "reads_per_s": load.reads_per_s,
             "writes_per_s": load.writes_per_s, "traffic_per_s": load.traffic_per_s, "memory_bytes": load.memory_bytes,
+            "answer_bytes": load.answer_bytes,
         })
     })
 }

@@ -5,7 +5,10 @@
 
 use crate::{Node, machines::DriverMachine};
 use bytes::Bytes;
-use meridian_base::key::{DRIVER, NodeId, PartitionId};
+use meridian_base::{
+    feature::Level,
+    key::{DRIVER, NodeId, PartitionId},
+};
 use meridian_placement::{
     Loads, PartitionLoad,
     decisions::{DecisionRecord, ExplainQuery, ExplainReply},
@@ -110,6 +113,7 @@ pub(crate) async fn run(node: Weak<Node>) {
 /// The loads of the partitions that this node leads, over the time `elapsed`. The counters of the other partitions
 /// start again, too, so that a new leader reports only its own time.
 fn measure(node: &Node, elapsed: Duration) -> Vec<(PartitionId, PartitionLoad)> {
+    let reports_answers = node.feature_level().is_at_least(Level::SIXTH);
     let mut loads = Vec::new();
     let mut all = node.figures.lock();
     let before = std::mem::take(&mut *all);
@@ -120,10 +124,11 @@ fn measure(node: &Node, elapsed: Duration) -> Vec<(PartitionId, PartitionLoad)> 
         figures.reads = figures.reads.saturating_add(traffic.reads);
         figures.writes = figures.writes.saturating_add(traffic.writes);
         if figures.is_leader {
-            let crate::Gauges { bytes, rows, .. } = partition.gauges();
+            let crate::Gauges { bytes, rows, session_bytes, .. } = partition.gauges();
+            let answer_bytes = if reports_answers { session_bytes } else { 0 };
             (figures.bytes, figures.rows) = (bytes, rows);
             let [reads_per_s, writes_per_s, traffic_per_s] = traffic.per_second(elapsed);
-            let load = PartitionLoad { bytes, rows, reads_per_s, writes_per_s, traffic_per_s };
+            let load = PartitionLoad { bytes, rows, reads_per_s, writes_per_s, traffic_per_s, answer_bytes };
             loads.push((partition.id, load));
         }
         all.insert(partition.id, figures);

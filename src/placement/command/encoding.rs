@@ -47,6 +47,7 @@ impl Command {
                 let create = codec::encode(create);
                 NewCommand::CreateWithLeaderZones(messages::CreateWithLeaderZones { create, zones: zones.clone() })
             }
+            Self::Sweep(sweep) => NewCommand::Sweep(*sweep),
             _ => return codec::encode(self),
         };
         codec::encode_message(&CommandMessage { new: Some(new), ..CommandMessage::default() })
@@ -67,6 +68,7 @@ impl Command {
             Self::SetReplicas { .. } | Self::SetRole(_) => Level::FOURTH,
             Self::ReportBackup(_) | Self::MarkKeyspace(_) | Self::RetireStore(_) => Level::FIFTH,
             Self::SetLeaderZones { .. } | Self::CreateWithLeaderZones { .. } => Level::FIFTH,
+            Self::Sweep(_) => Level::SIXTH,
             _ => Level::FIRST,
         }
     }
@@ -88,6 +90,7 @@ impl Command {
                     Self::SetHistory { keyspace: KeyspaceId(set.keyspace), history_ms: set.history_ms }
                 }
                 NewCommand::RequireTls(_) => Self::RequireTls,
+                NewCommand::Sweep(sweep) => Self::Sweep(sweep),
                 NewCommand::SetRole(asked) => Self::SetRole(asked),
                 NewCommand::ReportBackup(report) => Self::ReportBackup(report),
                 NewCommand::MarkKeyspace(asked) => Self::MarkKeyspace(asked),

@@ -384,8 +384,9 @@ fn few_replicas(view: &View<'_>, figures: &Figures) -> Option<Finding> {
         words::partitions(few)
     );
     // The nodes of a new cluster join within seconds. Nodes that were removed, as by a recovery, need an operator.
-    let (have_place, has_lost_nodes) =
-        (few.iter().all(has_place), view.map.nodes().values().any(|node| node.standing == Standing::Removed));
+    let have_place = few.iter().all(has_place);
+    let has_lost_nodes = view.map.policies().highest_forgotten_node > 0
+        || view.map.nodes().values().any(|node| node.standing == Standing::Removed);
     if view.facts.is_starting() && (have_place || !has_lost_nodes) {
         return Some(Kind::TooFewReplicas.finding(what, "", "They are made as nodes join").at(Level::Starting).of(few));
     }

@@ -203,7 +203,7 @@ fn changing_loads_move_nothing_for_hours() {
             .map(|id| {
                 let hot = 1 << dice.roll(7);
                 let (bytes, reads_per_s) = (MIB << dice.roll(7), 20 * hot);
-                (*id, PartitionLoad { bytes, rows: 0, reads_per_s, writes_per_s: 10 * hot, traffic_per_s: 0 })
+                (*id, PartitionLoad { bytes, reads_per_s, writes_per_s: 10 * hot, ..PartitionLoad::default() })
             })
             .collect(),
     );

@@ -10,6 +10,7 @@
 //! * partitions are merged only while no other change of them is under way;
 //! * together they have at most a quarter ([`SMALL_PART`]) of `split_bytes` and at most [`MERGE_BYTES_MAX`]. No partition
 //!   of this size is split for its size, so the planner of splits does not undo the merge;
+//! * the right one has at most [`MERGE_BYTES_MAX`] of rows and remembered answers, which is what the merge itself checks;
 //! * a partition whose leader has not reported its load is not merged.
 
 use crate::{
@@ -29,6 +30,8 @@ pub const SMALL_PART: u64 = 4;
 pub const IDLE_REQUESTS: u32 = 10;
 /// Most merges proposed by one call. During a merge, clients of one partition wait for a moment.
 pub const MERGES_PER_CALL_MAX: usize = 2;
+/// The wait for a merge doubles with each failure after the first, up to this many times.
+const DOUBLINGS_MAX: u32 = 4;
 /// `epoch.bounds` of a partition that was never split or merged.
 const AS_CREATED: u64 = 1;
 
@@ -50,6 +53,8 @@ pub struct MergePlanner {
     after_ms: u64,
     /// Small, idle neighbours, by the left one: the right one, and since when both have been small and idle.
     idle: BTreeMap<PartitionId, (PartitionId, u64)>,
+    /// How often the merge of two partitions was proposed, while both exist.
+    proposed: BTreeMap<[PartitionId; 2], u32>,
 }
 
 impl MergePlanner {
@@ -58,13 +63,14 @@ impl MergePlanner {
     #[must_use]
     pub fn new(split_bytes: Option<u64>, after_ms: u64) -> Self {
         let bytes_max = split_bytes.map_or(MERGE_BYTES_MAX, |bytes| MERGE_BYTES_MAX.min(bytes / SMALL_PART));
-        Self { bytes_max, after_ms, idle: BTreeMap::new() }
+        Self { bytes_max, after_ms, idle: BTreeMap::new(), proposed: BTreeMap::new() }
     }
 
     /// The merges to start now. `now_ms` comes from any clock that never goes back. Each merge is proposed once. If it
-    /// fails, the two partitions have to be idle for the whole time again.
+    /// fails, the two partitions have to be idle for the whole time again, and for longer after further failures.
     pub fn plan(&mut self, map: &Map, loads: &Loads, now_ms: u64) -> Vec<MergeProposal> {
         let before = std::mem::take(&mut self.idle);
+        self.proposed.retain(|pair, _| pair.iter().all(|id| map.partition(*id).is_some()));
         let mut proposals: Vec<MergeProposal> = Vec::new();
         let lists = map.keyspaces().keys().map(|keyspace| map.partitions_of(*keyspace));
         for partitions in lists {
@@ -77,18 +83,28 @@ impl MergePlanner {
                 let known = before.get(&left.id).filter(|(with, _)| *with == right.id);
                 let since_ms = known.map_or(now_ms, |(_, since_ms)| *since_ms);
                 let idle_ms = now_ms - since_ms;
-                if idle_ms < self.after_ms || proposals.len() >= MERGES_PER_CALL_MAX {
+                // Answers end by themselves, so the time counts while there are too many of them.
+                let is_due =
+                    idle_ms >= self.wait_ms([left.id, right.id]) && right_load.merged_bytes() <= MERGE_BYTES_MAX;
+                if !is_due || proposals.len() >= MERGES_PER_CALL_MAX {
                     self.idle.insert(left.id, (right.id, since_ms));
                     continue;
                 }
                 let bytes = left_load.bytes + right_load.bytes;
                 let why = format!("they hold {bytes} bytes together, and were asked little for {} s", idle_ms / 1_000);
                 proposals.push(MergeProposal { left: left.id, right: right.id, why });
+                *self.proposed.entry([left.id, right.id]).or_default() += 1;
                 // The right partition cannot be merged with its other neighbour at the same time.
                 last = None;
             }
         }
         proposals
+    }
+
+    /// For how long two neighbours must be idle before their merge is proposed.
+    fn wait_ms(&self, pair: [PartitionId; 2]) -> u64 {
+        let failures = self.proposed.get(&pair).copied().unwrap_or(0);
+        self.after_ms.saturating_mul(1 << failures.saturating_sub(1).min(DOUBLINGS_MAX))
     }
 }
 

@@ -68,3 +68,24 @@ fn busy_large_and_unreported_partitions_are_not_merged() {
     let now_and_then = |n: u64| with(Some(PartitionLoad { reads_per_s: if n % 2 == 1 { 90 } else { 0 }, ..idle }));
     assert_eq!(hold(&now_and_then), [], "not idle for the whole hour");
 }
+
+#[test]
+fn a_merge_waits_for_remembered_answers_to_end_and_no_longer() {
+    let (state, ids) = world();
+    let mut planner = MergePlanner::new(None, HOUR_MS);
+    let mut loads = all_idle(&state);
+    loads.0.values_mut().for_each(|load| load.answer_bytes = MERGE_BYTES_MAX);
+    assert_eq!(planner.plan(state.map(), &loads, 0), []);
+    assert_eq!(planner.plan(state.map(), &loads, HOUR_MS), []);
+    assert_eq!(pairs(&planner.plan(state.map(), &all_idle(&state), HOUR_MS + 1)), [[ids[0], ids[1]]]);
+}
+
+#[test]
+fn a_merge_that_keeps_failing_is_tried_less_often() {
+    let (state, ids) = world();
+    let mut planner = MergePlanner::new(None, 10);
+    let mut loads = all_idle(&state);
+    loads.0.remove(&ids[2]);
+    let tried: Vec<u64> = (0..500).filter(|now_ms| !planner.plan(state.map(), &loads, *now_ms).is_empty()).collect();
+    assert_eq!(tried, [10, 21, 42, 83, 164, 325, 486]);
+}

@@ -2,7 +2,7 @@
 //!
 //! [`State::apply`] executes the commands of the log. This file has the state, its encoding, and the first command,
 //! which forms the cluster. The other commands are in the files below, by subject: nodes, keyspaces, members of
-//! partitions, splits, merges, recoveries, users and policies. `survivor` makes a new state for a cluster of which one
+//! partitions, splits, merges, recoveries, users, policies and sweeps. `survivor` makes a new state for a cluster of which one
 //! node is left.
 //!
 //! Invariants:
@@ -25,6 +25,7 @@ mod nodes;
 mod policies;
 mod recoveries;
 mod splits;
+mod sweeps;
 mod users;
 
 pub use last_node::{KeptPartition, Survival, is_recovered_since};
@@ -33,10 +34,12 @@ use super::{
     access::Users,
     codec::{self, DecodeError},
     command::{Answer, Command, Refusal, RegisterNode, Reply, Step},
+    ended::Ended,
     limits,
     map::{DRIVER_KEYSPACE, DRIVER_KEYSPACE_NAME, DeltaResult, Keyspace, Map, MapDelta, Node},
     messages::StateMessage,
     partition::{Partition, Phase},
+    policies::Owner,
     recovery::Recovery,
 };
 use bytes::Bytes;
@@ -101,6 +104,7 @@ pub struct State {
     next: Counters,
     /// Records of all recoveries, the oldest first.
     pub(super) recoveries: Vec<Recovery>,
+    ended: Ended,
     history: VecDeque<ChangedIds>,
     history_ids: usize,
 }
@@ -112,6 +116,7 @@ impl Default for State {
             replicas_default: limits::REPLICAS_DEFAULT,
             next: Counters { node: 1, keyspace: 1, partition: 1, replica: 1 },
             recoveries: Vec::new(),
+            ended: Ended::default(),
             history: VecDeque::new(),
             history_ids: 0,
         }
@@ -125,7 +130,7 @@ impl State {
         Self::default()
     }
 
-    /// A copy for the planners, without the history of changes. It is quick to make.
+    /// A copy for the planners, without the history of changes and the times of sweeps. It is quick to make.
     #[must_use]
     pub fn without_history(&self) -> Self {
         let Self { replicas_default, next, .. } = *self;
@@ -234,6 +239,7 @@ impl State {
             Command::PurgeKeyspace(keyspace) => Ok(self.purge_keyspace(keyspace, change)),
             Command::SetReplicas { keyspace, replicas } => self.set_replicas(keyspace, replicas, change),
             Command::SetLeaderZones { keyspace, zones } => self.set_leader_zones(keyspace, &zones, change),
+            Command::Sweep(sweep) => Ok(self.sweep(sweep, change)),
         }
     }
 
@@ -265,6 +271,7 @@ impl State {
             requires_tls: self.map.requires_tls(),
             history_ms: self.map.history_ms.clone(),
             policies: self.map.policies.clone(),
+            nodes_removed: all.nodes.into_iter().filter(|id| self.map.node(*id).is_none()).collect(),
         })
     }
 
@@ -288,6 +295,7 @@ impl State {
             users,
             history_ms: self.map.history_ms.clone(),
             policies: self.map.policies.unless_empty(),
+            ended: (self.ended != Ended::default()).then(|| self.ended.clone()),
         })
     }
 
@@ -301,7 +309,9 @@ impl State {
         let format3 = message.as_ref().map_or(bytes, |message| message.format3.as_ref());
         let (StateBytes { map: mut full, replicas_default, next }, recoveries) =
             codec::decode(WHAT, format3).or_else(|_| codec::decode(WHAT, format3).map(|state| (state, Vec::new())))?;
+        let mut ended = Ended::default();
         if let Some(message) = message {
+            ended = message.ended.unwrap_or_default();
             full.feature_level = Level::from_number(message.feature_level);
             full.requires_tls = message.requires_tls;
             full.history_ms = message.history_ms;
@@ -336,7 +346,7 @@ impl State {
         if used.iter().any(|(next, used)| used.is_some_and(|used| used >= *next)) {
             return Err(wrong(format!("ids are in use that were not assigned yet: {next:?}")));
         }
-        Ok(Self { map, replicas_default, next, recoveries, ..Self::default() })
+        Ok(Self { map, replicas_default, next, recoveries, ended, ..Self::default() })
     }
 
     fn remember(&mut self, change: ChangedIds) {
@@ -379,6 +389,7 @@ impl State {
 
     fn put_keyspace(&mut self, keyspace: Keyspace, change: &mut ChangedIds) {
         change.keyspaces.insert(keyspace.id);
+        self.renew_quota(Owner::Keyspace(&keyspace.name));
         self.map.put_keyspace(keyspace);
     }
 

@@ -8,6 +8,8 @@
 //! | gone | active, when its own process registers again; removed, when it has no replica left |
 //! | removed | nothing else |
 //!
+//! A node that is gone or removed leaves the map [after an hour](crate::ended). It then counts as removed.
+//!
 //! A node becomes gone when another process registers with its address. If the node keeps data on disk, that process is
 //! refused, until an operator says that the data is lost (`meridian node replace`).
 //!
@@ -30,6 +32,9 @@ impl State {
             return Err(Refusal::ClusterMismatch { ours, theirs });
         }
         let fresh = limits::node(NodeId(self.next.node), process)?;
+        if let Some(forgotten) = process.previous.filter(|claimed| self.map.has_forgotten(*claimed)) {
+            return Err(Refusal::NodeRemoved(forgotten));
+        }
         let known = self.map.nodes().values().find(|node| node.uuid == fresh.uuid);
         if let Some(claimed) = process.previous.filter(|claimed| known.map(|node| node.id) != Some(*claimed)) {
             let known = known.map_or_else(|| "no node".to_owned(), |node| node.id.to_string());
@@ -71,6 +76,9 @@ impl State {
     }
 
     pub(super) fn set_standing(&mut self, id: NodeId, asked: Standing, change: &mut ChangedIds) -> Answer {
+        if self.map.has_forgotten(id) {
+            return Err(Refusal::NodeRemoved(id));
+        }
         let node = self.map().node(id).ok_or(Refusal::NodeUnknown(id))?.clone();
         let now = node.standing;
         let refuse = |why: String| Err(Refusal::StandingRefused { node: id, now, asked, why });

@@ -23,6 +23,7 @@ impl State {
         check_room("quotas", has_room, most)?;
         change.settings = new != old;
         self.map.policies.set_quota(asked.owner(), new);
+        self.renew_quota(asked.owner());
         Ok(Reply::Reported { changed: new != old })
     }
 

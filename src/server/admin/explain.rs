@@ -21,9 +21,9 @@ use meridian_service::commits;
 use std::collections::{BTreeMap, BTreeSet};
 
 fn load_to_pb(load: PartitionLoad) -> v1::PartitionLoad {
-    let PartitionLoad { bytes, rows, reads_per_s, writes_per_s, traffic_per_s } = load;
+    let PartitionLoad { bytes, rows, reads_per_s, writes_per_s, traffic_per_s, answer_bytes } = load;
     let memory_bytes = bytes + rows * ROW_BYTES;
-    v1::PartitionLoad { bytes, rows, reads_per_s, writes_per_s, traffic_per_s, memory_bytes }
+    v1::PartitionLoad { bytes, rows, reads_per_s, writes_per_s, traffic_per_s, memory_bytes, answer_bytes }
 }
 
 fn entry_to_pb(entry: DecisionRecord) -> v1::Decision {

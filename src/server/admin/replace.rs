@@ -41,6 +41,9 @@ impl Process {
         let running = self.running()?;
         let node = running.responder.node();
         let (id, map) = (NodeId(request.node), node.routing().map());
+        if map.has_forgotten(id) {
+            return Ok(v1::ReplaceNodeReply { standing: v1::NodeStanding::Removed.into(), ..Default::default() });
+        }
         let known = map.node(id).ok_or(Refusal::NodeUnknown(id))?;
         let mut reply = v1::ReplaceNodeReply {
             standing: standing_to_pb(known.standing).into(),

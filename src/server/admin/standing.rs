@@ -102,7 +102,7 @@ fn standing_reply(standing: Standing, found: &Assessment, map_version: u64) -> v
 /// The standing of a node, and what prevents the standing `asked`, as this node sees it now.
 pub(crate) fn assessed(node: &Node, id: NodeId, asked: Standing) -> Result<(Standing, Assessment), Error> {
     let map = node.routing().map();
-    let now = map.node(id).ok_or(Refusal::NodeUnknown(id))?.standing;
+    let now = map.standing_of(id).ok_or(Refusal::NodeUnknown(id))?;
     let leads = |partition| node.routing().leader(partition).is_some_and(|leader| leader.node == id);
     let mut found = assess(&map, id, asked, &node_facts(node, &map), leads);
     if asked == Standing::Draining {

@@ -159,7 +159,7 @@ impl Process {
     }
 
     /// Checks whether a process may run as node `id`, as far as this node knows. `keeps_data`: the process has a data
-    /// directory. If this node's map does not have the node, the map is old, and nothing is refused.
+    /// directory. If this node's map has never had the node, the map is old, and nothing is refused.
     pub(crate) async fn check_identity(
         &self,
         id: NodeId,
@@ -170,6 +170,9 @@ impl Process {
         let running = self.running()?;
         let node = running.responder.node();
         let map = node.routing().map();
+        if map.has_forgotten(id) {
+            return Err(Refusal::NodeRemoved(id).into());
+        }
         let Some(known) = map.node(id) else { return Ok(()) };
         if known.uuid != uuid {
             let (uuid, known) = (uuid.to_owned(), known.uuid.clone());

@@ -187,8 +187,9 @@ impl Watcher {
             // After the map was taken. So the client learns of no keyspace that was created after it lost its rights.
             self.process.check_unchanged(&self.sender)?;
             let update = match &self.sent {
-                None => Some(self.whole(&now)),
-                Some(sent) => self.difference(sent, &now),
+                // Only a whole map can tell a client that a node has left it.
+                Some(sent) if !now.map.has_forgotten_since(&sent.map) => self.difference(sent, &now),
+                _ => Some(self.whole(&now)),
             };
             self.sent = Some(now);
             if let Some(update) = update {

@@ -361,6 +361,9 @@ class PartitionLoad:
     traffic_per_s: int
     #: About how much memory its rows take on the node of each replica.
     memory_bytes: int
+    #: Bytes of the answers that each replica remembers, so that a repeated write is applied once. 0
+    #: below feature level 6.
+    answer_bytes: int
 
 
 @dataclass(frozen=True)

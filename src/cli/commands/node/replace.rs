@@ -52,6 +52,7 @@ fn sentences(node: u64, dry_run: bool, reply: &v1::ReplaceNodeReply) -> Vec<Stri
     let is_present = !matches!(reply.standing(), v1::NodeStanding::Gone | v1::NodeStanding::Removed);
     if !is_present {
         return vec![match successor {
+            0 if address.is_empty() => format!("n{node} no longer belongs to the cluster"),
             0 => format!("n{node} no longer belongs to the cluster; any process may start at {address}"),
             successor => format!("n{node} was replaced by n{successor} at {address}"),
         }];
