@@ -42,6 +42,8 @@ pub struct RaftConfig {
     pub snapshots_at_a_time: usize,
     /// Bytes of snapshots per second that a node sends, over all transfers. `None`: it follows the links.
     pub snapshot_bytes_per_s: Option<u64>,
+    /// At most this much memory counts as free for the snapshots that a node receives. Tests lower it.
+    pub free_memory_max: u64,
     /// A node is busy when this many groups, and this many entries in all, are proposed on it in a tenth of a second. It
     /// then sends fewer messages; see `network::pace`.
     pub busy_from: (u32, u32),
@@ -60,6 +62,7 @@ impl Default for RaftConfig {
             proposed_bytes_max: 64 << 20,
             snapshots_at_a_time: 2,
             snapshot_bytes_per_s: None,
+            free_memory_max: u64::MAX,
             busy_from: (4, 30),
         }
     }

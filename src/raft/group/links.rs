@@ -38,6 +38,12 @@ impl<M: Machine> Group<M> {
         self.0.running.proposed_bytes.load(Ordering::Acquire)
     }
 
+    /// The index after which this leader keeps its log for a member that gets a snapshot, or catches up after one.
+    #[must_use]
+    pub fn kept_for_transfer(&self) -> Option<u64> {
+        self.0.running.snapshots.receivers.slowest()
+    }
+
     /// What the links carry to a quorum of the voters.
     #[must_use]
     pub fn quorum_capacity(&self) -> Capacity {

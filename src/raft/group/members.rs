@@ -36,7 +36,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// A replica has caught up when it lacks at most this many entries.
 pub const LAG_MAX: u64 = 128;
@@ -47,6 +47,9 @@ const POLL_EVERY: Duration = Duration::from_millis(50);
 /// How long a leader that is to be removed waits for a voter of the target to catch up. Without such a voter, the group
 /// needs an election once the leader is gone.
 const SUCCESSOR_PATIENCE: Duration = Duration::from_secs(10);
+
+/// How long a new member waits for a snapshot to begin with. Afterwards it gets the whole log.
+const SNAPSHOT_PATIENCE: Duration = Duration::from_secs(15);
 
 /// Time limit for openraft to accept a transfer of the leadership.
 const TRANSFER_DEADLINE: Duration = Duration::from_secs(5);
@@ -269,6 +272,7 @@ impl RunningReplica {
     ) -> Result<(), MembersError> {
         let nodes = goal.nodes()?;
         let mut awaiting_since = None;
+        let mut is_prepared = false;
         loop {
             self.wake_and_confirm(deadline).await;
             let view = self.view()?;
@@ -278,6 +282,11 @@ impl RunningReplica {
             {
                 tracing::warn!(group = %self.group, "no voter that stays has caught up: the leader is removed without a successor");
                 next = Step::SetVoters(nodes.keys().copied().collect());
+            }
+            if matches!(next, Step::AddLearner(_)) && !std::mem::replace(&mut is_prepared, true) {
+                let patience = SNAPSHOT_PATIENCE.min(deadline.saturating_duration_since(Instant::now()) / 2);
+                let _either = timeout(patience, self.spare_new_member_the_log()).await;
+                continue;
             }
             let step = match next {
                 _ if !view.committed => None,

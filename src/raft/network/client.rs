@@ -104,6 +104,8 @@ pub(crate) struct PeerClient {
     pub(super) heartbeat: bool,
     /// When it was made.
     pub(super) since: Instant,
+    /// Whether the snapshot was already replaced for the transfer that is to begin.
+    pub(super) has_freshened: bool,
 }
 
 impl RaftNetworkFactory<Types> for Network {
@@ -117,6 +119,7 @@ impl RaftNetworkFactory<Types> for Network {
             link: self.endpoint.link(*node),
             heartbeat: false,
             since: Instant::now(),
+            has_freshened: false,
         }
     }
 

@@ -32,7 +32,7 @@ pub(crate) enum Status {
     Ok = 0,
     /// No such replica runs on this node.
     Unknown = 1,
-    /// Too many requests are waiting.
+    /// Too many requests are waiting, or a snapshot must wait for memory.
     Busy = 2,
     /// The replica could not carry out the request. It may have stopped.
     Failed = 3,
@@ -296,6 +296,8 @@ pub(crate) struct SnapshotPiece {
     pub offset: u64,
     /// Whether it is the last one.
     pub last: bool,
+    /// The size of the whole snapshot. Only an empty first piece says it, and only to nodes that know level 6.
+    pub snapshot_bytes: Option<u64>,
     /// Vote of the leader that sends the snapshot.
     pub vote: Vote,
     /// Describes the snapshot.
@@ -310,27 +312,46 @@ impl SnapshotPiece {
     }
 }
 
+const PIECE_MORE: u8 = 0;
+const PIECE_LAST: u8 = 1;
+/// The size of the snapshot stands in place of the content.
+const PIECE_SIZE: u8 = 2;
+
 #[must_use]
 pub(crate) fn encode_piece(address: Address, piece: &SnapshotPiece) -> Bytes {
     let mut out = begin_request(address, 256 + piece.content.len());
     out.put_u64(piece.transfer);
     out.put_u64(piece.offset);
-    out.put_u8(u8::from(piece.last));
+    out.put_u8(match piece.snapshot_bytes {
+        Some(_) => PIECE_SIZE,
+        None if piece.last => PIECE_LAST,
+        None => PIECE_MORE,
+    });
     codec::put_vote(&mut out, &piece.vote);
     codec::put_chunk(&mut out, &codec::encode_meta(&piece.meta));
-    out.put_slice(&piece.content);
+    match piece.snapshot_bytes {
+        Some(bytes) => out.put_u64(bytes),
+        None => out.put_slice(&piece.content),
+    }
     out.freeze()
 }
 
 pub(crate) fn decode_piece(mut reader: RaftDecoder) -> Result<SnapshotPiece, DecodeError> {
-    Ok(SnapshotPiece {
-        transfer: reader.u64()?,
-        offset: reader.u64()?,
-        last: reader.bool()?,
-        vote: reader.vote()?,
-        meta: codec::decode_meta(&reader.chunk()?)?,
-        content: reader.rest(),
-    })
+    let transfer = reader.u64()?;
+    let offset = reader.u64()?;
+    let form = reader.u8()?;
+    let vote = reader.vote()?;
+    let meta = codec::decode_meta(&reader.chunk()?)?;
+    let (snapshot_bytes, content) = match form {
+        PIECE_MORE | PIECE_LAST => (None, reader.rest()),
+        PIECE_SIZE => {
+            let bytes = reader.u64()?;
+            reader.end()?;
+            (Some(bytes), Bytes::new())
+        }
+        _ => return Err(reader.damaged("of an unknown form")),
+    };
+    Ok(SnapshotPiece { transfer, offset, last: form == PIECE_LAST, snapshot_bytes, vote, meta, content })
 }
 
 /// Encodes the answer to a piece: the receiver's vote once the snapshot is installed, nothing before.
@@ -480,11 +501,17 @@ mod tests {
             transfer: 1,
             offset: 2,
             last: true,
+            snapshot_bytes: None,
             vote: Vote::new_committed(3, 6),
             meta: SnapshotMeta { last_log_id: Some(log_id(1, 2, 3)), ..SnapshotMeta::default() },
             content: Bytes::from_static(b"rows"),
         };
         assert_eq!(decode_piece(asked(encode_piece(ADDRESS, &sent))).unwrap(), sent);
+        let offer = SnapshotPiece { last: false, snapshot_bytes: Some(258), content: Bytes::new(), ..sent };
+        let encoded = encode_piece(ADDRESS, &offer);
+        assert_eq!(encoded[ADDRESS_BYTES + 16], 2);
+        assert!(encoded.ends_with(&[0, 0, 0, 0, 0, 0, 1, 2]));
+        assert_eq!(decode_piece(asked(encoded)).unwrap(), offer);
         for vote in [None, Some(Vote::new(1, 2))] {
             assert_eq!(decode_piece_response(answered(encode_piece_response(vote.as_ref()))).unwrap(), vote);
         }

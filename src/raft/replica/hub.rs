@@ -17,7 +17,11 @@ use crate::{
     },
     reads::shared_checks::{Question, SharedChecks},
     replica::{compactor::Compactor, snapshot_rule::Room},
-    storage::{log::Log, stored::Storage},
+    storage::{
+        intake::{Incoming, Intake},
+        log::Log,
+        stored::Storage,
+    },
     types::codec::RaftDecoder,
 };
 use bytes::Bytes;
@@ -100,6 +104,7 @@ pub struct RaftHub {
     /// the first snapshot of its child.
     pub(crate) first_snapshot_slots: Semaphore,
     pub(crate) snapshot_rate: Arc<RateLimit>,
+    pub(crate) intake: Arc<Intake>,
     pub(crate) next_number: Arc<AtomicU64>,
     pub(crate) idle: Arc<IdleGroups>,
     pub(crate) checks: Arc<SharedChecks>,
@@ -154,6 +159,7 @@ impl RaftHub {
             storage: Storage { engine, snapshots },
             clock,
             openraft,
+            intake: Arc::default(),
             snapshot_rate: Arc::new(RateLimit::new(config.snapshot_bytes_per_s)),
             first_snapshot_slots: Semaphore::new(config.snapshots_at_a_time.max(1)),
             config,
@@ -204,6 +210,18 @@ impl RaftHub {
         if room != Room::Enough {
             self.compactor.growth.wake();
         }
+    }
+
+    /// Says how much memory the node has left for the snapshots that it receives; `u64::MAX` if it has no limit.
+    /// [`Incoming::held_bytes`] count as used. Until the first call, the node receives one snapshot at a time.
+    pub fn set_free_memory(&self, bytes: u64) {
+        self.intake.set_free_memory(bytes.min(self.config.free_memory_max));
+    }
+
+    /// The snapshots that this node receives or waits for.
+    #[must_use]
+    pub fn incoming(&self) -> Incoming {
+        self.intake.incoming()
     }
 
     /// Says which other nodes are out of contact, or do not run their replicas yet. The node calls this in each heartbeat.

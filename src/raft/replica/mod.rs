@@ -9,6 +9,7 @@
 //! * [`running`]: a running replica, and what can be done with it;
 //! * [`purge`]: what a replica does for the compactor;
 //! * [`failover`]: holds requests while a leader is replaced;
+//! * [`receiving`]: takes the pieces of snapshots;
 //! * [`campaign`]: replaces a leader soon after its process has died;
 //! * [`maintenance`]: opens a replica and looks after it.
 
@@ -20,6 +21,7 @@ pub(crate) mod maintenance;
 pub(crate) mod promise;
 pub(crate) mod purge;
 pub(crate) mod purge_rule;
+mod receiving;
 pub(crate) mod recover;
 pub(crate) mod running;
 pub(crate) mod seed;

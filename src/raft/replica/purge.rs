@@ -75,6 +75,20 @@ impl RunningReplica {
         }
     }
 
+    /// Makes a new member begin with a snapshot, if there is one or the log has much that the rows have not. It would get a log
+    /// that was never purged from its first entry on, with all rows that were deleted or split off since.
+    pub(crate) async fn spare_new_member_the_log(&self) {
+        if self.purged_and_snapshot().0 > 0 {
+            return;
+        }
+        if self.snapshots.stored_index() == 0 {
+            self.snapshots.freshen().await;
+        }
+        if self.purged_and_snapshot().1 > 0 {
+            self.purge_to(1).await;
+        }
+    }
+
     /// The index up to which the log can be purged; `None` if it is purged that far.
     fn purge_target(&self) -> Option<u64> {
         let (purged, snapshot) = self.purged_and_snapshot();
@@ -142,7 +156,8 @@ impl Compacted for RunningReplica {
         };
         let debt = self.debt();
         let is_wanted_for_transfer = self.snapshots.decide_on_fresh(|is_repeated| {
-            readiness != Readiness::Blocked && debt.is_stale_for_transfer(&self.hub.config, is_repeated)
+            // The parent of a new child is blocked only for a moment, and has most to gain.
+            !self.snapshots.has_failed_lately() && debt.is_stale_for_transfer(&self.hub.config, is_repeated)
         });
         Some(ReplicaFacts {
             debt,

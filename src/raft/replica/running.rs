@@ -14,7 +14,10 @@ use crate::{
         leadership_check::{Leader, LeadershipCheck},
         read_index::ReadIndexes,
     },
-    replica::{failover::Failover, hub::RaftHub, promise::Promise, purge_rule::Guess, recover, seed, server::Server},
+    replica::{
+        failover::Failover, hub::RaftHub, promise::Promise, purge_rule::Guess, receiving::Receiving, recover, seed,
+        server::Server,
+    },
     storage::{
         log::Log,
         machine::AnyMachine,
@@ -159,13 +162,12 @@ impl RunningReplica {
             raft: raft.clone(),
             log: log.clone(),
             cell: Arc::clone(&cell),
-            snapshots: Arc::clone(&snapshots),
             reads: Arc::clone(&reads),
             pace,
             network,
             leadership: leadership.clone(),
             promise: Promise::new(hub.config.lease()),
-            incoming: Default::default(),
+            receiving: Receiving::new(group, &hub.intake, &cell, &snapshots),
         });
         Ok(Arc::new(Self {
             hub: Arc::clone(hub),

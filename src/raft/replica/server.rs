@@ -7,27 +7,18 @@
 //! * A leader that transfers its leadership has given up its lease, so its successor gets the vote at once. The lease
 //!   of a leader of a later term still holds.
 //! * A vote is granted before openraft's lease is over only to that successor, or as [`super::promise`] allows.
-//! * One snapshot is received at a time: a new transfer replaces the one before it. A transfer that stalls is
-//!   forgotten. A piece that arrives twice is taken once.
 
 use crate::{
     network::{
         client::Network,
-        messages::{self, AppendResponse, Appended, Lease, Sequence, SnapshotPiece, Status},
+        messages::{self, AppendResponse, Appended, Lease, Sequence, Status},
         pace::Pace,
-        pieces::PIECE_PATIENCE,
     },
     reads::{leadership_check::ReadIndexError, read_index::ReadIndexes},
-    replica::{hub::Request, promise::Promise},
-    storage::{
-        log::Log,
-        machine::AnyMachine,
-        snapshots::{IncomingSnapshot, ReplicaSnapshots, Snapshot},
-        state_machine::Raft,
-        vote_times::ELECTION_TIME_MAX,
-    },
+    replica::{hub::Request, promise::Promise, receiving::Receiving},
+    storage::{log::Log, machine::AnyMachine, state_machine::Raft, vote_times::ELECTION_TIME_MAX},
     types::{
-        Leadership, SnapshotMeta, Types, Vote,
+        Leadership, Types, Vote,
         codec::{DecodeError, RaftDecoder},
         watch,
     },
@@ -40,9 +31,9 @@ use meridian_base::{
 };
 use meridian_transport::{Kind, endpoint::Reply};
 use openraft::raft::{AppendError, TransferLeaderError, VoteRequest, VoteResponse};
-use std::{collections::BTreeMap, future::Future, io, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, future::Future, sync::Arc, time::Duration};
 use tokio::{
-    sync::{Mutex, mpsc},
+    sync::mpsc,
     task::coop::{Unconstrained, unconstrained},
     time::Instant,
 };
@@ -52,9 +43,6 @@ pub(crate) const QUEUE_REQUESTS: usize = 4096;
 
 /// Requests that may be in progress.
 const RUNNING_MAX: usize = 4096;
-
-/// A snapshot transfer is forgotten when no piece has arrived for this long. Until then, the sender may continue it.
-pub(crate) const TRANSFER_IDLE: Duration = PIECE_PATIENCE.saturating_add(Duration::from_secs(40));
 
 /// Time limit for the leader's check of its own leadership. The replica that asked has a deadline of its own.
 const CONFIRM_DEADLINE: Duration = Duration::from_secs(5);
@@ -67,29 +55,12 @@ pub(crate) struct Server {
     pub(crate) raft: Raft,
     pub(crate) log: Log,
     pub(crate) cell: Arc<dyn AnyMachine>,
-    pub(crate) snapshots: Arc<ReplicaSnapshots>,
     pub(crate) reads: Arc<ReadIndexes>,
     pub(crate) pace: Arc<Pace>,
     pub(crate) network: Network,
     pub(crate) leadership: watch::Sender<Leadership>,
     pub(crate) promise: Promise,
-    pub(crate) incoming: Mutex<Option<Transfer>>,
-}
-
-/// The snapshot that is being received, or the last one that was.
-pub(crate) struct Transfer {
-    from: ReplicaId,
-    number: u64,
-    /// When the latest piece arrived.
-    at: Instant,
-    stage: Stage,
-}
-
-enum Stage {
-    Receiving(IncomingSnapshot),
-    Installing,
-    /// With the vote that this replica answered.
-    Installed(Vote),
+    pub(crate) receiving: Receiving,
 }
 
 /// For each sender: the next request of its current session.
@@ -125,6 +96,7 @@ pub(crate) async fn run(server: Arc<Server>, mut queue: mpsc::Receiver<Request>)
         }
     }
     while running.0.next().await.is_some() {}
+    server.receiving.close().await;
 }
 
 /// Futures of one task that reach their first wait in the order in which they were begun. openraft gets the requests in
@@ -323,7 +295,7 @@ impl Server {
 
     async fn piece(&self, from: ReplicaId, body: RaftDecoder, reply: Reply) -> Result<(), DecodeError> {
         let piece = messages::decode_piece(body)?;
-        reply.send(match self.take_piece(from, piece).await {
+        reply.send(match self.receiving.take_piece(&self.raft, from, piece).await {
             Ok(body) => body,
             Err(error) => {
                 tracing::warn!(%from, %error, "snapshot refused");
@@ -333,60 +305,9 @@ impl Server {
         Ok(())
     }
 
-    /// Takes a piece of a snapshot. If the piece has arrived before, says how far the transfer is, because the first
-    /// answer was lost or is still to come.
-    async fn take_piece(&self, from: ReplicaId, piece: SnapshotPiece) -> io::Result<bytes::Bytes> {
-        let mut incoming = self.incoming.lock().await;
-        let number = piece.transfer;
-        let known = incoming.as_mut().filter(|transfer| (transfer.from, transfer.number) == (from, number));
-        match known.map(|transfer| &transfer.stage) {
-            Some(Stage::Installing) => return Ok(messages::encode_piece_response(None)),
-            Some(Stage::Installed(vote)) => return Ok(messages::encode_piece_response(Some(vote))),
-            Some(Stage::Receiving(receiving)) if receiving.offset >= piece.end() && receiving.offset > piece.offset => {
-                return Ok(messages::encode_piece_response(None));
-            }
-            Some(Stage::Receiving(receiving)) if receiving.offset == piece.offset => {}
-            None if piece.offset == 0 => {
-                let stage = Stage::Receiving(IncomingSnapshot::begin(&*self.cell, &self.snapshots).await?);
-                *incoming = Some(Transfer { from, number, at: Instant::now(), stage });
-            }
-            _ => return Ok(Status::Gap.body()),
-        }
-        let at = Instant::now();
-        let Some(Transfer { stage: Stage::Receiving(mut receiving), .. }) = incoming.take() else {
-            return Ok(Status::Gap.body());
-        };
-        // If this fails, the transfer is over.
-        receiving.feed(piece.content).await?;
-        if !piece.last {
-            *incoming = Some(Transfer { from, number, at, stage: Stage::Receiving(receiving) });
-            return Ok(messages::encode_piece_response(None));
-        }
-        *incoming = Some(Transfer { from, number, at, stage: Stage::Installing });
-        drop(incoming);
-        let installed = self.install(piece.vote, piece.meta, receiving).await;
-        let mut incoming = self.incoming.lock().await;
-        if incoming.as_ref().is_some_and(|transfer| (transfer.from, transfer.number) == (from, number)) {
-            *incoming =
-                installed.as_ref().ok().map(|vote| Transfer { from, number, at, stage: Stage::Installed(*vote) });
-        }
-        installed.map(|vote| messages::encode_piece_response(Some(&vote)))
-    }
-
-    async fn install(&self, vote: Vote, meta: SnapshotMeta, received: IncomingSnapshot) -> io::Result<Vote> {
-        let snapshot = Snapshot { meta, snapshot: received.finish().await? };
-        let response = self.raft.install_full_snapshot(vote, snapshot).await.map_err(io::Error::other)?;
-        Ok(response.vote)
-    }
-
     /// Forgets a transfer that has stalled.
     pub(crate) fn forget_stalled(&self) {
-        if let Ok(mut incoming) = self.incoming.try_lock() {
-            let stalled = |transfer: &mut Transfer| {
-                matches!(transfer.stage, Stage::Receiving(_)) && transfer.at.elapsed() > TRANSFER_IDLE
-            };
-            incoming.take_if(stalled);
-        }
+        self.receiving.forget_stalled();
     }
 }
 

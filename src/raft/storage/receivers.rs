@@ -27,6 +27,11 @@ impl Receivers {
         self.0.lock().insert(to, Receiver { index: snapshot_index, advanced_at: Instant::now() });
     }
 
+    /// The lowest index after which a receiver needs the log.
+    pub(crate) fn slowest(&self) -> Option<u64> {
+        self.0.lock().values().map(|receiver| receiver.index).min()
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.0.lock().is_empty()
     }

@@ -10,4 +10,5 @@ mod sleep;
 mod slow;
 mod suite;
 mod timings;
+mod transfers;
 mod world;

@@ -1,0 +1,109 @@
+//! Snapshots that wait for the memory of their receiver.
+
+use super::world::{GROUP, World, replica, within};
+use crate::{
+    Goal, Incoming, RaftConfig,
+    network::{
+        messages::{self, Address, SnapshotPiece, Status},
+        pieces::PIECE_BYTES,
+    },
+    storage::intake::{Intake, Place, STALLED_AFTER, Size},
+    types::{SnapshotMeta, Vote},
+};
+use meridian_base::{
+    feature::Level,
+    key::{NodeId, PartitionId, ReplicaId},
+};
+use meridian_transport::Kind;
+use std::{sync::Arc, time::Duration};
+use tokio::time::sleep;
+
+const SECOND: Duration = Duration::from_secs(1);
+const SIZE: Size = Size::Known(1 << 20);
+
+/// Node 1 leads alone, and has a snapshot of three pieces. Node 2 has an empty replica, and no free memory.
+async fn with_blank_replica() -> (World, Arc<Intake>) {
+    let mut world = World::with_group(1, RaftConfig { log_keep_bytes: 2_000, ..RaftConfig::default() }).await;
+    for n in 0..120 {
+        world.write(&format!("key{n}"), "x".repeat(10_000)).await;
+    }
+    world.groups[&1].snapshot_now(within(5_000)).await.unwrap();
+    world.start(2);
+    world.open(replica(2)).await;
+    let intake = Arc::clone(&world.nodes[&2].process.as_ref().unwrap().hub.intake);
+    (world, intake)
+}
+
+/// The place of a transfer for another group, which has asked once.
+async fn other_transfer(intake: &Arc<Intake>) -> Place {
+    let place = intake.join(PartitionId(8), SIZE);
+    place.admitted(SIZE, within(0)).await;
+    place
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_snapshot_waits_for_its_turn_and_keeps_its_place_until_it_is_installed() {
+    // The leader tells the size only to nodes that know level 6.
+    for level in [Level::SIXTH, Level::FIFTH] {
+        let (world, intake) = with_blank_replica().await;
+        world.network.set_highest_level(NodeId(2), level);
+        let running = other_transfer(&intake).await;
+        let group = world.groups[&1].clone();
+        let term = group.status().term;
+        let adding = async move { group.set_members(Goal::new(&[1, 2].map(replica)), within(200_000)).await };
+        let adding = meridian_env::spawn(world.on(1, adding));
+        for second in 0..100 {
+            running.count(1);
+            world.write("x", second).await;
+            sleep(SECOND).await;
+        }
+        let incoming = intake.incoming();
+        assert!(incoming.waiting == 1 && incoming.waited > 95 * SECOND && incoming.done_bytes == 100, "{incoming:?}");
+        assert_eq!(incoming.due_bytes > 2_200_000, level == Level::SIXTH, "{incoming:?}");
+        assert_eq!(world.groups[&1].kept_for_transfer(), None, "no log is kept for a replica that only waits");
+
+        let later = other_transfer(&intake).await;
+        drop(running);
+        assert!(later.admitted(SIZE, within(2_000)).await);
+        assert!(world.get(2, "key119").is_some(), "the earlier transfer was installed first");
+        adding.await.unwrap().unwrap();
+        assert_eq!(world.groups[&1].status().term, term);
+    }
+}
+
+/// Sends the first piece of a long snapshot as release 0.5 does, and returns the status of the answer.
+async fn send_first_piece(world: &World, transfer: u64) -> Status {
+    // The beginning of a chunk of 1 MiB.
+    let mut content = vec![0; PIECE_BYTES];
+    content[1] = 0x10;
+    let piece = SnapshotPiece {
+        transfer,
+        offset: 0,
+        last: false,
+        snapshot_bytes: None,
+        vote: Vote::new_committed(1, 1),
+        meta: SnapshotMeta::default(),
+        content: content.into(),
+    };
+    let body = messages::encode_piece(Address { group: GROUP, from: ReplicaId(1), to: ReplicaId(2) }, &piece);
+    let endpoint = &world.nodes[&1].process.as_ref().unwrap().hub.endpoint;
+    let answer = endpoint.call_while_moving(NodeId(2), Kind::RaftSnapshot, body, 3 * SECOND).await;
+    messages::decode_status(answer.unwrap()).unwrap().0
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sender_that_tells_no_size_is_refused_until_there_is_room_and_loses_its_place_when_it_stalls() {
+    let (world, intake) = with_blank_replica().await;
+    let running = other_transfer(&intake).await;
+    let first = other_transfer(&intake).await;
+    let second = other_transfer(&intake).await;
+    assert_eq!(send_first_piece(&world, 1).await, Status::Failed, "far from its turn, it is to ask seldom");
+    drop((first, second));
+    assert_eq!(send_first_piece(&world, 2).await, Status::Busy);
+    drop(running);
+    assert_eq!(send_first_piece(&world, 3).await, Status::Ok);
+    let incoming = intake.incoming();
+    assert!(incoming.running == 1 && incoming.held_bytes >= PIECE_BYTES as u64, "{incoming:?}");
+    sleep(STALLED_AFTER + 6 * SECOND).await;
+    assert_eq!(intake.incoming(), Incoming::default());
+}
