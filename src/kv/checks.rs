@@ -11,7 +11,7 @@
 use super::bounds::{Bounds, NotOwned};
 use super::codec::{DecodeError, Reader, index, list, put_bytes, put_span, put_tokens, put_u64, put_varint};
 use super::condition::Condition;
-use super::table::{PackedRow, Table};
+use super::table::Table;
 use bytes::Bytes;
 use meridian_base::key::{Span, Tokens, Version, successor, token};
 
@@ -193,7 +193,7 @@ impl RangeCheck {
         let Ok(part) = bounds.part(&self.span, self.tokens, false) else { return false };
         let mut left = self.rows;
         for row in table.range(&self.span).filter(|row| part.contains(row.key())) {
-            if left == 0 || PackedRow::row(row).version > self.read_at {
+            if left == 0 || row.row().version > self.read_at {
                 return false;
             }
             left -= 1;

@@ -5,7 +5,7 @@
 
 use super::codec::{DecodeError, Reader, mix, put_bytes, put_u64, put_varint};
 use super::etcd::{Etcd, Orders};
-use super::table::{Expiry, Exported, PackedRow, Recorded};
+use super::table::{Expiry, Exported, PackedRow, Recorded, RowRef};
 use meridian_base::key::{Version, version_at};
 use std::collections::BTreeMap;
 
@@ -185,7 +185,7 @@ pub(super) fn read_change(reader: &mut Reader<'_>) -> Result<Recorded, DecodeErr
     let before = if reader.flag()? {
         let version = reader.u64()?;
         let expiry = Expiry { at_ms: reader.u64()?, lease: reader.u64()? };
-        Some(PackedRow::new(key, reader.bytes()?, version, expiry))
+        Some(PackedRow::new(key, RowRef { value: reader.bytes()?, version, expiry }))
     } else {
         None
     };

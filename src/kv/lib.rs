@@ -32,9 +32,8 @@
 //!
 //! # The ordered map
 //!
-//! `table::Table` holds the rows in a tree of two levels. A leaf holds up to 128 rows in key order. A directory holds
-//! the leaves in order and finds the leaf of a key. Each row is one allocation of version, key and value, in the
-//! encoding in which it is sent to clients.
+//! `table::Table` holds the rows in a tree of blocks and leaves. A block keeps up to 2 MiB of neighbouring rows in its own
+//! buffers, in the encoding in which they are sent to clients, and knows their sums. Its leaves put them in key order.
 //!
 //! # How a put is applied
 //!
@@ -57,7 +56,7 @@
 //!    two calls entries are applied as usual.
 //! 3. [`Restore`] takes the chunks and gives a store that is equal to the first one at that moment.
 //!
-//! `table/` explains the first step with an example.
+//! `table/undo.rs` explains the first step with an example.
 //!
 //! # Invariants
 //!
@@ -116,4 +115,4 @@ pub use store::{
     Changes, ChangesSpec, Child, EtcdRead, EtcdView, EventBudget, EventFilter, NoChanges, NoRows, OpenTransaction,
     Page, PastPage, SCAN_EXAMINED_MAX, ScanSpec, ScannedRow, Store, StoreConfig, end_transactions,
 };
-pub use table::{Change as RowChange, Expiry, PREFETCH_ROWS_MAX, Position, Row, RowRef};
+pub use table::{Change as RowChange, Expiry, Garbage, PREFETCH_ROWS_MAX, Position, Row, RowRef};

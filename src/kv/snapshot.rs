@@ -36,7 +36,7 @@ use super::lock::Keys;
 use super::records::Records;
 use super::session::{Clients, SessionLimits, Sessions};
 use super::state::State;
-use super::table::{History, Horizons, PackedRow, Position, Recorded, Table, decode_row};
+use super::table::{History, Horizons, Position, Recorded, Table, decode_row};
 use bytes::Bytes;
 use meridian_base::key::{Layout, Span, Version};
 use meridian_base::plant::{Bug, planted};
@@ -309,7 +309,8 @@ pub struct Restore {
     header: Option<Header>,
     extra: Option<Box<Extra>>,
     records: Records,
-    rows: Vec<PackedRow>,
+    /// Each row goes to its place at once, while its frame is in the cache.
+    table: Table,
     changes: Vec<Recorded>,
     horizons: Option<Horizons>,
     /// Number of rows and digest, from the last frame.
@@ -338,17 +339,29 @@ impl Restore {
     /// At the first frame that is damaged, out of place, or of a format that this release does not know. The restore
     /// cannot go on after an error.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
+        if self.pending.is_empty() {
+            // The usual case: the pieces are whole frames, and need no copy.
+            let taken = self.take_frames(bytes)?;
+            self.pending.extend_from_slice(&bytes[taken..]);
+            return Ok(());
+        }
         let mut pending = std::mem::take(&mut self.pending);
         pending.extend_from_slice(bytes);
-        let mut taken = 0;
-        while let Some(length) = self.next_frame(&pending[taken..])? {
-            self.take_frame(&pending[taken..taken + length])?;
-            self.frame_at += length as u64;
-            taken += length;
-        }
+        let taken = self.take_frames(&pending)?;
         pending.drain(..taken);
         self.pending = pending;
         Ok(())
+    }
+
+    /// Takes the complete frames at the start of `bytes`, and returns their length.
+    fn take_frames(&mut self, bytes: &[u8]) -> Result<usize, SnapshotError> {
+        let mut taken = 0;
+        while let Some(length) = self.next_frame(&bytes[taken..])? {
+            self.take_frame(&bytes[taken..taken + length])?;
+            self.frame_at += length as u64;
+            taken += length;
+        }
+        Ok(taken)
     }
 
     /// The restored state, once all bytes have been fed.
@@ -358,11 +371,13 @@ impl Restore {
         let (Some(mut header), Some((rows, digest)), true) = (self.header, self.end, self.pending.is_empty()) else {
             return fail("the snapshot ends too early".to_owned());
         };
-        if rows != self.rows.len() as u64 {
-            return fail(format!("it should have {} and has {}", counted(rows, "row"), self.rows.len()));
+        if rows != self.table.len() {
+            return fail(format!("it should have {} and has {}", counted(rows, "row"), self.table.len()));
         }
-        if planted(Bug::SnapshotWithoutLastRow) {
-            self.rows.pop();
+        if planted(Bug::SnapshotWithoutLastRow)
+            && let Some(last) = self.table.last_key().map(<[u8]>::to_vec)
+        {
+            self.table.remove(&last, header.last_version);
         }
         if planted(Bug::SnapshotWithoutSessions) {
             header.sessions = Sessions::new(*header.sessions.limits(), header.sessions.horizon());
@@ -372,7 +387,7 @@ impl Restore {
         self.changes.retain(|(version, key, _)| self.records.writer(Keys::One(key), *version).is_none());
         let records = if planted(Bug::SnapshotWithoutRecords) { Records::default() } else { self.records };
         let Header { bounds, applied, last_version, sessions, .. } = header;
-        let (mut table, mut extra) = (Table::from_ascending(self.rows), self.extra);
+        let Self { mut table, mut extra, .. } = self;
         table.forget_removals(last_version);
         if let Some(extra) = extra.as_mut().filter(|extra| !extra.is_empty()) {
             let all_from = |horizon| Horizons::from([(Bytes::new(), horizon)]);
@@ -437,11 +452,7 @@ impl Restore {
                     header.sessions.restore(reader)?;
                 }
             }
-            (ROWS, Some(header)) => {
-                while reader.left() > 0 {
-                    take_row(reader, &header.bounds, &mut self.rows)?;
-                }
-            }
+            (ROWS, Some(header)) => take_rows(reader, &header.bounds, &mut self.table)?,
             (CHANGES, Some(header)) => {
                 while reader.left() > 0 {
                     let change = read_change(reader)?;
@@ -497,15 +508,18 @@ impl Header {
     }
 }
 
-fn take_row(reader: &mut Reader<'_>, bounds: &Bounds, rows: &mut Vec<PackedRow>) -> Result<(), DecodeError> {
-    let row = decode_row(reader)?;
-    let key = row.key();
-    if rows.last().is_some_and(|before| before.key() >= key) {
-        return reader.fail("rows out of order");
+fn take_rows(reader: &mut Reader<'_>, bounds: &Bounds, table: &mut Table) -> Result<(), DecodeError> {
+    let mut last = None;
+    while reader.left() > 0 {
+        let (key, row) = decode_row(reader)?;
+        if last.or_else(|| table.last_key()) >= Some(key) {
+            return reader.fail("rows out of order");
+        }
+        if !bounds.holds(key) {
+            return reader.fail("a row that lies outside of the partition");
+        }
+        table.push(key, row);
+        last = Some(key);
     }
-    if !bounds.holds(key) {
-        return reader.fail("a row that lies outside of the partition");
-    }
-    rows.push(row);
     Ok(())
 }

@@ -22,7 +22,7 @@ use crate::condition::Condition;
 use crate::item::{Action, Item, Lifetime};
 use crate::reply::{Answer, Committed, Effect, ItemResult, RangeDeletion, Refusal, Reply};
 use crate::state::State;
-use crate::table::{Expiry, PREFETCH_ROWS_MAX, PackedRow, RowRef};
+use crate::table::{Expiry, PREFETCH_ROWS_MAX, RowRef};
 use bytes::Bytes;
 use meridian_base::plant::{Bug, planted};
 use meridian_base::{
@@ -99,6 +99,7 @@ impl Store {
         assert!(index > applied, "entry {index} after {applied} was applied: entries are applied once");
         self.state.applied = index;
         self.released = None;
+        drop(self.take_garbage());
     }
 
     fn apply_write(&mut self, write: &Write, fingerprint: u64) -> Reply {
@@ -361,17 +362,13 @@ impl Store {
         // Without a version of its own, it still happens after everything that was read until now.
         let version = if takes_version { self.next_version() } else { self.state.last_version + 1 };
         let table = &mut self.state.table;
-        let keys: Vec<Box<[u8]>> = if part.span.is_empty() {
-            Vec::new()
-        } else {
-            table.range(&part.span).map(PackedRow::key).filter(|key| part.contains(key)).map(Into::into).collect()
+        let count = match part.filter {
+            _ if part.span.is_empty() => 0,
+            None => table.remove_all(&part.span, version),
+            Some(_) => table.remove_some(&part.span, |key| part.contains(key), version),
         };
-        for key in &keys {
-            table.remove(key, version);
-        }
         // Copied, because sessions remember answers: a slice would keep the whole log entry in memory.
         let covered = copy_span(&part.span);
-        let count = keys.len() as u64;
         Ok(Effect::DeleteRange(Box::new(RangeDeletion { count, covered, covered_tokens: part.tokens, is_part: false })))
     }
 

@@ -43,7 +43,7 @@ use super::records::Records;
 use super::session::{SessionLimits, Sessions};
 use super::snapshot::{Restore, RunningSnapshot, SnapshotError};
 use super::state::State;
-use super::table::{Row, RowRef, Table};
+use super::table::{Garbage, Row, RowRef, Table};
 use bytes::Bytes;
 use meridian_base::key::{Layout, Span, Version};
 use meridian_base::plant::{Bug, planted};
@@ -246,11 +246,26 @@ impl Store {
         self.state.table.bytes()
     }
 
-    /// Bytes of memory that the rows hold, without the history. Replicas differ in it, so it must not decide what a log
-    /// entry does.
+    /// Bytes of memory that the rows hold, with the old ones that a snapshot still needs, and without the history. Replicas differ
+    /// in it, so it must not decide what a log entry does.
     #[must_use]
     pub fn held_bytes(&self) -> u64 {
-        self.bytes() + 40 * self.rows()
+        self.state.table.held_bytes()
+    }
+
+    /// The rows that the last entry has deleted in large ranges, if their memory is still to be freed. The caller can drop them
+    /// where no request waits for that. Otherwise the next entry does.
+    pub fn take_garbage(&mut self) -> Option<Garbage> {
+        self.state.table.take_garbage()
+    }
+
+    /// Copies the rows from key `from` on to new memory: about `bytes_max` bytes, and at least one block of up to 2 MiB. Returns
+    /// the key to go on from; `None` at the end. No row changes.
+    ///
+    /// The allocator returns a page to the system only when all of it is free. It puts the copies close together, so after a
+    /// pass over all rows, no page is kept by a few survivors.
+    pub fn repack(&mut self, from: &[u8], bytes_max: usize) -> Option<Bytes> {
+        self.state.table.repack(from, bytes_max).map(Bytes::copy_from_slice)
     }
 
     /// Number of clients whose answers are remembered.

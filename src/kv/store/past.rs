@@ -17,7 +17,7 @@ use super::{
 use crate::{
     bounds::{NotOwned, Part},
     lock::Lock,
-    table::{Expiry, History, PREFETCH_LINES, PackedRow, Position, RowRef, prefetch_ahead},
+    table::{Expiry, History, Position, RowRef, StoredRow},
 };
 use bytes::Bytes;
 use meridian_base::{
@@ -59,7 +59,7 @@ pub struct PastPage {
 }
 
 /// A key, and the row that it had.
-type Slot<'a> = (&'a [u8], Option<&'a PackedRow>);
+type Slot<'a> = (&'a [u8], Option<StoredRow<'a>>);
 
 impl Store {
     /// The earliest time at which all rows can be read. `None`: no history is kept.
@@ -128,10 +128,10 @@ impl Store {
         }
         let mut filler = Filler { store: self, spec, part: &part, since, page, listed: Vec::new(), newest: 0 };
         let changed = changes.into_iter().flat_map(|history| history.keys_at(&part.span, at, spec.reverse));
-        let (rows, lines) = (table.range(&part.span), if since > 0 || spec.keys_only { 1 } else { PREFETCH_LINES });
+        let rows = table.scan(&part.span, since == 0 && !spec.keys_only);
         let stopped_after = match spec.reverse {
-            true => filler.fill(merged(prefetch_ahead(rows.rev(), lines), changed, true), &mut take),
-            false => filler.fill(merged(prefetch_ahead(rows, lines), changed, false), &mut take),
+            true => filler.fill(merged(rows.rev(), changed, true), &mut take),
+            false => filler.fill(merged(rows, changed, false), &mut take),
         };
         let Filler { mut page, listed, newest, .. } = filler;
         page.end_after(stopped_after, spec.reverse);
@@ -174,8 +174,8 @@ impl Store {
 /// The keys that have a row now or are in the history, each with the row that it had. `changed` is
 /// [`History::keys_at`].
 pub(super) fn merged<'a>(
-    current: impl Iterator<Item = &'a PackedRow>,
-    changed: impl Iterator<Item = (&'a [u8], Option<Option<&'a PackedRow>>)>,
+    current: impl Iterator<Item = StoredRow<'a>>,
+    changed: impl Iterator<Item = (&'a [u8], Option<Option<StoredRow<'a>>>)>,
     reverse: bool,
 ) -> impl Iterator<Item = Slot<'a>> {
     let (mut current, mut changed) = (current.peekable(), changed.peekable());

@@ -5,7 +5,7 @@
 
 use super::Store;
 use crate::bounds::{NotOwned, Part};
-use crate::table::{PREFETCH_LINES, PackedRow, prefetch_ahead};
+use crate::table::StoredRow;
 use bytes::Bytes;
 use meridian_base::key::{Layout, Span, Tokens, Version, successor};
 use meridian_base::plant::{Bug, planted};
@@ -42,7 +42,7 @@ pub struct ScanSpec {
 /// A row that a scan returns, borrowed from the table.
 #[derive(Clone, Copy, Debug)]
 pub struct ScannedRow<'a> {
-    pub(super) row: &'a PackedRow,
+    pub(super) row: StoredRow<'a>,
     pub(super) keys_only: bool,
 }
 
@@ -107,13 +107,12 @@ impl Store {
             page.examined = page.count / COUNTED_PER_VISIT;
             return Ok(page);
         }
-        let rows = self.state.table.range(&part.span);
-        let lines = if spec.keys_only || spec.count_only { 1 } else { PREFETCH_LINES };
+        let rows = self.state.table.scan(&part.span, !spec.keys_only && !spec.count_only);
         let stopped_after = if spec.reverse {
             let rows = rows.rev().skip(usize::from(planted(Bug::ReverseSkipsFirst)));
-            page.fill(spec, &part, prefetch_ahead(rows, lines), &mut take)
+            page.fill(spec, &part, rows, &mut take)
         } else {
-            page.fill(spec, &part, prefetch_ahead(rows, lines), &mut take)
+            page.fill(spec, &part, rows, &mut take)
         };
         page.end_after(stopped_after, spec.reverse);
         Ok(page)
@@ -157,17 +156,17 @@ impl Page {
         &mut self,
         spec: &ScanSpec,
         part: &Part,
-        rows: impl Iterator<Item = &'a PackedRow>,
+        rows: impl Iterator<Item = StoredRow<'a>>,
         take: &mut impl FnMut(ScannedRow<'_>),
     ) -> Option<&'a [u8]> {
         let mut last = None;
         for row in rows {
-            let (key, content) = row.parts();
+            let key = row.key();
             if self.examined == SCAN_EXAMINED_MAX {
                 return last;
             }
             if part.contains(key) {
-                let value_bytes = if spec.keys_only { 0 } else { content.value.len() };
+                let value_bytes = if spec.keys_only { 0 } else { row.value_len() };
                 if !self.add(spec, key.len() + value_bytes) {
                     return if planted(Bug::PageSkipsRow) { Some(key) } else { last };
                 }

@@ -2,14 +2,13 @@
 //!
 //! There are two kinds, and each is found in its own way:
 //!
-//! * Rows with a time to live can be many. Each leaf of the tree knows when its first one ends, and this file knows that
-//!   of the whole table. So an entry of the log finds out with one comparison whether any row is due.
+//! * Rows with a time to live can be many. Each leaf and block of the tree knows when its first one ends, and this file
+//!   knows that of the whole table. So an entry finds out with one comparison whether any row is due.
 //! * Rows that are tied to a lease are few. They are listed here by their time and by their lease, because a leader has
 //!   to find them without changing the table.
 //!
 //! Invariants:
 //! * the two lists of rows with leases have the same rows;
-//! * `count` is the number of all these rows. Snapshots depend on it, so it is exact;
 //! * no row with a time to live ends before `next_ms`. It can be too early: then the next look corrects it.
 
 use super::row::Expiry;
@@ -27,8 +26,6 @@ pub(super) const fn earlier(one: u64, other: u64) -> u64 {
 /// Which rows of a table end by themselves.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ends {
-    /// Number of rows that end by themselves.
-    pub(super) count: u64,
     /// No row with a time to live ends before this; 0 if there is none.
     pub(super) next_ms: u64,
     /// The leases of the rows that have one, by the times and the keys of the rows.
@@ -43,7 +40,6 @@ impl Ends {
         if expiry.at_ms == 0 {
             return;
         }
-        self.count += 1;
         if expiry.lease == 0 {
             self.next_ms = earlier(self.next_ms, expiry.at_ms);
         } else {
@@ -57,17 +53,12 @@ impl Ends {
     pub(super) fn audit<'a>(&self, rows: impl Iterator<Item = (&'a [u8], Expiry)>) {
         let mut exact = Self::default();
         rows.for_each(|(key, expiry)| exact.add(key, expiry));
-        invariant!(self.count == exact.count, "the rows that expire are counted");
         invariant!(self.leased == exact.leased && self.by_lease == exact.by_lease, "rows with leases are listed");
         invariant!(earlier(self.next_ms, exact.next_ms) == self.next_ms, "no row expires before `next_ms`");
     }
 
     /// Removes a row that was added.
     pub(super) fn remove(&mut self, key: &[u8], expiry: Expiry) {
-        if expiry.at_ms == 0 {
-            return;
-        }
-        self.count -= 1;
         if expiry.lease != 0 {
             let key = Key::from(key);
             self.by_lease.remove(&(expiry.lease, Arc::clone(&key)));
@@ -75,11 +66,14 @@ impl Ends {
         }
     }
 
-    /// Removes all rows of another table, which was a part of this one.
-    pub(super) fn subtract(&mut self, part: &Self) {
-        self.count -= part.count;
-        part.leased.keys().for_each(|row| _ = self.leased.remove(row));
-        part.by_lease.keys().for_each(|row| _ = self.by_lease.remove(row));
+    /// Removes the rows with leases whose keys `moves` accepts, and returns them. `next_ms` is the other part's.
+    pub(super) fn extract(&mut self, moves: impl Fn(&[u8]) -> bool, next_ms: u64) -> Self {
+        let mut moved = Self { next_ms, ..Self::default() };
+        let rows = self.leased().filter(|(key, _)| moves(key));
+        rows.for_each(|(key, expiry)| moved.add(key, expiry));
+        moved.leased.keys().for_each(|row| _ = self.leased.remove(row));
+        moved.by_lease.keys().for_each(|row| _ = self.by_lease.remove(row));
+        moved
     }
 
     /// The rows that have a lease, those that end first before the others.

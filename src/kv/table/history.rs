@@ -1,7 +1,7 @@
 //! The history of a partition's rows: what was replaced or removed lately, for clients that watch keys.
 //!
 //! [`Table`](super::Table) records each change here while the partition has a hold on replaced rows. An entry has the
-//! key, the version of the change, and the row before it, which is moved and not copied. There are two indexes: by
+//! key, the version of the change, and the row before it. There are two indexes: by
 //! version, in which order changes are read, and by key. The row *after* a change is the current row, or the row before
 //! the next change of the key. So no value is stored twice.
 //!
@@ -17,7 +17,7 @@
 //! * each change of a row with a version above the horizon is in both indexes;
 //! * entries are forgotten in the order of their versions.
 
-use super::row::{PackedRow, RowRef};
+use super::row::{PackedRow, RowRef, StoredRow};
 use bytes::Bytes;
 use meridian_base::plant::{Bug, planted};
 use meridian_base::{
@@ -261,7 +261,7 @@ impl History {
         span: &'a Span,
         at: Version,
         reverse: bool,
-    ) -> impl Iterator<Item = (&'a [u8], Option<Option<&'a PackedRow>>)> {
+    ) -> impl Iterator<Item = (&'a [u8], Option<Option<StoredRow<'a>>>)> {
         let mut edge = match reverse {
             true => span.end.as_deref().map_or(Unbounded, |end| Excluded((Key::from(end), 0))),
             false => Included((Key::from(&*span.start), 0)),
@@ -273,7 +273,7 @@ impl History {
             };
             let (key, _) = next.filter(|(key, _)| span.contains(key))?;
             edge = Excluded((Arc::clone(key), if reverse { 0 } else { Version::MAX }));
-            Some((&**key, self.before_next(Arc::clone(key), at)))
+            Some((&**key, self.before_next(Arc::clone(key), at).map(|row| row.map(PackedRow::stored))))
         })
     }
 

@@ -2,66 +2,56 @@
 //!
 //! | file | what it is |
 //! |---|---|
-//! | `row` | one row, and how it is stored in memory |
-//! | `tree` | rows in key order, in leaves of up to 128 |
-//! | `directory` | finds the leaf of a key |
+//! | `row` | one row, and how it is encoded in memory |
 //! | `ends` | which rows end by themselves, and when |
+//! | `sums` | the numbers that are added up over rows: count, bytes, digest |
+//! | `keys` | a sorted list of lower bounds, which finds the block or the leaf of a key |
+//! | `buffers` | the memory in which a block keeps its rows |
+//! | `leaf` | the places of up to 128 rows, in key order |
+//! | `block` | up to 2 MiB of rows, with their buffers, leaves and sums |
+//! | `tree` | all rows in key order, as a list of blocks |
+//! | `undo` | the old rows that a snapshot still needs, **and how a freeze works** |
 //! | `history` | what has changed lately, for clients that watch keys |
 //! | `removals` | which rows were removed last, for transactions that have read a range |
-//! | this one | [`Table`]: the tree, the sums over all rows, and the state of a freeze |
-//!
-//! # A freeze
-//!
-//! [`Table::freeze`] copies no rows. It begins an empty *undo log*. Then each call of [`Table::next_frozen`] returns
-//! the next rows in key order, as they were when the table was frozen. The *cursor* is the last key that was returned.
-//!
-//! * When a write changes a row after the cursor for the first time, the old row is saved in the undo log.
-//! * When a write changes a row at or before the cursor, nothing is saved, because that row has been returned.
-//! * When a write adds a row after the last frozen key, nothing is saved, because the freeze ends at that key.
-//!   Otherwise each row of a load in key order would take about 80 bytes more while the table is frozen.
-//! * `next_frozen` reads the tree and the undo log side by side. If a row is in both, it returns the saved one.
-//!
-//! For example, the table is frozen with rows `a`, `b` and `c`. The first call returns `a`. Now a client writes `a`,
-//! deletes `b` and adds `bb` and `d`. The undo log gets the old `b`, and for `bb` a note that there was no such row.
-//! The next calls return the old `b` and `c`, skip `bb`, and end before `d`.
-//!
-//! Invariant: while the table is frozen, the undo log holds each row that has changed, as it was, if its key lies after
-//! the cursor and not after the last frozen key.
+//! | this one | [`Table`]: the tree, and all that has to follow its changes |
 
-mod directory;
+mod block;
+mod buffers;
 mod ends;
 mod history;
+mod keys;
+mod leaf;
 mod removals;
 mod row;
+mod sums;
 mod tree;
+mod undo;
 
 pub use history::{Change, Position};
 pub(super) use history::{Exported, History, Horizons, Recorded};
 pub use row::{Expiry, Row, RowRef};
-pub(super) use row::{PREFETCH_LINES, PackedRow, prefetch_ahead};
+pub(super) use row::{PackedRow, StoredRow};
 pub use tree::PREFETCH_ROWS_MAX;
 
-use super::codec::{DecodeError, Reader, put_bytes, put_u64};
+use super::codec::{DecodeError, Reader, copy_span, put_bytes, put_u64};
 use ends::Ends;
+use leaf::Probe;
 use meridian_base::{
     invariant,
     key::{Layout, Span, Version, token},
-    plant::{Bug, planted},
 };
-use removals::Removals;
-use std::collections::BTreeMap;
-use std::iter::Peekable;
-use std::ops::Bound::{Excluded, Included, Unbounded};
-use tree::{Probe, Tree};
+use removals::{REMOVALS_MAX, Removals};
+use tree::{ALL, Keys, Tree};
+use undo::UndoLog;
+
+/// Deleted rows whose memory has not been freed yet. Dropping this frees it, which takes about 10 ms for each GiB.
+#[derive(Debug, Default)]
+pub struct Garbage(Vec<Tree>);
 
 /// Rows in key order.
 #[derive(Debug, Default)]
 pub(super) struct Table {
     rows: Tree,
-    /// Bytes of all keys and values.
-    bytes: u64,
-    /// Sum of the digests of all rows.
-    digest: u64,
     /// Removals up to this version are not known: the table was restored, split or merged since. So any row may have
     /// been removed then.
     removals_unknown: Version,
@@ -73,56 +63,19 @@ pub(super) struct Table {
     undo: Option<UndoLog>,
     /// Set while the partition has a hold on replaced rows.
     history: Option<Box<History>>,
+    /// Rows that were cut out of the tree, until the caller takes them.
+    garbage: Garbage,
 }
 
-/// The rows of a frozen table that have changed since, as they were.
-#[derive(Debug)]
-struct UndoLog {
-    /// The last key of the table when it was frozen; the empty key if it had no rows.
-    last: Box<[u8]>,
-    /// The last key that was returned; `None` before the first.
-    cursor: Option<Box<[u8]>>,
-    /// Changed rows after the cursor, up to `last`; `None` for a key that had no row.
-    rows: BTreeMap<Box<[u8]>, Option<PackedRow>>,
-}
-
-impl UndoLog {
-    /// Whether the row of `key` has to be saved before it changes.
-    fn needs(&self, key: &[u8]) -> bool {
-        let is_ahead = self.cursor.as_deref().is_none_or(|cursor| cursor < key);
-        is_ahead && *key <= *self.last && !self.rows.contains_key(key)
-    }
-
-    fn save(&mut self, key: &[u8], before: Option<PackedRow>) {
-        if !planted(Bug::SnapshotAhead) {
-            self.rows.insert(key.into(), before);
-        }
-    }
+fn keys_of(span: &Span) -> Keys<'_> {
+    (&span.start, span.end.as_deref())
 }
 
 impl Table {
-    /// A table of rows that are in strictly ascending order of keys.
-    pub(super) fn from_ascending(rows: Vec<PackedRow>) -> Self {
-        Self::of(Tree::from_ascending(rows))
-    }
-
-    fn of(rows: Tree) -> Self {
-        let (mut bytes, mut sum, mut ends) = (0, 0_u64, Ends::default());
-        for row in prefetch_ahead(rows.range((Unbounded, Unbounded)), PREFETCH_LINES) {
-            bytes += row.size();
-            sum = sum.wrapping_add(digest(row));
-            ends.add(row.key(), row.row().expiry);
-        }
-        Self { rows, bytes, digest: sum, ends, ..Self::default() }
-    }
-
     /// Asserts that the sums and indexes agree with the rows.
     pub(super) fn audit(&self) {
         self.rows.audit();
-        let rows = || self.rows.range((Unbounded, Unbounded));
-        invariant!(self.bytes == rows().map(PackedRow::size).sum::<u64>(), "the counted bytes are those of the rows");
-        invariant!(self.digest == rows().map(digest).fold(0, u64::wrapping_add), "the digest is that of the rows");
-        self.ends.audit(rows().map(|row| (row.key(), row.row().expiry)));
+        self.ends.audit(self.rows.range(ALL, true).map(|row| (row.key(), row.row().expiry)));
         if let Some(history) = self.history() {
             history.audit();
         }
@@ -135,31 +88,40 @@ impl Table {
 
     /// No row was removed after this version. It can be too high, but never too low.
     fn last_removal(&self) -> Version {
-        self.rows.last_removal(Span::all().bounds()).max(self.removals_unknown)
+        self.rows.last_removal(ALL).max(self.removals_unknown)
     }
 
     /// Whether a row of this span, which must not be empty, may have been removed after this version; only keys for which
     /// `is_meant` is true count. Replicas can differ in the answer, so it must not decide what a log entry does.
     pub(super) fn may_have_lost(&self, span: &Span, after: Version, is_meant: impl Fn(&[u8]) -> bool) -> bool {
         self.removals_unknown > after
-            || (self.rows.last_removal(span.bounds()) > after
+            || (self.rows.last_removal(keys_of(span)) > after
                 && self.removals.any_after(after, |key| span.contains(key) && is_meant(key)))
     }
 
     pub(super) fn len(&self) -> u64 {
-        self.rows.len() as u64
+        self.rows.sums().rows
     }
 
     pub(super) fn bytes(&self) -> u64 {
-        self.bytes
+        self.rows.sums().bytes
     }
 
     pub(super) fn digest(&self) -> u64 {
-        self.digest
+        self.rows.sums().digest
+    }
+
+    /// Bytes of memory that the rows and the undo log hold.
+    pub(super) fn held_bytes(&self) -> u64 {
+        (self.rows.held_bytes() + self.undo.as_ref().map_or(0, UndoLog::held_bytes)) as u64
+    }
+
+    pub(super) fn last_key(&self) -> Option<&[u8]> {
+        self.rows.last_key()
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<RowRef<'_>> {
-        self.rows.get(Probe::new(key)).map(PackedRow::row)
+        self.rows.get(Probe::new(key)).map(StoredRow::row)
     }
 
     /// Starts to load the rows of the first [`PREFETCH_ROWS_MAX`] of these keys from memory.
@@ -168,13 +130,23 @@ impl Table {
     }
 
     /// The rows of a span, which must not be empty.
-    pub(super) fn range<'a>(&'a self, span: &'a Span) -> impl DoubleEndedIterator<Item = &'a PackedRow> + Clone {
-        self.rows.range(span.bounds())
+    pub(super) fn range<'a>(&'a self, span: &Span) -> impl DoubleEndedIterator<Item = StoredRow<'a>> + Clone + use<'a> {
+        self.scan(span, false)
+    }
+
+    /// As [`Self::range`]. `with_values`: the caller will read the values, so they are prefetched as well.
+    #[inline]
+    pub(super) fn scan<'a>(
+        &'a self,
+        span: &Span,
+        with_values: bool,
+    ) -> impl DoubleEndedIterator<Item = StoredRow<'a>> + Clone + use<'a> {
+        self.rows.range(keys_of(span), with_values)
     }
 
     /// Number of rows in a span, which must not be empty. Reads only the rows at its two ends.
     pub(super) fn count(&self, span: &Span) -> u64 {
-        self.rows.count(span.bounds()) as u64
+        self.rows.count(keys_of(span))
     }
 
     /// The keys of about a hundredth of the rows, in order, each with the estimated bytes of the rows from there to the
@@ -185,42 +157,37 @@ impl Table {
 
     /// Stores a row. Returns whether it replaces one.
     pub(super) fn put(&mut self, key: &[u8], value: &[u8], version: Version, expiry: Expiry) -> bool {
-        let probe = Probe::new(key);
-        self.bytes += (key.len() + value.len()) as u64;
-        self.digest = self.digest.wrapping_add(RowRef { value, version, expiry }.digest(probe.crc));
-        let undo = self.undo.as_mut().filter(|undo| undo.needs(key));
-        let Some(row) = self.rows.get_mut(probe) else {
-            undo.into_iter().for_each(|undo| undo.save(key, None));
-            self.rows.insert(probe, PackedRow::new(key, value, version, expiry));
-            self.history.iter_mut().for_each(|history| history.record(key, version, None));
-            self.note_end(probe, expiry);
-            return false;
-        };
-        let before = row.row();
-        // A touch keeps the version and the value.
-        invariant!(
-            version > before.version || version == before.version && value == before.value,
-            "the version of a key only rises: {version} after {}",
-            before.version
-        );
-        self.bytes -= (key.len() + before.value.len()) as u64;
-        self.digest = self.digest.wrapping_sub(before.digest(probe.crc));
-        self.ends.remove(key, before.expiry);
-        if undo.is_none() && self.history.is_none() {
-            row.set(value, version, expiry);
-        } else {
-            let before = std::mem::replace(row, PackedRow::new(key, value, version, expiry));
-            replaced(undo, self.history.as_deref_mut(), key, version, before);
-        }
-        self.note_end(probe, expiry);
-        true
+        let is_saved = self.undo.as_ref().is_some_and(|undo| undo.needs(key));
+        let gone =
+            self.rows.put(Probe::new(key), RowRef { value, version, expiry }, is_saved || self.history.is_some());
+        let is_replaced = gone.is_some();
+        let before = gone.and_then(|gone| {
+            self.ends.remove(key, gone.expiry);
+            gone.row
+        });
+        self.ends.add(key, expiry);
+        self.pass_on(key, version, before, is_saved);
+        is_replaced
     }
 
-    /// Notes when a row that was just stored ends.
-    fn note_end(&mut self, probe: Probe<'_>, expiry: Expiry) {
-        if expiry != Expiry::NEVER {
-            self.ends.add(probe.key, expiry);
-            self.rows.note_end(probe, expiry);
+    /// Adds a row whose key is greater than all others, to a table that is not frozen and has no history.
+    pub(super) fn push(&mut self, key: &[u8], row: RowRef<'_>) {
+        invariant!(self.last_key() < Some(key), "rows are pushed in ascending order");
+        self.rows.push(key, row);
+        self.ends.add(key, row.expiry);
+    }
+
+    /// Passes the row before a change to the history, and to the undo log if it `is_saved`. `version` is that of the change.
+    #[inline]
+    fn pass_on(&mut self, key: &[u8], version: Version, before: Option<PackedRow>, is_saved: bool) {
+        match (self.undo.as_mut().filter(|_| is_saved), &mut self.history) {
+            (None, None) => {}
+            (Some(undo), None) => undo.save(key, before),
+            (None, Some(history)) => history.record(key, version, before),
+            (Some(undo), Some(history)) => {
+                undo.save(key, before.clone());
+                history.record(key, version, before);
+            }
         }
     }
 
@@ -236,7 +203,7 @@ impl Table {
 
     /// Number of rows that end by themselves.
     pub(super) fn ending(&self) -> u64 {
-        self.ends.count
+        self.rows.sums().expiring
     }
 
     /// No row with a time to live ends before this; 0 if there is none.
@@ -264,16 +231,59 @@ impl Table {
 
     /// Removes a row. Returns whether there was one. `version` is that of the removal.
     pub(super) fn remove(&mut self, key: &[u8], version: Version) -> bool {
-        let probe = Probe::new(key);
-        let Some(row) = self.rows.remove(probe, version) else { return false };
-        invariant!(version > row.row().version, "a removal is newer than its row");
+        let is_saved = self.undo.as_ref().is_some_and(|undo| undo.needs(key));
+        let Some(gone) = self.rows.remove(Probe::new(key), version, is_saved || self.history.is_some()) else {
+            return false;
+        };
         self.removals.add(key, version);
-        self.bytes -= row.size();
-        self.digest = self.digest.wrapping_sub(row.row().digest(probe.crc));
-        self.ends.remove(key, row.row().expiry);
-        let undo = self.undo.as_mut().filter(|undo| undo.needs(key));
-        replaced(undo, self.history.as_deref_mut(), key, version, row);
+        self.ends.remove(key, gone.expiry);
+        self.pass_on(key, version, gone.row, is_saved);
         true
+    }
+
+    /// Removes the rows of a span whose keys `is_meant` accepts, one by one. Returns their number.
+    pub(super) fn remove_some(&mut self, span: &Span, is_meant: impl Fn(&[u8]) -> bool, version: Version) -> u64 {
+        let keys: Vec<Box<[u8]>> =
+            self.range(span).map(StoredRow::key).filter(|key| is_meant(key)).map(Into::into).collect();
+        for key in &keys {
+            self.remove(key, version);
+        }
+        keys.len() as u64
+    }
+
+    /// Removes all rows of a span, which must not be empty, and returns their number. Many rows are cut out of the tree without a
+    /// look at each, unless the history needs them. They then wait for [`Self::take_garbage`].
+    pub(super) fn remove_all(&mut self, span: &Span, version: Version) -> u64 {
+        let count = self.count(span);
+        if count <= REMOVALS_MAX as u64 {
+            return self.remove_some(span, |_| true, version);
+        }
+        let cut = self.rows.cut_out(keys_of(span), version);
+        self.removals.add_many(version);
+        if cut.sums().expiring > 0 {
+            self.ends.extract(|key| span.contains(key), 0);
+        }
+        match (&mut self.undo, &mut self.history) {
+            (undo, Some(history)) => cut.drain(|key, row| {
+                if let Some(undo) = undo.as_mut().filter(|undo| undo.needs(key)) {
+                    undo.save(key, Some(row.clone()));
+                }
+                history.record(key, version, Some(row));
+            }),
+            (Some(undo), None) => self.garbage.0.push(undo.save_piece(copy_span(span), cut)),
+            (None, None) => self.garbage.0.push(cut),
+        }
+        count
+    }
+
+    /// The rows that were cut out and are no longer needed, if there are any.
+    pub(super) fn take_garbage(&mut self) -> Option<Garbage> {
+        (!self.garbage.0.is_empty()).then(|| std::mem::take(&mut self.garbage))
+    }
+
+    /// See [`Store::repack`](crate::Store::repack).
+    pub(super) fn repack(&mut self, from: &[u8], bytes_max: usize) -> Option<&[u8]> {
+        self.rows.repack(from, bytes_max)
     }
 
     /// Removes the rows at positions from `at` on and returns them as a table.
@@ -283,15 +293,17 @@ impl Table {
     pub(super) fn split_off(&mut self, at: &[u8], layout: Layout) -> Self {
         assert!(self.undo.is_none(), "a freeze must end before rows are split off");
         self.forget_removals(self.last_removal());
-        let right = match layout {
-            Layout::Ordered => self.rows.split_off(at),
-            Layout::Hashed => self.rows.extract(|key| token(key).to_be_bytes()[..] >= *at),
+        let moves = |key: &[u8]| match layout {
+            Layout::Ordered => key >= at,
+            Layout::Hashed => token(key).to_be_bytes()[..] >= *at,
         };
-        let mut right = Self { removals_unknown: self.removals_unknown, ..Self::of(right) };
+        let rows = match layout {
+            Layout::Ordered => self.rows.split_off(at),
+            Layout::Hashed => self.rows.extract(moves),
+        };
+        let ends = self.ends.extract(moves, rows.next_end_ms());
+        let mut right = Self { rows, ends, removals_unknown: self.removals_unknown, ..Self::default() };
         right.history = self.history.as_mut().map(|history| Box::new(history.split_off(at, layout)));
-        self.bytes -= right.bytes;
-        self.digest = self.digest.wrapping_sub(right.digest);
-        self.ends.subtract(&right.ends);
         right
     }
 
@@ -300,7 +312,7 @@ impl Table {
         self.forget_removals(other.last_removal());
         // For those who watch, these rows have not changed.
         let history = self.history.take();
-        for row in other.rows.into_rows() {
+        for row in other.rows.range(ALL, true) {
             let (key, RowRef { value, version, expiry }) = row.parts();
             let is_replaced = self.put(key, value, version, expiry);
             invariant!(!is_replaced, "merged partitions share no key: {key:?}");
@@ -310,9 +322,12 @@ impl Table {
 
     /// A copy of all rows, not frozen.
     pub(super) fn copy(&self) -> Self {
-        let Self { bytes, digest, .. } = *self;
-        let (rows, ends, removals_unknown) = (self.rows.clone(), self.ends.clone(), self.last_removal());
-        Self { rows, bytes, digest, removals_unknown, ends, ..Self::default() }
+        Self {
+            rows: self.rows.clone(),
+            removals_unknown: self.last_removal(),
+            ends: self.ends.clone(),
+            ..Self::default()
+        }
     }
 
     /// Remembers changes from now on, if it does not do so yet. Changes up to version `since` are not known.
@@ -360,9 +375,7 @@ impl Table {
 
     /// From now on [`Table::next_frozen`] returns the rows as they are at this moment.
     pub(super) fn freeze(&mut self) {
-        let last =
-            self.rows.range((Unbounded, Unbounded)).next_back().map_or_else(Box::default, |row| row.key().into());
-        self.undo = Some(UndoLog { last, cursor: None, rows: BTreeMap::new() });
+        self.undo = Some(UndoLog::new(&self.rows));
     }
 
     /// Ends a freeze.
@@ -374,71 +387,20 @@ impl Table {
     /// been looked at. Returns how many rows it appended; `None` once there are none left, which ends the freeze.
     pub(super) fn next_frozen(&mut self, bytes_max: usize, examined_max: usize, out: &mut Vec<u8>) -> Option<u64> {
         let undo = self.undo.as_mut()?;
-        let (mut written, mut examined) = (0, 0);
-        let mut reached: Option<&[u8]> = None;
-        for (key, row) in frozen_rows(&self.rows, undo) {
-            let needed = row.map_or(0, |row| key.len() + row.value.len());
-            if examined == examined_max || (written > 0 && out.len() + needed > bytes_max) {
-                break;
-            }
-            examined += 1;
-            reached = Some(key);
-            if let Some(row) = row {
+        let mut written = 0;
+        let has_gone_on = undo.next(&self.rows, examined_max, |key, row| {
+            let fits = written == 0 || out.len() + key.len() + row.value.len() <= bytes_max;
+            if fits {
                 encode_row(key, row, out);
                 written += 1;
             }
+            fits
+        });
+        if !has_gone_on {
+            self.thaw();
         }
-        let Some(reached) = reached.map(Box::from) else {
-            self.undo = None;
-            return None;
-        };
-        while undo.rows.first_key_value().is_some_and(|(key, _)| *key <= reached) {
-            undo.rows.pop_first();
-        }
-        undo.cursor = Some(reached);
-        Some(written)
+        has_gone_on.then_some(written)
     }
-}
-
-/// Moves a row that is no longer current to those who still need it. `version` is that of the change.
-fn replaced(
-    undo: Option<&mut UndoLog>,
-    history: Option<&mut History>,
-    key: &[u8],
-    version: Version,
-    before: PackedRow,
-) {
-    match (undo, history) {
-        (None, None) => {}
-        (Some(undo), None) => undo.save(key, Some(before)),
-        (None, Some(history)) => history.record(key, version, Some(before)),
-        (Some(undo), Some(history)) => {
-            undo.save(key, Some(before.clone()));
-            history.record(key, version, Some(before));
-        }
-    }
-}
-
-/// The rows after the cursor as they were when the table was frozen; `None` for a key that had no row then.
-fn frozen_rows<'a>(rows: &'a Tree, undo: &'a UndoLog) -> impl Iterator<Item = (&'a [u8], Option<RowRef<'a>>)> {
-    let after = (undo.cursor.as_deref().map_or(Unbounded, Excluded), Included(&*undo.last));
-    let mut current: Peekable<_> = prefetch_ahead(rows.range(after), PREFETCH_LINES).map(PackedRow::parts).peekable();
-    let mut saved: Peekable<_> = undo.rows.range::<[u8], _>(after).peekable();
-    std::iter::from_fn(move || match (current.peek(), saved.peek()) {
-        (Some((key, _)), Some((changed, _))) if *key < &***changed => current.next().map(|(key, row)| (key, Some(row))),
-        (Some(_), None) => current.next().map(|(key, row)| (key, Some(row))),
-        (row, Some((changed, _))) => {
-            if row.is_some_and(|(key, _)| *key == &***changed) {
-                current.next();
-            }
-            saved.next().map(|(key, row)| (&**key, row.as_ref().map(PackedRow::row)))
-        }
-        (None, None) => None,
-    })
-}
-
-fn digest(row: &PackedRow) -> u64 {
-    row.row().digest(Probe::new(row.key()).crc)
 }
 
 /// Flag of a row in a snapshot: it ends by itself.
@@ -458,16 +420,16 @@ fn encode_row(key: &[u8], row: RowRef<'_>, out: &mut Vec<u8>) {
 }
 
 /// Reads a row that [`encode_row`] has written.
-pub(super) fn decode_row(reader: &mut Reader<'_>) -> Result<PackedRow, DecodeError> {
+pub(super) fn decode_row<'a>(reader: &mut Reader<'a>) -> Result<(&'a [u8], RowRef<'a>), DecodeError> {
     let flags = reader.u8()?;
     if flags & !ENDS != 0 {
         return reader.fail("a row with unknown flags");
     }
     let version = reader.u64()?;
     let expiry = if flags & ENDS == 0 { Expiry::NEVER } else { Expiry { at_ms: reader.u64()?, lease: reader.u64()? } };
-    Ok(PackedRow::new(reader.bytes()?, reader.bytes()?, version, expiry))
+    Ok((reader.bytes()?, RowRef { value: reader.bytes()?, version, expiry }))
 }
 
 #[cfg(test)]
-#[path = "tests/freeze.rs"]
+#[path = "tests/table.rs"]
 mod tests;

@@ -7,7 +7,7 @@ use meridian_base::key::Version;
 use std::collections::VecDeque;
 
 /// Most removals that are listed. A transaction asks some milliseconds after it has read.
-const REMOVALS_MAX: usize = if cfg!(test) { 8 } else { 1_024 };
+pub(super) const REMOVALS_MAX: usize = if cfg!(test) { 8 } else { 1_024 };
 
 /// The latest removals, in order.
 #[derive(Debug, Default)]
@@ -18,16 +18,26 @@ pub(super) struct Removals {
 }
 
 impl Removals {
+    fn last(&self) -> Version {
+        self.latest.back().map_or(self.forgotten, |(last, _)| *last)
+    }
+
     /// Adds a removal. A transaction over several partitions can have a lower version than the removal before. It then
     /// counts with the higher one, so that the list stays in order.
     pub(super) fn add(&mut self, key: &[u8], version: Version) {
-        let version = self.latest.back().map_or(version, |(last, _)| version.max(*last));
+        let version = version.max(self.last());
         if self.latest.len() == REMOVALS_MAX
             && let Some((oldest, _)) = self.latest.pop_front()
         {
             self.forgotten = oldest;
         }
         self.latest.push_back((version, key.into()));
+    }
+
+    /// Notes that more rows were removed at this version than the list can hold.
+    pub(super) fn add_many(&mut self, version: Version) {
+        self.forgotten = version.max(self.last());
+        self.latest.clear();
     }
 
     /// Whether a row for which `is_meant` is true may have been removed after this version.

@@ -1,14 +1,13 @@
-//! How one row is stored in memory, and how rows are fetched from memory before they are needed.
+//! How one row is encoded in memory, and how rows are fetched from memory before they are needed.
 //!
-//! A row is one allocation: its version (8 bytes), then its key and its value as two protobuf fields. Each field has a
-//! tag and a length, even if it is empty. These are the bytes of a `Row` message of the API, so a page of rows is sent
-//! with one copy per row. Besides key and value a row takes about 12 bytes. A row that ends by itself has two more
-//! fields behind the value: when it ends, and its lease if it has one. Each takes 9 bytes.
+//! A row is its version (8 bytes), then its key and its value as two protobuf fields. Each field has a tag and a length,
+//! even if it is empty. These are the bytes of a `Row` message of the API, so a page of rows is sent with one copy per row.
+//! Besides key and value a row takes about 12 bytes. A row with an expiry has two more fields behind the value: its time,
+//! and its lease if it has one. Each takes 9 bytes.
 //!
 //! Keys and values are copied into the row when they are stored. They arrive as slices of a Raft entry, which may
 //! itself be a slice of a frame of several megabytes. Keeping the slice would keep the whole frame in memory. When a
-//! row is read, it is copied again, into the answer. Reference counting would avoid no copy there, and would cost 32
-//! bytes per row and one more cache miss per read.
+//! row is read, it is copied again, into the answer. So no reader keeps a buffer of the table in memory either.
 
 use crate::codec::{crc, mix, varint};
 use bytes::Bytes;
@@ -26,6 +25,20 @@ pub struct Expiry {
 impl Expiry {
     /// For rows that stay until they are deleted.
     pub const NEVER: Self = Self { at_ms: 0, lease: 0 };
+
+    /// When the TTL ends; 0 if there is none, or if a lease decides.
+    pub(super) const fn ttl_end_ms(self) -> u64 {
+        if self.lease == 0 { self.at_ms } else { 0 }
+    }
+
+    /// The number of fields that a row has behind its value: none, `expires`, or `expires` and `lease`.
+    pub(super) const fn fields(self) -> usize {
+        match self {
+            Self { at_ms: 0, .. } => 0,
+            Self { lease: 0, .. } => 1,
+            _ => 2,
+        }
+    }
 
     /// A number that differs between different expiries; 0 for [`Self::NEVER`].
     const fn digest(self) -> u64 {
@@ -75,111 +88,172 @@ const VALUE_TAG: u8 = 0x12;
 const EXPIRES_TAG: u8 = 0x21;
 const LEASE_TAG: u8 = 0x29;
 
-/// The fields behind the value: none, `expires`, or `expires` and `lease`. Both are little-endian and have a fixed size.
-struct Tail {
-    bytes: [u8; 18],
-    len: usize,
+/// Bytes of a field behind the value: its tag, and a little-endian number.
+const EXPIRY_FIELD_BYTES: usize = 9;
+
+/// Bytes of the encoding of a row.
+pub(super) fn encoded_len(key: &[u8], row: RowRef<'_>) -> usize {
+    let field = |content: &[u8]| 2 + (content.len() | 1).ilog2() as usize / 7 + content.len();
+    size_of::<Version>() + field(key) + field(row.value) + row.expiry.fields() * EXPIRY_FIELD_BYTES
 }
 
-impl Tail {
-    fn of(expiry: Expiry) -> Self {
-        let mut tail = Self { bytes: [0; 18], len: 0 };
-        if expiry.at_ms > 0 {
-            tail.bytes[0] = EXPIRES_TAG;
-            tail.bytes[1..9].copy_from_slice(&expiry.at_ms.to_le_bytes());
-            tail.len = 9;
-            if expiry.lease > 0 {
-                tail.bytes[9] = LEASE_TAG;
-                tail.bytes[10..].copy_from_slice(&expiry.lease.to_le_bytes());
-                tail.len = 18;
+/// Passes the encoding of a row to `write`, piece by piece.
+#[inline]
+pub(super) fn encode(key: &[u8], row: RowRef<'_>, mut write: impl FnMut(&[u8])) {
+    write(&row.version.to_le_bytes());
+    for (tag, content) in [(KEY_TAG, key), (VALUE_TAG, row.value)] {
+        match u8::try_from(content.len()) {
+            Ok(length @ ..0x80) => write(&[tag, length]),
+            _ => {
+                write(&[tag]);
+                write(varint(content.len() as u64).bytes());
             }
         }
-        tail
+        write(content);
     }
-
-    fn bytes(&self) -> &[u8] {
-        &self.bytes[..self.len]
-    }
-
-    #[cold]
-    fn read(tail: &[u8]) -> Expiry {
-        let number = |at| tail.get(at..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u64::from_le_bytes(*bytes));
-        Expiry { at_ms: number(1), lease: number(10) }
+    for (tag, number) in &[(EXPIRES_TAG, row.expiry.at_ms), (LEASE_TAG, row.expiry.lease)][..row.expiry.fields()] {
+        write(&[*tag]);
+        write(&number.to_le_bytes());
     }
 }
 
-/// A row with its key, in one allocation.
-#[derive(Clone, Debug)]
-pub(crate) struct PackedRow(Box<[u8]>);
+/// Encodes a row at the start of `room`, which must be long enough.
+pub(super) fn encode_over(key: &[u8], row: RowRef<'_>, room: &mut [u8]) {
+    let mut at = 0;
+    encode(key, row, |piece| {
+        room[at..at + piece.len()].copy_from_slice(piece);
+        at += piece.len();
+    });
+}
 
-impl PackedRow {
-    pub(crate) fn new(key: &[u8], value: &[u8], version: Version, expiry: Expiry) -> Self {
-        let (key_length, value_length) = (varint(key.len() as u64), varint(value.len() as u64));
-        let (version, tail) = (version.to_le_bytes(), Tail::of(expiry));
-        let (key_head, value_head) = ([KEY_TAG], [VALUE_TAG]);
-        let parts: [&[u8]; 8] =
-            [&version, &key_head, key_length.bytes(), key, &value_head, value_length.bytes(), value, tail.bytes()];
-        Self(parts.concat().into_boxed_slice())
+/// The key of the row that `bytes` begin with.
+#[inline]
+pub(super) fn key_of(bytes: &[u8]) -> &[u8] {
+    split_field(&bytes[size_of::<Version>()..]).0
+}
+
+/// An encoded row, borrowed from the table or its history.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StoredRow<'a> {
+    bytes: &'a [u8],
+    key: &'a [u8],
+    value: &'a [u8],
+    /// See [`Expiry::fields`].
+    expiry_fields: usize,
+}
+
+impl<'a> StoredRow<'a> {
+    /// The row that `bytes` begin with. It has at most this many fields behind its value, and fewer if `bytes` end.
+    #[inline]
+    pub(super) fn read(bytes: &'a [u8], expiry_fields_max: usize) -> Self {
+        #[cfg(test)]
+        ROWS_READ.set(ROWS_READ.get() + 1);
+        let (key, rest) = split_field(&bytes[size_of::<Version>()..]);
+        let (value, rest) = split_field(rest);
+        let expiry_fields =
+            if expiry_fields_max == 0 { 0 } else { expiry_fields_max.min(rest.len() / EXPIRY_FIELD_BYTES) };
+        let len = bytes.len() - rest.len() + expiry_fields * EXPIRY_FIELD_BYTES;
+        Self { bytes: &bytes[..len], key, value, expiry_fields }
     }
 
-    fn version_and_fields(&self) -> (Version, &[u8]) {
-        let (version, fields) = self.0.split_first_chunk().expect("each row begins with its version");
+    pub(super) fn bytes(self) -> &'a [u8] {
+        self.bytes
+    }
+
+    pub(super) fn expiry_fields(self) -> usize {
+        self.expiry_fields
+    }
+
+    #[inline]
+    pub(crate) fn key(self) -> &'a [u8] {
+        self.key
+    }
+
+    #[inline]
+    fn version_and_fields(self) -> (Version, &'a [u8]) {
+        let (version, fields) = self.bytes.split_first_chunk().expect("each row begins with its version");
         (Version::from_le_bytes(*version), fields)
     }
 
-    pub(crate) fn key(&self) -> &[u8] {
-        split_field(self.version_and_fields().1).0
+    #[inline]
+    pub(crate) fn row(self) -> RowRef<'a> {
+        let expiry = match self.expiry_fields {
+            0 => Expiry::NEVER,
+            fields => read_expiry(&self.bytes[self.bytes.len() - fields * EXPIRY_FIELD_BYTES..]),
+        };
+        RowRef { value: self.value, version: self.version_and_fields().0, expiry }
     }
 
-    pub(crate) fn row(&self) -> RowRef<'_> {
-        self.parts().1
-    }
-
-    pub(crate) fn parts(&self) -> (&[u8], RowRef<'_>) {
-        let (version, fields) = self.version_and_fields();
-        let (key, rest) = split_field(fields);
-        let (value, tail) = split_field(rest);
-        let expiry = if tail.is_empty() { Expiry::NEVER } else { Tail::read(tail) };
-        (key, RowRef { value, version, expiry })
+    #[inline]
+    pub(crate) fn parts(self) -> (&'a [u8], RowRef<'a>) {
+        (self.key, self.row())
     }
 
     /// The version, and the other fields as the API's `Row` message encodes them. With `keys_only` those behind the key
     /// are left out, which a reader takes for an empty value.
-    pub(crate) fn encoded_fields(&self, keys_only: bool) -> (Version, &[u8]) {
+    #[inline]
+    pub(crate) fn encoded_fields(self, keys_only: bool) -> (Version, &'a [u8]) {
         let (version, fields) = self.version_and_fields();
         let left_out = if keys_only { split_field(fields).1.len() } else { 0 };
         (version, &fields[..fields.len() - left_out])
     }
 
-    /// Replaces everything except for the key. If the lengths stay, this happens in place: that allocates nothing, and
-    /// rows that were stored in key order stay next to each other in memory.
-    pub(super) fn set(&mut self, value: &[u8], version: Version, expiry: Expiry) {
-        let (key, rest) = split_field(self.version_and_fields().1);
-        let (old_value, old_tail) = split_field(rest);
-        let tail = Tail::of(expiry);
-        if (old_value.len(), old_tail.len()) == (value.len(), tail.len) {
-            let tail_at = self.0.len() - tail.len;
-            self.0[tail_at..].copy_from_slice(tail.bytes());
-            self.0[tail_at - value.len()..tail_at].copy_from_slice(value);
-            self.0[..size_of::<Version>()].copy_from_slice(&version.to_le_bytes());
-        } else {
-            *self = Self::new(key, value, version, expiry);
-        }
+    /// Bytes of the value.
+    #[inline]
+    pub(crate) fn value_len(self) -> usize {
+        self.value.len()
+    }
+
+    /// Bytes of key and value.
+    pub(crate) fn size(self) -> u64 {
+        (self.key.len() + self.value.len()) as u64
+    }
+
+    pub(super) fn to_packed(self) -> PackedRow {
+        PackedRow(self.bytes.into())
+    }
+}
+
+fn read_expiry(fields: &[u8]) -> Expiry {
+    let number = |at| fields.get(at..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u64::from_le_bytes(*bytes));
+    Expiry { at_ms: number(1), lease: number(EXPIRY_FIELD_BYTES + 1) }
+}
+
+/// An encoded row in an allocation of its own: a large row, or one that was replaced and is still needed.
+#[derive(Clone, Debug)]
+pub(crate) struct PackedRow(Box<[u8]>);
+
+impl PackedRow {
+    pub(crate) fn new(key: &[u8], row: RowRef<'_>) -> Self {
+        let mut bytes = Vec::with_capacity(encoded_len(key, row));
+        encode(key, row, |piece| bytes.extend_from_slice(piece));
+        Self(bytes.into_boxed_slice())
+    }
+
+    pub(crate) fn stored(&self) -> StoredRow<'_> {
+        StoredRow::read(&self.0, usize::MAX)
+    }
+
+    pub(crate) fn row(&self) -> RowRef<'_> {
+        self.stored().row()
     }
 
     /// Bytes of key and value.
     pub(crate) fn size(&self) -> u64 {
-        let (key, row) = self.parts();
-        (key.len() + row.value.len()) as u64
+        self.stored().size()
     }
 
-    /// Prefetches the first `lines` cache lines of the row.
-    pub(super) fn prefetch(&self, lines: usize) {
-        prefetch(&self.0, lines);
+    pub(super) fn bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    pub(super) fn bytes_mut(&mut self) -> &mut [u8] {
+        &mut self.0
     }
 }
 
 /// The content of the protobuf field that `bytes` begin with, and the bytes after it.
+#[inline]
 fn split_field(bytes: &[u8]) -> (&[u8], &[u8]) {
     // Most lengths take one or two bytes.
     match bytes {
@@ -202,13 +276,12 @@ fn split_long_field(bytes: &[u8]) -> (&[u8], &[u8]) {
 }
 
 /// Bytes that the processor reads from memory at once.
-const CACHE_LINE_BYTES: usize = 64;
-/// How many rows ahead of its position a scan prefetches.
-const ROWS_AHEAD: usize = 8;
+pub(super) const CACHE_LINE_BYTES: usize = 64;
 /// Most cache lines of one row to prefetch. The processor fetches the lines after them by itself.
-pub(crate) const PREFETCH_LINES: usize = 8;
+pub(super) const PREFETCH_LINES: usize = 8;
 
 /// Starts to load the first `lines` cache lines of `bytes`, without waiting for them.
+#[inline]
 pub(super) fn prefetch(bytes: &[u8], lines: usize) {
     for line in bytes.chunks(CACHE_LINE_BYTES).take(lines) {
         prefetch_line(&line[0]);
@@ -227,28 +300,17 @@ pub(super) fn prefetch_line<T>(wanted: &T) {
     let _ = wanted;
 }
 
-/// Returns the same rows, and starts to load each of them [`ROWS_AHEAD`] rows before it is returned. Neighbouring rows
-/// may lie anywhere in memory, so without this a scan would wait for each row in turn.
-pub(crate) fn prefetch_ahead<'a>(
-    rows: impl Iterator<Item = &'a PackedRow> + Clone,
-    lines: usize,
-) -> impl Iterator<Item = &'a PackedRow> {
-    let mut next = rows.clone();
-    next.by_ref().take(ROWS_AHEAD).for_each(|row| row.prefetch(lines));
-    rows.inspect(move |_| {
-        if let Some(row) = next.next() {
-            row.prefetch(lines);
-        }
-    })
+#[cfg(test)]
+thread_local!(static ROWS_READ: std::cell::Cell<u64> = const { std::cell::Cell::new(0) });
+
+/// How many whole rows `work` reads.
+#[cfg(test)]
+pub(super) fn rows_read_by(work: impl FnOnce()) -> u64 {
+    let before = ROWS_READ.get();
+    work();
+    ROWS_READ.get() - before
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The allocator rounds sizes up: one byte more would take 32 bytes more.
-    #[test]
-    fn a_row_of_16_and_100_bytes_takes_128() {
-        assert_eq!(PackedRow::new(&[7; 16], &[7; 100], Version::MAX, Expiry::NEVER).0.len(), 128);
-    }
-}
+#[path = "tests/row.rs"]
+mod tests;

@@ -1,205 +1,112 @@
-//! The rows of a partition in key order: a tree whose leaves hold rows, with a [`Directory`] that finds the leaf of a
-//! key.
+//! The rows of a partition in key order: a list of [`Block`]s, each of which has a list of leaves.
 //!
-//! Each row is an allocation of its own ([`PackedRow`]), so reading its key means waiting for memory. A search avoids
-//! that:
+//! A search finds the block, then the leaf in it, by their lower bounds. There is one bound for about a hundred rows, so the
+//! bounds stay in the processor's caches. The leaf then finds the row by its tag.
 //!
-//! 1. The directory finds the leaf. It has one key for about a hundred rows, so it stays in the processor's caches.
-//! 2. The leaf keeps one *tag* for each row beside the rows: the lowest byte of the CRC-32 of its key. Hash tables like
-//!    F14 do the same. Only rows whose tag matches are read.
-//!
-//! So a lookup reads about one row. In a B-tree that compares keys, like the standard library's, it reads about a
-//! dozen.
-//!
-//! Memory: a tag (1 byte) and a pointer with a length (16 bytes) for each row, and room for rows that are yet to come:
-//! 17 to 19 bytes per row, besides the row itself.
+//! A GiB of rows is about a thousand blocks, each with its [`Sums`] and its earliest expiry. So counting, expiry, an ordered split
+//! and the deletion of a range walk blocks, and read the rows of a few of them.
 //!
 //! Invariants:
-//! * a leaf's rows are in strictly ascending order, at or above its lower bound in the directory and below that of the
-//!   next leaf;
-//! * `tags[i]` belongs to `rows[i]`;
-//! * while there are rows, the lower bound of the first leaf is the empty key, and no other leaf is without rows.
+//! * `bounds` has the lower bound of each block, and that of the first block is the empty key;
+//! * only the single block of a tree may be without rows;
+//! * `sums` and `held_bytes` are those of all blocks.
 
-use super::directory::{Directory, Slot};
+use super::block::{BLOCK_WEIGHT_MAX, Block, Gap, Gone};
+use super::buffers::{Buffers, Place};
 use super::ends::earlier;
-use super::row::{Expiry, PREFETCH_LINES, PackedRow, prefetch, prefetch_line};
-use crate::codec::crc;
+use super::keys::SortedKeys;
+use super::leaf::{Leaf, Probe};
+use super::row::{Expiry, PREFETCH_LINES, PackedRow, RowRef, StoredRow, prefetch_line};
+use super::sums::Sums;
 use meridian_base::{invariant, key::Version};
-use std::ops::Bound::{self, Excluded, Included, Unbounded};
 
-/// Most rows of a leaf.
-const LEAF_ROWS: usize = if cfg!(test) { 8 } else { 128 };
-/// When a leaf is full, it gets room for this many more rows. A small number wastes little memory.
-const GROWTH_ROWS: usize = LEAF_ROWS / 8;
-/// A leaf that has lost most of its rows is merged into the one before it, if both together have no more rows than
-/// this.
-const MERGED_ROWS_MAX: usize = LEAF_ROWS / 2;
-/// After this many rows, each inserted right behind the one before it, the next ones are expected to follow them.
-const RUN_ROWS: usize = LEAF_ROWS / 4;
+/// A block that has lost most of its rows is merged with a neighbour, if both together weigh no more than this.
+const MERGED_WEIGHT_MAX: u64 = BLOCK_WEIGHT_MAX * 3 / 4;
 
 /// Most rows that are prefetched together.
 pub const PREFETCH_ROWS_MAX: usize = 16;
 
-/// A key to look for, with its checksum.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Probe<'a> {
-    pub(super) key: &'a [u8],
-    /// CRC-32 of the key.
-    pub(super) crc: u32,
-}
+/// The keys from the first one on, up to the second one and without it.
+pub(super) type Keys<'a> = (&'a [u8], Option<&'a [u8]>);
 
-impl<'a> Probe<'a> {
-    pub(super) fn new(key: &'a [u8]) -> Self {
-        Self { key, crc: crc(key) }
-    }
-
-    fn tag(self) -> u8 {
-        self.crc.to_le_bytes()[0]
-    }
-}
+/// All keys.
+pub(super) const ALL: Keys<'static> = (&[], None);
 
 /// Rows in key order.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tree {
-    leaves: Directory<Leaf>,
-    len: usize,
-    run: Run,
-}
-
-/// The latest rows that were each inserted right behind the one before. This only decides where a full leaf is split.
-#[derive(Clone, Copy, Debug, Default)]
-struct Run {
-    rows: usize,
-    /// The leaf, and the index in it, at which the next row of the run would be inserted.
-    next: Option<(Slot, usize)>,
-}
-
-impl Run {
-    fn add(&mut self, slot: Slot, at: usize) {
-        self.rows = if self.next == Some((slot, at)) { self.rows + 1 } else { 1 };
-        self.next = Some((slot, at + 1));
-    }
-}
-
-#[derive(Clone, Debug, Default)]
-struct Leaf {
-    tags: Vec<u8>,
-    rows: Vec<PackedRow>,
-    /// When a row was last removed from the part of the keys that this leaf covers; 0 if that is not known.
-    last_removal: Version,
-    /// No row with a time to live ends before this; 0 if there is none.
-    next_end_ms: u64,
-}
-
-impl Leaf {
-    fn find(&self, probe: Probe<'_>) -> Option<usize> {
-        memchr::memchr_iter(probe.tag(), &self.tags).find(|at| self.rows[*at].key() == probe.key)
-    }
-
-    fn insert(&mut self, at: usize, tag: u8, row: PackedRow) {
-        if self.rows.len() == self.rows.capacity() {
-            self.rows.reserve_exact(GROWTH_ROWS);
-            self.tags.reserve_exact(GROWTH_ROWS);
-        }
-        self.tags.insert(at, tag);
-        self.rows.insert(at, row);
-    }
-
-    fn split_off(&mut self, at: usize) -> Self {
-        let (tags, rows) = (self.tags.split_off(at), self.rows.split_off(at));
-        Self { tags, rows, ..*self }
-    }
-
-    /// The rows within the bounds. `lower` is the leaf's lower bound: comparing with it first often saves a search.
-    fn range(&self, lower: &[u8], start: Bound<&[u8]>, end: Bound<&[u8]>) -> &[PackedRow] {
-        let whole_start = match start {
-            Unbounded => true,
-            Included(start) => start <= lower,
-            Excluded(start) => start < lower,
-        };
-        let from = if whole_start {
-            0
-        } else {
-            self.rows.partition_point(|row| match start {
-                Included(start) => row.key() < start,
-                Excluded(start) => row.key() <= start,
-                Unbounded => false,
-            })
-        };
-        let inside = |row: &PackedRow| match end {
-            Included(end) => row.key() <= end,
-            Excluded(end) => row.key() < end,
-            Unbounded => true,
-        };
-        let rows = &self.rows[from..];
-        if rows.last().is_none_or(inside) { rows } else { &rows[..rows.partition_point(inside)] }
-    }
-}
-
-/// When the time to live of a row ends; 0 if it has none.
-fn end_ms(expiry: Expiry) -> u64 {
-    if expiry.lease == 0 { expiry.at_ms } else { 0 }
-}
-
-/// Builds a tree of full leaves from rows that are added in strictly ascending order of keys.
-#[derive(Default)]
-struct Builder {
-    tree: Tree,
-    leaf: Leaf,
-}
-
-impl Builder {
-    fn add(&mut self, tag: u8, row: PackedRow) {
-        self.leaf.next_end_ms = earlier(self.leaf.next_end_ms, end_ms(row.row().expiry));
-        self.leaf.tags.push(tag);
-        self.leaf.rows.push(row);
-        if self.leaf.rows.len() == LEAF_ROWS {
-            self.tree.push(std::mem::take(&mut self.leaf));
-        }
-    }
-
-    fn finish(mut self) -> Tree {
-        self.leaf.tags.shrink_to_fit();
-        self.leaf.rows.shrink_to_fit();
-        self.tree.push(self.leaf);
-        self.tree
-    }
+    bounds: SortedKeys,
+    /// Empty until the first row is stored.
+    blocks: Vec<Block>,
+    sums: Sums,
+    held_bytes: usize,
 }
 
 impl Tree {
-    /// Builds a tree of rows that are in strictly ascending order of keys.
-    pub(super) fn from_ascending(rows: Vec<PackedRow>) -> Self {
-        let mut builder = Builder::default();
-        for row in rows {
-            builder.add(Probe::new(row.key()).tag(), row);
-        }
-        builder.finish()
+    pub(super) fn sums(&self) -> Sums {
+        self.sums
     }
 
-    /// Asserts that the rows are in order, and that a search finds each of them.
+    /// Bytes of memory that the tree holds.
+    pub(super) fn held_bytes(&self) -> usize {
+        self.held_bytes + self.bounds.held_bytes()
+    }
+
+    /// No row with a TTL expires before this; 0 if there is none.
+    pub(super) fn next_end_ms(&self) -> u64 {
+        self.blocks.iter().map(|block| block.next_end_ms).fold(0, earlier)
+    }
+
+    /// Asserts that the rows are in order, that a search finds each of them, and that all sums are right.
     pub(super) fn audit(&self) {
-        let keys = || self.range((Unbounded, Unbounded)).map(PackedRow::key);
-        invariant!(keys().count() == self.len(), "the rows are counted");
+        let mut sums = Sums::default();
+        for (at, block) in self.blocks.iter().enumerate() {
+            block.audit();
+            sums += block.sums;
+            invariant!(self.bounds.get(at) == block.lower(), "the tree has the bound of each block");
+            invariant!(at > 0 || block.lower().is_empty(), "the first block begins with the empty key");
+            invariant!(block.sums.rows > 0 || self.blocks.len() == 1, "a block without rows is merged");
+        }
+        invariant!(self.sums == sums, "the sums of the tree are those of its blocks");
+        invariant!(self.held_bytes == self.blocks.iter().map(Block::held_bytes).sum::<usize>(), "memory is counted");
+        let keys = || self.range(ALL, false).map(StoredRow::key);
         invariant!(keys().is_sorted_by(|one, next| one < next), "keys are in strictly ascending order");
-        invariant!(keys().all(|key| self.get(Probe::new(key)).is_some()), "directory and tags lead to each row");
+        invariant!(keys().all(|key| self.get(Probe::new(key)).is_some()), "bounds and tags lead to each row");
     }
 
-    /// Appends a leaf whose rows come after all others. Ignores an empty leaf.
-    fn push(&mut self, leaf: Leaf) {
-        let Some(first) = leaf.rows.first() else { return };
-        let last = self.leaves.last();
-        let first: Box<[u8]> = if last.is_none() { Box::default() } else { first.key().into() };
-        self.len += leaf.rows.len();
-        self.leaves.insert_after(last, first, leaf);
+    /// Changes a block, and the sums with it.
+    #[inline]
+    fn change<T>(&mut self, at: usize, change: impl FnOnce(&mut Block) -> T) -> T {
+        let block = &mut self.blocks[at];
+        self.sums -= block.sums;
+        self.held_bytes -= block.held_bytes();
+        let result = change(block);
+        self.sums += block.sums;
+        self.held_bytes += block.held_bytes();
+        result
     }
 
-    pub(super) fn len(&self) -> usize {
-        self.len
+    fn insert_block(&mut self, at: usize, block: Block) {
+        self.sums += block.sums;
+        self.held_bytes += block.held_bytes();
+        self.bounds.insert(at, block.lower().into());
+        self.blocks.insert(at, block);
     }
 
-    pub(super) fn get(&self, probe: Probe<'_>) -> Option<&PackedRow> {
-        let leaf = self.leaves.leaf(self.leaves.floor(probe.key)?);
-        Some(&leaf.rows[leaf.find(probe)?])
+    fn remove_block(&mut self, at: usize) -> Block {
+        let block = self.blocks.remove(at);
+        self.bounds.remove(at);
+        self.sums -= block.sums;
+        self.held_bytes -= block.held_bytes();
+        block
+    }
+
+    pub(super) fn get(&self, probe: Probe<'_>) -> Option<StoredRow<'_>> {
+        self.blocks.get(self.bounds.floor(probe.key))?.get(probe)
+    }
+
+    pub(super) fn last_key(&self) -> Option<&[u8]> {
+        self.blocks.last()?.last_key()
     }
 
     /// Starts to load the rows of the first [`PREFETCH_ROWS_MAX`] of these keys. The loads run in parallel; without
@@ -208,213 +115,325 @@ impl Tree {
         let mut keys = keys.take(PREFETCH_ROWS_MAX);
         // With a single key there is nothing to load in parallel.
         let (Some(first), Some(second)) = (keys.next(), keys.next()) else { return };
-        // To find a row, three loads follow each other: leaf, tags, row. Each of the loops below starts one of these
+        // To find a row, four loads follow each other: leaf, tags, place, row. Each of the loops below starts one of these
         // loads for all keys.
-        let mut leaves: Vec<(Probe<'_>, &Leaf)> = Vec::with_capacity(PREFETCH_ROWS_MAX);
+        let mut leaves: Vec<(u8, &Leaf, &Buffers)> = Vec::with_capacity(PREFETCH_ROWS_MAX);
         for key in [first, second].into_iter().chain(keys) {
-            if let Some(slot) = self.leaves.floor(key) {
-                let leaf = self.leaves.leaf(slot);
-                prefetch_line(leaf);
-                leaves.push((Probe::new(key), leaf));
-            }
+            let Some(block) = self.blocks.get(self.bounds.floor(key)) else { return };
+            let leaf = &block.leaves[block.bounds.floor(key)];
+            prefetch_line(leaf);
+            leaves.push((Probe::new(key).tag(), leaf, &block.buffers));
         }
-        leaves.iter().for_each(|(_, leaf)| prefetch(&leaf.tags, PREFETCH_LINES));
-        let mut rows: Vec<&PackedRow> = Vec::with_capacity(PREFETCH_ROWS_MAX);
-        for (probe, leaf) in leaves {
-            if let Some(at) = memchr::memchr(probe.tag(), &leaf.tags) {
-                prefetch_line(&leaf.rows[at]);
-                rows.push(&leaf.rows[at]);
-            }
-        }
-        rows.iter().for_each(|row| row.prefetch(PREFETCH_LINES));
+        leaves.iter().for_each(|(_, leaf, _)| leaf.prefetch_tags());
+        let mut places: Vec<(&Place, &Buffers)> = Vec::with_capacity(PREFETCH_ROWS_MAX);
+        places.extend(leaves.iter().filter_map(|(tag, leaf, buffers)| Some((leaf.prefetch_place(*tag)?, *buffers))));
+        places.iter().for_each(|(place, buffers)| buffers.prefetch(**place, PREFETCH_LINES / 2));
     }
 
-    pub(super) fn get_mut(&mut self, probe: Probe<'_>) -> Option<&mut PackedRow> {
-        let slot = self.leaves.floor(probe.key)?;
-        let leaf = self.leaves.leaf_mut(slot);
-        let at = leaf.find(probe)?;
-        Some(&mut leaf.rows[at])
+    /// Stores a row. Returns the one that it replaces; with its content if that `is_needed`.
+    pub(super) fn put(&mut self, probe: Probe<'_>, row: RowRef<'_>, is_needed: bool) -> Option<Gone> {
+        let mut at = self.bounds.floor(probe.key);
+        if at + 1 >= self.blocks.len() && self.is_last_block_filled() && self.last_key() < Some(probe.key) {
+            at = self.begin_block(probe.key);
+        }
+        let gone = self.change(at, |block| block.put(probe, row, is_needed));
+        self.balance(at, gone.is_some());
+        gone
     }
 
-    /// Adds a row. `probe` is its key, which no other row has.
-    pub(super) fn insert(&mut self, probe: Probe<'_>, row: PackedRow) {
-        self.len += 1;
-        let Some(slot) = self.leaves.floor(probe.key) else {
-            let leaf = Leaf { tags: vec![probe.tag()], rows: vec![row], ..Leaf::default() };
-            self.leaves.insert_after(None, Box::default(), leaf);
-            return;
-        };
-        let leaf = self.leaves.leaf_mut(slot);
-        let at = leaf.rows.partition_point(|other| other.key() < probe.key);
-        self.run.add(slot, at);
-        if leaf.rows.len() < LEAF_ROWS {
-            leaf.insert(at, probe.tag(), row);
-            return;
-        }
-        let keep = self.rows_to_keep(slot, at);
-        let leaf = self.leaves.leaf_mut(slot);
-        let mut right = leaf.split_off(keep);
-        if at <= keep && keep < LEAF_ROWS {
-            leaf.insert(at, probe.tag(), row);
-        } else {
-            right.insert(at - keep, probe.tag(), row);
-        }
-        leaf.rows.shrink_to(keep + GROWTH_ROWS);
-        let first = right.rows[0].key().into();
-        self.leaves.insert_after(Some(slot), first, right);
-    }
-
-    /// How many rows a full leaf keeps when a row is to be inserted at index `at`. The others move to a new leaf.
+    /// Whether a row that comes after all others begins a new block. So a load in ascending order copies no row.
     ///
-    /// Rows in random order need room everywhere, so the leaf is split in the middle. A load in ascending or descending
-    /// order adds no more rows to the leaves behind it. If these were split in the middle, they would stay half empty.
-    fn rows_to_keep(&self, slot: Slot, at: usize) -> usize {
-        if at == 0 || at == LEAF_ROWS || self.run.rows >= RUN_ROWS {
-            at
-        } else if self.leaves.last() == Some(slot) {
-            // Several clients may be adding rows in ascending order. Some of these rows arrive late and need room.
-            LEAF_ROWS - GROWTH_ROWS
-        } else {
-            LEAF_ROWS / 2
+    /// Such blocks are filled to different degrees, from a half to seven eighths. Otherwise later writes in random order would
+    /// have to split all of them at the same time.
+    #[inline]
+    fn is_last_block_filled(&self) -> bool {
+        let thirty_seconds = 16 + self.blocks.len() as u64 % 13;
+        self.blocks.last().is_none_or(|last| last.sums.weight() >= BLOCK_WEIGHT_MAX / 32 * thirty_seconds)
+    }
+
+    /// Adds a last block for the keys from `key` on, and returns its index.
+    fn begin_block(&mut self, key: &[u8]) -> usize {
+        let at = self.blocks.len();
+        let mut block = Block::new(if at == 0 { Box::default() } else { key.into() });
+        if let Some(last) = self.blocks.last() {
+            block.note_removal(0, last.leaves[last.end().leaf].last_removal);
+        }
+        self.insert_block(at, block);
+        at
+    }
+
+    /// Adds a row whose key is greater than all others. This needs no search.
+    pub(super) fn push(&mut self, key: &[u8], row: RowRef<'_>) {
+        let probe = Probe::new(key);
+        self.push_with(key, probe.tag(), Sums::of(key, probe.crc, row), row.expiry, |buffers| buffers.add(key, row));
+    }
+
+    /// As [`Self::push`]. `store` puts the row into the buffers of its block.
+    #[inline]
+    fn push_with(
+        &mut self,
+        key: &[u8],
+        tag: u8,
+        sums: Sums,
+        expiry: Expiry,
+        store: impl FnOnce(&mut Buffers) -> Place,
+    ) {
+        let is_too_heavy = |last: &Block| last.sums.weight() + sums.weight() > BLOCK_WEIGHT_MAX;
+        if self.is_last_block_filled() || self.blocks.last().is_some_and(is_too_heavy) {
+            self.begin_block(key);
+        }
+        self.change(self.blocks.len() - 1, |block| {
+            let place = store(&mut block.buffers);
+            block.push(tag, place, sums, expiry);
+        });
+    }
+
+    /// Removes a row, at this version. Returns it; with its content if that `is_needed`.
+    pub(super) fn remove(&mut self, probe: Probe<'_>, version: Version, is_needed: bool) -> Option<Gone> {
+        let at = Some(self.bounds.floor(probe.key)).filter(|at| *at < self.blocks.len())?;
+        let gone = self.change(at, |block| block.remove(probe, version, is_needed))?;
+        self.balance(at, true);
+        Some(gone)
+    }
+
+    /// Splits a block that is too heavy, or merges one that `may_have_shrunk` and is light.
+    #[inline]
+    fn balance(&mut self, at: usize, may_have_shrunk: bool) {
+        let weight = self.blocks[at].sums.weight();
+        if weight > BLOCK_WEIGHT_MAX {
+            self.split_if_heavy(at);
+        } else if weight <= MERGED_WEIGHT_MAX / 3 && may_have_shrunk {
+            self.merge_if_light(at);
         }
     }
 
-    /// Removes a row, at this version.
-    pub(super) fn remove(&mut self, probe: Probe<'_>, version: Version) -> Option<PackedRow> {
-        let slot = self.leaves.floor(probe.key)?;
-        let leaf = self.leaves.leaf_mut(slot);
-        let at = leaf.find(probe)?;
-        leaf.tags.remove(at);
-        let row = leaf.rows.remove(at);
-        leaf.last_removal = leaf.last_removal.max(version);
-        self.len -= 1;
-        if leaf.rows.len() <= MERGED_ROWS_MAX / 2 {
-            self.merge_into_previous(slot);
-        }
-        Some(row)
-    }
-
-    /// Moves the rows of a leaf to the one before it, if there is one and both together are small.
-    fn merge_into_previous(&mut self, slot: Slot) {
-        let count = self.leaves.leaf(slot).rows.len();
-        let fits = |before: &Slot| count == 0 || self.leaves.leaf(*before).rows.len() + count <= MERGED_ROWS_MAX;
-        let Some(before) = self.leaves.before(slot).filter(fits) else { return };
-        let leaf = self.leaves.remove(slot);
-        let before = self.leaves.leaf_mut(before);
-        before.tags.extend(leaf.tags);
-        before.rows.extend(leaf.rows);
-        before.last_removal = before.last_removal.max(leaf.last_removal);
-        before.next_end_ms = earlier(before.next_end_ms, leaf.next_end_ms);
-    }
-
-    /// The latest removal of a row within these bounds, or near them: leaves are looked at as a whole.
-    pub(super) fn last_removal(&self, (start, end): (Bound<&[u8]>, Bound<&[u8]>)) -> Version {
-        self.leaves_within(start, end).map(|(_, leaf)| leaf.last_removal).max().unwrap_or(0)
-    }
-
-    /// Notes when the row of `probe` ends.
-    pub(super) fn note_end(&mut self, probe: Probe<'_>, expiry: Expiry) {
-        if let Some(slot) = self.leaves.floor(probe.key) {
-            let leaf = self.leaves.leaf_mut(slot);
-            leaf.next_end_ms = earlier(leaf.next_end_ms, end_ms(expiry));
+    /// One large row can leave a half too heavy. Each step divides the rows, so this ends after a few.
+    fn split_if_heavy(&mut self, at: usize) {
+        let block = &self.blocks[at];
+        if block.sums.weight() > BLOCK_WEIGHT_MAX && block.sums.rows > 1 {
+            let middle = block.middle();
+            self.split_block(&middle);
+            self.split_if_heavy(at + 1);
+            self.split_if_heavy(at);
         }
     }
 
-    /// The first rows, in key order, whose time to live has ended at `now_ms`, and when the next one ends. Reads only
-    /// leaves in which a row may be due. Rows that are locked stay due. The caller must remove the others.
+    /// Makes `key` the lower bound of a block, and returns the index of that block. This can leave blocks without rows.
+    fn split_block(&mut self, key: &[u8]) -> usize {
+        let at = self.bounds.floor(key);
+        if self.blocks[at].lower() == key {
+            return at;
+        }
+        let right = self.change(at, |block| block.split_off(key));
+        self.insert_block(at + 1, right);
+        at + 1
+    }
+
+    fn merge_if_light(&mut self, at: usize) {
+        let weight = self.blocks[at].sums.weight();
+        let fits = |other: &Block| weight == 0 || weight + other.sums.weight() <= MERGED_WEIGHT_MAX;
+        let mut neighbours = at.checked_sub(1).into_iter().chain([at + 1]);
+        let Some(other) = neighbours.find(|other| self.blocks.get(*other).is_some_and(fits)) else { return };
+        let right = at.max(other);
+        let removed = self.remove_block(right);
+        self.change(right - 1, |block| block.append(removed));
+    }
+
+    /// Merges a block that a cut has left light or without rows, if there is one at this index.
+    fn mend(&mut self, at: usize) {
+        if at < self.blocks.len() {
+            self.balance(at, true);
+        }
+    }
+
+    /// Removes the rows from key `at` on and returns them. All blocks but one move as they are.
+    pub(super) fn split_off(&mut self, at: &[u8]) -> Self {
+        if self.blocks.is_empty() {
+            return Self::default();
+        }
+        let first = self.split_block(at);
+        let mut right = self.split_blocks_off(first);
+        self.mend(first.saturating_sub(1));
+        right.begin_with_empty_key();
+        right.mend(0);
+        right
+    }
+
+    /// Removes the rows of these keys at this version, and returns them. All blocks but two move as they are.
+    ///
+    /// The result may have blocks without rows, and begins with `start`. It can be read, but takes no writes.
+    pub(super) fn cut_out(&mut self, (start, end): Keys<'_>, version: Version) -> Self {
+        if self.blocks.is_empty() || end.is_some_and(|end| end <= start) {
+            return Self::default();
+        }
+        let first = self.split_block(start);
+        let after = end.map_or(self.blocks.len(), |end| self.split_block(end));
+        let rest = self.split_blocks_off(after);
+        let cut = self.split_blocks_off(first);
+        // A block without rows takes the keys over, and remembers their removals when it is merged.
+        let mut hole = Block::new(start.into());
+        hole.note_removal(0, cut.last_removal(ALL).max(version));
+        self.insert_block(first, hole);
+        self.sums += rest.sums;
+        self.held_bytes += rest.held_bytes;
+        self.bounds.append(rest.bounds);
+        self.blocks.extend(rest.blocks);
+        for at in [first + 1, first, first.saturating_sub(1), first.saturating_sub(1)] {
+            self.mend(at);
+        }
+        cut
+    }
+
+    /// Takes out the blocks that have only keys before `key`. This is for the result of [`Self::cut_out`].
+    pub(super) fn take_blocks_before(&mut self, key: &[u8]) -> Self {
+        match self.bounds.floor(key) {
+            0 => Self::default(),
+            first => {
+                let rest = self.split_blocks_off(first);
+                std::mem::replace(self, rest)
+            }
+        }
+    }
+
+    /// Passes each row with its key to `take`, in order, and frees each block as soon as it is done with it.
+    pub(super) fn drain(self, mut take: impl FnMut(&[u8], PackedRow)) {
+        let mut key = Vec::new();
+        for Block { leaves, mut buffers, .. } in self.blocks {
+            for place in leaves.iter().flat_map(Leaf::places) {
+                buffers.key(*place).clone_into(&mut key);
+                take(&key, buffers.remove(*place, true).expect("the row is needed"));
+            }
+        }
+    }
+
+    /// Moves the blocks from index `first` on to another tree.
+    fn split_blocks_off(&mut self, first: usize) -> Self {
+        let mut right =
+            Self { bounds: self.bounds.split_off(first), blocks: self.blocks.split_off(first), ..Self::default() };
+        for block in &right.blocks {
+            right.sums += block.sums;
+            right.held_bytes += block.held_bytes();
+        }
+        self.sums -= right.sums;
+        self.held_bytes -= right.held_bytes;
+        right
+    }
+
+    fn begin_with_empty_key(&mut self) {
+        self.bounds.clear_first();
+        self.change(0, |block| block.bounds.clear_first());
+    }
+
+    /// Removes the rows whose keys `moves` accepts, and returns them. Copies all small rows, and frees each block as soon as it is
+    /// done with it.
+    pub(super) fn extract(&mut self, moves: impl Fn(&[u8]) -> bool) -> Self {
+        let mut moved = Self::default();
+        let mut key = Vec::new();
+        for Block { leaves, mut buffers, .. } in std::mem::take(self).blocks {
+            for leaf in leaves {
+                leaf.places().iter().for_each(|place| buffers.prefetch(*place, 2));
+                for (tag, place) in leaf.tags().iter().zip(leaf.places()) {
+                    let row = buffers.get(*place);
+                    row.key().clone_into(&mut key);
+                    let row = row.row();
+                    let sums = Sums::of(&key, Probe::new(&key).crc, row);
+                    let side = if moves(&key) { &mut moved } else { &mut *self };
+                    side.push_with(&key, *tag, sums, row.expiry, |to| to.adopt(&mut buffers, *place));
+                }
+            }
+        }
+        moved
+    }
+
+    /// Copies blocks to new memory, from the one that covers `from` on, until that makes `bytes_max`. Returns the lower bound of
+    /// the next block.
+    pub(super) fn repack(&mut self, from: &[u8], bytes_max: usize) -> Option<&[u8]> {
+        let mut at = self.bounds.floor(from);
+        let mut bytes = 0;
+        while bytes == 0 || bytes < bytes_max {
+            let block = self.blocks.get_mut(at)?;
+            *block = block.clone();
+            bytes += block.held_bytes();
+            at += 1;
+        }
+        self.blocks.get(at).map(Block::lower)
+    }
+
+    /// The first rows, in key order, whose TTL has ended at `now_ms`, and when the next one ends. Reads only blocks and leaves in
+    /// which a row may be due. Rows that are locked stay due. The caller must remove the others.
     pub(super) fn ended(
         &mut self,
         now_ms: u64,
         rows_max: usize,
         is_locked: impl Fn(&[u8]) -> bool,
     ) -> (Vec<Box<[u8]>>, u64) {
-        let (mut keys, mut next) = (Vec::new(), 0);
-        for leaf in self.leaves.leaves_mut() {
-            if (1..=now_ms).contains(&leaf.next_end_ms) && keys.len() < rows_max {
-                let mut next_in_leaf = 0;
-                for row in &leaf.rows {
-                    match end_ms(row.row().expiry) {
-                        at_ms @ 1.. if at_ms <= now_ms && keys.len() < rows_max && !is_locked(row.key()) => {
-                            keys.push(row.key().into())
-                        }
-                        at_ms => next_in_leaf = earlier(next_in_leaf, at_ms),
-                    }
-                }
-                leaf.next_end_ms = next_in_leaf;
+        let mut keys = Vec::new();
+        let mut left = rows_max;
+        let mut next = 0;
+        for block in &mut self.blocks {
+            if (1..=now_ms).contains(&block.next_end_ms) && left > 0 {
+                block.take_ended(now_ms, &mut left, |key| {
+                    let is_free = !is_locked(key);
+                    keys.extend(is_free.then(|| key.into()));
+                    is_free
+                });
             }
-            next = earlier(next, leaf.next_end_ms);
+            next = earlier(next, block.next_end_ms);
         }
         (keys, next)
     }
 
-    /// The rows within two bounds. The start must not lie above the end.
-    pub(super) fn range<'a>(
-        &'a self,
-        (start, end): (Bound<&'a [u8]>, Bound<&'a [u8]>),
-    ) -> impl DoubleEndedIterator<Item = &'a PackedRow> + Clone {
-        self.leaves_within(start, end).flat_map(move |(lower, leaf)| leaf.range(lower, start, end))
+    /// The blocks that cover these keys, each with the gaps between which the keys lie. `gap` finds that of a key.
+    #[inline]
+    fn stretches(
+        &self,
+        (start, end): Keys<'_>,
+        gap: fn(&Block, &[u8]) -> Gap,
+    ) -> impl DoubleEndedIterator<Item = (&Block, Gap, Gap)> + Clone + use<'_> {
+        let end = end.map(|end| end.max(start));
+        let first = self.bounds.floor(start);
+        let after = end.map_or(usize::MAX, |end| self.bounds.floor(end) + 1);
+        let blocks = &self.blocks[first..after.min(self.blocks.len())];
+        let from = blocks.first().map_or_else(Gap::default, |block| gap(block, start));
+        let to =
+            blocks.last().map_or_else(Gap::default, |block| end.map_or_else(|| block.end(), |end| gap(block, end)));
+        blocks.iter().enumerate().map(move |(at, block)| {
+            (block, if at == 0 { from } else { Gap::default() }, if at + 1 == blocks.len() { to } else { block.end() })
+        })
     }
 
-    /// Number of rows within two bounds. The start must not lie above the end.
-    pub(super) fn count(&self, (start, end): (Bound<&[u8]>, Bound<&[u8]>)) -> usize {
-        let mut leaves = self.leaves_within(start, end);
-        let ends = [leaves.next(), leaves.next_back()].into_iter().flatten();
-        let at_ends: usize = ends.map(|(lower, leaf)| leaf.range(lower, start, end).len()).sum();
-        at_ends + leaves.map(|(_, leaf)| leaf.rows.len()).sum::<usize>()
+    /// The rows of these keys. `with_values`: the caller will read the values, so they are prefetched as well.
+    #[inline]
+    pub(super) fn range(
+        &self,
+        keys: Keys<'_>,
+        with_values: bool,
+    ) -> impl DoubleEndedIterator<Item = StoredRow<'_>> + Clone + use<'_> {
+        self.stretches(keys, Block::gap_before)
+            .flat_map(move |(block, from, to)| block.rows(from, to, with_values))
+            .flatten()
     }
 
-    /// The leaves that cover the keys within two bounds, each with its lower bound.
-    fn leaves_within<'a>(
-        &'a self,
-        start: Bound<&'a [u8]>,
-        end: Bound<&'a [u8]>,
-    ) -> impl DoubleEndedIterator<Item = (&'a [u8], &'a Leaf)> + Clone {
-        let leaf_of = |bound: Bound<&[u8]>| match bound {
-            Included(key) | Excluded(key) => self.leaves.floor(key),
-            Unbounded => None,
-        };
-        let ends = leaf_of(start).or_else(|| self.leaves.first()).zip(leaf_of(end).or_else(|| self.leaves.last()));
-        ends.into_iter().flat_map(|(from, to)| self.leaves.range(from, to))
+    /// Number of rows with these keys. Reads only a few rows at the two ends.
+    pub(super) fn count(&self, keys: Keys<'_>) -> u64 {
+        self.stretches(keys, Block::gap_before).map(|(block, from, to)| block.count(from, to)).sum()
     }
 
-    /// Removes the rows from key `at` on and returns them. All leaves but the first move as they are.
-    pub(super) fn split_off(&mut self, at: &[u8]) -> Self {
-        let mut right = Self::default();
-        let Some(slot) = self.leaves.floor(at) else { return right };
-        let after = self.leaves.split_off_after(slot);
-        let leaf = self.leaves.leaf_mut(slot);
-        right.push(leaf.split_off(leaf.rows.partition_point(|row| row.key() < at)));
-        if leaf.rows.is_empty() {
-            self.leaves.remove(slot);
-        }
-        after.for_each(|leaf| right.push(leaf));
-        self.len -= right.len;
-        right
-    }
-
-    /// Removes the rows whose keys `moves` accepts, and returns them. Looks at each key once, one leaf after the other:
-    /// with millions of rows, most keys have to be loaded from memory.
-    pub(super) fn extract(&mut self, moves: impl Fn(&[u8]) -> bool) -> Self {
-        let (mut stay, mut moved) = (Builder::default(), Builder::default());
-        for leaf in std::mem::take(self).leaves.into_leaves() {
-            leaf.rows.iter().for_each(|row| row.prefetch(1));
-            for (tag, row) in leaf.tags.into_iter().zip(leaf.rows) {
-                if moves(row.key()) { &mut moved } else { &mut stay }.add(tag, row);
-            }
-        }
-        *self = stay.finish();
-        moved.finish()
+    /// The latest removal of a row with these keys, or near them: leaves are looked at as a whole.
+    pub(super) fn last_removal(&self, keys: Keys<'_>) -> Version {
+        let stretches = self.stretches(keys, |block, key| Gap { leaf: block.bounds.floor(key), at: 0 });
+        let latest = stretches.map(|(block, from, to)| match &block.leaves[from.leaf..=to.leaf] {
+            leaves if leaves.len() == block.leaves.len() => block.last_removal,
+            leaves => leaves.iter().map(|leaf| leaf.last_removal).max().unwrap_or(0),
+        });
+        latest.max().unwrap_or(0)
     }
 
     /// The first row of each leaf, with the number of rows in the leaf.
-    pub(super) fn sample(&self) -> impl Iterator<Item = (&PackedRow, usize)> {
-        let ends = self.leaves.first().zip(self.leaves.last());
-        let leaves = ends.into_iter().flat_map(|(from, to)| self.leaves.range(from, to));
-        leaves.filter_map(|(_, leaf)| Some((leaf.rows.first()?, leaf.rows.len())))
-    }
-
-    pub(super) fn into_rows(self) -> impl Iterator<Item = PackedRow> {
-        self.leaves.into_leaves().flat_map(|leaf| leaf.rows)
+    pub(super) fn sample(&self) -> impl Iterator<Item = (StoredRow<'_>, usize)> {
+        self.blocks.iter().flat_map(|block| {
+            block.leaves.iter().filter_map(|leaf| Some((block.buffers.get(*leaf.places().first()?), leaf.len())))
+        })
     }
 }
 

@@ -9,7 +9,7 @@ use super::view::EtcdView;
 use crate::{
     etcd::value::{Copier, Value},
     store::{past::merged, scan::COUNTED_PER_VISIT},
-    table::{PREFETCH_LINES, Position, prefetch_ahead},
+    table::Position,
 };
 use bytes::Bytes;
 use meridian_base::{
@@ -114,7 +114,7 @@ impl RangeRead {
         let is_past = self.revision < view.revision();
         let changed = is_past.then(|| view.history.keys_at(span, at, false)).into_iter().flatten();
         let bytes_max = self.bytes() + STEP_BYTES;
-        let rows = prefetch_ahead(view.table.range(span), PREFETCH_LINES);
+        let rows = view.table.scan(span, true);
         for (examined, (key, row)) in merged(rows, changed, false).enumerate() {
             let rest = || Span { start: Bytes::copy_from_slice(key), end: span.end.clone() };
             if self.reply.more && self.order().is_none() {

@@ -1,0 +1,390 @@
+//! A block: up to 2 MiB of neighbouring rows, with the buffers that hold them, the leaves that order them, and their sums.
+//!
+//! The block is the unit of all larger work. Its rows are copied together when they have left too many dead bytes, or when it is
+//! split or merged. A split of the tree and the deletion of a range move whole blocks, and read only the rows of those at the ends.
+//!
+//! Invariants:
+//! * there is at least one leaf, and only the single leaf of a block may be without rows;
+//! * a leaf's rows are at or above its lower bound, and below that of the next leaf;
+//! * the sums are those of the rows, and no row with a TTL expires before the `next_end_ms` of its leaf or of the block.
+
+use super::buffers::{Buffers, Place};
+use super::ends::earlier;
+use super::keys::SortedKeys;
+use super::leaf::{LEAF_ROWS, Leaf, LeafRows, Probe};
+use super::row::{CACHE_LINE_BYTES, Expiry, PREFETCH_LINES, PackedRow, RowRef, StoredRow};
+use super::sums::{Sums, weight};
+use meridian_base::{invariant, key::Version};
+
+/// A heavier block is split, unless it has only one row.
+pub(super) const BLOCK_WEIGHT_MAX: u64 = if cfg!(test) { 2 << 10 } else { 2 << 20 };
+/// Room that the last leaf keeps for rows that arrive late.
+const LATE_ROWS: usize = LEAF_ROWS / 8;
+/// A leaf that has lost most of its rows is merged with a neighbour, if both together have no more rows than this.
+const MERGED_ROWS_MAX: usize = LEAF_ROWS * 3 / 4;
+/// After this many rows, each inserted right behind the one before it, the next ones are expected to follow them.
+const RUN_ROWS: usize = LEAF_ROWS / 4;
+
+/// A position between two rows of a block, or at one of its ends.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) struct Gap {
+    pub(super) leaf: usize,
+    /// Rows of the leaf before the gap.
+    pub(super) at: usize,
+}
+
+/// The latest rows that were each inserted right behind the one before. This only decides where a full leaf is split.
+#[derive(Clone, Copy, Debug, Default)]
+struct Run {
+    rows: usize,
+    /// Where the next row of the run would be inserted.
+    next: Gap,
+}
+
+/// A row that was replaced or removed.
+#[derive(Debug)]
+pub(super) struct Gone {
+    pub(super) expiry: Expiry,
+    /// The row itself, if it was asked for.
+    pub(super) row: Option<PackedRow>,
+}
+
+/// Rows in key order.
+#[derive(Clone, Debug)]
+pub(super) struct Block {
+    /// The *lower bound* of each leaf: the smallest key that it may hold.
+    pub(super) bounds: SortedKeys,
+    pub(super) leaves: Vec<Leaf>,
+    pub(super) buffers: Buffers,
+    pub(super) sums: Sums,
+    /// No row with a TTL expires before this; 0 if there is none.
+    pub(super) next_end_ms: u64,
+    /// The latest removal of all leaves, or a later one.
+    pub(super) last_removal: Version,
+    run: Run,
+}
+
+impl Block {
+    /// A block without rows, for the keys from `lower` on.
+    pub(super) fn new(lower: Box<[u8]>) -> Self {
+        Self::of(SortedKeys::of_one(lower), vec![Leaf::default()])
+    }
+
+    /// A block of these leaves, without their rows and sums.
+    fn of(bounds: SortedKeys, leaves: Vec<Leaf>) -> Self {
+        Self {
+            next_end_ms: leaves.iter().map(|leaf| leaf.next_end_ms).fold(0, earlier),
+            last_removal: leaves.iter().map(|leaf| leaf.last_removal).max().unwrap_or(0),
+            bounds,
+            leaves,
+            buffers: Buffers::default(),
+            sums: Sums::default(),
+            run: Run::default(),
+        }
+    }
+
+    /// The smallest key that the block may hold.
+    pub(super) fn lower(&self) -> &[u8] {
+        self.bounds.get(0)
+    }
+
+    /// Bytes of memory that the block holds.
+    pub(super) fn held_bytes(&self) -> usize {
+        size_of::<Self>() + self.bounds.held_bytes() + self.leaves.len() * Leaf::HELD_BYTES + self.buffers.held_bytes()
+    }
+
+    pub(super) fn get(&self, probe: Probe<'_>) -> Option<StoredRow<'_>> {
+        let leaf = &self.leaves[self.bounds.floor(probe.key)];
+        Some(self.buffers.get(leaf.places()[leaf.find(probe, &self.buffers)?]))
+    }
+
+    /// The gap before the first row whose key is at least `key`, in the leaf that covers `key`.
+    pub(super) fn gap_before(&self, key: &[u8]) -> Gap {
+        let leaf = self.bounds.floor(key);
+        Gap { leaf, at: self.leaves[leaf].rank(key, &self.buffers) }
+    }
+
+    /// The gap behind the last row.
+    pub(super) fn end(&self) -> Gap {
+        let leaf = self.leaves.len() - 1;
+        Gap { leaf, at: self.leaves[leaf].len() }
+    }
+
+    /// Number of rows between two gaps.
+    pub(super) fn count(&self, from: Gap, to: Gap) -> u64 {
+        if from == Gap::default() && to == self.end() {
+            return self.sums.rows;
+        }
+        (self.leaves[from.leaf..to.leaf].iter().map(Leaf::len).sum::<usize>() + to.at - from.at) as u64
+    }
+
+    /// The rows between two gaps, leaf by leaf. `with_values`: the caller will read the values, and not only the keys.
+    #[inline]
+    pub(super) fn rows(
+        &self,
+        from: Gap,
+        to: Gap,
+        with_values: bool,
+    ) -> impl DoubleEndedIterator<Item = LeafRows<'_>> + Clone {
+        let mean_bytes = self.sums.bytes.checked_div(self.sums.rows).filter(|_| with_values);
+        let lines = mean_bytes.map_or(1, |bytes| PREFETCH_LINES.min(bytes as usize / CACHE_LINE_BYTES + 2));
+        (from.leaf..to.leaf + 1).map(move |leaf| {
+            let places = self.leaves[leaf].places();
+            let start = if leaf == from.leaf { from.at } else { 0 };
+            let end = if leaf == to.leaf { to.at } else { places.len() };
+            LeafRows::new(&places[start..end], &self.buffers, lines)
+        })
+    }
+
+    fn all_rows(&self) -> impl DoubleEndedIterator<Item = StoredRow<'_>> {
+        self.rows(Gap::default(), self.end(), true).flatten()
+    }
+
+    pub(super) fn last_key(&self) -> Option<&[u8]> {
+        self.leaves.last()?.places().last().map(|place| self.buffers.key(*place))
+    }
+
+    /// Stores a row. Returns the one that it replaces; with its content if that `is_needed`.
+    pub(super) fn put(&mut self, probe: Probe<'_>, row: RowRef<'_>, is_needed: bool) -> Option<Gone> {
+        let leaf_at = self.bounds.floor(probe.key);
+        self.count_in(leaf_at, Sums::of(probe.key, probe.crc, row), row.expiry);
+        let leaf = &mut self.leaves[leaf_at];
+        let Some(at) = leaf.find(probe, &self.buffers) else {
+            let gap = Gap { leaf: leaf_at, at: leaf.rank(probe.key, &self.buffers) };
+            let place = self.buffers.add(probe.key, row);
+            self.insert(gap, probe.tag(), place);
+            return None;
+        };
+        let place = &mut leaf.places_mut()[at];
+        let before = self.buffers.get(*place).row();
+        // A touch keeps the version and the value.
+        invariant!(
+            row.version > before.version || row.version == before.version && row.value == before.value,
+            "the version of a key only rises: {} after {}",
+            row.version,
+            before.version
+        );
+        self.sums -= Sums::of(probe.key, probe.crc, before);
+        let expiry = before.expiry;
+        let (new_place, needed) = self.buffers.replace(*place, probe.key, row, is_needed);
+        *place = new_place;
+        self.compact_if_sparse();
+        Some(Gone { expiry, row: needed })
+    }
+
+    /// Adds a row of a leaf to the sums.
+    #[inline]
+    fn count_in(&mut self, leaf: usize, sums: Sums, expiry: Expiry) {
+        self.sums += sums;
+        if expiry.at_ms > 0 {
+            self.next_end_ms = earlier(self.next_end_ms, expiry.ttl_end_ms());
+            let leaf = &mut self.leaves[leaf];
+            leaf.next_end_ms = earlier(leaf.next_end_ms, expiry.ttl_end_ms());
+        }
+    }
+
+    fn insert(&mut self, gap: Gap, tag: u8, place: Place) {
+        let Gap { leaf, at } = gap;
+        let rows = if self.run.next == gap { self.run.rows + 1 } else { 1 };
+        self.run = Run { rows, next: Gap { leaf, at: at + 1 } };
+        if self.leaves[leaf].len() < LEAF_ROWS {
+            self.leaves[leaf].insert(at, tag, place);
+            return;
+        }
+        let keep = self.rows_to_keep(gap);
+        let mut right = self.leaves[leaf].split_off(keep);
+        if at <= keep && keep < LEAF_ROWS {
+            self.leaves[leaf].insert(at, tag, place);
+        } else {
+            right.insert(at - keep, tag, place);
+        }
+        self.bounds.insert(leaf + 1, self.buffers.key(right.places()[0]).into());
+        self.leaves.insert(leaf + 1, right);
+    }
+
+    /// How many rows a full leaf keeps when a row is to be inserted at `gap`. The others move to a new leaf.
+    ///
+    /// Rows in random order need room everywhere, so the leaf is split in the middle. A load in ascending or descending
+    /// order adds no more rows to the leaves behind it. If these were split in the middle, they would stay half empty.
+    fn rows_to_keep(&self, Gap { leaf, at }: Gap) -> usize {
+        if at == 0 || at == LEAF_ROWS || self.run.rows >= RUN_ROWS {
+            at
+        } else if leaf + 1 == self.leaves.len() {
+            // Several clients may be adding rows in ascending order. Some of these rows arrive late and need room.
+            LEAF_ROWS - LATE_ROWS
+        } else {
+            LEAF_ROWS / 2
+        }
+    }
+
+    /// Adds a row that is in the buffers already, and whose key is greater than all others.
+    #[inline]
+    pub(super) fn push(&mut self, tag: u8, place: Place, sums: Sums, expiry: Expiry) {
+        if self.end().at == LEAF_ROWS {
+            self.bounds.insert(self.leaves.len(), self.buffers.key(place).into());
+            self.leaves.push(Leaf::default());
+        }
+        let Gap { leaf, at } = self.end();
+        self.leaves[leaf].insert(at, tag, place);
+        self.count_in(leaf, sums, expiry);
+    }
+
+    /// Removes a row, at this version. Returns it; with its content if that `is_needed`.
+    pub(super) fn remove(&mut self, probe: Probe<'_>, version: Version, is_needed: bool) -> Option<Gone> {
+        let leaf_at = self.bounds.floor(probe.key);
+        let leaf = &mut self.leaves[leaf_at];
+        let at = leaf.find(probe, &self.buffers)?;
+        let place = leaf.places()[at];
+        leaf.remove(at);
+        let row = self.buffers.get(place).row();
+        invariant!(version > row.version, "a removal is newer than its row");
+        self.sums -= Sums::of(probe.key, probe.crc, row);
+        let gone = Gone { expiry: row.expiry, row: self.buffers.remove(place, is_needed) };
+        self.note_removal(leaf_at, version);
+        self.merge_leaf_if_small(leaf_at);
+        self.compact_if_sparse();
+        Some(gone)
+    }
+
+    /// Notes that the keys of a leaf have lost a row at this version.
+    pub(super) fn note_removal(&mut self, leaf: usize, version: Version) {
+        let leaf = &mut self.leaves[leaf];
+        leaf.last_removal = leaf.last_removal.max(version);
+        self.last_removal = self.last_removal.max(version);
+    }
+
+    fn merge_leaf_if_small(&mut self, leaf: usize) {
+        let len = self.leaves[leaf].len();
+        if len > MERGED_ROWS_MAX / 2 {
+            return;
+        }
+        let fits = |other: &usize| {
+            self.leaves.get(*other).is_some_and(|other| len == 0 || len + other.len() <= MERGED_ROWS_MAX)
+        };
+        let Some(other) = leaf.checked_sub(1).into_iter().chain([leaf + 1]).find(fits) else { return };
+        let right = leaf.max(other);
+        self.bounds.remove(right);
+        let removed = self.leaves.remove(right);
+        self.leaves[right - 1].extend(&removed, 0);
+    }
+
+    fn compact_if_sparse(&mut self) {
+        if self.buffers.is_sparse() {
+            let buffers = Buffers::with_room(self.buffers.live_bytes());
+            let mut old = std::mem::replace(&mut self.buffers, buffers);
+            move_rows(&mut self.leaves, &mut old, &mut self.buffers);
+            self.leaves.shrink_to_fit();
+        }
+    }
+
+    /// The key of the row with which the second half of the weight begins. The block must have two rows.
+    pub(super) fn middle(&self) -> Box<[u8]> {
+        let mut rows = self.all_rows();
+        let mut middle = rows.next().expect("a block with two rows");
+        let mut before = 0;
+        for next in rows {
+            before += weight(1, middle.size());
+            middle = next;
+            if before >= self.sums.weight() / 2 {
+                break;
+            }
+        }
+        middle.key().into()
+    }
+
+    /// Moves the keys from `key` on to a new block. `key` must be above the lower bound. Either block may be without rows then.
+    pub(super) fn split_off(&mut self, key: &[u8]) -> Self {
+        let Gap { leaf, at } = self.gap_before(key);
+        if self.bounds.get(leaf) < key {
+            let mut right = self.leaves[leaf].split_off(at);
+            right.next_end_ms = right.expiring(&self.buffers).map(|(_, at_ms)| at_ms).fold(0, earlier);
+            self.bounds.insert(leaf + 1, key.into());
+            self.leaves.insert(leaf + 1, right);
+        }
+        let first = self.bounds.floor(key);
+        let mut right = Self::of(self.bounds.split_off(first), self.leaves.split_off(first));
+        move_rows(&mut right.leaves, &mut self.buffers, &mut right.buffers);
+        // The digest needs a look at each row, so it is computed for the lighter side.
+        let all = self.sums;
+        let is_right_lighter = right.buffers.bytes() < self.buffers.bytes();
+        let (lighter, other) = if is_right_lighter { (&mut right, &mut *self) } else { (&mut *self, &mut right) };
+        lighter.sums = lighter.added_up();
+        other.sums = all;
+        other.sums -= lighter.sums;
+        self.merge_leaf_if_small(first - 1);
+        right.merge_leaf_if_small(0);
+        self.compact_if_sparse();
+        right
+    }
+
+    /// Adds the next block, and takes over its keys.
+    pub(super) fn append(&mut self, mut next: Self) {
+        if self.sums.rows == 0 {
+            self.buffers = next.buffers;
+        } else {
+            move_rows(&mut next.leaves, &mut next.buffers, &mut self.buffers);
+        }
+        let seam = self.leaves.len();
+        self.bounds.append(next.bounds);
+        self.leaves.append(&mut next.leaves);
+        self.sums += next.sums;
+        self.next_end_ms = earlier(self.next_end_ms, next.next_end_ms);
+        self.last_removal = self.last_removal.max(next.last_removal);
+        self.merge_leaf_if_small(if self.leaves[seam].len() == 0 { seam } else { seam - 1 });
+    }
+
+    /// Passes the keys of the rows whose TTL has ended at `now_ms` to `take`, in order, until `left` is 0. `take` returns false for
+    /// a row that stays due. The caller must remove the others. Reads only leaves in which a row may be due.
+    pub(super) fn take_ended(&mut self, now_ms: u64, left: &mut usize, mut take: impl FnMut(&[u8]) -> bool) {
+        self.next_end_ms = 0;
+        for leaf in &mut self.leaves {
+            if (1..=now_ms).contains(&leaf.next_end_ms) && *left > 0 {
+                let mut next = 0;
+                for (key, at_ms) in leaf.expiring(&self.buffers) {
+                    if at_ms <= now_ms && *left > 0 && take(key) {
+                        *left -= 1;
+                    } else {
+                        next = earlier(next, at_ms);
+                    }
+                }
+                leaf.next_end_ms = next;
+            }
+            self.next_end_ms = earlier(self.next_end_ms, leaf.next_end_ms);
+        }
+    }
+
+    /// The sums, computed from the rows.
+    fn added_up(&self) -> Sums {
+        let mut sums = Sums::default();
+        self.all_rows().for_each(|row| sums += Sums::of(row.key(), Probe::new(row.key()).crc, row.row()));
+        sums
+    }
+
+    /// Asserts the invariants of the block.
+    pub(super) fn audit(&self) {
+        invariant!(self.sums == self.added_up(), "the sums of a block are those of its rows");
+        invariant!(self.sums.weight() <= BLOCK_WEIGHT_MAX || self.sums.rows == 1, "a heavy block is split");
+        self.buffers.audit(self.leaves.iter().flat_map(Leaf::places).copied());
+        for leaf in &self.leaves {
+            invariant!(leaf.len() > 0 || self.leaves.len() == 1, "a leaf without rows is merged");
+            invariant!(leaf.last_removal <= self.last_removal, "a block knows the removals of its leaves");
+            let ends = leaf.places().iter().map(|place| self.buffers.get(*place).row().expiry.ttl_end_ms());
+            invariant!(
+                ends.fold(leaf.next_end_ms, earlier) == leaf.next_end_ms,
+                "no row expires before its leaf's time"
+            );
+            invariant!(
+                earlier(self.next_end_ms, leaf.next_end_ms) == self.next_end_ms,
+                "nor a leaf before its block's"
+            );
+        }
+    }
+}
+
+/// Moves the rows of these leaves to other buffers, in key order.
+fn move_rows(leaves: &mut [Leaf], from: &mut Buffers, to: &mut Buffers) {
+    for leaf in leaves {
+        leaf.places().iter().for_each(|place| from.prefetch(*place, 2));
+        leaf.places_mut().iter_mut().for_each(|place| *place = to.adopt(from, *place));
+    }
+}
