@@ -34,7 +34,7 @@ groups:
       - alert: MeridianProblem
         expr: >
           max by (kind) (meridian_findings{level=~"problem|starting",
-          kind!~"no_leader|behind|too_few_replicas|disk_full|hung_disk|files_lost|disk_unchecked|descriptors_used_up|certificate_expired"}) > 0
+          kind!~"loading|no_leader|behind|too_few_replicas|disk_full|hung_disk|files_lost|disk_unchecked|descriptors_used_up|certificate_expired"}) > 0
         for: 5m
         labels: { severity: warning }
         annotations:

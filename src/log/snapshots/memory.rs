@@ -32,6 +32,7 @@ struct Shared {
     full: AtomicBool,
     /// Writes that have failed because of that.
     refused: AtomicU64,
+    read_time: Mutex<Duration>,
 }
 
 /// Value of `damaged` if no byte is damaged.
@@ -99,6 +100,11 @@ impl MemorySnapshots {
     pub fn copy(&self) -> Self {
         let snapshots = Mutex::new(self.shared.snapshots.lock().clone());
         Self { shared: Arc::new(Shared { snapshots, ..Shared::default() }), piece_time: self.piece_time }
+    }
+
+    /// Sets [`SnapshotStore::read_time`].
+    pub fn set_read_time(&self, time: Duration) {
+        *self.shared.read_time.lock() = time;
     }
 
     /// Fills the disk, or frees it again. While it is full, writes fail.
@@ -171,6 +177,10 @@ impl SnapshotStore for MemorySnapshots {
 
     fn piece_time(&self) -> Duration {
         self.piece_time
+    }
+
+    fn read_time(&self) -> Duration {
+        *self.shared.read_time.lock()
     }
 }
 

@@ -53,6 +53,11 @@ pub trait SnapshotStore: Send + Sync + 'static {
     fn piece_time(&self) -> Duration {
         Duration::ZERO
     }
+
+    /// The time that a simulated disk takes to read a piece of a stored snapshot at a start. The caller sleeps for it.
+    fn read_time(&self) -> Duration {
+        Duration::ZERO
+    }
 }
 
 /// Writes one snapshot. If it is dropped before it is finished, it leaves nothing.

@@ -1,6 +1,6 @@
 //! What a node knows about the state of the cluster besides the map.
 
-use super::kinds::Kind;
+use super::{kinds::Kind, progress::Progress};
 use meridian_base::key::{NodeId, PartitionId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,6 +51,10 @@ pub struct NodeFacts {
     pub hears_the_rest: bool,
     /// Members that lack log entries for some time, in the groups that it leads. Such a member cannot take over.
     pub behind: BTreeMap<PartitionId, BTreeSet<NodeId>>,
+    /// How far it has come, while it starts or receives replicas. A node that reads its log is silent, but tells this.
+    pub progress: Option<Progress>,
+    /// Its replicas that are not open yet, or that catch up after its start or with a snapshot.
+    pub unready: BTreeSet<PartitionId>,
     /// Whether its memory is full.
     pub is_full: bool,
     /// Whether its disk is full.
@@ -99,6 +103,8 @@ impl Default for NodeFacts {
             unheard: None,
             hears_the_rest: true,
             behind: BTreeMap::new(),
+            progress: None,
+            unready: BTreeSet::new(),
             is_full: false,
             is_disk_full: false,
             slow_sync_ms: None,

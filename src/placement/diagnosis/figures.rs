@@ -43,7 +43,8 @@ pub struct Figures {
     pub in_one_zone: Vec<PartitionId>,
     /// Nodes whose loss would cost partitions their quorum, with the number of these partitions.
     pub needed_nodes: BTreeMap<NodeId, usize>,
-    /// Members that have not caught up with their leader, by node. Includes the placement driver's group.
+    /// Members that have not caught up with their leader, by node. Includes the placement driver's group, but no node that
+    /// is loading its replicas and makes progress.
     pub behind: BTreeMap<NodeId, Vec<PartitionId>>,
 }
 
@@ -56,7 +57,7 @@ impl Figures {
         let present = view.map.nodes().values().filter(|node| node.standing.is_present());
         let zones = present.map(|node| node.zone.as_str()).collect::<BTreeSet<_>>().len();
         for partition in view.map.partition_table().values() {
-            for node in view.behind(partition) {
+            for node in view.behind(partition).into_iter().filter(|node| !view.is_loading(*node)) {
                 found.behind.entry(node).or_default().push(partition.id);
             }
             found.leaders.extend(view.working_leader(partition).map(|leader| (partition.id, leader)));

@@ -124,10 +124,24 @@ pub(super) fn all(view: &View<'_>, figures: &Figures) -> Vec<Finding> {
 
 /// What gives these partitions their quorums again.
 pub(super) fn repair(view: &View<'_>, stopped: &[&Partition]) -> String {
+    let is_loading = |node: &NodeId| view.is_loading(*node);
+    let loading = |partition: &Partition| {
+        let able = view.able(partition);
+        Vec::from_iter(nodes_of(partition).filter(|node| is_loading(node) && !able.contains(node)))
+    };
+    let lacks =
+        |partition: &Partition| quorum(partition).saturating_sub(view.able(partition).len() + loading(partition).len());
+    let awaited: BTreeSet<NodeId> = stopped.iter().flat_map(|partition| loading(partition)).collect();
+    if !awaited.is_empty() && stopped.iter().all(|partition| lacks(partition) == 0) {
+        let is = verb(awaited.len(), "is", "are");
+        return format!("Wait for {}, which {is} starting", words::all_of(&Vec::from_iter(awaited)));
+    }
+    let stopped: Vec<&Partition> = stopped.iter().copied().filter(|one| awaited.is_empty() || lacks(one) > 0).collect();
     // For each partition: its members that can be started, and how many of them it needs.
     let missing = |partition: &&Partition| {
-        let dead: BTreeSet<NodeId> = nodes_of(partition).filter(|node| view.silent.contains(node)).collect();
-        (dead, quorum(partition).saturating_sub(view.able(partition).len()))
+        let dead: BTreeSet<NodeId> =
+            nodes_of(partition).filter(|node| view.silent.contains(node) && !is_loading(node)).collect();
+        (dead, lacks(partition))
     };
     let missing: Vec<(BTreeSet<NodeId>, usize)> = stopped.iter().map(missing).collect();
     let all: BTreeSet<NodeId> = missing.iter().flat_map(|(dead, _)| dead).copied().collect();
@@ -286,12 +300,13 @@ fn out_of_contact(view: &View<'_>, figures: &Figures) -> Option<Finding> {
         Contact::Silent { for_ms } => for_ms,
         Contact::Heard | Contact::NotYet | Contact::Unwatched => 0,
     };
-    let shortest = view.silent.iter().map(since).min()?;
-    let silent: Vec<NodeId> = view.silent.iter().copied().collect();
+    // A node that reads its log has a finding of its own.
+    let silent: Vec<NodeId> = view.silent.iter().copied().filter(|node| view.progress(*node).is_none()).collect();
+    let shortest = silent.iter().map(since).min()?;
     let (them, they_are) = (verb(silent.len(), "it", "them"), verb(silent.len(), "it is", "they are"));
     let unless = if shortest < RESTARTING_MS { format!(", unless {they_are} being restarted") } else { String::new() };
     let partitions = view.map.partition_table().values().filter(|partition| partition.id != DRIVER);
-    let mut held = partitions.filter(|one| nodes_of(one).any(|node| view.silent.contains(&node))).peekable();
+    let mut held = partitions.filter(|one| nodes_of(one).any(|node| silent.binary_search(&node).is_ok())).peekable();
     let details = if held.peek().is_none() {
         "There are no replicas there. `meridian node decommission` removes a node that never comes back".to_owned()
     } else if !figures.driver.has_quorum || !figures.without_quorum().is_empty() {
@@ -437,10 +452,10 @@ fn fragile(view: &View<'_>, figures: &Figures) -> Vec<Finding> {
     if !thin.is_empty() {
         // Members that have just started will be able to take over soon.
         let is_temporary = |partition: &&Partition| {
+            let able = view.able(partition);
             let behind = view.behind(partition);
-            view.able(partition).len() + behind.len() == partition.members.len()
-                && !behind.is_empty()
-                && behind.into_iter().all(|node| is_catching_up(view, node))
+            let comes = |node: NodeId| view.is_loading(node) || behind.contains(&node) && is_catching_up(view, node);
+            able.len() < partition.members.len() && nodes_of(partition).all(|node| able.contains(&node) || comes(node))
         };
         let is_starting = view.facts.is_starting() || thin.iter().all(is_temporary);
         let level = if is_starting { Level::Starting } else { Level::Problem };

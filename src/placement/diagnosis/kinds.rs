@@ -127,6 +127,10 @@ kinds! {
     NotRunning = "not_running", "nodes.md#a-node-joins", Problem => PROBLEM;
     /// The answering node has just started, and lacks the map or news of other nodes.
     JustStarted = "just_started", "nodes.md#a-node-is-restarted", Starting => PROBLEM;
+    /// A node starts or receives replicas, and makes progress.
+    Loading = "loading", "starts.md#progress", Starting => alert("MeridianUnhealthy", "1h"), Change => None;
+    /// Such a node has made no progress for a minute.
+    Stalled = "stalled", "starts.md#a-start-stands-still", Problem => PROBLEM, Warning => None;
     /// No node hears these nodes.
     OutOfContact = "out_of_contact", "nodes.md#a-node-fails", Problem => PROBLEM;
     /// Nodes run and send, but no other node reaches them.

@@ -13,6 +13,9 @@
 //! | [`kinds`] | the table of all kinds of findings, with their alerts |
 //! | [`findings`] | the sentences for users |
 //! | `causes` | the findings about hung disks, full and long links, and frequent elections |
+//! | [`progress`] | how far a node has come with its start or its transfers |
+//! | `loading` | the findings about such nodes |
+//! | `successor` | what a node has yet to get from the one that it replaces |
 //! | `host` | the findings about the surroundings of nodes |
 //! | `settings` | the findings about settings that differ between nodes |
 //! | `etcd` | the findings about the port of etcd's API |
@@ -27,8 +30,11 @@ pub mod findings;
 mod host;
 pub mod kinds;
 mod leader_zones;
+mod loading;
 mod partition;
+pub mod progress;
 mod settings;
+mod successor;
 #[cfg(test)]
 mod tests;
 pub mod view;
@@ -40,7 +46,9 @@ pub use findings::{Finding, RESTARTING_MS};
 pub use kinds::{Kind, Level};
 pub use leader_zones::{is_led_in_zone, obstacle_to_zone};
 pub use partition::{explain, state_of};
+pub use progress::{Progress, Stage};
 pub use settings::SharedSetting;
+pub use successor::{inherited, replaced_by};
 pub use view::{Availability, View};
 pub use words::time as duration_text;
 
@@ -67,6 +75,7 @@ pub fn diagnose(map: &Map, facts: &Facts, lost: &BTreeSet<NodeId>) -> Diagnosis 
     // Within a level, causes stand before their effects.
     let mut findings = host::all(&view);
     findings.extend(causes::all(&view));
+    findings.extend(loading::all(&view));
     findings.extend(findings::all(&view, &figures));
     findings.extend(etcd::watches(&view));
     findings.extend(leader_zones::all(&view));

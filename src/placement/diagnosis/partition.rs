@@ -79,7 +79,8 @@ pub fn explain(view: &View<'_>, partition: &Partition) -> Vec<String> {
 
 /// Whether the partition has a quorum, and what happens to the replicas on lost nodes.
 fn quorum(view: &View<'_>, partition: &Partition) -> Option<String> {
-    let silent: Vec<NodeId> = nodes_of(partition).filter(|node| view.silent.contains(node)).collect();
+    let silent: Vec<NodeId> =
+        nodes_of(partition).filter(|node| view.silent.contains(node) && view.progress(*node).is_none()).collect();
     if view.availability(partition) < Availability::Fragile {
         let driver = view.map.driver().is_some_and(|driver| view.availability(driver) >= Availability::Fragile);
         let lost = if driver && partition.id != DRIVER {
@@ -115,8 +116,11 @@ fn quorum(view: &View<'_>, partition: &Partition) -> Option<String> {
 fn members_at_work(view: &View<'_>, partition: &Partition) -> Vec<String> {
     let mut found = Vec::new();
     let behind = view.behind(partition);
+    for node in nodes_of(partition).filter(|node| view.silent.contains(node) || behind.contains(node)) {
+        found.extend(view.progress(node).map(|progress| format!("{node} {progress}")));
+    }
     for node in view.live(partition) {
-        if behind.contains(&node) {
+        if behind.contains(&node) && !view.is_loading(node) {
             found.push(format!("{node} has not caught up, and cannot take over: look at the log there"));
         }
         let Some(known) = view.facts.nodes.get(&node) else { continue };

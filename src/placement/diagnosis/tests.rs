@@ -443,3 +443,73 @@ fn a_node_that_sends_but_receives_nothing_is_named_and_counts_for_no_quorum() {
     assert!(problems.starts_with("no node reaches n3 at h3:7700"), "{problems}");
     assert!(problems.contains("if n1 or n2 fails too") && !problems.contains("each other"), "{problems}");
 }
+
+fn progress(stage: Stage, still_ms: u64) -> Option<Progress> {
+    Some(Progress { stage, done_bytes: 100 << 20, due_bytes: 400 << 20, left_ms: Some(90_000), still_ms })
+}
+
+#[test]
+fn a_node_that_reads_its_log_is_waited_for_until_it_stands_still() {
+    let state = cluster_of(3);
+    let mut facts = without(&state, &[3], HOUR_MS);
+    facts.leaders.values_mut().for_each(|node| *node = NodeId(1));
+    on(&mut facts, 3).progress = progress(Stage::Log, 0);
+    let starting = found(&state, &facts);
+    let headline = "n3 is reading its log: 100 of 400 MiB, about 90 s left. Wait for it.";
+    assert_eq!(starting.headline(), (Some(Level::Starting), headline.to_owned()));
+    assert!(starting.findings.iter().all(|one| one.kind != Kind::OutOfContact), "{starting:?}");
+    on(&mut facts, 3).progress = progress(Stage::Log, 120_000);
+    let stalled = found(&state, &facts).findings.remove(0);
+    assert_eq!((stalled.kind, stalled.level), (Kind::Stalled, Level::Problem));
+    assert!(stalled.what.starts_with("n3 has made no progress for 2 min while reading its log"), "{stalled}");
+}
+
+#[test]
+fn no_recovery_is_advised_while_the_quorum_is_starting() {
+    let state = cluster_of(3);
+    let mut facts = without(&state, &[2, 3], HOUR_MS);
+    on(&mut facts, 3).progress = progress(Stage::Log, 0);
+    let problems = found(&state, &facts).problems();
+    assert!(problems[0].contains("no quorum: no writes. Wait for n3, which is starting"), "{problems:?}");
+    assert!(problems.iter().all(|text| !text.contains("recover") && !text.contains("replace")), "{problems:?}");
+}
+
+#[test]
+fn a_replica_that_is_not_open_counts_for_no_quorum_and_raises_no_alert() {
+    let state = cluster_of(3);
+    let mut facts = facts(&state);
+    let unopened = data(&state).next().unwrap().id;
+    on(&mut facts, 3).progress = progress(Stage::Replicas, 0);
+    on(&mut facts, 3).unready = [unopened].into();
+    let starting = found(&state, &facts);
+    assert!(starting.is_starting() && starting.figures.behind.is_empty(), "{starting:?}");
+    let refused = crate::assess(state.map(), NodeId(2), Standing::Draining, &facts, |_| false).refused;
+    assert_eq!(Vec::from_iter(refused.iter().map(|blocker| blocker.partition)), [unopened]);
+    on(&mut facts, 3).progress = progress(Stage::CatchUp, 60_000);
+    assert_eq!(found(&state, &facts).figures.behind, [(NodeId(3), vec![unopened])].into());
+}
+
+#[test]
+fn a_node_that_only_receives_new_replicas_leaves_the_cluster_healthy() {
+    let state = cluster_of(4);
+    let mut facts = facts(&state);
+    on(&mut facts, 4).progress = progress(Stage::CatchUp, 0);
+    let found = found(&state, &facts);
+    assert!(found.is_healthy());
+    assert_eq!(found.changes(), ["n4 is catching up: 100 of 400 MiB, about 90 s left"]);
+}
+
+#[test]
+fn a_successor_awaits_the_replicas_that_can_be_given_to_it() {
+    let mut state = cluster_of(3);
+    let old = RegisterNode { ephemeral: true, previous: Some(NodeId(3)), ..process(3, "a") };
+    let new = RegisterNode { address: old.address.clone(), ..process(4, "a") };
+    state.apply(Command::RegisterNode(old)).unwrap();
+    state.apply(Command::RegisterNode(new)).unwrap();
+    let awaited =
+        |state: &State, lost: &[u64]| inherited(state.map(), &Facts { me: NodeId(4), ..without(state, lost, HOUR_MS) });
+    assert_eq!(awaited(&state, &[3]).len(), state.map().partitions().len());
+    assert_eq!(awaited(&state, &[2, 3]), [], "without a quorum, no replica can be given");
+    settle(&mut state, &liveness([1, 2, 4], &[]));
+    assert_eq!(awaited(&state, &[3]), []);
+}

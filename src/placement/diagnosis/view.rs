@@ -7,6 +7,7 @@
 use super::{
     facts::{Contact, Facts},
     kinds::Kind,
+    progress::{Progress, UNREADY_LISTED_MAX},
 };
 use crate::{map::Map, partition::Partition};
 use meridian_base::key::{NodeId, PartitionId};
@@ -71,7 +72,34 @@ impl<'a> View<'a> {
         let full_links = links.filter(|(_, to)| alive.contains(to)).collect();
         let mut view = Self { map, facts, alive, silent, disconnected, hung, full_links, behind };
         view.count_slow_quorums();
+        view.count_unready();
         view
+    }
+
+    /// A leader needs some seconds to find a member behind, and does not look while its group sleeps. A node knows at once
+    /// which of its replicas do not work yet.
+    fn count_unready(&mut self) {
+        for (node, known) in self.facts.nodes.iter().filter(|(_, known)| !known.unready.is_empty()) {
+            let is_unready = |id: &PartitionId| known.unready.len() >= UNREADY_LISTED_MAX || known.unready.contains(id);
+            for id in self.map.partitions_on(*node).map(|partition| partition.id).filter(is_unready) {
+                self.behind.entry(id).or_default().insert(*node);
+            }
+        }
+    }
+
+    /// How far a node has come, while it starts or receives replicas.
+    #[must_use]
+    pub fn progress(&self, node: NodeId) -> Option<Progress> {
+        self.facts.nodes.get(&node)?.progress
+    }
+
+    /// Whether replicas of a node do not work only because it is still loading them, and makes progress with that.
+    pub(crate) fn is_loading(&self, node: NodeId) -> bool {
+        let Some(known) = self.facts.nodes.get(&node).filter(|known| !known.is_disk_full) else { return false };
+        !self.hung.contains(&node)
+            && known
+                .progress
+                .is_some_and(|progress| progress.advances() && (progress.is_start() || !known.unready.is_empty()))
     }
 
     /// If a quorum needs members that are only slow, the writes wait for them. So they do not count as behind.
@@ -104,9 +132,10 @@ impl<'a> View<'a> {
         self.alive.contains(&node) && self.facts.nodes.get(&node).is_some_and(|known| known.has(Kind::FilesLost))
     }
 
-    /// Whether too few members of a partition are alive for a quorum. Only then can a recovery be needed.
+    /// Whether too few members of a partition are alive or starting for a quorum. Only then can a recovery be needed.
     pub(super) fn has_lost_majority(&self, partition: &Partition) -> bool {
-        self.live(partition).len() < quorum(partition)
+        nodes_of(partition).filter(|node| self.alive.contains(node) || self.is_loading(*node)).count()
+            < quorum(partition)
     }
 
     /// The live members of a partition.
