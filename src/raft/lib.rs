@@ -56,6 +56,7 @@ pub use group::{
 };
 pub use reads::leadership_check::{LeadershipCheck, ReadIndexError};
 pub use replica::{
+    compactor::Compactions,
     hub::{Gate, RaftHub},
     recover::{destroy_stored, recover_machine, stored_progress, voted_term},
     running::OpenError,

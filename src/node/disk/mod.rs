@@ -7,12 +7,12 @@ mod measure;
 pub use budget::{DiskBudget, Measured};
 pub(super) use full_members::FullMembers;
 
-use super::{Node, Partition, identity::LOCK_FILE, parts::Disk};
+use super::{Node, Partition, identity::LOCK_FILE, machines::SNAPSHOT_ROW_BYTES, parts::Disk};
 use budget::ReplicaSize;
 use measure::FileSystem;
 use meridian_base::plant::{Bug, planted};
 use meridian_placement::diagnosis::Kind;
-use meridian_raft::Room;
+use meridian_raft::{Compactions, Room};
 use meridian_telemetry as telemetry;
 use std::{io, sync::Weak, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -24,8 +24,6 @@ const LOOK_EVERY_MIN: Duration = Duration::from_millis(100);
 const LOOK_EVERY_MAX: Duration = Duration::from_secs(1);
 /// The pause is also at least this long for each replica, because a look examines the file of each.
 const LOOK_PER_REPLICA: Duration = Duration::from_micros(200);
-/// About how many bytes a row takes in a snapshot besides its key and value.
-const SNAPSHOT_ROW_BYTES: u64 = 16;
 /// The time over which syncs are averaged.
 const SYNCS_EVERY: Duration = Duration::from_secs(5);
 /// A disk is slow if its syncs take this long on average.
@@ -102,6 +100,14 @@ pub(super) async fn run(node: Weak<Node>, disk: Disk) {
         }
         drop(this);
         sleep(pause).await;
+    }
+}
+
+impl Node {
+    /// How often the budget of the log has taken effect since this node started.
+    #[must_use]
+    pub fn compactions(&self) -> Compactions {
+        self.replicas.raft.compactions()
     }
 }
 

@@ -22,6 +22,9 @@ use watchers::Watchers;
 /// Why decoding a log entry cannot fail.
 const WELL_FORMED: &str = "the log contains only commands that nodes have encoded";
 
+/// About how many bytes a row takes in a snapshot besides its key and value.
+pub(super) const SNAPSHOT_ROW_BYTES: u64 = 16;
+
 /// A command for a partition that changes nothing. A leader writes it so that the other replicas learn at once that the
 /// entries before it are committed.
 pub(super) fn empty_command() -> Bytes {
@@ -256,7 +259,8 @@ impl Machine for PartitionMachine {
     }
 
     fn snapshot_bytes(&self) -> u64 {
-        self.store.bytes() + self.store.history_bytes()
+        let store = &self.store;
+        store.bytes() + store.rows() * SNAPSHOT_ROW_BYTES + store.session_bytes() + store.history_bytes()
     }
 }
 

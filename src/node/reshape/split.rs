@@ -13,6 +13,9 @@
 //! [`crate::reconcile`] calls steps 4 and 6 whenever the map asks for them. So a step is repeated if its node fails or
 //! its message is lost.
 //!
+//! A split for size waits in step 2 until the partition has its first snapshot. A split aborts the running snapshot, and a parent
+//! takes none before its child has one. So a fast load would make a chain of children without files, and stay in the log.
+//!
 //! Invariant: the map contains a child only after a quorum of its members has the rows that it began with. So a replica
 //! that is created later can begin empty, and gets these rows from the others.
 
@@ -37,7 +40,7 @@ use std::{
     sync::{Arc, Weak},
     time::Duration,
 };
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 /// Most time for a log entry to be applied.
 const ENTRY_DEADLINE: Duration = Duration::from_secs(3);
@@ -47,6 +50,8 @@ const DRIVER_DEADLINE: Duration = Duration::from_secs(3);
 const SPLIT_POINT_DEADLINE: Duration = Duration::from_secs(2);
 /// Most time for a split that the placement driver's leader has planned.
 const PLANNED_DEADLINE: Duration = Duration::from_secs(5);
+/// Pause before a leader is asked again that is not ready for a split.
+const ASK_AGAIN_AFTER: Duration = Duration::from_millis(250);
 
 /// Where to split a partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -55,16 +60,21 @@ pub enum SplitAt {
     Position(Bytes),
     /// The leader chooses a key so that each half has about as many bytes, or as much work.
     Middle(SplitBy),
+    /// In the middle of its bytes, once its rows are stored in a snapshot, and only if they have at least this many bytes.
+    MiddleIfLarger(u64),
 }
 
-// A question for the split point ([`Kind::SplitPoint`]) is the partition's id (u64) and how to divide it (u8).
+// A question for the split point ([`Kind::SplitPoint`]) is the partition's id (u64) and how to divide it (u8). The bytes of
+// [`SplitAt::MiddleIfLarger`] may follow (u64). Releases before 0.6 ignore them.
 const BY_BYTES: u8 = 0;
 const BY_WORK: u8 = u8::MAX;
 
-// The answer is one of these two numbers (u8), the epoch of the partition's bounds (u64), and the position at which to
-// split, or the reason why a split would not help.
+// The answer is one of these numbers (u8), the epoch of the partition's bounds (u64), and the position at which to
+// split, or the reason why not.
 const SPLIT_AT: u8 = 0;
 const SPLIT_USELESS: u8 = 1;
+/// Only for a question with bytes. Its epoch is 0.
+const SPLIT_LATER: u8 = 2;
 
 /// Chooses the key at which to split a partition that this node leads, or says why a split would not help.
 pub(crate) struct SplitPointService(pub(crate) Weak<Node>);
@@ -74,17 +84,31 @@ impl Service for SplitPointService {
         let Some(node) = self.0.upgrade() else { return };
         let (Ok(id), Ok(by)) = (body.try_get_u64(), body.try_get_u8()) else { return };
         let Some(here) = node.partition(PartitionId(id)).filter(|here| here.group().is_leader()) else { return };
+        if let Some(why) = body.try_get_u64().ok().and_then(|bytes_min| reason_to_wait(&here, bytes_min)) {
+            return reply.send(answer(SPLIT_LATER, 0, why.as_bytes()));
+        }
         // In a task of its own, because it reads every row and would delay the frames that follow.
         env::spawn(async move {
             let by = if by == BY_BYTES { SplitBy::Bytes } else { SplitBy::Work };
             let (bounds, at) = split_point(&here, by);
-            let at = if by == SplitBy::Work { node.cpu.check_busy().and(at) } else { at };
-            let mut out = BytesMut::new();
-            out.put_u8(if at.is_ok() { SPLIT_AT } else { SPLIT_USELESS });
-            out.put_u64(bounds);
-            out.put(at.unwrap_or_else(Bytes::from));
-            reply.send(out.freeze());
+            reply.send(match if by == SplitBy::Work { node.cpu.check_busy().and(at) } else { at } {
+                Ok(at) => answer(SPLIT_AT, bounds, &at),
+                Err(why) => answer(SPLIT_USELESS, bounds, why.as_bytes()),
+            });
         });
+    }
+}
+
+fn answer(kind: u8, bounds: u64, text: &[u8]) -> Bytes {
+    [&[kind][..], &bounds.to_be_bytes(), text].concat().into()
+}
+
+/// Why a partition is not split for its size now.
+fn reason_to_wait(here: &Partition, bytes_min: u64) -> Option<&'static str> {
+    if here.group().state_bytes() < bytes_min {
+        Some("it has become smaller since its size was reported")
+    } else {
+        here.group().hurry_before_split().then_some("it waits until its snapshot is stored")
     }
 }
 
@@ -122,7 +146,8 @@ pub(crate) fn start_planned(node: &Arc<Node>, map: &Map, health: &placement::Liv
 async fn run_planned(node: &Node, split: &SplitProposal) {
     let id = split.partition;
     tracing::info!(partition = %id, why = %split.why, "splitting a partition");
-    let done = split_partition(node, id, SplitAt::Middle(split.by), Instant::now() + PLANNED_DEADLINE).await;
+    let at = split.bytes_min.map_or(SplitAt::Middle(split.by), SplitAt::MiddleIfLarger);
+    let done = split_partition(node, id, at, Instant::now() + PLANNED_DEADLINE).await;
     let mut state = node.soft_state.lock();
     let now_ms = state.now_ms();
     let result = match done {
@@ -161,7 +186,8 @@ pub async fn split_partition(
         }
         let (bounds, at) = match &at {
             SplitAt::Position(at) => (bounds_of(node, id)?, at.clone()),
-            SplitAt::Middle(by) => ask_split_point(node, id, *by, deadline).await?,
+            SplitAt::Middle(by) => ask_split_point(node, id, *by, None, deadline).await?,
+            SplitAt::MiddleIfLarger(bytes) => ask_split_point(node, id, SplitBy::Bytes, Some(*bytes), deadline).await?,
         };
         asked = Some(at.clone());
         match node.driver().execute(&Command::StartSplit { partition: id, bounds, at }, deadline).await {
@@ -212,11 +238,18 @@ fn bounds_of(node: &Node, id: PartitionId) -> Result<u64, Error> {
 }
 
 /// Asks the leader of a partition at which position to split it. Returns also the epoch of its bounds.
-async fn ask_split_point(node: &Node, id: PartitionId, by: SplitBy, deadline: Instant) -> Result<(u64, Bytes), Error> {
+async fn ask_split_point(
+    node: &Node,
+    id: PartitionId,
+    by: SplitBy,
+    bytes_min: Option<u64>,
+    deadline: Instant,
+) -> Result<(u64, Bytes), Error> {
     bounds_of(node, id)?;
     let mut body = BytesMut::new();
     body.put_u64(id.0);
     body.put_u8(if by == SplitBy::Bytes { BY_BYTES } else { BY_WORK });
+    bytes_min.into_iter().for_each(|bytes| body.put_u64(bytes));
     let body = body.freeze();
     let mut seen = node.routing.changes();
     loop {
@@ -231,6 +264,14 @@ async fn ask_split_point(node: &Node, id: PartitionId, by: SplitBy, deadline: In
                     return Ok((bounds, answer));
                 }
                 let why = String::from_utf8_lossy(&answer);
+                if kind == SPLIT_LATER {
+                    if Instant::now() + 2 * ASK_AGAIN_AFTER >= deadline {
+                        let error = Error::new(Reason::DeadlineExceeded, format!("partition {id}: {why}"));
+                        return Err(error.outcome(Outcome::NotApplied));
+                    }
+                    sleep(ASK_AGAIN_AFTER).await;
+                    continue;
+                }
                 return Err(Error::field("at", format!("partition {id}: {why}; name a key with --at")));
             }
         }

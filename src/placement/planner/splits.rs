@@ -77,6 +77,9 @@ pub struct SplitProposal {
     pub partition: PartitionId,
     /// What to divide into halves.
     pub by: SplitBy,
+    /// For a split by size: the leader splits only if the rows still have this many bytes. The size that it has reported may be
+    /// from before the last split.
+    pub bytes_min: Option<u64>,
     /// The reason, as text for users.
     pub why: String,
 }
@@ -156,7 +159,7 @@ impl SplitPlanner {
         let may = |by: SplitBy| now_ms >= ignored_until_ms[by as usize];
         if load.bytes >= size_max {
             let why = format!("it holds {} bytes, and is split from {size_max} on{size_reason}", load.bytes);
-            let proposal = SplitProposal { partition: id, by: SplitBy::Bytes, why };
+            let proposal = SplitProposal { partition: id, by: SplitBy::Bytes, bytes_min: Some(size_max), why };
             return may(SplitBy::Bytes).then_some((load.bytes as f64 / size_max as f64, proposal));
         }
         let work = work(load) as f64;
@@ -168,7 +171,7 @@ impl SplitPlanner {
         let why = format!(
             "it gets about {work:.0} requests a second, and moving leaders cannot spread that; it is split above {work_max:.0}"
         );
-        let proposal = SplitProposal { partition: id, by: SplitBy::Work, why };
+        let proposal = SplitProposal { partition: id, by: SplitBy::Work, bytes_min: None, why };
         (now_ms - since_ms >= BUSY_MS && may(SplitBy::Work)).then_some((work / work_max, proposal))
     }
 

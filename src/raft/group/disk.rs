@@ -21,6 +21,12 @@ impl<M: Machine> Group<M> {
         self.0.running.snapshots.stored_bytes()
     }
 
+    /// How many snapshots this replica has got from a leader since it was opened.
+    #[must_use]
+    pub fn snapshots_received(&self) -> u64 {
+        self.0.running.snapshots.received.load(Ordering::Relaxed)
+    }
+
     /// Whether a split should wait for a snapshot: the first one of this replica or of its last child, or one that is overdue.
     /// A split aborts the running snapshot, so a fast load would otherwise store none. If so, the snapshot no longer pauses.
     #[must_use]

@@ -6,7 +6,7 @@
 
 use crate::{
     config::RaftConfig,
-    replica::snapshot_rule::{self, Budget, NodeFacts, Readiness, ReplicaFacts, Room},
+    replica::snapshot_rule::{self, Budget, Cause, NodeFacts, Readiness, ReplicaFacts, Room},
     storage::growth::NodeGrowth,
 };
 use meridian_base::key::{NodeId, PartitionId, ReplicaId};
@@ -56,6 +56,15 @@ pub(crate) trait Compacted: Send + Sync {
     fn purge_kept(&self);
 }
 
+/// How often the budget of a node's log has taken effect since the node started.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Compactions {
+    /// Snapshots that were not due by the debt of their replica alone.
+    pub for_budget: u64,
+    /// Purges of entries that another member lacked.
+    pub purged_for_budget: u64,
+}
+
 struct Watched {
     id: ReplicaId,
     replica: Weak<dyn Compacted>,
@@ -80,6 +89,7 @@ pub(crate) struct Compactor {
     pub(crate) room: Mutex<Room>,
     /// When each node was last reported as absent, within [`RETURN_TIME`].
     pub(crate) absent: Mutex<BTreeMap<NodeId, Instant>>,
+    pub(crate) done: Mutex<Compactions>,
     watched: Mutex<BTreeMap<PartitionId, Watched>>,
 }
 
@@ -93,6 +103,7 @@ impl Compactor {
             growth: Arc::clone(&growth),
             room: Mutex::default(),
             absent: Mutex::default(),
+            done: Mutex::default(),
             watched: Mutex::default(),
         });
         env::spawn(run(Arc::downgrade(&compactor), growth));
@@ -120,7 +131,9 @@ impl Compactor {
         // A scarce disk is sure to have room for only one.
         let slots = if node.room == Room::Enough { self.config.snapshots_at_a_time.max(1) } else { 1 };
         let due = snapshot_rule::due(&self.config, node, &seen.facts);
-        for at in due.into_iter().take(slots.saturating_sub(seen.slots_taken)) {
+        for (at, cause) in due.into_iter().take(slots.saturating_sub(seen.slots_taken)) {
+            tracing::debug!(partition = %seen.keys[at].0, ?cause, debt = ?seen.facts[at].debt, "a snapshot is due");
+            self.done.lock().for_budget += u64::from(cause == Cause::Budget);
             self.watched.lock().entry(seen.keys[at].0).and_modify(|watched| watched.has_slot = true);
             seen.facts[at].readiness = Readiness::Taking;
             Arc::clone(&seen.replicas[at]).begin_snapshot();
@@ -128,9 +141,10 @@ impl Compactor {
         for (replica, facts) in seen.replicas.iter().zip(&seen.facts) {
             if !facts.is_taking() && (is_round || node.room != Room::Enough) {
                 replica.purge();
-            } else if facts.is_taking() && facts.debt.is_overdue(&self.config) {
-                replica.hurry();
             }
+        }
+        for at in snapshot_rule::hurried(&self.config, &seen.facts) {
+            seen.replicas[at].hurry();
         }
         if is_round {
             self.limit_kept_entries(&seen);
@@ -174,6 +188,7 @@ impl Compactor {
                 break;
             }
             rest -= bytes;
+            self.done.lock().purged_for_budget += 1;
             replica.purge_kept();
         }
     }

@@ -16,7 +16,10 @@ use crate::{
         rate_limit::RateLimit,
     },
     reads::shared_checks::{Question, SharedChecks},
-    replica::{compactor::Compactor, snapshot_rule::Room},
+    replica::{
+        compactor::{Compactions, Compactor},
+        snapshot_rule::Room,
+    },
     storage::{
         intake::{Incoming, Intake},
         log::Log,
@@ -222,6 +225,12 @@ impl RaftHub {
     #[must_use]
     pub fn incoming(&self) -> Incoming {
         self.intake.incoming()
+    }
+
+    /// How often the budget of the log has taken effect.
+    #[must_use]
+    pub fn compactions(&self) -> Compactions {
+        *self.compactor.done.lock()
     }
 
     /// Says which other nodes are out of contact, or do not run their replicas yet. The node calls this in each heartbeat.

@@ -180,8 +180,26 @@ pub(crate) fn is_over_budget(config: &RaftConfig, node: NodeFacts, replicas: &[R
     replicas.iter().map(|replica| replica.debt.bytes()).sum::<u64>() > Budget::of(config, node, rows).bytes
 }
 
+/// The positions of the replicas whose running snapshots should not pause: those that are overdue. A parent cannot take one before
+/// its child has its first. So the children also hurry if a parent is overdue, or is itself a child without a snapshot.
+pub(crate) fn hurried(config: &RaftConfig, replicas: &[ReplicaFacts]) -> Vec<usize> {
+    let is_urgent = |replica: &ReplicaFacts| replica.is_awaited || replica.debt.is_overdue(config);
+    let holds_up_parent = replicas.iter().any(|replica| replica.readiness == Readiness::Blocked && is_urgent(replica));
+    let is_hurried =
+        |replica: &ReplicaFacts| replica.debt.is_overdue(config) || (holds_up_parent && replica.is_awaited);
+    (0..replicas.len()).filter(|at| replicas[*at].is_taking() && is_hurried(&replicas[*at])).collect()
+}
+
+/// Why a snapshot is due.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Cause {
+    Awaited,
+    Debt,
+    Budget,
+}
+
 /// The positions of the replicas that should take a snapshot: those that are awaited, and then the largest debt first.
-pub(crate) fn due(config: &RaftConfig, node: NodeFacts, replicas: &[ReplicaFacts]) -> Vec<usize> {
+pub(crate) fn due(config: &RaftConfig, node: NodeFacts, replicas: &[ReplicaFacts]) -> Vec<(usize, Cause)> {
     let rows: u64 = replicas.iter().map(|replica| replica.debt.rows).sum();
     let budget = Budget::of(config, node, rows);
     let short_bytes = config.log_node_bytes / 2 + rows / 4;
@@ -191,19 +209,24 @@ pub(crate) fn due(config: &RaftConfig, node: NodeFacts, replicas: &[ReplicaFacts
     let is_over = rest > budget.bytes;
     let mut order: Vec<usize> = (0..replicas.len()).filter(|at| replicas[*at].readiness == Readiness::Ready).collect();
     order.sort_by_key(|at| Reverse((replicas[*at].is_awaited, replicas[*at].debt.bytes())));
-    order.retain(|at| {
-        let replica = &replicas[*at];
+    let mut due = Vec::new();
+    for at in order {
+        let replica = &replicas[at];
         let debt = replica.debt.bytes();
         let is_pressed = rest > budget.bytes || (is_over && replica.holds_oldest);
-        let is_due = replica.is_awaited
-            || is_large(config, node.room, replica, rest <= short_bytes)
-            || (is_pressed && debt >= (replica.debt.rows / budget.part).max(1));
-        if is_due {
-            rest -= debt;
-        }
-        is_due
-    });
-    order
+        let cause = if replica.is_awaited {
+            Cause::Awaited
+        } else if is_large(config, node.room, replica, rest <= short_bytes) {
+            Cause::Debt
+        } else if is_pressed && debt >= (replica.debt.rows / budget.part).max(1) {
+            Cause::Budget
+        } else {
+            continue;
+        };
+        rest -= debt;
+        due.push((at, cause));
+    }
+    due
 }
 
 #[cfg(test)]
@@ -218,6 +241,10 @@ mod tests {
 
     fn config() -> RaftConfig {
         RaftConfig { log_node_bytes: 512 * MIB, ..RaftConfig::default() }
+    }
+
+    fn due(config: &RaftConfig, node: NodeFacts, replicas: &[ReplicaFacts]) -> Vec<usize> {
+        super::due(config, node, replicas).into_iter().map(|(at, _)| at).collect()
     }
 
     /// A replica that is written to. The sizes are MiB.
@@ -311,9 +338,13 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_is_overdue_at_twice_the_debt() {
-        let is_overdue = |replica: ReplicaFacts| replica.debt.is_overdue(&config());
+    fn a_snapshot_hurries_at_twice_the_debt_and_when_it_holds_up_a_chain() {
+        let taking = |replica| ReplicaFacts { readiness: Readiness::Taking, ..replica };
         let replicas = [written(4, 4, 64), written(4, 4, 513), written(500, 500, 1_000), written(500, 1_000, 501)];
-        assert_eq!(replicas.map(is_overdue), [false, true, false, true]);
+        assert_eq!(hurried(&config(), &replicas.map(taking)), [1, 3]);
+        let child = ReplicaFacts { is_awaited: true, ..taking(written(500, 0, 0)) };
+        let parent = ReplicaFacts { readiness: Readiness::Blocked, ..written(500, 500, 500) };
+        assert_eq!(hurried(&config(), &[parent, child]), [0; 0]);
+        assert_eq!(hurried(&config(), &[ReplicaFacts { is_awaited: true, ..parent }, child]), [1]);
     }
 }

@@ -122,6 +122,8 @@ pub(crate) struct ReplicaSnapshots {
     node_growth: Option<Arc<NodeGrowth>>,
     fresh: parking_lot::Mutex<FreshRequest>,
     fresh_answered: Notify,
+    /// How many snapshots of a leader were installed.
+    pub received: AtomicU64,
     /// The replicas for which this one keeps the log after a snapshot.
     pub receivers: Receivers,
     /// Notified when a snapshot was taken, refused or installed.
@@ -147,6 +149,7 @@ impl ReplicaSnapshots {
             node_growth: None,
             fresh: parking_lot::Mutex::default(),
             fresh_answered: Notify::new(),
+            received: AtomicU64::new(0),
             receivers: Receivers::default(),
             finished: Notify::new(),
         }
@@ -426,6 +429,7 @@ impl ReplicaSnapshots {
                 }
                 self.finish(writer, meta).await?;
                 cell.replace(restored, at);
+                self.received.fetch_add(1, Ordering::Relaxed);
                 metrics::counter!(telemetry::RAFT_SNAPSHOTS_INSTALLED_TOTAL).increment(1);
                 tracing::info!(partition = %self.group, index = at.index, "{}", telemetry::SNAPSHOT_INSTALLED);
             }

@@ -52,11 +52,11 @@ async fn a_snapshot_that_its_machine_aborts_is_taken_later() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_log_may_have_its_share_of_the_node_while_it_is_written_to() {
-    let world = World::with_group(3, RaftConfig { log_node_bytes: 200_000, ..frugal() }).await;
+async fn a_log_may_have_half_of_the_nodes_while_it_is_written_to() {
+    let world = World::with_group(3, RaftConfig { log_node_bytes: 400_000, ..frugal() }).await;
     let mut longest = 0;
-    for n in 0..3000 {
-        world.write(&format!("k{}", n % 10), n).await;
+    for n in 0..600 {
+        world.write(&format!("k{}", n % 30), "x".repeat(1_000)).await;
         longest = world.groups.values().map(|group| group.status().log_bytes).max().unwrap().max(longest);
     }
     assert!((200_000..240_000).contains(&longest), "{longest}");
