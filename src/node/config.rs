@@ -276,9 +276,8 @@ define_settings! {
         #[setting("admission.bytes_max")]
         bytes_max: Option<u64> = None,
 
-        /// Most bytes of rows and logs. A node that holds more accepts only reads and deletes. `auto` is 80 % of the
-        /// memory of the machine, or of what its control group allows; 0 is no limit.
-        // A row counts for 64 bytes more than its key and value.
+        /// Most bytes of rows and logs. The process may take 15 % and 60MiB more. A node that reaches either accepts only
+        /// reads and deletes. `auto` is 80 % of the memory of the machine, or of what its control group allows; 0 is no limit.
         #[setting("memory.bytes_max", allowed = bounds::MEMORY_BYTES_MIN..=u64::MAX)]
         memory_bytes_max: Option<u64> = None,
 
@@ -369,6 +368,7 @@ impl BudgetSettings {
             writes_max: self.writes_max,
             bytes_max: self.bytes_max.or(sixteenth).unwrap_or(unknown_machine.bytes_max),
             memory_bytes_max: self.memory_bytes_max.or(four_fifths).filter(|limit| *limit > 0),
+            process_bytes_max: machine_bytes,
             history_bytes_max: self.history_bytes_max.or(sixteenth).unwrap_or(unknown_machine.history_bytes_max),
             watch_window_ms: self.watch_window_ms,
         }
@@ -529,7 +529,7 @@ mod tests {
         let set = BudgetSettings { bytes_max: Some(8 << 20), memory_bytes_max: Some(0), ..default };
         let expected =
             Budgets { bytes_max: 8 << 20, memory_bytes_max: None, history_bytes_max: 64 << 20, ..Budgets::default() };
-        assert_eq!(set.for_machine(Some(1 << 30)), expected);
+        assert_eq!(set.for_machine(Some(1 << 30)), Budgets { process_bytes_max: Some(1 << 30), ..expected });
     }
 
     #[test]

@@ -89,6 +89,8 @@ pub use health::{Lag, check_disk, check_progress, check_serving, diagnose, facts
 pub use leadership::hand_over::hand_over_all;
 pub use limits::admission::{Admission, Budgets, ROW_BYTES, WritePermit};
 pub use limits::full::Full;
+pub use limits::memory::Meter;
+pub use limits::memory_use::MemoryUse;
 pub use limits::quotas::{Demand, QuotaUse, Quotas, Size};
 pub use limits::response_budget::{HeldBytes, ResponseBudget, SMALL_RESPONSE_BYTES};
 pub use machines::lock_waits::{LockWaiter, LockWaits, lock_deadline};

@@ -1,15 +1,17 @@
 //! Metrics, logs and [`traces`].
 //!
 //! This file has the table of all metrics. Their names follow `meridian_<subsystem>_<what>_<unit>[_total]`, in seconds and
-//! bytes. A label has few possible values: it is never a key, a client or a partition, because Prometheus keeps a time
+//! bytes, except for the usual `process_*`. A label has few possible values: it is never a key, a client or a partition, because Prometheus keeps a time
 //! series for each value.
 
 mod handles;
 mod lines;
+pub mod process;
 pub mod traces;
 
 use handles::Handles;
 use lines::{LineWriter, Lines};
+use meridian_env::Clock as _;
 use metrics::{Counter, Histogram, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use std::{
@@ -95,8 +97,8 @@ catalogue! {
     /// Changes sent to watchers.
     WATCH_CHANGES_TOTAL: counter = "meridian_watch_changes_total";
     /// Requests refused because a budget was used up. Label `budget`: `node_writes`, `node_bytes`, `partition_writes`,
-    /// `partition_bytes`, `queue_time`, `deadline`, `memory`, `disk` and `quota`, which never refuse deletes; `partition_queue`,
-    /// `proposed_bytes`, `link` and `rate`, which do; `answer_bytes`, which refuses requests whose answers are large.
+    /// `partition_bytes`, `queue_time`, `deadline`, `free_memory`, `memory`, `disk` and `quota`, which never refuse deletes;
+    /// `partition_queue`, `proposed_bytes`, `link` and `rate`, which do; `answer_bytes`, which refuses requests whose answers are large.
     ADMISSION_REJECTED_TOTAL: counter = "meridian_admission_rejected_total";
     /// The used part of a budget. Label `budget`: `node_writes`, `node_bytes`, `answer_bytes`, `memory` and `disk` (bytes).
     ADMISSION_USED: gauge = "meridian_admission_used";
@@ -106,6 +108,8 @@ catalogue! {
     DEDUPE_HITS_TOTAL: counter = "meridian_dedupe_hits_total";
     /// Bytes of keys and values held by this node's replicas. Label `kind`: `rows` or `history`.
     MEM_BYTES: gauge = "meridian_mem_bytes";
+    /// The memory of the process. Label `use`: `rows`, `history`, `sessions`, `log` or `other`.
+    MEMORY_BYTES: gauge = "meridian_memory_bytes";
     /// Rows held by this node's replicas.
     ROWS: gauge = "meridian_rows";
     /// Partitions without a known leader, as this node sees them.
@@ -161,6 +165,20 @@ catalogue! {
     LOG_LINES_LOST_TOTAL: counter = "meridian_log_lines_lost_total";
     /// Always 1. Label `version`: the version of this binary, with the commit if it is known.
     BUILD_INFO: gauge = "meridian_build_info";
+    /// Memory that the process has in RAM, with its code. Only on Linux.
+    PROCESS_RESIDENT_MEMORY_BYTES: gauge = "process_resident_memory_bytes";
+    /// Address space of the process. Only on Linux.
+    PROCESS_VIRTUAL_MEMORY_BYTES: gauge = "process_virtual_memory_bytes";
+    /// Threads of the process. Only on Linux.
+    PROCESS_THREADS: gauge = "process_threads";
+    /// CPU time that the process has used.
+    PROCESS_CPU_SECONDS_TOTAL: counter = "process_cpu_seconds_total";
+    /// When the process started, in seconds since 1970.
+    PROCESS_START_TIME_SECONDS: gauge = "process_start_time_seconds";
+    /// The same as `meridian_open_files`.
+    PROCESS_OPEN_FDS: gauge = "process_open_fds";
+    /// The same as `meridian_open_files_limit`.
+    PROCESS_MAX_FDS: gauge = "process_max_fds";
 }
 
 /// Message of the log line about each installed snapshot. Drills search the logs for it, because the counter starts
@@ -191,6 +209,7 @@ pub fn install_metrics() -> &'static PrometheusHandle {
         }
         METRICS.iter().for_each(describe);
         gauge!(BUILD_INFO, "version" => meridian_base::version::of_build()).set(1.0);
+        gauge!(PROCESS_START_TIME_SECONDS).set(meridian_env::clock().wall_ms() as f64 / 1e3);
         handle
     })
 }

@@ -1,4 +1,4 @@
-//! Limits the writes that a node accepts: their number, their bytes, their waiting time, the memory of rows and logs,
+//! Limits the writes that a node accepts: their number, their bytes, their waiting time, its [memory](super::memory),
 //! and the room on the disk. Answers that clients have not read yet have a budget of their own ([`ResponseBudget`]).
 //!
 //! Without limits, an overloaded node would queue more and more writes, and answer all of them too late. So a write
@@ -14,7 +14,11 @@
 //! * a refused write was never queued, so its outcome is "not applied";
 //! * only writes of clients are limited, never messages between nodes.
 
-use super::response_budget::ResponseBudget;
+use super::{
+    memory::{Limits, MemoryGuard, Shortage},
+    memory_use::MemoryUse,
+    response_budget::ResponseBudget,
+};
 use crate::limits::full::Full;
 use meridian_base::{
     error::{Error, ErrorKind, Outcome, Reason},
@@ -26,7 +30,7 @@ use parking_lot::Mutex;
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
@@ -48,9 +52,13 @@ const RETRY_MS: (u64, u64) = (10, 2_000);
 /// Time after which a client should repeat a write that was refused because a node or a quota is full. It is long,
 /// because rows must be deleted first.
 pub(crate) const RETRY_FULL_MS: u32 = 2_000;
+/// Time after which a client should repeat a write for which a node is short of memory. The next ping comes within 250 ms.
+const RETRY_SHORT_MS: u32 = 100;
+/// For this long, the members of a partition are not looked up again.
+const MEMBERS_KEPT: Duration = Duration::from_secs(1);
 /// The weight of a new value in a smoothed average is one eighth.
 const SMOOTHING: u64 = 8;
-/// About how many bytes of memory a row takes besides its key and value.
+/// Most bytes of memory that a row counts for besides its key and value.
 pub const ROW_BYTES: u64 = 64;
 
 /// How much a node accepts and stores.
@@ -60,12 +68,21 @@ pub struct Budgets {
     pub writes_max: u64,
     /// Most bytes of unanswered writes.
     pub bytes_max: u64,
-    /// Most bytes of rows and logs. `None`: no limit.
+    /// Most bytes of rows and logs. The process may take a little more. `None`: no limit.
     pub memory_bytes_max: Option<u64>,
+    /// The memory that the kernel allows the process. `None`: not known.
+    pub process_bytes_max: Option<u64>,
     /// Most bytes of replaced rows that are remembered for those who watch keys.
     pub history_bytes_max: u64,
     /// For how many milliseconds they are remembered.
     pub watch_window_ms: u64,
+}
+
+impl Budgets {
+    pub(crate) const fn of_memory(&self) -> Limits {
+        let Self { memory_bytes_max, process_bytes_max, history_bytes_max, .. } = *self;
+        Limits { memory_bytes_max, process_bytes_max, history_bytes_max }
+    }
 }
 
 impl Default for Budgets {
@@ -74,6 +91,7 @@ impl Default for Budgets {
             writes_max: 65_536,
             bytes_max: 256 << 20,
             memory_bytes_max: None,
+            process_bytes_max: None,
             history_bytes_max: 256 << 20,
             watch_window_ms: 300_000,
         }
@@ -102,14 +120,10 @@ impl Amount {
 /// The unanswered writes and the memory of a node.
 #[derive(Debug)]
 pub struct Admission {
-    /// The budgets at the start. The next two fields replace theirs, because they follow the memory of the machine.
+    /// The budgets at the start. `memory` has those that follow the memory of the machine.
     budgets: Budgets,
-    /// 0: no limit.
-    memory_bytes_max: AtomicU64,
-    history_bytes_max: AtomicU64,
     used: Mutex<Amount>,
-    /// Bytes of rows and logs.
-    memory: AtomicU64,
+    pub(crate) memory: MemoryGuard,
     /// Bytes that the node needs on its disk, and its limit. 0 if it has no disk.
     disk: Mutex<(u64, u64)>,
     is_disk_full: AtomicBool,
@@ -129,6 +143,9 @@ struct Backlog {
     progress_at: Instant,
     /// The time that links and disks need for these writes.
     travel_time: Duration,
+    /// The other nodes that get these writes, and when they were looked up.
+    members: Vec<NodeId>,
+    members_at: Option<Instant>,
 }
 
 impl Backlog {
@@ -190,30 +207,9 @@ impl Admission {
     #[must_use]
     pub fn new(budgets: Budgets) -> Arc<Self> {
         let responses = ResponseBudget::new(budgets.bytes_max);
-        let (used, memory, disk, is_disk_full, has_lost_files) = Default::default();
-        let memory_bytes_max = budgets.memory_bytes_max.unwrap_or(0).into();
-        let history_bytes_max = budgets.history_bytes_max.into();
-        Arc::new(Self {
-            budgets,
-            memory_bytes_max,
-            history_bytes_max,
-            used,
-            memory,
-            disk,
-            is_disk_full,
-            has_lost_files,
-            responses,
-        })
-    }
-
-    /// Takes new limits for the memory and the history.
-    pub(crate) fn resize(&self, new: &Budgets) {
-        self.memory_bytes_max.store(new.memory_bytes_max.unwrap_or(0), Ordering::Relaxed);
-        self.history_bytes_max.store(new.history_bytes_max, Ordering::Relaxed);
-    }
-
-    fn memory_bytes_max(&self) -> Option<u64> {
-        Some(self.memory_bytes_max.load(Ordering::Relaxed)).filter(|limit| *limit > 0)
+        let memory = MemoryGuard::new(budgets.of_memory());
+        let (used, disk, is_disk_full, has_lost_files) = Default::default();
+        Arc::new(Self { budgets, used, memory, disk, is_disk_full, has_lost_files, responses })
     }
 
     /// The budget of answers that clients have not read yet. It has as many bytes as the one of writes.
@@ -222,8 +218,10 @@ impl Admission {
     }
 
     /// Sets what the node stores, and publishes how much of each budget is used.
-    pub(crate) fn set_memory(&self, rows: u64, row_bytes: u64, log_bytes: u64) {
-        self.memory.store(memory_bytes(rows, row_bytes, log_bytes), Ordering::Relaxed);
+    pub(crate) fn set_memory(&self, uses: MemoryUse, stored: u64, replicas: u64) {
+        let unanswered = self.used.lock();
+        self.memory.measure(uses, stored, replicas, unanswered.bytes);
+        drop(unanswered);
         for (budget, used, limit) in self.used() {
             metrics::gauge!(telemetry::ADMISSION_USED, "budget" => budget).set(used as f64);
             metrics::gauge!(telemetry::ADMISSION_LIMIT, "budget" => budget).set(limit as f64);
@@ -246,36 +244,15 @@ impl Admission {
         let Amount { writes, bytes } = *self.used.lock();
         let Budgets { writes_max, bytes_max, .. } = self.budgets;
         let (answer_bytes, answer_bytes_max) = self.responses.used();
-        let memory = self.memory.load(Ordering::Relaxed);
+        let memory = self.memory.uses();
         let (disk, disk_max) = *self.disk.lock();
         [
             ("node_writes", writes, writes_max),
             ("node_bytes", bytes, bytes_max),
-            ("memory", memory, self.memory_bytes_max().unwrap_or(0)),
+            ("memory", memory.used, memory.limit),
             ("answer_bytes", answer_bytes, answer_bytes_max),
             ("disk", disk, disk_max),
         ]
-    }
-
-    /// How many bytes of logs may stay in memory. `None`: all of them, because these rows and logs leave enough room.
-    pub(crate) fn log_bytes_max(&self, rows: u64, row_bytes: u64, log_bytes: u64) -> Option<u64> {
-        let limit = self.memory_bytes_max()?;
-        let is_scarce = memory_bytes(rows, row_bytes, log_bytes) >= limit - limit / 8;
-        is_scarce.then_some(limit / 16)
-    }
-
-    /// The bytes that the node may still take before its memory is full. `None`: it has no limit.
-    #[must_use]
-    pub fn free_memory_bytes(&self) -> Option<u64> {
-        Some(self.memory_bytes_max()?.saturating_sub(self.memory.load(Ordering::Relaxed)))
-    }
-
-    /// How many bytes of replaced rows may be remembered. If rows and logs leave little room, it is less: history goes
-    /// before a write is refused.
-    pub(crate) fn history_bytes_max(&self, rows: u64, row_bytes: u64, log_bytes: u64) -> u64 {
-        let history_bytes_max = self.history_bytes_max.load(Ordering::Relaxed);
-        let left = self.memory_bytes_max().map(|limit| limit.saturating_sub(memory_bytes(rows, row_bytes, log_bytes)));
-        left.map_or(history_bytes_max, |left| history_bytes_max.min(left / 2))
     }
 
     /// For how long replaced rows are remembered for those who watch keys.
@@ -283,14 +260,13 @@ impl Admission {
         self.budgets.watch_window_ms
     }
 
-    /// Whether the memory limit is reached.
-    pub(crate) fn is_full(&self) -> bool {
-        self.memory_bytes_max().is_some_and(|most| self.memory.load(Ordering::Relaxed) >= most)
+    pub(crate) fn history_bytes_max(&self, _: u64, _: u64, _: u64) -> u64 {
+        self.memory.history_bytes_max()
     }
 
-    /// Whether less than a sixteenth of the memory is left.
-    pub(crate) fn is_almost_full(&self) -> bool {
-        self.memory_bytes_max().is_some_and(|most| self.memory.load(Ordering::Relaxed) >= most - most / 16)
+    /// Whether the memory limit is reached.
+    pub(crate) fn is_full(&self) -> bool {
+        self.memory.is_full()
     }
 
     /// Whether the limit of the disk is reached.
@@ -306,20 +282,29 @@ impl Admission {
             length: 0,
             progress_at: Instant::now(),
             travel_time: Duration::ZERO,
+            members: Vec::new(),
+            members_at: None,
         };
         PartitionAdmission { id, node: Arc::clone(self), backlog: Arc::new(Mutex::new(backlog)) }
     }
-}
-
-/// The memory that rows and logs take.
-const fn memory_bytes(rows: u64, row_bytes: u64, log_bytes: u64) -> u64 {
-    row_bytes + rows * ROW_BYTES + log_bytes
 }
 
 impl PartitionAdmission {
     /// Sets the time that links and disks need for the unanswered writes. It does not count as waiting.
     pub(crate) fn set_travel_time(&self, time: Duration) {
         self.backlog.lock().travel_time = time;
+    }
+
+    /// Asks `find` for the other nodes that have a replica, unless that was done lately.
+    pub(crate) fn follow_members(&self, find: impl FnOnce() -> Vec<NodeId>) {
+        let now = Instant::now();
+        if self.backlog.lock().members_at.is_some_and(|at| now - at < MEMBERS_KEPT) {
+            return;
+        }
+        let members = find();
+        let mut backlog = self.backlog.lock();
+        backlog.members = members;
+        backlog.members_at = Some(now);
     }
 
     /// An empty permit, for writes that must be answered by `deadline`.
@@ -404,14 +389,15 @@ impl WritePermit {
             let message = format!("this member of {} has lost files; see `meridian cluster doctor`", self.partition.id);
             return Err(Error::new(Reason::LeaderUnknown, message).outcome(Outcome::NotApplied).retry_after(100));
         }
-        if write.op.adds() {
+        let adds = write.op.adds();
+        if adds {
             self.check_memory()?;
             self.check_disk()?;
         }
         let more = Amount { writes: 1, bytes: write.bytes_max() as u64 + previous_bytes };
         let mut node = self.partition.node.used.lock();
         let mut backlog = self.partition.backlog.lock();
-        if write.op.adds() || previous_bytes > 0 {
+        if adds || previous_bytes > 0 {
             let left = self.deadline.saturating_duration_since(self.began);
             if let Err(refused) = self.partition.check_room(*node, &backlog, more.bytes, left) {
                 let retry_ms = PartitionAdmission::retry_ms(&backlog);
@@ -421,6 +407,10 @@ impl WritePermit {
                 return Err(refused.error(ErrorKind::Overloaded, message).retry_after(retry_ms));
             }
         }
+        if adds && let Err(shortage) = self.partition.node.memory.admit(more.bytes, node.bytes, &backlog.members) {
+            drop((backlog, node));
+            return Err(self.short_of_memory(shortage));
+        }
         node.add(more);
         backlog.enter(more);
         self.length = backlog.used.writes;
@@ -429,21 +419,35 @@ impl WritePermit {
     }
 
     fn check_memory(&self) -> Result<(), Error> {
-        let node = &self.partition.node;
-        let limit = node.memory_bytes_max().unwrap_or(u64::MAX);
-        let used = node.memory.load(Ordering::Relaxed);
-        let advice = "delete rows, add nodes or raise memory.bytes_max; deletes and reads go on";
-        let message = match self.full_member {
-            _ if used >= limit => {
-                format!("this node holds {used} bytes of rows and logs, and {limit} is its limit: {advice}")
-            }
-            Some((member, Full::Memory)) => {
-                format!("{member} has a replica of {}, and its memory is full: {advice}", self.partition.id)
-            }
-            _ => return Ok(()),
+        let guard = &self.partition.node.memory;
+        let is_full = guard.is_full();
+        let member = self.full_member.filter(|(_, full)| *full == Full::Memory);
+        if !is_full && member.is_none() {
+            return Ok(());
+        }
+        let MemoryUse { rows, history, sessions, log, other, used, limit } = guard.uses();
+        let what = match member.filter(|_| !is_full) {
+            Some((member, _)) => format!("{member} has a replica of {}, and its memory is full", self.partition.id),
+            None => format!(
+                "the memory of this node is full: rows take {rows} bytes, history {history}, sessions {sessions}, logs {log} \
+                 and the rest of the process {other}, and {limit} is its limit"
+            ),
         };
+        let message = format!("{what}: delete rows, add nodes or raise memory.bytes_max; deletes and reads go on");
+        let limit = if limit == 0 { u64::MAX } else { limit };
         let refused = Refused { budget: "memory", message: String::new(), limit, used };
         Err(refused.error(ErrorKind::MemoryFull, message).retry_after(RETRY_FULL_MS))
+    }
+
+    fn short_of_memory(&self, shortage: Shortage) -> Error {
+        let who = match shortage {
+            Shortage::Here => "this node".to_owned(),
+            Shortage::At(member) => format!("{member}, which has a replica of {},", self.partition.id),
+        };
+        let message = format!(
+            "{who} has too little memory left for more writes at once; try again in {RETRY_SHORT_MS} ms; deletes and reads go on"
+        );
+        refusal("free_memory", ErrorKind::Overloaded, message).retry_after(RETRY_SHORT_MS)
     }
 
     fn check_disk(&self) -> Result<(), Error> {
@@ -547,18 +551,18 @@ mod tests {
         let mut permit = partition.permit(soon(), None);
         permit.admit(&put(9_000), 0).unwrap();
         assert_eq!(budget(&permit.admit(&put(9_000), 0).unwrap_err()), "partition_bytes");
-        admission.set_memory(5, 680, 0);
+        admission.set_memory(MemoryUse { rows: 1_000, ..MemoryUse::default() }, 1_000, 1);
         assert!(admission.is_full());
         let refused = permit.admit(&put(1), 0).unwrap_err();
         assert_eq!((refused.reason, refused.retry_after_ms), (Reason::MemoryFull, 2_000));
-        assert!(refused.message.contains("1000 bytes of rows and logs"), "{refused}");
+        assert!(refused.message.contains("rows take 1000 bytes"), "{refused}");
         let put_and_delete = vec![item(Action::Delete { must_exist: true }), item(Action::Increment { delta: 1 })];
         assert_eq!(permit.admit(&of(Op::Batch(put_and_delete)), 0).unwrap_err().reason, Reason::MemoryFull);
         let all = Op::DeleteRange { span: meridian_base::key::Span::all(), tokens: None, versioned: false };
         let deletes = [delete(), of(Op::Batch(vec![item(Action::Delete { must_exist: true })])), of(all)];
         deletes.iter().for_each(|write| permit.admit(write, 0).unwrap());
         assert_eq!(used(&admission), 4, "deletes are counted");
-        admission.set_memory(5, 679, 0);
+        admission.set_memory(MemoryUse::default(), 999, 1);
         permit.admit(&put(1), 0).unwrap();
         let refused = partition.permit(soon(), Some((NodeId(3), Full::Memory))).admit(&put(1), 0).unwrap_err();
         assert!(
@@ -616,9 +620,9 @@ mod tests {
     #[test]
     fn a_new_memory_limit_takes_effect() {
         let admission = Admission::new(Budgets::default());
-        admission.set_memory(0, 500, 0);
+        admission.set_memory(MemoryUse::default(), 500, 1);
         for (limit, is_full) in [(400, true), (600, false)] {
-            admission.resize(&Budgets { memory_bytes_max: Some(limit), ..Budgets::default() });
+            admission.memory.resize(Limits { memory_bytes_max: Some(limit), ..Limits::default() });
             assert_eq!(admission.is_full(), is_full);
         }
     }

@@ -9,6 +9,7 @@ use meridian_kv::Store;
 pub struct Gauges {
     pub rows: u64,
     pub bytes: u64,
+    pub held_bytes: u64,
     pub session_bytes: u64,
     pub history_bytes: u64,
     pub history_horizon: Option<Version>,
@@ -20,6 +21,7 @@ impl Gauges {
         Self {
             rows: store.rows(),
             bytes: store.bytes(),
+            held_bytes: store.held_bytes(),
             session_bytes: store.session_bytes(),
             history_bytes: store.history_bytes(),
             history_horizon: store.history_horizon(),

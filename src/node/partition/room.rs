@@ -16,13 +16,20 @@ impl Partition {
     #[must_use]
     pub fn write_permit(&self, deadline: Instant) -> WritePermit {
         let PartitionContext { liveness, admission, .. } = &self.context;
+        self.admission.follow_members(|| {
+            let Status { voters, learners, .. } = self.group.status();
+            let nodes = voters.into_iter().chain(learners).map(|member| member.node);
+            nodes.filter(|node| *node != self.group.replica().node).collect()
+        });
         if !liveness.is_any_full() && !admission.is_disk_full() {
             return self.admission.permit(deadline, None);
         }
         let status = self.group.status();
         let are_spared =
             (status.joint || self.has_quorum_with_room(&status)) && !self.needs_full_members.load(Ordering::Relaxed);
-        self.admission.permit(deadline, liveness.full_among(&status.voters, !are_spared)).ignoring_disk(are_spared)
+        let full_learner = || liveness.full_among(&status.learners, false);
+        let full = liveness.full_among(&status.voters, !are_spared).or_else(full_learner);
+        self.admission.permit(deadline, full).ignoring_disk(are_spared)
     }
 
     /// Whether the partition goes on without this replica, because the disk here is full. It then answers no requests.

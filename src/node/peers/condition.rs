@@ -4,6 +4,7 @@
 //! message, so later releases may add fields. Never change the number or the type of a field. Release 0.2 sends only the
 //! clocks, and ignores what follows them. The fields from 10 to 19 belong to `quotas`.
 
+use crate::limits::memory_use::MemoryUse;
 use meridian_base::key::{NodeId, PartitionId};
 use meridian_placement::diagnosis::{Kind, NodeFacts};
 use std::collections::{BTreeMap, BTreeSet};
@@ -91,6 +92,12 @@ pub(crate) struct Condition {
     /// Names without a user that have used etcd's default store, each with the approximate `runs_ms` of its latest call.
     #[prost(btree_map = "string, uint64", tag = "40")]
     pub(crate) unknown_names: BTreeMap<String, u64>,
+    /// What its memory is used for.
+    #[prost(message, optional, tag = "60")]
+    pub(crate) memory: Option<MemoryUse>,
+    /// The bytes of writes for its replicas that each leader may admit until the next ping. Left out if there is no limit.
+    #[prost(uint64, optional, tag = "61")]
+    pub(crate) write_allowance: Option<u64>,
 }
 
 /// A partition whose versions lie in the future.

@@ -45,7 +45,8 @@ impl Conditions {
                 self.others.lock().get(&node).filter(|(at, _)| is_heard || at.elapsed() < REMEMBERED)?.1.clone()
             }
         };
-        Some(Condition { map_version: None, ..condition })
+        // These change all the time, and each change would be news.
+        Some(Condition { map_version: None, memory: None, write_allowance: None, ..condition })
     }
 
     /// Calls `look` with the latest condition of another node. `None` if it has told none.

@@ -3,7 +3,7 @@
 //! | who | when |
 //! |---|---|
 //! | the leader of the placement driver | their time is over, or the cluster has three quarters of the keyspaces or partitions that it can have |
-//! | a node with a replica of one | less than a sixteenth of its memory is left, or its disk stays full although the logs have shrunk |
+//! | a node with a replica of one | less than a sixteenth of its memory is left, or its memory or disk stays full although the logs have shrunk |
 
 use crate::Node;
 use meridian_base::key::KeyspaceId;
@@ -14,8 +14,8 @@ use tokio::time::Instant;
 
 /// Pause after a node has asked for a purge: it should see the effect before it asks for the next.
 const PAUSE: Duration = Duration::from_secs(1);
-/// A full disk gets this much time, in which the logs shrink.
-const DISK_FULL_FOR: Duration = Duration::from_secs(10);
+/// A full node gets this much time, in which the logs shrink.
+const FULL_FOR: Duration = Duration::from_secs(10);
 /// Most keyspaces that are purged at a time.
 const PURGED_MAX: usize = 64;
 
@@ -23,21 +23,21 @@ const PURGED_MAX: usize = 64;
 #[derive(Default)]
 pub(crate) struct Purger {
     asked_at: Option<Instant>,
-    disk_full_since: Option<Instant>,
+    full_since: Option<Instant>,
 }
 
 impl Purger {
     /// Asks the placement driver to purge what is due. If that fails, a later look asks again.
     pub(crate) fn look(&mut self, node: &Arc<Node>, map: &Map) {
         let now = Instant::now();
-        self.disk_full_since = node.admission.is_disk_full().then(|| self.disk_full_since.unwrap_or(now));
+        self.full_since = node.full().is_some().then(|| self.full_since.unwrap_or(now));
         let dropped = map.policies().dropped();
         if dropped.is_empty() || self.asked_at.is_some_and(|at| now - at < PAUSE) {
             return;
         }
         let is_here = |id: &KeyspaceId| map.partitions_of(*id).any(|partition| node.partition(partition.id).is_some());
         let needs_room =
-            node.admission.is_almost_full() || self.disk_full_since.is_some_and(|at| now - at >= DISK_FULL_FOR);
+            node.admission.memory.is_almost_full() || self.full_since.is_some_and(|at| now - at >= FULL_FOR);
         let mut purged: Vec<_> =
             dropped.iter().map(|(id, _)| *id).filter(|id| needs_room && is_here(id)).take(1).collect();
         let knows_time = node.is_clock_checked() && node.is_clock_compared();
@@ -47,7 +47,7 @@ impl Purger {
         if purged.is_empty() {
             return;
         }
-        (self.asked_at, self.disk_full_since) = (Some(now), None);
+        (self.asked_at, self.full_since) = (Some(now), None);
         let named = dropped.into_iter().filter(|(id, _)| purged.contains(id));
         let (node, named): (_, Vec<_>) = (Arc::clone(node), named.map(|(id, of)| (id, of.name.clone())).collect());
         env::spawn(async move {

@@ -4,9 +4,8 @@
 use super::{
     dropped::Purger,
     followers::Followers,
-    news,
+    memory, news,
     pings::{self, Partners},
-    retention,
     symptoms::Symptoms,
 };
 use crate::{
@@ -48,7 +47,9 @@ pub(crate) async fn run(node: Weak<Node>) {
     let mut ticks = interval(PING_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut beats, mut partners) = (0_u64, Partners::default());
-    let (mut followers, mut was_full, mut was_wrong) = (Followers::default(), false, false);
+    let mut followers = Followers::default();
+    let mut memory = memory::Watch::default();
+    let mut was_wrong = false;
     let (mut purger, mut full_members) = (Purger::default(), FullMembers::default());
     let mut symptoms = Symptoms::default();
     let Some(ping_now) = node.upgrade().map(|this| Arc::clone(&this.ping_now)) else { return };
@@ -61,9 +62,7 @@ pub(crate) async fn run(node: Weak<Node>) {
         let Some(this) = node.upgrade() else { return };
         let map = this.routing.map();
         partners.follow(&this, &map);
-        measure_memory(&this);
-        let is_full = this.admission.is_full();
-        warn_once(&mut was_full, is_full, "the memory is full; partitions here accept only reads and deletes");
+        memory.look(&this);
         watch_others(&this, &map, &partners.nodes, &mut followers);
         this.replicas.raft.note_absent(partners.nodes.iter().copied().filter(|id| !this.liveness.is_alive(*id)));
         symptoms.look(&this, &partners.nodes);
@@ -153,29 +152,6 @@ fn partitions_ahead(node: &Node) -> Vec<PartitionAhead> {
     ahead.sort_by_key(|one| Reverse(one.time_ms));
     ahead.truncate(AHEAD_LISTED_MAX);
     ahead
-}
-
-/// Measures the rows and logs on this node, and tells [`crate::limits::admission`], which limits them. If memory is scarce,
-/// most of the logs leave it first. Otherwise the logs of many partitions could fill it, even without any rows.
-fn measure_memory(node: &Node) {
-    let (mut rows, mut row_bytes) = (0, 0);
-    let partitions = node.partitions();
-    for partition in &partitions {
-        let gauges = partition.gauges();
-        rows += gauges.rows;
-        row_bytes += gauges.bytes + gauges.session_bytes;
-    }
-    let measure_logs = || partitions.iter().map(|partition| partition.group().log_memory_bytes()).sum::<u64>();
-    let mut log_bytes = measure_logs();
-    if let Some(most) = node.admission.log_bytes_max(rows, row_bytes, log_bytes) {
-        let share = most / partitions.len().max(1) as u64;
-        partitions.iter().for_each(|partition| partition.group().shrink_log_memory(share));
-        log_bytes = measure_logs();
-    }
-    node.admission.set_memory(rows, row_bytes, log_bytes);
-    retention::limit_memory(&partitions, node.admission.history_bytes_max(rows, row_bytes, log_bytes));
-    retention::release_unused(&partitions);
-    retention::follow_settings(&node.routing.map(), &partitions);
 }
 
 /// Counts the use of all quotas anew. Returns what to tell the other nodes.

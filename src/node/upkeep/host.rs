@@ -36,6 +36,6 @@ impl Node {
 
     /// Changes the limits for rows and for the history, after the memory of the machine has changed.
     pub fn resize_memory(&self, budgets: &Budgets) {
-        self.admission.resize(budgets);
+        self.admission.memory.resize(budgets.of_memory());
     }
 }

@@ -6,6 +6,7 @@ pub(crate) mod followers;
 pub(crate) mod heartbeat;
 mod host;
 pub(crate) mod load_reports;
+mod memory;
 pub(crate) mod news;
 pub(crate) mod pings;
 pub(crate) mod progress;

@@ -104,6 +104,8 @@ impl Service for NoticeService {
         }
         let condition = node.time.receive(from, &notice);
         node.conditions.receive(from, condition);
+        let allowance = node.conditions.told_by(from, |told| told.write_allowance).flatten();
+        node.admission.memory.renew_allowance(from, allowance);
         node.quotas.receive(from, condition);
     }
 }

@@ -1,0 +1,291 @@
+//! Keeps a node and the other members of its partitions within their memory. [`super::memory_rule`] decides what fits.
+//!
+//! The heartbeat reads the memory of the process four times a second, and a fast load writes hundreds of megabytes in that
+//! time. So writes count from their admission on:
+//! * here, until a reading has seen them. When they have used up the headroom, the process is read again at once;
+//! * for each other member, until its next ping. The ping says how much each leader may send it.
+
+use super::{
+    memory_rule::{Bounds, Reading, Rule, Verdict},
+    memory_use::MemoryUse,
+};
+use meridian_base::key::NodeId;
+use parking_lot::Mutex;
+use std::{collections::BTreeMap, fmt, sync::Arc};
+use tokio::time::Instant;
+
+/// A byte of a write takes about this many until it is applied: in the log, on its way to other nodes, and in its row.
+const COPIES: u64 = 3;
+
+/// Measures the process in which a node runs.
+#[derive(Clone)]
+pub struct Meter {
+    /// Returns the anonymous bytes of the process, in memory or in swap. It must not wait.
+    pub read: Arc<dyn Fn() -> Option<u64> + Send + Sync>,
+    /// Whether these bytes belong to this node alone: not to other nodes, to a program, or to files in memory.
+    pub is_alone: bool,
+}
+
+/// The budgets that follow the memory of the machine. The fields are those of [`crate::Budgets`].
+#[derive(Clone, Copy, Default, Debug)]
+pub(crate) struct Limits {
+    pub(super) memory_bytes_max: Option<u64>,
+    pub(super) process_bytes_max: Option<u64>,
+    pub(super) history_bytes_max: u64,
+}
+
+/// Why a write has to wait.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Shortage {
+    Here,
+    At(NodeId),
+}
+
+/// The bytes of writes that a node can take until it is measured again.
+#[derive(Clone, Copy, Debug)]
+struct Allowance {
+    bytes_max: u64,
+    admitted: u64,
+}
+
+impl Allowance {
+    /// A write that is larger than the whole allowance fits if it is the only one.
+    const fn fits(&self, more: u64) -> bool {
+        self.bytes_max > 0 && (self.admitted == 0 || self.admitted + more <= self.bytes_max)
+    }
+}
+
+/// The memory of a node, and what the other nodes have told of theirs.
+pub(crate) struct MemoryGuard(Mutex<State>);
+
+struct State {
+    limits: Limits,
+    meter: Option<Meter>,
+    began: Instant,
+    reading: Reading,
+    rule: Rule,
+    verdict: Verdict,
+    uses: MemoryUse,
+    /// Bytes of the writes that were unanswered at the last reading, or were admitted since.
+    unseen: u64,
+    others: BTreeMap<NodeId, Allowance>,
+}
+
+impl State {
+    /// Reads the memory of the process, and judges it.
+    fn measure(&mut self, unanswered: u64) {
+        self.reading.resident = self.meter.as_ref().and_then(|meter| (meter.read)());
+        self.unseen = unanswered;
+        self.judge();
+    }
+
+    fn judge(&mut self) {
+        let Limits { memory_bytes_max, process_bytes_max, .. } = self.limits;
+        let is_alone = self.meter.as_ref().is_some_and(|meter| meter.is_alone);
+        let bounds = memory_bytes_max.map(|limit| Bounds { limit, process_bytes_max, is_alone });
+        let now = self.began.elapsed();
+        self.verdict = bounds.map_or_else(Verdict::default, |bounds| self.rule.judge(&bounds, &self.reading, now));
+    }
+
+    const fn own_allowance(&self) -> Allowance {
+        Allowance { bytes_max: self.verdict.headroom / COPIES, admitted: self.unseen }
+    }
+
+    /// The counted bytes, or more if the process is nearer to its ceiling than they are to the limit.
+    fn used(&self) -> u64 {
+        let left = self.verdict.below_ceiling.max(u64::from(!self.verdict.is_at_ceiling));
+        self.reading.counted().max(self.limits.memory_bytes_max.unwrap_or(0).saturating_sub(left))
+    }
+}
+
+impl MemoryGuard {
+    pub(super) fn new(limits: Limits) -> Self {
+        Self(Mutex::new(State {
+            limits,
+            meter: None,
+            began: Instant::now(),
+            reading: Reading::default(),
+            rule: Rule::default(),
+            verdict: Verdict::default(),
+            uses: MemoryUse::default(),
+            unseen: 0,
+            others: BTreeMap::new(),
+        }))
+    }
+
+    /// Takes new limits for the memory and the history.
+    pub(crate) fn resize(&self, limits: Limits) {
+        let mut state = self.0.lock();
+        state.limits = limits;
+        state.judge();
+    }
+
+    /// From the next reading on, the resident bytes count too.
+    pub(crate) fn set_meter(&self, meter: Meter) {
+        self.0.lock().meter = Some(meter);
+    }
+
+    /// Takes what the replicas hold, and reads the process. `stored` is what counts of their rows and sessions.
+    pub(super) fn measure(&self, uses: MemoryUse, stored: u64, replicas: u64, unanswered: u64) {
+        let mut state = self.0.lock();
+        state.reading = Reading { stored, log: uses.log, replicas, resident: None };
+        state.measure(unanswered);
+        let known = uses.rows + uses.history + uses.sessions + uses.log;
+        state.uses = MemoryUse { other: state.reading.resident.unwrap_or(0).saturating_sub(known), ..uses };
+    }
+
+    /// The memory by use, and how much of the limit is used.
+    pub(crate) fn uses(&self) -> MemoryUse {
+        let state = self.0.lock();
+        MemoryUse { used: state.used(), limit: state.limits.memory_bytes_max.unwrap_or(0), ..state.uses }
+    }
+
+    /// The bytes that the node may still take. `None`: it has no limit. `uncounted` are rows that no replica has yet.
+    pub(crate) fn free_bytes(&self, uncounted: u64) -> Option<u64> {
+        let state = self.0.lock();
+        Some(state.limits.memory_bytes_max?.saturating_sub(state.used().max(state.reading.counted() + uncounted)))
+    }
+
+    /// Whether the node accepts only reads and deletes.
+    pub(crate) fn is_full(&self) -> bool {
+        self.free_bytes(0) == Some(0)
+    }
+
+    /// Whether the counted bytes leave less than a sixteenth of the limit.
+    pub(crate) fn is_almost_full(&self) -> bool {
+        let state = self.0.lock();
+        state.limits.memory_bytes_max.is_some_and(|most| state.reading.counted() >= most - most / 16)
+    }
+
+    /// The resident bytes of the process, if they belong to this node alone.
+    pub(crate) fn own_resident_bytes(&self) -> Option<u64> {
+        let state = self.0.lock();
+        state.reading.resident.filter(|_| state.meter.as_ref().is_some_and(|meter| meter.is_alone))
+    }
+
+    /// Whether the node accepts no writes because of its resident bytes.
+    pub(crate) fn is_short(&self) -> bool {
+        self.0.lock().verdict.below_ceiling == 0
+    }
+
+    /// How many bytes of logs may stay in memory beside these counted bytes. `None`: all, because there is enough room.
+    pub(crate) fn log_bytes_max(&self, counted: u64) -> Option<u64> {
+        let state = self.0.lock();
+        let limit = state.limits.memory_bytes_max?;
+        let left = limit.saturating_sub(counted).min(state.verdict.below_ceiling);
+        (left <= limit / 8).then_some(limit / 16)
+    }
+
+    /// How many bytes of replaced rows may be remembered. It is less if little room is left: history goes before a write is
+    /// refused.
+    pub(crate) fn history_bytes_max(&self) -> u64 {
+        let state = self.0.lock();
+        let Limits { memory_bytes_max, history_bytes_max, .. } = state.limits;
+        let Some(limit) = memory_bytes_max else { return history_bytes_max };
+        let without_history = state.verdict.below_ceiling.saturating_add(state.uses.history);
+        history_bytes_max.min(limit.saturating_sub(state.reading.counted()).min(without_history) / 2)
+    }
+
+    /// The bytes of writes that each of the leaders of this node's replicas may admit until the next ping. `None`: any.
+    pub(crate) fn allowance_of_each(&self, leaders: usize) -> Option<u64> {
+        let headroom = self.0.lock().verdict.headroom;
+        (headroom < u64::MAX).then(|| headroom / COPIES / leaders.max(1) as u64)
+    }
+
+    /// Takes the allowance that another node has sent with its ping.
+    pub(crate) fn renew_allowance(&self, from: NodeId, bytes_max: Option<u64>) {
+        let others = &mut self.0.lock().others;
+        match bytes_max {
+            Some(bytes_max) => others.insert(from, Allowance { bytes_max, admitted: 0 }),
+            None => others.remove(&from),
+        };
+    }
+
+    /// Forgets the allowances of nodes that are out of contact, so that writes go on without them.
+    pub(crate) fn keep_allowances(&self, is_alive: impl Fn(NodeId) -> bool) {
+        let nodes = Vec::from_iter(self.0.lock().others.keys().copied());
+        for node in nodes.into_iter().filter(|node| !is_alive(*node)) {
+            self.renew_allowance(node, None);
+        }
+    }
+
+    /// Counts a write of `more` bytes for a partition with these other members. `unanswered` is the size of the node's
+    /// other unanswered writes.
+    pub(super) fn admit(&self, more: u64, unanswered: u64, members: &[NodeId]) -> Result<(), Shortage> {
+        let mut state = self.0.lock();
+        if !state.own_allowance().fits(more) && state.unseen > unanswered {
+            state.measure(unanswered);
+        }
+        if !state.own_allowance().fits(more) {
+            return Err(Shortage::Here);
+        }
+        let is_used_up = |member: &&NodeId| state.others.get(member).is_some_and(|allowance| !allowance.fits(more));
+        if let Some(member) = members.iter().find(is_used_up) {
+            return Err(Shortage::At(*member));
+        }
+        state.unseen += more;
+        for member in members {
+            state.others.entry(*member).and_modify(|allowance| allowance.admitted += more);
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Debug for MemoryGuard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.uses().fmt(f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::atomic::{AtomicU64, Ordering};
+
+    const MIB: u64 = 1 << 20;
+
+    /// A node with 100 MiB of rows and a limit of 256 MiB, so writes stop at 302 MiB. Also returns its resident bytes.
+    fn guard() -> (MemoryGuard, Arc<AtomicU64>) {
+        let guard = MemoryGuard::new(Limits {
+            memory_bytes_max: Some(256 * MIB),
+            history_bytes_max: 64 * MIB,
+            ..Limits::default()
+        });
+        let resident = Arc::new(AtomicU64::new(200 * MIB));
+        let seen = Arc::clone(&resident);
+        guard.set_meter(Meter { read: Arc::new(move || Some(seen.load(Ordering::Relaxed))), is_alone: true });
+        guard.measure(MemoryUse { rows: 100 * MIB, history: 40 * MIB, ..MemoryUse::default() }, 100 * MIB, 0, 0);
+        (guard, resident)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_load_between_two_heartbeats_stops_at_the_ceiling() {
+        let (guard, resident) = guard();
+        assert_eq!(guard.uses().other, 60 * MIB);
+        let unanswered = (0..1_000).take_while(|count| guard.admit(MIB, count * MIB, &[]).is_ok()).count();
+        assert_eq!(unanswered, 34, "a third of the room");
+        for _ in (0..1_000).take_while(|_| guard.admit(MIB, 0, &[]).is_ok()) {
+            resident.fetch_add(2 * MIB, Ordering::Relaxed);
+        }
+        assert!((302..312).contains(&(resident.load(Ordering::Relaxed) / MIB)), "{resident:?}");
+        assert!(guard.is_short() && !guard.is_full());
+        assert_eq!((guard.history_bytes_max(), guard.log_bytes_max(0)), (20 * MIB, Some(16 * MIB)));
+        tokio::time::advance(std::time::Duration::from_secs(3)).await;
+        guard.measure(MemoryUse::default(), 100 * MIB, 0, 0);
+        assert!(guard.is_full() && guard.uses().used == guard.uses().limit);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_member_gets_no_more_than_it_has_allowed() {
+        let (guard, _) = guard();
+        let members = [NodeId(2), NodeId(3)];
+        guard.renew_allowance(NodeId(3), Some(2 * MIB));
+        let admitted = [0; 3].map(|_| guard.admit(MIB, 0, &members));
+        assert_eq!(admitted, [Ok(()), Ok(()), Err(Shortage::At(NodeId(3)))]);
+        assert_eq!(guard.admit(MIB, 0, &members[..1]), Ok(()), "other partitions go on");
+        guard.renew_allowance(NodeId(3), Some(1));
+        assert_eq!(guard.admit(MIB, 0, &members), Ok(()), "one large write fits");
+        guard.keep_allowances(|node| node != NodeId(3));
+        assert_eq!(guard.admit(MIB, 0, &members), Ok(()), "a dead node stops no write");
+    }
+}

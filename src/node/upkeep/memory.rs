@@ -1,0 +1,98 @@
+//! Measures the memory of a node with each heartbeat, and shrinks logs and histories while it is scarce.
+
+use super::retention;
+use crate::{MemoryUse, Meter, Node, Partition, ROW_BYTES};
+use meridian_base::key::NodeId;
+use meridian_telemetry as telemetry;
+use std::{collections::BTreeSet, sync::Arc};
+
+impl Node {
+    /// Lets the resident bytes of the process count for the memory limit, besides the bytes of rows and logs.
+    pub fn measure_process(&self, meter: Meter) {
+        self.admission.memory.set_meter(meter);
+    }
+
+    /// What the memory of this node is used for, as of the last heartbeat.
+    #[must_use]
+    pub fn memory_use(&self) -> MemoryUse {
+        self.admission.memory.uses()
+    }
+
+    /// The same of any node. `None` if this one does not hear it, or if its release does not tell.
+    #[must_use]
+    pub fn memory_use_of(&self, node: NodeId) -> Option<MemoryUse> {
+        if node == self.id() {
+            return Some(self.memory_use());
+        }
+        self.conditions.told_by(node, |told| told.memory)?.filter(|_| self.liveness.is_heard(node))
+    }
+}
+
+/// Logs when the memory becomes full, and when it has room again.
+#[derive(Default)]
+pub(super) struct Watch {
+    was_full: bool,
+}
+
+impl Watch {
+    /// Measures, and tells the result to [`crate::limits::memory`], the other nodes, the metrics and the log.
+    pub(super) fn look(&mut self, node: &Node) {
+        let partitions = node.partitions();
+        let guard = &node.admission.memory;
+        measure(node, &partitions);
+        retention::limit_memory(&partitions, guard.history_bytes_max());
+        retention::release_unused(&partitions);
+        retention::follow_settings(&node.routing.map(), &partitions);
+        guard.keep_allowances(|other| node.liveness.is_alive(other));
+        let raft = &node.replicas.raft;
+        raft.set_free_memory(guard.free_bytes(raft.incoming().held_bytes).unwrap_or(u64::MAX));
+        let leaders = partitions.iter().filter_map(|partition| partition.group().leadership().leader);
+        let leaders: BTreeSet<NodeId> = leaders.map(|leader| leader.node).collect();
+        let allowance = guard.allowance_of_each(leaders.len());
+        let uses = guard.uses();
+        node.conditions.update(|own| {
+            own.memory = Some(uses);
+            own.write_allowance = allowance;
+        });
+        for (name, bytes) in uses.by_name() {
+            metrics::gauge!(telemetry::MEMORY_BYTES, "use" => name).set(bytes as f64);
+        }
+        let is_full = guard.is_full();
+        let MemoryUse { rows, history, sessions, log, other, limit, .. } = uses;
+        match (std::mem::replace(&mut self.was_full, is_full), is_full) {
+            (false, true) => tracing::warn!(
+                limit,
+                rows,
+                history,
+                sessions,
+                log,
+                other,
+                "the memory is full; partitions here accept only reads and deletes"
+            ),
+            (true, false) => tracing::info!("the memory has room again"),
+            _ => {}
+        }
+    }
+}
+
+/// Adds up what the replicas hold. If memory is scarce, most of the logs leave it first. Otherwise the logs of many
+/// partitions could fill it, even without any rows.
+fn measure(node: &Node, partitions: &[Arc<Partition>]) {
+    let mut uses = MemoryUse::default();
+    let mut stored = 0;
+    for gauges in partitions.iter().map(|partition| partition.gauges()) {
+        uses.rows += gauges.held_bytes;
+        uses.history += gauges.history_bytes;
+        uses.sessions += gauges.session_bytes;
+        // Rows never count for more than operators can plan with. The rest shows in the resident bytes.
+        stored += gauges.held_bytes.min(gauges.bytes + gauges.rows * ROW_BYTES) + gauges.session_bytes;
+    }
+    let measure_logs = || partitions.iter().map(|partition| partition.group().log_memory_bytes()).sum::<u64>();
+    uses.log = measure_logs();
+    if let Some(most) = node.admission.memory.log_bytes_max(stored + uses.log) {
+        let share = most / partitions.len().max(1) as u64;
+        partitions.iter().for_each(|partition| partition.group().shrink_log_memory(share));
+        uses.log = measure_logs();
+    }
+    node.admission.set_memory(uses, stored, partitions.len() as u64);
+}
