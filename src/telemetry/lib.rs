@@ -110,6 +110,10 @@ catalogue! {
     MEM_BYTES: gauge = "meridian_mem_bytes";
     /// The memory of the process. Label `use`: `rows`, `history`, `sessions`, `log` or `other`.
     MEMORY_BYTES: gauge = "meridian_memory_bytes";
+    /// While this node starts or receives replicas: its bytes, by `part` (`done` and `due`). Otherwise 0.
+    LOADING_BYTES: gauge = "meridian_loading_bytes";
+    /// The estimated time until it is done with that; 0 if unknown.
+    LOADING_LEFT_SECONDS: gauge = "meridian_loading_left_seconds";
     /// Rows held by this node's replicas.
     ROWS: gauge = "meridian_rows";
     /// Partitions without a known leader, as this node sees them.

@@ -418,8 +418,7 @@ impl ReplicaSnapshots {
             Content::Stored(handle) => {
                 self.stored_bytes.store(handle.len, Ordering::Release);
                 self.stored_index.store(at.index, Ordering::Release);
-                let decoder = ChunkDecoder::new(cell.restorer());
-                cell.replace(self.io(move || decode(&handle, decoder)).await?, at);
+                cell.replace(self.decode(handle, ChunkDecoder::new(cell.restorer())).await?, at);
             }
             Content::Received(Received { writer, restored }) => {
                 cell.freezable().await;
@@ -439,17 +438,31 @@ impl ReplicaSnapshots {
         self.finished.notify_waiters();
         Ok(())
     }
+
+    /// Builds a machine from a stored snapshot.
+    async fn decode(&self, handle: SnapshotHandle, mut decoder: ChunkDecoder) -> io::Result<Restored> {
+        let mut offset = 0;
+        // A simulated disk takes its time. A real one is read on one thread, below.
+        while offset < handle.len && !self.store.read_time().is_zero() {
+            tokio::time::sleep(self.store.read_time()).await;
+            offset = decode_piece(&handle, offset, &mut decoder)?;
+        }
+        self.io(move || {
+            while offset < handle.len {
+                offset = decode_piece(&handle, offset, &mut decoder)?;
+            }
+            decoder.finish().map_err(damaged)
+        })
+        .await
+    }
 }
 
-/// Builds a machine from a stored snapshot.
-fn decode(handle: &SnapshotHandle, mut decoder: ChunkDecoder) -> io::Result<Restored> {
-    let mut offset = 0;
-    while offset < handle.len {
-        let piece = handle.read(offset, STORED_CHUNK_BYTES)?;
-        offset += piece.len() as u64;
-        decoder.feed(piece).map_err(damaged)?;
-    }
-    decoder.finish().map_err(damaged)
+/// Returns the offset of the next piece.
+fn decode_piece(handle: &SnapshotHandle, offset: u64, decoder: &mut ChunkDecoder) -> io::Result<u64> {
+    let piece = handle.read(offset, STORED_CHUNK_BYTES)?;
+    let next = offset + piece.len() as u64;
+    decoder.feed(piece).map_err(damaged)?;
+    Ok(next)
 }
 
 fn damaged(why: String) -> io::Error {
