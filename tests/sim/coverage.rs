@@ -78,6 +78,8 @@ impl Coverage {
             "keyspaces-dropped",
             "replicas-raised",
             "replicas-lowered",
+            "budget/snapshots",
+            "budget/purges",
             "divided",
             "merged",
             "stands/draining",

@@ -17,7 +17,7 @@ use crate::{
 use meridian_base::key::{DRIVER, NodeId, PartitionId, ReplicaId, VERSION_COUNTER_BITS};
 use meridian_node::Node;
 use meridian_placement::Map;
-use meridian_raft::{Group, Machine, Role, Status};
+use meridian_raft::{Compactions, Group, Machine, Role, Status};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -42,6 +42,10 @@ struct Seen {
     /// The partition and node of each replica id.
     places: BTreeMap<ReplicaId, (PartitionId, NodeId)>,
     lives: BTreeMap<Life, Status>,
+    /// How many snapshots each has received.
+    received: BTreeMap<Life, u64>,
+    /// By node and life.
+    compactions: BTreeMap<(u64, u64), Compactions>,
     /// For each log index, the term of its entry and the digest of the state after it.
     states: BTreeMap<(PartitionId, u64), (u64, u64)>,
     /// Partitions with versions in the future.
@@ -83,6 +87,7 @@ fn look(world: &World, seen: &mut Seen, failures: &Failures) {
             let (at, digest) = group.read(|m, at| (at, fnv(1, &m.state().encode())));
             seen.look_at_group(world, &group, lives, (at.index, at.term, digest), failures);
         }
+        seen.count_compactions(world, (n, lives), life.node.compactions());
         let saved = world.saved_map(n);
         for partition in life.node.partitions() {
             let replica = Some(partition.group().replica());
@@ -116,6 +121,12 @@ fn relies_on_own_clock<M: Machine>(node: &Node, group: &Group<M>) -> bool {
 }
 
 impl Seen {
+    fn count_compactions(&mut self, world: &World, life: (u64, u64), now: Compactions) {
+        let before = self.compactions.insert(life, now).unwrap_or_default();
+        (before.for_budget..now.for_budget).for_each(|_| world.count("budget/snapshots"));
+        (before.purged_for_budget..now.purged_for_budget).for_each(|_| world.count("budget/purges"));
+    }
+
     fn look_at_map(&mut self, n: u64, map: &Map, failures: &Failures) {
         if let Err(why) = map.check() {
             failures.add(Failure::new("map-broken", format!("node {n}, version {}: {why}", map.version())));
@@ -153,14 +164,13 @@ impl Seen {
         } else if known != digest {
             failures.add(Failure::new("replicas-differ", format!("{id} at {index}: {me:?} has another state")));
         }
+        let received = group.snapshots_received();
+        for _ in self.received.insert((id, me.id, lives), received).unwrap_or(0).min(received)..received {
+            world.count("snapshot-installs");
+        }
         if let Some(before) = self.lives.insert((id, me.id, lives), status.clone()) {
             if before.term > status.term || before.applied.index > status.applied.index {
                 failures.add(Failure::new("went-back", format!("{id} {me:?}: {before:?}, then {status:?}")));
-            }
-            // A snapshot of its own would not be newer than what it had applied before.
-            let foreign = status.snapshot > before.applied.index && status.purged >= status.snapshot;
-            if foreign && status.role != Role::Leader {
-                world.count("snapshot-installs");
             }
             if status.asleep != before.asleep {
                 world.count(if status.asleep { "fell-asleep" } else { "woke" });

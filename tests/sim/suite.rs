@@ -11,7 +11,7 @@ use crate::{
     run::run,
     scenarios::{
         checks, clocks, disconnects, everywhere, forming, hindered, keyspaces, large, leaders, leases, recoveries,
-        restarts, splits, transfers, upgrades,
+        restarts, snapshots, splits, transfers, upgrades,
     },
 };
 use libtest_mimic::{Failed, Trial};
@@ -53,6 +53,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         etcd::SCENARIOS,
         etcd_outages::SCENARIOS,
         everywhere::SCENARIOS,
+        snapshots::SCENARIOS,
         splits::SCENARIOS,
         forming::SCENARIOS,
         transfers::SCENARIOS,

@@ -13,6 +13,7 @@ pub(crate) mod leaders;
 pub(crate) mod leases;
 pub(crate) mod recoveries;
 pub(crate) mod restarts;
+pub(crate) mod snapshots;
 pub(crate) mod splits;
 pub(crate) mod transfers;
 pub(crate) mod upgrades;
