@@ -17,8 +17,6 @@ pub(super) struct Extent {
     pub(super) live: Range<u64>,
     /// The last purged index.
     pub(super) purged: Option<u64>,
-    /// Whether the replica was destroyed.
-    pub(super) tombstone: bool,
 }
 
 impl Extent {
@@ -29,9 +27,6 @@ impl Extent {
     /// the caller, not of the disk.
     pub(super) fn admit(&mut self, record: &Record) -> io::Result<Range<u64>> {
         const NONE: Range<u64> = 0..0;
-        if self.tombstone && *record != Record::Tombstone {
-            return Err(refused("the replica was destroyed; its id is never used again"));
-        }
         match record {
             Record::Append { first, entries } => self.append(*first, entries.len() as u64).map(|()| NONE),
             Record::Truncate { from } => {
@@ -42,11 +37,13 @@ impl Extent {
             }
             Record::Purge { upto, .. } => self.purge(*upto),
             Record::Vote(_) | Record::Committed(_) => Ok(NONE),
-            Record::Tombstone => {
-                let before = std::mem::replace(self, Self { tombstone: true, ..Self::default() });
-                Ok(before.live)
-            }
+            Record::Tombstone => Ok(std::mem::take(self).live),
         }
+    }
+
+    /// The error for a record of a replica that has a tombstone.
+    pub(super) fn destroyed() -> io::Error {
+        refused("the replica was destroyed; its id is never used again")
     }
 
     fn append(&mut self, first: u64, count: u64) -> io::Result<()> {

@@ -2,12 +2,13 @@
 //!
 //! This layer knows nothing of openraft: entries, votes and markers are bytes. `raft/` keeps the recent entries in
 //! memory and decides what to append, truncate and purge. An *engine* ([`LogEngine`]) makes these changes durable, in
-//! order. It reads them again when the node starts, or when `raft/` needs older entries.
+//! order. When the node starts, it tells which entries exist. It reads them again, in pieces, when `raft/` asks for them.
 //!
 //! | module | what it is |
 //! |---|---|
 //! | this one | the traits, and what goes through them |
 //! | `extent` | which entries exist, and which changes are refused; the same for all engines |
+//! | `tombstones` | how long a destroyed replica is remembered; the same for all engines |
 //! | `usage` | what the log takes, and who holds its oldest segment |
 //! | [`segments`] | the log on disk |
 //! | [`memory`] | the log in memory, also as the simulated disk of tests |
@@ -34,9 +35,11 @@ pub mod segments;
 pub mod snapshots;
 #[cfg(test)]
 mod testing;
+mod tombstones;
 mod usage;
 mod waits;
 
+pub use tombstones::TOMBSTONES_KEPT;
 pub use usage::{Holder, LogUsage};
 pub use waits::DiskWait;
 
@@ -102,13 +105,20 @@ pub enum Record {
     Tombstone,
 }
 
+impl Record {
+    const fn removes_entries(&self) -> bool {
+        matches!(self, Self::Truncate { .. } | Self::Purge { .. } | Self::Tombstone)
+    }
+}
+
 /// Runs when a record is durable, or has failed.
 pub type OnDurable = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// Runs when entries have been read, or reading them has failed.
 pub type OnRead = Box<dyn FnOnce(io::Result<Vec<Bytes>>) + Send>;
 
-/// The durable state of one replica's log, as it is found when the node starts.
+/// The durable state of one replica's log, as it is found when the node starts. An [`EntrySource`] has the bytes
+/// of its entries.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Recovered {
     /// The vote.
@@ -117,16 +127,20 @@ pub struct Recovered {
     pub committed: Option<Bytes>,
     /// The last purged index and its marker.
     pub purged: Option<(u64, Bytes)>,
-    /// The entries by their indexes.
-    pub entries: BTreeMap<u64, Bytes>,
-    /// The marker and the size of each earlier entry that the caller has taken out of `entries` to save memory. The engine leaves
-    /// it empty.
-    pub unloaded: Vec<(Bytes, u64)>,
+    /// The indexes of the entries; `0..0` if there are none.
+    pub entries: Range<u64>,
+    /// Bytes of each entry. Entries that were written together may count their average.
+    pub sizes: Vec<u32>,
     /// Whether the replica was destroyed.
     pub tombstone: bool,
 }
 
 impl Recovered {
+    /// What is left of a destroyed replica.
+    fn destroyed() -> Self {
+        Self { tombstone: true, ..Self::default() }
+    }
+
     /// The last purged index. The log begins after it.
     #[must_use]
     pub fn purged_upto(&self) -> Option<u64> {
@@ -136,9 +150,8 @@ impl Recovered {
     /// About how many bytes the entries after a snapshot have. A start replays them.
     #[must_use]
     pub fn bytes_after(&self, snapshot: Option<u64>) -> u64 {
-        let unloaded: u64 = self.unloaded.iter().map(|(_, bytes)| bytes).sum();
-        let after = self.entries.range(snapshot.map_or(0, |index| index + 1)..);
-        unloaded + after.map(|(_, entry)| entry.len() as u64).sum::<u64>()
+        let covered = snapshot.map_or(0, |index| (index + 1).saturating_sub(self.entries.start));
+        self.sizes.iter().skip(covered as usize).map(|bytes| u64::from(*bytes)).sum()
     }
 }
 
@@ -154,18 +167,24 @@ fn report((group, replica): ReplicaKey, result: io::Result<()>, done: Option<OnD
     }
 }
 
-/// Makes the logs of a node's replicas durable.
-pub trait LogEngine: NodeMeta {
-    /// Queues a change of a replica's log. Does not wait for the disk.
-    fn submit(&self, group: PartitionId, replica: ReplicaId, record: Record, done: Option<OnDurable>);
-
+/// Reads the entries of a node's replicas.
+pub trait EntrySource: Send + Sync {
     /// Reads entries, including those submitted before this call. Starts at the first of `indexes` and returns at most as
     /// many as fit into `bytes_max` bytes, but at least one. Returns none if the first does not exist. The caller asks
     /// again for the rest.
+    ///
+    /// Files are read on the calling thread, which other tasks leave meanwhile. So replicas read in parallel, and no write waits
+    /// for them.
     fn read(&self, group: PartitionId, replica: ReplicaId, indexes: Range<u64>, bytes_max: usize, done: OnRead);
+}
+
+/// Makes the logs of a node's replicas durable.
+pub trait LogEngine: EntrySource + NodeMeta {
+    /// Queues a change of a replica's log. Does not wait for the disk.
+    fn submit(&self, group: PartitionId, replica: ReplicaId, record: Record, done: Option<OnDurable>);
 
     /// The durable state of every replica, including what was submitted before this call. The node calls it when it
-    /// starts.
+    /// starts. It may wait for a sync, but reads no entry.
     ///
     /// # Errors
     /// When the stored bytes are damaged or cannot be read. The error names the place.

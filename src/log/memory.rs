@@ -15,8 +15,8 @@
 //! * everything follows from the order of calls and the given seeds.
 
 use super::{
-    DiskWait, EntryBytes, Holder, LogEngine, LogUsage, NodeMeta, OnDurable, OnRead, Record, Recovered, ReplicaKey,
-    extent::Extent, report, waits::Waits,
+    DiskWait, EntrySource, Holder, LogEngine, LogUsage, NodeMeta, OnDurable, OnRead, Record, Recovered, ReplicaKey,
+    extent::Extent, report, tombstones::Tombstones, waits::Waits,
 };
 use bytes::Bytes;
 use meridian_base::{
@@ -48,9 +48,10 @@ const SEGMENTS: u64 = 4;
 #[derive(Clone, Debug, Default)]
 struct Replica {
     extent: Extent,
-    content: Recovered,
-    /// For each entry, how many bytes of entries the disk had got before it.
-    positions: VecDeque<u64>,
+    /// All but the entries.
+    values: Recovered,
+    /// Each entry, after the bytes of all entries that the disk had got before it.
+    entries: VecDeque<(u64, Bytes)>,
     /// Bytes of the entries.
     bytes: u64,
     /// Index of an entry that is damaged.
@@ -62,29 +63,79 @@ impl Replica {
     fn apply(&mut self, record: &Record, written: &mut u64) -> io::Result<()> {
         let removed = self.extent.admit(record)?;
         self.damaged = self.damaged.filter(|index| !removed.contains(index));
-        for index in removed {
-            self.bytes -= self.content.entries.remove(&index).map_or(0, |entry| entry.len() as u64);
-            match record {
-                Record::Truncate { .. } => self.positions.pop_back(),
-                _ => self.positions.pop_front(),
-            };
+        for _ in removed {
+            let is_last = matches!(record, Record::Truncate { .. });
+            let entry = if is_last { self.entries.pop_back() } else { self.entries.pop_front() };
+            self.bytes -= entry.map_or(0, |(_, entry)| entry.len() as u64);
         }
         match record {
-            Record::Append { first, entries } => {
-                self.content.entries.extend((*first..).zip(entries.iter().map(EntryBytes::joined)));
+            Record::Append { entries, .. } => {
                 for entry in entries {
-                    self.positions.push_back(*written);
+                    self.entries.push_back((*written, entry.joined()));
                     *written += entry.count() as u64;
                     self.bytes += entry.count() as u64;
                 }
             }
-            Record::Vote(vote) => self.content.vote = Some(vote.clone()),
-            Record::Truncate { .. } => {}
-            Record::Purge { upto, marker } => self.content.purged = Some((*upto, marker.clone())),
-            Record::Committed(hint) => self.content.committed = Some(hint.clone()),
-            Record::Tombstone => self.content = Recovered { tombstone: true, ..Recovered::default() },
+            Record::Vote(vote) => self.values.vote = Some(vote.clone()),
+            Record::Purge { upto, marker } => {
+                self.values.purged = Some((*upto, marker.clone()));
+                self.entries.shrink_to(2 * self.entries.len());
+            }
+            Record::Committed(hint) => self.values.committed = Some(hint.clone()),
+            Record::Truncate { .. } | Record::Tombstone => {}
         }
         Ok(())
+    }
+
+    fn entry(&self, index: u64) -> Option<&Bytes> {
+        let offset = usize::try_from(index.checked_sub(self.extent.live.start)?).ok()?;
+        self.entries.get(offset).map(|(_, entry)| entry)
+    }
+
+    fn recovered(&self) -> Recovered {
+        Recovered {
+            entries: if self.entries.is_empty() { 0..0 } else { self.extent.live.clone() },
+            sizes: self.entries.iter().map(|(_, entry)| entry.len() as u32).collect(),
+            ..self.values.clone()
+        }
+    }
+}
+
+/// The logs of all replicas.
+#[derive(Clone, Default)]
+struct Logs {
+    replicas: BTreeMap<ReplicaKey, Replica>,
+    tombstones: Tombstones<()>,
+    /// Bytes of all entries that were ever added.
+    written: u64,
+}
+
+impl Logs {
+    fn apply(&mut self, key: ReplicaKey, record: &Record) -> io::Result<()> {
+        if *record == Record::Tombstone {
+            self.replicas.remove(&key);
+            self.tombstones.insert(key, ());
+            self.tombstones.forget(|()| true);
+            return Ok(());
+        }
+        if self.tombstones.contains(key) {
+            return Err(Extent::destroyed());
+        }
+        self.replicas.entry(key).or_default().apply(record, &mut self.written)
+    }
+
+    /// As of a log on disk that is compacted as soon as half of it is dead.
+    fn usage(&self) -> LogUsage {
+        let live_bytes = self.replicas.values().map(|replica| replica.bytes).sum();
+        let starts = self.replicas.values().filter_map(|replica| Some(replica.entries.front()?.0));
+        let start = starts.min().unwrap_or(self.written);
+        let limit = start + (self.written - start) / SEGMENTS;
+        let holder = |(&(group, replica), log): (&ReplicaKey, &Replica)| {
+            let last = log.entries.partition_point(|(position, _)| *position <= limit).checked_sub(1)?;
+            Some(Holder { group, replica, upto: log.extent.live.start + last as u64, live_bytes: log.bytes })
+        };
+        let oldest = self.replicas.iter().filter_map(holder).collect();
+        LogUsage { file_bytes: (self.written - start).min(2 * live_bytes), live_bytes, oldest }
     }
 }
 
@@ -97,9 +148,7 @@ struct Waiting {
 
 #[derive(Default)]
 struct Disk {
-    durable: BTreeMap<ReplicaKey, Replica>,
-    /// Bytes of all entries that have ever become durable.
-    written: u64,
+    durable: Logs,
     meta: BTreeMap<String, Bytes>,
     waiting: VecDeque<Waiting>,
     /// Set if the next sync is to fail.
@@ -114,13 +163,7 @@ struct Disk {
     failed: Option<Failed>,
     /// What is on the disk without the page cache. Set only with a planted bug: a sync had failed, and the node started
     /// again without writing the records of that sync again.
-    without_page_cache: Option<BTreeMap<ReplicaKey, Replica>>,
-}
-
-impl Disk {
-    fn apply(&mut self, key: ReplicaKey, record: &Record) -> io::Result<()> {
-        self.durable.entry(key).or_default().apply(record, &mut self.written)
-    }
+    without_page_cache: Option<Logs>,
 }
 
 /// A sync has failed. Until a crash nothing is written and no callback runs.
@@ -209,8 +252,7 @@ impl MemoryLog {
     #[must_use]
     pub fn copy(&self) -> Self {
         let disk = self.disk.lock();
-        let copy =
-            Disk { durable: disk.durable.clone(), written: disk.written, meta: disk.meta.clone(), ..Disk::default() };
+        let copy = Disk { durable: disk.durable.clone(), meta: disk.meta.clone(), ..Disk::default() };
         Self { disk: Mutex::new(copy), immediate: self.immediate, ..Self::immediate() }
     }
 
@@ -277,7 +319,7 @@ impl MemoryLog {
         let batch: Vec<Waiting> = disk.waiting.drain(..count).collect();
         let mut outcomes = Vec::with_capacity(batch.len());
         for Waiting { key, record, done } in batch {
-            outcomes.push((key, disk.apply(key, &record), done));
+            outcomes.push((key, disk.durable.apply(key, &record), done));
         }
         drop(disk);
         for (key, result, done) in outcomes {
@@ -322,14 +364,14 @@ impl MemoryLog {
     /// Damages a durable entry, chosen by the seed. Returns its description, or `None` if there is no entry.
     pub fn inject_bit_rot(&self, seed: u64) -> Option<String> {
         let mut disk = self.disk.lock();
-        let count: usize = disk.durable.values().map(|replica| replica.content.entries.len()).sum();
+        let count: usize = disk.durable.replicas.values().map(|replica| replica.entries.len()).sum();
         let mut nth = StdRng::seed_from_u64(seed).random_range(0..count.max(1));
-        for (key, replica) in &mut disk.durable {
-            if let Some(index) = replica.content.entries.keys().nth(nth) {
-                replica.damaged = Some(*index);
-                return Some(entry_at(*key, *index));
+        for (key, replica) in &mut disk.durable.replicas {
+            if let Some(index) = replica.extent.live.clone().nth(nth) {
+                replica.damaged = Some(index);
+                return Some(entry_at(*key, index));
             }
-            nth -= replica.content.entries.len();
+            nth -= replica.entries.len();
         }
         None
     }
@@ -368,7 +410,7 @@ impl MemoryLog {
         };
         for (key, record) in survivors {
             // A record that cannot follow those before it would have been refused without the crash too.
-            let _ = disk.apply(key, &record);
+            let _ = disk.durable.apply(key, &record);
         }
         drop(disk);
         drop(dones); // After the lock is released: dropping a callback may run any code.
@@ -405,12 +447,30 @@ fn within<'a>(entries: impl Iterator<Item = &'a Bytes>, bytes_max: usize) -> imp
     })
 }
 
+impl EntrySource for MemoryLog {
+    /// Also reads entries that were not synced. Ignores damage: entries written since the node started come from the
+    /// cache.
+    fn read(&self, group: PartitionId, replica: ReplicaId, indexes: Range<u64>, bytes_max: usize, done: OnRead) {
+        let key = (group, replica);
+        let entries = {
+            let disk = self.disk.lock();
+            let mut known = disk.durable.replicas.get(&key).map_or_else(Cow::default, Cow::Borrowed);
+            for waiting in disk.waiting.iter().filter(|waiting| waiting.key == key) {
+                // A refused record changes nothing.
+                let _ = known.to_mut().apply(&waiting.record, &mut 0);
+            }
+            within(indexes.map_while(|index| known.entry(index)), bytes_max).cloned().collect()
+        };
+        done(Ok(entries));
+    }
+}
+
 impl LogEngine for MemoryLog {
     fn submit(&self, group: PartitionId, replica: ReplicaId, record: Record, done: Option<OnDurable>) {
         let key = (group, replica);
         let mut disk = self.disk.lock();
         if self.immediate {
-            let result = disk.apply(key, &record);
+            let result = disk.durable.apply(key, &record);
             drop(disk);
             report(key, result, done);
             return;
@@ -425,36 +485,8 @@ impl LogEngine for MemoryLog {
         self.submitted.notify_one();
     }
 
-    /// Also reads entries that were not synced. Ignores damage: entries written since the node started come from the
-    /// cache.
-    fn read(&self, group: PartitionId, replica: ReplicaId, indexes: Range<u64>, bytes_max: usize, done: OnRead) {
-        let key = (group, replica);
-        let entries = {
-            let disk = self.disk.lock();
-            let mut known = disk.durable.get(&key).map_or_else(Cow::default, Cow::Borrowed);
-            for waiting in disk.waiting.iter().filter(|waiting| waiting.key == key) {
-                // A refused record changes nothing.
-                let _ = known.to_mut().apply(&waiting.record, &mut 0);
-            }
-            let live = indexes.map_while(|index| known.content.entries.get(&index));
-            within(live, bytes_max).cloned().collect()
-        };
-        done(Ok(entries));
-    }
-
-    /// As of a log on disk that is compacted as soon as half of it is dead.
     fn usage(&self) -> LogUsage {
-        let disk = self.disk.lock();
-        let live_bytes = disk.durable.values().map(|replica| replica.bytes).sum();
-        let start = disk.durable.values().filter_map(|replica| replica.positions.front()).min();
-        let start = start.copied().unwrap_or(disk.written);
-        let limit = start + (disk.written - start) / SEGMENTS;
-        let holder = |(&(group, replica), log): (&ReplicaKey, &Replica)| {
-            let last = log.positions.partition_point(|position| *position <= limit).checked_sub(1)?;
-            Some(Holder { group, replica, upto: log.extent.live.start + last as u64, live_bytes: log.bytes })
-        };
-        let oldest = disk.durable.iter().filter_map(holder).collect();
-        LogUsage { file_bytes: (disk.written - start).min(2 * live_bytes), live_bytes, oldest }
+        self.disk.lock().durable.usage()
     }
 
     fn disk_wait(&self) -> DiskWait {
@@ -469,17 +501,19 @@ impl LogEngine for MemoryLog {
     /// A simulated disk returns only the records that were synced.
     fn recover(&self) -> io::Result<BTreeMap<ReplicaKey, Recovered>> {
         let mut disk = self.disk.lock();
-        for replica in disk.durable.values_mut().filter(|_| planted(Bug::DamageTakenForTornTail)) {
+        let Logs { replicas, tombstones, written } = &mut disk.durable;
+        for replica in replicas.values_mut().filter(|_| planted(Bug::DamageTakenForTornTail)) {
             if let Some(from) = replica.damaged.take() {
-                replica.apply(&Record::Truncate { from }, &mut 0)?;
+                replica.apply(&Record::Truncate { from }, written)?;
             }
         }
-        if let Some((key, index)) = disk.durable.iter().find_map(|(key, replica)| Some((*key, replica.damaged?))) {
+        if let Some((key, index)) = replicas.iter().find_map(|(key, replica)| Some((*key, replica.damaged?))) {
             let why = format!("simulated log: damaged: {}", entry_at(key, index));
             return Err(io::Error::new(io::ErrorKind::InvalidData, why));
         }
-        let written = disk.durable.iter().filter(|(_, replica)| replica.content != Recovered::default());
-        Ok(written.map(|(key, replica)| (*key, replica.content.clone())).collect())
+        let found = replicas.iter().map(|(key, replica)| (*key, replica.recovered()));
+        let destroyed = tombstones.keys().map(|key| (key, Recovered::destroyed()));
+        Ok(found.filter(|(_, found)| *found != Recovered::default()).chain(destroyed).collect())
     }
 }
 

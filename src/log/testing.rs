@@ -1,10 +1,16 @@
 //! Records and callbacks for the tests of all engines.
 
-use super::{EntryBytes, OnDurable, Record, ReplicaKey};
+use super::{EntryBytes, EntrySource, LogEngine, OnDurable, Record, Recovered, ReplicaKey};
+use bytes::Bytes;
 use meridian_base::key::{PartitionId, ReplicaId};
 use parking_lot::Mutex;
 use proptest::prelude::*;
-use std::{io, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    io,
+    ops::Range,
+    sync::{Arc, mpsc},
+};
 
 pub(super) const A: ReplicaKey = (PartitionId(1), ReplicaId(1));
 pub(super) const B: ReplicaKey = (PartitionId(1), ReplicaId(2));
@@ -22,6 +28,47 @@ pub(super) fn outcome() -> (Arc<Mutex<Option<io::Result<()>>>>, OnDurable) {
     let result = Arc::new(Mutex::new(None));
     let slot = result.clone();
     (result, Box::new(move |outcome| *slot.lock() = Some(outcome)))
+}
+
+/// Reads entries, and waits for them.
+pub(super) fn read(log: &dyn EntrySource, key: ReplicaKey, indexes: Range<u64>, bytes_max: usize) -> Vec<Bytes> {
+    let (sender, receiver) = mpsc::sync_channel(1);
+    let done = move |entries| drop(sender.send(entries));
+    log.read(key.0, key.1, indexes, bytes_max, Box::new(done));
+    receiver.recv().unwrap().unwrap()
+}
+
+/// All that a log has of a replica.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(super) struct Content {
+    pub(super) vote: Option<Bytes>,
+    pub(super) committed: Option<Bytes>,
+    pub(super) purged: Option<(u64, Bytes)>,
+    pub(super) entries: BTreeMap<u64, Bytes>,
+    pub(super) tombstone: bool,
+}
+
+pub(super) type Contents = BTreeMap<ReplicaKey, Content>;
+
+/// Reads all entries of the replicas that were `found`.
+pub(super) fn contents_of(log: &dyn EntrySource, found: BTreeMap<ReplicaKey, Recovered>) -> Contents {
+    let content = |(key, found)| {
+        let Recovered { vote, committed, purged, entries: mut indexes, sizes, tombstone } = found;
+        let mut entries = BTreeMap::new();
+        while !indexes.is_empty() {
+            let piece = read(log, key, indexes.clone(), usize::MAX);
+            assert!(!piece.is_empty(), "{key:?} lacks the first of {indexes:?}");
+            entries.extend(piece.into_iter().map(|entry| (indexes.next().unwrap(), entry)));
+        }
+        assert_eq!(sizes.len(), entries.len());
+        (key, Content { vote, committed, purged, entries, tombstone })
+    };
+    found.into_iter().map(content).collect()
+}
+
+/// All that a log has.
+pub(super) fn contents(log: &dyn LogEngine) -> Contents {
+    contents_of(log, log.recover().unwrap())
 }
 
 /// Records for two replicas. Most of them can follow those before them, and some must be refused.

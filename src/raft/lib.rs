@@ -63,7 +63,6 @@ pub use replica::{
     seed::{SEED_AT, Seed, lacks_first_snapshot, seed, seed_log},
     snapshot_rule::Room,
 };
-pub use storage::unload::unload_long_logs;
 pub use storage::{
     intake::Incoming,
     machine::{LogPosition, Machine, Restorer},

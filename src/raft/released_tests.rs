@@ -12,12 +12,12 @@ use crate::{
 use bytes::Bytes;
 use meridian_base::key::DRIVER;
 use meridian_log::{
-    LogEngine as _,
+    EntrySource as _, LogEngine as _,
     segments::{SegmentLog, SegmentOptions},
 };
 use meridian_placement::{Command, Map, State};
 use meridian_transport::Kind;
-use std::fs;
+use std::{fs, sync::mpsc};
 
 /// Decodes and encodes the requests of one kind.
 fn requests(kind: Kind, again: impl Fn(messages::Address, RaftDecoder) -> Bytes) {
@@ -105,11 +105,14 @@ fn replay(release: &str) {
     }
     let log = SegmentLog::open(dir.path(), SegmentOptions::default()).unwrap();
     let recovered = log.recover().unwrap();
-    let (_, found) = recovered.iter().find(|((group, _), _)| *group == DRIVER).unwrap();
+    let ((_, replica), found) = recovered.iter().find(|((group, _), _)| *group == DRIVER).unwrap();
     assert_eq!(found.purged, None, "the log is whole");
     let mut state = State::default();
     let mut commands = 0;
-    for bytes in found.entries.values() {
+    for index in found.entries.clone() {
+        let (sender, read) = mpsc::channel();
+        log.read(DRIVER, *replica, index..index + 1, 0, Box::new(move |entries| sender.send(entries).unwrap()));
+        let bytes = &read.recv().unwrap().unwrap()[0];
         let entry = codec::decode_entry(bytes).unwrap();
         assert_eq!(codec::encode_entry(&entry).joined(), *bytes);
         if let Payload::Normal(bytes) = entry.payload {

@@ -441,8 +441,7 @@ impl World {
         let machine = machines.entry(n).or_insert_with(new);
         assert!(machine.life.is_none() && !machine.crashing, "node {n} runs already");
         machine.check_files(n, &map)?;
-        let mut recovered = machine.files.log.recover()?;
-        meridian_raft::unload_long_logs(recovered.values_mut(), 0);
+        let recovered = machine.files.log.recover()?;
         if let Err(full) = machine.files.log.put_meta("map", map.encode()) {
             // A real process would have ended itself now.
             machine.files.log.crash(Lose::All);

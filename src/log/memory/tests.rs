@@ -1,7 +1,7 @@
 //! The log in memory: which records a crash loses, and the faults of the simulated disk.
 
 use super::{
-    super::testing::{A, B, append, outcome, records},
+    super::testing::{A, B, append, contents, outcome, records},
     *,
 };
 use proptest::prelude::*;
@@ -22,7 +22,7 @@ fn an_immediate_log_answers_at_once_and_refuses_gaps() {
     put(Record::Truncate { from: 2 }).unwrap();
     put(append(2, 2)).unwrap();
     put(Record::Purge { upto: 0, marker: "m0".into() }).unwrap();
-    let found = log.recover().unwrap().remove(&A).unwrap();
+    let found = contents(&log).remove(&A).unwrap();
     assert_eq!(found.entries.keys().copied().collect::<Vec<_>>(), [1, 2, 3]);
     assert_eq!(found.purged, Some((0, "m0".into())));
     put(Record::Purge { upto: 9, marker: "m9".into() }).unwrap();
@@ -32,7 +32,7 @@ fn an_immediate_log_answers_at_once_and_refuses_gaps() {
     put(Record::Tombstone).unwrap();
     put(Record::Tombstone).unwrap();
     assert!(put(Record::Vote("v".into())).is_err(), "destroyed");
-    assert_eq!(log.recover().unwrap()[&A], Recovered { tombstone: true, ..Recovered::default() });
+    assert_eq!(log.recover().unwrap()[&A], Recovered::destroyed());
 }
 
 #[test]
@@ -48,7 +48,7 @@ fn a_simulated_disk_acknowledges_synced_records_and_loses_others_in_a_crash() {
     log.crash(Lose::All);
     assert!(second.lock().is_none() && Arc::strong_count(&second) == 1, "dropped, not run");
     log.sync();
-    assert_eq!(log.recover().unwrap()[&A].entries.len(), 2);
+    assert_eq!(log.recover().unwrap()[&A].sizes.len(), 2);
 }
 
 #[test]
@@ -65,10 +65,10 @@ fn after_a_failed_sync_nothing_is_acknowledged_or_written_until_a_crash() {
         log.submit(A.0, A.1, append(3, 2), Some(done));
         log.sync();
         assert!(failed.lock().is_none() && later.lock().is_none());
-        assert_eq!(log.recover().unwrap()[&A].entries.len(), 1);
+        assert_eq!(log.recover().unwrap()[&A].sizes.len(), 1);
         log.crash(Lose::Tail { seed: 1 });
         assert!(Arc::strong_count(&failed) == 1 && Arc::strong_count(&later) == 1, "dropped, not run");
-        assert_eq!(log.recover().unwrap()[&A].entries.len(), expected, "{left:?}");
+        assert_eq!(log.recover().unwrap()[&A].sizes.len(), expected, "{left:?}");
         let (result, done) = outcome();
         log.submit(A.0, A.1, append(expected as u64, 1), Some(done));
         log.sync();
@@ -138,7 +138,7 @@ fn a_damaged_entry_is_named_until_it_is_removed() {
     }
     log.submit(A.0, A.1, append(4, 1), None);
     log.sync();
-    assert_eq!(log.recover().unwrap()[&A].entries.len(), 1);
+    assert_eq!(log.recover().unwrap()[&A].sizes.len(), 1);
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn a_torn_append_leaves_its_first_entries() {
         log.submit(A.0, A.1, append(3, 3), None);
         log.crash(Lose::Torn { seed });
         let found = log.recover().unwrap();
-        sizes.insert(found.get(&A).map_or(0, |found| found.entries.len()));
+        sizes.insert(found.get(&A).map_or(0, |found| found.sizes.len()));
     }
     assert_eq!(sizes.into_iter().collect::<Vec<_>>(), [0, 1, 2, 3, 4, 5, 6]);
 }
@@ -182,6 +182,33 @@ fn meta_survives_a_crash() {
     assert_eq!(log.get_meta("other").unwrap(), None);
 }
 
+#[test]
+fn the_oldest_quarter_of_the_log_stands_for_its_oldest_segment() {
+    let log = MemoryLog::immediate();
+    let holder = |(group, replica), upto, live_bytes| Holder { group, replica, upto, live_bytes };
+    assert_eq!(log.usage(), LogUsage::default());
+    // Each entry has three bytes.
+    log.submit(A.0, A.1, append(10, 2), None);
+    log.submit(B.0, B.1, append(10, 38), None);
+    let oldest = vec![holder(A, 11, 6), holder(B, 18, 114)];
+    assert_eq!(log.usage(), LogUsage { file_bytes: 120, live_bytes: 120, oldest });
+    log.submit(B.0, B.1, Record::Purge { upto: 18, marker: "m".into() }, None);
+    assert_eq!(log.usage(), LogUsage { file_bytes: 120, live_bytes: 93, oldest: vec![holder(A, 11, 6)] });
+    log.submit(A.0, A.1, Record::Tombstone, None);
+    assert_eq!(log.usage(), LogUsage { file_bytes: 87, live_bytes: 87, oldest: vec![holder(B, 26, 87)] });
+}
+
+#[test]
+fn only_the_youngest_tombstones_are_kept() {
+    let log = MemoryLog::immediate();
+    let kept = crate::TOMBSTONES_KEPT as u64;
+    for id in 0..2 * kept {
+        log.submit(A.0, ReplicaId(id), append(0, 1), None);
+        log.submit(A.0, ReplicaId(id), Record::Tombstone, None);
+    }
+    assert!(log.recover().unwrap().into_keys().map(|(_, replica)| replica.0).eq(kept..2 * kept));
+}
+
 proptest! {
     /// After a crash the logs are those after some first part of all records. This part contains all synced records.
     #[test]
@@ -197,22 +224,21 @@ proptest! {
             }
         }
         log.crash(if all { Lose::All } else { Lose::Tail { seed } });
-        let found = log.recover().unwrap();
-        let found = [A, B].map(|key| found.get(&key).cloned().unwrap_or_default());
-        let mut model = [Replica::default(), Replica::default()];
+        let found = contents(&log);
+        let model = MemoryLog::immediate();
         let mut possible = Vec::new();
-        for (n, (at, record)) in script.iter().enumerate() {
+        for (n, (key, record)) in script.iter().enumerate() {
             if n >= synced {
-                possible.push(model.clone().map(|replica| replica.content));
+                possible.push(contents(&model));
             }
-            let _ = model[usize::from(*at == B)].apply(record, &mut 0);
+            model.submit(key.0, key.1, record.clone(), None);
         }
-        possible.push(model.map(|replica| replica.content));
+        possible.push(contents(&model));
         if all {
             prop_assert_eq!(&found, &possible[0]);
         }
         prop_assert!(possible.contains(&found));
-        for found in found {
+        for found in found.values() {
             prop_assert!(found.entries.keys().zip(found.entries.keys().skip(1)).all(|(a, b)| a + 1 == *b));
             if let (Some((purged, _)), Some((first, _))) = (&found.purged, found.entries.first_key_value()) {
                 prop_assert_eq!(*first, purged + 1);

@@ -17,12 +17,16 @@
 //! Old releases ignore the file. If one of them writes frames, the number in the file is too low, so the next start
 //! takes the log for one that was not closed. That is safe.
 
-use super::read::{LogOnDisk, SegmentBytes, path_of};
+use super::{
+    frame::HEAD_BYTES,
+    read::LogOnDisk,
+    scan::{Scan, path_of},
+};
 use crate::reserve::{Reserve, is_full};
 use meridian_base::plant::{Bug, planted};
 use std::{
     fs::{self, File},
-    io,
+    io::{self, Write as _},
     os::unix::fs::FileExt as _,
     path::Path,
 };
@@ -32,6 +36,9 @@ const CLOSED_FILE: &str = "CLOSED";
 
 /// Room that a file system may need besides that for the copy of a segment.
 const MARGIN_BYTES: u64 = 1 << 20;
+
+/// A segment is written again in pieces of about this many bytes.
+const PIECE_BYTES: usize = if cfg!(test) { 200 } else { 1 << 20 };
 
 fn statement(log: u64, next: u64) -> String {
     format!("log {log:016x} was closed before frame {next}\n")
@@ -55,7 +62,7 @@ pub(super) fn is_closed(dir: &Path, found: &LogOnDisk) -> bool {
     content.is_ok_and(|content| content == statement(found.id, found.next).as_bytes()) || planted(Bug::PageCacheTrusted)
 }
 
-/// Replaces the files of these segments by new ones with the same content. `spare` is the temporary name of the new
+/// Replaces the files at the end of the log by new ones with the same frames. `spare` is the temporary name of the new
 /// files.
 ///
 /// # Errors
@@ -63,18 +70,18 @@ pub(super) fn is_closed(dir: &Path, found: &LogOnDisk) -> bool {
 pub(super) fn write_again(
     dir: &Path,
     dir_handle: &File,
-    segments: &[SegmentBytes],
+    found: &LogOnDisk,
     spare: &Path,
     reserve: Option<&Reserve>,
 ) -> io::Result<()> {
-    for segment in segments {
-        let (path, bytes) = (path_of(dir, segment.number), segment.bytes.len());
+    for (segment, bytes) in found.maybe_unsynced() {
+        let path = path_of(dir, segment);
         let write = || {
             let file = File::create_new(spare)?;
-            let written = reserve.map_or_else(
-                || file.write_all_at(&segment.bytes, 0),
-                |reserve| reserve.write_at(&file, &segment.bytes, 0),
-            );
+            let written = read_pieces(dir, segment, bytes, |piece, offset| match reserve {
+                Some(reserve) => reserve.write_at(&file, piece, offset),
+                None => file.write_all_at(piece, offset),
+            });
             written
                 .and_then(|()| file.sync_all())
                 .and_then(|()| fs::rename(spare, &path))
@@ -83,14 +90,14 @@ pub(super) fn write_again(
         let mut written = write();
         if let Some(reserve) = reserve {
             // First what the copy should need, then the whole reserve.
-            for room in [bytes as u64 + MARGIN_BYTES, u64::MAX / 2] {
+            for room in [bytes + MARGIN_BYTES, u64::MAX / 2] {
                 if written.as_ref().is_err_and(is_full) {
                     written = reserve.release(room).and_then(|()| write());
                 }
             }
             if written.as_ref().is_err_and(is_full)
                 && reserve.is_overdrawn()
-                && is_on_disk(&path, &segment.bytes).unwrap_or(false)
+                && read_whole(dir, segment, bytes).and_then(|whole| is_on_disk(&path, &whole)).unwrap_or(false)
             {
                 continue;
             }
@@ -101,6 +108,42 @@ pub(super) fn write_again(
         })?;
     }
     dir_handle.sync_all()
+}
+
+/// Passes the bytes of a segment up to `end` to `take`, in pieces with their offsets.
+///
+/// Verifies each frame again: since the scan, the kernel may have dropped the pages of a failed sync.
+fn read_pieces(
+    dir: &Path,
+    segment: u64,
+    end: u64,
+    mut take: impl FnMut(&[u8], u64) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut scan = Scan::open(dir, segment)?;
+    let changed = || io::Error::other("it has changed since it was read; start the node again");
+    let head = scan.head()?.map_err(|_why| changed())?;
+    let mut piece = head.encode();
+    let mut offset = HEAD_BYTES as u64;
+    let mut number = head.first;
+    while offset < end {
+        let (_, frame) = scan.frame(head.id, number, offset)?.ok_or_else(changed)?;
+        if piece.len() + frame.len() > PIECE_BYTES {
+            take(&piece, offset - piece.len() as u64)?;
+            piece.clear();
+            take(frame, offset)?;
+        } else {
+            piece.extend_from_slice(frame);
+        }
+        offset += frame.len() as u64;
+        number += 1;
+    }
+    take(&piece, offset - piece.len() as u64)
+}
+
+fn read_whole(dir: &Path, segment: u64, end: u64) -> io::Result<Vec<u8>> {
+    let mut whole = Vec::new();
+    let read = read_pieces(dir, segment, end, |piece, _| whole.write_all(piece));
+    read.map(|()| whole)
 }
 
 /// Syncs the file, and returns whether it begins with `expected` on the disk itself.

@@ -6,7 +6,7 @@
 //! grow, it grows by many zeros at once, so that this happens rarely.
 //!
 //! A new log has no old segments. It makes spare files of zeros, but only while nobody writes to the log. Otherwise
-//! this would delay writes by more than it saves.
+//! this would delay writes by more than it saves. A log that is hardly written to gives its spare files back; see `writer/rest`.
 //!
 //! On an [overdrawn](crate::reserve) disk no file can grow. There a segment ends early when its file is full, and the next
 //! one is written over a piece of the reserve.
@@ -27,7 +27,9 @@ use super::{
     closed,
     frame::{self, END_BYTES, HEAD_BYTES, SegmentHead},
     index::Location,
-    read::{self, LogOnDisk, corrupt, path_of},
+    progress::ScanProgress,
+    read::{self, LogOnDisk},
+    scan::{self, corrupt, path_of},
     sync_times::SyncTimes,
     synced_end::SyncedEnd,
 };
@@ -82,7 +84,7 @@ pub(super) struct Files {
     offset: u64,
     /// Size of its file.
     size: u64,
-    /// All segments, with the number of the first frame of each.
+    /// All segments, with the offset at which the frames of each end. For the current one, see `offset`.
     pub(super) segments: BTreeMap<u64, u64>,
     /// The oldest segment that is needed. The next frame will say so.
     pub(super) oldest: u64,
@@ -90,6 +92,8 @@ pub(super) struct Files {
     oldest_written: u64,
     /// At most [`SPARES_MAX`].
     spares: Vec<PathBuf>,
+    /// How many of them the log has use for.
+    pub(super) spares_max: usize,
     /// The spare file that is being made, and its size so far.
     growing: Option<(PathBuf, u64)>,
     /// Set when a spare file could not be made or was given up, until a segment is freed.
@@ -123,7 +127,7 @@ impl Files {
     ) -> io::Result<(Self, LogOnDisk)> {
         let dir_handle = File::open(dir)?;
         remove_spares(dir, reserve.as_deref())?;
-        let mut segments = read::segments(dir)?;
+        let mut segments = scan::segments(dir)?;
         let begun = lock.metadata()?.len() > 0;
         let is_new = segments.is_empty() && !begun;
         if is_new {
@@ -135,8 +139,7 @@ impl Files {
             }
             segments.push(1);
         }
-        let mut found = found.map_or_else(|| read::load(dir, &segments, &Default::default()), Ok)?;
-        let maybe_unsynced = std::mem::take(&mut found.maybe_unsynced);
+        let found = found.map_or_else(|| read::load(dir, &segments, &ScanProgress::default()), Ok)?;
         if !begun {
             lock.write_all_at(LOCK_CONTENT, 0)?;
             lock.sync_all()?;
@@ -146,9 +149,8 @@ impl Files {
             dir_handle.sync_all()?;
         }
         if !is_new && !closed::is_closed(dir, &found) {
-            closed::write_again(dir, &dir_handle, &maybe_unsynced, &dir.join(SPARE_FILE), reserve.as_deref())?;
+            closed::write_again(dir, &dir_handle, &found, &dir.join(SPARE_FILE), reserve.as_deref())?;
         }
-        drop(maybe_unsynced);
         let last = *found.segments.last_key_value().ok_or_else(|| corrupt(dir, "it has no segment"))?.0;
         let current = File::options().write(true).open(path_of(dir, last))?;
         if current.metadata()?.len() > found.end {
@@ -167,6 +169,7 @@ impl Files {
             oldest: found.oldest.max(1),
             oldest_written: found.oldest.max(1),
             spares: Vec::new(),
+            spares_max: SPARES_MAX,
             growing: None,
             spare_failed: false,
             is_scarce: false,
@@ -222,9 +225,14 @@ impl Files {
         self.offset
     }
 
-    /// Where frame `number` will be. It must be the next one.
-    pub(super) const fn next_location(&self, number: u64) -> Location {
-        Location { frame: number, offset: self.offset }
+    /// Bytes of the frames in the segments from `first` on.
+    pub(super) fn bytes_from(&self, first: u64) -> u64 {
+        self.segments.range(first..self.last()).map(|(_, end)| end).sum::<u64>() + self.offset
+    }
+
+    /// Where the next frame will be.
+    pub(super) fn next_location(&self) -> Location {
+        Location { segment: self.last(), offset: self.offset }
     }
 
     /// Writes a frame, and waits until it is on the disk. Returns false instead if the segment cannot grow: then a spare
@@ -293,6 +301,24 @@ impl Files {
         self.reserve.as_ref().is_some_and(|reserve| reserve.is_short_of(segment_bytes.saturating_sub(self.offset)))
     }
 
+    /// Whether the disk has room for this many bytes, and gives freed blocks back.
+    pub(super) fn has_room_for(&self, bytes: u64) -> bool {
+        self.reserve.as_ref().is_none_or(|reserve| !reserve.is_short_of(bytes) && !reserve.is_overdrawn())
+    }
+
+    /// Shortens the file of the current segment, if it was a spare file. A start reads it to its end.
+    pub(super) fn trim(&mut self) -> io::Result<()> {
+        let size = self.offset + GROWTH_BYTES as u64;
+        if size < self.size && self.has_room_for(0) {
+            self.ensure_whole()?;
+            #[cfg(test)]
+            self.trace.set_len(&path_of(&self.dir, self.last()), size);
+            self.current.set_len(size)?;
+            self.size = size;
+        }
+        Ok(())
+    }
+
     /// Whether compaction may copy `bytes` in order to free the oldest segment. On an overdrawn disk, the copies must fit
     /// into the reserve, and must be worth their room.
     pub(super) fn may_copy(&self, bytes: u64) -> bool {
@@ -322,9 +348,27 @@ impl Files {
     /// Removes the spare files.
     pub(super) fn give_up_spares(&mut self) {
         for path in self.spares.drain(..).chain(self.growing.take().map(|(path, _)| path)) {
+            #[cfg(test)]
+            self.trace.remove(&path);
             discard(&path, self.reserve.as_deref());
         }
         self.spare_failed = true;
+    }
+
+    /// Whether the log has more spare files than it has use for.
+    pub(super) fn has_surplus(&self) -> bool {
+        self.spares.len() + usize::from(self.growing.is_some()) > self.spares_max
+    }
+
+    /// Removes one spare file, if there are too many.
+    pub(super) fn remove_surplus(&mut self) {
+        if self.has_surplus()
+            && let Some(path) = self.growing.take().map(|(path, _)| path).or_else(|| self.spares.pop())
+        {
+            #[cfg(test)]
+            self.trace.remove(&path);
+            discard(&path, self.reserve.as_deref());
+        }
     }
 
     /// Ends the current segment with an end frame, which gets this `number`, and begins the next one.
@@ -358,8 +402,11 @@ impl Files {
             inventory.add(&ended, self.offset + end.len() as u64);
             inventory.add_open(path_of(&self.dir, head.segment), &next)?;
         }
-        (self.size, self.current, self.offset) = (next.metadata()?.len(), next, HEAD_BYTES as u64);
-        self.segments.insert(head.segment, head.first);
+        self.segments.insert(self.last(), self.offset + END_BYTES);
+        self.size = next.metadata()?.len();
+        self.current = next;
+        self.offset = HEAD_BYTES as u64;
+        self.segments.insert(head.segment, self.offset);
         Ok(())
     }
 
@@ -368,7 +415,8 @@ impl Files {
         let segments = self.segments.len();
         let grows = !self.is_scarce && (segments > 1 || self.offset >= SPARES_FROM_BYTES.min(segment_bytes));
         // A log with few segments gets few spare files, because most logs never become long.
-        grows && !self.spare_failed && self.spares.len() < segments.min(SPARES_SEGMENTS_MAX.saturating_sub(segments))
+        let wanted = segments.min(SPARES_SEGMENTS_MAX.saturating_sub(segments)).min(self.spares_max);
+        grows && !self.spare_failed && self.spares.len() < wanted
     }
 
     /// Makes a spare file a little longer. Returns how long to wait before the next step, so that others can use the
@@ -418,6 +466,7 @@ impl Files {
             if self.is_scarce {
                 self.give_up_spares();
             }
+            self.remove_surplus();
         }
         Ok(())
     }

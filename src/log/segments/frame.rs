@@ -16,12 +16,19 @@ use meridian_base::{
     codec::{DecodeError, Reader},
     key::{PartitionId, ReplicaId},
 };
+use std::ops::Range;
 
 /// Bytes of the head of a segment, and of the head of a frame.
 pub(super) const HEAD_BYTES: usize = 40;
 
 /// Bytes of the frame that ends a segment: a head, and an item with kind, group and replica.
 pub(super) const END_BYTES: u64 = HEAD_BYTES as u64 + 1 + 8 + 8;
+
+/// Bytes of an append without its entries: kind, group, replica, first index and number of entries.
+pub(super) const APPEND_HEAD_BYTES: u64 = 1 + 4 * 8;
+
+/// Bytes before each entry of an append: its length.
+pub(super) const ENTRY_HEAD_BYTES: u64 = 8;
 
 const MAGIC: [u8; 8] = *b"MRDNLOG\n";
 const FORMAT: u32 = 1;
@@ -223,12 +230,14 @@ fn put_bytes(frame: &mut Vec<u8>, bytes: &[u8]) {
     frame.extend_from_slice(bytes);
 }
 
-/// The items of a payload, in order. `None` if it cannot be decoded.
-pub(super) fn items(payload: &[u8]) -> Option<Vec<Item<'_>>> {
+/// The items of a payload, in order, each with its place in it. `None` if it cannot be decoded.
+pub(super) fn items(payload: &[u8]) -> Option<Vec<(Item<'_>, Range<usize>)>> {
     let mut rest = Reader::new(payload);
     let mut items = Vec::new();
     while rest.left() > 0 {
-        items.push(read_item(&mut rest).ok()?);
+        let start = rest.at();
+        let item = read_item(&mut rest).ok()?;
+        items.push((item, start..rest.at()));
     }
     Some(items)
 }

@@ -2,7 +2,7 @@
 
 use super::{
     frame::{self, HEAD_BYTES, SegmentHead},
-    read,
+    read, scan,
 };
 use std::{fs, path::Path};
 
@@ -26,7 +26,7 @@ pub fn segment(dir: &Path, data: &[u8]) {
     } else {
         bytes.extend_from_slice(rest);
     }
-    fs::write(read::path_of(dir, 1), &bytes).expect("a file can be written");
+    fs::write(scan::path_of(dir, 1), &bytes).expect("a file can be written");
     if let Ok(found) = read::load(dir, &[1], &Default::default()) {
         assert!(found.end <= bytes.len() as u64, "the log ends within its file");
     }

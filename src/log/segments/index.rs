@@ -1,26 +1,26 @@
 //! Where in the log the live entries and the other values of a replica are.
 //!
-//! The writer needs this to read entries again, and to find out which segments are still needed. Pure.
+//! This is needed to read entries again, and to find out which segments are still needed. Pure.
 //!
-//! After single puts, a replica has a [`Run`] for each entry, and so perhaps millions. Therefore no operation visits all
-//! runs. They are grouped into a few [`Stretch`]es, within which indexes and frames both ascend. A search finds a run by its
-//! index or by its frame, and the oldest frame of a replica is the first one of some stretch.
+//! After single puts, a replica has a [`Run`] for each entry, and so perhaps millions. Therefore no write visits all
+//! runs. They are grouped into a few [`Stretch`]es, within which indexes and locations both ascend. A search finds a run by its
+//! index or by its segment, and the oldest record of a replica is the first one of some stretch.
 //!
-//! For example, entries 1 to 9 have the frames 1 to 9, which is one stretch. Compaction copies entries 1 to 3 into frame 20.
+//! For example, entries 1 to 9 have a record each, which is one stretch. Compaction copies entries 1 to 3 into one new record.
 //! They are now one run and a stretch of their own. Entries that are copied later move to the end of that stretch.
 //!
 //! Invariants:
 //! * every live entry belongs to exactly one [`Run`], and runs and stretches are in the order of their indexes;
-//! * no stretch is empty, and the frames of its runs ascend;
-//! * the index is what recovery would find if it read all frames written so far.
+//! * no stretch is empty or has a gap, and the locations of its runs ascend;
+//! * there are gaps between stretches only during a scan, which meets copied entries after newer ones.
 
-use super::super::{EntryBytes, Record, extent::Extent};
+use super::{
+    super::{Record, Recovered, extent::Extent},
+    frame::{APPEND_HEAD_BYTES, ENTRY_HEAD_BYTES},
+};
 use bytes::Bytes;
 use meridian_base::hard_invariant;
-use std::{
-    collections::{BTreeMap, VecDeque},
-    ops::Range,
-};
+use std::{collections::VecDeque, io, iter, ops::Range};
 
 /// Most runs in a stretch. The memory of a longer one would take too long to grow.
 const STRETCH_RUNS_MAX: usize = 4_096;
@@ -31,17 +31,33 @@ thread_local! {
     pub(super) static STEPS: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
 }
 
-/// Where a frame is: its number, and its offset in its segment.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+/// A place in the log. Later places are greater.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(super) struct Location {
-    pub(super) frame: u64,
+    pub(super) segment: u64,
     pub(super) offset: u64,
 }
 
-/// A small value that replaces the one before it, such as a vote, and the number of the frame that holds it.
+/// An append in a segment.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct StoredRecord {
+    pub(super) at: Location,
+    pub(super) len: u32,
+    /// Only in memory. The file has one checksum for the whole frame.
+    pub(super) crc: u32,
+}
+
+impl StoredRecord {
+    /// The offset after it.
+    pub(super) fn end(&self) -> u64 {
+        self.at.offset + u64::from(self.len)
+    }
+}
+
+/// A small value that replaces the one before it, such as a vote, and the segment that holds it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct SmallValue {
-    pub(super) frame: u64,
+    pub(super) segment: u64,
     pub(super) value: Bytes,
 }
 
@@ -52,32 +68,46 @@ pub(super) struct SmallValues {
     pub(super) committed: Option<SmallValue>,
     /// The last purged index, and its marker.
     pub(super) purged: Option<(u64, SmallValue)>,
-    /// Number of the frame with the tombstone.
-    pub(super) tombstone: Option<u64>,
 }
 
 impl SmallValues {
-    /// The oldest frame that holds one of them.
-    pub(super) fn oldest_frame(&self) -> Option<u64> {
+    /// The oldest segment that holds one of them.
+    pub(super) fn oldest_segment(&self) -> Option<u64> {
         let values = [self.vote.as_ref(), self.committed.as_ref(), self.purged.as_ref().map(|(_, marker)| marker)];
-        values.into_iter().flatten().map(|value| value.frame).chain(self.tombstone).min()
+        values.into_iter().flatten().map(|value| value.segment).min()
     }
 }
 
-/// Live entries with successive indexes that one frame holds.
+/// The live entries of one record. Their indexes are successive.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Run {
     pub(super) indexes: Range<u64>,
-    pub(super) location: Location,
+    pub(super) record: StoredRecord,
     /// Bytes of the entries. If some were removed from the run, it is an estimate. That is good enough, because it only
-    /// decides how many segments the log may have.
-    bytes: u64,
+    /// decides how much is read or kept.
+    pub(super) bytes: u64,
 }
 
 impl Run {
+    /// All entries of an encoded append, which is at `at`.
+    pub(super) fn of(indexes: Range<u64>, at: Location, record: &[u8]) -> Self {
+        let len = u32::try_from(record.len()).expect("a record is far below 4 GiB");
+        let bytes = u64::from(len) - APPEND_HEAD_BYTES - (indexes.end - indexes.start) * ENTRY_HEAD_BYTES;
+        Self { indexes, record: StoredRecord { at, len, crc: crc32fast::hash(record) }, bytes }
+    }
+
+    pub(super) const fn count(&self) -> u64 {
+        self.indexes.end - self.indexes.start
+    }
+
+    /// Some of its entries.
+    pub(super) fn part(&self, indexes: Range<u64>) -> Self {
+        Self { bytes: self.bytes_of(indexes.end - indexes.start), indexes, record: self.record }
+    }
+
     /// About how many bytes this many of its entries have.
-    fn bytes_of(&self, entries: u64) -> u64 {
-        self.bytes * entries / (self.indexes.end - self.indexes.start)
+    const fn bytes_of(&self, entries: u64) -> u64 {
+        self.bytes * entries / self.count()
     }
 }
 
@@ -90,11 +120,11 @@ struct Border {
     bytes: u64,
 }
 
-/// Successive runs whose frames ascend.
-#[derive(Debug)]
+/// Successive runs whose locations ascend.
+#[derive(Clone, Debug)]
 struct Stretch {
-    /// Where each run begins, and its frame. A run ends where the next one begins.
-    starts: VecDeque<(Border, Location)>,
+    /// Where each run begins, and its record. A run ends where the next one begins.
+    starts: VecDeque<(Border, StoredRecord)>,
     end: Border,
 }
 
@@ -102,7 +132,7 @@ impl Stretch {
     fn new(run: &Run) -> Self {
         let start = Border { index: run.indexes.start, bytes: 0 };
         let end = Border { index: run.indexes.end, bytes: run.bytes };
-        Self { starts: VecDeque::from([(start, run.location)]), end }
+        Self { starts: VecDeque::from([(start, run.record)]), end }
     }
 
     /// Where the run at this position begins, or else where the stretch ends.
@@ -115,7 +145,19 @@ impl Stretch {
     fn run(&self, position: usize) -> Run {
         let start = self.border(position);
         let end = self.border(position + 1);
-        Run { indexes: start.index..end.index, location: self.starts[position].1, bytes: end.bytes - start.bytes }
+        Run { indexes: start.index..end.index, record: self.starts[position].1, bytes: end.bytes - start.bytes }
+    }
+
+    fn runs_from(&self, position: usize) -> impl Iterator<Item = Run> {
+        (position..self.starts.len()).map(|position| self.run(position))
+    }
+
+    fn first_index(&self) -> u64 {
+        self.starts[0].0.index
+    }
+
+    fn oldest_segment(&self) -> u64 {
+        self.starts[0].1.at.segment
     }
 
     /// Position of the run that has this index, or of the nearest one.
@@ -123,16 +165,18 @@ impl Stretch {
         self.starts.partition_point(|(start, _)| start.index <= index).saturating_sub(1)
     }
 
-    /// Adds the next run, and joins it with the last one if they share a frame. Returns false if it needs another stretch.
+    /// Number of runs in segments before `limit`.
+    fn runs_before(&self, limit: u64) -> usize {
+        self.starts.partition_point(|(_, record)| record.at.segment < limit)
+    }
+
+    /// Adds a run of the newest record. Returns false if it needs another stretch.
     fn push(&mut self, run: &Run) -> bool {
-        hard_invariant!(self.end.index == run.indexes.start, "runs are in the order of indexes, without a gap");
-        let last = self.run(self.starts.len() - 1).location;
-        if last != run.location {
-            if last.frame > run.location.frame || self.starts.len() == STRETCH_RUNS_MAX {
-                return false;
-            }
-            self.starts.push_back((self.end, run.location));
+        let ascends = self.starts.back().is_some_and(|(_, last)| last.at < run.record.at);
+        if !ascends || self.end.index != run.indexes.start || self.starts.len() == STRETCH_RUNS_MAX {
+            return false;
         }
+        self.starts.push_back((self.end, run.record));
         self.end = Border { index: run.indexes.end, bytes: self.end.bytes + run.bytes };
         true
     }
@@ -140,17 +184,17 @@ impl Stretch {
     /// Removes the entries before `index`. Some must be left.
     fn purge_before(&mut self, index: u64) {
         self.starts.drain(..self.position_of(index));
+        if self.starts.len() < self.starts.capacity() / 4 {
+            self.starts.shrink_to(2 * self.starts.len());
+        }
         let first = self.run(0);
         let (start, _) = &mut self.starts[0];
         start.bytes += first.bytes_of(index.saturating_sub(start.index));
         start.index = start.index.max(index);
     }
 
-    /// Removes the entries from `index` on. Some must be left.
+    /// Removes the entries from `index` on. Some must be removed, and some left.
     fn truncate_from(&mut self, index: u64) {
-        if index >= self.end.index {
-            return;
-        }
         let position = self.position_of(index - 1);
         let last = self.run(position);
         let bytes = self.border(position + 1).bytes - last.bytes_of(last.indexes.end - index);
@@ -158,87 +202,114 @@ impl Stretch {
         self.end = Border { index, bytes };
     }
 
-    /// Bytes of the entries in frames before `limit`.
+    /// Bytes that the entries in segments before `limit` take there, with their heads.
     fn bytes_before(&self, limit: u64) -> u64 {
-        let position = self.starts.partition_point(|(_, location)| location.frame < limit);
-        self.border(position).bytes - self.border(0).bytes
+        let runs = self.runs_before(limit);
+        let start = self.border(0);
+        let end = self.border(runs);
+        end.bytes - start.bytes + (end.index - start.index) * ENTRY_HEAD_BYTES + runs as u64 * APPEND_HEAD_BYTES
     }
 }
 
 /// The index of one replica.
 #[derive(Debug, Default)]
 pub(super) struct ReplicaIndex {
-    pub(super) extent: Extent,
+    /// Not valid until a scan has [ended](Self::end_scan).
+    extent: Extent,
     pub(super) values: SmallValues,
     stretches: VecDeque<Stretch>,
 }
 
 impl ReplicaIndex {
-    /// The index of a replica that recovery has found.
-    pub(super) fn new(values: SmallValues, entries: &BTreeMap<u64, (Location, Bytes)>) -> Self {
-        let purged = values.purged.as_ref().map(|(upto, _)| *upto);
-        let live = match (entries.first_key_value(), entries.last_key_value()) {
-            (Some((first, _)), Some((last, _))) => *first..*last + 1,
-            _ => purged.map_or(0..0, |purged| purged + 1..purged + 1),
-        };
-        let extent = Extent { live, purged, tombstone: values.tombstone.is_some() };
-        let mut replica = Self { extent, values, stretches: VecDeque::new() };
-        for (index, (location, entry)) in entries {
-            let run = Run { indexes: *index..*index + 1, location: *location, bytes: entry.len() as u64 };
-            replica.insert(replica.stretches.len(), &run);
-        }
-        replica
-    }
-
-    /// Adds a record that `extent` has admitted and that the frame at `location` holds. Ignores a commit hint, which is
-    /// written with a later frame.
-    pub(super) fn apply(&mut self, record: &Record, location: Location) {
-        let small = |value: &Bytes| SmallValue { frame: location.frame, value: value.clone() };
-        match record {
-            Record::Append { first, entries } if !entries.is_empty() => {
-                let bytes: usize = entries.iter().map(EntryBytes::count).sum();
-                let run = Run { indexes: *first..*first + entries.len() as u64, location, bytes: bytes as u64 };
-                self.insert(self.stretches.len(), &run);
-            }
-            Record::Vote(vote) => self.values.vote = Some(small(vote)),
-            Record::Truncate { .. } => self.trim(),
-            Record::Purge { upto, marker } => {
-                self.values.purged = Some((*upto, small(marker)));
-                self.trim();
-            }
-            Record::Tombstone => {
-                self.values = SmallValues { tombstone: Some(location.frame), ..SmallValues::default() };
-                self.trim();
-            }
-            Record::Append { .. } | Record::Committed(_) => {}
-        }
+    /// Takes a record that is written to `segment`. The entries of an append must be [added](Self::put) next. Ignores a commit
+    /// hint, which is written with a later frame.
+    ///
+    /// # Errors
+    /// See [`Extent::admit`].
+    pub(super) fn admit(&mut self, record: &Record, segment: u64) -> io::Result<()> {
+        let indexes = self.indexes();
         hard_invariant!(
-            self.stretches.front().zip(self.stretches.back()).map_or(self.extent.live.is_empty(), |(first, last)| {
-                self.extent.live == (first.border(0).index..last.end.index)
-            }),
+            indexes == self.extent.live || (indexes.is_empty() && self.extent.live.is_empty()),
             "exactly the live entries belong to runs"
         );
+        let removed = self.extent.admit(record)?;
+        self.remove(removed);
+        let small = |value: &Bytes| SmallValue { segment, value: value.clone() };
+        match record {
+            Record::Vote(vote) => self.values.vote = Some(small(vote)),
+            Record::Purge { upto, marker } => self.values.purged = Some((*upto, small(marker))),
+            Record::Append { .. } | Record::Truncate { .. } | Record::Committed(_) | Record::Tombstone => {}
+        }
+        Ok(())
     }
 
-    /// Adds a run before the stretch at this position: to the stretch before it, or as a new one.
-    fn insert(&mut self, position: usize, run: &Run) {
+    /// Adds the run of the newest record. It replaces the entries that have its indexes.
+    pub(super) fn put(&mut self, run: &Run) {
+        if run.indexes.is_empty() {
+            return;
+        }
+        self.remove(run.indexes.clone());
+        let position = self.position_of(run.indexes.start);
         let is_added = position > 0 && self.stretches[position - 1].push(run);
         if !is_added {
             self.stretches.insert(position, Stretch::new(run));
         }
     }
 
-    /// Removes the entries that are no longer live. These are always the first or the last ones.
-    fn trim(&mut self) {
-        let Range { start, end } = self.extent.live;
-        if start >= end {
-            self.stretches = VecDeque::new();
-            return;
+    /// Removes the entries that have these indexes.
+    pub(super) fn remove(&mut self, indexes: Range<u64>) {
+        let mut position = self.position_of(indexes.start);
+        let Some(first) = self.stretches.get_mut(position).filter(|_| !indexes.is_empty()) else { return };
+        if first.first_index() < indexes.start {
+            let rest = (first.end.index > indexes.end).then(|| first.clone());
+            first.truncate_from(indexes.start);
+            position += 1;
+            rest.into_iter().for_each(|rest| self.stretches.insert(position, rest));
         }
-        self.stretches.drain(..self.position_of(start));
-        self.stretches.truncate(self.position_of(end - 1) + 1);
-        self.stretches.front_mut().into_iter().for_each(|first| first.purge_before(start));
-        self.stretches.back_mut().into_iter().for_each(|last| last.truncate_from(end));
+        self.stretches.drain(position..self.position_of(indexes.end));
+        match self.stretches.get_mut(position) {
+            Some(next) => next.purge_before(indexes.end),
+            None if position == 0 => self.stretches = VecDeque::new(),
+            None => {}
+        }
+    }
+
+    /// Makes the index ready for records after a scan has filled it.
+    ///
+    /// # Errors
+    /// Says where an entry is missing.
+    pub(super) fn end_scan(&mut self) -> Result<(), String> {
+        let purged = self.values.purged.as_ref().map(|(upto, _)| *upto);
+        let mut before = purged;
+        for stretch in &self.stretches {
+            if let Some(before) = before.filter(|before| before.checked_add(1) != Some(stretch.first_index())) {
+                return Err(format!("entry {} follows {before}", stretch.first_index()));
+            }
+            before = Some(stretch.end.index - 1);
+        }
+        let next = purged.map_or(0, |purged| purged.saturating_add(1));
+        self.extent = Extent { live: if self.stretches.is_empty() { next..next } else { self.indexes() }, purged };
+        Ok(())
+    }
+
+    fn indexes(&self) -> Range<u64> {
+        let ends = self.stretches.front().zip(self.stretches.back());
+        ends.map_or(0..0, |(first, last)| first.first_index()..last.end.index)
+    }
+
+    pub(super) fn recovered(&self) -> Recovered {
+        let value = |small: &Option<SmallValue>| small.as_ref().map(|small| small.value.clone());
+        let count = self.stretches.iter().map(|stretch| stretch.end.index - stretch.first_index()).sum::<u64>();
+        let mut sizes = Vec::with_capacity(count as usize);
+        sizes.extend(self.runs_from(0).flat_map(|run| iter::repeat_n(run.bytes_of(1) as u32, run.count() as usize)));
+        Recovered {
+            vote: value(&self.values.vote),
+            committed: value(&self.values.committed),
+            purged: self.values.purged.as_ref().map(|(upto, marker)| (*upto, marker.value.clone())),
+            entries: self.indexes(),
+            sizes,
+            tombstone: false,
+        }
     }
 
     /// Position of the first stretch that ends after this index.
@@ -248,91 +319,82 @@ impl ReplicaIndex {
 
     /// The runs from the one with this index on.
     pub(super) fn runs_from(&self, index: u64) -> impl Iterator<Item = Run> {
-        self.stretches.range(self.position_of(index)..).flat_map(move |stretch| {
-            (stretch.position_of(index)..stretch.starts.len()).map(|position| stretch.run(position))
-        })
+        let stretches = self.stretches.range(self.position_of(index)..);
+        stretches.flat_map(move |stretch| stretch.runs_from(stretch.position_of(index)))
     }
 
-    /// The first run of each stretch. No other run of the stretch has an older frame.
-    pub(super) fn oldest_runs(&self) -> impl Iterator<Item = Run> {
-        self.stretches.iter().map(|stretch| stretch.run(0))
+    /// Some runs with successive indexes in the oldest segment, if it has any.
+    pub(super) fn successive_runs_in(&self, segment: u64) -> impl Iterator<Item = Run> {
+        let stretch = self.stretches.iter().find(|stretch| stretch.oldest_segment() == segment);
+        let runs = stretch.into_iter().flat_map(|stretch| stretch.runs_from(0));
+        runs.take_while(move |run| run.record.at.segment == segment)
     }
 
-    /// The first run of the stretch that has this index, or of the next one.
-    pub(super) fn oldest_run_at(&self, index: u64) -> Option<Run> {
-        self.stretches.get(self.position_of(index)).map(|stretch| stretch.run(0))
+    /// The oldest segment with a live entry.
+    pub(super) fn oldest_segment(&self) -> Option<u64> {
+        self.stretches.iter().map(Stretch::oldest_segment).min()
     }
 
-    /// About how many bytes the live entries have that are in frames before `limit`.
+    /// About how many bytes the records of the live entries have that are in segments before `limit`.
     pub(super) fn live_bytes(&self, limit: u64) -> u64 {
         self.stretches.iter().map(|stretch| stretch.bytes_before(limit)).sum()
     }
 
-    /// The highest index of an entry in a frame before `limit`.
+    /// The highest index of an entry in a segment before `limit`.
     pub(super) fn last_before(&self, limit: u64) -> Option<u64> {
-        let stretch = self.stretches.iter().rfind(|stretch| stretch.starts[0].1.frame < limit)?;
-        Some(stretch.border(stretch.starts.partition_point(|(_, location)| location.frame < limit)).index - 1)
+        let stretch = self.stretches.iter().rfind(|stretch| stretch.oldest_segment() < limit)?;
+        Some(stretch.border(stretch.runs_before(limit)).index - 1)
     }
 
-    /// Notes that the first run of a stretch has been copied to the newest frame, which is at `to`.
-    pub(super) fn move_run(&mut self, run: &Run, to: Location) {
-        let position = self.position_of(run.indexes.start);
-        let stretch = &mut self.stretches[position];
-        hard_invariant!(stretch.run(0) == *run, "runs are copied in the order of their frames");
-        stretch.starts.pop_front();
-        if stretch.starts.is_empty() {
-            self.stretches.remove(position);
+    /// Notes that the newest frame, which was to begin at `staged`, begins at `to` instead.
+    pub(super) fn move_newest_frame(&mut self, staged: Location, to: Location) {
+        for stretch in &mut self.stretches {
+            for (_, record) in stretch.starts.iter_mut().rev().take_while(|(_, record)| record.at >= staged) {
+                record.at = Location { segment: to.segment, offset: to.offset + (record.at.offset - staged.offset) };
+            }
         }
-        self.insert(position, &Run { location: to, ..run.clone() });
-    }
-
-    /// Notes that the newest frame, which had the number `staged`, is written at `to` instead.
-    pub(super) fn move_newest_frame(&mut self, staged: u64, to: Location) {
-        let newest = self.stretches.iter_mut().filter_map(|stretch| stretch.starts.back_mut());
-        newest.filter(|(_, location)| location.frame == staged).for_each(|(_, location)| *location = to);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{A, records};
     use proptest::prelude::*;
+    use std::collections::BTreeMap;
 
     proptest! {
-        /// The model has the frame of each live entry.
+        /// A scan meets appends, copies and removals in any order. The model has the location of each entry.
         #[test]
-        fn each_entry_is_found_in_the_frame_that_it_was_last_written_to(
-            script in records(), together in 1_usize..4, copies in prop::collection::vec(0_usize..4, 60),
+        fn each_entry_is_found_in_the_record_that_it_was_last_written_to(
+            steps in prop::collection::vec((0_u8..4, 0_u64..40, 0_u64..12), 0..80), limit in 0_u64..30,
         ) {
             let mut index = ReplicaIndex::default();
             let mut model = BTreeMap::new();
-            for (n, (_, record)) in script.into_iter().filter(|(key, _)| *key == A).enumerate() {
-                let location = Location { frame: (n / together) as u64, offset: 0 };
-                let Ok(removed) = index.extent.admit(&record) else { continue };
-                index.apply(&record, location);
-                model.retain(|entry, _| !removed.contains(entry));
-                if let Record::Append { first, entries } = &record {
-                    model.extend((*first..).take(entries.len()).map(|entry| (entry, location)));
-                }
-                for _ in 0..copies[n] {
-                    let Some(run) = index.oldest_runs().min_by_key(|run| run.location) else { break };
-                    prop_assert_eq!(Some(&run.location), model.values().min());
-                    index.move_run(&run, location);
-                    model.extend(run.indexes.map(|entry| (entry, location)));
+            for (n, (what, first, count)) in (0..).zip(steps) {
+                let indexes = first..first + count;
+                if what == 0 {
+                    model.retain(|entry, _| !indexes.contains(entry));
+                    index.remove(indexes);
+                } else {
+                    let at = Location { segment: n / 3, offset: n };
+                    model.extend(indexes.clone().map(|entry| (entry, at)));
+                    index.put(&Run { indexes, record: StoredRecord { at, len: 0, crc: 0 }, bytes: 5 * count });
                 }
                 let runs: Vec<Run> = index.runs_from(0).collect();
-                let found = runs.iter().flat_map(|run| run.indexes.clone().map(|entry| (entry, run.location)));
+                let found = runs.iter().flat_map(|run| run.indexes.clone().map(|entry| (entry, run.record.at)));
                 prop_assert_eq!(Vec::from_iter(found), Vec::from_iter(model.clone()));
                 for entry in model.keys() {
                     prop_assert!(index.runs_from(*entry).next().unwrap().indexes.contains(entry));
                 }
-                let old = runs.iter().filter(|run| run.location.frame < location.frame);
-                prop_assert_eq!(index.live_bytes(location.frame), old.map(|run| run.bytes).sum::<u64>());
-                // An entry has two to four bytes, and parts of runs are estimated.
-                let count = model.len() as u64;
-                prop_assert!((count..=6 * count).contains(&index.live_bytes(u64::MAX)));
+                prop_assert_eq!(index.recovered().sizes, vec![5; model.len()]);
+                prop_assert_eq!(index.oldest_segment(), model.values().map(|at| at.segment).min());
+                let old = runs.iter().filter(|run| run.record.at.segment < limit);
+                prop_assert_eq!(index.last_before(limit), old.clone().map(|run| run.indexes.end - 1).max());
+                let bytes = old.map(|run| APPEND_HEAD_BYTES + run.count() * (ENTRY_HEAD_BYTES + 5));
+                prop_assert_eq!(index.live_bytes(limit), bytes.sum::<u64>());
             }
+            let has_gap = model.keys().zip(model.keys().skip(1)).any(|(one, next)| one + 1 != *next);
+            prop_assert_eq!(index.end_scan().is_err(), has_gap);
         }
     }
 }

@@ -13,7 +13,12 @@
 //!
 //! Frames follow each other in files of about 32 MiB, the *segments*. A segment is removed when nothing in it is
 //! needed. If a group that is rarely written to still needs an old segment, *compaction* copies its entries to the end
-//! of the log.
+//! of the log. A log that is no longer written to compacts itself further, and gives its spare files back.
+//!
+//! # How it is read
+//!
+//! A start scans all segments once, verifies them, and keeps only where the live entries are. Replicas then read their
+//! entries in pieces, on their own threads.
 //!
 //! # The files
 //!
@@ -22,8 +27,14 @@
 //! | file | what it does |
 //! |---|---|
 //! | `frame` | encodes and decodes segments and frames |
-//! | `index` | knows where the live entries of each replica are |
-//! | `read` | reads a log from its directory, and decides whether its end is torn or damaged |
+//! | `options` | says how to open a log |
+//! | `progress` | counts the bytes of a scan |
+//! | `scan` | finds the segments, and reads the frames of one |
+//! | `index` | knows where the live entries of a replica are |
+//! | `entries` | reads entries again |
+//! | `catalog` | holds the indexes of all replicas, and plans reads |
+//! | `read` | builds the catalog from a directory, and decides whether the end of the log is torn or damaged |
+//! | `stopped` | reads the log of a node that does not run, also a damaged one |
 //! | `closed` | protects a log whose last sync may have failed before the node stopped |
 //! | `synced_end` | tells how far the log reaches |
 //! | `files` | writes frames to segments, begins and removes segments |
@@ -41,18 +52,24 @@
 //!   of a log that was not closed properly; see `read`.
 //! * Nothing is written after a frame that may be only in the page cache and not on the disk; see `closed`.
 //! * The log takes at most about three times the bytes of its live records, plus [`SEGMENTS_KEPT`] segments, the spare
-//!   files (see `files`), one frame, and the step by which files grow.
+//!   files (see `files`), one frame, and the step by which files grow. At rest it takes one and a half times these
+//!   bytes, plus an eighth of a segment.
 
+mod catalog;
 mod closed;
+mod entries;
 mod files;
 mod frame;
 #[cfg(debug_assertions)]
 #[doc(hidden)]
 pub mod fuzz;
 mod index;
+mod options;
 mod progress;
 mod queue;
 mod read;
+mod scan;
+mod stopped;
 mod sync_times;
 mod synced_end;
 mod unopened;
@@ -62,19 +79,17 @@ mod writer;
 mod tests;
 
 pub use files::SPARE_FILE;
+pub use options::{DRILL_TICK_EVERY, SEGMENT_BYTES, SegmentOptions, WRITE_STALL_MAX};
 pub use progress::ScanProgress;
 pub use queue::{QUEUE_BYTES_MAX, SYNC_BYTES_MAX};
 pub use writer::SEGMENTS_KEPT;
 
-use super::{
-    DiskWait, LogEngine, LogUsage, NodeMeta, OnDurable, OnRead, Record, Recovered, ReplicaKey, inventory::Inventory,
-    reserve::Reserve,
-};
+use super::{DiskWait, EntrySource, LogEngine, LogUsage, NodeMeta, OnDurable, OnRead, Record, Recovered, ReplicaKey};
 use bytes::Bytes;
+use catalog::Catalog;
 use files::Files;
 use meridian_base::key::{PartitionId, ReplicaId};
-use meridian_faults::Control;
-use meridian_telemetry as telemetry;
+use meridian_env as env;
 use parking_lot::Mutex;
 use queue::{Job, Queue};
 use read::LogOnDisk;
@@ -88,58 +103,13 @@ use std::{
         mpsc::{self, SyncSender},
     },
     thread::{self, JoinHandle, ThreadId},
-    time::Duration,
 };
 use writer::{Meta, Writer};
 
+pub use stopped::StoppedLog;
 pub use sync_times::SyncTimes;
 pub use synced_end::{LogEnd, SyncedEnd};
 pub use unopened::UnopenedLog;
-
-/// A segment ends with the frame that reaches this number of bytes.
-pub const SEGMENT_BYTES: u64 = 32 << 20;
-
-/// A write that takes longer counts as failed. Otherwise a node whose disk hangs could remain leader and accept no
-/// writes.
-pub const WRITE_STALL_MAX: Duration = Duration::from_secs(60);
-
-/// How to open a log.
-#[derive(Clone, Debug)]
-pub struct SegmentOptions {
-    /// See [`SEGMENT_BYTES`].
-    pub segment_bytes: u64,
-    /// See [`WRITE_STALL_MAX`].
-    pub write_stall_max: Duration,
-    /// Runs when a write or a sync has failed or hangs. Aborts the process, except in tests.
-    pub on_fatal: fn(&io::Error),
-    /// Lets a drill inject faults into the disk.
-    pub control: Option<Arc<Control>>,
-    /// Where a write gets room if the disk is full.
-    pub reserve: Option<Arc<Reserve>>,
-    /// Gets the list of segments. Once it has found a loss, the log answers nothing, as if its disk hung.
-    pub inventory: Option<Arc<Inventory>>,
-}
-
-impl Default for SegmentOptions {
-    fn default() -> Self {
-        Self {
-            segment_bytes: SEGMENT_BYTES,
-            write_stall_max: WRITE_STALL_MAX,
-            on_fatal: |_| telemetry::abort(),
-            control: None,
-            reserve: None,
-            inventory: None,
-        }
-    }
-}
-
-/// Reads the log in `dir`, and changes no file. Of a damaged log, returns what comes before the damage, and the error.
-#[must_use]
-pub fn read_stopped(dir: &std::path::Path) -> (BTreeMap<(PartitionId, ReplicaId), Recovered>, Option<io::Error>) {
-    let mut found = LogOnDisk::default();
-    let damage = read::segments(dir).and_then(|segments| found.read(dir, &segments, &ScanProgress::default())).err();
-    (found.all_recovered(), damage)
-}
 
 /// The log on disk.
 pub struct SegmentLog {
@@ -147,7 +117,7 @@ pub struct SegmentLog {
     syncs: Arc<SyncTimes>,
     end: SyncedEnd,
     meta: Meta,
-    usage: Arc<Mutex<LogUsage>>,
+    catalog: Arc<Mutex<Catalog>>,
     dir: PathBuf,
     writer: ThreadId,
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -177,12 +147,12 @@ impl SegmentLog {
         Self::start(dir, options, files, found)
     }
 
-    fn start(dir: PathBuf, options: SegmentOptions, mut files: Files, mut found: LogOnDisk) -> io::Result<Self> {
-        let SegmentOptions { segment_bytes, write_stall_max, on_fatal, control, inventory, reserve: _ } = options;
-        if let Some(inventory) = inventory {
-            files.list_in(inventory)?;
+    fn start(dir: PathBuf, options: SegmentOptions, mut files: Files, found: LogOnDisk) -> io::Result<Self> {
+        let SegmentOptions { write_stall_max, on_fatal, .. } = options;
+        if let Some(inventory) = &options.inventory {
+            files.list_in(Arc::clone(inventory))?;
         }
-        let queue = Arc::new(Queue::new(found.all_recovered()));
+        let queue = Arc::new(Queue::new());
         // A thread, because callers that wait for a full queue can block all threads of the async runtime.
         thread::Builder::new().name("log-watchdog".into()).spawn({
             let queue = Arc::clone(&queue);
@@ -194,15 +164,14 @@ impl SegmentLog {
                 }
             }
         })?;
-        let meta: Meta = Arc::new(Mutex::new(std::mem::take(&mut found.meta)));
         let syncs = Arc::clone(&files.syncs);
         let end = files.end.clone();
-        let writer =
-            Writer::new((files, found), Arc::clone(&queue), Arc::clone(&meta), segment_bytes, on_fatal, control);
-        let usage = Arc::clone(&writer.usage);
-        writer.publish_usage();
+        let writer = Writer::new((files, found), Arc::clone(&queue), options);
+        let meta = Arc::clone(&writer.meta);
+        let catalog = Arc::clone(&writer.catalog);
         let thread = thread::Builder::new().name("log-writer".into()).spawn(move || writer.run())?;
-        Ok(Self { queue, syncs, end, meta, usage, dir, writer: thread.thread().id(), thread: Mutex::new(Some(thread)) })
+        let writer = thread.thread().id();
+        Ok(Self { queue, syncs, end, meta, catalog, dir, writer, thread: Mutex::new(Some(thread)) })
     }
 
     /// How long the last writes took.
@@ -218,6 +187,11 @@ impl SegmentLog {
     }
 
     fn push(&self, job: Job) {
+        if let Job::Record { key, record, .. } = &job
+            && record.removes_entries()
+        {
+            self.catalog.lock().expect_removal(*key);
+        }
         // A callback that submits a record runs on the writer's thread. There it must not wait for the writer.
         self.queue.push(job, thread::current().id() != self.writer);
     }
@@ -238,21 +212,29 @@ fn send_to(sender: SyncSender<io::Result<()>>) -> OnDurable {
     })
 }
 
+impl EntrySource for SegmentLog {
+    fn read(&self, group: PartitionId, replica: ReplicaId, indexes: Range<u64>, bytes_max: usize, done: OnRead) {
+        let key = (group, replica);
+        let read = self.catalog.lock().read_at_once(key, indexes.clone(), bytes_max);
+        match read.map(|read| env::blocking(|| read.entries(&self.dir))) {
+            Some(Ok(entries)) => done(Ok(entries)),
+            Some(Err(error)) => self.push(Job::ReadFailed { error, done }),
+            None => self.push(Job::Read { key, indexes, bytes_max, done }),
+        }
+    }
+}
+
 impl LogEngine for SegmentLog {
     fn submit(&self, group: PartitionId, replica: ReplicaId, record: Record, done: Option<OnDurable>) {
         self.push(Job::Record { key: (group, replica), record, done });
     }
 
-    fn read(&self, group: PartitionId, replica: ReplicaId, indexes: Range<u64>, bytes_max: usize, done: OnRead) {
-        self.push(Job::Read { key: (group, replica), indexes, bytes_max, done });
-    }
-
     fn recover(&self) -> io::Result<BTreeMap<ReplicaKey, Recovered>> {
-        self.queue.take_recovered().map_or_else(|| self.push_and_wait(Job::Recover), Ok)
+        self.push_and_wait(Job::Recover)
     }
 
     fn usage(&self) -> LogUsage {
-        self.usage.lock().clone()
+        self.catalog.lock().usage()
     }
 
     fn disk_wait(&self) -> DiskWait {

@@ -2,7 +2,7 @@
 
 use super::{
     super::{DiskWait, OnDurable, OnRead, Record, ReplicaKey, waits::Waits},
-    read::AllRecovered,
+    catalog::AllRecovered,
 };
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
@@ -27,11 +27,11 @@ pub(super) enum Job {
     Record { key: ReplicaKey, record: Record, done: Option<OnDurable> },
     /// Writes a value of the node.
     Meta { name: String, value: Bytes, done: OnDurable },
-    /// Reads entries of a replica.
+    /// Reads entries of a replica after the jobs before this one, which may add or remove them.
     Read { key: ReplicaKey, indexes: Range<u64>, bytes_max: usize, done: OnRead },
-    /// Reports that the thread that reads could not read entries.
+    /// Reports that another thread could not read entries.
     ReadFailed { error: io::Error, done: OnRead },
-    /// Reads the whole log, including all jobs before this one.
+    /// Tells what the log has, including all jobs before this one.
     Recover(SyncSender<io::Result<AllRecovered>>),
     /// Says whether room on the disk is scarce.
     Scarce(bool),
@@ -81,13 +81,11 @@ struct State {
     is_parked: bool,
     /// How long the writer works on its batches.
     waits: Waits,
-    /// What was found when the log was opened, until it is asked for or outdated.
-    recovered: Option<AllRecovered>,
 }
 
 impl Queue {
-    pub(super) fn new(recovered: AllRecovered) -> Self {
-        let state = Mutex::new(State { recovered: Some(recovered), ..State::default() });
+    pub(super) fn new() -> Self {
+        let state = Mutex::new(State::default());
         Self { state, filled: Condvar::new(), emptied: Condvar::new(), ended: Condvar::new() }
     }
 
@@ -101,7 +99,6 @@ impl Queue {
             }
             self.emptied.wait(&mut state);
         }
-        state.recovered = None;
         state.bytes += job.bytes();
         // A hint is written together with the next other record.
         let wakes = !job.is_hint() || state.bytes >= SYNC_BYTES_MAX;
@@ -146,11 +143,6 @@ impl Queue {
         state.is_parked = true;
         self.emptied.notify_all();
         self.filled.wait_while(&mut state, |state| !state.closed);
-    }
-
-    /// What was found when the log was opened, if nothing has been submitted since and nobody has asked before.
-    pub(super) fn take_recovered(&self) -> Option<AllRecovered> {
-        self.state.lock().recovered.take()
     }
 
     /// Lets the writer end once it has done the jobs that wait.

@@ -1,5 +1,7 @@
 //! Reads a log from its directory, and decides whether its end is torn or damaged.
 //!
+//! It keeps where the entries are, and none of their bytes. So its memory does not depend on how large they are.
+//!
 //! Records are applied in the order of the log, and later ones replace earlier ones. This gives the right result even
 //! if old segments have been removed:
 //!
@@ -20,36 +22,24 @@
 //!   on the disk.
 
 use super::{
-    super::{Recovered, ReplicaKey},
-    frame::{Change, FrameHead, HEAD_BYTES, Item, SegmentHead, items},
-    index::{Location, SmallValue, SmallValues},
+    catalog::Catalog,
+    frame::{Change, HEAD_BYTES, Item, SegmentHead, items},
+    index::{Location, Run, SmallValue},
     progress::ScanProgress,
+    scan::{Scan, corrupt, in_file, path_of},
 };
+use crate::ReplicaKey;
 use bytes::Bytes;
 use meridian_base::plant::{Bug, planted};
-use std::{
-    collections::BTreeMap,
-    fs, io,
-    path::{Path, PathBuf},
-};
-
-const EXTENSION: &str = "segment";
-
-/// A replica as it is found on the disk.
-#[derive(Default)]
-pub(super) struct ReplicaOnDisk {
-    pub(super) values: SmallValues,
-    /// Live entries by their indexes, and where they are.
-    pub(super) entries: BTreeMap<u64, (Location, Bytes)>,
-}
+use std::{collections::BTreeMap, fs, io, path::Path};
 
 /// A log as it is found on the disk.
 #[derive(Default)]
 pub(super) struct LogOnDisk {
     pub(super) id: u64,
-    pub(super) replicas: BTreeMap<ReplicaKey, ReplicaOnDisk>,
+    pub(super) catalog: Catalog,
     pub(super) meta: BTreeMap<String, SmallValue>,
-    /// Segments, with the number of the first frame of each. The log ends in the last of them.
+    /// Segments, with the offset at which the frames of each end. The log ends in the last of them.
     pub(super) segments: BTreeMap<u64, u64>,
     /// Segments after the end of the log. No frame was written to them yet, and they are removed.
     pub(super) surplus: Vec<u64>,
@@ -59,43 +49,6 @@ pub(super) struct LogOnDisk {
     pub(super) next: u64,
     /// The oldest segment that is needed.
     pub(super) oldest: u64,
-    /// Segments whose last frame may be only in the page cache, unless the log was closed properly. See `closed`.
-    pub(super) maybe_unsynced: Vec<SegmentBytes>,
-}
-
-/// The content of a segment.
-pub(super) struct SegmentBytes {
-    pub(super) number: u64,
-    pub(super) bytes: Vec<u8>,
-}
-
-/// What [`LogEngine::recover`](super::super::LogEngine::recover) returns.
-pub(super) type AllRecovered = BTreeMap<ReplicaKey, Recovered>;
-
-/// Path of a segment's file.
-pub(super) fn path_of(dir: &Path, segment: u64) -> PathBuf {
-    dir.join(format!("{segment:016}.{EXTENSION}"))
-}
-
-/// The numbers of the segments in a directory, in order.
-///
-/// # Errors
-/// When the directory cannot be read, or a segment between two others is missing.
-pub(super) fn segments(dir: &Path) -> io::Result<Vec<u64>> {
-    let mut found = Vec::new();
-    for entry in fs::read_dir(dir)? {
-        let path = entry?.path();
-        if path.extension().is_none_or(|extension| extension != EXTENSION) {
-            continue;
-        }
-        let number = path.file_stem().and_then(|stem| stem.to_str()?.parse::<u64>().ok());
-        found.push(number.ok_or_else(|| corrupt(dir, format!("{} is no segment's name", path.display())))?);
-    }
-    found.sort_unstable();
-    match found.windows(2).find(|pair| pair[0] + 1 != pair[1]) {
-        Some(gap) => Err(corrupt(dir, format!("{} is missing", path_of(dir, gap[0] + 1).display()))),
-        None => Ok(found),
-    }
 }
 
 /// Reads all `segments`. Changes no file.
@@ -109,45 +62,34 @@ pub(super) fn load(dir: &Path, segments: &[u64], progress: &ScanProgress) -> io:
     Ok(found)
 }
 
-/// The segments that may hold frames of a failed sync. Only frames of the last sync can be affected, since the next
-/// frame is written only after a sync has succeeded. They are in the last segment, or in the one before if the last has
-/// no frame yet.
-fn maybe_unsynced(before: Option<SegmentBytes>, mut last: SegmentBytes, end: u64) -> Vec<SegmentBytes> {
-    last.bytes.truncate(usize::try_from(end).unwrap_or(usize::MAX));
-    let before = before.filter(|_| last.bytes.len() <= HEAD_BYTES);
-    before.into_iter().chain([last]).collect()
-}
-
 impl LogOnDisk {
     /// Applies all frames of `segments`. After an error, those before the damage are applied.
     pub(super) fn read(&mut self, dir: &Path, segments: &[u64], progress: &ScanProgress) -> io::Result<()> {
-        for segment in segments {
-            progress.add_due(fs::metadata(path_of(dir, *segment))?.len());
+        for path in segments.iter().map(|segment| path_of(dir, *segment)) {
+            progress.add_due(fs::metadata(&path).map_err(|error| in_file(&path, &error))?.len());
         }
-        let mut before = None;
         for (i, segment) in segments.iter().enumerate() {
-            let path = path_of(dir, *segment);
-            let bytes = read(&path)?;
-            progress.add_done(bytes.len() as u64);
-            let head = SegmentHead::decode(&bytes).map_err(|why| corrupt(dir, format!("{}: {why}", path.display())))?;
+            let mut scan = Scan::open(dir, *segment)?;
+            let head = scan.head()?.map_err(|why| corrupt(dir, format!("{}: {why}", scan.path.display())))?;
             if i == 0 {
-                (self.id, self.next) = (head.id, head.first);
+                self.id = head.id;
+                self.next = head.first;
             }
             if head != (SegmentHead { id: self.id, segment: *segment, first: self.next }) {
                 let why = format!(
                     "{} does not continue the log: its first frame should be frame {}",
-                    path.display(),
+                    scan.path.display(),
                     self.next
                 );
                 return Err(corrupt(dir, why));
             }
-            self.segments.insert(*segment, head.first);
-            if !self.take_segment(dir, &path, &bytes)? {
-                self.check_end(dir, (&path, &bytes), &segments[i + 1..])?;
-                self.maybe_unsynced = maybe_unsynced(before, SegmentBytes { number: *segment, bytes }, self.end);
+            let continues = self.take_segment(dir, *segment, &mut scan, progress)?;
+            self.segments.insert(*segment, self.end);
+            if !continues {
+                self.check_end(dir, scan, &segments[i + 1..])?;
                 return self.check_whole(dir);
             }
-            before = Some(SegmentBytes { number: *segment, bytes });
+            progress.add_done(scan.len - self.end + HEAD_BYTES as u64);
         }
         let why = match segments.last() {
             Some(last) => format!("{} is missing: the log continues in it", path_of(dir, last + 1).display()),
@@ -156,73 +98,97 @@ impl LogOnDisk {
         Err(corrupt(dir, why))
     }
 
-    /// What the log has of each replica. Leaves out replicas of which it has nothing any more.
-    pub(super) fn all_recovered(&self) -> AllRecovered {
-        let replicas = self.replicas.iter().map(|(key, replica)| (*key, replica.recovered()));
-        replicas.filter(|(_, recovered)| *recovered != Recovered::default()).collect()
+    /// The segments that may hold frames of a failed sync, with their ends. Only frames of the last sync can be affected, since
+    /// the next frame is written only after a sync has succeeded. They are in the last segment, or in the one before if the last
+    /// has no frame yet.
+    pub(super) fn maybe_unsynced(&self) -> impl Iterator<Item = (u64, u64)> {
+        let count = if self.end == HEAD_BYTES as u64 { 2 } else { 1 };
+        self.segments.iter().rev().take(count).rev().map(|(segment, end)| (*segment, *end))
     }
 
     /// Applies the frames of a segment. Returns whether the log continues in the next one.
-    fn take_segment(&mut self, dir: &Path, path: &Path, bytes: &[u8]) -> io::Result<bool> {
-        let mut offset = HEAD_BYTES;
-        loop {
-            self.end = offset as u64;
-            let rest = &bytes[offset..];
-            let head = FrameHead::decode(self.id, rest).filter(|head| head.number == self.next);
-            let Some((head, payload)) = head.and_then(|head| Some((head, head.payload(rest)?))) else {
-                return Ok(false);
-            };
-            let location = Location { frame: self.next, offset: self.end };
-            let damaged =
-                |why: String| corrupt(dir, format!("{} at offset {}: {why}", path.display(), location.offset));
-            let items = items(payload).ok_or_else(|| damaged("an unknown record".into()))?;
-            (self.next, self.oldest) = (self.next + 1, head.oldest);
-            offset += HEAD_BYTES + payload.len();
-            for item in items {
-                match item {
-                    Item::Record(key, change) => {
-                        let replica = self.replicas.entry(key).or_default();
-                        if replica.values.tombstone.is_some() && change != Change::Tombstone {
-                            return Err(damaged(format!(
-                                "{} {} was destroyed, yet a later record changes it",
-                                key.0, key.1
-                            )));
-                        }
-                        replica.apply(change, location);
-                    }
-                    Item::Meta { name, value } => {
-                        let value = Bytes::copy_from_slice(value);
-                        self.meta.insert(name.to_owned(), SmallValue { frame: location.frame, value });
-                    }
-                    Item::End => return Ok(true),
-                }
+    fn take_segment(&mut self, dir: &Path, segment: u64, scan: &mut Scan, progress: &ScanProgress) -> io::Result<bool> {
+        self.end = HEAD_BYTES as u64;
+        while let Some((head, frame)) = scan.frame(self.id, self.next, self.end)? {
+            let at = Location { segment, offset: self.end };
+            self.next += 1;
+            self.oldest = head.oldest;
+            self.end += frame.len() as u64;
+            self.catalog.written = Location { segment, offset: self.end };
+            progress.add_done(frame.len() as u64);
+            let is_last = self
+                .take_frame(at, &frame[HEAD_BYTES..])
+                .map_err(|why| corrupt(dir, format!("{} at offset {}: {why}", scan.path.display(), at.offset)))?;
+            if is_last {
+                return Ok(true);
             }
         }
+        Ok(false)
+    }
+
+    /// Applies the payload of the frame at `at`. Returns whether it ends its segment, or what is wrong with it.
+    fn take_frame(&mut self, at: Location, payload: &[u8]) -> Result<bool, String> {
+        for (item, place) in items(payload).ok_or("an unknown record")? {
+            match item {
+                Item::Record(key, change) => {
+                    let at = Location { offset: at.offset + (HEAD_BYTES + place.start) as u64, ..at };
+                    self.apply(key, change, at, &payload[place])?;
+                }
+                Item::Meta { name, value } => {
+                    let value = Bytes::copy_from_slice(value);
+                    self.meta.insert(name.to_owned(), SmallValue { segment: at.segment, value });
+                }
+                Item::End => return Ok(true),
+            }
+        }
+        Ok(false)
+    }
+
+    /// Applies the decoded `record`, which is at `at`.
+    fn apply(&mut self, key: ReplicaKey, change: Change<'_>, at: Location, record: &[u8]) -> Result<(), String> {
+        if self.catalog.tombstones.contains(key) && change != Change::Tombstone {
+            return Err(format!("{} {} was destroyed, yet a later record changes it", key.0, key.1));
+        }
+        let replica = self.catalog.replicas.entry(key).or_default();
+        let small = |value: &[u8]| SmallValue { segment: at.segment, value: Bytes::copy_from_slice(value) };
+        match change {
+            Change::Append { first, entries } => replica.put(&Run::of(first..first + entries.len() as u64, at, record)),
+            Change::Vote(vote) => replica.values.vote = Some(small(vote)),
+            Change::Truncate { from } => replica.remove(from..u64::MAX),
+            Change::Purge { upto, marker } => {
+                replica.remove(0..upto.saturating_add(1));
+                replica.values.purged = Some((upto, small(marker)));
+            }
+            Change::Committed(hint) => replica.values.committed = Some(small(hint)),
+            Change::Tombstone => self.catalog.destroy(key, at.segment),
+        }
+        Ok(())
     }
 
     /// Called when no frame can be read at `self.end`. Fails if the log continues after that place, which means that a
     /// frame was damaged. `after` are the segments that follow.
-    fn check_end(&mut self, dir: &Path, (path, bytes): (&Path, &[u8]), after: &[u64]) -> io::Result<()> {
-        let end = usize::try_from(self.end).map_err(io::Error::other)?;
-        let mut later = self.later_frame(&bytes[end..]).map(|frame| (frame, path.to_owned()));
+    fn check_end(&mut self, dir: &Path, mut scan: Scan, after: &[u64]) -> io::Result<()> {
+        let mut later = scan.later_frame(self.id, self.next, self.end)?.map(|frame| (frame, scan.path.clone()));
         for segment in after {
-            let path = path_of(dir, *segment);
+            if later.is_some() {
+                break;
+            }
+            let found = Scan::open(dir, *segment)?.later_frame(self.id, self.next, 0)?;
             // The first segment after this one may be empty. A second one is begun only after frames were written to
             // the first, so frame `next` was on the disk.
-            later = later.or(self.later_frame(&read(&path)?).map(|frame| (frame, path.clone())));
-            if *segment != after[0] {
-                later.get_or_insert((self.next + 1, path));
-            }
+            let found = found.or((*segment != after[0]).then_some(self.next + 1));
+            later = found.map(|frame| (frame, path_of(dir, *segment)));
         }
         self.surplus = after.to_vec();
         match later {
             Some((frame, holds)) if !planted(Bug::DamageTakenForTornTail) => Err(corrupt(
                 dir,
                 format!(
-                    "{} at offset {end}: frame {} cannot be read, yet there is frame {frame} in {}: bytes have changed on \
+                    "{} at offset {}: frame {} cannot be read, yet there is frame {frame} in {}: bytes have changed on \
                      the disk. This node cannot be trusted to remember what it acknowledged: keep its data directory, \
                      and replace the node (docs/operate/replace-a-node.md); `meridian backup create --data` reads what is left",
-                    path.display(),
+                    scan.path.display(),
+                    self.end,
                     self.next,
                     holds.display(),
                 ),
@@ -231,77 +197,14 @@ impl LogOnDisk {
         }
     }
 
-    /// The number of a frame in `bytes` that comes after frame `next`, if there is one.
-    fn later_frame(&self, bytes: &[u8]) -> Option<u64> {
-        let mut rest = bytes;
-        while let Some(skip) = rest.iter().position(|byte| *byte == self.id.to_le_bytes()[0]) {
-            rest = &rest[skip..];
-            if let Some(head) = FrameHead::decode(self.id, rest).filter(|head| head.number > self.next) {
-                return Some(head.number);
-            }
-            rest = &rest[1..];
-        }
-        None
-    }
-
     /// Fails if a segment or an entry is missing.
-    fn check_whole(&self, dir: &Path) -> io::Result<()> {
+    fn check_whole(&mut self, dir: &Path) -> io::Result<()> {
         if let Some((first, _)) = self.segments.first_key_value().filter(|(first, _)| **first > self.oldest.max(1)) {
             return Err(corrupt(dir, format!("{} is missing", path_of(dir, first - 1).display())));
         }
-        for ((group, replica), found) in &self.replicas {
-            let mut before = found.values.purged.as_ref().map(|(upto, _)| *upto);
-            for index in found.entries.keys() {
-                if let Some(before) = before.filter(|before| before.checked_add(1) != Some(*index)) {
-                    return Err(corrupt(dir, format!("{group} {replica}: entry {index} follows {before}")));
-                }
-                before = Some(*index);
-            }
+        for ((group, replica), found) in &mut self.catalog.replicas {
+            found.end_scan().map_err(|why| corrupt(dir, format!("{group} {replica}: {why}")))?;
         }
         Ok(())
     }
-}
-
-impl ReplicaOnDisk {
-    fn recovered(&self) -> Recovered {
-        let value = |small: &Option<SmallValue>| small.as_ref().map(|small| small.value.clone());
-        Recovered {
-            vote: value(&self.values.vote),
-            committed: value(&self.values.committed),
-            purged: self.values.purged.as_ref().map(|(upto, marker)| (*upto, marker.value.clone())),
-            entries: self.entries.iter().map(|(index, (_, entry))| (*index, entry.clone())).collect(),
-            unloaded: Vec::new(),
-            tombstone: self.values.tombstone.is_some(),
-        }
-    }
-
-    fn apply(&mut self, change: Change<'_>, location: Location) {
-        let small = |value: &[u8]| SmallValue { frame: location.frame, value: Bytes::copy_from_slice(value) };
-        match change {
-            Change::Append { first, entries } => {
-                let entries = entries.into_iter().map(|entry| (location, Bytes::copy_from_slice(entry)));
-                self.entries.extend((first..).zip(entries));
-            }
-            Change::Vote(vote) => self.values.vote = Some(small(vote)),
-            Change::Truncate { from } => drop(self.entries.split_off(&from)),
-            Change::Purge { upto, marker } => {
-                self.entries = self.entries.split_off(&upto.saturating_add(1));
-                self.values.purged = Some((upto, small(marker)));
-            }
-            Change::Committed(hint) => self.values.committed = Some(small(hint)),
-            Change::Tombstone => {
-                self.entries.clear();
-                self.values = SmallValues { tombstone: Some(location.frame), ..SmallValues::default() };
-            }
-        }
-    }
-}
-
-fn read(path: &Path) -> io::Result<Vec<u8>> {
-    fs::read(path).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
-}
-
-/// The error for damaged bytes of the log in `dir`.
-pub(super) fn corrupt(dir: &Path, why: impl std::fmt::Display) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("log in {}: damaged: {why}", dir.display()))
 }

@@ -3,21 +3,26 @@
 pub(super) mod crash;
 mod full_disk;
 mod lost_files;
+mod reads;
+mod rest;
 
 use super::{
     super::{
         EntryBytes,
+        inventory::Inventory,
         memory::MemoryLog,
-        testing::{A, B, append, outcome, records},
+        reserve::Reserve,
+        testing::{A, B, Content, Contents, append, contents, contents_of, outcome, read, records},
     },
     *,
 };
-use meridian_faults::{Disk, SimulatedFaults};
+use meridian_faults::{Control, Disk, SimulatedFaults};
 use proptest::prelude::*;
 use std::{
     fs,
     path::Path,
     sync::atomic::{AtomicUsize, Ordering},
+    time::Duration,
 };
 use tokio::time::Instant;
 
@@ -25,6 +30,7 @@ use tokio::time::Instant;
 const TINY: SegmentOptions = SegmentOptions {
     segment_bytes: 400,
     write_stall_max: WRITE_STALL_MAX,
+    tick_every: Duration::from_secs(3_600),
     on_fatal: |error| panic!("{error}"),
     control: None,
     reserve: None,
@@ -40,12 +46,9 @@ fn put(log: &SegmentLog, key: ReplicaKey, record: Record) -> io::Result<()> {
     log.push_and_wait(|sender| Job::Record { key, record, done: Some(send_to(sender)) })
 }
 
-/// Reads entries, and waits for them.
-fn read(log: &dyn LogEngine, key: ReplicaKey, indexes: Range<u64>, bytes_max: usize) -> Vec<Bytes> {
-    let (sender, receiver) = mpsc::sync_channel(1);
-    let done = move |entries| drop(sender.send(entries));
-    log.read(key.0, key.1, indexes, bytes_max, Box::new(done));
-    receiver.recv().unwrap().unwrap()
+/// Scans the log in `dir`, which may be open.
+fn load(dir: &Path) -> io::Result<LogOnDisk> {
+    read::load(dir, &scan::segments(dir)?, &ScanProgress::default())
 }
 
 /// The same record, with `n` added to the bytes of its entries, so that they differ from those of other records.
@@ -69,16 +72,18 @@ proptest! {
     #[test]
     fn the_log_on_disk_behaves_like_the_log_in_memory(
         script in records(), reopen_every in 1_usize..40, together in 1_usize..12, segment_bytes in 50_u64..2_000,
+        tick_us in prop::sample::select(&[1, 100, 1_000_000_000][..]),
     ) {
         let dir = tempfile::tempdir().unwrap();
-        let open = || SegmentLog::open(dir.path().join("log"), SegmentOptions { segment_bytes, ..TINY }).unwrap();
+        let options = SegmentOptions { segment_bytes, tick_every: Duration::from_micros(tick_us), ..TINY };
+        let open = || SegmentLog::open(dir.path().join("log"), options.clone()).unwrap();
         let (mut log, model) = (open(), MemoryLog::immediate());
         let mut answers = Vec::new();
         for (n, (key, record)) in script.into_iter().enumerate() {
             if n % reopen_every == reopen_every - 1 {
                 drop(log);
                 log = open();
-                prop_assert_eq!(log.recover().unwrap(), model.recover().unwrap());
+                prop_assert_eq!(contents(&log), contents(&model));
             }
             let record = numbered(record, n);
             let (on_disk, done) = outcome();
@@ -87,21 +92,21 @@ proptest! {
             model.submit(key.0, key.1, record, Some(done));
             answers.push((on_disk, in_memory));
             if n % together == 0 {
-                prop_assert_eq!(log.recover().unwrap(), model.recover().unwrap());
+                // The records may still wait in the queue.
                 let (from, count, bytes_max) = (n as u64 % 40, 1 + n as u64 % 9, n % 30);
-                prop_assert_eq!(
-                    read(&log, key, from..from + count, bytes_max),
-                    read(&model, key, from..from + count, bytes_max)
-                );
+                let piece = read(&log, key, from..from + count, bytes_max);
+                let most = read(&model, key, from..from + count, bytes_max);
+                prop_assert!(most.starts_with(&piece) && piece.is_empty() == most.is_empty(), "{piece:?} {most:?}");
+                prop_assert_eq!(contents(&log), contents(&model));
             }
         }
-        prop_assert_eq!(log.recover().unwrap(), model.recover().unwrap());
+        prop_assert_eq!(contents(&log), contents(&model));
         for (on_disk, in_memory) in answers {
             let ok = |result: &Mutex<Option<io::Result<()>>>| result.lock().as_ref().map(Result::is_ok);
             prop_assert_eq!(ok(&on_disk), ok(&in_memory));
         }
         drop(log);
-        prop_assert_eq!(open().recover().unwrap(), model.recover().unwrap());
+        prop_assert_eq!(contents(&open()), contents(&model));
     }
 }
 
@@ -114,7 +119,7 @@ fn a_destroyed_replica_stays_destroyed() {
     put(&log, A, Record::Tombstone).unwrap();
     drop(log);
     let log = open(dir.path());
-    assert_eq!(log.recover().unwrap()[&A], Recovered { tombstone: true, ..Recovered::default() });
+    assert_eq!(contents(&log)[&A], Content { tombstone: true, ..Content::default() });
     assert_eq!(put(&log, A, append(0, 1)).unwrap_err().kind(), io::ErrorKind::InvalidInput);
     assert_eq!(put(&log, A, Record::Vote("v".into())).unwrap_err().kind(), io::ErrorKind::InvalidInput);
 }
@@ -194,10 +199,10 @@ fn disk_use_is_bounded_while_some_groups_write_all_the_time_and_others_never_aga
     let bound = 3 * live + (SEGMENTS_KEPT + files::SPARES_MAX as u64 + 2) * SEGMENT;
     assert!(written > 6 * bound, "{written} written, {bound} allowed");
     assert!(most < bound, "{most} bytes on disk at most, {bound} allowed, {live} live");
-    assert_eq!(log.recover().unwrap(), model.recover().unwrap());
+    assert_eq!(contents(&log), contents(&model));
     drop(log);
     let log = SegmentLog::open(dir.path().join("log"), options).unwrap();
-    assert_eq!(log.recover().unwrap(), model.recover().unwrap());
+    assert_eq!(contents(&log), contents(&model));
     assert_eq!(log.get_meta("name").unwrap(), Some("value".into()));
 }
 
@@ -212,13 +217,13 @@ fn while_room_is_scarce_a_purge_frees_it_without_further_writes() {
     assert!(disk_bytes(dir.path()) >= 20 * SEGMENT);
     log.set_scarce(true);
     put(&log, A, Record::Purge { upto: 78, marker: "m".into() }).unwrap();
-    let (before, until) = (log.recover().unwrap(), Instant::now() + Duration::from_secs(30));
+    let (before, until) = (contents(&log), Instant::now() + Duration::from_secs(30));
     while disk_bytes(dir.path()) > 4 * SEGMENT {
         assert!(Instant::now() < until, "{} bytes are left", disk_bytes(dir.path()));
         thread::sleep(Duration::from_millis(10));
     }
     drop(log);
-    assert_eq!(open().recover().unwrap(), before);
+    assert_eq!(contents(&open()), before);
 }
 
 #[test]
@@ -231,13 +236,13 @@ fn of_an_entry_that_comes_twice_in_one_frame_the_last_one_is_copied() {
         log.submit(A.0, A.1, numbered(record, n), None);
     }
     release.send(()).unwrap();
-    let before = log.recover().unwrap().remove(&A);
+    let before = contents(&log).remove(&A);
     for n in 1..100 {
         put(&log, B, append(n, 1)).unwrap();
         put(&log, B, Record::Purge { upto: n - 1, marker: "m".into() }).unwrap();
     }
-    assert!(read::segments(&dir.path().join("log")).unwrap()[0] > 1, "the first segment was removed");
-    assert_eq!(log.recover().unwrap().remove(&A), before);
+    assert!(scan::segments(&dir.path().join("log")).unwrap()[0] > 1, "the first segment was removed");
+    assert_eq!(contents(&log).remove(&A), before);
     assert_eq!(
         before.unwrap().entries.values().map(Bytes::as_ref).collect::<Vec<_>>(),
         [b"e0 of 0", b"e1 of 0", b"e2 of 2", b"e3 of 2"]
@@ -256,14 +261,14 @@ fn a_log_without_entries_does_not_grow() {
         }
         log.recover().unwrap(); // Waits until the writer has cleaned up.
         let path = dir.path().join("log");
-        let found = read::load(&path, &read::segments(&path).unwrap(), &Default::default()).unwrap();
+        let found = load(&path).unwrap();
         assert!(found.meta.contains_key("once"), "{n}");
     }
-    let segments = read::segments(&dir.path().join("log")).unwrap();
+    let segments = scan::segments(&dir.path().join("log")).unwrap();
     assert!(segments.len() < 8 && segments[0] > 50, "{segments:?}");
     drop(log);
     let log = open(dir.path());
-    assert_eq!(log.recover().unwrap()[&A].vote, Some("v499".into()));
+    assert_eq!(contents(&log)[&A].vote, Some("v499".into()));
     assert_eq!(log.get_meta("n").unwrap(), Some("499".into()));
     assert_eq!(log.get_meta("once").unwrap(), Some("and never again".into()));
 }
@@ -347,7 +352,7 @@ fn probes_change_no_record() {
         log.recover().unwrap();
     }
     drop(log);
-    assert_eq!(open(dir.path()).recover().unwrap()[&A].entries.len(), 20);
+    assert_eq!(contents(&open(dir.path()))[&A].entries.len(), 20);
 }
 
 #[test]
@@ -363,7 +368,7 @@ fn an_idle_log_makes_spare_files_and_can_be_written_to() {
         thread::yield_now();
     }
     put(&log, A, append(20, 1)).unwrap();
-    assert_eq!(log.recover().unwrap()[&A].entries.len(), 21);
+    assert_eq!(contents(&log)[&A].entries.len(), 21);
 }
 
 #[test]
@@ -375,11 +380,10 @@ fn a_torn_end_is_truncated_and_damage_before_it_is_refused() {
         put(&log, A, append(n, 1)).unwrap();
     }
     drop(log);
-    let segment = read::path_of(&dir.path().join("log"), 1);
+    let segment = scan::path_of(&dir.path().join("log"), 1);
     let mut whole = fs::read(&segment).unwrap();
     // Where the last frame begins, which was written when the log was closed.
-    let end = usize::try_from(read::load(&dir.path().join("log"), &[1], &Default::default()).unwrap().end).unwrap()
-        - frame::HEAD_BYTES;
+    let end = usize::try_from(load(&dir.path().join("log")).unwrap().end).unwrap() - frame::HEAD_BYTES;
     whole.extend([0; 1_000]);
     let entry = |n: u64| {
         let text = format!("e{n}");
@@ -391,7 +395,7 @@ fn a_torn_end_is_truncated_and_damage_before_it_is_refused() {
         copy_dir(&dir.path().join("log"), &copy.path().join("log"));
         fs::write(copy.path().join("log").join(segment.file_name().unwrap()), bytes).unwrap();
         let log = SegmentLog::open(copy.path().join("log"), options.clone())?;
-        log.recover().map(|mut found| found.remove(&A))
+        io::Result::Ok(contents(&log).remove(&A))
     };
     assert_eq!(reopen(&whole).unwrap().unwrap().entries.len(), 10);
     // The last write did not reach the disk completely.
@@ -429,7 +433,7 @@ fn nothing_is_written_before_the_sync_and_a_full_disk_is_fatal() {
     let survives = || {
         let copy = tempfile::tempdir().unwrap();
         copy_dir(&dir.path().join("log"), &copy.path().join("log"));
-        let found = open(copy.path()).recover().unwrap().remove(&A).unwrap();
+        let found = contents(&open(copy.path())).remove(&A).unwrap();
         (found.entries.len(), found.committed)
     };
     put(&log, A, append(0, 1)).unwrap();
@@ -481,14 +485,14 @@ fn a_gap_is_refused_by_name() {
 fn a_commit_hint_causes_no_write_and_is_stored_when_the_log_is_closed() {
     let dir = tempfile::tempdir().unwrap();
     let log = open(dir.path());
-    let written = || fs::read(read::path_of(&dir.path().join("log"), 1)).unwrap();
+    let written = || fs::read(scan::path_of(&dir.path().join("log"), 1)).unwrap();
     put(&log, A, append(0, 1)).unwrap();
     let before = written();
     put(&log, A, Record::Committed("c".into())).unwrap();
     assert_eq!(written(), before);
-    assert_eq!(log.recover().unwrap()[&A].committed, Some("c".into()));
+    assert_eq!(contents(&log)[&A].committed, Some("c".into()));
     drop(log);
-    assert_eq!(open(dir.path()).recover().unwrap()[&A].committed, Some("c".into()));
+    assert_eq!(contents(&open(dir.path()))[&A].committed, Some("c".into()));
 }
 
 #[test]
@@ -504,7 +508,7 @@ fn the_log_of_an_older_build_is_refused_and_left_alone() {
 fn another_format_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     drop(open(dir.path()));
-    let path = read::path_of(&dir.path().join("log"), 1);
+    let path = scan::path_of(&dir.path().join("log"), 1);
     let mut bytes = fs::read(&path).unwrap();
     bytes[8] = 9;
     fs::write(&path, bytes).unwrap();

@@ -1,15 +1,16 @@
 //! A log that was read and is not open yet. A node first checks that the log is its own, and only then changes a file.
 
 use super::{
+    catalog::AllRecovered,
     files,
     progress::ScanProgress,
-    read::{self, AllRecovered, LogOnDisk, ReplicaOnDisk},
+    read::{self, LogOnDisk},
+    scan,
     synced_end::LogEnd,
 };
-use crate::Recovered;
 use std::{fs::File, io, path::Path};
 
-/// The content of a log. [`SegmentLog::open_read`](super::SegmentLog::open_read) opens it without reading it again.
+/// A log that was scanned. [`SegmentLog::open_read`](super::SegmentLog::open_read) opens it without reading it again.
 pub struct UnopenedLog {
     /// `None` if the directory has no lock file.
     pub(super) lock: Option<File>,
@@ -17,7 +18,7 @@ pub struct UnopenedLog {
 }
 
 impl UnopenedLog {
-    /// Locks and reads the log in `dir`, and changes no file. `None` if there is no segment. Blocks.
+    /// Locks and scans the log in `dir`, and changes no file. `None` if there is no segment. Blocks.
     ///
     /// # Errors
     /// When the directory is in use, cannot be read, or holds damaged bytes. The error names the place.
@@ -27,7 +28,7 @@ impl UnopenedLog {
         }
         files::refuse_older(dir)?;
         let lock = files::lock_if_exists(dir)?;
-        let segments = read::segments(dir)?;
+        let segments = scan::segments(dir)?;
         if segments.is_empty() {
             return Ok(None);
         }
@@ -40,15 +41,10 @@ impl UnopenedLog {
         LogEnd { id: self.found.id, next_frame: self.found.next }
     }
 
-    /// Its replicas, with only their purge points and tombstones.
+    /// What it has of each replica.
     #[must_use]
     pub fn replicas(&self) -> AllRecovered {
-        let outline = |ReplicaOnDisk { values, .. }: &ReplicaOnDisk| Recovered {
-            purged: values.purged.as_ref().map(|(upto, marker)| (*upto, marker.value.clone())),
-            tombstone: values.tombstone.is_some(),
-            ..Recovered::default()
-        };
-        self.found.replicas.iter().map(|(key, replica)| (*key, outline(replica))).collect()
+        self.found.catalog.all_recovered()
     }
 }
 

@@ -189,13 +189,11 @@ pub(crate) async fn rebuild_replica(
         replicas.shut_down(running.group()).await.map_err(io)?;
     }
     if !replicas.has_voted(id, replica.id) {
-        let mut found = replicas.recovered(id, from).unwrap_or_default();
-        if !found.unloaded.is_empty() {
-            found = replicas.raft.recover(id, from).map_err(io)?;
-        }
+        let found = replicas.recovered(id, from).unwrap_or_default();
+        let raft::Storage { engine, snapshots } = &replicas.raft.storage;
         let machine = PartitionMachine::new(kv::Store::new(config), Arc::clone(&replicas.new_children));
         let (mut machine, last) =
-            raft::recover_machine(&replicas.raft.storage.snapshots, id, from, &found, machine).await.map_err(io)?;
+            raft::recover_machine(&**engine, snapshots, id, from, &found, machine).await.map_err(io)?;
         // The old replica's log is removed below. It may be the only place from which its children can be created
         // again.
         let durable = children::open_new(node, map).await
@@ -317,7 +315,9 @@ mod tests {
                 let (raft, children) = (&node.replicas.raft, Arc::clone(&node.replicas.new_children));
                 let machine = PartitionMachine::new(kv::Store::new(config), children);
                 let (mut machine, _) =
-                    raft::recover_machine(&raft.storage.snapshots, id, from, &found, machine).await.unwrap();
+                    raft::recover_machine(&*raft.storage.engine, &raft.storage.snapshots, id, from, &found, machine)
+                        .await
+                        .unwrap();
                 machine.reset_bounds(now.epoch.members, now.span.clone(), now.epoch.bounds);
                 let at = LogPosition { index: now.epoch.members, term };
                 if killed_after >= 1 {

@@ -13,7 +13,7 @@ use meridian_base::{
 use meridian_kv as kv;
 use meridian_log::{
     Recovered,
-    segments::read_stopped,
+    segments::StoppedLog,
     snapshots::{FileSnapshots, SnapshotStore},
 };
 use meridian_placement::{Map, Phase};
@@ -45,6 +45,7 @@ pub(super) struct Directory {
     pub(super) read: Vec<(PartitionId, ReplicaId)>,
     pub(super) faults: Vec<String>,
     log: BTreeMap<(PartitionId, ReplicaId), Recovered>,
+    entries: StoppedLog,
     snapshots: Arc<dyn SnapshotStore>,
     path: String,
 }
@@ -76,11 +77,13 @@ impl Directory {
             .map_err(|error| error.to_string())
             .and_then(|bytes| Map::decode(&bytes.ok_or("it is missing")?).map_err(|error| error.to_string()));
         saved.iter().try_for_each(|map| map.feature_level().ensure_known())?;
-        let (log, damage) = read_stopped(&dir.join("log"));
+        let (entries, damage) = StoppedLog::scan(&dir.join("log"));
+        let log = entries.replicas();
         let snapshots = Arc::new(FileSnapshots::for_reading(dir.join("snapshots")));
         let faults = damage.map(|error| format!("{path}: the writes after a damage in the log are lost: {error}"));
         let (map, replicas, last, read) = Default::default();
-        let mut this = Self { map, replicas, last, read, faults: Vec::from_iter(faults), log, snapshots, path };
+        let mut this =
+            Self { map, replicas, last, read, faults: Vec::from_iter(faults), log, entries, snapshots, path };
         this.map = saved.clone().unwrap_or_default();
         this.read_driver().await;
         if let (0, Err(why)) = (this.map.version(), &saved) {
@@ -183,13 +186,15 @@ impl Directory {
         if found.tombstone {
             return None;
         }
-        let read = match raft::recover_machine(&self.snapshots, id, replica, &found, machine).await {
+        let read = match raft::recover_machine(&self.entries, &self.snapshots, id, replica, &found, machine).await {
             Ok(read) => {
                 self.read.push((id, replica));
                 Some(read)
             }
             Err(error) => {
-                let alone = raft::recover_machine(&self.snapshots, id, replica, &Recovered::default(), empty()).await;
+                let alone =
+                    raft::recover_machine(&self.entries, &self.snapshots, id, replica, &Recovered::default(), empty())
+                        .await;
                 let alone = alone.ok().filter(|(_, last)| last.index > 0);
                 let what = if alone.is_some() { "has only the rows of its last snapshot" } else { "cannot be read" };
                 self.faults.push(format!("{}: {id} {what}: {error}", self.path));

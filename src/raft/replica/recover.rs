@@ -12,14 +12,15 @@ use crate::{
     replica::hub::RaftHub,
     storage::{
         machine::{AnyMachine as _, EntryToApply, LogPosition, Machine, MachineCell, position},
+        replay::PIECE_BYTES,
         snapshots::ReplicaSnapshots,
-        stored::Storage,
+        stored::{Storage, read_entries},
     },
     types::{Entry, Payload, codec},
 };
 use meridian_base::key::{PartitionId, ReplicaId};
 use meridian_log::{
-    Record, Recovered,
+    EntrySource, Record, Recovered,
     snapshots::{SnapshotHandle, SnapshotStore},
 };
 use std::{io, sync::Arc};
@@ -27,12 +28,13 @@ use std::{io, sync::Arc};
 /// Number of entries applied before other tasks get their turn.
 const APPLY_ENTRIES: usize = 64;
 
-/// Builds the state of a stopped replica from its snapshot and every entry after it. `found` is what the node's log
+/// Builds the state of a stopped replica from its snapshot and every entry after it. `found` is what `log`
 /// holds of the replica; `machine` is empty. Returns the machine and the position of the last entry.
 ///
 /// # Errors
 /// When the snapshot or the log cannot be read, when there is a gap between them, or when the replica was destroyed.
 pub async fn recover_machine<M: Machine>(
+    log: &dyn EntrySource,
     snapshots: &Arc<dyn SnapshotStore>,
     group: PartitionId,
     replica: ReplicaId,
@@ -42,9 +44,6 @@ pub async fn recover_machine<M: Machine>(
     let damaged = |why: String| Err(io::Error::new(io::ErrorKind::InvalidData, why));
     if found.tombstone {
         return damaged("the replica was destroyed".to_owned());
-    }
-    if !found.unloaded.is_empty() {
-        return Err(io::Error::other("its log must be read from the disk again"));
     }
     let cell = MachineCell::new(machine, LogPosition::default());
     let snapshots = ReplicaSnapshots::new(group, replica, Arc::clone(snapshots));
@@ -57,28 +56,38 @@ pub async fn recover_machine<M: Machine>(
     {
         return damaged(format!("its log begins after entry {purged}, and no snapshot reaches that entry"));
     }
-    let mut items = Vec::new();
-    for (index, bytes) in found.entries.range(last.map_or(0, |last| last.index + 1)..) {
-        let Entry { log_id, payload } = codec::decode_entry(bytes)?;
+    // The first leader decides where the log of a group begins, so any index can be the first.
+    let mut next = last.map_or(found.entries.start, |last| last.index + 1);
+    while next < found.entries.end {
+        let mut entries = read_entries(log, (group, replica), next..found.entries.end, PIECE_BYTES).await?;
+        let Some(Entry { log_id: first, .. }) = entries.first() else {
+            return damaged(format!("its log lacks entry {next}"));
+        };
         // A snapshot from a later leader has replaced these entries. The node stopped before it truncated them.
-        if last.is_some_and(|last| log_id.leader_id.term < last.leader_id.term) {
+        if last.is_some_and(|last| first.leader_id.term < last.leader_id.term) {
             break;
         }
-        // The first leader decides where the log of a group begins, so any index can be the first.
-        let next = last.map_or(*index, |last| last.index + 1);
-        if log_id.index != *index || *index != next {
-            return damaged(format!("the log has {log_id} at index {index}, where entry {next} should follow"));
-        }
-        last = Some(log_id);
+        let rising =
+            entries.windows(2).take_while(|pair| pair[0].log_id.leader_id.term <= pair[1].log_id.leader_id.term);
+        entries.truncate(1 + rising.count());
+        next += entries.len() as u64;
+        last = entries.last().map(|entry| entry.log_id);
+        apply(&cell, entries).await;
+    }
+    Ok((cell.into_machine(), position(last.as_ref())))
+}
+
+async fn apply<M: Machine>(cell: &MachineCell<M>, entries: Vec<Entry>) {
+    let mut items = Vec::new();
+    for Entry { log_id, payload } in entries {
         let command = if let Payload::Normal(command) = payload { Some(command.0) } else { None };
-        items.push(EntryToApply { at: position(last.as_ref()), command, responder: None });
+        items.push(EntryToApply { at: position(Some(&log_id)), command, responder: None });
         if items.len() >= APPLY_ENTRIES {
             cell.apply(std::mem::take(&mut items));
             tokio::task::yield_now().await;
         }
     }
     cell.apply(items);
-    Ok((cell.into_machine(), position(last.as_ref())))
 }
 
 /// The latest term in which a stopped replica has voted or followed, and the index of its last entry, in the log or in
@@ -94,7 +103,7 @@ pub async fn stored_progress(
 ) -> io::Result<(u64, u64)> {
     let snapshot = ReplicaSnapshots::new(group, replica, Arc::clone(&hub.storage.snapshots)).latest().await?;
     let snapshot = snapshot.and_then(|snapshot| snapshot.meta.last_log_id).map(|at| at.index);
-    let entry = found.entries.keys().next_back().copied();
+    let entry = found.entries.clone().next_back();
     let index = entry.max(found.purged_upto()).max(snapshot).unwrap_or(0);
     Ok((voted_term(found)?, index))
 }

@@ -21,6 +21,7 @@ use crate::{
     storage::{
         log::Log,
         machine::AnyMachine,
+        replay,
         snapshots::ReplicaSnapshots,
         state_machine::{Raft, StateMachine},
     },
@@ -131,12 +132,14 @@ impl RunningReplica {
         begun: SnapshotMeta,
     ) -> Result<Arc<Self>, OpenError> {
         let me = Replica { id: replica, node: hub.node() };
-        let log = Log::open(&hub.storage.engine, (group, replica), found, hub.config.log_keep_bytes)
-            .map_err(OpenError::Log)?;
+        let log = Log::open(&hub.storage.engine, (group, replica), found, hub.config.log_keep_bytes).await;
+        let mut log = log.map_err(OpenError::Log)?;
         if let Some(snapshot) = begun.last_log_id {
-            log.check_continues(snapshot).map_err(OpenError::Log)?;
+            log.check_continues(snapshot).await.map_err(OpenError::Log)?;
         }
-        let (machine, released) = StateMachine::new(Arc::clone(&cell), Arc::clone(&snapshots), log.clone(), begun);
+        let (mut machine, released) = StateMachine::new(Arc::clone(&cell), Arc::clone(&snapshots), log.clone(), begun);
+        replay::restore(&mut machine).await.map_err(|error| OpenError::State(error.to_string()))?;
+        replay::replay(&mut machine, &mut log).await.map_err(OpenError::Log)?;
         let pauses = LeaderPauses::new(Arc::clone(&hub.leases));
         let network = network(hub, (group, replica), &snapshots, &pauses, &log);
         let (withheld, pace) = (Arc::clone(&network.withheld), Arc::clone(&network.pace));

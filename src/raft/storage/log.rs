@@ -1,9 +1,8 @@
 //! The log of one replica: the latest entries in memory, all entries in the node's [`LogEngine`].
 //!
-//! Entries that are not applied yet are in memory, except while a node [starts](super::unload).
-//! Applied entries stay there, too, while all entries in memory take no
-//! more than [`MEMORY_BYTES`]. So only a replica that is far behind makes the others read their disks.
-//! `replica::maintenance` decides how long the log may grow.
+//! Entries that are not applied yet are in memory, except for the committed ones that a start [replays](super::replay).
+//! Applied entries stay there, too, while all entries in memory take no more than [`MEMORY_BYTES`]. So only a replica that is
+//! far behind makes the others read their disks. `replica` decides how long the log may grow.
 //!
 //! Invariants:
 //! * Entries are contiguous. The first one follows the purged ones, if any.
@@ -13,10 +12,9 @@
 //!   when it is durable.
 
 use crate::{
-    storage::vote_times::VoteTimes,
+    storage::{stored::read_entries, vote_times::VoteTimes},
     types::{Entry, LogId, Types, Vote, codec},
 };
-use bytes::Bytes;
 use futures_util::{Stream, stream};
 use meridian_base::{
     hard_invariant, invariant,
@@ -56,8 +54,10 @@ const ENTRY_OVERHEAD_BYTES: u64 = 128;
 struct Contents {
     committed: Option<LogId>,
     purged: Option<LogId>,
-    /// Position and [`entry_size`] of the entries that are only on disk. They come before `entries`.
-    on_disk: VecDeque<(LogId, u64)>,
+    /// The [`entry_size`] of each entry that is only on disk. They come before `entries`.
+    on_disk: VecDeque<u32>,
+    /// The last of them. `None` if there is none.
+    last_on_disk: Option<LogId>,
     entries: VecDeque<Entry>,
     /// Sum of [`entry_size`] over all entries.
     bytes: u64,
@@ -79,20 +79,50 @@ pub(crate) fn entry_size(entry: &Entry) -> u64 {
 }
 
 impl Contents {
+    /// Reads the entries after the last committed one. Of the others it takes only the sizes.
+    async fn load(engine: &dyn LogEngine, key: (PartitionId, ReplicaId), found: &Recovered) -> io::Result<Self> {
+        let purged = found.purged.as_ref().map(|(_, marker)| codec::decode_log_id(marker)).transpose()?;
+        let hint = found.committed.as_ref().map(codec::decode_log_id).transpose()?;
+        let mut contents = Self { purged, ..Self::default() };
+        let mut next = found.entries.start;
+        // The committed position is not synced together with the entries. It counts only if its entry has survived.
+        if let Some(hint) = hint.filter(|hint| found.entries.contains(&hint.index)) {
+            let entry = read_entries(engine, key, hint.index..hint.index + 1, 0).await?.pop();
+            if entry.is_some_and(|entry| entry.log_id == hint) {
+                check_order(purged, hint)?;
+                let sizes = &found.sizes[..=(hint.index - next) as usize];
+                contents.on_disk = sizes.iter().map(|bytes| bytes + ENTRY_OVERHEAD_BYTES as u32).collect();
+                contents.bytes = contents.on_disk.iter().copied().map(u64::from).sum();
+                contents.last_on_disk = Some(hint);
+                next = hint.index + 1;
+            }
+        }
+        while next < found.entries.end {
+            let entries = read_entries(engine, key, next..found.entries.end, APPEND_BYTES).await?;
+            next = entries.last().ok_or_else(|| missing(next))?.log_id.index + 1;
+            for entry in entries {
+                check_order(contents.last(), entry.log_id)?;
+                contents.push(entry).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+            }
+        }
+        contents.committed = hint.filter(|hint| contents.contains(hint));
+        Ok(contents)
+    }
+
     fn first(&self) -> Option<u64> {
-        let on_disk = self.on_disk.front().map(|(log_id, _)| log_id.index);
+        let on_disk = self.last_on_disk.map(|last| last.index + 1 - self.on_disk.len() as u64);
         on_disk.or_else(|| self.entries.front().map(|entry| entry.log_id.index))
     }
 
     fn last(&self) -> Option<LogId> {
         let held = self.entries.back().map(|entry| entry.log_id);
-        held.or_else(|| self.on_disk.back().map(|(log_id, _)| *log_id)).or(self.purged)
+        held.or(self.last_on_disk).or(self.purged)
     }
 
-    /// Whether the log has this entry, or has purged it. It does not look at entries that are only on disk. The last
-    /// committed entry is in memory while the log is opened.
+    /// Whether the log has this entry, or has purged it. Of the entries that are only on disk, it knows the last.
     fn contains(&self, log_id: &LogId) -> bool {
         self.purged.is_some_and(|purged| *log_id <= purged)
+            || self.last_on_disk == Some(*log_id)
             || self.range(log_id.index, log_id.index.saturating_add(1)).any(|entry| entry.log_id == *log_id)
     }
 
@@ -128,19 +158,23 @@ impl Contents {
             && entry.log_id.index <= applied
         {
             self.memory_bytes -= entry_size(entry);
-            self.on_disk.push_back((entry.log_id, entry_size(entry)));
+            self.on_disk.push_back(u32::try_from(entry_size(entry)).expect("an entry is far below 4 GiB"));
+            self.last_on_disk = Some(entry.log_id);
             self.entries.pop_front();
         }
     }
 
     /// Purges all entries before `index`.
     fn purge_before(&mut self, index: u64) {
-        let on_disk = self.on_disk.partition_point(|(log_id, _)| log_id.index < index);
-        self.bytes -= self.on_disk.drain(..on_disk).map(|(_, entry_size)| entry_size).sum::<u64>();
+        let on_disk = index.saturating_sub(self.first().unwrap_or(index)).min(self.on_disk.len() as u64);
+        self.bytes -= self.on_disk.drain(..on_disk as usize).map(u64::from).sum::<u64>();
+        self.last_on_disk = self.last_on_disk.filter(|_| !self.on_disk.is_empty());
+        self.on_disk.shrink_to(2 * self.on_disk.len());
         let offset = self.offset(index);
         let dropped: u64 = self.entries.drain(..offset).map(|entry| entry_size(&entry)).sum();
         self.bytes -= dropped;
         self.memory_bytes -= dropped;
+        self.entries.shrink_to(2 * self.entries.len());
         invariant!(
             self.memory_bytes == self.entries.iter().map(entry_size).sum::<u64>(),
             "the counted bytes are those of the entries"
@@ -154,7 +188,7 @@ impl Contents {
             "no committed entry is truncated: {index}"
         );
         hard_invariant!(
-            self.on_disk.back().is_none_or(|(last, _)| last.index < index),
+            self.last_on_disk.is_none_or(|last| last.index < index),
             "only entries in memory are truncated"
         );
         let offset = self.offset(index);
@@ -166,7 +200,7 @@ impl Contents {
     /// The entries of `start..end`, up to `bytes_max` bytes, but at least one.
     fn next(&self, start: u64, end: u64, bytes_max: usize) -> Next {
         let start = start.max(self.first().unwrap_or(start));
-        if let Some((last, _)) = self.on_disk.back().filter(|(last, _)| start <= last.index && start < end) {
+        if let Some(last) = self.last_on_disk.filter(|last| start <= last.index && start < end) {
             return Next::OnDisk(start..end.min(last.index + 1));
         }
         let mut bytes = 0;
@@ -257,32 +291,15 @@ impl Log {
     /// entries stay in memory, and no more than [`MEMORY_BYTES`].
     ///
     /// # Errors
-    /// When the entries are damaged, not contiguous, or out of order.
-    pub(crate) fn open(
+    /// When the entries that it reads are damaged, not contiguous, or out of order.
+    pub(crate) async fn open(
         engine: &Arc<dyn LogEngine>,
         (group, replica): (PartitionId, ReplicaId),
         found: &Recovered,
         keep_bytes: u64,
     ) -> io::Result<Self> {
         let vote = found.vote.as_ref().map(codec::decode_vote).transpose()?;
-        let mut contents = Contents {
-            committed: found.committed.as_ref().map(codec::decode_log_id).transpose()?,
-            purged: found.purged.as_ref().map(|(_, marker)| codec::decode_log_id(marker)).transpose()?,
-            ..Contents::default()
-        };
-        for (marker, bytes) in &found.unloaded {
-            let log_id = codec::decode_log_id(marker)?;
-            check_order(contents.last(), log_id)?;
-            contents.on_disk.push_back((log_id, *bytes));
-            contents.bytes += bytes;
-        }
-        for (index, bytes) in &found.entries {
-            let entry = decode_entry_at(*index, bytes)?;
-            check_order(contents.last(), entry.log_id)?;
-            contents.push(entry).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
-        }
-        // The committed position is not synced together with the entries. It counts only if its entry has survived.
-        contents.committed = contents.committed.filter(|hint| contents.contains(hint));
+        let mut contents = Contents::load(&**engine, (group, replica), found).await?;
         if planted(Bug::RestartAppliesUncommitted) {
             contents.committed = contents.last();
         }
@@ -303,15 +320,13 @@ impl Log {
     ///
     /// # Errors
     /// When the log passes the snapshot with an entry of an earlier term. Then the two files come from different histories.
-    pub(crate) fn check_continues(&self, snapshot: LogId) -> io::Result<()> {
-        let contents = self.0.contents.lock();
+    pub(crate) async fn check_continues(&self, snapshot: LogId) -> io::Result<()> {
         // A log that ends before the snapshot is replaced by it.
-        if contents.last() <= Some(snapshot) {
+        if self.last() <= Some(snapshot) {
             return Ok(());
         }
-        let on_disk = contents.on_disk.iter().map(|(log_id, _)| *log_id);
-        let mut all = on_disk.chain(contents.entries.iter().map(|entry| entry.log_id));
-        all.find(|next| next.index > snapshot.index).map_or(Ok(()), |next| check_order(Some(snapshot), next))
+        let next = self.next(snapshot.index + 1, u64::MAX, 0).await?;
+        next.first().map_or(Ok(()), |next| check_order(Some(snapshot), next.log_id))
     }
 
     /// Size of all entries, in bytes.
@@ -341,10 +356,11 @@ impl Log {
     pub(crate) fn index_before_last(&self, keep_bytes: u64) -> Option<u64> {
         let contents = self.0.contents.lock();
         let mut kept = 0;
-        let held = contents.entries.iter().rev().map(|entry| (entry.log_id, entry_size(entry)));
-        for (log_id, entry_size) in held.chain(contents.on_disk.iter().rev().copied()) {
+        let held = contents.entries.iter().rev().map(entry_size);
+        let sizes = held.chain(contents.on_disk.iter().rev().copied().map(u64::from));
+        for (index, entry_size) in (0..=contents.last()?.index).rev().zip(sizes) {
             if kept >= keep_bytes {
-                return Some(log_id.index);
+                return Some(index);
             }
             kept += entry_size;
         }
@@ -352,20 +368,15 @@ impl Log {
     }
 
     /// The first entries of `start..end`: as many as can be read at once, up to `bytes_max` bytes, but at least one.
-    async fn next(&self, start: u64, end: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
+    pub(super) async fn next(&self, start: u64, end: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
         let on_disk = match self.0.contents.lock().next(start, end, bytes_max) {
             Next::InMemory(entries) => return Ok(entries),
             Next::OnDisk(indexes) => indexes,
         };
-        let (done, read) = oneshot::channel();
-        let done = move |entries| drop(done.send(entries));
-        self.0.engine.read(self.0.group, self.0.replica, on_disk.clone(), bytes_max, Box::new(done));
-        let read = read.await.unwrap_or_else(|_| Err(io::Error::other("the log engine has stopped")))?;
-        let entries: Vec<Entry> =
-            on_disk.clone().zip(&read).map(|(at, bytes)| decode_entry_at(at, bytes)).collect::<io::Result<_>>()?;
+        let entries = read_entries(&*self.0.engine, (self.0.group, self.0.replica), on_disk.clone(), bytes_max).await?;
         // If they were purged during the read, there is nothing to return. Otherwise the log is damaged.
         if entries.is_empty() && self.0.contents.lock().purged.is_none_or(|purged| purged.index < on_disk.start) {
-            return Err(io::Error::other(format!("entry {} is neither in memory nor on the disk", on_disk.start)));
+            return Err(missing(on_disk.start));
         }
         Ok(entries)
     }
@@ -532,7 +543,7 @@ impl RaftLogStorage<Types> for Log {
 }
 
 /// Refuses a stored entry whose term is lower than that of the entry before it.
-fn check_order(before: Option<LogId>, next: LogId) -> io::Result<()> {
+pub(super) fn check_order(before: Option<LogId>, next: LogId) -> io::Result<()> {
     match before {
         Some(before) if next <= before => {
             Err(io::Error::new(io::ErrorKind::InvalidData, format!("entry {next} cannot follow entry {before}")))
@@ -541,13 +552,8 @@ fn check_order(before: Option<LogId>, next: LogId) -> io::Result<()> {
     }
 }
 
-fn decode_entry_at(index: u64, bytes: &Bytes) -> io::Result<Entry> {
-    let damaged = |why| io::Error::new(io::ErrorKind::InvalidData, why);
-    let entry = codec::decode_entry(bytes).map_err(|why| damaged(format!("index {index}: {why}")))?;
-    if entry.log_id.index != index {
-        return Err(damaged(format!("index {index} holds the entry of index {}", entry.log_id.index)));
-    }
-    Ok(entry)
+fn missing(index: u64) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("entry {index} is neither in memory nor on the disk"))
 }
 
 fn half_open(range: &impl RangeBounds<u64>) -> (u64, u64) {

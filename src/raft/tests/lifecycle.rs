@@ -309,6 +309,7 @@ async fn a_group_of_one_restarts_alone() {
 #[tokio::test(start_paused = true)]
 async fn damaged_logs_are_refused() {
     use crate::types::{Entry, Payload, codec, log_id};
+    use meridian_log::{EntryBytes, Record};
     let mut world = World::with_group(1, RaftConfig::default()).await;
     world.write("x", 1).await;
     let hub = std::sync::Arc::clone(&world.nodes[&1].process.as_ref().unwrap().hub);
@@ -319,26 +320,26 @@ async fn damaged_logs_are_refused() {
     };
     assert!(matches!(open(found.clone()).await, OpenError::AlreadyOpen));
     world.groups.remove(&1).unwrap().shutdown().await;
-    let mut hole = found.clone();
-    let middle = *hole.entries.keys().nth(1).unwrap();
-    hole.entries.remove(&middle);
+    let last = found.entries.end - 1;
+    let hole = meridian_log::Recovered { entries: found.entries.start..last + 2, ..found.clone() };
     assert!(matches!(open(hole).await, OpenError::Log(_)));
-    let mut damaged = found.clone();
-    damaged.entries.insert(middle, bytes::Bytes::from_static(b"?"));
-    let error = open(damaged).await;
-    assert!(error.to_string().contains(&middle.to_string()), "{error}");
-    let last = *found.entries.keys().next_back().unwrap();
-    let mut older = found.clone();
-    let entry = Entry { log_id: log_id(0, 0, last), payload: Payload::Blank };
-    let mut bytes = bytes::BytesMut::new();
-    codec::put_entry(&mut bytes, &entry);
-    older.entries.insert(last, [&found.entries[&last][..1], &bytes].concat().into());
-    let error = open(older).await;
-    assert!(error.to_string().contains("cannot follow"), "{error}");
+    let blank = |term, index| codec::encode_entry(&Entry { log_id: log_id(term, 1, index), payload: Payload::Blank });
+    let damaged = EntryBytes { head: "?".into(), body: "".into() };
+    for (wrong, why) in [(damaged, format!("index {last}")), (blank(0, last), "cannot follow".to_owned())] {
+        // The wrong entry is read with the end of the log, or else when the committed entries are replayed.
+        for committed in [None, Some(codec::encode_log_id(&log_id(9, 1, last + 1)))] {
+            let entries = vec![wrong.clone(), blank(9, last + 1)];
+            for record in [Record::Truncate { from: last }, Record::Append { first: last, entries }] {
+                hub.storage.write_durable(GROUP, replica(1).id, record).await.unwrap();
+            }
+            let error = open(meridian_log::Recovered { committed, ..world.found(replica(1)) }).await;
+            assert!(matches!(error, OpenError::Log(_)) && error.to_string().contains(&why), "{error}");
+        }
+    }
     // A log that was purged needs the snapshot up to which it was purged.
     let mut purged = found;
     let marker = codec::encode_log_id(&log_id(1, 1, last));
-    purged.entries.clear();
+    purged.entries = 0..0;
     purged.purged = Some((last, marker));
     assert!(matches!(open(purged).await, OpenError::State(_)));
 }

@@ -95,7 +95,9 @@ async fn a_group_without_a_quorum_is_recovered_from_all_entries_of_one_replica()
         let hub = Arc::clone(&world.nodes[&leader].process.as_ref().unwrap().hub);
         let recovered = world.on(leader, async move {
             let (mut machine, upto) =
-                recover_machine(&hub.storage.snapshots, GROUP, old.id, &found, Pairs::default()).await.unwrap();
+                recover_machine(&*hub.storage.engine, &hub.storage.snapshots, GROUP, old.id, &found, Pairs::default())
+                    .await
+                    .unwrap();
             if attempt == 2 {
                 seed(&hub.storage, GROUP, fresh.id, &Seed::new(&[fresh], fresh.id, begins).unwrap(), &mut machine)
                     .await

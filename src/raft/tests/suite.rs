@@ -78,14 +78,14 @@ struct Builder {
 }
 
 /// A log that keeps no applied entry in memory.
-fn open(engine: &Arc<dyn LogEngine>, place: (PartitionId, ReplicaId), found: &Recovered) -> Log {
-    Log::open(engine, place, found, 0).unwrap()
+async fn open(engine: &Arc<dyn LogEngine>, place: (PartitionId, ReplicaId), found: &Recovered) -> Log {
+    Log::open(engine, place, found, 0).await.unwrap()
 }
 
 impl Builder {
     /// Another group writes to the same engine between the steps of the suite.
     async fn disturb(&self, group: u64) {
-        let mut log = open(&self.engine, (PartitionId(group), ReplicaId(2)), &Recovered::default());
+        let mut log = open(&self.engine, (PartitionId(group), ReplicaId(2)), &Recovered::default()).await;
         let entries = (1..=20).map(|index| Entry { log_id: log_id(9, 2, index), payload: Payload::Blank });
         log.blocking_append(entries).await.unwrap();
         log.truncate_after(Some(log_id(9, 2, 15))).await.unwrap();
@@ -97,7 +97,7 @@ impl StoreBuilder<Types, Log, PiecewiseReceiver> for Builder {
     async fn build(&self) -> Result<((), Log, PiecewiseReceiver), StorageError<Types>> {
         let group = PartitionId(self.groups.fetch_add(1, Ordering::Relaxed));
         self.disturb(group.0).await;
-        let log = open(&self.engine, (group, ReplicaId(1)), &Recovered::default());
+        let log = open(&self.engine, (group, ReplicaId(1)), &Recovered::default()).await;
         let cell: Arc<dyn AnyMachine> = Arc::new(MachineCell::new(Pairs::default(), LogPosition::default()));
         let snapshots = Arc::new(ReplicaSnapshots::new(group, ReplicaId(1), Arc::new(MemorySnapshots::default())));
         let (inner, _released) =
@@ -114,7 +114,7 @@ async fn suite(engine: Arc<dyn LogEngine>) {
     let neighbours: Vec<_> = found.iter().filter(|((_, replica), _)| *replica == ReplicaId(2)).collect();
     assert!(neighbours.len() > 40, "{}", neighbours.len());
     for ((group, replica), found) in neighbours {
-        let mut log = open(&engine, (*group, *replica), found);
+        let mut log = open(&engine, (*group, *replica), found).await;
         let state = log.get_log_state().await.unwrap();
         assert_eq!((state.last_purged_log_id, state.last_log_id), (Some(log_id(9, 2, 5)), Some(log_id(9, 2, 15))));
     }
@@ -133,7 +133,7 @@ async fn openraft_accepts_the_log_on_disk() {
 
 async fn evicted_entries_are_read_from_disk(engine: Arc<dyn LogEngine>) {
     let place = (PartitionId(1), ReplicaId(1));
-    let mut log = open(&engine, place, &Recovered::default());
+    let mut log = open(&engine, place, &Recovered::default()).await;
     let entry =
         |index| Entry { log_id: log_id(3, 1, index), payload: Payload::Normal(Cmd(format!("{index:060000}").into())) };
     let all: Vec<Entry> = (1..=40).map(entry).collect();
@@ -162,14 +162,13 @@ async fn evicted_entries_are_read_from_disk(engine: Arc<dyn LogEngine>) {
     assert!(log.limited_get_log_entries(5, 9).await.is_err(), "purged");
     let found = engine.recover().unwrap().remove(&place).unwrap();
     // The second hint names an entry that was replaced.
-    for (hint, short_bytes, held) in
-        [(log_id(3, 1, 35), 0, 6), (log_id(2, 1, 35), 0, 20), (log_id(3, 1, 35), whole, 20)]
-    {
-        let mut found = Recovered { committed: Some(crate::types::codec::encode_log_id(&hint)), ..found.clone() };
-        crate::unload_long_logs([&mut found].into_iter(), short_bytes);
-        let mut log = open(&engine, place, &found);
+    for (hint, held) in [(log_id(3, 1, 35), 5), (log_id(2, 1, 35), 20), (log_id(3, 1, 40), 0)] {
+        let found = Recovered { committed: Some(crate::types::codec::encode_log_id(&hint)), ..found.clone() };
+        let mut log = open(&engine, place, &found).await;
         assert_eq!((log.bytes(), log.memory_bytes()), (whole / 2, whole / 40 * held));
         assert_eq!(log.try_get_log_entries(..).await.unwrap(), all[20..]);
+        assert_eq!(log.index_before_last(entry_size(&all[0]) * 9), Some(31));
+        assert_eq!(log.last(), Some(log_id(3, 1, 40)));
     }
 }
 
@@ -184,12 +183,12 @@ async fn entries_that_left_the_memory_are_read_from_disk() {
 #[tokio::test]
 async fn a_log_that_passes_its_snapshot_with_an_earlier_term_is_refused() {
     let engine: Arc<dyn LogEngine> = Arc::new(MemoryLog::immediate());
-    let mut log = open(&engine, (PartitionId(1), ReplicaId(1)), &Recovered::default());
+    let mut log = open(&engine, (PartitionId(1), ReplicaId(1)), &Recovered::default()).await;
     let entries = [(1, 1), (1, 2), (1, 3), (3, 4)];
     let entries = entries.map(|(term, index)| Entry { log_id: log_id(term, 1, index), payload: Payload::Blank });
     log.blocking_append(entries).await.unwrap();
-    assert!(log.check_continues(log_id(1, 1, 2)).is_ok());
-    assert!(log.check_continues(log_id(4, 1, 2)).is_ok(), "the snapshot replaces the whole log");
-    let error = log.check_continues(log_id(2, 1, 2)).unwrap_err();
+    assert!(log.check_continues(log_id(1, 1, 2)).await.is_ok());
+    assert!(log.check_continues(log_id(4, 1, 2)).await.is_ok(), "the snapshot replaces the whole log");
+    let error = log.check_continues(log_id(2, 1, 2)).await.unwrap_err();
     assert!(error.to_string().contains("cannot follow"), "{error}");
 }

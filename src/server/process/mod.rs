@@ -29,7 +29,7 @@ use meridian_env::{self as env, Clock, Scope};
 use meridian_faults::{Control, ControlledClock};
 use meridian_log::{
     memory::MemoryLog,
-    segments::{SegmentLog, SegmentOptions, SyncTimes, SyncedEnd, UnopenedLog},
+    segments::{DRILL_TICK_EVERY, SegmentLog, SegmentOptions, SyncTimes, SyncedEnd, UnopenedLog},
     snapshots::{FileSnapshots, MemorySnapshots},
 };
 use meridian_node::{
@@ -100,7 +100,10 @@ pub(super) fn open_storage(
     let snapshots = Arc::new(store.controlled(control.clone()));
     let reserve = Some(Arc::clone(&log.reserve));
     let inventory = Some(Arc::clone(data.inventory()));
-    let options = SegmentOptions { control, reserve, inventory, ..SegmentOptions::default() };
+    let mut options = SegmentOptions { control, reserve, inventory, ..SegmentOptions::default() };
+    if options.control.is_some() {
+        options.tick_every = DRILL_TICK_EVERY;
+    }
     let engine = match read {
         Some(read) => SegmentLog::open_read(&log.path, options, read),
         None => SegmentLog::open(&log.path, options),
@@ -254,9 +257,7 @@ impl Process {
         let (raft::Storage { engine: log, snapshots }, progress) = meridian_env::blocking(|| self.open_storage(read))?;
         let (syncs, log_end) = progress.unzip();
         let damaged = |source| StartError::Log { path: self.config.data.display().to_string(), source };
-        let mut recovered = log.recover().map_err(damaged)?;
-        // On the thread that has read them, so that the allocator can use their memory again at once.
-        raft::unload_long_logs(recovered.values_mut(), self.raft_config().snapshot_bytes);
+        let recovered = log.recover().map_err(damaged)?;
         let raft = RaftHub::new(Arc::clone(&endpoint), log, snapshots, Arc::clone(&clock), self.raft_config())
             .map_err(|error| damaged(io::Error::other(error)))?;
         let map = match resumed {

@@ -20,8 +20,27 @@ pub(in super::super) enum Op {
         from: PathBuf,
         to: PathBuf,
     },
+    SetLen {
+        path: PathBuf,
+        len: u64,
+    },
+    Remove(PathBuf),
     /// This many records have been acknowledged.
     Acknowledged(usize),
+}
+
+impl Op {
+    /// Does the same in `dir`, unless it is a write.
+    fn repeat_in(&self, dir: &Path) {
+        let here = |path: &Path| dir.join(path.file_name().unwrap());
+        match self {
+            Self::Rename { from, to } => fs::rename(here(from), here(to)).unwrap(),
+            Self::SetLen { path, len } => open_file(&here(path)).set_len(*len).unwrap(),
+            // The zeros of a new spare file are not recorded, so it may not exist.
+            Self::Remove(path) => drop(fs::remove_file(here(path))),
+            Self::Write { .. } | Self::Acknowledged(_) => {}
+        }
+    }
 }
 
 impl Trace {
@@ -31,6 +50,14 @@ impl Trace {
 
     pub(in super::super) fn rename(&self, from: &Path, to: &Path) {
         self.note(|| Op::Rename { from: from.to_owned(), to: to.to_owned() });
+    }
+
+    pub(in super::super) fn set_len(&self, path: &Path, len: u64) {
+        self.note(|| Op::SetLen { path: path.to_owned(), len });
+    }
+
+    pub(in super::super) fn remove(&self, path: &Path) {
+        self.note(|| Op::Remove(path.to_owned()));
     }
 
     fn note(&self, op: impl FnOnce() -> Op) {
@@ -70,38 +97,45 @@ fn script(rounds: u64) -> Vec<(ReplicaKey, Record)> {
     records.into_iter().enumerate().map(|(n, (key, record))| (key, numbered(record, n))).collect()
 }
 
-type Everything = BTreeMap<ReplicaKey, Recovered>;
-
 /// Removes commit hints, which need not survive a crash.
-fn without_hints(mut found: Everything) -> Everything {
+fn without_hints(mut found: Contents) -> Contents {
     found.values_mut().for_each(|found| found.committed = None);
-    found.retain(|_, found| *found != Recovered::default());
+    found.retain(|_, found| *found != Content::default());
     found
 }
 
 /// Runs the script on a log of tiny segments. Returns the operations on its files, and the expected state after each
 /// record.
-fn traced(dir: &Path, rounds: u64) -> (Vec<Op>, Vec<Everything>) {
+fn traced(dir: &Path, rounds: u64) -> (Vec<Op>, Vec<Contents>) {
+    traced_with_rests(dir, script(rounds), usize::MAX)
+}
+
+/// The same for any records. The log comes to rest each time after this many records.
+fn traced_with_rests(dir: &Path, script: Vec<(ReplicaKey, Record)>, rest_every: usize) -> (Vec<Op>, Vec<Contents>) {
     let model = MemoryLog::immediate();
     let (mut files, found) = Files::open(dir, None).unwrap();
     let trace = Trace { ops: Some(Arc::default()) };
     files.trace = trace.clone();
-    let log = SegmentLog::start(dir.to_owned(), TINY, files, found).unwrap();
-    let mut states = vec![Everything::new()];
-    for (n, (key, record)) in script(rounds).into_iter().enumerate() {
+    let mut writer = Writer::new((files, found), Arc::new(Queue::new()), TINY);
+    let mut states = vec![Contents::new()];
+    for (n, (key, record)) in script.into_iter().enumerate() {
         model.submit(key.0, key.1, record.clone(), None);
-        states.push(without_hints(model.recover().unwrap()));
-        put(&log, key, record).unwrap();
-        trace.note(|| Op::Acknowledged(n + 1));
+        states.push(without_hints(contents(&model)));
+        let trace = trace.clone();
+        let done = move |_refused_like_the_model| trace.note(|| Op::Acknowledged(n + 1));
+        writer.write(vec![Job::Record { key, record, done: Some(Box::new(done)) }]);
+        if (n + 1) % rest_every == 0 {
+            writer.come_to_rest();
+        }
     }
-    drop(log);
+    writer.close();
     let ops = trace.ops.as_ref().unwrap().lock().clone();
     (ops, states)
 }
 
-fn read_only(dir: &Path) -> io::Result<Everything> {
-    let found = read::load(dir, &read::segments(dir)?, &Default::default())?;
-    Ok(without_hints(found.all_recovered()))
+fn read_only(dir: &Path) -> io::Result<Contents> {
+    let (log, damage) = StoppedLog::scan(dir);
+    damage.map_or_else(|| Ok(without_hints(contents_of(&log, log.replicas()))), Err)
 }
 
 fn write_at(path: &Path, offset: u64, bytes: &[u8]) {
@@ -133,17 +167,18 @@ fn a_crash_at_any_byte_loses_nothing_that_was_acknowledged() {
     let (start, written) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     drop(Files::open(written.path(), None).unwrap());
     copy_dir(written.path(), start.path());
-    let (ops, states) = traced(written.path(), 40);
+    let (ops, states) = traced_with_rests(written.path(), script(40), 25);
     let (_replay, dir) = copy_of(start.path());
     let here = |path: &Path| dir.join(path.file_name().unwrap());
     let (mut acknowledged, mut crashes, mut recycled) = (0, 0, 0);
     for op in &ops {
         match op {
             Op::Acknowledged(count) => acknowledged = *count,
-            Op::Rename { from, to } => {
+            Op::Rename { to, .. } => {
                 recycled += usize::from(to.extension().is_none());
-                fs::rename(here(from), here(to)).unwrap();
+                op.repeat_in(&dir);
             }
+            Op::SetLen { .. } | Op::Remove(_) => op.repeat_in(&dir),
             Op::Write { path, offset, bytes } => {
                 let (bytes_before, before) = (fs::read(here(path)).unwrap_or_default(), read_only(&dir).unwrap());
                 write_at(&here(path), *offset, bytes);
@@ -175,6 +210,7 @@ fn a_crash_at_any_byte_loses_nothing_that_was_acknowledged() {
     assert_eq!(acknowledged + 1, states.len());
     assert_eq!(read_only(&dir).unwrap(), *states.last().unwrap());
     assert!(crashes > 10_000 && recycled > 10, "{crashes} crashes, {recycled} segments recycled");
+    assert!(ops.iter().any(|op| matches!(op, Op::SetLen { .. })) && ops.iter().any(|op| matches!(op, Op::Remove(_))));
 }
 
 #[test]
@@ -182,14 +218,14 @@ fn a_log_can_be_written_to_after_a_crash_between_any_two_operations() {
     let (start, written) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     drop(Files::open(written.path(), None).unwrap());
     copy_dir(written.path(), start.path());
-    let (ops, _) = traced(written.path(), 16);
+    let (ops, _) = traced_with_rests(written.path(), script(16), 15);
     let (_replay, dir) = copy_of(start.path());
     let here = |path: &Path| dir.join(path.file_name().unwrap());
     for op in &ops {
         let torn = match op {
             Op::Acknowledged(_) => continue,
-            Op::Rename { from, to } => {
-                fs::rename(here(from), here(to)).unwrap();
+            Op::Rename { .. } | Op::SetLen { .. } | Op::Remove(_) => {
+                op.repeat_in(&dir);
                 None
             }
             Op::Write { path, offset, bytes } => {
@@ -211,7 +247,7 @@ fn a_log_can_be_written_to_after_a_crash_between_any_two_operations() {
         let mut found = read_only(&crashed).unwrap();
         let entries = &mut found.get_mut(&B).unwrap().entries;
         assert_eq!(entries.remove(&before), Some(format!("e{before}").into()));
-        found.retain(|_, found| *found != Recovered::default());
+        found.retain(|_, found| *found != Content::default());
         assert_eq!(found, expected, "{op:?}");
         let third = SegmentLog::open(&crashed, TINY).unwrap();
         for n in 1..4 {
@@ -236,7 +272,7 @@ fn a_missing_or_zeroed_end_leaves_the_state_after_some_record() {
     let id = frame::SegmentHead::decode(&whole).unwrap().id;
     let borders = borders(&whole);
     let oldest_at = |frame: &[usize]| frame::FrameHead::decode(id, &whole[frame[0]..]).unwrap().oldest;
-    let oldest = read::segments(written.path()).unwrap()[0];
+    let oldest = scan::segments(written.path()).unwrap()[0];
     let freeing = borders.windows(2).find(|frame| oldest_at(frame) == oldest).unwrap();
     for len in freeing[1]..whole.len() {
         let mut zeroed = whole.clone();
@@ -250,7 +286,7 @@ fn a_missing_or_zeroed_end_leaves_the_state_after_some_record() {
 }
 
 fn path_of_last(dir: &Path) -> PathBuf {
-    read::path_of(dir, *read::segments(dir).unwrap().last().unwrap())
+    scan::path_of(dir, *scan::segments(dir).unwrap().last().unwrap())
 }
 
 #[test]
@@ -258,11 +294,11 @@ fn every_changed_bit_of_what_was_synced_is_found() {
     let written = tempfile::tempdir().unwrap();
     let (_, states) = traced(written.path(), 20);
     let dir = written.path();
-    let segments = read::segments(dir).unwrap();
-    let end = usize::try_from(read::load(dir, &segments, &Default::default()).unwrap().end).unwrap();
+    let segments = scan::segments(dir).unwrap();
+    let end = usize::try_from(load(dir).unwrap().end).unwrap();
     let mut refused = 0;
     for segment in &segments {
-        let path = read::path_of(dir, *segment);
+        let path = scan::path_of(dir, *segment);
         let whole = fs::read(&path).unwrap();
         // After the end frame there may be old bytes of a segment that was overwritten.
         let last = *segment == *segments.last().unwrap();
@@ -313,17 +349,17 @@ fn frames_end_before(bytes: &[u8], end: usize) -> usize {
 fn a_missing_segment_is_named() {
     let written = tempfile::tempdir().unwrap();
     traced(written.path(), 20);
-    let segments = read::segments(written.path()).unwrap();
+    let segments = scan::segments(written.path()).unwrap();
     for segment in &segments {
         let (_copy, copy) = copy_of(written.path());
-        let gone = read::path_of(&copy, *segment);
+        let gone = scan::path_of(&copy, *segment);
         fs::remove_file(&gone).unwrap();
         let error = SegmentLog::open(&copy, TINY).unwrap_err().to_string();
         let name = gone.file_name().unwrap().to_str().unwrap();
         assert!(error.contains(name) && error.contains("missing"), "{error}");
     }
     let (_copy, copy) = copy_of(written.path());
-    segments.iter().for_each(|segment| fs::remove_file(read::path_of(&copy, *segment)).unwrap());
+    segments.iter().for_each(|segment| fs::remove_file(scan::path_of(&copy, *segment)).unwrap());
     let error = SegmentLog::open(&copy, TINY).unwrap_err().to_string();
     assert!(error.contains("its segments are missing"), "{error}");
 }
@@ -344,13 +380,13 @@ fn check_start_after_failed_sync(log: SegmentLog, written: &Path, count: u64) {
     log.recover().unwrap(); // Waits until the writer has cleaned up.
     let (_crashed, crashed) = copy_of(written);
     drop(log);
-    let segments = read::segments(&crashed).unwrap();
+    let segments = scan::segments(&crashed).unwrap();
     let holds_frame = |path: &PathBuf| borders(&fs::read(path).unwrap()).len() > 1;
-    let paths: Vec<PathBuf> = segments.iter().map(|segment| read::path_of(&crashed, *segment)).collect();
+    let paths: Vec<PathBuf> = segments.iter().map(|segment| scan::path_of(&crashed, *segment)).collect();
     let path = paths.iter().rfind(|path| holds_frame(path)).unwrap();
     let (cached, frame) = (open_file(path), last_frame(path));
     let second = SegmentLog::open(&crashed, TINY).unwrap();
-    assert_eq!(second.recover().unwrap()[&A].entries.len() as u64, count);
+    assert_eq!(contents(&second)[&A].entries.len() as u64, count);
     put(&second, A, append(count, 1)).unwrap();
     second.recover().unwrap();
     // The machine loses power.
@@ -383,7 +419,7 @@ fn only_the_end_is_written_again_and_not_if_the_log_was_closed() {
     let dir = tempfile::tempdir().unwrap();
     traced(dir.path(), 20);
     let inodes = |dir: &Path| -> Vec<u64> {
-        read::segments(dir).unwrap().iter().map(|segment| inode(&read::path_of(dir, *segment))).collect()
+        scan::segments(dir).unwrap().iter().map(|segment| inode(&scan::path_of(dir, *segment))).collect()
     };
     let before = inodes(dir.path());
     drop(SegmentLog::open(dir.path(), TINY).unwrap());
@@ -397,4 +433,40 @@ fn only_the_end_is_written_again_and_not_if_the_log_was_closed() {
     let after = inodes(&crashed);
     let same = before.iter().zip(&after).filter(|(before, after)| before == after).count();
     assert!(before.len() > 2 && same + 2 >= before.len() && same < before.len(), "{before:?} {after:?}");
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(16))]
+    #[test]
+    fn a_crash_at_any_step_of_random_records_and_rests_loses_nothing(script in records(), rest_every in 1_usize..20) {
+        let written = tempfile::tempdir().unwrap();
+        drop(Files::open(written.path(), None).unwrap());
+        let (_replay, dir) = copy_of(written.path());
+        let script = script.into_iter().enumerate().map(|(n, (key, record))| (key, numbered(record, n))).collect();
+        let (ops, states) = traced_with_rests(written.path(), script, rest_every);
+        let mut acknowledged = 0;
+        for op in &ops {
+            match op {
+                Op::Acknowledged(count) => acknowledged = *count,
+                Op::Write { path, offset, bytes } => write_at(&dir.join(path.file_name().unwrap()), *offset, bytes),
+                _ => op.repeat_in(&dir),
+            }
+            let found = read_only(&dir).unwrap();
+            prop_assert!(states[acknowledged..].iter().take(2).any(|state| *state == found), "{op:?}: {found:?}");
+        }
+    }
+}
+
+#[test]
+fn a_frame_that_has_changed_since_the_scan_is_not_written_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = SegmentLog::open(dir.path(), TINY).unwrap();
+    put(&log, A, append(0, 3)).unwrap();
+    let (_crashed, crashed) = copy_of(dir.path());
+    let scanned = UnopenedLog::read(&crashed, &ScanProgress::default()).unwrap().unwrap();
+    let path = path_of_last(&crashed);
+    write_at(&path, last_frame(&path).end as u64 - 1, &[0]);
+    let error = SegmentLog::open_read(&crashed, TINY, scanned).unwrap_err().to_string();
+    assert!(error.contains("has changed since it was read"), "{error}");
+    assert_eq!(contents(&SegmentLog::open(&crashed, TINY).unwrap()), Contents::new());
 }

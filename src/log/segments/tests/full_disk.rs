@@ -44,12 +44,12 @@ fn the_log_writes_more_than_the_reserve_holds_and_starts_again() {
             reserve = Reserve::open_overdrawn(dir.path());
             log = open_with(dir.path(), &reserve);
             log.set_scarce(true);
-            assert!(log.recover().unwrap() == model.recover().unwrap(), "{index}");
+            assert!(contents(&log) == contents(&model), "{index}");
         }
     }
     drop(log);
     reserve.assert_only_zeros();
-    assert!(open(dir.path()).recover().unwrap() == model.recover().unwrap());
+    assert!(contents(&open(dir.path())) == contents(&model));
 }
 
 #[test]
@@ -83,7 +83,7 @@ fn a_purge_frees_the_current_segment_if_the_disk_has_no_room_to_complete_it() {
         put(&log, A, Record::Purge { upto: 7, marker: "m".into() }).unwrap();
         (8..12).for_each(|index| put(&log, A, append(index, 1)).unwrap());
         drop(log);
-        assert_eq!(read::segments(&dir.path().join("log")).unwrap(), [first_segment]);
+        assert_eq!(scan::segments(&dir.path().join("log")).unwrap(), [first_segment]);
     }
 }
 

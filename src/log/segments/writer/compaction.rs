@@ -1,16 +1,22 @@
 //! Removes old segments, and copies what is still needed of them to the end of the log.
 //!
 //! The oldest segment can be removed when nothing in it is needed. Most entries are purged soon, but a group that is
-//! rarely written to may need its old entries for years. So when the log has more than [`segments_max`] segments, the
-//! live entries of the oldest one are written again, as ordinary records. They are added to the frames that are written
-//! anyway, some to each. The writer does not keep entries in memory, so it reads them from the disk.
+//! rarely written to may need its old entries for years. So when the log is too long, the live entries of the oldest segment
+//! are written again, as ordinary records. They are added to the frames that are written anyway, some to each. The writer does
+//! not keep entries in memory, so it reads them from the disk.
 //!
 //! Votes, markers and other small values are written again as soon as they are the only reason to keep the oldest
 //! segment.
 //!
 //! This begins when a segment is full, and after each purge and tombstone. After these, it also goes on when nobody writes.
-//! While room on the disk is scarce, it keeps one segment fewer. If the disk has no room to complete the current segment, a
-//! purge also ends that segment, so that it can be removed.
+//!
+//! | the log | is too long with more than | the current segment ends early |
+//! |---|---|---|
+//! | is busy | [`segments_max`] | never |
+//! | has little room on its disk | one segment fewer | after a purge, if the disk has no room to complete it |
+//! | [rests](super::rest) | [`resting_bytes_max`] | if much of it is dead |
+//!
+//! So copying all live entries once frees at least as many bytes, or half as many at rest.
 //!
 //! Writes wait for this work, so each sync does a bounded part of it: see [`Budget`] and [`SEGMENTS_FREED_MAX`]. A plan looks
 //! only at the first run of each stretch of the index.
@@ -21,13 +27,13 @@
 
 use super::{
     super::{
-        frame,
-        index::{Location, Run, SmallValue},
+        entries::SegmentFile,
+        frame::{self, HEAD_BYTES},
+        index::{Run, SmallValue},
     },
     ReplicaKey, Writer,
-    entries::SegmentFile,
 };
-use std::{collections::BTreeSet, io};
+use std::io;
 
 /// The oldest segment of a log is copied when the log has more segments than twice its live entries would fill, plus
 /// this number.
@@ -37,10 +43,11 @@ pub const SEGMENTS_KEPT: u64 = 2;
 /// copied as they have, so that copying keeps up with writing.
 const COPY_BYTES: usize = 1 << 20;
 
-/// Old frames also have records that are no longer live. A sync reads at most this many times the bytes that it may copy.
+/// Old records also have entries that are no longer live. A sync reads at most this many times the bytes that it may copy.
 const READ_PER_COPIED: usize = 4;
 
-/// How many runs may be copied with a small frame, and with the largest. Each run can cost the read of a frame.
+/// How many runs may be copied with a small frame, and with the largest or with one that nobody waits for. Each run can cost a
+/// read.
 pub(super) const COPY_RUNS: (usize, usize) = (256, 1_024);
 
 /// Within [`COPY_RUNS`], a run may be copied for each this many bytes of the frame's own records.
@@ -49,15 +56,26 @@ const OWN_BYTES_PER_RUN: usize = 512;
 /// Copying this many entries costs as much as one more run.
 const ENTRIES_PER_RUN: u64 = 8;
 
+/// Successive runs are joined into records of up to this many bytes. A read of one entry reads its whole record.
+const JOINED_BYTES_MAX: u64 = 128 << 10;
+
 /// Most segments that one sync frees, unless room is scarce. Each costs a rename, a sync and perhaps the removal of a file.
 pub(super) const SEGMENTS_FREED_MAX: u64 = 2;
 
-/// A shorter segment is not ended early.
+/// While room is scarce, a shorter segment is not ended early.
 const EARLY_END_BYTES_MIN: u64 = 1 << 20;
+
+/// Whatever is live, a resting log may keep this part of a segment of dead bytes: 4 MiB.
+const SLACK_PART: u64 = 8;
 
 /// Most segments of a log with this many `live_bytes`. If it has more, its oldest one is copied.
 const fn segments_max(live_bytes: u64, segment_bytes: u64) -> u64 {
     SEGMENTS_KEPT + (2 * live_bytes).div_ceil(segment_bytes)
+}
+
+/// Most bytes of a resting log with this many `live_bytes`.
+pub(super) const fn resting_bytes_max(live_bytes: u64, segment_bytes: u64) -> u64 {
+    live_bytes + live_bytes / 2 + segment_bytes / SLACK_PART
 }
 
 /// The state of the compaction.
@@ -75,39 +93,45 @@ pub(super) struct Compaction {
 /// The segment whose live entries are being copied.
 struct Copying {
     file: SegmentFile,
-    /// Number of the first frame after the segment.
-    limit: u64,
-    /// The next run to copy of each stretch, oldest frame first: its frame, its replica and its first index. A purge or a
-    /// truncation may have changed the run since.
-    next: BTreeSet<(Location, ReplicaKey, u64)>,
+    /// The replicas that may still have entries in it.
+    replicas: Vec<ReplicaKey>,
 }
 
-impl Copying {
-    /// Notes the first run of a stretch, if it lies in the segment.
-    fn add(&mut self, key: ReplicaKey, run: Option<Run>) {
-        if let Some(run) = run.filter(|run| run.location.frame < self.limit) {
-            self.next.insert((run.location, key, run.indexes.start));
-        }
-    }
-}
-
-/// What the compaction may still do in this sync. An old frame is always copied as a whole.
+/// What the compaction may still do in this sync. The live entries of an old record are always copied together.
 struct Budget {
     runs: usize,
     read_bytes: usize,
-    /// The size of the new frame at which copying ends.
-    frame_bytes: usize,
+    copy_bytes: usize,
 }
 
 impl Budget {
-    /// The budget of a frame whose own records have this many bytes.
+    /// The budget of a frame that has this many bytes without copies.
     fn beside(own_bytes: usize) -> Self {
         let copy_bytes = COPY_BYTES.max(own_bytes);
-        Self {
-            runs: (own_bytes / OWN_BYTES_PER_RUN).clamp(COPY_RUNS.0, COPY_RUNS.1),
-            read_bytes: READ_PER_COPIED * copy_bytes,
-            frame_bytes: own_bytes + copy_bytes,
+        let runs = if own_bytes == HEAD_BYTES { COPY_RUNS.1 } else { own_bytes / OWN_BYTES_PER_RUN };
+        Self { runs: runs.clamp(COPY_RUNS.0, COPY_RUNS.1), read_bytes: READ_PER_COPIED * copy_bytes, copy_bytes }
+    }
+
+    const fn is_left(&self) -> bool {
+        self.runs > 0 && self.read_bytes > 0 && self.copy_bytes > 0
+    }
+
+    /// Takes the first of `runs` that make one record, and pays for them.
+    fn take(&mut self, runs: impl Iterator<Item = Run>) -> Vec<Run> {
+        let mut taken = Vec::new();
+        let mut bytes = 0;
+        for run in runs {
+            bytes += run.bytes;
+            if !taken.is_empty() && (bytes > JOINED_BYTES_MAX || !self.is_left()) {
+                break;
+            }
+            self.runs = self.runs.saturating_sub((run.count() / ENTRIES_PER_RUN) as usize);
+            self.runs = self.runs.saturating_sub(1);
+            self.read_bytes = self.read_bytes.saturating_sub(run.record.len as usize);
+            self.copy_bytes = self.copy_bytes.saturating_sub(run.bytes as usize);
+            taken.push(run);
         }
+        taken
     }
 }
 
@@ -129,6 +153,39 @@ impl Writer {
         }
     }
 
+    /// Begins to bring the files down to what a resting log may have. To be called between two frames.
+    pub(super) fn begin_rest(&mut self) -> io::Result<()> {
+        self.files.recycle()?;
+        self.files.trim()?;
+        if self.is_too_long_at_rest() {
+            let last = self.files.last();
+            let live_bytes = {
+                let catalog = self.catalog.lock();
+                catalog.live_bytes(u64::MAX) - catalog.live_bytes(last)
+            };
+            // Before anything is copied into it, which would then be copied again.
+            if self.files.len() > resting_bytes_max(live_bytes, self.segment_bytes) {
+                self.begin_segment()?;
+                self.files.trim()?;
+            }
+            self.shrink();
+        }
+        self.note_written();
+        Ok(())
+    }
+
+    /// Copies take room before they free it, so this is never true on a disk that has little.
+    fn is_too_long_at_rest(&self) -> bool {
+        self.activity.is_resting()
+            && self.files.bytes_from(self.files.oldest)
+                > resting_bytes_max(self.live_bytes(u64::MAX), self.segment_bytes)
+            && self.files.has_room_for(2 * self.segment_bytes)
+    }
+
+    fn live_bytes(&self, limit: u64) -> u64 {
+        self.catalog.lock().live_bytes(limit)
+    }
+
     /// Ends the current segment after a purge, if most of it is no longer needed and the disk is almost full. Otherwise
     /// the reserve could be used up before the segment is complete.
     pub(super) fn end_segment_early(&mut self) -> io::Result<()> {
@@ -136,8 +193,7 @@ impl Writer {
         if !std::mem::take(&mut self.compaction.may_end_early) || len < EARLY_END_BYTES_MIN {
             return Ok(());
         }
-        let live_bytes: u64 = self.replicas.values().map(|replica| replica.live_bytes(u64::MAX)).sum();
-        if live_bytes <= len / 2 && self.files.cannot_complete(self.segment_bytes) {
+        if self.live_bytes(u64::MAX) <= len / 2 && self.files.cannot_complete(self.segment_bytes) {
             self.begin_segment()?;
             self.compaction.idle_below = self.files.last();
         }
@@ -153,17 +209,18 @@ impl Writer {
     /// Adds copies to the frame that is about to be written, and updates which segments are needed once it is on the
     /// disk.
     pub(super) fn compact(&mut self) -> io::Result<()> {
+        let mut budget = Budget::beside(self.frame.len());
         if self.compaction.requested && self.compaction.copying.is_none() {
             self.compaction.requested = false;
             self.plan()?;
         }
         let Some(mut copying) = self.compaction.copying.take() else { return Ok(()) };
-        let mut budget = Budget::beside(self.frame.len());
-        while budget.runs > 0 && budget.read_bytes > 0 && self.frame.len() < budget.frame_bytes {
-            let Some((location, ..)) = copying.next.first().copied() else { break };
-            self.copy_frame(&mut copying, location, &mut budget)?;
+        while let Some(key) = copying.replicas.last().copied().filter(|_| budget.is_left()) {
+            if !self.copy_runs(&copying.file, key, &mut budget)? {
+                copying.replicas.pop();
+            }
         }
-        match copying.next.is_empty() {
+        match copying.replicas.is_empty() {
             true => self.compaction.requested = true,
             false => self.compaction.copying = Some(copying),
         }
@@ -177,115 +234,88 @@ impl Writer {
             self.compaction.requested = true;
             return Ok(());
         }
-        let (oldest, last) = (self.files.oldest, self.files.last());
-        if oldest == last {
+        let oldest = self.files.oldest;
+        if oldest == self.files.last() {
             return Ok(());
         }
-        let limit = self.first_frame_after(oldest);
-        let mut next = BTreeSet::new();
-        let mut live_bytes = 0;
-        for (key, replica) in &self.replicas {
-            live_bytes += replica.live_bytes(u64::MAX);
-            let runs = replica.oldest_runs().filter(|run| run.location.frame < limit);
-            next.extend(runs.map(|run| (run.location, *key, run.indexes.start)));
-        }
-        let over = last - oldest + 1 > segments_max(live_bytes, self.segment_bytes) - u64::from(self.files.is_scarce);
-        let to_copy = || self.replicas.values().map(|replica| replica.live_bytes(limit)).sum();
-        if next.is_empty() || (over && self.files.may_copy(to_copy())) {
+        let limit = oldest + 1;
+        let replicas: Vec<_> = self.catalog.lock().holders(limit).map(|one| (one.group, one.replica)).collect();
+        if replicas.is_empty() || (self.is_too_long() && self.files.may_copy(self.live_bytes(limit))) {
             self.copy_small_values(limit);
-            let file = SegmentFile::open(&self.files.dir, self.files.id, oldest)?;
-            self.compaction.copying = Some(Copying { file, limit, next });
+            let file = SegmentFile::open(&self.files.dir, oldest)?;
+            if !replicas.is_empty() {
+                file.prefetch();
+            }
+            self.compaction.copying = Some(Copying { file, replicas });
         }
         Ok(())
+    }
+
+    fn is_too_long(&self) -> bool {
+        let segments = self.files.last() - self.files.oldest + 1;
+        segments > segments_max(self.live_bytes(u64::MAX), self.segment_bytes) - u64::from(self.files.is_scarce)
+            || (self.files.oldest < self.compaction.idle_below && self.is_too_long_at_rest())
     }
 
     /// Declares old segments unneeded if nothing in them is live. Returns false if one has to wait for a later sync.
     fn free_segments(&mut self) -> bool {
-        let (first, last) = (self.files.oldest, self.files.last());
+        let first = self.files.oldest;
+        let last = self.files.last();
         if first == last {
             return true;
         }
-        let needed = self.oldest_frame_needed();
-        while self.files.oldest < last && self.first_frame_after(self.files.oldest) <= needed {
-            let has_freed_enough = !self.files.is_scarce && self.files.oldest - first == SEGMENTS_FREED_MAX;
-            if has_freed_enough || self.reader.needs(self.files.oldest) {
-                return false;
-            }
-            self.files.oldest += 1;
+        let of_meta = self.meta.lock().values().map(|value| value.segment).min();
+        let mut catalog = self.catalog.lock();
+        let needed = catalog.oldest_segment_needed().into_iter().chain(of_meta).fold(last, u64::min);
+        let limit = if self.files.is_scarce { last } else { first + SEGMENTS_FREED_MAX };
+        let oldest = needed.min(limit).min(catalog.oldest_segment_read().unwrap_or(last));
+        if oldest > first {
+            self.files.oldest = oldest;
+            catalog.tombstones.forget(|segment| *segment < oldest);
         }
-        true
+        oldest >= needed
     }
 
-    pub(super) fn first_frame_after(&self, segment: u64) -> u64 {
-        self.files.segments.get(&(segment + 1)).copied().unwrap_or(self.number)
-    }
-
-    fn oldest_frame_needed(&self) -> u64 {
-        let of_replicas = self.replicas.values().flat_map(|replica| {
-            replica.oldest_runs().map(|run| run.location.frame).chain(replica.values.oldest_frame())
-        });
-        let of_meta = self.meta.lock().values().map(|value| value.frame).min();
-        of_replicas.chain(of_meta).min().unwrap_or(self.number)
-    }
-
-    /// Writes the values again, other than entries, that are in frames before `limit`.
+    /// Writes the values again, other than entries, that are in segments before `limit`.
     fn copy_small_values(&mut self, limit: u64) {
-        let (frame, number) = (&mut self.frame, self.number);
-        let old = |value: &SmallValue| value.frame < limit;
-        for (key, replica) in &mut self.replicas {
+        let frame = &mut self.frame;
+        let current = self.files.last();
+        let old = |value: &SmallValue| value.segment < limit;
+        let mut catalog = self.catalog.lock();
+        for (key, replica) in &mut catalog.replicas {
             if let Some(vote) = replica.values.vote.as_mut().filter(|vote| old(vote)) {
                 frame::put_vote(frame, *key, &vote.value);
-                vote.frame = number;
+                vote.segment = current;
             }
             if let Some(hint) = replica.values.committed.as_mut().filter(|hint| old(hint)) {
                 frame::put_committed(frame, *key, &hint.value);
-                hint.frame = number;
+                hint.segment = current;
             }
             if let Some((upto, marker)) = replica.values.purged.as_mut().filter(|(_, marker)| old(marker)) {
                 frame::put_purge(frame, *key, *upto, &marker.value);
-                marker.frame = number;
+                marker.segment = current;
             }
-            if let Some(tombstone) = replica.values.tombstone.as_mut().filter(|tombstone| **tombstone < limit) {
-                frame::put_tombstone(frame, *key);
-                *tombstone = number;
-            }
+        }
+        let kept = catalog.tombstones.kept().filter(|(_, segment)| **segment < limit);
+        for key in kept.map(|(key, _)| key).collect::<Vec<_>>() {
+            frame::put_tombstone(frame, key);
+            catalog.tombstones.insert(key, current);
         }
         for (name, value) in self.meta.lock().iter_mut().filter(|(_, value)| old(value)) {
             frame::put_meta(frame, name, &value.value);
-            value.frame = number;
+            value.segment = current;
         }
     }
 
-    /// Writes the entries of the old frame at `location` again that are still live.
-    fn copy_frame(&mut self, from: &mut Copying, location: Location, budget: &mut Budget) -> io::Result<()> {
-        let mut live = Vec::new();
-        while let Some((_, key, index)) = from.next.first().copied().filter(|(at, ..)| *at == location) {
-            from.next.pop_first();
-            budget.runs = budget.runs.saturating_sub(1);
-            match self.replicas.get(&key).and_then(|replica| replica.oldest_run_at(index)) {
-                Some(run) if run.location == location => live.push((key, run)),
-                other => from.add(key, other),
-            }
-        }
-        // After a purge, two indexes can lead to the same run.
-        live.dedup();
-        if live.is_empty() {
-            return Ok(());
-        }
-        let old = from.file.read(location)?;
-        budget.read_bytes = budget.read_bytes.saturating_sub(old.len());
-        let appends = old.appends()?;
-        let to = self.files.next_location(self.number);
-        for (key, run) in &live {
-            let entries = appends.entries(*key, run.indexes.clone())?;
-            frame::put_append(&mut self.frame, *key, run.indexes.start, entries.into_iter().map(|entry| [entry, &[]]));
-            self.replicas.get_mut(key).expect("it has a run").move_run(run, to);
-            let more_runs = (run.indexes.end - run.indexes.start) / ENTRIES_PER_RUN;
-            budget.runs = budget.runs.saturating_sub(more_runs as usize);
-        }
-        for (key, run) in live {
-            from.add(key, self.replicas[&key].oldest_run_at(run.indexes.end));
-        }
-        Ok(())
+    /// Writes some successive runs of a replica again, as one record. Returns false if it has none left in the segment.
+    fn copy_runs(&mut self, from: &SegmentFile, key: ReplicaKey, budget: &mut Budget) -> io::Result<bool> {
+        let runs = match self.catalog.lock().replicas.get(&key) {
+            Some(replica) => budget.take(replica.successive_runs_in(from.segment)),
+            None => Vec::new(),
+        };
+        let Some(first) = runs.first().map(|run| run.indexes.start) else { return Ok(false) };
+        let entries = from.entries(key, &runs)?;
+        self.put_append(key, first, entries.iter().map(|entry| [&**entry, &[]]));
+        Ok(true)
     }
 }

@@ -3,36 +3,39 @@
 //! | file | what the writer does there |
 //! |---|---|
 //! | this one | takes jobs from the queue and writes them as one frame |
-//! | `entries` | looks up entries, which another thread reads |
+//! | `rest` | decides when the log is quiet enough to give back all room that it can |
 //! | `compaction` | removes old segments, and copies what is still needed of them |
 
 mod compaction;
-mod entries;
+mod rest;
 #[cfg(test)]
 mod tests;
 
 pub use compaction::SEGMENTS_KEPT;
 
 use super::{
-    super::{Holder, LogUsage, OnDurable, OnRead, Record, ReplicaKey, report},
+    super::{OnDurable, OnRead, Record, ReplicaKey, report},
+    catalog::{AllRecovered, Catalog},
     files::Files,
     frame,
-    index::{ReplicaIndex, SmallValue},
+    index::{Location, Run, SmallValue},
+    options::SegmentOptions,
     queue::{Job, Queue, SYNC_BYTES_MAX},
-    read::{self, AllRecovered, LogOnDisk},
+    read::LogOnDisk,
 };
 use bytes::Bytes;
 use compaction::Compaction;
-use entries::Reader;
 use meridian_base::{
     hard_invariant,
     plant::{Bug, planted},
 };
 use meridian_faults::Control;
 use parking_lot::Mutex;
+use rest::Activity;
 use std::{collections::BTreeMap, io, ops::Range, sync::Arc, sync::mpsc::SyncSender, time::Duration};
+use tokio::time::Instant;
 
-/// When the log has not been written to for this long, the writer makes spare files. A job that arrives meanwhile waits
+/// When the log has not been written to for this long, the writer compacts it, or makes or removes spare files. A job that arrives meanwhile waits
 /// until the current step is done.
 const IDLE: Duration = Duration::from_millis(10);
 
@@ -48,13 +51,15 @@ pub(super) struct Writer {
     number: u64,
     /// The next frame. Its memory is used again for the one after it.
     frame: Vec<u8>,
-    replicas: BTreeMap<ReplicaKey, ReplicaIndex>,
-    meta: Meta,
+    pub(super) catalog: Arc<Mutex<Catalog>>,
+    pub(super) meta: Meta,
     /// The newest commit hint of each replica, to be written with the next frame.
     hints: BTreeMap<ReplicaKey, Bytes>,
     compaction: Compaction,
-    reader: Reader,
-    pub(super) usage: Arc<Mutex<LogUsage>>,
+    activity: Activity,
+    tick_every: Duration,
+    /// `None` while the log rests.
+    next_tick: Option<Instant>,
     on_fatal: fn(&io::Error),
     control: Option<Arc<Control>>,
     failed: bool,
@@ -68,59 +73,88 @@ enum FollowUp {
     Read { key: ReplicaKey, indexes: Range<u64>, bytes_max: usize, done: OnRead },
     /// End the use of the log, and fail the read.
     ReadFailed(io::Error, OnRead),
-    /// Read the whole log.
+    /// Tell what the log has.
     Recover(SyncSender<io::Result<AllRecovered>>),
 }
 
 impl Writer {
-    pub(super) fn new(
-        (files, found): (Files, LogOnDisk),
-        queue: Arc<Queue>,
-        meta: Meta,
-        segment_bytes: u64,
-        on_fatal: fn(&io::Error),
-        control: Option<Arc<Control>>,
-    ) -> Self {
-        let replicas = found.replicas.into_iter();
-        let replicas = replicas.map(|(key, found)| (key, ReplicaIndex::new(found.values, &found.entries))).collect();
+    pub(super) fn new((files, found): (Files, LogOnDisk), queue: Arc<Queue>, options: SegmentOptions) -> Self {
         let mut frame = Vec::new();
         frame::begin(&mut frame);
-        Self {
+        let writer = Self {
             files,
             queue,
-            segment_bytes,
+            segment_bytes: options.segment_bytes,
             number: found.next,
             frame,
-            replicas,
-            meta,
+            catalog: Arc::new(Mutex::new(found.catalog)),
+            meta: Arc::new(Mutex::new(found.meta)),
             hints: BTreeMap::new(),
             compaction: Compaction::default(),
-            reader: Reader::default(),
-            usage: Arc::default(),
-            on_fatal,
-            control,
+            activity: Activity::new(options.segment_bytes),
+            tick_every: options.tick_every,
+            next_tick: None,
+            on_fatal: options.on_fatal,
+            control: options.control,
             failed: false,
-        }
+        };
+        writer.note_written();
+        writer
     }
 
     /// Does the jobs of the queue until it is closed and empty.
     pub(super) fn run(mut self) {
-        let mut patience = IDLE;
+        let mut pause = IDLE;
         loop {
-            let shrinks = self.is_shrinking();
-            let has_time = !self.failed && (shrinks || self.files.wants_spare(self.segment_bytes));
-            match self.queue.take(has_time.then_some(patience)) {
-                None => return self.close(),
-                Some(jobs) if jobs.is_empty() && shrinks => {
-                    self.write_idle_frame();
-                    patience = IDLE;
-                }
-                Some(jobs) if jobs.is_empty() => patience = self.files.grow_spare(self.segment_bytes),
-                Some(jobs) => {
-                    self.write(jobs);
-                    patience = IDLE;
-                }
+            let patience = self.patience(pause);
+            let Some(jobs) = self.queue.take(patience) else { return self.close() };
+            pause = IDLE;
+            if jobs.is_empty() {
+                pause = self.do_idle_work();
+            } else {
+                self.write(jobs);
             }
+            if self.next_tick.is_some_and(|tick| tick <= Instant::now()) {
+                self.tick();
+            }
+        }
+    }
+
+    /// How long to wait for a job: for `pause` if there is other work, or until the next tick. `None`: without a limit.
+    fn patience(&mut self, pause: Duration) -> Option<Duration> {
+        if self.failed {
+            self.next_tick = None;
+            return None;
+        }
+        let now = Instant::now();
+        if !self.activity.is_resting() {
+            self.next_tick.get_or_insert(now + self.tick_every);
+        }
+        let has_work = self.files.has_surplus() || self.is_shrinking() || self.files.wants_spare(self.segment_bytes);
+        let until_tick = self.next_tick.map(|tick| tick.saturating_duration_since(now));
+        has_work.then_some(pause).into_iter().chain(until_tick).min()
+    }
+
+    /// Does one step of the work that waits for a time without jobs. Returns the pause before the next one.
+    fn do_idle_work(&mut self) -> Duration {
+        if self.files.has_surplus() {
+            self.files.remove_surplus();
+        } else if self.is_shrinking() {
+            self.write_idle_frame();
+        } else if self.files.wants_spare(self.segment_bytes) {
+            return self.files.grow_spare(self.segment_bytes);
+        }
+        IDLE
+    }
+
+    fn tick(&mut self) {
+        self.next_tick = None;
+        self.activity.tick();
+        self.files.spares_max = self.activity.spares_max();
+        self.files.remove_surplus();
+        if self.activity.is_resting() && !self.failed {
+            let begun = self.begin_rest();
+            let _ = self.or_fatal(begun);
         }
     }
 
@@ -132,7 +166,7 @@ impl Writer {
         }
     }
 
-    fn write(&mut self, jobs: Vec<Job>) {
+    pub(super) fn write(&mut self, jobs: Vec<Job>) {
         let mut follow_ups = Vec::with_capacity(jobs.len());
         let mut sync = false;
         let is_probed = jobs.iter().any(|job| matches!(job, Job::Probe));
@@ -141,6 +175,8 @@ impl Writer {
             sync |= wants_sync;
             follow_ups.push(follow_up);
         }
+        self.activity.note_written((self.frame.len() - frame::HEAD_BYTES) as u64);
+        self.files.spares_max = self.activity.spares_max();
         let written = if sync { self.commit() } else { self.check_failed() };
         hard_invariant!(
             written.is_err() || self.frame.len() == frame::HEAD_BYTES,
@@ -156,14 +192,14 @@ impl Writer {
                     };
                     report(key, result, done);
                 }
-                FollowUp::Read { key, indexes, bytes_max, done } => match self.check_failed() {
-                    Ok(()) => self.start_read(key, indexes, bytes_max, done),
-                    Err(error) => done(Err(self.fatal(&error))),
-                },
+                FollowUp::Read { key, indexes, bytes_max, done } => {
+                    let entries = self.read_one_record(key, indexes, bytes_max);
+                    done(entries.map_err(|error| self.fatal(&error)));
+                }
                 FollowUp::ReadFailed(error, done) => done(Err(self.fatal(&error))),
                 FollowUp::Recover(to) => {
                     // Fails only if the waiting thread has panicked.
-                    let _ = to.send(self.read_back());
+                    let _ = to.send(Ok(self.recovered()));
                 }
             }
         }
@@ -174,6 +210,14 @@ impl Writer {
         } else if is_probed && !self.failed {
             self.probe();
         }
+    }
+
+    /// Reads for a caller whose entries were not in a file yet. Writes wait meanwhile, so the caller reads the rest itself.
+    fn read_one_record(&self, key: ReplicaKey, indexes: Range<u64>, bytes_max: usize) -> io::Result<Vec<Bytes>> {
+        self.check_failed()?;
+        let mut read = self.catalog.lock().read(key, indexes, bytes_max);
+        read.runs.truncate(1);
+        read.entries(&self.files.dir)
     }
 
     fn probe(&mut self) {
@@ -189,31 +233,13 @@ impl Writer {
     fn stage(&mut self, job: Job) -> (FollowUp, bool) {
         match job {
             Job::Record { key, record, done } => {
-                let replica = self.replicas.entry(key).or_default();
-                if let Err(refused) = replica.extent.admit(&record) {
-                    return (FollowUp::Record(key, Err(refused), done), false);
-                }
-                replica.apply(&record, self.files.next_location(self.number));
-                let hint = match &record {
-                    Record::Committed(hint) => Some(hint.clone()),
-                    _ => None,
-                };
-                let sync = hint.is_none();
-                match hint {
-                    Some(hint) => drop(self.hints.insert(key, hint)),
-                    None => frame::put_record(&mut self.frame, key, &record),
-                }
-                if record == Record::Tombstone {
-                    self.hints.remove(&key);
-                }
-                if matches!(record, Record::Tombstone | Record::Purge { .. }) {
-                    self.shrink();
-                }
-                (FollowUp::Record(key, Ok(()), done), sync)
+                let staged = self.stage_record(key, &record);
+                let sync = staged.is_ok() && !matches!(record, Record::Committed(_));
+                (FollowUp::Record(key, staged, done), sync)
             }
             Job::Meta { name, value, done } => {
                 frame::put_meta(&mut self.frame, &name, &value);
-                self.meta.lock().insert(name, SmallValue { frame: self.number, value });
+                self.meta.lock().insert(name, SmallValue { segment: self.files.last(), value });
                 (FollowUp::Record(ReplicaKey::default(), Ok(()), Some(done)), true)
             }
             Job::Read { key, indexes, bytes_max, done } => (FollowUp::Read { key, indexes, bytes_max, done }, false),
@@ -230,14 +256,55 @@ impl Writer {
         }
     }
 
+    /// Adds a record to the frame, unless it is refused or a commit hint.
+    fn stage_record(&mut self, key: ReplicaKey, record: &Record) -> io::Result<()> {
+        self.catalog.lock().admit(key, record)?;
+        match record {
+            Record::Committed(hint) => drop(self.hints.insert(key, hint.clone())),
+            Record::Append { first, entries } => {
+                self.put_append(key, *first, entries.iter().map(|entry| [&*entry.head, &*entry.body]));
+            }
+            _ => frame::put_record(&mut self.frame, key, record),
+        }
+        if *record == Record::Tombstone {
+            self.hints.remove(&key);
+        }
+        if record.removes_entries() {
+            self.activity.note_removal();
+        }
+        if matches!(record, Record::Tombstone | Record::Purge { .. }) {
+            self.shrink();
+        }
+        Ok(())
+    }
+
+    /// Adds entries to the frame and to the index of their replica. Each entry has two pieces.
+    fn put_append<'a>(&mut self, key: ReplicaKey, first: u64, entries: impl ExactSizeIterator<Item = [&'a [u8]; 2]>) {
+        let indexes = first..first + entries.len() as u64;
+        let start = self.frame.len();
+        frame::put_append(&mut self.frame, key, first, entries);
+        let at = Location { segment: self.files.last(), offset: self.files.len() + start as u64 };
+        let run = Run::of(indexes, at, &self.frame[start..]);
+        self.catalog.lock().replicas.get_mut(&key).expect("the replica has an index").put(&run);
+    }
+
     /// Adds the newest commit hints to the frame.
     fn put_hints(&mut self) {
+        let mut catalog = self.catalog.lock();
         for (key, hint) in std::mem::take(&mut self.hints) {
             frame::put_committed(&mut self.frame, key, &hint);
-            if let Some(replica) = self.replicas.get_mut(&key) {
-                replica.values.committed = Some(SmallValue { frame: self.number, value: hint });
+            if let Some(replica) = catalog.replicas.get_mut(&key) {
+                replica.values.committed = Some(SmallValue { segment: self.files.last(), value: hint });
             }
         }
+    }
+
+    /// Lets other threads read all that is in the index. No record may be staged.
+    fn note_written(&self) {
+        let file_bytes = self.files.bytes_from(0);
+        let mut catalog = self.catalog.lock();
+        catalog.written = self.files.next_location();
+        catalog.file_bytes = file_bytes;
     }
 
     /// An error if an earlier write has failed.
@@ -259,11 +326,11 @@ impl Writer {
 
     fn append(&mut self) -> io::Result<()> {
         if !self.files.append(&mut self.frame, self.number)? {
-            // The end frame takes this frame's number. Small values keep that number, so they are at most copied early.
-            let staged = self.number;
+            // Small values keep the number of the old segment, so they are at most copied early.
+            let staged = self.files.next_location();
             self.begin_segment()?;
-            let location = self.files.next_location(self.number);
-            self.replicas.values_mut().for_each(|replica| replica.move_newest_frame(staged, location));
+            let to = self.files.next_location();
+            self.catalog.lock().replicas.values_mut().for_each(|replica| replica.move_newest_frame(staged, to));
             if !self.files.append(&mut self.frame, self.number)? {
                 return Err(io::Error::new(io::ErrorKind::StorageFull, "no space left in a file of the reserve"));
             }
@@ -271,6 +338,7 @@ impl Writer {
         self.number += 1;
         self.frame.shrink_to(SYNC_BYTES_MAX);
         frame::begin(&mut self.frame);
+        self.note_written();
         Ok(())
     }
 
@@ -281,22 +349,9 @@ impl Writer {
         if self.files.len() >= self.segment_bytes {
             self.begin_segment()?;
         }
-        self.publish_usage();
-        self.end_segment_early()
-    }
-
-    pub(super) fn publish_usage(&self) {
-        let runs = self.replicas.values().flat_map(ReplicaIndex::oldest_runs);
-        let start = runs.map(|run| run.location.frame).min().unwrap_or(0);
-        let limit = self.files.segments.values().copied().find(|first| *first > start).unwrap_or(u64::MAX);
-        let file_bytes = (self.files.segments.len() as u64 - 1) * self.segment_bytes + self.files.len();
-        let mut usage = LogUsage { file_bytes, ..LogUsage::default() };
-        for (&(group, replica), index) in &self.replicas {
-            let live_bytes = index.live_bytes(u64::MAX);
-            usage.live_bytes += live_bytes;
-            usage.oldest.extend(index.last_before(limit).map(|upto| Holder { group, replica, upto, live_bytes }));
-        }
-        *self.usage.lock() = usage;
+        self.end_segment_early()?;
+        self.note_written();
+        Ok(())
     }
 
     fn begin_segment(&mut self) -> io::Result<()> {
@@ -321,6 +376,7 @@ impl Writer {
     fn fatal(&mut self, error: &io::Error) -> io::Error {
         let error = io::Error::new(error.kind(), format!("log in {}: {error}", self.files.dir.display()));
         self.failed = true;
+        self.catalog.lock().has_failed = true;
         if self.files.are_lost() {
             // The rows may now exist only in memory. An abort would lose them, and an error would stop their replicas.
             self.queue.park();
@@ -331,18 +387,17 @@ impl Writer {
         error
     }
 
-    /// Reads the whole log, and adds the commit hints that have not been written.
-    fn read_back(&self) -> io::Result<AllRecovered> {
-        let segments: Vec<u64> = self.files.segments.keys().copied().collect();
-        let mut found = read::load(&self.files.dir, &segments, &Default::default())?.all_recovered();
+    /// What the log has, with the commit hints that have not been written.
+    fn recovered(&self) -> AllRecovered {
+        let mut found = self.catalog.lock().all_recovered();
         for (key, hint) in &self.hints {
             found.entry(*key).or_default().committed = Some(hint.clone());
         }
-        Ok(found)
+        found
     }
 
     /// Ends the log with a last frame, which proves that all frames before it were on the disk.
-    fn close(&mut self) {
+    pub(super) fn close(&mut self) {
         if self.failed {
             return;
         }

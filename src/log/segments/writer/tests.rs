@@ -1,17 +1,31 @@
 //! The work of the writer beside a long log. These tests take the place of its thread, and count steps and frames.
 
 use super::{
-    super::index::STEPS,
+    super::{StoppedLog, catalog::READ_RUNS_MAX, index::STEPS, scan::path_of},
     compaction::{COPY_RUNS, SEGMENTS_FREED_MAX},
-    entries::READ_FRAMES_MAX,
-    read::path_of,
     *,
 };
 use crate::{
     EntryBytes,
-    testing::{A, B},
+    testing::{A, B, Contents, contents_of},
 };
-use std::{fs, path::Path, sync::mpsc};
+use std::{fs, path::Path};
+
+impl Writer {
+    /// Does what the thread does while no job comes, until it would wait without a limit.
+    pub(in super::super) fn come_to_rest(&mut self) {
+        for _ in 0..100_000 {
+            if self.files.has_surplus() || self.is_shrinking() {
+                self.do_idle_work();
+            } else if self.patience(IDLE).is_some() {
+                self.tick();
+            } else {
+                return;
+            }
+        }
+        panic!("the writer never rests");
+    }
+}
 
 /// Holds about 9,000 frames with one entry each.
 const SEGMENT: u64 = 1 << 20;
@@ -49,8 +63,14 @@ fn write_single_entries(dir: &Path, count: u64, segment_bytes: u64) {
 /// A writer of such a log.
 fn writer_with(dir: &Path, count: u64) -> Writer {
     write_single_entries(dir, count, SEGMENT);
-    let queue = Arc::new(Queue::new(AllRecovered::new()));
-    Writer::new(Files::open(dir, None).unwrap(), queue, Meta::default(), SEGMENT, |_| {}, None)
+    let options = SegmentOptions { segment_bytes: SEGMENT, ..SegmentOptions::default() };
+    Writer::new(Files::open(dir, None).unwrap(), Arc::new(Queue::new()), options)
+}
+
+fn stored(dir: &Path) -> Contents {
+    let (log, damage) = StoppedLog::scan(dir);
+    assert!(damage.is_none(), "{damage:?}");
+    contents_of(&log, log.replicas())
 }
 
 fn sync(writer: &mut Writer, key: ReplicaKey, record: Record) {
@@ -68,9 +88,9 @@ fn steps_of(work: impl FnOnce()) -> u64 {
     STEPS.get() - before
 }
 
-/// Number of runs of `A` in the frames before `limit`.
-fn runs_before(writer: &Writer, limit: u64) -> usize {
-    writer.replicas[&A].runs_from(0).filter(|run| run.location.frame < limit).count()
+/// Number of runs of `A` before `limit`.
+fn runs_before(writer: &Writer, limit: Location) -> usize {
+    writer.catalog.lock().replicas[&A].runs_from(0).filter(|run| run.record.at < limit).count()
 }
 
 #[test]
@@ -79,7 +99,7 @@ fn the_work_in_a_sync_does_not_grow_with_the_log() {
     for count in [10_000, 40_000] {
         let dir = tempfile::tempdir().unwrap();
         let mut writer = writer_with(dir.path(), count);
-        let limit = writer.number;
+        let limit = writer.files.next_location();
         let mut left = count as usize;
         let body = Bytes::from(vec![1; 100 << 10]);
         // Each sync has a purge, so each plans a compaction unless one is under way.
@@ -96,9 +116,9 @@ fn the_work_in_a_sync_does_not_grow_with_the_log() {
                 break;
             }
         }
-        let runs = runs_before(&writer, u64::MAX) as u64;
+        let runs = runs_before(&writer, writer.files.next_location()) as u64;
         assert!(runs < count / 100, "copies in one frame are one run, yet there are {runs}");
-        let stored = writer.read_back().unwrap().remove(&A).unwrap().entries;
+        let stored = stored(dir.path()).remove(&A).unwrap().entries;
         assert!(stored.into_iter().eq((0..count).map(|index| (index, entry(index)))));
     }
 }
@@ -117,38 +137,19 @@ fn a_purge_takes_few_steps_and_frees_a_few_segments_in_each_sync_without_further
         assert_eq!(writer.is_shrinking(), segments > 1);
         writer.write_idle_frame();
     }
-    assert_eq!(writer.read_back().unwrap()[&A].entries.len(), 9);
+    assert_eq!(stored(dir.path())[&A].entries.len(), 9);
 }
 
 #[test]
 fn a_segment_stays_until_a_read_of_its_purged_entries_has_ended() {
     let dir = tempfile::tempdir().unwrap();
     let mut writer = writer_with(dir.path(), 10_000);
-    // The callback of the first read holds up the thread that reads.
-    let (release, held) = mpsc::channel();
-    writer.start_read(A, 9_999..10_000, usize::MAX, Box::new(move |_| held.recv().unwrap()));
-    let (sender, read) = mpsc::channel();
-    writer.start_read(A, 0..10_000, usize::MAX, Box::new(move |entries| sender.send(entries).unwrap()));
+    let read = writer.catalog.lock().read_at_once(A, 0..10_000, usize::MAX).unwrap();
     sync(&mut writer, A, purge(9_999));
     writer.write_idle_frame();
     assert!(path_of(dir.path(), 1).exists() && writer.is_shrinking());
-    release.send(()).unwrap();
-    assert!(read.recv().unwrap().unwrap().into_iter().eq((0..READ_FRAMES_MAX as u64).map(entry)));
+    assert!(read.entries(dir.path()).unwrap().into_iter().eq((0..READ_RUNS_MAX as u64).map(entry)));
+    drop(read);
     writer.write_idle_frame();
     assert!(!path_of(dir.path(), 1).exists() && !writer.is_shrinking());
-}
-
-#[test]
-fn a_read_of_a_damaged_frame_ends_the_use_of_the_log() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut writer = writer_with(dir.path(), 3);
-    let mut bytes = fs::read(path_of(dir.path(), 1)).unwrap();
-    *bytes.last_mut().unwrap() ^= 1;
-    fs::write(path_of(dir.path(), 1), bytes).unwrap();
-    let (sender, read) = mpsc::channel();
-    writer.start_read(A, 0..3, usize::MAX, Box::new(move |entries| sender.send(entries).unwrap()));
-    let jobs = writer.queue.take(None).unwrap();
-    writer.write(jobs);
-    let error = read.recv().unwrap().unwrap_err();
-    assert!(writer.failed && error.to_string().contains("a frame can no longer be read"), "{error}");
 }
