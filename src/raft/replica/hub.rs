@@ -239,8 +239,8 @@ impl RaftHub {
         self.compactor.note_absent(nodes);
     }
 
-    /// Reads what the log holds of a replica that no longer runs, including everything that it submitted. This reads
-    /// the whole log of the node and blocks meanwhile, so it is for rare cases.
+    /// Reads what the log holds of a replica that no longer runs, including everything that it submitted. This visits
+    /// all replicas of the node and blocks until the running sync has ended, so it is for rare cases.
     ///
     /// # Errors
     /// When the stored bytes are damaged or cannot be read.
