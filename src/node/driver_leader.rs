@@ -183,11 +183,14 @@ impl Leader {
         let nodes: Vec<NodeId> = map.nodes().keys().copied().collect();
         let now = Instant::now();
         let led_for = now.duration_since(*self.began.get_or_insert(now));
-        let absence = |id| node.conditions.without_files_for(id).max(node.liveness.absence(id));
+        let unfit_for = |id| node.conditions.without_files_for(id).max(node.conditions.stalled_for(id));
+        let absence = |id| unfit_for(id).max(node.liveness.absence(id));
         self.alive_since.retain(|id, _| absence(*id).is_none());
         let mut health = |id: NodeId| {
             if let Some(silence) = absence(id) {
-                if silence.min(led_for) >= node.planner.down_after {
+                // A node that reads its log is silent, but reports its progress.
+                let still_for = node.conditions.starts.still_for(id).unwrap_or(Duration::MAX);
+                if silence.min(led_for).min(still_for) >= node.planner.down_after {
                     return Health::Down;
                 }
                 return Health::Silent { for_ms: silence.as_millis() as u64 };

@@ -2,13 +2,15 @@
 //!
 //! The placement driver sends every change of the map to every node ([`MapService`]). The node uses the new map at once
 //! for routing. One task ([`run`]) then saves the map, and opens and destroys replicas until they match it. It is one
-//! task, so that no two of these steps run at the same time.
+//! task, so that no two of these steps run at the same time. Only at a [`start`] does it open several replicas at once.
 //!
 //! Invariants:
 //! * a replica is created only after the map that contains it is durable here. The exception are children of splits,
 //!   which the log of the parent creates ([`children`]);
 //! * a replica is destroyed only when a map that is new enough to contain its partition does not give it to this node
 //!   any more. Destroying it leaves a tombstone, so that its id is never used again.
+
+pub(super) mod start;
 
 use super::{
     Node, driver_leader,
@@ -35,7 +37,7 @@ use meridian_transport::{
     endpoint::{Endpoint, Reply, Service},
 };
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeSet, VecDeque},
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -115,8 +117,12 @@ pub(super) fn inform_transport(endpoint: &Endpoint, map: &Map, old: &Map) {
     endpoint.transport().set_addresses(&addresses);
 }
 
-/// Follows the map for as long as the node runs. `map` is the one that it started with.
-pub(super) async fn run(node: Weak<Node>, mut map: Arc<Map>) {
+/// Follows the map for as long as the node runs. `map` is the one that it started with, and `stored` its [`start::plan`].
+pub(super) async fn run(node: Weak<Node>, mut map: Arc<Map>, stored: VecDeque<start::Stored>) {
+    if let Some(this) = node.upgrade().filter(|_| !stored.is_empty()) {
+        start::run(&this, &map, stored).await;
+        this.ping_now.notify_one();
+    }
     // Since when a newer map waits because this node still needs a replica that it removes.
     let mut behind_since = None;
     loop {
@@ -239,6 +245,7 @@ async fn run_replica(
     // A node runs only one replica of a partition. So an earlier one is destroyed first.
     replicas.destroy(id).await;
     let machine = PartitionMachine::new(kv::Store::new(config), Arc::clone(&replicas.new_children));
+    let machine = machine.counted_in(replicas.loaded(id));
     // The log can have more changes than the node may remember.
     machine.watchers().set_history_bytes_max(retention::SHARE_MIN.max(node.admission.history_bytes_max(0, 0, 0)));
     let group = replicas.open(id, replica, machine).await?;
@@ -364,7 +371,7 @@ mod tests {
             tokio::task::yield_now().await;
         }
         let second = async move {
-            let node = start(&log, FailingSnapshots::new(MemorySnapshots::default(), 3), map);
+            let node = start(&log, FailingSnapshots::new(MemorySnapshots::default(), 7), map);
             sleep(5 * RETRY_EVERY).await;
             let group = node.driver_group().expect("opened in the end");
             assert!(group.status().last_log >= last, "{:?}", group.status());

@@ -6,7 +6,7 @@ use super::{Node, PartitionMachine, limits::full::Full};
 use meridian_base::key::{DRIVER, NodeId, PartitionId};
 use meridian_placement::{
     self as placement, Map, Standing,
-    diagnosis::{Availability, Contact, Diagnosis, Facts, NodeFacts, View},
+    diagnosis::{Availability, Contact, Diagnosis, Facts, NodeFacts, Progress, View, progress::STALLED_MS},
 };
 use meridian_raft::{Group, LeadershipCheck, Machine, ReadIndexError, Role};
 use std::{
@@ -124,6 +124,44 @@ pub fn check_serving(node: &Node) -> Result<(), String> {
     Err(diagnose(node, &nobody).headline().1)
 }
 
+/// How far a node has come, while it starts or receives replicas.
+#[must_use]
+pub fn progress_of(node: &Node, id: NodeId) -> Option<Progress> {
+    if id == node.id() {
+        return node.conditions.told_here(|own| own.progress).map(Into::into);
+    }
+    let is_alive = node.liveness.is_alive(id);
+    let hearsay = node.conditions.by_hearsay(id).filter(|_| !node.liveness.is_heard(id));
+    hearsay.unwrap_or_else(|| node.conditions.of(id, is_alive)).progress
+}
+
+/// Whether another node reads its log, and makes progress with that. It is silent meanwhile, but must not be given up.
+#[must_use]
+pub fn is_starting(node: &Node, id: NodeId) -> bool {
+    node.conditions
+        .starts
+        .progress(id)
+        .or_else(|| progress_of(node, id))
+        .is_some_and(|told| told.is_start() && told.advances())
+}
+
+/// The partitions in which this node has yet to take the place of the one that it replaces. If it has been given none of
+/// them for a minute, it waits no longer: the planner cannot or will not.
+#[must_use]
+pub fn inherited(node: &Node) -> Vec<PartitionId> {
+    let map = node.routing.map();
+    if placement::diagnosis::replaced_by(&map, node.id()).next().is_none() {
+        return Vec::new();
+    }
+    let awaited = placement::diagnosis::inherited(&map, &node_facts(node, &map));
+    let mut inherited_at = node.loading.inherited_at.lock();
+    if awaited.iter().any(|(_, is_given)| *is_given) {
+        *inherited_at = Instant::now();
+    }
+    let waits = inherited_at.elapsed() < Duration::from_millis(STALLED_MS);
+    awaited.into_iter().map(|(id, _)| id).filter(|_| waits).collect()
+}
+
 /// How far a replica of this node is behind its leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Lag {
@@ -137,6 +175,8 @@ pub enum Lag {
         committed: u64,
         /// The last log index that the replica has applied.
         applied: u64,
+        /// How many snapshots the replica has installed since the node started.
+        snapshots: u64,
     },
 }
 
@@ -156,15 +196,20 @@ pub fn voters_here(node: &Node) -> BTreeSet<PartitionId> {
 pub async fn lag(node: &Node, id: PartitionId, deadline: Instant) -> Lag {
     if id == DRIVER {
         let Some(group) = node.driver_group() else { return Lag::Opening };
-        return lag_of(&group, deadline).await;
+        return lag_of(node, &group, deadline).await;
     }
     let Some(partition) = node.partition(id) else { return Lag::Opening };
-    lag_of(partition.group(), deadline).await
+    lag_of(node, partition.group(), deadline).await
 }
 
-async fn lag_of<M: Machine>(group: &Group<M>, deadline: Instant) -> Lag {
+async fn lag_of<M: Machine>(node: &Node, group: &Group<M>, deadline: Instant) -> Lag {
     match group.leader_committed(LeadershipCheck::Quorum, deadline).await {
-        Ok(committed) => Lag::Known { committed: committed.index, applied: group.applied().index },
+        Ok(committed) => {
+            // In this order, so that no snapshot is missed that has raised the index.
+            let applied = group.applied().index;
+            let snapshots = node.replicas.loaded_so_far(group.id()).map_or(0, |loaded| loaded.snapshots());
+            Lag::Known { committed: committed.index, applied, snapshots }
+        }
         // The node opens the replica again.
         Err(ReadIndexError::Stopped) => Lag::Opening,
         Err(_) => Lag::NoLeader,

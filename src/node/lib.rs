@@ -19,6 +19,7 @@
 //! | Who sends the map? When is it saved? Which nodes have the newest one? | `maps`, `saved_map` |
 //! | What keeps a node with an old map from using a dropped keyspace? | `maps::fence`, `drops` |
 //! | Which replicas run on a node, and when is one created or destroyed? | `follow_map`, with the list in `replicas` |
+//! | In which order does a start open them? Who counts its progress? | `follow_map::start`; `loading` |
 //! | Who changes the members of a partition? | `reconcile` |
 //! | Where is a split planned, and who carries it out? | `reshape::split`; `reshape::children` opens the new partition |
 //! | Where is a merge planned, and who carries it out? | `reshape::merge` |
@@ -64,6 +65,7 @@ mod health;
 pub mod identity;
 mod leadership;
 mod limits;
+mod loading;
 mod machines;
 mod maps;
 pub mod partition;
@@ -85,7 +87,10 @@ mod upkeep;
 
 pub use disk::{DiskBudget, Measured, limit_disk};
 pub use follow_map::apply as apply_map;
-pub use health::{Lag, check_disk, check_progress, check_serving, diagnose, facts, lag, node_facts, voters_here};
+pub use health::{
+    Lag, check_disk, check_progress, check_serving, diagnose, facts, inherited, is_starting, lag, node_facts,
+    progress_of, voters_here,
+};
 pub use leadership::hand_over::hand_over_all;
 pub use limits::admission::{Admission, Budgets, ROW_BYTES, WritePermit};
 pub use limits::full::Full;
@@ -93,6 +98,7 @@ pub use limits::memory::Meter;
 pub use limits::memory_use::MemoryUse;
 pub use limits::quotas::{Demand, QuotaUse, Quotas, Size};
 pub use limits::response_budget::{HeldBytes, ResponseBudget, SMALL_RESPONSE_BYTES};
+pub use loading::{ProgressMeter, Start};
 pub use machines::lock_waits::{LockWaiter, LockWaits, lock_deadline};
 pub use machines::watchers::{Watcher, WatcherSet, Watchers};
 pub use machines::{DriverMachine, PartitionMachine};
@@ -104,6 +110,7 @@ pub use partition::{CommittedWrite, Gauges, Partition, reservations::Reservation
 pub use parts::{Disk, Node, Parts, Scale};
 pub use peers::liveness::{CONTACT_LOST_AFTER, Liveness};
 pub use peers::messages::Label;
+pub use peers::starts::REPORT_START_EVERY;
 pub use reshape::merge::merge_partitions;
 pub use reshape::recovery::{Survey, recover_partition, survey_partition};
 pub use reshape::split::{SplitAt, split_partition};
@@ -157,7 +164,9 @@ impl Node {
         }
         env::spawn(upkeep::load_reports::run(Weak::clone(&weak)));
         env::spawn(leadership::hand_over::run(Weak::clone(&weak)));
-        env::spawn(follow_map::run(Weak::clone(&weak), node.routing.map()));
+        let map = node.routing.map();
+        let stored = follow_map::start::plan(&node, &map);
+        env::spawn(follow_map::run(Weak::clone(&weak), map, stored));
         env::spawn(reconcile::run(Weak::clone(&weak)));
         env::spawn(upkeep::progress::run(Weak::clone(&weak)));
         env::spawn(upkeep::expiry::run(Weak::clone(&weak)));

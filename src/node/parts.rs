@@ -16,6 +16,7 @@ use super::{
         quotas::Quotas,
         response_budget::ResponseBudget,
     },
+    loading::{Loading, Start},
     machines::{DriverMachine, NewChildren},
     partition::{Partition, PartitionContext, proposer::Proposer, traffic::ReplicaFigures},
     peers::{board::Board, conditions::Conditions, liveness::Liveness, messages::Label},
@@ -33,7 +34,7 @@ use meridian_env::Clock;
 use meridian_faults::Control;
 use meridian_log::Recovered;
 use meridian_log::{inventory::Inventory, segments::SyncTimes};
-use meridian_placement::{Map, ring::SMALL_CLUSTER_MAX};
+use meridian_placement::{Map, diagnosis::Progress, ring::SMALL_CLUSTER_MAX};
 use meridian_raft::{Group, RaftHub};
 use meridian_transport::endpoint::Endpoint;
 use parking_lot::Mutex;
@@ -98,6 +99,8 @@ pub struct Parts {
     pub scale: Scale,
     /// The disk that the node watches. `None`: it stores everything in memory.
     pub disk: Option<Disk>,
+    /// How it opens its replicas.
+    pub start: Start,
 }
 
 /// One node.
@@ -111,6 +114,7 @@ pub struct Node {
     pub(super) conditions: Arc<Conditions>,
     pub(super) quotas: Quotas,
     pub(super) replicas: Arc<Replicas>,
+    pub(super) loading: Loading,
     pub(super) saved_map: SavedMap,
     pub(super) drops: Arc<Drops>,
     /// Limits the whole maps that this node sends to nodes that lag.
@@ -150,7 +154,7 @@ pub struct Node {
 impl Node {
     /// Puts the parts together. Starts only the proposer: see [`Node::start`].
     pub(super) fn assemble(parts: Parts) -> Self {
-        let Parts { clock, endpoint, raft, recovered, map, save_map, budgets, busy_cores, planner, scale, disk } =
+        let Parts { clock, endpoint, raft, recovered, map, save_map, budgets, busy_cores, planner, scale, disk, start } =
             parts;
         let (follow_map, reconcile) = <(Arc<Notify>, Arc<Notify>)>::default();
         let liveness = Liveness::new(Arc::clone(&endpoint));
@@ -179,6 +183,7 @@ impl Node {
             conditions,
             quotas,
             replicas,
+            loading: Loading::new(start),
             saved_map,
             drops: Arc::default(),
             maps_passed_on: Semaphore::new(MAPS_PASSED_ON_MAX),
@@ -247,6 +252,26 @@ impl Node {
     #[must_use]
     pub fn lost_files(&self) -> Option<&str> {
         self.inventory.as_ref()?.loss()
+    }
+
+    /// Takes the report of another node that reads its log. `process` differs for each of its starts.
+    pub fn note_start(&self, from: NodeId, process: u64, progress: Progress) {
+        self.conditions.starts.receive(from, process, progress);
+    }
+
+    /// Says which replicas have not caught up since the start, and how many entries each lacks as far as that is known.
+    pub fn set_catching_up(&self, lacking: BTreeMap<PartitionId, u64>) {
+        let is_done = lacking.is_empty();
+        let before = std::mem::replace(&mut *self.loading.catching_up.lock(), lacking);
+        if is_done && !before.is_empty() {
+            self.ping_now.notify_one();
+        }
+    }
+
+    /// Whether stored replicas have yet to be opened. Their rows are not counted then.
+    #[must_use]
+    pub fn is_opening(&self) -> bool {
+        !self.loading.opening.lock().is_done()
     }
 
     /// What is full on this node.

@@ -3,6 +3,7 @@
 //! [`super::follow_map`] decides which replicas run here. This type only opens, stops and destroys them.
 
 use super::{
+    loading::Loaded,
     machines::{DriverMachine, NewChildren, PartitionMachine},
     partition::{Partition, PartitionContext},
 };
@@ -27,6 +28,8 @@ pub(super) struct Replicas {
     driver: RwLock<Option<Group<DriverMachine>>>,
     /// What the log contains of replicas that do not run.
     recovered: Mutex<BTreeMap<(PartitionId, ReplicaId), Recovered>>,
+    /// What the replicas have taken in, also while they are being opened.
+    loaded: Mutex<BTreeMap<PartitionId, Arc<Loaded>>>,
 }
 
 impl Replicas {
@@ -38,7 +41,15 @@ impl Replicas {
         context: PartitionContext,
     ) -> Self {
         let (partitions, driver) = Default::default();
-        Self { raft, new_children, context, partitions, driver, recovered: Mutex::new(recovered) }
+        Self {
+            raft,
+            new_children,
+            context,
+            partitions,
+            driver,
+            recovered: Mutex::new(recovered),
+            loaded: Mutex::default(),
+        }
     }
 
     /// Notified when a row was written that ends before all others of its partition.
@@ -54,6 +65,22 @@ impl Replicas {
     /// All partitions of which a replica runs here.
     pub(super) fn partitions(&self) -> Vec<Arc<Partition>> {
         self.partitions.read().values().cloned().collect()
+    }
+
+    /// The counter for a replica that is about to be opened.
+    pub(super) fn loaded(&self, id: PartitionId) -> Arc<Loaded> {
+        Arc::clone(self.loaded.lock().entry(id).or_default())
+    }
+
+    /// The counter of a replica, if it has one.
+    pub(super) fn loaded_so_far(&self, id: PartitionId) -> Option<Arc<Loaded>> {
+        self.loaded.lock().get(&id).cloned()
+    }
+
+    /// The replicas that have decoded a part of a snapshot.
+    pub(super) fn restoring(&self) -> Vec<(PartitionId, Arc<Loaded>)> {
+        let loaded = self.loaded.lock();
+        loaded.iter().filter(|(_, one)| one.restoring_bytes() > 0).map(|(id, one)| (*id, Arc::clone(one))).collect()
     }
 
     /// The replica of the placement driver, if one runs here.
@@ -145,6 +172,7 @@ impl Replicas {
         }
         let partition = self.partitions.write().remove(&id);
         if let Some(partition) = partition {
+            self.loaded.lock().remove(&id);
             destroy(partition.group()).await;
         }
     }

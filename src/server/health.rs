@@ -4,12 +4,16 @@
 //! |---|---|---|
 //! | [`Process::lives`] | no replica is stuck, so a restart would repair nothing | `/livez` |
 //! | [`Process::serves`] | clients can send requests to this node | `grpc.health.v1` |
-//! | [`Process::ready`] | the same, and the replicas of this node have caught up since its start and follow their leaders | `/readyz` |
+//! | [`Process::ready`] | the same, and the replicas of this node have caught up since its start and follow their leaders. A node that replaces another has its replicas | `/readyz` |
 //!
 //! A partition without a quorum does not make a check fail as long as another partition works, because no other node
 //! could serve the partition either.
 
-use super::{Process, port::methods::methods, process::lifecycle::Stage};
+use super::{
+    Process,
+    port::methods::methods,
+    process::{catch_up, lifecycle::Stage},
+};
 use futures_util::{Stream, stream};
 use meridian_node as node;
 use meridian_proto::v1;
@@ -45,6 +49,7 @@ impl Process {
         let running = self.running().map_err(|error| error.message.into_owned())?;
         running.catch_up.check()?;
         let node = running.responder.node();
+        catch_up::check_inherited(node)?;
         let map = node.routing().map();
         meridian_placement::check_follows(&map, &node::node_facts(node, &map))
     }

@@ -320,6 +320,11 @@ pub(crate) async fn eventually(what: &str, mut ready: impl FnMut() -> Result<(),
     }
 }
 
+/// The cores of a machine: 2, 3, 1, 2, and so on.
+pub(crate) const fn cores(n: u64) -> usize {
+    1 + n as usize % 3
+}
+
 fn sync(disk: &Arc<MemoryLog>, pace: SyncTime) -> AbortHandle {
     let disk = Arc::clone(disk);
     spawn(async move { disk.run(pace).await }).abort_handle()
@@ -477,6 +482,7 @@ impl World {
                 recovered,
                 map,
                 save_map: machine.map_saver(),
+                start: meridian_node::Start { cores: cores(n), scanned_bytes: 0 },
                 scale: settings.scale,
                 budgets: Budgets::default(),
                 // The simulation measures no CPU time. So partitions are split for their work even if nodes seem idle.

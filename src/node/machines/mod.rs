@@ -3,6 +3,7 @@
 pub(crate) mod lock_waits;
 pub(crate) mod watchers;
 
+use crate::loading::Loaded;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use lock_waits::LockWaits;
@@ -54,6 +55,8 @@ pub(super) type Claim = watch::Receiver<()>;
 pub(super) struct NewChild {
     pub(super) child: kv::Child,
     pub(super) claim: Claim,
+    /// The counter of its parent, which identifies the parent while that is being opened.
+    pub(super) parent: Arc<Loaded>,
 }
 
 impl NewChildren {
@@ -94,13 +97,26 @@ pub struct PartitionMachine {
     watchers: Arc<Watchers>,
     /// The requests that wait for locks. A restored machine gets the same ones, too.
     lock_waits: Arc<LockWaits>,
+    /// Counts the entries and snapshots of this machine, and of those that replace it.
+    loaded: Arc<Loaded>,
 }
 
 impl PartitionMachine {
     /// Replicates `store`. Splits add their children to `new_children`.
     #[must_use]
     pub fn new(store: kv::Store, new_children: Arc<NewChildren>) -> Self {
-        Self { store, new_children, claims: Arc::default(), watchers: Arc::default(), lock_waits: Arc::default() }
+        Self {
+            store,
+            new_children,
+            claims: Arc::default(),
+            watchers: Arc::default(),
+            lock_waits: Arc::default(),
+            loaded: Arc::default(),
+        }
+    }
+
+    pub(super) fn counted_in(self, loaded: Arc<Loaded>) -> Self {
+        Self { loaded, ..self }
     }
 
     /// The requests that wait for changes of its rows.
@@ -161,7 +177,7 @@ impl PartitionMachine {
 
     fn reshape(&mut self, at: LogPosition, reshape: &kv::Reshape) {
         if let Some(child) = self.store.reshape(at.index, at.term, reshape) {
-            self.new_children.add(NewChild { child, claim: self.claims.subscribe() });
+            self.new_children.add(NewChild { child, claim: self.claims.subscribe(), parent: Arc::clone(&self.loaded) });
             self.new_children.added.notify_one();
         }
         self.new_children.bounds_changed.notify_one();
@@ -179,6 +195,7 @@ impl Machine for PartitionMachine {
 
     /// Returns one reply per write. A change of bounds has no reply: its leader reads the result from the state.
     fn apply(&mut self, at: LogPosition, command: Bytes) -> Vec<kv::Reply> {
+        self.loaded.count_entry(command.len());
         if let Some(reshape) = kv::Reshape::decode(&command).expect(WELL_FORMED) {
             self.reshape(at, &reshape);
             return Vec::new();
@@ -199,6 +216,7 @@ impl Machine for PartitionMachine {
         if expected >= *rows_left {
             return None;
         }
+        self.loaded.count_entry(command.len());
         let rows_before = self.store.rows();
         let replies = self.apply_entry(at.index, &entry);
         // With a history, a removed row becomes a change.
@@ -246,11 +264,18 @@ impl Machine for PartitionMachine {
     }
 
     fn restorer(&self) -> Box<dyn Restorer<Self>> {
-        let (children, watchers) = (Arc::clone(&self.new_children), Arc::clone(&self.watchers));
-        Box::new(PartitionRestorer(kv::Restore::new(), children, watchers, Arc::clone(&self.lock_waits)))
+        Box::new(PartitionRestorer {
+            restore: kv::Restore::new(),
+            bytes: 0,
+            new_children: Arc::clone(&self.new_children),
+            watchers: Arc::clone(&self.watchers),
+            lock_waits: Arc::clone(&self.lock_waits),
+            loaded: Arc::clone(&self.loaded),
+        })
     }
 
     fn installed(&self) {
+        self.loaded.count_installed();
         self.wake_all();
     }
 
@@ -264,16 +289,27 @@ impl Machine for PartitionMachine {
     }
 }
 
-struct PartitionRestorer(kv::Restore, Arc<NewChildren>, Arc<Watchers>, Arc<LockWaits>);
+/// Builds a machine that shares the last four fields with the one that it replaces.
+struct PartitionRestorer {
+    restore: kv::Restore,
+    bytes: u64,
+    new_children: Arc<NewChildren>,
+    watchers: Arc<Watchers>,
+    lock_waits: Arc<LockWaits>,
+    loaded: Arc<Loaded>,
+}
 
 impl Restorer<PartitionMachine> for PartitionRestorer {
     fn feed(&mut self, chunk: Bytes) -> Result<(), String> {
-        self.0.feed(&chunk).map_err(|error| error.to_string())
+        self.bytes += chunk.len() as u64;
+        self.loaded.count_restored(self.bytes);
+        self.restore.feed(&chunk).map_err(|error| error.to_string())
     }
 
     fn finish(self: Box<Self>) -> Result<PartitionMachine, String> {
-        let store = self.0.finish().map_err(|error| error.to_string())?;
-        Ok(PartitionMachine { watchers: self.2, lock_waits: self.3, ..PartitionMachine::new(store, self.1) })
+        let Self { restore, new_children, watchers, lock_waits, loaded, .. } = *self;
+        let store = restore.finish().map_err(|error| error.to_string())?;
+        Ok(PartitionMachine { watchers, lock_waits, loaded, ..PartitionMachine::new(store, new_children) })
     }
 }
 

@@ -6,7 +6,7 @@
 
 use crate::limits::memory_use::MemoryUse;
 use meridian_base::key::{NodeId, PartitionId};
-use meridian_placement::diagnosis::{Kind, NodeFacts};
+use meridian_placement::diagnosis::{Kind, NodeFacts, Progress, Stage};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Most nodes and most groups in a message.
@@ -92,12 +92,46 @@ pub(crate) struct Condition {
     /// Names without a user that have used etcd's default store, each with the approximate `runs_ms` of its latest call.
     #[prost(btree_map = "string, uint64", tag = "40")]
     pub(crate) unknown_names: BTreeMap<String, u64>,
+    /// How far it has come, while it starts or receives replicas.
+    #[prost(message, optional, tag = "50")]
+    pub(crate) progress: Option<ToldProgress>,
+    /// Partitions whose members there do not work yet.
+    #[prost(uint64, repeated, tag = "51")]
+    pub(crate) unready: Vec<u64>,
     /// What its memory is used for.
     #[prost(message, optional, tag = "60")]
     pub(crate) memory: Option<MemoryUse>,
     /// The bytes of writes for its replicas that each leader may admit until the next ping. Left out if there is no limit.
     #[prost(uint64, optional, tag = "61")]
     pub(crate) write_allowance: Option<u64>,
+}
+
+/// A [`Progress`].
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub(crate) struct ToldProgress {
+    #[prost(uint32, tag = "1")]
+    stage: u32,
+    #[prost(uint64, tag = "2")]
+    done_bytes: u64,
+    #[prost(uint64, tag = "3")]
+    due_bytes: u64,
+    #[prost(uint64, optional, tag = "4")]
+    left_ms: Option<u64>,
+    #[prost(uint64, tag = "5")]
+    still_ms: u64,
+}
+
+impl From<Progress> for ToldProgress {
+    fn from(Progress { stage, done_bytes, due_bytes, left_ms, still_ms }: Progress) -> Self {
+        Self { stage: stage as u32, done_bytes, due_bytes, left_ms, still_ms }
+    }
+}
+
+impl From<ToldProgress> for Progress {
+    fn from(ToldProgress { stage, done_bytes, due_bytes, left_ms, still_ms }: ToldProgress) -> Self {
+        let stage = [Stage::Log, Stage::Replicas].into_iter().find(|known| *known as u32 == stage);
+        Self { stage: stage.unwrap_or(Stage::CatchUp), done_bytes, due_bytes, left_ms, still_ms }
+    }
 }
 
 /// A partition whose versions lie in the future.
@@ -179,6 +213,8 @@ impl Condition {
             unheard: Some(self.unheard.iter().copied().map(NodeId).collect()),
             hears_the_rest: !self.may_miss_more,
             behind: self.behind.iter().map(behind).collect(),
+            progress: self.progress.map(Into::into),
+            unready: self.unready.iter().copied().map(PartitionId).collect(),
             slow_sync_ms: self.slow_sync_ms,
             hung_sync_ms: self.hung_since_ms.map(|since| self.runs_ms.saturating_sub(since)),
             full_links: self.full_links.iter().copied().map(NodeId).collect(),

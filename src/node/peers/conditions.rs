@@ -3,9 +3,10 @@
 use super::{
     condition::{Condition, GroupBehind},
     hearsay::Hearsay,
+    starts::Starts,
 };
 use meridian_base::key::{NodeId, PartitionId};
-use meridian_placement::diagnosis::{Kind, NodeFacts};
+use meridian_placement::diagnosis::{Kind, NodeFacts, Progress};
 use parking_lot::Mutex;
 use prost::Message as _;
 use std::{
@@ -25,6 +26,7 @@ pub(crate) struct Conditions {
     hearsay: Arc<Hearsay>,
     own: Mutex<Condition>,
     others: Mutex<BTreeMap<NodeId, (Instant, Condition)>>,
+    pub(crate) starts: Starts,
 }
 
 impl Conditions {
@@ -41,12 +43,27 @@ impl Conditions {
     pub(crate) fn to_pass_on(&self, node: Option<NodeId>, is_heard: bool) -> Option<Condition> {
         let condition = match node {
             None => self.own.lock().clone(),
-            Some(node) => {
-                self.others.lock().get(&node).filter(|(at, _)| is_heard || at.elapsed() < REMEMBERED)?.1.clone()
-            }
+            Some(node) if is_heard => self.told_by(node, Condition::clone)?,
+            Some(node) => self.of_silent(node)?,
         };
         // These change all the time, and each change would be news.
         Some(Condition { map_version: None, memory: None, write_allowance: None, ..condition })
+    }
+
+    /// What is known of a silent node: what it told lately, and how far it has come if it reads its log.
+    fn of_silent(&self, node: NodeId) -> Option<Condition> {
+        let progress = self.starts.progress(node).map(Into::into);
+        let told =
+            self.others.lock().get(&node).filter(|(at, _)| at.elapsed() < REMEMBERED).map(|(_, told)| told.clone());
+        let told = told.or_else(|| progress.map(|_| Condition::default()))?;
+        Some(Condition { progress, ..told })
+    }
+
+    /// For how long the start of a node has stood still, if it sends pings but does not get its replicas open. The planner treats
+    /// it as absent.
+    pub(crate) fn stalled_for(&self, node: NodeId) -> Option<Duration> {
+        let progress = Progress::from(self.told_by(node, |told| told.progress)??);
+        (progress.is_start() && !progress.advances()).then(|| Duration::from_millis(progress.still_ms))
     }
 
     /// Calls `look` with the latest condition of another node. `None` if it has told none.
@@ -91,6 +108,7 @@ impl Conditions {
 
     /// Takes the condition of another node. An older release tells none.
     pub(crate) fn receive(&self, from: NodeId, told: &[u8]) {
+        self.starts.forget(from);
         let told = (!told.is_empty()).then(|| Condition::decode(told));
         let mut others = self.others.lock();
         match told {
@@ -163,9 +181,9 @@ impl Conditions {
 
     /// What another node has told, if it `is_heard` or has fallen silent only lately.
     pub(crate) fn of(&self, node: NodeId, is_heard: bool) -> NodeFacts {
-        let others = self.others.lock();
-        let known = others.get(&node).filter(|(at, _)| is_heard || at.elapsed() < REMEMBERED);
-        known.map_or_else(NodeFacts::default, |(_, condition)| condition.facts())
+        let known =
+            if is_heard { self.told_by(node, Condition::facts) } else { self.of_silent(node).map(|told| told.facts()) };
+        known.unwrap_or_default()
     }
 }
 

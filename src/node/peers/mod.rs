@@ -7,4 +7,5 @@ pub(crate) mod hearsay;
 pub(crate) mod levels;
 pub(crate) mod liveness;
 pub(crate) mod messages;
+pub(crate) mod starts;
 pub(crate) mod watched;

@@ -42,24 +42,29 @@ const CAMPAIGN_EVERY: Duration = Duration::from_millis(40);
 pub(crate) async fn open_new(node: &Arc<Node>, map: &Map) -> bool {
     let mut all_open = true;
     for new in node.replicas.new_children.take() {
-        // The claim is held until `open` has returned. If the child cannot be opened, `restart_parents` restarts the
-        // parents on which there is a claim.
-        let (child, claim) = (new.child.split.child, new.claim.clone());
-        let opened = match begin(node, map, &new).await {
-            Ok(None) => continue,
-            Ok(Some((replica, found))) => open(node, replica, found, new).await,
-            Err(error) => {
-                node.replicas.new_children.add(new);
-                Err(error)
-            }
-        };
-        if let Err(error) = opened {
-            tracing::error!(partition = %child, %error, "a child could not be opened; it is tried again");
-            all_open = false;
-        }
-        drop(claim);
+        all_open &= open_one(node, map, new).await;
     }
     all_open
+}
+
+/// Opens a child, if it needs the state from its split. False if that must be tried again.
+pub(crate) async fn open_one(node: &Arc<Node>, map: &Map, new: NewChild) -> bool {
+    let child = new.child.split.child;
+    // Held until `open` has returned. If the child cannot be opened, `restart_parents` restarts the parents on which
+    // there is a claim.
+    let _claim = new.claim.clone();
+    let opened = match begin(node, map, &new).await {
+        Ok(None) => return true,
+        Ok(Some((replica, found))) => open(node, replica, found, new).await,
+        Err(error) => {
+            node.replicas.new_children.add(new);
+            Err(error)
+        }
+    };
+    if let Err(error) = &opened {
+        tracing::error!(partition = %child, %error, "a child could not be opened; it is tried again");
+    }
+    opened.is_ok()
 }
 
 /// Makes durable that the child exists on this node. Returns its replica here and what the log contains of it, or
@@ -89,10 +94,11 @@ async fn begin(node: &Node, map: &Map, new: &NewChild) -> io::Result<Option<(Rep
 }
 
 async fn open(node: &Arc<Node>, here: Replica, found: Recovered, new: NewChild) -> io::Result<()> {
-    let NewChild { child: kv::Child { split, store }, claim } = new;
+    let NewChild { child: kv::Child { split, store }, claim, .. } = new;
     let replicas = &node.replicas;
     let seed = raft::Seed::new(&split.members, split.leader, raft::SEED_AT)?;
-    let machine = PartitionMachine::new(store, Arc::clone(&replicas.new_children));
+    let machine =
+        PartitionMachine::new(store, Arc::clone(&replicas.new_children)).counted_in(replicas.loaded(split.child));
     match Group::open_seeded(&replicas.raft, (split.child, here.id), &found, seed, machine, Box::new(claim)).await {
         Ok(group) => {
             replicas.forget_recovered(split.child, here.id);

@@ -15,7 +15,7 @@
 //! * the new replica owns exactly the keys that the map says, whatever splits and merges the old one has seen.
 
 use super::children;
-use crate::{Node, machines::PartitionMachine};
+use crate::{Node, health, machines::PartitionMachine};
 use bytes::{Buf as _, Bytes};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use meridian_base::{
@@ -69,7 +69,11 @@ pub struct Survey {
 /// What this node knows about a partition.
 fn survey_here(node: &Node, id: PartitionId) -> SurveyReply {
     let map = node.routing.map();
-    let silence = |other: NodeId| (other, node.liveness.contact(other).map(|silence| silence.as_millis() as u64));
+    let silence = |other: NodeId| {
+        let silence =
+            if health::is_starting(node, other) { Some(Duration::ZERO) } else { node.liveness.contact(other) };
+        (other, silence.map(|silence| silence.as_millis() as u64))
+    };
     let replicas = map.partition(id).into_iter().flat_map(placement::Partition::replicas);
     let silence_ms = replicas.map(|replica| silence(replica.node)).collect();
     let running = node.partition(id).filter(|here| !here.group().is_stopping());

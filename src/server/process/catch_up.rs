@@ -4,7 +4,8 @@
 //! replicas on both would lack a quorum, and their writes would wait.
 //!
 //! A replica has caught up once it has applied what its leader had committed when this node first heard of it. Newer
-//! entries do not count, so a node under load becomes ready, too.
+//! entries do not count, so a node under load becomes ready, too. But a replica that gets a snapshot begins anew: it has
+//! caught up only when it follows the log, and needs no further snapshot.
 //!
 //! A partition without a leader does not make the node unready for longer than [`LEADERLESS_MAX`]. It does not answer
 //! whatever happens to the next node, and the restart of that node may be its repair. If it gets a leader later, the
@@ -49,13 +50,17 @@ struct Progress {
 struct Behind {
     /// The log index that it has to apply. `None`: its leader has not answered yet.
     goal: Option<u64>,
+    /// How many snapshots it had installed when the goal was set.
+    snapshots: u64,
+    /// The entries that it lacks for its goal.
+    lacks: u64,
     /// Since when its leader has not answered. At first, the start of the node.
     silent_since: Instant,
 }
 
 impl Behind {
     fn new() -> Self {
-        Self { goal: None, silent_since: Instant::now() }
+        Self { goal: None, snapshots: 0, lacks: 0, silent_since: Instant::now() }
     }
 
     fn delays(&self) -> bool {
@@ -83,6 +88,7 @@ impl CatchUp {
                 async move { this.note(id, node::lag(&node, id, Instant::now() + ANSWER_MAX).await) }
             });
             asked.buffer_unordered(ASK_AT_ONCE).collect::<Vec<()>>().await;
+            node.set_catching_up(self.lacking());
             if !self.0.lock().behind.is_empty() {
                 complete_since = Instant::now();
             }
@@ -105,7 +111,11 @@ impl CatchUp {
         if lag != Lag::NoLeader {
             behind.silent_since = Instant::now();
         }
-        if let Lag::Known { committed, applied } = lag {
+        behind.lacks = 0;
+        if let Lag::Known { committed, applied, snapshots } = lag {
+            if std::mem::replace(&mut behind.snapshots, snapshots) != snapshots {
+                behind.goal = None;
+            }
             // After a recovery of the partition, its log can be shorter than before.
             let goal = behind.goal.map_or(committed, |goal| goal.min(committed));
             if applied >= goal {
@@ -113,22 +123,35 @@ impl CatchUp {
                 return;
             }
             behind.goal = Some(goal);
+            behind.lacks = goal - applied;
         }
         progress.behind.insert(id, behind);
+    }
+
+    fn lacking(&self) -> BTreeMap<PartitionId, u64> {
+        self.0.lock().behind.iter().map(|(id, behind)| (*id, behind.lacks)).collect()
     }
 
     /// Checks that all replicas have caught up, except those without a leader. The error names the others.
     pub(crate) fn check(&self) -> Result<(), String> {
         let progress = self.0.lock();
-        let behind: Vec<String> =
-            progress.behind.iter().filter(|(_, behind)| behind.delays()).map(|(id, _)| id.to_string()).collect();
-        if behind.is_empty() {
-            return Ok(());
-        }
-        let more = if behind.len() > NAMED_MAX { ", …" } else { "" };
-        let named = behind[..behind.len().min(NAMED_MAX)].join(", ");
-        Err(format!("replicas that have not caught up since the start ({}): {named}{more}", behind.len()))
+        let behind = Vec::from_iter(progress.behind.iter().filter(|(_, behind)| behind.delays()).map(|(id, _)| *id));
+        check_none("replicas that have not caught up since the start", &behind)
     }
+}
+
+/// Checks that a node has the replicas of the one that it replaces. The error names the others.
+pub(crate) fn check_inherited(node: &Node) -> Result<(), String> {
+    check_none("replicas of the replaced node that are not here yet", &node::inherited(node))
+}
+
+fn check_none(what: &str, partitions: &[PartitionId]) -> Result<(), String> {
+    if partitions.is_empty() {
+        return Ok(());
+    }
+    let more = if partitions.len() > NAMED_MAX { ", …" } else { "" };
+    let named = Vec::from_iter(partitions.iter().take(NAMED_MAX).map(ToString::to_string)).join(", ");
+    Err(format!("{what} ({}): {named}{more}", partitions.len()))
 }
 
 #[cfg(test)]
@@ -139,7 +162,19 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     fn known(committed: u64, applied: u64) -> Lag {
-        Lag::Known { committed, applied }
+        Lag::Known { committed, applied, snapshots: 0 }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_replica_has_not_caught_up_between_two_snapshots() {
+        let catch_up = CatchUp::new([PartitionId(7)]);
+        for (committed, applied, snapshots) in [(100, 10, 0), (500, 200, 1), (900, 600, 2), (950, 899, 2)] {
+            catch_up.note(PartitionId(7), Lag::Known { committed, applied, snapshots });
+            assert!(catch_up.check().is_err(), "at {applied}");
+        }
+        assert_eq!(catch_up.lacking(), [(PartitionId(7), 1)].into());
+        catch_up.note(PartitionId(7), Lag::Known { committed: 990, applied: 900, snapshots: 2 });
+        assert_eq!(catch_up.check(), Ok(()));
     }
 
     #[tokio::test(start_paused = true)]

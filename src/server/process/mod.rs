@@ -283,6 +283,7 @@ impl Process {
             busy_cores: (cores() / 2.0).min(BUSY_CORES_MAX),
             planner: PlannerSettings { down_after, split_bytes, merge_after },
             scale: node::Scale::default(),
+            start: node::Start { cores: cores() as usize, scanned_bytes: 0 },
             disk: syncs.clone().zip(self.data.as_ref()).map(|(syncs, data)| self.disk(syncs, data)),
         };
         let node = Node::start(parts);
