@@ -253,6 +253,13 @@ impl Store {
         self.state.table.held_bytes()
     }
 
+    /// The part of [`Store::held_bytes`] that removed and replaced rows have left between the others: at most a sixth.
+    /// [`Store::repack`] frees it.
+    #[must_use]
+    pub fn dead_bytes(&self) -> u64 {
+        self.state.table.dead_bytes()
+    }
+
     /// The rows that the last entry has deleted in large ranges, if their memory is still to be freed. The caller can drop them
     /// where no request waits for that. Otherwise the next entry does.
     pub fn take_garbage(&mut self) -> Option<Garbage> {

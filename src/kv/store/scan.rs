@@ -9,6 +9,7 @@ use crate::table::StoredRow;
 use bytes::Bytes;
 use meridian_base::key::{Layout, Span, Tokens, Version, successor};
 use meridian_base::plant::{Bug, planted};
+use std::ops::ControlFlow::{Break, Continue};
 
 /// Most rows that are looked at for one page, whatever its limits are. Writers wait while a page is read, so this
 /// bounds how long they wait.
@@ -156,19 +157,20 @@ impl Page {
         &mut self,
         spec: &ScanSpec,
         part: &Part,
-        rows: impl Iterator<Item = StoredRow<'a>>,
+        mut rows: impl Iterator<Item = StoredRow<'a>>,
         take: &mut impl FnMut(ScannedRow<'_>),
     ) -> Option<&'a [u8]> {
         let mut last = None;
-        for row in rows {
+        // Unlike a `for` loop, this becomes one loop for each level of the tree, which takes fewer instructions.
+        let stopped = rows.try_for_each(|row| {
             let key = row.key();
             if self.examined == SCAN_EXAMINED_MAX {
-                return last;
+                return Break(last);
             }
             if part.contains(key) {
                 let value_bytes = if spec.keys_only { 0 } else { row.value_len() };
                 if !self.add(spec, key.len() + value_bytes) {
-                    return if planted(Bug::PageSkipsRow) { Some(key) } else { last };
+                    return Break(if planted(Bug::PageSkipsRow) { Some(key) } else { last });
                 }
                 if !spec.count_only {
                     take(ScannedRow { row, keys_only: spec.keys_only });
@@ -176,7 +178,8 @@ impl Page {
             }
             self.examined += 1;
             last = Some(key);
-        }
-        None
+            Continue(())
+        });
+        stopped.break_value().flatten()
     }
 }

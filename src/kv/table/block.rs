@@ -13,7 +13,7 @@ use super::ends::earlier;
 use super::keys::SortedKeys;
 use super::leaf::{LEAF_ROWS, Leaf, LeafRows, Probe};
 use super::row::{CACHE_LINE_BYTES, Expiry, PREFETCH_LINES, PackedRow, RowRef, StoredRow};
-use super::sums::{Sums, weight};
+use super::sums::{Memory, Sums, weight};
 use meridian_base::{invariant, key::Version};
 
 /// A heavier block is split, unless it has only one row.
@@ -88,9 +88,9 @@ impl Block {
         self.bounds.get(0)
     }
 
-    /// Bytes of memory that the block holds.
-    pub(super) fn held_bytes(&self) -> usize {
-        size_of::<Self>() + self.bounds.held_bytes() + self.leaves.len() * Leaf::HELD_BYTES + self.buffers.held_bytes()
+    pub(super) fn memory(&self) -> Memory {
+        let index = self.bounds.held_bytes() + self.leaves.len() * Leaf::HELD_BYTES;
+        Memory { held: size_of::<Self>() + index + self.buffers.held_bytes(), dead: self.buffers.dead_bytes() }
     }
 
     pub(super) fn get(&self, probe: Probe<'_>) -> Option<StoredRow<'_>> {
@@ -156,7 +156,8 @@ impl Block {
             return None;
         };
         let place = &mut leaf.places_mut()[at];
-        let before = self.buffers.get(*place).row();
+        let stored = self.buffers.get(*place);
+        let before = stored.row();
         // A touch keeps the version and the value.
         invariant!(
             row.version > before.version || row.version == before.version && row.value == before.value,
@@ -166,7 +167,7 @@ impl Block {
         );
         self.sums -= Sums::of(probe.key, probe.crc, before);
         let expiry = before.expiry;
-        let (new_place, needed) = self.buffers.replace(*place, probe.key, row, is_needed);
+        let (new_place, needed) = self.buffers.replace(*place, stored.bytes().len(), probe.key, row, is_needed);
         *place = new_place;
         self.compact_if_sparse();
         Some(Gone { expiry, row: needed })
@@ -270,11 +271,50 @@ impl Block {
 
     fn compact_if_sparse(&mut self) {
         if self.buffers.is_sparse() {
-            let buffers = Buffers::with_room(self.buffers.live_bytes());
-            let mut old = std::mem::replace(&mut self.buffers, buffers);
-            move_rows(&mut self.leaves, &mut old, &mut self.buffers);
-            self.leaves.shrink_to_fit();
+            self.compact();
         }
+    }
+
+    /// Copies the small rows to new buffers, which have no dead bytes.
+    fn compact(&mut self) {
+        let buffers = Buffers::with_room(self.buffers.live_bytes());
+        let mut old = std::mem::replace(&mut self.buffers, buffers);
+        move_rows(&mut self.leaves, &mut old, &mut self.buffers);
+        self.leaves.shrink_to_fit();
+    }
+
+    /// Copies all parts of the block to new memory, and leaves out the dead bytes.
+    pub(super) fn repack(&mut self) {
+        if self.buffers.dead_bytes() == 0 {
+            *self = self.clone();
+            return;
+        }
+        self.bounds = self.bounds.clone();
+        self.leaves = self.leaves.clone();
+        self.compact();
+        self.buffers.renew_large();
+    }
+
+    /// Divides the rows between two blocks with the same lower bound: those that stay, and those whose keys `moves` accepts.
+    pub(super) fn partition(mut self, moves: impl Fn(&[u8]) -> bool) -> [Self; 2] {
+        let mut sides = [(); 2].map(|()| Self::new(self.lower().into()));
+        sides.iter_mut().for_each(|side| side.buffers = Buffers::with_room(self.buffers.live_bytes() / 2));
+        for leaf in &self.leaves {
+            leaf.places().iter().for_each(|place| self.buffers.prefetch(*place, 2));
+            for (tag, place) in leaf.tags().iter().zip(leaf.places()) {
+                let (key, row) = self.buffers.get(*place).parts();
+                let is_moved = moves(key);
+                // The sums of the rows that stay are the rest.
+                let sums = if is_moved { Sums::of(key, Probe::new(key).crc, row) } else { Sums::default() };
+                let expiry = row.expiry;
+                let side = &mut sides[usize::from(is_moved)];
+                let place = side.buffers.adopt(&mut self.buffers, *place);
+                side.push(*tag, place, sums, expiry);
+            }
+        }
+        self.sums -= sides[1].sums;
+        sides[0].sums = self.sums;
+        sides
     }
 
     /// The key of the row with which the second half of the weight begins. The block must have two rows.

@@ -103,8 +103,17 @@ impl Buffers {
         self.live_bytes() + self.large.iter().flatten().map(|row| row.bytes().len()).sum::<usize>()
     }
 
+    pub(super) fn dead_bytes(&self) -> usize {
+        self.dead
+    }
+
     pub(super) fn held_bytes(&self) -> usize {
         self.held + self.buffers.len() * size_of::<Vec<u8>>() + self.large.len() * size_of::<PackedRow>()
+    }
+
+    /// Copies the large rows to new allocations.
+    pub(super) fn renew_large(&mut self) {
+        self.large = self.large.clone();
     }
 
     /// Whether it is time to copy the rows to new buffers.
@@ -113,7 +122,7 @@ impl Buffers {
     }
 
     /// The bytes from the start of a row on. Does not read them.
-    #[inline]
+    #[inline(always)]
     fn bytes_from(&self, place: Place) -> &[u8] {
         let offset = place.offset();
         if place.kind() == LARGE {
@@ -123,18 +132,18 @@ impl Buffers {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn get(&self, place: Place) -> StoredRow<'_> {
         StoredRow::read(self.bytes_from(place), place.kind())
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn key(&self, place: Place) -> &[u8] {
         row::key_of(self.bytes_from(place))
     }
 
     /// Starts to load this many cache lines of a row.
-    #[inline]
+    #[inline(always)]
     pub(super) fn prefetch(&self, place: Place, lines: usize) {
         row::prefetch(self.bytes_from(place), lines);
     }
@@ -151,7 +160,7 @@ impl Buffers {
     }
 
     /// Stores a row of other buffers, which must not be asked for it again.
-    #[inline]
+    #[inline(always)]
     pub(super) fn adopt(&mut self, from: &mut Self, place: Place) -> Place {
         if place.kind() == LARGE {
             return self.add_large(from.take_large(place));
@@ -164,20 +173,21 @@ impl Buffers {
         place
     }
 
-    /// Replaces a row by one with the same key, in place if it fits. Returns its place, and the old row if that `is_needed`.
+    /// Replaces a row of `old_len` bytes by one with the same key, in place if it fits. Returns its place, and the old row if that
+    /// `is_needed`.
+    #[inline]
     pub(super) fn replace(
         &mut self,
         place: Place,
+        old_len: usize,
         key: &[u8],
         row: RowRef<'_>,
         is_needed: bool,
     ) -> (Place, Option<PackedRow>) {
-        let old = self.get(place);
-        let old_len = old.bytes().len();
         let len = row::encoded_len(key, row);
         let offset = place.offset();
         if place.kind() != LARGE && len <= old_len {
-            let needed = is_needed.then(|| old.to_packed());
+            let needed = is_needed.then(|| self.get(place).to_packed());
             row::encode_over(key, row, &mut self.buffers[offset / BUFFER_BYTES][offset % BUFFER_BYTES..]);
             self.dead += old_len - len;
             return (Place::new(row.expiry.fields(), offset), needed);
@@ -205,7 +215,7 @@ impl Buffers {
     }
 
     /// The place for a small row, and the buffer to which the caller must append it.
-    #[inline]
+    #[inline(always)]
     fn take_room(&mut self, len: usize, expiry_fields: usize) -> (Place, &mut Vec<u8>) {
         if self.buffers.last().is_none_or(|last| last.capacity() - last.len() < len) {
             self.make_room(len);

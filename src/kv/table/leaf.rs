@@ -174,7 +174,7 @@ impl<'a> LeafRows<'a> {
 impl<'a> Iterator for LeafRows<'a> {
     type Item = StoredRow<'a>;
 
-    #[inline]
+    #[inline(always)]
     fn next(&mut self) -> Option<StoredRow<'a>> {
         let (place, rest) = self.places.split_first()?;
         self.places = rest;
@@ -188,7 +188,7 @@ impl<'a> Iterator for LeafRows<'a> {
 }
 
 impl<'a> DoubleEndedIterator for LeafRows<'a> {
-    #[inline]
+    #[inline(always)]
     fn next_back(&mut self) -> Option<StoredRow<'a>> {
         let (place, rest) = self.places.split_last()?;
         self.places = rest;

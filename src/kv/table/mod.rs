@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `row` | one row, and how it is encoded in memory |
 //! | `ends` | which rows end by themselves, and when |
-//! | `sums` | the numbers that are added up over rows: count, bytes, digest |
+//! | `sums` | the numbers that are added up over rows: count, bytes, digest, memory |
 //! | `keys` | a sorted list of lower bounds, which finds the block or the leaf of a key |
 //! | `buffers` | the memory in which a block keeps its rows |
 //! | `leaf` | the places of up to 128 rows, in key order |
@@ -44,7 +44,7 @@ use removals::{REMOVALS_MAX, Removals};
 use tree::{ALL, Keys, Tree};
 use undo::UndoLog;
 
-/// Deleted rows whose memory has not been freed yet. Dropping this frees it, which takes about 10 ms for each GiB.
+/// Deleted rows whose memory has not been freed yet. Dropping this frees it, which takes some milliseconds for each GiB.
 #[derive(Debug, Default)]
 pub struct Garbage(Vec<Tree>);
 
@@ -114,6 +114,10 @@ impl Table {
     /// Bytes of memory that the rows and the undo log hold.
     pub(super) fn held_bytes(&self) -> u64 {
         (self.rows.held_bytes() + self.undo.as_ref().map_or(0, UndoLog::held_bytes)) as u64
+    }
+
+    pub(super) fn dead_bytes(&self) -> u64 {
+        self.rows.dead_bytes() as u64
     }
 
     pub(super) fn last_key(&self) -> Option<&[u8]> {

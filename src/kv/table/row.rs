@@ -91,43 +91,62 @@ const LEASE_TAG: u8 = 0x29;
 /// Bytes of a field behind the value: its tag, and a little-endian number.
 const EXPIRY_FIELD_BYTES: usize = 9;
 
+/// Bytes of a protobuf field with this content.
+fn field_len(content: &[u8]) -> usize {
+    let length_bytes = if content.len() < 0x80 { 1 } else { content.len().ilog2() as usize / 7 + 1 };
+    1 + length_bytes + content.len()
+}
+
 /// Bytes of the encoding of a row.
 pub(super) fn encoded_len(key: &[u8], row: RowRef<'_>) -> usize {
-    let field = |content: &[u8]| 2 + (content.len() | 1).ilog2() as usize / 7 + content.len();
-    size_of::<Version>() + field(key) + field(row.value) + row.expiry.fields() * EXPIRY_FIELD_BYTES
+    size_of::<Version>() + field_len(key) + field_len(row.value) + row.expiry.fields() * EXPIRY_FIELD_BYTES
 }
 
 /// Passes the encoding of a row to `write`, piece by piece.
 #[inline]
 pub(super) fn encode(key: &[u8], row: RowRef<'_>, mut write: impl FnMut(&[u8])) {
     write(&row.version.to_le_bytes());
-    for (tag, content) in [(KEY_TAG, key), (VALUE_TAG, row.value)] {
-        match u8::try_from(content.len()) {
-            Ok(length @ ..0x80) => write(&[tag, length]),
-            _ => {
-                write(&[tag]);
-                write(varint(content.len() as u64).bytes());
-            }
+    encode_field(KEY_TAG, key, &mut write);
+    encode_behind_key(row, write);
+}
+
+#[inline(always)]
+fn encode_behind_key(row: RowRef<'_>, mut write: impl FnMut(&[u8])) {
+    encode_field(VALUE_TAG, row.value, &mut write);
+    if row.expiry.at_ms > 0 {
+        for (tag, number) in &[(EXPIRES_TAG, row.expiry.at_ms), (LEASE_TAG, row.expiry.lease)][..row.expiry.fields()] {
+            write(&[*tag]);
+            write(&number.to_le_bytes());
         }
-        write(content);
-    }
-    for (tag, number) in &[(EXPIRES_TAG, row.expiry.at_ms), (LEASE_TAG, row.expiry.lease)][..row.expiry.fields()] {
-        write(&[*tag]);
-        write(&number.to_le_bytes());
     }
 }
 
-/// Encodes a row at the start of `room`, which must be long enough.
+#[inline(always)]
+fn encode_field(tag: u8, content: &[u8], write: &mut impl FnMut(&[u8])) {
+    match content.len() {
+        len @ ..0x80 => write(&[tag, len as u8]),
+        len @ ..0x4000 => write(&[tag, len as u8 | 0x80, (len >> 7) as u8]),
+        len => {
+            write(&[tag]);
+            write(varint(len as u64).bytes());
+        }
+    }
+    write(content);
+}
+
+/// Replaces the row at the start of `room` by one with the same key. `room` must be long enough.
+#[inline]
 pub(super) fn encode_over(key: &[u8], row: RowRef<'_>, room: &mut [u8]) {
-    let mut at = 0;
-    encode(key, row, |piece| {
+    room[..size_of::<Version>()].copy_from_slice(&row.version.to_le_bytes());
+    let mut at = size_of::<Version>() + field_len(key);
+    encode_behind_key(row, |piece| {
         room[at..at + piece.len()].copy_from_slice(piece);
         at += piece.len();
     });
 }
 
 /// The key of the row that `bytes` begin with.
-#[inline]
+#[inline(always)]
 pub(super) fn key_of(bytes: &[u8]) -> &[u8] {
     split_field(&bytes[size_of::<Version>()..]).0
 }
@@ -144,7 +163,7 @@ pub(crate) struct StoredRow<'a> {
 
 impl<'a> StoredRow<'a> {
     /// The row that `bytes` begin with. It has at most this many fields behind its value, and fewer if `bytes` end.
-    #[inline]
+    #[inline(always)]
     pub(super) fn read(bytes: &'a [u8], expiry_fields_max: usize) -> Self {
         #[cfg(test)]
         ROWS_READ.set(ROWS_READ.get() + 1);
@@ -253,7 +272,7 @@ impl PackedRow {
 }
 
 /// The content of the protobuf field that `bytes` begin with, and the bytes after it.
-#[inline]
+#[inline(always)]
 fn split_field(bytes: &[u8]) -> (&[u8], &[u8]) {
     // Most lengths take one or two bytes.
     match bytes {
@@ -281,14 +300,15 @@ pub(super) const CACHE_LINE_BYTES: usize = 64;
 pub(super) const PREFETCH_LINES: usize = 8;
 
 /// Starts to load the first `lines` cache lines of `bytes`, without waiting for them.
-#[inline]
+#[inline(always)]
 pub(super) fn prefetch(bytes: &[u8], lines: usize) {
-    for line in bytes.chunks(CACHE_LINE_BYTES).take(lines) {
-        prefetch_line(&line[0]);
+    for line in 0..lines {
+        let Some(byte) = bytes.get(line * CACHE_LINE_BYTES) else { return };
+        prefetch_line(byte);
         // `safe_arch` can prefetch on x86-64 only. On other processors, reading a byte starts the load
         // too, and the processor can go on for a while before it needs the result.
         #[cfg(not(target_arch = "x86_64"))]
-        std::hint::black_box(line[0]);
+        std::hint::black_box(*byte);
     }
 }
 

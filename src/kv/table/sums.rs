@@ -53,3 +53,25 @@ impl SubAssign for Sums {
         self.expiring -= other.expiring;
     }
 }
+
+/// The memory of some blocks, in bytes. Replicas differ in it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) struct Memory {
+    pub(super) held: usize,
+    /// The part of it that removed and replaced rows have left in the buffers.
+    pub(super) dead: usize,
+}
+
+impl AddAssign for Memory {
+    fn add_assign(&mut self, other: Self) {
+        self.held += other.held;
+        self.dead += other.dead;
+    }
+}
+
+impl SubAssign for Memory {
+    fn sub_assign(&mut self, other: Self) {
+        self.held -= other.held;
+        self.dead -= other.dead;
+    }
+}

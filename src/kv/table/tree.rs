@@ -9,15 +9,15 @@
 //! Invariants:
 //! * `bounds` has the lower bound of each block, and that of the first block is the empty key;
 //! * only the single block of a tree may be without rows;
-//! * `sums` and `held_bytes` are those of all blocks.
+//! * `sums` and `memory` are those of all blocks.
 
 use super::block::{BLOCK_WEIGHT_MAX, Block, Gap, Gone};
 use super::buffers::{Buffers, Place};
 use super::ends::earlier;
 use super::keys::SortedKeys;
 use super::leaf::{Leaf, Probe};
-use super::row::{Expiry, PREFETCH_LINES, PackedRow, RowRef, StoredRow, prefetch_line};
-use super::sums::Sums;
+use super::row::{PREFETCH_LINES, PackedRow, RowRef, StoredRow, prefetch_line};
+use super::sums::{Memory, Sums};
 use meridian_base::{invariant, key::Version};
 
 /// A block that has lost most of its rows is merged with a neighbour, if both together weigh no more than this.
@@ -39,7 +39,7 @@ pub(super) struct Tree {
     /// Empty until the first row is stored.
     blocks: Vec<Block>,
     sums: Sums,
-    held_bytes: usize,
+    memory: Memory,
 }
 
 impl Tree {
@@ -49,7 +49,12 @@ impl Tree {
 
     /// Bytes of memory that the tree holds.
     pub(super) fn held_bytes(&self) -> usize {
-        self.held_bytes + self.bounds.held_bytes()
+        self.memory.held + self.bounds.held_bytes()
+    }
+
+    /// The part of these bytes that [`Self::repack`] would free.
+    pub(super) fn dead_bytes(&self) -> usize {
+        self.memory.dead
     }
 
     /// No row with a TTL expires before this; 0 if there is none.
@@ -60,7 +65,9 @@ impl Tree {
     /// Asserts that the rows are in order, that a search finds each of them, and that all sums are right.
     pub(super) fn audit(&self) {
         let mut sums = Sums::default();
+        let mut memory = Memory::default();
         for (at, block) in self.blocks.iter().enumerate() {
+            memory += block.memory();
             block.audit();
             sums += block.sums;
             invariant!(self.bounds.get(at) == block.lower(), "the tree has the bound of each block");
@@ -68,7 +75,7 @@ impl Tree {
             invariant!(block.sums.rows > 0 || self.blocks.len() == 1, "a block without rows is merged");
         }
         invariant!(self.sums == sums, "the sums of the tree are those of its blocks");
-        invariant!(self.held_bytes == self.blocks.iter().map(Block::held_bytes).sum::<usize>(), "memory is counted");
+        invariant!(self.memory == memory, "memory is counted");
         let keys = || self.range(ALL, false).map(StoredRow::key);
         invariant!(keys().is_sorted_by(|one, next| one < next), "keys are in strictly ascending order");
         invariant!(keys().all(|key| self.get(Probe::new(key)).is_some()), "bounds and tags lead to each row");
@@ -79,16 +86,16 @@ impl Tree {
     fn change<T>(&mut self, at: usize, change: impl FnOnce(&mut Block) -> T) -> T {
         let block = &mut self.blocks[at];
         self.sums -= block.sums;
-        self.held_bytes -= block.held_bytes();
+        self.memory -= block.memory();
         let result = change(block);
         self.sums += block.sums;
-        self.held_bytes += block.held_bytes();
+        self.memory += block.memory();
         result
     }
 
     fn insert_block(&mut self, at: usize, block: Block) {
         self.sums += block.sums;
-        self.held_bytes += block.held_bytes();
+        self.memory += block.memory();
         self.bounds.insert(at, block.lower().into());
         self.blocks.insert(at, block);
     }
@@ -97,7 +104,7 @@ impl Tree {
         let block = self.blocks.remove(at);
         self.bounds.remove(at);
         self.sums -= block.sums;
-        self.held_bytes -= block.held_bytes();
+        self.memory -= block.memory();
         block
     }
 
@@ -165,26 +172,14 @@ impl Tree {
     /// Adds a row whose key is greater than all others. This needs no search.
     pub(super) fn push(&mut self, key: &[u8], row: RowRef<'_>) {
         let probe = Probe::new(key);
-        self.push_with(key, probe.tag(), Sums::of(key, probe.crc, row), row.expiry, |buffers| buffers.add(key, row));
-    }
-
-    /// As [`Self::push`]. `store` puts the row into the buffers of its block.
-    #[inline]
-    fn push_with(
-        &mut self,
-        key: &[u8],
-        tag: u8,
-        sums: Sums,
-        expiry: Expiry,
-        store: impl FnOnce(&mut Buffers) -> Place,
-    ) {
+        let sums = Sums::of(key, probe.crc, row);
         let is_too_heavy = |last: &Block| last.sums.weight() + sums.weight() > BLOCK_WEIGHT_MAX;
         if self.is_last_block_filled() || self.blocks.last().is_some_and(is_too_heavy) {
             self.begin_block(key);
         }
         self.change(self.blocks.len() - 1, |block| {
-            let place = store(&mut block.buffers);
-            block.push(tag, place, sums, expiry);
+            let place = block.buffers.add(key, row);
+            block.push(probe.tag(), place, sums, row.expiry);
         });
     }
 
@@ -275,7 +270,7 @@ impl Tree {
         hole.note_removal(0, cut.last_removal(ALL).max(version));
         self.insert_block(first, hole);
         self.sums += rest.sums;
-        self.held_bytes += rest.held_bytes;
+        self.memory += rest.memory;
         self.bounds.append(rest.bounds);
         self.blocks.extend(rest.blocks);
         for at in [first + 1, first, first.saturating_sub(1), first.saturating_sub(1)] {
@@ -312,10 +307,10 @@ impl Tree {
             Self { bounds: self.bounds.split_off(first), blocks: self.blocks.split_off(first), ..Self::default() };
         for block in &right.blocks {
             right.sums += block.sums;
-            right.held_bytes += block.held_bytes();
+            right.memory += block.memory();
         }
         self.sums -= right.sums;
-        self.held_bytes -= right.held_bytes;
+        self.memory -= right.memory;
         right
     }
 
@@ -328,18 +323,12 @@ impl Tree {
     /// done with it.
     pub(super) fn extract(&mut self, moves: impl Fn(&[u8]) -> bool) -> Self {
         let mut moved = Self::default();
-        let mut key = Vec::new();
-        for Block { leaves, mut buffers, .. } in std::mem::take(self).blocks {
-            for leaf in leaves {
-                leaf.places().iter().for_each(|place| buffers.prefetch(*place, 2));
-                for (tag, place) in leaf.tags().iter().zip(leaf.places()) {
-                    let row = buffers.get(*place);
-                    row.key().clone_into(&mut key);
-                    let row = row.row();
-                    let sums = Sums::of(&key, Probe::new(&key).crc, row);
-                    let side = if moves(&key) { &mut moved } else { &mut *self };
-                    side.push_with(&key, *tag, sums, row.expiry, |to| to.adopt(&mut buffers, *place));
-                }
+        for block in std::mem::take(self).blocks {
+            for (tree, part) in [&mut *self, &mut moved].into_iter().zip(block.partition(&moves)) {
+                let at = tree.blocks.len();
+                tree.insert_block(at, part);
+                tree.mend(at);
+                tree.mend(at.saturating_sub(1));
             }
         }
         moved
@@ -351,9 +340,8 @@ impl Tree {
         let mut at = self.bounds.floor(from);
         let mut bytes = 0;
         while bytes == 0 || bytes < bytes_max {
-            let block = self.blocks.get_mut(at)?;
-            *block = block.clone();
-            bytes += block.held_bytes();
+            bytes += self.blocks.get(at)?.memory().held;
+            self.change(at, Block::repack);
             at += 1;
         }
         self.blocks.get(at).map(Block::lower)

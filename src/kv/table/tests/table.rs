@@ -135,7 +135,7 @@ impl Pair {
     }
 
     fn expire(&mut self) {
-        let is_locked = |key: &[u8]| key.len() == 7 && key[1] % 8 == 0;
+        let is_locked = |key: &[u8]| key.len() == 7 && key[1].is_multiple_of(8);
         let most = 1 + self.roll(12) as usize;
         let due = self
             .rows

@@ -3,7 +3,7 @@
 use super::*;
 use crate::codec::mix;
 use crate::table::leaf::LEAF_ROWS;
-use crate::table::row::rows_read_by;
+use crate::table::row::{Expiry, rows_read_by};
 
 /// Enough rows for hundreds of blocks.
 const ROWS: u64 = 8_000;
@@ -95,7 +95,7 @@ fn a_large_row_stays_where_it_is() {
     (0..500).for_each(|key| put(&mut tree, mix(key), Expiry::NEVER));
     (0..400).for_each(|key| _ = tree.remove(Probe::new(&mix(key).to_be_bytes()), 2, false));
     tree.put(probe, large(3), false);
-    let mut tree = tree.split_off(&[0x70]).extract(|key| key[0] % 2 == 0);
+    let mut tree = tree.split_off(&[0x70]).extract(|key| key[0].is_multiple_of(2));
     let gone = tree.remove(probe, 4, true).unwrap().row.unwrap();
     assert_eq!(gone.bytes().as_ptr(), address);
 }

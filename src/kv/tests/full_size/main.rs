@@ -103,10 +103,16 @@ fn the_caller_gets_the_rows_of_a_deleted_range_to_free() {
 }
 
 #[test]
-fn a_repack_goes_through_all_rows_in_steps_and_changes_none() {
-    let mut store = loaded(Dice(3).shuffled(10_000), 1_000).store;
-    let before = (store.digest(), store.export(), store.held_bytes());
+fn a_repack_goes_through_all_rows_in_steps_and_frees_the_dead_bytes() {
+    let mut replica = loaded(Dice(3).shuffled(10_000), 1_000);
+    replica.for_rows((0..5_000).step_by(10), delete);
+    let mut store = replica.store;
+    let rows = store.export();
+    let held = store.held_bytes();
+    let dead = store.dead_bytes();
+    assert!(dead >= 500 * 1_016, "{dead}");
     let steps = std::iter::successors(store.repack(&[], 0), |from| store.repack(from, 0)).count();
     assert!((4..12).contains(&steps), "{steps} steps");
-    assert_eq!((store.digest(), store.export(), store.held_bytes()), before);
+    assert_eq!((store.export(), store.dead_bytes()), (rows, 0));
+    assert!(store.held_bytes() < held - dead * 3 / 4);
 }
