@@ -22,9 +22,9 @@
 # The binary is $MERIDIAN_BIN, else target/release/meridian, which is built if it is missing.
 set -euo pipefail
 
-readonly HEALTHY_S_MAX=60 # longest wait for a cluster to become healthy
+readonly HEALTHY_S_MAX=60 # longest wait without progress for a cluster to become healthy
 readonly STOP_S_MAX=20    # longest wait for a node to stop
-readonly READY_S_MAX=120  # longest wait for a restarted node to become ready
+readonly READY_S_MAX=120  # longest wait without progress for a restarted node to become ready
 readonly HTTP_OFFSET=100  # the HTTP port minus the gRPC port; the default of the binary, too
 readonly NODES_MAX=1000
 readonly ADDRESSES_MAX=7  # most addresses in --join and --endpoints; one that answers is enough
@@ -255,12 +255,38 @@ readiness() {
   ) 2>/dev/null || printf 'no answer'
 }
 
+# Prints how many bytes a node has loaded, while it is not ready. Otherwise prints nothing.
+loaded_bytes() {
+  local port=$(($(port_of "$1") + HTTP_OFFSET)) name value
+  (
+    exec 3<>"/dev/tcp/127.0.0.1/$port"
+    printf 'GET /readyz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n' >&3
+    while read -r -t 2 name value <&3; do
+      if [ "$name" = meridian-done-bytes: ]; then printf '%s' "${value//[!0-9]/}"; fi
+    done
+  ) 2>/dev/null || true
+}
+
+# Succeeds if one of these nodes has loaded more bytes than at any earlier call. The caller has the array `most`.
+advances() {
+  local node bytes code=1
+  for node; do
+    bytes=$(loaded_bytes "$node")
+    if [ "${bytes:-0}" -gt "${most[node]:-0}" ]; then
+      most[node]=$bytes
+      code=0
+    fi
+  done
+  return $code
+}
+
 # Waits until a node is ready for requests.
 await_ready() {
-  local deadline=$((SECONDS + READY_S_MAX)) status
+  local deadline=$((SECONDS + READY_S_MAX)) status most=()
   until status=$(readiness "$1"); [ "$status" = 200 ]; do
+    if advances "$1"; then deadline=$((SECONDS + READY_S_MAX)); fi
     [ -n "$(pid_of "$1")" ] || { tail -n 5 "$(node_dir "$1")/log" >&2; die "$(name_of "$1") ended; see $(node_dir "$1")/log"; }
-    [ "$SECONDS" -lt "$deadline" ] || die "$(name_of "$1") is not ready after $READY_S_MAX s: /readyz says $status"
+    [ "$SECONDS" -lt "$deadline" ] || die "$(name_of "$1") is not ready after $READY_S_MAX s without progress: /readyz says $status"
     sleep 0.1
   done
 }
@@ -289,9 +315,10 @@ signal_node() {
 
 # Waits until the cluster is healthy and all its members are alive. With the argument `sick`, waits only for the members.
 await_health() {
-  local deadline=$((SECONDS + HEALTHY_S_MAX)) status='' i
+  local deadline=$((SECONDS + HEALTHY_S_MAX)) status='' i most=()
   while [ "$SECONDS" -lt "$deadline" ]; do
     for i in $(members); do
+      if advances "$i"; then deadline=$((SECONDS + HEALTHY_S_MAX)); fi
       [ -z "$(pid_of "$i")" ] || continue
       # The others refuse a removed node when it starts, so it ends. They can also say that it was removed.
       note_removed

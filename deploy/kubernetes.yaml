@@ -136,7 +136,7 @@ spec:
               containerPort: 7170
             - name: http
               containerPort: 7270
-          startupProbe: # reading the log of a large node takes minutes
+          startupProbe: # passes while the node loads its data, however long that takes
             httpGet:
               path: /livez
               port: http

@@ -76,7 +76,7 @@
         - name: etcd
           containerPort: {{ .Values.etcd.port }}
         {{- end }}
-      startupProbe: # reading the log of a large node takes minutes
+      startupProbe: # passes while the node loads its data, however long that takes
         httpGet:
           path: /livez
           port: http

@@ -142,6 +142,15 @@ pub(super) struct Node {
     pub address: String,
     pub alive: bool,
     pub standing: String,
+    /// From release 0.6 on, while it starts or receives replicas.
+    #[serde(default)]
+    pub progress: Option<Progress>,
+}
+
+#[derive(Clone, Copy, Debug, Deserialize)]
+pub(super) struct Progress {
+    pub done_bytes: u64,
+    pub due_bytes: u64,
 }
 
 impl Status {

@@ -7,6 +7,7 @@ use super::{
     facts::{Facts, Status},
     folder::{Folder, State},
     package::digest,
+    patience::{Patience, Pending},
     plan::Survey,
     spec::read_text,
     ssh::Session,
@@ -71,6 +72,16 @@ pub(super) fn fail_with(headline: &str, lines: &[String]) -> anyhow::Result<()> 
         return Ok(());
     }
     bail!("{headline}:{}", String::from_iter(lines.iter().map(|line| format!("\n  {}", line.replace('\n', "\n    ")))))
+}
+
+fn add_progress(pending: &mut Pending, status: &Status) {
+    let busy = Vec::from_iter(status.nodes.iter().filter_map(|node| Some((node.id, node.progress?))));
+    pending.done_bytes = busy.iter().map(|(node, progress)| (*node, progress.done_bytes)).collect();
+    let left_mib =
+        busy.iter().map(|(_, progress)| progress.due_bytes.saturating_sub(progress.done_bytes) >> 20).sum::<u64>();
+    if left_mib > 0 {
+        pending.why += &format!(" (nodes have {left_mib} MiB left to load)");
+    }
 }
 
 /// Another command has the lock of a host. The text names it.
@@ -237,22 +248,40 @@ impl Fleet {
     }
 
     /// Calls `look` until it has a value. Its inner error says why it has none yet, and its outer error ends the wait.
+    /// The progress of any node extends the wait, because the cluster may need that node.
     pub(super) fn wait<T>(
         &self,
         who: &str,
         mut look: impl FnMut() -> anyhow::Result<Result<T, String>>,
     ) -> anyhow::Result<T> {
+        let mut asked = Instant::now();
+        self.wait_while_pending(who, || {
+            Ok(look()?.map_err(|why| {
+                let mut pending = Pending::from(why);
+                if asked.elapsed() >= REPORT_EVERY.min(self.limits.wait_max / 2) {
+                    asked = Instant::now();
+                    add_progress(&mut pending, &self.status().unwrap_or_default());
+                }
+                pending
+            }))
+        })
+    }
+
+    fn wait_while_pending<T>(
+        &self,
+        who: &str,
+        mut look: impl FnMut() -> anyhow::Result<Result<T, Pending>>,
+    ) -> anyhow::Result<T> {
         let (began, mut reported) = (Instant::now(), Instant::now());
+        let mut patience = Patience::new(self.limits.wait_max);
         loop {
-            let why = match look()? {
+            let pending = match look()? {
                 Ok(value) => return Ok(value),
-                Err(why) => why,
+                Err(pending) => pending,
             };
-            if began.elapsed() >= self.limits.wait_max {
-                bail!("timeout after {} s (--wait-max): {why}", began.elapsed().as_secs());
-            }
+            patience.check(&pending)?;
             if reported.elapsed() >= REPORT_EVERY {
-                print_message(&format!("{who}: waiting: {why}"));
+                print_message(&format!("{who}: waiting: {}", pending.why));
                 reported = Instant::now();
             }
             thread::sleep((began.elapsed() / 5).clamp(Duration::from_millis(100), Duration::from_secs(1)));
@@ -268,10 +297,9 @@ impl Fleet {
             IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Ipv6Addr::LOCALHOST.into(),
             ip => ip,
         };
-        self.wait(self.survey.name(at), || {
+        self.wait_while_pending(self.survey.name(at), || {
             let answer = self.call(at, &["http", &ip.to_string(), &http.port().to_string(), path])?;
-            let why = || answer.lines().last().unwrap_or("the node is starting").to_owned();
-            Ok(if answer.starts_with("HTTP/1.1 200") { Ok(()) } else { Err(why()) })
+            Ok(if answer.starts_with("HTTP/1.1 200") { Ok(()) } else { Err(Pending::of_http(&answer)) })
         })
     }
 
@@ -280,10 +308,13 @@ impl Fleet {
         let members = self.survey.members();
         let look = || {
             let status = self.status().map_err(|error| format!("{error:#}"))?;
+            let is_starting = |node: u64| status.node(node).is_some_and(|node| node.progress.is_some());
             match members.iter().find(|(_, node)| !status.is_alive(*node) && !status.is_removed(*node)) {
-                Some((at, node)) => Err(format!("n{node} on {} is out of contact", self.survey.name(*at))),
+                Some((at, node)) if !is_starting(*node) => {
+                    Err(format!("n{node} on {} is out of contact", self.survey.name(*at)))
+                }
                 None if status.has_healthy_nodes() => Ok(status),
-                None => Err(status.problems.first().map_or("the cluster is starting", String::as_str).to_owned()),
+                _ => Err(status.problems.first().map_or("the cluster is starting", String::as_str).to_owned()),
             }
         };
         self.survey.status = self.wait("cluster", || Ok(look()))?;

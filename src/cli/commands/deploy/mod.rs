@@ -23,6 +23,7 @@ mod folder;
 mod generation;
 mod hosts;
 mod package;
+mod patience;
 mod plan;
 #[cfg(test)]
 mod plan_tests;
@@ -60,7 +61,7 @@ pub struct Deploy {
     /// Most hosts to work on at the same time
     #[arg(long, global = true, default_value_t = 32, value_name = "HOSTS", value_parser = clap::value_parser!(u8).range(1..))]
     parallel: u8,
-    /// Longest wait for a node to be ready or to leave, and for the cluster to be healthy
+    /// Longest wait without progress for a node to be ready or to leave, and for the cluster to be healthy
     #[arg(long, global = true, default_value = "5m", value_name = "DURATION", value_parser = units::duration_ms)]
     wait_max: u64,
     /// Use a folder of release 0.4, or one without a description, although the hosts have other settings

@@ -53,7 +53,13 @@ pub(super) fn running() -> Survey {
             files: files(&survey, at).into_iter().map(|(path, text)| (path, digest(text))).collect(),
             ..host(&mut survey, at).clone()
         });
-        survey.status.nodes.push(Node { id, address: format!("h{id}:7170"), alive: true, standing: "active".into() });
+        survey.status.nodes.push(Node {
+            id,
+            address: format!("h{id}:7170"),
+            alive: true,
+            progress: None,
+            standing: "active".into(),
+        });
     }
     survey.learn(Some(&digest("ca")));
     survey
