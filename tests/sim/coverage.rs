@@ -61,6 +61,7 @@ impl Coverage {
         for name in [
             "fault/wrong-start",
             "fault/reset",
+            "killed-while-starting",
             "fault/all-slow",
             "fault/swap-addresses",
             "lasting/rested",

@@ -244,6 +244,7 @@ impl Plan {
         faults.extend(wrong_starts(&mut stream(seed, "wrong starts"), nodes, &workloads, chaos_ms));
         faults.extend(crate::scenarios::disconnects::resets(seed, &workloads, chaos_ms));
         faults.extend(crate::faults::parts::faults(seed, nodes, chaos_ms));
+        faults.extend(crate::scenarios::starts::faults(seed, nodes, chaos_ms));
         faults.sort_by_key(|planned| planned.at_ms);
         let room = Room::of(seed, nodes, chaos_ms);
         let mut clocks = clocks(&mut stream(seed, "clocks"), nodes);

@@ -11,7 +11,7 @@ use crate::{
     run::run,
     scenarios::{
         checks, clocks, disconnects, everywhere, forming, hindered, keyspaces, large, leaders, leases, recoveries,
-        restarts, snapshots, splits, transfers, upgrades,
+        restarts, snapshots, splits, starts, transfers, upgrades,
     },
 };
 use libtest_mimic::{Failed, Trial};
@@ -55,6 +55,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         everywhere::SCENARIOS,
         snapshots::SCENARIOS,
         splits::SCENARIOS,
+        starts::SCENARIOS,
         forming::SCENARIOS,
         transfers::SCENARIOS,
         hindered::SCENARIOS,

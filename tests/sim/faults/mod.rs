@@ -81,6 +81,9 @@ pub(crate) enum Fault {
     BitRot { target: Target },
     /// A node crashes, and is started with a wrong part of its files. It must refuse, and starts at the end of the fault.
     WithoutPart { target: Target, part: Part, flaw: Flaw },
+    /// A node crashes, and starts with a disk that needs this long for each piece of a snapshot. If its start has not ended
+    /// with the fault, it crashes again.
+    SlowStart { target: Target, read_ms: u64 },
     /// The wall clock jumps.
     WallClock { target: Target, jump_ms: i64 },
     /// A node starts again with a wrong wall clock, and gets requests at once. It is disconnected for `alone_ms` first.
@@ -137,6 +140,7 @@ impl Fault {
             Self::DiskFull { .. } => "disk-full",
             Self::BitRot { .. } => "bit-rot",
             Self::WithoutPart { .. } => "without-part",
+            Self::SlowStart { .. } => "slow-start",
             Self::WallClock { .. } => "wall-clock",
             Self::WrongStart { .. } => "wrong-start",
             Self::ClockRate { .. } => "clock-rate",

@@ -20,6 +20,7 @@ use meridian_env::{Scope, spawn};
 use meridian_log::{
     NodeMeta as _,
     memory::{FailedSync, Lose, SyncTime},
+    snapshots::MemorySnapshots,
 };
 use meridian_node::{SplitAt, merge_partitions, split_partition};
 use meridian_placement::{Command, CreateKeyspace, Map, Reply, SplitBy, SplitPoints};
@@ -57,6 +58,8 @@ struct Active {
     down: Vec<u64>,
     /// Nodes whose next sync fails, and how many times they had been started.
     failing: Vec<(u64, u64)>,
+    /// Nodes that start, with their slow disks.
+    starting: Vec<(u64, MemorySnapshots)>,
     paused: Vec<Arc<Scope>>,
     disks: Vec<u64>,
     full: Vec<u64>,
@@ -219,6 +222,7 @@ impl Nemesis {
                 }
                 Active { down: nodes.clone(), nodes, ..Active::default() }
             }
+            Fault::SlowStart { target, read_ms } => self.start_slowly(target, *read_ms).await?,
             Fault::SwapAddresses { nodes } => self.swap_addresses(nodes).await?,
             Fault::Pause { target } => {
                 let n = self.awake(target)?;
@@ -308,6 +312,15 @@ impl Nemesis {
         }
         world.addresses().rotate(&nodes);
         Some(Active { down, nodes, ..Active::default() })
+    }
+
+    async fn start_slowly(&self, target: &Target, read_ms: u64) -> Option<Active> {
+        let world = &self.0.world;
+        let n = self.awake(target)?;
+        world.crash(n, Lose::All).await;
+        world.snapshots(n).set_read_time(Duration::from_millis(read_ms));
+        self.start(n).await;
+        Some(Active { starting: vec![(n, world.snapshots(n))], down: vec![n], nodes: vec![n], ..Active::default() })
     }
 
     /// Restarts a node with a wrong wall clock, and asks it at once. Nothing is promised if several clocks are that wrong,
@@ -411,6 +424,13 @@ impl Nemesis {
             // The node has synced nothing since. Crash it now, so that the sync does not fail after all faults are
             // healed.
             if world.lives(*n) == *life && world.life(*n).is_some() {
+                world.crash(*n, Lose::All).await;
+            }
+        }
+        for (n, snapshots) in &active.starting {
+            snapshots.set_read_time(Duration::ZERO);
+            if world.life(*n).is_some_and(|life| life.node.is_opening()) {
+                world.count("killed-while-starting");
                 world.crash(*n, Lose::All).await;
             }
         }

@@ -15,5 +15,6 @@ pub(crate) mod recoveries;
 pub(crate) mod restarts;
 pub(crate) mod snapshots;
 pub(crate) mod splits;
+pub(crate) mod starts;
 pub(crate) mod transfers;
 pub(crate) mod upgrades;
